@@ -6,18 +6,16 @@
     reason = "nobody outside the examples uses it"
 )]
 
-use std::io::ErrorKind;
 use std::sync::Mutex;
 use std::time::Duration;
-
-use testkit::{Launch, Server};
 
 /// The Redis that an example runs on, if there is one.
 pub enum Redis {
     /// The server in `REDIS_URL`.
     Given(String),
     /// A `redis-server` from the PATH, for the length of the run.
-    Private(Box<Server>),
+    #[cfg(unix)]
+    Private(Box<testkit::Server>),
     /// None: the example runs on the in-memory backend.
     Absent,
 }
@@ -31,26 +29,37 @@ impl Redis {
             println!("Redis: the server in REDIS_URL");
             return Self::Given(url);
         }
-        match Launch::default().start() {
+        Self::start_private().unwrap_or_else(|why| {
+            println!("Redis: {why}, so this runs on the in-memory backend");
+            Self::Absent
+        })
+    }
+
+    #[cfg(unix)]
+    fn start_private() -> Result<Self, String> {
+        match testkit::Launch::default().start() {
             Ok(server) => {
                 println!("Redis: a private redis-server on port {}", server.port);
-                Self::Private(Box::new(server))
+                Ok(Self::Private(Box::new(server)))
             }
-            Err(error) => {
-                let why = match error.kind() {
-                    ErrorKind::NotFound => "there is no redis-server on the PATH".to_owned(),
-                    _ => format!("the redis-server on the PATH fails: {error}"),
-                };
-                println!("Redis: {why}, so this runs on the in-memory backend");
-                Self::Absent
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+                Err("there is no redis-server on the PATH".to_owned())
             }
+            Err(error) => Err(format!("the redis-server on the PATH fails: {error}")),
         }
+    }
+
+    /// `testkit` starts servers only on Unix.
+    #[cfg(not(unix))]
+    fn start_private() -> Result<Self, String> {
+        Err("REDIS_URL is not set".to_owned())
     }
 
     /// Where it is, if there is one.
     pub fn url(&self) -> Option<String> {
         match self {
             Self::Given(url) => Some(url.clone()),
+            #[cfg(unix)]
             Self::Private(server) => Some(server.url()),
             Self::Absent => None,
         }
@@ -60,7 +69,7 @@ impl Redis {
     pub fn prefix(&self) -> String {
         match self {
             Self::Given(_) => format!("redlease-example:{}:", std::process::id()),
-            Self::Private(_) | Self::Absent => String::new(),
+            _ => String::new(),
         }
     }
 }

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use redlease::{Lock, Locker};
-use rustix::time::{ClockId, clock_gettime};
 
 const CONNECT_WITHIN: Duration = Duration::from_secs(20);
 
@@ -135,7 +134,17 @@ async fn task(
     Ok((count, holds))
 }
 
+#[cfg(unix)]
 pub fn now() -> u64 {
+    use rustix::time::{ClockId, clock_gettime};
+
     let time = clock_gettime(ClockId::Monotonic);
     time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
+}
+
+/// The wall clock, where the standard library has no other that all processes share.
+#[cfg(not(unix))]
+pub fn now() -> u64 {
+    let time = std::time::UNIX_EPOCH.elapsed();
+    time.map_or(0, |time| time.as_nanos() as u64)
 }
