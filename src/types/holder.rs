@@ -270,7 +270,9 @@ mod tests {
                 command.args(arguments).env(IS_ALONE, "1").output()
             };
             if !in_namespace("true".as_ref(), &[]).is_ok_and(|output| output.status.success()) {
-                return testkit::left_out("copies: only root can make a namespace of processes");
+                // As `testkit::left_out` says it; the published package has no `testkit`.
+                let line = b"left out: copies of a snapshot: only root can make a namespace\n";
+                return std::io::Write::write_all(&mut std::io::stderr(), line).unwrap();
             }
             let this = std::env::current_exe().unwrap();
             let test = "types::holder::tests::p6_copies_of_one_snapshot_draw_different_values";
