@@ -107,7 +107,8 @@ impl Spread {
     }
 }
 
-/// Three significant digits, or all of those before the point, in groups of three.
+/// Three significant digits, or all of those before the point, in groups of three. A figure below 0.1
+/// has two.
 pub fn text(figure: f64) -> String {
     if !figure.is_finite() {
         return "–".to_owned();
@@ -117,7 +118,8 @@ pub fn text(figure: f64) -> String {
         size if size >= 99.95 => 0,
         size if size >= 9.995 => 1,
         size if size >= 0.995 => 2,
-        _ => 3,
+        size if size >= 0.01 => 3,
+        size => 1 + (-size.log10()).ceil() as usize,
     };
     let plain = format!("{figure:.digits$}");
     let (whole, fraction) = plain.split_at(plain.find('.').unwrap_or(plain.len()));
@@ -192,6 +194,7 @@ mod tests {
         for (figure, expected) in [
             (0.0, "0"),
             (0.0824, "0.082"),
+            (0.000_399, "0.00040"),
             (9.94, "9.94"),
             (99.96, "100"),
             (1234.4, "1,234"),

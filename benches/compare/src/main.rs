@@ -16,6 +16,7 @@ mod ours;
 mod peers;
 mod scenario;
 mod scoped;
+mod summary;
 mod table;
 mod worker;
 
@@ -61,8 +62,8 @@ struct Arguments {
     #[arg(long, value_name = "BUILD", conflicts_with = "write")]
     beside: Option<String>,
 
-    /// Writes benchmarks.md and benchmarks.svg into this folder
-    #[arg(long, value_name = "FOLDER")]
+    /// Writes the table, the chart and the page of the guide into the checkout in this folder
+    #[arg(long, value_name = "FOLDER", conflicts_with = "scenarios")]
     write: Option<PathBuf>,
 
     #[command(subcommand)]
@@ -139,13 +140,18 @@ fn main() -> Result<()> {
     }
 }
 
-fn write(folder: &Path, setting: &Setting, rows: &[Row]) -> Result<()> {
-    std::fs::create_dir_all(folder)?;
-    let command = "cargo run --release -p compare -- --write docs";
-    let page = table::page(setting, command, rows);
-    std::fs::write(folder.join("benchmarks.md"), page)?;
-    std::fs::write(folder.join("benchmarks.svg"), chart::draw(setting, rows))?;
-    println!("wrote {}/benchmarks.md and .svg", folder.display());
+fn write(checkout: &Path, setting: &Setting, rows: &[Row]) -> Result<()> {
+    let files = [
+        ("benches/compare/README.md", table::page(setting, rows)),
+        ("benches/compare/benchmarks.svg", chart::draw(setting, rows)),
+        ("docs/benchmarks.md", summary::page(setting, rows)?),
+    ];
+    for (name, text) in files {
+        let file = checkout.join(name);
+        std::fs::create_dir_all(file.parent().context("a file has a folder")?)?;
+        std::fs::write(&file, text)?;
+        println!("wrote {}", file.display());
+    }
     Ok(())
 }
 

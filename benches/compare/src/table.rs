@@ -91,8 +91,8 @@ pub fn head(setting: &Setting) -> String {
     )
 }
 
-/// The page that the program writes.
-pub fn page(setting: &Setting, command: &str, rows: &[Row]) -> String {
+/// The page with all figures, which stands beside this program.
+pub fn page(setting: &Setting, rows: &[Row]) -> String {
     let lines: Vec<String> = rows.iter().map(|row| row.line(setting)).collect();
     format!(
         "# Benchmarks\n\n\
@@ -100,7 +100,7 @@ pub fn page(setting: &Setting, command: &str, rows: &[Row]) -> String {
          ![Bar charts of the figures below](benchmarks.svg)\n\n\
          {}\n{}\n\n\
          {}\n\n\
-         Written by `{command}`.\n",
+         Written by `cargo run --release -p compare -- --write .`, with the summary in `docs/benchmarks.md`.\n",
         setting.versions,
         setting.run,
         head(setting),
