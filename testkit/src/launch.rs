@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use rustix::fs::{FlockOperation, flock};
 use tempfile::TempDir;
 
+use crate::network::Network;
 use crate::process::end;
 use crate::tls::Tls;
 use crate::wait::DEADLINE;
@@ -30,7 +31,7 @@ pub(crate) const SOCKET: &str = "redis.sock";
 const PORTS: (u16, u16) = (10_000, 10_000);
 
 /// The bus of a cluster is so far above the port.
-const BUS: u16 = 10_000;
+pub(crate) const BUS: u16 = 10_000;
 /// How many ports are tried.
 pub(crate) const ATTEMPTS: usize = 10;
 
@@ -41,6 +42,7 @@ pub struct Launch {
     environment: Vec<(OsString, OsString)>,
     configuration: Option<String>,
     tls: Option<Tls>,
+    pub(crate) network: Option<Network>,
 }
 
 impl Launch {
@@ -82,6 +84,14 @@ impl Launch {
         self
     }
 
+    /// Puts the server into a network that can be partitioned: other servers, sentinels and the
+    /// clients that these direct reach it through that. Not together with TLS.
+    #[must_use]
+    pub fn network(mut self, network: &Network) -> Self {
+        self.network = Some(network.clone());
+        self
+    }
+
     /// Whether the server listens with TLS, too.
     pub(crate) fn has_tls(&self) -> bool {
         self.tls.is_some()
@@ -115,9 +125,13 @@ impl Launch {
             .args(["--save", "", "--appendonly", "no"]);
         if let Some(tls) = &self.tls {
             command
-                .args(["--tls-port", &tls_port(port).to_string()])
+                .args(["--tls-port", &second_port(port).to_string()])
                 .args(["--tls-replication", "yes", "--tls-cluster", "yes"])
                 .args(tls.arguments());
+        }
+        if self.network.is_some() {
+            assert!(!self.has_tls(), "a network cannot tell who calls with TLS");
+            command.args(self.announcing(second_port(port)));
         }
         command
             .args(&self.arguments)
@@ -135,14 +149,28 @@ impl Launch {
                 _ => error,
             })
     }
+
+    /// The arguments by which the server tells others that it is at this port.
+    fn announcing(&self, port: u16) -> Vec<String> {
+        let bus = port + BUS;
+        let arguments = if self.arguments.iter().any(|word| word == "--sentinel") {
+            format!("--sentinel announce-port {port}")
+        } else {
+            format!(
+                "--replica-announce-port {port} --cluster-announce-port {port} \
+                 --cluster-announce-bus-port {bus}"
+            )
+        };
+        arguments.split(' ').map(str::to_owned).collect()
+    }
 }
 
-/// The port for TLS of a server with this port.
-pub(crate) fn tls_port(port: u16) -> u16 {
+/// The second port of a server with this port: for TLS, or for its relay in a network.
+pub(crate) fn second_port(port: u16) -> u16 {
     port + 1
 }
 
-/// A port, with the one for TLS and the buses of both, that no other server of ours gets while this
+/// A port, with the second one and the buses of both, that no other server of ours gets while this
 /// one lives: also where it is down for a while.
 #[derive(Debug)]
 pub(crate) struct Port {
@@ -163,9 +191,9 @@ impl Port {
             let is_ours = flock(&reservation, FlockOperation::NonBlockingLockExclusive).is_ok();
             let ports = [
                 number,
-                tls_port(number),
+                second_port(number),
                 number + BUS,
-                tls_port(number) + BUS,
+                second_port(number) + BUS,
             ];
             let free = |&port| TcpListener::bind(("127.0.0.1", port)).is_ok();
             if is_ours && ports.iter().all(free) {

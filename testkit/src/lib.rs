@@ -1,5 +1,6 @@
 //! What the tests, the examples, the torture run and the benchmarks share: redis-servers of their
-//! own, single, with sentinels or as a cluster, and a proxy that stands in for a network with faults.
+//! own, single, with replicas, with sentinels or as a cluster; a proxy with the faults of a link; and
+//! a network that can be partitioned.
 //!
 //! What waits long is async, so that the test's own tasks go on; all else blocks for a moment.
 
@@ -17,8 +18,10 @@ mod cluster;
 mod commit;
 mod haproxy;
 mod launch;
+mod network;
 mod process;
 mod proxy;
+mod replicated;
 mod replication;
 mod sentinels;
 mod server;
@@ -33,8 +36,10 @@ pub use cluster::{Cluster, ClusterOptions, Move};
 pub use commit::{files_of_commit, run};
 pub use haproxy::HaProxy;
 pub use launch::Launch;
+pub use network::Network;
 pub use process::{freeze, thaw};
 pub use proxy::{Judge, Mode, Proxy, ShardingProxy, runtime};
+pub use replicated::Replicated;
 pub use replication::Switch;
 pub use sentinels::{MASTER, SentinelOptions, Sentinels};
 pub use server::Server;

@@ -18,6 +18,17 @@ pub struct Switch {
 }
 
 impl Server {
+    /// Makes it a replica of another server.
+    pub fn replicate(&self, master: &Self) {
+        let port = master.known_port().to_string();
+        self.command(&["REPLICAOF", "127.0.0.1", &port])
+    }
+
+    /// Makes a replica a master. Its former master stays one.
+    pub fn promote(&self) {
+        self.command(&["REPLICAOF", "NO", "ONE"])
+    }
+
     /// Whether it says that it is a master.
     pub(crate) fn is_master(&self) -> bool {
         self.role().first().is_some_and(|role| role == "master")

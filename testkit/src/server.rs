@@ -10,7 +10,8 @@ use std::time::Instant;
 
 use tempfile::TempDir;
 
-use crate::launch::{ATTEMPTS, Launch, Port, SOCKET, comes_up, tls_port};
+use crate::launch::{ATTEMPTS, Launch, Port, SOCKET, comes_up, second_port};
+use crate::network::{Network, Relay};
 use crate::process::{end, freeze, thaw};
 use crate::wait::DEADLINE;
 
@@ -21,21 +22,29 @@ pub struct Server {
     child: Child,
     /// Its loopback port.
     pub port: u16,
+    _relay: Option<Relay>,
     _reserved: Port,
     folder: TempDir,
-    launch: Launch,
+    launch: Box<Launch>,
     /// It is neither frozen nor killed.
     runs: AtomicBool,
 }
 
 impl Server {
-    pub(crate) fn new(child: Child, port: Port, folder: TempDir, launch: Launch) -> Self {
+    fn new(
+        child: Child,
+        port: Port,
+        relay: Option<Relay>,
+        folder: TempDir,
+        launch: Launch,
+    ) -> Self {
         Self {
             child,
             port: port.number,
+            _relay: relay,
             _reserved: port,
             folder,
-            launch,
+            launch: Box::new(launch),
             runs: AtomicBool::new(true),
         }
     }
@@ -69,16 +78,20 @@ impl Server {
 
     /// The port on which it listens with TLS if it was launched so.
     pub fn tls_port(&self) -> u16 {
-        tls_port(self.port)
+        second_port(self.port)
     }
 
     /// The port by which other servers, sentinels and clients of a cluster know it.
-    pub(crate) fn known_port(&self) -> u16 {
-        if self.launch.has_tls() {
-            self.tls_port()
+    pub fn known_port(&self) -> u16 {
+        if self.launch.has_tls() || self.network().is_some() {
+            second_port(self.port)
         } else {
             self.port
         }
+    }
+
+    pub(crate) fn network(&self) -> Option<&Network> {
+        self.launch.network.as_ref()
     }
 
     /// The folder in which it runs and saves.
@@ -259,9 +272,12 @@ impl Launch {
         for _ in 0..ATTEMPTS {
             let port = Port::free()?;
             self.configure(folder.path())?;
+            let relay = self.network.as_ref();
+            let relay = relay.map(|network| Relay::before(port.number, network));
+            let relay = relay.transpose()?;
             let mut child = self.spawn(port.number, folder.path())?;
             if comes_up(&mut child, folder.path())? {
-                return Ok(Server::new(child, port, folder, self));
+                return Ok(Server::new(child, port, relay, folder, self));
             }
             end(&mut child);
         }

@@ -1,0 +1,135 @@
+//! A network that can be partitioned silently: no bytes pass between its two sides, and nobody is
+//! told. Connections stay open, and new ones hang.
+//!
+//! Each server stands behind a relay, and announces the relay's port as its own. All connections come
+//! from the same address, so the relay tells who calls by the first bytes of a connection.
+
+mod relay;
+
+use std::sync::Arc;
+
+use tokio::sync::watch;
+
+use crate::sentinels::MASTER;
+use crate::server::Server;
+
+pub(crate) use relay::Relay;
+
+/// The links between servers, sentinels and clients. A clone is the same network.
+///
+/// A server joins it by [`Launch::network`](crate::Launch::network), and a client by its URLs.
+/// [`Server::url`] and [`Server::command`] pass by the network: a test can always look at a server.
+///
+/// ```no_run
+/// # use testkit::{Launch, Network, SentinelOptions, Sentinels};
+/// # async fn example() {
+/// let network = Network::new();
+/// let launch = Launch::default().network(&network);
+/// let set = Sentinels::with(&SentinelOptions { launch, ..SentinelOptions::default() });
+/// // What `Locker::sentinel` takes. For a cluster, the URLs of its nodes are enough.
+/// let (sentinels, master) = (network.urls(&set.sentinels, "holder"), network.master_url("holder"));
+///
+/// network.partition(&[&set.servers[0]], &["holder"]);
+/// set.switched(0).await;
+/// network.heal();
+/// # }
+/// ```
+#[derive(Clone, Debug, Default)]
+pub struct Network {
+    cut_off: Arc<watch::Sender<Side>>,
+}
+
+/// Those who are cut off from all others. Empty while the network is whole.
+#[derive(Debug, Default)]
+struct Side {
+    /// The ports that the servers announce.
+    servers: Vec<u16>,
+    /// The passwords of the clients.
+    clients: Vec<String>,
+}
+
+impl Network {
+    /// A network that is whole.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// The URL at which the client with this name reaches a server or a sentinel.
+    pub fn url(&self, server: &Server, client: &str) -> String {
+        url(&format!("127.0.0.1:{}", self.port_of(server)), client)
+    }
+
+    /// The same, of several servers.
+    pub fn urls(&self, servers: &[Server], client: &str) -> Vec<String> {
+        servers.iter().map(|one| self.url(one, client)).collect()
+    }
+
+    /// The URL by which the client with this name asks sentinels for their master.
+    pub fn master_url(&self, client: &str) -> String {
+        url(MASTER, client)
+    }
+
+    /// The user and the password by which the client with this name is known: `user:password`.
+    pub fn login(client: &str) -> String {
+        // The default user has no password, and so takes any.
+        format!("default:{}", password(client))
+    }
+
+    /// Cuts these servers and clients off from all others, in place of an earlier partition. They
+    /// still reach each other. Sentinels, and clients without a name, are among the others.
+    ///
+    /// A replica says who it is only after its first answer, so it cannot connect anew to a master
+    /// that is cut off with it. A link that is there goes on.
+    pub fn partition(&self, servers: &[&Server], clients: &[&str]) {
+        self.cut_off.send_replace(Side {
+            servers: servers.iter().map(|one| self.port_of(one)).collect(),
+            clients: clients.iter().map(|client| password(client)).collect(),
+        });
+    }
+
+    /// Ends the partition. What was sent meanwhile arrives now, as TCP would deliver it.
+    pub fn heal(&self) {
+        self.cut_off.send_replace(Side::default());
+    }
+
+    fn port_of(&self, server: &Server) -> u16 {
+        let is_this = |other: &Self| Arc::ptr_eq(&self.cut_off, &other.cut_off);
+        assert!(
+            server.network().is_some_and(is_this),
+            "the server was not launched in this network"
+        );
+        server.known_port()
+    }
+}
+
+impl Side {
+    /// Whether bytes pass between a server and the caller whose connection began with `opening`.
+    fn lets_pass(&self, server: u16, opening: &[u8]) -> bool {
+        self.servers.contains(&server) == self.has_caller(opening)
+    }
+
+    fn has_caller(&self, opening: &[u8]) -> bool {
+        if let Some(port) = sender_on_the_bus(opening) {
+            return self.servers.contains(&port);
+        }
+        let opening = String::from_utf8_lossy(opening);
+        let is_client = |password| opening.contains(&format!("\r\n{password}\r\n"));
+        let is_replica = |port| opening.contains(&format!("listening-port\r\n$5\r\n{port}\r\n"));
+        self.clients.iter().any(is_client) || self.servers.iter().any(is_replica)
+    }
+}
+
+/// The port of the node that sent a message on the bus of a cluster. It follows the signature, the
+/// length and the version.
+fn sender_on_the_bus(message: &[u8]) -> Option<u16> {
+    let port = message.strip_prefix(b"RCmb")?.get(6..8)?;
+    Some(u16::from_be_bytes([port[0], port[1]]))
+}
+
+fn url(host: &str, client: &str) -> String {
+    format!("redis://{}@{host}/", Network::login(client))
+}
+
+fn password(client: &str) -> String {
+    format!("client-{client}")
+}

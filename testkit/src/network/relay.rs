@@ -1,0 +1,117 @@
+//! What stands before a server of a network, and passes bytes on while no partition is in the way.
+
+use std::io;
+use std::sync::Mutex;
+
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+
+use crate::launch::{BUS, second_port};
+use crate::network::Network;
+use crate::proxy::runtime;
+
+/// A caller has said who it is within so many bytes.
+const MAX_OPENING: usize = 512;
+
+/// Listens at the ports that a server announces: for requests, and for the bus of a cluster. Ends
+/// with the value.
+#[derive(Debug)]
+pub(crate) struct Relay {
+    _listeners: JoinSet<()>,
+}
+
+impl Relay {
+    pub(crate) fn before(server: u16, network: &Network) -> io::Result<Self> {
+        let announced = second_port(server);
+        let mut listeners = JoinSet::new();
+        for (front, back) in [(announced, server), (announced + BUS, server + BUS)] {
+            let listener = std::net::TcpListener::bind(("127.0.0.1", front))?;
+            listener.set_nonblocking(true)?;
+            let accepting = accept(listener, back, announced, network.clone());
+            listeners.spawn_on(accepting, runtime());
+        }
+        Ok(Self {
+            _listeners: listeners,
+        })
+    }
+}
+
+async fn accept(listener: std::net::TcpListener, target: u16, server: u16, network: Network) {
+    let listener = TcpListener::from_std(listener).expect("a listener");
+    let mut links = JoinSet::new();
+    loop {
+        let (caller, _) = listener.accept().await.expect("a connection");
+        let link = Link {
+            network: network.clone(),
+            server,
+            opening: Mutex::default(),
+        };
+        links.spawn(link.serve(caller, target));
+        while links.try_join_next().is_some() {}
+    }
+}
+
+/// One connection to a server.
+struct Link {
+    network: Network,
+    /// The port that the server announces.
+    server: u16,
+    /// The first bytes of the caller.
+    opening: Mutex<Vec<u8>>,
+}
+
+impl Link {
+    async fn serve(self, caller: TcpStream, target: u16) -> io::Result<()> {
+        caller.set_nodelay(true)?;
+        let (mut from_caller, to_caller) = caller.into_split();
+        // Across a partition, a caller does not even learn that the server is down.
+        let mut first = vec![0; MAX_OPENING];
+        let length = from_caller.read(&mut first).await?;
+        self.note(&first[..length]);
+        self.until_open().await;
+
+        let mut server = TcpStream::connect(("127.0.0.1", target)).await?;
+        server.set_nodelay(true)?;
+        server.write_all(&first[..length]).await?;
+        let (from_server, to_server) = server.into_split();
+        tokio::select! {
+            end = self.pass(from_caller, to_server, |bytes| self.note(bytes)) => end,
+            end = self.pass(from_server, to_caller, |_| ()) => end,
+        }
+    }
+
+    /// Passes bytes on in one direction, and shows them to `see` first.
+    async fn pass(
+        &self,
+        mut from: OwnedReadHalf,
+        mut to: OwnedWriteHalf,
+        see: impl Fn(&[u8]),
+    ) -> io::Result<()> {
+        let mut buffer = vec![0; 16 * 1024];
+        loop {
+            let length = from.read(&mut buffer).await.unwrap_or(0);
+            see(&buffer[..length]);
+            // The end of a connection does not cross a partition either.
+            self.until_open().await;
+            if length == 0 {
+                return Ok(());
+            }
+            to.write_all(&buffer[..length]).await?;
+        }
+    }
+
+    fn note(&self, bytes: &[u8]) {
+        let mut opening = self.opening.lock().expect("no panic");
+        let room = MAX_OPENING - opening.len();
+        opening.extend(bytes.iter().take(room));
+    }
+
+    async fn until_open(&self) {
+        let mut cut_off = self.network.cut_off.subscribe();
+        let open = cut_off
+            .wait_for(|side| side.lets_pass(self.server, &self.opening.lock().expect("no panic")));
+        open.await.expect("the link has the network");
+    }
+}

@@ -1,0 +1,111 @@
+//! What a network that can be partitioned promises, on real servers.
+
+use std::time::Duration;
+
+use redis::{Commands, Connection};
+use testkit::{
+    Cluster, ClusterOptions, DEADLINE, Launch, Network, Replicated, SentinelOptions, Sentinels,
+    Server, eventually, slot_of,
+};
+
+/// How long a link is watched that is to be silent.
+const SILENCE: Duration = Duration::from_millis(200);
+
+fn connect(network: &Network, server: &Server, client: &str) -> Connection {
+    let client = redis::Client::open(network.url(server, client)).unwrap();
+    let connection = client.get_connection_with_timeout(DEADLINE).unwrap();
+    connection.set_read_timeout(Some(DEADLINE)).unwrap();
+    connection
+}
+
+/// Whether a new connection gets neither an answer nor an end.
+fn hangs(network: &Network, server: &Server, client: &str) -> bool {
+    let client = redis::Client::open(network.url(server, client)).unwrap();
+    let connection = client.get_connection_with_timeout(SILENCE);
+    connection.is_err_and(|error| error.is_timeout())
+}
+
+fn replication(server: &Server, name: &str) -> String {
+    server.info(&["INFO", "replication"], name).unwrap()
+}
+
+#[tokio::test]
+async fn nothing_crosses_a_partition_until_it_heals_and_nobody_is_told() {
+    let network = Network::new();
+    let set = Replicated::with(2, Launch::default().network(&network));
+    let [master, near, far] = &set.servers[..] else {
+        panic!("three servers");
+    };
+    let mut inside = connect(&network, master, "inside");
+    let mut outside = connect(&network, master, "outside");
+    network.partition(&[master, near], &["inside"]);
+
+    let set_late = redis::cmd("SET").arg("late").arg(1).get_packed_command();
+    outside.send_packed_command(&set_late).unwrap();
+    let () = inside.set("key", 1).unwrap();
+    eventually("the replica on its side has it", || near.exists("key")).await;
+    assert!(hangs(&network, master, "outside"));
+    assert!(hangs(&network, far, "inside"));
+    connect(&network, master, "inside");
+    connect(&network, far, "outside");
+    assert!(!far.exists("key") && !master.exists("late"));
+    assert_eq!(replication(master, "connected_slaves"), "2");
+    assert_eq!(replication(far, "master_link_status"), "up");
+
+    network.heal();
+    assert_eq!(outside.recv_response().unwrap(), redis::Value::Okay);
+    set.replicated(0).await;
+    assert!(far.exists("key") && far.exists("late"));
+}
+
+#[tokio::test]
+async fn the_end_of_a_server_does_not_cross_a_partition() {
+    let network = Network::new();
+    let mut set = Replicated::with(1, Launch::default().network(&network));
+    network.partition(&[&set.servers[1]], &[]);
+    set.servers[1].kill();
+    assert!(hangs(&network, &set.servers[1], "outside"));
+    let replicas = || replication(&set.servers[0], "connected_slaves");
+    assert_eq!(replicas(), "1");
+    network.heal();
+    eventually("the master misses its replica", || replicas() == "0").await;
+}
+
+#[tokio::test]
+async fn sentinels_replace_a_master_that_is_cut_off_and_goes_on_serving_its_side() {
+    let network = Network::new();
+    let set = Sentinels::with(&SentinelOptions {
+        launch: Launch::default().network(&network),
+        ..SentinelOptions::default()
+    });
+    let old = &set.servers[0];
+    network.partition(&[old], &["inside"]);
+    let new = &set.servers[set.switched(0).await.master];
+    let () = connect(&network, old, "inside").set("old", 1).unwrap();
+    let () = connect(&network, new, "outside").set("new", 1).unwrap();
+    assert!(hangs(&network, &set.sentinels[0], "inside"));
+
+    network.heal();
+    set.settled().await;
+    assert!(old.exists("new") && !old.exists("old"));
+}
+
+#[tokio::test]
+async fn a_cluster_replaces_a_master_that_is_cut_off_and_hears_nothing_of_it() {
+    let network = Network::new();
+    let cluster = Cluster::with(&ClusterOptions {
+        launch: Launch::default().network(&network),
+        ..ClusterOptions::default()
+    });
+    let (key, old) = (cluster.key_at(0), &cluster.nodes[0]);
+    network.partition(&[old], &["inside"]);
+    let new = cluster.switched(slot_of(&key), 0).await.master;
+    let mut outside = connect(&network, &cluster.nodes[new], "outside");
+    let () = outside.set(&key, 1).unwrap();
+    assert!(hangs(&network, &cluster.nodes[new], "inside"));
+    assert_eq!(replication(old, "role"), "master");
+
+    network.heal();
+    cluster.settled().await;
+    assert_eq!(cluster.replicas_of(new), [0]);
+}
