@@ -75,6 +75,7 @@ impl LockGuard {
     async fn release_keeping(self, time: Duration) -> Result<Released, Error> {
         self.keep_for(time);
         self.handle.check_process(Some(self.lock.name()))?;
+        self.fire_end();
         match self.lock.release().await {
             Ok(()) => Ok(Released::Freed),
             Err(Error::Lost(_)) => Ok(Released::AlreadyLost),

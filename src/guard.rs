@@ -3,7 +3,7 @@
 use std::fmt;
 use std::mem;
 use std::panic::{RefUnwindSafe, UnwindSafe};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -12,6 +12,7 @@ use redis::{Cmd, FromRedisValue, Pipeline, RedisFuture, Value};
 use tokio_util::sync::CancellationToken;
 
 use crate::error::{Cause, Error, Lost, LostReason};
+use crate::lease::Lease;
 use crate::lease::text::LeaseText;
 use crate::types::options::wait_of;
 use crate::watchdog::{GuardLifetime, Held, WatchdogHandle};
@@ -20,7 +21,8 @@ use crate::watchdog::{GuardLifetime, Held, WatchdogHandle};
 ///
 /// While the guard lives, a watchdog on a background thread renews its lease. If the lease is lost
 /// all the same, the guard tells you the moment it is lost: [`is_lost`](Self::is_lost) by the clock
-/// alone, [`lost`](Self::lost) through a token.
+/// alone, [`lost`](Self::lost) through a token. Tasks that work under the lock need
+/// [`ended`](Self::ended), which a release fires as well.
 ///
 /// # Examples
 ///
@@ -55,6 +57,8 @@ use crate::watchdog::{GuardLifetime, Held, WatchdogHandle};
 #[must_use = "dropping the guard releases the lock: bind it to `_guard`, not to `_`"]
 #[clippy::has_significant_drop]
 pub struct LockGuard {
+    // Dropped before the lock. Empty until `ended` is called.
+    end: OnceLock<FireEndOnDrop>,
     pub(crate) lock: Held,
     // Dropped after the lock, because it reports the release.
     _lifetime: GuardLifetime,
@@ -62,9 +66,19 @@ pub struct LockGuard {
     pub(crate) handle: Arc<WatchdogHandle>,
 }
 
+/// Fires the tokens of [`LockGuard::ended`] when it is dropped.
+struct FireEndOnDrop(Arc<Lease>);
+
+impl Drop for FireEndOnDrop {
+    fn drop(&mut self) {
+        self.0.fire_end();
+    }
+}
+
 impl LockGuard {
     pub(crate) fn new(lock: Held, handle: &Arc<WatchdogHandle>) -> Self {
         Self {
+            end: OnceLock::new(),
             _lifetime: GuardLifetime::begin(&lock, &handle.clock),
             lock,
             handle: Arc::clone(handle),
@@ -168,6 +182,9 @@ impl LockGuard {
 
     /// Returns a token that fires when the lease is lost, and never because of a release.
     ///
+    /// **Give [`ended`](Self::ended) to the tasks that you spawn**, not this token: after a release, a
+    /// task that waits for `lost` would work on beside the next holder.
+    ///
     /// It fires at the deadline even if every thread of the caller's runtime is blocked, and at
     /// once when Redis reports that the key is no longer ours. A task that waits for it is notified
     /// of the loss even if the guard is dropped as soon as it is lost.
@@ -191,21 +208,47 @@ impl LockGuard {
     /// }
     /// # Ok(()) }
     /// ```
+    #[must_use]
+    pub fn lost(&self) -> CancellationToken {
+        self.lock.lease().token()
+    }
+
+    /// Returns a token that fires when the guard no longer protects anything: when the lease is lost, or
+    /// the guard is unlocked, dropped or [given away](Self::into_lease).
     ///
-    /// For a future that borrows nothing:
+    /// If the holder gives the lock up, or closes the locker, the token fires before anybody else can get
+    /// the lock, in this process or another. After a loss, it fires with [`lost`](Self::lost). A
+    /// [downgrade](Self::downgrade) does not fire it.
+    ///
+    /// The release does not wait for the tasks that have the token. If a task must have stopped before the
+    /// next holder begins, cancel its token and await the task before you unlock. Each call returns a
+    /// separate token: cancelling it affects neither the lock nor any other token.
+    ///
+    /// # Examples
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
     /// # let locker = redlease::Locker::in_memory();
-    /// # let guard = locker.mutex("invoice:42").lock().await?;
-    /// # let watcher =
-    /// tokio::spawn(guard.lost().cancelled_owned());
-    /// # watcher.abort();
+    /// # async fn report_progress() { std::future::pending().await }
+    /// let guard = locker.mutex("export").lock().await?;
+    /// let ended = guard.ended();
+    /// let task = tokio::spawn(async move { ended.run_until_cancelled(report_progress()).await });
+    /// guard.unlock().await?;
+    /// task.await.expect("the task ends with the guard");
     /// # Ok(()) }
     /// ```
     #[must_use]
-    pub fn lost(&self) -> CancellationToken {
-        self.lock.lease().token()
+    pub fn ended(&self) -> CancellationToken {
+        let lease = self.lock.lease();
+        self.end.get_or_init(|| FireEndOnDrop(Arc::clone(lease)));
+        lease.end_token()
+    }
+
+    /// Fires the tokens of [`ended`](Self::ended). Call this before moving `lock` out of the guard.
+    pub(crate) fn fire_end(&self) {
+        if let Some(end) = self.end.get() {
+            end.0.fire_end();
+        }
     }
 
     /// Returns why the lease was lost, or `None` while it is held.
@@ -419,6 +462,7 @@ impl LockGuard {
         // The caller does not have to wait for the release of a lost lease: dropping the guard leaves
         // that to the watchdog.
         self.ensure_held()?;
+        self.fire_end();
         self.lock.release().await
     }
 
@@ -443,8 +487,8 @@ impl LockGuard {
     ///
     /// # What becomes of this guard
     ///
-    /// It no longer affects the lock. Its [`lost`](Self::lost) tokens never fire, and its fencing token
-    /// is smaller than that of the guard that adopts the lock.
+    /// It no longer affects the lock. Its [`ended`](Self::ended) tokens fire, its [`lost`](Self::lost)
+    /// tokens never do, and its fencing token is smaller than that of the guard that adopts the lock.
     /// [`hold_at_least`](crate::Lock::hold_at_least) no longer applies, but the new guard can be released
     /// with [`unlock_after`](Self::unlock_after). [Closing](crate::Locker::close) this locker, or ending
     /// the process, does not release the lock.
@@ -481,6 +525,7 @@ impl LockGuard {
     /// # Ok(()) }
     /// ```
     pub async fn into_lease(self) -> Result<String, Error> {
+        self.fire_end();
         let claim = self.lock.give_away().await?;
         let lease = LeaseText {
             key: claim.key.name().to_string(),

@@ -100,6 +100,21 @@ impl LockGuard {
         self.0.lost()
     }
 
+    /// Returns a separate token that fires when the guard is lost, unlocked, dropped or given away: the
+    /// one for threads that work under the lock. See [`LockGuard::ended`](crate::LockGuard::ended).
+    ///
+    /// ```
+    /// let guard = redlease::blocking::Locker::in_memory().mutex("nightly").lock()?;
+    /// let ended = guard.ended();
+    /// drop(guard);
+    /// assert!(ended.is_cancelled());
+    /// # Ok::<(), redlease::Error>(())
+    /// ```
+    #[must_use]
+    pub fn ended(&self) -> CancellationToken {
+        self.0.ended()
+    }
+
     /// Returns why the lease was lost, or `None` while it is held.
     ///
     /// ```

@@ -10,12 +10,14 @@
 //!   earlier deadline.
 //! * **L3** [`Lease::lose`] sets the bit and writes the reason while it holds the lock of `ending`. If a
 //!   thread has set the bit by L2, the reason is that the time was over.
-//! * **L4** Only [`Lease::lose`] fires the token, so a release never does.
+//! * **L4** Only [`Lease::lose`] fires the token of a loss, so a release never does. The token of the end
+//!   fires after it, or by [`Lease::fire_end`]. Neither fires while the lock of `ending` is held.
 //! * **L5** In a fork of its process, a lease is lost and its token has fired. No lock is taken to find
 //!   that out, because another thread may have held it when the process was forked.
 
 #[cfg(all(test, redlease_loom))]
 mod models;
+mod signal;
 pub(crate) mod text;
 
 use std::sync::Arc;
@@ -25,10 +27,10 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 use crate::error::{Cause, Lost, LostReason};
+use crate::lease::signal::{Signal, fired_token};
 use crate::types::key::Key;
 use crate::util::clock::{Clock, Moment};
 use crate::util::fork::Process;
-use crate::util::panic::catch_panic;
 use crate::util::sync::{AtomicU64, Mutex};
 
 /// The bit of `Lease::deadline` that says that the lease is over (L1).
@@ -51,12 +53,13 @@ pub(crate) struct Lease {
     ending: Mutex<Ending>,
 }
 
-/// What a holder is told when its lease is lost.
+/// What a holder is told when its lease ends. Each signal is made when its first token is asked for.
 #[derive(Debug, Default)]
 struct Ending {
     reason: Option<LostReason>,
     last_error: Option<Cause>,
-    token: Option<CancellationToken>,
+    on_loss: Option<Arc<Signal>>,
+    on_end: Option<Arc<Signal>>,
 }
 
 impl Lease {
@@ -123,7 +126,7 @@ impl Lease {
         !self.is_lost()
     }
 
-    /// Ends the lease and fires the token. A later call changes nothing (P5).
+    /// Ends the lease and fires the tokens. A later call changes nothing (P5).
     pub(crate) fn lose(&self, reason: LostReason) {
         let mut ending = self.ending.lock();
         let before = self.deadline.fetch_or(LOST, Ordering::AcqRel);
@@ -131,10 +134,10 @@ impl Lease {
             ending.reason = Some(reason);
         }
         ending.reason.get_or_insert_with(|| self.reason_by_time());
-        let token = ending.token.clone();
+        let signals = [ending.on_loss.clone(), ending.on_end.clone()];
         drop(ending);
-        if let Some(token) = token {
-            token.cancel();
+        for signal in signals.into_iter().flatten() {
+            signal.fire();
         }
     }
 
@@ -147,7 +150,7 @@ impl Lease {
     pub(crate) fn finish_loss(&self) -> Option<LostReason> {
         let reason = self.lost_reason()?;
         if reason != LostReason::Forked {
-            catch_panic(|| self.expire());
+            self.expire();
         }
         Some(reason)
     }
@@ -218,21 +221,40 @@ impl Lease {
 
     /// A token that fires when the lease is lost. Cancelling it has no effect on the lease.
     pub(crate) fn token(&self) -> CancellationToken {
+        self.token_of(|ending| &mut ending.on_loss)
+    }
+
+    /// Like [`token`](Self::token), but [`fire_end`](Self::fire_end) fires it as well.
+    pub(crate) fn end_token(&self) -> CancellationToken {
+        self.token_of(|ending| &mut ending.on_end)
+    }
+
+    /// Fires the end tokens that were asked for, because the holder is about to give the lock up. When
+    /// this returns they have fired, even if another thread was first to fire them.
+    pub(crate) fn fire_end(&self) {
         if self.process.is_forked() {
-            let fired = CancellationToken::new();
-            fired.cancel();
-            return fired;
+            return;
+        }
+        let signal = self.ending.lock().on_end.clone();
+        if let Some(signal) = signal {
+            signal.fire();
+        }
+    }
+
+    fn token_of(&self, signal: fn(&mut Ending) -> &mut Option<Arc<Signal>>) -> CancellationToken {
+        if self.process.is_forked() {
+            return fired_token();
         }
         let mut ending = self.ending.lock();
-        let root = ending.token.get_or_insert_default().clone();
         // A reason is there if `lose` was called. If only `is_lost` has found the lease over, `expire`
         // is yet to come, and will fire this token (L4).
         let is_lost = ending.reason.is_some();
+        let signal = Arc::clone(signal(&mut ending).get_or_insert_default());
         drop(ending);
         if is_lost {
-            root.cancel();
+            signal.fire();
         }
-        root.child_token()
+        signal.token()
     }
 
     /// L3: why a lease is over whose deadline has passed. The deadline of a lost lease stays.

@@ -157,6 +157,30 @@ fn p4_a_token_asked_for_while_the_lease_is_lost_fires() {
     });
 }
 
+/// L4: so does the token of the end.
+#[test]
+fn an_end_token_asked_for_while_the_lease_is_lost_fires() {
+    loom::model(|| {
+        let (_clock, lease) = lease();
+        let loss = in_thread(&lease, |lease| lease.lose(LostReason::Removed));
+        let token = lease.end_token();
+        loss.join().unwrap();
+        assert!(token.is_cancelled());
+    });
+}
+
+#[test]
+fn the_end_token_has_fired_before_a_release_that_meets_a_loss() {
+    loom::model(|| {
+        let (_clock, lease) = overdue();
+        let token = lease.end_token();
+        let watchdog = in_thread(&lease, Lease::expire);
+        lease.fire_end();
+        assert!(token.is_cancelled());
+        watchdog.join().unwrap();
+    });
+}
+
 #[test]
 fn p4_the_token_fires_although_a_reader_was_first_to_see_the_deadline_pass() {
     loom::model(|| {

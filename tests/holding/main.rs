@@ -36,3 +36,4 @@ mod slow_link;
 mod storms;
 mod unlock_after;
 mod untrusted_data;
+mod wakers;

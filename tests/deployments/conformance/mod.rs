@@ -3,6 +3,7 @@
 #![allow(unreachable_pub, reason = "the modules of a test")]
 
 mod adoption;
+mod ended;
 mod one_holder;
 mod shared;
 pub mod stores;
@@ -50,6 +51,10 @@ macro_rules! one_holder {
                 one_holder::a_cancelled_wait_leaves_nothing
                 one_holder::close_closes
                 one_holder::bad_options_are_refused
+                ended::each_release_fires_ended_before_the_lock_is_free
+                ended::ended_fires_before_a_waiter_of_the_process_has_the_lock
+                ended::each_loss_fires_ended
+                ended::a_blocking_guard_ends_in_the_same_ways
             }
         }
     };
@@ -109,6 +114,7 @@ suite! {
         adoption::one_of_several_holders_goes_elsewhere
         adoption::a_downgraded_writer_goes_on_as_a_reader
         adoption::a_lock_that_is_released_later_is_taken_until_then
+        ended::into_lease_fires_ended_before_the_lock_can_be_adopted
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 
 use certificates::Authority;
 use parking_lot::Mutex;
-use redlease::{Error, InMemory, Lock, Locker};
+use redlease::{Error, InMemory, Lock, Locker, blocking};
 use testkit::{Cluster, ClusterOptions, MASTER, Sentinels, Server, Servers};
 #[cfg(any(feature = "tls", feature = "tls-aws-lc-rs"))]
 use testkit::{DEADLINE, Launch, SentinelOptions, Tls};
@@ -39,6 +39,20 @@ impl Backend {
             Primitive::Writer => locker.writer(key),
             Primitive::Permit => locker.permit(key, 1),
             Primitive::All => locker.all([format!("{key}:other"), key.to_owned()]),
+        }
+    }
+
+    /// The same handle in the blocking API, for use in [`without_async`](Self::without_async).
+    pub fn blocking_lock(&self, locker: &Locker, key: &str) -> blocking::Lock {
+        self.lock(locker, key).into()
+    }
+
+    /// Runs a case of the blocking API, on a thread without a runtime.
+    pub async fn without_async(self, case: impl FnOnce(&Self) + Send + 'static) {
+        let thread = std::thread::spawn(move || case(&self));
+        let joined = tokio::task::spawn_blocking(|| thread.join()).await;
+        if let Err(panic) = joined.expect("joining does not panic") {
+            std::panic::resume_unwind(panic);
         }
     }
 
