@@ -117,7 +117,7 @@ impl<'a> Contender<'a> {
         let watchdog = local.watchdog;
         let options = &local.waiter.options;
         let key = &local.waiter.key_state.key;
-        let claim = watchdog.fresh_claim(key, options.kind, options.ttl);
+        let claim = watchdog.fresh_claim(key, options);
         local.waiter.set_claim(&claim);
         Self {
             watchdog,
@@ -194,8 +194,8 @@ impl<'a> Contender<'a> {
     /// Undoes the requests of the claim, and continues with a new claim.
     fn replace_claim(&mut self) {
         self.clean_up();
-        let Claim { key, kind, ttl, .. } = &*self.claim;
-        self.claim = self.watchdog.fresh_claim(key, *kind, *ttl);
+        let options = &self.waiter().options;
+        self.claim = self.watchdog.fresh_claim(&self.claim.key, options);
         self.waiter().set_claim(&self.claim);
         self.may_have_key = false;
         if self.is_queued {

@@ -97,7 +97,7 @@ fn single_key_options(options: &CheckedOptions) -> CheckedOptions {
         handover_for: Duration::ZERO,
         max_hold: None,
         hold_at_least: None,
-        ..*options
+        ..options.clone()
     }
 }
 
@@ -216,7 +216,7 @@ impl<'a> GroupAcquisition<'a> {
     async fn acquire_part(&self, keys: &'a [Arc<Key>]) -> Result<HeldKeys, Setback> {
         let key_options = CheckedOptions {
             outage_limit: self.options.outage_limit.min(PARALLEL_TIMEOUT),
-            ..*self.key_options
+            ..self.key_options.clone()
         };
         let mut part = GroupAcquisition {
             keys,

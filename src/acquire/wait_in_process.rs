@@ -164,7 +164,7 @@ async fn ensure_store_replies(
     options: &CheckedOptions,
     wait: Wait,
 ) -> Result<(), Error> {
-    let claim = watchdog.fresh_claim(key, options.kind, options.ttl);
+    let claim = watchdog.fresh_claim(key, options);
     let timeout = request_timeout(watchdog, options, wait);
     let check = watchdog.backend.check(&claim, timeout).await;
     if watchdog.table.is_closed() {

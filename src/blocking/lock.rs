@@ -204,6 +204,11 @@ impl Lock {
         Self(self.0.hold_at_least(time))
     }
 
+    /// Sets the owner label of this lock's holders; see [`Lock::owner`](crate::Lock::owner).
+    pub fn owner(self, label: impl Into<String>) -> Self {
+        Self(self.0.owner(label))
+    }
+
     /// Acquires the lock, in a span with the name of the method. The span is entered on the caller's
     /// thread, not on the watchdog's.
     fn acquire_in_span(&self, wait: Wait) -> Result<Option<LockGuard>, Error> {

@@ -31,7 +31,7 @@ macro_rules! open {
                 target: TARGET,
                 $name,
                 lock = %$lock.key.name(),
-                owner = %$lock.handle.settings.owner.label(),
+                owner = %$lock.label(),
                 fence = Empty,
                 waited = Empty,
             )
@@ -212,7 +212,12 @@ impl Lock {
 
     /// Returns the key and the owner label, which each event names.
     fn names(&self) -> (Arc<str>, Arc<str>) {
-        let owner = self.handle.settings.owner.label();
-        (Arc::clone(self.key.name()), Arc::clone(owner))
+        (Arc::clone(self.key.name()), Arc::clone(self.label()))
+    }
+
+    /// Returns the owner label of this lock's holders.
+    fn label(&self) -> &Arc<str> {
+        let owner = self.owner.as_deref();
+        owner.unwrap_or(&self.handle.settings.owner).label()
     }
 }

@@ -18,7 +18,7 @@ use crate::acquire::{acquire, acquire_all};
 use crate::error::Error;
 use crate::guard::LockGuard;
 use crate::telemetry::events::{emit, event};
-use crate::types::holder::{Holder, Holders};
+use crate::types::holder::{Holder, Holders, Owner};
 use crate::types::key::Key;
 use crate::types::kind::Kind;
 use crate::types::options::{CheckedOptions, Options, wait_of};
@@ -49,6 +49,7 @@ const MAX_NAME_WARNINGS: usize = 10;
 /// | [`handover_for`](Self::handover_for) | 10 ms | how long a process passes the lock on to its own waiters before it asks Redis who else waits |
 /// | [`outage_limit`](Self::outage_limit) | 10 s | how long an unreachable Redis is retried |
 /// | [`hold_at_least`](Self::hold_at_least) | none | how long the lock stays taken, even if it is released earlier |
+/// | [`owner`](Self::owner) | that of the locker | the label by which others see who holds the lock |
 ///
 /// # Waiting
 ///
@@ -91,6 +92,8 @@ pub struct Lock {
     keys: Option<Arc<[Arc<Key>]>>,
     pub(crate) kind: Kind,
     options: Options,
+    /// `None` if the label is that of the locker.
+    owner: Option<Arc<Owner>>,
 }
 
 impl Lock {
@@ -433,8 +436,8 @@ impl Lock {
     /// whether another process waits.
     ///
     /// If none does, the process keeps the lock for another such period; otherwise the lock goes to
-    /// that process. A lease is passed on only to a waiter with the same TTL and the same
-    /// `renew_every`; each holder has its own lost token, `max_hold` and fencing token. Zero
+    /// that process. A lease is passed on only to a waiter with the same TTL, `renew_every` and
+    /// [`owner`](Self::owner); each holder has its own lost token, `max_hold` and fencing token. Zero
     /// switches this off; so does [`auto_renew(false)`](Self::auto_renew). Defaults to 10
     /// milliseconds. Over a quorum, a period ends after a hundred holders at the latest, and the
     /// lock is then released.
@@ -517,6 +520,31 @@ impl Lock {
         self
     }
 
+    /// Sets the owner label of this lock's holders, in place of [the locker's](crate::Builder::owner): a
+    /// leader's address, or the id of a job.
+    ///
+    /// 1 to 256 bytes without control characters. Others read it in [`Holder::owner`]; it has no effect on
+    /// who may hold or release the lock. Waiters of one process keep their order whatever their labels, but
+    /// the lock goes through Redis when the label changes: see [`handover_for`](Self::handover_for). A lease
+    /// that is [adopted](crate::Locker::adopt) gets the label of the adopting locker.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
+    /// # let locker = redlease::Locker::in_memory();
+    /// let _guard = locker.mutex("export").owner("job 7").lock().await?;
+    /// let holder = locker.mutex("export").holder().await?.expect("it is held");
+    /// assert_eq!(holder.owner.as_deref(), Some("job 7"));
+    /// # Ok(()) }
+    /// ```
+    pub fn owner(mut self, label: impl Into<String>) -> Self {
+        let owner = Owner::new(label.into());
+        let is_own_label = owner.label() != self.handle.settings.owner.label();
+        self.owner = is_own_label.then(|| Arc::new(owner));
+        self
+    }
+
     pub(crate) fn new(handle: &Arc<WatchdogHandle>, key: String, kind: Kind) -> Self {
         Self {
             key: Arc::new(Key::new(&handle.settings.prefix, key)),
@@ -524,6 +552,7 @@ impl Lock {
             kind,
             handle: Arc::clone(handle),
             options: handle.settings.options,
+            owner: None,
         }
     }
 
@@ -589,7 +618,11 @@ impl Lock {
     /// Checks that the lock can be used, and returns its options.
     fn checked_options(&self) -> Result<CheckedOptions, Error> {
         self.check_keys()?;
-        let options = self.options.check(Some(self.key.name()), self.kind)?;
+        let mut options = self.options.check(Some(self.key.name()), self.kind)?;
+        if let Some(owner) = &self.owner {
+            owner.check_for(Some(self.key.name()))?;
+            options.owner = Some(Arc::clone(owner));
+        }
         if let Some(why) = self.handle.backend.refuses(self.kind) {
             return Err(Error::invalid(Some(self.key.name()), why));
         }
@@ -646,6 +679,9 @@ impl fmt::Debug for Lock {
         }
         if let Some(time) = options.hold_at_least {
             lock.field("hold_at_least", &time);
+        }
+        if let Some(owner) = &self.owner {
+            lock.field("owner", owner.label());
         }
         lock.field("handover_for", &options.handover_for)
             .field("outage_limit", &options.outage_limit)

@@ -36,7 +36,7 @@ impl Waiter {
     ) -> Arc<Self> {
         Arc::new(Self {
             key_state: Arc::clone(key_state),
-            options: *options,
+            options: options.clone(),
             arrived: Instant::now(),
             state: Mutex::new(WaiterState {
                 stage,

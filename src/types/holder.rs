@@ -159,15 +159,21 @@ impl Owner {
         Self(OnceLock::new())
     }
 
+    /// Checks the label of a locker.
     pub(crate) fn check(&self) -> Result<(), Error> {
+        self.check_for(None)
+    }
+
+    /// Checks the label, and names the lock on `key` in the error.
+    pub(crate) fn check_for(&self, key: Option<&Arc<str>>) -> Result<(), Error> {
         let label = self.label();
         if label.is_empty() || label.len() > MAX_LABEL {
             let problem = format!("the owner label must have 1 to {MAX_LABEL} bytes");
-            return Err(Error::invalid(None, problem));
+            return Err(Error::invalid(key, problem));
         }
         if label.chars().any(char::is_control) {
             let problem = "the owner label must not hold control characters";
-            return Err(Error::invalid(None, problem));
+            return Err(Error::invalid(key, problem));
         }
         Ok(())
     }

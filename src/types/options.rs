@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::error::Error;
+use crate::types::holder::Owner;
 use crate::types::kind::Kind;
 
 pub(crate) const MIN_TTL: Duration = Duration::from_millis(10);
@@ -61,9 +62,11 @@ impl Default for Options {
 }
 
 /// Options that have been checked.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub(crate) struct CheckedOptions {
     pub(crate) kind: Kind,
+    /// `None`: the owner of the locker.
+    pub(crate) owner: Option<Arc<Owner>>,
     /// In whole milliseconds.
     pub(crate) ttl: Duration,
     /// `None`: the watchdog does not renew.
@@ -118,6 +121,7 @@ impl Options {
         }
         Ok(CheckedOptions {
             kind,
+            owner: None,
             ttl,
             renew_every: self.auto_renew.then_some(renew_every),
             max_hold: self.max_hold,
@@ -134,8 +138,14 @@ impl CheckedOptions {
         self.kind == other.kind
             && self.ttl == other.ttl
             && self.renew_every == other.renew_every
+            // The label is part of the value in Redis, which a hand-over keeps.
+            && self.label() == other.label()
             && self.hands_over()
             && other.hands_over()
+    }
+
+    fn label(&self) -> Option<&Arc<str>> {
+        self.owner.as_deref().map(Owner::label)
     }
 
     /// Whether a lease with these options is ever handed over within the process. A lease without

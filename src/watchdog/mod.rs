@@ -65,8 +65,7 @@ use crate::table::LockTable;
 use crate::telemetry::metrics;
 use crate::types::holder::Owner;
 use crate::types::key::Key;
-use crate::types::kind::Kind;
-use crate::types::options::Options;
+use crate::types::options::{CheckedOptions, Options};
 use crate::util::clock::Clock;
 use crate::util::fork::Process;
 use crate::util::wait_group::WaitGroup;
@@ -153,9 +152,15 @@ impl Watchdog {
     }
 
     /// Creates a claim, with a value that no other claim has (P6).
-    pub(crate) fn fresh_claim(&self, key: &Arc<Key>, kind: Kind, ttl: Duration) -> Arc<Claim> {
-        let value = self.settings.owner.fresh_value(kind);
-        Arc::new(Claim::new(Arc::clone(key), value, kind, ttl))
+    pub(crate) fn fresh_claim(&self, key: &Arc<Key>, options: &CheckedOptions) -> Arc<Claim> {
+        let owner = options.owner.as_deref().unwrap_or(&self.settings.owner);
+        let value = owner.fresh_value(options.kind);
+        Arc::new(Claim::new(
+            Arc::clone(key),
+            value,
+            options.kind,
+            options.ttl,
+        ))
     }
 
     /// Runs a future on the watchdog's thread.

@@ -71,7 +71,7 @@ impl Fixture {
             watchdog: process(&self.store, self.clock.clone()),
             clock: self.clock.clone(),
             key: Arc::clone(&self.key),
-            options: self.options,
+            options: self.options.clone(),
         }
     }
 

@@ -12,6 +12,7 @@ use crate::backend::{Adoption, BackendFuture, Claim, Fences, Freed, KeepReply};
 use crate::error::{Error, Fault, Lost};
 use crate::lease::Lease;
 use crate::table::{HeldLease, ReleaseStep, RemovedLease};
+use crate::types::holder::Owner;
 use crate::types::kind::Kind;
 use crate::watchdog::Watchdog;
 use crate::watchdog::loss::ReleaseAttempt;
@@ -257,7 +258,8 @@ impl HeldLock {
         // Checked again, because the lease may have been lost just before it was removed.
         self.lease().ensure_held()?;
         let old = self.claim();
-        let new = self.watchdog.fresh_claim(&old.key, kind, old.ttl);
+        let value = Owner::new(old.owner().to_owned()).fresh_value(kind);
+        let new = Arc::new(Claim::new(Arc::clone(&old.key), value, kind, old.ttl));
         // Before the request, so that it also applies if the new claim is released.
         new.take_over_from(old);
         self.transfer_to(&new, outage_limit).await?;

@@ -51,7 +51,7 @@ async fn a_renewal_overtakes_the_clean_ups_of_cancelled_calls() {
     sleep(EVERY - SOON).await;
     for number in 0..PILE {
         let key = key_of(&format!("cancelled:{number}"));
-        let claim = f.watchdog.fresh_claim(&key, Kind::Mutex, TTL);
+        let claim = f.watchdog.fresh_claim(&key, &checked(Options::default()));
         f.watchdog.undo_acquire(&claim);
     }
     let releases = releases_before(&f, || f.store.renewals() > 0).await;

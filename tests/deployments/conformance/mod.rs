@@ -5,6 +5,7 @@
 mod adoption;
 mod ended;
 mod one_holder;
+mod owner;
 mod shared;
 pub mod stores;
 
@@ -55,6 +56,9 @@ macro_rules! one_holder {
                 ended::ended_fires_before_a_waiter_of_the_process_has_the_lock
                 ended::each_loss_fires_ended
                 ended::a_blocking_guard_ends_in_the_same_ways
+                owner::a_lock_is_held_under_its_own_label
+                owner::waiters_of_a_process_keep_their_labels_and_their_order
+                owner::a_blocking_lock_is_held_under_its_own_label
             }
         }
     };
@@ -103,6 +107,7 @@ suite! {
         shared::holders_tell_who_has_how_many
         shared::a_share_that_is_not_renewed_comes_back
         shared::a_release_before_its_time_keeps_the_lock
+        owner::readers_have_a_label_each
     }
 }
 
@@ -115,6 +120,7 @@ suite! {
         adoption::a_downgraded_writer_goes_on_as_a_reader
         adoption::a_lock_that_is_released_later_is_taken_until_then
         ended::into_lease_fires_ended_before_the_lock_can_be_adopted
+        owner::a_lease_keeps_its_label_until_it_is_adopted
     }
 }
 
