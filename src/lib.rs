@@ -69,8 +69,8 @@ pub mod guide {
     }
 
     chapters! {
-        choosing comparison data deployments failures fencing interoperability losing migrating
-        observing primitives promises shutting_down testing ttl waiting with_lock
+        choosing data deployments failures fencing observing other_libraries primitives promises
+        shutting_down testing with_lock
     }
 }
 

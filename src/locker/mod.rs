@@ -71,7 +71,7 @@ impl Locker {
     ///
     /// `tracing` shows a warning about a server that may evict locks, and about a replica that accepts
     /// writes, if the user may run `INFO` and the server supports RESP3. The call also finds out whether the
-    /// address is a [proxy with several servers](crate::guide::deployments#between-the-client-and-the-server).
+    /// address is a [proxy with several servers](crate::guide::deployments#proxies).
     ///
     /// # Cancel safety
     ///

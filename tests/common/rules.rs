@@ -10,15 +10,44 @@ use testkit::Server;
 /// The lock that the rules of the docs are for.
 pub const KEY: &str = "invoice:42";
 
-/// The words of the rule under a heading of the docs.
-pub fn rule(heading: &str) -> Vec<String> {
-    let chapter = include_str!("../../docs/deployments.md");
-    let begin = format!("\n#### {heading}\n");
-    let (_, section) = chapter.split_once(&begin).expect("the heading");
-    let section = section.split("\n#").next().expect("a section");
+const PAGE: &str = include_str!("../../docs/data.md");
+
+/// The words of the rule for "One server", for "A sentinel", or for a row of the table of additions.
+pub fn rule(purpose: &str) -> Vec<String> {
+    match purpose {
+        "One server" => block_under("## Rights"),
+        "A sentinel" => block_under("### On a sentinel"),
+        _ => {
+            let not_needed = cell(purpose, 2);
+            let mut words = rule("One server");
+            words.retain(|word| !not_needed.contains(word));
+            words.extend(additions(purpose));
+            words
+        }
+    }
+}
+
+/// The words that a row of the table adds to the rule for one server.
+pub fn additions(purpose: &str) -> Vec<String> {
+    cell(purpose, 1)
+}
+
+/// The words of the first block of text under a heading.
+fn block_under(heading: &str) -> Vec<String> {
+    let (_, section) = PAGE.split_once(&format!("\n{heading}\n")).expect(heading);
     let (_, block) = section.split_once("```text\n").expect("a rule");
     let (words, _) = block.split_once("```").expect("the end of the rule");
     words.split_whitespace().map(str::to_owned).collect()
+}
+
+/// The words between the first backquotes in one cell of the table of additions.
+fn cell(purpose: &str, column: usize) -> Vec<String> {
+    let start = format!("| {} |", purpose.to_lowercase());
+    let row = PAGE.lines().find(|line| line.starts_with(&start));
+    let cell = row.expect(purpose).split(" |").nth(column).expect("a cell");
+    let code = cell.split('`').nth(1).unwrap_or_default();
+    let words = code.split_whitespace();
+    words.map(|word| word.replace("\\|", "|")).collect()
 }
 
 /// Whether a word of a rule allows something. Others take away what a user may have from before.

@@ -275,7 +275,7 @@ async fn a_cluster_tells_its_keys_to_a_user_who_may_ask() {
     let cluster = three_masters();
     let server = &cluster.nodes[cluster.master_of(KEY)];
     let mut words = rule_with("A server of a cluster");
-    words.extend(rule("Commits"));
+    words.extend(additions("Commits"));
     for node in &cluster.nodes {
         grant(node, &words, "");
     }

@@ -12,7 +12,7 @@ const KEY: &str = "report";
 const MILLISECOND: Duration = Duration::from_millis(1);
 const MIN_TTL: Duration = Duration::from_millis(100);
 const MAX_TTL: Duration = Duration::from_secs(365 * 24 * 60 * 60);
-/// By then a lock that was waited for has had its first renewal, which `docs/ttl.md` puts at 50 ms.
+/// By then a lock that was waited for has had its first renewal, which the guide puts at 50 ms.
 const FIRST_RENEWAL: Duration = Duration::from_millis(55);
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -195,7 +195,7 @@ impl Case {
         lease_time(self.ttl) - self.renew_every.unwrap_or(self.ttl / 3)
     }
 
-    /// For a TTL of 1, 10 and 60 s, this is no less than the figure in `docs/ttl.md`.
+    /// For a TTL of 1, 10 and 60 s, this is no less than the figure in `docs/choosing.md`.
     fn promised_outage(self) -> Duration {
         let last_retry = self.ttl / 200 + 5 * MILLISECOND;
         self.reserve().saturating_sub(last_retry)

@@ -108,7 +108,7 @@ async fn measure(server: &Server, load: &Load, every: Duration) -> anyhow::Resul
     Ok(())
 }
 
-/// As `docs/migrating.md` has it.
+/// As `docs/other_libraries.md` advises.
 async fn lock_by_polling(lock: &Lock) -> Result<LockGuard, Error> {
     loop {
         if let Some(guard) = lock.try_lock().await? {
