@@ -107,7 +107,7 @@ pub use redis;
 /// What [`LockGuard::lost`] returns, from [`tokio_util`].
 #[doc(no_inline)]
 pub use tokio_util::sync::CancellationToken;
-pub use types::holder::{Holder, Holders, Holds};
+pub use types::holder::{Holder, Holders, Holds, LockInfo, Waiter};
 
 /// The README's code, compiled.
 #[cfg(doctest)]

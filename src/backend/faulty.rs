@@ -16,7 +16,7 @@ use tokio::runtime::Handle;
 use crate::backend::memory::Memory;
 use crate::backend::{
     Attempt, Backend, BackendFuture, Claim, Fences, Freed, HeartbeatReply, KeepReply, LeaseStatus,
-    Listen, SentBehind,
+    Listen, Listing, SentBehind,
 };
 use crate::error::{Cause, Fault, LostReason};
 use crate::types::holder::Holders;
@@ -273,6 +273,20 @@ impl Backend for Faulty {
         timeout: Duration,
     ) -> BackendFuture<'a, bool> {
         self.memory.force_release(key, kind, timeout)
+    }
+
+    fn force_release_owner<'a>(
+        &'a self,
+        key: &'a Arc<Key>,
+        kind: Kind,
+        owner: &'a str,
+        timeout: Duration,
+    ) -> BackendFuture<'a, bool> {
+        self.memory.force_release_owner(key, kind, owner, timeout)
+    }
+
+    fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> BackendFuture<'a, Listing> {
+        self.memory.list(prefix, timeout)
     }
 
     fn enqueue<'a>(

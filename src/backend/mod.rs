@@ -12,6 +12,7 @@ pub(crate) mod redis;
 pub(crate) mod retry;
 pub(crate) mod timeout;
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::future::ready;
 use std::sync::Arc;
@@ -39,6 +40,12 @@ pub(crate) use crate::backend::claim::Claim;
 pub(crate) const FIRST_ANSWER: Duration = Duration::from_secs(5);
 /// The largest number of keys in one request.
 pub(crate) const MAX_KEYS_PER_REQUEST: usize = 64;
+/// How many keys a listing asks about before it waits for the replies. Other requests on the same
+/// connection wait behind these.
+pub(crate) const MAX_KEYS_LISTED_AT_ONCE: usize = 128;
+
+/// The locks that are held, by their keys.
+pub(crate) type Listing = BTreeMap<String, Holders>;
 
 pub(crate) type BackendFuture<'a, T> = BoxFuture<'a, Result<T, Fault>>;
 
@@ -218,7 +225,7 @@ pub(crate) trait Backend: Send + Sync + 'static {
         self.renew(claim, Listen::No, timeout)
     }
 
-    /// Returns the holders of the lock, and the number of waiters.
+    /// Returns the holders of the lock, and its waiters.
     fn holders<'a>(
         &'a self,
         key: &'a Arc<Key>,
@@ -233,6 +240,19 @@ pub(crate) trait Backend: Send + Sync + 'static {
         kind: Kind,
         timeout: Duration,
     ) -> BackendFuture<'a, bool>;
+
+    /// Takes the lock from the holders with this owner label. Returns whether there were any.
+    fn force_release_owner<'a>(
+        &'a self,
+        key: &'a Arc<Key>,
+        kind: Kind,
+        owner: &'a str,
+        timeout: Duration,
+    ) -> BackendFuture<'a, bool>;
+
+    /// Returns the locks of this crate whose keys begin with `prefix`. It may take many requests, and
+    /// `timeout` is that of each.
+    fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> BackendFuture<'a, Listing>;
 }
 
 impl fmt::Debug for dyn Backend {

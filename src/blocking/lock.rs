@@ -120,7 +120,7 @@ impl Lock {
         self.block_on(async |lock| lock.holder().await)
     }
 
-    /// Returns all holders of the lock, what each of them holds, and how many others wait; see
+    /// Returns all holders of the lock, what each of them holds, and who waits; see
     /// [`Lock::holders`](crate::Lock::holders).
     ///
     /// ```
@@ -148,6 +148,23 @@ impl Lock {
     /// Same as [`Lock::force_release`](crate::Lock::force_release).
     pub fn force_release(&self) -> Result<bool, Error> {
         self.block_on(async |lock| lock.force_release().await)
+    }
+
+    /// Takes the lock from the holders with this owner label only, and returns whether there were any; see
+    /// [`Lock::force_release_owner`](crate::Lock::force_release_owner).
+    ///
+    /// ```
+    /// let lock = redlease::blocking::Locker::in_memory().mutex("nightly");
+    /// assert!(!lock.force_release_owner("web-1")?); // it was free
+    /// # Ok::<(), redlease::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Same as [`Lock::force_release_owner`](crate::Lock::force_release_owner).
+    pub fn force_release_owner(&self, owner: &str) -> Result<bool, Error> {
+        let owner = owner.to_owned();
+        self.block_on(async move |lock| lock.force_release_owner(&owner).await)
     }
 
     /// Returns the key, with the prefix of the locker.

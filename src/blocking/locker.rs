@@ -8,6 +8,7 @@ use crate::blocking::lock::Lock;
 use crate::error::Error;
 use crate::in_memory::InMemory;
 use crate::locker;
+use crate::types::holder::LockInfo;
 use crate::types::options::wait_of;
 
 /// Makes locks; see [`Locker`](crate::Locker).
@@ -203,6 +204,23 @@ impl Locker {
         let lease = lease.as_ref().to_owned();
         let adopt = async move { locker.adopt(lease).await };
         self.0.handle.block_on(None, adopt).map(LockGuard)
+    }
+
+    /// Returns the locks that are held and whose names begin with `prefix`, sorted by name; see
+    /// [`Locker::list`](crate::Locker::list).
+    ///
+    /// ```
+    /// assert!(redlease::blocking::Locker::in_memory().list("invoice:")?.is_empty());
+    /// # Ok::<(), redlease::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Same as [`Locker::list`](crate::Locker::list).
+    pub fn list(&self, prefix: &str) -> Result<Vec<LockInfo>, Error> {
+        let (locker, prefix) = (self.0.clone(), prefix.to_owned());
+        let list = async move { locker.list(&prefix).await };
+        self.0.handle.block_on(None, list)
     }
 
     /// Fails all waiters, releases every guard, and waits for the releases, for at most `timeout`;

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use crate::acquire::retry_budget::Wait;
 use crate::acquire::{acquire, acquire_all};
-use crate::error::Error;
+use crate::error::{Error, Fault};
 use crate::guard::LockGuard;
 use crate::telemetry::events::{emit, event};
 use crate::types::holder::{Holder, Holders, Owner};
@@ -256,7 +256,7 @@ impl Lock {
         Ok(self.holders().await?.holders.into_iter().next())
     }
 
-    /// Returns all holders of the lock, what each of them holds, and how many others wait. A mutex
+    /// Returns all holders of the lock, what each of them holds, and who waits. A mutex
     /// has at most one holder. Over a quorum, the same applies as to [`holder`](Self::holder).
     ///
     /// # Cancel safety
@@ -312,6 +312,42 @@ impl Lock {
     pub async fn force_release(&self) -> Result<bool, Error> {
         self.checked_options()?;
         self.force_release_keys().await
+    }
+
+    /// Takes the lock from the holders with this [owner label](Holder::owner) only, and returns whether
+    /// there were any. For operators.
+    ///
+    /// Comparing the label and removing the holder are one step for each key, so a lock that has gone to
+    /// another owner meanwhile stays held. All shares of the owner are removed, and those of others stay.
+    /// Waiters keep their places, even those with this label. Otherwise this is like
+    /// [`force_release`](Self::force_release).
+    ///
+    /// # Cancel safety
+    ///
+    /// A cancelled call may or may not have taken the lock.
+    ///
+    /// # Errors
+    ///
+    /// Errors and panics are those of [`holder`](Self::holder), except that readers, writers and permits
+    /// are not told apart. [`Error::Invalid`] if no owner can have this label.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
+    /// let lock = redlease::Locker::builder().owner("web-1").in_memory()?.mutex("nightly");
+    /// let guard = lock.lock().await?;
+    /// assert!(!lock.force_release_owner("web-2").await?);
+    /// assert!(lock.force_release_owner("web-1").await?);
+    /// assert!(guard.is_lost());
+    /// # Ok(()) }
+    /// ```
+    pub async fn force_release_owner(&self, owner: &str) -> Result<bool, Error> {
+        self.checked_options()?;
+        Owner::new(owner.to_owned()).check()?;
+        let keys = self.all_keys().iter();
+        let requests = keys.map(|key| self.handle.force_release_owner(key, self.kind, owner));
+        self.was_any_held(join_all(requests).await)
     }
 
     /// Returns the key, with the prefix of the locker. For a lock on [several
@@ -588,7 +624,7 @@ impl Lock {
         Ok(held.map(|held| LockGuard::new(held, &self.handle)))
     }
 
-    /// Asks the store for the holders of all keys, and the total number of waiters.
+    /// Asks the store for the holders of all keys, and for their waiters.
     async fn query_holders(&self) -> Result<Holders, Error> {
         let timeout = self.handle.settings.command_timeout;
         let backend = &self.handle.backend;
@@ -599,6 +635,7 @@ impl Lock {
             let of_key = reply.map_err(|fault| fault.into_error(Some(key.name())))?;
             all.holders.extend(of_key.holders);
             all.waiting += of_key.waiting;
+            all.waiters.extend(of_key.waiters);
         }
         Ok(all)
     }
@@ -607,7 +644,11 @@ impl Lock {
     async fn force_release_keys(&self) -> Result<bool, Error> {
         let keys = self.all_keys().iter();
         let requests = keys.map(|key| self.handle.force_release(key, self.kind));
-        let replies = join_all(requests).await;
+        self.was_any_held(join_all(requests).await)
+    }
+
+    /// Combines the replies to a forced release, one for each key.
+    fn was_any_held(&self, replies: Vec<Result<bool, Fault>>) -> Result<bool, Error> {
         let mut was_held = false;
         for (key, reply) in self.all_keys().iter().zip(replies) {
             was_held |= reply.map_err(|fault| fault.into_error(Some(key.name())))?;

@@ -17,6 +17,7 @@ use crate::in_memory::InMemory;
 use crate::lease::text::{LeaseText, damaged};
 use crate::lock::{Acquisition, Lock};
 use crate::locker::builder::Builder;
+use crate::types::holder::LockInfo;
 use crate::types::key::Key;
 use crate::types::kind::Kind;
 use crate::types::options::{Options, wait_of};
@@ -540,6 +541,72 @@ impl Locker {
         let adopted = lock.map(|lock| LockGuard::new(Held::One(lock), &self.handle));
         acquisition.end_adoption(&adopted);
         adopted
+    }
+
+    /// Returns the locks that are held and whose names begin with `prefix`, of any kind and any process,
+    /// sorted by name. For operators.
+    ///
+    /// `prefix` is plain text, not a pattern, and follows [`Builder::prefix`]. A lock on [several
+    /// keys](Self::all) has an entry for each key. Over a quorum, the list has what a majority has.
+    ///
+    /// The call scans all keys of each master, a thousand at a time, so Redis goes on serving others.
+    /// [`command_timeout`](Builder::command_timeout) limits each step, not the whole. The list is no
+    /// snapshot: a lock that is held throughout the call is in it, and any other may or may not be.
+    ///
+    /// Locks are recognized by their values, `<uuid>:<owner label>`. The locks of other libraries are left
+    /// out, and so are keys that the ACL user may not read. Of the application's data, only the first 300
+    /// bytes of a string and one member of a sorted set are read. That takes time, and counts as a use for
+    /// Redis's eviction, so pass a prefix that only locks have. A key of the application that has both a
+    /// TTL and a value of that very form cannot be told from a lock.
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancelling the call has no effect.
+    ///
+    /// # Errors
+    ///
+    /// The list is never cut short:
+    ///
+    /// * [`Error::Unavailable`] if a master fails or is replaced during the call, or a slot of a cluster is
+    ///   moving; over a quorum, if the servers that reply cannot decide who holds a lock.
+    /// * [`Error::Refused`] if the user may not run `SCAN`, `TYPE`, `GETRANGE` or, in a cluster,
+    ///   `CLUSTER NODES`; and behind a proxy that spreads the keys over several servers.
+    /// * [`Error::Closed`] after [`close`](Self::close), and [`Error::Invalid`] in a fork of the process.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
+    /// # let locker = redlease::Locker::in_memory();
+    /// for lock in locker.list("invoice:").await? {
+    ///     for holder in &lock.holders.holders {
+    ///         println!("{:?}: {:?} since {:?}", lock.name, holder.owner, holder.since);
+    ///     }
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub async fn list(&self, prefix: &str) -> Result<Vec<LockInfo>, Error> {
+        self.handle.check_process(None)?;
+        if self.handle.table.is_closed() {
+            return Err(Error::Closed { key: None });
+        }
+        // Only the checks on connecting show that an address has just a part of the keys, and a lazy
+        // locker may not have run them yet.
+        self.clone().connected().await?;
+        let settings = &self.handle.settings;
+        let prefix = format!("{}{prefix}", settings.prefix);
+        let listing = self
+            .handle
+            .backend
+            .list(&prefix, settings.command_timeout)
+            .await;
+        let listing = listing.map_err(|fault| fault.into_error(None))?;
+        let locks = listing.into_iter().filter_map(|(key, holders)| {
+            let name = key.strip_prefix(&*settings.prefix)?.to_owned();
+            // The prefix alone is the key of another locker's lock.
+            (!name.is_empty()).then_some(LockInfo { name, holders })
+        });
+        Ok(locks.collect())
     }
 
     /// Fails all waiters, releases every guard, and waits for the releases, for at most `timeout`.

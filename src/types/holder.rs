@@ -2,7 +2,7 @@
 
 use std::io::Write;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use uuid::{Builder, Uuid};
 
@@ -11,7 +11,7 @@ use crate::types::kind::Kind;
 
 const MAX_LABEL: usize = 256;
 const UUID_LENGTH: usize = 36;
-const MAX_VALUE: usize = "reader:".len() + UUID_LENGTH + ":".len() + MAX_LABEL;
+pub(crate) const MAX_VALUE: usize = "reader:".len() + UUID_LENGTH + ":".len() + MAX_LABEL;
 
 /// Values by which people mark a key as taken. Logs show these in full; any other value may be a secret.
 const MARKS: [&str; 8] = ["0", "1", "lock", "locked", "ok", "taken", "true", "yes"];
@@ -44,6 +44,22 @@ pub struct Holder {
     pub ttl: Option<Duration>,
     /// Whether the holder has the whole lock, or which share of it.
     pub holds: Holds,
+    /// When Redis granted the mutex to this holder, by the server's clock; at worst two seconds off.
+    ///
+    /// Redis does not store this time. It follows from the fencing counter, and is `None` where the
+    /// counter does not tell:
+    ///
+    /// * for readers, writers, permits, and the locks of other programs;
+    /// * once the lock has been held for longer than
+    ///   [`fencing_counter_ttl`](crate::Builder::fencing_counter_ttl), an hour by default, or if the
+    ///   holder's locker has another such setting than this one;
+    /// * if the counter and the server's clock disagree, as when a client's clock is ahead;
+    /// * over a quorum, if a server that replied got the key later, by a repair.
+    ///
+    /// Giving a lease away and adopting it count as grants. So does the start of each
+    /// [hand-over window](crate::Lock::handover_for), within which the guards of a process follow each
+    /// other unknown to Redis. Two readings of the same grant may differ by a millisecond or so.
+    pub since: Option<SystemTime>,
 }
 
 impl Holder {
@@ -54,6 +70,7 @@ impl Holder {
             value,
             ttl,
             holds: Holds::Mutex,
+            since: None,
         }
     }
 
@@ -118,7 +135,7 @@ pub enum Holds {
     Permits(u64),
 }
 
-/// All holders of a lock, and the number of waiters; see [`Lock::holders`](crate::Lock::holders).
+/// All holders of a lock, and its waiters; see [`Lock::holders`](crate::Lock::holders).
 ///
 /// # Examples
 ///
@@ -142,6 +159,60 @@ pub struct Holders {
     /// mutex or a writer, and for permits no more than could hold them at the same time. A reader counts
     /// unless it is behind a writer that does not.
     pub waiting: u64,
+    /// The waiters that [`waiting`](Self::waiting) counts, in the order of the queue. Of a longer queue in
+    /// Redis, only the first 1,000 are named.
+    pub waiters: Vec<Waiter>,
+}
+
+/// One waiter in the queue of a lock; see [`Holders::waiters`].
+///
+/// # Examples
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
+/// # let lock = redlease::Locker::in_memory().mutex("nightly");
+/// for waiter in lock.holders().await?.waiters {
+///     println!("{:?} has been waiting since {:?}", waiter.owner, waiter.since);
+/// }
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub struct Waiter {
+    /// The owner label, as in [`Holder::owner`].
+    pub owner: Option<String>,
+    /// When the waiter entered the queue, by the server's clock. It may have waited inside its process
+    /// before. `None` if another program has put something else than a time there.
+    pub since: Option<SystemTime>,
+}
+
+impl Waiter {
+    pub(crate) fn new(value: &[u8], since: Option<SystemTime>) -> Self {
+        let owner = label_in(value).map(str::to_owned);
+        Self { owner, since }
+    }
+}
+
+/// A lock that is held; see [`Locker::list`](crate::Locker::list).
+///
+/// # Examples
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
+/// let locker = redlease::Locker::builder().prefix("app:").in_memory()?;
+/// let _guard = locker.mutex("nightly").lock().await?;
+/// assert_eq!(locker.list("").await?[0].name, "nightly");
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub struct LockInfo {
+    /// The key without [`Builder::prefix`](crate::Builder::prefix), as [`mutex`](crate::Locker::mutex) and
+    /// the other kinds take it.
+    pub name: String,
+    /// Who holds the lock, and who waits for it. There is at least one holder, whose
+    /// [`holds`](Holder::holds) shows the kind of lock.
+    pub holders: Holders,
 }
 
 /// The owner label: what a person reads in the key, after the UUID.
@@ -210,6 +281,16 @@ pub(crate) fn label_in(value: &[u8]) -> Option<&str> {
         (uuid, label) = label.split_once(':')?;
     }
     (uuid.len() == UUID_LENGTH && Uuid::try_parse(uuid).is_ok()).then_some(label)
+}
+
+/// The kind of lock that has a value like this; `None` if this crate writes no such value. A value does not
+/// show the number of its permits, nor their limit.
+pub(crate) fn kind_of_value(value: &[u8]) -> Option<Kind> {
+    label_in(value).filter(|label| (1..=MAX_LABEL).contains(&label.len()))?;
+    let permits = Kind::Permits { count: 1, limit: 1 };
+    // The mutex is last, because its word is empty.
+    let mut kinds = [Kind::Reader, Kind::Writer, permits, Kind::Mutex].into_iter();
+    kinds.find(|kind| value.starts_with(kind.word().as_bytes()))
 }
 
 #[cfg(unix)]

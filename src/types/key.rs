@@ -7,6 +7,7 @@ use std::sync::{Arc, LazyLock};
 use crc16::{CrcType, State, XMODEM};
 
 use crate::error::Error;
+use crate::types::kind::Kind;
 
 /// How many slots a cluster has.
 pub(crate) const SLOTS: usize = 16_384;
@@ -121,6 +122,16 @@ impl Key {
             let mut companion = String::new();
             append_companion(&mut companion, lock, word);
             companion == *self.name
+        })
+    }
+
+    /// Whether this key is named like a companion key whose content looks like a lock of this kind: the
+    /// value that wrote the counter in a quorum, or the queue.
+    pub(crate) fn may_be_companion_with_values(&self, kind: Kind) -> bool {
+        self.other_lock().is_some_and(|other| {
+            let other = Self::new("", other.to_owned());
+            let [_, owner, queue, ..] = other.companions();
+            *self.name == *if kind == Kind::Mutex { owner } else { queue }
         })
     }
 

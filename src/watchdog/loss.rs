@@ -4,7 +4,7 @@
 //! |---|---|
 //! | the deadline passes | [`Watchdog::expire`] |
 //! | the reply to a renewal, a check or a commit says that the key is not ours | [`Watchdog::lose`] |
-//! | this locker takes the key by force | [`Watchdog::force_release`] |
+//! | this locker takes the key by force | [`Watchdog::force_release`], [`Watchdog::force_release_owner`] |
 //! | the holder's release does not find its key | [`Watchdog::check_loss`] |
 //! | the locker is closed | `close.rs` |
 //!
@@ -62,11 +62,35 @@ impl Watchdog {
         let leases = self.table.leases_on(key);
         let timeout = self.settings.command_timeout;
         let reply = self.backend.force_release(key, kind, timeout).await;
+        self.lose_by_force(key, &leases, reply).await
+    }
+
+    /// Like [`force_release`](Self::force_release), but only for the holders with an owner label.
+    pub(crate) async fn force_release_owner(
+        &self,
+        key: &Arc<Key>,
+        kind: Kind,
+        owner: &str,
+    ) -> Result<bool, Fault> {
+        let mut leases = self.table.leases_on(key);
+        leases.retain(|held| held.claim.owner() == owner);
+        let timeout = self.settings.command_timeout;
+        let request = self.backend.force_release_owner(key, kind, owner, timeout);
+        self.lose_by_force(key, &leases, request.await).await
+    }
+
+    /// Ends the leases that a forced release has taken, unless its `reply` is a fault. Returns the reply.
+    async fn lose_by_force(
+        &self,
+        key: &Key,
+        leases: &[HeldLease],
+        reply: Result<bool, Fault>,
+    ) -> Result<bool, Fault> {
         // The server does not report our own changes. This is for the waiters, for a lease that was
         // granted meanwhile, and for a request that ran although it failed.
         self.table.changed(key.name());
         let was_held = reply?;
-        for held in &leases {
+        for held in leases {
             let reason = match held.claim.kind {
                 // A mutex that went to a waiter is `Stolen`, which only the store knows.
                 Kind::Mutex => self.fetch_lost_reason(&held.claim).await,

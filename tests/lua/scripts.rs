@@ -259,8 +259,8 @@ impl Real<'_> {
             Step::ForceRelease => self.number("force_release", &[]),
             Step::Holder => Answer::Holder(match self.whole("holder", &[]) {
                 Value::Array(items) => match &items[..] {
-                    [Value::Int(0)] => None,
-                    [Value::Int(0), Value::BulkString(value), Value::Int(pttl)] => {
+                    [_waiters] => None,
+                    [_waiters, Value::BulkString(value), Value::Int(pttl), _since] => {
                         Some((String::from_utf8(value.clone()).unwrap(), set_as(*pttl)))
                     }
                     other => panic!("{other:?}"),

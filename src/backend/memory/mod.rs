@@ -16,7 +16,7 @@ use crate::backend::memory::faults::{Faults, NAME};
 use crate::backend::memory::store::{KeyAccess, Store};
 use crate::backend::{
     Adoption, Attempt, Backend, BackendFuture, Claim, Fences, Freed, HeartbeatReply, KeepReply,
-    LeaseStatus, Listen, PushListener,
+    LeaseStatus, Listen, Listing, PushListener,
 };
 use crate::error::Fault;
 use crate::types::holder::Holders;
@@ -227,5 +227,23 @@ impl Backend for Memory {
         timeout: Duration,
     ) -> BackendFuture<'a, bool> {
         self.request(key, timeout, |key| Ok(key.remove()))
+    }
+
+    fn force_release_owner<'a>(
+        &'a self,
+        key: &'a Arc<Key>,
+        kind: Kind,
+        owner: &'a str,
+        timeout: Duration,
+    ) -> BackendFuture<'a, bool> {
+        self.request(key, timeout, |key| key.remove_owner(kind, owner))
+    }
+
+    fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> BackendFuture<'a, Listing> {
+        let mut state = self.state.lock();
+        match state.faults.next() {
+            None => Box::pin(ready(Ok(state.store.list(prefix, self.clock.now())))),
+            Some(fault) => Box::pin(fault.fail(timeout)),
+        }
     }
 }

@@ -7,14 +7,14 @@ use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::mem;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use crate::backend::{
     Adoption, Attempt, Claim, Fences, Freed, Grant, HeartbeatReply, KeepReply, LeaseStatus,
-    PushSupport, QueuePosition,
+    Listing, PushSupport, QueuePosition,
 };
 use crate::error::{Fault, LostReason};
-use crate::types::holder::{Holder, Holders};
+use crate::types::holder::{Holder, Holders, Waiter, label_in};
 use crate::types::key::Key;
 use crate::types::kind::{Demand, Kind};
 use crate::util::clock::Moment;
@@ -66,6 +66,8 @@ struct StoredHolder {
     value: Arc<str>,
     /// What the holder holds now: a writer that was downgraded is a reader.
     kind: Kind,
+    /// When the holder last got fencing tokens; `None` for a foreign value.
+    granted: Option<Moment>,
     expires: Moment,
 }
 
@@ -74,6 +76,7 @@ struct StoredWaiter {
     claim: Arc<Claim>,
     /// How many fencing tokens to reserve for the waiter's grant.
     token_count: u64,
+    arrived: Moment,
     /// When the waiter sent its last heartbeat.
     last_heartbeat: Moment,
 }
@@ -111,6 +114,17 @@ impl Store {
             self.spare_holders = entry.map(|entry| entry.holders).unwrap_or_default();
         }
         (result, notifications)
+    }
+
+    /// The locks whose keys begin with `prefix`, without those that a foreign value has.
+    pub(super) fn list(&self, prefix: &str, now: Moment) -> Listing {
+        let keys = self
+            .keys
+            .iter()
+            .filter(|(name, _)| name.starts_with(prefix));
+        let locks = keys.map(|(name, entry)| (name.to_string(), entry.to_holders(now)));
+        let is_held = |all: &Holders| all.holders.iter().any(|holder| holder.owner.is_some());
+        locks.filter(|(_, all)| is_held(all)).collect()
     }
 
     #[cfg(test)]
@@ -222,6 +236,7 @@ impl KeyAccess<'_> {
             self.pass_on();
             return KeepReply::PassedOn;
         }
+        self.entry.holders[index].granted = Some(self.now);
         self.extend(claim);
         KeepReply::Ours {
             fences: self.reserve(claim.kind, token_count),
@@ -241,12 +256,7 @@ impl KeyAccess<'_> {
 
     pub(super) fn holders(&mut self, kind: Kind) -> Result<Holders, Fault> {
         self.ensure_compatible(kind)?;
-        self.entry.holders.sort_by_key(|held| held.expires);
-        let holders = self.entry.holders.iter();
-        let holders = holders.map(|held| held.to_holder(self.now)).collect();
-        let waiting = self.entry.queue.iter();
-        let waiting = waiting.filter(|waiting| waiting.is_alive(self.now)).count() as u64;
-        Ok(Holders { holders, waiting })
+        Ok(self.entry.to_holders(self.now))
     }
 
     /// Lets the claim take over the lock that is held under the value `from`.
@@ -256,6 +266,7 @@ impl KeyAccess<'_> {
             return Adoption::Lost(self.lost_reason(claim));
         };
         held.value = Arc::clone(&claim.value);
+        held.granted = Some(self.now);
         if claim.kind == Kind::Reader {
             // The lock may come from a writer.
             held.kind = Kind::Reader;
@@ -273,12 +284,29 @@ impl KeyAccess<'_> {
         self.replace_holders([])
     }
 
+    /// Takes the key from the holders with an owner label, and passes the lock on. Returns whether there
+    /// were any.
+    pub(super) fn remove_owner(&mut self, kind: Kind, owner: &str) -> Result<bool, Fault> {
+        // As in Redis, where all shared locks are one type of key.
+        if kind == Kind::Mutex || self.entry.kind() == Some(Kind::Mutex) {
+            self.ensure_compatible(kind)?;
+        }
+        let holders = &mut self.entry.holders;
+        let before = holders.len();
+        holders.retain(|held| label_in(held.value.as_bytes()) != Some(owner));
+        let was_held = holders.len() < before;
+        self.pass_on();
+        self.notifications.is_changed = was_held;
+        Ok(was_held)
+    }
+
     /// Gives the key to a foreign value without a TTL, as a `SET` by another program does. Returns
     /// whether the key was held.
     pub(super) fn steal(&mut self) -> bool {
         self.replace_holders([StoredHolder {
             value: "somebody else".into(),
             kind: Kind::Mutex,
+            granted: None,
             expires: Moment::NEVER,
         }])
     }
@@ -338,6 +366,7 @@ impl KeyAccess<'_> {
         self.entry.queue.push_back(StoredWaiter {
             claim: Arc::clone(claim),
             token_count,
+            arrived: self.now,
             last_heartbeat: self.now,
         });
     }
@@ -346,6 +375,7 @@ impl KeyAccess<'_> {
         self.entry.holders.push(StoredHolder {
             value: Arc::clone(&claim.value),
             kind: claim.kind,
+            granted: Some(self.now),
             expires: self.now + lease,
         });
     }
@@ -429,6 +459,18 @@ impl KeyAccess<'_> {
 }
 
 impl StoredKey {
+    fn to_holders(&self, now: Moment) -> Holders {
+        let mut holders = Vec::from_iter(self.holders.iter().filter(|held| held.expires > now));
+        holders.sort_by_key(|held| held.expires);
+        let alive = self.queue.iter().filter(|waiter| waiter.is_alive(now));
+        let waiters = Vec::from_iter(alive.map(|waiter| waiter.to_waiter(now)));
+        Holders {
+            holders: holders.iter().map(|held| held.to_holder(now)).collect(),
+            waiting: waiters.len() as u64,
+            waiters,
+        }
+    }
+
     /// The kind of lock under the key, judged by its holders.
     fn kind(&self) -> Option<Kind> {
         self.holders.first().map(|held| held.kind)
@@ -457,13 +499,20 @@ impl StoredHolder {
     fn to_holder(&self, now: Moment) -> Holder {
         let (value, ttl) = (self.value.as_bytes().to_vec(), self.expires.since(now));
         match self.kind {
-            Kind::Mutex => Holder::new(value, (self.expires < Moment::NEVER).then_some(ttl)),
+            Kind::Mutex => Holder {
+                since: self.granted.and_then(|granted| wall_time(granted, now)),
+                ..Holder::new(value, (self.expires < Moment::NEVER).then_some(ttl))
+            },
             _ => Holder::shared(value, demand(self.kind).weight, ttl),
         }
     }
 }
 
 impl StoredWaiter {
+    fn to_waiter(&self, now: Moment) -> Waiter {
+        Waiter::new(self.claim.value.as_bytes(), wall_time(self.arrived, now))
+    }
+
     fn is_alive(&self, now: Moment) -> bool {
         self.expires() > now
     }
@@ -472,6 +521,11 @@ impl StoredWaiter {
     fn expires(&self) -> Moment {
         self.last_heartbeat + self.claim.waiter_ttl()
     }
+}
+
+/// The time of day of an earlier moment. Counted back from now, so that ages follow a paused clock.
+fn wall_time(moment: Moment, now: Moment) -> Option<SystemTime> {
+    SystemTime::now().checked_sub(now.since(moment))
 }
 
 /// What a lock takes of its key. A mutex takes the only permit.

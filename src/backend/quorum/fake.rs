@@ -12,7 +12,7 @@ use crate::backend::memory::Memory;
 use crate::backend::quorum::member::{Member, Restoration};
 use crate::backend::{
     Attempt, Backend, BackendFuture, Claim, Fences, Freed, HeartbeatReply, LeaseRequest,
-    LeaseStatus, Listen, SentBehind,
+    LeaseStatus, Listen, Listing, SentBehind,
 };
 use crate::error::{Cause, Fault};
 use crate::types::holder::Holders;
@@ -249,6 +249,26 @@ impl Backend for Fake {
     ) -> BackendFuture<'a, bool> {
         let answer = async move { self.memory.force_release(key, kind, timeout).await };
         Box::pin(self.pass("force_release", timeout, answer))
+    }
+
+    fn force_release_owner<'a>(
+        &'a self,
+        key: &'a Arc<Key>,
+        kind: Kind,
+        owner: &'a str,
+        timeout: Duration,
+    ) -> BackendFuture<'a, bool> {
+        let answer = async move {
+            self.memory
+                .force_release_owner(key, kind, owner, timeout)
+                .await
+        };
+        Box::pin(self.pass("force_release_owner", timeout, answer))
+    }
+
+    fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> BackendFuture<'a, Listing> {
+        let answer = async move { self.memory.list(prefix, timeout).await };
+        Box::pin(self.pass("list", timeout, answer))
     }
 
     fn enqueue<'a>(

@@ -1,7 +1,7 @@
 //! Asks the servers of a quorum who holds a lock.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use tokio::time::Instant;
 
@@ -23,7 +23,7 @@ impl Quorum {
         Ok(found.holders.into_iter().next())
     }
 
-    /// The holder that a majority agrees on, and the number of waiters at the server that has the
+    /// The holder that a majority agrees on, and the waiters at the server that has the
     /// most, because that server's queue is the one in use.
     pub(super) async fn find_holders(
         &self,
@@ -34,7 +34,7 @@ impl Quorum {
             let key = Arc::clone(key);
             async move { server.backend.holders(&key, Kind::Mutex, timeout).await }
         });
-        let mut waiting = 0;
+        let mut found = Holders::default();
         // One entry for each server that has replied; `None` if the key is free there.
         let mut named: Vec<Option<Holder>> = Vec::new();
         let mut faults = Vec::new();
@@ -46,7 +46,9 @@ impl Quorum {
                     continue;
                 }
             };
-            waiting = reply.waiting.max(waiting);
+            if reply.waiting > found.waiting {
+                (found.waiting, found.waiters) = (reply.waiting, reply.waiters);
+            }
             let holder = reply.holders.into_iter().next();
             named.push(holder.clone());
             let agreeing = named
@@ -55,13 +57,19 @@ impl Quorum {
             if agreeing.clone().count() >= self.majority {
                 *self.last_majority.lock() = Instant::now();
                 // When the first of these keys expires, the holder has no majority any more.
-                let ttls = agreeing.flatten().map(|holder| holder.ttl).collect();
+                let ttls = agreeing
+                    .clone()
+                    .flatten()
+                    .map(|holder| holder.ttl)
+                    .collect();
                 let ttl = nth_smallest_ttl(ttls, 1);
-                let holder = holder.map(|holder| Holder { ttl, ..holder });
-                return Ok(Holders {
-                    holders: holder.into_iter().collect(),
-                    waiting,
-                });
+                let since = latest_grant(agreeing.flatten());
+                found.holders.extend(holder.map(|holder| Holder {
+                    ttl,
+                    since,
+                    ..holder
+                }));
+                return Ok(found);
             }
         }
         if named.len() < self.majority {
@@ -79,11 +87,15 @@ impl Quorum {
         if named.iter().flatten().any(may_have_majority) {
             return Err(self.no_majority(&faults));
         }
-        Ok(Holders {
-            holders: Vec::new(),
-            waiting,
-        })
+        Ok(found)
     }
+}
+
+/// When the last of several servers granted a lock, if all of them know. One alone may show the time of the
+/// holder before: a queue gives the key to a waiter without writing the counter.
+fn latest_grant<'a>(holders: impl Iterator<Item = &'a Holder>) -> Option<SystemTime> {
+    let times: Option<Vec<_>> = holders.map(|holder| holder.since).collect();
+    times?.into_iter().max()
 }
 
 fn value_of(holder: &Option<Holder>) -> Option<&[u8]> {

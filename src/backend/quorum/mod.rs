@@ -51,6 +51,7 @@ mod claim_state;
 mod fake;
 mod fence;
 mod holder;
+mod list;
 mod majority;
 mod member;
 mod release;
@@ -74,7 +75,7 @@ use crate::backend::quorum::server::QuorumServer;
 use crate::backend::quorum::waiters::Waiters;
 use crate::backend::{
     Attempt, Backend, BackendFuture, Claim, Fences, Freed, HeartbeatReply, LeaseRequest,
-    LeaseStatus, Listen, MultiKey, SentBehind,
+    LeaseStatus, Listen, Listing, MultiKey, SentBehind,
 };
 use crate::error::Fault;
 use crate::types::holder::Holders;
@@ -323,6 +324,20 @@ impl Backend for Quorum {
         timeout: Duration,
     ) -> BackendFuture<'a, bool> {
         Box::pin(self.revoke(key, timeout))
+    }
+
+    fn force_release_owner<'a>(
+        &'a self,
+        key: &'a Arc<Key>,
+        _kind: Kind,
+        owner: &'a str,
+        timeout: Duration,
+    ) -> BackendFuture<'a, bool> {
+        Box::pin(self.revoke_owner(key, owner, timeout))
+    }
+
+    fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> BackendFuture<'a, Listing> {
+        Box::pin(self.list_locks(prefix, timeout))
     }
 }
 

@@ -9,6 +9,7 @@ use crate::backend::quorum::claim_state::state_of;
 use crate::backend::{Claim, Freed};
 use crate::error::Fault;
 use crate::types::key::Key;
+use crate::types::kind::Kind;
 
 impl Quorum {
     /// Releases the claim at all servers. Returns `Freed` if a majority had the key, and `NotOurs`
@@ -56,10 +57,37 @@ impl Quorum {
 
     /// Takes the lock from whoever has it, at all servers. Returns whether a majority had a holder.
     pub(super) async fn revoke(&self, key: &Arc<Key>, timeout: Duration) -> Result<bool, Fault> {
-        let mut revoking = self.send_to_all(|server| {
+        let revoking = self.send_to_all(|server| {
             let key = Arc::clone(key);
             async move { server.backend.revoke(&key, timeout).await }
         });
+        self.finish_revoking(revoking).await
+    }
+
+    /// Takes the lock from a holder with this owner label, at all servers. Returns whether a majority had
+    /// such a holder.
+    pub(super) async fn revoke_owner(
+        &self,
+        key: &Arc<Key>,
+        owner: &str,
+        timeout: Duration,
+    ) -> Result<bool, Fault> {
+        let revoking = self.send_to_all(|server| {
+            let (key, owner) = (Arc::clone(key), owner.to_owned());
+            async move {
+                let backend = &server.backend;
+                backend
+                    .force_release_owner(&key, Kind::Mutex, &owner, timeout)
+                    .await
+            }
+        });
+        self.finish_revoking(revoking).await
+    }
+
+    async fn finish_revoking(
+        &self,
+        mut revoking: FanOut<Result<bool, Fault>>,
+    ) -> Result<bool, Fault> {
         let was_held = self
             .majority_of(&mut revoking, |_, was_held| was_held)
             .await;

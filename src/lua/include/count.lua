@@ -1,15 +1,26 @@
---#include waiters
--- Counts the waiters, for the scripts that include this file.
+--#include waiters writable
+-- Counts and names the waiters, for the scripts that include this file.
 -- KEYS as in waiters.lua
--- Sets `waiting` to their number, and `now` to the server's clock, ms.
+-- Sets `waiting` to {their number, value, when it arrived in us, value, …}, and `now` to the server's
+-- clock, ms.
 
 -- Dead waiters stay in the queue until they reach its head. They are not counted, but only the first
--- MAX_DEAD waiters are checked, so that this takes a few milliseconds at most.
+-- MAX_DEAD waiters are checked and named, so that this takes a few milliseconds at most.
 local now = math.floor(server_time() / 1000)
-local queued = redis.call('ZRANGE', KEYS[3], '0', '-1')
-local waiting = #queued
-for i = 1, math.min(waiting, MAX_DEAD) do
-  if not living(redis.call('HGET', KEYS[4], queued[i]), now) then
-    waiting = waiting - 1
+-- Nobody waits if the key of the queue has another type.
+local queued = redis.pcall('ZRANGE', KEYS[3], '0', '-1')
+if is_failure(queued) then
+  return queued
+end
+local waiting = {#queued}
+if #queued > 0 then
+  local first = redis.call('ZRANGE', KEYS[3], '0', string.format('%d', MAX_DEAD - 1), 'WITHSCORES')
+  for i = 1, #first, 2 do
+    if living(redis.call('HGET', KEYS[4], first[i]), now) then
+      waiting[#waiting + 1] = first[i]
+      waiting[#waiting + 1] = first[i + 1]
+    else
+      waiting[1] = waiting[1] - 1
+    end
   end
 end

@@ -4,6 +4,7 @@
 
 mod adoption;
 mod ended;
+mod listing;
 mod one_holder;
 mod owner;
 mod shared;
@@ -46,6 +47,7 @@ macro_rules! one_holder {
                 one_holder::max_hold_ends_a_guard
                 one_holder::force_release_is_a_loss
                 one_holder::force_release_ends_the_guards_of_its_locker_before_it_returns
+                listing::only_the_named_owner_loses_its_lock
                 one_holder::holder_tells_who
                 one_holder::run_runs_under_the_lock
                 one_holder::a_limited_wait_ends
@@ -105,6 +107,7 @@ suite! {
         shared::a_readers_number_is_the_last_writers
         shared::another_kind_is_refused_in_words
         shared::holders_tell_who_has_how_many
+        listing::shared_locks_are_listed_without_a_time_and_without_their_queues
         shared::a_share_that_is_not_renewed_comes_back
         shared::a_release_before_its_time_keeps_the_lock
         owner::readers_have_a_label_each
@@ -121,6 +124,16 @@ suite! {
         adoption::a_lock_that_is_released_later_is_taken_until_then
         ended::into_lease_fires_ended_before_the_lock_can_be_adopted
         owner::a_lease_keeps_its_label_until_it_is_adopted
+    }
+}
+
+suite! {
+    listed: Mutex
+    [tcp tcp_resp2 memory quorum sentinel cluster cluster_resp2]
+    {
+        listing::the_list_has_the_held_locks_of_any_name_in_order
+        listing::a_holder_and_a_waiter_are_named_with_their_times
+        listing::a_listed_lock_is_taken_from_its_owner_without_async
     }
 }
 

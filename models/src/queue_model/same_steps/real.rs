@@ -339,12 +339,15 @@ impl<'a, 'b> Real<'a, 'b> {
         };
         let weights = items[1..].chunks(3).map(|holder| match holder {
             [Value::BulkString(_), Value::Int(weight), Value::Int(_)] => *weight as u64,
-            [Value::BulkString(_), Value::Int(_)] if self.is_of_mutex() => 1,
+            [Value::BulkString(_), Value::Int(_), _since] if self.is_of_mutex() => 1,
             other => panic!("{other:?}"),
         });
+        let Value::Array(waiters) = &items[0] else {
+            panic!("{items:?}");
+        };
         Answer::Used {
             weight: weights.sum(),
-            waiting: as_number(&items[0]) as usize,
+            waiting: as_number(&waiters[0]) as usize,
         }
     }
 }

@@ -17,14 +17,14 @@ macro_rules! files {
 const FILES: &[(&str, &str)] = &files! {
     "":
         acquire acquire_all acquire_member adopt batch check check_many commit count_visit enqueue
-        force_release holder identity keep kind leave probe raise raise_all release renew renew_many
-        restore retire shared_acquire shared_check shared_downgrade shared_enqueue shared_holder
-        shared_renew;
+        force_release force_release_owner holder identity keep kind leave probe raise raise_all
+        release renew renew_many restore retire shared_acquire shared_check shared_downgrade
+        shared_enqueue shared_holder shared_renew;
     "include/":
         clock_ahead count counter digits early_release fence find grant holder_value holders
-        letting_in number places queue record shared_catch_up shared_early_release shared_family
-        shared_find shared_holders shared_lease shared_queue shared_record shared_weight take
-        waiters waiting weight writable;
+        letting_in number owned places queue record shared_catch_up shared_early_release shared_family
+        shared_find shared_holders shared_lease shared_owned shared_queue shared_record
+        shared_weight take waiters waiting weight writable;
 };
 
 const SHARED: &str = "shared_";

@@ -8,7 +8,7 @@ use tokio::runtime::Handle;
 use crate::backend::redis::server::Server;
 use crate::backend::{
     Adoption, Attempt, Backend, BackendFuture, Claim, Fences, Freed, HeartbeatReply, KeepReply,
-    LeaseRequest, LeaseStatus, Listen, MultiKey, SentBehind,
+    LeaseRequest, LeaseStatus, Listen, Listing, MultiKey, SentBehind,
 };
 use crate::types::holder::Holders;
 use crate::types::key::Key;
@@ -189,5 +189,19 @@ impl Backend for Server {
         timeout: Duration,
     ) -> BackendFuture<'a, bool> {
         Box::pin(self.remove_holders(key, kind, timeout))
+    }
+
+    fn force_release_owner<'a>(
+        &'a self,
+        key: &'a Arc<Key>,
+        kind: Kind,
+        owner: &'a str,
+        timeout: Duration,
+    ) -> BackendFuture<'a, bool> {
+        Box::pin(self.remove_holders_of_owner(key, kind, owner, timeout))
+    }
+
+    fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> BackendFuture<'a, Listing> {
+        Box::pin(self.list_locks(prefix, timeout))
     }
 }

@@ -1,16 +1,16 @@
 //! Lists the holders of a lock, and takes the lock from them.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use redis::Value;
 
-use crate::backend::redis::script::{self, Argument};
+use crate::backend::redis::script::{self, Argument, ServerMode};
 use crate::backend::redis::server::Server;
 use crate::backend::redis::server::call::ScriptCall;
 use crate::backend::redis::server::reply::{Reply, remaining};
 use crate::error::Fault;
-use crate::types::holder::{Holder, Holders};
+use crate::types::holder::{Holder, Holders, Waiter};
 use crate::types::key::Key;
 use crate::types::kind::Kind;
 
@@ -48,17 +48,63 @@ impl Server {
         let deleted_keys = reply.number()?;
         Ok(deleted_keys > 0)
     }
+
+    /// Takes the lock from the holders with an owner label. Returns whether there were any.
+    pub(super) async fn remove_holders_of_owner(
+        &self,
+        key: &Arc<Key>,
+        kind: Kind,
+        owner: &str,
+        timeout: Duration,
+    ) -> Result<bool, Fault> {
+        let family = script::family(kind);
+        let [lock, fence, fence_owner, queue, waiters] = key.quorum_keys();
+        let (keys, mode) = match self.mode {
+            ServerMode::Standalone => (&key.shared()[..family.keys], ""),
+            ServerMode::Quorum => (&[lock, fence, queue, waiters, fence_owner][..], "quorum"),
+        };
+        let arguments = [mode, owner].map(Argument::Text);
+        let call = ScriptCall::new(family.force_release_owner, keys, &arguments);
+        let max_idle = Duration::ZERO;
+        match self.call_at_most_once(call, max_idle, timeout).await {
+            Ok(reply) => Ok(reply.number()? > 0),
+            Err(failure) => Err(self
+                .explain_wrong_type(&[key], kind, failure, timeout)
+                .await),
+        }
+    }
 }
 
 /// Parses the reply of `holder.lua` or `shared_holder.lua`.
 pub(super) fn parse_holders(reply: &Reply) -> Result<Holders, Fault> {
-    let [Value::Int(waiting), holders @ ..] = reply.items() else {
+    let [Value::Array(queue), holders @ ..] = reply.items() else {
         return Err(reply.unexpected());
     };
-    let holders = holders.chunks(3).map(|holder| match holder {
-        // The holder of a mutex has no weight.
-        [Value::BulkString(value), Value::Int(ttl)] => {
-            Ok(Holder::new(value.clone(), remaining(*ttl)))
+    let [Value::Int(waiting), waiters @ ..] = &queue[..] else {
+        return Err(reply.unexpected());
+    };
+    let holders: Option<_> = holders.chunks(3).map(parse_holder).collect();
+    let waiters: Option<_> = waiters.chunks(2).map(parse_waiter).collect();
+    Ok(Holders {
+        holders: holders.ok_or_else(|| reply.unexpected())?,
+        waiting: waiting.unsigned_abs(),
+        waiters: waiters.ok_or_else(|| reply.unexpected())?,
+    })
+}
+
+fn parse_holder(fields: &[Value]) -> Option<Holder> {
+    match fields {
+        [
+            Value::BulkString(value),
+            Value::Int(ttl),
+            Value::BulkString(since),
+        ] => {
+            let mut holder = Holder::new(value.clone(), remaining(*ttl));
+            // Another program does not write the counter, which is then that of an earlier holder.
+            if holder.owner.is_some() {
+                holder.since = parse_time(since);
+            }
+            Some(holder)
         }
         [
             Value::BulkString(value),
@@ -66,12 +112,22 @@ pub(super) fn parse_holders(reply: &Reply) -> Result<Holders, Fault> {
             Value::Int(ttl),
         ] => {
             let ttl = Duration::from_millis(ttl.unsigned_abs());
-            Ok(Holder::shared(value.clone(), weight.unsigned_abs(), ttl))
+            Some(Holder::shared(value.clone(), weight.unsigned_abs(), ttl))
         }
-        _ => Err(reply.unexpected()),
-    });
-    Ok(Holders {
-        holders: holders.collect::<Result<_, _>>()?,
-        waiting: waiting.unsigned_abs(),
-    })
+        _ => None,
+    }
+}
+
+fn parse_waiter(fields: &[Value]) -> Option<Waiter> {
+    let [Value::BulkString(value), Value::BulkString(since)] = fields else {
+        return None;
+    };
+    Some(Waiter::new(value, parse_time(since)))
+}
+
+/// Parses microseconds since 1970. Redis may write the score of a sorted set with an exponent.
+fn parse_time(micros: &[u8]) -> Option<SystemTime> {
+    let micros: f64 = str::from_utf8(micros).ok()?.parse().ok()?;
+    let since_epoch = Duration::try_from_secs_f64(micros / 1e6).ok()?;
+    SystemTime::UNIX_EPOCH.checked_add(since_epoch)
 }

@@ -11,6 +11,8 @@ mod commit;
 mod connect;
 mod holders;
 mod in_doubt;
+mod list;
+mod masters;
 mod multi_key;
 mod name_conflicts;
 mod queue;

@@ -1,0 +1,70 @@
+//! Lists the locks that a majority of the servers has.
+//!
+//! The scans of a majority find the name of each such lock, because two majorities share a server. They
+//! pass a key at different times, though, and may see different holders. So all servers are then asked
+//! about each name at once.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+
+use crate::backend::quorum::Quorum;
+use crate::backend::{Listing, MAX_KEYS_LISTED_AT_ONCE};
+use crate::error::Fault;
+use crate::types::holder::{Holders, Holds, kind_of_value};
+use crate::types::key::Key;
+
+impl Quorum {
+    pub(super) async fn list_locks(
+        &self,
+        prefix: &str,
+        timeout: Duration,
+    ) -> Result<Listing, Fault> {
+        let names = Vec::from_iter(self.scan_majority(prefix, timeout).await?);
+        let mut listing = Listing::new();
+        for names in names.chunks(MAX_KEYS_LISTED_AT_ONCE) {
+            let requests = names.iter().map(|name| self.holders_of(name, timeout));
+            let replies = try_join_all(Vec::from_iter(requests)).await?;
+            for (name, all) in names.iter().zip(replies) {
+                let holder = all.holders.first();
+                if holder.is_some_and(|holder| kind_of_value(&holder.value).is_some()) {
+                    listing.insert(name.clone(), all);
+                }
+            }
+        }
+        Ok(listing)
+    }
+
+    /// The names of the mutexes at any server of the majority that finishes its scans first.
+    async fn scan_majority(
+        &self,
+        prefix: &str,
+        timeout: Duration,
+    ) -> Result<BTreeSet<String>, Fault> {
+        let mut scans = self.send_to_all(|server| {
+            let prefix = prefix.to_owned();
+            async move { server.backend.list(&prefix, timeout).await }
+        });
+        let is_mutex = |all: &Holders| all.holders.iter().all(|one| one.holds == Holds::Mutex);
+        let mut names = BTreeSet::new();
+        let add_names = |_, listing: Listing| {
+            let mutexes = listing.into_iter().filter(|(_, all)| is_mutex(all));
+            names.extend(mutexes.map(|(name, _)| name));
+            true
+        };
+        self.majority_of(&mut scans, add_names).await?;
+        Ok(names)
+    }
+
+    /// Asks twice if need be: while a server is down, the others have no majority for a lock that is just
+    /// being acquired or released.
+    async fn holders_of(&self, name: &str, timeout: Duration) -> Result<Holders, Fault> {
+        let key = Arc::new(Key::new("", name.to_owned()));
+        match self.find_holders(&key, timeout).await {
+            Err(fault) if !fault.permanent => self.find_holders(&key, timeout).await,
+            outcome => outcome,
+        }
+    }
+}

@@ -1,0 +1,165 @@
+//! Finds the servers that have all keys between them, and notices if that changes.
+//!
+//! A scan sees each key that stays on its server. A key that moves meanwhile can be missed: it may leave
+//! a server that is yet to be scanned for one that is done. `CLUSTER SLOTS` does not show that the keys of
+//! a slot are moving, so each master is asked for its own line of `CLUSTER NODES`.
+
+use std::io;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::backend::redis::connection::Connection;
+use crate::backend::redis::router::{ConnectionChoice, Router};
+use crate::backend::redis::server::Server;
+use crate::error::Fault;
+use crate::types::key::{SLOTS, number_in};
+
+/// How many connections are tried: this runtime's, another runtime's, and a new one.
+const MAX_TRIES: u32 = 3;
+
+/// A server that has keys. A scan stays on one connection, because its cursor means nothing to a server
+/// that has restarted, or to another one.
+pub(super) struct Master {
+    pub(super) connection: Arc<Connection>,
+    /// `None` outside of a cluster.
+    share: Option<Share>,
+}
+
+/// What a master of a cluster says about its own slots.
+#[derive(Debug, PartialEq, Eq)]
+struct Share {
+    /// Usually grows when the master gets a slot, so it shows a slot that has left and come back.
+    epoch: String,
+    slots: Vec<RangeInclusive<usize>>,
+    /// Whether keys are moving to or from the master.
+    is_moving: bool,
+}
+
+impl Server {
+    /// Returns the masters. Fails if a slot has none that replies, or is moving.
+    pub(super) async fn masters(&self, timeout: Duration) -> Result<Vec<Master>, Fault> {
+        if let Router::One(_) = self.router {
+            let connection = self.live_connection("", timeout).await?;
+            let share = None;
+            return Ok(vec![Master { connection, share }]);
+        }
+        let deadline = Instant::now() + timeout;
+        loop {
+            match self.masters_of_cluster(timeout).await {
+                Err(fault) if !fault.permanent && self.router.wait_to_retry(deadline).await => {}
+                outcome => return outcome,
+            }
+        }
+    }
+
+    /// Fails unless a master still has the keys that it had when it was found.
+    pub(super) async fn ensure_unchanged(
+        &self,
+        master: &Master,
+        timeout: Duration,
+    ) -> Result<(), Fault> {
+        let connection = &master.connection;
+        match &master.share {
+            None if self.router.current_server() != *connection.server() => Err(incomplete(
+                connection,
+                "another server has become the master",
+            )),
+            Some(before) if *before != Share::fetch(connection, timeout).await? => Err(incomplete(
+                connection,
+                "the slots of the server have changed",
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    async fn masters_of_cluster(&self, timeout: Duration) -> Result<Vec<Master>, Fault> {
+        let mut masters = Vec::new();
+        let mut is_covered = vec![false; SLOTS];
+        while let Some(slot) = is_covered.iter().position(|is_covered| !is_covered) {
+            let key = number_in(slot).to_string();
+            let connection = self.live_connection(&key, timeout).await?;
+            let share = Share::fetch(&connection, timeout).await?;
+            for slots in &share.slots {
+                is_covered[slots.clone()].fill(true);
+            }
+            if share.is_moving || !is_covered[slot] {
+                return Err(incomplete(&connection, "a slot of the server is moving"));
+            }
+            let share = Some(share);
+            masters.push(Master { connection, share });
+        }
+        Ok(masters)
+    }
+
+    /// A connection to the server of a key, which the server has not closed for being idle.
+    async fn live_connection(
+        &self,
+        key: &str,
+        timeout: Duration,
+    ) -> Result<Arc<Connection>, Fault> {
+        let deadline = Instant::now() + timeout;
+        let choice = ConnectionChoice::Any { timeout };
+        let mut tries_left = MAX_TRIES;
+        loop {
+            tries_left -= 1;
+            let connection = self.router.get(key, choice, deadline).await?;
+            match connection.ping(deadline).await {
+                Err(_) if tries_left > 0 && connection.is_broken() => {}
+                outcome => return outcome.map(|()| connection),
+            }
+        }
+    }
+}
+
+impl Share {
+    async fn fetch(connection: &Connection, timeout: Duration) -> Result<Self, Fault> {
+        let command = redis::cmd("CLUSTER").arg("NODES").take();
+        let deadline = Instant::now() + timeout;
+        let reply = connection.request(&command, deadline).await?;
+        let nodes: Option<String> = redis::from_redis_value_ref(&reply).ok();
+        let share = nodes.and_then(|nodes| nodes.lines().find_map(Self::parse));
+        share.ok_or_else(|| connection.unexpected(&reply))
+    }
+
+    /// Parses a line of `CLUSTER NODES`. `None` if it is about another server, or malformed.
+    fn parse(line: &str) -> Option<Self> {
+        let fields: Vec<&str> = line.split_whitespace().collect();
+        let [
+            _id,
+            _address,
+            flags,
+            _master,
+            _ping,
+            _pong,
+            epoch,
+            _link,
+            slots @ ..,
+        ] = &fields[..]
+        else {
+            return None;
+        };
+        flags.split(',').find(|flag| *flag == "myself")?;
+        // A slot that is moving is also named in brackets.
+        let (moving, owned): (Vec<&str>, _) = slots.iter().partition(|text| text.starts_with('['));
+        Some(Self {
+            epoch: (*epoch).to_owned(),
+            slots: owned.into_iter().map(parse_slots).collect::<Option<_>>()?,
+            is_moving: !moving.is_empty(),
+        })
+    }
+}
+
+/// Parses one slot, or a range such as `0-5460`.
+fn parse_slots(text: &str) -> Option<RangeInclusive<usize>> {
+    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    let (first, last) = (first.parse().ok()?, last.parse().ok()?);
+    (first <= last && last < SLOTS).then_some(first..=last)
+}
+
+fn incomplete(connection: &Connection, why: &str) -> Fault {
+    let cause = io::Error::other(format!("{why}, so the list could lack locks"));
+    Fault::temporary(connection.server(), cause)
+}
