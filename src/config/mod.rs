@@ -1,6 +1,8 @@
 //! How to reach a server: URLs, credentials and TLS.
 
 pub(crate) mod credentials;
+pub(crate) mod deployment_url;
 pub(crate) mod provider;
 pub(crate) mod tls;
 pub(crate) mod url;
+mod url_parts;

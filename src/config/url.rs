@@ -11,7 +11,9 @@
 
 use redis::{ConnectionAddr, ConnectionInfo, IntoConnectionInfo, ProtocolVersion};
 
+use crate::config::deployment_url::{FORMS, advice_on_several_servers};
 use crate::config::tls::{self, Certificates};
+use crate::config::url_parts::{ends_credentials, normalize};
 use crate::error::Error;
 use crate::telemetry::events::{emit, event};
 
@@ -49,12 +51,11 @@ const SYSTEM_ROOTS: [&str; 7] = [
 
 /// Parses a URL into the settings of a connection to its server.
 pub(crate) fn parse(url: &str, certificates: &Certificates) -> Result<ConnectionInfo, Error> {
+    if let Some(advice) = advice_on_several_servers(url) {
+        return refuse(&advice);
+    }
     let Some(parsed) = redis::parse_redis_url(url) else {
-        let mut schemes = ["redis", "unix", "valkey"].into_iter();
-        if schemes.any(|scheme| url.starts_with(scheme)) {
-            return refuse(FORM);
-        }
-        return refuse("a redis url begins with redis://, rediss:// (for TLS) or unix://");
+        return refuse(&advice_on_malformed(url));
     };
     if has_tls(url) {
         tls::ensure_compiled_in()?;
@@ -83,6 +84,18 @@ pub(crate) fn parse(url: &str, certificates: &Certificates) -> Result<Connection
         report_ignored_options(info.addr().to_string());
     }
     complete(info, protocol, certificates)
+}
+
+/// What to write in place of text that redis-rs does not take for a URL.
+fn advice_on_malformed(url: &str) -> String {
+    let scheme = url.split(':').next().unwrap_or_default();
+    if redis::parse_redis_url(&format!("{scheme}://host")).is_some() {
+        return FORM.to_owned();
+    }
+    format!(
+        "a redis url begins with redis://, rediss:// (for TLS) or unix://; that of several servers \
+         is {FORMS}"
+    )
 }
 
 /// Completes the settings of a connection: sets its protocol, its certificates, and the password of
@@ -163,19 +176,6 @@ fn report_ignored_options(server: String) {
 
 fn refuse<T>(problem: &str) -> Result<T, Error> {
     Err(Error::invalid(None, problem))
-}
-
-/// Whether an option is the end of misread credentials, followed by `@` and the host. The only
-/// option that can contain an `@` is the name of the client: `client_name=job@host`.
-fn ends_credentials(option: &str) -> bool {
-    let name = option.split('=').next().unwrap_or_default();
-    option.contains('@') && !matches!(&*normalize(name), "name" | "clientname")
-}
-
-/// The name of an option in a common form: clients write `clientName` or `client_name`.
-fn normalize(name: &str) -> String {
-    let name = name.chars().filter(char::is_ascii_alphanumeric);
-    name.collect::<String>().to_ascii_lowercase()
 }
 
 /// What is wrong with an option that redis-rs ignores, if it contradicts the settings of the

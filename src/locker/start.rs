@@ -15,6 +15,7 @@ use crate::backend::redis::script::ServerMode;
 use crate::backend::redis::sentinel::{Deployment, Sentinels};
 use crate::backend::redis::server::Server;
 use crate::backend::{Backend, PushListener};
+use crate::config::deployment_url::{self, ServerUrls};
 use crate::config::tls::{Certificates, Tls};
 use crate::config::url;
 use crate::error::{Cause, Error};
@@ -29,7 +30,8 @@ use crate::watchdog::{Settings, Watchdog, WatchdogHandle};
 const MIN_SERVERS: usize = 3;
 
 impl Builder {
-    /// Makes a locker for one Redis server that need not be running yet.
+    /// Makes a locker for the server or the deployment of a URL, which need not be running yet. The
+    /// URLs are those of [`Locker::connect`].
     ///
     /// Does no I/O, and needs no runtime. The first acquire connects, and makes all the checks of
     /// [`connect`](Self::connect) before it can be granted a lock. An unreachable server is then
@@ -48,8 +50,19 @@ impl Builder {
     /// # Ok::<(), redlease::Error>(())
     /// ```
     pub fn connect_lazily(self, url: impl AsRef<str>) -> Result<Locker, Error> {
+        match deployment_url::parse(url.as_ref())? {
+            Some(ServerUrls::Sentinel { sentinels, master }) => {
+                self.sentinel_lazily(sentinels, master)
+            }
+            Some(ServerUrls::Cluster(urls)) => self.cluster_lazily(urls),
+            Some(ServerUrls::Quorum(urls)) => self.quorum_lazily(urls),
+            None => self.one_server_lazily(url.as_ref()),
+        }
+    }
+
+    fn one_server_lazily(self, url: &str) -> Result<Locker, Error> {
         let parts = LockerParts::new(self, Clock::System)?;
-        let info = url::parse(url.as_ref(), &parts.settings.certificates)?;
+        let info = url::parse(url, &parts.settings.certificates)?;
         parts.start_on_server(info)
     }
 

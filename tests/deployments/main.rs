@@ -15,6 +15,7 @@ mod demoted_master;
 mod error_wording;
 mod forks;
 mod in_memory;
+mod one_url;
 mod pem_files;
 mod quorum;
 mod quorum_contention;

@@ -117,6 +117,38 @@ async fn no_part_of_a_password_is_shown_however_it_is_written() {
     }
 }
 
+/// The parser has a test of its own with many more passwords. This one follows them into the errors
+/// of real connections, the logs, and the `Debug` output of lockers.
+#[tokio::test]
+async fn no_part_of_a_password_is_shown_in_the_url_of_a_deployment() {
+    said::listen();
+    let servers = [(); 3].map(|()| Server::with(&["--requirepass", "right"]));
+    let hosts = servers
+        .each_ref()
+        .map(|it| format!("127.0.0.1:{}", it.port));
+    let hosts = hosts.join(",");
+    let signs = [",", "@", "/", "#", "?", ":", "&", "=", "%", " ", "\n", ";"];
+    let mut random = fastrand::Rng::with_seed(7);
+    for _ in 0..40 {
+        let mut sign = || signs[random.usize(..signs.len())];
+        let password = format!("Xk9{}Xk9{}Xk9", sign(), sign());
+        for url in [
+            format!("redis+sentinel://:{password}@{hosts}/m"),
+            format!("redis+sentinel://{hosts}/m?sentinel_password={password}"),
+            format!("redis-sentinel://ann:{password}@{hosts}#m"),
+            format!("redis+cluster://:{password}@{hosts}"),
+            format!("redis+quorum://ann:{password}@{hosts}/1?tag=a"),
+            format!("redis://:{password}@{hosts}"),
+        ] {
+            let error = Locker::connect(&url).await.expect_err("a wrong password");
+            let lazy = Locker::builder().connect_lazily(&url);
+            let text = format!("{} {lazy:?}", text_of(&error));
+            assert!(!text.contains("Xk9"), "{url}: {text}");
+        }
+    }
+    assert_eq!(said::lines(&["Xk9"]), [""; 0]);
+}
+
 /// Redis quotes the arguments of a command that it does not know.
 #[tokio::test]
 async fn a_password_that_the_server_quotes_is_not_shown() {

@@ -27,7 +27,10 @@ pub(crate) const NOT_FOUND: u8 = 127;
 const RUST_NAMES: [(&str, &str); 5] = [
     ("connect with `Locker::cluster`", "use --cluster"),
     ("connect with `Locker::sentinel`", "use --sentinel MASTER"),
-    ("connect with `Locker::connect`", "leave out --cluster"),
+    (
+        "connect with `Locker::connect` and",
+        "leave out --cluster, and use",
+    ),
     (
         "`root_certificates` and `client_certificate` of the `Builder`",
         "--tls-ca, --tls-cert and --tls-key",

@@ -211,7 +211,7 @@ impl Router {
 /// The fault if a locker for a single server was connected to one of several masters of a cluster.
 pub(super) fn one_of_a_cluster(connection: &Connection) -> Fault {
     let text = "the server belongs to a Redis Cluster, where others have some of the keys: \
-                connect with `Locker::cluster`";
+                connect with `Locker::cluster` or a redis+cluster:// url";
     connection.refusal(text.to_owned())
 }
 

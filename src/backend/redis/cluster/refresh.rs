@@ -107,7 +107,8 @@ async fn fetch_from(connections: Arc<Connections>, deadline: Instant) -> Result<
     let reply = match connection.request(&command, deadline).await {
         // Also for "cluster support disabled".
         Err(fault) if server_error(&fault) == ServerError::MissingCommand => {
-            let text = "the server is not part of a Redis Cluster: connect with `Locker::connect`";
+            let text = "the server is not part of a Redis Cluster: connect with `Locker::connect` \
+                        and a redis:// url";
             return Err(connection.refusal(text.to_owned()));
         }
         reply => reply?,

@@ -346,9 +346,10 @@ impl Connector {
         log_in(&connection, wanted, &self.has_warned_of_user, deadline).await?;
         if wanted.db() != 0 {
             let mut select = redis::cmd("SELECT");
-            connection
-                .request(select.arg(wanted.db()), deadline)
-                .await?;
+            if let Err(fault) = connection.request(select.arg(wanted.db()), deadline).await {
+                role::refuse_sentinel(&connection, deadline).await?;
+                return Err(fault);
+            }
         }
         connection.ping(deadline).await?;
         Ok(connection)

@@ -21,10 +21,18 @@ pub(super) async fn ensure_master(connection: &Connection, deadline: Instant) ->
     Ok(())
 }
 
-/// Whether the server says that it is a sentinel.
-pub(crate) async fn is_sentinel(connection: &Connection, deadline: Instant) -> bool {
+/// Fails if the server says that it is a sentinel. That explains why it lacks a command.
+pub(crate) async fn refuse_sentinel(
+    connection: &Connection,
+    deadline: Instant,
+) -> Result<(), Fault> {
     let reply = connection.request(&redis::cmd("ROLE"), deadline).await;
-    reply.is_ok_and(|reply| names_role(&reply, "sentinel"))
+    if !reply.is_ok_and(|reply| names_role(&reply, "sentinel")) {
+        return Ok(());
+    }
+    let text = "the server is a sentinel, which keeps no keys: connect with `Locker::sentinel` or \
+                a redis+sentinel:// url";
+    Err(connection.refusal(text.to_owned()))
 }
 
 /// Whether a reply to `ROLE` names this role.

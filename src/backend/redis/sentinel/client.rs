@@ -15,7 +15,7 @@ use redis::{
 use crate::backend::fan_out::FanOut;
 use crate::backend::redis::connection::dial;
 use crate::backend::redis::connection::error_class::ends_opening;
-use crate::backend::redis::connection::server_error::without_arguments;
+use crate::backend::redis::connection::server_error::{ServerError, without_arguments};
 use crate::config::tls::{Handshake, Tls};
 
 /// How often a sentinel that closes the connection is asked.
@@ -54,6 +54,11 @@ pub(super) type OutstandingReplies = FanOut<Result<MasterAddress, LookupError>>;
 pub(crate) enum LookupError {
     #[error("it knows no master of that name")]
     UnknownMaster,
+    #[error(
+        "it needs a password (NOAUTH): in its own url, or as ?sentinel_password=PASSWORD in a \
+         redis+sentinel:// url"
+    )]
+    NotLoggedIn,
     #[error(transparent)]
     Redis(#[from] RedisError),
     #[error("no answer in time")]
@@ -143,7 +148,12 @@ impl Sentinel {
         if settings.password().is_some() {
             next_reply().extract_error().map_err(without_arguments)?;
         }
-        let address = redis::from_redis_value(next_reply().extract_error()?);
+        let address = match next_reply().extract_error() {
+            Err(error) if ServerError::parse(&error) == ServerError::NotLoggedIn => {
+                return Err(LookupError::NotLoggedIn);
+            }
+            reply => redis::from_redis_value(reply?),
+        };
         let address: Option<(String, u16)> = address.map_err(RedisError::from)?;
         let (host, port) = address.ok_or(LookupError::UnknownMaster)?;
         let epoch = epoch_in(next_reply());
@@ -172,7 +182,7 @@ pub(super) fn best(named: Vec<(usize, MasterAddress)>) -> Option<NamedMaster> {
 impl LookupError {
     pub(super) fn is_permanent(&self) -> bool {
         match self {
-            Self::UnknownMaster => true,
+            Self::UnknownMaster | Self::NotLoggedIn => true,
             Self::Redis(error) => ends_opening(error),
             Self::TimedOut => false,
         }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use percent_encoding::percent_decode_str;
 use redis::{ConnectionAddr, ConnectionInfo, ProtocolVersion};
 
 use crate::config::url::has_port;
@@ -43,8 +44,7 @@ impl Deployment {
             return refuse("at least one sentinel is needed");
         }
         let (master, template) = if master.contains("://") {
-            let template = parse(master)?;
-            (master_name_in(master, &template)?, template)
+            parse_master_url(master, parse)?
         } else if master.contains(['@', '/']) {
             // The message does not quote it, because it may contain a password.
             return refuse(
@@ -54,10 +54,12 @@ impl Deployment {
         } else {
             (master.to_owned(), parse("redis://master/")?)
         };
-        if master.is_empty() || master.contains(|c: char| c.is_whitespace() || c.is_control()) {
+        let is_forbidden = |c: char| c == '@' || c.is_whitespace() || c.is_control();
+        if master.is_empty() || master.contains(is_forbidden) {
             // Not quoted either: the text may be a secret in the wrong place.
             return refuse(
-                "that is not the name of a master: it is empty, or has spaces or control characters",
+                "that is not the name of a master: it is empty, or has an @, spaces or control \
+                 characters",
             );
         }
         Ok(Self {
@@ -66,6 +68,24 @@ impl Deployment {
             template,
         })
     }
+}
+
+/// The name of the master, and how to connect to it.
+fn parse_master_url(
+    url: &str,
+    parse: impl Fn(&str) -> Result<ConnectionInfo, Error>,
+) -> Result<(String, ConnectionInfo), Error> {
+    // A name can be percent-encoded, unlike the host of a server.
+    if let Some(mut parsed) = redis::parse_redis_url(url)
+        && let Some(name) = parsed.host_str().filter(|host| host.contains('%'))
+        && let Ok(name) = percent_decode_str(name).decode_utf8().map(String::from)
+        && parsed.port().is_none()
+        && parsed.set_host(Some("master")).is_ok()
+    {
+        return Ok((name, parse(parsed.as_str())?));
+    }
+    let template = parse(url)?;
+    Ok((master_name_in(url, &template)?, template))
 }
 
 /// The name of the master, which its URL has in place of a host.

@@ -9,7 +9,7 @@ use crate::backend::redis::connection::error_class::{
 };
 use crate::backend::redis::connection::failure::Failure;
 use crate::backend::redis::connection::server_error::is_forbidden_in_script;
-use crate::backend::redis::pool::role::is_sentinel;
+use crate::backend::redis::pool::role::refuse_sentinel;
 use crate::backend::redis::script::{Argument, Script, ServerMode};
 use crate::backend::redis::server::Server;
 use crate::error::Fault;
@@ -40,10 +40,8 @@ impl Server {
             probe(connection, unused_key, in_full, deadline),
         );
         let outcome = by_digest.and(in_full);
-        if outcome.as_ref().is_err_and(is_forbidden) && is_sentinel(connection, deadline).await {
-            let text =
-                "the server is a sentinel, which keeps no keys: connect with `Locker::sentinel`";
-            return Err(connection.refusal(text.to_owned()));
+        if outcome.as_ref().is_err_and(is_forbidden) {
+            refuse_sentinel(connection, deadline).await?;
         }
         outcome
     }

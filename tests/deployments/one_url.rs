@@ -1,0 +1,170 @@
+//! One URL for a whole deployment, on real servers. The conformance suite uses such URLs as well.
+
+use std::error::Error as _;
+
+use redlease::{Builder, Error, Locker, blocking};
+use testkit::{DEADLINE, MASTER, SentinelOptions, Sentinels, Server, Servers, unique_key};
+
+/// Has each character that means something in a URL.
+const PASSWORD: &str = "a,b@c/d#e?f&g%h";
+const ENCODED: &str = "a,b%40c%2Fd%23e%3Ff%26g%25h";
+
+/// The hosts and ports of these URLs, as the URL of a deployment lists them.
+pub(crate) fn hosts(urls: &[String]) -> String {
+    let hosts = urls.iter().filter_map(|url| url.split('/').nth(2));
+    hosts.collect::<Vec<_>>().join(",")
+}
+
+/// Puts up with a busy machine.
+fn builder() -> Builder {
+    Locker::builder().command_timeout(DEADLINE)
+}
+
+fn one_sentinel() -> Sentinels {
+    Sentinels::with(&SentinelOptions {
+        replicas: 0,
+        sentinels: 1,
+        ..SentinelOptions::default()
+    })
+}
+
+/// Takes a lock through a URL, and checks that its key is in this database of the server.
+async fn assert_locks_in(url: &str, server: &Server, database: &str) {
+    let locker = builder().connect(url).await;
+    let locker = locker.unwrap_or_else(|error| panic!("{url}: {error:?}"));
+    let guard = locker.mutex(unique_key()).lock().await.unwrap();
+    let mut connection = server.client();
+    let select = redlease::redis::cmd("SELECT").arg(database).take();
+    select.exec(&mut connection).unwrap();
+    let get = redlease::redis::cmd("GET").arg(guard.key()).take();
+    let value: Option<String> = get.query(&mut connection).unwrap();
+    assert_eq!(value.as_deref(), Some(guard.value()), "{url}");
+}
+
+async fn refusal(url: &str) -> String {
+    match builder().connect(url).await {
+        Err(error @ Error::Refused { .. }) => error.source().expect("a cause").to_string(),
+        other => panic!("{url}: {other:?}"),
+    }
+}
+
+#[tokio::test]
+async fn our_form_and_those_of_fred_and_lettuce_lead_to_the_master() {
+    let set = one_sentinel();
+    let host = hosts(&set.urls());
+    for (url, database) in [
+        (format!("redis+sentinel://{host}/{MASTER}"), "0"),
+        (format!("VALKEY+SENTINEL://{host}/{MASTER}/2\n"), "2"),
+        (format!("redis-sentinel://{host}/3#{MASTER}"), "3"),
+        (
+            format!("redis-sentinel://{host}/4?node={host}&sentinelServiceName={MASTER}"),
+            "4",
+        ),
+    ] {
+        assert_locks_in(&url, &set.servers[0], database).await;
+    }
+}
+
+#[tokio::test]
+async fn the_name_of_a_master_is_percent_encoded() {
+    let (set, master) = (one_sentinel(), Server::start());
+    let port = master.port.to_string();
+    set.sentinels[0].command::<()>(&["SENTINEL", "MONITOR", "Eu:1/ü#", "127.0.0.1", &port, "1"]);
+    let url = format!("redis+sentinel://{}/Eu:1%2Fü%23/1", hosts(&set.urls()));
+    assert_locks_in(&url, &master, "1").await;
+}
+
+#[tokio::test]
+async fn the_credentials_are_the_masters_and_the_sentinels_have_options_for_theirs() {
+    let set = one_sentinel();
+    let (master, sentinel) = (&set.servers[0], &set.sentinels[0]);
+    let everything = ["~*", "&*", "+@all"];
+    master.add_user(
+        "locks",
+        &[&[&*format!(">{PASSWORD}")], &everything[..]].concat(),
+    );
+    let url = format!(
+        "redis+sentinel://locks:{ENCODED}@{}/{MASTER}",
+        hosts(&set.urls())
+    );
+    let locker = builder().connect(&url).await.expect("a locker");
+    let clients: String = master.command(&["CLIENT", "LIST"]);
+    assert!(clients.contains("user=locks"), "{clients}");
+    drop(locker);
+
+    sentinel.command::<()>(&["ACL", "SETUSER", "asks", "on", ">s+t&u", "&*", "+@all"]);
+    sentinel.command::<()>(&["ACL", "SETUSER", "default", "resetpass", ">another"]);
+    let told = refusal(&url).await;
+    assert!(told.contains("sentinel_password"), "{told}");
+    for options in [
+        "sentinel_password=another",
+        "sentinel_username=asks&sentinel_password=s+t%26u",
+    ] {
+        assert_locks_in(&format!("{url}?{options}"), master, "0").await;
+    }
+}
+
+#[test]
+fn the_servers_of_a_quorum_share_the_password_and_the_database_in_the_blocking_api() {
+    let servers = Servers::start(3);
+    for server in &servers.0 {
+        server.add_user("locks", &[&format!(">{PASSWORD}"), "~*", "&*", "+@all"]);
+    }
+    let url = format!(
+        "redis+quorum://locks:{ENCODED}@{}/5",
+        hosts(&servers.urls())
+    );
+    let builder = || blocking::Locker::builder().command_timeout(DEADLINE);
+    let one = builder().connect(&url).unwrap();
+    let other = builder().connect_lazily(&url).unwrap();
+    let _guard = one.mutex("job").lock().unwrap();
+    assert!(other.mutex("job").try_lock().unwrap().is_none());
+    let has_database = |server: &&Server| server.info(&["INFO", "keyspace"], "db5").is_some();
+    assert!(servers.0.iter().filter(has_database).count() >= 2);
+}
+
+#[test]
+fn what_a_deployment_cannot_have_is_invalid_in_words() {
+    let server = Server::start();
+    let host = hosts(&[server.url()]);
+    let all_forms =
+        "redis+sentinel://HOST,HOST/MASTER, redis+cluster://HOST,HOST or redis+quorum://";
+    for (url, words) in [
+        ("redis+cluster://H/1", "only database 0"),
+        ("redis+cluster://H?ssl=true", "rediss://"),
+        ("redis+cluster://H?protocol=4", "resp2 or resp3"),
+        ("redis+quorum://H", "at least 3 servers, not 1"),
+        ("redis+quorum://H,H,H", "listed twice"),
+        ("redis+sentinel://H,H/m", "named twice"),
+        ("redis+sentinel://H/my%20master", "not the name of a master"),
+        ("redis+sentinel://H/u%3Ap%40m", "not the name of a master"),
+        ("redis://H,H", all_forms),
+        ("redis://:p@H,redis://:p@H", all_forms),
+        ("sentinel://H;sentinel://H", all_forms),
+        ("sentinel://H", all_forms),
+        ("redis+sentinels://H/m", all_forms),
+        ("redis://u:p,q/r@H", "%2F"),
+    ] {
+        let outcome = Locker::builder().connect_lazily(url.replace('H', &host));
+        let Err(Error::Invalid { problem, .. }) = outcome else {
+            panic!("{url}: {outcome:?}");
+        };
+        assert!(problem.contains(words), "{url}: {problem}");
+    }
+    let nested = Locker::builder().cluster_lazily([format!("redis+cluster://{host}")]);
+    let error = nested.expect_err("the url is not that of one server");
+    assert!(error.to_string().contains("`Locker::connect`"), "{error}");
+}
+
+#[tokio::test]
+async fn a_scheme_that_does_not_fit_the_server_is_refused_with_the_right_one() {
+    let set = one_sentinel();
+    let sentinel = set.sentinels[0].url();
+    for rest in ["", "1", "1?protocol=resp2"] {
+        let told = refusal(&format!("{sentinel}{rest}")).await;
+        assert!(told.contains("redis+sentinel://"), "{rest}: {told}");
+    }
+    let master = hosts(&[set.servers[0].url()]);
+    let told = refusal(&format!("redis+cluster://{master}")).await;
+    assert!(told.contains("a redis:// url"), "{told}");
+}
