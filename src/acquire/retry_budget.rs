@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::backend::InGrace;
 use crate::error::{Error, Fault};
 use crate::util::backoff::Backoff;
 use crate::watchdog::report_outage;
@@ -121,6 +122,15 @@ impl RetryBudget {
 
     /// Returns when to retry after a fault, or an error about `key` if it is time to give up.
     pub(crate) fn next_try(&mut self, fault: Fault, key: &Arc<str>) -> Result<Instant, Error> {
+        if let Some(grace) = InGrace::of(&fault) {
+            // The server is up, so there is no outage, and only the caller's wait is a limit (P15).
+            self.reset();
+            if self.wait.is_over() {
+                return Err(fault.into_error(Some(key)));
+            }
+            let wait_end = self.wait.end();
+            return Ok(wait_end.map_or(grace.retry_at, |end| end.min(grace.retry_at)));
+        }
         self.on_fault();
         let now = Instant::now();
         let end = self.end();

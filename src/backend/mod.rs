@@ -6,6 +6,7 @@ mod claim;
 mod fan_out;
 #[cfg(test)]
 pub(crate) mod faulty;
+mod in_grace;
 pub(crate) mod memory;
 pub(crate) mod quorum;
 pub(crate) mod redis;
@@ -34,6 +35,7 @@ pub(crate) use crate::backend::answer::{
     QueuePosition,
 };
 pub(crate) use crate::backend::claim::Claim;
+pub(crate) use crate::backend::in_grace::InGrace;
 
 /// The shortest timeout for connecting to a store that has never replied. Where many processes
 /// start at the same time, connecting may take each of them seconds.

@@ -171,6 +171,17 @@ impl Builder {
         Self(self.0.fencing_counter_ttl(ttl))
     }
 
+    /// Takes no lock from a server until it has been up for `longest_ttl`; see
+    /// [`Builder::restart_grace`](crate::Builder::restart_grace).
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// let builder = redlease::blocking::Locker::builder().restart_grace(Duration::from_secs(10));
+    /// ```
+    pub fn restart_grace(self, longest_ttl: Duration) -> Self {
+        Self(self.0.restart_grace(longest_ttl))
+    }
+
     /// Sets the TTL of each lock that does not set its own; see
     /// [`Builder::ttl`](crate::Builder::ttl).
     ///

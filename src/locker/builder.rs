@@ -9,13 +9,14 @@ use crate::config::tls::Certificates;
 use crate::error::Error;
 use crate::types::holder::Owner;
 use crate::types::kind::Kind;
-use crate::types::options::{COUNTER_TTL, MAX_DURATION, MIN_COUNTER_TTL, Options};
+use crate::types::options::{COUNTER_TTL, MAX_DURATION, MIN_COUNTER_TTL, MIN_TTL, Options};
 use crate::watchdog::Settings;
 
 #[cfg(any(feature = "tls", feature = "tls-aws-lc-rs"))]
 use crate::config::tls::ClientCertificate;
 
 const MAX_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
+const MAX_RESTART_GRACE: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
 /// Builds a [`Locker`](crate::Locker).
 ///
@@ -28,6 +29,7 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 /// | [`command_timeout`](Self::command_timeout) | 1 s | how long one command to Redis may take |
 /// | [`flush_timeout`](Self::flush_timeout) | 1 s | how long the drop of the last handle waits for releases |
 /// | [`fencing_counter_ttl`](Self::fencing_counter_ttl) | 1 h | how long Redis remembers the last fencing token of a lock |
+/// | [`restart_grace`](Self::restart_grace) | none | how long a server that has restarted grants no locks |
 /// | `root_certificates` | the system's | the authorities that servers are trusted by, with [TLS](crate::guide::deployments#tls) |
 /// | `client_certificate`, `client_certificate_from` | none | how this client identifies itself, with TLS |
 /// | `certificate_name` | the host | the name in the certificate of a server that is reached at an IP address, with TLS |
@@ -269,6 +271,51 @@ impl Builder {
         self
     }
 
+    /// Takes no lock from a server until it has been up for `longest_ttl`, so that a restart that loses
+    /// data does not give a lock to two holders ([P15](crate::guide::promises)).
+    ///
+    /// `longest_ttl` is the longest [TTL](crate::Lock::ttl) of any process that shares the locks, and
+    /// each of these processes has to set it. A longer TTL of this locker, of one of its locks, or of a
+    /// lease that it adopts is [`Error::Invalid`]. The default TTL is 10 seconds.
+    ///
+    /// The grace follows every start of a server: also the first, and one with all data. It lasts up to
+    /// 1 % and 2 seconds longer than `longest_ttl`, because Redis counts its uptime in whole seconds.
+    /// Meanwhile:
+    ///
+    /// * Connecting, renewing and releasing work as usual. A holder whose key has survived keeps its lock.
+    /// * [`lock`](crate::Lock::lock) waits, and that time does not count towards
+    ///   [`outage_limit`](crate::Lock::outage_limit). [`try_lock`](crate::Lock::try_lock) fails at once
+    ///   with [`Error::Unavailable`], whose source says how long the grace still lasts. A call with a time
+    ///   limit fails in the same way if the limit ends first.
+    /// * No lease moves to another process. [`into_lease`](crate::LockGuard::into_lease) fails, and
+    ///   [`adopt`](crate::Locker::adopt) waits, by when a lease from before the restart has expired.
+    /// * The other masters of a cluster grant their locks, and the other servers of a quorum vote.
+    ///
+    /// The grace protects guards. A lock that stays taken without one, by
+    /// [`hold_at_least`](crate::Lock::hold_at_least) or [`unlock_after`](crate::LockGuard::unlock_after),
+    /// is free after the grace if the restart has lost its key.
+    ///
+    /// Each new connection sends one `INFO`. If the user may not run it, or the reply has no uptime,
+    /// connecting fails with [`Error::Refused`].
+    ///
+    /// From 10 ms to 365 days; none by default. In memory, only the TTLs are checked.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # async fn example() -> Result<(), redlease::Error> {
+    /// let locker = redlease::Locker::builder()
+    ///     .restart_grace(Duration::from_secs(10)) // no lock has a longer TTL
+    ///     .connect("redis://127.0.0.1/")
+    ///     .await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn restart_grace(mut self, longest_ttl: Duration) -> Self {
+        self.settings.options.restart_grace = Some(longest_ttl);
+        self
+    }
+
     /// Sets the TTL of each lock that does not set its own; see [`Lock::ttl`](crate::Lock::ttl).
     ///
     /// Defaults to 10 seconds.
@@ -400,6 +447,11 @@ impl Builder {
         }
         if !(MIN_COUNTER_TTL..=MAX_DURATION).contains(&settings.counter_ttl) {
             return refuse("fencing_counter_ttl must be from 5 minutes to 100 years");
+        }
+        if let Some(grace) = settings.options.restart_grace
+            && !(MIN_TTL..=MAX_RESTART_GRACE).contains(&grace)
+        {
+            return refuse("restart_grace must be from 10ms to 365 days");
         }
         settings.options.check(None, Kind::Mutex)?;
         settings.owner.check()?;

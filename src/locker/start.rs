@@ -9,6 +9,7 @@ use crate::backend::redis::cluster::Cluster;
 use crate::backend::redis::pool::Connections;
 use crate::backend::redis::pool::distinct_servers::DistinctServers;
 use crate::backend::redis::pool::endpoint::{Endpoint, FixedEndpoint};
+use crate::backend::redis::pool::restart_grace::RestartGrace;
 use crate::backend::redis::pool::settings::OpeningOptions;
 use crate::backend::redis::router::Router;
 use crate::backend::redis::script::ServerMode;
@@ -249,6 +250,7 @@ impl LockerParts {
             credentials: settings.credentials.clone(),
             tls: Arc::new(Tls::new(&settings.certificates)?),
             address_map: settings.address_map.clone(),
+            restart_grace: settings.options.restart_grace.map(RestartGrace::new),
         })
     }
 

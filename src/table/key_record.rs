@@ -126,8 +126,8 @@ impl KeyRecord {
             && self.can_call(next.options.kind)
         {
             self.give_turn(&next);
-            let outage = self.outage.as_ref();
-            let silent_since = outage.map(|outage| outage.since.max(next.arrived));
+            let since = self.outage.as_ref().and_then(|outage| outage.since);
+            let silent_since = since.map(|since| since.max(next.arrived));
             wakes.add(next.call(NextStep::Contend { silent_since }));
         }
         // A holder would never learn that the outage is over.

@@ -68,7 +68,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::backend::Claim;
+use crate::backend::{Claim, InGrace};
 use crate::error::{Fault, LostReason};
 use crate::table::schedule::Schedule;
 use crate::table::state::{Locked, Outage, WaiterStage, Wakes};
@@ -292,16 +292,17 @@ impl LockTable {
     }
 
     /// Records that the store has not replied to a contender since `since`, and fails the waiters
-    /// whose `outage_limit` is reached (K5).
+    /// whose `outage_limit` is reached (K5). A restart grace does not count towards that limit.
     pub(crate) fn on_outage(&self, waiter: &Arc<Waiter>, since: Instant, fault: &Fault) {
         let now = Instant::now();
         let mut record = waiter.key_state.lock();
         if !record.has_turn(waiter) {
             return;
         }
+        let since = InGrace::of(fault).is_none().then_some(since);
         let out_of_time = record.waiters.take_if(|waiter| {
             let limit = waiter.options.outage_limit;
-            now >= waiter.arrived.max(since) + limit
+            since.is_some_and(|since| now >= waiter.arrived.max(since) + limit)
         });
         record.outage = Some(Box::new(Outage {
             since,

@@ -127,8 +127,8 @@ pub(super) struct Remembered {
 /// The store does not reply to the contender.
 #[derive(Debug)]
 pub(super) struct Outage {
-    /// When the store last replied.
-    pub(super) since: Instant,
+    /// When the store last replied. `None` if it is up, but in its restart grace.
+    pub(super) since: Option<Instant>,
     /// The latest fault.
     pub(super) fault: Fault,
 }

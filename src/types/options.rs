@@ -45,6 +45,8 @@ pub(crate) struct Options {
     pub(crate) handover_for: Duration,
     pub(crate) outage_limit: Duration,
     pub(crate) hold_at_least: Option<Duration>,
+    /// The longest TTL that a lock may have (P15). Only a locker sets it.
+    pub(crate) restart_grace: Option<Duration>,
 }
 
 impl Default for Options {
@@ -57,6 +59,7 @@ impl Default for Options {
             handover_for: Duration::from_millis(10),
             outage_limit: Duration::from_secs(10),
             hold_at_least: None,
+            restart_grace: None,
         }
     }
 }
@@ -108,6 +111,11 @@ impl Options {
             return refuse("max_hold must not be zero".to_owned());
         }
         let ttl = Duration::from_millis(whole_millis(self.ttl));
+        if let Some(grace) = self.restart_grace.filter(|grace| ttl > *grace) {
+            return refuse(format!(
+                "ttl is {ttl:?}, but must be at most the restart_grace of {grace:?}"
+            ));
+        }
         let renew_every = self.renew_every.unwrap_or(ttl / 3);
         if renew_every < MIN_RENEWAL {
             return refuse(format!("renew_every must be at least {MIN_RENEWAL:?}"));

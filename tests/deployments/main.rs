@@ -22,6 +22,7 @@ mod quorum_contention;
 mod quorum_faults;
 mod quorum_fence;
 mod quorum_turns;
+mod restart_grace;
 mod sentinel;
 mod sentinel_faults;
 mod sharding_proxies;

@@ -8,6 +8,7 @@ mod fencing_counter;
 mod no_pushes;
 mod observing;
 mod proxies;
+mod restart_grace;
 mod suitability;
 mod urls;
 mod waiting_for_oneself;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 
+use crate::backend::InGrace;
 use crate::backend::fan_out::FanOut;
 use crate::backend::quorum::Quorum;
 use crate::backend::quorum::server::QuorumServer;
@@ -111,6 +112,9 @@ impl Quorum {
     /// Combines the faults of single servers into the fault of the quorum, which is permanent if the
     /// permanent faults alone rule out a majority.
     pub(super) fn no_majority(&self, faults: &[Fault]) -> Fault {
+        if let Some(grace) = self.grace_before_majority(faults) {
+            return Fault::temporary(&self.name, grace);
+        }
         let permanent = faults.iter().filter(|fault| fault.permanent).count();
         let reason = |fault: &Fault| format!("{}: {}", fault.server, fault.cause);
         let cause = NoMajority {
@@ -118,6 +122,21 @@ impl Quorum {
             reasons: faults.iter().map(reason).collect(),
         };
         Fault::new(permanent > self.minority(), &self.name, cause)
+    }
+
+    /// Returns the grace of the quorum, if a majority can reply once enough servers have left theirs.
+    fn grace_before_majority(&self, faults: &[Fault]) -> Option<InGrace> {
+        let graces = faults.iter().filter_map(InGrace::of);
+        let mut ends: Vec<_> = graces.map(|grace| grace.end).collect();
+        ends.sort_unstable();
+        let missing = faults.len().saturating_sub(self.minority());
+        let end = *ends.get(missing.checked_sub(1)?)?;
+        if ends.len() == faults.len() {
+            Some(InGrace::until(end))
+        } else {
+            // A server that has failed may be back sooner.
+            Some(InGrace::until_at_most(end))
+        }
     }
 }
 

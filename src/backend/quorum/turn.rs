@@ -161,10 +161,13 @@ impl Quorum {
     ) -> QueueStep {
         let state = state_of(claim);
         let server = &self.servers[vote.member].backend;
+        // P15: a vote that had run out is not extended. The server may have voted for another claim
+        // since, restarted, and given the key back to this one from the queue of an old snapshot.
+        let latest_deadline = claim.deadline(vote.deadline);
         match server.renew(claim, Listen::No, timeout).await {
             Ok(LeaseStatus::Ours {
                 deadline: Some(deadline),
-            }) => {
+            }) if deadline <= latest_deadline => {
                 state.set_vote(Vote { deadline, ..vote });
                 QueueStep::OurTurn
             }

@@ -143,3 +143,18 @@ async fn a_turn_that_is_announced_before_the_first_reply_is_not_reported_as_miss
         assert_eq!(f.fakes[0].calls("missed grant"), missed);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn p15_a_kept_vote_that_has_run_out_does_not_count_although_its_key_is_back() {
+    let f = Fixture::new(3);
+    for member in 1..3 {
+        f.taken_at(member, "other").await;
+    }
+    let claim = f.claim("a");
+    f.beat(&claim).await.unwrap();
+    tokio::time::advance(2 * TTL).await;
+    f.taken_at(0, "a").await;
+    f.taken_at(1, "other").await;
+    let reply = f.beat(&claim).await;
+    assert!(matches!(reply, Ok(HeartbeatReply::Waiting(_))), "{reply:?}");
+}

@@ -384,6 +384,7 @@ mod tests {
             credentials: None,
             tls: Arc::new(Tls::new(&Certificates::default()).expect("no certificates")),
             address_map: None,
+            restart_grace: None,
         };
         let cluster = Cluster::new(vec![seed], Arc::new(NoListener), options);
         let mut changes = cluster.changes();

@@ -50,6 +50,8 @@ pub(crate) struct Connection {
     pub(super) is_provisional: bool,
     pub(super) sent_in_full: SentInFull,
     pub(super) data_age: DataAge,
+    /// Until when the server may not grant locks, because it has just started (P15).
+    pub(super) grace_end: Option<Instant>,
 }
 
 impl Connection {
@@ -71,6 +73,7 @@ impl Connection {
             is_provisional: false,
             sent_in_full: SentInFull::default(),
             data_age: DataAge::of_new_connection(),
+            grace_end: None,
         }
     }
 

@@ -238,9 +238,12 @@ impl Connector {
         target: &Target,
         deadline: Instant,
     ) -> Result<Connection, Fault> {
-        let connection = self.open_by_protocol(target, deadline).await?;
+        let mut connection = self.open_by_protocol(target, deadline).await?;
         if self.may_move() {
             role::ensure_master(&connection, deadline).await?;
+        }
+        if let Some(grace) = &self.options.restart_grace {
+            connection.grace_end = grace.fetch_end(&connection, deadline).await?;
         }
         self.endpoint.admit(&connection, deadline).await?;
         Ok(connection)

@@ -28,6 +28,7 @@ pub(crate) mod distinct_servers;
 pub(crate) mod endpoint;
 mod per_runtime;
 mod reconnect;
+pub(crate) mod restart_grace;
 pub(crate) mod role;
 mod scheme;
 pub(crate) mod settings;

@@ -7,6 +7,7 @@ use redis::{ConnectionInfo, RedisConnectionInfo};
 use tokio::time::{Instant, timeout_at};
 
 use crate::backend::redis::pool::endpoint::{AddressMap, Endpoint};
+use crate::backend::redis::pool::restart_grace::RestartGrace;
 use crate::config::credentials::Credentials;
 use crate::config::provider::Provider;
 use crate::config::tls::Tls;
@@ -22,6 +23,7 @@ pub(crate) struct OpeningOptions {
     pub(crate) tls: Arc<Tls>,
     /// Applied to the addresses that a cluster or sentinels announce.
     pub(crate) address_map: Option<AddressMap>,
+    pub(crate) restart_grace: Option<Arc<RestartGrace>>,
 }
 
 impl OpeningOptions {

@@ -392,6 +392,7 @@ mod tests {
             credentials: None,
             tls: Arc::new(Tls::new(&Certificates::default()).expect("no certificates")),
             address_map: None,
+            restart_grace: None,
         };
         let moves = Arc::new(Moves::default());
         let listener = Arc::clone(&moves) as _;

@@ -193,6 +193,7 @@ impl Server {
         let mut route = Route::Direct;
         let mut redirections = 0;
         loop {
+            self.ensure_may_send(call.script, &connection)?;
             on_progress(Progress::Sending(&connection));
             // P3: the lease counts from here, before the connection has the request.
             let sent = self.clock.now();

@@ -19,6 +19,7 @@ mod queue;
 mod release;
 mod renew;
 mod reply;
+mod restart_grace;
 mod shards;
 mod slots;
 mod suitability;

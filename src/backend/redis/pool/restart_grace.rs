@@ -1,0 +1,120 @@
+//! Finds out, for each new connection, from when on its server may grant locks (P15).
+//!
+//! A server that has restarted may have lost keys whose holders still count their leases. Each of these
+//! leases ends within a TTL of the end of the former process, so the server is safe once it has been up
+//! for the longest TTL. A connection does not outlive its server, so one `INFO` is enough.
+//!
+//! `Server::ensure_may_send` holds the requests back. No grant is published to a waiter meanwhile, even
+//! if the queue came back with a snapshot: a grant goes to the channel of the connection that brought the
+//! heartbeat, and the new connections have brought none.
+
+use std::collections::HashMap;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use redis::InfoDict;
+use tokio::time::Instant;
+
+use crate::backend::redis::connection::Connection;
+use crate::backend::redis::connection::error_class::{is_answer, is_forbidden};
+use crate::error::Fault;
+use crate::telemetry::events::{emit, event};
+use crate::types::options::margin;
+
+/// Redis subtracts two readings of its clock in whole seconds, so the uptime can be this much too long.
+const UPTIME_RESOLUTION: Duration = Duration::from_secs(1);
+
+/// The setting `restart_grace` of a locker.
+pub(crate) struct RestartGrace {
+    longest_ttl: Duration,
+    /// For each server, the `run_id` of the last process whose grace was logged.
+    reported: Mutex<HashMap<Arc<str>, Option<String>>>,
+}
+
+impl RestartGrace {
+    pub(crate) fn new(longest_ttl: Duration) -> Arc<Self> {
+        Arc::new(Self {
+            longest_ttl,
+            reported: Mutex::default(),
+        })
+    }
+
+    /// Returns when the grace of the connection's server ends, or `None` if it is over.
+    pub(super) async fn fetch_end(
+        &self,
+        connection: &Connection,
+        deadline: Instant,
+    ) -> Result<Option<Instant>, Fault> {
+        let info = fetch_server_info(connection, deadline).await?;
+        let Some(uptime) = info.get("uptime_in_seconds") else {
+            let text = "restart_grace needs uptime_in_seconds, which the server's INFO lacks";
+            return Err(connection.refusal(text.to_owned()));
+        };
+        let remaining = remaining_grace(self.longest_ttl, uptime);
+        if remaining.is_zero() {
+            return Ok(None);
+        }
+        // Counted from the reply, because the server read its clock before that.
+        let end = Instant::now() + remaining;
+        self.report(connection.server(), info.get("run_id"), remaining);
+        Ok(Some(end))
+    }
+
+    /// Logs the grace of a server, once for each of its restarts.
+    fn report(&self, server: &Arc<str>, run_id: Option<String>, remaining: Duration) {
+        let server = Arc::clone(server);
+        let last = self
+            .reported
+            .lock()
+            .insert(Arc::clone(&server), run_id.clone());
+        if last != Some(run_id) {
+            emit(move || {
+                event!(info, %server, ?remaining, "redis has just started and grants no locks yet");
+            });
+        }
+    }
+}
+
+async fn fetch_server_info(connection: &Connection, deadline: Instant) -> Result<InfoDict, Fault> {
+    let command = redis::cmd("INFO").arg("server").take();
+    match connection.request(&command, deadline).await {
+        Ok(reply) => Ok(redis::from_redis_value(reply).unwrap_or_else(|_| InfoDict::new(""))),
+        Err(fault) if is_forbidden(&fault) => Err(connection.refusal(format!(
+            "restart_grace needs INFO, which the user may not run, or the server does not have: {}",
+            fault.cause
+        ))),
+        // Some proxies close the connection on a command that they do not know. A server that has just
+        // crashed looks the same, so the fault stays temporary.
+        Err(fault) if !connection.speaks_resp3 && !is_answer(&fault) => {
+            let text = format!(
+                "no reply to INFO, which restart_grace needs: {}",
+                fault.cause
+            );
+            Err(Fault::temporary(&fault.server, io::Error::other(text)))
+        }
+        Err(fault) => Err(fault),
+    }
+}
+
+/// How long a server with this uptime, in seconds, may not grant locks yet. The uptime is negative if the
+/// server's clock was set back.
+fn remaining_grace(longest_ttl: Duration, uptime: i64) -> Duration {
+    let uptime = Duration::from_secs(u64::try_from(uptime).unwrap_or(0));
+    let shortest_uptime = uptime.saturating_sub(UPTIME_RESOLUTION);
+    (longest_ttl + margin(longest_ttl)).saturating_sub(shortest_uptime)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn p15_the_first_second_of_the_uptime_does_not_count() {
+        let remaining = |uptime| remaining_grace(Duration::from_secs(10), uptime).as_millis();
+        let uptimes = [i64::MIN, -1, 0, 1, 2, 11, 12, i64::MAX];
+        let expected = [10_102, 10_102, 10_102, 10_102, 9_102, 102, 0, 0];
+        assert_eq!(uptimes.map(remaining), expected);
+    }
+}

@@ -1,0 +1,83 @@
+//! `Builder::restart_grace` (P15).
+
+mod held_back;
+mod overlaps;
+mod quorum;
+mod refusals;
+mod waiting;
+
+use std::fmt::Debug;
+use std::time::Duration;
+
+use redlease::{Builder, Error, Lock, Locker};
+use testkit::{DEADLINE, Proxy, Server};
+
+use crate::common::waiters::within;
+
+/// A grace that outlasts the test, on a server that the test has started.
+const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+/// A grace that a test sits out.
+const SHORT: Duration = Duration::from_secs(2);
+/// A time limit that ends during a grace.
+const MOMENT: Duration = Duration::from_millis(200);
+/// An uptime, in seconds.
+const YEAR: u64 = 365 * DAY.as_secs();
+
+/// A builder whose locks have the longest TTL that the grace allows.
+fn with_grace(grace: Duration) -> Builder {
+    Locker::builder().restart_grace(grace).ttl(grace)
+}
+
+/// A proxy through which a server seems to have been up for a year.
+fn seemingly_old(server: &Server) -> Proxy {
+    let proxy = Proxy::before(server.port);
+    tell_uptime(&proxy, YEAR);
+    proxy
+}
+
+fn tell_uptime(proxy: &Proxy, seconds: u64) {
+    proxy.replace("INFO", &["ECHO", &format!("uptime_in_seconds:{seconds}")]);
+}
+
+fn tell_true_uptime(proxy: &Proxy) {
+    proxy.replace("INFO", &["INFO", "server"]);
+}
+
+/// A lock of each kind, each with keys of its own.
+fn each_kind(locker: &Locker) -> [Lock; 5] {
+    [
+        locker.mutex("mutex"),
+        locker.reader("reader"),
+        locker.writer("writer"),
+        locker.permits("permits", 2, 3),
+        locker.all(["first", "second"]),
+    ]
+}
+
+/// Panics unless a call failed because of the grace. Returns how many seconds of it the error says are
+/// left.
+#[track_caller]
+fn assert_in_grace<T: Debug>(outcome: Result<T, Error>) -> u64 {
+    let Err(Error::Unavailable { source, .. }) = &outcome else {
+        panic!("not unavailable: {outcome:?}");
+    };
+    let text = source.to_string();
+    let seconds = text
+        .strip_prefix("it has just started, and grants no locks for another ")
+        .and_then(|rest| rest.strip_suffix("s (restart_grace)"));
+    seconds.expect(&text).parse().unwrap()
+}
+
+/// Waits until `try_lock` fails because of the grace.
+async fn until_in_grace(lock: &Lock) {
+    let is_grace = |error: Error| {
+        let source = std::error::Error::source(&error);
+        source.is_some_and(|source| source.to_string().contains("restart_grace"))
+    };
+    let attempts = async {
+        while !lock.try_lock().await.is_err_and(is_grace) {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    within(DEADLINE, "the grace begins", attempts).await;
+}

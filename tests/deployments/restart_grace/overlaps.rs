@@ -1,0 +1,152 @@
+//! Restarts that give a lock to two holders, unless the second one has the grace.
+
+use std::time::Duration;
+
+use redlease::{Builder, Lock, LockGuard, Locker};
+use testkit::*;
+
+use super::{DAY, SHORT, with_grace};
+use crate::common::waiters::*;
+
+/// Runs a scenario without the grace and with it. The scenario gets the builders of the first holder and
+/// of the second, and returns whether both held the lock at once.
+async fn assert_grace_ends_overlap(
+    grace: Duration,
+    scenario: impl AsyncFn(Builder, Builder) -> bool,
+) {
+    // The first holder has no grace, so that the test need not sit out that of the first start. It does
+    // not renew, and so does not learn of the restart before its lease ends.
+    let first = |ttl| Locker::builder().ttl(ttl).auto_renew(false);
+    let overlaps = scenario(first(DAY), Locker::builder()).await;
+    assert!(overlaps, "two holders without the grace");
+    let overlaps = scenario(first(grace), with_grace(grace)).await;
+    assert!(!overlaps, "two holders despite the grace");
+}
+
+/// Waits for the lock, and returns whether the earlier guard is still held then.
+async fn overlaps(earlier: &LockGuard, lock: Lock) -> bool {
+    let later = within(DEADLINE, "the lock", lock.lock()).await.unwrap();
+    assert!(later.fencing_token() > earlier.fencing_token(), "P8");
+    !earlier.is_lost()
+}
+
+async fn behind_a_silent_link(first: Builder, second: Builder, lock: fn(&Locker) -> Lock) -> bool {
+    let mut server = Server::start();
+    let link = Proxy::before(server.port);
+    let first = first.flush_timeout(Duration::ZERO).connect(link.url());
+    let guard = lock(&first.await.unwrap()).lock().await.unwrap();
+    let second = second.connect(server.url()).await.unwrap();
+    link.hold();
+    server.restart();
+    overlaps(&guard, lock(&second)).await
+}
+
+#[tokio::test]
+async fn p15_a_mutex_whose_holder_is_behind_a_silent_link() {
+    assert_grace_ends_overlap(SHORT, async |first, second| {
+        behind_a_silent_link(first, second, |locker| locker.mutex("k")).await
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn p15_several_keys_whose_holder_is_behind_a_silent_link() {
+    assert_grace_ends_overlap(SHORT, async |first, second| {
+        behind_a_silent_link(first, second, |locker| locker.all(["a", "b"])).await
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn p15_a_writer_and_a_waiter_that_waits_through_the_restart() {
+    assert_grace_ends_overlap(SHORT, async |first, second| {
+        let mut server = Server::start();
+        let second = second.connect(server.url()).await.unwrap();
+        // Sits out the grace of the first start, so that the waiter gets into the queue.
+        drop(second.mutex("other").lock().await.unwrap());
+        let first = first.connect(server.url()).await.unwrap();
+        let guard = first.writer("k").lock().await.unwrap();
+        let waiter = wait_for(&second.writer("k"));
+        eventually("it waits", || queued(&server, "k") == 1 || guard.is_lost()).await;
+        server.restart();
+        let _later = done(waiter).await;
+        !guard.is_lost()
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn p15_a_snapshot_from_before_the_acquire() {
+    assert_grace_ends_overlap(SHORT, async |first, second| {
+        let mut server = Server::start();
+        let first = first.connect(server.url()).await.unwrap();
+        let lock = first.permits("k", 2, 3);
+        lock.lock().await.unwrap().unlock().await.unwrap();
+        server.command::<()>(&["SAVE"]);
+        let guard = lock.lock().await.unwrap();
+        server.restart();
+        let second = second.connect_lazily(server.url()).unwrap();
+        overlaps(&guard, second.permits("k", 2, 3)).await
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn p15_a_master_that_restarts_before_the_sentinels_notice() {
+    assert_grace_ends_overlap(SHORT, async |first, second| {
+        let mut deployment = Sentinels::with(&SentinelOptions {
+            replicas: 1,
+            sentinels: 1,
+            down_after: Duration::from_secs(600),
+            ..SentinelOptions::default()
+        });
+        let first = first.sentinel(deployment.urls(), MASTER).await.unwrap();
+        let second = second.sentinel(deployment.urls(), MASTER).await.unwrap();
+        let guard = first.writer("k").lock().await.unwrap();
+        // A replication can leave a snapshot in the master's folder.
+        deployment.servers[0].kill();
+        let _ = std::fs::remove_file(deployment.servers[0].folder().join("dump.rdb"));
+        deployment.servers[0].restart();
+        overlaps(&guard, second.writer("k")).await
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn p15_a_master_of_a_cluster() {
+    // A master serves nothing for its first 2 seconds anyway.
+    assert_grace_ends_overlap(2 * SHORT, async |first, second| {
+        let mut cluster = Cluster::with(&ClusterOptions {
+            replicas: 0,
+            node_timeout: Duration::from_secs(10),
+            ..ClusterOptions::default()
+        });
+        let first = first.cluster(cluster.urls()).await.unwrap();
+        let second = second.cluster(cluster.urls()).await.unwrap();
+        let key = cluster.key_at(1);
+        let guard = first.writer(&key).lock().await.unwrap();
+        cluster.nodes[1].restart();
+        overlaps(&guard, second.writer(&key).outage_limit(DEADLINE)).await
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn p15_a_quorum_whose_holder_never_reached_one_server_while_another_restarts() {
+    assert_grace_ends_overlap(SHORT, async |first, second| {
+        let mut servers = Servers::start(3);
+        let links = [0, 1, 2].map(|number| Proxy::before(servers.0[number].port));
+        links[2].refuse();
+        // The server that the holder does not reach is past its grace, and votes at once.
+        let old = super::seemingly_old(&servers.0[2]);
+        let urls = [servers.0[0].url(), servers.0[1].url(), old.url()];
+        let second = second.quorum(urls).await.unwrap();
+        let first = first.flush_timeout(Duration::ZERO);
+        let first = first.quorum(links.iter().map(Proxy::url)).await.unwrap();
+        let guard = first.mutex("k").lock().await.unwrap();
+        links[0].hold();
+        servers.0[0].restart();
+        overlaps(&guard, second.mutex("k")).await
+    })
+    .await;
+}

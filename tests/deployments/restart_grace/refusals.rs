@@ -1,0 +1,87 @@
+//! Values and servers with which the grace cannot work.
+
+use testkit::*;
+
+use super::*;
+
+#[track_caller]
+fn assert_invalid<T: Debug>(outcome: Result<T, Error>) {
+    let Err(Error::Invalid { problem, .. }) = &outcome else {
+        panic!("not invalid: {outcome:?}");
+    };
+    assert!(problem.contains("restart_grace"), "{problem}");
+}
+
+#[track_caller]
+fn assert_refused(outcome: Result<Locker, Error>, missing: &str) {
+    let Err(Error::Refused { source, .. }) = &outcome else {
+        panic!("not refused: {outcome:?}");
+    };
+    let expected = format!("restart_grace needs {missing}");
+    assert!(source.to_string().contains(&expected), "{source}");
+}
+
+#[test]
+fn a_grace_out_of_range_is_invalid() {
+    for grace in [Duration::ZERO, 366 * DAY, Duration::MAX] {
+        assert_invalid(Locker::builder().restart_grace(grace).in_memory());
+    }
+}
+
+#[tokio::test]
+async fn p15_a_longer_ttl_is_invalid_wherever_it_comes_from() {
+    let longer = DAY + Duration::from_millis(1);
+    assert_invalid(Locker::builder().restart_grace(SHORT).in_memory());
+    assert_invalid(with_grace(DAY).ttl(longer).in_memory());
+    let store = redlease::InMemory::new();
+    let locker = with_grace(DAY).in_memory_on(&store).unwrap();
+    for lock in each_kind(&locker) {
+        assert_invalid(lock.ttl(longer).try_lock().await);
+    }
+    let guard = store.locker().mutex("k").ttl(longer).lock().await.unwrap();
+    assert_invalid(locker.adopt(guard.into_lease().await.unwrap()).await);
+}
+
+#[tokio::test]
+async fn memory_has_no_grace() {
+    for lock in each_kind(&with_grace(DAY).in_memory().unwrap()) {
+        assert!(lock.try_lock().await.unwrap().is_some());
+    }
+}
+
+#[tokio::test]
+async fn a_user_without_the_right_to_info_is_refused_only_with_the_grace() {
+    let server = Server::start();
+    server.command::<()>(&["ACL", "SETUSER", "default", "-info"]);
+    assert_refused(with_grace(DAY).connect(server.url()).await, "INFO");
+    let lazy = with_grace(DAY).connect_lazily(server.url()).unwrap();
+    assert_refused(lazy.mutex("k").lock().await.map(|_| lazy.clone()), "INFO");
+    Locker::connect(server.url()).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_server_that_does_not_tell_its_uptime_is_refused() {
+    let server = Server::start();
+    let proxy = Proxy::before(server.port);
+    for info in ["redis_version:7.0.15", "uptime_in_seconds:long", ""] {
+        proxy.replace("INFO", &["ECHO", info]);
+        let outcome = with_grace(DAY).connect(proxy.url()).await;
+        assert_refused(outcome, "uptime_in_seconds");
+    }
+    let proxy = Proxy::before(server.port);
+    proxy.answer("INFO", "ERR unknown command 'INFO'");
+    assert_refused(with_grace(DAY).connect(proxy.url()).await, "INFO");
+}
+
+#[tokio::test]
+async fn a_proxy_that_hangs_up_on_info_is_unavailable_and_the_error_says_why() {
+    let server = Server::start();
+    let proxy = Proxy::before(server.port);
+    proxy.refuse_hello();
+    proxy.answer("INFO", "");
+    let outcome = with_grace(DAY).connect(proxy.url()).await;
+    let Err(Error::Unavailable { source, .. }) = &outcome else {
+        panic!("not unavailable: {outcome:?}");
+    };
+    assert!(source.to_string().contains("restart_grace"), "{source}");
+}

@@ -1,0 +1,74 @@
+//! How callers wait for the end of the grace.
+
+use std::time::Instant;
+
+use futures_util::future::join_all;
+use testkit::*;
+use tokio::time::sleep;
+
+use super::*;
+use crate::common::waiters::*;
+
+#[tokio::test]
+async fn p15_a_thousand_waiters_sit_out_the_grace_beyond_their_outage_limit() {
+    let start = Instant::now();
+    let server = Server::start();
+    let builder = with_grace(2 * SHORT).outage_limit(SHORT);
+    let locker = builder.connect(server.url()).await.unwrap();
+    let locks = each_kind(&locker).into_iter().cycle().take(1000);
+    let waiters = locks
+        .map(|lock| tokio::spawn(async move { lock.lock().await.map(|_guard| start.elapsed()) }));
+    for waiter in waiters.collect::<Vec<_>>() {
+        assert!(done(waiter).await.unwrap() >= 2 * SHORT);
+    }
+}
+
+#[tokio::test]
+async fn p15_waiters_send_nothing_and_end_with_the_locker() {
+    let server = Server::start();
+    let builder = with_grace(DAY).outage_limit(SHORT / 2);
+    let locker = builder.connect(server.url()).await.unwrap();
+    let requests = || scripts(&server) + server.calls("ping");
+    let before = requests();
+    let locks = each_kind(&locker).into_iter().cycle().take(10);
+    let waiters = locks.map(|lock| tokio::spawn(async move { lock.lock().await }));
+    let waiters: Vec<_> = waiters.collect();
+    sleep(SHORT + MOMENT).await;
+    assert_eq!(requests(), before);
+    locker.close(DEADLINE).await.unwrap();
+    for waiter in waiters {
+        let outcome = done(waiter).await;
+        assert!(matches!(outcome, Err(Error::Closed { .. })), "{outcome:?}");
+    }
+}
+
+#[tokio::test]
+async fn p13_a_call_whose_limit_ends_in_the_grace_is_unavailable_and_not_taken() {
+    let server = Server::start();
+    let locker = with_grace(DAY).connect(server.url()).await.unwrap();
+    let calls = each_kind(&locker).map(async |lock| {
+        let start = Instant::now();
+        assert_in_grace(lock.try_lock_for(MOMENT).await);
+        assert!(start.elapsed() >= MOMENT);
+        // The same behind another call of the process.
+        let mut first = Box::pin(lock.lock());
+        begin(&mut first);
+        assert_in_grace(lock.try_lock().await);
+        assert_in_grace(lock.try_lock_for(MOMENT).await);
+    });
+    join_all(calls).await;
+}
+
+#[tokio::test]
+async fn p13_a_server_that_goes_down_in_its_grace_is_an_outage() {
+    let mut server = Server::start();
+    let builder = with_grace(DAY).outage_limit(MOMENT);
+    let lock = builder.connect(server.url()).await.unwrap().mutex("k");
+    let mut calls = [Box::pin(lock.lock()), Box::pin(lock.lock())];
+    calls.iter_mut().for_each(begin);
+    server.kill();
+    for outcome in within(DEADLINE, "they give up", join_all(calls)).await {
+        let is_unavailable = matches!(outcome, Err(Error::Unavailable { .. }));
+        assert!(is_unavailable, "{outcome:?}");
+    }
+}

@@ -1,0 +1,29 @@
+//! What is logged about a `restart_grace`.
+
+use std::time::Duration;
+
+use redlease::Locker;
+use testkit::*;
+
+use crate::common::said;
+
+const GRACE: &str = "redis has just started and grants no locks yet";
+
+#[tokio::test]
+async fn each_start_of_a_server_is_logged_once() {
+    said::listen();
+    let mut server = Server::start();
+    let name = format!("127.0.0.1:{}", server.port);
+    let builder = Locker::builder().restart_grace(Duration::from_secs(3600));
+    let lock = builder.connect(server.url()).await.unwrap().mutex("k");
+    for starts in 1..=2 {
+        for _ in 0..3 {
+            lock.try_lock().await.unwrap_err();
+        }
+        eventually("it is logged", || said::times_said(&name, GRACE) >= starts).await;
+        assert_eq!(said::times_said(&name, GRACE), starts);
+        server.restart();
+        // Finds out that the connection is broken.
+        lock.holder().await.unwrap();
+    }
+}
