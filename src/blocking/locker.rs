@@ -22,7 +22,8 @@ use crate::types::options::wait_of;
 pub struct Locker(pub(super) locker::Locker);
 
 impl Locker {
-    /// Connects to one Redis server; see [`Locker::connect`](crate::Locker::connect).
+    /// Connects to the server or the deployment of a URL; see
+    /// [`Locker::connect`](crate::Locker::connect).
     ///
     /// ```no_run
     /// let locker = redlease::blocking::Locker::connect("redis://billing:secret@redis.internal/")?;
@@ -251,7 +252,7 @@ impl Locker {
 }
 
 impl Builder {
-    /// Connects to one Redis server by its URL.
+    /// Connects to the server or the deployment of a URL.
     ///
     /// ```no_run
     /// let locker = redlease::blocking::Locker::builder().connect("redis://127.0.0.1/")?;

@@ -52,11 +52,19 @@ pub struct Locker {
 }
 
 impl Locker {
-    /// Connects to one Redis server, with the defaults of [`Builder`].
+    /// Connects to the Redis server or the deployment of a URL, with the defaults of [`Builder`].
     ///
     /// The [URL](crate::guide::deployments#urls) is `redis://user:password@host:port/db`,
     /// `rediss://…` for [TLS](crate::guide::deployments#tls), or `unix:///path/to/socket`. RESP3 is
     /// tried first, unless the URL ends with `?protocol=resp2`.
+    ///
+    /// With one of these URLs, the call behaves and fails like another method:
+    ///
+    /// | URL | method |
+    /// |---|---|
+    /// | `redis+sentinel://user:password@a,b,c/mymaster/db` | [`sentinel`](Self::sentinel); the credentials are the master's |
+    /// | `redis+cluster://user:password@a,b` | [`cluster`](Self::cluster) |
+    /// | `redis+quorum://user:password@a,b,c/db` | [`quorum`](Self::quorum) |
     ///
     /// The call opens two connections and waits for both: one for the current runtime, and one for
     /// the watchdog, which renews leases. [`Builder::connect_lazily`] waits for neither.
@@ -672,7 +680,7 @@ impl Locker {
 }
 
 impl Builder {
-    /// Connects to one Redis server by its URL; see [`Locker::connect`].
+    /// Connects to the server or the deployment of a URL; see [`Locker::connect`].
     ///
     /// # Errors
     ///
