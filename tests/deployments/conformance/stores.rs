@@ -10,6 +10,8 @@ use testkit::{Cluster, ClusterOptions, MASTER, Sentinels, Server, Servers};
 #[cfg(any(feature = "tls", feature = "tls-aws-lc-rs"))]
 use testkit::{DEADLINE, Launch, SentinelOptions, Tls};
 
+use crate::one_url::hosts;
+
 /// Lockers that know nothing of each other but share a store.
 pub struct Backend {
     pub one: Locker,
@@ -121,8 +123,8 @@ pub async fn tls() -> Option<Backend> {
 
 pub async fn quorum() -> Option<Backend> {
     let servers = Servers::start(3);
-    let urls = servers.urls();
-    Backend::of(servers, async || Locker::quorum(&urls).await).await
+    let url = format!("redis+quorum://{}", hosts(&servers.urls()));
+    Backend::of(servers, async || Locker::connect(&url).await).await
 }
 
 pub async fn cluster() -> Option<Backend> {
@@ -133,12 +135,8 @@ pub async fn cluster() -> Option<Backend> {
 
 pub async fn cluster_resp2() -> Option<Backend> {
     let cluster = CLUSTER.get(|| Some(Cluster::with(&three_masters())))?;
-    let urls = cluster.urls();
-    let urls: Vec<_> = urls
-        .iter()
-        .map(|url| format!("{url}?protocol=resp2"))
-        .collect();
-    Backend::of(cluster, async || Locker::cluster(&urls).await).await
+    let url = format!("redis+cluster://{}?protocol=resp2", hosts(&cluster.urls()));
+    Backend::of(cluster, async || Locker::connect(&url).await).await
 }
 
 #[cfg(any(feature = "tls", feature = "tls-aws-lc-rs"))]
@@ -155,8 +153,9 @@ pub async fn cluster_tls() -> Option<Backend> {
     })?;
     let (cluster, authority) = &*servers;
     let urls: Vec<_> = cluster.nodes.iter().map(Server::tls_url).collect();
+    let url = format!("rediss+cluster://{}", hosts(&urls));
     let root = authority.root();
-    let locker = async || trusting(&root).cluster(&urls).await;
+    let locker = async || trusting(&root).connect(&url).await;
     Backend::of(Arc::clone(&servers), locker).await
 }
 
@@ -189,8 +188,9 @@ pub async fn sentinel_tls() -> Option<Backend> {
     })?;
     let (set, authority) = &*servers;
     let urls: Vec<_> = set.sentinels.iter().map(Server::tls_url).collect();
-    let (master, root) = (format!("rediss://{MASTER}"), authority.root());
-    let locker = async || trusting(&root).sentinel(&urls, &master).await;
+    let url = format!("rediss+sentinel://{}/{MASTER}", hosts(&urls));
+    let root = authority.root();
+    let locker = async || trusting(&root).connect(&url).await;
     Backend::of(Arc::clone(&servers), locker).await
 }
 
