@@ -103,7 +103,7 @@ async fn outlive_the_ttl(lock: &Lock) -> Result<(), Error> {
 async fn be_robbed(lock: &Lock, redis: &Redis) -> Result<u64, Box<dyn std::error::Error>> {
     let guard = lock.lock().await?;
     println!("  alice has it, fencing token {}", guard.fencing_token());
-    match redis.url() {
+    match redis.single_server_url() {
         Some(url) => {
             support::overwrite(&url, lock.key())?;
             println!("  another program overwrites the key with a plain SET");

@@ -65,6 +65,12 @@ impl Redis {
         }
     }
 
+    /// Its URL if it is a single server, which a plain client of redis-rs can reach as well.
+    pub fn single_server_url(&self) -> Option<String> {
+        let is_single = |url: &String| redis::parse_redis_url(url).is_some();
+        self.url().filter(is_single)
+    }
+
     /// What keeps the example's keys apart from all others on a server that is not its own.
     pub fn prefix(&self) -> String {
         match self {

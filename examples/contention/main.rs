@@ -24,8 +24,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         None => 3,
     };
     let redis = Redis::find();
-    let Some(url) = redis.url() else {
-        println!("Processes cannot contend in memory: set REDIS_URL, or install redis-server.");
+    let Some(url) = redis.single_server_url() else {
+        println!("This measures one server: set REDIS_URL to one, or install redis-server.");
         return Ok(());
     };
     println!();
