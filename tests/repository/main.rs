@@ -3,4 +3,5 @@
 mod claims;
 mod fencing_sql;
 mod layout;
+mod pages;
 mod pictures;
