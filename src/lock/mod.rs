@@ -61,8 +61,7 @@ const MAX_NAME_WARNINGS: usize = 10;
 /// can take a mutex whenever it is free.
 ///
 /// Each way to acquire, `try_lock` included, first waits while about 500 releases of the locker's
-/// dropped guards are queued. [The guide](crate::guide::waiting) has the details, and the exceptions to
-/// the order.
+/// dropped guards are queued. [The guide](crate::guide::primitives#waiting) has the details.
 ///
 /// # Examples
 ///
