@@ -15,6 +15,7 @@ use crate::{duration, stray, usage};
 pub(crate) enum Task {
     Run(Box<Run>),
     Status(Status),
+    List(List),
     Release(Release),
     /// Print this: a help page or the version.
     Print(clap::Error),
@@ -23,7 +24,8 @@ pub(crate) enum Task {
 const RUN_USAGE: &str = "with_lock [OPTIONS] KEY -- COMMAND [ARGUMENT]...
        with_lock [OPTIONS] KEY -c LINE
        with_lock status [--json] KEY
-       with_lock release --force [--foreign] KEY";
+       with_lock list [--json] [PREFIX]
+       with_lock release --force [--foreign | --holder OWNER] KEY";
 
 const AFTER_HELP: &str = "\
 Durations: 250ms, 30s, 5min, 1.5h, 1h30m, 2d; a number alone is in seconds.
@@ -49,7 +51,7 @@ Examples:
   with_lock nightly -- ./backup.sh             wait for the lock, then run
   with_lock -n nightly -- ./backup.sh          do nothing if it is taken
   with_lock --permits 3 mail -c './a | ./b'    three at a time, here or elsewhere
-  with_lock status nightly                     who has it, and how many wait";
+  with_lock status nightly                     who has it, and who waits";
 
 /// Runs a command while it holds a distributed lock on Redis.
 #[derive(Debug, Parser)]
@@ -125,7 +127,7 @@ pub(crate) struct Run {
     pub(crate) server: Server,
 }
 
-/// Tells who has a lock, for how long, and how many wait for it.
+/// Tells who has a lock, since when, and who waits for it.
 #[derive(Debug, Parser)]
 #[command(
     name = "with_lock status",
@@ -148,7 +150,30 @@ pub(crate) struct Status {
     pub(crate) server: Server,
 }
 
-/// Takes a lock from all who have it; the next in the queue gets it.
+/// Lists the locks that are held, with their holders.
+#[derive(Debug, Parser)]
+#[command(
+    name = "with_lock list",
+    bin_name = "with_lock list",
+    max_term_width = 100
+)]
+pub(crate) struct List {
+    /// Only the locks whose keys begin with this text, which is no pattern
+    pub(crate) prefix: Option<String>,
+
+    /// Print one JSON array
+    #[arg(long)]
+    pub(crate) json: bool,
+
+    /// Show all warnings on stderr
+    #[arg(short, long)]
+    pub(crate) verbose: bool,
+
+    #[command(flatten)]
+    pub(crate) server: Server,
+}
+
+/// Takes a lock from all who have it, or from one; the next in the queue gets it.
 #[derive(Debug, Parser)]
 #[command(
     name = "with_lock release",
@@ -167,6 +192,10 @@ pub(crate) struct Release {
     #[arg(long)]
     pub(crate) foreign: bool,
 
+    /// Take it only from the holder with this owner label, as status shows it
+    #[arg(long, value_name = "OWNER", conflicts_with = "foreign")]
+    pub(crate) holder: Option<String>,
+
     /// Show all warnings on stderr
     #[arg(short, long)]
     pub(crate) verbose: bool,
@@ -180,6 +209,8 @@ impl Task {
     ///
     /// `status` and `release` are subcommands if they come first and no `--` follows. So
     /// `with_lock status -- COMMAND` runs a command with the lock `status`.
+    /// `list` is a subcommand under the same conditions, unless the line is a whole run, such as
+    /// `with_lock list -c LINE`.
     pub(crate) fn parse(mut words: Vec<OsString>) -> Result<Self, Failure> {
         let runs = words.iter().any(|word| word == "--");
         let given = words.clone();
@@ -187,6 +218,10 @@ impl Task {
             Some("status") if !runs => {
                 words.remove(1);
                 Status::try_parse_from(words).map(Self::Status)
+            }
+            Some("list") if !runs && Run::try_parse_from(&words).is_err() => {
+                words.remove(1);
+                List::try_parse_from(words).map(Self::List)
             }
             Some("release") if !runs => {
                 words.remove(1);
@@ -203,9 +238,10 @@ impl Task {
     /// Turns on the warnings that were asked for, and warns about the key.
     pub(crate) fn show_warnings(&self) {
         let (key, is_verbose) = match self {
-            Self::Run(run) => (&run.key, run.verbose),
-            Self::Status(status) => (&status.key, status.verbose),
-            Self::Release(release) => (&release.key, release.verbose),
+            Self::Run(run) => (&*run.key, run.verbose),
+            Self::Status(status) => (&*status.key, status.verbose),
+            Self::List(list) => (list.prefix.as_deref().unwrap_or_default(), list.verbose),
+            Self::Release(release) => (&*release.key, release.verbose),
             Self::Print(_) => return,
         };
         if is_verbose {
@@ -297,6 +333,7 @@ mod tests {
     fn the_definitions_are_sound() {
         Run::command().debug_assert();
         Status::command().debug_assert();
+        List::command().debug_assert();
         Release::command().debug_assert();
     }
 }

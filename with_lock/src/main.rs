@@ -19,6 +19,7 @@ mod launcher;
 mod nested;
 mod operator;
 mod processes;
+mod report;
 mod run;
 mod script;
 mod server;
@@ -80,6 +81,7 @@ async fn do_task(task: Task) -> Result<Ended, Failure> {
     match task {
         Task::Run(run) => return run.run().await,
         Task::Status(status) => status.run().await?,
+        Task::List(list) => list.run().await?,
         Task::Release(release) => release.run().await?,
         Task::Print(page) => check_output(page.print())?,
     }

@@ -3,18 +3,11 @@
 use std::io::{self, Write};
 
 use redlease::redis::RedisError;
-use redlease::{Error, Holder, Holders, Holds, Lock, Locker};
-use serde_json::{Value, json};
+use redlease::{Error, Holders, Holds, Lock, Locker};
 
-use crate::arguments::{Release, Status};
+use crate::arguments::{List, Release, Status};
 use crate::exit::{Failure, REFUSED, check_output, say};
-
-/// The library writes no longer owner label. Anybody can write a value of its form, though.
-const MAX_LABEL: usize = 256;
-/// Values by which people mark a key as taken. Any other value of another program may be a secret.
-const MARKS: [&str; 8] = ["0", "1", "lock", "locked", "ok", "taken", "true", "yes"];
-/// The most characters of such a value that are shown, as in the library's warnings.
-const MAX_EXCERPT: usize = 4;
+use crate::report::{self, in_one_line, owner_of, shortened};
 
 impl Status {
     pub(crate) async fn run(&self) -> Result<(), Failure> {
@@ -22,15 +15,47 @@ impl Status {
         let (_, holders) = find(&client.locker, &self.key).await;
         let holders = holders.map_err(|error| client.explain(error))?;
         if self.json {
-            print(&as_json(&self.key, &holders).to_string())
+            print(&report::status_json(&self.key, &holders))
         } else {
-            print(&as_text(&holders))
+            print(&report::status_text(&holders))
+        }
+    }
+}
+
+impl List {
+    pub(crate) async fn run(&self) -> Result<(), Failure> {
+        let client = self.server.client()?;
+        let prefix = self.prefix.as_deref().unwrap_or_default();
+        let locks = client.locker.list(prefix).await;
+        let locks = locks.map_err(|error| client.explain(error))?;
+        if self.json {
+            print(&report::list_json(&locks))
+        } else {
+            print(&report::list_text(&locks))
         }
     }
 }
 
 impl Release {
     pub(crate) async fn run(&self) -> Result<(), Failure> {
+        match &self.holder {
+            Some(owner) => self.take_from(owner).await,
+            None => self.take_from_all().await,
+        }
+    }
+
+    async fn take_from(&self, owner: &str) -> Result<(), Failure> {
+        let client = self.server.client()?;
+        // Only the kind of lock is needed. If the key is no lock, the release says so, and deletes nothing.
+        let (lock, _) = find(&client.locker, &self.key).await;
+        match lock.force_release_owner(owner).await {
+            Ok(true) => print("released"),
+            Ok(false) => print("not held by that owner"),
+            Err(error) => Err(client.explain(error)),
+        }
+    }
+
+    async fn take_from_all(&self) -> Result<(), Failure> {
         let client = self.server.client()?;
         let explain = |error| client.explain(error);
         let members = client.quorum_members()?;
@@ -125,115 +150,6 @@ fn is_about_the_data(error: &Error) -> bool {
     };
     let answer = source.downcast_ref::<RedisError>();
     answer.is_none_or(|answer| answer.code() == Some("WRONGTYPE"))
-}
-
-fn as_text(holders: &Holders) -> String {
-    let lines = holders.holders.iter().map(|holder| {
-        let stranger = shortened(&holder.value);
-        line_of(holder, &stranger)
-    });
-    let mut lines: Vec<String> = lines.collect();
-    if lines.is_empty() {
-        lines.push("free".to_owned());
-    }
-    lines.push(format!("{} waiting", holders.waiting));
-    lines.join("\n")
-}
-
-/// The first holders, and how many more there are. Nobody asked for them, and logs keep the line: what
-/// another program wrote may be a secret.
-pub(crate) fn in_one_line(holders: &Holders) -> String {
-    let (first, others) = holders.holders.split_at(holders.holders.len().min(3));
-    let first = first
-        .iter()
-        .map(|holder| line_of(holder, "another program"));
-    let mut parts: Vec<String> = first.collect();
-    if !others.is_empty() {
-        parts.push(format!("and by {} more", others.len()));
-    }
-    parts.join("; ")
-}
-
-/// `stranger` is what to call the holder if it has no owner label.
-fn line_of(holder: &Holder, stranger: &str) -> String {
-    // Anybody can write the key: what it holds must not reach the terminal as it is.
-    let owner = match owner_of(holder) {
-        Some(owner) => owner.escape_debug().to_string(),
-        None => stranger.to_owned(),
-    };
-    let holds = match holder.holds {
-        Holds::Permits(count) => format!("permits: {count}"),
-        other => word(other).to_owned(),
-    };
-    match holder.ttl {
-        Some(ttl) => format!(
-            "held by {owner} ({holds}), {:.1} s left unless renewed",
-            ttl.as_secs_f64()
-        ),
-        None => format!("held by {owner} ({holds}), without end"),
-    }
-}
-
-/// The owner label, if redlease wrote the value.
-fn owner_of(holder: &Holder) -> Option<&str> {
-    holder
-        .owner
-        .as_deref()
-        .filter(|label| label.len() <= MAX_LABEL)
-}
-
-/// The part of another program's value that may be shown: at most a quarter, unless it is a mere mark.
-fn excerpt(value: &[u8]) -> String {
-    let text = std::str::from_utf8(value).unwrap_or_default();
-    if MARKS.iter().any(|mark| text.eq_ignore_ascii_case(mark)) {
-        return text.to_owned();
-    }
-    let length = (text.chars().count() / 4).min(MAX_EXCERPT);
-    text.chars().take(length).collect()
-}
-
-fn shortened(value: &[u8]) -> String {
-    let excerpt = excerpt(value);
-    if excerpt.len() == value.len() {
-        format!("{excerpt:?}")
-    } else {
-        format!("{excerpt:?}… of {} bytes", value.len())
-    }
-}
-
-fn as_json(key: &str, holders: &Holders) -> Value {
-    let waiting = holders.waiting;
-    let holders: Vec<Value> = holders
-        .holders
-        .iter()
-        .map(|holder| {
-            json!({
-                "owner": owner_of(holder),
-                "value": match owner_of(holder) {
-                    Some(_) => String::from_utf8_lossy(&holder.value).into_owned(),
-                    None => excerpt(&holder.value),
-                },
-                "value_bytes": holder.value.len(),
-                "holds": word(holder.holds),
-                "permits": match holder.holds {
-                    Holds::Permits(count) => Some(count),
-                    _ => None,
-                },
-                "ttl_ms": holder.ttl.map(|ttl| ttl.as_millis() as u64),
-            })
-        })
-        .collect();
-    json!({"key": key, "holders": holders, "waiting": waiting})
-}
-
-fn word(holds: Holds) -> &'static str {
-    match holds {
-        Holds::Mutex => "mutex",
-        Holds::Reader => "shared",
-        Holds::Writer => "exclusive",
-        Holds::Permits(_) => "permits",
-        _ => "unknown",
-    }
 }
 
 fn print(text: &str) -> Result<(), Failure> {

@@ -20,7 +20,7 @@ use crate::server::Client;
 use crate::signals::{self, STOPPING, Signals};
 use crate::supervisor::{Interruption, Supervisor};
 use crate::watcher::Watcher;
-use crate::{nested, operator, script};
+use crate::{nested, report, script};
 
 /// How long Redis may take to say who has a lock that was not acquired.
 const ANSWER: Duration = Duration::from_secs(1);
@@ -157,7 +157,7 @@ impl Run {
         if let Some(Ok(holders)) = holders
             && !holders.holders.is_empty()
         {
-            self.tell(|| format!("lock {:?}: {}", self.key, operator::in_one_line(&holders)));
+            self.tell(|| format!("lock {:?}: {}", self.key, report::in_one_line(&holders)));
         }
         match outcome {
             Some(outcome) => outcome,

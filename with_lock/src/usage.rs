@@ -28,6 +28,7 @@ fn misplaced_word(error: &clap::Error, given: &[OsString]) -> Option<String> {
         Some(first @ ("status" | "release")) => {
             format!("{first} has to come first: with_lock {first} [OPTIONS] KEY")
         }
+        Some("list") => "list has to come first: with_lock list [OPTIONS] [PREFIX]".to_owned(),
         _ => "write -- before the command: with_lock KEY -- COMMAND".to_owned(),
     })
 }

@@ -4,6 +4,7 @@ mod common;
 mod containers;
 mod deployments;
 mod failures;
+mod listing;
 mod loss;
 mod name_server;
 mod operators;

@@ -7,7 +7,7 @@ use testkit::{Server, Servers};
 use crate::common::{End, Running, ask, end_of, eventually_waiting, keys_left, with_lock};
 use crate::failures::check;
 
-fn held(server: &Server, line: &str) -> Running {
+pub(crate) fn held(server: &Server, line: &str) -> Running {
     let mut command = with_lock(server, line);
     let mut running = Running::start(command.args(["--", "cat"]).stdin(Stdio::piped()));
     running.write("in\n");
@@ -22,7 +22,7 @@ fn status(server: &Server, line: &str) -> String {
 }
 
 #[test]
-fn the_status_names_the_holder_and_counts_the_waiters() {
+fn the_status_names_the_holder_and_the_waiters_with_their_ages() {
     let server = Server::start();
     assert_eq!(status(&server, "job"), "free\n0 waiting\n");
     let holder = held(&server, "job");
@@ -34,9 +34,15 @@ fn the_status_names_the_holder_and_counts_the_waiters() {
     assert!(text.starts_with("held by "), "{text}");
     assert!(text.contains(&owner), "{text}");
     assert!(
-        text.ends_with(" s left unless renewed\n1 waiting\n"),
+        text.contains(" s left unless renewed\n  acquired "),
         "{text}"
     );
+    let queued = format!("/{}, for ", waiter.pid());
+    assert!(
+        text.contains("s ago\n  queued 1: ") && text.contains(&queued),
+        "{text}"
+    );
+    assert!(text.ends_with("s\n1 waiting\n"), "{text}");
 
     let json = status(&server, "--json job");
     let json: serde_json::Value = serde_json::from_str(&json).unwrap();
@@ -44,6 +50,12 @@ fn the_status_names_the_holder_and_counts_the_waiters() {
     let told = &json["holders"][0];
     assert!(text.contains(told["owner"].as_str().unwrap()), "{told}");
     assert_eq!(told["holds"], "mutex");
+    let queued = &json["waiters"][0];
+    assert!(text.contains(queued["owner"].as_str().unwrap()), "{queued}");
+    assert!(
+        queued["age_ms"].is_u64() && told["age_ms"].is_u64(),
+        "{json}"
+    );
     assert!((1..=10_000).contains(&told["ttl_ms"].as_u64().unwrap()));
 
     assert_eq!((holder.end().code, waiter.end().code), (Some(0), Some(0)));
@@ -172,6 +184,7 @@ fn output_that_cannot_be_written_is_a_failure() {
     for line in [
         "status job",
         "status --json job",
+        "list",
         "release --force job",
         "--help",
     ] {

@@ -43,7 +43,7 @@ fn options(text: &str, mark: &str) -> BTreeSet<String> {
 #[test]
 fn the_options_of_the_page_are_those_of_the_help() {
     let mut known = BTreeSet::new();
-    for line in ["--help", "status --help", "release --help"] {
+    for line in ["--help", "status --help", "list --help", "release --help"] {
         let help = help(line);
         let (_, help) = help.split_once("\nOptions:\n").expect("options");
         let help = help.split("\n\nDurations").next().unwrap_or_default();

@@ -1,0 +1,234 @@
+//! Describes holders and waiters, as text and as JSON.
+//!
+//! Anybody can write names and owner labels, so none of them reaches the terminal as it is.
+
+use std::time::{Duration, SystemTime};
+
+use redlease::{Holder, Holders, Holds, LockInfo, Waiter};
+use serde_json::{Value, json};
+
+/// The library writes no longer owner label. Anybody can write a value of its form, though.
+const MAX_LABEL: usize = 256;
+/// Values by which people mark a key as taken. Any other value of another program may be a secret.
+const MARKS: [&str; 8] = ["0", "1", "lock", "locked", "ok", "taken", "true", "yes"];
+/// The most characters of such a value that are shown, as in the library's warnings.
+const MAX_EXCERPT: usize = 4;
+/// A longer name or label does not widen its column for all rows.
+const MAX_COLUMN_WIDTH: usize = 48;
+const HEADINGS: [&str; 6] = ["KEY", "HOLDS", "OWNER", "AGE", "TTL", "WAITING"];
+/// In place of what is not known.
+const UNKNOWN: &str = "-";
+
+/// What `status` prints. Scripts rely on the lines that are not indented, and on the first and the last.
+pub(crate) fn status_text(holders: &Holders) -> String {
+    let mut lines = Vec::new();
+    for holder in &holders.holders {
+        lines.push(line_of(holder, &shortened(&holder.value)));
+        if let Some(since) = holder.since {
+            lines.push(format!("  acquired {} ago", rounded(age(since))));
+        }
+    }
+    if lines.is_empty() {
+        lines.push("free".to_owned());
+    }
+    for (position, waiter) in (1..).zip(&holders.waiters) {
+        let owner = escaped(label(&waiter.owner).unwrap_or("another program"));
+        let mut line = format!("  queued {position}: {owner}");
+        if let Some(since) = waiter.since {
+            line += &format!(", for {}", rounded(age(since)));
+        }
+        lines.push(line);
+    }
+    lines.push(format!("{} waiting", holders.waiting));
+    lines.join("\n")
+}
+
+/// What `list` prints: a table with a row for each holder.
+pub(crate) fn list_text(locks: &[LockInfo]) -> String {
+    let mut rows = vec![HEADINGS.map(str::to_owned)];
+    for lock in locks {
+        let holders = lock.holders.holders.iter();
+        rows.extend(holders.map(|holder| row_of(lock, holder)));
+    }
+    let mut widths = [0; HEADINGS.len()];
+    for row in &rows {
+        for (width, cell) in widths.iter_mut().zip(row) {
+            *width = cell.chars().count().clamp(*width, MAX_COLUMN_WIDTH);
+        }
+    }
+    let lines = rows.iter().map(|row| {
+        let cells = row.iter().zip(widths);
+        let line: String = cells
+            .map(|(cell, width)| format!("{cell:width$}  "))
+            .collect();
+        line.trim_end().to_owned()
+    });
+    Vec::from_iter(lines).join("\n")
+}
+
+pub(crate) fn status_json(key: &str, holders: &Holders) -> String {
+    json_text(&lock_as_json(key, holders))
+}
+
+pub(crate) fn list_json(locks: &[LockInfo]) -> String {
+    let locks = locks
+        .iter()
+        .map(|lock| lock_as_json(&lock.name, &lock.holders));
+    json_text(&locks.collect())
+}
+
+/// The first holders, and how many more there are. Nobody asked for them, and logs keep the line: what
+/// another program wrote may be a secret.
+pub(crate) fn in_one_line(holders: &Holders) -> String {
+    let (first, others) = holders.holders.split_at(holders.holders.len().min(3));
+    let first = first
+        .iter()
+        .map(|holder| line_of(holder, "another program"));
+    let mut parts: Vec<String> = first.collect();
+    if !others.is_empty() {
+        parts.push(format!("and by {} more", others.len()));
+    }
+    parts.join("; ")
+}
+
+/// The owner label, if redlease wrote the value.
+pub(crate) fn owner_of(holder: &Holder) -> Option<&str> {
+    label(&holder.owner)
+}
+
+pub(crate) fn shortened(value: &[u8]) -> String {
+    let excerpt = excerpt(value);
+    if excerpt.len() == value.len() {
+        format!("{excerpt:?}")
+    } else {
+        format!("{excerpt:?}… of {} bytes", value.len())
+    }
+}
+
+/// `stranger` is what to call the holder if it has no owner label.
+fn line_of(holder: &Holder, stranger: &str) -> String {
+    let owner = owner_of(holder).map_or_else(|| stranger.to_owned(), escaped);
+    let holds = match holder.holds {
+        Holds::Permits(count) => format!("permits: {count}"),
+        other => word(other).to_owned(),
+    };
+    match holder.ttl {
+        Some(ttl) => format!(
+            "held by {owner} ({holds}), {:.1} s left unless renewed",
+            ttl.as_secs_f64()
+        ),
+        None => format!("held by {owner} ({holds}), without end"),
+    }
+}
+
+fn row_of(lock: &LockInfo, holder: &Holder) -> [String; HEADINGS.len()] {
+    let holds = match holder.holds {
+        Holds::Permits(count) => format!("permits:{count}"),
+        other => word(other).to_owned(),
+    };
+    [
+        escaped(&lock.name),
+        holds,
+        escaped(owner_of(holder).unwrap_or(UNKNOWN)),
+        holder.since.map(age).map_or(UNKNOWN.to_owned(), rounded),
+        holder.ttl.map_or("none".to_owned(), rounded),
+        lock.holders.waiting.to_string(),
+    ]
+}
+
+fn lock_as_json(key: &str, all: &Holders) -> Value {
+    json!({
+        "key": key,
+        "holders": Value::from_iter(all.holders.iter().map(holder_as_json)),
+        "waiting": all.waiting,
+        "waiters": Value::from_iter(all.waiters.iter().map(waiter_as_json)),
+    })
+}
+
+fn holder_as_json(holder: &Holder) -> Value {
+    json!({
+        "owner": owner_of(holder),
+        "value": match owner_of(holder) {
+            Some(_) => String::from_utf8_lossy(&holder.value).into_owned(),
+            None => excerpt(&holder.value),
+        },
+        "value_bytes": holder.value.len(),
+        "holds": word(holder.holds),
+        "permits": match holder.holds {
+            Holds::Permits(count) => Some(count),
+            _ => None,
+        },
+        "ttl_ms": holder.ttl.map(millis),
+        "age_ms": holder.since.map(age).map(millis),
+    })
+}
+
+fn waiter_as_json(waiter: &Waiter) -> Value {
+    json!({"owner": label(&waiter.owner), "age_ms": waiter.since.map(age).map(millis)})
+}
+
+/// JSON may contain characters as they are that steer a terminal, such as U+009B and the marks of writing
+/// direction. They occur only in strings, where an escape means the same.
+fn json_text(value: &Value) -> String {
+    let mut text = String::new();
+    for letter in value.to_string().chars() {
+        if letter.is_ascii_graphic() || letter.escape_debug().len() == 1 {
+            text.push(letter);
+            continue;
+        }
+        for unit in letter.encode_utf16(&mut [0; 2]) {
+            text += &format!("\\u{unit:04x}");
+        }
+    }
+    text
+}
+
+fn escaped(text: &str) -> String {
+    text.escape_debug().to_string()
+}
+
+fn label(owner: &Option<String>) -> Option<&str> {
+    owner.as_deref().filter(|label| label.len() <= MAX_LABEL)
+}
+
+/// The part of another program's value that may be shown: at most a quarter, unless it is a mere mark.
+fn excerpt(value: &[u8]) -> String {
+    let text = std::str::from_utf8(value).unwrap_or_default();
+    if MARKS.iter().any(|mark| text.eq_ignore_ascii_case(mark)) {
+        return text.to_owned();
+    }
+    let length = (text.chars().count() / 4).min(MAX_EXCERPT);
+    text.chars().take(length).collect()
+}
+
+fn word(holds: Holds) -> &'static str {
+    match holds {
+        Holds::Mutex => "mutex",
+        Holds::Reader => "shared",
+        Holds::Writer => "exclusive",
+        Holds::Permits(_) => "permits",
+        _ => "unknown",
+    }
+}
+
+/// The time since a reading of the server's clock, by the clock of this host.
+fn age(since: SystemTime) -> Duration {
+    since.elapsed().unwrap_or_default()
+}
+
+fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// A duration in one word, in the units of the options.
+fn rounded(time: Duration) -> String {
+    let seconds = time.as_secs();
+    let (minutes, hours) = (seconds / 60, seconds / 3600);
+    if minutes == 0 {
+        format!("{:.1}s", time.as_secs_f64())
+    } else if hours == 0 {
+        format!("{minutes}m{}s", seconds % 60)
+    } else {
+        format!("{hours}h{}m", minutes % 60)
+    }
+}
