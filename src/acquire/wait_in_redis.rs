@@ -30,7 +30,8 @@
 //!    nothing: it only has the server write the grant before the answer to the holder.
 //! 3. A waiter that receives its grant holds the lock from the stamp for the life, less the margin
 //!    of P3, and renews. A grant with a stamp in the future, or for longer than a waiter lives,
-//!    does not come from a release: the next heartbeat shows the true state.
+//!    does not come from a release: the next heartbeat shows the true state. With
+//!    `wait_for_replicas`, a grant only prompts that heartbeat, whose reply the replicas confirm (P14).
 //! 4. If the waiter missed its grant, `enqueue` finds the waiter's value in the lock key. If the key is
 //!    free while another waiter is before this one, `enqueue` grants that one the lock.
 //! 5. A waiter that gives up sends `leave`, which passes on a lock that it was granted meanwhile. A
@@ -106,6 +107,7 @@ impl Contender<'_> {
         self.listen();
         self.is_queued = true;
         let mut has_waited = false;
+        let mut has_received_grant = false;
         let mut long_wait = LongWait::default();
         let (granted, is_handed_over) = loop {
             // The last heartbeat is sent at the end, and finds a lock that became free without a
@@ -119,7 +121,7 @@ impl Contender<'_> {
                     deadline,
                     told,
                 })) => {
-                    if told && !self.waiter().has_grant() {
+                    if told && !has_received_grant && !self.waiter().has_grant() {
                         watchdog.backend.on_missed_grant();
                     }
                     if !has_waited {
@@ -139,6 +141,7 @@ impl Contender<'_> {
                     watchdog.table.on_placed(self.waiter());
                     long_wait.on_still_held(&self, position.ttl);
                     has_waited = true;
+                    has_received_grant = false;
                     self.replace_claim_if_spent();
                     if is_last {
                         return Ok(None);
@@ -158,10 +161,11 @@ impl Contender<'_> {
                     }
                 }
             };
-            if let Some(grant) = grant
-                && let Some(granted) = self.accept(&grant).await
-            {
-                break (granted, true);
+            if let Some(grant) = grant {
+                has_received_grant = true;
+                if let Some(granted) = self.accept(&grant).await {
+                    break (granted, true);
+                }
             }
         };
         let lock = self.hold(granted).await?;
@@ -260,6 +264,10 @@ impl Contender<'_> {
     /// come from our scripts. The next heartbeat then finds the true state.
     async fn accept(&self, grant: &Grant) -> Option<GrantedClaim> {
         let watchdog = self.watchdog;
+        if watchdog.settings.options.replicas > 0 {
+            // P14: another client wrote the grant, and nobody has waited for the replicas.
+            return None;
+        }
         let now = watchdog.clock.now();
         let mut deadline = self.claim.lease_of(grant, now)?;
         if now < deadline && self.waiter().options.renew_every.is_none() {

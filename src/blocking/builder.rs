@@ -159,6 +159,16 @@ impl Builder {
         Self(self.0.credentials(provider))
     }
 
+    /// Makes locks survive a failover; see
+    /// [`Builder::wait_for_replicas`](crate::Builder::wait_for_replicas).
+    ///
+    /// ```
+    /// let builder = redlease::blocking::Locker::builder().wait_for_replicas(1);
+    /// ```
+    pub fn wait_for_replicas(self, count: u32) -> Self {
+        Self(self.0.wait_for_replicas(count))
+    }
+
     /// Sets how long the counter of the fencing tokens of a lock stays in Redis; see
     /// [`Builder::fencing_counter_ttl`](crate::Builder::fencing_counter_ttl).
     ///

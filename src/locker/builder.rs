@@ -250,6 +250,50 @@ impl Builder {
         self
     }
 
+    /// Makes locks survive a failover: a lock counts as acquired or renewed only when `count` replicas
+    /// of its master have confirmed that, by `WAIT`.
+    ///
+    /// With `count` equal to the number of replicas of each master, no failover or partition gives a
+    /// lock to two holders. [Promise P14](crate::guide::promises) has the assumptions, and says what a
+    /// smaller count gives. Processes with and without this setting can share locks, but only the
+    /// locks of the former are protected.
+    ///
+    /// It costs a second round trip, and one to the replicas, for each acquisition and renewal. The
+    /// same goes for `adopt`, `into_lease`, `downgrade`, `commit` and `unlock_after`.
+    ///
+    /// Replicas have a quarter of [`command_timeout`](Self::command_timeout) to confirm, and at most
+    /// 1 s. While too few of them do, the master counts as unavailable:
+    ///
+    /// * An acquisition is repeated for [`outage_limit`](crate::Lock::outage_limit). Others find the lock
+    ///   taken meanwhile. Then it is undone, and returns [`Error::Unavailable`], whose source says "only
+    ///   1 of 2 replicas confirmed".
+    /// * A renewal is repeated within the lease. The lock is lost if the lease ends first.
+    /// * A `commit` returns [`Error::Unavailable`]. It has run, but a failover may undo it.
+    /// * Each request can wait behind an unanswered `WAIT`, and then for its own. So a call can exceed
+    ///   its time limit, by about 0.8 s with the default timeout.
+    ///
+    /// Defaults to 0, which waits for nothing. In memory, it has no effect.
+    ///
+    /// # Errors
+    ///
+    /// Connecting fails with [`Error::Refused`] if the user, the server or a proxy does not allow `WAIT`,
+    /// but not if there are too few replicas. Over a quorum, it fails with [`Error::Invalid`].
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # async fn example() -> Result<(), redlease::Error> {
+    /// let locker = redlease::Locker::builder()
+    ///     .wait_for_replicas(1)
+    ///     .cluster(["redis://redis-a/"])
+    ///     .await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn wait_for_replicas(mut self, count: u32) -> Self {
+        self.settings.options.replicas = count;
+        self
+    }
+
     /// Sets how long the counter of the fencing tokens of a lock stays in Redis after its last use.
     ///
     /// It is a small key beside the lock's: [how much memory the counters

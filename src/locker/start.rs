@@ -6,6 +6,7 @@ use redis::{Client, ConnectionAddr, ConnectionInfo, ProtocolVersion};
 
 use crate::backend::quorum::{Member, Quorum, QuorumPushListener};
 use crate::backend::redis::cluster::Cluster;
+use crate::backend::redis::connection::required_replicas::RequiredReplicas;
 use crate::backend::redis::pool::Connections;
 use crate::backend::redis::pool::distinct_servers::DistinctServers;
 use crate::backend::redis::pool::endpoint::{Endpoint, FixedEndpoint};
@@ -92,6 +93,11 @@ impl Builder {
         urls: impl IntoIterator<Item = impl AsRef<str>>,
     ) -> Result<Locker, Error> {
         let parts = LockerParts::new(self, Clock::System)?;
+        if parts.settings.options.replicas > 0 {
+            let problem = "wait_for_replicas cannot be used over a quorum, whose servers take the \
+                           place of replicas";
+            return Err(Error::invalid(None, problem));
+        }
         let listener = QuorumPushListener::new(parts.push_listener());
         let distinct = DistinctServers::default();
         let mut members: Vec<Arc<dyn Member>> = Vec::new();
@@ -215,7 +221,8 @@ impl Builder {
     /// ```
     pub fn in_memory_on(self, store: &InMemory) -> Result<Locker, Error> {
         let memory = &store.0;
-        let parts = LockerParts::new(self, memory.clock().clone())?;
+        // A store in memory has no failovers.
+        let parts = LockerParts::new(self.wait_for_replicas(0), memory.clock().clone())?;
         memory.add_locker(Arc::downgrade(&parts.push_listener()));
         parts.start(Arc::clone(memory) as _)
     }
@@ -251,6 +258,10 @@ impl LockerParts {
             tls: Arc::new(Tls::new(&settings.certificates)?),
             address_map: settings.address_map.clone(),
             restart_grace: settings.options.restart_grace.map(RestartGrace::new),
+            required_replicas: RequiredReplicas::new(
+                settings.options.replicas,
+                settings.command_timeout,
+            ),
         })
     }
 

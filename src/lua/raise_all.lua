@@ -12,11 +12,11 @@ for i = 1, #KEYS / 2 do
   if redis.call('GET', KEYS[2 * i - 1]) == ARGV[i + 1] then
     free = number_after(redis.pcall('GET', KEYS[2 * i]), ARGV[1])
   end
-  if free == number then
-    redis.call('SET', KEYS[2 * i], ARGV[1], 'PX', COUNTER_TTL)
-  elseif free ~= number + 1 then
+  if free ~= number and free ~= number + 1 then
     ensure_writable(ARGV[2])
     return NOT_RAISED
   end
+  -- Also if an earlier attempt has raised it: WAIT covers only what its own connection wrote (P14).
+  redis.call('SET', KEYS[2 * i], ARGV[1], 'PX', COUNTER_TTL)
 end
 return RAISED

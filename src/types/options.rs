@@ -47,6 +47,8 @@ pub(crate) struct Options {
     pub(crate) hold_at_least: Option<Duration>,
     /// The longest TTL that a lock may have (P15). Only a locker sets it.
     pub(crate) restart_grace: Option<Duration>,
+    /// How many replicas have to confirm a lease (P14). Only a locker sets it.
+    pub(crate) replicas: u32,
 }
 
 impl Default for Options {
@@ -60,6 +62,7 @@ impl Default for Options {
             outage_limit: Duration::from_secs(10),
             hold_at_least: None,
             restart_grace: None,
+            replicas: 0,
         }
     }
 }

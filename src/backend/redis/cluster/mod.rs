@@ -385,6 +385,7 @@ mod tests {
             tls: Arc::new(Tls::new(&Certificates::default()).expect("no certificates")),
             address_map: None,
             restart_grace: None,
+            required_replicas: None,
         };
         let cluster = Cluster::new(vec![seed], Arc::new(NoListener), options);
         let mut changes = cluster.changes();

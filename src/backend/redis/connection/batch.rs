@@ -177,7 +177,7 @@ impl Batches {
     ///
     /// tokio keeps the task that a worker has spawned last in that worker's LIFO slot, from which no
     /// other worker can steal it. A second, empty task takes its place there.
-    fn spawn_for_any_worker(&self, task: impl Future<Output = ()> + Send + 'static) {
+    pub(super) fn spawn_for_any_worker(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.runtime.spawn(task);
         self.runtime.spawn(async {});
     }

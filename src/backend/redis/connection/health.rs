@@ -68,6 +68,15 @@ struct Outcomes {
     last_reply: Option<Instant>,
     /// How long the last reply took.
     round_trip: Duration,
+    /// Until when a `WAIT` may block the connection, while one is in flight.
+    blocked_until: Option<Instant>,
+}
+
+impl Outcomes {
+    /// The shortest timeout of a request: twice the last round trip.
+    fn min_timeout(&self) -> Duration {
+        (2 * self.round_trip).min(MIN_TIMEOUT_CAP)
+    }
 }
 
 /// The count of [`Outcomes`] when a request was sent.
@@ -171,9 +180,23 @@ impl Health {
         self.outcomes.lock().last_reply
     }
 
-    /// The shortest timeout of a request: twice the last round trip.
-    pub(super) fn min_timeout(&self) -> Duration {
-        (2 * self.outcomes.lock().round_trip).min(MIN_TIMEOUT_CAP)
+    fn min_timeout(&self) -> Duration {
+        self.outcomes.lock().min_timeout()
+    }
+
+    /// The earliest deadline of a request that is sent now.
+    pub(super) fn earliest_deadline(&self) -> Instant {
+        let now = Instant::now();
+        let outcomes = self.outcomes.lock();
+        let served_from = outcomes.blocked_until.map_or(now, |until| until.max(now));
+        served_from + outcomes.min_timeout()
+    }
+
+    /// Records that the server may not serve further requests before `until`, or before the returned
+    /// guard is dropped.
+    pub(super) fn block_until(&self, until: Instant) -> impl Drop + Send {
+        self.outcomes.lock().blocked_until = Some(until);
+        scopeguard::guard(self, |health| health.outcomes.lock().blocked_until = None)
     }
 
     pub(super) fn was_opened(&self) -> bool {

@@ -1,7 +1,8 @@
 //! Sends requests over one connection to a server.
 //!
 //! [`dial`] opens the stream. [`health`] awaits each reply, and notices when the connection has to be
-//! replaced. [`batch`] combines the requests of several tasks, and [`push`] receives notifications.
+//! replaced. [`batch`] combines the requests of several tasks, [`push`] receives notifications, and
+//! [`replicas`] waits until writes are replicated.
 
 pub(crate) mod batch;
 mod data_age;
@@ -11,14 +12,17 @@ pub(crate) mod failure;
 pub(crate) mod health;
 pub(crate) mod login;
 pub(crate) mod push;
+pub(crate) mod replicas;
+pub(crate) mod required_replicas;
 pub(crate) mod server_error;
 
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use redis::{Cmd, InfoDict, Pipeline, Value};
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -28,6 +32,7 @@ use crate::backend::redis::connection::dial::Dialled;
 use crate::backend::redis::connection::error_class::{is_answer, is_forbidden};
 use crate::backend::redis::connection::failure::Failure;
 use crate::backend::redis::connection::health::Health;
+use crate::backend::redis::connection::required_replicas::RequiredReplicas;
 use crate::backend::redis::script::SentInFull;
 use crate::error::Fault;
 
@@ -52,6 +57,11 @@ pub(crate) struct Connection {
     pub(super) data_age: DataAge,
     /// Until when the server may not grant locks, because it has just started (P15).
     pub(super) grace_end: Option<Instant>,
+    /// The replicas that have to confirm a lease (P14).
+    pub(super) required_replicas: Option<RequiredReplicas>,
+    /// Leads to the task that sends `WAIT`, from its first use on. Each caller leaves the sender of its
+    /// result there.
+    replica_callers: OnceLock<mpsc::UnboundedSender<oneshot::Sender<Result<(), Fault>>>>,
 }
 
 impl Connection {
@@ -74,6 +84,8 @@ impl Connection {
             sent_in_full: SentInFull::default(),
             data_age: DataAge::of_new_connection(),
             grace_end: None,
+            required_replicas: None,
+            replica_callers: OnceLock::new(),
         }
     }
 
@@ -94,7 +106,7 @@ impl Connection {
     /// Postpones a deadline that is too close for the link. Otherwise no request with a short timeout
     /// would succeed over a slow link, and the connection would count as dead.
     pub(super) fn extend_deadline(&self, deadline: Instant) -> Instant {
-        deadline.max(Instant::now() + self.health.min_timeout())
+        deadline.max(self.health.earliest_deadline())
     }
 
     /// Sends one command and waits for its reply.

@@ -242,6 +242,7 @@ impl Connector {
         if self.may_move() {
             role::ensure_master(&connection, deadline).await?;
         }
+        connection.required_replicas = self.options.required_replicas;
         if let Some(grace) = &self.options.restart_grace {
             connection.grace_end = grace.fetch_end(&connection, deadline).await?;
         }

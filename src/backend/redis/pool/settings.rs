@@ -6,6 +6,7 @@ use std::time::Duration;
 use redis::{ConnectionInfo, RedisConnectionInfo};
 use tokio::time::{Instant, timeout_at};
 
+use crate::backend::redis::connection::required_replicas::RequiredReplicas;
 use crate::backend::redis::pool::endpoint::{AddressMap, Endpoint};
 use crate::backend::redis::pool::restart_grace::RestartGrace;
 use crate::config::credentials::Credentials;
@@ -24,6 +25,7 @@ pub(crate) struct OpeningOptions {
     /// Applied to the addresses that a cluster or sentinels announce.
     pub(crate) address_map: Option<AddressMap>,
     pub(crate) restart_grace: Option<Arc<RestartGrace>>,
+    pub(crate) required_replicas: Option<RequiredReplicas>,
 }
 
 impl OpeningOptions {

@@ -393,6 +393,7 @@ mod tests {
             tls: Arc::new(Tls::new(&Certificates::default()).expect("no certificates")),
             address_map: None,
             restart_grace: None,
+            required_replicas: None,
         };
         let moves = Arc::new(Moves::default());
         let listener = Arc::clone(&moves) as _;

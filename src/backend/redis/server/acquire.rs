@@ -73,12 +73,12 @@ impl Server {
                     .await?
             }
         };
-        let attempt = parse_attempt(&reply, claim, fences);
-        request.mark_answered();
-        if let Ok(Attempt::NotGranted { .. }) = attempt {
+        let attempt = finish_attempt(&reply, request, fences, deadline);
+        let attempt = attempt.await?;
+        if let Attempt::NotGranted { .. } = attempt {
             self.ensure_not_a_counter(&claim.key, timeout).await?;
         }
-        attempt
+        Ok(attempt)
     }
 
     pub(super) async fn acquire_shared(
@@ -88,6 +88,7 @@ impl Server {
         fences: Fences,
         timeout: Duration,
     ) -> Result<Attempt, Fault> {
+        let deadline = Instant::now() + timeout;
         let keys = claim.key.shared();
         let arguments = [
             Argument::Text(&claim.value),
@@ -106,9 +107,7 @@ impl Server {
             let fault = self.refuse_grant_without_weight(&reply.connection, claim, timeout);
             return Err(fault.await);
         }
-        let attempt = parse_attempt(&reply, claim, fences);
-        request.mark_answered();
-        attempt
+        finish_attempt(&reply, request, fences, deadline).await
     }
 
     /// Calls a script that may set the keys of locks, which are all of one kind. The request is in doubt
@@ -158,14 +157,38 @@ impl Server {
     }
 }
 
-fn parse_attempt(reply: &Reply, claim: &Claim, wanted: Fences) -> Result<Attempt, Fault> {
-    let granted = |fences| Attempt::Granted {
-        fences,
-        deadline: claim.deadline(reply.sent),
+/// Parses the reply to an attempt. A grant that is not confirmed stays in doubt, so that it is undone
+/// if the caller gives up (P10).
+async fn finish_attempt(
+    reply: &Reply,
+    request: InDoubtRequest<'_>,
+    wanted: Fences,
+    deadline: Instant,
+) -> Result<Attempt, Fault> {
+    let claim = &request.claims[0];
+    let attempt = match granted_fences(reply, wanted) {
+        Some(fences) => Ok(Attempt::Granted {
+            fences,
+            deadline: reply.confirm(deadline).await?.lease_deadline(claim),
+        }),
+        None => parse_refusal(reply, claim),
     };
+    request.mark_answered();
+    attempt
+}
+
+/// The fencing tokens that an attempt has reserved; `None` if it was not granted.
+fn granted_fences(reply: &Reply, wanted: Fences) -> Option<Fences> {
     match reply.items() {
-        [Value::Int(GRANTED)] => Ok(granted(wanted)),
-        [Value::Int(GRANTED), Value::Int(first)] => Ok(granted(wanted.granted_from(*first))),
+        [Value::Int(GRANTED)] => Some(wanted),
+        [Value::Int(GRANTED), Value::Int(first)] => Some(wanted.granted_from(*first)),
+        _ => None,
+    }
+}
+
+/// Parses the reply to an attempt that was not granted.
+fn parse_refusal(reply: &Reply, claim: &Claim) -> Result<Attempt, Fault> {
+    match reply.items() {
         [Value::Int(TAKEN), Value::Int(ttl)] => Ok(Attempt::NotGranted {
             ttl: remaining(*ttl),
         }),

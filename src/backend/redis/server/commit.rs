@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redis::{Arg, Cmd, Pipeline, Value};
+use tokio::time::Instant;
 
 use crate::backend::answer::Committed;
 use crate::backend::redis::router::Router;
@@ -59,9 +60,18 @@ impl Server {
             return Ok(Committed::Unfit(problem.to_owned()));
         }
         loop {
+            let deadline = Instant::now() + timeout;
             let weight = claims[0].weight();
             let sent = self.send_commit(claims, weight, pipeline, timeout);
             let reply = sent.await?;
+            if has_run(&reply) {
+                // Never permanent: that would tell the caller that nothing was written.
+                let in_doubt = |fault| Fault {
+                    permanent: false,
+                    ..fault
+                };
+                reply.confirm(deadline).await.map_err(in_doubt)?;
+            }
             let connection = Arc::clone(&reply.connection);
             let outcome = parse_commit(reply, claims, pipeline)?;
             if let Committed::NotOurs(_, reason) = outcome {
@@ -168,14 +178,19 @@ fn keys_of_slot<'a>(pipeline: &'a Pipeline, lock: &'a Key) -> Vec<Argument<'a>> 
         .collect()
 }
 
+/// Whether the reply of `commit.lua` says that the commands were run.
+fn has_run(reply: &Reply) -> bool {
+    matches!(reply.items().first(), Some(Value::Int(RUN)))
+}
+
 /// Parses the reply of `commit.lua`.
 fn parse_commit(
     mut reply: Reply,
     claims: &[Arc<Claim>],
     pipeline: &Pipeline,
 ) -> Result<Committed, Fault> {
-    if let Value::Array(items) = &mut reply.value
-        && matches!(items.first(), Some(Value::Int(RUN)))
+    if has_run(&reply)
+        && let Value::Array(items) = &mut reply.value
     {
         return Ok(Committed::Run(items.drain(1..).map(mark_rounded).collect()));
     }

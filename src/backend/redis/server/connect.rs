@@ -7,6 +7,8 @@ use tokio::runtime::Handle;
 use tokio::time::Instant;
 use uuid::Uuid;
 
+use crate::backend::redis::connection::Connection;
+use crate::backend::redis::connection::error_class::{declines, is_forbidden, is_not_understood};
 use crate::backend::redis::server::Server;
 use crate::backend::redis::server::suitability::Dangers;
 use crate::error::Fault;
@@ -37,10 +39,42 @@ impl Server {
         if may_have_shards? {
             self.check_shards(&connection, deadline).await?;
         }
+        // Last, because a proxy may close the connection.
+        self.check_wait(&connection, deadline).await?;
         if !self.is_checked.swap(true, Ordering::Relaxed) {
             dangers.warn(connection.server());
         }
         Ok(())
+    }
+
+    /// Fails if replicas are required, and the server cannot be asked about them. It may have too few
+    /// for now.
+    async fn check_wait(&self, connection: &Connection, deadline: Instant) -> Result<(), Fault> {
+        if connection.required_replicas.is_none() {
+            return Ok(());
+        }
+        let refuse = |why: &str| {
+            let text = format!("wait_for_replicas needs the command WAIT, but {why}");
+            Err(connection.refusal(text))
+        };
+        if self.sharding.get().is_some() {
+            return refuse("a proxy spreads the keys over several servers");
+        }
+        // Waits for no replica, and so returns at once.
+        let wait = redis::cmd("WAIT").arg(0).arg(1).take();
+        let Err(fault) = connection.request(&wait, deadline).await else {
+            return Ok(());
+        };
+        if is_forbidden(&fault) {
+            refuse(&format!("it is refused: {}", fault.cause))
+        } else if !connection.speaks_resp3 && is_not_understood(&fault) {
+            refuse("the connection was closed when it was sent, as some proxies do")
+        } else if declines(&fault) && !fault.permanent {
+            // A replica replies with an error, and may be promoted later.
+            Ok(())
+        } else {
+            Err(fault)
+        }
     }
 
     /// The name of a key that no lock has, for the checks on connecting.

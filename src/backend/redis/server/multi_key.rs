@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redis::{Pipeline, Value};
+use tokio::time::Instant;
 
 use crate::backend::answer::{Committed, Taken};
 use crate::backend::redis::connection::batch::by_kind;
@@ -40,6 +41,7 @@ impl MultiKey for Server {
         timeout: Duration,
     ) -> BackendFuture<'a, Taken> {
         Box::pin(async move {
+            let deadline = Instant::now() + timeout;
             let keys = by_kind(claims.iter(), Key::with_queue);
             let is_all_or_none = if_taken == IfTaken::TakeNone;
             let first_arguments = [
@@ -53,11 +55,19 @@ impl MultiKey for Server {
             let taken = match reply.pair()? {
                 (BAD_COUNTER, position) => Err(bad_counter_at(&reply, claims, position)),
                 (count, fence) => match usize::try_from(count) {
-                    Ok(count) if count <= claims.len() => Ok(Taken {
-                        count,
-                        fence: fence.unsigned_abs(),
-                        deadline: claims[0].deadline(reply.sent),
+                    Ok(0) => Ok(Taken {
+                        count: 0,
+                        fence: 0,
+                        deadline: reply.sent,
                     }),
+                    Ok(count) if count <= claims.len() => {
+                        let confirmed = reply.confirm(deadline).await?;
+                        Ok(Taken {
+                            count,
+                            fence: fence.unsigned_abs(),
+                            deadline: confirmed.lease_deadline(&claims[0]),
+                        })
+                    }
                     _ => return Err(reply.unexpected()),
                 },
             };
@@ -110,13 +120,19 @@ impl Server {
         fence: u64,
         timeout: Duration,
     ) -> Result<bool, Fault> {
+        let deadline = Instant::now() + timeout;
         let mut keys = Vec::with_capacity(2 * claims.len());
         for claim in claims {
             keys.extend([&**claim.key.name(), claim.key.fence()]);
         }
         let arguments = with_values(&[Argument::Number(fence)], claims);
         let reply = self.call(Script::RaiseAll, &keys, &arguments, timeout);
-        Ok(reply.await?.number()? == RAISED)
+        let reply = reply.await?;
+        if reply.number()? != RAISED {
+            return Ok(false);
+        }
+        reply.confirm(deadline).await?;
+        Ok(true)
     }
 }
 

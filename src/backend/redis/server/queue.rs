@@ -55,13 +55,14 @@ impl Server {
                 Value::Int(granted @ (GRANTED_NOW | GRANTED_EARLIER)),
                 Value::Int(first),
             ] => {
+                let confirmed = reply.confirm(deadline).await?;
                 // On the connection that the grant was published to, its message comes before
                 // this reply.
                 let is_same_connection = claim.replace_heard_on(0) == connection.number();
                 let was_published = *granted == GRANTED_EARLIER && connection.gets_grants;
                 Ok(HeartbeatReply::Granted {
                     fences: fences.granted_from(*first),
-                    deadline: claim.deadline(reply.sent),
+                    deadline: confirmed.lease_deadline(claim),
                     told: was_published && is_same_connection,
                 })
             }

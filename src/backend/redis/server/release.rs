@@ -67,6 +67,7 @@ impl Server {
         kept_millis: u64,
         timeout: Duration,
     ) -> Result<Freed, Fault> {
+        let deadline = Instant::now() + timeout;
         let family = script::family(claim.kind);
         let keys = &claim.key.shared()[..family.keys];
         let [used, reserved] = self.give_back_arguments(claim);
@@ -85,7 +86,13 @@ impl Server {
             // our own writes.
             self.router.signals().changed(claim.key.name());
         }
-        self.on_release_reply(claim, &reply?)
+        let reply = reply?;
+        let freed = self.on_release_reply(claim, &reply)?;
+        if freed == Freed::Freed {
+            // The lock may now stay taken for longer than its lease would have lasted.
+            reply.confirm(deadline).await?;
+        }
+        Ok(freed)
     }
 
     /// Leaves the queue, and frees the lock if the claim has it.

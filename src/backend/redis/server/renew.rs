@@ -4,10 +4,13 @@ use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
+use redis::Value;
+use tokio::time::Instant;
+
 use crate::backend::redis::script::{Argument, Script};
 use crate::backend::redis::server::Server;
 use crate::backend::redis::server::call::{Progress, ScriptCall};
-use crate::backend::redis::server::reply::{Reply, remaining};
+use crate::backend::redis::server::reply::{Confirmed, Reply, remaining};
 use crate::backend::{Claim, LeaseStatus, Listen};
 use crate::error::{Fault, LostReason};
 
@@ -27,6 +30,7 @@ impl Server {
         listen: Listen,
         timeout: Duration,
     ) -> Result<LeaseStatus, Fault> {
+        let deadline = Instant::now() + timeout;
         let keys = [&**claim.key.name()];
         let arguments = value_and_ttl(claim);
         let call = ScriptCall {
@@ -41,7 +45,7 @@ impl Server {
             }
         };
         let reply = self.call_with(call, timeout, on_progress).await?;
-        Ok(renewal_status(&reply, reply.number()?, claim))
+        renewal_status(&reply, claim, deadline).await
     }
 
     /// Renews several mutexes. Returns `None` for each that was not extended: the script does not find
@@ -51,6 +55,7 @@ impl Server {
         claims: &[Arc<Claim>],
         timeout: Duration,
     ) -> Result<Vec<Option<LeaseStatus>>, Fault> {
+        let deadline = Instant::now() + timeout;
         let keys = lock_keys(claims);
         let arguments = values_and_ttls(claims);
         let call = ScriptCall {
@@ -63,11 +68,11 @@ impl Server {
             record_tracking(claims, progress);
         };
         let reply = self.call_with(call, timeout, on_progress).await?;
-        let numbers = reply.numbers(claims.len())?.into_iter().zip(claims);
-        let statuses = numbers.map(|(number, claim)| match number {
-            EXTENDED => Some(renewal_status(&reply, number, claim)),
-            _ => None,
-        });
+        let statuses = renewal_statuses(&reply, claims, deadline).await?;
+        let is_ours = |status: &LeaseStatus| matches!(status, LeaseStatus::Ours { .. });
+        let statuses = statuses
+            .into_iter()
+            .map(|status| Some(status).filter(is_ours));
         Ok(statuses.collect())
     }
 
@@ -76,29 +81,39 @@ impl Server {
         claim: &Arc<Claim>,
         timeout: Duration,
     ) -> Result<LeaseStatus, Fault> {
-        let statuses = self.renew_shared(slice::from_ref(claim), timeout).await?;
-        Ok(statuses[0])
+        let deadline = Instant::now() + timeout;
+        let claims = slice::from_ref(claim);
+        let reply = self.send_shared_renewal(claims, timeout).await?;
+        let status = renewal_status(&reply, claim, deadline).await?;
+        self.remove_if_lost(&reply.connection, claim, status);
+        Ok(status)
     }
 
-    /// Renews leases on shared locks. Asks for no notifications of changes, because each renewal would
-    /// notify all other holders.
+    /// Renews several leases on shared locks.
     pub(super) async fn renew_shared(
         &self,
         claims: &[Arc<Claim>],
         timeout: Duration,
     ) -> Result<Vec<LeaseStatus>, Fault> {
-        let arguments = values_and_ttls(claims);
-        let on_progress = |progress: Progress<'_>| count_renewal(claims, progress);
-        let reply = self
-            .call_with_weights(Script::SharedRenew, claims, arguments, timeout, on_progress)
-            .await?;
-        let mut statuses = Vec::with_capacity(claims.len());
-        for (number, claim) in reply.numbers(claims.len())?.into_iter().zip(claims) {
-            let status = renewal_status(&reply, number, claim);
-            self.remove_if_lost(&reply.connection, claim, status);
-            statuses.push(status);
+        let deadline = Instant::now() + timeout;
+        let reply = self.send_shared_renewal(claims, timeout).await?;
+        let statuses = renewal_statuses(&reply, claims, deadline).await?;
+        for (status, claim) in statuses.iter().zip(claims) {
+            self.remove_if_lost(&reply.connection, claim, *status);
         }
         Ok(statuses)
+    }
+
+    /// Asks for no notifications of changes, because each renewal would notify all other holders.
+    async fn send_shared_renewal(
+        &self,
+        claims: &[Arc<Claim>],
+        timeout: Duration,
+    ) -> Result<Reply, Fault> {
+        let arguments = values_and_ttls(claims);
+        let on_progress = |progress: Progress<'_>| count_renewal(claims, progress);
+        self.call_with_weights(Script::SharedRenew, claims, arguments, timeout, on_progress)
+            .await
     }
 
     /// Checks whether the key of a mutex still holds the claim's value, and for how long.
@@ -160,12 +175,43 @@ impl Server {
     }
 }
 
-/// What one number in the reply to a renewal means.
-pub(super) fn renewal_status(reply: &Reply, number: i64, claim: &Claim) -> LeaseStatus {
+/// What the reply to the renewal of one lease means.
+pub(super) async fn renewal_status(
+    reply: &Reply,
+    claim: &Claim,
+    deadline: Instant,
+) -> Result<LeaseStatus, Fault> {
+    match reply.items() {
+        [Value::Int(EXTENDED)] => Ok(extended(reply.confirm(deadline).await?, claim)),
+        [Value::Int(number)] => Ok(not_extended(*number)),
+        _ => Err(reply.unexpected()),
+    }
+}
+
+/// What the reply to the renewal of several leases means.
+async fn renewal_statuses(
+    reply: &Reply,
+    claims: &[Arc<Claim>],
+    deadline: Instant,
+) -> Result<Vec<LeaseStatus>, Fault> {
+    let numbers = reply.numbers(claims.len())?;
+    let confirmed = reply.confirm(deadline).await?;
+    let status = |(number, claim): (i64, &Arc<Claim>)| match number {
+        EXTENDED => extended(confirmed, claim),
+        _ => not_extended(number),
+    };
+    Ok(numbers.into_iter().zip(claims).map(status).collect())
+}
+
+fn extended(confirmed: Confirmed, claim: &Claim) -> LeaseStatus {
+    LeaseStatus::Ours {
+        deadline: Some(confirmed.lease_deadline(claim)),
+    }
+}
+
+/// What a number other than [`EXTENDED`] in the reply to a renewal means.
+fn not_extended(number: i64) -> LeaseStatus {
     match number {
-        EXTENDED => LeaseStatus::Ours {
-            deadline: Some(claim.deadline(reply.sent)),
-        },
         RENEW_STOLEN => LeaseStatus::Lost(LostReason::Stolen),
         _ => LeaseStatus::Lost(LostReason::Removed),
     }

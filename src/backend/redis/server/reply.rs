@@ -1,10 +1,18 @@
 //! Defines `Reply`, the reply of a script. The file of each operation knows what its numbers mean.
+//!
+//! A lease gets its deadline from a [`Confirmed`], and only [`Reply::confirm`] makes one: with
+//! `wait_for_replicas`, once the replicas have what the script wrote (P14).
+//!
+//! From Redis 7.2 on, `WAIT` waits only for the last write of its own connection. So a script whose reply
+//! is confirmed has to write, even if it finds its work done by an earlier attempt or by another client.
+//! Replicas get writes in order, so they then have the earlier ones as well.
 
 use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
 use redis::Value;
+use tokio::time::Instant;
 
 use crate::backend::Claim;
 use crate::backend::redis::connection::Connection;
@@ -19,7 +27,29 @@ pub(in crate::backend) struct Reply {
     pub(super) value: Value,
 }
 
+/// Proof that a reply counts.
+#[derive(Clone, Copy)]
+pub(super) struct Confirmed {
+    sent: Moment,
+}
+
+impl Confirmed {
+    /// Until when the lease lasts that the reply began or extended (P3).
+    pub(super) fn lease_deadline(self, claim: &Claim) -> Moment {
+        claim.deadline(self.sent)
+    }
+}
+
 impl Reply {
+    /// Waits until the reply counts. After a fault the script has run, but a failover may undo it.
+    pub(super) async fn confirm(&self, deadline: Instant) -> Result<Confirmed, Fault> {
+        if let Some(required) = self.connection.required_replicas {
+            // Boxed, so that it does not enlarge the future of every request.
+            Box::pin(self.connection.wait_for_replicas(required, deadline)).await?;
+        }
+        Ok(Confirmed { sent: self.sent })
+    }
+
     pub(in crate::backend) fn number(&self) -> Result<i64, Fault> {
         match self.value {
             Value::Int(number) => Ok(number),

@@ -5,6 +5,8 @@ use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::time::Instant;
+
 use crate::backend::redis::script::{self, Argument};
 use crate::backend::redis::server::Server;
 use crate::backend::redis::server::call::ScriptCall;
@@ -28,6 +30,7 @@ impl Server {
         fences: Fences,
         timeout: Duration,
     ) -> Result<KeepReply, Fault> {
+        let deadline = Instant::now() + timeout;
         let family = script::family(claim.kind);
         let keys = &claim.key.shared()[..family.keys];
         let mut arguments = self.holder_arguments(claim).to_vec();
@@ -42,7 +45,7 @@ impl Server {
         match reply.pair()? {
             (KEPT, first) => Ok(KeepReply::Ours {
                 fences: fences.granted_from(first),
-                deadline: claim.deadline(reply.sent),
+                deadline: reply.confirm(deadline).await?.lease_deadline(claim),
             }),
             (PASSED_ON, _) => Ok(KeepReply::PassedOn),
             (BAD_COUNTER, _) => Err(reply.bad_counter(claim)),
@@ -57,6 +60,7 @@ impl Server {
         from: &str,
         timeout: Duration,
     ) -> Result<Adoption, Fault> {
+        let deadline = Instant::now() + timeout;
         let fences = Fences::floor(1);
         let family = script::family(claim.kind);
         let keys = &claim.key.shared()[..family.keys];
@@ -75,7 +79,7 @@ impl Server {
         let adoption = match reply.pair()? {
             (ADOPTED, first) => Ok(Adoption::Adopted {
                 fences: fences.granted_from(first),
-                deadline: claim.deadline(reply.sent),
+                deadline: reply.confirm(deadline).await?.lease_deadline(claim),
             }),
             (STOLEN, _) => Ok(Adoption::Lost(LostReason::Stolen)),
             (BAD_COUNTER, _) => Err(reply.bad_counter(claim)),

@@ -1,0 +1,113 @@
+//! Asks a master, by `WAIT`, whether its replicas have what was written over a connection.
+//!
+//! `WAIT` blocks its connection until the replicas have confirmed, or until its own timeout. So the
+//! callers of a connection share one `WAIT` at a time, and a task sends it for them.
+//!
+//! # Invariants
+//!
+//! * **W1** A caller gets the result of a `WAIT` that was sent after the caller asked, over the same
+//!   connection.
+//! * **W2** No caller depends on another caller being polled (P9).
+//! * **W3** Other requests wait behind at most one `WAIT`, and that time does not count towards their
+//!   timeouts. So missing replicas do not make a connection look dead (P13).
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use redis::Value;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
+
+use crate::backend::redis::connection::Connection;
+use crate::backend::redis::connection::required_replicas::RequiredReplicas;
+use crate::error::Fault;
+use crate::util::panic::catch_panic;
+
+/// The cause of a fault if too few replicas have confirmed a write.
+#[derive(Debug, thiserror::Error)]
+#[error("only {confirmed} of {required} replicas confirmed within {timeout:?}")]
+pub(crate) struct TooFewReplicas {
+    confirmed: i64,
+    required: u32,
+    timeout: Duration,
+}
+
+type Outcome = Result<(), Fault>;
+
+impl Connection {
+    /// Waits until enough replicas have all writes that were answered over this connection.
+    ///
+    /// Waits past the deadline for as long as the `WAIT` may take, so that a caller with little time
+    /// still learns how many replicas are missing.
+    pub(crate) async fn wait_for_replicas(
+        self: &Arc<Self>,
+        required: RequiredReplicas,
+        deadline: Instant,
+    ) -> Outcome {
+        let before = self.health.snapshot();
+        let asked = Instant::now();
+        let deadline = deadline.max(self.extend_deadline(asked) + required.max_block());
+        let callers = self.replica_callers.get_or_init(|| {
+            let (sender, callers) = mpsc::unbounded_channel();
+            let task = serve_callers(Arc::downgrade(self), required, callers);
+            self.batches.spawn_for_any_worker(task);
+            sender
+        });
+        let (caller, outcome) = oneshot::channel();
+        // If the task has ended, `caller` is dropped, which `outcome` reports.
+        let _ = callers.send(caller);
+        tokio::select! {
+            biased;
+            outcome = outcome => {
+                outcome.unwrap_or_else(|_| Err(self.health.no_answer("its runtime has ended")))
+            }
+            () = self.health.timed_out(asked, deadline) => Err(self.health.give_up(before)),
+        }
+    }
+
+    /// Sends one `WAIT`, and judges its reply.
+    async fn send_wait(&self, required: RequiredReplicas) -> Outcome {
+        let timeout = required.timeout();
+        let mut wait = redis::cmd("WAIT");
+        wait.arg(required.count).arg(timeout.as_millis() as u64);
+        let now = Instant::now();
+        // W3
+        let _blocked = self.health.block_until(now + required.max_block());
+        match self.request(&wait, now + required.command_timeout).await? {
+            Value::Int(confirmed) if confirmed >= required.count.into() => Ok(()),
+            Value::Int(confirmed) => {
+                let cause = TooFewReplicas {
+                    confirmed,
+                    required: required.count,
+                    timeout,
+                };
+                Err(Fault::temporary(self.server(), cause))
+            }
+            other => Err(self.unexpected(&other)),
+        }
+    }
+}
+
+/// Sends one `WAIT` after the other, each for the callers that have asked by then (W1). Ends with the
+/// connection.
+async fn serve_callers(
+    connection: Weak<Connection>,
+    required: RequiredReplicas,
+    mut asking: mpsc::UnboundedReceiver<oneshot::Sender<Outcome>>,
+) {
+    let mut callers = Vec::new();
+    while asking.recv_many(&mut callers, usize::MAX).await > 0 {
+        callers.retain(|caller| !caller.is_closed());
+        if callers.is_empty() {
+            continue;
+        }
+        let Some(connection) = connection.upgrade() else {
+            return;
+        };
+        let outcome = connection.send_wait(required).await;
+        for caller in callers.drain(..) {
+            // The waker may be the user's code.
+            catch_panic(|| caller.send(outcome.clone()));
+        }
+    }
+}
