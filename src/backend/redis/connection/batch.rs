@@ -28,7 +28,7 @@ use std::task::{Context, Poll, Waker};
 use futures_util::future::{MaybeDone, join_all, maybe_done};
 use parking_lot::Mutex;
 use redis::aio::MultiplexedConnection;
-use redis::{RedisResult, Value};
+use redis::{Cmd, RedisResult, Value};
 use scopeguard::ScopeGuard;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
@@ -95,7 +95,7 @@ pub(crate) enum BatchOp {
 type CallerReply = Result<Value, Fault>;
 
 /// A request that was handed to redis-rs.
-type Request = MaybeDone<Pin<Box<dyn Future<Output = RedisResult<Value>> + Send>>>;
+pub(super) type Request = MaybeDone<Pin<Box<dyn Future<Output = RedisResult<Value>> + Send>>>;
 
 /// Counts an acquire or a release as in flight until it is dropped.
 pub(crate) struct InFlight {
@@ -213,6 +213,11 @@ impl Batches {
         } else {
             script.by_digest(&keys, &arguments, NO_CHANNEL)
         };
+        self.hand_over(command)
+    }
+
+    /// Hands a command to redis-rs, which writes it before all that it gets later.
+    pub(super) fn hand_over(&self, command: Cmd) -> Request {
         let mut stream = self.stream.clone();
         let reply = async move { stream.send_packed_command(&command).await };
         let mut request: Request = maybe_done(Box::pin(reply));
@@ -237,16 +242,11 @@ impl Batches {
     ///
     /// Callers that acquire send their own scripts if the batch did not run. But a caller that releases
     /// a lock may not be polled again for long (P9).
-    async fn deliver_once(&self, mut request: Request, mut callers: Vec<Caller>) -> Vec<Caller> {
+    async fn deliver_once(&self, request: Request, mut callers: Vec<Caller>) -> Vec<Caller> {
         let deadlines = callers.iter().map(|caller| caller.deadline);
         let deadline = deadlines.max().unwrap_or_else(Instant::now);
-        let reply = async {
-            (&mut request).await;
-            let reply = Pin::new(&mut request).take_output();
-            reply.unwrap_or_else(|| unreachable!("it is taken once"))
-        };
         let mut releases = Vec::new();
-        let replies = match self.health.reply(reply, deadline).await {
+        let replies = match self.health.reply(reply_to(request), deadline).await {
             Ok(Value::Array(replies)) => replies.into_iter().map(Ok).collect(),
             Ok(Value::Int(ALL_DONE)) => vec![Ok(Value::Int(ALL_DONE)); callers.len()],
             Ok(_) => Vec::new(),
@@ -278,6 +278,13 @@ impl Drop for InFlight {
     fn drop(&mut self) {
         self.batches.in_flight.fetch_sub(1, Ordering::Relaxed);
     }
+}
+
+/// Waits for the reply to a request.
+pub(super) async fn reply_to(mut request: Request) -> RedisResult<Value> {
+    (&mut request).await;
+    let reply = Pin::new(&mut request).take_output();
+    reply.unwrap_or_else(|| unreachable!("it is taken once"))
 }
 
 /// Whether an error reply shows that the batch did not run. Any other may come from a proxy that has

@@ -26,7 +26,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::backend::redis::connection::batch::Batches;
+use crate::backend::redis::connection::batch::{Batches, reply_to};
 use crate::backend::redis::connection::data_age::{DataAge, restart_time, wall_clock};
 use crate::backend::redis::connection::dial::Dialled;
 use crate::backend::redis::connection::error_class::{is_answer, is_forbidden};
@@ -140,6 +140,22 @@ impl Connection {
         self.health
             .reply(request, self.extend_deadline(deadline))
             .await
+    }
+
+    /// Like [`send`](Self::send), but the command has its place on the connection when this returns, and
+    /// not only when the future is polled.
+    pub(crate) fn send_now(
+        self: &Arc<Self>,
+        cmd: Cmd,
+        timeout: Duration,
+    ) -> impl Future<Output = Result<Value, Failure>> + Send + use<> {
+        self.batches.send_collected();
+        let reply = reply_to(self.batches.hand_over(cmd));
+        let connection = Arc::clone(self);
+        async move {
+            let deadline = connection.extend_deadline(Instant::now() + timeout);
+            connection.health.reply(reply, deadline).await
+        }
     }
 
     /// Like [`send`](Self::send), for callers that treat all kinds of failures alike.

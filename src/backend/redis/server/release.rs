@@ -163,16 +163,17 @@ pub(super) fn release_outcome(number: i64) -> Freed {
     }
 }
 
-/// Sends a release from the runtime of a connection. The command has the text of its script, so that no
-/// second request is needed if the server does not know the script.
+/// Sends a release at once, so that the caller's next attempt does not find the lock taken by its last
+/// one (P13). The command has the text of its script, so that no second request is needed if the server
+/// does not know the script.
 fn send_behind(connection: Arc<Connection>, command: Cmd, ttl: Duration) -> SentBehind {
+    // A server that hangs may run the acquire when it recovers, and the key would then live for a TTL.
+    let reply = connection.send_now(command, ttl);
     let runtime = connection.batches.runtime.clone();
     runtime.spawn(async move {
-        // A server that hangs may run the acquire when it recovers, and the key would then live for a TTL.
-        let deadline = Instant::now() + ttl;
         // If the slot has moved, this fails, and the watchdog releases the claim on the new server, as
         // after every failure.
-        match connection.send(&command, deadline).await? {
+        match reply.await? {
             Value::Int(number) => Ok(release_outcome(number)),
             other => Err(connection.unexpected(&other)),
         }
