@@ -40,7 +40,7 @@ impl Connector {
             self.push_warnings.warn(&self.server, MissingPush::All, why);
             return Ok(Subscription::Dropped);
         }
-        connection.tracks = tracks?;
+        connection.tracks = tracks? && !self.drops_pushes.load(Ordering::Relaxed);
         connection.gets_grants = grants.subscription == Subscription::Confirmed;
         connection.channel = grants.name;
         connection.is_provisional = grants.is_provisional;
