@@ -98,6 +98,8 @@ pub use error::{Cause, Error, Lost, LostReason};
 pub use guard::LockGuard;
 pub use in_memory::InMemory;
 pub use lock::Lock;
+pub use lock::campaign::{Campaign, Term};
+pub use lock::watch::Watch;
 pub use locker::Locker;
 pub use locker::builder::Builder;
 /// The version of the `redis` crate that this crate uses, for [`Builder::connect_client`],

@@ -5,8 +5,17 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use redis::Value;
 
 use crate::error::LostReason;
+use crate::types::holder::Holders;
 use crate::types::options::margin;
 use crate::util::clock::Moment;
+
+/// The holders of a lock that is watched.
+#[derive(Debug)]
+pub(crate) struct Observed {
+    pub(crate) holders: Holders,
+    /// Whether the store will report the next change that another client makes to the holders.
+    pub(crate) is_tracked: bool,
+}
 
 /// Fencing tokens that follow each other. Only a heartbeat can ask for none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -24,7 +24,7 @@ use futures_util::future::BoxFuture;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
-use crate::backend::answer::{Committed, Taken};
+use crate::backend::answer::{Committed, Observed, Taken};
 use crate::error::Fault;
 use crate::types::holder::Holders;
 use crate::types::key::Key;
@@ -235,6 +235,21 @@ pub(crate) trait Backend: Send + Sync + 'static {
         timeout: Duration,
     ) -> BackendFuture<'a, Holders>;
 
+    /// Like [`holders`](Self::holders), but [listens](Listen::Yes) if the store can.
+    fn observe<'a>(
+        &'a self,
+        key: &'a Arc<Key>,
+        kind: Kind,
+        timeout: Duration,
+    ) -> BackendFuture<'a, Observed> {
+        Box::pin(async move {
+            Ok(Observed {
+                holders: self.holders(key, kind, timeout).await?,
+                is_tracked: false,
+            })
+        })
+    }
+
     /// Takes the lock from all its holders. Returns whether there were any.
     fn force_release<'a>(
         &'a self,
@@ -293,6 +308,10 @@ pub(crate) enum IfTaken {
 pub(crate) trait PushListener: Send + Sync + fmt::Debug + 'static {
     /// Another client changed the key.
     fn changed(&self, key: &str);
+
+    /// A lock was acquired or released in the usual way, which concerns only those who
+    /// [observe](Backend::observe) it. A store that cannot tell that calls [`changed`](Self::changed).
+    fn holders_changed(&self, _key: &str) {}
 
     /// Notifications on the connection of this number may have been missed, or concern all keys at
     /// once. `None`: on any connection.

@@ -9,7 +9,8 @@
 //!
 //! [`run_until_lost`](crate::LockGuard::run_until_lost) has no counterpart, because a closure
 //! cannot be interrupted: check [`LockGuard::is_lost`] between steps. The counterpart of
-//! [`run`](crate::Lock::run) is [`Lock::run_checked`].
+//! [`run`](crate::Lock::run) is [`Lock::run_checked`]. In place of `tokio::time::timeout`, there are
+//! [`Watch::changed_within`], [`Campaign::elected_within`] and [`Term::ends_within`].
 //!
 //! Each type converts from and into its asynchronous counterpart at no cost, so one locker serves
 //! both APIs.
@@ -34,16 +35,21 @@
 //! ```
 
 mod builder;
+mod campaign;
 mod guard;
 mod lock;
 mod locker;
+mod wait;
+mod watch;
 
 use std::fmt;
 
 pub use crate::blocking::builder::Builder;
+pub use crate::blocking::campaign::{Campaign, Term};
 pub use crate::blocking::guard::LockGuard;
 pub use crate::blocking::lock::Lock;
 pub use crate::blocking::locker::Locker;
+pub use crate::blocking::watch::Watch;
 
 /// Implements the conversions between each type and its counterpart in the other API, and `Debug`.
 macro_rules! counterparts {
@@ -70,7 +76,10 @@ macro_rules! counterparts {
 
 counterparts! {
     Builder = crate::Builder;
+    Campaign = crate::Campaign;
     Lock = crate::Lock;
     LockGuard = crate::LockGuard;
     Locker = crate::Locker;
+    Term = crate::Term;
+    Watch = crate::Watch;
 }

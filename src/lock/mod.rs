@@ -1,6 +1,8 @@
 //! `Lock`: a handle on a key, with the options for acquiring it.
 
+pub(crate) mod campaign;
 mod instrument;
+pub(crate) mod watch;
 
 use std::fmt;
 use std::panic::{RefUnwindSafe, UnwindSafe};
@@ -632,9 +634,7 @@ impl Lock {
         let mut all = Holders::default();
         for (key, reply) in self.all_keys().iter().zip(join_all(requests).await) {
             let of_key = reply.map_err(|fault| fault.into_error(Some(key.name())))?;
-            all.holders.extend(of_key.holders);
-            all.waiting += of_key.waiting;
-            all.waiters.extend(of_key.waiters);
+            all.append(of_key);
         }
         Ok(all)
     }
@@ -671,6 +671,11 @@ impl Lock {
             return Err(Error::closed(self.key.name()));
         }
         Ok(options)
+    }
+
+    /// Refuses a blocking call where the watchdog could not end it.
+    pub(crate) fn check_may_block(&self) -> Result<(), Error> {
+        self.handle.check_may_block(Some(self.key.name()))
     }
 
     fn check_keys(&self) -> Result<(), Error> {

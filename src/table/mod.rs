@@ -49,6 +49,7 @@ mod key_record;
 mod local_queue;
 #[cfg(all(test, redlease_loom))]
 mod models;
+mod observed;
 mod release;
 mod renewal_plan;
 mod schedule;
@@ -70,6 +71,7 @@ use tokio::time::Instant;
 
 use crate::backend::{Claim, InGrace};
 use crate::error::{Fault, LostReason};
+use crate::table::observed::ObservedKeys;
 use crate::table::schedule::Schedule;
 use crate::table::state::{Locked, Outage, WaiterStage, Wakes};
 use crate::types::key::Key;
@@ -80,6 +82,7 @@ use crate::util::panic::catch_panic;
 use crate::util::sync::Mutex;
 
 pub(crate) use crate::table::held_claim::{DueRequest, GrantedClaim};
+pub(crate) use crate::table::observed::{Observation, ObservedKey};
 pub(crate) use crate::table::release::{ReleaseStep, RemovedLease};
 pub(crate) use crate::table::renewal_plan::Requester;
 pub(crate) use crate::table::state::{
@@ -106,6 +109,9 @@ pub(crate) struct LockTable {
     /// Notified when a shared lock, or a lock whose holder had no turn, was released or handed on.
     /// Wakes [`wait_for_releases`](Self::wait_for_releases).
     somebody_left: Notify,
+    /// The keys whose holders a `Watch` follows. They are refreshed after each write of this locker,
+    /// because Redis does not report the writes of a connection to itself.
+    pub(crate) observed: ObservedKeys,
 }
 
 /// What a new user of a key does if it would have to wait for others of this process.
@@ -208,6 +214,7 @@ impl LockTable {
         let must_notify = !record.has_exclusive_turn(holder) || holder.options.kind != Kind::Mutex;
         let wakes = record.end_turn(holder);
         self.reschedule(&holder.key_state, record);
+        self.observed.refresh(holder.key_state.key.name());
         if must_notify {
             catch_panic(|| self.somebody_left.notify_waiters());
         }
@@ -244,6 +251,7 @@ impl LockTable {
         if is_closed {
             held.lease.lose(LostReason::Closed);
         }
+        self.observed.refresh(held.claim.key.name());
         wakes.wake();
         held
     }
@@ -358,6 +366,7 @@ impl LockTable {
             catch_panic(|| held.lease.lose(LostReason::Closed));
         }
         wakes.wake();
+        self.observed.close();
         closed
     }
 

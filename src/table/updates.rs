@@ -136,6 +136,11 @@ impl PushListener for LockTable {
         if let Some(state) = self.get(key) {
             self.notify(&state, WakeReason::Changed, Audience::Everybody);
         }
+        self.observed.refresh(key);
+    }
+
+    fn holders_changed(&self, key: &str) {
+        self.observed.refresh(key);
     }
 
     fn pushes_missed(&self, connection: Option<u64>) {
@@ -143,6 +148,7 @@ impl PushListener for LockTable {
         for state in self.all() {
             self.notify(&state, WakeReason::Missed, audience);
         }
+        self.observed.refresh_all();
     }
 
     fn granted(&self, grant: Grant) {

@@ -21,6 +21,11 @@ impl Span {
         Self(span.filter(|span| !span.is_disabled()))
     }
 
+    /// Makes a span that is not open.
+    pub(crate) fn none() -> Self {
+        Self(None)
+    }
+
     /// Whether a subscriber wanted the span.
     pub(crate) fn is_open(&self) -> bool {
         self.0.is_some()

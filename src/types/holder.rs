@@ -1,5 +1,6 @@
 //! The value in a lock's key: `Owner` writes it, and `Holder` shows users who holds the lock.
 
+use std::collections::HashSet;
 use std::io::Write;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
@@ -215,6 +216,27 @@ pub struct LockInfo {
     pub holders: Holders,
 }
 
+impl Holders {
+    /// Adds the holders and waiters of another key of the same lock.
+    pub(crate) fn append(&mut self, of_key: Self) {
+        self.holders.extend(of_key.holders);
+        self.waiting += of_key.waiting;
+        self.waiters.extend(of_key.waiters);
+    }
+
+    /// Whether the same values hold the same shares in both, whatever their TTLs, order and waiters.
+    pub(crate) fn has_same_holders(&self, other: &Self) -> bool {
+        self.holders.len() == other.holders.len() && self.shares() == other.shares()
+    }
+
+    fn shares(&self) -> HashSet<(&[u8], Holds)> {
+        let holders = self.holders.iter();
+        holders
+            .map(|holder| (&*holder.value, holder.holds))
+            .collect()
+    }
+}
+
 /// The owner label: what a person reads in the key, after the UUID.
 #[derive(Clone, Debug)]
 pub(crate) struct Owner(OnceLock<Arc<str>>);
@@ -306,8 +328,6 @@ fn host() -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::HashSet;
-
     use super::*;
 
     #[test]

@@ -14,6 +14,7 @@
 //! | `unlock` and `into_lease` | `held/` |
 //! | the clean-up of a cancelled call | `late_requests.rs` |
 //! | `close` | `close.rs` |
+//! | the requests of a `Watch` | `observe.rs` |
 //!
 //! # Invariants
 //!
@@ -34,6 +35,7 @@ mod handle;
 mod held;
 mod late_requests;
 mod loss;
+mod observe;
 mod release;
 mod release_queue;
 mod renew;

@@ -252,6 +252,8 @@ impl Request {
             watchdog.send_behind(&release.claim);
             watchdog.follow_up_background_release(&release.claim);
             release.end_turn(&watchdog.table);
+            // Also for a release whose turn has ended before, or that had none.
+            watchdog.table.observed.refresh(release.claim.key.name());
         }
         if self.releases.len() < count_before {
             watchdog.release_queue.note_reply();

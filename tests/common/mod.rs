@@ -7,3 +7,4 @@ pub mod lua;
 pub mod rules;
 pub mod said;
 pub mod waiters;
+pub mod watching;

@@ -47,7 +47,9 @@ fn child() {
             _ => stores::memory().await,
         }
     });
-    fork_while_locks_are_held(&runtime, &backend.expect("a plain server will do"));
+    let backend = backend.expect("a plain server will do");
+    fork_while_locks_are_held(&runtime, &backend);
+    fork_during_a_campaign(&runtime, &backend);
     if engine == "server" {
         lock_anew_in_a_fork(&runtime);
     }
@@ -113,6 +115,28 @@ fn fork_while_locks_are_held(runtime: &Runtime, backend: &Backend) {
         }
         tokio::join!(has_its_turn(here), has_its_turn(there));
     });
+}
+
+fn fork_during_a_campaign(runtime: &Runtime, backend: &Backend) {
+    let lock = backend.one.mutex(unique_key()).ttl(TTL);
+    let (campaign, mut watch) = (lock.campaign(), lock.watch());
+    let term = runtime.block_on(campaign.elected()).unwrap();
+    runtime.block_on(watch.changed()).unwrap();
+
+    let mut inherited = Some((campaign, watch));
+    in_fork(|| {
+        let (campaign, mut watch) = inherited.take().expect("a copy");
+        assert!(!campaign.is_leader() && term.has_ended() && term.ended().is_cancelled());
+        self::runtime().block_on(async {
+            is_refused("changed", watch.changed().await);
+            is_refused("elected", campaign.elected().await);
+            is_refused("resign", campaign.resign().await);
+            is_refused("a new campaign", lock.campaign().elected().await);
+        });
+    });
+
+    assert!(!term.has_ended());
+    assert!(runtime.block_on(lock.holder()).unwrap().is_some());
 }
 
 async fn has_its_turn(waiting: impl Future<Output = Result<LockGuard, Error>>) {

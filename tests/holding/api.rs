@@ -119,6 +119,12 @@ fn handles_and_errors_go_anywhere() {
     goes_anywhere::<blocking::Locker>();
     goes_anywhere::<blocking::Lock>();
     goes_anywhere::<blocking::LockGuard>();
+    goes_anywhere::<redlease::Watch>();
+    goes_anywhere::<redlease::Campaign>();
+    goes_anywhere::<redlease::Term>();
+    goes_anywhere::<blocking::Watch>();
+    goes_anywhere::<blocking::Campaign>();
+    goes_anywhere::<blocking::Term>();
     goes_anywhere::<redlease::CancellationToken>();
     goes_anywhere::<redlease::Credentials>();
     goes_anywhere::<redlease::Cause>();
@@ -158,6 +164,9 @@ fn futures_go_to_other_threads() {
             lock.try_lock_for(Duration::ZERO).await?;
             lock.holder().await?;
             lock.holders().await?;
+            lock.watch().changed().await?;
+            lock.campaign().elected().await?;
+            lock.campaign().resign().await?;
             lock.force_release().await
         }
     });
@@ -234,6 +243,8 @@ fn each_call_has_a_twin_without_async() {
     there.insert("run_checked".to_owned());
     // That of a store in memory: a blocking locker is made from it.
     assert!(there.remove("locker"));
+    // Asynchronous code has `tokio::time::timeout`.
+    there.extend(["changed_within", "elected_within", "ends_within"].map(String::from));
     assert_eq!(here, there);
     assert!(here.len() > 40, "not all were found: {here:?}");
 }

@@ -12,6 +12,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::runtime::Handle;
 
+use crate::backend::answer::Observed;
 use crate::backend::memory::faults::{Faults, NAME};
 use crate::backend::memory::store::{KeyAccess, Store};
 use crate::backend::{
@@ -39,6 +40,8 @@ struct MemoryState {
     faults: Faults,
     /// Each locker receives all notifications, and ignores the ones about unknown keys and claims.
     lockers: Vec<Weak<dyn PushListener>>,
+    /// Whether any key was ever watched. Until then, acquires and releases cost no notification.
+    is_observed: bool,
 }
 
 impl Memory {
@@ -103,12 +106,15 @@ impl Memory {
         step: impl FnOnce(&mut KeyAccess<'_>) -> T,
     ) -> T {
         let (result, notifications) = state.store.with_key(key, self.clock.now(), step);
+        let is_observed = state.is_observed;
         drop(state);
         for grant in notifications.grants {
             self.notify(|locker| locker.granted(grant.clone()));
         }
         if notifications.is_changed {
             self.notify(|locker| locker.changed(key.name()));
+        } else if notifications.has_other_holders && is_observed {
+            self.notify(|locker| locker.holders_changed(key.name()));
         }
         result
     }
@@ -218,6 +224,21 @@ impl Backend for Memory {
         timeout: Duration,
     ) -> BackendFuture<'a, Holders> {
         self.request(key, timeout, |key| key.holders(kind))
+    }
+
+    fn observe<'a>(
+        &'a self,
+        key: &'a Arc<Key>,
+        kind: Kind,
+        timeout: Duration,
+    ) -> BackendFuture<'a, Observed> {
+        self.state.lock().is_observed = true;
+        self.request(key, timeout, |key| {
+            Ok(Observed {
+                holders: key.holders(kind)?,
+                is_tracked: true,
+            })
+        })
     }
 
     fn force_release<'a>(

@@ -49,6 +49,8 @@ pub(super) struct Notifications {
     pub(super) grants: Vec<Grant>,
     /// The holders and waiters of the key have to ask about it again.
     pub(super) is_changed: bool,
+    /// A holder was added, removed, replaced or downgraded.
+    pub(super) has_other_holders: bool,
 }
 
 #[derive(Debug)]
@@ -209,8 +211,7 @@ impl KeyAccess<'_> {
             // The lease now ends at another time than the waiters expect.
             self.notifications.is_changed = true;
         } else {
-            self.entry.holders.remove(index);
-            self.pass_on();
+            self.release_at(index);
         }
         Freed::Freed
     }
@@ -232,8 +233,7 @@ impl KeyAccess<'_> {
         };
         self.give_back(claim);
         if !self.entry.queue.is_empty() {
-            self.entry.holders.remove(index);
-            self.pass_on();
+            self.release_at(index);
             return KeepReply::PassedOn;
         }
         self.entry.holders[index].granted = Some(self.now);
@@ -247,6 +247,7 @@ impl KeyAccess<'_> {
     pub(super) fn downgrade(&mut self, claim: &Claim) -> LeaseStatus {
         if let Some(index) = self.index_of(claim) {
             self.entry.holders[index].kind = Kind::Reader;
+            self.notifications.has_other_holders = true;
             self.give_back(claim);
         }
         let renewal = self.renew(claim);
@@ -266,6 +267,7 @@ impl KeyAccess<'_> {
             return Adoption::Lost(self.lost_reason(claim));
         };
         held.value = Arc::clone(&claim.value);
+        self.notifications.has_other_holders = true;
         held.granted = Some(self.now);
         if claim.kind == Kind::Reader {
             // The lock may come from a writer.
@@ -371,7 +373,15 @@ impl KeyAccess<'_> {
         });
     }
 
+    /// Removes the holder with this index, and passes the lock on.
+    fn release_at(&mut self, index: usize) {
+        self.entry.holders.remove(index);
+        self.notifications.has_other_holders = true;
+        self.pass_on();
+    }
+
     fn hold(&mut self, claim: &Claim, lease: Duration) {
+        self.notifications.has_other_holders = true;
         self.entry.holders.push(StoredHolder {
             value: Arc::clone(&claim.value),
             kind: claim.kind,

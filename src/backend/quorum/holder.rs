@@ -1,10 +1,13 @@
 //! Asks the servers of a quorum who holds a lock.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
 use tokio::time::Instant;
 
+use crate::backend::answer::Observed;
+use crate::backend::fan_out::FanOut;
 use crate::backend::quorum::Quorum;
 use crate::backend::quorum::majority::nth_smallest_ttl;
 use crate::error::Fault;
@@ -23,17 +26,47 @@ impl Quorum {
         Ok(found.holders.into_iter().next())
     }
 
-    /// The holder that a majority agrees on, and the waiters at the server that has the
-    /// most, because that server's queue is the one in use.
+    /// Asks each server for the holder and the waiters: see [`agree_on_holders`](Self::agree_on_holders).
     pub(super) async fn find_holders(
         &self,
         key: &Arc<Key>,
         timeout: Duration,
     ) -> Result<Holders, Fault> {
-        let mut requests = self.send_to_all(|server| {
+        let requests = self.send_to_all(|server| {
             let key = Arc::clone(key);
             async move { server.backend.holders(&key, Kind::Mutex, timeout).await }
         });
+        self.agree_on_holders(requests).await
+    }
+
+    /// Like [`find_holders`](Self::find_holders), but listens. The servers that have replied are a majority,
+    /// so another holder has to write to one of them.
+    pub(super) async fn observe_holders(
+        &self,
+        key: &Arc<Key>,
+        timeout: Duration,
+    ) -> Result<Observed, Fault> {
+        let do_all_track = Arc::new(AtomicBool::new(true));
+        let requests = self.send_to_all(|server| {
+            let (key, do_all_track) = (Arc::clone(key), Arc::clone(&do_all_track));
+            async move {
+                let observed = server.backend.observe(&key, Kind::Mutex, timeout).await?;
+                do_all_track.fetch_and(observed.is_tracked, Ordering::Relaxed);
+                Ok(observed.holders)
+            }
+        });
+        Ok(Observed {
+            holders: self.agree_on_holders(requests).await?,
+            is_tracked: do_all_track.load(Ordering::Relaxed),
+        })
+    }
+
+    /// The holder that a majority agrees on, and the waiters at the server that has the most, because that
+    /// server's queue is the one in use.
+    async fn agree_on_holders(
+        &self,
+        mut requests: FanOut<Result<Holders, Fault>>,
+    ) -> Result<Holders, Fault> {
         let mut found = Holders::default();
         // One entry for each server that has replied; `None` if the key is free there.
         let mut named: Vec<Option<Holder>> = Vec::new();

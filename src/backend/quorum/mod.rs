@@ -70,6 +70,7 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout_at};
 
+use crate::backend::answer::Observed;
 use crate::backend::quorum::claim_state::state_of;
 use crate::backend::quorum::server::QuorumServer;
 use crate::backend::quorum::waiters::Waiters;
@@ -315,6 +316,15 @@ impl Backend for Quorum {
         timeout: Duration,
     ) -> BackendFuture<'a, Holders> {
         Box::pin(self.find_holders(key, timeout))
+    }
+
+    fn observe<'a>(
+        &'a self,
+        key: &'a Arc<Key>,
+        _kind: Kind,
+        timeout: Duration,
+    ) -> BackendFuture<'a, Observed> {
+        Box::pin(self.observe_holders(key, timeout))
     }
 
     fn force_release<'a>(

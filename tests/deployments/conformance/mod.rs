@@ -3,12 +3,14 @@
 #![allow(unreachable_pub, reason = "the modules of a test")]
 
 mod adoption;
+mod campaign;
 mod ended;
 mod listing;
 mod one_holder;
 mod owner;
 mod shared;
 pub mod stores;
+mod watch;
 
 /// Cases about a primitive, over stores.
 macro_rules! suite {
@@ -61,6 +63,17 @@ macro_rules! one_holder {
                 owner::a_lock_is_held_under_its_own_label
                 owner::waiters_of_a_process_keep_their_labels_and_their_order
                 owner::a_blocking_lock_is_held_under_its_own_label
+                watch::a_watch_soon_names_each_holder
+                watch::a_watch_sees_a_lease_expire
+                watch::renewals_waiters_and_hand_overs_are_no_change
+                watch::a_slow_or_cancelled_watch_gets_the_latest_holders
+                watch::close_and_bad_options_end_a_watch
+                watch::a_blocking_watch_soon_names_each_holder
+                campaign::the_next_candidate_leads_after_a_resignation_or_a_drop
+                campaign::a_campaign_goes_on_after_a_loss
+                campaign::a_follower_that_resigns_leaves_nothing
+                campaign::close_and_bad_options_end_a_campaign
+                campaign::blocking_candidates_lead_one_after_another
             }
         }
     };
@@ -111,6 +124,8 @@ suite! {
         shared::a_share_that_is_not_renewed_comes_back
         shared::a_release_before_its_time_keeps_the_lock
         owner::readers_have_a_label_each
+        watch::a_watch_sees_each_reader_and_a_downgrade
+        campaign::there_are_as_many_leaders_as_permits
     }
 }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tokio::runtime::Handle;
 
+use crate::backend::answer::Observed;
 use crate::backend::redis::server::Server;
 use crate::backend::{
     Adoption, Attempt, Backend, BackendFuture, Claim, Fences, Freed, HeartbeatReply, KeepReply,
@@ -180,6 +181,15 @@ impl Backend for Server {
         timeout: Duration,
     ) -> BackendFuture<'a, Holders> {
         Box::pin(self.list_holders(key, kind, timeout))
+    }
+
+    fn observe<'a>(
+        &'a self,
+        key: &'a Arc<Key>,
+        kind: Kind,
+        timeout: Duration,
+    ) -> BackendFuture<'a, Observed> {
+        Box::pin(self.observe_holders(key, kind, timeout))
     }
 
     fn force_release<'a>(

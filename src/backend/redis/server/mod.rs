@@ -15,6 +15,7 @@ mod list;
 mod masters;
 mod multi_key;
 mod name_conflicts;
+mod observe;
 mod queue;
 mod release;
 mod renew;

@@ -1,0 +1,56 @@
+//! Reads the holders of a lock that is watched, and asks the server to report their next change.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use crate::backend::answer::Observed;
+use crate::backend::redis::script;
+use crate::backend::redis::server::Server;
+use crate::backend::redis::server::call::{Progress, ScriptCall};
+use crate::backend::redis::server::holders::parse_holders;
+use crate::error::Fault;
+use crate::types::key::Key;
+use crate::types::kind::Kind;
+
+impl Server {
+    pub(super) async fn observe_holders(
+        &self,
+        key: &Arc<Key>,
+        kind: Kind,
+        timeout: Duration,
+    ) -> Result<Observed, Fault> {
+        // With a shared lock, each renewal of any holder would make the guards here check their leases.
+        if kind != Kind::Mutex {
+            return Ok(Observed {
+                holders: self.list_holders(key, kind, timeout).await?,
+                is_tracked: false,
+            });
+        }
+        let family = script::family(kind);
+        let keys = &key.shared()[..family.keys];
+        let call = ScriptCall {
+            listens: true,
+            ..ScriptCall::new(family.holder, keys, &[])
+        };
+        // A request that follows a moving slot cannot ask for a notification.
+        let was_redirected = AtomicBool::new(false);
+        let on_progress = |progress: Progress<'_>| {
+            was_redirected.fetch_or(matches!(progress, Progress::Refused), Ordering::Relaxed);
+        };
+        let reply = match self.call_with(call, timeout, on_progress).await {
+            Ok(reply) => reply,
+            Err(failure) => {
+                return Err(self
+                    .explain_wrong_type(&[key], kind, failure, timeout)
+                    .await);
+            }
+        };
+        Ok(Observed {
+            holders: parse_holders(&reply)?,
+            is_tracked: reply.connection.tracks
+                && !was_redirected.into_inner()
+                && !self.missing_pushes.are_unreliable(),
+        })
+    }
+}

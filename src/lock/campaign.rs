@@ -1,0 +1,337 @@
+//! `Campaign` and `Term`: leader election, as a task of the watchdog that acquires a lock again and again.
+
+use std::fmt;
+use std::mem;
+use std::panic::{RefUnwindSafe, UnwindSafe};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until};
+use tokio_util::sync::CancellationToken;
+
+use crate::acquire::retry_budget::Wait;
+use crate::error::Error;
+use crate::guard::LockGuard;
+use crate::lease::Lease;
+use crate::lock::{Acquisition, Lock, acquired};
+use crate::telemetry::events::Span;
+use crate::types::options::MAX_DURATION;
+use crate::util::owned_future::OwnedFuture;
+use crate::util::panic::catch_panic;
+
+/// The shortest time from the start of one acquisition to that of the next, however soon terms end.
+const MIN_ROUND: Duration = Duration::from_millis(100);
+
+/// A candidate for leader. Made by [`Lock::campaign`].
+///
+/// The leader is whoever holds the lock. A campaign waits for the lock and holds it; after a loss it gets in
+/// line again. It outlasts any outage of Redis, and ends only by [`resign`](Self::resign), by its drop, when
+/// the locker is [closed](crate::Locker::close), or if Redis refuses the lock. Candidates are elected in the
+/// order of their arrival. A campaign for a [permit](crate::Locker::permit) makes as many leaders as there
+/// are permits.
+///
+/// Give the lock the candidate's address as its [`owner`](Lock::owner), and followers learn it from a
+/// [`Watch`](crate::Watch).
+///
+/// The campaign runs on the locker's background thread: it needs no runtime, and goes on whether or not
+/// anybody waits for it. Like a [`Lock`], it keeps that thread alive.
+///
+/// # Examples
+///
+/// ```
+/// use redlease::{Error, Locker};
+///
+/// # async fn lead(fencing_token: u64) { std::future::pending().await }
+/// async fn serve(locker: Locker) -> Result<(), Error> {
+///     let campaign = locker.mutex("leader").owner("10.0.0.7:8080").campaign();
+///     loop {
+///         let term = campaign.elected().await?;
+///         // Dropped when the term ends.
+///         let work = lead(term.fencing_token());
+///         term.ended().run_until_cancelled(work).await;
+///         term.ended().cancelled().await;
+///     }
+/// }
+/// ```
+///
+/// # Options
+///
+/// | option of the lock | in a campaign |
+/// |---|---|
+/// | [`ttl`](Lock::ttl) | how long there is no leader after a crash, and the longest outage that a term survives |
+/// | [`max_hold`](Lock::max_hold) | the longest term. The lock is then released at once, and the candidate gets in line again |
+/// | [`auto_renew(false)`](Lock::auto_renew) | each term ends with its TTL |
+/// | [`hold_at_least`](Lock::hold_at_least) | the shortest time from one election to the next. If a term ends earlier, nobody leads until then, although a watch still shows the last leader |
+/// | [`outage_limit`](Lock::outage_limit) | no effect |
+///
+/// # Dropping
+///
+/// Dropping a campaign ends its term, and then releases the lock as [a dropped
+/// guard](LockGuard#dropping) does; a follower leaves the queue. Stop the leader's work first, because the
+/// next leader does not wait for it.
+///
+/// # Limits
+///
+/// Those of [a guard](LockGuard#limits): a leader that was paused may continue after another was elected,
+/// and a failover of Redis can lose the lock. If that could do damage, check the
+/// [`fencing_token`](Term::fencing_token) where the data is stored. In a fork, a campaign of the parent
+/// never leads.
+#[doc(alias = "election", alias = "leader")]
+#[must_use = "dropping the campaign ends it: bind it to a name"]
+pub struct Campaign {
+    status: SharedStatus,
+    /// `None` once the campaign was stopped, or if it could not begin.
+    candidacy: Option<OwnedFuture>,
+    // Dropped last, so that the last handle of a locker waits for the release.
+    pub(crate) lock: Lock,
+}
+
+/// One period in which a [`Campaign`] leads. Dropping this does not end it.
+#[derive(Clone)]
+pub struct Term {
+    lease: Arc<Lease>,
+}
+
+enum Status {
+    Following,
+    Leading(LockGuard),
+    /// Final.
+    Over(Error),
+}
+
+#[derive(Clone)]
+struct SharedStatus(watch::Sender<Status>);
+
+impl Lock {
+    /// Stands for leader, from now until the [`Campaign`] is dropped.
+    ///
+    /// Returns at once. Errors, such as an invalid option, are returned by [`Campaign::elected`].
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
+    /// let campaign = redlease::Locker::in_memory().mutex("leader").campaign();
+    /// let term = campaign.elected().await?;
+    /// assert!(campaign.is_leader());
+    ///
+    /// campaign.resign().await?;
+    /// assert!(term.has_ended());
+    /// # Ok(()) }
+    /// ```
+    pub fn campaign(&self) -> Campaign {
+        let status = SharedStatus(watch::Sender::new(Status::Following));
+        let candidacy = match self.checked_options() {
+            Ok(_) => Some(self.spawn_candidacy(&status)),
+            Err(error) => {
+                status.replace(Status::Over(error));
+                None
+            }
+        };
+        Campaign {
+            status,
+            candidacy,
+            lock: self.clone(),
+        }
+    }
+
+    /// The candidacy has a handle of the locker. The campaign owns the future so that this handle is never
+    /// the last: on the watchdog's thread, its drop could not wait for the release.
+    fn spawn_candidacy(&self, status: &SharedStatus) -> OwnedFuture {
+        let lock = self.clone().outage_limit(MAX_DURATION);
+        let (candidacy, task) = OwnedFuture::new(lock.stand(status.clone()));
+        // The task is dropped when the watchdog ends, and nobody must wait for it then (D2).
+        let closed = Status::Over(Error::closed(self.key.name()));
+        let on_end = scopeguard::guard(status.clone(), |status| drop(status.replace(closed)));
+        self.handle.spawn(async move {
+            task.await;
+            drop(on_end);
+        });
+        candidacy
+    }
+
+    /// Acquires the lock, and again after each loss, until there is an error that does not pass.
+    async fn stand(self, status: SharedStatus) {
+        let error = loop {
+            let next_round = Instant::now() + MIN_ROUND;
+            let acquisition = Acquisition::begin(self.kind);
+            let outcome = self.acquire(Wait::Unbounded).await;
+            // A span would call the subscriber on the watchdog's thread (D3).
+            acquisition.end(&self, &Span::none(), &outcome);
+            match acquired(outcome) {
+                Ok(guard) => {
+                    // From here on, the guard's drop fires the end tokens of its lease, as `Term` needs.
+                    let ended = guard.ended();
+                    status.replace(Status::Leading(guard));
+                    ended.cancelled().await;
+                    status.replace(Status::Following);
+                }
+                Err(Error::Unavailable { .. }) => {}
+                Err(error) => break error,
+            }
+            sleep_until(next_round).await;
+        };
+        status.replace(Status::Over(error));
+    }
+}
+
+impl Campaign {
+    /// Returns whether this candidate leads now: a readiness flag.
+    ///
+    /// Like [`LockGuard::is_lost`], it compares the clock with the lease's deadline, without I/O. So it is
+    /// `false` from the deadline on, even if the runtime is blocked or the process was suspended.
+    #[must_use]
+    pub fn is_leader(&self) -> bool {
+        !self.lock.handle.is_forked()
+            && matches!(&*self.status.0.borrow(), Status::Leading(guard) if !guard.is_lost())
+    }
+
+    /// Waits until this candidate leads, and returns its term. Returns at once if it leads already.
+    ///
+    /// Any number of callers may wait; all get the same term. A term that has ended is never returned.
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancelling the call has no effect: the campaign goes on.
+    ///
+    /// # Errors
+    ///
+    /// An error means that the campaign is over, and each further call returns it again: [`Error::Invalid`]
+    /// for an invalid option or key, or in a fork, [`Error::Refused`] if Redis refuses permanently, and
+    /// [`Error::Closed`] if the locker is closed. An outage is no error; it is reported in `tracing`.
+    pub async fn elected(&self) -> Result<Term, Error> {
+        self.lock.handle.check_process(Some(self.lock.key.name()))?;
+        let mut status = self.status.0.subscribe();
+        loop {
+            match &*status.borrow_and_update() {
+                Status::Leading(guard) if !guard.is_lost() => return Ok(Term::of(guard)),
+                Status::Leading(_) | Status::Following => {}
+                Status::Over(error) => return Err(error.clone()),
+            }
+            // Cannot fail: `self` has a sender.
+            let _ = status.changed().await;
+        }
+    }
+
+    /// Ends the campaign. A leader's term ends first; then the call releases the lock and waits for the
+    /// reply, so that the next candidate leads at once. A follower leaves the queue in the background.
+    ///
+    /// # Cancel safety
+    ///
+    /// A cancelled call does the same as dropping the campaign.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Unavailable`] or [`Error::Refused`] if Redis returned no usable reply to the release. The
+    /// campaign is over all the same, and the watchdog keeps retrying; at the latest, the TTL frees the
+    /// lock. [`Error::Invalid`] in a fork. A term that was lost before is no error.
+    ///
+    /// # Panics
+    ///
+    /// Outside of a tokio runtime with I/O and time enabled.
+    pub async fn resign(mut self) -> Result<(), Error> {
+        self.lock.handle.check_process(Some(self.lock.key.name()))?;
+        let Some(guard) = self.stop() else {
+            return Ok(());
+        };
+        match guard.unlock().await {
+            Err(Error::Lost(_)) => Ok(()),
+            released => released,
+        }
+    }
+
+    /// Stops standing. Returns the guard if the candidate leads.
+    fn stop(&mut self) -> Option<LockGuard> {
+        let closed = Error::closed(self.lock.key.name());
+        // First, so that the candidacy cannot put another guard there.
+        let guard = self.status.replace(Status::Over(closed));
+        self.candidacy = None;
+        guard
+    }
+}
+
+impl Drop for Campaign {
+    fn drop(&mut self) {
+        if self.lock.handle.is_forked() {
+            // Stopping takes locks, which another thread may have held at the fork.
+            mem::forget(self.candidacy.take());
+        } else {
+            self.stop();
+        }
+    }
+}
+
+impl SharedStatus {
+    /// Sets the status, unless the campaign is over. Returns the guard that has no place any more, if there
+    /// is one, so that it is dropped outside of the channel's lock.
+    fn replace(&self, mut status: Status) -> Option<LockGuard> {
+        let swap = |current: &mut Status| {
+            let is_over = matches!(current, Status::Over(_));
+            if !is_over {
+                mem::swap(current, &mut status);
+            }
+            !is_over
+        };
+        catch_panic(|| self.0.send_if_modified(swap));
+        match status {
+            Status::Leading(guard) => Some(guard),
+            Status::Following | Status::Over(_) => None,
+        }
+    }
+}
+
+impl Term {
+    fn of(guard: &LockGuard) -> Self {
+        Self {
+            lease: Arc::clone(guard.lock.lease()),
+        }
+    }
+
+    /// Returns a number that is larger for each later term, of whichever candidate: see
+    /// [`LockGuard::fencing_token`].
+    #[must_use]
+    pub fn fencing_token(&self) -> u64 {
+        self.lease.fence()
+    }
+
+    /// Returns a token that fires when the term ends, for whatever reason: give it to the leader's tasks.
+    ///
+    /// Like [`LockGuard::ended`], it fires before the next leader is elected, unless the process is paused
+    /// or somebody removes the key. Cancelling it affects neither the term nor any other token.
+    #[must_use]
+    pub fn ended(&self) -> CancellationToken {
+        self.lease.end_token()
+    }
+
+    /// Returns whether the term is over, by the clock: see [`Campaign::is_leader`]. Once `true`, it stays
+    /// `true`, even if the candidate is elected again.
+    #[must_use]
+    pub fn has_ended(&self) -> bool {
+        self.lease.is_lost() || self.ended().is_cancelled()
+    }
+}
+
+impl fmt::Debug for Campaign {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Campaign")
+            .field("lock", &self.lock)
+            .field("is_leader", &self.is_leader())
+            .finish_non_exhaustive()
+    }
+}
+
+impl fmt::Debug for Term {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Term")
+            .field("fencing_token", &self.fencing_token())
+            .field("has_ended", &self.has_ended())
+            .finish_non_exhaustive()
+    }
+}
+
+// A panic in the user's code leaves both consistent: see the same impls for `Locker`.
+impl UnwindSafe for Campaign {}
+impl RefUnwindSafe for Campaign {}
+impl UnwindSafe for Term {}
+impl RefUnwindSafe for Term {}

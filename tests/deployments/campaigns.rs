@@ -1,0 +1,174 @@
+//! A campaign in outages, under the options of its lock, and at the end of its locker.
+
+use std::sync::Arc;
+use std::task::{Context, Wake, Waker};
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use parking_lot::Mutex;
+use redlease::{Campaign, Error, InMemory, Locker, blocking};
+use testkit::*;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::common::waiters::*;
+use crate::common::watching::DAY;
+
+const SECOND: Duration = Duration::from_secs(1);
+const HOUR: Duration = Duration::from_secs(3600);
+
+#[tokio::test(start_paused = true)]
+async fn a_campaign_outlasts_any_outage_and_any_leader_whatever_its_limits() {
+    let store = InMemory::new();
+    let lock = store.locker().mutex("leader");
+    let lock = lock.outage_limit(Duration::ZERO);
+    let campaign = lock.campaign();
+    let first = campaign.elected().await.unwrap();
+
+    store.set_available(false);
+    within(DEADLINE, "the loss", first.ended().cancelled()).await;
+    assert!(timeout(HOUR, campaign.elected()).await.is_err());
+    assert!(!campaign.is_leader());
+    store.set_available(true);
+    let second = within(2 * SECOND, "the election", campaign.elected()).await;
+    assert!(second.unwrap().fencing_token() > first.fencing_token());
+
+    store.steal("leader");
+    sleep(SECOND).await;
+    assert!(timeout(HOUR, campaign.elected()).await.is_err());
+    store.remove("leader");
+    within(SECOND, "the election", campaign.elected())
+        .await
+        .unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn candidates_with_max_hold_take_turns() {
+    let store = InMemory::new();
+    let candidate = || store.locker().mutex("leader").max_hold(SECOND).campaign();
+    let one = candidate();
+    one.elected().await.unwrap();
+    let other = candidate();
+    let began = Instant::now();
+    for campaign in [&other, &one, &other] {
+        campaign.elected().await.unwrap();
+    }
+    assert_eq!(began.elapsed().as_secs(), 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn terms_that_end_at_once_are_no_hot_loop() {
+    let lock = Locker::in_memory().mutex("leader");
+    let campaign = lock.max_hold(Duration::from_millis(1)).campaign();
+    let began = Instant::now();
+    for _ in 0..11 {
+        campaign.elected().await.unwrap().ended().cancelled().await;
+    }
+    assert!(began.elapsed() >= SECOND, "{:?}", began.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_term_ends_by_the_clock_before_the_watchdog_has_run() {
+    let campaign = Locker::in_memory().mutex("leader").campaign();
+    let term = campaign.elected().await.unwrap();
+    let ended = term.ended();
+    // The first poll moves the clock. The watchdog is a task of this runtime, and does not run.
+    tokio::time::advance(HOUR).now_or_never();
+    assert!(!ended.is_cancelled());
+    assert!(!campaign.is_leader() && term.has_ended());
+    assert!(campaign.elected().now_or_never().is_none());
+}
+
+#[tokio::test]
+async fn a_refusal_ends_a_campaign() {
+    let server = Server::start();
+    let key = unique_key();
+    server.command::<()>(&["RPUSH", &key, "data"]);
+    let campaign = connect(&server).await.mutex(&key).campaign();
+    for _ in 0..2 {
+        let outcome = within(DEADLINE, "the refusal", campaign.elected()).await;
+        assert!(matches!(outcome, Err(Error::Refused { .. })), "{outcome:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_campaign_waits_for_a_server_that_starts_later() {
+    let mut server = Server::start();
+    server.kill();
+    let locker = Locker::builder().connect_lazily(server.url()).unwrap();
+    let lock = locker.mutex(unique_key()).outage_limit(Duration::ZERO);
+    let campaign = lock.campaign();
+    assert!(timeout(SECOND / 5, campaign.elected()).await.is_err());
+    server.restart();
+    within(DEADLINE, "the election", campaign.elected())
+        .await
+        .unwrap();
+}
+
+/// So a program may end right after that drop.
+#[test]
+fn the_drop_of_a_campaign_that_is_the_last_handle_waits_for_redis() {
+    let server = Server::start();
+    let key = unique_key();
+    let candidate = || {
+        let builder = blocking::Locker::builder().flush_timeout(DEADLINE);
+        let locker = builder.connect(server.url()).unwrap();
+        locker.mutex(&key).ttl(DAY).campaign()
+    };
+    let leader = candidate();
+    leader.elected().unwrap();
+    let follower = candidate();
+    eventually_blocking("it is in the queue", || queued(&server, &key) == 1);
+    drop(follower);
+    assert_eq!(queued(&server, &key), 0);
+    drop(leader);
+    assert!(!server.exists(&key));
+    eventually_blocking("both lockers have ended", || {
+        server
+            .info(&["INFO", "clients"], "connected_clients")
+            .unwrap()
+            == "1"
+    });
+}
+
+#[test]
+fn a_campaign_is_closed_when_the_runtime_of_its_watchdog_ends() {
+    let mut paused = tokio::runtime::Builder::new_current_thread();
+    let runtime = paused.enable_all().start_paused(true).build().unwrap();
+    let campaign = runtime.block_on(async {
+        let campaign = Locker::in_memory().mutex("leader").campaign();
+        campaign.elected().await.unwrap();
+        campaign
+    });
+    drop(runtime);
+    assert!(!campaign.is_leader());
+    let outcome = campaign.elected().now_or_never();
+    assert!(matches!(outcome, Some(Err(Error::Closed { .. }))));
+}
+
+/// An executor may drop a task when it is woken, and with it the campaign that the task waits for.
+#[test]
+fn a_waker_may_drop_the_campaign() {
+    struct Owner(Mutex<Option<Elected>>);
+    type Elected = std::pin::Pin<Box<dyn Future<Output = ()> + Send>>;
+    impl Wake for Owner {
+        fn wake(self: Arc<Self>) {
+            drop(self.0.lock().take());
+        }
+    }
+
+    let lock = blocking::Locker::in_memory().mutex("leader").ttl(DAY);
+    let guard = lock.lock().unwrap();
+    let campaign = Campaign::from(lock.campaign());
+    let mut task: Elected = Box::pin(async move { drop(campaign.elected().await) });
+    let owner = Arc::new(Owner(Mutex::new(None)));
+    let waker = Waker::from(Arc::clone(&owner));
+    assert!(
+        task.as_mut()
+            .poll(&mut Context::from_waker(&waker))
+            .is_pending()
+    );
+    *owner.0.lock() = Some(task);
+    drop(guard);
+    eventually_blocking("the campaign is dropped", || owner.0.lock().is_none());
+    assert!(lock.try_lock_for(DEADLINE).unwrap().is_some());
+}

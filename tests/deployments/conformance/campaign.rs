@@ -1,0 +1,128 @@
+//! `Lock::campaign` elects one leader at a time.
+
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::join_all;
+use redlease::{Campaign, Error, Term};
+use testkit::{DEADLINE, eventually, unique_key};
+
+use crate::common::waiters::*;
+use crate::common::watching::*;
+use crate::conformance::stores::Backend;
+
+async fn elected(campaign: &Campaign) -> Term {
+    let term = within(DEADLINE, "the election", campaign.elected()).await;
+    term.unwrap()
+}
+
+pub async fn the_next_candidate_leads_after_a_resignation_or_a_drop(b: Backend) {
+    let key = unique_key();
+    let candidate = |locker, name| b.lock(locker, &key).owner(name).ttl(DAY).campaign();
+    let mut watch = b.lock(&b.other, &key).watch();
+
+    let first = candidate(&b.one, "first");
+    eventually("it leads without being asked", || first.is_leader()).await;
+    let first_term = elected(&first).await;
+    let ended = first_term.ended();
+    let second = candidate(&b.other, "second");
+    until_owner(&mut watch, Some("first")).await;
+    assert!(second.elected().now_or_never().is_none());
+    assert!(!second.is_leader() && !first_term.has_ended() && !ended.is_cancelled());
+
+    let successor = async {
+        let term = elected(&second).await;
+        assert!(ended.is_cancelled() && first_term.has_ended());
+        term
+    };
+    let (second_term, resigned) = tokio::join!(successor, first.resign());
+    resigned.unwrap();
+    assert!(second_term.fencing_token() > first_term.fencing_token());
+    until_owner(&mut watch, Some("second")).await;
+
+    let third = candidate(&b.other, "third");
+    drop(second);
+    assert!(second_term.has_ended() && second_term.ended().is_cancelled());
+    elected(&third).await;
+    until_owner(&mut watch, Some("third")).await;
+}
+
+pub async fn a_campaign_goes_on_after_a_loss(b: Backend) {
+    let lock = b.lock(&b.one, &unique_key()).ttl(TTL);
+    let campaign = lock.campaign();
+    let first = elected(&campaign).await;
+    first.ended().cancel();
+    assert!(!first.has_ended(), "a token is the caller's own");
+
+    assert!(lock.force_release().await.unwrap());
+    assert!(first.has_ended());
+    for term in join_all((0..100).map(|_| elected(&campaign))).await {
+        assert!(term.fencing_token() > first.fencing_token());
+    }
+    assert!(first.has_ended() && first.ended().is_cancelled());
+}
+
+pub async fn a_follower_that_resigns_leaves_nothing(b: Backend) {
+    let key = unique_key();
+    let lock = b.lock(&b.one, &key).ttl(DAY);
+    let leader = lock.campaign();
+    elected(&leader).await;
+    let follower = b.lock(&b.other, &key).ttl(DAY).campaign();
+    let queued = async { while lock.holders().await.unwrap().waiting == 0 {} };
+    within(DEADLINE, "it is in the queue", queued).await;
+    follower.resign().await.unwrap();
+    leader.resign().await.unwrap();
+    assert!(lock.try_lock_for(DEADLINE).await.unwrap().is_some());
+}
+
+pub async fn close_and_bad_options_end_a_campaign(b: Backend) {
+    let lock = b.lock(&b.one, &unique_key()).ttl(TTL);
+    let invalid = lock.clone().ttl(Duration::ZERO).campaign().elected().await;
+    assert!(matches!(invalid, Err(Error::Invalid { .. })), "{invalid:?}");
+
+    let leader = lock.campaign();
+    let term = elected(&leader).await;
+    let follower = lock.campaign();
+    b.one.close(DEADLINE).await.unwrap();
+    assert!(term.ended().is_cancelled());
+    for campaign in [leader, follower, lock.campaign()] {
+        assert!(!campaign.is_leader());
+        let outcome = within(DEADLINE, "the campaign ends", campaign.elected()).await;
+        assert!(matches!(outcome, Err(Error::Closed { .. })), "{outcome:?}");
+        campaign.resign().await.unwrap();
+    }
+}
+
+pub async fn blocking_candidates_lead_one_after_another(b: Backend) {
+    b.without_async(|b| {
+        let key = unique_key();
+        let moment = Duration::from_millis(20);
+        let first = b.blocking_lock(&b.one, &key).ttl(DAY).campaign();
+        let term = first.elected().unwrap();
+        let second = b.blocking_lock(&b.other, &key).ttl(DAY).campaign();
+        assert!(second.elected_within(moment).unwrap().is_none());
+        assert!(first.is_leader() && !second.is_leader() && !term.ends_within(moment));
+
+        std::thread::scope(|scope| {
+            scope.spawn(|| first.resign().unwrap());
+            assert!(term.ends_within(DEADLINE));
+        });
+        let next = second.elected_within(DEADLINE).unwrap().expect("it leads");
+        assert!(next.fencing_token() > term.fencing_token());
+        assert!(term.has_ended() && term.ended().is_cancelled() && !next.has_ended());
+    })
+    .await;
+}
+
+pub async fn there_are_as_many_leaders_as_permits(b: Backend) {
+    let key = unique_key();
+    let candidate = |locker: &redlease::Locker| locker.permit(&key, 2).ttl(TTL).campaign();
+    let (first, second) = (candidate(&b.one), candidate(&b.other));
+    tokio::join!(elected(&first), elected(&second));
+    let third = candidate(&b.one);
+    let early = tokio::time::timeout(Duration::from_millis(100), third.elected()).await;
+    assert!(early.is_err(), "{early:?}");
+    drop(second);
+    elected(&third).await;
+    assert!(first.is_leader());
+}

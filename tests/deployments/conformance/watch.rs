@@ -1,0 +1,169 @@
+//! `Lock::watch` follows who holds a lock.
+
+use std::time::{Duration, Instant};
+
+use futures_util::FutureExt;
+use redlease::{Error, Watch};
+use testkit::{DEADLINE, unique_key};
+use tokio::time::timeout;
+
+use crate::common::waiters::*;
+use crate::common::watching::*;
+use crate::conformance::stores::Backend;
+
+/// The holder is another locker, and then the watch's own. Each releases in both ways.
+pub async fn a_watch_soon_names_each_holder(b: Backend) {
+    let key = unique_key();
+    let mut watch = b.lock(&b.one, &key).watch();
+    assert_eq!(owner_in(&watch.changed().await.unwrap()), None);
+    for locker in [&b.other, &b.one] {
+        let (mut taken, mut freed) = (Delays::default(), Delays::default());
+        for round in 0..3 {
+            let name = format!("holder {round}");
+            let lock = b.lock(locker, &key).owner(&name).ttl(DAY);
+            let guard = lock.lock().await.unwrap();
+            taken.measure(until_owner(&mut watch, Some(&name))).await;
+            if round == 0 {
+                guard.unlock().await.unwrap();
+            } else {
+                drop(guard);
+            }
+            freed.measure(until_owner(&mut watch, None)).await;
+        }
+        taken.assert_prompt("the lock is taken");
+        freed.assert_prompt("the lock is freed");
+    }
+}
+
+pub async fn a_watch_sees_a_lease_expire(b: Backend) {
+    let key = unique_key();
+    let mut watch = b.lock(&b.one, &key).watch();
+    let lock = b.lock(&b.other, &key).ttl(Duration::from_millis(300));
+    let lock = lock.auto_renew(false);
+    let mut delays = Delays::default();
+    for _ in 0..3 {
+        let guard = lock.lock().await.unwrap();
+        // On a slow machine the watch may miss so short a lease.
+        let seen = until_owner(&mut watch, guard.value().rsplit(':').next());
+        if guard.run_until_lost(seen).await.is_ok() {
+            guard.lost().cancelled().await;
+            delays.measure(until_owner(&mut watch, None)).await;
+        }
+    }
+    delays.assert_prompt("the lease expires");
+}
+
+pub async fn renewals_waiters_and_hand_overs_are_no_change(b: Backend) {
+    let key = unique_key();
+    let lock = b.lock(&b.one, &key).ttl(TTL).owner("one");
+    let guard = lock.lock().await.unwrap();
+    let mut watch = lock.watch();
+    until_owner(&mut watch, Some("one")).await;
+
+    let other = b.lock(&b.other, &key);
+    let moment = Duration::from_millis(300);
+    let disturb = async {
+        guard.renew().await.unwrap();
+        assert!(other.try_lock_for(moment).await.unwrap().is_none());
+    };
+    tokio::select! {
+        () = disturb => {}
+        now = watch.changed() => panic!("{now:?}"),
+    }
+
+    // Whether or not the lease is handed over, the watch ends up with the next holder.
+    let mut next = Box::pin(lock.lock());
+    begin(&mut next);
+    drop(guard);
+    let next = next.await.unwrap();
+    drop(next);
+    until_owner(&mut watch, None).await;
+}
+
+pub async fn a_slow_or_cancelled_watch_gets_the_latest_holders(b: Backend) {
+    let key = unique_key();
+    let lock = b.lock(&b.one, &key);
+    let (mut slow, mut quick) = (lock.watch(), lock.watch());
+    until_owner(&mut slow, None).await;
+    assert!(slow.changed().now_or_never().is_none());
+
+    let holder = |name| b.lock(&b.other, &key).owner(name).ttl(TTL);
+    let first = holder("first").lock().await.unwrap();
+    until_owner(&mut quick, Some("first")).await;
+    first.unlock().await.unwrap();
+    let last = holder("last").lock().await.unwrap();
+    let mut all_keys = Vec::new();
+    while all_keys.len() < last.keys().len() {
+        all_keys = until_owner(&mut quick, Some("last")).await.holders;
+    }
+
+    assert_eq!(owner_in(&slow.changed().await.unwrap()), Some("last"));
+    let again = timeout(Duration::from_millis(50), slow.changed()).await;
+    assert!(again.is_err(), "{again:?}");
+}
+
+pub async fn close_and_bad_options_end_a_watch(b: Backend) {
+    let lock = b.lock(&b.one, &unique_key());
+    let invalid = lock.clone().ttl(Duration::ZERO).watch().changed().await;
+    assert!(matches!(invalid, Err(Error::Invalid { .. })), "{invalid:?}");
+
+    let mut watch = lock.watch();
+    until_owner(&mut watch, None).await;
+    let closed = async |watch: &mut Watch| {
+        let outcome = within(DEADLINE, "the watch ends", watch.changed()).await;
+        assert!(matches!(outcome, Err(Error::Closed { .. })), "{outcome:?}");
+    };
+    let ((), close) = tokio::join!(biased; closed(&mut watch), b.one.close(DEADLINE));
+    close.unwrap();
+    closed(&mut watch).await;
+    closed(&mut lock.watch()).await;
+}
+
+/// The blocking API writes over the connection that the watch reads from, so there is no push.
+pub async fn a_blocking_watch_soon_names_each_holder(b: Backend) {
+    b.without_async(|b| {
+        let lock = b.blocking_lock(&b.one, &unique_key()).owner("me").ttl(DAY);
+        let mut watch = lock.watch();
+        assert_eq!(owner_in(&watch.changed().unwrap()), None);
+        let moment = Duration::from_millis(20);
+        assert_eq!(watch.changed_within(moment).unwrap(), None);
+
+        let mut until_owner = |delays: &mut Delays, owner| {
+            let began = Instant::now();
+            while owner_in(&watch.changed_within(DEADLINE).unwrap().unwrap()) != owner {}
+            delays.push(began.elapsed());
+        };
+        let (mut taken, mut freed) = (Delays::default(), Delays::default());
+        for _ in 0..3 {
+            let guard = lock.lock().unwrap();
+            until_owner(&mut taken, Some("me"));
+            guard.unlock().unwrap();
+            until_owner(&mut freed, None);
+        }
+        taken.assert_prompt("the lock is taken");
+        freed.assert_prompt("the lock is freed");
+    })
+    .await;
+}
+
+pub async fn a_watch_sees_each_reader_and_a_downgrade(b: Backend) {
+    use redlease::Holds::{Reader, Writer};
+
+    let key = unique_key();
+    let mut watch = b.one.reader(&key).watch();
+    let mut next = async || {
+        let now = within(DEADLINE, "a change", watch.changed()).await.unwrap();
+        Vec::from_iter(now.holders.iter().map(|holder| holder.holds))
+    };
+    let writer = b.other.writer(&key).ttl(TTL).lock().await.unwrap();
+    assert_eq!(next().await, [Writer]);
+    writer.downgrade().await.unwrap();
+    assert_eq!(next().await, [Reader]);
+    let _reader = b.other.reader(&key).ttl(TTL).lock().await.unwrap();
+    assert_eq!(next().await, [Reader, Reader]);
+    // The holders are listed in the order in which their leases end, which this changes.
+    writer.renew().await.unwrap();
+    assert!(timeout(Duration::from_millis(300), next()).await.is_err());
+    drop(writer);
+    assert_eq!(next().await, [Reader]);
+}

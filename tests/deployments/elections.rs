@@ -1,0 +1,221 @@
+//! Three candidates in processes of their own, whose leader is stopped, killed, suspended and cut off.
+//!
+//! This program runs itself again as such a process: see [`child`].
+
+#![cfg(unix)]
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::Write;
+use std::path::PathBuf;
+use std::process::{Child, Stdio};
+use std::thread;
+use std::time::Duration;
+
+use redlease::blocking::Locker;
+use rustix::time::{ClockId, clock_gettime};
+use testkit::*;
+
+use crate::common::child::child_process;
+use crate::common::watching::{Delays, owner_in};
+
+const CHILD: &str = "REDLEASE_TEST_CANDIDATE";
+const TTL: Duration = Duration::from_secs(2);
+const SAMPLE_EVERY: Duration = Duration::from_millis(5);
+
+/// Microseconds of a clock that all processes share.
+fn now() -> u64 {
+    let now = clock_gettime(ClockId::Monotonic);
+    now.tv_sec as u64 * 1_000_000 + now.tv_nsec as u64 / 1000
+}
+
+/// A candidate: stands until its input is closed, and logs when it leads and whom it takes for the leader.
+/// Does nothing when it runs as a test.
+#[test]
+fn child() {
+    let Ok(order) = std::env::var(CHILD) else {
+        return;
+    };
+    let [name, url, log] = order.splitn(3, ' ').collect::<Vec<_>>()[..] else {
+        panic!("{order:?}");
+    };
+    let mut log = File::options().append(true).open(log).unwrap();
+    let lock = Locker::builder().connect_lazily(url).unwrap();
+    let lock = lock.mutex("leader").owner(name).ttl(TTL);
+    let (campaign, mut watch) = (lock.campaign(), lock.watch());
+    let input = thread::spawn(|| std::io::stdin().lines().count());
+    let mut token = 0;
+    while !input.is_finished() {
+        if let Some(term) = campaign.elected_within(Duration::ZERO).unwrap() {
+            token = term.fencing_token();
+        }
+        let before = now();
+        if token > 0 && campaign.is_leader() {
+            let line = format!("leads {name} {token} {before} {}\n", now());
+            log.write_all(line.as_bytes()).unwrap();
+        }
+        if let Ok(Some(holders)) = watch.changed_within(SAMPLE_EVERY) {
+            let leader = owner_in(&holders).unwrap_or("nobody");
+            let line = format!("follows {name} {leader} {}\n", now());
+            log.write_all(line.as_bytes()).unwrap();
+        }
+    }
+    campaign.resign().unwrap();
+}
+
+/// A process that ends with the value, behind a proxy of its own.
+struct Candidate {
+    process: Child,
+    link: Proxy,
+}
+
+impl Drop for Candidate {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+/// A time in which a candidate certainly said that it leads.
+#[derive(Debug)]
+struct SeenTerm {
+    leader: String,
+    from: u64,
+    until: u64,
+}
+
+/// What the candidates have logged.
+#[derive(Debug, Default)]
+struct History {
+    /// By their fencing tokens.
+    terms: BTreeMap<u64, SeenTerm>,
+    /// Whom each candidate takes for the leader, and since when.
+    views: BTreeMap<String, (String, u64)>,
+}
+
+struct Election {
+    candidates: BTreeMap<String, Candidate>,
+    started: usize,
+    log: PathBuf,
+    server: Server,
+}
+
+impl Election {
+    fn add_candidate(&mut self) {
+        self.started += 1;
+        let name = format!("candidate-{}", self.started);
+        let link = Proxy::before(self.server.port);
+        let order = format!("{name} {} {}", link.url(), self.log.display());
+        let mut command = child_process(module_path!());
+        command.env(CHILD, order);
+        command.stdin(Stdio::piped()).stdout(Stdio::null());
+        let process = command.spawn().expect("this program runs");
+        self.candidates.insert(name, Candidate { process, link });
+    }
+
+    fn history(&self) -> History {
+        let mut history = History::default();
+        let log = fs::read_to_string(&self.log).unwrap();
+        // The last line may be incomplete.
+        for line in log[..log.rfind('\n').unwrap_or(0)].lines() {
+            let number = |word: &str| word.parse::<u64>().unwrap();
+            match line.split(' ').collect::<Vec<_>>()[..] {
+                ["leads", name, token, before, after] => {
+                    let term = history.terms.entry(number(token)).or_insert(SeenTerm {
+                        leader: name.to_owned(),
+                        from: number(after),
+                        until: 0,
+                    });
+                    term.until = number(before);
+                }
+                ["follows", name, leader, at] => {
+                    let view = (leader.to_owned(), number(at));
+                    history.views.insert(name.to_owned(), view);
+                }
+                _ => panic!("{line:?}"),
+            }
+        }
+        history
+    }
+
+    /// Waits until one of the candidates leads, and all name it. Returns it, and how long after its
+    /// election the last of them did.
+    fn until_agreed(&self) -> (String, Duration) {
+        let agreement = || {
+            let history = self.history();
+            let term = history.terms.values().next_back()?;
+            self.candidates.get(&term.leader)?;
+            let mut last = 0;
+            for name in self.candidates.keys() {
+                let (leader, since) = history.views.get(name)?;
+                last = last.max((*leader == term.leader).then_some(*since)?);
+            }
+            let delay = Duration::from_micros(last.saturating_sub(term.from));
+            Some((term.leader.clone(), delay))
+        };
+        let mut agreed = None;
+        eventually_blocking("all name the same leader", || {
+            thread::sleep(10 * SAMPLE_EVERY);
+            agreed = agreement();
+            agreed.is_some()
+        });
+        agreed.expect("they agree")
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Fault {
+    Stopped,
+    Killed,
+    Suspended,
+    CutOff,
+}
+
+#[test]
+fn there_are_never_two_leaders_and_followers_soon_name_the_next() {
+    let server = Server::start();
+    let log = server.folder().join("election.log");
+    File::create(&log).unwrap();
+    let mut election = Election {
+        candidates: BTreeMap::new(),
+        started: 0,
+        log,
+        server,
+    };
+    let mut delays = Delays::default();
+    for fault in [
+        Fault::Stopped,
+        Fault::Killed,
+        Fault::Suspended,
+        Fault::CutOff,
+    ] {
+        while election.candidates.len() < 3 {
+            election.add_candidate();
+        }
+        let (name, _) = election.until_agreed();
+        let mut leader = election.candidates.remove(&name).unwrap();
+        match fault {
+            Fault::Stopped => drop(leader.process.stdin.take()),
+            Fault::Killed => leader.process.kill().unwrap(),
+            Fault::Suspended => freeze(&leader.process),
+            Fault::CutOff => leader.link.hold(),
+        }
+        let (_, delay) = election.until_agreed();
+        println!("{fault:?}: all named the next leader {delay:?} after its election");
+        delays.push(delay);
+        match fault {
+            Fault::Stopped | Fault::Killed => continue,
+            Fault::Suspended => thaw(&leader.process),
+            Fault::CutOff => leader.link.pass(),
+        }
+        election.candidates.insert(name, leader);
+    }
+    election.until_agreed();
+
+    delays.assert_prompt("followers name the next leader");
+    let terms: Vec<_> = election.history().terms.into_values().collect();
+    assert!(terms.len() >= 5, "{terms:?}");
+    for pair in terms.windows(2) {
+        assert!(pair[0].until < pair[1].from, "two leaders: {pair:?}");
+    }
+}

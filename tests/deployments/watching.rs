@@ -1,0 +1,246 @@
+//! What a watch costs, and how it gets through the faults of each deployment.
+
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use redlease::{Error, InMemory, Locker, LostReason, Watch};
+use testkit::*;
+use tokio::time::{sleep, timeout};
+
+use crate::common::waiters::*;
+use crate::common::watching::*;
+
+/// Makes a key look as if a process with this owner label held it.
+fn set_holder(server: &Server, key: &str, owner: &str) {
+    let value = format!("550e8400-e29b-41d4-a716-446655440000:{owner}");
+    server.command::<()>(&["SET", key, &value, "EX", "86400"]);
+}
+
+/// Asserts that a watch soon names each of a few holders, after `before` has run.
+async fn assert_follows(watch: &mut Watch, server: &Server, key: &str, before: impl Fn()) {
+    let mut delays = Delays::default();
+    for _ in 0..3 {
+        before();
+        let owner = unique_key();
+        set_holder(server, key, &owner);
+        delays.measure(until_owner(watch, Some(&owner))).await;
+    }
+    delays.assert_prompt("another holder");
+}
+
+#[tokio::test]
+async fn a_thousand_watches_cost_what_one_costs_and_the_last_ends_the_requests() {
+    const CHANGES: u64 = 10;
+    let server = Server::start();
+    let lock = connect(&server).await.mutex(unique_key());
+    lock.holder().await.unwrap();
+    let (before, began) = (scripts(&server), Instant::now());
+
+    let mut watches: Vec<_> = (0..1000).map(|_| lock.watch()).collect();
+    join_all(watches.iter_mut().map(|watch| until_owner(watch, None))).await;
+    for change in 0..CHANGES {
+        let owner = change.to_string();
+        set_holder(&server, lock.key(), &owner);
+        let watches = watches.iter_mut();
+        join_all(watches.map(|watch| until_owner(watch, Some(&owner)))).await;
+    }
+    // Long enough for five requests of a watch that polls.
+    sleep(Duration::from_secs(1)).await;
+    let requests = scripts(&server) - before;
+    let checks = began.elapsed().as_secs() / 3;
+    assert!(requests <= 1 + CHANGES + checks, "{requests}");
+
+    drop(watches);
+    // The watchdog takes its tasks in order, so this call comes after the end of the watches.
+    redlease::blocking::Lock::from(lock.clone())
+        .holder()
+        .unwrap();
+    let before = scripts(&server);
+    set_holder(&server, lock.key(), "unseen");
+    sleep(Duration::from_millis(300)).await;
+    assert_eq!(scripts(&server), before);
+    let first = lock.watch().changed().await.unwrap();
+    assert_eq!(owner_in(&first), Some("unseen"));
+}
+
+#[tokio::test]
+async fn a_key_that_changes_all_the_time_is_read_a_hundred_times_a_second_at_most() {
+    let server = Server::start();
+    let lock = connect(&server).await.mutex(unique_key());
+    let mut watch = lock.watch();
+    until_owner(&mut watch, None).await;
+    let (before, began) = (scripts(&server), Instant::now());
+    let mut client = server.client();
+    for value in 0..2000 {
+        let mut set = redis::cmd("SET");
+        set.arg(lock.key()).arg(value).exec(&mut client).unwrap();
+    }
+    let requests = u128::from(scripts(&server) - before);
+    assert!(
+        requests <= began.elapsed().as_millis() / 10 + 2,
+        "{requests}"
+    );
+}
+
+#[tokio::test]
+async fn a_watch_knows_when_a_key_expires_that_redis_has_not_removed() {
+    let server = Server::start();
+    // With so many other keys that expire, Redis seldom comes across ours by itself.
+    let fill = "for i = 1, 20000 do redis.call('SET', 'other:' .. i, '', 'EX', 600) end";
+    server.command::<()>(&["EVAL", fill, "0"]);
+    let lock = connect(&server).await.mutex(unique_key());
+    let mut watch = lock.watch();
+    let mut delays = Delays::default();
+    for _ in 0..3 {
+        set_holder(&server, lock.key(), "crashed");
+        until_owner(&mut watch, Some("crashed")).await;
+        server.command::<()>(&["PEXPIRE", lock.key(), "100"]);
+        delays.measure(until_owner(&mut watch, None)).await;
+    }
+    delays.assert_prompt("the key expires");
+}
+
+#[tokio::test]
+async fn a_watch_goes_on_over_a_new_connection() {
+    let server = Server::start();
+    let proxy = Proxy::before(server.port);
+    let locker = Locker::connect(proxy.url()).await.unwrap();
+    let key = unique_key();
+    let mut watch = locker.mutex(&key).watch();
+    until_owner(&mut watch, None).await;
+    assert_follows(&mut watch, &server, &key, || proxy.cut()).await;
+    assert_follows(&mut watch, &server, &key, || ()).await;
+}
+
+#[tokio::test]
+async fn a_watch_replaces_a_link_that_went_silent() {
+    let server = Server::start();
+    let proxy = Proxy::before(server.port);
+    let locker = Locker::connect(proxy.url()).await.unwrap();
+    let key = unique_key();
+    let mut watch = locker.mutex(&key).outage_limit(DEADLINE).watch();
+    until_owner(&mut watch, None).await;
+    proxy.forget_connections();
+    set_holder(&server, &key, "next");
+    until_owner(&mut watch, Some("next")).await;
+    assert_follows(&mut watch, &server, &key, || ()).await;
+}
+
+#[tokio::test]
+async fn a_watch_polls_where_nothing_is_pushed() {
+    let server = Server::start();
+    let without_tracking = |proxy: &Proxy| proxy.answer("CLIENT", "NOPERM no right to CLIENT");
+    for restrict in [Proxy::swallow_pushes, Proxy::refuse_hello, without_tracking] {
+        let proxy = Proxy::before(server.port);
+        restrict(&proxy);
+        let locker = Locker::connect(proxy.url()).await.unwrap();
+        let key = unique_key();
+        let mut watch = locker.mutex(&key).watch();
+        until_owner(&mut watch, None).await;
+        assert_follows(&mut watch, &server, &key, || ()).await;
+    }
+}
+
+#[tokio::test]
+async fn a_watch_follows_the_master_that_the_sentinels_appoint() {
+    let set = Sentinels::start();
+    let locker = Locker::sentinel(set.urls(), MASTER).await.unwrap();
+    let key = unique_key();
+    let mut watch = locker.mutex(&key).outage_limit(DAY).watch();
+    until_owner(&mut watch, None).await;
+    let master = &set.servers[set.failover(set.master()).await.master];
+    assert_follows(&mut watch, master, &key, || ()).await;
+}
+
+#[tokio::test]
+async fn a_watch_follows_its_key_to_another_master_of_a_cluster() {
+    let cluster = Cluster::start();
+    let locker = Locker::cluster(cluster.urls()).await.unwrap();
+    let key = unique_key();
+    let mut watch = locker.mutex(&key).outage_limit(DAY).watch();
+    until_owner(&mut watch, None).await;
+    let replica = cluster.replicas_of(cluster.master_of(&key))[0];
+    let master = &cluster.nodes[cluster.failover(replica).await.master];
+    assert_follows(&mut watch, master, &key, || ()).await;
+}
+
+#[tokio::test]
+async fn a_watch_of_a_quorum_needs_only_a_majority() {
+    let mut servers = [(); 3].map(|()| Server::start());
+    let urls = servers.each_ref().map(Server::url);
+    let key = unique_key();
+    let mut watch = Locker::quorum(&urls).await.unwrap().mutex(&key).watch();
+    let lock = Locker::quorum(&urls).await.unwrap().mutex(&key).ttl(DAY);
+    until_owner(&mut watch, None).await;
+    servers[0].kill();
+    let mut delays = Delays::default();
+    for owner in ["a", "b", "c"] {
+        let guard = lock.clone().owner(owner).lock().await.unwrap();
+        delays.measure(until_owner(&mut watch, Some(owner))).await;
+        guard.unlock().await.unwrap();
+    }
+    delays.assert_prompt("another holder");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_outage_is_returned_once_after_its_limit_and_so_is_its_end() {
+    let store = InMemory::new();
+    let limit = Duration::from_secs(10);
+    let lock = store.locker().mutex("leader").outage_limit(limit);
+    let mut watch = lock.watch();
+    until_owner(&mut watch, None).await;
+
+    store.set_available(false);
+    assert!(timeout(limit / 2, watch.changed()).await.is_err());
+    store.set_available(true);
+    assert!(timeout(6 * limit, watch.changed()).await.is_err(), "short");
+
+    store.set_available(false);
+    let long = within(2 * limit, "an error", watch.changed()).await;
+    assert!(matches!(long, Err(Error::Unavailable { .. })), "{long:?}");
+    assert!(timeout(6 * limit, watch.changed()).await.is_err(), "once");
+    store.set_available(true);
+    until_owner(&mut watch, None).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refusal_is_returned_once_and_the_watch_goes_on() {
+    let locker = Locker::in_memory();
+    let mut watch = locker.mutex("key").watch();
+    let of_another_kind = locker.reader("key").lock().await.unwrap();
+    let refused = watch.changed().await;
+    assert!(matches!(refused, Err(Error::Refused { .. })), "{refused:?}");
+    assert!(timeout(DEADLINE, watch.changed()).await.is_err());
+    drop(of_another_kind);
+    until_owner(&mut watch, None).await;
+}
+
+#[tokio::test]
+async fn a_guard_notices_a_theft_at_once_while_its_key_is_watched() {
+    let server = Server::start();
+    let lock = connect(&server).await.mutex(unique_key()).ttl(DAY);
+    let mut watch = lock.watch();
+    until_owner(&mut watch, None).await;
+    let guard = lock.clone().owner("me").lock().await.unwrap();
+    until_owner(&mut watch, Some("me")).await;
+    // Only the guard's first check sends `HDEL`. After that check, a theft is noticed by a push or not at all.
+    eventually("the first check", || server.calls("hdel") > 0).await;
+    set_holder(&server, lock.key(), "thief");
+    within(DEADLINE, "the loss", guard.lost().cancelled()).await;
+    assert_eq!(guard.lost_reason(), Some(LostReason::Stolen));
+    until_owner(&mut watch, Some("thief")).await;
+}
+
+#[test]
+fn a_watch_outlives_its_runtime_and_its_locker() {
+    let server = Server::start();
+    let key = unique_key();
+    let watch = tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let mut watch = connect(&server).await.mutex(&key).watch();
+        until_owner(&mut watch, None).await;
+        watch
+    });
+    set_holder(&server, &key, "next");
+    let now = redlease::blocking::Watch::from(watch).changed_within(DEADLINE);
+    assert_eq!(owner_in(&now.unwrap().unwrap()), Some("next"));
+}
