@@ -13,7 +13,7 @@ use crate::backend::quorum::majority::nth_smallest_ttl;
 use crate::backend::quorum::repair::FIRST_REPAIR_PAUSE;
 use crate::backend::redis::pool::distinct_servers::SecondName;
 use crate::backend::timeout::timeout_past_pauses;
-use crate::backend::{Attempt, Claim, Fences};
+use crate::backend::{Attempt, Claim, Fences, InGrace};
 use crate::error::Fault;
 
 /// A server's reply to an attempt. `None` if the claim ended before the reply came.
@@ -47,6 +47,11 @@ impl Ballot {
     /// How many servers have voted or refused.
     fn replies(&self) -> usize {
         self.votes.len() + self.refusals.len()
+    }
+
+    /// How many servers are up, but in their restart grace.
+    fn in_grace(&self) -> usize {
+        self.faults.iter().filter_map(InGrace::of).count()
     }
 }
 
@@ -183,10 +188,11 @@ impl Quorum {
             let outstanding = requests.outstanding();
             let can_win = ballot.votes.len() + outstanding >= self.majority;
             let majority_has_replied = ballot.replies() >= self.majority;
-            let majority_can_reply = ballot.replies() + outstanding >= self.majority;
-            // A claim that cannot win still has to learn whether the lock is taken, or the quorum is
-            // unavailable (P13).
-            if !can_win && (majority_has_replied || !majority_can_reply) {
+            let majority_may_be_up =
+                ballot.replies() + ballot.in_grace() + outstanding >= self.majority;
+            // A claim that cannot win still has to learn whether the lock is taken, the quorum is
+            // unavailable (P13), or it only has to wait for a grace to end (P15).
+            if !can_win && (majority_has_replied || !majority_may_be_up) {
                 break;
             }
             if majority_has_replied {

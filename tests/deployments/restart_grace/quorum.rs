@@ -80,3 +80,20 @@ async fn p15_a_server_that_comes_back_ends_the_wait_for_another_ones_grace() {
     down.pass();
     let _guard = done(waiter).await;
 }
+
+#[tokio::test]
+async fn p13_a_majority_that_is_down_is_an_outage_although_the_rest_is_in_its_grace() {
+    let mut servers = Servers::start(3);
+    let builder = with_grace(DAY).outage_limit(SHORT);
+    let lock = builder.quorum(servers.urls()).await.unwrap().mutex("k");
+    servers.0[1].kill();
+    servers.0[2].kill();
+    // The error names each server, once the locker has noticed that they are gone.
+    let is_outage = |error: Error| format!("{error:?}").contains("NoMajority");
+    let noticed = async {
+        while !lock.try_lock().await.is_err_and(is_outage) {
+            sleep(MOMENT).await;
+        }
+    };
+    within(DEADLINE, "an outage", noticed).await;
+}
