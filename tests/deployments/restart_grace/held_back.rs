@@ -2,8 +2,8 @@
 
 use std::pin::pin;
 
-use futures_util::future::join_all;
-use redlease::{Locker, blocking};
+use futures_util::future::{join_all, try_join_all};
+use redlease::{LockGuard, Locker, blocking};
 use testkit::*;
 use tokio::time::timeout;
 
@@ -44,16 +44,15 @@ async fn p15_no_acquire_joins_a_batch_of_releases() {
     let server = Server::start();
     let proxy = seemingly_old(&server);
     let locker = with_grace(DAY).connect(proxy.url()).await.unwrap();
-    let others = [
-        locker.mutex("a").lock().await.unwrap(),
-        locker.mutex("b").lock().await.unwrap(),
-    ];
+    // Acquired together, so that the server knows the script of a batch.
+    let locks: Vec<_> = (0..16).map(|key| locker.mutex(key.to_string())).collect();
+    let guards = try_join_all(locks.iter().map(Lock::lock)).await.unwrap();
     tell_true_uptime(&proxy);
     proxy.cut();
     // New connections see the true uptime, and the keys are still there.
     let lock = locker.mutex("k");
     until_in_grace(&lock).await;
-    let unlocks = join_all(others.map(redlease::LockGuard::unlock));
+    let unlocks = join_all(guards.into_iter().map(LockGuard::unlock));
     let (unlocked, outcome) = tokio::join!(biased; unlocks, lock.try_lock());
     assert!(unlocked.iter().all(Result::is_ok), "{unlocked:?}");
     assert_in_grace(outcome);
