@@ -125,9 +125,8 @@ impl Locker {
     /// * All processes must list the same servers, or there can be two holders. To change them, add or
     ///   remove one server in each deployment: see [the guide](crate::guide::deployments).
     /// * A server that restarts without its data lacks the locks until their next renewal. If a second
-    ///   server also lacks one, there can be two holders. So keep a server without persistence
-    ///   (`appendonly yes`, `appendfsync always`) down for the longest TTL before you start it again. A
-    ///   failover to a replica can lose locks, too.
+    ///   server also lacks one, there can be two holders. [`Builder::restart_grace`] prevents that.
+    ///   A failover to a replica can lose locks, too.
     /// * Waiters queue at *one* server: the first by name of those that respond. When it fails, or
     ///   when processes name the servers differently, the order is lost, and a hand-over can take some
     ///   seconds longer. So give all processes the same URLs.

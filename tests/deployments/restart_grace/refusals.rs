@@ -3,6 +3,7 @@
 use testkit::*;
 
 use super::*;
+use crate::common::rules::{additions, rule};
 
 #[track_caller]
 fn assert_invalid<T: Debug>(outcome: Result<T, Error>) {
@@ -13,7 +14,7 @@ fn assert_invalid<T: Debug>(outcome: Result<T, Error>) {
 }
 
 #[track_caller]
-fn assert_refused(outcome: Result<Locker, Error>, missing: &str) {
+fn assert_refused<T: Debug>(outcome: Result<T, Error>, missing: &str) {
     let Err(Error::Refused { source, .. }) = &outcome else {
         panic!("not refused: {outcome:?}");
     };
@@ -50,13 +51,23 @@ async fn memory_has_no_grace() {
 }
 
 #[tokio::test]
-async fn a_user_without_the_right_to_info_is_refused_only_with_the_grace() {
+async fn the_grace_needs_the_rights_that_the_guide_names() {
     let server = Server::start();
-    server.command::<()>(&["ACL", "SETUSER", "default", "-info"]);
-    assert_refused(with_grace(DAY).connect(server.url()).await, "INFO");
-    let lazy = with_grace(DAY).connect_lazily(server.url()).unwrap();
-    assert_refused(lazy.mutex("k").lock().await.map(|_| lazy.clone()), "INFO");
-    Locker::connect(server.url()).await.unwrap();
+    let set_user = |rights: Vec<String>| {
+        let mut words = vec!["ACL", "SETUSER", "locks", "on", ">secret"];
+        words.extend(rights.iter().map(String::as_str));
+        server.command::<()>(&words);
+    };
+    let url = format!("redis://locks:secret@127.0.0.1:{}/", server.port);
+    set_user(rule("One server"));
+    Locker::connect(&url).await.unwrap();
+    assert_refused(with_grace(DAY).connect(&url).await, "INFO");
+    let lazy = with_grace(DAY).connect_lazily(&url).unwrap();
+    assert_refused(lazy.mutex("invoice:42").lock().await, "INFO");
+
+    set_user(additions("`restart_grace`"));
+    let locker = with_grace(DAY).connect(&url).await.unwrap();
+    assert_in_grace(locker.mutex("invoice:42").try_lock().await);
 }
 
 #[tokio::test]
