@@ -3,10 +3,11 @@
 use std::ffi::OsString;
 use std::time::Duration;
 
-use clap::Parser;
 use clap::error::ErrorKind;
+use clap::{Command, CommandFactory, Parser};
 
 use crate::exit::{Failure, say};
+use crate::manual::Manual;
 use crate::server::Server;
 use crate::warnings::Warnings;
 use crate::{duration, stray, usage};
@@ -17,6 +18,7 @@ pub(crate) enum Task {
     Status(Status),
     List(List),
     Release(Release),
+    Manual(Manual),
     /// Print this: a help page or the version.
     Print(clap::Error),
 }
@@ -25,7 +27,8 @@ const RUN_USAGE: &str = "with_lock [OPTIONS] KEY -- COMMAND [ARGUMENT]...
        with_lock [OPTIONS] KEY -c LINE
        with_lock status [--json] KEY
        with_lock list [--json] [PREFIX]
-       with_lock release --force [--foreign | --holder OWNER] KEY";
+       with_lock release --force [--foreign | --holder OWNER] KEY
+       with_lock --man-page | --completions SHELL";
 
 const AFTER_HELP: &str = "\
 Durations: 250ms, 30s, 5min, 1.5h, 1h30m, 2d; a number alone is in seconds.
@@ -119,6 +122,10 @@ pub(crate) struct Run {
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = duration::parse)]
     pub(crate) grace: Duration,
 
+    /// The name of this holder, which `status` shows [default: HOST/PID]
+    #[arg(long, value_name = "LABEL")]
+    pub(crate) owner: Option<String>,
+
     /// Say on stderr who has the lock, when it is acquired and released, and all warnings
     #[arg(short, long)]
     pub(crate) verbose: bool,
@@ -204,6 +211,15 @@ pub(crate) struct Release {
     pub(crate) server: Server,
 }
 
+/// The definitions of the subcommands, for the manual page and the completions.
+pub(crate) fn subcommands() -> Vec<Command> {
+    vec![
+        Status::command().name("status"),
+        List::command().name("list"),
+        Release::command().name("release"),
+    ]
+}
+
 impl Task {
     /// Reads a command line, the program's name included.
     ///
@@ -227,6 +243,9 @@ impl Task {
                 words.remove(1);
                 Release::try_parse_from(words).map(Self::Release)
             }
+            Some(word) if Manual::is_asked_for_by(word) => {
+                Manual::try_parse_from(words).map(Self::Manual)
+            }
             _ => Run::try_parse_from(words).map(|run| Self::Run(Box::new(run))),
         };
         parsed.or_else(|error| match error.kind() {
@@ -242,7 +261,7 @@ impl Task {
             Self::Status(status) => (&*status.key, status.verbose),
             Self::List(list) => (list.prefix.as_deref().unwrap_or_default(), list.verbose),
             Self::Release(release) => (&*release.key, release.verbose),
-            Self::Print(_) => return,
+            Self::Manual(_) | Self::Print(_) => return,
         };
         if is_verbose {
             Warnings::All.show();
@@ -270,8 +289,6 @@ impl Run {
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory;
-
     use super::*;
     use crate::exit::USAGE;
 

@@ -24,7 +24,7 @@ pub(crate) const CANNOT_RUN: u8 = 126;
 pub(crate) const NOT_FOUND: u8 = 127;
 
 /// Names from Rust in the library's errors, and what a user of with_lock writes instead.
-const RUST_NAMES: [(&str, &str); 5] = [
+const RUST_NAMES: [(&str, &str); 6] = [
     ("connect with `Locker::cluster`", "use --cluster"),
     ("connect with `Locker::sentinel`", "use --sentinel MASTER"),
     (
@@ -35,6 +35,7 @@ const RUST_NAMES: [(&str, &str); 5] = [
         "`root_certificates` and `client_certificate` of the `Builder`",
         "--tls-ca, --tls-cert and --tls-key",
     ),
+    ("pass it to `Locker::connect`", "give it to --url"),
     ("hold_at_least must", "--hold-at-least must"),
 ];
 

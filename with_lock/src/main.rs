@@ -12,10 +12,12 @@ mod arguments;
 mod channel;
 mod children;
 mod credentials;
+mod deployment_url;
 mod duration;
 mod exit;
 mod job;
 mod launcher;
+mod manual;
 mod nested;
 mod operator;
 mod processes;
@@ -34,10 +36,10 @@ mod watcher;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use clap::Parser;
+use clap::{CommandFactory, Parser};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGPIPE, SIGTERM};
 
-use crate::arguments::Task;
+use crate::arguments::{Run, Task};
 use crate::exit::{Failure, INTERNAL, check_output, say};
 use crate::launcher::Launcher;
 use crate::run::Ended;
@@ -83,6 +85,7 @@ async fn do_task(task: Task) -> Result<Ended, Failure> {
         Task::Status(status) => status.run().await?,
         Task::List(list) => list.run().await?,
         Task::Release(release) => release.run().await?,
+        Task::Manual(manual) => manual.print(Run::command(), arguments::subcommands())?,
         Task::Print(page) => check_output(page.print())?,
     }
     Ok(Ended::With(0))

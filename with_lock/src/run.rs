@@ -82,6 +82,10 @@ impl Run {
             None if self.exclusive => locker.writer(key),
             None => locker.mutex(key),
         };
+        let lock = match &self.owner {
+            Some(label) => lock.owner(label),
+            None => lock,
+        };
         match self.hold_at_least {
             Some(time) => lock.ttl(self.ttl).hold_at_least(time),
             None => lock.ttl(self.ttl),

@@ -7,13 +7,16 @@ use clap::Args;
 use redlease::redis::{ErrorKind, RedisError};
 use redlease::{Builder, Credentials, Error, Locker};
 
+use crate::deployment_url::{DeploymentUrl, Kind};
 use crate::exit::{Failure, USAGE};
 use crate::{credentials, stray};
 
 #[derive(Args, Debug)]
 #[command(next_help_heading = "Redis")]
 pub(crate) struct Server {
-    /// A server: redis://HOST:PORT/DB, rediss://… for TLS, or unix://PATH; can be repeated
+    /// A server: redis://HOST:PORT/DB, rediss://… for TLS, or unix://PATH; can be repeated. Or all
+    /// servers: redis+sentinel://HOST,HOST/MASTER, redis+cluster://HOST,HOST or
+    /// redis+quorum://HOST,HOST,HOST
     #[arg(short, long = "url", value_name = "URL")]
     urls: Vec<String>,
 
@@ -91,15 +94,27 @@ impl Server {
     /// Makes a locker. The first request connects, so that a restart of Redis is waited for.
     pub(crate) fn client(&self) -> Result<Client, Failure> {
         let urls = self.urls()?;
-        let login = match &self.sentinel {
+        let deployment = self.deployment_in(&urls)?;
+        let is_argument = !self.urls.is_empty();
+        let login = match (&deployment, &self.sentinel) {
+            (Some(url), _) => credentials::besides(&[url.credentials_as_url()], is_argument)?,
             // The URLs have the credentials of the sentinels.
-            Some(master) => credentials::besides(slice::from_ref(master), true)?,
-            None => credentials::besides(&urls, !self.urls.is_empty())?,
+            (None, Some(master)) => credentials::besides(slice::from_ref(master), true)?,
+            (None, None) => credentials::besides(&urls, is_argument)?,
         };
         let builder = self.with_certificates(builder_with(login.credentials))?;
-        let members = urls.iter().filter(|_| self.quorum);
-        let quorum = members.map(|url| (url.clone(), builder.clone())).collect();
-        match self.locker(builder, urls) {
+        let members = match &deployment {
+            Some(url) => url.quorum_members(),
+            None if self.quorum => urls.clone(),
+            None => Vec::new(),
+        };
+        let members = members.into_iter();
+        let quorum = members.map(|url| (url, builder.clone())).collect();
+        let locker = match deployment {
+            Some(_) => builder.connect_lazily(&urls[0]).map_err(Failure::from),
+            None => self.locker_by_options(builder, urls),
+        };
+        match locker {
             Ok(locker) => Ok(Client {
                 locker,
                 quorum,
@@ -107,6 +122,27 @@ impl Server {
             }),
             Err(failure) => Err(failure.with_hint(self.suspicion_about_urls())),
         }
+    }
+
+    /// The URL of a whole deployment, if there is one. The options may only repeat what it says.
+    fn deployment_in<'a>(&self, urls: &'a [String]) -> Result<Option<DeploymentUrl<'a>>, Failure> {
+        let Some(url) = urls.iter().find_map(|url| DeploymentUrl::split(url)) else {
+            return Ok(None);
+        };
+        let problem = if urls.len() > 1 {
+            "it has to be the only URL"
+        } else if self.sentinel.is_some() {
+            "leave out --sentinel"
+        } else if self.cluster && url.kind != Kind::Cluster {
+            "leave out --cluster"
+        } else if self.quorum && url.kind != Kind::Quorum {
+            "leave out --quorum"
+        } else {
+            return Ok(Some(url));
+        };
+        let name = url.kind.name();
+        let message = format!("a redis+{name}:// URL names the whole deployment: {problem}");
+        Err(Failure::new(USAGE, message))
     }
 
     fn suspicion_about_urls(&self) -> Option<String> {
@@ -121,7 +157,7 @@ impl Server {
         Some(format!("the URL {flaw}"))
     }
 
-    fn locker(&self, builder: Builder, urls: Vec<String>) -> Result<Locker, Failure> {
+    fn locker_by_options(&self, builder: Builder, urls: Vec<String>) -> Result<Locker, Failure> {
         let locker = match (&self.sentinel, &urls[..]) {
             (Some(master), _) => builder.sentinel_lazily(urls, master),
             _ if self.cluster => builder.cluster_lazily(urls),
@@ -142,6 +178,10 @@ impl Server {
             return Ok(self.urls.clone());
         }
         let urls = env::var("REDIS_URL").unwrap_or_default();
+        // Its hosts may have spaces after their commas.
+        if DeploymentUrl::split(&urls).is_some() {
+            return Ok(vec![urls]);
+        }
         let urls: Vec<String> = urls.split_whitespace().map(str::to_owned).collect();
         if urls.is_empty() {
             let message = "no Redis server given: set REDIS_URL, or use --url";

@@ -5,7 +5,9 @@ use std::process::Stdio;
 use rustix::process::{Signal, kill_process};
 use testkit::{Server, eventually_blocking};
 
-use crate::common::{Running, as_pid, ask, end_of, eventually_waiting, keys_left, run, with_lock};
+use crate::common::{
+    PROGRAM, Running, as_pid, ask, end_of, eventually_waiting, keys_left, run, with_lock,
+};
 
 #[test]
 fn the_exit_status_of_the_command_is_passed_on() {
@@ -21,6 +23,21 @@ fn the_exit_status_of_the_command_is_passed_on() {
         assert_eq!(end.signal, Some(signal));
     }
     assert_eq!(keys_left(&server), [""; 0]);
+}
+
+#[test]
+fn others_see_the_holder_under_the_name_of_its_owner() {
+    let server = Server::start();
+    for kind in ["", "--shared", "--permits 2"] {
+        let line = format!("{kind} --owner deploy#7 job -- {PROGRAM} status job");
+        let end = end_of(&mut with_lock(&server, &line));
+        assert!(end.stdout.contains("deploy#7"), "{end:?}");
+    }
+    for label in ["", "two\nlines", &"x".repeat(257)] {
+        let end = end_of(with_lock(&server, "job -c true --owner").arg(label));
+        assert_eq!(end.code, Some(64), "{end:?}");
+        assert!(end.stderr.contains("owner"), "{end:?}");
+    }
 }
 
 #[test]
