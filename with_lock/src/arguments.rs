@@ -122,6 +122,14 @@ pub(crate) struct Run {
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = duration::parse)]
     pub(crate) grace: Duration,
 
+    /// Count the lock as held only when COUNT replicas have it, so that it survives a failover
+    #[arg(long, value_name = "COUNT")]
+    pub(crate) replicas: Option<u32>,
+
+    /// Take no lock from a server that has been up for less than this: the longest --ttl in use
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
+    pub(crate) restart_grace: Option<Duration>,
+
     /// The name of this holder, which `status` shows [default: HOST/PID]
     #[arg(long, value_name = "LABEL")]
     pub(crate) owner: Option<String>,

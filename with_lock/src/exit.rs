@@ -24,7 +24,7 @@ pub(crate) const CANNOT_RUN: u8 = 126;
 pub(crate) const NOT_FOUND: u8 = 127;
 
 /// Names from Rust in the library's errors, and what a user of with_lock writes instead.
-const RUST_NAMES: [(&str, &str); 6] = [
+const RUST_NAMES: [(&str, &str); 12] = [
     ("connect with `Locker::cluster`", "use --cluster"),
     ("connect with `Locker::sentinel`", "use --sentinel MASTER"),
     (
@@ -37,6 +37,12 @@ const RUST_NAMES: [(&str, &str); 6] = [
     ),
     ("pass it to `Locker::connect`", "give it to --url"),
     ("hold_at_least must", "--hold-at-least must"),
+    ("wait_for_replicas cannot", "--replicas cannot"),
+    ("wait_for_replicas needs", "--replicas needs"),
+    ("restart_grace must", "--restart-grace must"),
+    ("restart_grace needs", "--restart-grace needs"),
+    ("the restart_grace of", "the --restart-grace of"),
+    ("(restart_grace)", "(--restart-grace)"),
 ];
 
 /// Why with_lock could not do what it was asked for.

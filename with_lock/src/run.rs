@@ -6,7 +6,7 @@ use std::pin::pin;
 use std::process::ExitStatus;
 use std::time::{Duration, Instant};
 
-use redlease::{Error, Lock, LockGuard, Locker};
+use redlease::{Builder, Error, Lock, LockGuard, Locker};
 use rustix::process::Signal;
 use tokio::time::timeout;
 
@@ -47,7 +47,7 @@ impl From<ExitStatus> for Ended {
 impl Run {
     pub(crate) async fn run(&self) -> Result<Ended, Failure> {
         // While signals still end this process: reading a file can block.
-        let client = self.server.client()?;
+        let client = self.server.client_from(self.builder())?;
         let cannot_catch = |error| Failure::new(INTERNAL, format!("cannot catch signals: {error}"));
         let mut signals = Signals::catch_ending().map_err(cannot_catch)?;
         let mut children = Children::new().map_err(cannot_catch)?;
@@ -72,6 +72,15 @@ impl Run {
 
     fn not_acquired(&self) -> u8 {
         self.conflict_exit_code.unwrap_or(NOT_ACQUIRED)
+    }
+
+    fn builder(&self) -> Builder {
+        let builder = Locker::builder().wait_for_replicas(self.replicas.unwrap_or(0));
+        match self.restart_grace {
+            // The locker's own TTL has to fit into the grace, too.
+            Some(grace) => builder.restart_grace(grace).ttl(self.ttl),
+            None => builder,
+        }
     }
 
     fn lock(&self, locker: &Locker) -> Lock {

@@ -93,6 +93,11 @@ fn is_login_refused(error: &Error) -> bool {
 impl Server {
     /// Makes a locker. The first request connects, so that a restart of Redis is waited for.
     pub(crate) fn client(&self) -> Result<Client, Failure> {
+        self.client_from(Locker::builder())
+    }
+
+    /// Like [`client`](Self::client), with the settings of `builder`.
+    pub(crate) fn client_from(&self, builder: Builder) -> Result<Client, Failure> {
         let urls = self.urls()?;
         let deployment = self.deployment_in(&urls)?;
         let is_argument = !self.urls.is_empty();
@@ -102,7 +107,7 @@ impl Server {
             (None, Some(master)) => credentials::besides(slice::from_ref(master), true)?,
             (None, None) => credentials::besides(&urls, is_argument)?,
         };
-        let builder = self.with_certificates(builder_with(login.credentials))?;
+        let builder = self.with_certificates(with_credentials(builder, login.credentials))?;
         let members = match &deployment {
             Some(url) => url.quorum_members(),
             None if self.quorum => urls.clone(),
@@ -220,11 +225,11 @@ impl Server {
     }
 }
 
-fn builder_with(credentials: Option<Credentials>) -> Builder {
+fn with_credentials(builder: Builder, credentials: Option<Credentials>) -> Builder {
     let Some(credentials) = credentials else {
-        return Locker::builder();
+        return builder;
     };
-    Locker::builder().credentials(move || {
+    builder.credentials(move || {
         let credentials = credentials.clone();
         async { Ok::<_, Infallible>(credentials) }
     })

@@ -3,6 +3,7 @@
 mod common;
 mod containers;
 mod deployments;
+mod failovers;
 mod failures;
 mod listing;
 mod loss;

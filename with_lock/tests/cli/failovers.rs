@@ -1,0 +1,117 @@
+//! `--replicas` and `--restart-grace`.
+
+use testkit::{Replicated, Server, eventually_blocking};
+
+use crate::common::{End, PROGRAM, end_of, keys_left, run, with_lock};
+
+/// A grace that no test outlasts.
+const LONG_GRACE: &str = "--restart-grace 1h";
+
+fn assert_ran_silently(end: &End) {
+    let outcome = (end.code, &*end.stdout, &*end.stderr);
+    assert_eq!(outcome, (Some(0), "in\n", ""));
+}
+
+/// The command has not run, and one line says why.
+fn assert_failed(end: &End, code: i32, words: &str) {
+    assert_eq!((end.code, &*end.stdout), (Some(code), ""), "{end:?}");
+    assert_eq!(end.stderr.lines().count(), 1, "{end:?}");
+    assert!(end.stderr.contains(words), "{end:?}");
+}
+
+#[test]
+fn p14_the_command_starts_when_the_replica_has_the_lock() {
+    let set = Replicated::start(1);
+    let (master, replica) = (&set.servers[0], &set.servers[1]);
+    let waits = master.calls("wait");
+    let line = format!("redis-cli -p {} EXISTS job", replica.port);
+    let end = run(master, "--replicas 1 job", line);
+    assert_eq!((end.code, &*end.stdout, &*end.stderr), (Some(0), "1\n", ""));
+    assert!(master.calls("wait") > waits);
+}
+
+#[test]
+fn too_few_replicas_are_unavailable_and_not_a_lock_that_is_taken() {
+    let set = Replicated::start(1);
+    let master = &set.servers[0];
+    let end = run(master, "--replicas 2 --wait 3s -E 0 job", "echo in");
+    assert_failed(&end, 69, "of 2 replicas confirmed");
+    eventually_blocking("the lock is undone", || keys_left(master).is_empty());
+}
+
+#[test]
+fn a_server_that_has_just_started_is_unavailable_and_not_a_lock_that_is_taken() {
+    let server = Server::start();
+    for limit in ["--no-wait", "--wait 0", "--wait 2s", "--shared -n"] {
+        let end = run(
+            &server,
+            &format!("{LONG_GRACE} {limit} -E 0 job"),
+            "echo in",
+        );
+        assert_failed(&end, 69, "grants no locks for another");
+        assert!(end.stderr.contains("(--restart-grace)"), "{end:?}");
+    }
+    assert_eq!(keys_left(&server), [""; 0]);
+}
+
+#[test]
+fn p15_a_run_that_may_wait_sits_out_the_grace_in_silence() {
+    for limit in ["", "--wait 1m"] {
+        let server = Server::start();
+        let line = format!("--restart-grace 2s --ttl 2s {limit} job");
+        assert_ran_silently(&run(&server, &line, "echo in"));
+        let uptime = server.info(&["INFO", "server"], "uptime_in_seconds");
+        assert!(uptime.unwrap().parse::<u64>().unwrap() >= 2);
+    }
+}
+
+#[test]
+fn a_nested_run_has_its_own_options_and_never_waits_for_the_outer_one() {
+    let set = Replicated::start(1);
+    let master = &set.servers[0];
+    let nested = |inner: &str| {
+        let line = format!("--replicas 1 job -- {PROGRAM} {inner} -- echo in");
+        end_of(&mut with_lock(master, &line))
+    };
+    assert_ran_silently(&nested("--replicas 1 other"));
+    assert_failed(&nested("--replicas 1 job"), 64, "not re-entrant");
+    // Not after an hour.
+    let end = nested(&format!("{LONG_GRACE} job"));
+    assert_failed(&end, 69, "grants no locks");
+}
+
+#[test]
+fn values_that_cannot_work_are_refused_by_the_name_of_the_option() {
+    let server = Server::start();
+    for (options, words) in [
+        ("--replicas two", "--replicas"),
+        ("--replicas=-1", "--replicas"),
+        ("--replicas 4294967296", "--replicas"),
+        (
+            "--replicas 1 --quorum",
+            "--replicas cannot be used over a quorum",
+        ),
+        ("--restart-grace soon", "--restart-grace"),
+        ("--restart-grace 0", "--restart-grace must be from"),
+        ("--restart-grace 400d", "--restart-grace must be from"),
+        ("--restart-grace 5s", "at most the --restart-grace of 5s"),
+        ("--restart-grace 1m --ttl 2m", "at most the --restart-grace"),
+    ] {
+        let end = run(&server, &format!("{options} job"), "echo in");
+        assert_failed(&end, 64, words);
+    }
+}
+
+#[test]
+fn a_user_without_the_right_that_an_option_needs_is_refused() {
+    let server = Server::start();
+    server.add_user("locks", &["nopass", "~*", "&*", "+@all", "-wait", "-info"]);
+    let url = format!("--url redis://locks@127.0.0.1:{}", server.port);
+    for (option, words) in [
+        ("--replicas 1", "--replicas needs"),
+        (LONG_GRACE, "--restart-grace needs"),
+    ] {
+        let end = run(&server, &format!("{url} {option} job"), "echo in");
+        assert_failed(&end, 77, words);
+    }
+}
