@@ -5,6 +5,7 @@ use std::io;
 use std::ops::Deref;
 use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::Arc;
+use std::time::Duration;
 
 use redis::{ErrorKind, RedisError};
 
@@ -23,8 +24,8 @@ use redis::{ErrorKind, RedisError};
 /// # }
 /// ```
 ///
-/// Each variant calls for a different reaction. A taken lock and the end of a wait are not errors:
-/// [`Lock::try_lock`](crate::Lock::try_lock) returns `None` for them.
+/// Each variant calls for a different reaction. A taken lock is an error only if it has a
+/// [`wait_limit`](crate::Lock::wait_limit).
 ///
 /// [`source()`](std::error::Error::source) returns the cause, without errors that only repeat it. If a
 /// connection failed, that is the [`std::io::Error`]. The [`redis::RedisError`](crate::redis::RedisError)
@@ -81,6 +82,16 @@ pub enum Error {
         source: Cause,
     },
 
+    /// Others had the lock, or were ahead in its queue, until the [`wait_limit`](crate::Lock::wait_limit)
+    /// was over: skip the work, or try again later.
+    #[non_exhaustive]
+    Taken {
+        /// The key of the lock; the first one for a lock on several keys, whichever of them was taken.
+        key: Option<Arc<str>>,
+        /// The wait limit of the lock.
+        limit: Duration,
+    },
+
     /// The server could not be reached, or did not answer in time: try again later.
     ///
     /// The request may have been carried out all the same; a key that it set is cleaned up in the
@@ -119,6 +130,7 @@ impl Error {
             | Self::Invalid { key, .. }
             | Self::Pipeline { key, .. }
             | Self::Refused { key, .. }
+            | Self::Taken { key, .. }
             | Self::Unavailable { key, .. } => key.as_deref(),
             Self::Lost(lost) => Some(lost.key()),
         }
@@ -133,6 +145,8 @@ impl fmt::Display for Error {
             Self::Lost(lost) => return fmt::Display::fmt(lost, f),
             Self::Pipeline { .. } => "the pipeline was run, but its result is an error".to_owned(),
             Self::Refused { server, .. } => format!("redis at {server} refuses the request"),
+            Self::Taken { limit, .. } if limit.is_zero() => "the lock is taken".to_owned(),
+            Self::Taken { limit, .. } => format!("the lock is still taken after {limit:?}"),
             Self::Unavailable { server, .. } => format!("redis at {server} is unavailable"),
         };
         match self.key() {
@@ -145,7 +159,7 @@ impl fmt::Display for Error {
 impl std::error::Error for Error {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         match self {
-            Self::Closed { .. } => None,
+            Self::Closed { .. } | Self::Taken { .. } => None,
             Self::Invalid { source, .. } => source.as_ref().map(Cause::without_repeats),
             Self::Lost(lost) => lost.source(),
             Self::Pipeline { source, .. }

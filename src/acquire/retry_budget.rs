@@ -26,6 +26,9 @@ const MAX_GRACE: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Wait {
     None,
+    /// Like `None`, but another call of this process that asks for the lock makes it "taken" only if the
+    /// store replies (P13).
+    Zero,
     Until(Instant),
     Unbounded,
 }
@@ -36,14 +39,14 @@ impl Wait {
     pub(super) fn end(self) -> Option<Instant> {
         match self {
             Self::Until(end) => Some(end),
-            Self::None | Self::Unbounded => None,
+            Self::None | Self::Zero | Self::Unbounded => None,
         }
     }
 
     /// Whether the next attempt is the last one, if others hold the lock.
     pub(super) fn is_over(self) -> bool {
         match self {
-            Self::None => true,
+            Self::None | Self::Zero => true,
             Self::Until(end) => end <= Instant::now(),
             Self::Unbounded => false,
         }

@@ -92,7 +92,7 @@ pub(super) async fn wait_for_turn<'a>(
     mut silent_since: Option<Instant>,
 ) -> Result<TurnOutcome<'a>, Error> {
     let mut entry = match wait {
-        Wait::None => Entry::Try,
+        Wait::None | Wait::Zero => Entry::Try,
         Wait::Until(_) | Wait::Unbounded => Entry::Wait,
     };
     loop {
@@ -105,7 +105,8 @@ pub(super) async fn wait_for_turn<'a>(
             // While the store does not reply, it is unknown whether the lock is held (P13).
             Arrival::Taken(Some(fault)) => return Err(fault.into_error(Some(key.name()))),
             Arrival::Taken(None) => {
-                if matches!(wait, Wait::Until(_)) && watchdog.table.is_unanswered(key) {
+                if matches!(wait, Wait::Zero | Wait::Until(_)) && watchdog.table.is_unanswered(key)
+                {
                     ensure_store_replies(watchdog, key, options, wait).await?;
                 }
                 return Ok(TurnOutcome::Taken);

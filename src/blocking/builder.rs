@@ -253,6 +253,17 @@ impl Builder {
         Self(self.0.outage_limit(limit))
     }
 
+    /// Sets how long `lock` and `run_checked` wait while others hold the lock; see
+    /// [`Builder::wait_limit`](crate::Builder::wait_limit).
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// let builder = redlease::blocking::Locker::builder().wait_limit(Duration::from_secs(5));
+    /// ```
+    pub fn wait_limit(self, limit: Duration) -> Self {
+        Self(self.0.wait_limit(limit))
+    }
+
     /// Sets how long a lock stays taken at least; see
     /// [`Builder::hold_at_least`](crate::Builder::hold_at_least).
     ///

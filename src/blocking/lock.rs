@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use crate::acquire::retry_budget::Wait;
 use crate::blocking::guard::LockGuard;
 use crate::error::Error;
-use crate::lock::{self, Acquisition, acquired};
+use crate::lock::{self, Acquisition, Method};
 use crate::telemetry::events::Span;
 use crate::types::holder::{Holder, Holders};
 use crate::types::options::wait_of;
@@ -25,7 +25,8 @@ use crate::types::options::wait_of;
 pub struct Lock(pub(super) lock::Lock);
 
 impl Lock {
-    /// Acquires the lock, and waits for as long as others hold it.
+    /// Acquires the lock, and waits for as long as others hold it, or until the
+    /// [`wait_limit`](Self::wait_limit) is over.
     ///
     /// ```
     /// let _guard = redlease::blocking::Locker::in_memory().mutex("nightly").lock()?;
@@ -36,11 +37,12 @@ impl Lock {
     ///
     /// Same as [`Lock::lock`](crate::Lock::lock).
     pub fn lock(&self) -> Result<LockGuard, Error> {
-        acquired(self.acquire_in_span(Wait::Unbounded))
+        let guard = self.acquire_in_span(Method::Lock, self.0.wait())?;
+        guard.ok_or_else(|| self.0.taken())
     }
 
     /// Tries once to acquire the lock; returns `None` if it is held, or if others wait for a shared
-    /// one.
+    /// one. **Check the result**: see [`Lock::try_lock`](crate::Lock::try_lock).
     ///
     /// ```
     /// let lock = redlease::blocking::Locker::in_memory().mutex("nightly");
@@ -53,10 +55,11 @@ impl Lock {
     ///
     /// Same as [`Lock::try_lock`](crate::Lock::try_lock).
     pub fn try_lock(&self) -> Result<Option<LockGuard>, Error> {
-        self.acquire_in_span(Wait::None)
+        self.acquire_in_span(Method::TryLock, Wait::None)
     }
 
-    /// Acquires the lock if it becomes free within `limit`; returns `None` otherwise.
+    /// Acquires the lock if it becomes free within `limit`; returns `None` otherwise. **Check the
+    /// result**, or use [`wait_limit`](Self::wait_limit), which makes a taken lock an error.
     ///
     /// ```
     /// let lock = redlease::blocking::Locker::in_memory().mutex("nightly");
@@ -69,7 +72,7 @@ impl Lock {
     /// Same as [`Lock::try_lock_for`](crate::Lock::try_lock_for).
     pub fn try_lock_for(&self, limit: Duration) -> Result<Option<LockGuard>, Error> {
         let end = Instant::now() + wait_of(limit);
-        self.acquire_in_span(Wait::Until(end))
+        self.acquire_in_span(Method::TryLockFor, Wait::Until(end))
     }
 
     /// Acquires the lock, runs `routine`, and releases the lock; see [`Lock::run`](crate::Lock::run).
@@ -209,6 +212,12 @@ impl Lock {
         Self(self.0.handover_for(window))
     }
 
+    /// Sets how long [`lock`](Self::lock) and [`run_checked`](Self::run_checked) wait before they fail
+    /// with [`Error::Taken`]; see [`Lock::wait_limit`](crate::Lock::wait_limit).
+    pub fn wait_limit(self, limit: Duration) -> Self {
+        Self(self.0.wait_limit(limit))
+    }
+
     /// Sets how long an unreachable Redis is retried; see
     /// [`Lock::outage_limit`](crate::Lock::outage_limit).
     pub fn outage_limit(self, limit: Duration) -> Self {
@@ -228,8 +237,8 @@ impl Lock {
 
     /// Acquires the lock, in a span with the name of the method. The span is entered on the caller's
     /// thread, not on the watchdog's.
-    fn acquire_in_span(&self, wait: Wait) -> Result<Option<LockGuard>, Error> {
-        let span = self.0.span(wait);
+    fn acquire_in_span(&self, method: Method, wait: Wait) -> Result<Option<LockGuard>, Error> {
+        let span = self.0.span(method);
         span.around(|| self.acquire_and_record(&span, wait))
     }
 
@@ -261,9 +270,10 @@ impl Lock {
         &self,
         routine: impl FnOnce(&LockGuard) -> T,
     ) -> Result<(T, Result<(), Error>), Error> {
-        let span = self.0.span_for_run();
+        let span = self.0.span(Method::Run);
         span.around(|| {
-            let guard = acquired(self.acquire_and_record(&span, Wait::Unbounded))?;
+            let guard = self.acquire_and_record(&span, self.0.wait())?;
+            let guard = guard.ok_or_else(|| self.0.taken())?;
             let output = routine(&guard);
             Ok((output, guard.unlock()))
         })

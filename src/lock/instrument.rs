@@ -39,6 +39,15 @@ macro_rules! open {
     };
 }
 
+/// The public methods that acquire a lock. The span of a call has the name of its method.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Method {
+    Lock,
+    TryLock,
+    TryLockFor,
+    Run,
+}
+
 /// A call that is acquiring a lock, for events and metrics.
 pub(crate) struct Acquisition {
     kind: Kind,
@@ -123,23 +132,23 @@ impl Drop for Acquisition {
 }
 
 impl Lock {
-    /// Opens the span of a call, named after the public method that waits in this way.
-    pub(crate) fn span(&self, wait: Wait) -> Span {
-        match wait {
-            Wait::Unbounded => open!("lock", self),
-            Wait::None => open!("try_lock", self),
-            Wait::Until(_) => open!("try_lock_for", self),
+    /// Opens the span of a call.
+    pub(crate) fn span(&self, method: Method) -> Span {
+        match method {
+            Method::Lock => open!("lock", self),
+            Method::TryLock => open!("try_lock", self),
+            Method::TryLockFor => open!("try_lock_for", self),
+            Method::Run => open!("run", self),
         }
     }
 
-    /// Opens the span of [`run`](Self::run).
-    pub(crate) fn span_for_run(&self) -> Span {
-        open!("run", self)
-    }
-
     /// Acquires the lock, in a span with the name of the method.
-    pub(super) async fn acquire_in_span(&self, wait: Wait) -> Result<Option<LockGuard>, Error> {
-        let span = self.span(wait);
+    pub(super) async fn acquire_in_span(
+        &self,
+        method: Method,
+        wait: Wait,
+    ) -> Result<Option<LockGuard>, Error> {
+        let span = self.span(method);
         let acquisition = pin!(self.acquire_and_record(&span, wait));
         span.within(acquisition).await
     }
@@ -166,7 +175,7 @@ impl Lock {
         &self,
         wait: Wait,
     ) -> Result<Option<LockGuard>, Error> {
-        if matches!(wait, Wait::None) {
+        if matches!(wait, Wait::None | Wait::Zero) {
             return self.acquire(wait).await;
         }
         // Boxed, so that it does not enlarge the future of a call that reports nothing.

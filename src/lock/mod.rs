@@ -26,7 +26,7 @@ use crate::types::kind::Kind;
 use crate::types::options::{CheckedOptions, Options, wait_of};
 use crate::watchdog::{Held, WatchdogHandle};
 
-pub(crate) use crate::lock::instrument::Acquisition;
+pub(crate) use crate::lock::instrument::{Acquisition, Method};
 
 /// The most names to warn about for clashing with another lock's companion keys.
 const MAX_NAME_WARNINGS: usize = 10;
@@ -49,6 +49,7 @@ const MAX_NAME_WARNINGS: usize = 10;
 /// | [`max_hold`](Self::max_hold) | none | the longest time that a guard can be held |
 /// | [`auto_renew`](Self::auto_renew) | `true` | whether the watchdog renews the lease at all |
 /// | [`handover_for`](Self::handover_for) | 10 ms | how long a process passes the lock on to its own waiters before it asks Redis who else waits |
+/// | [`wait_limit`](Self::wait_limit) | none | how long `lock` and `run` wait while others hold the lock |
 /// | [`outage_limit`](Self::outage_limit) | 10 s | how long an unreachable Redis is retried |
 /// | [`hold_at_least`](Self::hold_at_least) | none | how long the lock stays taken, even if it is released earlier |
 /// | [`owner`](Self::owner) | that of the locker | the label by which others see who holds the lock |
@@ -98,7 +99,8 @@ pub struct Lock {
 }
 
 impl Lock {
-    /// Acquires the lock. Waits for as long as others hold it.
+    /// Acquires the lock. Waits for as long as others hold it, or until the
+    /// [`wait_limit`](Self::wait_limit) is over.
     ///
     /// # Cancel safety
     ///
@@ -111,7 +113,8 @@ impl Lock {
     ///
     /// # Errors
     ///
-    /// Contention is never an error. [`Error::Invalid`] for an invalid option or key,
+    /// [`Error::Taken`] if the lock has a `wait_limit` and that is over,
+    /// [`Error::Invalid`] for an invalid option or key,
     /// [`Error::Unavailable`] if Redis did not respond for [`outage_limit`](Self::outage_limit),
     /// [`Error::Refused`] if it refuses permanently, for instance because the key is another kind
     /// of lock, [`Error::Closed`] if the locker is closed.
@@ -131,11 +134,19 @@ impl Lock {
     /// # Ok(()) }
     /// ```
     pub async fn lock(&self) -> Result<LockGuard, Error> {
-        acquired(self.acquire_in_span(Wait::Unbounded).await)
+        let guard = self.acquire_in_span(Method::Lock, self.wait()).await?;
+        guard.ok_or_else(|| self.taken())
     }
 
     /// Tries once to acquire the lock; returns `None` if it is held, or if others wait for a shared
     /// one.
+    ///
+    /// **Check the result**: `let _guard = lock.try_lock().await?;` goes on without the lock if it is taken,
+    /// and the compiler does not warn. [`wait_limit`](Self::wait_limit) makes a taken lock an error.
+    ///
+    /// `None` does not mean that somebody is doing the work, or will finish it. The holder may have crashed
+    /// less than a TTL ago, or may fail a moment later, and a waiter may give up. If the work must be done,
+    /// wait for the lock, and then check whether it is done.
     ///
     /// For a mutex and a writer, returns without I/O if this process holds the lock or waits for it. A
     /// guard that was just dropped in this process does not block this call, which waits for the release
@@ -147,7 +158,7 @@ impl Lock {
     ///
     /// # Errors
     ///
-    /// Errors, panics and cancel safety are those of [`lock`](Self::lock).
+    /// Errors, panics and cancel safety are those of [`lock`](Self::lock), except for [`Error::Taken`].
     ///
     /// # Examples
     ///
@@ -159,10 +170,14 @@ impl Lock {
     /// # Ok(()) }
     /// ```
     pub async fn try_lock(&self) -> Result<Option<LockGuard>, Error> {
-        self.acquire_in_span(Wait::None).await
+        self.acquire_in_span(Method::TryLock, Wait::None).await
     }
 
     /// Acquires the lock if it becomes free within `limit`; returns `None` otherwise.
+    ///
+    /// **Check the result**: `let _guard = lock.try_lock_for(limit).await?;` goes on without the lock if it
+    /// stays taken, and the compiler does not warn. `lock.wait_limit(limit).lock().await?` fails instead: see
+    /// [`wait_limit`](Self::wait_limit).
     ///
     /// Tries one last time when `limit` is over, and waits up to 100 ms for the reply, or up to 500 ms
     /// if the server is far away. The call returns later still if this process was paused meanwhile, or
@@ -173,7 +188,7 @@ impl Lock {
     ///
     /// # Errors
     ///
-    /// Errors, panics and cancel safety are those of [`lock`](Self::lock). If Redis does not
+    /// Errors, panics and cancel safety are those of [`try_lock`](Self::try_lock). If Redis does not
     /// respond within `limit`, that is [`Error::Unavailable`], never `None`. So is a limit that ends while
     /// the call still [waits for queued releases](Self#waiting).
     ///
@@ -182,13 +197,16 @@ impl Lock {
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
     /// let lock = redlease::Locker::in_memory().mutex("nightly");
-    /// let guard = lock.try_lock_for(std::time::Duration::from_millis(200)).await?;
-    /// assert!(guard.is_some());
+    /// match lock.try_lock_for(std::time::Duration::from_millis(200)).await? {
+    ///     Some(guard) => println!("acquired, with fencing token {}", guard.fencing_token()),
+    ///     None => println!("still taken"),
+    /// }
     /// # Ok(()) }
     /// ```
     pub async fn try_lock_for(&self, limit: Duration) -> Result<Option<LockGuard>, Error> {
         let end = Instant::now() + wait_of(limit);
-        self.acquire_in_span(Wait::Until(end)).await
+        self.acquire_in_span(Method::TryLockFor, Wait::Until(end))
+            .await
     }
 
     /// Acquires the lock, runs `routine` until it ends or the lease is lost, and releases the lock.
@@ -215,11 +233,42 @@ impl Lock {
     /// assert!(settled);
     /// # Ok(()) }
     /// ```
+    ///
+    /// The routine is an async closure, `async |guard| …`, or the name of an `async fn` that takes a
+    /// `&LockGuard`. With a plain closure that returns a future, such as `|guard| work(guard)` or
+    /// `|guard| async move { … }`, the compiler says several times: "implementation of `AsyncFnOnce` is not
+    /// general enough".
+    ///
+    /// ```compile_fail
+    /// # async fn work(guard: &redlease::LockGuard) {}
+    /// # async fn example(lock: redlease::Lock) -> Result<(), redlease::Error> {
+    /// lock.run(|guard| work(guard)).await?; // write `async |guard| work(guard).await`
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// A routine that can fail returns a `Result` of its own, so the call needs two `?`: the first for the
+    /// lock, the second for the routine. The lock is released in either case.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # async fn read_amount() -> std::io::Result<u64> { Ok(40) }
+    /// # let lock = redlease::Locker::in_memory().mutex("invoice:42");
+    /// let total = lock
+    ///     .run(async |_guard| -> std::io::Result<u64> {
+    ///         let amount = read_amount().await?;
+    ///         Ok(amount + 2)
+    ///     })
+    ///     .await??;
+    /// assert_eq!(total, 42);
+    /// # Ok(()) }
+    /// ```
     pub async fn run<T>(&self, routine: impl AsyncFnOnce(&LockGuard) -> T) -> Result<T, Error> {
-        let span = self.span_for_run();
+        let span = self.span(Method::Run);
         let run = pin!(async {
-            let outcome = self.acquire_and_record(&span, Wait::Unbounded).await;
-            let guard = acquired(outcome)?;
+            let guard = self
+                .acquire_and_record(&span, self.wait())
+                .await?
+                .ok_or_else(|| self.taken())?;
             let output = guard.run_until_lost(routine(&guard)).await?;
             match guard.unlock().await {
                 Err(lost @ Error::Lost(_)) => Err(lost),
@@ -242,7 +291,7 @@ impl Lock {
     ///
     /// # Errors
     ///
-    /// Errors and panics are those of [`lock`](Self::lock), but the request is not retried for
+    /// Errors and panics are those of [`try_lock`](Self::try_lock), but the request is not retried for
     /// [`outage_limit`](Self::outage_limit).
     ///
     /// # Examples
@@ -497,6 +546,39 @@ impl Lock {
         self
     }
 
+    /// Sets how long [`lock`](Self::lock) and [`run`](Self::run) wait while others hold the lock, before
+    /// they fail with [`Error::Taken`].
+    ///
+    /// The limit counts from each call, and ends as that of [`try_lock_for`](Self::try_lock_for) does: if
+    /// Redis does not respond within it, the error is [`Error::Unavailable`], never `Taken`. Zero means one
+    /// try, which waits for Redis for up to [`outage_limit`](Self::outage_limit). [`Duration::MAX`] waits
+    /// forever, which is the default. `try_lock`, `try_lock_for` and `campaign` ignore this option.
+    ///
+    /// `Taken` does not mean that somebody is doing the work: see [`try_lock`](Self::try_lock).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use std::time::Duration;
+    /// use redlease::Error;
+    ///
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
+    /// # let locker = redlease::Locker::in_memory();
+    /// # async fn sweep() { unreachable!("the lock is taken") }
+    /// let _guard = locker.mutex("sweep").wait_limit(Duration::from_secs(5)).lock().await?;
+    ///
+    /// // Skips the job if the lock is taken.
+    /// match locker.mutex("sweep").wait_limit(Duration::ZERO).run(async |_| sweep().await).await {
+    ///     Err(Error::Taken { .. }) => println!("skipped"),
+    ///     outcome => outcome?,
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub fn wait_limit(mut self, limit: Duration) -> Self {
+        self.options.wait_limit = Some(limit);
+        self
+    }
+
     /// Sets how long an acquire retries while Redis is unreachable or does not respond, before it
     /// fails with [`Error::Unavailable`](crate::Error::Unavailable).
     ///
@@ -528,9 +610,9 @@ impl Lock {
     /// Sets the shortest time that the lock stays taken: if it is released earlier, the key stays
     /// until then.
     ///
-    /// With this, a scheduled job runs once on several hosts whose clocks differ: if `time` is longer
-    /// than the difference, and shorter than the time between two runs, a late host finds the lock
-    /// taken. The time starts with the acquisition, and may be longer than the TTL. It applies whether
+    /// With this, and a key for each run, a scheduled job runs once on several hosts whose clocks differ:
+    /// a late host finds the lock taken.
+    /// The time starts with the acquisition, and may be longer than the TTL. It applies whether
     /// the guard ends by a release, a drop or [`close`](crate::Locker::close); a release then succeeds at
     /// once. The next waiter gets the lock when the time is over; it is not handed on within the process.
     /// [`force_release`](Self::force_release) frees it earlier. If the holder crashes, or hands the lock
@@ -543,7 +625,7 @@ impl Lock {
     ///
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
     /// # let locker = redlease::Locker::in_memory();
-    /// let nightly = locker.mutex("nightly").hold_at_least(Duration::from_secs(60));
+    /// let nightly = locker.mutex("nightly:2026-03-01").hold_at_least(Duration::from_secs(60));
     /// if let Some(guard) = nightly.try_lock().await? {
     ///     // … the job takes a second …
     ///     guard.unlock().await?;
@@ -606,6 +688,23 @@ impl Lock {
         }
         lock.keys = (keys.len() != 1).then(|| keys.into());
         lock
+    }
+
+    /// Returns how long a call of `lock` or `run` that begins now waits.
+    pub(crate) fn wait(&self) -> Wait {
+        match self.options.wait_limit {
+            None => Wait::Unbounded,
+            Some(Duration::ZERO) => Wait::Zero,
+            Some(limit) => Wait::Until(Instant::now() + wait_of(limit)),
+        }
+    }
+
+    /// Returns the error of a call whose [`wait`](Self::wait) is over.
+    pub(crate) fn taken(&self) -> Error {
+        Error::Taken {
+            key: Some(Arc::clone(self.key.name())),
+            limit: self.options.wait_limit.unwrap_or(Duration::MAX),
+        }
     }
 
     /// Acquires the lock; `None` if others held it for the whole wait.
@@ -721,6 +820,9 @@ impl fmt::Debug for Lock {
         }
         if let Some(limit) = options.max_hold {
             lock.field("max_hold", &limit);
+        }
+        if let Some(limit) = options.wait_limit {
+            lock.field("wait_limit", &limit);
         }
         if let Some(time) = options.hold_at_least {
             lock.field("hold_at_least", &time);

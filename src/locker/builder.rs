@@ -459,6 +459,23 @@ impl Builder {
         self
     }
 
+    /// Sets how long `lock` and `run` wait while others hold the lock, for each lock that does not set this
+    /// itself; see [`Lock::wait_limit`](crate::Lock::wait_limit).
+    ///
+    /// Unlimited by default.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// let locker = redlease::Locker::builder().wait_limit(Duration::from_secs(5)).in_memory()?;
+    /// # Ok::<(), redlease::Error>(())
+    /// ```
+    pub fn wait_limit(mut self, limit: Duration) -> Self {
+        self.settings.options.wait_limit = Some(limit);
+        self
+    }
+
     /// Sets how long a lock stays taken at least, for each lock that does not set this itself; see
     /// [`Lock::hold_at_least`](crate::Lock::hold_at_least).
     ///

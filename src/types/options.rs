@@ -45,6 +45,8 @@ pub(crate) struct Options {
     pub(crate) handover_for: Duration,
     pub(crate) outage_limit: Duration,
     pub(crate) hold_at_least: Option<Duration>,
+    /// Needs no check: see [`wait_of`].
+    pub(crate) wait_limit: Option<Duration>,
     /// The longest TTL that a lock may have (P15). Only a locker sets it.
     pub(crate) restart_grace: Option<Duration>,
     /// How many replicas have to confirm a lease (P14). Only a locker sets it.
@@ -61,6 +63,7 @@ impl Default for Options {
             handover_for: Duration::from_millis(10),
             outage_limit: Duration::from_secs(10),
             hold_at_least: None,
+            wait_limit: None,
             restart_grace: None,
             replicas: 0,
         }

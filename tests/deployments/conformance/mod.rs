@@ -10,6 +10,7 @@ mod one_holder;
 mod owner;
 mod shared;
 pub mod stores;
+mod wait_limit;
 mod watch;
 
 /// Cases about a primitive, over stores.
@@ -63,6 +64,8 @@ macro_rules! one_holder {
                 owner::a_lock_is_held_under_its_own_label
                 owner::waiters_of_a_process_keep_their_labels_and_their_order
                 owner::a_blocking_lock_is_held_under_its_own_label
+                wait_limit::a_wait_limit_ends_with_taken
+                wait_limit::a_blocking_wait_limit_ends_with_taken
                 watch::a_watch_soon_names_each_holder
                 watch::a_watch_sees_a_lease_expire
                 watch::renewals_waiters_and_hand_overs_are_no_change

@@ -5,6 +5,7 @@ mod faults;
 mod paused_time;
 mod processes;
 mod shared;
+mod wait_limit;
 
 use std::time::Duration;
 

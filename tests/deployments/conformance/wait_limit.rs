@@ -1,0 +1,62 @@
+//! `lock()` and `run()` with a `wait_limit`.
+
+use std::time::{Duration, Instant};
+
+use futures_util::FutureExt;
+use redlease::Error;
+use testkit::{DEADLINE, unique_key};
+use tokio::time::timeout;
+
+use crate::conformance::stores::Backend;
+
+const LIMIT: Duration = Duration::from_millis(200);
+
+#[track_caller]
+fn assert_taken<T: std::fmt::Debug>(outcome: Result<T, Error>, key: &str) {
+    let error = outcome.unwrap_err();
+    assert!(matches!(error, Error::Taken { .. }), "{error:?}");
+    assert_eq!(error.key(), Some(key));
+}
+
+pub async fn a_wait_limit_ends_with_taken(b: Backend) {
+    let key = unique_key();
+    let guard = b.lock(&b.one, &key).lock().await.unwrap();
+    for locker in [&b.one, &b.other] {
+        // First without a wait: opening the connection can take longer than `LIMIT`.
+        for limit in [Duration::ZERO, LIMIT] {
+            let lock = b.lock(locker, &key).wait_limit(limit);
+            let began = Instant::now();
+            let (locked, run) = tokio::join!(lock.lock(), lock.run(async |_| "it has run"));
+            assert!(began.elapsed() >= limit);
+            assert_taken(locked, &key);
+            assert_taken(run, &key);
+        }
+    }
+
+    let lock = b.lock(&b.other, &key).wait_limit(Duration::MAX);
+    let mut waiter = lock.run(async |_| "it has run").boxed_local();
+    assert!((&mut waiter).now_or_never().is_none());
+    guard.unlock().await.unwrap();
+    timeout(DEADLINE, waiter).await.expect("in time").unwrap();
+    let one_try = b.lock(&b.other, &unique_key()).wait_limit(Duration::ZERO);
+    let _guard = one_try.lock().await.expect("it is free");
+}
+
+pub async fn a_blocking_wait_limit_ends_with_taken(b: Backend) {
+    b.without_async(|b| {
+        let key = unique_key();
+        let guard = b.blocking_lock(&b.one, &key).lock().unwrap();
+        let lock = b.blocking_lock(&b.other, &key).wait_limit(Duration::ZERO);
+        assert_taken(lock.lock(), &key);
+        assert_taken(lock.run_checked(|_| "it has run"), &key);
+        #[expect(deprecated, reason = "it acquires the lock, too")]
+        assert_taken(lock.run(|_| "it has run"), &key);
+        let began = Instant::now();
+        assert_taken(lock.clone().wait_limit(LIMIT).lock(), &key);
+        assert!(began.elapsed() >= LIMIT);
+        guard.unlock().unwrap();
+        // Not one try: the waiter that gave up leaves the queue in the background.
+        lock.wait_limit(DEADLINE).run_checked(|_| ()).unwrap();
+    })
+    .await;
+}
