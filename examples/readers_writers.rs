@@ -51,7 +51,7 @@ async fn main() -> Result<(), Failure> {
         .collect();
     let writers: Vec<_> = (0..WRITERS)
         .map(|number| {
-            let lock = lockers[number].writer(KEY);
+            let lock = lockers[number].writer(KEY).wait_limit(PATIENCE);
             tokio::spawn(reload(number, lock, catalogue.clone()))
         })
         .collect();
@@ -114,9 +114,7 @@ async fn reload(number: usize, lock: Lock, catalogue: Catalogue) -> Result<u64, 
     let mut version = 0;
     for _ in 0..RELOADS {
         let asked = Instant::now();
-        let Some(guard) = lock.try_lock_for(PATIENCE).await? else {
-            return Err("the readers kept a writer out".into());
-        };
+        let guard = lock.lock().await?;
         println!(
             "  writer {number} has it after {:3} ms",
             asked.elapsed().as_millis()

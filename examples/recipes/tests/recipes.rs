@@ -90,6 +90,16 @@ fn cron_on_many_hosts_runs_each_job_once() {
     demonstrate(path, "each of 4 runs took place once");
 }
 
+/// As a host is that was suspended: the locks of those runs have expired long ago.
+#[test]
+fn cron_on_many_hosts_does_not_catch_up_on_old_runs() {
+    let server = Server::start();
+    let path = env!("CARGO_BIN_EXE_cron_on_many_hosts");
+    let mut program = Program::start(path, &server, &["1000", "1000", "0"]);
+    assert!(program.end().success());
+    assert_eq!(program.output(), "too late for the run of 1000\n");
+}
+
 #[test]
 fn fenced_sqlite_refuses_the_late_write() {
     let path = env!("CARGO_BIN_EXE_fenced_sqlite");

@@ -40,12 +40,8 @@ async fn charge(
     Query(options): Query<Options>,
 ) -> Result<String, Refusal> {
     let lock = locker.mutex(format!("recipes:customer:{customer}"));
-    let guard = match options.wait {
-        0 => lock.try_lock().await,
-        seconds => lock.try_lock_for(Duration::from_secs(seconds.into())).await,
-    };
-    let busy = (StatusCode::CONFLICT, "the customer is being charged\n");
-    let guard = guard.map_err(refuse)?.ok_or(busy)?;
+    let limit = Duration::from_secs(options.wait.into());
+    let guard = lock.wait_limit(limit).lock().await.map_err(refuse)?;
     // Write in one transaction: this is dropped if the lock is lost, or if the client hangs up.
     let receipt = guard.run_until_lost(bill(customer)).await.map_err(refuse)?;
     // The customer is charged, whatever became of the release. The TTL frees the lock in the end.
@@ -61,6 +57,7 @@ async fn bill(customer: u64) -> String {
 fn refuse(error: impl Into<Error>) -> Refusal {
     let error = error.into();
     let status = match error {
+        Error::Taken { .. } => return (StatusCode::CONFLICT, "the customer is busy\n"),
         Error::Unavailable { .. } | Error::Lost(_) => StatusCode::SERVICE_UNAVAILABLE,
         _ => StatusCode::INTERNAL_SERVER_ERROR,
     };

@@ -14,16 +14,18 @@ use std::process::Stdio;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
-use redlease::Locker;
+use redlease::{Error, Locker};
 use tokio::process::Command;
 use tokio::time::sleep;
 
 /// How many seconds are between two runs.
 const PERIOD: u64 = 1;
 
-/// How late a host may be without running the job a second time: because of its clock, because it
-/// is overloaded, or because it was paused.
-const LATEST: Duration = Duration::from_secs(600);
+/// A host that is later than this for a run, because it is overloaded or was paused, skips the run.
+const MAX_DELAY: Duration = Duration::from_secs(300);
+
+/// How far the clocks of two hosts may differ.
+const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_secs(300);
 
 /// Runs the job at the given times, in seconds since 1970. `ahead` is how far this host's clock is
 /// ahead; leave it out where the clocks differ by themselves.
@@ -33,9 +35,12 @@ async fn keep_schedule(
     ahead: Duration,
 ) -> Result<()> {
     for time in times {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH)? + ahead;
-        sleep(Duration::from_secs(time).saturating_sub(now)).await;
-        if let Err(error) = run_once(locker, time).await {
+        let due = UNIX_EPOCH + Duration::from_secs(time) - ahead;
+        sleep(due.duration_since(SystemTime::now()).unwrap_or_default()).await;
+        if due.elapsed().unwrap_or_default() > MAX_DELAY {
+            // The lock of that run may be free again, although another host has run it.
+            eprintln!("too late for the run of {time}");
+        } else if let Err(error) = run_once(locker, time).await {
             eprintln!("the run of {time} failed, and is not repeated: {error:#}");
         }
     }
@@ -47,11 +52,13 @@ async fn run_once(locker: &Locker, time: u64) -> Result<()> {
     // Each run has a lock of its own, which stays taken when the run has ended. (The counter of its
     // fencing tokens, a small key, stays for an hour.)
     let lock = locker.mutex(format!("recipes:report:{time}"));
-    if let Some(guard) = lock.hold_at_least(LATEST).try_lock().await? {
-        guard.run_until_lost(report(time)).await??;
-        guard.unlock().await?;
+    // Twice the delay leaves time for an acquisition that is retried in an outage.
+    let lock = lock.hold_at_least(2 * MAX_DELAY + MAX_CLOCK_DIFFERENCE);
+    let one_try = lock.wait_limit(Duration::ZERO);
+    match one_try.run(async |_| report(time).await).await {
+        Err(Error::Taken { .. }) => Ok(()),
+        outcome => outcome?,
     }
-    Ok(())
 }
 
 /// The job. The demonstration counts the lines that it prints.
