@@ -69,8 +69,8 @@ pub mod guide {
     }
 
     chapters! {
-        choosing data deployments failures fencing observing other_libraries primitives promises
-        shutting_down testing with_lock
+        choosing data deployments failures fencing observing other_libraries patterns primitives
+        promises shutting_down testing with_lock
     }
 }
 
