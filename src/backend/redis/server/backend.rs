@@ -88,10 +88,7 @@ impl Backend for Server {
             let statuses = match (request, claims[0].kind) {
                 (LeaseRequest::Renew, Kind::Mutex) => self.renew_mutexes(claims, timeout).await,
                 (LeaseRequest::Check, Kind::Mutex) => self.check_mutexes(claims, timeout).await,
-                (LeaseRequest::Renew, _) => {
-                    let statuses = self.renew_shared(claims, timeout).await;
-                    statuses.map(|statuses| statuses.into_iter().map(Some).collect())
-                }
+                (LeaseRequest::Renew, _) => self.renew_shared(claims, timeout).await,
                 // The server reports no changes of shared locks, so they are hardly ever checked.
                 (LeaseRequest::Check, _) => return Ok(unknown),
             };

@@ -70,9 +70,7 @@ impl Server {
         let reply = self.call_with(call, timeout, on_progress).await?;
         let statuses = renewal_statuses(&reply, claims, deadline).await?;
         let is_ours = |status: &LeaseStatus| matches!(status, LeaseStatus::Ours { .. });
-        let statuses = statuses
-            .into_iter()
-            .map(|status| Some(status).filter(is_ours));
+        let statuses = statuses.into_iter().map(|status| status.filter(is_ours));
         Ok(statuses.collect())
     }
 
@@ -89,17 +87,19 @@ impl Server {
         Ok(status)
     }
 
-    /// Renews several leases on shared locks.
+    /// Renews several leases on shared locks. Returns `None` for each that needs a request of its own.
     pub(super) async fn renew_shared(
         &self,
         claims: &[Arc<Claim>],
         timeout: Duration,
-    ) -> Result<Vec<LeaseStatus>, Fault> {
+    ) -> Result<Vec<Option<LeaseStatus>>, Fault> {
         let deadline = Instant::now() + timeout;
         let reply = self.send_shared_renewal(claims, timeout).await?;
         let statuses = renewal_statuses(&reply, claims, deadline).await?;
         for (status, claim) in statuses.iter().zip(claims) {
-            self.remove_if_lost(&reply.connection, claim, *status);
+            if let Some(status) = status {
+                self.remove_if_lost(&reply.connection, claim, *status);
+            }
         }
         Ok(statuses)
     }
@@ -188,17 +188,22 @@ pub(super) async fn renewal_status(
     }
 }
 
-/// What the reply to the renewal of several leases means.
+/// What the reply to the renewal of several leases means. A loss is reported even if the replicas do
+/// not confirm the other leases (P4), which are then `None`.
 async fn renewal_statuses(
     reply: &Reply,
     claims: &[Arc<Claim>],
     deadline: Instant,
-) -> Result<Vec<LeaseStatus>, Fault> {
+) -> Result<Vec<Option<LeaseStatus>>, Fault> {
     let numbers = reply.numbers(claims.len())?;
-    let confirmed = reply.confirm(deadline).await?;
+    let confirmed = if numbers.iter().all(|number| *number == EXTENDED) {
+        Some(reply.confirm(deadline).await?)
+    } else {
+        reply.confirm(deadline).await.ok()
+    };
     let status = |(number, claim): (i64, &Arc<Claim>)| match number {
-        EXTENDED => extended(confirmed, claim),
-        _ => not_extended(number),
+        EXTENDED => confirmed.map(|confirmed| extended(confirmed, claim)),
+        _ => Some(not_extended(number)),
     };
     Ok(numbers.into_iter().zip(claims).map(status).collect())
 }
