@@ -106,6 +106,17 @@ async fn renew_and_lose(server: &Server, locker: &Locker) {
     until_grown(REMOVED, removed, 1.0).await;
 }
 
+/// The server has no replica.
+async fn miss_a_replica(server: &Server) {
+    const SHORTFALLS: &str = "redlease_replica_shortfalls_total";
+    let before = figure(SHORTFALLS);
+    let builder = Locker::builder().wait_for_replicas(1);
+    let locker = builder.connect(server.url()).await.unwrap();
+    let once = locker.mutex(unique_key()).outage_limit(Duration::ZERO);
+    once.lock().await.unwrap_err();
+    eventually(SHORTFALLS, || figure(SHORTFALLS) > before).await;
+}
+
 async fn hand_over(server: &Server, locker: &Locker) {
     const IN_PROCESS: &str = "redlease_handovers_total{through=\"process\"}";
     const BY_REDIS: &str = "redlease_handovers_total{through=\"redis\"}";
@@ -173,6 +184,7 @@ async fn the_chapter_tells_the_type_and_the_label_of_each_metric() {
     follow(&locker).await;
     renew_and_lose(&server, &locker).await;
     hand_over(&server, &locker).await;
+    miss_a_replica(&server).await;
     let text = PROMETHEUS.render();
     let rows = include_str!("../docs/observing.md").lines();
     let mut count = 0;
@@ -188,7 +200,8 @@ async fn the_chapter_tells_the_type_and_the_label_of_each_metric() {
         );
         assert!(text.contains(&format!("# HELP {name} ")), "{row}\n{text}");
         let labels = match label {
-            "" => format!("\n{name}_count "),
+            "" if kind == "histogram" => format!("\n{name}_count "),
+            "" => format!("\n{name} "),
             label if kind == "histogram" => format!("\n{name}_count{{{label}=\""),
             label => format!("\n{name}{{{label}=\""),
         };

@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use redis::RedisError;
 
 use crate::backend::Claim;
+use crate::backend::redis::connection::replicas::TooFewReplicas;
 use crate::error::{Fault, is_reply};
 use crate::table::{HeldClaim, HeldLease};
 use crate::telemetry::events::{emit, emit_debug, event, lease_event};
@@ -180,6 +181,16 @@ pub(crate) fn report_outage(fault: &Fault, silent: Duration) {
         return;
     }
     let fault = fault.clone();
+    if fault.cause.downcast_ref::<TooFewReplicas>().is_some() {
+        return emit(move || {
+            event!(
+                warn,
+                server = %fault.server,
+                cause = %fault.cause,
+                "too few replicas confirm locks, so none is acquired or renewed"
+            );
+        });
+    }
     let error = fault.cause.downcast_ref::<RedisError>();
     if error.is_some_and(is_reply) {
         return emit(move || {

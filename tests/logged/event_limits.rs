@@ -136,3 +136,19 @@ async fn p11_a_reported_call_that_is_first_polled_without_budget_keeps_its_place
     said::listen();
     assert_first_without_budget_is_first(&Locker::in_memory().mutex("no budget")).await;
 }
+
+#[tokio::test]
+async fn missing_replicas_are_reported_once_for_all_callers_and_not_as_silence() {
+    said::listen();
+    let server = Server::start();
+    let builder = Locker::builder().wait_for_replicas(2);
+    let locker = builder.connect(server.url()).await.unwrap();
+    let lock = |_| locker.mutex(unique_key()).outage_limit(DEADLINE);
+    let _waiters: Vec<_> = (0..20).map(lock).map(|lock| wait_for(&lock)).collect();
+    let at = format!("server=127.0.0.1:{} ", server.port);
+    let words = ["WARN", "too few replicas", "only 0 of 2 replicas", &at];
+    lines(&words).await;
+    let waits = server.calls("wait");
+    eventually("all try again", || server.calls("wait") > waits + 2).await;
+    assert_eq!(said::lines(&["WARN", &at]).len(), 1);
+}

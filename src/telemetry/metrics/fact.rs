@@ -40,6 +40,8 @@ pub(crate) enum Fact {
     /// A renewal by the watchdog has had no reply, and is sent again.
     NotRenewed,
     Lost(LostReason),
+    /// A `WAIT` has ended with fewer replicas than are required.
+    TooFewReplicas,
 }
 
 /// How a lock goes from one holder to the next without being free in between.

@@ -25,6 +25,7 @@ const HANDOVERS: &str = "redlease_handovers_total";
 const RENEWALS: &str = "redlease_renewals_total";
 const RENEWAL: &str = "redlease_renewal_seconds";
 const LOST: &str = "redlease_lost_total";
+const SHORTFALLS: &str = "redlease_replica_shortfalls_total";
 
 thread_local! {
     static FORWARDER: RefCell<Option<Forwarder>> = const { RefCell::new(None) };
@@ -78,6 +79,10 @@ pub(super) fn describe() {
         counter(RENEWALS, "Renewals by the background thread, by outcome");
         histogram(RENEWAL, "Time from a renewal to its answer");
         counter(LOST, "Leases lost, by reason");
+        counter(
+            SHORTFALLS,
+            "Waits for replicas that too few of them confirmed",
+        );
     });
 }
 
@@ -105,6 +110,7 @@ fn emit(fact: Fact) {
         }
         Fact::NotRenewed => counter!(RENEWALS, "outcome" => "unanswered").increment(1),
         Fact::Lost(reason) => counter!(LOST, reason_label(reason)).increment(1),
+        Fact::TooFewReplicas => counter!(SHORTFALLS).increment(1),
     }
 }
 

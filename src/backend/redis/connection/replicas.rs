@@ -21,6 +21,8 @@ use tokio::time::Instant;
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::required_replicas::RequiredReplicas;
 use crate::error::Fault;
+use crate::telemetry::metrics::fact::Fact;
+use crate::telemetry::metrics::record;
 use crate::util::panic::catch_panic;
 
 /// The cause of a fault if too few replicas have confirmed a write.
@@ -76,6 +78,7 @@ impl Connection {
         match self.request(&wait, now + required.command_timeout).await? {
             Value::Int(confirmed) if confirmed >= required.count.into() => Ok(()),
             Value::Int(confirmed) => {
+                record(Fact::TooFewReplicas);
                 let cause = TooFewReplicas {
                     confirmed,
                     required: required.count,
