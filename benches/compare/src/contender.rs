@@ -58,6 +58,8 @@ pub struct Store {
     /// One server, those of a quorum, or those of a cluster.
     pub urls: Vec<String>,
     pub is_cluster: bool,
+    /// For how many replicas redlease waits.
+    pub wait_for_replicas: u32,
 }
 
 /// A connected lock library. Clones share the connection.

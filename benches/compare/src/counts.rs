@@ -53,7 +53,7 @@ impl Counts {
             let parent = name.split('|').next().unwrap_or(name);
             matches!(
                 parent,
-                "evalsha" | "eval" | "script" | "client" | "hello" | "subscribe" | "ping"
+                "evalsha" | "eval" | "script" | "client" | "hello" | "subscribe" | "ping" | "wait"
             ) || (name == "set" && sends_set)
         };
         let requests = self.calls.iter().filter(|(name, _)| request(name));

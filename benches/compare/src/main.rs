@@ -102,8 +102,8 @@ fn main() -> Result<()> {
     if scenarios.is_empty() {
         scenarios.extend(Scenario::value_variants());
         if arguments.beside.is_some() {
-            // The workers of the releases do not know this load.
-            scenarios.retain(|scenario| *scenario != Scenario::Scoped);
+            // The workers of the releases do not know these loads.
+            scenarios.retain(|scenario| !matches!(scenario, Scenario::Scoped | Scenario::Replica));
         }
     }
     let other_build = match &arguments.beside {

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use testkit::{Cluster, ClusterOptions, Launch, Mode, Proxy, Server};
+use testkit::{Cluster, ClusterOptions, Launch, Mode, Proxy, Replicated, Server};
 
 use crate::contender::{Contender, Store};
 use crate::counts::Counts;
@@ -24,6 +24,10 @@ pub struct Case {
     pub servers: usize,
     /// Whether each server has its share of the slots of a cluster.
     pub is_cluster: bool,
+    /// Whether the only server has a replica.
+    pub has_replica: bool,
+    /// For how many replicas redlease waits.
+    pub wait_for_replicas: u32,
     /// What a link to a server takes in each direction, if it is not the loopback.
     pub delay: Option<Duration>,
     /// Whether the first server's process is stopped while the load runs.
@@ -64,11 +68,15 @@ pub fn run(case: &Case) -> Result<Samples> {
             ..ClusterOptions::default()
         })
         .nodes
+    } else if case.has_replica {
+        Replicated::start(1).servers
     } else {
         (0..case.servers)
             .map(|_| Launch::default().start())
             .collect::<io::Result<Vec<_>>>()?
     };
+    // A replica is neither used nor counted.
+    let servers = &servers[..case.servers];
     let links: Option<Vec<Proxy>> = case.delay.map(|delay| {
         let link = |server: &Server| {
             let link = Proxy::before(server.port);
@@ -87,7 +95,7 @@ pub fn run(case: &Case) -> Result<Samples> {
         let turn = round % order.len();
         order.rotate_left(turn);
         for contender in order {
-            let sample = slice(case, contender, &servers, &urls)
+            let sample = slice(case, contender, servers, &urls)
                 .with_context(|| format!("{} in round {round}", contender.name()))?;
             samples.entry(contender).or_default().push(sample);
         }
@@ -117,6 +125,7 @@ fn slice(case: &Case, contender: Contender, servers: &[Server], urls: &[String])
                 store: Store {
                     urls: urls.to_vec(),
                     is_cluster: case.is_cluster,
+                    wait_for_replicas: case.wait_for_replicas,
                 },
                 load: load.clone(),
                 process,

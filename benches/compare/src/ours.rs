@@ -14,10 +14,11 @@ impl Client for Locker {
     type Lock = redlease::Lock;
 
     async fn connect(store: &Store) -> Result<Self> {
+        let builder = Self::builder().wait_for_replicas(store.wait_for_replicas);
         Ok(match &store.urls[..] {
-            urls if store.is_cluster => Self::cluster(urls).await?,
-            [url] => Self::connect(url).await?,
-            urls => Self::quorum(urls).await?,
+            urls if store.is_cluster => builder.cluster(urls).await?,
+            [url] => builder.connect(url).await?,
+            urls => builder.quorum(urls).await?,
         })
     }
 

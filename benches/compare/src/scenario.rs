@@ -24,6 +24,8 @@ pub enum Scenario {
     QuorumFrozen,
     /// A cluster of 3 servers, each task its own key: 1, 16 and 128 tasks
     Cluster,
+    /// A server with one replica, without and with waiting for it, each task its own key: 1 and 64 tasks
+    Replica,
     /// One key, 64 tasks of one process, nothing done while it is held
     OneProcess,
     /// One key, 4 processes of 4 tasks, nothing done while it is held
@@ -133,6 +135,7 @@ impl Scenario {
             Self::Scoped => "dropped guards, by the number of tasks",
             Self::Quorum => "quorum, a key for each task",
             Self::Cluster => "cluster of 3, a key for each task",
+            Self::Replica => "one replica, a key for each task",
             Self::QuorumFrozen => "quorum of 3, one server frozen",
             Self::OneProcess | Self::FourProcesses => "one key, empty section",
             Self::HandOff => "one key, 5 ms section, 10 ms rest",
@@ -179,6 +182,9 @@ impl Scenario {
                 vec![entry("1 task", case, [CYCLES_IN_TABLE, wait])]
             }
             Self::Cluster => [1, 16, 128].map(|tasks| scale.cluster(tasks)).into(),
+            Self::Replica => [(1, 0), (1, 1), (64, 0), (64, 1)]
+                .map(|(tasks, awaited)| scale.replica(tasks, awaited))
+                .into(),
             Self::OneProcess => {
                 let load = cycles(64, Some("one"));
                 let case = scale.one_server(1, load, &WAITING);
@@ -273,6 +279,8 @@ impl Scale {
             contenders: contenders.to_vec(),
             servers: 1,
             is_cluster: false,
+            has_replica: false,
+            wait_for_replicas: 0,
             delay: None,
             frozen: false,
             processes,
@@ -332,6 +340,21 @@ impl Scale {
             figure("lost", Sample::lost, None),
         ];
         entry("1 process", case, figures)
+    }
+
+    /// A server with a replica, for which redlease waits if `awaited` is 1. The floor never waits, and
+    /// shows whether two rows were measured under the same conditions.
+    fn replica(self, tasks: usize, awaited: u32) -> Entry {
+        let mut case = self.one_server(1, cycles(tasks, None), &[Floor, Redlease]);
+        case.has_replica = true;
+        case.wait_for_replicas = awaited;
+        let rate = figure(CYCLES_PER_SECOND, Sample::cycles_per_second, Some(Floor));
+        let requests = Figure {
+            against: Some(Floor),
+            ..REQUESTS
+        };
+        let label = format!("{}, `wait_for_replicas({awaited})`", count(tasks, "task"));
+        entry(&label, case, [rate, requests])
     }
 
     /// Beside redis-rs' cluster client.
