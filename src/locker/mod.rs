@@ -193,8 +193,7 @@ impl Locker {
     ///   clients that cannot reach the sentinels either, until the partition ends. With
     ///   `min-replicas-to-write 1` on all servers, it stops after `min-replicas-max-lag`.
     ///
-    /// If that is not good enough, use a [`quorum`](Self::quorum): it loses no lock while only a
-    /// minority of its servers fails.
+    /// [`Builder::wait_for_replicas`] prevents a second holder in both cases.
     ///
     /// # Cancel safety
     ///
@@ -257,6 +256,8 @@ impl Locker {
     /// keep growing. A lock that was replicated survives if the election, which usually takes twice
     /// `cluster-node-timeout`, takes less than two thirds of its TTL. A server that fails affects only its
     /// own locks; with `cluster-require-full-coverage no`, the others keep working.
+    ///
+    /// [`Builder::wait_for_replicas`] prevents the second holder.
     ///
     /// # Limits
     ///
