@@ -12,7 +12,7 @@ use tracing::field::{Empty, debug};
 use crate::acquire::retry_budget::Wait;
 use crate::error::Error;
 use crate::guard::LockGuard;
-use crate::lock::Lock;
+use crate::lock::{Lock, Method};
 use crate::telemetry::events::{Span, TARGET, emit_debug, event, lease_event};
 use crate::telemetry::is_debug;
 use crate::telemetry::metrics::fact::Fact;
@@ -37,15 +37,6 @@ macro_rules! open {
             )
         })
     };
-}
-
-/// The public methods that acquire a lock. The span of a call has the name of its method.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Method {
-    Lock,
-    TryLock,
-    TryLockFor,
-    Run,
 }
 
 /// A call that is acquiring a lock, for events and metrics.

@@ -26,7 +26,7 @@ use crate::types::kind::Kind;
 use crate::types::options::{CheckedOptions, Options, wait_of};
 use crate::watchdog::{Held, WatchdogHandle};
 
-pub(crate) use crate::lock::instrument::{Acquisition, Method};
+pub(crate) use crate::lock::instrument::Acquisition;
 
 /// The most names to warn about for clashing with another lock's companion keys.
 const MAX_NAME_WARNINGS: usize = 10;
@@ -96,6 +96,15 @@ pub struct Lock {
     options: Options,
     /// `None` if the label is that of the locker.
     owner: Option<Arc<Owner>>,
+}
+
+/// The public methods that acquire a lock. The span of a call has the name of its method.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Method {
+    Lock,
+    TryLock,
+    TryLockFor,
+    Run,
 }
 
 impl Lock {
