@@ -17,6 +17,7 @@ mod elections;
 mod error_wording;
 mod forks;
 mod in_memory;
+mod listing;
 mod one_url;
 mod pem_files;
 mod quorum;

@@ -1,0 +1,364 @@
+//! `Locker::list` beside the application's data, with few rights, and while servers fail or slots move;
+//! the times of holders; `Lock::force_release_owner` with several owners.
+
+use std::time::{Duration, SystemTime};
+
+use redlease::{Error, InMemory, LockGuard, Locker};
+use testkit::*;
+
+use crate::common::rules;
+use crate::common::waiters::*;
+
+const UUID: &str = "1b4e28ba-2fa1-41d2-883f-0016d3cca427";
+const MINUTE: &str = "60000";
+
+async fn names(locker: &Locker, prefix: &str) -> Vec<String> {
+    let locks = locker.list(prefix).await.unwrap();
+    locks.into_iter().map(|lock| lock.name).collect()
+}
+
+async fn hold(locker: &Locker, name: &str) -> LockGuard {
+    locker.mutex(name).ttl(TTL).lock().await.unwrap()
+}
+
+fn fill(server: &Server, count: u32) {
+    let script = "for i = 1, ARGV[1] do redis.call('SET', 'data:' .. i, 'x') end";
+    server.command::<()>(&["EVAL", script, "0", &count.to_string()]);
+}
+
+fn sent_bytes(server: &Server) -> u64 {
+    let stats: redis::InfoDict = server.command(&["INFO", "stats"]);
+    stats.get("total_net_output_bytes").unwrap()
+}
+
+#[tokio::test]
+async fn the_data_of_the_application_is_neither_shown_nor_read_whole() {
+    let server = Server::start();
+    let locker = connect(&server).await;
+    let _guard = hold(&locker, "lock").await;
+    let (value, reader) = (format!("{UUID}:x"), format!("reader:{UUID}:x"));
+    let many = "for i = 1, 20000 do redis.call('ZADD', 'scores', 9e12 + i, 'reader:' .. i) end";
+    for command in [
+        &["SET", "huge", &value, "PX", MINUTE][..],
+        &["SETRANGE", "huge", "5000000", "x"],
+        &["EVAL", many, "0"],
+        &["SET", "without-ttl", &value],
+        &["SET", "of-another-library", UUID, "PX", MINUTE],
+        &["ZADD", "mixed", "9e12", "somebody", "9.1e12", &reader],
+        &["PEXPIRE", "mixed", MINUTE],
+        &["HSET", "hash", "a", &value],
+        &["SET", "{free}:fence-owner", &value, "PX", MINUTE],
+        &["ZADD", "{free}:lock-queue", "1.7e15", &reader],
+        &["PEXPIRE", "{free}:lock-queue", MINUTE],
+        &[
+            "EVAL",
+            "redis.call('SET', '\\255', ARGV[1], 'PX', 60000)",
+            "0",
+            &value,
+        ],
+    ] {
+        server.command::<redis::Value>(command);
+    }
+    let (sent, gets) = (sent_bytes(&server), server.calls("get"));
+    assert_eq!(names(&locker, "").await, ["lock"]);
+    assert!(sent_bytes(&server) - sent < 50_000);
+    // The lock and its counter, and perhaps the watchdog's check of the lock.
+    assert!(server.calls("get") - gets <= 3);
+    let scripts_before = scripts(&server);
+    assert!(names(&locker, "scores").await.is_empty() && names(&locker, "huge").await.is_empty());
+    assert!(scripts(&server) - scripts_before <= 1, "only that check");
+}
+
+#[tokio::test]
+async fn locks_that_are_old_or_oddly_named_are_listed() {
+    let server = Server::start();
+    let locker = connect(&server).await;
+    let held = ["a", "old", "persisted", "{a}:fence-owner", "{a}:lock-queue"];
+    let mut guards = Vec::new();
+    // The last one takes the name of the queue of the first.
+    for name in held {
+        guards.push(hold(&locker, name).await);
+    }
+    server.command::<u64>(&["DEL", "{old}:fence"]);
+    server.command::<u64>(&["PERSIST", "persisted"]);
+    assert_eq!(names(&locker, "").await, held);
+}
+
+#[tokio::test]
+async fn the_prefix_of_a_locker_is_plain_text_and_no_part_of_the_names() {
+    let server = Server::start();
+    let plain = connect(&server).await;
+    let builder = Locker::builder().prefix("a*:");
+    let locker = builder.connect(server.url()).await.unwrap();
+    let _guards = [
+        hold(&locker, "x").await,
+        hold(&plain, "ab:y").await,
+        hold(&plain, "a*:").await,
+    ];
+    assert_eq!(names(&locker, "").await, ["x"]);
+}
+
+#[tokio::test]
+async fn many_keys_are_scanned_in_steps_and_those_of_another_prefix_are_not_touched() {
+    let server = Server::start();
+    fill(&server, 30_000);
+    let locker = connect(&server).await;
+    let held = Vec::from_iter((100..400).map(|number| format!("job:{number}")));
+    let _guard = locker.all(&held).ttl(TTL).lock().await.unwrap();
+    assert_eq!(names(&locker, "job:").await, held);
+    assert!(server.calls("scan") >= 25, "{}", server.calls("scan"));
+    assert_eq!(server.calls("type"), 300);
+}
+
+#[tokio::test]
+async fn a_scan_may_take_longer_than_the_command_timeout_but_a_broken_one_is_an_error() {
+    let server = Server::start();
+    fill(&server, 30_000);
+    let proxy = Proxy::before(server.port);
+    let builder = Locker::builder().command_timeout(Duration::from_secs(1));
+    let locker = builder.connect(proxy.url()).await.unwrap();
+    let _guard = hold(&locker, "job").await;
+    proxy.set(Mode::Delay(Duration::from_millis(50)), Mode::Pass);
+    assert_eq!(names(&locker, "job").await, ["job"]);
+
+    let scans = server.calls("scan");
+    let cut = async {
+        eventually("the scan has begun", || server.calls("scan") > scans).await;
+        proxy.cut();
+    };
+    let (listed, ()) = tokio::join!(locker.list("job"), cut);
+    assert!(
+        matches!(listed, Err(Error::Unavailable { .. })),
+        "{listed:?}"
+    );
+    proxy.pass();
+    assert_eq!(names(&locker, "job").await, ["job"]);
+}
+
+#[tokio::test]
+async fn a_user_sees_the_locks_of_its_keys_and_is_told_which_right_it_lacks() {
+    let server = Server::start();
+    let admin = connect(&server).await;
+    let _guards = [hold(&admin, rules::KEY).await, hold(&admin, "other").await];
+    rules::grant(&server, &rules::rule("One server"), "");
+    let locker = Locker::connect(rules::url_of_ann(&server)).await.unwrap();
+    let holder = locker.mutex(rules::KEY).holder().await.unwrap().unwrap();
+    assert!(holder.since.is_some());
+    for right in ["+scan", "+type", "+getrange"] {
+        let why = rules::why(&locker.list("").await.unwrap_err());
+        assert!(why.contains(&format!("'{}'", &right[1..])), "{why}");
+        server.command::<()>(&["ACL", "SETUSER", "ann", right]);
+    }
+    assert_eq!(names(&locker, "").await, [rules::KEY]);
+    let lock = locker.mutex(rules::KEY);
+    assert!(
+        lock.force_release_owner(&holder.owner.unwrap())
+            .await
+            .unwrap()
+    );
+}
+
+#[tokio::test]
+async fn a_proxy_before_several_servers_is_refused_even_by_a_lazy_locker() {
+    let servers = [Server::start(), Server::start()];
+    let proxy = ShardingProxy::before(&[servers[0].port, servers[1].port]);
+    let locker = Locker::builder().connect_lazily(proxy.url()).unwrap();
+    let error = locker.list("").await.unwrap_err();
+    assert!(rules::why(&error).contains("proxy"), "{error:?}");
+}
+
+#[tokio::test]
+async fn a_cluster_is_listed_whole_or_not_at_all() {
+    let mut cluster = Cluster::with(&ClusterOptions {
+        replicas: 0,
+        full_coverage: false,
+        ..ClusterOptions::default()
+    });
+    let builder = Locker::builder().command_timeout(Duration::from_secs(1));
+    let locker = builder.cluster(cluster.urls()).await.unwrap();
+    let mut held = [0, 1, 2].map(|master| cluster.key_at(master));
+    let moved = held[2].clone();
+    held.sort();
+    let _guard = locker.all(&held).ttl(TTL).lock().await.unwrap();
+    assert_eq!(names(&locker, "").await, held);
+
+    let one_master = Locker::builder().connect_lazily(cluster.nodes[0].url());
+    let listed = one_master.unwrap().list("").await;
+    assert!(matches!(listed, Err(Error::Refused { .. })), "{listed:?}");
+
+    let slot_move = cluster.move_slot(slot_of(&moved), 0);
+    slot_move.import();
+    slot_move.migrate();
+    let error = locker.list("").await.unwrap_err();
+    assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
+    slot_move.move_keys();
+    slot_move.assign();
+    cluster.settled().await;
+    assert_eq!(names(&locker, "").await, held);
+
+    // A whole move between two steps of a scan, to a master that is done. The call does not go on while it
+    // is not polled.
+    let second = &cluster.nodes[1];
+    fill_slot(second, &key_in(*cluster.slots_of(1).last().unwrap()));
+    let scans = second.calls("scan");
+    let late = held.iter().find(|key| cluster.master_of(key) == 1).unwrap();
+    let mut listing = Box::pin(locker.list(late));
+    while second.calls("scan") == scans {
+        begin(&mut listing);
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+    cluster.move_slot(slot_of(late), 0).run();
+    let listed = listing.await;
+    assert!(
+        matches!(listed, Err(Error::Unavailable { .. })),
+        "{listed:?}"
+    );
+
+    cluster.nodes[2].kill();
+    let listed = locker.list("").await;
+    assert!(
+        matches!(listed, Err(Error::Unavailable { .. })),
+        "{listed:?}"
+    );
+}
+
+/// Writes enough keys into the slot of `key` that a scan of its server takes several steps.
+fn fill_slot(server: &Server, key: &str) {
+    let script = "for i = 1, 5000 do redis.call('SET', '{' .. KEYS[1] .. '}' .. i, 'x') end";
+    server.command::<()>(&["EVAL", script, "1", key]);
+}
+
+#[tokio::test]
+async fn a_quorum_lists_what_a_majority_has() {
+    let mut servers = Servers::start(3);
+    let locker = Locker::quorum(servers.urls()).await.unwrap();
+    let value = format!("{UUID}:x");
+    for (name, members) in [("minority", &[0][..]), ("majority", &[0, 1])] {
+        for &member in members {
+            servers.0[member].command::<()>(&["SET", name, &value, "PX", MINUTE]);
+        }
+    }
+    assert_eq!(names(&locker, "").await, ["majority"]);
+    servers.0[2].kill();
+    assert_eq!(names(&locker, "maj").await, ["majority"]);
+    let undecided = locker.list("min").await;
+    assert!(
+        matches!(undecided, Err(Error::Unavailable { .. })),
+        "{undecided:?}"
+    );
+    servers.0[1].kill();
+    let listed = locker.list("none").await;
+    assert!(
+        matches!(listed, Err(Error::Unavailable { .. })),
+        "{listed:?}"
+    );
+}
+
+#[tokio::test]
+async fn a_holder_has_no_time_where_the_counter_could_mislead() {
+    let server = Server::start();
+    let locker = connect(&server).await;
+    let since = async |name: &str| locker.mutex(name).holder().await.unwrap().unwrap().since;
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_micros();
+    let minutes = |count: u128| count * 60_000_000;
+
+    // Granted ten minutes ago: with a counter that followed the clock, and with one that was ahead.
+    let _old = hold(&locker, "old").await;
+    let set_counter = |number: u128| {
+        server.command::<()>(&["SET", "{old}:fence", &number.to_string(), "EX", "3000"]);
+    };
+    set_counter(SystemTime::UNIX_EPOCH.elapsed().unwrap().as_micros() - minutes(10));
+    let age = since("old").await.unwrap().elapsed().unwrap();
+    assert!((599..660).contains(&age.as_secs()), "{age:?}");
+    set_counter(now - minutes(5));
+    assert_eq!(since("old").await, None);
+    server.command::<u64>(&["DEL", "{old}:fence"]);
+    assert_eq!(since("old").await, None);
+
+    server.command::<()>(&["SET", "{ahead}:fence", &(now + minutes(5)).to_string()]);
+    let _ahead = hold(&locker, "ahead").await;
+    assert_eq!(since("ahead").await, None);
+
+    let builder = Locker::builder().fencing_counter_ttl(Duration::from_secs(600));
+    let _other = hold(&builder.connect(server.url()).await.unwrap(), "other").await;
+    assert_eq!(since("other").await, None);
+
+    hold(&locker, "foreign").await.unlock().await.unwrap();
+    server.command::<()>(&["SET", "foreign", "theirs"]);
+    assert_eq!(since("foreign").await, None);
+}
+
+#[tokio::test]
+async fn reserved_tokens_do_not_move_the_time_of_a_holder_and_adoption_does() {
+    let server = Server::start();
+    let slack = Duration::from_millis(100);
+    for locker in [connect(&server).await, Locker::in_memory()] {
+        let lock = locker.mutex("k").handover_for(Duration::from_secs(1));
+        let since = async || lock.holder().await.unwrap().unwrap().since.unwrap();
+        // With a waiter behind it, the second guard begins a window, and reserves a second of tokens.
+        let first = lock.lock().await.unwrap();
+        let (second, third) = (wait_for(&lock), wait_for(&lock));
+        tokio::task::yield_now().await;
+        drop(first);
+        let second = done(second).await;
+        let granted = SystemTime::now();
+        tokio::time::sleep(3 * slack).await;
+        assert!(since().await <= granted + slack);
+        drop(second);
+
+        let lease = done(third).await.into_lease().await.unwrap();
+        tokio::time::sleep(3 * slack).await;
+        let adopted = SystemTime::now();
+        let _guard = locker.adopt(lease).await.unwrap();
+        assert!(since().await >= adopted - slack);
+    }
+}
+
+#[tokio::test]
+async fn the_shares_of_one_owner_go_to_a_waiter_and_those_of_others_stay() {
+    let (server, store) = (Server::start(), InMemory::new());
+    let builder = |owner: &str| Locker::builder().owner(owner).ttl(TTL);
+    let owners = ["a", "a:b", "c"];
+    for [a, b, c] in [
+        owners.map(|owner| builder(owner).connect_lazily(server.url()).unwrap()),
+        owners.map(|owner| builder(owner).in_memory_on(&store).unwrap()),
+    ] {
+        let permits = |locker: &Locker, count| locker.permits("permits", count, 5);
+        let two = permits(&a, 2).lock().await.unwrap();
+        let one = permits(&a, 1).lock().await.unwrap();
+        let kept = permits(&b, 2).lock().await.unwrap();
+        let waiter = wait_for(&permits(&c, 3));
+        assert!(permits(&a, 1).force_release_owner("a").await.unwrap());
+        assert!(two.is_lost() && one.is_lost());
+        let _next = done(waiter).await;
+        kept.renew().await.unwrap();
+        assert!(permits(&a, 1).try_lock().await.unwrap().is_none());
+
+        let lost = a.reader("readers").lock().await.unwrap();
+        let kept = b.reader("readers").lock().await.unwrap();
+        assert!(b.reader("readers").force_release_owner("a").await.unwrap());
+        assert!(lost.renew().await.is_err());
+        kept.renew().await.unwrap();
+        let other_kind = b.mutex("readers").force_release_owner("a:b").await;
+        assert!(
+            matches!(other_kind, Err(Error::Refused { .. })),
+            "{other_kind:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn an_owner_whose_lock_was_broken_in_a_quorum_is_marked_so_that_it_repairs_nothing() {
+    let servers = Servers::start(3);
+    let locker = Locker::builder().owner("a").quorum(servers.urls());
+    let locker = locker.await.unwrap();
+    let guard = hold(&locker, "k").await;
+    eventually("all have the key", || servers.with_key("k") == 3).await;
+    assert!(locker.mutex("k").force_release_owner("a").await.unwrap());
+    let marks = vec![Some(format!("revoked:{}", guard.value())); 3];
+    eventually("all have the mark", || {
+        servers.values("{k}:fence-owner") == marks
+    })
+    .await;
+    assert_eq!(servers.with_key("k"), 0);
+}
