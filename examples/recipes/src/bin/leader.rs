@@ -1,90 +1,115 @@
-//! One of several processes leads. When it ends or is killed, another takes over.
+//! One of several processes leads, and the others know its address. When it ends or is killed, another
+//! takes over.
 //!
 //! ```sh
 //! cargo add anyhow redlease rustix tokio --features rustix/process,tokio/full
 //! cargo run
 //! ```
 //!
-//! Starts three processes, stops the first leader, kills the second, and prints how long the work
-//! was without a leader. Uses the Redis server in `REDIS_URL`, or `redis://127.0.0.1/`. Unix only.
+//! Starts three processes, stops the first leader, kills the second, and prints how long it took until
+//! all knew the next. Uses the Redis server in `REDIS_URL`, or `redis://127.0.0.1/`. Unix only.
 
 use std::collections::HashMap;
 use std::env;
+use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use redlease::{Error, Lock, LockGuard, Locker};
+use redlease::{Campaign, Locker};
 use rustix::process::{Pid, Signal, kill_process};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{sleep, timeout};
-
-const KEY: &str = "recipes:leader";
 
 /// After a crash there is no leader for about this long, at most.
 const TTL: Duration = Duration::from_secs(3);
 
 #[tokio::main]
 async fn main() -> Result<()> {
-    let url = env::var("REDIS_URL").unwrap_or_else(|_| "redis://127.0.0.1/".into());
-    match env::args().nth(1) {
-        Some(_) => stand_for_leader(&url).await,
-        None => demonstrate(&url).await,
+    if env::args().nth(1).is_none() {
+        return demonstrate().await;
     }
+    let url = env::var("REDIS_URL").unwrap_or_else(|_| "redis://127.0.0.1/".into());
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    println!("{}", listener.local_addr()?);
+    // Starts also while Redis is away.
+    serve(Locker::builder().connect_lazily(url)?, listener).await
 }
 
-/// Leads whenever it is this process' turn, until the process is told to end.
-async fn stand_for_leader(url: &str) -> Result<()> {
-    // Starts also while Redis is away.
-    let locker = Locker::builder().connect_lazily(url)?;
-    let leadership = locker.mutex(KEY).ttl(TTL);
+/// The service: leads whenever it is elected, and answers probes, until it is told to end.
+async fn serve(locker: Locker, listener: TcpListener) -> Result<()> {
     // Sent by systemd, Docker and Kubernetes.
     let mut terminated = signal(SignalKind::terminate())?;
+    let address = listener.local_addr()?.to_string();
+    let leadership = locker.mutex("recipes:leader").owner(address).ttl(TTL);
+    let (campaign, mut watch) = (leadership.campaign(), leadership.watch());
+    let mut work = Box::pin(work_while_leading(&campaign));
+    let mut leader = None;
     loop {
-        let end = tokio::select! {
-            // Drops the other branch, which releases the lock: the next process leads at once.
-            _ = terminated.recv() => return Ok(()),
-            end = leadership.run(lead) => end,
-        };
-        match end {
-            Ok(end) => return end,
-            // Another process may lead by now. This one gets in line again.
-            Err(error @ (Error::Lost(_) | Error::Unavailable { .. })) => {
-                eprintln!("{:#}", anyhow::Error::from(error));
-            }
-            Err(error) => return Err(error.into()),
+        tokio::select! {
+            failure = &mut work => return failure,
+            // After an error the leader is unknown. One that is final ends `work` as well.
+            now = watch.changed() => leader = now.ok().and_then(|mut now| now.holders.pop()?.owner),
+            Ok((probe, _)) = listener.accept() => answer(probe, campaign.is_leader(), &leader).await,
+            _ = terminated.recv() => break,
         }
+    }
+    // The work stops first; then the next process leads at once.
+    drop(work);
+    Ok(campaign.resign().await?)
+}
+
+async fn work_while_leading(campaign: &Campaign) -> Result<()> {
+    loop {
+        let term = campaign.elected().await?;
+        let work = lead(term.fencing_token());
+        term.ended().run_until_cancelled(work).await;
     }
 }
 
-/// The work of the leader. It is dropped at its next `.await` if the lock is lost.
-async fn lead(guard: &LockGuard) -> Result<()> {
-    let term = guard.fencing_token();
-    println!("  process {} leads, term {term}", std::process::id());
+/// The work of the leader. It is dropped at its next `.await` when the term ends.
+async fn lead(fencing_token: u64) {
+    eprintln!(
+        "  process {} leads, term {fencing_token}",
+        std::process::id()
+    );
     loop {
-        // … what only one process may do, with `term` in each write …
+        // … what only one process may do, with the fencing token in each write …
         sleep(Duration::from_millis(100)).await;
     }
 }
 
-async fn demonstrate(url: &str) -> Result<()> {
-    let leadership = &Locker::connect(url).await?.mutex(KEY);
+/// Tells a probe whether this process is ready for requests, or else where they have to go.
+async fn answer(mut probe: TcpStream, is_ready: bool, leader: &Option<String>) {
+    let text = match leader {
+        _ if is_ready => "ready",
+        Some(address) => address,
+        None => "unknown",
+    };
+    let _ = probe.write_all(text.as_bytes()).await;
+}
 
+async fn demonstrate() -> Result<()> {
     let mut processes = HashMap::new();
     for _ in 0..3 {
         let mut command = Command::new(env::current_exe()?);
-        let process = command.arg("candidate").kill_on_drop(true).spawn()?;
-        processes.insert(process.id().context("it has ended")?, process);
+        command.arg("candidate").stdout(Stdio::piped());
+        let mut process = command.kill_on_drop(true).spawn()?;
+        let output = BufReader::new(process.stdout.take().context("no output")?);
+        let address = output.lines().next_line().await?.context("no address")?;
+        processes.insert(address, process);
     }
 
-    let (mut leader, _) = next_leader(leadership, &mut processes).await?;
+    let (mut leader, _) = next_leader(&mut processes).await?;
     terminate(&leader)?;
-    let (mut second, after_stop) = next_leader(leadership, &mut processes).await?;
-    println!("  the leader was stopped: another leads after {after_stop:.1?}");
+    let (mut second, after_stop) = next_leader(&mut processes).await?;
+    println!("  the leader was stopped: all know the next after {after_stop:.1?}");
     ensure!(leader.wait().await?.success(), "the leader failed");
 
     second.kill().await?;
-    let (mut third, after_kill) = next_leader(leadership, &mut processes).await?;
+    let (mut third, after_kill) = next_leader(&mut processes).await?;
     println!("  the leader was killed: another leads after {after_kill:.1?}");
     terminate(&third)?;
     ensure!(third.wait().await?.success(), "the leader failed");
@@ -96,21 +121,26 @@ async fn demonstrate(url: &str) -> Result<()> {
     Ok(())
 }
 
-/// Waits until one of the processes leads; returns it, and how long that took.
-async fn next_leader(
-    leadership: &Lock,
-    processes: &mut HashMap<u32, Child>,
-) -> Result<(Child, Duration)> {
+/// Waits until one of the processes is ready and the others name it; returns it, and how long that took.
+async fn next_leader(processes: &mut HashMap<String, Child>) -> Result<(Child, Duration)> {
     let asked = Instant::now();
     let wait = async {
         loop {
-            // The owner is `host/pid`, unless `Builder::owner` says otherwise.
-            let owner = leadership.holder().await?.and_then(|holder| holder.owner);
-            let pid = owner.and_then(|owner| owner.rsplit('/').next()?.parse().ok());
-            if let Some(process) = pid.and_then(|pid| processes.remove(&pid)) {
+            let mut answers = HashMap::new();
+            for address in processes.keys() {
+                let mut answer = String::new();
+                let mut probe = TcpStream::connect(address).await?;
+                probe.read_to_string(&mut answer).await?;
+                answers.insert(address.clone(), answer);
+            }
+            let ready = answers.extract_if(|_, answer| answer == "ready").next();
+            if let Some((leader, _)) = ready
+                && answers.values().all(|answer| *answer == leader)
+                && let Some(process) = processes.remove(&leader)
+            {
                 return Ok((process, asked.elapsed()));
             }
-            sleep(Duration::from_millis(1)).await;
+            sleep(Duration::from_millis(5)).await;
         }
     };
     timeout(TTL * 5, wait).await.context("nobody leads")?
