@@ -63,7 +63,7 @@ const MIN_ROUND: Duration = Duration::from_millis(100);
 /// | [`max_hold`](Lock::max_hold) | the longest term. The lock is then released at once, and the candidate gets in line again |
 /// | [`auto_renew(false)`](Lock::auto_renew) | each term ends with its TTL |
 /// | [`hold_at_least`](Lock::hold_at_least) | the shortest time from one election to the next. If a term ends earlier, nobody leads until then, although a watch still shows the last leader |
-/// | [`outage_limit`](Lock::outage_limit) | no effect |
+/// | [`wait_limit`](Lock::wait_limit), [`outage_limit`](Lock::outage_limit) | no effect |
 ///
 /// # Dropping
 ///

@@ -20,7 +20,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 async fn a_campaign_outlasts_any_outage_and_any_leader_whatever_its_limits() {
     let store = InMemory::new();
     let lock = store.locker().mutex("leader");
-    let lock = lock.outage_limit(Duration::ZERO);
+    let lock = lock.outage_limit(Duration::ZERO).wait_limit(SECOND);
     let campaign = lock.campaign();
     let first = campaign.elected().await.unwrap();
 

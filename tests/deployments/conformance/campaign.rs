@@ -68,7 +68,11 @@ pub async fn a_follower_that_resigns_leaves_nothing(b: Backend) {
     let leader = lock.campaign();
     elected(&leader).await;
     let follower = b.lock(&b.other, &key).ttl(DAY).campaign();
-    let queued = async { while lock.holders().await.unwrap().waiting == 0 {} };
+    let queued = async {
+        while lock.holders().await.unwrap().waiting == 0 {
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+    };
     within(DEADLINE, "it is in the queue", queued).await;
     follower.resign().await.unwrap();
     leader.resign().await.unwrap();

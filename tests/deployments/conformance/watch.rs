@@ -71,11 +71,16 @@ pub async fn renewals_waiters_and_hand_overs_are_no_change(b: Backend) {
         now = watch.changed() => panic!("{now:?}"),
     }
 
-    // Whether or not the lease is handed over, the watch ends up with the next holder.
+    let value = guard.value().to_owned();
     let mut next = Box::pin(lock.lock());
     begin(&mut next);
     drop(guard);
     let next = next.await.unwrap();
+    // Not every store and kind of lock hands over. Of several keys, some may be acquired anew.
+    if next.value() == value && next.keys().len() == 1 {
+        let now = timeout(moment, watch.changed()).await;
+        assert!(now.is_err(), "{now:?}");
+    }
     drop(next);
     until_owner(&mut watch, None).await;
 }
