@@ -65,11 +65,12 @@ impl Copy {
         })
     }
 
-    /// Builds this program, and keeps it under a name.
+    /// Builds this program, and keeps it under a name. Not optimised: that build is incremental, and
+    /// takes seconds in place of minutes.
     pub fn build(&self, name: &str) -> Result<PathBuf> {
-        self.cargo(&["build", "--release", "-p", "torture"])?;
+        self.cargo(&["build", "-p", "torture"])?;
         let program = self.target.join(name);
-        std::fs::copy(self.target.join("release/torture"), &program)?;
+        std::fs::copy(self.target.join("debug/torture"), &program)?;
         Ok(program)
     }
 
@@ -80,6 +81,7 @@ impl Copy {
             .arg(&self.target)
             // A fault may leave something unused.
             .env("RUSTFLAGS", "--cap-lints allow")
+            .env("CARGO_PROFILE_DEV_DEBUG", "false")
             .current_dir(&self.folder)
             .status()?;
         match status.success() {
