@@ -35,7 +35,7 @@ impl Server {
     }
 
     /// Whether it is a replica that follows its master.
-    pub(crate) fn follows(&self) -> bool {
+    pub fn follows(&self) -> bool {
         self.followed().is_some()
     }
 
@@ -55,7 +55,7 @@ impl Server {
     }
 
     /// How much it has written, or has taken over from its master.
-    fn offset(&self) -> Option<u64> {
+    pub fn offset(&self) -> Option<u64> {
         let offset = self.info(&["INFO", "replication"], "master_repl_offset")?;
         offset.parse().ok()
     }

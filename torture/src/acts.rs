@@ -3,18 +3,18 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rustix::process::Signal;
-use testkit::{Mode, Proxy};
+use testkit::{Launch, Mode, Proxy};
 use tokio::sync::MutexGuard;
 use tokio::time::sleep;
 
 use crate::faults::Fault;
 use crate::history::{key, now};
-use crate::primitive::TTLS;
-use crate::server::{Server, signal_to};
-use crate::target::{Outcome, Scope, Target};
+use crate::primitive::{LONGEST_TTL, TTLS};
+use crate::server::{Server, forget_data, signal_to};
+use crate::target::{HEAD_START, Outcome, Scope, Target};
 
 /// By how much a server that forgot its keys comes back after the last of them has expired.
-const LATE: u64 = 100;
+const LATE: Duration = Duration::from_millis(100);
 /// How far a clock may be off in one part of a million: P1 allows 1 %.
 const DRIFT: i32 = 9_000;
 /// How long locks are taken without the servers that are to be asked later.
@@ -43,6 +43,7 @@ impl Target {
                 }
             }
             Fault::KillWorkers => lanes.iter().for_each(|&lane| self.workers.kill(lane)),
+            Fault::KillHolders => self.kill_holders(scope).await,
             Fault::Block => {
                 let order = format!("block {}", length.as_millis());
                 lanes.iter().for_each(|&l| self.workers.order(l, &order));
@@ -50,8 +51,7 @@ impl Target {
             }
             Fault::Restart => self.restart(&scope.nodes, length, false).await?,
             Fault::RestartEmptyLate => {
-                let longest = TTLS.into_iter().max().unwrap_or(0);
-                let delay = Duration::from_millis(longest + LATE) + length / 4;
+                let delay = LONGEST_TTL + LATE + length / 4;
                 self.restart(&scope.nodes, delay, true).await?;
             }
             Fault::Cut => self.cut(links, length, Mode::Hold, Mode::Hold).await,
@@ -112,10 +112,21 @@ impl Target {
                     server.clock()?.run_at(1.0)?;
                 }
             }
-            Fault::FlushAll | Fault::RestartEmpty | Fault::Evict | Fault::ClockStep => {
+            Fault::RestartEmpty => {
+                self.forget(fault, scope, random).await?;
+                // A replica that has copied the empty master must not be promoted while leases last.
+                sleep(LONGEST_TTL.saturating_sub(length)).await;
+                self.restore_replicas().await;
+            }
+            Fault::FlushAll | Fault::Evict | Fault::ClockStep => {
                 self.forget(fault, scope, random).await?;
             }
-            Fault::Promote => self.promote(scope).await?,
+            Fault::Promote => {
+                self.promote(scope).await?;
+                self.restore_replicas().await;
+            }
+            Fault::Partition => self.partition(scope, random).await?,
+            Fault::KillMaster => self.kill_master(scope, random).await?,
             Fault::Lag => self.lag(scope, random).await?,
             _ => return Err(format!("{} is done to a deployment", fault.name()).into()),
         }
@@ -130,6 +141,17 @@ impl Target {
             servers.push(self.nodes[node].server.lock().await);
         }
         servers
+    }
+
+    /// Workers die while they hold locks, and those who share these go on renewing.
+    async fn kill_holders(&self, scope: &Scope) {
+        // Locks change hands again after the last such fault.
+        sleep(scope.length).await;
+        for lane in 0..self.workers.count() {
+            self.workers.order(lane, "linger 1200");
+        }
+        sleep(HEAD_START).await;
+        scope.lanes.iter().for_each(|&lane| self.workers.kill(lane));
     }
 
     async fn cut(&self, links: &[(usize, usize)], length: Duration, requests: Mode, replies: Mode) {
@@ -163,7 +185,7 @@ impl Target {
         for server in &mut servers {
             server.kill();
             if empty {
-                server.forget_data();
+                forget_data(server)?;
             }
         }
         sleep(delay).await;
@@ -190,7 +212,7 @@ impl Target {
             Fault::RestartEmpty => {
                 for server in &mut servers {
                     server.kill();
-                    server.forget_data();
+                    forget_data(server)?;
                     server.restart()?;
                 }
             }
@@ -223,7 +245,7 @@ impl Target {
     }
 
     /// Cuts lanes off, and has those of their tasks that hold a lock go on with it.
-    async fn hold(&self, lanes: &[usize]) -> Vec<(usize, usize)> {
+    pub async fn hold(&self, lanes: &[usize]) -> Vec<(usize, usize)> {
         let everywhere: Vec<usize> = (0..self.nodes.len()).collect();
         let links = ways(lanes.iter().copied(), &everywhere);
         for &lane in lanes {
@@ -271,7 +293,7 @@ impl Target {
         let mut masters = self.take(&scope.nodes).await;
         let mut replicas = Vec::new();
         for master in &masters {
-            replicas.push(replica(master).await?);
+            replicas.push(replica(master, &self.launch).await?);
         }
         for replica in &replicas {
             replica.query::<()>(&["REPLICAOF", "NO", "ONE"])?;
@@ -332,8 +354,11 @@ fn tell(servers: &[MutexGuard<'_, Server>], words: &[&str]) -> redis::RedisResul
         .try_for_each(|server| server.query::<redis::Value>(words).map(drop))
 }
 
-async fn replica(master: &Server) -> Result<Server, Box<dyn std::error::Error + Send + Sync>> {
-    let replica = Server::start()?;
+async fn replica(
+    master: &Server,
+    launch: &Launch,
+) -> Result<Server, Box<dyn std::error::Error + Send + Sync>> {
+    let replica = Server::start(launch.clone())?;
     let port = master.port.to_string();
     replica.query::<()>(&["REPLICAOF", "127.0.0.1", &port])?;
     for _ in 0..1000 {

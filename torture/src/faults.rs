@@ -7,7 +7,7 @@ use crate::engine::Engine;
 pub enum Class {
     /// Never.
     Safe,
-    /// By design: Redis forgets the key. Fencing must hold all the same.
+    /// By design, unless an option covers it: Redis forgets the key. Fencing must hold all the same.
     Unsafe,
 }
 
@@ -18,7 +18,7 @@ pub enum Kind {
     Links,
     Servers,
     Workers,
-    /// Servers that appoint masters among them, with sentinels or as a cluster.
+    /// Masters with replicas.
     Deployment,
     /// A deployment with sentinels.
     Sentinels,
@@ -53,6 +53,7 @@ faults! {
     "freeze" Freeze Servers Safe
     "pause-workers" PauseWorkers Workers Safe
     "kill-workers" KillWorkers Workers Safe
+    "kill-holders" KillHolders Workers Safe
     "restart" Restart Servers Safe
     "restart-empty-late" RestartEmptyLate Servers Safe
     "cut" Cut Links Safe
@@ -82,6 +83,7 @@ faults! {
     "promote" Promote Servers Unsafe
     "clock-step" ClockStep Servers Unsafe
     "lag" Lag Servers Unsafe
+    "partition" Partition Deployment Unsafe
     "kill-master" KillMaster Deployment Unsafe
     "freeze-master" FreezeMaster Deployment Unsafe
     "sentinel-failover" SentinelFailover Sentinels Unsafe
@@ -101,12 +103,32 @@ impl Fault {
             }
             Kind::Links | Kind::Servers => matches!(
                 self,
-                Self::Freeze | Self::Restart | Self::ClientKill | Self::ScriptFlush
+                Self::Freeze
+                    | Self::Restart
+                    | Self::RestartEmpty
+                    | Self::ClientKill
+                    | Self::ScriptFlush
             ),
+            Kind::Deployment if engine == Engine::Server => {
+                matches!(self, Self::Partition | Self::KillMaster)
+            }
             Kind::Deployment => engine.is_deployment(),
             Kind::Sentinels => engine == Engine::Sentinel,
             Kind::Cluster => engine == Engine::Cluster,
         }
+    }
+
+    /// Whether it replaces a master by one of the replicas that the workers can wait for.
+    pub fn is_failover(self) -> bool {
+        self.class() == Class::Unsafe && self.kind() != Kind::Servers
+    }
+
+    /// Whether it starts a server that grants locks, or will when its `restart_grace` is over.
+    pub fn starts_a_master(self) -> bool {
+        matches!(
+            self,
+            Self::Restart | Self::RestartEmpty | Self::RestartEmptyLate | Self::Promote
+        )
     }
 
     /// Whether fencing puts up with it only as long as the counters are not lost.

@@ -8,6 +8,7 @@ mod clock;
 mod copy;
 mod deployment;
 mod engine;
+mod failover;
 mod faults;
 mod history;
 mod links;
@@ -20,6 +21,7 @@ mod picture;
 mod plan;
 mod primitive;
 mod probe;
+mod protection;
 mod pulse;
 mod report;
 mod resource;
@@ -42,6 +44,7 @@ use engine::Engine;
 use faults::Fault;
 use plan::Plan;
 use primitive::Primitive;
+use protection::Protection;
 
 /// Breaks locks on purpose, and checks what they promise.
 ///
@@ -86,6 +89,9 @@ struct Arguments {
     /// lose. "clock-rate" and "clock-step", which need Debian's faketime, are in neither.
     #[arg(long, default_value = "none", value_name = "NAMES")]
     fault: String,
+
+    #[command(flatten)]
+    protection: Protection,
 
     /// Also draws the run, best one of ten seconds; the SVG is put beside it
     #[arg(long, value_name = "FILE.html")]
@@ -146,7 +152,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     };
     if arguments.list {
         for fault in Fault::ALL.iter().filter(|fault| fault.suits(engine)) {
-            println!("{:18} {:?}", fault.name(), fault.class());
+            let class = arguments.protection.class_of(*fault);
+            println!("{:18} {class:?}", fault.name());
         }
         return Ok(());
     }
@@ -165,7 +172,9 @@ fn main() -> Result<(), Box<dyn Error>> {
             .as_deref()
             .map(copy::program_of)
             .transpose()?,
-        ..Plan::new(&arguments.fault, engine, servers)?.with(arguments.primitive)?
+        ..Plan::new(&arguments.fault, engine, servers)?
+            .with(arguments.primitive)?
+            .protected_by(arguments.protection)?
     };
     // Starting a server blocks a thread.
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -197,6 +206,10 @@ mod tests {
         let told = worker::Arguments {
             engine: Engine::Quorum,
             primitives: vec![Primitive::All, Primitive::Permits],
+            protection: Protection {
+                replicas: 2,
+                restart_grace: true,
+            },
             ports: vec![1, 2, 3],
             resource: "/a b/c".into(),
             lane: 4,

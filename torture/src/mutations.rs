@@ -26,6 +26,8 @@ struct Mutation {
     over: String,
     /// The argument that says what is on the keys.
     primitives: String,
+    /// The arguments that set options of the workers.
+    options: Vec<String>,
     /// The commit of which half of the workers are.
     beside: Option<String>,
 }
@@ -79,7 +81,7 @@ pub fn check() -> Result<()> {
         return Ok(());
     }
     let stale = stale.join(", ");
-    Err(format!("stale: {stale}; CONTRIBUTING.md says how to make a patch anew").into())
+    Err(format!("stale: {stale}; torture/README.md says how to make a patch anew").into())
 }
 
 fn named(only: &[String]) -> Result<Vec<Mutation>> {
@@ -113,6 +115,7 @@ impl Mutation {
         };
         let primitives = find("Primitives").unwrap_or("mutex");
         let primitives = format!("--primitive={primitives}");
+        let options = find("Options").unwrap_or_default().split_whitespace();
         let name = patch.file_stem().unwrap_or_default();
         Ok(Self {
             name: name.to_string_lossy().into_owned(),
@@ -120,6 +123,7 @@ impl Mutation {
             faults: field("Faults")?.to_owned(),
             over,
             primitives,
+            options: options.map(str::to_owned).collect(),
             beside: find("Beside").map(str::to_owned),
             patch,
         })
@@ -169,6 +173,7 @@ fn catch(
             .arg(&mutation.over)
             .arg(&mutation.primitives)
             .arg(format!("--fault={}", mutation.faults))
+            .args(&mutation.options)
             .args(&beside)
             .output()?;
         spent += Duration::from_secs(seconds).max(start.elapsed());

@@ -35,7 +35,8 @@ pub struct Arguments {
 pub fn run(arguments: &Arguments) -> Result<(), Box<dyn Error>> {
     let runtime = tokio::runtime::Runtime::new()?;
     runtime.block_on(async {
-        let locker = connect(arguments.engine, &arguments.ports, "peer").await;
+        let builder = || Locker::builder().owner("peer");
+        let locker = connect(arguments.engine, &arguments.ports, "peer", builder).await;
         let mut guard = None;
         for line in std::io::stdin().lines() {
             let line = line?;

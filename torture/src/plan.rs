@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use crate::engine::Engine;
 use crate::faults::{Class, Fault};
 use crate::primitive::{self, Keys, Primitive};
+use crate::protection::Protection;
 
 /// What to do.
 #[derive(Clone, Debug)]
@@ -15,6 +16,7 @@ pub struct Plan {
     pub servers: usize,
     /// What is on the keys, in turn.
     pub primitives: Vec<Primitive>,
+    pub protection: Protection,
     pub seed: u64,
     pub faults: Vec<Fault>,
     /// How many faults may be under way at once.
@@ -33,6 +35,7 @@ impl Plan {
             engine,
             servers,
             primitives: vec![Primitive::Mutex],
+            protection: Protection::default(),
             seed: 7,
             faults: named(title, engine)?,
             at_once: if title == "mix" { 2 } else { 1 },
@@ -56,6 +59,15 @@ impl Plan {
         Ok(self)
     }
 
+    /// The same with these options of the workers.
+    pub fn protected_by(mut self, protection: Protection) -> Result<Self, String> {
+        if protection.replicas > 0 && self.engine == Engine::Quorum {
+            return Err("the servers of a quorum have no replicas to wait for".to_owned());
+        }
+        self.protection = protection;
+        Ok(self)
+    }
+
     pub fn keys(&self) -> Keys {
         primitive::deal(&self.primitives)
     }
@@ -64,8 +76,20 @@ impl Plan {
         self.faults.iter().any(|fault| fault.needs_clocks())
     }
 
+    /// Whether the one server has replicas.
+    pub fn needs_replicas(&self) -> bool {
+        let fails_over = self.faults.iter().any(|fault| fault.is_failover());
+        self.engine == Engine::Server && (fails_over || self.protection.replicas > 0)
+    }
+
+    /// Whether Redis loses keys in the run, with or without an option that covers that.
+    pub fn loses_keys(&self) -> bool {
+        let mut faults = self.faults.iter();
+        faults.any(|fault| fault.class() == Class::Unsafe)
+    }
+
     pub fn class(&self) -> Class {
-        let is_unsafe = |fault: &Fault| fault.class() == Class::Unsafe;
+        let is_unsafe = |&fault: &Fault| self.protection.class_of(fault) == Class::Unsafe;
         match self.faults.iter().any(is_unsafe) {
             true => Class::Unsafe,
             false => Class::Safe,
@@ -74,11 +98,13 @@ impl Plan {
 
     /// Whether a run without an overlap shows that the checker is blind.
     pub fn must_overlap(&self) -> bool {
-        match self.engine.is_deployment() {
+        let is_certain = match self.engine {
             // When others find out by themselves that a master is away, the TTLs are mostly over.
-            true => self.faults == [Fault::Takeover],
-            false => self.class() == Class::Unsafe && self.faults != [Fault::Lag],
-        }
+            Engine::Cluster => self.faults == [Fault::Takeover],
+            Engine::Sentinel => self.faults == [Fault::Partition],
+            Engine::Server | Engine::Quorum => self.faults != [Fault::Lag],
+        };
+        is_certain && self.class() == Class::Unsafe
     }
 }
 
@@ -167,6 +193,29 @@ mod tests {
             );
         }
         assert!(plan(Engine::Quorum).with(vec![Primitive::All]).is_ok());
+    }
+
+    #[test]
+    fn an_option_makes_safe_only_the_faults_that_it_covers() {
+        let is_safe = |title, engine, replicas, restart_grace| {
+            let protection = Protection {
+                replicas,
+                restart_grace,
+            };
+            let plan = Plan::new(title, engine, 1).expect("a plan");
+            plan.protected_by(protection).expect("a plan").class() == Class::Safe
+        };
+        assert!(is_safe("partition,restart-empty", Engine::Server, 1, true));
+        assert!(!is_safe(
+            "partition,restart-empty",
+            Engine::Server,
+            1,
+            false
+        ));
+        assert!(!is_safe("partition,restart-empty", Engine::Server, 0, true));
+        assert!(is_safe("takeover", Engine::Cluster, 2, false));
+        assert!(!is_safe("takeover", Engine::Cluster, 1, false));
+        assert!(!is_safe("flushall", Engine::Server, 2, true));
     }
 
     #[test]

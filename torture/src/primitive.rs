@@ -1,5 +1,7 @@
 //! Which primitives are on the keys of a run, and what a claim takes of its key.
 
+use std::time::Duration;
+
 use clap::ValueEnum;
 use redlease::{Lock, Locker};
 
@@ -12,6 +14,7 @@ pub const HEAVIEST: u64 = 3;
 const WHOLE: u64 = 1 << 40;
 /// The keys of a run, and the TTL of each in milliseconds.
 pub const TTLS: [u64; 6] = [300, 400, 500, 650, 800, 1000];
+pub const LONGEST_TTL: Duration = Duration::from_millis(TTLS[TTLS.len() - 1]);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Primitive {

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 
 use crate::checker::Findings;
+use crate::faults::Class;
 use crate::history::MS;
 use crate::minority::Minority;
 use crate::plan::Plan;
@@ -14,6 +15,10 @@ use crate::workers::Usage;
 const MORE_THREADS: u64 = 8;
 const MORE_DESCRIPTORS: u64 = 40;
 const MORE_KILOBYTES: u64 = 64 * 1024;
+
+/// How many holds a run must have, and how many of them after the last fault that loses keys.
+const MIN_HOLDS: usize = 100;
+const MIN_HOLDS_AFTER: usize = 20;
 
 /// What the release `6bdd33f` takes for a refusal, and later versions for an outage of a cluster.
 const ONCE_REFUSED: [&str; 3] = ["cluster is down", "slot not served", "non local key"];
@@ -64,16 +69,33 @@ impl Outcome {
                 problems.push(format!("a worker grew from {first:?} to {last:?}"));
             }
         }
-        if self.findings.holds < 100 {
-            problems.push(format!(
-                "only {} holds: {NOTHING_PROVEN}",
-                self.findings.holds
-            ));
+        if let Some(lack) = self.lack_of_progress(plan) {
+            problems.push(format!("{lack}: {NOTHING_PROVEN}"));
         }
         if plan.must_overlap() && self.findings.overlaps.is_empty() {
             problems.push("no overlap under an unsafe fault: the checker is blind".to_owned());
         }
         problems
+    }
+
+    /// Why the run would have been without a violation even if the locks did not work.
+    fn lack_of_progress(&self, plan: &Plan) -> Option<String> {
+        let Findings {
+            holds,
+            holds_after,
+            unsafe_faults_met,
+            ..
+        } = self.findings;
+        let is_covered = plan.loses_keys() && plan.class() == Class::Safe;
+        if holds < MIN_HOLDS {
+            Some(format!("only {holds} holds"))
+        } else if is_covered && unsafe_faults_met == 0 {
+            Some("no fault that loses keys met a holder".to_owned())
+        } else if is_covered && holds_after < MIN_HOLDS_AFTER {
+            Some(format!("only {holds_after} holds after the last fault"))
+        } else {
+            None
+        }
     }
 
     pub fn print(&self, plan: &Plan) {
@@ -96,6 +118,7 @@ impl Outcome {
             ),
             ("servers", servers),
             ("primitives", primitives.join(", ")),
+            ("options", plan.protection.to_words().join(" ")),
             (
                 "length",
                 format!("{seconds:.1} s, {} disturbances", self.disturbances),
@@ -156,6 +179,11 @@ impl Outcome {
                 seen.troubles, seen.holds, seen.losses, seen.overlaps
             );
             println!("{:34} {text}", "only a minority in trouble");
+        }
+        if plan.loses_keys() {
+            let (met, after) = (findings.unsafe_faults_met, findings.holds_after);
+            let text = format!("{met} met a holder, {after} holds after the last");
+            println!("{:34} {text}", "faults that lose keys");
         }
         self.print_by_way();
         let mut errors: Vec<_> = self.errors.iter().collect();
@@ -224,6 +252,7 @@ mod tests {
     use super::*;
     use crate::checker::Overlap;
     use crate::engine::Engine;
+    use crate::protection::Protection;
 
     fn good() -> Outcome {
         Outcome {
@@ -315,6 +344,24 @@ mod tests {
         assert_eq!(beside("refused: the cluster is down", [0, 1]), "");
         assert_ne!(beside("refused: the cluster is down", [1, 0]), "");
         assert_ne!(beside("refused: NOSCRIPT", [0, 1]), "");
+    }
+
+    #[test]
+    fn a_covered_run_needs_a_fault_that_met_a_holder_and_holds_after_it() {
+        let protection = Protection {
+            replicas: 1,
+            ..Protection::default()
+        };
+        let plan = plan("partition").protected_by(protection).unwrap();
+        let problems = |met, after| {
+            let mut outcome = good();
+            outcome.findings.unsafe_faults_met = met;
+            outcome.findings.holds_after = after;
+            outcome.problems(&plan).join(", ")
+        };
+        assert_eq!(problems(1, MIN_HOLDS_AFTER), "");
+        assert!(problems(0, MIN_HOLDS_AFTER).ends_with(NOTHING_PROVEN));
+        assert!(problems(1, MIN_HOLDS_AFTER - 1).ends_with(NOTHING_PROVEN));
     }
 
     #[test]

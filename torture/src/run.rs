@@ -5,9 +5,12 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use testkit::{Launch, Network};
+
 use crate::checker::{self, Findings};
 use crate::deployment::Deployment;
 use crate::engine::Engine;
+use crate::failover::Replicas;
 use crate::faults::Class;
 use crate::history::{History, MS, Record, now};
 use crate::links::Links;
@@ -18,11 +21,12 @@ use crate::picture;
 use crate::plan::Plan;
 use crate::primitive::TTLS;
 use crate::probe;
+use crate::protection::PAST_GRACE;
 use crate::pulse;
 use crate::report::{self, Outcome};
 use crate::resource::Resource;
 use crate::rolling;
-use crate::server::Server;
+use crate::server::{PERSISTENT, Server};
 use crate::target::{Node, Target};
 use crate::versions;
 use crate::workers::Workers;
@@ -40,15 +44,19 @@ pub async fn run(plan: &Plan) -> Result<Outcome, Box<dyn Error>> {
     let socket = folder.path().join("resource");
     resource.serve(tokio::net::UnixListener::bind(&socket)?, &history);
     testkit::runtime().spawn(pulse::of_traffic(Arc::clone(&history)));
-    let nodes = start_nodes(plan)?;
-    let deployment = Deployment::start(plan);
+    let network = Network::new();
+    let launch = launch(plan, &network);
+    let nodes = start_nodes(plan, &launch)?;
+    let replicas = match plan.needs_replicas() {
+        true => Some(Replicas::start(&*nodes[0].server.lock().await, &launch).await?),
+        false => None,
+    };
+    let deployment = Deployment::start(plan, &launch);
+    if plan.protection.restart_grace {
+        tokio::time::sleep(PAST_GRACE).await;
+    }
     let observers = match &deployment {
-        None => {
-            let ports = nodes.iter().map(|node| Arc::clone(&node.links.target));
-            ports
-                .map(|port| Observer::of_server(port, plan.keys()))
-                .collect::<Vec<_>>()
-        }
+        None => observers(plan, &nodes),
         Some(deployment) => deployment.observers(&plan.keys()),
     };
     let ports = |lane| match &deployment {
@@ -63,11 +71,16 @@ pub async fn run(plan: &Plan) -> Result<Outcome, Box<dyn Error>> {
     let workers = Workers::start(plan, ports, socket, &history)?;
     let target = Target {
         nodes,
+        replicas: replicas.map(tokio::sync::Mutex::new),
         deployment: deployment.map(tokio::sync::Mutex::new),
+        launch,
+        network,
+        protection: plan.protection,
         workers: Arc::clone(&workers),
         history: Arc::clone(&history),
         troubles: std::sync::Mutex::default(),
     };
+    workers.at_work().await;
     let from = now();
     let probed = disturb(plan, &target, from + plan.seconds * 1000 * MS).await?;
     let end = now();
@@ -113,10 +126,24 @@ pub async fn run(plan: &Plan) -> Result<Outcome, Box<dyn Error>> {
     })
 }
 
-fn start_nodes(plan: &Plan) -> io::Result<Vec<Node>> {
+/// A network's relays cost time, so only runs that can need them have them.
+fn launch(plan: &Plan, network: &Network) -> Launch {
+    let launch = Launch::with(&PERSISTENT);
+    match plan.loses_keys() {
+        true => launch.network(network),
+        false => launch,
+    }
+}
+
+fn observers(plan: &Plan, nodes: &[Node]) -> Vec<Observer> {
+    let observer = |node: &Node| Observer::of_server(Arc::clone(&node.links.target), plan.keys());
+    nodes.iter().map(observer).collect()
+}
+
+fn start_nodes(plan: &Plan, launch: &Launch) -> io::Result<Vec<Node>> {
     let server = |_| match plan.needs_clocks() {
-        true => Server::start_with_clock(),
-        false => Server::start(),
+        true => Server::start_with_clock(launch.clone()),
+        false => Server::start(launch.clone()),
     };
     let count = if plan.engine.is_deployment() {
         0
@@ -176,7 +203,7 @@ async fn disturb(plan: &Plan, target: &Target, until: u64) -> Result<Vec<String>
         probe,
     );
     first.and(second).map_err(|error| error.to_string())?;
-    if target.deployment.is_some() {
+    if target.deployment.is_some() || plan.loses_keys() {
         // The last fault may have gone on into the calm time.
         let ends = |record: &mut Record| record.disturbances.iter().map(|d| d.until).max();
         let calm_until = target.history.with(ends).unwrap_or(0) + CALM;
@@ -202,7 +229,7 @@ fn check(
         });
     }
     if plan.engine.is_deployment() {
-        let told = history.with(|record| checker::failed_over(record, &runs, end));
+        let told = history.with(|record| checker::failed_over(record, &runs, plan.class(), end));
         findings.violations.extend(told);
     }
     let troubles = match target.troubles.lock() {

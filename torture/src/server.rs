@@ -28,17 +28,16 @@ pub struct Server {
 }
 
 impl Server {
-    pub fn start() -> io::Result<Self> {
+    pub fn start(launch: Launch) -> io::Result<Self> {
         Ok(Self {
-            process: Launch::with(&PERSISTENT).start()?,
+            process: launch.start()?,
             clock: None,
         })
     }
 
     /// Starts a server with a clock of its own.
-    pub fn start_with_clock() -> io::Result<Self> {
+    pub fn start_with_clock(mut launch: Launch) -> io::Result<Self> {
         let clock = Clock::new()?;
-        let mut launch = Launch::with(&PERSISTENT);
         for (name, value) in clock.environment() {
             launch = launch.env(name, value);
         }
@@ -50,10 +49,6 @@ impl Server {
 
     pub fn kill(&mut self) {
         self.process.kill();
-    }
-
-    pub fn forget_data(&self) {
-        let _ = std::fs::remove_dir_all(self.folder().join("appendonlydir"));
     }
 
     pub fn restart(&mut self) -> io::Result<()> {
@@ -81,6 +76,12 @@ impl Deref for Server {
     fn deref(&self) -> &testkit::Server {
         &self.process
     }
+}
+
+/// Removes what a server has saved; fails if it has saved nothing. Before Redis 7, that is one file.
+pub fn forget_data(server: &testkit::Server) -> io::Result<()> {
+    std::fs::remove_dir_all(server.folder().join("appendonlydir"))
+        .or_else(|_| std::fs::remove_file(server.folder().join("appendonly.aof")))
 }
 
 pub fn connect(port: u16) -> redis::RedisResult<redis::Connection> {

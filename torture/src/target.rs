@@ -4,15 +4,22 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use testkit::{Mode, Proxy};
+use testkit::{Launch, Mode, Network, Proxy};
 use tokio::sync::MutexGuard;
 
-use crate::deployment::Deployment;
+use crate::deployment::{Deployment, Side};
+use crate::failover::Replicas;
 use crate::faults::{Class, Fault, Kind};
 use crate::history::{Disturbance, History, now};
 use crate::links::Links;
+use crate::protection::{PAST_GRACE, Protection};
 use crate::server::Server;
 use crate::workers::Workers;
+
+/// How long it takes until workers that were told to keep their locks have some.
+pub const HEAD_START: Duration = Duration::from_millis(100);
+/// For how long locks are left alone after a failover, so that the next one finds them at work.
+const REST: Duration = Duration::from_secs(1);
 
 /// A server, and the ways that lead to it.
 pub struct Node {
@@ -23,8 +30,14 @@ pub struct Node {
 pub struct Target {
     /// Servers that do not know each other.
     pub nodes: Vec<Node>,
-    /// Those that do.
+    /// The replicas of the one server, if it has any.
+    pub replicas: Option<tokio::sync::Mutex<Replicas>>,
+    /// Servers that know each other.
     pub deployment: Option<tokio::sync::Mutex<Deployment>>,
+    /// How a server is started, and the network that it is in if a fault needs one.
+    pub launch: Launch,
+    pub network: Network,
+    pub protection: Protection,
     pub workers: Arc<Workers>,
     pub history: Arc<History>,
     pub troubles: Mutex<Vec<Trouble>>,
@@ -61,6 +74,9 @@ impl Target {
             let fault = faults[random.usize(..faults.len())];
             // What one fault draws in its course does not change the next.
             self.carry_out(fault, random.fork(), until).await?;
+            if fault.is_failover() {
+                tokio::time::sleep(REST).await;
+            }
             tokio::time::sleep(pause(&mut random)).await;
         }
         Ok(())
@@ -92,6 +108,10 @@ impl Target {
         match deployment {
             Some(mut deployment) => self.act_on(&mut deployment, fault, &scope, random).await?,
             None => self.act(fault, &scope, &mut random).await?,
+        }
+        if self.protection.restart_grace && fault.starts_a_master() {
+            // The fault lasts for as long as the server may grant nothing.
+            tokio::time::sleep(PAST_GRACE).await;
         }
         let until = now();
         if let Ok(mut troubles) = self.troubles.lock() {
@@ -135,11 +155,22 @@ impl Target {
         mut random: fastrand::Rng,
     ) -> Outcome {
         if fault.class() == Class::Unsafe {
-            for &lane in &scope.lanes {
-                self.workers.order(lane, "linger 2000");
-            }
+            self.linger(&scope.lanes);
         }
-        deployment.act(fault, scope.length, &mut random).await
+        let side = Side {
+            network: &self.network,
+            lanes: &scope.lanes,
+        };
+        deployment
+            .act(fault, scope.length, &side, &mut random)
+            .await
+    }
+
+    /// Has the tasks of these lanes that hold a lock go on with it, unless it is lost.
+    pub fn linger(&self, lanes: &[usize]) {
+        for &lane in lanes {
+            self.workers.order(lane, "linger 2000");
+        }
     }
 
     fn scope(&self, fault: Fault, random: &mut fastrand::Rng) -> Scope {

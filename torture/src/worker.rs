@@ -9,13 +9,14 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use clap::Args;
-use redlease::{CancellationToken, LockGuard, Locker, LostReason};
-use testkit::MASTER;
+use redlease::{Builder, CancellationToken, LockGuard, Locker, LostReason};
+use testkit::{MASTER, Network};
 use tokio::runtime::Handle;
 
 use crate::engine::Engine;
 use crate::history::{MS, now};
 use crate::primitive::Primitive;
+use crate::protection::Protection;
 
 const SAMPLE_EVERY: Duration = Duration::from_millis(2);
 /// How often a "no" of `is_lost` is written down; the last one before another answer always is.
@@ -28,6 +29,8 @@ pub struct Arguments {
     pub engine: Engine,
     #[arg(long, value_enum, value_delimiter = ',')]
     pub primitives: Vec<Primitive>,
+    #[command(flatten)]
+    pub protection: Protection,
     /// The proxies that lead to the servers; or the servers, or sentinels, themselves
     #[arg(long, value_delimiter = ',')]
     pub ports: Vec<u16>,
@@ -44,10 +47,10 @@ pub struct Arguments {
 }
 
 impl Arguments {
-    pub fn to_words(&self) -> [String; 7] {
+    pub fn to_words(&self) -> Vec<String> {
         let ports: Vec<_> = self.ports.iter().map(u16::to_string).collect();
         let primitives: Vec<_> = self.primitives.iter().map(|one| one.name()).collect();
-        [
+        let mut words = vec![
             format!("--engine={}", self.engine.name()),
             format!("--primitives={}", primitives.join(",")),
             format!("--ports={}", ports.join(",")),
@@ -55,7 +58,9 @@ impl Arguments {
             format!("--lane={}", self.lane),
             format!("--life={}", self.life),
             format!("--seed={}", self.seed),
-        ]
+        ];
+        words.extend(self.protection.to_words());
+        words
     }
 }
 
@@ -97,23 +102,36 @@ pub struct Worker {
     pub witness: Handle,
 }
 
-/// Connects to what is at these ports, however long it takes.
-pub async fn connect(engine: Engine, ports: &[u16], owner: &str) -> Locker {
+/// The name by which a network knows the processes of a lane.
+pub fn client_name(lane: usize) -> String {
+    format!("worker-{lane}")
+}
+
+/// Connects to what is at these ports as the client with this name, however long it takes.
+pub async fn connect(
+    engine: Engine,
+    ports: &[u16],
+    client: &str,
+    builder: impl Fn() -> Builder,
+) -> Locker {
+    let login = Network::login(client);
     let urls: Vec<_> = ports
         .iter()
-        .map(|port| format!("redis://127.0.0.1:{port}/"))
+        .map(|port| format!("redis://{login}@127.0.0.1:{port}/"))
         .collect();
+    let master = format!("redis://{login}@{MASTER}/");
     // A worker may be started in the middle of a fault.
     loop {
-        let builder = Locker::builder().owner(owner);
+        let builder = builder();
         let locker = match engine {
             Engine::Server => builder.connect(&urls[0]).await,
             Engine::Quorum => builder.quorum(&urls).await,
-            Engine::Sentinel => builder.sentinel(&urls, MASTER).await,
+            Engine::Sentinel => builder.sentinel(&urls, &master).await,
             Engine::Cluster => builder.cluster(&urls).await,
         };
         match locker {
             Ok(locker) => return locker,
+            Err(error @ redlease::Error::Invalid { .. }) => panic!("{error}"),
             Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
         }
     }

@@ -5,12 +5,12 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use redlease::CancellationToken;
+use redlease::{CancellationToken, Locker};
 use tokio::runtime;
 
 use crate::pulse;
 use crate::task;
-use crate::worker::{Arguments, THREADS, Worker, connect};
+use crate::worker::{Arguments, THREADS, Worker, client_name, connect};
 
 const TASKS: usize = 4;
 
@@ -24,8 +24,15 @@ pub fn run(arguments: Arguments) -> Result<(), Box<dyn Error>> {
         .enable_all()
         .build()?;
     let stop = CancellationToken::new();
-    let owner = format!("worker-{}.{}", arguments.lane, arguments.life);
-    let locker = runtime.block_on(connect(arguments.engine, &arguments.ports, &owner));
+    let client = client_name(arguments.lane);
+    let owner = format!("{client}.{}", arguments.life);
+    let builder = || arguments.protection.apply(Locker::builder().owner(&owner));
+    let locker = runtime.block_on(connect(
+        arguments.engine,
+        &arguments.ports,
+        &client,
+        builder,
+    ));
     let worker = Arc::new(Worker {
         arguments,
         locker,

@@ -12,6 +12,7 @@ use crate::engine::Engine;
 use crate::history::{History, Life, is_earlier, now};
 use crate::plan::Plan;
 use crate::primitive::Primitive;
+use crate::protection::Protection;
 use crate::worker::Arguments;
 
 /// How long a process has until what it uses is compared: on a busy machine it takes time to start.
@@ -20,6 +21,7 @@ const YOUTH: Duration = Duration::from_secs(2);
 pub struct Workers {
     engine: Engine,
     primitives: Vec<Primitive>,
+    protection: Protection,
     lanes: Vec<Mutex<Lane>>,
     history: Arc<History>,
     ending: AtomicBool,
@@ -63,6 +65,7 @@ impl Workers {
         let workers = Arc::new(Self {
             engine: plan.engine,
             primitives: plan.primitives.clone(),
+            protection: plan.protection,
             lanes: ports.into_iter().map(lane).collect(),
             history: Arc::clone(history),
             ending: AtomicBool::new(false),
@@ -74,6 +77,18 @@ impl Workers {
             workers.begin(lane)?;
         }
         Ok(workers)
+    }
+
+    /// Waits until each has asked for a lock: a fault before that would meet nobody.
+    pub async fn at_work(&self) {
+        let has_called = |lane| {
+            self.history
+                .with(|record| record.claims.iter().any(|claim| claim.lane == lane))
+        };
+        testkit::eventually("all workers are at work", || {
+            (0..self.count()).all(has_called)
+        })
+        .await;
     }
 
     pub fn count(&self) -> usize {
@@ -152,6 +167,7 @@ impl Workers {
             let arguments = Arguments {
                 engine: workers.engine,
                 primitives: workers.primitives.clone(),
+                protection: workers.protection,
                 ports: lane.ports.clone(),
                 resource: workers.resource.clone(),
                 lane: number,

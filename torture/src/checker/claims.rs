@@ -134,7 +134,7 @@ impl Checker<'_> {
                 && token < largest
             {
                 // A reader does not make a counter anew that a fault took.
-                if self.disruptions.spare(since, reader.got) {
+                if self.keeps_what_it_confirmed(since, reader.got) {
                     self.violation(format!(
                         "P8: key {key}: token {token} of reader {lane} came after {largest}"
                     ));
@@ -185,7 +185,7 @@ impl Checker<'_> {
             self.findings.losses += usize::from(reason != "max-hold");
             if matches!(reason.as_str(), "removed" | "stolen")
                 && *after < guard.deadline
-                && self.disruptions.spare(claim.called, *after)
+                && self.keeps_what_it_confirmed(claim.called, *after)
             {
                 self.violation(format!(
                     "P6: key {} of worker {} was {reason} {:.1} ms before its deadline",
@@ -407,6 +407,21 @@ mod tests {
             let story = Story::new().claim(taken);
             story.shows(&format!("P6: key 0 of worker 0 was {reason} 1.0 ms"));
         }
+    }
+
+    #[test]
+    fn p14_a_failover_that_is_covered_explains_no_overlap_no_loss_and_no_token() {
+        let after = |name| Story::new().fault(name, None, (150, 350));
+        let first = || hold(0, 7, (100, 200));
+        let overlap = |name| after(name).claim(first()).claim(hold(1, 8, (199, 300)));
+        overlap("partition").shows("P1: key 0");
+        overlap("restart-empty").shows("P1: key 0");
+        let taken = |name| after(name).claim(first().deadline(400).lost(300, "removed"));
+        taken("partition").shows("P6");
+        taken("restart-empty").is_fine();
+        let reader = hold(1, 6, (300, 400)).of(Reader);
+        let story = after("partition").claim(first().of(Writer));
+        story.claim(reader).shows("P8");
     }
 
     #[test]

@@ -19,7 +19,7 @@ pub type Span = (u64, u64);
 pub struct Disruptions {
     lanes: Vec<Lane>,
     /// Those under which Redis forgets a lock.
-    pub unsafe_ones: Vec<Span>,
+    pub unsafe_ones: Vec<(Fault, Span)>,
 }
 
 /// What was done to a lane or to all, in order and merged.
@@ -49,9 +49,7 @@ impl Disruptions {
                 None => all.push(span),
             }
             let is_unsafe = |f: &&Fault| f.name() == fault.name && f.class() == Class::Unsafe;
-            if Fault::ALL.iter().any(|f| is_unsafe(&f)) {
-                unsafe_ones.push(span);
-            }
+            unsafe_ones.extend(Fault::ALL.iter().find(is_unsafe).map(|&f| (f, span)));
         }
         for life in &record.lives {
             of_lanes.extend(life.until.map(|until| (life.lane, (until, until))));
@@ -75,8 +73,14 @@ impl Disruptions {
 
     /// Whether no fault that is unsafe came between.
     pub fn spare(&self, from: u64, until: u64) -> bool {
-        let mut unsafe_ones = self.unsafe_ones.iter();
-        unsafe_ones.all(|&(began, ended)| ended < from || began > until)
+        self.between(from, until).next().is_none()
+    }
+
+    /// The unsafe faults that came between.
+    pub fn between(&self, from: u64, until: u64) -> impl Iterator<Item = Fault> {
+        let all = self.unsafe_ones.iter();
+        let between = all.filter(move |&&(_, (began, ended))| from <= ended && began <= until);
+        between.map(|&(fault, _)| fault)
     }
 
     /// The times from `from` to `until` in which `lane`, or what it needs, was disturbed or had not

@@ -3,6 +3,7 @@
 use crate::checker::disruptions::RECOVERY;
 use crate::checker::idle::{LONGEST_IDLE, waiting_for_one};
 use crate::checker::{Checker, SLACK};
+use crate::faults::{Class, Fault};
 use crate::history::{Claim, MS};
 use crate::observer::{LONGEST_GAP, Run};
 use crate::primitive::{Part, TTLS};
@@ -18,6 +19,12 @@ impl Checker<'_> {
             // A guard of several keys tells the value of one.
             let is_told = |run: &Run| run.has(&guard.value);
             if claim.part == Part::OneOfSeveral && !runs.iter().any(is_told) {
+                continue;
+            }
+            // Without replicas to wait for, a master that is cut off goes on renewing.
+            let is_partition = |fault| fault == Fault::Partition;
+            if self.class == Class::Unsafe && self.disruptions.between(got, held).any(is_partition)
+            {
                 continue;
             }
             let there = got.max(last_there(&guard.value, runs, held));
@@ -109,6 +116,14 @@ mod tests {
         );
         let others = held_until(1200).sees(Some(value(1, 2)), (404, 5000));
         assert_eq!(others.failed_over().len(), 1);
+    }
+
+    #[test]
+    fn p4_only_an_unprotected_guard_outlives_its_key_behind_a_partition() {
+        let story = held_until(3000).sees(None, (404, 5000));
+        let story = story.fault("partition", None, (300, 4000));
+        assert_eq!(story.failed_over().len(), 1);
+        assert_eq!(story.under_unsafe_faults().failed_over(), [""; 0]);
     }
 
     #[test]

@@ -10,6 +10,7 @@ mod failovers;
 mod idle;
 mod keys;
 mod order;
+mod progress;
 #[cfg(test)]
 mod story;
 
@@ -17,7 +18,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use disruptions::Disruptions;
 
-use crate::faults::Class;
+use crate::faults::{Class, Fault};
 use crate::history::{Claim, MS, Record};
 use crate::observer::Run;
 use crate::primitive::TTLS;
@@ -35,6 +36,9 @@ pub struct Findings {
     pub handovers: usize,
     /// Holds for longer than a TTL, which only renewals make possible.
     pub long_holds: usize,
+    /// The faults that lose keys and began while a lock was held, and the holds after the last one.
+    pub unsafe_faults_met: usize,
+    pub holds_after: usize,
     pub losses: usize,
     pub false_losses: usize,
     /// The least time from a certain claim's end to the key's expiry, in nanoseconds.
@@ -87,6 +91,7 @@ pub fn check(record: &Record, runs: &[Vec<Run>], class: Class, end: u64) -> Find
     }
     checker.crowds();
     checker.log();
+    checker.progress();
     let pauses = record.pauses.iter().map(|&(_, from, until)| (from, until));
     let pauses = pauses.chain(record.starved.iter().copied());
     let longest = pauses.map(|(from, until)| until - from).max();
@@ -119,8 +124,8 @@ pub fn passed_over(record: &Record, runs: &[Vec<Run>], end: u64) -> Vec<String> 
 
 /// P4, P13: guards that outlived their keys, and locks that nobody got again after the last fault.
 /// Where masters replace each other, the keys were seen at the one that was appointed.
-pub fn failed_over(record: &Record, runs: &[Vec<Run>], end: u64) -> Vec<String> {
-    let mut checker = Checker::new(record, runs, Class::Safe, end);
+pub fn failed_over(record: &Record, runs: &[Vec<Run>], class: Class, end: u64) -> Vec<String> {
+    let mut checker = Checker::new(record, runs, class, end);
     for (key, runs) in runs.iter().enumerate() {
         let claims: Vec<&Claim> = record.claims.iter().filter(|c| c.key == key).collect();
         checker.unreported(key, &claims, runs);
@@ -158,6 +163,16 @@ impl<'a> Checker<'a> {
 
     fn violation(&mut self, text: String) {
         self.findings.violations.push(text);
+    }
+
+    /// Whether Redis must still have, at `until`, what it had confirmed since `from`. In a safe run a
+    /// failover is one whose replica the workers have waited for.
+    fn keeps_what_it_confirmed(&self, from: u64, until: u64) -> bool {
+        let may_lose = |fault: Fault| match self.class {
+            Class::Safe => fault.class() == Class::Unsafe && !fault.is_failover(),
+            Class::Unsafe => fault.class() == Class::Unsafe,
+        };
+        !self.disruptions.between(from, until).any(may_lose)
     }
 
     fn count(&mut self, by_got: &[&Claim]) {

@@ -220,7 +220,12 @@ impl Story {
     }
 
     pub(super) fn failed_over(&self) -> Vec<String> {
-        failed_over(&self.record, std::slice::from_ref(&self.runs), END * MS)
+        failed_over(
+            &self.record,
+            std::slice::from_ref(&self.runs),
+            self.class,
+            END * MS,
+        )
     }
 
     /// Exactly one violation, which begins like this.

@@ -5,10 +5,11 @@ use std::time::Duration;
 use testkit::{Cluster, Server, slot_of};
 use tokio::time::sleep;
 
+use crate::deployment::Side;
 use crate::deployment::steps::{Error, SILENCE, freeze, leave_behind, one_of, restart, thaw};
 use crate::faults::Fault;
 use crate::history::key;
-use crate::primitive::TTLS;
+use crate::primitive::{LONGEST_TTL, TTLS};
 
 /// How many slots redis-cli moves at most, one after another.
 const MOST_SLOTS: usize = 100;
@@ -17,6 +18,7 @@ pub(super) async fn act(
     cluster: &mut Cluster,
     fault: Fault,
     length: Duration,
+    side: &Side<'_>,
     random: &mut fastrand::Rng,
 ) -> Result<(), Error> {
     let masters = masters(cluster);
@@ -61,6 +63,20 @@ pub(super) async fn act(
             replicas[0].query::<()>(&["CLUSTER", "FAILOVER", "TAKEOVER"])?;
             cluster.switched(slot, master).await;
         }
+        Fault::RestartEmpty => {
+            side.restart_empty(&mut cluster.nodes[master], length)
+                .await?
+        }
+        Fault::Partition => {
+            side.cut_off_with(&[&cluster.nodes[master]]);
+            // When the cluster replaces the master by itself, that has long stopped serving.
+            if random.u32(..4) > 0 {
+                force_failover(cluster, master)?;
+            }
+            cluster.switched(slot, master).await;
+            sleep(LONGEST_TTL + length).await;
+            side.network.heal();
+        }
         Fault::KillMaster | Fault::FreezeMaster => {
             let replicas = cluster.replicas_of(master);
             let is_behind = random.bool();
@@ -86,6 +102,14 @@ pub(super) async fn act(
         _ => return Err(format!("{} is no fault of a cluster", fault.name()).into()),
     }
     Ok(())
+}
+
+/// Has the replica elected that has got most: it has all that any of them has confirmed.
+fn force_failover(cluster: &Cluster, master: usize) -> Result<(), Error> {
+    let replicas = servers(cluster, &cluster.replicas_of(master));
+    let best = replicas.into_iter().max_by_key(|replica| replica.offset());
+    let best = best.ok_or("a master has no replica")?;
+    Ok(best.query(&["CLUSTER", "FAILOVER", "FORCE"])?)
 }
 
 fn masters(cluster: &Cluster) -> Vec<usize> {

@@ -2,6 +2,7 @@
 //! without proxies, at the addresses that the servers tell.
 
 mod cluster;
+mod partition;
 mod sentinels;
 mod steps;
 mod view;
@@ -17,12 +18,16 @@ use crate::history::key;
 use crate::observer::Observer;
 use crate::plan::Plan;
 use crate::primitive::{Keys, TTLS};
-use crate::server::PERSISTENT;
+use crate::protection::REPLICAS;
+
+pub use partition::Side;
 
 /// How long a master may be silent until another is appointed: longer than any safe fault on a
 /// busy machine; and in a run whose faults wait for that, about as long as a TTL.
 const SAFE: Duration = Duration::from_secs(3);
 const UNSAFE: Duration = Duration::from_secs(1);
+/// After an election that came to nothing, sentinels wait twice as long.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(4);
 
 pub enum Deployment {
     Sentinels(Sentinels),
@@ -31,23 +36,23 @@ pub enum Deployment {
 
 impl Deployment {
     /// That of a plan; none if its servers do not know each other.
-    pub fn start(plan: &Plan) -> Option<Self> {
-        let patience = match plan.class() {
-            Class::Safe => SAFE,
-            Class::Unsafe => UNSAFE,
-        };
+    pub fn start(plan: &Plan, launch: &Launch) -> Option<Self> {
+        let patience = if plan.loses_keys() { UNSAFE } else { SAFE };
         match plan.engine {
             Engine::Server | Engine::Quorum => None,
             Engine::Sentinel => Some(Self::Sentinels(Sentinels::with(&SentinelOptions {
                 down_after: patience,
-                launch: Launch::with(&PERSISTENT),
+                failover_timeout: FAILOVER_TIMEOUT,
+                replicas: REPLICAS.into(),
+                launch: launch.clone(),
                 ..SentinelOptions::default()
             }))),
             Engine::Cluster => {
                 let cluster = Cluster::with(&ClusterOptions {
                     node_timeout: patience,
                     full_coverage: false,
-                    launch: Launch::with(&PERSISTENT),
+                    replicas: REPLICAS,
+                    launch: launch.clone(),
                     ..ClusterOptions::default()
                 });
                 let on = |master| (0..TTLS.len()).any(|n| cluster.master_of(&key(n)) == master);
@@ -63,7 +68,7 @@ impl Deployment {
             Self::Sentinels(sentinels) => &sentinels.sentinels,
             Self::Cluster(cluster) => &cluster.nodes,
         };
-        servers.iter().map(|server| server.port).collect()
+        servers.iter().map(Server::known_port).collect()
     }
 
     /// For each key, what watches it at its master, whichever that is.
@@ -106,6 +111,7 @@ impl Deployment {
         &mut self,
         fault: Fault,
         length: Duration,
+        side: &Side<'_>,
         random: &mut fastrand::Rng,
     ) -> Result<(), Error> {
         let before = self.master_ports();
@@ -116,8 +122,10 @@ impl Deployment {
                 }
             }
             _ if fault == Fault::ScriptFlush => self.tell(&["SCRIPT", "FLUSH"])?,
-            Self::Sentinels(sentinels) => sentinels::act(sentinels, fault, length, random).await?,
-            Self::Cluster(cluster) => cluster::act(cluster, fault, length, random).await?,
+            Self::Sentinels(sentinels) => {
+                sentinels::act(sentinels, fault, length, side, random).await?
+            }
+            Self::Cluster(cluster) => cluster::act(cluster, fault, length, side, random).await?,
         }
         self.settled().await;
         let is_meant = fault.class() == Class::Unsafe || fault == Fault::ClusterFailover;

@@ -9,8 +9,10 @@ use std::time::Duration;
 use testkit::{MASTER, Sentinels, Server};
 use tokio::time::sleep;
 
+use crate::deployment::Side;
 use crate::deployment::steps::{Error, freeze, leave_behind, one_of, restart, thaw};
 use crate::faults::Fault;
+use crate::primitive::LONGEST_TTL;
 use crate::server::connect;
 
 /// How often the sentinels are asked for the master.
@@ -67,6 +69,7 @@ pub(super) async fn act(
     deployment: &mut Sentinels,
     fault: Fault,
     length: Duration,
+    side: &Side<'_>,
     random: &mut fastrand::Rng,
 ) -> Result<(), Error> {
     let master = deployment.master();
@@ -88,6 +91,16 @@ pub(super) async fn act(
             deployment.switched(master).await;
             sleep(length).await;
             deployment.reconnect(master);
+        }
+        Fault::RestartEmpty => {
+            side.restart_empty(&mut deployment.servers[master], length)
+                .await?
+        }
+        Fault::Partition => {
+            side.cut_off_with(&[&deployment.servers[master]]);
+            deployment.switched(master).await;
+            sleep(LONGEST_TTL + length).await;
+            side.network.heal();
         }
         Fault::KillMaster | Fault::FreezeMaster => {
             let is_behind = random.bool();

@@ -1,0 +1,132 @@
+//! One server with replicas, behind an address that leads to whichever is the master: as a managed
+//! service has it.
+
+use std::io;
+use std::time::Duration;
+
+use testkit::{Launch, eventually};
+use tokio::sync::MutexGuard;
+use tokio::time::sleep;
+
+use crate::primitive::LONGEST_TTL;
+use crate::protection::REPLICAS;
+use crate::server::Server;
+use crate::target::{HEAD_START, Outcome, Scope, Target};
+
+/// For how long a master goes on at most, in milliseconds, while its replicas get nothing.
+const MAX_LAG: u64 = 300;
+
+/// The replicas of the one server.
+pub struct Replicas {
+    servers: Vec<Server>,
+}
+
+impl Replicas {
+    /// Starts replicas for a master, and waits until they follow it.
+    pub async fn start(master: &Server, launch: &Launch) -> io::Result<Self> {
+        let servers = (0..REPLICAS).map(|_| Server::start(launch.clone()));
+        let servers = servers.collect::<io::Result<_>>()?;
+        let replicas = Self { servers };
+        replicas.follow(master).await;
+        Ok(replicas)
+    }
+
+    /// Makes all of them replicas of this master, and waits until they have what it has now.
+    async fn follow(&self, master: &Server) {
+        for replica in &self.servers {
+            replica.replicate(master);
+        }
+        let written = master.offset();
+        let has_all = |replica: &Server| replica.follows() && replica.offset() >= written;
+        eventually("the replicas follow", || self.servers.iter().all(has_all)).await;
+    }
+
+    /// Promotes the replica that has got most: it has all that any of them has confirmed.
+    fn promote(&mut self) -> Server {
+        self.servers.sort_by_cached_key(|replica| replica.offset());
+        let master = self.servers.pop().expect("a replica");
+        master.promote();
+        for replica in &self.servers {
+            replica.replicate(&master);
+        }
+        master
+    }
+}
+
+impl Target {
+    /// The master is cut off silently with some workers, and goes on serving them. The others are led to
+    /// a replica.
+    pub async fn partition(&self, scope: &Scope, random: &mut fastrand::Rng) -> Outcome {
+        let (mut master, mut replicas) = self.master_and_replicas().await?;
+        self.leave_behind(&master, scope, random).await;
+        let old = std::mem::replace(&mut *master, replicas.promote());
+        self.lead_others_to(&master, &old, scope);
+        // Until the leases that the replica knows of have run out, and longer.
+        sleep(LONGEST_TTL + scope.length).await;
+        self.rejoin(old, &master, &mut replicas).await;
+        Ok(())
+    }
+
+    /// The master dies with writes that no replica has. Some workers hear nothing of that.
+    pub async fn kill_master(&self, scope: &Scope, random: &mut fastrand::Rng) -> Outcome {
+        let (mut master, mut replicas) = self.master_and_replicas().await?;
+        self.leave_behind(&master, scope, random).await;
+        let links = self.hold(&scope.lanes).await;
+        master.kill();
+        let mut old = std::mem::replace(&mut *master, replicas.promote());
+        self.lead_others_to(&master, &old, scope);
+        sleep(scope.length).await;
+        old.restart()?;
+        self.calm(&links);
+        self.rejoin(old, &master, &mut replicas).await;
+        Ok(())
+    }
+
+    /// Waits until the replicas, if there are any, follow the present master.
+    pub async fn restore_replicas(&self) {
+        if let Ok((master, replicas)) = self.master_and_replicas().await {
+            replicas.follow(&master).await;
+        }
+    }
+
+    async fn master_and_replicas(
+        &self,
+    ) -> Result<(MutexGuard<'_, Server>, MutexGuard<'_, Replicas>), &'static str> {
+        let replicas = self.replicas.as_ref().ok_or("there are no replicas")?;
+        Ok((self.nodes[0].server.lock().await, replicas.lock().await))
+    }
+
+    /// Cuts the replicas off. The workers of the scope keep the locks that they had before, or those
+    /// that they got after.
+    async fn leave_behind(&self, master: &Server, scope: &Scope, random: &mut fastrand::Rng) {
+        if random.bool() {
+            self.linger(&scope.lanes);
+            sleep(HEAD_START).await;
+        }
+        // The workers' links pass by the network.
+        self.network.partition(&[master], &[]);
+        sleep(Duration::from_millis(random.u64(..MAX_LAG))).await;
+        self.linger(&scope.lanes);
+    }
+
+    /// Leads all workers to the new master, but for those of the scope.
+    fn lead_others_to(&self, master: &Server, old: &Server, scope: &Scope) {
+        let links = &self.nodes[0].links;
+        links.lead_to(master.port);
+        for lane in 0..self.workers.count() {
+            if scope.lanes.contains(&lane) {
+                links.lane(lane).lead_to(old.port);
+            } else {
+                links.lane(lane).cut();
+            }
+        }
+    }
+
+    /// Makes the old master a replica. Its workers find out by themselves.
+    async fn rejoin(&self, old: Server, master: &Server, replicas: &mut Replicas) {
+        self.network.heal();
+        self.nodes[0].links.lead_to(master.port);
+        replicas.servers.push(old);
+        replicas.follow(master).await;
+    }
+}

@@ -1,0 +1,83 @@
+//! The options by which the workers' lockers stay exclusive when Redis loses keys.
+
+use std::time::Duration;
+
+use clap::Args;
+use redlease::Builder;
+
+use crate::faults::{Class, Fault};
+use crate::primitive::LONGEST_TTL;
+
+/// How many replicas a master has, where it has any.
+pub const REPLICAS: u16 = 2;
+/// When the grace of a server is over at the latest: its uptime counts whole seconds, and the first one
+/// does not count.
+pub const PAST_GRACE: Duration = Duration::from_millis(3100);
+
+#[derive(Args, Clone, Copy, Debug, Default)]
+pub struct Protection {
+    /// Workers wait for so many of the 2 replicas of each master (`wait_for_replicas`)
+    ///
+    /// With 2, all failovers are safe. With 1, those are safe in which the master loses both replicas
+    /// at once and the better one is promoted; and the new master grants locks while the old one is
+    /// still away, which is the sharper test.
+    #[arg(long, default_value_t = 0, value_name = "COUNT",
+          value_parser = clap::value_parser!(u16).range(..=i64::from(REPLICAS)))]
+    pub replicas: u16,
+
+    /// Workers sit out the longest TTL after a restart (`restart_grace`); "restart-empty" is safe then
+    #[arg(long)]
+    pub restart_grace: bool,
+}
+
+impl Protection {
+    /// Whether two guards may be held at once under a fault, with these options.
+    pub fn class_of(self, fault: Fault) -> Class {
+        let is_covered = match fault {
+            Fault::Partition | Fault::CutOff | Fault::KillMaster | Fault::FreezeMaster => {
+                self.replicas > 0
+            }
+            // The old master stays up, and the replica that was not promoted still confirms.
+            Fault::SentinelFailover | Fault::Takeover => self.replicas == REPLICAS,
+            Fault::RestartEmpty => self.restart_grace,
+            _ => false,
+        };
+        if is_covered {
+            Class::Safe
+        } else {
+            fault.class()
+        }
+    }
+
+    pub fn apply(self, mut builder: Builder) -> Builder {
+        if self.replicas > 0 {
+            builder = builder.wait_for_replicas(self.replicas.into());
+        }
+        if self.restart_grace {
+            builder = builder.ttl(LONGEST_TTL).restart_grace(LONGEST_TTL);
+        }
+        builder
+    }
+
+    /// As on the command line.
+    pub fn to_words(self) -> Vec<String> {
+        let replicas = (self.replicas > 0).then(|| format!("--replicas={}", self.replicas));
+        let grace = self.restart_grace.then(|| "--restart-grace".to_owned());
+        replicas.into_iter().chain(grace).collect()
+    }
+}
+
+/// `--beside` builds this program with releases that lack the options; their workers go without. Where
+/// the builder has these methods, its own take precedence.
+#[allow(dead_code)]
+trait EarlierBuilder: Sized {
+    fn wait_for_replicas(self, _count: u32) -> Self {
+        self
+    }
+
+    fn restart_grace(self, _longest_ttl: Duration) -> Self {
+        self
+    }
+}
+
+impl EarlierBuilder for Builder {}
