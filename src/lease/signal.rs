@@ -10,10 +10,10 @@ use crate::util::panic::catch_panic;
 
 /// The parent of the tokens that users get; `None` from the moment at which it begins to fire.
 ///
-/// `CancellationToken::cancel` runs wakers while it holds the mutex of the token. A waker may drop the
-/// guard, which fires the signal again, so that call must not reach the token. A call on another thread
-/// has to wait until the tokens have fired, because it goes on to release the lock. Hence the
-/// re-entrant mutex.
+/// Before tokio-util 0.7.20, `CancellationToken::cancel` runs wakers while it holds the mutex of the
+/// token. A waker may drop the guard, which fires the signal again, so that call must not reach the
+/// token. A call on another thread has to wait until the tokens have fired, because it goes on to release
+/// the lock. Hence the re-entrant mutex.
 #[derive(Debug)]
 pub(super) struct Signal(ReentrantMutex<RefCell<Option<CancellationToken>>>);
 
@@ -39,7 +39,7 @@ impl Signal {
             return;
         };
         if catch_panic(|| parent.cancel()).is_none() {
-            // The panic of a waker has poisoned the mutex of the token, whose drop would panic (P12).
+            // The panic of a waker may have poisoned the mutex of the token, whose drop would panic (P12).
             mem::forget(parent);
         }
     }
