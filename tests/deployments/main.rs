@@ -25,6 +25,7 @@ mod quorum_contention;
 mod quorum_faults;
 mod quorum_fence;
 mod quorum_turns;
+mod replicas;
 mod restart_grace;
 mod sentinel;
 mod sentinel_faults;

@@ -1,0 +1,139 @@
+//! A master is cut off together with a holder, and a replica takes its place.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use redlease::{Builder, Lock, LockGuard, Locker};
+use testkit::{
+    Cluster, ClusterOptions, DEADLINE, Launch, Network, SentinelOptions, Sentinels, eventually,
+    slot_of,
+};
+
+use super::assert_unconfirmed;
+use crate::common::waiters::within;
+
+const TTL: Duration = Duration::from_secs(3);
+
+fn builder(replicas: u32) -> Builder {
+    Locker::builder().wait_for_replicas(replicas).ttl(TTL)
+}
+
+/// A lock of each kind, under names that begin with `name`. Each excludes a second holder of its
+/// [rival](rivals).
+fn locks(locker: &Locker, name: &str) -> Vec<Lock> {
+    vec![
+        locker.mutex(format!("{name}:mutex")),
+        locker.reader(format!("{name}:read")),
+        locker.writer(format!("{name}:write")),
+        locker.permits(format!("{name}:permits"), 2, 3),
+        locker.all([format!("{name}:first"), format!("{name}:second")]),
+    ]
+}
+
+fn rivals(locker: &Locker, name: &str) -> Vec<Lock> {
+    let mut rivals = locks(locker, name);
+    rivals[1] = locker.writer(format!("{name}:read"));
+    rivals
+}
+
+async fn hold(locks: &[Lock]) -> Vec<LockGuard> {
+    let guards = join_all(locks.iter().map(Lock::lock)).await;
+    guards.into_iter().map(Result::unwrap).collect()
+}
+
+/// Acquires the rivals of held locks. Returns how many of the first guards were still held at that moment.
+async fn overlaps(guards: &[LockGuard], rivals: Vec<Lock>) -> usize {
+    let overlap = async |(guard, rival): (&LockGuard, Lock)| {
+        let second = rival.outage_limit(DEADLINE).lock().await.unwrap();
+        assert!(second.fencing_token() > guard.fencing_token());
+        !guard.is_lost()
+    };
+    let overlaps = join_all(guards.iter().zip(rivals).map(overlap));
+    let overlaps = within(DEADLINE, "the new master grants", overlaps).await;
+    overlaps.into_iter().filter(|overlap| *overlap).count()
+}
+
+async fn assert_none_is_granted(locks: Vec<Lock>) {
+    let attempt = async |lock: Lock| lock.outage_limit(Duration::ZERO).lock().await;
+    for outcome in join_all(locks.into_iter().map(attempt)).await {
+        assert_unconfirmed(outcome);
+    }
+}
+
+#[tokio::test]
+async fn p14_sentinel_has_two_holders_without_the_option_and_one_with_it() {
+    let network = Network::new();
+    let set = Sentinels::with(&SentinelOptions {
+        launch: Launch::default().network(&network),
+        ..SentinelOptions::default()
+    });
+    let connect = async |client: &str, replicas| {
+        let sentinels = network.urls(&set.sentinels, client);
+        let connected = builder(replicas).sentinel(sentinels, network.master_url(client));
+        connected.await.unwrap()
+    };
+    let (plain, waiting) = (connect("inside", 0).await, connect("inside", 2).await);
+    let unprotected = hold(&locks(&plain, "plain")).await;
+    let protected = hold(&locks(&waiting, "waiting")).await;
+
+    network.partition(&[&set.servers[0]], &["inside"]);
+    let late = hold(&locks(&plain, "late")).await;
+    assert_none_is_granted(locks(&waiting, "refused")).await;
+    set.switched(0).await;
+
+    // The new master has one replica left.
+    let outside = connect("outside", 1).await;
+    assert_eq!(overlaps(&protected, rivals(&outside, "waiting")).await, 0);
+    assert_eq!(overlaps(&unprotected, rivals(&outside, "plain")).await, 5);
+    assert_eq!(overlaps(&late, rivals(&outside, "late")).await, 5);
+
+    // With the count of all replicas, locks are granted again when the former master is one of them.
+    let lock = connect("outside", 2).await.mutex("k");
+    assert_none_is_granted(vec![lock.clone()]).await;
+    network.heal();
+    let _guard = lock.outage_limit(2 * DEADLINE).lock().await.unwrap();
+}
+
+#[tokio::test]
+async fn p14_cluster_has_two_holders_without_the_option_and_one_with_it() {
+    let network = Network::new();
+    let cluster = Cluster::with(&ClusterOptions {
+        launch: Launch::default().network(&network),
+        // A master that is cut off goes on serving for this long.
+        node_timeout: Duration::from_secs(6),
+        ..ClusterOptions::default()
+    });
+    let tag = cluster.key_at(0);
+    let name = |name: &str| format!("{{{tag}}}:{name}");
+    let connect = async |client: &str, replicas| {
+        // So long that the leases of the former master outlast the failover.
+        let builder = builder(replicas).ttl(4 * TTL);
+        let urls = network.urls(&cluster.nodes[1..3], client);
+        builder.cluster(urls).await.unwrap()
+    };
+    let (plain, waiting) = (connect("inside", 0).await, connect("inside", 1).await);
+    drop(hold(&locks(&plain, &name("connects"))).await);
+    let protected = hold(&locks(&waiting, &name("waiting"))).await;
+
+    network.partition(&[&cluster.nodes[0]], &["inside"]);
+    // The master renews these leases, but its replica does not learn of it.
+    let renewals = join_all(protected.iter().map(LockGuard::renew));
+    let (late, refused) = (name("late"), name("refused"));
+    let late_locks: Vec<_> = locks(&plain, &late);
+    let late_locks = late_locks.into_iter().map(|lock| lock.ttl(20 * TTL));
+    let late_guards = hold(&late_locks.collect::<Vec<_>>()).await;
+    let (renewals, ()) = tokio::join!(renewals, assert_none_is_granted(locks(&waiting, &refused)));
+    renewals.into_iter().for_each(assert_unconfirmed);
+    let promoted = cluster.switched(slot_of(&tag), 0).await.master;
+    eventually("the new master serves", || {
+        let exists = cluster.nodes[promoted].query::<bool>(&["EXISTS", &tag]);
+        exists.is_ok()
+    })
+    .await;
+
+    // The new master has no replica left.
+    let outside = connect("outside", 0).await;
+    assert_eq!(overlaps(&late_guards, rivals(&outside, &late)).await, 5);
+    let rivals = rivals(&outside, &name("waiting"));
+    assert_eq!(overlaps(&protected, rivals).await, 0);
+}

@@ -1,0 +1,157 @@
+//! `wait_for_replicas` (P14). Here: what the tests share, and the checks on connecting.
+
+mod failover;
+mod leases;
+mod shortfall;
+
+use std::error::Error as _;
+use std::fmt::Debug;
+use std::time::Duration;
+
+use redlease::{Builder, Error, Lock, Locker, blocking};
+use testkit::{Launch, Proxy, Replicated, Server, Twemproxy};
+
+use crate::common::rules::{url_of_ann, why};
+
+const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// A master and its only replica. While the replica is frozen, it confirms nothing.
+struct Pair {
+    master: Server,
+    replica: Server,
+}
+
+impl Pair {
+    fn start() -> Self {
+        // At this `hz`, a `WAIT` that times out ends on time.
+        let servers = Replicated::with(1, Launch::with(&["--hz", "100"])).servers;
+        let [master, replica] = servers.try_into().unwrap();
+        Self { master, replica }
+    }
+
+    /// A locker that waits for the replica.
+    async fn locker(&self) -> Locker {
+        builder().connect(self.master.url()).await.unwrap()
+    }
+
+    /// A locker that does not.
+    async fn plain_locker(&self) -> Locker {
+        let builder = builder().wait_for_replicas(0);
+        builder.connect(self.master.url()).await.unwrap()
+    }
+}
+
+/// With this TTL, the watchdog renews nothing during a test.
+fn builder() -> Builder {
+    Locker::builder().wait_for_replicas(1).ttl(DAY)
+}
+
+/// A lock of each kind.
+fn each_kind(locker: &Locker) -> [Lock; 5] {
+    [
+        locker.mutex("mutex"),
+        locker.reader("reader"),
+        locker.writer("writer"),
+        locker.permits("permits", 2, 3),
+        locker.all(["first", "second"]),
+    ]
+}
+
+/// Makes a lock give up after a few attempts.
+fn impatient(lock: Lock) -> Lock {
+    lock.outage_limit(Duration::from_millis(700))
+}
+
+#[track_caller]
+fn assert_unconfirmed<T: Debug>(outcome: Result<T, Error>) {
+    let error = outcome.expect_err("no replica has confirmed");
+    assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
+    let cause = error.source().expect("a cause").to_string();
+    assert!(cause.contains("replicas confirmed"), "{cause}");
+}
+
+#[tokio::test]
+async fn without_the_option_and_with_a_count_of_0_no_wait_is_sent() {
+    let server = Server::start();
+    for builder in [Locker::builder(), builder().wait_for_replicas(0)] {
+        let locker = builder.connect(server.url()).await.unwrap();
+        for lock in each_kind(&locker) {
+            let guard = lock.lock().await.unwrap();
+            guard.renew().await.unwrap();
+            guard.unlock().await.unwrap();
+        }
+    }
+    assert_eq!(server.calls("wait"), 0);
+}
+
+#[tokio::test]
+async fn a_quorum_is_invalid_and_memory_ignores_the_option() {
+    let servers = [Server::start(), Server::start(), Server::start()];
+    let error = builder().quorum(servers.iter().map(Server::url)).await;
+    let error = error.unwrap_err();
+    assert!(matches!(error, Error::Invalid { .. }), "{error:?}");
+    assert!(error.to_string().contains("wait_for_replicas"), "{error}");
+
+    let locker = builder().in_memory().unwrap();
+    for lock in each_kind(&locker) {
+        lock.lock().await.unwrap().unlock().await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_server_that_refuses_wait_is_refused_by_name_also_lazily() {
+    let server = Server::start();
+    let rights = ["on", ">pw", "~*", "&*", "+@all", "-wait"];
+    server.command::<()>(&[&["ACL", "SETUSER", "ann"], &rights[..]].concat());
+    let renamed = Server::with(&["--rename-command", "WAIT", ""]);
+    let service = Proxy::before(server.port);
+    service.answer("WAIT", "ERR unsupported command 'WAIT'");
+    let twemproxy = Twemproxy::before(&[server.port]);
+    let urls = [
+        url_of_ann(&server),
+        renamed.url(),
+        service.url(),
+        twemproxy.url(),
+    ];
+    for url in urls {
+        let on_connecting = builder().connect(&url).await.unwrap_err();
+        let lazy = builder().connect_lazily(&url).unwrap();
+        let on_locking = lazy.mutex("k").lock().await.unwrap_err();
+        for cause in [why(&on_connecting), why(&on_locking)] {
+            assert!(cause.contains("wait_for_replicas needs"), "{url}: {cause}");
+        }
+        assert!(!server.exists("k") && !renamed.exists("k"));
+        Locker::connect(&url).await.expect("without the option");
+    }
+}
+
+#[tokio::test]
+async fn too_few_replicas_on_connecting_are_no_refusal() {
+    let master = Server::with(&["--repl-diskless-sync-delay", "0"]);
+    let locker = builder().connect(master.url()).await.unwrap();
+    assert_unconfirmed(impatient(locker.mutex("k")).lock().await);
+
+    let _replica = Server::with(&["--replicaof", "127.0.0.1", &master.port.to_string()]);
+    let lock = locker.mutex("k").outage_limit(testkit::DEADLINE);
+    let _guard = lock.lock().await.unwrap();
+}
+
+#[test]
+fn the_blocking_api_waits_too_and_the_error_counts_the_replicas() {
+    let pair = Pair::start();
+    let connect = |count| {
+        let builder = blocking::Locker::builder().wait_for_replicas(count);
+        builder.connect(pair.master.url()).unwrap()
+    };
+    let one = connect(1);
+    let _guard = one.mutex("k").lock().unwrap();
+    assert!(pair.replica.exists("k"));
+
+    let lock = connect(2).mutex("other");
+    let error = lock
+        .outage_limit(Duration::from_secs(1))
+        .lock()
+        .unwrap_err();
+    let cause = error.source().unwrap().to_string();
+    assert!(cause.contains("only 1 of 2 replicas"), "{cause}");
+}
