@@ -9,7 +9,7 @@
 //! * **R1** A request is sent at once unless [`BUSY_THRESHOLD`] others are in flight. Otherwise it waits
 //!   until the tasks that are ready have run, and no longer.
 //! * **R2** A release does not overtake the acquire that it undoes (P10). So the collected requests are
-//!   sent before any that is sent singly, and a batch acquires before it releases.
+//!   sent before any single one but a clean-up, and a batch acquires before it releases.
 //! * **R3** A caller that gives up before the batch is sent is left out of it.
 //! * **R4** For each caller, a batch does what the caller's own script would have done, or nothing.
 //!   If it did nothing, the caller sends its own script. So an error about one lock does not affect
@@ -216,8 +216,15 @@ impl Batches {
         self.hand_over(command)
     }
 
+    /// Hands over the release that undoes a request whose caller has given up. That request was handed
+    /// over before, or never will be (R3). The collected ones stay, since their callers may give up next.
+    pub(super) fn hand_over_clean_up(&self, command: Cmd) -> Request {
+        let _sending = self.sending.lock();
+        self.hand_over(command)
+    }
+
     /// Hands a command to redis-rs, which writes it before all that it gets later.
-    pub(super) fn hand_over(&self, command: Cmd) -> Request {
+    fn hand_over(&self, command: Cmd) -> Request {
         let mut stream = self.stream.clone();
         let reply = async move { stream.send_packed_command(&command).await };
         let mut request: Request = maybe_done(Box::pin(reply));

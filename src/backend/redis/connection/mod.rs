@@ -142,15 +142,14 @@ impl Connection {
             .await
     }
 
-    /// Like [`send`](Self::send), but the command has its place on the connection when this returns, and
-    /// not only when the future is polled.
-    pub(crate) fn send_now(
+    /// Sends a release behind a request whose caller has given up. The release has its place on the
+    /// connection when this returns, and not only when the future is polled.
+    pub(crate) fn send_clean_up(
         self: &Arc<Self>,
         cmd: Cmd,
         timeout: Duration,
     ) -> impl Future<Output = Result<Value, Failure>> + Send + use<> {
-        self.batches.send_collected();
-        let reply = reply_to(self.batches.hand_over(cmd));
+        let reply = reply_to(self.batches.hand_over_clean_up(cmd));
         let connection = Arc::clone(self);
         async move {
             let deadline = connection.extend_deadline(Instant::now() + timeout);
