@@ -3,7 +3,7 @@
 use testkit::*;
 
 use super::*;
-use crate::common::rules::{additions, rule};
+use crate::common::rules::{grant, rule, url_of_ann};
 
 #[track_caller]
 fn assert_invalid<T: Debug>(outcome: Result<T, Error>) {
@@ -53,19 +53,15 @@ async fn memory_has_no_grace() {
 #[tokio::test]
 async fn the_grace_needs_the_rights_that_the_guide_names() {
     let server = Server::start();
-    let set_user = |rights: Vec<String>| {
-        let mut words = vec!["ACL", "SETUSER", "locks", "on", ">secret"];
-        words.extend(rights.iter().map(String::as_str));
-        server.command::<()>(&words);
-    };
-    let url = format!("redis://locks:secret@127.0.0.1:{}/", server.port);
-    set_user(rule("One server"));
+    let url = url_of_ann(&server);
+    let rights = rule("`restart_grace`");
+    grant(&server, &rights, "+info");
     Locker::connect(&url).await.unwrap();
     assert_refused(with_grace(DAY).connect(&url).await, "INFO");
     let lazy = with_grace(DAY).connect_lazily(&url).unwrap();
     assert_refused(lazy.mutex("invoice:42").lock().await, "INFO");
 
-    set_user(additions("`restart_grace`"));
+    grant(&server, &rights, "");
     let locker = with_grace(DAY).connect(&url).await.unwrap();
     assert_in_grace(locker.mutex("invoice:42").try_lock().await);
 }
