@@ -11,7 +11,7 @@ use crate::table::{Row, Setting};
 
 /// The rows of the page: what a row is called there, and its scenario and label in the full table.
 /// Each shows the cycles in a second.
-const ROWS: [(&str, Scenario, &str); 10] = [
+const ROWS: [(&str, Scenario, &str); 14] = [
     (
         "scoped guard, a new name each time, 1 task",
         Scenario::Scoped,
@@ -33,6 +33,26 @@ const ROWS: [(&str, Scenario, &str); 10] = [
         "one key, wanted by 4 processes of 4 tasks",
         Scenario::FourProcesses,
         "4 processes × 4",
+    ),
+    (
+        "a server with a replica, 1 task",
+        Scenario::Replica,
+        "1 task, `wait_for_replicas(0)`",
+    ),
+    (
+        "the same, with `wait_for_replicas(1)`",
+        Scenario::Replica,
+        "1 task, `wait_for_replicas(1)`",
+    ),
+    (
+        "a server with a replica, 64 tasks",
+        Scenario::Replica,
+        "64 tasks, `wait_for_replicas(0)`",
+    ),
+    (
+        "the same, with `wait_for_replicas(1)`",
+        Scenario::Replica,
+        "64 tasks, `wait_for_replicas(1)`",
     ),
     ("Cluster, 16 tasks", Scenario::Cluster, "16 tasks"),
     ("quorum of 3, 1 task", Scenario::Quorum, "of 3, 1 task"),
@@ -75,7 +95,7 @@ pub fn page(setting: &Setting, rows: &[Row]) -> Result<String> {
 
 const NOTES: &str = "\
 - Each acquisition of redlease takes a fencing token, respects the queue of waiters and is watched for \
-its loss. rslock and bare redis-rs do none of that.\n\
+its loss. rslock and bare redis-rs (`SET NX`, and a script to release) do none of that, and wait for no replica.\n\
 - A dropped guard is released in the background. Locking the same name again at once waits for that \
 release, so a tight loop is faster with `unlock().await`.\n\
 - Where the tasks of one process want the same key, they hand the lock over without asking Redis.\n\
