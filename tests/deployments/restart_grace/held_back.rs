@@ -44,8 +44,12 @@ async fn p15_no_acquire_joins_a_batch_of_releases() {
     let server = Server::start();
     let proxy = seemingly_old(&server);
     let locker = with_grace(DAY).connect(proxy.url()).await.unwrap();
-    // Acquired together, so that the server knows the script of a batch.
     let locks: Vec<_> = (0..16).map(|key| locker.mutex(key.to_string())).collect();
+    // The first batch finds that the server lacks its script, and only the second one loads it.
+    let guards = try_join_all(locks.iter().map(Lock::lock)).await.unwrap();
+    try_join_all(guards.into_iter().map(LockGuard::unlock))
+        .await
+        .unwrap();
     let guards = try_join_all(locks.iter().map(Lock::lock)).await.unwrap();
     tell_true_uptime(&proxy);
     proxy.cut();
