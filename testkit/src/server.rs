@@ -274,7 +274,10 @@ impl Launch {
             self.configure(folder.path())?;
             let relay = self.network.as_ref();
             let relay = relay.map(|network| Relay::before(port.number, network));
-            let relay = relay.transpose()?;
+            let relay = match relay.transpose() {
+                Err(error) if error.kind() == io::ErrorKind::AddrInUse => continue,
+                relay => relay?,
+            };
             let mut child = self.spawn(port.number, folder.path())?;
             if comes_up(&mut child, folder.path())? {
                 return Ok(Server::new(child, port, relay, folder, self));
