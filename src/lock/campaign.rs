@@ -1,5 +1,6 @@
 //! `Campaign` and `Term`: leader election, as a task of the watchdog that acquires a lock again and again.
 
+use std::error::Error as _;
 use std::fmt;
 use std::mem;
 use std::panic::{RefUnwindSafe, UnwindSafe};
@@ -15,7 +16,7 @@ use crate::error::Error;
 use crate::guard::LockGuard;
 use crate::lease::Lease;
 use crate::lock::{Acquisition, Lock, acquired};
-use crate::telemetry::events::Span;
+use crate::telemetry::events::{Span, emit, event};
 use crate::types::options::MAX_DURATION;
 use crate::util::owned_future::OwnedFuture;
 use crate::util::panic::catch_panic;
@@ -27,9 +28,9 @@ const MIN_ROUND: Duration = Duration::from_millis(100);
 ///
 /// The leader is whoever holds the lock. A campaign waits for the lock and holds it; after a loss it gets in
 /// line again. It outlasts any outage of Redis, and ends only by [`resign`](Self::resign), by its drop, when
-/// the locker is [closed](crate::Locker::close), or if Redis refuses the lock. Candidates are elected in the
-/// order of their arrival. A campaign for a [permit](crate::Locker::permit) makes as many leaders as there
-/// are permits.
+/// the locker is [closed](crate::Locker::close), or if Redis refuses the lock. Candidates of different
+/// lockers are elected in the order of their arrival. A campaign for a [permit](crate::Locker::permit) makes
+/// as many leaders as there are permits.
 ///
 /// Give the lock the candidate's address as its [`owner`](Lock::owner), and followers learn it from a
 /// [`Watch`](crate::Watch).
@@ -47,10 +48,12 @@ const MIN_ROUND: Duration = Duration::from_millis(100);
 ///     let campaign = locker.mutex("leader").owner("10.0.0.7:8080").campaign();
 ///     loop {
 ///         let term = campaign.elected().await?;
-///         // Dropped when the term ends.
-///         let work = lead(term.fencing_token());
-///         term.ended().run_until_cancelled(work).await;
-///         term.ended().cancelled().await;
+///         let ended = term.ended();
+///         tokio::select! {
+///             biased; // the token first, so that the work takes no step after the term
+///             () = ended.cancelled() => {}
+///             () = lead(term.fencing_token()) => return campaign.resign().await,
+///         }
 ///     }
 /// }
 /// ```
@@ -172,6 +175,16 @@ impl Lock {
             }
             sleep_until(next_round).await;
         };
+        // A program that only asks `is_leader` would never see the error.
+        if !matches!(error, Error::Closed { .. }) {
+            let (name, owner) = self.names();
+            let cause = error
+                .source()
+                .map_or(error.to_string(), |cause| cause.to_string());
+            emit(move || {
+                event!(warn, lock = %name, %owner, %cause, "a campaign has ended by an error");
+            });
+        }
         status.replace(Status::Over(error));
     }
 }

@@ -211,7 +211,7 @@ impl Lock {
     }
 
     /// Returns the key and the owner label, which each event names.
-    fn names(&self) -> (Arc<str>, Arc<str>) {
+    pub(super) fn names(&self) -> (Arc<str>, Arc<str>) {
         (Arc::clone(self.key.name()), Arc::clone(self.label()))
     }
 

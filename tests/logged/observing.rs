@@ -369,6 +369,17 @@ async fn a_server_that_refuses_to_write_is_not_told_to_be_silent() {
 }
 
 #[tokio::test]
+async fn a_campaign_that_is_refused_says_so_although_nobody_awaits_it() {
+    let server = Server::start();
+    let locker = locker(&server.url(), "candidate").await;
+    let key = unique_key();
+    let no_scripts = ["ACL", "SETUSER", "default", "-evalsha", "-eval"];
+    server.query::<()>(&no_scripts).unwrap();
+    let _campaign = locker.mutex(&key).campaign();
+    line(&["WARN", "a campaign has ended by an error", &key]).await;
+}
+
+#[tokio::test]
 async fn a_short_outage_is_not_told() {
     let server = Server::start();
     let proxy = Proxy::before(server.port);
