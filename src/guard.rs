@@ -232,7 +232,13 @@ impl LockGuard {
     /// # async fn report_progress() { std::future::pending().await }
     /// let guard = locker.mutex("export").lock().await?;
     /// let ended = guard.ended();
-    /// let task = tokio::spawn(async move { ended.run_until_cancelled(report_progress()).await });
+    /// let task = tokio::spawn(async move {
+    ///     tokio::select! {
+    ///         biased; // the token first; `run_until_cancelled` would let the work take one more step
+    ///         () = ended.cancelled() => {}
+    ///         () = report_progress() => {}
+    ///     }
+    /// });
     /// guard.unlock().await?;
     /// task.await.expect("the task ends with the guard");
     /// # Ok(()) }

@@ -64,8 +64,12 @@ async fn serve(locker: Locker, listener: TcpListener) -> Result<()> {
 async fn work_while_leading(campaign: &Campaign) -> Result<()> {
     loop {
         let term = campaign.elected().await?;
-        let work = lead(term.fencing_token());
-        term.ended().run_until_cancelled(work).await;
+        let ended = term.ended();
+        tokio::select! {
+            biased; // the token first, so that the work takes no step after the term
+            () = ended.cancelled() => {}
+            () = lead(term.fencing_token()) => {}
+        }
     }
 }
 
