@@ -61,6 +61,8 @@ pub async fn renewals_waiters_and_hand_overs_are_no_change(b: Backend) {
     until_owner(&mut watch, Some("one")).await;
 
     let other = b.lock(&b.other, &key);
+    // Opening the connection can take longer than the moment.
+    assert!(other.try_lock().await.unwrap().is_none());
     let moment = Duration::from_millis(300);
     let disturb = async {
         guard.renew().await.unwrap();
