@@ -559,7 +559,8 @@ impl Locker {
     ///
     /// The call scans all keys of each master, a thousand at a time, so Redis goes on serving others.
     /// [`command_timeout`](Builder::command_timeout) limits each step, not the whole. The list is no
-    /// snapshot: a lock that is held throughout the call is in it, and any other may or may not be.
+    /// snapshot: a lock that is held throughout the call is in it, and any other may or may not be. A key
+    /// whose TTL somebody has removed is listed only while its fencing counter exists.
     ///
     /// Locks are recognized by their values, `<uuid>:<owner label>`. The locks of other libraries are left
     /// out, and so are keys that the ACL user may not read. Of the application's data, only the first 300

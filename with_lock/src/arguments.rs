@@ -207,7 +207,7 @@ pub(crate) struct Release {
     #[arg(long)]
     pub(crate) foreign: bool,
 
-    /// Take it only from the holder with this owner label, as status shows it
+    /// Take it only from the holder with this owner label, as status --json shows it
     #[arg(long, value_name = "OWNER", conflicts_with = "foreign")]
     pub(crate) holder: Option<String>,
 
