@@ -58,18 +58,7 @@ impl Target {
             Fault::CutRequests => self.cut(links, length, Mode::Hold, Mode::Pass).await,
             Fault::CutReplies => self.cut(links, length, Mode::Pass, Mode::Hold).await,
             Fault::CutLinks => self.cut_here_and_there(scope, random).await,
-            Fault::Delay => {
-                let delay = Mode::Delay(Duration::from_millis(match random.bool() {
-                    true => random.u64(1..40),
-                    false => random.u64(40..700),
-                }));
-                let (requests, replies) = match random.u32(..3) {
-                    0 => (delay, delay),
-                    1 => (delay, Mode::Pass),
-                    _ => (Mode::Pass, delay),
-                };
-                self.cut(links, 2 * length, requests, replies).await;
-            }
+            Fault::Delay => self.delay(scope, random).await,
             Fault::Drip => self.cut(links, length, Mode::Drip, Mode::Drip).await,
             Fault::Reset => {
                 let moment = Duration::from_millis(20);
@@ -158,6 +147,20 @@ impl Target {
         self.set(links, requests, replies);
         sleep(length).await;
         self.calm(links);
+    }
+
+    async fn delay(&self, scope: &Scope, random: &mut fastrand::Rng) {
+        let delay = Mode::Delay(Duration::from_millis(match random.bool() {
+            true => random.u64(1..40),
+            false => random.u64(40..700),
+        }));
+        let (requests, replies) = match random.u32(..3) {
+            0 => (delay, delay),
+            1 => (delay, Mode::Pass),
+            _ => (Mode::Pass, delay),
+        };
+        self.cut(&scope.links, 2 * scope.length, requests, replies)
+            .await;
     }
 
     /// Short cuts, each time of other ways, and each in one direction or both: they fall between

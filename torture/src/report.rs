@@ -172,19 +172,7 @@ impl Outcome {
         for (name, value) in rows {
             println!("{name:34} {value}");
         }
-        if plan.servers > 1 {
-            let seen = &self.minority;
-            let text = format!(
-                "{} times, {} holds, {} losses, {} overlaps",
-                seen.troubles, seen.holds, seen.losses, seen.overlaps
-            );
-            println!("{:34} {text}", "only a minority in trouble");
-        }
-        if plan.loses_keys() {
-            let (met, after) = (findings.unsafe_faults_met, findings.holds_after);
-            let text = format!("{met} met a holder, {after} holds after the last");
-            println!("{:34} {text}", "faults that lose keys");
-        }
+        self.print_faults(plan);
         self.print_by_way();
         let mut errors: Vec<_> = self.errors.iter().collect();
         errors.sort();
@@ -201,6 +189,23 @@ impl Outcome {
         match problems.len() {
             0 => println!("no violation"),
             count => println!("{count} violations"),
+        }
+    }
+
+    /// What went on under the faults.
+    fn print_faults(&self, plan: &Plan) {
+        if plan.servers > 1 {
+            let seen = &self.minority;
+            let text = format!(
+                "{} times, {} holds, {} losses, {} overlaps",
+                seen.troubles, seen.holds, seen.losses, seen.overlaps
+            );
+            println!("{:34} {text}", "only a minority in trouble");
+        }
+        if plan.loses_keys() {
+            let (met, after) = (self.findings.unsafe_faults_met, self.findings.holds_after);
+            let text = format!("{met} met a holder, {after} holds after the last");
+            println!("{:34} {text}", "faults that lose keys");
         }
     }
 
