@@ -19,7 +19,7 @@ pub struct Backend {
     /// What the cases are about.
     pub primitive: Primitive,
     /// What ends with the case.
-    _servers: Box<dyn Any + Send>,
+    _servers: Box<dyn Any + Send + Sync>,
 }
 
 /// What has one holder at a time.
@@ -59,7 +59,7 @@ impl Backend {
     }
 
     async fn of(
-        servers: impl Any + Send,
+        servers: impl Any + Send + Sync,
         locker: impl AsyncFn() -> Result<Locker, Error>,
     ) -> Option<Self> {
         Some(Self {

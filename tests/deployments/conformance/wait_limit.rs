@@ -34,7 +34,7 @@ pub async fn a_wait_limit_ends_with_taken(b: Backend) {
     }
 
     let lock = b.lock(&b.other, &key).wait_limit(Duration::MAX);
-    let mut waiter = lock.run(async |_| "it has run").boxed_local();
+    let mut waiter = Box::pin(lock.run(async |_| "it has run"));
     assert!((&mut waiter).now_or_never().is_none());
     guard.unlock().await.unwrap();
     timeout(DEADLINE, waiter).await.expect("in time").unwrap();
