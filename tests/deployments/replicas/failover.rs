@@ -54,7 +54,7 @@ async fn overlaps(guards: &[LockGuard], rivals: Vec<Lock>) -> usize {
 }
 
 async fn assert_none_is_granted(locks: Vec<Lock>) {
-    let attempt = async |lock: Lock| lock.outage_limit(Duration::ZERO).lock().await;
+    let attempt = |lock: Lock| async move { lock.outage_limit(Duration::ZERO).lock().await };
     for outcome in join_all(locks.into_iter().map(attempt)).await {
         assert_unconfirmed(outcome);
     }
