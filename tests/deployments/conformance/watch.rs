@@ -99,9 +99,12 @@ pub async fn a_slow_or_cancelled_watch_gets_the_latest_holders(b: Backend) {
     until_owner(&mut quick, Some("first")).await;
     first.unlock().await.unwrap();
     let last = holder("last").lock().await.unwrap();
-    let mut all_keys = Vec::new();
-    while all_keys.len() < last.keys().len() {
-        all_keys = until_owner(&mut quick, Some("last")).await.holders;
+    // Each key is observed by itself, so some may still show the first holder, or none.
+    let mut keys_of_last = 0;
+    while keys_of_last < last.keys().len() {
+        let now = within(DEADLINE, "the holders change", quick.changed()).await;
+        let owners = now.unwrap().holders.into_iter().map(|one| one.owner);
+        keys_of_last = owners.flatten().filter(|owner| owner == "last").count();
     }
 
     assert_eq!(owner_in(&slow.changed().await.unwrap()), Some("last"));
