@@ -26,6 +26,13 @@ impl Pair {
         // At this `hz`, a `WAIT` that times out ends on time.
         let servers = Replicated::with(1, Launch::with(&["--hz", "100"])).servers;
         let [master, replica] = servers.try_into().unwrap();
+        // A replica that has just synchronised can take a second to confirm its first write.
+        let client = redis::Client::open(master.url()).unwrap();
+        let mut write = redis::pipe();
+        write.set("ready", 1).ignore().del("ready").ignore();
+        write.cmd("WAIT").arg(1).arg(20_000);
+        let confirmed = write.query(&mut client.get_connection().unwrap());
+        assert_eq!(confirmed.ok(), Some((1,)));
         Self { master, replica }
     }
 

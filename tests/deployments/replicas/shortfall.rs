@@ -140,21 +140,26 @@ async fn p14_in_a_cluster_the_master_that_ran_the_script_is_asked_and_others_go_
     let held = locker.mutex(cluster.key_at(whole)).lock().await.unwrap();
     let slot = slot_of(held.key()) + 1;
     let moving = key_in(slot);
-    cluster.nodes[cluster.replicas_of(short)[0]].freeze();
+    let replica = &cluster.nodes[cluster.replicas_of(short)[0]];
+    replica.freeze();
 
     let lock = impatient(locker.mutex(cluster.key_at(short)));
     assert_unconfirmed(lock.lock().await);
     held.renew().await.unwrap();
 
-    // After `MOVED`.
+    // After `MOVED`. Valkey moves a slot only while the replicas answer.
+    replica.thaw();
     cluster.move_slot(slot, short).run();
+    replica.freeze();
     assert_unconfirmed(impatient(locker.mutex(moving)).lock().await);
 
     // After `ASK`.
     let slot = cluster.move_slot(slot_of(held.key()), short);
+    replica.thaw();
     slot.import();
     slot.migrate();
     slot.move_keys();
+    replica.freeze();
     assert_unconfirmed(held.renew().await);
     assert!(!held.is_lost());
 }
