@@ -85,7 +85,12 @@ pub async fn a_holder_and_a_waiter_are_named_with_their_times(b: Backend) {
     let before_waiting = SystemTime::now();
     let waiter = wait_for(&lock);
     let all = with_a_waiter(&lock).await;
-    assert_between(start, all.holders[0].since, granted);
+    let latest = if b.is_quorum {
+        SystemTime::now()
+    } else {
+        granted
+    };
+    assert_between(start, all.holders[0].since, latest);
     assert_between(before_waiting, all.waiters[0].since, SystemTime::now());
     assert_eq!(all.waiters[0].owner, all.holders[0].owner);
     assert_eq!(names(&b.one.list(&name).await.unwrap()), [&name]);

@@ -8,6 +8,7 @@ use redlease::{Error, LostReason};
 use testkit::{DEADLINE, eventually, unique_key};
 use tokio::time::timeout;
 
+use crate::conformance::short_waits::answered;
 use crate::conformance::stores::Backend;
 
 pub async fn a_guard_excludes_others_until_its_release(b: Backend) {
@@ -29,7 +30,7 @@ pub async fn a_guard_excludes_others_until_its_release(b: Backend) {
     let token = guard.lost();
     guard.unlock().await.unwrap();
     assert!(!token.is_cancelled(), "a release is no loss");
-    assert!(other.try_lock().await.unwrap().is_some());
+    assert!(b.try_after_release(&other).await.is_some());
 }
 
 pub async fn a_dropped_guard_frees_the_key(b: Backend) {
@@ -161,7 +162,7 @@ pub async fn force_release_ends_the_guards_of_its_locker_before_it_returns(b: Ba
     assert!(lock.force_release().await.unwrap());
     assert_eq!(guard.lost_reason(), Some(LostReason::Removed));
     assert!(lost.is_cancelled());
-    let next = lock.try_lock().await.unwrap().expect("the lock is free");
+    let next = b.try_after_release(&lock).await.expect("the lock is free");
     drop(guard);
     next.unlock().await.unwrap();
 }
@@ -200,25 +201,12 @@ pub async fn run_runs_under_the_lock(b: Backend) {
 pub async fn a_limited_wait_ends(b: Backend) {
     let key = unique_key();
     let guard = b.lock(&b.one, &key).lock().await.unwrap();
-    // Opens the connection that the limited wait needs, which can take longer than that.
-    assert!(b.lock(&b.other, &key).try_lock().await.unwrap().is_none());
     let limit = Duration::from_millis(60);
-    let began = Instant::now();
-    assert!(
-        b.lock(&b.other, &key)
-            .try_lock_for(limit)
-            .await
-            .unwrap()
-            .is_none()
-    );
-    assert!(
-        b.lock(&b.one, &key)
-            .try_lock_for(limit)
-            .await
-            .unwrap()
-            .is_none()
-    );
-    assert!(began.elapsed() >= 2 * limit);
+    for locker in [&b.other, &b.one] {
+        let lock = b.lock(locker, &key);
+        let outcome = answered(limit, || lock.try_lock_for(limit)).await;
+        assert!(outcome.unwrap().is_none());
+    }
     guard.unlock().await.unwrap();
     assert!(
         b.lock(&b.one, &key)

@@ -5,10 +5,12 @@ use std::sync::{Arc, Weak};
 
 use certificates::Authority;
 use parking_lot::Mutex;
-use redlease::{Error, InMemory, Lock, Locker, blocking};
-use testkit::{Cluster, ClusterOptions, MASTER, Sentinels, Server, Servers};
+use redlease::{Error, InMemory, Lock, LockGuard, Locker, blocking};
+use testkit::{
+    Cluster, ClusterOptions, DEADLINE, MASTER, SentinelOptions, Sentinels, Server, Servers,
+};
 #[cfg(any(feature = "tls", feature = "tls-aws-lc-rs"))]
-use testkit::{DEADLINE, Launch, SentinelOptions, Tls};
+use testkit::{Launch, Tls};
 
 use crate::one_url::hosts;
 
@@ -18,6 +20,8 @@ pub struct Backend {
     pub other: Locker,
     /// What the cases are about.
     pub primitive: Primitive,
+    /// A quorum's calls return when a majority has replied. The other servers may be behind.
+    pub is_quorum: bool,
     /// What ends with the case.
     _servers: Box<dyn Any + Send + Sync>,
 }
@@ -49,6 +53,15 @@ impl Backend {
         self.lock(locker, key).into()
     }
 
+    /// Acquires a lock whose release has returned: by one try, unless a server may still have the key.
+    pub async fn try_after_release(&self, lock: &Lock) -> Option<LockGuard> {
+        if self.is_quorum {
+            lock.try_lock_for(DEADLINE).await.unwrap()
+        } else {
+            lock.try_lock().await.unwrap()
+        }
+    }
+
     /// Runs a case of the blocking API, on a thread without a runtime.
     pub async fn without_async(self, case: impl FnOnce(&Self) + Send + 'static) {
         let thread = std::thread::spawn(move || case(&self));
@@ -66,6 +79,7 @@ impl Backend {
             one: locker().await.expect("a locker"),
             other: locker().await.expect("a locker"),
             primitive: Primitive::Mutex,
+            is_quorum: false,
             _servers: Box::new(servers),
         })
     }
@@ -124,7 +138,11 @@ pub async fn tls() -> Option<Backend> {
 pub async fn quorum() -> Option<Backend> {
     let servers = Servers::start(3);
     let url = format!("redis+quorum://{}", hosts(&servers.urls()));
-    Backend::of(servers, async || Locker::connect(&url).await).await
+    let backend = Backend::of(servers, async || Locker::connect(&url).await).await?;
+    Some(Backend {
+        is_quorum: true,
+        ..backend
+    })
 }
 
 pub async fn cluster() -> Option<Backend> {
@@ -160,14 +178,14 @@ pub async fn cluster_tls() -> Option<Backend> {
 }
 
 pub async fn sentinel() -> Option<Backend> {
-    let set = SENTINELS.get(|| Some(Sentinels::start()))?;
+    let set = SENTINELS.get(|| Some(Sentinels::with(&without_failovers())))?;
     let urls = set.urls();
     let locker = async || Locker::sentinel(&urls, MASTER).await;
     Backend::of(set, locker).await
 }
 
 pub async fn sentinel_resp2() -> Option<Backend> {
-    let set = SENTINELS.get(|| Some(Sentinels::start()))?;
+    let set = SENTINELS.get(|| Some(Sentinels::with(&without_failovers())))?;
     let urls = set.urls();
     let master = format!("redis://{MASTER}?protocol=resp2");
     let locker = async || Locker::sentinel(&urls, &master).await;
@@ -182,7 +200,7 @@ pub async fn sentinel_tls() -> Option<Backend> {
         let launch = Launch::with_tls(Tls::new(&authority, authority.server()))?;
         let set = Sentinels::with(&SentinelOptions {
             launch,
-            ..SentinelOptions::default()
+            ..without_failovers()
         });
         Some((set, authority))
     })?;
@@ -210,6 +228,15 @@ fn trusting(root: &str) -> redlease::Builder {
 fn three_masters() -> ClusterOptions {
     ClusterOptions {
         replicas: 0,
+        node_timeout: DEADLINE,
         ..ClusterOptions::default()
+    }
+}
+
+/// Sentinels that do not take a master for down because the machine is busy.
+fn without_failovers() -> SentinelOptions {
+    SentinelOptions {
+        down_after: DEADLINE,
+        ..SentinelOptions::default()
     }
 }

@@ -1,12 +1,13 @@
 //! `lock()` and `run()` with a `wait_limit`.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::FutureExt;
 use redlease::Error;
 use testkit::{DEADLINE, unique_key};
 use tokio::time::timeout;
 
+use crate::conformance::short_waits::{answered, answered_blocking};
 use crate::conformance::stores::Backend;
 
 const LIMIT: Duration = Duration::from_millis(200);
@@ -22,12 +23,12 @@ pub async fn a_wait_limit_ends_with_taken(b: Backend) {
     let key = unique_key();
     let guard = b.lock(&b.one, &key).lock().await.unwrap();
     for locker in [&b.one, &b.other] {
-        // First without a wait: opening the connection can take longer than `LIMIT`.
         for limit in [Duration::ZERO, LIMIT] {
             let lock = b.lock(locker, &key).wait_limit(limit);
-            let began = Instant::now();
-            let (locked, run) = tokio::join!(lock.lock(), lock.run(async |_| "it has run"));
-            assert!(began.elapsed() >= limit);
+            let (locked, run) = tokio::join!(
+                answered(limit, || lock.lock()),
+                answered(limit, || lock.run(async |_| "it has run"))
+            );
             assert_taken(locked, &key);
             assert_taken(run, &key);
         }
@@ -51,9 +52,8 @@ pub async fn a_blocking_wait_limit_ends_with_taken(b: Backend) {
         assert_taken(lock.run_checked(|_| "it has run"), &key);
         #[expect(deprecated, reason = "it acquires the lock, too")]
         assert_taken(lock.run(|_| "it has run"), &key);
-        let began = Instant::now();
-        assert_taken(lock.clone().wait_limit(LIMIT).lock(), &key);
-        assert!(began.elapsed() >= LIMIT);
+        let limited = lock.clone().wait_limit(LIMIT);
+        assert_taken(answered_blocking(LIMIT, || limited.lock()), &key);
         guard.unlock().unwrap();
         // Not one try: the waiter that gave up leaves the queue in the background.
         lock.wait_limit(DEADLINE).run_checked(|_| ()).unwrap();

@@ -9,6 +9,7 @@ use tokio::time::timeout;
 
 use crate::common::waiters::*;
 use crate::common::watching::*;
+use crate::conformance::short_waits::answered;
 use crate::conformance::stores::Backend;
 
 /// The holder is another locker, and then the watch's own. Each releases in both ways.
@@ -61,12 +62,11 @@ pub async fn renewals_waiters_and_hand_overs_are_no_change(b: Backend) {
     until_owner(&mut watch, Some("one")).await;
 
     let other = b.lock(&b.other, &key);
-    // Opening the connection can take longer than the moment.
-    assert!(other.try_lock().await.unwrap().is_none());
     let moment = Duration::from_millis(300);
     let disturb = async {
         guard.renew().await.unwrap();
-        assert!(other.try_lock_for(moment).await.unwrap().is_none());
+        let outcome = answered(moment, || other.try_lock_for(moment)).await;
+        assert!(outcome.unwrap().is_none());
     };
     tokio::select! {
         () = disturb => {}
