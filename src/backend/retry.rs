@@ -57,20 +57,26 @@ impl Retry {
         context: &mut C,
         request: impl for<'a> Fn(&'a mut C) -> BackendFuture<'a, T>,
     ) -> Result<T, Fault> {
-        loop {
-            let deadline = if fault.permanent {
-                self.deadline.min(self.ignores_refusals_until)
-            } else {
-                self.deadline
-            };
-            if Instant::now() >= deadline {
-                return Err(fault);
-            }
-            sleep(self.pauses.next()).await;
+        while self.pause_after(&fault).await {
             match request(context).await {
                 Ok(reply) => return Ok(reply),
                 Err(again) => fault = again,
             }
         }
+        Err(fault)
+    }
+
+    /// Waits until the next request is due. Returns `false` at once if it is time to give up.
+    pub(crate) async fn pause_after(&mut self, fault: &Fault) -> bool {
+        let deadline = if fault.permanent {
+            self.deadline.min(self.ignores_refusals_until)
+        } else {
+            self.deadline
+        };
+        if Instant::now() >= deadline {
+            return false;
+        }
+        sleep(self.pauses.next()).await;
+        true
     }
 }

@@ -259,7 +259,8 @@ impl Builder {
     /// locks of the former are protected.
     ///
     /// It costs a second round trip, and one to the replicas, for each acquisition and renewal. The
-    /// same goes for `adopt`, `into_lease`, `downgrade`, `commit` and `unlock_after`.
+    /// same goes for `adopt`, `into_lease`, `downgrade`, `commit`, and a release that leaves the lock taken
+    /// (`unlock_after`, `hold_at_least`).
     ///
     /// Replicas have a quarter of [`command_timeout`](Self::command_timeout) to confirm, and at most
     /// 1 s. While too few of them do, the master counts as unavailable:
@@ -269,8 +270,8 @@ impl Builder {
     ///   1 of 2 replicas confirmed".
     /// * A renewal is repeated within the lease. The lock is lost if the lease ends first.
     /// * A `commit` returns [`Error::Unavailable`]. It has run, but a failover may undo it.
-    /// * Each request can wait behind an unanswered `WAIT`, and then for its own. So a call can exceed
-    ///   its time limit, by about 0.8 s with the default timeout.
+    /// * Each request can wait behind the unanswered `WAIT`s of others, and then for its own. So a call
+    ///   can exceed its time limit, by about 1 s with the default timeout.
     ///
     /// Defaults to 0, which waits for nothing. In memory, it has no effect.
     ///
@@ -331,7 +332,8 @@ impl Builder {
     ///   [`outage_limit`](crate::Lock::outage_limit). [`try_lock`](crate::Lock::try_lock) fails at once
     ///   with [`Error::Unavailable`], whose source says how long the grace still lasts. A call with a time
     ///   limit fails in the same way if the limit ends first.
-    /// * No lease moves to another process. [`into_lease`](crate::LockGuard::into_lease) fails, and
+    /// * No lease moves to another process. [`into_lease`](crate::LockGuard::into_lease) waits if the
+    ///   grace ends before the lease does; otherwise it fails at once, and releases the lock.
     ///   [`adopt`](crate::Locker::adopt) waits, by when a lease from before the restart has expired.
     /// * The other masters of a cluster grant their locks, and the other servers of a quorum vote.
     ///
@@ -339,8 +341,9 @@ impl Builder {
     /// [`hold_at_least`](crate::Lock::hold_at_least) or [`unlock_after`](crate::LockGuard::unlock_after),
     /// is free after the grace if the restart has lost its key.
     ///
-    /// Each new connection sends one `INFO`. If the user may not run it, or the reply has no uptime,
-    /// connecting fails with [`Error::Refused`].
+    /// Each new connection sends one `INFO`. Connecting fails with [`Error::Refused`] if the user, the server
+    /// or a proxy does not allow that, if the reply has no uptime, or if a proxy spreads the keys over several
+    /// servers.
     ///
     /// From 10 ms to 365 days; none by default. In memory, only the TTLs are checked.
     ///

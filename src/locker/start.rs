@@ -281,9 +281,11 @@ impl LockerParts {
         let Settings {
             prefix,
             counter_ttl,
+            options,
             ..
         } = &self.settings;
-        Server::new(router, self.clock.clone(), mode, prefix, *counter_ttl)
+        let clock = self.clock.clone();
+        Server::new(router, clock, mode, prefix, *counter_ttl, options.replicas)
     }
 
     fn start_on_server(self, info: ConnectionInfo) -> Result<Locker, Error> {

@@ -3,14 +3,15 @@
 -- KEYS the lock keys; for a holder that weighs more than 1, the key of the weights; in a cluster, then
 -- all keys that the commands may touch
 -- ARGV[1] how many locks   ARGV[2] 1 in a cluster, else 0   ARGV[3] the holder's weight
--- ARGV[4] onwards: the value for each lock, then for each command the number of its words, and the
+-- ARGV[4] how many replicas have to confirm the commit
+-- ARGV[5] onwards: the value for each lock, then for each command the number of its words, and the
 -- words
 -- Returns {RUN, the reply to each command}. If nothing was run: {STOLEN, n} or {REMOVED, n} about
 -- lock n; {INVALID, n, error}, {FORBIDDEN, n} or {UNDECLARED_KEY, n, key} about command n.
 local RUN, STOLEN, REMOVED, INVALID, FORBIDDEN, UNDECLARED_KEY = 1, 0, -1, 2, 3, 4
 local locks, is_cluster = tonumber(ARGV[1]), ARGV[2] == '1'
 for n = 1, locks do
-  local value = ARGV[n + 3]
+  local value = ARGV[n + 4]
   local held = not lacks_weight(KEYS[locks + 1], value, ARGV[3]) and find(KEYS[n], value)
   if held ~= value then
 --#include writable
@@ -33,7 +34,7 @@ for _, key in ipairs(is_cluster and KEYS or {}) do
 end
 -- redis.pcall reports an invalid command only after the earlier ones have run. So the server is asked
 -- about all commands first, as far as it can tell.
-local commands, at = {}, locks + 4
+local commands, at = {}, locks + 5
 while ARGV[at] do
   local last = at + ARGV[at]
   local command, n = {unpack(ARGV, at + 1, last)}, #commands + 1
@@ -57,6 +58,16 @@ while ARGV[at] do
     end
   end
   commands[n], at = command, last + 1
+end
+
+-- The commands may change nothing, because an earlier attempt has run them. WAIT covers only what its own
+-- connection wrote, so this writes, and leaves the lock as it is (P14). No such write is possible if
+-- somebody has removed the TTL, until a renewal sets it again.
+if ARGV[4] ~= '0' then
+  local rest = redis.call('PTTL', KEYS[1])
+  if rest > 0 then
+    redis.call('PEXPIRE', KEYS[1], string.format('%.0f', rest))
+  end
 end
 
 local replies = {RUN}

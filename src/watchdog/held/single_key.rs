@@ -6,9 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use scopeguard::ScopeGuard;
+use tokio::time::{Instant, sleep_until};
 
 use crate::backend::retry::Retry;
-use crate::backend::{Adoption, BackendFuture, Claim, Fences, Freed, KeepReply};
+use crate::backend::{Adoption, BackendFuture, Claim, Fences, Freed, InGrace, KeepReply};
 use crate::error::{Error, Fault, Lost};
 use crate::lease::Lease;
 use crate::table::{HeldLease, ReleaseStep, RemovedLease};
@@ -268,11 +269,11 @@ impl HeldLock {
         Ok(new)
     }
 
-    /// Transfers the lock to `claim`. Retries for at most `outage_limit`, while the lease lasts and the
-    /// locker is open.
+    /// Transfers the lock to `claim`. Retries for at most `outage_limit`, and sits out a restart grace,
+    /// while the lease lasts and the locker is open.
     async fn transfer_to(&self, claim: &Arc<Claim>, outage_limit: Duration) -> Result<(), Error> {
         let name = self.claim().key.name();
-        let retry = Retry::for_caller(outage_limit.min(self.lease().remaining()));
+        let mut retry = Retry::for_caller(outage_limit.min(self.lease().remaining()));
         let Some(transfer) = self.send_transfer(claim) else {
             let problem = "a lease over a quorum cannot go to another process";
             return Err(Error::invalid(Some(name), problem));
@@ -281,16 +282,21 @@ impl HeldLock {
         let undo = scopeguard::guard(Arc::clone(claim), |claim| {
             self.watchdog.release_claim(claim);
         });
-        let adoption = match transfer.await {
-            Ok(adoption) => Ok(Some(adoption)),
-            Err(fault) => {
-                let context = &mut (self, claim);
-                let retries = retry.repeat(fault, context, |(lock, claim)| {
-                    Box::pin(lock.retry_unless_closed(claim))
-                });
-                retries.await
+        let mut adoption = transfer.await.map(Some);
+        while let Err(fault) = &adoption {
+            let remaining = self.lease().remaining();
+            match InGrace::of(fault) {
+                Some(grace) if grace.end >= Instant::now() + remaining => break,
+                Some(grace) => {
+                    // A grace is no outage (P15).
+                    sleep_until(grace.retry_at).await;
+                    retry = Retry::for_caller(outage_limit.min(self.lease().remaining()));
+                }
+                None if retry.pause_after(fault).await => {}
+                None => break,
             }
-        };
+            adoption = self.retry_unless_closed(claim).await;
+        }
         match adoption {
             Ok(Some(Adoption::Adopted { .. })) => {
                 ScopeGuard::into_inner(undo);

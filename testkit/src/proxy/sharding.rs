@@ -35,6 +35,11 @@ impl ShardingProxy {
         Self { port, task }
     }
 
+    /// The loopback port on which it listens.
+    pub fn port(&self) -> u16 {
+        self.port
+    }
+
     /// Its URL.
     pub fn url(&self) -> String {
         format!("redis://127.0.0.1:{}/", self.port)

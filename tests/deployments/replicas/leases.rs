@@ -27,12 +27,13 @@ async fn p14_p10_an_unconfirmed_acquire_fails_and_is_undone() {
     let locker = pair.locker().await;
     // So many that some go in batches.
     let mutexes = (0..20).map(|number| locker.mutex(format!("batch:{number}")));
-    let locks: Vec<_> = mutexes.chain(each_kind(&locker)).map(impatient).collect();
+    let locks: Vec<_> = mutexes.chain(each_kind(&locker)).collect();
     // The server learns the scripts: it runs no batch before.
     for guard in join_all(locks.iter().map(Lock::lock)).await {
         guard.unwrap().unlock().await.unwrap();
     }
     pair.replica.freeze();
+    let locks: Vec<_> = locks.into_iter().map(impatient).collect();
     for outcome in join_all(locks.iter().map(Lock::lock)).await {
         assert_unconfirmed(outcome);
     }
@@ -178,9 +179,10 @@ async fn p14_a_grant_from_a_process_without_the_option_is_waited_for() {
 #[tokio::test]
 async fn p14_a_new_handover_window_is_waited_for() {
     let pair = Pair::start();
-    let lock = impatient(pair.locker().await.mutex("k"));
+    let lock = pair.locker().await.mutex("k");
     // It has reserved no tokens for others, so its release asks Redis whether to keep the lock.
     let first = lock.lock().await.unwrap();
+    let lock = impatient(lock);
     let mut second = Box::pin(lock.lock());
     begin(&mut second);
     pair.replica.freeze();
@@ -244,4 +246,41 @@ async fn p14_an_unconfirmed_commit_is_in_doubt_and_not_repeated() {
     }
     assert_eq!(pair.master.get("count").as_deref(), Some("3"));
     assert!(!guard.is_lost());
+}
+
+/// From Redis 7.2 on, `WAIT` returns at once on a connection that has written nothing.
+#[tokio::test]
+async fn p14_a_repeated_commit_that_changes_nothing_is_not_confirmed() {
+    let pair = Pair::start();
+    let proxy = Proxy::before(pair.master.port);
+    let locker = builder().connect(proxy.url()).await.unwrap();
+    let guards = [
+        locker.mutex("mutex").lock().await.unwrap(),
+        locker.writer("writer").lock().await.unwrap(),
+    ];
+    pair.replica.freeze();
+    for guard in &guards {
+        let add = redis::pipe().sadd("done", guard.key()).clone();
+        assert_unconfirmed(guard.commit::<()>(&add).await);
+        proxy.cut();
+        // The first of these may still use the connection that was cut.
+        for _ in 0..2 {
+            assert_unconfirmed(guard.commit::<()>(&add).await);
+        }
+        assert!(pair.master.exists(guard.key()) && !guard.is_lost());
+    }
+}
+
+#[tokio::test]
+async fn a_commit_leaves_the_ttl_of_its_lock_as_it_is() {
+    let pair = Pair::start();
+    let guard = pair.locker().await.mutex("k").lock().await.unwrap();
+    let count = redis::pipe().incr("count", 1).clone();
+    let ttl = || pair.master.command::<i64>(&["TTL", "k"]);
+    pair.master.command::<()>(&["EXPIRE", "k", "200000"]);
+    guard.commit::<()>(&count).await.unwrap();
+    assert!((199_000..=200_000).contains(&ttl()), "{}", ttl());
+    pair.master.command::<()>(&["PERSIST", "k"]);
+    guard.commit::<()>(&count).await.unwrap();
+    assert!(pair.master.exists("k"));
 }

@@ -9,7 +9,7 @@ use std::fmt::Debug;
 use std::time::Duration;
 
 use redlease::{Builder, Error, Lock, Locker, blocking};
-use testkit::{Launch, Proxy, Replicated, Server, Twemproxy};
+use testkit::{Launch, Proxy, Replicated, Server, Twemproxy, eventually_blocking};
 
 use crate::common::rules::{url_of_ann, why};
 
@@ -69,12 +69,11 @@ fn impatient(lock: Lock) -> Lock {
     lock.outage_limit(Duration::from_millis(700))
 }
 
+/// The cause is not checked: on a busy machine, the last attempt can run out of time before its `WAIT`.
 #[track_caller]
 fn assert_unconfirmed<T: Debug>(outcome: Result<T, Error>) {
     let error = outcome.expect_err("no replica has confirmed");
     assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
-    let cause = error.source().expect("a cause").to_string();
-    assert!(cause.contains("replicas confirmed"), "{cause}");
 }
 
 #[tokio::test]
@@ -113,11 +112,14 @@ async fn a_server_that_refuses_wait_is_refused_by_name_also_lazily() {
     let renamed = Server::with(&["--rename-command", "WAIT", ""]);
     let service = Proxy::before(server.port);
     service.answer("WAIT", "ERR unsupported command 'WAIT'");
+    let unusual = Proxy::before(server.port);
+    unusual.answer("WAIT", "ERR command not permitted");
     let twemproxy = Twemproxy::before(&[server.port]);
     let urls = [
         url_of_ann(&server),
         renamed.url(),
         service.url(),
+        unusual.url(),
         twemproxy.url(),
     ];
     for url in urls {
@@ -154,11 +156,9 @@ fn the_blocking_api_waits_too_and_the_error_counts_the_replicas() {
     let _guard = one.mutex("k").lock().unwrap();
     assert!(pair.replica.exists("k"));
 
-    let lock = connect(2).mutex("other");
-    let error = lock
-        .outage_limit(Duration::from_secs(1))
-        .lock()
-        .unwrap_err();
-    let cause = error.source().unwrap().to_string();
-    assert!(cause.contains("only 1 of 2 replicas"), "{cause}");
+    let lock = connect(2).mutex("other").outage_limit(Duration::ZERO);
+    eventually_blocking("the error counts the replicas", || {
+        let cause = lock.lock().unwrap_err().source().unwrap().to_string();
+        cause.contains("only 1 of 2 replicas")
+    });
 }

@@ -82,6 +82,36 @@ async fn p15_a_holder_whose_key_survives_renews_and_releases() {
 }
 
 #[tokio::test]
+async fn p15_giving_a_lease_away_sits_out_a_grace_that_ends_within_the_lease() {
+    let server = Server::start();
+    let proxy = seemingly_old(&server);
+    let grace = Duration::from_secs(60);
+    let builder = with_grace(grace).outage_limit(Duration::from_secs(1));
+    let locker = builder.connect(proxy.url()).await.unwrap();
+    let lock = locker.mutex("k").outage_limit(DEADLINE);
+    let guard = locker.mutex("held").lock().await.unwrap();
+    tell_uptime(&proxy, 57);
+    proxy.cut();
+    until_in_grace(&lock).await;
+    let lease = guard.into_lease().await.unwrap();
+    let _guard = connect(&server).await.adopt(lease).await.unwrap();
+}
+
+#[tokio::test]
+async fn p15_giving_a_lease_away_does_not_wait_for_a_grace_that_outlasts_the_lease() {
+    let server = Server::start();
+    let proxy = seemingly_old(&server);
+    let builder = with_grace(DAY).outage_limit(DAY);
+    let locker = builder.connect(proxy.url()).await.unwrap();
+    let guard = locker.mutex("held").lock().await.unwrap();
+    tell_true_uptime(&proxy);
+    proxy.cut();
+    until_in_grace(&locker.mutex("k")).await;
+    assert_in_grace(within(DEADLINE, "it fails", guard.into_lease()).await);
+    eventually("the lock is released", || !server.exists("held")).await;
+}
+
+#[tokio::test]
 async fn p15_a_lease_that_a_snapshot_brings_back_is_not_adopted_again() {
     let mut server = Server::start();
     let giver = connect(&server).await;

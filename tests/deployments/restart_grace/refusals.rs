@@ -81,14 +81,44 @@ async fn a_server_that_does_not_tell_its_uptime_is_refused() {
 }
 
 #[tokio::test]
-async fn a_proxy_that_hangs_up_on_info_is_unavailable_and_the_error_says_why() {
+async fn a_proxy_that_hangs_up_on_info_is_refused() {
+    let server = Server::start();
+    let twemproxy = Twemproxy::before(&[server.port]);
+    assert_refused(with_grace(DAY).connect(twemproxy.url()).await, "INFO");
+    let lazy = with_grace(DAY).connect_lazily(twemproxy.url()).unwrap();
+    assert_refused(lazy.mutex("k").lock().await, "INFO");
+}
+
+#[tokio::test]
+async fn p13_a_server_that_has_told_its_uptime_and_later_hangs_up_is_unavailable() {
     let server = Server::start();
     let proxy = Proxy::before(server.port);
     proxy.refuse_hello();
+    let locker = with_grace(DAY).connect(proxy.url()).await.unwrap();
     proxy.answer("INFO", "");
-    let outcome = with_grace(DAY).connect(proxy.url()).await;
-    let Err(Error::Unavailable { source, .. }) = &outcome else {
-        panic!("not unavailable: {outcome:?}");
+    proxy.cut();
+    let before = proxy.taken();
+    let lock = locker.mutex("k");
+    let attempts = async {
+        // Until some new connections were closed.
+        while proxy.taken() < before + 4 {
+            let outcome = lock.holder().await;
+            assert!(
+                matches!(outcome, Err(Error::Unavailable { .. })),
+                "{outcome:?}"
+            );
+        }
     };
-    assert!(source.to_string().contains("restart_grace"), "{source}");
+    within(DEADLINE, "it connects again", attempts).await;
+}
+
+#[tokio::test]
+async fn p15_a_proxy_before_several_servers_is_refused() {
+    let servers = [Server::start(), Server::start()];
+    let sharding = ShardingProxy::before(&[servers[0].port, servers[1].port]);
+    // Some of these proxies tell an uptime of their own.
+    let proxy = Proxy::before(sharding.port());
+    proxy.replace("INFO", &["EVAL", "return 'uptime_in_seconds:1'", "1", "k"]);
+    let outcome = with_grace(DAY).connect(proxy.url()).await;
+    assert_refused(outcome, "the uptime");
 }

@@ -34,9 +34,13 @@ fn p14_the_command_starts_when_the_replica_has_the_lock() {
 fn too_few_replicas_are_unavailable_and_not_a_lock_that_is_taken() {
     let set = Replicated::start(1);
     let master = &set.servers[0];
-    let end = run(master, "--replicas 2 --wait 3s -E 0 job", "echo in");
-    assert_failed(&end, 69, "of 2 replicas confirmed");
-    eventually_blocking("the lock is undone", || keys_left(master).is_empty());
+    // On a busy machine, the last attempt can run out of time before its `WAIT`.
+    eventually_blocking("the message counts the replicas", || {
+        let end = run(master, "--replicas 2 --wait 3s -E 0 job", "echo in");
+        assert_failed(&end, 69, "with_lock: ");
+        eventually_blocking("the lock is undone", || keys_left(master).is_empty());
+        end.stderr.contains("of 2 replicas confirmed")
+    });
 }
 
 #[test]

@@ -163,6 +163,11 @@ pub(crate) fn is_out_of_memory(fault: &Fault) -> bool {
     server_error(fault) == ServerError::Temporary(TemporaryState::OutOfMemory)
 }
 
+/// Whether the server refused `WAIT` because it is a replica.
+pub(crate) fn is_wait_on_a_replica(fault: &Fault) -> bool {
+    server_error(fault) == ServerError::Temporary(TemporaryState::Replica)
+}
+
 /// Whether the server refused a write because it is not a master.
 pub(crate) fn is_from_no_master(fault: &Fault) -> bool {
     is_answer(fault) && server_error(fault) == ServerError::NotMaster

@@ -55,7 +55,7 @@ pub(crate) struct Connection {
     pub(super) is_provisional: bool,
     pub(super) sent_in_full: SentInFull,
     pub(super) data_age: DataAge,
-    /// Until when the server may not grant locks, because it has just started (P15).
+    /// From when on the server may grant locks (P15). `None` without `restart_grace`.
     pub(super) grace_end: Option<Instant>,
     /// The replicas that have to confirm a lease (P14).
     pub(super) required_replicas: Option<RequiredReplicas>,

@@ -112,6 +112,8 @@ pub(crate) enum TemporaryState {
     /// The keys are on two servers of a cluster, because their slot is moving.
     SlotMoving,
     ClusterDown,
+    /// The server is a replica, which cannot `WAIT` until it is promoted.
+    Replica,
     Other,
 }
 
@@ -143,6 +145,8 @@ impl ServerError {
             Self::NotMaster
         } else if mentions(error, "cluster is down") {
             Self::Temporary(TemporaryState::ClusterDown)
+        } else if mentions_any(error, &["used with replica", "used with slave"]) {
+            Self::Temporary(TemporaryState::Replica)
         } else if mentions_any(error, &TEMPORARY) {
             Self::Temporary(TemporaryState::Other)
         } else if mentions(error, "WRONGTYPE") {

@@ -244,7 +244,7 @@ impl Connector {
         }
         connection.required_replicas = self.options.required_replicas;
         if let Some(grace) = &self.options.restart_grace {
-            connection.grace_end = grace.fetch_end(&connection, deadline).await?;
+            connection.grace_end = Some(grace.fetch_end(&connection, deadline).await?);
         }
         self.endpoint.admit(&connection, deadline).await?;
         Ok(connection)

@@ -9,8 +9,8 @@
 //! heartbeat, and the new connections have brought none.
 
 use std::collections::HashMap;
-use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -18,7 +18,7 @@ use redis::InfoDict;
 use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::error_class::{is_answer, is_forbidden};
+use crate::backend::redis::connection::error_class::{is_forbidden, is_not_understood};
 use crate::error::Fault;
 use crate::telemetry::events::{emit, event};
 use crate::types::options::margin;
@@ -29,6 +29,8 @@ const UPTIME_RESOLUTION: Duration = Duration::from_secs(1);
 /// The setting `restart_grace` of a locker.
 pub(crate) struct RestartGrace {
     longest_ttl: Duration,
+    /// Whether any server has told its uptime.
+    has_read_uptime: AtomicBool,
     /// For each server, the `run_id` of the last process whose grace was logged.
     reported: Mutex<HashMap<Arc<str>, Option<String>>>,
 }
@@ -37,29 +39,58 @@ impl RestartGrace {
     pub(crate) fn new(longest_ttl: Duration) -> Arc<Self> {
         Arc::new(Self {
             longest_ttl,
+            has_read_uptime: AtomicBool::new(false),
             reported: Mutex::default(),
         })
     }
 
-    /// Returns when the grace of the connection's server ends, or `None` if it is over.
+    /// Returns when the grace of the connection's server ends: now, if it is over.
     pub(super) async fn fetch_end(
         &self,
         connection: &Connection,
         deadline: Instant,
-    ) -> Result<Option<Instant>, Fault> {
-        let info = fetch_server_info(connection, deadline).await?;
+    ) -> Result<Instant, Fault> {
+        let info = self.fetch_server_info(connection, deadline).await?;
         let Some(uptime) = info.get("uptime_in_seconds") else {
             let text = "restart_grace needs uptime_in_seconds, which the server's INFO lacks";
             return Err(connection.refusal(text.to_owned()));
         };
+        self.has_read_uptime.store(true, Ordering::Relaxed);
         let remaining = remaining_grace(self.longest_ttl, uptime);
-        if remaining.is_zero() {
-            return Ok(None);
-        }
         // Counted from the reply, because the server read its clock before that.
         let end = Instant::now() + remaining;
-        self.report(connection.server(), info.get("run_id"), remaining);
-        Ok(Some(end))
+        if !remaining.is_zero() {
+            self.report(connection.server(), info.get("run_id"), remaining);
+        }
+        Ok(end)
+    }
+
+    async fn fetch_server_info(
+        &self,
+        connection: &Connection,
+        deadline: Instant,
+    ) -> Result<InfoDict, Fault> {
+        // Some proxies close the connection on a command that they do not know. So does a server that
+        // crashes, and a proxy whose server is down. Those have told an uptime before, or fail this ping.
+        let may_lack_info =
+            !connection.speaks_resp3 && !self.has_read_uptime.load(Ordering::Relaxed);
+        if may_lack_info {
+            connection.ping(deadline).await?;
+        }
+        let refuse =
+            |why: &str| Err(connection.refusal(format!("restart_grace needs INFO, {why}")));
+        let command = redis::cmd("INFO").arg("server").take();
+        match connection.request(&command, deadline).await {
+            Ok(reply) => Ok(redis::from_redis_value(reply).unwrap_or_else(|_| InfoDict::new(""))),
+            Err(fault) if is_forbidden(&fault) => refuse(&format!(
+                "which the user may not run, or the server does not have: {}",
+                fault.cause
+            )),
+            Err(fault) if may_lack_info && is_not_understood(&fault) => {
+                refuse("but the connection was closed when it was sent, as some proxies do")
+            }
+            Err(fault) => Err(fault),
+        }
     }
 
     /// Logs the grace of a server, once for each of its restarts.
@@ -74,27 +105,6 @@ impl RestartGrace {
                 event!(info, %server, ?remaining, "redis has just started and grants no locks yet");
             });
         }
-    }
-}
-
-async fn fetch_server_info(connection: &Connection, deadline: Instant) -> Result<InfoDict, Fault> {
-    let command = redis::cmd("INFO").arg("server").take();
-    match connection.request(&command, deadline).await {
-        Ok(reply) => Ok(redis::from_redis_value(reply).unwrap_or_else(|_| InfoDict::new(""))),
-        Err(fault) if is_forbidden(&fault) => Err(connection.refusal(format!(
-            "restart_grace needs INFO, which the user may not run, or the server does not have: {}",
-            fault.cause
-        ))),
-        // Some proxies close the connection on a command that they do not know. A server that has just
-        // crashed looks the same, so the fault stays temporary.
-        Err(fault) if !connection.speaks_resp3 && !is_answer(&fault) => {
-            let text = format!(
-                "no reply to INFO, which restart_grace needs: {}",
-                fault.cause
-            );
-            Err(Fault::temporary(&fault.server, io::Error::other(text)))
-        }
-        Err(fault) => Err(fault),
     }
 }
 

@@ -123,6 +123,7 @@ impl Server {
         arguments.push(Argument::Number(claims.len() as u64));
         arguments.push(Argument::Number(declares_keys.into()));
         arguments.push(Argument::Number(weight));
+        arguments.push(Argument::Number(self.required_replicas.into()));
         arguments.extend(claims.iter().map(|claim| Argument::Text(&claim.value)));
         for command in pipeline.cmd_iter() {
             arguments.push(Argument::Number(command.args_iter().len() as u64));

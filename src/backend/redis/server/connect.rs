@@ -8,7 +8,9 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::error_class::{declines, is_forbidden, is_not_understood};
+use crate::backend::redis::connection::error_class::{
+    declines, is_not_understood, is_wait_on_a_replica,
+};
 use crate::backend::redis::server::Server;
 use crate::backend::redis::server::suitability::Dangers;
 use crate::error::Fault;
@@ -39,6 +41,7 @@ impl Server {
         if may_have_shards? {
             self.check_shards(&connection, deadline).await?;
         }
+        self.check_uptime(&connection)?;
         // Last, because a proxy may close the connection.
         self.check_wait(&connection, deadline).await?;
         if !self.is_checked.swap(true, Ordering::Relaxed) {
@@ -65,12 +68,12 @@ impl Server {
         let Err(fault) = connection.request(&wait, deadline).await else {
             return Ok(());
         };
-        if is_forbidden(&fault) {
+        if declines(&fault) {
             refuse(&format!("it is refused: {}", fault.cause))
         } else if !connection.speaks_resp3 && is_not_understood(&fault) {
             refuse("the connection was closed when it was sent, as some proxies do")
-        } else if declines(&fault) && !fault.permanent {
-            // A replica replies with an error, and may be promoted later.
+        } else if is_wait_on_a_replica(&fault) {
+            // The replica may be promoted later.
             Ok(())
         } else {
             Err(fault)

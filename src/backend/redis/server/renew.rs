@@ -4,6 +4,7 @@ use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use redis::Value;
 use tokio::time::Instant;
 
@@ -188,8 +189,8 @@ pub(super) async fn renewal_status(
     }
 }
 
-/// What the reply to the renewal of several leases means. A loss is reported even if the replicas do
-/// not confirm the other leases (P4), which are then `None`.
+/// What the reply to the renewal of several leases means. The report of a loss does not wait for the
+/// replicas (P4). If the other leases would have to, they are `None`.
 async fn renewal_statuses(
     reply: &Reply,
     claims: &[Arc<Claim>],
@@ -199,7 +200,7 @@ async fn renewal_statuses(
     let confirmed = if numbers.iter().all(|number| *number == EXTENDED) {
         Some(reply.confirm(deadline).await?)
     } else {
-        reply.confirm(deadline).await.ok()
+        reply.confirm(deadline).now_or_never().and_then(Result::ok)
     };
     let status = |(number, claim): (i64, &Arc<Claim>)| match number {
         EXTENDED => confirmed.map(|confirmed| extended(confirmed, claim)),

@@ -27,6 +27,16 @@ impl Server {
         }
     }
 
+    /// Fails if there is a grace, and a proxy spreads the keys: the uptime is not that of each server.
+    pub(super) fn check_uptime(&self, connection: &Connection) -> Result<(), Fault> {
+        if connection.grace_end.is_some() && self.sharding.get().is_some() {
+            let text = "restart_grace needs the uptime of each server, but a proxy spreads the keys \
+                        over several";
+            return Err(connection.refusal(text.to_owned()));
+        }
+        Ok(())
+    }
+
     /// Whether the reply to a script can make its caller a holder, or be a vote for that.
     fn can_grant(&self, script: Script) -> bool {
         match script {
