@@ -193,7 +193,8 @@ impl Locker {
     ///   clients that cannot reach the sentinels either, until the partition ends. With
     ///   `min-replicas-to-write 1` on all servers, it stops after `min-replicas-max-lag`.
     ///
-    /// [`Builder::wait_for_replicas`] prevents a second holder in both cases.
+    /// [`Builder::wait_for_replicas`] prevents a second holder in both cases, under the assumptions that
+    /// it names.
     ///
     /// # Cancel safety
     ///
@@ -257,7 +258,7 @@ impl Locker {
     /// `cluster-node-timeout`, takes less than two thirds of its TTL. A server that fails affects only its
     /// own locks; with `cluster-require-full-coverage no`, the others keep working.
     ///
-    /// [`Builder::wait_for_replicas`] prevents the second holder.
+    /// [`Builder::wait_for_replicas`] prevents the second holder, under the assumptions that it names.
     ///
     /// # Limits
     ///
@@ -579,7 +580,8 @@ impl Locker {
     /// * [`Error::Unavailable`] if a master fails or is replaced during the call, or a slot of a cluster is
     ///   moving; over a quorum, if the servers that reply cannot decide who holds a lock.
     /// * [`Error::Refused`] if the user may not run `SCAN`, `TYPE`, `GETRANGE` or, in a cluster,
-    ///   `CLUSTER NODES`; and behind a proxy that spreads the keys over several servers.
+    ///   `CLUSTER NODES`; if the user may read a lock, but lacks the rights to use it; and behind a proxy that
+    ///   spreads the keys over several servers.
     /// * [`Error::Closed`] after [`close`](Self::close), and [`Error::Invalid`] in a fork of the process.
     ///
     /// # Examples

@@ -66,7 +66,8 @@ async fn the_data_of_the_application_is_neither_shown_nor_read_whole() {
     assert!(server.calls("get") - gets <= 3);
     let scripts_before = scripts(&server);
     assert!(names(&locker, "scores").await.is_empty() && names(&locker, "huge").await.is_empty());
-    assert!(scripts(&server) - scripts_before <= 1, "only that check");
+    // Only that check, by its digest and then with its text.
+    assert!(scripts(&server) - scripts_before <= 2);
 }
 
 #[tokio::test]
@@ -156,6 +157,19 @@ async fn a_user_sees_the_locks_of_its_keys_and_is_told_which_right_it_lacks() {
             .await
             .unwrap()
     );
+}
+
+#[tokio::test]
+async fn a_lock_that_the_user_can_see_but_not_ask_about_is_not_left_out() {
+    let server = Server::start();
+    let admin = connect(&server).await;
+    let _guard = hold(&admin, "job").await;
+    // No right to the companion keys, which begin with a brace.
+    let rights = ["on", ">pw", "~job*", "+@all"];
+    server.command::<()>(&[&["ACL", "SETUSER", "ann"], &rights[..]].concat());
+    let locker = Locker::connect(rules::url_of_ann(&server)).await.unwrap();
+    let why = rules::why(&locker.list("").await.unwrap_err());
+    assert!(why.contains("{job}"), "{why}");
 }
 
 #[tokio::test]
