@@ -221,7 +221,7 @@ impl<'a> GroupAcquisition<'a> {
         let mut part = GroupAcquisition {
             keys,
             key_options: &key_options,
-            wait: Wait::None,
+            wait: Wait::Zero,
             silent_since: None,
             held: HeldKeys::new(self.watchdog, self.group),
             ..*self
