@@ -243,7 +243,7 @@ impl Task {
                 words.remove(1);
                 Status::try_parse_from(words).map(Self::Status)
             }
-            Some("list") if !runs && Run::try_parse_from(&words).is_err() => {
+            Some("list") if !runs && !Run::is_meant_by(&words) => {
                 words.remove(1);
                 List::try_parse_from(words).map(Self::List)
             }
@@ -286,6 +286,14 @@ impl Task {
 }
 
 impl Run {
+    /// Whether a command line is a run, or would be one but for a wrong value.
+    fn is_meant_by(words: &[OsString]) -> bool {
+        match Self::try_parse_from(words) {
+            Ok(_) => true,
+            Err(error) => error.kind() == ErrorKind::ValueValidation,
+        }
+    }
+
     /// The program to run, and its arguments.
     pub(crate) fn words(&self) -> Vec<OsString> {
         match &self.line {

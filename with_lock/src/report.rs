@@ -183,8 +183,10 @@ fn json_text(value: &Value) -> String {
     text
 }
 
+/// Escapes what could steer a terminal. Quotes stay as they are, so that a key can be copied.
 fn escaped(text: &str) -> String {
-    text.escape_debug().to_string()
+    let escaped = text.escape_debug().to_string();
+    escaped.replace("\\'", "'").replace("\\\"", "\"")
 }
 
 fn label(owner: &Option<String>) -> Option<&str> {

@@ -7,6 +7,8 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 
 use crate::exit::{Failure, USAGE};
 
+const LIST_COMES_FIRST: &str = "list has to come first: with_lock list [OPTIONS] [PREFIX]";
+
 /// The failure for a command line that clap refuses.
 pub(crate) fn failure(error: clap::Error, given: &[OsString]) -> Failure {
     let message = misplaced_word(&error, given).unwrap_or_else(|| in_one_line(error));
@@ -22,13 +24,18 @@ pub(crate) fn pem_hint(word: &OsStr) -> Option<&'static str> {
 
 /// What to write instead of `with_lock KEY COMMAND`, as flock(1) would have it.
 fn misplaced_word(error: &clap::Error, given: &[OsString]) -> Option<String> {
+    // Options before `list` make it the key of a run, which lacks its command.
+    let is_run = given.get(1).is_some_and(|word| word != "release");
+    if is_run && error.kind() == ErrorKind::MissingRequiredArgument && given.last()? == "list" {
+        return Some(LIST_COMES_FIRST.to_owned());
+    }
     let word = unknown_word(error).filter(|word| !word.starts_with('-'))?;
     let before = given.windows(2).find(|pair| pair[1] == word)?[0].to_str();
     Some(match before {
         Some(first @ ("status" | "release")) => {
             format!("{first} has to come first: with_lock {first} [OPTIONS] KEY")
         }
-        Some("list") => "list has to come first: with_lock list [OPTIONS] [PREFIX]".to_owned(),
+        Some("list") => LIST_COMES_FIRST.to_owned(),
         _ => "write -- before the command: with_lock KEY -- COMMAND".to_owned(),
     })
 }

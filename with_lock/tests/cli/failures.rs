@@ -119,6 +119,16 @@ fn a_wrong_command_line_is_told_in_one_line() {
         "status has to come first",
     );
     check(
+        &end_of(&mut with_lock(&server, "--verbose list")),
+        64,
+        "list has to come first",
+    );
+    check(
+        &end_of(&mut with_lock(&server, "list -c true --ttl soon")),
+        64,
+        "'--ttl <DURATION>'",
+    );
+    check(
         &end_of(&mut with_lock(&server, "job git status")),
         64,
         "write -- before the command",

@@ -104,6 +104,15 @@ fn what_others_wrote_stays_text() {
 }
 
 #[test]
+fn a_key_with_quotes_is_listed_as_it_is() {
+    let server = Server::start();
+    let key = r#"o'brien:"q1""#;
+    take(&server, key, "host");
+    let text = output(&server, "list");
+    assert!(text.contains(key), "{text}");
+}
+
+#[test]
 fn a_reader_that_leaves_early_is_no_failure() {
     let server = Server::start();
     // More than a pipe takes.
