@@ -15,11 +15,12 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use redlease::{Campaign, Locker};
+use redlease::Locker;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::process::{Child, Command};
+use tokio::select;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{sleep, timeout};
 
@@ -43,16 +44,24 @@ async fn serve(locker: Locker, listener: TcpListener) -> Result<()> {
     // Sent by systemd, Docker and Kubernetes.
     let mut terminated = signal(SignalKind::terminate())?;
     let address = listener.local_addr()?.to_string();
-    let leadership = locker.mutex("recipes:leader").owner(address).ttl(TTL);
-    let (campaign, mut watch) = (leadership.campaign(), leadership.watch());
-    let mut work = Box::pin(work_while_leading(&campaign));
-    let mut leader = None;
+    let lock = locker.mutex("recipes:leader").owner(address).ttl(TTL);
+    let (campaign, mut watch, mut leader) = (lock.campaign(), lock.watch(), None);
+    let mut work = Box::pin(async {
+        loop {
+            let term = campaign.elected().await?;
+            select! {
+                biased; // the token first, so that the work takes no step after the term
+                () = term.ended().cancelled_owned() => {}
+                outcome = lead(term.fencing_token()) => return outcome,
+            }
+        }
+    });
     loop {
-        tokio::select! {
-            failure = &mut work => return failure,
+        select! {
+            outcome = &mut work => break outcome?,
             // After an error the leader is unknown. One that is final ends `work` as well.
             now = watch.changed() => leader = now.ok().and_then(|mut now| now.holders.pop()?.owner),
-            Ok((probe, _)) = listener.accept() => answer(probe, campaign.is_leader(), &leader).await,
+            probe = listener.accept() => answer(probe?.0, campaign.is_leader(), &leader).await,
             _ = terminated.recv() => break,
         }
     }
@@ -61,20 +70,9 @@ async fn serve(locker: Locker, listener: TcpListener) -> Result<()> {
     Ok(campaign.resign().await?)
 }
 
-async fn work_while_leading(campaign: &Campaign) -> Result<()> {
-    loop {
-        let term = campaign.elected().await?;
-        let ended = term.ended();
-        tokio::select! {
-            biased; // the token first, so that the work takes no step after the term
-            () = ended.cancelled() => {}
-            () = lead(term.fencing_token()) => {}
-        }
-    }
-}
-
-/// The work of the leader. It is dropped at its next `.await` when the term ends.
-async fn lead(fencing_token: u64) {
+/// The work of the leader. It is dropped at its next `.await` when the term ends. If it returns, the
+/// service ends, and another process leads.
+async fn lead(fencing_token: u64) -> Result<()> {
     eprintln!(
         "  process {} leads, term {fencing_token}",
         std::process::id()
