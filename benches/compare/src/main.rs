@@ -177,15 +177,30 @@ fn setting(scale: Scale, contenders: &'static [Contender]) -> Result<Setting> {
     Ok(Setting {
         contenders,
         versions: format!(
-            "{} cores, loopback, {}; redlease {}, rslock {}, async-redis-lock {}",
-            threads(),
+            "{}, loopback, {}; redlease {}, rslock {}, async-redis-lock {}",
+            processor(),
             Launch::default().start()?.version()?,
             version("redlease")?,
             version("rslock")?,
             version("async-redis-lock")?,
         ),
         run,
+        command: format!(
+            "cargo run --release -p compare -- --rounds {} --slice {} --write .",
+            scale.rounds,
+            scale.slice.as_millis()
+        ),
     })
+}
+
+/// The number of cores, and their model where the system tells it.
+fn processor() -> String {
+    let info = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+    let model = info.lines().find(|line| line.starts_with("model name"));
+    match model.and_then(|line| line.split_once(": ")) {
+        Some((_, model)) => format!("{} cores ({model})", threads()),
+        None => format!("{} cores", threads()),
+    }
 }
 
 /// The version of a package that this program was built with.

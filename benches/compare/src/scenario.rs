@@ -174,11 +174,7 @@ impl Scenario {
                     .longer(3)
                     .quorum(3, 1, timed(cycles(1, None)), &QUORUM);
                 case.frozen = true;
-                let wait = figure(
-                    "median ms to acquire",
-                    Sample::median_wait_millis,
-                    Some(Rslock),
-                );
+                let wait = figure("median ms to acquire", Sample::median_wait_millis, None);
                 vec![entry("1 task", case, [CYCLES_IN_TABLE, wait])]
             }
             Self::Cluster => [1, 16, 128].map(|tasks| scale.cluster(tasks)).into(),

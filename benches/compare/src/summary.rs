@@ -11,7 +11,7 @@ use crate::table::{Row, Setting};
 
 /// The rows of the page: what a row is called there, and its scenario and label in the full table.
 /// Each shows the cycles in a second.
-const ROWS: [(&str, Scenario, &str); 14] = [
+const ROWS: [(&str, Scenario, &str); 12] = [
     (
         "scoped guard, a new name each time, 1 task",
         Scenario::Scoped,
@@ -24,11 +24,6 @@ const ROWS: [(&str, Scenario, &str); 14] = [
         "own name × 1",
     ),
     ("`unlock().await`, 1 task", Scenario::Uncontended, "1 task"),
-    (
-        "the same, 64 tasks, each with its own key",
-        Scenario::Uncontended,
-        "64 tasks",
-    ),
     (
         "one key, wanted by 4 processes of 4 tasks",
         Scenario::FourProcesses,
@@ -57,11 +52,6 @@ const ROWS: [(&str, Scenario, &str); 14] = [
     ("Cluster, 16 tasks", Scenario::Cluster, "16 tasks"),
     ("quorum of 3, 1 task", Scenario::Quorum, "of 3, 1 task"),
     (
-        "the same, with one server frozen",
-        Scenario::QuorumFrozen,
-        "1 task",
-    ),
-    (
         "quorum of 5, one key, wanted by 10 processes",
         Scenario::QuorumContended,
         "10 processes",
@@ -81,15 +71,16 @@ pub fn page(setting: &Setting, rows: &[Row]) -> Result<String> {
     }
     Ok(format!(
         "# Benchmarks\n\n\
-         How often a second a lock is acquired and released, with no work in between.\n\n\
+         Cycles of acquiring and releasing per second, with no work in between.\n\n\
          | load | redlease | compared with | ratio (range) | redlease is |\n\
          |---|---:|---|---|---|\n\
          {lines}\n\
          {NOTES}\n\n\
          {}; {}. The contenders take turns within each round. The ratio is the median of the \
          rounds, and \"even\" means that neither was faster in all of them. All figures, a chart and \
-         the method are in `benches/compare/README.md` of the repository.\n",
-        setting.versions, setting.run,
+         the method are in `benches/compare/README.md` of the repository. To take them again:\n\n\
+         ```sh\n{}\n```\n",
+        setting.versions, setting.run, setting.command,
     ))
 }
 

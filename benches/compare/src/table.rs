@@ -14,6 +14,8 @@ pub struct Setting {
     pub contenders: &'static [Contender],
     pub versions: String,
     pub run: String,
+    /// The command line that takes the figures again.
+    pub command: String,
 }
 
 /// One figure of all contenders.
@@ -100,12 +102,13 @@ pub fn page(setting: &Setting, rows: &[Row]) -> String {
          ![Bar charts of the figures below](benchmarks.svg)\n\n\
          {}\n{}\n\n\
          {}\n\n\
-         Written by `cargo run --release -p compare -- --write .`, with the summary in `docs/benchmarks.md`.\n",
+         Written by `{}`, with the summary in `docs/benchmarks.md`.\n",
         setting.versions,
         setting.run,
         head(setting),
         lines.join("\n"),
         notes(),
+        setting.command,
     )
 }
 
@@ -114,7 +117,7 @@ fn notes() -> String {
         "How it is measured:\n\n\
          - A cycle is an acquire and a release whose answer is awaited, on a handle that is made \
          once. The contenders take turns in short slices, in new processes each time, on the same \
-         servers. A figure is the median of the rounds; the ratio is the median of the ratios \
+         servers. A figure is the median of the rounds, of which the slowest loads have three; the ratio is the median of the ratios \
          within a round, with the smallest and the largest.\n\
          - A scoped cycle makes a handle, acquires, and drops the guard. rslock awaits its release \
          there, too, because dropping its guard does not release the lock.\n\
