@@ -6,6 +6,7 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::SystemTime;
 
 use rustix::fs::{FlockOperation, flock};
 use testkit::files_of_commit;
@@ -42,6 +43,8 @@ impl Copy {
     fn of_commit(commit: &str) -> Result<Self> {
         let (copy, workspace) = (Self::empty(commit)?, workspace()?);
         files_of_commit(commit, &copy.folder)?;
+        // The files have the time of the commit, so cargo could take another copy's build for theirs.
+        File::open(copy.folder.join("src/lib.rs"))?.set_modified(SystemTime::now())?;
         for member in ["testkit", "torture"] {
             let member_then = copy.folder.join(member);
             std::fs::remove_dir_all(&member_then)?;
