@@ -29,8 +29,8 @@ const MIN_ROUND: Duration = Duration::from_millis(100);
 /// The leader is whoever holds the lock. A campaign waits for the lock and holds it; after a loss it gets in
 /// line again. It outlasts any outage of Redis, and ends only by [`resign`](Self::resign), by its drop, when
 /// the locker is [closed](crate::Locker::close), or if Redis refuses the lock. Candidates of different
-/// lockers are elected in the order of their arrival. A campaign for a [permit](crate::Locker::permit) makes
-/// as many leaders as there are permits.
+/// lockers are elected in the order of their arrival, with the exceptions of
+/// [P11](crate::guide::promises). A campaign for a [permit](crate::Locker::permit) makes as many leaders as there are permits.
 ///
 /// Give the lock the candidate's address as its [`owner`](Lock::owner), and followers learn it from a
 /// [`Watch`](crate::Watch).
@@ -80,6 +80,9 @@ const MIN_ROUND: Duration = Duration::from_millis(100);
 /// and a failover of Redis can lose the lock. If that could do damage, check the
 /// [`fencing_token`](Term::fencing_token) where the data is stored. In a fork, a campaign of the parent
 /// never leads.
+///
+/// A custom waker must not drop the campaign from within `wake`: while the locker closes, that can deadlock.
+/// The wakers of tokio never do.
 #[doc(alias = "election", alias = "leader")]
 #[must_use = "dropping the campaign ends it: bind it to a name"]
 pub struct Campaign {

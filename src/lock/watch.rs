@@ -86,8 +86,8 @@ impl Lock {
 }
 
 impl Watch {
-    /// Returns the holders of the lock: at once in the first call, and in each later one when they are
-    /// others than in the last.
+    /// Returns the holders of the lock. The first call returns the present ones, and each later call waits
+    /// until they have changed.
     ///
     /// Changes are not queued: a caller that is slow gets the latest holders, and a holder that comes and
     /// goes quickly may not be seen. A [downgrade](crate::LockGuard::downgrade) is a change. A renewal is

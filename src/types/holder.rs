@@ -155,6 +155,7 @@ pub struct Holders {
     /// count.
     pub holders: Vec<Holder>,
     /// The number of live waiters in the queue in Redis; over a quorum, at the server that keeps the queue.
+    /// If that server is slower to reply than a majority, the waiters are missing.
     ///
     /// Waiters that still queue inside their process do not count. A process has one waiter in Redis for a
     /// mutex or a writer, and for permits no more than could hold them at the same time. A reader counts
