@@ -93,14 +93,14 @@ impl Scan<'_> {
         let holders = match self.kind_of(name).await {
             Ok(Some(kind)) => Box::pin(self.holders_of(name, kind)).await,
             Ok(None) => Ok(None),
-            // `SCAN` also returns the keys that the user may not access.
-            Err(Failure::Fault(fault)) if is_about_a_key(&fault) => Ok(None),
             Err(failure) => Err(failure),
         };
         match holders {
             Ok(holders) => Ok(holders.map(|holders| (name.to_owned(), holders))),
             // The key has been replaced meanwhile, or is a sorted set with other members, too.
             Err(Failure::WrongType(_)) => Ok(None),
+            // `SCAN` also returns the keys that the user may not access.
+            Err(Failure::Fault(fault)) if is_about_a_key(&fault) => Ok(None),
             Err(failure) => Err(failure.into()),
         }
     }
