@@ -260,7 +260,8 @@ impl Builder {
     ///
     /// It costs a second round trip, and one to the replicas, for each acquisition and renewal. The
     /// same goes for `adopt`, `into_lease`, `downgrade`, `commit`, and a release that leaves the lock taken
-    /// (`unlock_after`, `hold_at_least`).
+    /// (`unlock_after`, `hold_at_least`). A commit also counts as a change of the lock's key, which the
+    /// watchdog and watches then read again.
     ///
     /// Replicas have a quarter of [`command_timeout`](Self::command_timeout) to confirm, and at most
     /// 1 s. While too few of them do, the master counts as unavailable:
@@ -343,7 +344,7 @@ impl Builder {
     ///
     /// Each new connection sends one `INFO`. Connecting fails with [`Error::Refused`] if the user, the server
     /// or a proxy does not allow that, if the reply has no uptime, or if a proxy spreads the keys over several
-    /// servers.
+    /// servers. In a quorum, such a server counts as down.
     ///
     /// From 10 ms to 365 days; none by default. In memory, only the TTLs are checked.
     ///

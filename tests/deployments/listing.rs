@@ -160,6 +160,18 @@ async fn a_user_sees_the_locks_of_its_keys_and_is_told_which_right_it_lacks() {
 }
 
 #[tokio::test]
+async fn the_rule_of_the_guide_lists_a_shared_lock_for_which_somebody_waits() {
+    let server = Server::start();
+    let admin = connect(&server).await;
+    let _guard = admin.reader(rules::KEY).lock().await.unwrap();
+    let _waiter = wait_for(&connect(&server).await.writer(rules::KEY));
+    until_queued(&server, rules::KEY, 1).await;
+    rules::grant(&server, &rules::rule("Listing locks"), "");
+    let locker = Locker::connect(rules::url_of_ann(&server)).await.unwrap();
+    assert_eq!(names(&locker, "").await, [rules::KEY]);
+}
+
+#[tokio::test]
 async fn a_lock_that_the_user_can_see_but_not_ask_about_is_not_left_out() {
     let server = Server::start();
     let admin = connect(&server).await;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use scopeguard::ScopeGuard;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep};
 
 use crate::backend::retry::Retry;
 use crate::backend::{Adoption, BackendFuture, Claim, Fences, Freed, InGrace, KeepReply};
@@ -17,6 +17,9 @@ use crate::types::holder::Owner;
 use crate::types::kind::Kind;
 use crate::watchdog::Watchdog;
 use crate::watchdog::loss::ReleaseAttempt;
+
+/// Short, because `close` waits for a transfer to notice it. No request is sent during a grace.
+const PAUSE_IN_GRACE: Duration = Duration::from_millis(50);
 
 /// A held lock. Dropping it hands it over within the process, or releases it in the background.
 #[derive(Debug)]
@@ -287,9 +290,9 @@ impl HeldLock {
             let remaining = self.lease().remaining();
             match InGrace::of(fault) {
                 Some(grace) if grace.end >= Instant::now() + remaining => break,
-                Some(grace) => {
+                Some(_) => {
                     // A grace is no outage (P15).
-                    sleep_until(grace.retry_at).await;
+                    sleep(PAUSE_IN_GRACE).await;
                     retry = Retry::for_caller(outage_limit.min(self.lease().remaining()));
                 }
                 None if retry.pause_after(fault).await => {}

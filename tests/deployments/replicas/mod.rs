@@ -112,14 +112,11 @@ async fn a_server_that_refuses_wait_is_refused_by_name_also_lazily() {
     let renamed = Server::with(&["--rename-command", "WAIT", ""]);
     let service = Proxy::before(server.port);
     service.answer("WAIT", "ERR unsupported command 'WAIT'");
-    let unusual = Proxy::before(server.port);
-    unusual.answer("WAIT", "ERR command not permitted");
     let twemproxy = Twemproxy::before(&[server.port]);
     let urls = [
         url_of_ann(&server),
         renamed.url(),
         service.url(),
-        unusual.url(),
         twemproxy.url(),
     ];
     for url in urls {
@@ -132,6 +129,15 @@ async fn a_server_that_refuses_wait_is_refused_by_name_also_lazily() {
         assert!(!server.exists("k") && !renamed.exists("k"));
         Locker::connect(&url).await.expect("without the option");
     }
+}
+
+#[tokio::test]
+async fn p13_an_unknown_error_to_wait_fails_connecting_but_is_no_refusal() {
+    let server = Server::start();
+    let proxy = Proxy::before(server.port);
+    proxy.answer("WAIT", "ERR upstream failure");
+    let error = builder().connect(proxy.url()).await.unwrap_err();
+    assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
 }
 
 #[tokio::test]

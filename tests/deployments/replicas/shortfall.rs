@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use redlease::{Error, Lock, LostReason};
+use redlease::{Lock, LostReason};
 use testkit::{Cluster, DEADLINE, Proxy, Server, eventually, key_in, slot_of};
 
 use super::{Pair, assert_unconfirmed, builder, each_kind, impatient};
@@ -37,6 +37,16 @@ async fn p13_a_short_shortfall_loses_no_lock_and_only_delays_an_acquire() {
 
 #[tokio::test]
 async fn p13_requests_with_little_time_behind_a_wait_do_not_end_the_connection() {
+    // On a busy machine, an attempt can also run out of time after the `WAIT`.
+    for _ in 0..3 {
+        if short_attempts_get_replies_behind_waits().await {
+            return;
+        }
+    }
+    panic!("each time, an attempt has timed out");
+}
+
+async fn short_attempts_get_replies_behind_waits() -> bool {
     let pair = Pair::start();
     let proxy = Proxy::before(pair.master.port);
     let other = pair.plain_locker().await;
@@ -44,23 +54,18 @@ async fn p13_requests_with_little_time_behind_a_wait_do_not_end_the_connection()
     // Each `WAIT` takes a second, and a last attempt has a tenth of that.
     let builder = builder().command_timeout(Duration::from_secs(60));
     let locker = builder.connect(proxy.url()).await.unwrap();
+    let connections = proxy.taken();
     pair.replica.freeze();
-    let _waiter = wait_for(&locker.mutex("k").outage_limit(4 * DEADLINE));
+    let waiter = wait_for(&locker.mutex("k").outage_limit(DEADLINE));
     eventually("the key is set", || pair.master.exists("k")).await;
     let taken = locker.mutex("taken");
-    // On a busy machine, an attempt can also run out of time after the `WAIT`.
-    let three_in_a_row = async {
-        let (mut answered, mut connections) = (0, proxy.taken());
-        while answered < 3 {
-            match taken.try_lock_for(Duration::from_millis(1)).await {
-                Ok(None) => answered += 1,
-                Err(Error::Unavailable { .. }) => (answered, connections) = (0, proxy.taken()),
-                other => panic!("{other:?}"),
-            }
-        }
-        assert_eq!(proxy.taken(), connections);
-    };
-    within(DEADLINE, "three attempts are answered", three_in_a_row).await;
+    let mut all_got_replies = true;
+    for _ in 0..3 {
+        let outcome = taken.try_lock_for(Duration::from_millis(1)).await;
+        all_got_replies &= matches!(outcome, Ok(None));
+    }
+    waiter.abort();
+    all_got_replies && proxy.taken() == connections
 }
 
 #[tokio::test]

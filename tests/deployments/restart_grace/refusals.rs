@@ -112,13 +112,31 @@ async fn p13_a_server_that_has_told_its_uptime_and_later_hangs_up_is_unavailable
     within(DEADLINE, "it connects again", attempts).await;
 }
 
-#[tokio::test]
-async fn p15_a_proxy_before_several_servers_is_refused() {
+/// Two servers behind a proxy that spreads the keys, and tells an uptime of its own.
+fn sharded() -> (Proxy, impl Sized) {
     let servers = [Server::start(), Server::start()];
     let sharding = ShardingProxy::before(&[servers[0].port, servers[1].port]);
-    // Some of these proxies tell an uptime of their own.
     let proxy = Proxy::before(sharding.port());
-    proxy.replace("INFO", &["EVAL", "return 'uptime_in_seconds:1'", "1", "k"]);
-    let outcome = with_grace(DAY).connect(proxy.url()).await;
-    assert_refused(outcome, "the uptime");
+    let script = format!("return 'uptime_in_seconds:{YEAR}'");
+    proxy.replace("INFO", &["EVAL", &script, "1", "k"]);
+    (proxy, (sharding, servers))
+}
+
+#[tokio::test]
+async fn p15_a_proxy_before_several_servers_is_refused() {
+    let (proxy, _behind) = sharded();
+    assert_refused(with_grace(DAY).connect(proxy.url()).await, "the uptime");
+}
+
+#[tokio::test]
+async fn p15_a_proxy_before_several_servers_does_not_vote_in_a_quorum() {
+    let (sharded, _behind) = sharded();
+    let servers = [Server::start(), Server::start()];
+    let [first, second] = servers.each_ref().map(seemingly_old);
+    let builder = with_grace(DAY).outage_limit(MOMENT);
+    let urls = [sharded.url(), first.url(), second.url()];
+    let locker = builder.quorum(urls).await.unwrap();
+    second.refuse();
+    let attempts = async { while locker.mutex(unique_key()).try_lock().await.is_ok() {} };
+    within(DEADLINE, "there is no majority", attempts).await;
 }

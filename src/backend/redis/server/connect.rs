@@ -68,7 +68,7 @@ impl Server {
         let Err(fault) = connection.request(&wait, deadline).await else {
             return Ok(());
         };
-        if declines(&fault) {
+        if declines(&fault) && fault.permanent {
             refuse(&format!("it is refused: {}", fault.cause))
         } else if !connection.speaks_resp3 && is_not_understood(&fault) {
             refuse("the connection was closed when it was sent, as some proxies do")

@@ -18,13 +18,16 @@ impl Server {
         script: Script,
         connection: &Connection,
     ) -> Result<(), Fault> {
-        match connection.grace_end {
-            Some(end) if self.can_grant(script) && Instant::now() < end => {
-                let cause = InGrace::until_at_most(end);
-                Err(Fault::temporary(connection.server(), cause))
-            }
-            _ => Ok(()),
+        let Some(end) = connection.grace_end.filter(|_| self.can_grant(script)) else {
+            return Ok(());
+        };
+        // Again, because a quorum also uses a server that has failed the checks on connecting.
+        self.check_uptime(connection)?;
+        if Instant::now() < end {
+            let cause = InGrace::until_at_most(end);
+            return Err(Fault::temporary(connection.server(), cause));
         }
+        Ok(())
     }
 
     /// Fails if there is a grace, and a proxy spreads the keys: the uptime is not that of each server.
