@@ -6,5 +6,6 @@ pub mod child;
 pub mod lua;
 pub mod rules;
 pub mod said;
+pub mod short_waits;
 pub mod waiters;
 pub mod watching;

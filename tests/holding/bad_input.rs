@@ -18,7 +18,7 @@ async fn refused(lock: &Lock, kind: fn(&Error) -> bool) -> Vec<String> {
     let outcomes = [
         lock.lock().await.map(Some),
         lock.try_lock().await,
-        lock.try_lock_for(Duration::from_millis(50)).await,
+        lock.try_lock_for(DEADLINE).await,
     ];
     let errors = outcomes.into_iter().map(|outcome| {
         let error = outcome.expect_err("an error");

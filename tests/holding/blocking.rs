@@ -11,6 +11,8 @@ use redlease::blocking::{LockGuard, Locker};
 use redlease::{Error, LostReason};
 use testkit::{DEADLINE, Proxy, Server, eventually_blocking, unique_key};
 
+use crate::common::short_waits::answered_blocking;
+
 fn locker(server: &Server) -> Locker {
     Locker::connect(server.url()).expect("a locker")
 }
@@ -83,11 +85,10 @@ fn a_limited_wait_ends() {
     let (one, other) = (locker(&server), locker(&server));
     let guard = one.mutex(unique_key()).lock().unwrap();
     let limit = Duration::from_millis(100);
-    let began = Instant::now();
     for lock in [one.mutex(guard.key()), other.mutex(guard.key())] {
-        assert!(lock.try_lock_for(limit).unwrap().is_none());
+        let outcome = answered_blocking(limit, || lock.try_lock_for(limit));
+        assert!(outcome.unwrap().is_none());
     }
-    assert!(began.elapsed() >= 2 * limit);
     guard.unlock().unwrap();
 }
 

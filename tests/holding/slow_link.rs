@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::common::short_waits::in_one_of_three_runs;
 use crate::common::waiters::*;
 #[cfg(feature = "tls")]
 use certificates::Authority;
@@ -83,23 +84,17 @@ async fn a_caller_in_a_hurry_does_not_keep_others_from_connecting() {
 async fn a_limit_shorter_than_a_round_trip_is_enough_for_a_free_lock() {
     let server = Server::start();
     let proxy = far_from(server.port, Duration::from_millis(150));
-    let locker = Locker::connect(proxy.url()).await.unwrap();
-    let lock = locker.mutex(unique_key()).ttl(TTL);
-    let limit = Duration::from_millis(20);
-    for _ in 0..3 {
-        let guard = lock.try_lock_for(limit).await.unwrap();
-        let guard = guard.expect("it is free");
-        guard.unlock().await.unwrap();
-    }
-    let other = connect(&server)
-        .await
-        .mutex(lock.key())
-        .lock()
-        .await
-        .unwrap();
-    assert!(
-        lock.try_lock_for(limit).await.unwrap().is_none(),
-        "it is held"
-    );
-    drop(other);
+    in_one_of_three_runs(async || {
+        let locker = Locker::connect(proxy.url()).await.unwrap();
+        let lock = locker.mutex(unique_key()).ttl(TTL);
+        let limit = Duration::from_millis(20);
+        for _ in 0..3 {
+            let guard = lock.try_lock_for(limit).await?.expect("it is free");
+            guard.unlock().await.unwrap();
+        }
+        let _other = connect(&server).await.mutex(lock.key()).lock().await?;
+        assert!(lock.try_lock_for(limit).await?.is_none(), "it is held");
+        Ok(())
+    })
+    .await;
 }

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use redlease::{Error, Locker, LostReason};
 use testkit::*;
 
+use crate::common::short_waits::answered;
 use crate::common::waiters::*;
 
 /// Keys of their own for a test, in the order of their names.
@@ -176,7 +177,8 @@ async fn try_lock_takes_all_or_none() {
             let none = all.try_lock().await.unwrap();
             assert!(none.is_none());
             let limit = Duration::from_millis(20);
-            assert!(all.try_lock_for(limit).await.unwrap().is_none());
+            let outcome = answered(limit, || all.try_lock_for(limit)).await;
+            assert!(outcome.unwrap().is_none());
             eventually("what was taken is given back", || {
                 let others = (0..3).filter(|&at| at != taken);
                 others.into_iter().all(|at| !store.exists(&keys[at]))

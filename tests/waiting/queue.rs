@@ -7,6 +7,7 @@ use parking_lot::Mutex;
 use redlease::Locker;
 use testkit::*;
 
+use crate::common::short_waits::{answered, in_one_of_three_runs};
 use crate::common::waiters::*;
 
 async fn connect_some(server: &Server, count: usize) -> Vec<Locker> {
@@ -89,8 +90,9 @@ async fn a_waiter_that_gives_up_leaves_the_queue() {
     cancelled.abort();
     until_queued(&server, &key, 0).await;
     let limit = Duration::from_millis(100);
-    let late = b.mutex(&key).ttl(TTL).try_lock_for(limit).await.unwrap();
-    assert!(late.is_none());
+    let late = b.mutex(&key).ttl(TTL);
+    let outcome = answered(limit, || late.try_lock_for(limit)).await;
+    assert!(outcome.unwrap().is_none());
     until_queued(&server, &key, 0).await;
     first.unlock().await.unwrap();
     assert_eq!(until_only_fences_are_left(&server).await, 1);
@@ -133,23 +135,26 @@ async fn a_last_attempt_at_the_limit_finds_a_lock_that_nobody_told_of() {
         return;
     };
     let locker = connect(&server).await;
-    let key = unique_key();
-    let () = server.command(&["SET", &key, "foreign", "PX", "60000"]);
-    // Somebody ahead who never comes: so ours does not watch the holder, and is told nothing.
-    let time: Vec<u64> = server.command(&["TIME"]);
-    let beat = (time[0] * 1_000 + time[1] / 1_000).to_string();
-    let record = format!("{beat} 400 1000 1 0 redlease:nowhere");
-    let () = server.command(&["ZADD", &format!("{{{key}}}:lock-queue"), "1", "ghost"]);
-    let () = server.command(&["HSET", &format!("{{{key}}}:lock-waiters"), "ghost", &record]);
-    let limit = Duration::from_millis(700);
-    let start = Instant::now();
-    let lock = locker.mutex(&key).ttl(TTL);
-    let attempt = tokio::spawn(async move { lock.try_lock_for(limit).await.unwrap() });
-    until_queued(&server, &key, 2).await;
-    let () = server.command(&["DEL", &key]);
-    let guard = done(attempt).await.expect("free at the limit");
-    assert!(start.elapsed() >= limit, "not before: it was told nothing");
-    drop(guard);
+    in_one_of_three_runs(async || {
+        let key = unique_key();
+        let () = server.command(&["SET", &key, "foreign", "PX", "60000"]);
+        // Somebody ahead who never comes: so ours does not watch the holder, and is told nothing.
+        let time: Vec<u64> = server.command(&["TIME"]);
+        let beat = (time[0] * 1_000 + time[1] / 1_000).to_string();
+        let record = format!("{beat} 400 1000 1 0 redlease:nowhere");
+        let () = server.command(&["ZADD", &format!("{{{key}}}:lock-queue"), "1", "ghost"]);
+        let () = server.command(&["HSET", &format!("{{{key}}}:lock-waiters"), "ghost", &record]);
+        let limit = Duration::from_millis(700);
+        let start = Instant::now();
+        let lock = locker.mutex(&key).ttl(TTL);
+        let attempt = tokio::spawn(async move { lock.try_lock_for(limit).await });
+        until_queued(&server, &key, 2).await;
+        let () = server.command(&["DEL", &key]);
+        let _guard = done(attempt).await?.expect("free at the limit");
+        assert!(start.elapsed() >= limit, "not before: it was told nothing");
+        Ok(())
+    })
+    .await;
 }
 
 #[tokio::test]

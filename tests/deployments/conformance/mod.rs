@@ -9,7 +9,6 @@ mod listing;
 mod one_holder;
 mod owner;
 mod shared;
-mod short_waits;
 pub mod stores;
 mod wait_limit;
 mod watch;

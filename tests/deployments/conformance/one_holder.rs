@@ -8,7 +8,7 @@ use redlease::{Error, LostReason};
 use testkit::{DEADLINE, eventually, unique_key};
 use tokio::time::timeout;
 
-use crate::conformance::short_waits::answered;
+use crate::common::short_waits::answered;
 use crate::conformance::stores::Backend;
 
 pub async fn a_guard_excludes_others_until_its_release(b: Backend) {

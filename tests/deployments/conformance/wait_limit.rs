@@ -7,7 +7,7 @@ use redlease::Error;
 use testkit::{DEADLINE, unique_key};
 use tokio::time::timeout;
 
-use crate::conformance::short_waits::{answered, answered_blocking};
+use crate::common::short_waits::{answered, answered_blocking};
 use crate::conformance::stores::Backend;
 
 const LIMIT: Duration = Duration::from_millis(200);

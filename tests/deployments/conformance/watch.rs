@@ -7,9 +7,9 @@ use redlease::{Error, Watch};
 use testkit::{DEADLINE, unique_key};
 use tokio::time::timeout;
 
+use crate::common::short_waits::answered;
 use crate::common::waiters::*;
 use crate::common::watching::*;
-use crate::conformance::short_waits::answered;
 use crate::conformance::stores::Backend;
 
 /// The holder is another locker, and then the watch's own. Each releases in both ways.

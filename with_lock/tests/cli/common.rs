@@ -9,6 +9,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::sync::{Arc, Once};
 use std::thread;
+use std::time::Instant;
 
 use redis::FromRedisValue;
 use rustix::process::{Pid, Signal, kill_process};
@@ -220,4 +221,16 @@ pub(crate) fn lives(pid: &str) -> bool {
 
 pub(crate) fn as_pid(text: &str) -> Pid {
     Pid::from_raw(text.parse().expect("a number")).expect("a pid")
+}
+
+/// Repeats a run whose `--wait` runs out, while it finds Redis unavailable. Its last request has 100 ms,
+/// which a healthy server on a busy machine can miss.
+pub(crate) fn answered(mut run: impl FnMut() -> End) -> End {
+    let deadline = Instant::now() + DEADLINE;
+    loop {
+        let end = run();
+        if end.code != Some(69) || Instant::now() >= deadline {
+            return end;
+        }
+    }
 }

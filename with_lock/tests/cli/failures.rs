@@ -4,7 +4,7 @@ use std::fs;
 
 use testkit::Server;
 
-use crate::common::{End, Running, ask, end_of, keys_left, run, with_lock};
+use crate::common::{End, Running, answered, ask, end_of, keys_left, run, with_lock};
 
 /// A failure is one line on stderr.
 pub(crate) fn check(end: &End, code: i32, words: &str) {
@@ -19,7 +19,7 @@ fn a_lock_that_others_have_is_not_acquired_and_nothing_is_said() {
     let server = Server::start();
     let _: () = ask(&server, "SET job other");
     for (options, code) in [("-n", 75), ("-w 2", 75), ("-w 0", 75), ("-n -E 0", 0)] {
-        let end = run(&server, &format!("{options} job"), "echo never");
+        let end = answered(|| run(&server, &format!("{options} job"), "echo never"));
         assert_eq!(
             (end.code, &*end.stdout, &*end.stderr),
             (Some(code), "", ""),

@@ -6,7 +6,7 @@ use std::fs;
 use certificates::Authority;
 use testkit::Servers;
 
-use crate::common::{PROGRAM, ask, end_of, with_lock};
+use crate::common::{PROGRAM, answered, ask, end_of, with_lock};
 
 /// What `--help` named at `6bdd33f` and at `1c432a1`, which have the same options, the two subcommands
 /// included. 70 is missing among the exit statuses below: it is for what should not happen.
@@ -105,7 +105,10 @@ fn command_lines_of_an_earlier_release_do_the_same() {
             let meant = meant.iter().find(|(name, _)| *name == word);
             command.arg(meant.map_or(word, |(_, meant)| meant));
         }
-        let end = end_of(&mut command);
+        let end = match status {
+            75 => answered(|| end_of(&mut command)),
+            _ => end_of(&mut command),
+        };
         assert_eq!(end.code, Some(status), "{line}: {end:?}");
     }
 }

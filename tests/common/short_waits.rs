@@ -1,4 +1,4 @@
-//! Waits with a short limit, for the cases that expect them to find the lock taken.
+//! Waits whose time limit runs out.
 //!
 //! The last request of such a wait has 100 ms. A healthy server on a busy machine can miss that, and the
 //! call then rightly fails with `Unavailable`. So the wait is repeated until the server has replied.
@@ -34,4 +34,15 @@ pub fn answered_blocking<T>(
 ) -> Result<T, Error> {
     let outcome = answered(limit, || std::future::ready(wait())).now_or_never();
     outcome.expect("a blocking wait is never pending")
+}
+
+/// Runs a case whose wait cannot be repeated alone. One of three runs has to get its replies.
+pub async fn in_one_of_three_runs(case: impl AsyncFn() -> Result<(), Error>) {
+    for _ in 0..2 {
+        match case().await {
+            Err(Error::Unavailable { .. }) => {}
+            outcome => return outcome.unwrap(),
+        }
+    }
+    case().await.unwrap();
 }
