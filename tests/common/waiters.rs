@@ -18,6 +18,17 @@ pub async fn connect(server: &Server) -> Locker {
     Locker::connect(server.url()).await.unwrap()
 }
 
+/// A lock of each kind, each with keys of its own.
+pub fn each_kind(locker: &Locker) -> [Lock; 5] {
+    [
+        locker.mutex("mutex"),
+        locker.reader("reader"),
+        locker.writer("writer"),
+        locker.permits("permits", 2, 3),
+        locker.all(["first", "second"]),
+    ]
+}
+
 /// Waits for a lock in a task of its own.
 pub fn wait_for(lock: &Lock) -> JoinHandle<LockGuard> {
     let lock = lock.clone();

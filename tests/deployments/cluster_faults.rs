@@ -11,6 +11,8 @@ use testkit::{Cluster, ClusterOptions, DEADLINE, eventually, key_in, slot_of};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::timeout;
 
+use crate::common::waiters::begin;
+
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);
 
 fn with_replicas(full_coverage: bool) -> Cluster {
@@ -465,4 +467,29 @@ async fn a_slot_that_nobody_has_is_unavailable_until_somebody_has_it() {
     let waiter = tokio::spawn(async move { lock.lock().await });
     cluster.nodes[0].command::<()>(&["CLUSTER", "ADDSLOTS", &words]);
     drop(in_time("the lock", waiter).await.unwrap().unwrap());
+}
+
+#[tokio::test]
+async fn p13_a_key_for_which_another_call_asks_a_silent_master_is_not_taken() {
+    let cluster = Cluster::with(&ClusterOptions {
+        replicas: 0,
+        node_timeout: DEADLINE,
+        ..ClusterOptions::default()
+    });
+    let builder = Locker::builder().command_timeout(DEADLINE);
+    let locker = builder.cluster(cluster.urls()).await.unwrap();
+    let mut keys = [0, 1].map(|master| (cluster.key_at(master), master));
+    keys.sort();
+    let [(first, _), (last, silent)] = keys;
+    let both = locker.all([&first, &last]);
+    both.lock().await.unwrap().unlock().await.unwrap();
+    cluster.nodes[silent].freeze();
+    let last = locker.mutex(last);
+    let mut other_call = Box::pin(last.lock());
+    begin(&mut other_call);
+    let outcome = both.try_lock_for(Duration::ZERO).await;
+    assert!(
+        matches!(outcome, Err(Error::Unavailable { .. })),
+        "{outcome:?}"
+    );
 }

@@ -130,8 +130,11 @@ async fn p4_connecting_needs_a_connection_for_the_driver_too() {
     .await;
     // The blocking API has no other connection than the driver's.
     let url = server.url();
-    let locker = std::thread::spawn(move || blocking::Locker::connect(url));
-    drop(locker.join().expect("no panic").expect("one is enough"));
+    // Repeated, because an opening of the locker that has failed may still take the place for a moment.
+    let connect = move || {
+        testkit::eventually_blocking("one is enough", || blocking::Locker::connect(&url).is_ok());
+    };
+    std::thread::spawn(connect).join().expect("no panic");
     eventually("its connection is closed", || {
         clients(&mut control).is_empty()
     })
@@ -142,7 +145,8 @@ async fn p4_connecting_needs_a_connection_for_the_driver_too() {
     let error = locker.join().expect("no panic").expect_err("none is left");
     assert!(is_unavailable(&error), "{error:?}");
     run::<()>(&mut control, &["CONFIG", "SET", "maxclients", "3"]);
-    Locker::connect(server.url()).await.expect("two are enough");
+    let connect = async { while Locker::connect(server.url()).await.is_err() {} };
+    timeout(DEADLINE, connect).await.expect("two are enough");
 }
 
 #[tokio::test]

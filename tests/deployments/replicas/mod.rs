@@ -12,6 +12,7 @@ use redlease::{Builder, Error, Lock, Locker, blocking};
 use testkit::{Launch, Proxy, Replicated, Server, Twemproxy, eventually_blocking};
 
 use crate::common::rules::{url_of_ann, why};
+use crate::common::waiters::each_kind;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
@@ -51,17 +52,6 @@ impl Pair {
 /// With this TTL, the watchdog renews nothing during a test.
 fn builder() -> Builder {
     Locker::builder().wait_for_replicas(1).ttl(DAY)
-}
-
-/// A lock of each kind.
-fn each_kind(locker: &Locker) -> [Lock; 5] {
-    [
-        locker.mutex("mutex"),
-        locker.reader("reader"),
-        locker.writer("writer"),
-        locker.permits("permits", 2, 3),
-        locker.all(["first", "second"]),
-    ]
 }
 
 /// Makes a lock give up after a few attempts.

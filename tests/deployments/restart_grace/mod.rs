@@ -12,7 +12,7 @@ use std::time::Duration;
 use redlease::{Builder, Error, Lock, Locker};
 use testkit::{DEADLINE, Proxy, Server};
 
-use crate::common::waiters::within;
+use crate::common::waiters::{each_kind, within};
 
 /// A grace that outlasts the test, on a server that the test has started.
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
@@ -41,17 +41,6 @@ fn tell_uptime(proxy: &Proxy, seconds: u64) {
 
 fn tell_true_uptime(proxy: &Proxy) {
     proxy.replace("INFO", &["INFO", "server"]);
-}
-
-/// A lock of each kind, each with keys of its own.
-fn each_kind(locker: &Locker) -> [Lock; 5] {
-    [
-        locker.mutex("mutex"),
-        locker.reader("reader"),
-        locker.writer("writer"),
-        locker.permits("permits", 2, 3),
-        locker.all(["first", "second"]),
-    ]
 }
 
 /// Panics unless a call failed because of the grace. Returns how many seconds of it the error says are
