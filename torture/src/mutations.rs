@@ -10,7 +10,6 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use crate::copy::{self, Copy};
-use crate::report::NOTHING_PROVEN;
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
@@ -21,6 +20,8 @@ struct Mutation {
     name: String,
     patch: PathBuf,
     what: String,
+    /// The kind of violation that counts as a catch, such as `P1`. A busy machine can cause others.
+    shows: String,
     /// The faults under which it shows, and the argument that says over what.
     faults: String,
     over: String,
@@ -120,6 +121,7 @@ impl Mutation {
         Ok(Self {
             name: name.to_string_lossy().into_owned(),
             what: field("What")?.to_owned(),
+            shows: field("Shows")?.to_owned(),
             faults: field("Faults")?.to_owned(),
             over,
             primitives,
@@ -153,7 +155,7 @@ impl Copy {
     }
 }
 
-/// Runs a broken build until a run finds something; after how long, and what.
+/// Runs a broken build until a run finds the expected violation; after how long, and its text.
 fn catch(
     program: &Path,
     earlier: Option<&Path>,
@@ -178,12 +180,11 @@ fn catch(
             .output()?;
         spent += Duration::from_secs(seconds).max(start.elapsed());
         let output = String::from_utf8_lossy(&output.stdout).into_owned();
-        let violations = output
+        let expected = format!("{}:", mutation.shows);
+        let mut violations = output
             .lines()
-            .filter_map(|line| line.strip_prefix("VIOLATION "))
-            // The last run is short, and a busy machine slow.
-            .filter(|line| !line.ends_with(NOTHING_PROVEN));
-        if let Some(violation) = violations.min_by_key(|line| !line.starts_with("P1:")) {
+            .filter_map(|line| line.strip_prefix("VIOLATION "));
+        if let Some(violation) = violations.find(|line| line.starts_with(&expected)) {
             return Ok(Some((spent, violation.to_owned())));
         }
     }

@@ -24,7 +24,7 @@ const MIN_HOLDS_AFTER: usize = 20;
 const ONCE_REFUSED: [&str; 3] = ["cluster is down", "slot not served", "non local key"];
 
 /// So ends what is said of a run that shows neither a fault nor that there is none.
-pub const NOTHING_PROVEN: &str = "nothing is proven";
+const NOTHING_PROVEN: &str = "nothing is proven";
 
 pub struct Outcome {
     pub findings: Findings,
