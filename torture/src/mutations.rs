@@ -20,8 +20,8 @@ struct Mutation {
     name: String,
     patch: PathBuf,
     what: String,
-    /// The kind of violation that counts as a catch, such as `P1`. A busy machine can cause others.
-    shows: String,
+    /// The kinds of violation that count as a catch, such as `P1`. A busy machine can cause others.
+    shows: Vec<String>,
     /// The faults under which it shows, and the argument that says over what.
     faults: String,
     over: String,
@@ -121,7 +121,7 @@ impl Mutation {
         Ok(Self {
             name: name.to_string_lossy().into_owned(),
             what: field("What")?.to_owned(),
-            shows: field("Shows")?.to_owned(),
+            shows: field("Shows")?.split(" or ").map(str::to_owned).collect(),
             faults: field("Faults")?.to_owned(),
             over,
             primitives,
@@ -180,11 +180,14 @@ fn catch(
             .output()?;
         spent += Duration::from_secs(seconds).max(start.elapsed());
         let output = String::from_utf8_lossy(&output.stdout).into_owned();
-        let expected = format!("{}:", mutation.shows);
+        let is_expected = |violation: &&str| {
+            let kind = violation.split(':').next();
+            mutation.shows.iter().any(|shown| Some(&**shown) == kind)
+        };
         let mut violations = output
             .lines()
             .filter_map(|line| line.strip_prefix("VIOLATION "));
-        if let Some(violation) = violations.find(|line| line.starts_with(&expected)) {
+        if let Some(violation) = violations.find(is_expected) {
             return Ok(Some((spent, violation.to_owned())));
         }
     }
