@@ -11,6 +11,8 @@ if not is_ours then
   ensure_authoritative(failure, ARGV[1])
   return NOT_OURS
 end
+-- First, because a short time can be over before this script is, and the weight expires with it.
+local was_lost = lacks_weight(KEYS[5], ARGV[1], ARGV[5])
 leave_taken(ARGV[1], now, ARGV[2])
 give_back(ARGV[3], ARGV[4])
-return lacks_weight(KEYS[5], ARGV[1], ARGV[5]) and NOT_OURS or RELEASED
+return was_lost and NOT_OURS or RELEASED
