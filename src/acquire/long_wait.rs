@@ -77,6 +77,7 @@ async fn report_holder(watchdog: Arc<Watchdog>, claim: Arc<Claim>, waited: Durat
     emit(move || {
         event!(
             info,
+            "still_waiting",
             lock = %claim.key.name(),
             owner = %claim.owner(),
             holder = %holder.in_words(),
@@ -96,6 +97,7 @@ async fn report_missing_ttl(watchdog: Arc<Watchdog>, claim: Arc<Claim>, waited: 
     emit(move || {
         event!(
             warn,
+            "waiting_without_ttl",
             lock = %claim.key.name(),
             owner = %claim.owner(),
             holder = %holder.in_words(),

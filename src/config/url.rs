@@ -168,6 +168,7 @@ fn report_ignored_options(server: String) {
     emit(move || {
         event!(
             warn,
+            "url_options_ignored",
             server,
             "the redis url has options that redlease does not know: they have no effect"
         );

@@ -185,7 +185,14 @@ impl Lock {
                 .source()
                 .map_or(error.to_string(), |cause| cause.to_string());
             emit(move || {
-                event!(warn, lock = %name, %owner, %cause, "a campaign has ended by an error");
+                event!(
+                    warn,
+                    "campaign_failed",
+                    lock = %name,
+                    %owner,
+                    %cause,
+                    "a campaign has ended by an error"
+                );
             });
         }
         status.replace(Status::Over(error));

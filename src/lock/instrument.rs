@@ -71,6 +71,7 @@ impl Acquisition {
                 emit_debug(move || {
                     event!(
                         debug,
+                        "lock_acquired",
                         lock = %name,
                         %owner,
                         fence,
@@ -82,6 +83,7 @@ impl Acquisition {
             Ok(None) => emit_debug(move || {
                 event!(
                     debug,
+                    "lock_refused",
                     lock = %name,
                     %owner,
                     ?waited,
@@ -98,7 +100,7 @@ impl Acquisition {
         let Ok(guard) = outcome else { return };
         let held = guard.lock.leases()[0].clone();
         emit_debug(move || {
-            lease_event!(debug, held, "a lease was adopted");
+            lease_event!(debug, "lease_adopted", held, "a lease was adopted");
         });
     }
 
@@ -201,6 +203,7 @@ impl Lock {
         emit_debug(move || {
             event!(
                 debug,
+                "waiting",
                 lock = %name,
                 %owner,
                 %holder,

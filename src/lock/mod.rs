@@ -865,6 +865,7 @@ fn warn_of_name_clash(name: &Arc<str>, other: &str) {
     emit(move || {
         event!(
             warn,
+            "key_collision",
             %lock,
             other,
             "a lock has the name of a key that another lock needs for itself: rename one of them"

@@ -330,6 +330,7 @@ fn check_quorum_size(servers: usize) -> Result<(), Error> {
         emit(move || {
             event!(
                 warn,
+                "quorum_even",
                 servers,
                 "a quorum of an even number of servers survives no more failures than one with \
                  one server less: this is expected only while servers are added or removed"

@@ -31,10 +31,12 @@ pub(crate) const TARGET: &str = "redlease";
 /// How many forwarded calls may wait for their thread.
 const MAX_QUEUED: usize = 1024;
 
-/// Calls the macro of `tracing` for an event of this level.
+/// Calls the macro of `tracing` for an event of this level and name. Users match on the name, so it
+/// never changes. `docs/observing.md` lists each event.
 macro_rules! event {
-    ($level:ident, $($event:tt)+) => {
+    ($level:ident, $name:literal, $($event:tt)+) => {
         tracing::$level!(
+            name: $name,
             target: $crate::telemetry::events::TARGET,
             parent: $crate::telemetry::events::event_parent(),
             $($event)+
@@ -43,12 +45,13 @@ macro_rules! event {
 }
 pub(crate) use event;
 
-/// Like [`event!`], for an event about a lease. The second argument is the `HeldLease`, whose lock, owner
+/// Like [`event!`], for an event about a lease. The third argument is the `HeldLease`, whose lock, owner
 /// and fencing token become fields.
 macro_rules! lease_event {
-    ($level:ident, $held:ident, $($event:tt)+) => {
+    ($level:ident, $name:literal, $held:ident, $($event:tt)+) => {
         $crate::telemetry::events::event! {
             $level,
+            $name,
             lock = %$held.lease.key().name(),
             owner = %$held.claim.owner(),
             fence = $held.lease.fence(),

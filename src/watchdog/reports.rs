@@ -60,7 +60,7 @@ impl Drop for GuardLifetime {
         // A loss was reported when it happened.
         if ended.lease.was_released() {
             emit_debug(move || {
-                lease_event!(debug, ended, ?held, "lock released");
+                lease_event!(debug, "lock_released", ended, ?held, "lock released");
             });
         }
     }
@@ -76,6 +76,7 @@ pub(crate) fn report_handed_over(lock: &HeldLock, through: Through) {
     emit_debug(move || {
         lease_event!(
             debug,
+            "lock_handed_over",
             held,
             through = through.in_words(),
             "the lock was handed over"
@@ -92,7 +93,7 @@ pub(super) fn report_renewed(held: &HeldLease, took: Duration) {
     }
     let held = held.clone();
     emit_debug(move || {
-        lease_event!(debug, held, ?took, "the lease was renewed");
+        lease_event!(debug, "lease_renewed", held, ?took, "the lease was renewed");
     });
 }
 
@@ -115,7 +116,7 @@ impl Watchdog {
         }
         let held = held.clone();
         emit(move || {
-            lease_event!(warn, held, %reason, "the lease was lost");
+            lease_event!(warn, "lease_lost", held, %reason, "the lease was lost");
         });
     }
 
@@ -131,6 +132,7 @@ impl Watchdog {
         emit(move || {
             event!(
                 warn,
+                "release_unconfirmed",
                 lock = %claim.key.name(),
                 owner = %claim.owner(),
                 server = %fault.server,
@@ -168,6 +170,7 @@ pub(super) fn report_held_up(held: HeldLease, waited: Duration) {
     emit(move || {
         lease_event!(
             warn,
+            "waiting_for_own_lock",
             held,
             ?waited,
             "a call waits for a lock that this process holds itself, perhaps for ever"
@@ -185,6 +188,7 @@ pub(crate) fn report_outage(fault: &Fault, silent: Duration) {
         return emit(move || {
             event!(
                 warn,
+                "too_few_replicas",
                 server = %fault.server,
                 cause = %fault.cause,
                 "too few replicas confirm locks, so none is acquired or renewed"
@@ -196,6 +200,7 @@ pub(crate) fn report_outage(fault: &Fault, silent: Duration) {
         return emit(move || {
             event!(
                 warn,
+                "writes_refused",
                 server = %fault.server,
                 cause = %fault.cause,
                 "redis refuses to write and is tried again"
@@ -205,6 +210,7 @@ pub(crate) fn report_outage(fault: &Fault, silent: Duration) {
     emit(move || {
         event!(
             warn,
+            "server_silent",
             server = %fault.server,
             cause = %fault.cause,
             ?silent,
@@ -232,6 +238,7 @@ pub(super) fn report_failed_renewal(held: HeldLease, fault: Fault, silent: Durat
     emit_debug(move || {
         lease_event!(
             debug,
+            "renewal_failed",
             held,
             server = %fault.server,
             cause = %fault.cause,
@@ -247,10 +254,16 @@ fn report_others(incident: Incident, mut locks: Vec<Arc<str>>) {
     match incident {
         _ if count == 0 => {}
         Incident::Lost(reason) => emit(move || {
-            event!(warn, count, ?locks, %reason, "more leases were lost");
+            event!(warn, "more_leases_lost", count, ?locks, %reason, "more leases were lost");
         }),
         Incident::Unconfirmed => emit(move || {
-            event!(warn, count, ?locks, "more releases were not confirmed");
+            event!(
+                warn,
+                "more_releases_unconfirmed",
+                count,
+                ?locks,
+                "more releases were not confirmed"
+            );
         }),
     }
 }

@@ -14,8 +14,8 @@ use crate::common::waiters::*;
 
 const CHAPTER: &str = include_str!("../../docs/observing.md");
 
-/// The level of an event, its message, and the names of its fields.
-type Event = (String, String, BTreeSet<String>);
+/// The level of an event, its name, its message, and the names of its fields.
+type Event = (String, String, String, BTreeSet<String>);
 
 fn sources(folder: &Path, found: &mut Vec<String>) {
     for entry in fs::read_dir(folder).unwrap() {
@@ -50,8 +50,10 @@ fn events_of_the_source() -> BTreeSet<Event> {
         let text = text.replace("lease_event!(", "event!(lease ");
         for call in text.split("event!(").skip(1) {
             let (level, rest) = call.split_once(',').unwrap();
+            let (name, rest) = rest.split_once(',').unwrap();
+            let name = name.trim().trim_matches('"').to_owned();
             let (level, rest) = match level.strip_prefix("lease ") {
-                // After the level, `lease_event!` takes what has these fields.
+                // After the name, `lease_event!` takes what has these fields.
                 Some(level) => {
                     let (_, others) = rest.split_once(',').unwrap();
                     (level, format!("lock=, owner=, fence=, {others}"))
@@ -65,7 +67,7 @@ fn events_of_the_source() -> BTreeSet<Event> {
                 Some(name.trim_start_matches(['%', '?'])).filter(|name| !name.is_empty())
             });
             let fields = fields.map(str::to_owned).collect();
-            events.insert((level.trim().to_uppercase(), joined(message), fields));
+            events.insert((level.trim().to_uppercase(), name, joined(message), fields));
         }
     }
     events
@@ -91,10 +93,20 @@ fn the_chapter_lists_each_event_of_the_source_and_no_other() {
     let levels = ["TRACE", "DEBUG", "INFO", "WARN", "ERROR"];
     let listed = rows().filter(|cells| levels.contains(&cells[0]));
     let listed: BTreeSet<Event> = listed
-        .map(|cells| (cells[0].to_owned(), cells[1].to_owned(), quoted(cells[2])))
+        .map(|cells| {
+            let name = cells[1].trim_matches('`').to_owned();
+            (
+                cells[0].to_owned(),
+                name,
+                cells[2].to_owned(),
+                quoted(cells[3]),
+            )
+        })
         .collect();
     let told = events_of_the_source();
     assert!(told.len() > 20, "the events were not found");
+    let names: BTreeSet<_> = told.iter().map(|(_, name, ..)| name).collect();
+    assert_eq!(names.len(), told.len(), "two events have the same name");
     let missing: Vec<_> = told.difference(&listed).collect();
     let surplus: Vec<_> = listed.difference(&told).collect();
     assert!(

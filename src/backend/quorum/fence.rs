@@ -91,6 +91,7 @@ fn report_write_back(claim: Arc<Claim>, fence: u64) {
     emit_debug(move || {
         event!(
             debug,
+            "quorum_fence_raised",
             lock = %claim.key.name(),
             owner = %claim.owner(),
             fence,

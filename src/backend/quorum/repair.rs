@@ -123,6 +123,7 @@ fn report_restored(claim: Arc<Claim>, fence: u64, server: Arc<str>) {
     emit_debug(move || {
         event!(
             debug,
+            "quorum_key_repaired",
             lock = %claim.key.name(),
             owner = %claim.owner(),
             fence,

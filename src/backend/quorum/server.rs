@@ -228,6 +228,7 @@ async fn report_refusal(fault: Fault) {
     emit(move || {
         event!(
             warn,
+            "quorum_server_refuses",
             server = %fault.server,
             cause = %fault.cause,
             "a server of the quorum refuses requests"

@@ -230,7 +230,13 @@ impl Health {
         let server = Arc::clone(&self.server);
         let connection = self.number;
         emit_debug(move || {
-            event!(debug, %server, connection, "a connection to redis was opened");
+            event!(
+                debug,
+                "connection_opened",
+                %server,
+                connection,
+                "a connection to redis was opened"
+            );
         });
     }
 
@@ -252,7 +258,14 @@ impl Health {
         Some(scopeguard::guard(cause, move |cause| {
             let cause = cause.as_deref().map(ToString::to_string);
             emit_debug(move || {
-                event!(debug, %server, connection, cause, "a connection to redis was closed");
+                event!(
+                    debug,
+                    "connection_closed",
+                    %server,
+                    connection,
+                    cause,
+                    "a connection to redis was closed"
+                );
             });
         }))
     }
@@ -334,6 +347,7 @@ pub(crate) fn report_not_opened(fault: Fault) {
     emit_debug(move || {
         event!(
             debug,
+            "connection_failed",
             server = %fault.server,
             cause = %fault.cause,
             "a connection to redis could not be opened"

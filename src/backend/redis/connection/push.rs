@@ -129,7 +129,7 @@ impl PushWarnings {
             let server = Arc::clone(server);
             let effect = missing.effect();
             emit(move || {
-                event!(warn, %server, cause, effect, "no pushes from redis");
+                event!(warn, "no_pushes", %server, cause, effect, "no pushes from redis");
             });
         }
     }

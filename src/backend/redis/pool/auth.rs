@@ -52,6 +52,7 @@ fn report_no_users(server: Arc<str>) {
     emit(move || {
         event!(
             warn,
+            "url_user_ignored",
             %server,
             "redis before version 6 has no users: the user in the url has no effect"
         );

@@ -91,6 +91,7 @@ pub(super) fn report_disconnects(time: Duration, fault: Fault) {
     emit(move || {
         event!(
             warn,
+            "connections_dropped",
             server = %fault.server,
             lost = DISCONNECTS_TO_WARN,
             within = ?time,

@@ -102,7 +102,13 @@ impl RestartGrace {
             .insert(Arc::clone(&server), run_id.clone());
         if last != Some(run_id) {
             emit(move || {
-                event!(info, %server, ?remaining, "redis has just started and grants no locks yet");
+                event!(
+                    info,
+                    "restart_grace",
+                    %server,
+                    ?remaining,
+                    "redis has just started and grants no locks yet"
+                );
             });
         }
     }

@@ -251,7 +251,7 @@ impl Sentinels {
             connections.abandon_former_server();
         }
         emit(move || {
-            event!(info, %from, %to, "the sentinels name another master");
+            event!(info, "master_changed", %from, %to, "the sentinels name another master");
         });
     }
 
@@ -319,7 +319,13 @@ impl Sentinels {
 
 fn report_stale_master(server: Arc<str>, named: Arc<str>) {
     emit(move || {
-        event!(warn, %server, %named, "sentinels name a master of an earlier epoch, which is not used");
+        event!(
+            warn,
+            "stale_master_named",
+            %server,
+            %named,
+            "sentinels name a master of an earlier epoch, which is not used"
+        );
     });
 }
 

@@ -71,6 +71,7 @@ impl Dangers {
             emit(move || {
                 event!(
                     warn,
+                    "eviction_possible",
                     %server,
                     policy,
                     "redis may evict locks that are held when its memory is full: set its \
@@ -83,6 +84,7 @@ impl Dangers {
             emit(move || {
                 event!(
                     warn,
+                    "writable_replica",
                     %server,
                     "redis is a replica that takes writes: its master knows nothing of the locks, \
                      and can overwrite them at any time: connect to the master"
@@ -94,6 +96,7 @@ impl Dangers {
             emit(move || {
                 event!(
                     warn,
+                    "clocks_differ",
                     %server,
                     clock,
                     ?by,
