@@ -11,7 +11,8 @@ if holder then
   end
   -- Our own value: an earlier attempt succeeded, but its reply was lost. The caller counts its lease
   -- from this request, so the key gets a full TTL from now on.
-  redis.call('PEXPIRE', KEYS[1], ARGV[2])
+--#include at_least
+  redis.call('PEXPIRE', KEYS[1], at_least(KEYS[1], ARGV[2]))
 end
 local writer_key
 --#include number

@@ -1,4 +1,4 @@
---#include writable fence
+--#include writable fence at_least
 -- Takes several locks, and gives them one fencing token. Takes all of them or none, or else the
 -- free ones before the first that is taken.
 -- KEYS all lock keys, then all fencing counters, all queues, and the waiters of all; queues and
@@ -9,7 +9,7 @@
 local BAD_COUNTER = -1
 local count = #KEYS / 4
 local is_all_or_none = ARGV[3] == '1'
-local free = count
+local free, ttls = count, {}
 for i = 1, count do
   -- Our own value: an earlier attempt succeeded, but its reply was lost.
   local holder = redis.call('GET', KEYS[i])
@@ -17,6 +17,7 @@ for i = 1, count do
     free = i - 1
     break
   end
+  ttls[i] = holder and at_least(KEYS[i], ARGV[1]) or ARGV[1]
 end
 if free == 0 or (free < count and is_all_or_none) then
   ensure_writable(ARGV[4])
@@ -31,7 +32,7 @@ for i = 1, free do
   end
 end
 for i = 1, free do
-  redis.call('SET', KEYS[i], ARGV[3 + i], 'PX', ARGV[1])
+  redis.call('SET', KEYS[i], ARGV[3 + i], 'PX', ttls[i])
   redis.call('SET', KEYS[count + i], digits(fence), 'PX', COUNTER_TTL)
 end
 return {free, fence}

@@ -29,5 +29,9 @@ local fence = fence_of(ARGV[3], 1, from, is_held)
 if not fence then
   return {BAD_COUNTER, 0}
 end
-replace(from, value, now, ARGV[2])
+if from == value then
+  extend(value, now, ARGV[2])
+else
+  replace(from, value, now, ARGV[2])
+end
 return {ADOPTED, fence}

@@ -5,10 +5,9 @@
 local EXTENDED, STOLEN, REMOVED = 1, 0, -1
 local held = redis.pcall('GET', KEYS[1])
 if held == ARGV[1] then
-  local rest = redis.call('PTTL', KEYS[1])
+--#include at_least
   -- Written even if the key already lives that long: a reply counts only from a server that may write.
-  local longer = rest > tonumber(ARGV[2]) and string.format('%.0f', rest) or ARGV[2]
-  redis.call('PEXPIRE', KEYS[1], longer)
+  redis.call('PEXPIRE', KEYS[1], at_least(KEYS[1], ARGV[2]))
   -- A read after the last write, so that the server continues to notify this client of changes.
   redis.call('EXISTS', KEYS[1])
   return EXTENDED

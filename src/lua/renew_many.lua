@@ -11,8 +11,8 @@ for i, key in ipairs(KEYS) do
     local ttl = ARGV[2 * i]
     -- Usually one call is enough, from version 7.0 on. It is a write: see renew.lua.
     if redis.pcall('PEXPIRE', key, ttl, 'GT') ~= 1 then
-      local rest = redis.call('PTTL', key)
-      redis.call('PEXPIRE', key, rest > tonumber(ttl) and string.format('%.0f', rest) or ttl)
+--#include at_least
+      redis.call('PEXPIRE', key, at_least(key, ttl))
     end
     replies[i] = EXTENDED
   end

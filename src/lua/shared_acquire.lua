@@ -49,7 +49,11 @@ elseif is_free then
 end
 if reply then
   local ends = string.format('%.0f', now + ARGV[2])
-  local is_new = redis.call('ZADD', KEYS[1], ends, value) == 1
+  local is_new = redis.call('ZADD', KEYS[1], 'NX', ends, value) == 1
+  -- Never shortens: see at_least.lua.
+  if not is_new and tonumber(redis.call('ZSCORE', KEYS[1], value)) < now + ARGV[2] then
+    redis.call('ZADD', KEYS[1], ends, value)
+  end
   local rest = ARGV[2]
   if first[1] then
     local last = redis.call('ZRANGE', KEYS[1], '-1', '-1', 'WITHSCORES')[2]

@@ -102,6 +102,13 @@ impl Model {
             .is_some_and(|(held, _)| *held == name(value))
     }
 
+    /// The TTL counts from the latest request of a value, and never gets shorter (P7).
+    fn grant(&mut self, value: u8, ttl: u64) {
+        let own = self.held.take().filter(|(held, _)| *held == name(value));
+        let left = own.and_then(|(_, left)| left).unwrap_or(0);
+        self.held = Some((name(value), Some(left.max(ttl))));
+    }
+
     fn reserve(&mut self, floor: u64, fences: u64) -> Answer {
         let first = self.fence.map_or(floor, |last| floor.max(last + 1));
         self.fence = Some(first + fences - 1);
@@ -121,8 +128,7 @@ impl Model {
                 {
                     return Answer::Held(*left);
                 }
-                // Counted from the latest request of this value.
-                self.held = Some((name(value), Some(TTLS[ttl])));
+                self.grant(value, TTLS[ttl]);
                 self.reserve(floor, fences)
             }
             Step::Adopt {
@@ -134,7 +140,7 @@ impl Model {
                 if !self.holds(value) && !self.holds(from) {
                     return Answer::Number(if self.held.is_some() { 0 } else { -1 });
                 }
-                self.held = Some((name(value), Some(TTLS[ttl])));
+                self.grant(value, TTLS[ttl]);
                 self.reserve(floor, 1)
             }
             Step::Renew { value, ttl } => match &mut self.held {

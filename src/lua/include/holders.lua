@@ -1,12 +1,16 @@
+--#include at_least
 -- Changes the lease of a mutex, for the scripts that include this file. For shared locks,
 -- shared_holders.lua has functions of the same names.
 
+-- Extends the lease to a full TTL, unless it lasts longer.
 local function extend(_, _, ttl)
-  redis.call('PEXPIRE', KEYS[1], ttl)
+  redis.call('PEXPIRE', KEYS[1], at_least(KEYS[1], ttl))
 end
 
 -- Keeps the lock taken for this long, although its holder has released it.
-local leave_taken = extend
+local function leave_taken(_, _, rest)
+  redis.call('PEXPIRE', KEYS[1], rest)
+end
 
 -- Transfers the lease to another value.
 local function replace(_, value, _, ttl)

@@ -161,16 +161,14 @@ end
 -- Transfers the lease of a holder to another value.
 local function replace(from, value, now, ttl)
   redis.call('ZADD', KEYS[1], digits(now + ttl), value)
-  if from ~= value then
-    redis.call('ZREM', KEYS[1], from)
-    local more = excess(from)
-    if more == 0 or more == math.huge or string.sub(value, 1, 7) == 'reader:' then
-      remove_weight(from)
-    else
-      -- The sum does not change.
-      redis.call('HSET', KEYS[5], value, digits(more))
-      redis.call('HDEL', KEYS[5], from)
-    end
+  redis.call('ZREM', KEYS[1], from)
+  local more = excess(from)
+  if more == 0 or more == math.huge or string.sub(value, 1, 7) == 'reader:' then
+    remove_weight(from)
+  else
+    -- The sum does not change.
+    redis.call('HSET', KEYS[5], value, digits(more))
+    redis.call('HDEL', KEYS[5], from)
   end
   expire_with_last(now)
 end

@@ -21,7 +21,7 @@ const FILES: &[(&str, &str)] = &files! {
         release renew renew_many restore retire shared_acquire shared_check shared_downgrade
         shared_enqueue shared_holder shared_renew;
     "include/":
-        clock_ahead count counter digits early_release fence find grant holder_value holders
+        at_least clock_ahead count counter digits early_release fence find grant holder_value holders
         letting_in number owned places queue record shared_catch_up shared_early_release shared_family
         shared_find shared_holders shared_lease shared_owned shared_queue shared_record
         shared_weight take waiters waiting weight writable;
