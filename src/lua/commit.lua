@@ -4,11 +4,17 @@
 -- all keys that the commands may touch
 -- ARGV[1] how many locks   ARGV[2] 1 in a cluster, else 0   ARGV[3] the holder's weight
 -- ARGV[4] how many replicas have to confirm the commit
--- ARGV[5] onwards: the value for each lock, then for each command the number of its words, and the
--- words
+-- ARGV[5] onwards: the value for each lock; then how many words of the commands are names of the locks'
+-- own keys, and these names; then for each command the number of its words, and the words
 -- Returns {RUN, the reply to each command}. If nothing was run: {STOLEN, n} or {REMOVED, n} about
--- lock n; {INVALID, n, error}, {FORBIDDEN, n} or {UNDECLARED_KEY, n, key} about command n.
-local RUN, STOLEN, REMOVED, INVALID, FORBIDDEN, UNDECLARED_KEY = 1, 0, -1, 2, 3, 4
+-- lock n; {INVALID, n, error}, {FORBIDDEN, n}, {UNDECLARED_KEY, n, key} or {OWN_KEY, n, key} about
+-- command n.
+local RUN, STOLEN, REMOVED, INVALID, FORBIDDEN, UNDECLARED_KEY, OWN_KEY = 1, 0, -1, 2, 3, 4, 5
+-- The commands that may have a key of the lock. Asking the server which commands only read would take
+-- another right.
+local READS = ' EXISTS TYPE TTL PTTL EXPIRETIME PEXPIRETIME DUMP OBJECT MEMORY GET MGET GETRANGE STRLEN'
+  .. ' ZCARD ZCOUNT ZSCORE ZMSCORE ZRANK ZREVRANK ZRANGE ZREVRANGE ZRANGEBYSCORE ZREVRANGEBYSCORE ZSCAN'
+  .. ' HGET HMGET HGETALL HKEYS HVALS HLEN HEXISTS HSCAN '
 local locks, is_cluster = tonumber(ARGV[1]), ARGV[2] == '1'
 for n = 1, locks do
   local value = ARGV[n + 4]
@@ -32,9 +38,13 @@ local is_declared = {}
 for _, key in ipairs(is_cluster and KEYS or {}) do
   is_declared[key] = true
 end
+local is_own, last_own = {}, locks + 5 + ARGV[locks + 5]
+for at = locks + 6, last_own do
+  is_own[ARGV[at]] = true
+end
 -- redis.pcall reports an invalid command only after the earlier ones have run. So the server is asked
 -- about all commands first, as far as it can tell.
-local commands, at = {}, locks + 5
+local commands, at = {}, last_own + 1
 while ARGV[at] do
   local last = at + ARGV[at]
   local command, n = {unpack(ARGV, at + 1, last)}, #commands + 1
@@ -52,8 +62,10 @@ while ARGV[at] do
       return {FORBIDDEN, n}
     end
   end
-  for _, key in ipairs(is_cluster and keys or {}) do
-    if not is_declared[key] then
+  for _, key in ipairs(keys) do
+    if is_own[key] and not string.find(READS, ' ' .. string.upper(command[1]) .. ' ', 1, true) then
+      return {OWN_KEY, n, key}
+    elseif is_cluster and not is_declared[key] then
       return {UNDECLARED_KEY, n, key}
     end
   end

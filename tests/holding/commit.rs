@@ -207,6 +207,37 @@ async fn nothing_is_run_of_a_pipeline_with_a_command_that_cannot_be() {
 }
 
 #[tokio::test]
+async fn nothing_is_run_of_a_pipeline_that_writes_a_key_of_its_lock() {
+    let server = Server::start();
+    for lock in each_kind(&connect(&server).await) {
+        let guard = lock.lock().await.unwrap();
+        let key = guard.keys().last().unwrap();
+        let counter = format!("{{{key}}}:fence");
+        for words in [
+            &["SET", key, "settled"][..],
+            &["persist", key],
+            &["DEL", "other", key],
+            &["RENAME", "written", key],
+            &["SET", &counter, "0"],
+        ] {
+            let mut pipeline = pipe();
+            pipeline.set("written", 1).cmd(words[0]).arg(&words[1..]);
+            let problem = problem(&guard, &pipeline).await;
+            assert!(problem.contains("command 2 of"), "{problem}");
+            assert!(problem.contains("belongs to the lock itself"), "{problem}");
+            assert!(!server.exists("written"));
+        }
+
+        let mut pipeline = pipe();
+        pipeline.rpush("done", key).ignore();
+        pipeline.publish(key, "done").ignore().cmd("pttl").arg(key);
+        let (ttl,): (i64,) = guard.commit(&pipeline).await.unwrap();
+        assert!(ttl > 0);
+        guard.unlock().await.unwrap();
+    }
+}
+
+#[tokio::test]
 async fn nothing_is_run_if_the_server_has_no_memory_left() {
     let server = Server::start();
     let locker = connect(&server).await;

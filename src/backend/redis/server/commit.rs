@@ -38,6 +38,7 @@ const REMOVED: i64 = -1;
 const INVALID: i64 = 2;
 const FORBIDDEN: i64 = 3;
 const UNDECLARED_KEY: i64 = 4;
+const OWN_KEY: i64 = 5;
 
 impl Server {
     /// Runs the commands of a pipeline if all locks are ours.
@@ -125,6 +126,9 @@ impl Server {
         arguments.push(Argument::Number(weight));
         arguments.push(Argument::Number(self.required_replicas.into()));
         arguments.extend(claims.iter().map(|claim| Argument::Text(&claim.value)));
+        let own_keys = own_keys_in(pipeline, claims);
+        arguments.push(Argument::Number(own_keys.len() as u64));
+        arguments.extend(own_keys.into_iter().map(Argument::Bytes));
         for command in pipeline.cmd_iter() {
             arguments.push(Argument::Number(command.args_iter().len() as u64));
             arguments.extend(words(command).map(Argument::Bytes));
@@ -155,6 +159,15 @@ fn words(command: &Cmd) -> impl Iterator<Item = &[u8]> {
         // The cursor of a scan, which begins at 0.
         _ => b"0",
     })
+}
+
+/// The words that are names of the locks' keys or companion keys. Only the server knows whether such a word
+/// is a key or a value. A write to such a key could leave the lock taken for ever, or set its counter back.
+fn own_keys_in<'a>(pipeline: &'a Pipeline, claims: &[Arc<Claim>]) -> Vec<&'a [u8]> {
+    let names = claims.iter().flat_map(|claim| claim.key.shared());
+    let mut names: HashSet<_> = names.map(str::as_bytes).collect();
+    let words = pipeline.cmd_iter().flat_map(words);
+    words.filter(|word| names.remove(*word)).collect()
 }
 
 /// All words that may be keys in the slot of the lock. In a cluster, the keys of a script have to be
@@ -219,6 +232,15 @@ fn parse_commit(
                 "{} has the key {key:?}, which may be on another server of the cluster: give it the \
                  hash tag of the lock, {{{tag}}}",
                 command()
+            );
+            Ok(Committed::Unfit(problem))
+        }
+        (OWN_KEY, [Value::BulkString(key)]) => {
+            let problem = format!(
+                "{} has the key {:?}, which belongs to the lock itself and can only be read: give the \
+                 lock a name that no data has",
+                command(),
+                String::from_utf8_lossy(key)
             );
             Ok(Committed::Unfit(problem))
         }
