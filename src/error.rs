@@ -253,6 +253,9 @@ pub enum LostReason {
     Removed,
     /// The key holds another value: another holder has the lock.
     Stolen,
+    /// The campaign of a [`Term`](crate::Term) has stepped down, resigned, or was dropped. A guard is never
+    /// lost for this reason.
+    Released,
 }
 
 impl fmt::Display for LostReason {
@@ -262,6 +265,7 @@ impl fmt::Display for LostReason {
             Self::Expired => "it was not renewed in time",
             Self::Forked => "it belongs to the process that this one was forked from",
             Self::MaxHold => "it was held for the longest time allowed",
+            Self::Released => "its campaign has given it up",
             Self::Removed => "the key was removed from redis",
             Self::Stolen => "another holder's value is in the key",
         })

@@ -352,6 +352,46 @@ impl LockGuard {
         self.lock.renew().await
     }
 
+    /// Makes the lease last at least `time` from now, also beyond its TTL.
+    ///
+    /// Use it before one long step with [`auto_renew(false)`](crate::Lock::auto_renew), or before a step
+    /// during which the process may be paused or Redis may be away. Otherwise the watchdog's renewals are
+    /// enough. The price: if the process crashes, the lock stays taken until `time` is over.
+    ///
+    /// As with the TTL, the lease ends `time`/100 + 2 ms earlier in this process. It never gets shorter: a
+    /// `time` within the TTL is the same as [`renew`](Self::renew), and later renewals keep the extension.
+    /// [`max_hold`](crate::Lock::max_hold) still ends the lease, a release still frees the lock, and the
+    /// next holder gets its own TTL.
+    ///
+    /// # Cancel safety
+    ///
+    /// A call that is cancelled, or gets no usable reply, may or may not have extended the key. The guard
+    /// assumes the shorter lease, and its next renewal makes up for the extension.
+    ///
+    /// # Errors
+    ///
+    /// As for [`renew`](Self::renew), and [`Error::Invalid`] if `time` is longer than the
+    /// [`restart_grace`](crate::Builder::restart_grace) of the locker, or than 100 years.
+    ///
+    /// # Panics
+    ///
+    /// Outside of a tokio runtime with I/O and time enabled.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
+    /// # use std::time::Duration;
+    /// let lock = redlease::Locker::in_memory().mutex("lock:export").auto_renew(false);
+    /// let guard = lock.lock().await?;
+    /// guard.extend(Duration::from_secs(600)).await?; // the upload takes minutes
+    /// assert!(guard.remaining() > Duration::from_secs(500));
+    /// # Ok(()) }
+    /// ```
+    pub async fn extend(&self, time: Duration) -> Result<(), Error> {
+        self.lock.extend(time).await
+    }
+
     /// Turns a writer into a reader without letting another writer in, and extends the lease to its
     /// full TTL.
     ///
@@ -482,7 +522,8 @@ impl LockGuard {
     ///
     /// The lock must be adopted within one [TTL](crate::Lock::ttl) of this call: the lease is extended
     /// one last time, and not renewed after that. If nobody has adopted it by then, the next waiter gets
-    /// the lock. So choose a TTL longer than the string may take to arrive.
+    /// the lock. So choose a TTL longer than the string may take to arrive, or [`extend`](Self::extend) the
+    /// lease first: an extension lasts until the lock is adopted.
     ///
     /// # The string
     ///
@@ -553,7 +594,8 @@ impl LockGuard {
     /// [`unlock`](Self::unlock). If the lock has a [`hold_at_least`](crate::Lock::hold_at_least)
     /// that ends later, the lock stays taken until then. A renewal that was cancelled or not
     /// answered can reach Redis after this call and extend the lock. The locker then frees the lock when
-    /// the time is over; if it was dropped before, the lock may stay taken for a TTL from that renewal.
+    /// the time is over; if it was dropped before, the lock may stay taken for a TTL from that renewal,
+    /// or to the end of an [extension](Self::extend).
     ///
     /// # Cancel safety
     ///
@@ -628,6 +670,8 @@ impl LockGuard {
     /// # Limits
     ///
     /// * The server does nothing else while the pipeline runs: keep it short.
+    /// * The lock's key and its [companion keys](crate::guide::data) can only be read, by plain commands such
+    ///   as `GET` and `PTTL`. A pipeline that does more with them is [`Error::Invalid`].
     /// * A command has at most 7,900 arguments, including its name.
     /// * An integer reply of 2^53 or more is not exact. It converts into a float; into an integer
     ///   it is an error.

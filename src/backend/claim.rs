@@ -38,6 +38,10 @@ pub(crate) struct Claim {
     tracked_on: AtomicU64,
     /// Until when a release leaves the lock taken, as nanoseconds of the clock, else 0.
     kept_until: AtomicU64,
+    /// Until when the holder has asked for the lease to last, as nanoseconds of the clock, else 0.
+    extended_until: AtomicU64,
+    /// The longest time that the holder has extended the lease by, in milliseconds, else 0.
+    longest_extension: AtomicU64,
     /// The claim has had a lease, so it will not ask for the lock again.
     was_held: AtomicBool,
     /// A request that makes the writer a reader may have been sent.
@@ -72,6 +76,8 @@ impl Claim {
             heard_on: AtomicU64::new(0),
             tracked_on: AtomicU64::new(0),
             kept_until: AtomicU64::new(0),
+            extended_until: AtomicU64::new(0),
+            longest_extension: AtomicU64::new(0),
             was_held: AtomicBool::new(false),
             is_downgraded: AtomicBool::new(false),
             is_spent: AtomicBool::new(false),
@@ -92,6 +98,37 @@ impl Claim {
 
     pub(crate) fn ttl_millis(&self) -> u64 {
         whole_millis(self.ttl)
+    }
+
+    /// Makes all renewals from now on ask for `time` after `now` at least. So they restore an extension
+    /// that a server has missed or lost. A time within the TTL needs no record.
+    pub(crate) fn extend(&self, now: Moment, time: Duration) {
+        if time > self.ttl {
+            self.extended_until
+                .fetch_max((now + time).nanos(), Ordering::Relaxed);
+            self.longest_extension
+                .fetch_max(whole_millis(time), Ordering::Relaxed);
+        }
+    }
+
+    /// Whether the key may live for longer than a TTL. Such a claim is not handed on: the next holder has
+    /// not asked for that.
+    pub(crate) fn is_extended(&self) -> bool {
+        self.extended_until.load(Ordering::Relaxed) != 0
+    }
+
+    /// The time that a renewal asks for at `now`, in whole milliseconds: the TTL, or what is left of an
+    /// extension.
+    pub(crate) fn renewal_ttl(&self, now: Moment) -> Duration {
+        let end = Moment::from_nanos(self.extended_until.load(Ordering::Relaxed));
+        let rest = end.since(now) + Duration::from_nanos(999_999);
+        self.ttl.max(Duration::from_millis(whole_millis(rest)))
+    }
+
+    /// For how long the key can outlive its last renewal.
+    pub(crate) fn longest_ttl(&self) -> Duration {
+        let extension = self.longest_extension.load(Ordering::Relaxed);
+        self.ttl.max(Duration::from_millis(extension))
     }
 
     /// Records that a lease begins on the claim.
@@ -186,11 +223,17 @@ impl Claim {
             .fetch_max(deadline.nanos(), Ordering::Relaxed);
     }
 
-    /// Takes over from the claim that this one replaces how long the lock stays taken, and which
-    /// fencing tokens are to be given back.
+    /// Takes over from the claim that this one replaces how long the lock stays taken, its extension,
+    /// and which fencing tokens are to be given back.
     pub(crate) fn take_over_from(&self, other: &Self) {
         let deadline = other.kept_until.load(Ordering::Relaxed);
         self.keep_until(Moment::from_nanos(deadline));
+        for (own, former) in [
+            (&self.extended_until, &other.extended_until),
+            (&self.longest_extension, &other.longest_extension),
+        ] {
+            own.store(former.load(Ordering::Relaxed), Ordering::Relaxed);
+        }
         if let Some((used, reserved)) = other.to_give_back() {
             self.last_fence.store(used, Ordering::Relaxed);
             self.last_reserved.store(reserved, Ordering::Relaxed);

@@ -1,12 +1,15 @@
 //! `blocking::Campaign` and `blocking::Term`: leader election.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use redis::{FromRedisValue, Pipeline};
 use tokio_util::sync::CancellationToken;
 
 use crate::blocking::lock::Lock;
 use crate::blocking::wait::{wait, wait_for};
 use crate::error::Error;
+use crate::guard::convert_replies;
 use crate::lock::campaign;
 
 /// A candidate for leader; see [`Campaign`](crate::Campaign) for its options and limits.
@@ -67,6 +70,12 @@ impl Campaign {
         Ok(wait_for(limit, self.0.elected()).transpose()?.map(Term))
     }
 
+    /// Ends the present term, and gets in line again; see
+    /// [`Campaign::step_down`](crate::Campaign::step_down).
+    pub fn step_down(&self) {
+        self.0.step_down();
+    }
+
     /// Ends the campaign, and releases the lock if the candidate leads.
     ///
     /// # Errors
@@ -104,5 +113,36 @@ impl Term {
     pub fn ends_within(&self, limit: Duration) -> bool {
         wait_for(limit, self.ended().cancelled());
         self.has_ended()
+    }
+
+    /// Asks Redis now whether this term lasts, and extends it to a full TTL; see
+    /// [`Term::renew`](crate::Term::renew).
+    ///
+    /// # Errors
+    ///
+    /// Same as [`Term::renew`](crate::Term::renew).
+    pub fn renew(&self) -> Result<(), Error> {
+        let term = self.0.clone();
+        self.block_on(async move { term.renew().await })
+    }
+
+    /// Runs a pipeline in Redis if the lock of this term is still ours there; see
+    /// [`Term::commit`](crate::Term::commit).
+    ///
+    /// # Errors
+    ///
+    /// Same as [`Term::commit`](crate::Term::commit).
+    pub fn commit<T: FromRedisValue>(&self, pipeline: &Pipeline) -> Result<T, Error> {
+        let commit = self.0.with_guard(|guard| guard.lock.commit(pipeline))?;
+        convert_replies(self.0.lease.key().name(), pipeline, self.block_on(commit)?)
+    }
+
+    /// Runs a call on the watchdog's thread, unless the term has ended.
+    fn block_on<T: Send + 'static>(
+        &self,
+        call: impl Future<Output = Result<T, Error>> + Send + 'static,
+    ) -> Result<T, Error> {
+        let watchdog = self.0.with_guard(|guard| Arc::clone(&guard.handle.0))?;
+        watchdog.block_on(Some(self.0.lease.key().name()), call)
     }
 }

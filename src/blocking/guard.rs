@@ -168,6 +168,23 @@ impl LockGuard {
         self.0.handle.block_on(Some(lock.name()), lock.renew())
     }
 
+    /// Makes the lease last at least `time` from now, also beyond its TTL; see
+    /// [`LockGuard::extend`](crate::LockGuard::extend).
+    ///
+    /// ```
+    /// let guard = redlease::blocking::Locker::in_memory().mutex("nightly").lock()?;
+    /// guard.extend(std::time::Duration::from_secs(600))?; // the next step takes minutes
+    /// # Ok::<(), redlease::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Same as [`LockGuard::extend`](crate::LockGuard::extend).
+    pub fn extend(&self, time: Duration) -> Result<(), Error> {
+        let lock = &self.0.lock;
+        self.0.handle.block_on(Some(lock.name()), lock.extend(time))
+    }
+
     /// Turns a writer into a reader without letting another writer in; see
     /// [`LockGuard::downgrade`](crate::LockGuard::downgrade).
     ///

@@ -208,6 +208,11 @@ impl Lease {
         Err(Lost::new(Arc::clone(self.key.name()), reason, last_error))
     }
 
+    /// The error for a call on a lease that its holder has given up.
+    pub(crate) fn released(&self) -> Lost {
+        Lost::new(Arc::clone(self.key.name()), LostReason::Released, None)
+    }
+
     pub(crate) fn deadline(&self) -> Moment {
         Moment::from_nanos(self.deadline.load(Ordering::Acquire) & !LOST)
     }
@@ -217,6 +222,11 @@ impl Lease {
             return Duration::ZERO;
         }
         self.deadline().since(self.clock.now())
+    }
+
+    /// How much is left of `max_hold`.
+    pub(crate) fn max_hold_left(&self) -> Duration {
+        self.hold_until.since(self.clock.now())
     }
 
     /// A token that fires when the lease is lost. Cancelling it has no effect on the lease.

@@ -7,13 +7,14 @@ use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::Arc;
 use std::time::Duration;
 
+use redis::{FromRedisValue, Pipeline};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use crate::acquire::retry_budget::Wait;
-use crate::error::Error;
-use crate::guard::LockGuard;
+use crate::error::{Error, Lost};
+use crate::guard::{LockGuard, convert_replies};
 use crate::lease::Lease;
 use crate::lock::{Acquisition, Lock, acquired};
 use crate::telemetry::events::{Span, emit, event};
@@ -64,7 +65,7 @@ const MIN_ROUND: Duration = Duration::from_millis(100);
 /// |---|---|
 /// | [`ttl`](Lock::ttl) | how long there is no leader after a crash, and the longest outage that a term survives |
 /// | [`max_hold`](Lock::max_hold) | the longest term. The lock is then released at once, and the candidate gets in line again |
-/// | [`auto_renew(false)`](Lock::auto_renew) | each term ends with its TTL |
+/// | [`auto_renew(false)`](Lock::auto_renew) | a term ends one TTL after its start, or after the last [`Term::renew`] |
 /// | [`hold_at_least`](Lock::hold_at_least) | the shortest time from one election to the next. If a term ends earlier, nobody leads until then, although a watch still shows the last leader |
 /// | [`wait_limit`](Lock::wait_limit), [`outage_limit`](Lock::outage_limit) | no effect |
 ///
@@ -96,12 +97,15 @@ pub struct Campaign {
 /// One period in which a [`Campaign`] leads. Dropping this does not end it.
 #[derive(Clone)]
 pub struct Term {
-    lease: Arc<Lease>,
+    pub(crate) lease: Arc<Lease>,
+    /// Leads to the guard while the term lasts. A term keeps neither the lock nor the locker.
+    status: watch::Receiver<Status>,
 }
 
 enum Status {
     Following,
-    Leading(LockGuard),
+    /// With the token of the guard's end. Once that has fired, the candidacy drops the guard.
+    Leading(LockGuard, CancellationToken),
     /// Final.
     Over(Error),
 }
@@ -169,7 +173,7 @@ impl Lock {
                 Ok(guard) => {
                     // From here on, the guard's drop fires the end tokens of its lease, as `Term` needs.
                     let ended = guard.ended();
-                    status.replace(Status::Leading(guard));
+                    status.replace(Status::Leading(guard, ended.clone()));
                     ended.cancelled().await;
                     status.replace(Status::Following);
                 }
@@ -206,8 +210,7 @@ impl Campaign {
     /// `false` from the deadline on, even if the runtime is blocked or the process was suspended.
     #[must_use]
     pub fn is_leader(&self) -> bool {
-        !self.lock.handle.is_forked()
-            && matches!(&*self.status.0.borrow(), Status::Leading(guard) if !guard.is_lost())
+        !self.lock.handle.is_forked() && self.status.0.borrow().guard().is_some()
     }
 
     /// Waits until this candidate leads, and returns its term. Returns at once if it leads already.
@@ -227,13 +230,45 @@ impl Campaign {
         self.lock.handle.check_process(Some(self.lock.key.name()))?;
         let mut status = self.status.0.subscribe();
         loop {
-            match &*status.borrow_and_update() {
-                Status::Leading(guard) if !guard.is_lost() => return Ok(Term::of(guard)),
-                Status::Leading(_) | Status::Following => {}
+            let lease = match &*status.borrow_and_update() {
                 Status::Over(error) => return Err(error.clone()),
+                current => current.lease(),
+            };
+            if let Some(lease) = lease {
+                return Ok(Term { lease, status });
             }
             // Cannot fail: `self` has a sender.
             let _ = status.changed().await;
+        }
+    }
+
+    /// Ends the present term, and gets in line again behind the candidates that wait. Does nothing for a
+    /// follower.
+    ///
+    /// When this returns, the term has ended; the lock is released in the background. Stop the leader's work
+    /// first, because the next leader does not wait for it. If nobody else waits, this candidate is elected
+    /// again, for a new term. To leave for good, [`resign`](Self::resign).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
+    /// let campaign = redlease::Locker::in_memory().mutex("leader").campaign();
+    /// let term = campaign.elected().await?;
+    /// campaign.step_down();
+    /// assert!(term.has_ended());
+    /// assert!(campaign.elected().await?.fencing_token() > term.fencing_token());
+    /// # Ok(()) }
+    /// ```
+    pub fn step_down(&self) {
+        if self.lock.handle.is_forked() {
+            return;
+        }
+        // The candidacy drops the guard, before it asks again. If this thread did, the candidacy could be
+        // waiting by then, and get the lock by hand-over, ahead of other processes.
+        let lease = self.status.0.borrow().lease();
+        if let Some(lease) = lease {
+            lease.fire_end();
         }
     }
 
@@ -285,6 +320,20 @@ impl Drop for Campaign {
     }
 }
 
+impl Status {
+    /// The guard of a term that has not ended.
+    fn guard(&self) -> Option<&LockGuard> {
+        match self {
+            Self::Leading(guard, ended) if !guard.is_lost() && !ended.is_cancelled() => Some(guard),
+            _ => None,
+        }
+    }
+
+    fn lease(&self) -> Option<Arc<Lease>> {
+        self.guard().map(|guard| Arc::clone(guard.lock.lease()))
+    }
+}
+
 impl SharedStatus {
     /// Sets the status, unless the campaign is over. Returns the guard that has no place any more, if there
     /// is one, so that it is dropped outside of the channel's lock.
@@ -298,19 +347,13 @@ impl SharedStatus {
         };
         catch_panic(|| self.0.send_if_modified(swap));
         match status {
-            Status::Leading(guard) => Some(guard),
+            Status::Leading(guard, _) => Some(guard),
             Status::Following | Status::Over(_) => None,
         }
     }
 }
 
 impl Term {
-    fn of(guard: &LockGuard) -> Self {
-        Self {
-            lease: Arc::clone(guard.lock.lease()),
-        }
-    }
-
     /// Returns a number that is larger for each later term, of whichever candidate: see
     /// [`LockGuard::fencing_token`].
     #[must_use]
@@ -332,6 +375,67 @@ impl Term {
     #[must_use]
     pub fn has_ended(&self) -> bool {
         self.lease.is_lost() || self.ended().is_cancelled()
+    }
+
+    /// Asks Redis now whether this term lasts, and extends it to a full TTL: see [`LockGuard::renew`].
+    ///
+    /// With [`auto_renew(false)`](Lock::auto_renew), call it after each step of the work. A leader whose
+    /// work hangs then loses its term after one TTL.
+    ///
+    /// # Cancel safety
+    ///
+    /// As for [`LockGuard::renew`].
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Lost`] if the term has ended, even if the candidate leads again. Otherwise as for
+    /// [`LockGuard::renew`].
+    ///
+    /// # Panics
+    ///
+    /// Outside of a tokio runtime with I/O and time enabled.
+    pub async fn renew(&self) -> Result<(), Error> {
+        let outcome = self.with_guard(|guard| guard.lock.renew())?.await;
+        self.with_guard(|_| outcome)?
+    }
+
+    /// Runs a pipeline in Redis if the lock of this term is still ours there; otherwise nothing is written.
+    /// [`LockGuard::commit`] has the details and limits.
+    ///
+    /// A call that is under way when the term ends may still write, but never after the next leader was
+    /// elected.
+    ///
+    /// # Cancel safety
+    ///
+    /// As for [`LockGuard::commit`].
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Lost`] if the term has ended, even if the candidate leads again. Otherwise as for
+    /// [`LockGuard::commit`].
+    ///
+    /// # Panics
+    ///
+    /// Outside of a tokio runtime with I/O and time enabled.
+    pub async fn commit<T: FromRedisValue>(&self, pipeline: &Pipeline) -> Result<T, Error> {
+        let commit = self.with_guard(|guard| guard.lock.commit(pipeline))?;
+        convert_replies(self.lease.key().name(), pipeline, commit.await?)
+    }
+
+    /// Calls `begin` with the guard of this term, unless the term has ended. The campaign cannot drop the
+    /// guard meanwhile, so `begin` must not wait.
+    pub(crate) fn with_guard<T>(&self, begin: impl FnOnce(&LockGuard) -> T) -> Result<T, Lost> {
+        // In a fork the lease is lost, and the status must not be locked.
+        if !self.lease.is_lost()
+            && let Some(guard) = self.status.borrow().guard()
+            && Arc::ptr_eq(guard.lock.lease(), &self.lease)
+        {
+            return Ok(begin(guard));
+        }
+        if !self.lease.was_released() {
+            self.lease.ensure_held()?;
+        }
+        Err(self.lease.released())
     }
 }
 

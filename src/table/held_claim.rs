@@ -94,6 +94,7 @@ impl HeldClaim {
             && !self.is_downgraded
             && self.unanswered_commits == 0
             && !self.claim.is_kept()
+            && !self.claim.is_extended()
             && self.holder.options.hands_over()
             && !self.lease.is_lost()
             && !self.lease.last_renewal_failed()

@@ -265,7 +265,8 @@ impl RenewalPlan {
         let pause = if self.is_overdue(now) {
             every.min(left / 3)
         } else {
-            left - self.reserve(every)
+            // An extended lease is renewed as often as others: that is how a loss is noticed without pushes.
+            every.min(left - self.reserve(every))
         };
         self.renew_at = now + pause;
     }

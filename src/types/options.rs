@@ -144,6 +144,18 @@ impl Options {
             hold_at_least: self.hold_at_least,
         })
     }
+
+    /// Checks the time by which a holder wants to extend its lease on `key`.
+    pub(crate) fn check_extension(&self, key: &Arc<str>, time: Duration) -> Result<(), Error> {
+        let problem = match self.restart_grace {
+            Some(grace) if time > grace => format!(
+                "the extension is {time:?}, but must be at most the restart_grace of {grace:?}"
+            ),
+            _ if time > MAX_DURATION => "an extension must be at most 100 years".to_owned(),
+            _ => return Ok(()),
+        };
+        Err(Error::invalid(Some(key), problem))
+    }
 }
 
 impl CheckedOptions {

@@ -35,7 +35,7 @@ impl FailedReleases {
         let entry = failed.entry(Arc::clone(&claim.value));
         entry.or_insert_with(|| FailedRelease {
             claim: Arc::clone(claim),
-            expires: began + claim.ttl,
+            expires: began + claim.longest_ttl(),
             fault: fault.clone(),
         });
     }

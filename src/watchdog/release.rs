@@ -185,7 +185,10 @@ impl Request {
     }
 
     fn retry_policy(&self) -> Retry {
-        let ttls = self.releases.iter().map(|release| release.claim.ttl);
+        let ttls = self
+            .releases
+            .iter()
+            .map(|release| release.claim.longest_ttl());
         let retry = Retry::in_background(ttls.max().unwrap_or_default());
         match self.releases[0].action {
             Action::Release => retry.despite_refusals(),

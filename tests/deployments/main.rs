@@ -15,6 +15,7 @@ mod conformance;
 mod demoted_master;
 mod elections;
 mod error_wording;
+mod extension;
 mod forks;
 mod in_memory;
 mod listing;

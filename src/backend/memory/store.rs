@@ -17,6 +17,7 @@ use crate::error::{Fault, LostReason};
 use crate::types::holder::{Holder, Holders, Waiter, label_in};
 use crate::types::key::Key;
 use crate::types::kind::{Demand, Kind};
+use crate::types::options::lease_time;
 use crate::util::clock::Moment;
 
 /// All keys that have a holder or a waiter.
@@ -188,7 +189,7 @@ impl KeyAccess<'_> {
             return LeaseStatus::Lost(self.lost_reason(claim));
         }
         LeaseStatus::Ours {
-            deadline: Some(claim.deadline(self.now)),
+            deadline: Some(self.now + lease_time(claim.renewal_ttl(self.now))),
         }
     }
 
@@ -269,6 +270,8 @@ impl KeyAccess<'_> {
         held.value = Arc::clone(&claim.value);
         self.notifications.has_other_holders = true;
         held.granted = Some(self.now);
+        // An extension of the former holder ends here.
+        held.expires = self.now;
         if claim.kind == Kind::Reader {
             // The lock may come from a writer.
             held.kind = Kind::Reader;
@@ -396,7 +399,7 @@ impl KeyAccess<'_> {
             return false;
         };
         let held = &mut self.entry.holders[index];
-        held.expires = held.expires.max(self.now + claim.ttl);
+        held.expires = held.expires.max(self.now + claim.renewal_ttl(self.now));
         true
     }
 

@@ -12,6 +12,7 @@ use crate::backend::redis::server::call::ScriptCall;
 use crate::backend::{Backend, BackendFuture, Claim, Fences};
 use crate::error::Fault;
 use crate::types::key::Key;
+use crate::types::options::whole_millis;
 
 // The replies of `raise.lua`.
 const RAISED: i64 = 1;
@@ -102,7 +103,7 @@ impl Member for Server {
         Box::pin(async move {
             let arguments = [
                 Argument::Text(&claim.value),
-                Argument::Number(claim.ttl_millis()),
+                Argument::Number(whole_millis(self.renewal_ttl(claim))),
                 Argument::Number(fences.first),
                 Argument::Number(fences.last()),
             ];

@@ -215,7 +215,7 @@ impl QuorumServer {
         let Ok(_permit) = Arc::clone(&self.retries).try_acquire_owned() else {
             return;
         };
-        let retry = Retry::in_background(claim.ttl);
+        let retry = Retry::in_background(claim.longest_ttl());
         let context = &mut (self, claim);
         let release = retry.repeat(fault, context, |(server, claim)| {
             Box::pin(server.release(claim, timeout))

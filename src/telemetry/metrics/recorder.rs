@@ -164,6 +164,7 @@ fn reason_label(reason: LostReason) -> LabelSet {
         LostReason::Closed => labels!("reason" => "closed"),
         LostReason::Expired => labels!("reason" => "expired"),
         LostReason::Forked => labels!("reason" => "forked"),
+        LostReason::Released => labels!("reason" => "released"),
         LostReason::MaxHold => labels!("reason" => "max_hold"),
         LostReason::Removed => labels!("reason" => "removed"),
         LostReason::Stolen => labels!("reason" => "stolen"),

@@ -5,6 +5,7 @@ pub(crate) mod single_key;
 
 use std::slice;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::Either;
 use redis::{Pipeline, Value};
@@ -15,6 +16,8 @@ use crate::error::{Error, Lost};
 use crate::lease::Lease;
 use crate::table::{HeldLease, Requester};
 use crate::types::kind::Kind;
+use crate::types::options::margin;
+use crate::watchdog::Watchdog;
 use crate::watchdog::held::multi_key::HeldKeys;
 use crate::watchdog::held::single_key::HeldLock;
 
@@ -46,11 +49,53 @@ impl Held {
         &self.leases()[0].claim.value
     }
 
+    fn watchdog(&self) -> &Arc<Watchdog> {
+        match self {
+            Self::One(lock) => &lock.watchdog,
+            Self::Several(keys) => &keys.watchdog,
+        }
+    }
+
     /// Renews the lease now. The future does not borrow, so that it can run on the watchdog's thread.
     pub(crate) fn renew(&self) -> impl Future<Output = Result<(), Error>> + Send + use<> {
-        match self {
+        let renewal = match self {
             Self::One(lock) => Either::Left(lock.renew()),
             Self::Several(keys) => Either::Right(Box::pin(keys.renew())),
+        };
+        let (watchdog, leases) = (Arc::clone(self.watchdog()), self.leases().to_vec());
+        async move {
+            // A campaign can release its lock while a term renews it.
+            scopeguard::defer! {
+                for held in &leases {
+                    watchdog.after_renewal(&held.claim);
+                }
+            }
+            renewal.await
+        }
+    }
+
+    /// Renews the lease now and from now on for at least `time`. The future does not borrow, so that it
+    /// can run on the watchdog's thread.
+    pub(crate) fn extend(
+        &self,
+        time: Duration,
+    ) -> impl Future<Output = Result<(), Error>> + Send + use<> {
+        let (watchdog, leases) = (Arc::clone(self.watchdog()), self.leases().to_vec());
+        let renewal = self.renew();
+        async move {
+            let lease = &leases[0].lease;
+            let options = &watchdog.settings.options;
+            options.check_extension(lease.key().name(), time)?;
+            lease.ensure_held()?;
+            // The key of a holder that hangs must not stay for long after `max_hold`. Twice the margin
+            // is enough for the lease to last until then.
+            let left = lease.max_hold_left();
+            let time = time.min(left + 2 * margin(left));
+            let now = watchdog.clock.now();
+            for held in &leases {
+                held.claim.extend(now, time);
+            }
+            renewal.await
         }
     }
 
@@ -96,16 +141,12 @@ impl Held {
     }
 
     /// Runs the commands if the lock is ours. The future does not borrow, so that it can run on the
-    /// watchdog's thread. It has to end before the lock is released.
+    /// watchdog's thread.
     pub(crate) fn commit(
         &self,
         pipeline: &Pipeline,
     ) -> impl Future<Output = Result<Vec<Value>, Error>> + Send + use<> {
-        let watchdog = match self {
-            Self::One(lock) => &lock.watchdog,
-            Self::Several(keys) => &keys.watchdog,
-        };
-        let watchdog = Arc::clone(watchdog);
+        let watchdog = Arc::clone(self.watchdog());
         let pipeline = pipeline.clone();
         let leases = self.leases().to_vec();
         let claims: Vec<_> = leases.iter().map(|held| Arc::clone(&held.claim)).collect();
@@ -120,6 +161,11 @@ impl Held {
             // which would keep the value (K8).
             for held in &leases {
                 watchdog.table.begin_commit(held);
+            }
+            // A campaign can release its lock while a term commits. If that came first, the value may be
+            // the next holder's (P6).
+            if lease.was_released() {
+                return Err(lease.released().into());
             }
             let timeout = watchdog.settings.command_timeout;
             // Not cancelled by a loss that is noticed meanwhile: the commands may have been run.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::join_all;
-use redlease::{Campaign, Error, Term};
+use redlease::{Campaign, Error, Lock, LostReason, Term};
 use testkit::{DEADLINE, eventually, unique_key};
 
 use crate::common::waiters::*;
@@ -14,6 +14,21 @@ use crate::conformance::stores::Backend;
 async fn elected(campaign: &Campaign) -> Term {
     let term = within(DEADLINE, "the election", campaign.elected()).await;
     term.unwrap()
+}
+
+async fn until_one_waits(lock: &Lock) {
+    let queued = async {
+        while lock.holders().await.unwrap().waiting == 0 {
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+    };
+    within(DEADLINE, "it is in the queue", queued).await;
+}
+
+#[track_caller]
+fn assert_lost(outcome: Result<(), Error>, reason: LostReason) {
+    let is_lost = matches!(&outcome, Err(Error::Lost(lost)) if lost.reason() == reason);
+    assert!(is_lost, "{outcome:?}");
 }
 
 pub async fn the_next_candidate_leads_after_a_resignation_or_a_drop(b: Backend) {
@@ -68,12 +83,7 @@ pub async fn a_follower_that_resigns_leaves_nothing(b: Backend) {
     let leader = lock.campaign();
     elected(&leader).await;
     let follower = b.lock(&b.other, &key).ttl(DAY).campaign();
-    let queued = async {
-        while lock.holders().await.unwrap().waiting == 0 {
-            tokio::time::sleep(Duration::from_millis(2)).await;
-        }
-    };
-    within(DEADLINE, "it is in the queue", queued).await;
+    until_one_waits(&lock).await;
     follower.resign().await.unwrap();
     leader.resign().await.unwrap();
     assert!(lock.try_lock_for(DEADLINE).await.unwrap().is_some());
@@ -95,6 +105,87 @@ pub async fn close_and_bad_options_end_a_campaign(b: Backend) {
         assert!(matches!(outcome, Err(Error::Closed { .. })), "{outcome:?}");
         campaign.resign().await.unwrap();
     }
+}
+
+pub async fn a_leader_that_steps_down_gets_in_line_behind_the_others(b: Backend) {
+    let key = unique_key();
+    let lock = |locker| b.lock(locker, &key).ttl(DAY).handover_for(DAY);
+    let first = lock(&b.one).campaign();
+    let term = elected(&first).await;
+    let second = lock(&b.other).campaign();
+    until_one_waits(&lock(&b.one)).await;
+    second.step_down();
+    // So that the first asks again without a pause.
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    assert!(!term.has_ended());
+
+    first.step_down();
+    assert!(term.has_ended() && term.ended().is_cancelled() && !first.is_leader());
+    let second_term = elected(&second).await;
+    assert!(!first.is_leader());
+    second.step_down();
+    assert!(second_term.has_ended());
+    drop(second);
+    assert!(elected(&first).await.fencing_token() > second_term.fencing_token());
+    assert_lost(term.renew().await, LostReason::Released);
+}
+
+pub async fn a_term_lasts_while_it_is_renewed(b: Backend) {
+    let ttl = Duration::from_secs(1);
+    let lock = b.lock(&b.one, &unique_key()).ttl(ttl).auto_renew(false);
+    let campaign = lock.campaign();
+    let term = elected(&campaign).await;
+    for _ in 0..12 {
+        tokio::time::sleep(ttl / 10).await;
+        term.renew().await.unwrap();
+    }
+    // The work hangs.
+    within(DEADLINE, "the end", term.ended().cancelled()).await;
+    let next = elected(&campaign).await;
+    assert_lost(term.renew().await, LostReason::Expired);
+    next.renew().await.unwrap();
+}
+
+pub async fn a_term_commits_until_it_ends(b: Backend) {
+    let key = unique_key();
+    let mut count = redis::pipe();
+    count.incr(format!("{{{key}}}:count"), 1);
+    // The same label, so the second gets the lock by hand-over, with the value of the first.
+    let lock = b.lock(&b.one, &key).ttl(DAY).handover_for(DAY);
+    let first = lock.campaign();
+    let term = elected(&first).await;
+    let second = lock.campaign();
+    assert_eq!(term.commit::<(u64,)>(&count).await.unwrap(), (1,));
+
+    first.step_down();
+    assert_lost(term.commit(&count).await, LostReason::Released);
+    drop(first);
+    let next = elected(&second).await;
+    assert_lost(term.commit(&count).await, LostReason::Released);
+    assert_eq!(next.commit::<(u64,)>(&count).await.unwrap(), (2,));
+    drop(second);
+
+    b.without_async(move |b| {
+        let campaign = b.blocking_lock(&b.one, &key).ttl(DAY).campaign();
+        let term = campaign.elected().unwrap();
+        assert_eq!(term.commit::<(u64,)>(&count).unwrap(), (3,));
+        campaign.resign().unwrap();
+        assert_lost(term.commit(&count), LostReason::Released);
+    })
+    .await;
+}
+
+pub async fn a_blocking_leader_renews_and_steps_down(b: Backend) {
+    b.without_async(|b| {
+        let campaign = b.blocking_lock(&b.one, &unique_key()).ttl(DAY).campaign();
+        let term = campaign.elected().unwrap();
+        term.renew().unwrap();
+        campaign.step_down();
+        assert!(term.has_ended());
+        campaign.elected().unwrap().renew().unwrap();
+        assert_lost(term.renew(), LostReason::Released);
+    })
+    .await;
 }
 
 pub async fn blocking_candidates_lead_one_after_another(b: Backend) {

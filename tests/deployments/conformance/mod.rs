@@ -5,6 +5,7 @@
 mod adoption;
 mod campaign;
 mod ended;
+mod extend;
 mod listing;
 mod one_holder;
 mod owner;
@@ -61,6 +62,11 @@ macro_rules! one_holder {
                 ended::ended_fires_before_a_waiter_of_the_process_has_the_lock
                 ended::each_loss_fires_ended
                 ended::a_blocking_guard_ends_in_the_same_ways
+                extend::an_extended_lease_outlasts_its_ttl_without_renewal
+                extend::p7_nothing_shortens_an_extended_lease
+                extend::the_next_holder_of_the_process_gets_its_own_ttl
+                extend::max_hold_ends_an_extended_lease_and_its_key
+                extend::a_blocking_guard_is_extended
                 owner::a_lock_is_held_under_its_own_label
                 owner::waiters_of_a_process_keep_their_labels_and_their_order
                 owner::a_blocking_lock_is_held_under_its_own_label
@@ -76,6 +82,9 @@ macro_rules! one_holder {
                 campaign::a_campaign_goes_on_after_a_loss
                 campaign::a_follower_that_resigns_leaves_nothing
                 campaign::close_and_bad_options_end_a_campaign
+                campaign::a_leader_that_steps_down_gets_in_line_behind_the_others
+                campaign::a_term_lasts_while_it_is_renewed
+                campaign::a_blocking_leader_renews_and_steps_down
                 campaign::blocking_candidates_lead_one_after_another
             }
         }
@@ -126,6 +135,7 @@ suite! {
         listing::shared_locks_are_listed_without_a_time_and_without_their_queues
         shared::a_share_that_is_not_renewed_comes_back
         shared::a_release_before_its_time_keeps_the_lock
+        extend::an_extension_is_for_one_holder_and_survives_a_downgrade
         owner::readers_have_a_label_each
         watch::a_watch_sees_each_reader_and_a_downgrade
         campaign::there_are_as_many_leaders_as_permits
@@ -141,6 +151,8 @@ suite! {
         adoption::a_downgraded_writer_goes_on_as_a_reader
         adoption::a_lock_that_is_released_later_is_taken_until_then
         ended::into_lease_fires_ended_before_the_lock_can_be_adopted
+        extend::an_extension_lasts_until_the_lock_is_adopted
+        extend::a_release_for_later_ends_an_extension
         owner::a_lease_keeps_its_label_until_it_is_adopted
     }
 }
@@ -153,6 +165,12 @@ suite! {
         listing::a_holder_and_a_waiter_are_named_with_their_times
         listing::a_listed_lock_is_taken_from_its_owner_without_async
     }
+}
+
+suite! {
+    with_data: Mutex
+    [tcp tcp_resp2 sentinel cluster]
+    { campaign::a_term_commits_until_it_ends }
 }
 
 suite! {

@@ -44,6 +44,8 @@ struct Case {
     wait: Duration,
     /// From the first renewal until the outage.
     outage_after: Duration,
+    /// By how much the lease is extended after that outage.
+    extension: Duration,
 }
 
 #[test]
@@ -77,8 +79,10 @@ fn case() -> impl Strategy<Value = Case> {
         renew_share,
         1..2_500_u32,
         outage_share,
+        0.0..4.0,
     );
-    let cases = parts.prop_map(|(kind, acquired, ttl, renew_share, wait, outage_share)| {
+    let cases = parts.prop_map(|parts| {
+        let (kind, acquired, ttl, renew_share, wait, outage_share, extension_in_ttls) = parts;
         // The rest is for the timers, which have a resolution of a millisecond.
         let longest = lease_time(ttl) - 5 * MILLISECOND;
         let renew_every = renew_share.map(|share| longest.mul_f64(share).max(MILLISECOND));
@@ -90,6 +94,7 @@ fn case() -> impl Strategy<Value = Case> {
             renew_every: renew_every.filter(|_| acquired != ByAdoption),
             wait: wait * MILLISECOND,
             outage_after: ttl.mul_f64(outage_share),
+            extension: ttl.mul_f64(extension_in_ttls),
         }
     });
     cases.prop_filter("several keys cannot be adopted", |case| {
@@ -120,12 +125,21 @@ impl Case {
         prop_assert!(!guard.is_lost(), "lost before the outage");
 
         store.set_available(false);
-        pass(self.promised_outage()).await;
+        pass(self.outage_within(self.reserve())).await;
         store.set_available(true);
         prop_assert!(!guard.is_lost(), "lost in the outage");
 
         self.hold(&guard, 3 * self.ttl).await;
         prop_assert!(!guard.is_lost(), "lost after the outage");
+
+        prop_assert!(guard.extend(self.extension).await.is_ok());
+        store.set_available(false);
+        pass(self.outage_within(lease_time(self.extension.max(self.ttl)))).await;
+        store.set_available(true);
+        prop_assert!(!guard.is_lost(), "lost during the extension");
+        self.hold(&guard, self.ttl).await;
+        prop_assert!(!guard.is_lost(), "lost after the extension");
+
         let rival = self.rival(&there).try_lock().await.unwrap();
         prop_assert!(rival.is_none(), "P1");
         prop_assert!(guard.unlock().await.is_ok(), "the store has lost it");
@@ -195,10 +209,11 @@ impl Case {
         lease_time(self.ttl) - self.renew_every.unwrap_or(self.ttl / 3)
     }
 
-    /// For a TTL of 1, 10 and 60 s, this is no less than the figure in `docs/choosing.md`.
-    fn promised_outage(self) -> Duration {
+    /// The outage that a lease survives of which so much is `left`. For the reserve of a TTL of 1, 10 and
+    /// 60 s, this is no less than the figure in `docs/choosing.md`.
+    fn outage_within(self, left: Duration) -> Duration {
         let last_retry = self.ttl / 200 + 5 * MILLISECOND;
-        self.reserve().saturating_sub(last_retry)
+        left.saturating_sub(last_retry)
     }
 
     /// Lets `time` pass, unless the guard is lost. The clock jumps from one renewal to the next,

@@ -14,6 +14,7 @@ use crate::backend::redis::server::call::{Progress, ScriptCall};
 use crate::backend::redis::server::reply::{Confirmed, Reply, remaining};
 use crate::backend::{Claim, LeaseStatus, Listen};
 use crate::error::{Fault, LostReason};
+use crate::types::options::whole_millis;
 
 // The replies of the scripts that renew.
 const EXTENDED: i64 = 1;
@@ -33,7 +34,8 @@ impl Server {
     ) -> Result<LeaseStatus, Fault> {
         let deadline = Instant::now() + timeout;
         let keys = [&**claim.key.name()];
-        let arguments = value_and_ttl(claim);
+        let ttl = self.renewal_ttl(claim);
+        let arguments = value_and_ttl(claim, ttl);
         let call = ScriptCall {
             listens: listen == Listen::Yes,
             ..ScriptCall::new(Script::Renew, &keys, &arguments)
@@ -46,7 +48,7 @@ impl Server {
             }
         };
         let reply = self.call_with(call, timeout, on_progress).await?;
-        renewal_status(&reply, claim, deadline).await
+        renewal_status(&reply, ttl, deadline).await
     }
 
     /// Renews several mutexes. Returns `None` for each that was not extended: the script does not find
@@ -58,7 +60,8 @@ impl Server {
     ) -> Result<Vec<Option<LeaseStatus>>, Fault> {
         let deadline = Instant::now() + timeout;
         let keys = lock_keys(claims);
-        let arguments = values_and_ttls(claims);
+        let ttls = self.renewal_ttls(claims);
+        let arguments = values_and_ttls(claims, &ttls);
         let call = ScriptCall {
             listens: true,
             has_substitute: true,
@@ -69,7 +72,7 @@ impl Server {
             record_tracking(claims, progress);
         };
         let reply = self.call_with(call, timeout, on_progress).await?;
-        let statuses = renewal_statuses(&reply, claims, deadline).await?;
+        let statuses = renewal_statuses(&reply, &ttls, deadline).await?;
         let is_ours = |status: &LeaseStatus| matches!(status, LeaseStatus::Ours { .. });
         let statuses = statuses.into_iter().map(|status| status.filter(is_ours));
         Ok(statuses.collect())
@@ -82,8 +85,9 @@ impl Server {
     ) -> Result<LeaseStatus, Fault> {
         let deadline = Instant::now() + timeout;
         let claims = slice::from_ref(claim);
-        let reply = self.send_shared_renewal(claims, timeout).await?;
-        let status = renewal_status(&reply, claim, deadline).await?;
+        let ttl = self.renewal_ttl(claim);
+        let reply = self.send_shared_renewal(claims, &[ttl], timeout).await?;
+        let status = renewal_status(&reply, ttl, deadline).await?;
         self.remove_if_lost(&reply.connection, claim, status);
         Ok(status)
     }
@@ -95,8 +99,9 @@ impl Server {
         timeout: Duration,
     ) -> Result<Vec<Option<LeaseStatus>>, Fault> {
         let deadline = Instant::now() + timeout;
-        let reply = self.send_shared_renewal(claims, timeout).await?;
-        let statuses = renewal_statuses(&reply, claims, deadline).await?;
+        let ttls = self.renewal_ttls(claims);
+        let reply = self.send_shared_renewal(claims, &ttls, timeout).await?;
+        let statuses = renewal_statuses(&reply, &ttls, deadline).await?;
         for (status, claim) in statuses.iter().zip(claims) {
             if let Some(status) = status {
                 self.remove_if_lost(&reply.connection, claim, *status);
@@ -109,12 +114,23 @@ impl Server {
     async fn send_shared_renewal(
         &self,
         claims: &[Arc<Claim>],
+        ttls: &[Duration],
         timeout: Duration,
     ) -> Result<Reply, Fault> {
-        let arguments = values_and_ttls(claims);
+        let arguments = values_and_ttls(claims, ttls);
         let on_progress = |progress: Progress<'_>| count_renewal(claims, progress);
         self.call_with_weights(Script::SharedRenew, claims, arguments, timeout, on_progress)
             .await
+    }
+
+    /// The time that a renewal asks for now. It changes, and the deadline has to follow from the time that
+    /// was sent (P3), so each request reads it once.
+    pub(in crate::backend) fn renewal_ttl(&self, claim: &Claim) -> Duration {
+        claim.renewal_ttl(self.clock.now())
+    }
+
+    fn renewal_ttls(&self, claims: &[Arc<Claim>]) -> Vec<Duration> {
+        claims.iter().map(|claim| self.renewal_ttl(claim)).collect()
     }
 
     /// Checks whether the key of a mutex still holds the claim's value, and for how long.
@@ -176,14 +192,14 @@ impl Server {
     }
 }
 
-/// What the reply to the renewal of one lease means.
+/// What the reply to the renewal of one lease for `ttl` means.
 pub(super) async fn renewal_status(
     reply: &Reply,
-    claim: &Claim,
+    ttl: Duration,
     deadline: Instant,
 ) -> Result<LeaseStatus, Fault> {
     match reply.items() {
-        [Value::Int(EXTENDED)] => Ok(extended(reply.confirm(deadline).await?, claim)),
+        [Value::Int(EXTENDED)] => Ok(extended(reply.confirm(deadline).await?, ttl)),
         [Value::Int(number)] => Ok(not_extended(*number)),
         _ => Err(reply.unexpected()),
     }
@@ -193,25 +209,25 @@ pub(super) async fn renewal_status(
 /// replicas (P4). If the other leases would have to, they are `None`.
 async fn renewal_statuses(
     reply: &Reply,
-    claims: &[Arc<Claim>],
+    ttls: &[Duration],
     deadline: Instant,
 ) -> Result<Vec<Option<LeaseStatus>>, Fault> {
-    let numbers = reply.numbers(claims.len())?;
+    let numbers = reply.numbers(ttls.len())?;
     let confirmed = if numbers.iter().all(|number| *number == EXTENDED) {
         Some(reply.confirm(deadline).await?)
     } else {
         reply.confirm(deadline).now_or_never().and_then(Result::ok)
     };
-    let status = |(number, claim): (i64, &Arc<Claim>)| match number {
-        EXTENDED => confirmed.map(|confirmed| extended(confirmed, claim)),
+    let status = |(number, ttl): (i64, &Duration)| match number {
+        EXTENDED => confirmed.map(|confirmed| extended(confirmed, *ttl)),
         _ => Some(not_extended(number)),
     };
-    Ok(numbers.into_iter().zip(claims).map(status).collect())
+    Ok(numbers.into_iter().zip(ttls).map(status).collect())
 }
 
-fn extended(confirmed: Confirmed, claim: &Claim) -> LeaseStatus {
+fn extended(confirmed: Confirmed, ttl: Duration) -> LeaseStatus {
     LeaseStatus::Ours {
-        deadline: Some(confirmed.lease_deadline(claim)),
+        deadline: Some(confirmed.renewal_deadline(ttl)),
     }
 }
 
@@ -257,14 +273,15 @@ fn lock_keys(claims: &[Arc<Claim>]) -> Vec<&str> {
     claims.iter().map(|claim| &**claim.key.name()).collect()
 }
 
-fn values_and_ttls(claims: &[Arc<Claim>]) -> Vec<Argument<'_>> {
-    let arguments = claims.iter().flat_map(|claim| value_and_ttl(claim));
+fn values_and_ttls<'a>(claims: &'a [Arc<Claim>], ttls: &[Duration]) -> Vec<Argument<'a>> {
+    let renewals = claims.iter().zip(ttls);
+    let arguments = renewals.flat_map(|(claim, ttl)| value_and_ttl(claim, *ttl));
     arguments.collect()
 }
 
-fn value_and_ttl(claim: &Claim) -> [Argument<'_>; 2] {
+fn value_and_ttl(claim: &Claim, ttl: Duration) -> [Argument<'_>; 2] {
     [
         Argument::Text(&claim.value),
-        Argument::Number(claim.ttl_millis()),
+        Argument::Number(whole_millis(ttl)),
     ]
 }

@@ -17,6 +17,7 @@ use tokio::time::Instant;
 use crate::backend::Claim;
 use crate::backend::redis::connection::Connection;
 use crate::error::Fault;
+use crate::types::options::lease_time;
 use crate::util::clock::Moment;
 
 /// The reply of a script, and where and when the script was sent.
@@ -37,6 +38,11 @@ impl Confirmed {
     /// Until when the lease lasts that the reply began or extended (P3).
     pub(super) fn lease_deadline(self, claim: &Claim) -> Moment {
         claim.deadline(self.sent)
+    }
+
+    /// The same for a renewal that has asked for `ttl`.
+    pub(super) fn renewal_deadline(self, ttl: Duration) -> Moment {
+        self.sent + lease_time(ttl)
     }
 }
 

@@ -12,6 +12,7 @@ use crate::backend::redis::server::Server;
 use crate::backend::redis::server::call::ScriptCall;
 use crate::backend::{Adoption, Claim, Fences, KeepReply};
 use crate::error::{Fault, LostReason};
+use crate::types::options::whole_millis;
 
 // The replies of `keep.lua`.
 const KEPT: i64 = 1;
@@ -67,7 +68,7 @@ impl Server {
         let [used, reserved] = self.give_back_arguments(claim);
         let arguments = [
             Argument::Text(&claim.value),
-            Argument::Number(claim.ttl_millis()),
+            Argument::Number(whole_millis(self.renewal_ttl(claim))),
             Argument::Number(fences.first),
             Argument::Text(from),
             used,

@@ -83,7 +83,7 @@ impl Server {
         let timeout = deadline.saturating_duration_since(Instant::now());
         let on_progress = |progress: Progress<'_>| count_renewal(slice::from_ref(claim), progress);
         let reply = self.call_with(call, timeout, on_progress).await?;
-        renewal_status(&reply, claim, deadline).await
+        renewal_status(&reply, claim.ttl, deadline).await
     }
 
     /// Removes a lost claim from the holders in the background, if it had a weight. Only the weight may

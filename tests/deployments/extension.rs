@@ -1,0 +1,142 @@
+//! `LockGuard::extend` where servers lose, miss or delay something.
+
+use std::time::Duration;
+
+use redlease::{Error, InMemory, Locker, LostReason};
+use testkit::{DEADLINE, Proxy, Replicated, Server, Servers, eventually};
+use tokio::time::sleep;
+
+use crate::common::waiters::*;
+
+const HOUR: Duration = Duration::from_secs(60 * 60);
+
+fn lives_for_long(server: &Server, key: &str) -> bool {
+    server.command::<i64>(&["PTTL", key]) > 30 * 60 * 1000
+}
+
+#[tokio::test]
+async fn each_key_of_a_lock_lives_to_the_end_of_an_extension() {
+    let server = Server::start();
+    let locker = connect(&server).await;
+    let mut guards = Vec::new();
+    for lock in each_kind(&locker) {
+        let guard = lock.lock().await.unwrap();
+        guard.extend(3 * HOUR).await.unwrap();
+        guards.push(guard);
+    }
+    let locks = ["mutex", "reader", "writer", "permits", "first", "second"];
+    let weights = ["{writer}:lock-weights", "{permits}:lock-weights"];
+    let counters = ["{reader}:fence", "{writer}:fence"];
+    for key in [&locks[..], &weights, &counters].concat() {
+        let ttl: i64 = server.command(&["TTL", key]);
+        assert!(ttl > 2 * 60 * 60, "{key}: {ttl}");
+    }
+}
+
+#[tokio::test]
+async fn an_extension_that_the_server_has_lost_is_restored() {
+    let server = Server::start();
+    let lock = connect(&server).await.mutex("job").ttl(TTL);
+    let guard = lock.lock().await.unwrap();
+    guard.extend(HOUR).await.unwrap();
+    server.command::<()>(&["PEXPIRE", "job", "60000"]);
+    eventually("it is restored", || lives_for_long(&server, "job")).await;
+}
+
+#[tokio::test]
+async fn the_loss_of_an_extended_shared_lock_is_noticed_at_the_usual_renewal() {
+    let server = Server::start();
+    let lock = connect(&server).await.reader("job").ttl(TTL);
+    let lock = lock.renew_every(Duration::from_millis(50));
+    let guard = lock.lock().await.unwrap();
+    guard.extend(HOUR).await.unwrap();
+    server.command::<()>(&["DEL", "job"]);
+    within(DEADLINE, "the loss", guard.lost().cancelled()).await;
+    assert_eq!(guard.lost_reason(), Some(LostReason::Removed));
+}
+
+#[tokio::test]
+async fn a_server_of_a_quorum_is_repaired_with_the_extension() {
+    let servers = Servers::start(3);
+    let locker = Locker::quorum(servers.urls()).await.unwrap();
+    let lock = locker.mutex("job").ttl(TTL).auto_renew(false);
+    let guard = lock.lock().await.unwrap();
+    eventually("all have the key", || servers.with_key("job") == 3).await;
+    servers.0[0].command::<()>(&["DEL", "job"]);
+    guard.extend(HOUR).await.unwrap();
+    let is_extended = || servers.0.iter().all(|server| lives_for_long(server, "job"));
+    eventually("all have the extension", is_extended).await;
+}
+
+#[tokio::test]
+async fn p14_an_extension_counts_only_when_the_replicas_have_it() {
+    let set = Replicated::start(1);
+    let builder = Locker::builder().wait_for_replicas(1).ttl(TTL);
+    let locker = builder.connect(set.servers[0].url()).await.unwrap();
+    let guard = locker.mutex("job").lock().await.unwrap();
+    set.servers[1].freeze();
+    let failed = guard.extend(HOUR).await;
+    assert!(
+        matches!(failed, Err(Error::Unavailable { .. })),
+        "{failed:?}"
+    );
+    assert!(guard.remaining() <= TTL);
+
+    set.servers[1].thaw();
+    let confirmed = async { while guard.extend(HOUR).await.is_err() {} };
+    within(DEADLINE, "the extension", confirmed).await;
+    assert!(guard.remaining() > TTL && lives_for_long(&set.servers[1], "job"));
+}
+
+#[tokio::test]
+async fn p15_an_extension_beyond_the_restart_grace_is_refused() {
+    let builder = Locker::builder().ttl(TTL).restart_grace(2 * TTL);
+    let guard = builder.in_memory().unwrap().mutex("job").lock().await;
+    let guard = guard.unwrap();
+    let refused = guard.extend(2 * TTL + Duration::from_millis(1)).await;
+    let Err(error @ Error::Invalid { .. }) = refused else {
+        panic!("{refused:?}");
+    };
+    assert!(error.to_string().contains("restart_grace"), "{error}");
+    guard.renew().await.unwrap();
+    assert!(guard.remaining() <= TTL);
+    guard.extend(2 * TTL).await.unwrap();
+    assert!(guard.remaining() > TTL);
+}
+
+#[tokio::test(start_paused = true)]
+async fn p9_the_release_of_an_extended_lock_is_repeated_for_longer_than_its_ttl() {
+    let store = InMemory::new();
+    let (here, there) = (store.locker(), store.locker());
+    let guard = here.mutex("job").ttl(TTL).lock().await.unwrap();
+    guard.extend(HOUR).await.unwrap();
+    store.set_available(false);
+    drop(guard);
+    sleep(3 * TTL).await;
+    store.set_available(true);
+    let next = there.mutex("job").try_lock_for(TTL).await.unwrap();
+    assert!(next.is_some());
+}
+
+#[tokio::test]
+async fn an_extension_that_runs_after_the_release_keeps_the_lock_no_longer() {
+    let server = Server::start();
+    let proxy = Proxy::before(server.port);
+    let locker = Locker::connect(proxy.url()).await.unwrap();
+    let lock = locker.mutex("job").ttl(TTL);
+    let lock = lock.hold_at_least(Duration::from_secs(2));
+    let guard = lock.lock().await.unwrap();
+    // So that the server knows the script.
+    guard.renew().await.unwrap();
+    // The caller's connection. The release goes over the watchdog's.
+    proxy.hold_connection(0);
+    tokio::select! {
+        outcome = guard.extend(HOUR) => panic!("{outcome:?}"),
+        () = eventually("it is held up", || proxy.waiting() > 0) => {}
+    }
+    drop(guard);
+    let is_released = || server.command::<i64>(&["PTTL", "job"]) <= 2001;
+    eventually("it is released", is_released).await;
+    proxy.let_go(0);
+    eventually("it is free", || !server.exists("job")).await;
+}
