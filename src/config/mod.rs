@@ -5,4 +5,5 @@ pub(crate) mod deployment_url;
 pub(crate) mod provider;
 pub(crate) mod tls;
 pub(crate) mod url;
+mod url_options;
 mod url_parts;

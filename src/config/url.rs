@@ -1,53 +1,24 @@
 //! Parses the URLs of servers.
 //!
-//! redis-rs ignores the options of a URL that it does not know. Other clients have options for the
-//! database, the credentials or TLS, so with such a URL we would lock in another database, as
-//! another user or without TLS. That is an error here, unless the URL also contains the same setting
-//! in the form that redis-rs reads. Options that change none of these are ignored, with a warning.
+//! redis-rs ignores the options of a URL that it does not know. Here they are an error if
+//! [`problem_of`] finds one, and otherwise cause a warning.
 //!
 //! A `/`, `?` or `#` in a password ends the part of the URL that redis-rs takes credentials from. The
 //! beginning of the password is then parsed as the port, and its end as an option. So a message quotes
 //! the host of a URL only after a check that it contains no misread credentials, and never an option.
 
-use redis::{ConnectionAddr, ConnectionInfo, IntoConnectionInfo, ProtocolVersion};
+use redis::{ConnectionInfo, IntoConnectionInfo, ProtocolVersion};
 
 use crate::config::deployment_url::{FORMS, advice_on_several_servers};
 use crate::config::tls::{self, Certificates};
-use crate::config::url_parts::{ends_credentials, normalize};
+use crate::config::url_options::problem_of;
+use crate::config::url_parts::ends_credentials;
 use crate::error::Error;
 use crate::telemetry::events::{emit, event};
 
 const FORM: &str = "the redis url is not usable: write redis://USER:PASSWORD@HOST:PORT/DATABASE, \
                     rediss://… for TLS, or unix:///PATH; in the user and the password, write / as \
                     %2F, ? as %3F, # as %23, @ as %40 and % as %25";
-
-const CREDENTIALS: &str = "the user and the password in a redis url are written \
-                           redis://USER:PASSWORD@HOST:PORT/ or unix:///PATH?user=USER&pass=PASSWORD";
-
-/// Values of a TLS option that permit connections without TLS.
-const PLAIN_TEXT: [&str; 10] = [
-    "0",
-    "allow",
-    "cert_none",
-    "disable",
-    "disabled",
-    "false",
-    "no",
-    "none",
-    "off",
-    "prefer",
-];
-
-/// Where systems keep the certificate authorities that are trusted by default.
-const SYSTEM_ROOTS: [&str; 7] = [
-    "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem",
-    "/etc/pki/tls/certs",
-    "/etc/pki/tls/certs/ca-bundle.crt",
-    "/etc/ssl/ca-bundle.pem",
-    "/etc/ssl/cert.pem",
-    "/etc/ssl/certs",
-    "/etc/ssl/certs/ca-certificates.crt",
-];
 
 /// Parses a URL into the settings of a connection to its server.
 pub(crate) fn parse(url: &str, certificates: &Certificates) -> Result<ConnectionInfo, Error> {
@@ -77,7 +48,7 @@ pub(crate) fn parse(url: &str, certificates: &Certificates) -> Result<Connection
     let ignored = ignored_options(url);
     for (name, value) in &ignored {
         if let Some(problem) = problem_of(name, value, &info, certificates) {
-            return refuse(problem);
+            return refuse(&problem);
         }
     }
     if !ignored.is_empty() {
@@ -177,71 +148,4 @@ fn report_ignored_options(server: String) {
 
 fn refuse<T>(problem: &str) -> Result<T, Error> {
     Err(Error::invalid(None, problem))
-}
-
-/// What is wrong with an option that redis-rs ignores, if it contradicts the settings of the
-/// connection.
-fn problem_of(
-    name: &str,
-    value: &str,
-    info: &ConnectionInfo,
-    certificates: &Certificates,
-) -> Option<&'static str> {
-    let address = info.addr();
-    let settings = info.redis_settings();
-    let name = normalize(name);
-    let (agrees, problem) = match &*name {
-        "db" | "database" | "dbindex" => (
-            value.parse() == Ok(settings.db()),
-            "the database in a redis url is written redis://HOST:PORT/DATABASE or \
-             unix:///PATH?db=DATABASE",
-        ),
-        "user" | "username" => (
-            value == settings.username().unwrap_or("default"),
-            CREDENTIALS,
-        ),
-        "pass" | "password" | "auth" => (Some(value) == settings.password(), CREDENTIALS),
-        "host" | "hostname" | "port" | "path" | "socket" | "unixsocketpath" => (
-            match address {
-                ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. } => {
-                    value == host || value == port.to_string()
-                }
-                other => value == other.to_string(),
-            },
-            "the server in a redis url is written redis://HOST:PORT/ or unix:///PATH",
-        ),
-        _ => return problem_of_tls(&name, value, address, certificates),
-    };
-    (!agrees && !value.is_empty()).then_some(problem)
-}
-
-/// Like [`problem_of`], for the options about TLS. `name` is normalized.
-fn problem_of_tls(
-    name: &str,
-    value: &str,
-    address: &ConnectionAddr,
-    certificates: &Certificates,
-) -> Option<&'static str> {
-    let name = name.strip_prefix("use").unwrap_or(name);
-    let setting = name
-        .strip_prefix("ssl")
-        .or_else(|| name.strip_prefix("tls"))?;
-    let permits_plain_text = PLAIN_TEXT.contains(&&*value.to_ascii_lowercase());
-    // `ssl_cert_reqs` says whether to check the server's certificate. That is always done.
-    let names_a_file = setting != "certreqs"
-        && !value.is_empty()
-        && !SYSTEM_ROOTS.contains(&value)
-        && ["ca", "cert", "key"]
-            .iter()
-            .any(|file| setting.starts_with(file));
-    match address {
-        ConnectionAddr::Tcp(..) if !permits_plain_text => {
-            Some("TLS in a redis url is written rediss://HOST:PORT/")
-        }
-        ConnectionAddr::TcpTls { .. } if names_a_file && !certificates.are_given() => Some(
-            "certificates are not set by the redis url, but by `root_certificates` and \
-             `client_certificate` of the `Builder`",
-        ),
-        _ => None,
-    }
 }

@@ -131,7 +131,10 @@ fn what_a_deployment_cannot_have_is_invalid_in_words() {
         "redis+sentinel://HOST,HOST/MASTER, redis+cluster://HOST,HOST or redis+quorum://";
     for (url, words) in [
         ("redis+cluster://H/1", "only database 0"),
-        ("redis+cluster://H?ssl=true", "rediss://"),
+        ("redis+cluster://H?ssl=true", "rediss+cluster://"),
+        ("redis+sentinel://H/m?ssl=true", "rediss+sentinel://"),
+        ("redis+sentinel://H/m?db=2", "/MASTER/DATABASE"),
+        ("redis+sentinel://H/m?defaultDatabase=2", "/MASTER/DATABASE"),
         ("redis+cluster://H?protocol=4", "resp2 or resp3"),
         ("redis+quorum://H", "at least 3 servers, not 1"),
         ("redis+quorum://H,H,H", "listed twice"),

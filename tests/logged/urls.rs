@@ -50,6 +50,13 @@ async fn what_would_lock_elsewhere_or_as_somebody_else_is_invalid_and_says_how_i
     for (url, form) in [
         (format!("{host}?db=2"), "redis://HOST:PORT/DATABASE"),
         (format!("{host}/0?database=2"), "redis://HOST:PORT/DATABASE"),
+        (format!("{host}?defaultDatabase=2"), "PORT/DATABASE"),
+        (format!("{host}?DEFAULTDATABASE=2"), "PORT/DATABASE"),
+        (format!("{host}?redis_db_number=2"), "PORT/DATABASE"),
+        (format!("{host}?enableTLS=true"), "rediss://"),
+        (format!("{host}?addr=127.0.0.1:1"), "redis+cluster://"),
+        (format!("{host}?Endpoints=127.0.0.1:1"), "redis://HOST:PORT"),
+        (format!("{host}?redisPort=1"), "redis://HOST:PORT"),
         (format!("{host}/#2"), "redis://HOST:PORT/DATABASE"),
         (format!("{host}/?ssl=true"), "rediss://"),
         (format!("{host}/?tls"), "rediss://"),
@@ -210,6 +217,13 @@ async fn urls_that_say_no_more_than_they_do_work() {
         (format!("redis+unix://{socket}"), 0),
         (format!("redis://{host}/?timeout=5&max_connections=9"), 1),
         (format!("redis://{host}/2?db=2"), 1),
+        (format!("redis://{host}/2?defaultDatabase=2&addr={host}"), 1),
+        (
+            format!(
+                "redis://{host}?socket_timeout=5&socket_read_size=9&node_timeout=1s&transport=tcp&standby=false&loadBalance=True"
+            ),
+            1,
+        ),
         (
             format!("redis://{host}/?ssl=False&ssl_cert_reqs=none&db=&sslmode=prefer"),
             1,

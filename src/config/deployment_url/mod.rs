@@ -6,6 +6,7 @@
 //! | client | form |
 //! |---|---|
 //! | fred | `redis-cluster://a?node=b`, `redis-sentinel://a/DB?node=b&sentinelServiceName=MASTER` |
+//! | go-redis | the option `addr`, which is like `node` |
 //! | Lettuce | `redis-sentinel://a,b/DB#MASTER`, `redis-sentinel://a,b/DB?sentinelMasterId=MASTER` |
 //!
 //! Celery's `sentinel://a;sentinel://b` does not name the master, and is refused.
@@ -147,7 +148,7 @@ impl<'a> Query<'a> {
 fn server_urls(scheme: &Scheme, parts: &UrlParts<'_>) -> Result<ServerUrls, Problem> {
     check_credentials(scheme, parts)?;
     let mut query = Query(parts.query.split('&').collect());
-    let nodes = query.take(&["node"]);
+    let nodes = query.take(&["node", "addr"]);
     let hosts = hosts(parts.hosts, &nodes)?;
     let each_server = || {
         let database = parts.path.trim_matches('/');
@@ -161,7 +162,7 @@ fn server_urls(scheme: &Scheme, parts: &UrlParts<'_>) -> Result<ServerUrls, Prob
         Kind::Cluster => each_server().map(ServerUrls::Cluster),
         // Processes that disagree about the servers of a quorum do not exclude each other. So there
         // is one way to list them.
-        Kind::Quorum if !nodes.is_empty() => Err("a quorum has no option `node`"),
+        Kind::Quorum if !nodes.is_empty() => Err("a quorum has no option `node` or `addr`"),
         Kind::Quorum => each_server().map(ServerUrls::Quorum),
     }
 }
@@ -188,7 +189,7 @@ fn check_credentials(scheme: &Scheme, parts: &UrlParts<'_>) -> Result<(), Proble
     Ok(())
 }
 
-/// The hosts of a list with commas, and those of the options `node`; each with its port, if it has one.
+/// The hosts of a list with commas, and those of the options `node` and `addr`; each with its port, if it has one.
 fn hosts(list: &str, nodes: &[&str]) -> Result<Vec<String>, Problem> {
     let mut hosts: Vec<_> = list.split(',').map(|host| host.trim().to_owned()).collect();
     for node in nodes {
@@ -243,11 +244,6 @@ fn sentinel_urls(
         }
     };
     let (name, database) = master_and_database(parts.path, &names)?;
-    let databases = query.take(&["db", "database"]);
-    let in_path = if database.is_empty() { "0" } else { database };
-    if databases.iter().any(|other| *other != in_path) {
-        return Err("the database belongs in the path");
-    }
     let password = encode_fully(password.unwrap_or_default());
     let credentials = format!("{}:{password}", encode_fully(user));
     let sentinel = |host: &String| scheme.url(&credentials, host, &with_number_sign(fragment));

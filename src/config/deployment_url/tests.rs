@@ -41,6 +41,7 @@ redis+cluster://:p@q@a,b => cluster redis://:p@q@a redis://:p@q@b
 redis+cluster://:%2F%23%40%2C@a => cluster redis://:%2F%23%40%2C@a
 redis+cluster://a?client_name=j@h => cluster redis://a/?client_name=j@h
 redis-cluster://:p@a:1?node=a:1&node=b%3A2 => cluster redis://:p@a:1 redis://:p@b:2
+redis+cluster://a:1?addr=b:2&addr=c:3 => cluster redis://a:1 redis://b:2 redis://c:3
 redis+quorum://a,b,c => quorum redis://a redis://b redis://c
 rediss+quorum://:p@a,b,c/2 => quorum rediss://:p@a/2 rediss://:p@b/2 rediss://:p@c/2
 redis+sentinel://a,b:2/m => sentinel redis://a redis://b:2 redis://m
@@ -48,7 +49,7 @@ redis+sentinel://u:p@a/m/3/?protocol=2 => sentinel redis://a redis://u:p@m/3?pro
 rediss+sentinel://a/m#insecure => sentinel rediss://a/#insecure rediss://m/#insecure
 redis+sentinel://a/My:m%2f1 => sentinel redis://a redis://My%3Am%2F1
 redis+sentinel://a/7/0 => sentinel redis://a redis://7/0
-redis+sentinel://a/m/2?db=2 => sentinel redis://a redis://m/2
+redis+sentinel://a/m/2?db=2 => sentinel redis://a redis://m/2?db=2
 redis+sentinel://:p@a/m?sentinel_password=s+/%26 => sentinel redis://:s%2B%2F%26@a redis://:p@m
 redis+sentinel://a/m?sentinel_username=u&sentinel_password=s => sentinel redis://u:s@a redis://m
 redis-sentinel://a,b/m/1 => sentinel redis://a redis://b redis://m/1
@@ -78,6 +79,7 @@ redis+cluster://u:1#p@a => # is %23
 redis+quorum://:p@a,:q@b,:r@c => the credentials stand once
 redis+quorum://a,:q@b,c,d => the credentials stand once
 redis+quorum://a,b,c?node=d => no option `node`
+redis+quorum://a,b,c?addr=d => or `addr`
 redis+sentinel://a => the name of the master is missing
 redis+sentinel://a/0 => the name of the master is missing
 redis+sentinel://a//0 => the name of the master is missing
@@ -88,7 +90,6 @@ redis+sentinel://a/m/1/2 => not a number
 redis+sentinel://a/m#2 => named twice
 redis+sentinel://a/m?sentinelServiceName=n => named twice
 redis-sentinel://a?sentinelMasterId=m#n => named twice
-redis-sentinel://a?database=2#m => belongs in the path
 redis-sentinel://p@a#m => :PASSWORD@HOST
 redis-sentinel://a?sentinelPassword=p#q => # is %23
 redis+sentinel://a/m?sentinel_password=p@q => @ is %40
