@@ -55,7 +55,7 @@ impl LeaseText {
     }
 
     fn has_label(&self) -> bool {
-        label_in(self.value.as_bytes()).is_some_and(|label| !label.is_empty())
+        label_in(self.value.as_bytes()).is_some()
     }
 
     fn parse_fields(text: &str) -> Option<Self> {

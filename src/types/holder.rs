@@ -14,10 +14,9 @@ const MAX_LABEL: usize = 256;
 const UUID_LENGTH: usize = 36;
 pub(crate) const MAX_VALUE: usize = "reader:".len() + UUID_LENGTH + ":".len() + MAX_LABEL;
 
-/// Values by which people mark a key as taken. Logs show these in full; any other value may be a secret.
+/// Values by which people mark a key as taken. These are shown in full; any other value may be a secret.
 const MARKS: [&str; 8] = ["0", "1", "lock", "locked", "ok", "taken", "true", "yes"];
-/// Logs show at most this many characters of another program's value, and at most a quarter of the
-/// value: it may be a secret.
+/// The most characters of any other value that are shown.
 const MAX_EXCERPT: usize = 4;
 
 /// One holder of a lock, as read from Redis; see [`Lock::holders`](crate::Lock::holders).
@@ -64,6 +63,33 @@ pub struct Holder {
 }
 
 impl Holder {
+    /// The part of the [`value`](Self::value) that is safe to show or log.
+    ///
+    /// A key that another program wrote may hold a secret. So this is at most the first four characters,
+    /// and at most a quarter of them all; nothing if the value is not UTF-8. A mere mark, such as `1` or
+    /// `locked`, is returned whole. The text can contain control characters.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// fn describe(holder: &redlease::Holder) -> String {
+    ///     match &holder.owner {
+    ///         Some(owner) => format!("{owner:?}"),
+    ///         None => format!("another program ({:?})", holder.excerpt()),
+    ///     }
+    /// }
+    /// ```
+    #[must_use]
+    pub fn excerpt(&self) -> &str {
+        let text = std::str::from_utf8(&self.value).unwrap_or_default();
+        if MARKS.iter().any(|mark| text.eq_ignore_ascii_case(mark)) {
+            return text;
+        }
+        let letters = (text.chars().count() / 4).min(MAX_EXCERPT);
+        let end = text.chars().take(letters).map(char::len_utf8).sum();
+        &text[..end]
+    }
+
     /// Makes the holder of a mutex.
     pub(crate) fn new(value: Vec<u8>, ttl: Option<Duration>) -> Self {
         Self {
@@ -97,16 +123,11 @@ impl Holder {
             // Anybody can write a value of our form, so the label may contain control characters.
             return owner.replace(char::is_control, "\u{fffd}");
         }
-        let length = self.value.len();
-        let Ok(text) = std::str::from_utf8(&self.value) else {
-            return format!("{length} bytes");
-        };
-        if MARKS.iter().any(|mark| text.eq_ignore_ascii_case(mark)) {
-            return format!("{text:?}");
+        match (self.excerpt(), self.value.len()) {
+            ("", length) => format!("{length} bytes"),
+            (whole, length) if whole.len() == length => format!("{whole:?}"),
+            (excerpt, length) => format!("{excerpt:?}… of {length} bytes"),
         }
-        let letters = (text.chars().count() / 4).min(MAX_EXCERPT);
-        let excerpt: String = text.chars().take(letters).collect();
-        format!("{excerpt:?}… of {length} bytes")
     }
 }
 
@@ -303,13 +324,14 @@ pub(crate) fn label_in(value: &[u8]) -> Option<&str> {
     if matches!(uuid, "reader" | "writer" | "permit") {
         (uuid, label) = label.split_once(':')?;
     }
-    (uuid.len() == UUID_LENGTH && Uuid::try_parse(uuid).is_ok()).then_some(label)
+    let is_uuid = uuid.len() == UUID_LENGTH && Uuid::try_parse(uuid).is_ok();
+    (is_uuid && (1..=MAX_LABEL).contains(&label.len())).then_some(label)
 }
 
 /// The kind of lock that has a value like this; `None` if this crate writes no such value. A value does not
 /// show the number of its permits, nor their limit.
 pub(crate) fn kind_of_value(value: &[u8]) -> Option<Kind> {
-    label_in(value).filter(|label| (1..=MAX_LABEL).contains(&label.len()))?;
+    label_in(value)?;
     let permits = Kind::Permits { count: 1, limit: 1 };
     // The mutex is last, because its word is empty.
     let mut kinds = [Kind::Reader, Kind::Writer, permits, Kind::Mutex].into_iter();
@@ -454,8 +476,13 @@ mod tests {
         for (value, words) in [
             (format!("{uuid}:billing/7").as_str(), "billing/7"),
             (&format!("{uuid}:a\nb"), "a\u{fffd}b"),
+            (
+                &format!("{uuid}:{}", "x".repeat(963)),
+                "\"550e\"… of 1000 bytes",
+            ),
             ("Locked", "\"Locked\""),
-            ("", "\"\"… of 0 bytes"),
+            ("", "0 bytes"),
+            ("ääääääää", "\"ää\"… of 16 bytes"),
             ("hunter2", "\"h\"… of 7 bytes"),
             ("sk_live_4eC39HqLyjWDarjtT1zdp7dc", "\"sk_l\"… of 32 bytes"),
             ("\n\n\n\n\n\n\n\n", "\"\\n\\n\"… of 8 bytes"),
