@@ -39,6 +39,8 @@ macro_rules! event {
             name: $name,
             target: $crate::telemetry::events::TARGET,
             parent: $crate::telemetry::events::event_parent(),
+            // The usual subscribers do not print the name.
+            event = $name,
             $($event)+
         )
     };

@@ -171,7 +171,13 @@ async fn a_lock_is_followed_from_process_to_process() {
     let lock = format!("lock={key} ");
     let guard = one.mutex(&key).lock().await.unwrap();
     let first = format!("owner=one fence={} ", guard.fencing_token());
-    line(&["the lock was acquired", &lock, &first, " waited="]).await;
+    line(&[
+        "the lock was acquired event=\"lock_acquired\"",
+        &lock,
+        &first,
+        " waited=",
+    ])
+    .await;
 
     let waiter = wait_for(&two.mutex(&key));
     line(&["waiting for the lock", &lock, "owner=two holder=one"]).await;
