@@ -7,6 +7,7 @@ use clap::error::ErrorKind;
 use clap::{Command, CommandFactory, Parser};
 
 use crate::exit::{Failure, say};
+use crate::key::Key;
 use crate::manual::Manual;
 use crate::server::Server;
 use crate::warnings::Warnings;
@@ -40,7 +41,7 @@ Exit status: that of COMMAND, 128+n if signal n ended it, or
   70   internal error
   74   the lock was lost while COMMAND ran, or --max-hold has passed
   75   the lock was not acquired in time (or what -E says)
-  77   Redis refuses: credentials, rights, a key of another kind
+  77   Redis refuses: credentials, permissions, a key of another kind
   126  COMMAND cannot be run
   127  COMMAND was not found
 
@@ -51,10 +52,11 @@ Environment:
 COMMAND gets REDLEASE_FENCING_TOKEN, REDLEASE_KEY and REDLEASE_HELD.
 
 Examples:
-  with_lock nightly -- ./backup.sh             wait for the lock, then run
-  with_lock -n nightly -- ./backup.sh          do nothing if it is taken
-  with_lock --permits 3 mail -c './a | ./b'    three at a time, here or elsewhere
-  with_lock status nightly                     who has it, and who waits";
+  with_lock lock:backup -- ./backup.sh            wait for the lock, then run
+  with_lock -n lock:backup -- ./backup.sh         do nothing if it is taken
+  with_lock --permits 3 lock:mail -c './a | ./b'  three at a time, here or elsewhere
+  with_lock status lock:backup                    who has it, and who waits
+  with_lock status --key=\"$KEY\"                   the same in a script, for any key";
 
 /// Runs a command while it holds a distributed lock on Redis.
 #[derive(Debug, Parser)]
@@ -66,8 +68,8 @@ Examples:
     max_term_width = 100
 )]
 pub(crate) struct Run {
-    /// The lock: any text; it is the key in Redis
-    pub(crate) key: String,
+    #[command(flatten)]
+    pub(crate) key: Key,
 
     /// The command, which is run without a shell
     #[arg(last = true, value_name = "COMMAND", required_unless_present = "line")]
@@ -150,8 +152,8 @@ pub(crate) struct Run {
     max_term_width = 100
 )]
 pub(crate) struct Status {
-    /// The lock
-    pub(crate) key: String,
+    #[command(flatten)]
+    pub(crate) key: Key,
 
     /// Print one JSON object
     #[arg(long)]
@@ -174,7 +176,12 @@ pub(crate) struct Status {
 )]
 pub(crate) struct List {
     /// Only the locks whose keys begin with this text, which is no pattern
-    pub(crate) prefix: Option<String>,
+    #[arg(value_name = "PREFIX")]
+    word: Option<String>,
+
+    /// In place of PREFIX: safe for any text, as scripts need it
+    #[arg(long, conflicts_with = "word")]
+    prefix: Option<String>,
 
     /// Print one JSON array
     #[arg(long)]
@@ -196,8 +203,8 @@ pub(crate) struct List {
     max_term_width = 100
 )]
 pub(crate) struct Release {
-    /// The lock
-    pub(crate) key: String,
+    #[command(flatten)]
+    pub(crate) key: Key,
 
     /// Needed: the holder may still be at work
     #[arg(long, required = true)]
@@ -267,7 +274,7 @@ impl Task {
         let (key, is_verbose) = match self {
             Self::Run(run) => (&*run.key, run.verbose),
             Self::Status(status) => (&*status.key, status.verbose),
-            Self::List(list) => (list.prefix.as_deref().unwrap_or_default(), list.verbose),
+            Self::List(list) => (list.prefix(), list.verbose),
             Self::Release(release) => (&*release.key, release.verbose),
             Self::Manual(_) | Self::Print(_) => return,
         };
@@ -276,12 +283,29 @@ impl Task {
         } else {
             Warnings::AboutExclusion.show();
         }
+        if let Self::Run(run) = self
+            && run.line.is_none()
+            && let Some(word) = run.key.word()
+            && let Some(form) = usage::safe_form(word)
+        {
+            say(format_args!(
+                "warning: what follows -- is run as a command, under the lock {word:?}. If that is \
+                 meant, write --key={word}; for the subcommand, write {form}"
+            ));
+        }
         if stray::has_invisible(key) {
             say(format_args!(
                 "warning: the key {key:?} has a control character or a byte order mark, perhaps from a \
                  file with CRLF: it is another lock than the key without it"
             ));
         }
+    }
+}
+
+impl List {
+    pub(crate) fn prefix(&self) -> &str {
+        let prefix = self.word.as_ref().or(self.prefix.as_ref());
+        prefix.map_or("", String::as_str)
     }
 }
 
@@ -321,12 +345,12 @@ mod tests {
             ("with_lock invoice:42 -- status", "invoice:42"),
         ] {
             assert!(
-                matches!(parse(line), Ok(Task::Run(run)) if run.key == key),
+                matches!(parse(line), Ok(Task::Run(run)) if *run.key == *key),
                 "{line}"
             );
         }
         let status = parse("with_lock status release");
-        assert!(matches!(status, Ok(Task::Status(status)) if status.key == "release"));
+        assert!(matches!(status, Ok(Task::Status(status)) if *status.key == *"release"));
     }
 
     #[test]

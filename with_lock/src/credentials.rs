@@ -93,15 +93,26 @@ fn read_password(path: &Path) -> Result<String, Failure> {
     if bytes.len() as u64 > MAX_PASSWORD_FILE {
         return Err(refuse("is too long for a password"));
     }
-    let text = String::from_utf8(bytes).ok();
-    let Some(text) = text.filter(|text| !text.contains('\0')) else {
-        return Err(refuse(
-            "is not UTF-8: save it so, without a byte order mark",
-        ));
+    let Some(text) = decode(&bytes).filter(|text| !text.contains('\0')) else {
+        return Err(refuse("is not UTF-8: save it so"));
     };
     match text.trim_end_matches(['\r', '\n']) {
         "" => Err(refuse("is empty")),
         password => Ok(password.to_owned()),
+    }
+}
+
+/// Reads UTF-8, or what a byte order mark announces: Windows PowerShell writes UTF-16.
+fn decode(bytes: &[u8]) -> Option<String> {
+    let utf16 = |text: &[u8], unit: fn([u8; 2]) -> u16| {
+        let (pairs, rest) = text.as_chunks();
+        let units: Vec<u16> = pairs.iter().copied().map(unit).collect();
+        String::from_utf16(&units).ok().filter(|_| rest.is_empty())
+    };
+    match bytes {
+        [0xff, 0xfe, text @ ..] => utf16(text, u16::from_le_bytes),
+        [0xfe, 0xff, text @ ..] => utf16(text, u16::from_be_bytes),
+        [0xef, 0xbb, 0xbf, text @ ..] | text => String::from_utf8(text.to_vec()).ok(),
     }
 }
 

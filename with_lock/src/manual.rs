@@ -20,10 +20,38 @@ const DESCRIPTION: [&str; 3] = [
     "--man-page prints this page, and --completions a script for a shell.",
 ];
 
-const SEE_ALSO: &str = concat!(
-    "flock(1), timeout(1). Signals, limits and more examples are in the guide:\n",
-    "https://docs.rs/redlease/latest/redlease/guide/with_lock/"
-);
+const SIGNALS: [&str; 4] = [
+    "While with_lock waits for the lock, a signal ends it, and it leaves the queue.",
+    "Once COMMAND runs, it and all processes that it has started (the job) get SIGTERM, SIGHUP, \
+     SIGINT, SIGQUIT and the other signals that end a process, and the lock is held until all of them \
+     have ended. SIGUSR1, SIGUSR2 and SIGWINCH are passed on to COMMAND.",
+    "SIGTSTP (Ctrl-Z), SIGTTIN and SIGTTOU stop the job and then with_lock. SIGCONT resumes both.",
+    "A second process, redlease-watcher, acts before the lease ends if with_lock cannot: after \
+     SIGSTOP it stops the job, and after SIGKILL or a crash it ends the job.",
+];
+
+const LIMITS: [&str; 5] = [
+    "The lock can be lost while COMMAND runs: if Redis is unavailable for two thirds of --ttl, if the \
+     key is deleted or evicted, or in a failover or a restart (see --replicas and --restart-grace). \
+     Until the job has ended, somebody else may have the lock. If that could do damage, check \
+     REDLEASE_FENCING_TOKEN where the data is stored.",
+    "The lock is not renewed while with_lock is stopped, or while the machine sleeps.",
+    "with_lock cannot stop a process of another user, so put sudo in front of with_lock. Nor can it \
+     stop work that another service does for the job, as with ssh or docker run.",
+    "KEY is a key in Redis like any other. Give it a name that no data has, such as lock:backup.",
+    "A lock is not re-entrant.",
+];
+
+const DIFFERENCES_FROM_FLOCK: [&str; 4] = [
+    "COMMAND follows --. A lock that is not acquired gives the status 75, not 1.",
+    "-x is not the default: a plain lock and one with -s or -x are different kinds, and fail with 77 \
+     when they meet. Where some runs say -s, the others say -x.",
+    "-u means --url. There is no -e, -o, -F or --unlock, and no form with a file descriptor.",
+    "Processes that COMMAND leaves in the background do not keep the lock.",
+];
+
+const SEE_ALSO: &str =
+    "flock(1), timeout(1). The full manual is docs/with_lock.md in the source of redlease.";
 
 /// Prints the manual page, or the completions for a shell.
 #[derive(Debug, Parser)]
@@ -91,7 +119,10 @@ fn man_page(mut run: Command, operators: Vec<Command>) -> io::Result<String> {
         let lines = text.trim().lines().map(str::trim);
         page += &verbatim_section(&heading.to_uppercase(), lines);
     }
-    Ok(page + &verbatim_section("SEE ALSO", SEE_ALSO.lines()))
+    page += &section("SIGNALS", &SIGNALS);
+    page += &section("LIMITS", &LIMITS);
+    page += &section("DIFFERENCES FROM FLOCK", &DIFFERENCES_FROM_FLOCK);
+    Ok(page + &section("SEE ALSO", &[SEE_ALSO]))
 }
 
 fn operator_section(operator: Command) -> io::Result<String> {

@@ -7,7 +7,7 @@ use redlease::{Error, Holders, Holds, Lock, Locker};
 
 use crate::arguments::{List, Release, Status};
 use crate::exit::{Failure, REFUSED, check_output, say};
-use crate::report::{self, in_one_line, owner_of, shortened};
+use crate::report::{self, in_one_line, shortened};
 
 impl Status {
     pub(crate) async fn run(&self) -> Result<(), Failure> {
@@ -25,8 +25,7 @@ impl Status {
 impl List {
     pub(crate) async fn run(&self) -> Result<(), Failure> {
         let client = self.server.client()?;
-        let prefix = self.prefix.as_deref().unwrap_or_default();
-        let locks = client.locker.list(prefix).await;
+        let locks = client.locker.list(self.prefix()).await;
         let locks = locks.map_err(|error| client.explain(error))?;
         if self.json {
             print(&report::list_json(&locks))
@@ -46,11 +45,23 @@ impl Release {
 
     async fn take_from(&self, owner: &str) -> Result<(), Failure> {
         let client = self.server.client()?;
-        // Only the kind of lock is needed. If the key is no lock, the release says so, and deletes nothing.
-        let (lock, _) = find(&client.locker, &self.key).await;
+        // If the key is no lock, the release says so, and deletes nothing.
+        let (lock, holders) = find(&client.locker, &self.key).await;
         match lock.force_release_owner(owner).await {
             Ok(true) => print("released"),
-            Ok(false) => print("not held by that owner"),
+            Ok(false) => {
+                let state = match holders {
+                    Ok(holders) if holders.holders.is_empty() => "free".to_owned(),
+                    Ok(holders) => in_one_line(&holders),
+                    Err(_) => "not held by that owner".to_owned(),
+                };
+                // The exit status is 0, and scripts often discard stdout.
+                say(format_args!(
+                    "lock {:?}: nothing was released: it is {state}",
+                    self.key
+                ));
+                print("not held by that owner")
+            }
             Err(error) => Err(client.explain(error)),
         }
     }
@@ -85,18 +96,14 @@ impl Release {
     }
 
     fn check_is_lock(&self, holders: &Holders) -> Result<(), Failure> {
-        let Some(foreign) = holders
-            .holders
-            .iter()
-            .find(|holder| owner_of(holder).is_none())
-        else {
+        let Some(foreign) = holders.holders.iter().find(|holder| holder.owner.is_none()) else {
             return Ok(());
         };
         let held = match foreign.holds {
             Holds::Mutex if self.foreign => return Ok(()),
             Holds::Mutex => format!(
                 "{}, which redlease did not write; if that is the lock of another library, add --foreign",
-                shortened(&foreign.value)
+                shortened(foreign)
             ),
             _ => "a sorted set that is no lock".to_owned(),
         };

@@ -1,13 +1,14 @@
 //! Sends signals to the processes of a job: the command, and all that it starts.
 //!
-//! The command has a process group of its own, with one exception: while with_lock is in the foreground
-//! of a terminal, the command stays in its group. Only that group may read from the terminal, and gets
-//! what is typed there (Ctrl-C, Ctrl-Z). A group is never enough: the shared one can hold a script that
-//! runs with_lock, and programs such as timeout(1) leave theirs. So the processes are also looked for
-//! one by one.
+//! The command has a process group of its own, with one exception: at a terminal, the command stays in
+//! the group of with_lock. That is the group which the shell puts into the foreground, at once or by
+//! `fg`. Only then may it read from the terminal, and gets what is typed there (Ctrl-C, Ctrl-Z). A group
+//! is never enough: the shared one can hold a script that runs with_lock, and programs such as
+//! timeout(1) leave theirs. So the processes are also looked for one by one.
 
 use std::collections::HashSet;
 use std::fs::File;
+use std::io::{stderr, stdin, stdout};
 
 use rustix::io::Errno;
 use rustix::process::{
@@ -28,16 +29,36 @@ pub(crate) enum Group {
     Own,
     /// The group of with_lock, which is in the foreground of a terminal.
     Foreground,
+    /// The group of with_lock, which is in the background of the terminal on one of its standard streams.
+    Background,
 }
 
 impl Group {
     pub(crate) fn choose() -> Self {
-        let terminal = File::open("/dev/tty");
-        match terminal.map(tcgetpgrp) {
-            Ok(Ok(foreground)) if foreground == getpgrp() => Self::Foreground,
-            _ => Self::Own,
+        let streams = [tcgetpgrp(stdin()), tcgetpgrp(stdout()), tcgetpgrp(stderr())];
+        if is_in_foreground() {
+            Self::Foreground
+        } else if streams.iter().any(Result::is_ok) {
+            Self::Background
+        } else {
+            Self::Own
         }
     }
+
+    /// Whether the command gets the signals that are typed at a terminal.
+    fn gets_typed_signals(self) -> bool {
+        match self {
+            Self::Own => false,
+            // Not asked again: if Ctrl-C ends a script around with_lock, the shell takes the terminal
+            // back before with_lock has handled the signal.
+            Self::Foreground => true,
+            Self::Background => is_in_foreground(),
+        }
+    }
+}
+
+fn is_in_foreground() -> bool {
+    File::open("/dev/tty").is_ok_and(|terminal| tcgetpgrp(terminal) == Ok(getpgrp()))
 }
 
 /// The processes of a job. Errors in sending a signal are ignored: mostly, the process has ended.
@@ -89,7 +110,7 @@ impl Processes {
         match (self.find(), self.group) {
             (Some(found), _) => !found.is_empty(),
             (None, Group::Own) => test_kill_process_group(self.command).is_ok(),
-            (None, Group::Foreground) => {
+            (None, Group::Foreground | Group::Background) => {
                 !self.has_command_ended && test_kill_process(self.command).is_ok()
             }
         }
@@ -143,7 +164,7 @@ impl Processes {
             self.strangers.contains(&pid) || tree::is_named(pid, WATCHER)
         });
         let is_typed = matches!(signal, Signal::INT | Signal::QUIT | Signal::TSTP);
-        if is_typed && self.group == Group::Foreground {
+        if is_typed && self.group.gets_typed_signals() {
             // The terminal has sent it to the members of the group.
             send_outside(getpgrp(), &found.unwrap_or_default(), signal);
         } else {
@@ -202,8 +223,8 @@ impl Processes {
                 }
                 send_outside(self.command, found, signal);
             }
-            (Group::Foreground, None) => self.send_to_command(signal),
-            (Group::Foreground, Some(found)) => {
+            (Group::Foreground | Group::Background, None) => self.send_to_command(signal),
+            (Group::Foreground | Group::Background, Some(found)) => {
                 for process in found {
                     let _ = kill_process(process.pid, signal);
                 }

@@ -7,12 +7,6 @@ use std::time::{Duration, SystemTime};
 use redlease::{Holder, Holders, Holds, LockInfo, Waiter};
 use serde_json::{Value, json};
 
-/// The library writes no longer owner label. Anybody can write a value of its form, though.
-const MAX_LABEL: usize = 256;
-/// Values by which people mark a key as taken. Any other value of another program may be a secret.
-const MARKS: [&str; 8] = ["0", "1", "lock", "locked", "ok", "taken", "true", "yes"];
-/// The most characters of such a value that are shown, as in the library's warnings.
-const MAX_EXCERPT: usize = 4;
 /// A longer name or label does not widen its column for all rows.
 const MAX_COLUMN_WIDTH: usize = 48;
 const HEADINGS: [&str; 6] = ["KEY", "HOLDS", "OWNER", "AGE", "TTL", "WAITING"];
@@ -23,7 +17,7 @@ const UNKNOWN: &str = "-";
 pub(crate) fn status_text(holders: &Holders) -> String {
     let mut lines = Vec::new();
     for holder in &holders.holders {
-        lines.push(line_of(holder, &shortened(&holder.value)));
+        lines.push(line_of(holder, &shortened(holder)));
         if let Some(since) = holder.since {
             lines.push(format!("  acquired {} ago", rounded(age(since))));
         }
@@ -32,7 +26,7 @@ pub(crate) fn status_text(holders: &Holders) -> String {
         lines.push("free".to_owned());
     }
     for (position, waiter) in (1..).zip(&holders.waiters) {
-        let owner = escaped(label(&waiter.owner).unwrap_or("another program"));
+        let owner = escaped(waiter.owner.as_deref().unwrap_or("another program"));
         let mut line = format!("  queued {position}: {owner}");
         if let Some(since) = waiter.since {
             line += &format!(", for {}", rounded(age(since)));
@@ -91,13 +85,26 @@ pub(crate) fn in_one_line(holders: &Holders) -> String {
     parts.join("; ")
 }
 
-/// The owner label, if redlease wrote the value.
-pub(crate) fn owner_of(holder: &Holder) -> Option<&str> {
-    label(&holder.owner)
+/// Why waiting for a key may be in vain, if it may. The line shows no value, as in [`in_one_line`].
+pub(crate) fn suspicion(holders: &Holders) -> Option<&'static str> {
+    let mut holders = holders.holders.iter();
+    holders.find_map(|holder| match (&holder.owner, holder.ttl) {
+        (Some(_), Some(_)) => None,
+        (Some(_), None) => Some("the key has no TTL, so it stays taken if its holder has died"),
+        (None, Some(_)) => Some(
+            "the key holds a value that redlease did not write; unless that is the lock of another \
+             library, choose another key",
+        ),
+        (None, None) => Some(
+            "the key holds a value that redlease did not write, and has no TTL, so it may never be \
+             free; if that is data, choose another key",
+        ),
+    })
 }
 
-pub(crate) fn shortened(value: &[u8]) -> String {
-    let excerpt = excerpt(value);
+/// What may be shown of the value of another program.
+pub(crate) fn shortened(holder: &Holder) -> String {
+    let (excerpt, value) = (holder.excerpt(), &holder.value);
     if excerpt.len() == value.len() {
         format!("{excerpt:?}")
     } else {
@@ -107,7 +114,10 @@ pub(crate) fn shortened(value: &[u8]) -> String {
 
 /// `stranger` is what to call the holder if it has no owner label.
 fn line_of(holder: &Holder, stranger: &str) -> String {
-    let owner = owner_of(holder).map_or_else(|| stranger.to_owned(), escaped);
+    let owner = holder
+        .owner
+        .as_deref()
+        .map_or_else(|| stranger.to_owned(), escaped);
     let holds = match holder.holds {
         Holds::Permits(count) => format!("permits: {count}"),
         other => word(other).to_owned(),
@@ -129,7 +139,7 @@ fn row_of(lock: &LockInfo, holder: &Holder) -> [String; HEADINGS.len()] {
     [
         escaped(&lock.name),
         holds,
-        escaped(owner_of(holder).unwrap_or(UNKNOWN)),
+        escaped(holder.owner.as_deref().unwrap_or(UNKNOWN)),
         holder.since.map(age).map_or(UNKNOWN.to_owned(), rounded),
         holder.ttl.map_or("none".to_owned(), rounded),
         lock.holders.waiting.to_string(),
@@ -147,10 +157,10 @@ fn lock_as_json(key: &str, all: &Holders) -> Value {
 
 fn holder_as_json(holder: &Holder) -> Value {
     json!({
-        "owner": owner_of(holder),
-        "value": match owner_of(holder) {
-            Some(_) => String::from_utf8_lossy(&holder.value).into_owned(),
-            None => excerpt(&holder.value),
+        "owner": holder.owner,
+        "value": match holder.owner {
+            Some(_) => String::from_utf8_lossy(&holder.value),
+            None => holder.excerpt().into(),
         },
         "value_bytes": holder.value.len(),
         "holds": word(holder.holds),
@@ -164,7 +174,7 @@ fn holder_as_json(holder: &Holder) -> Value {
 }
 
 fn waiter_as_json(waiter: &Waiter) -> Value {
-    json!({"owner": label(&waiter.owner), "age_ms": waiter.since.map(age).map(millis)})
+    json!({"owner": waiter.owner, "age_ms": waiter.since.map(age).map(millis)})
 }
 
 /// JSON may contain characters as they are that steer a terminal, such as U+009B and the marks of writing
@@ -187,20 +197,6 @@ fn json_text(value: &Value) -> String {
 fn escaped(text: &str) -> String {
     let escaped = text.escape_debug().to_string();
     escaped.replace("\\'", "'").replace("\\\"", "\"")
-}
-
-fn label(owner: &Option<String>) -> Option<&str> {
-    owner.as_deref().filter(|label| label.len() <= MAX_LABEL)
-}
-
-/// The part of another program's value that may be shown: at most a quarter, unless it is a mere mark.
-fn excerpt(value: &[u8]) -> String {
-    let text = std::str::from_utf8(value).unwrap_or_default();
-    if MARKS.iter().any(|mark| text.eq_ignore_ascii_case(mark)) {
-        return text.to_owned();
-    }
-    let length = (text.chars().count() / 4).min(MAX_EXCERPT);
-    text.chars().take(length).collect()
 }
 
 fn word(holds: Holds) -> &'static str {

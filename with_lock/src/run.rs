@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use redlease::{Builder, Error, Lock, LockGuard, Locker};
 use rustix::process::Signal;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::arguments::Run;
 use crate::children::Children;
@@ -24,6 +24,9 @@ use crate::{nested, report, script};
 
 /// How long Redis may take to say who has a lock that was not acquired.
 const ANSWER: Duration = Duration::from_secs(1);
+/// How long a run waits before it asks who has the lock, unless it is verbose. So a free lock costs no
+/// such request.
+const LONG_WAIT: Duration = Duration::from_secs(1);
 
 /// How with_lock is to end.
 pub(crate) enum Ended {
@@ -117,10 +120,7 @@ impl Run {
                 None => lock.lock().await.map(Some),
             }
         };
-        let guard = match self.verbose {
-            true => self.acquire_and_tell(lock, acquiring).await,
-            false => acquiring.await,
-        };
+        let guard = self.acquire_and_tell(lock, acquiring).await;
         let guard = guard.map_err(|error| client.explain(error))?;
         if guard.is_none() && is_nested {
             return Err(self.nested_failure());
@@ -152,29 +152,40 @@ impl Run {
         Failure::new(status, message)
     }
 
-    /// Says who has the lock, unless it is acquired before that is known.
+    /// Acquires the lock, and reports on its holders if it is refused or the wait is long.
     async fn acquire_and_tell(
         &self,
         lock: &Lock,
         acquiring: impl Future<Output = Result<Option<LockGuard>, Error>>,
     ) -> Result<Option<LockGuard>, Error> {
-        let (mut acquiring, mut holders) = (pin!(acquiring), pin!(lock.holders()));
-        let (outcome, holders) = tokio::select! {
-            biased;
-            outcome = &mut acquiring => match outcome {
-                Ok(None) => (Some(outcome), timeout(ANSWER, holders).await.ok()),
-                outcome => return outcome,
-            },
-            holders = &mut holders => (None, Some(holders)),
+        let mut acquiring = pin!(acquiring);
+        let telling = async {
+            if !self.verbose {
+                sleep(LONG_WAIT).await;
+            }
+            self.tell_of_holders(lock).await;
         };
-        if let Some(Ok(holders)) = holders
-            && !holders.holders.is_empty()
-        {
+        let outcome = tokio::select! {
+            biased;
+            outcome = &mut acquiring => outcome,
+            () = telling => return acquiring.await,
+        };
+        if matches!(outcome, Ok(None)) {
+            let _ = timeout(ANSWER, self.tell_of_holders(lock)).await;
+        }
+        outcome
+    }
+
+    /// Says who has the lock, if verbose. Always warns of a key that may be no lock: cron would skip
+    /// every run, and nobody would know.
+    async fn tell_of_holders(&self, lock: &Lock) {
+        // An error is met in acquiring the lock, too, and is reported then.
+        let holders = lock.holders().await.unwrap_or_default();
+        if !holders.holders.is_empty() {
             self.tell(|| format!("lock {:?}: {}", self.key, report::in_one_line(&holders)));
         }
-        match outcome {
-            Some(outcome) => outcome,
-            None => acquiring.await,
+        if let Some(suspicion) = report::suspicion(&holders) {
+            say(format_args!("warning: lock {:?}: {suspicion}", self.key));
         }
     }
 

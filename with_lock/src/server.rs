@@ -32,7 +32,7 @@ pub(crate) struct Server {
     #[arg(long, group = "deployment")]
     quorum: bool,
 
-    /// Trust the authorities in FILE (PEM) instead of the system's
+    /// Trust the CA certificates in FILE (PEM) instead of the system's
     #[cfg(feature = "tls")]
     #[arg(long, value_name = "FILE")]
     tls_ca: Option<std::path::PathBuf>,

@@ -13,7 +13,27 @@ const LIST_COMES_FIRST: &str = "list has to come first: with_lock list [OPTIONS]
 pub(crate) fn failure(error: clap::Error, given: &[OsString]) -> Failure {
     let message = misplaced_word(&error, given).unwrap_or_else(|| in_one_line(error));
     let mut options = given.iter().take_while(|word| *word != "--");
-    Failure::new(USAGE, message).with_hint(options.find_map(|word| pem_hint(word)))
+    Failure::new(USAGE, message)
+        .with_hint(options.find_map(|word| pem_hint(word)))
+        .with_hint(subcommand_hint(given))
+}
+
+/// How to give any text to the subcommand `word`, which `--` does not do: that begins a command. `None` if
+/// there is no such subcommand.
+pub(crate) fn safe_form(word: &str) -> Option<&'static str> {
+    match word {
+        "status" => Some("with_lock status --key=KEY"),
+        "list" => Some("with_lock list --prefix=PREFIX"),
+        "release" => Some("with_lock release --force --key=KEY"),
+        _ => None,
+    }
+}
+
+/// What to write instead of a subcommand with `--`.
+fn subcommand_hint(given: &[OsString]) -> Option<String> {
+    let form = safe_form(given.get(1)?.to_str()?)?;
+    let has_dashes = given.iter().any(|word| word == "--");
+    has_dashes.then(|| format!("a subcommand takes no --: write {form}"))
 }
 
 /// What to write instead, if `word` is the content of a PEM file.

@@ -9,12 +9,8 @@ use tracing::{Event, Level, Metadata, Subscriber};
 
 use crate::exit::say;
 
-/// How the warnings begin which mean that the lock may not exclude. Events have no other identity
-/// than their documented message; a test provokes each of these.
-const ENDANGER_EXCLUSION: [&str; 2] = [
-    "redis may evict locks",
-    "redis is a replica that takes writes",
-];
+/// The names of the warnings which mean that the lock may not exclude.
+const ENDANGER_EXCLUSION: [&str; 2] = ["eviction_possible", "writable_replica"];
 
 /// Which warnings to show.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -32,7 +28,9 @@ impl Warnings {
 
 impl Subscriber for Warnings {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
-        metadata.is_event() && metadata.target() == "redlease" && *metadata.level() <= Level::WARN
+        let is_warning = metadata.is_event() && *metadata.level() <= Level::WARN;
+        let is_wanted = *self == Self::All || ENDANGER_EXCLUSION.contains(&metadata.name());
+        metadata.target() == "redlease" && is_warning && is_wanted
     }
 
     fn max_level_hint(&self) -> Option<LevelFilter> {
@@ -43,10 +41,7 @@ impl Subscriber for Warnings {
         let mut line = Line::default();
         event.record(&mut line);
         let Line { message, fields } = line;
-        let mut dangers = ENDANGER_EXCLUSION.iter();
-        if *self == Self::All || dangers.any(|danger| message.starts_with(danger)) {
-            say(format_args!("warning: {message}{fields}"));
-        }
+        say(format_args!("warning: {message}{fields}"));
     }
 
     // No span is enabled.
@@ -70,6 +65,8 @@ impl Visit for Line {
         // Writing to a string does not fail.
         let _ = match field.name() {
             "message" => write!(self.message, "{value:?}"),
+            // The name of the event adds nothing to the message.
+            "event" => Ok(()),
             name => write!(self.fields, "; {name}={value:?}"),
         };
     }

@@ -124,7 +124,7 @@ impl Watcher {
             command.process_group(0);
         }
         let child = command.stdin(stdin).spawn()?;
-        if self.group == Group::Foreground {
+        if self.group != Group::Own {
             // The command has inherited the group; now this process can leave. With only a new group,
             // the terminal would take it for a shell that can resume the job after Ctrl-Z. This fails
             // only for the leader of a group, which this process is not.

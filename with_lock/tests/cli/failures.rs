@@ -4,7 +4,9 @@ use std::fs;
 
 use testkit::Server;
 
-use crate::common::{End, Running, answered, ask, end_of, keys_left, run, with_lock};
+use crate::common::{
+    End, PROGRAM, Running, answered, ask, end_of, keys_left, run, shell, with_lock,
+};
 
 /// A failure is one line on stderr.
 pub(crate) fn check(end: &End, code: i32, words: &str) {
@@ -17,7 +19,8 @@ pub(crate) fn check(end: &End, code: i32, words: &str) {
 #[test]
 fn a_lock_that_others_have_is_not_acquired_and_nothing_is_said() {
     let server = Server::start();
-    let _: () = ask(&server, "SET job other");
+    let first = run(&server, "--hold-at-least 1h job", "true");
+    assert_eq!(first.code, Some(0));
     for (options, code) in [("-n", 75), ("-w 2", 75), ("-w 0", 75), ("-n -E 0", 0)] {
         let end = answered(|| run(&server, &format!("{options} job"), "echo never"));
         assert_eq!(
@@ -27,6 +30,35 @@ fn a_lock_that_others_have_is_not_acquired_and_nothing_is_said() {
         );
     }
     assert_eq!(keys_left(&server), ["job"]);
+}
+
+#[test]
+fn a_key_that_holds_data_or_has_no_ttl_is_named() {
+    let server = Server::start();
+    let ours = "550e8400-e29b-41d4-a716-446655440000:host/7";
+    for (value, words) in [
+        ("hunter2", "redlease did not write, and has no TTL"),
+        ("hunter2 EX 3600", "redlease did not write;"),
+        (ours, "has no TTL"),
+    ] {
+        let _: () = ask(&server, &format!("SET job {value}"));
+        for (options, code) in [("-n", 75), ("-w 0.2", 75), ("-w 2", 75), ("-n -E 0", 0)] {
+            let end = answered(|| run(&server, &format!("{options} job"), "echo never"));
+            check(&end, code, words);
+            assert!(end.stderr.contains("\"job\"") && !end.stderr.contains("hunter2"));
+        }
+    }
+}
+
+#[test]
+fn a_run_that_would_wait_for_ever_names_the_key_and_goes_on_waiting() {
+    let server = Server::start();
+    let _: () = ask(&server, "SET job data");
+    let line = format!("exec {PROGRAM} job -- echo ran 2>&1");
+    let mut running = Running::start(&mut shell(&server, &line));
+    assert!(running.line().contains("has no TTL"));
+    let _: () = ask(&server, "DEL job");
+    assert_eq!(running.end().stdout, "ran\n");
 }
 
 #[test]

@@ -141,7 +141,12 @@ fn a_release_from_one_holder_leaves_the_others() {
     let before = owners();
     let release = format!("release --force --holder {} job", before[0]);
     assert_eq!(output(&server, &release), "released\n");
-    assert_eq!(output(&server, &release), "not held by that owner\n");
+    let again = end_of(&mut with_lock(&server, &release));
+    assert_eq!(again.stdout, "not held by that owner\n");
+    check(&again, 0, "nothing was released: it is held by ");
+    assert!(again.stderr.contains(&before[1]), "{again:?}");
+    let free = end_of(&mut with_lock(&server, "release --force --holder a free"));
+    check(&free, 0, "nothing was released: it is free");
     assert_eq!(owners(), before[1..]);
     for running in runs {
         running.end();

@@ -48,7 +48,14 @@ fn the_manual_page_has_each_subcommand_and_each_option() {
         parts.push(format!(".SH \"WITH_LOCK {}\"", name.to_uppercase()));
         parts.extend(options(&server, &name));
     }
-    parts.extend([".SH \"EXIT STATUS\"", ".SH ENVIRONMENT"].map(str::to_owned));
+    let sections = [
+        "\"EXIT STATUS\"",
+        "ENVIRONMENT",
+        "SIGNALS",
+        "LIMITS",
+        "\"DIFFERENCES FROM FLOCK\"",
+    ];
+    parts.extend(sections.map(|name| format!(".SH {name}")));
     for part in parts {
         let is_option = part.starts_with('-');
         let text = if is_option {

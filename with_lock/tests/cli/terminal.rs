@@ -1,4 +1,4 @@
-//! A run in the foreground of a terminal.
+//! A run at a terminal.
 
 #![cfg(target_os = "linux")]
 
@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use rustix::process::{Signal, kill_process};
 use testkit::{Server, eventually_blocking};
 
-use crate::common::{PROGRAM, Running, as_pid, ask, keys_left, lives, on_server};
+use crate::common::{PROGRAM, Running, as_pid, ask, keys_left, lives, on_server, state};
 use crate::loss::UNWILLING;
 
 /// Says who runs it, what it reads, and how often Ctrl-C has reached it before another signal.
@@ -70,4 +70,59 @@ fn a_lock_that_is_lost_ends_all_that_the_command_has_started() {
         assert_eq!(running.end().code, Some(74));
         eventually_blocking("the child has ended, too", || !lives(&child));
     }
+}
+
+/// Starts a run in the background of a shell with job control, which says `fg` when it has read a line.
+/// Returns the shell, and the process id of with_lock.
+fn in_the_background(server: &Server, command: &str) -> (Running, String) {
+    fs::write(server.folder().join("command"), command).unwrap();
+    let shell = format!(
+        "set -m; {PROGRAM} --ttl 1h job -- sh command & echo $! >pid; read line; fg >/dev/null"
+    );
+    let mut running = terminal(server, &format!("stty -echo; exec bash -c '{shell}'"));
+    assert_eq!(running.line(), "started");
+    let pid = || fs::read_to_string(server.folder().join("pid")).unwrap_or_default();
+    eventually_blocking("the shell has told", || pid().ends_with('\n'));
+    (running, pid().trim().to_owned())
+}
+
+#[test]
+fn a_command_that_reads_in_the_background_stops_the_run_until_fg() {
+    let server = Server::start();
+    let (mut running, pid) =
+        in_the_background(&server, "echo started; read line; echo read: $line");
+    eventually_blocking("with_lock has stopped", || state(&pid) == Some('T'));
+    running.write("fg\ntext\n");
+    // The shell may report the stop first.
+    let mut lines = std::iter::repeat_with(|| running.line()).take(5);
+    assert!(lines.any(|line| line == "read: text"));
+    assert_eq!(running.end().code, Some(0));
+    assert_eq!(keys_left(&server), [""; 0]);
+}
+
+#[test]
+fn after_fg_the_command_reads_from_the_terminal_and_ctrl_c_reaches_it_once() {
+    let server = Server::start();
+    // The fifth field is the process group of with_lock, and the eighth that in the foreground.
+    let until_fg = "echo started
+        until [ -s pid ] && set -- $(cat /proc/$(cat pid)/stat) && [ $5 = $8 ]; do sleep 0.01; done";
+    let (mut running, _) = in_the_background(&server, &format!("{until_fg}{COMMAND}"));
+    running.write("fg\ntext\n");
+    let parent = as_pid(&running.line());
+    assert_eq!(running.line(), "read: text");
+    running.write("\x03");
+    assert_eq!(running.line(), "interrupted");
+    kill_process(parent, Signal::USR1).unwrap();
+    assert_eq!(running.line(), "1 times");
+    assert_eq!(running.end().code, Some(5));
+}
+
+#[test]
+fn in_the_background_an_interrupt_for_with_lock_alone_reaches_the_command() {
+    let server = Server::start();
+    let command = "trap 'echo interrupted; exit' INT; echo started; sleep 60";
+    let (mut running, pid) = in_the_background(&server, command);
+    kill_process(as_pid(&pid), Signal::INT).unwrap();
+    assert_eq!(running.line(), "interrupted");
+    eventually_blocking("the lock is released", || !server.exists("job"));
 }

@@ -56,17 +56,71 @@ fn a_password_comes_from_a_file_with_or_without_a_final_line_break() {
 }
 
 #[test]
+fn a_password_file_may_have_a_byte_order_mark() {
+    let server = server_with_password();
+    let text = "\u{feff}hunter2\r\n";
+    for content in [
+        text.as_bytes().to_vec(),
+        text.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+        text.encode_utf16().flat_map(u16::to_be_bytes).collect(),
+    ] {
+        let end = with_password_file(&server, &content);
+        assert_eq!((end.code, &*end.stderr), (Some(0), ""), "{content:?}");
+    }
+}
+
+#[test]
+fn a_key_that_is_named_like_a_subcommand_runs_its_command_with_a_warning() {
+    let server = Server::start();
+    for (name, form) in [
+        ("status", "--key="),
+        ("list", "--prefix="),
+        ("release", "--key="),
+    ] {
+        for line in [name.to_owned(), format!("-u {} {name}", server.url())] {
+            let end = end_of(with_lock(&server, &line).args(["--", "echo", "ran"]));
+            check(&end, 0, form);
+            assert_eq!(end.stdout, "ran\n");
+        }
+        let meant = end_of(&mut with_lock(&server, &format!("--key={name} -- true")));
+        assert_eq!((meant.code, &*meant.stderr), (Some(0), ""));
+    }
+    let end = end_of(&mut with_lock(&server, "release --force -- job"));
+    check(&end, 64, "--key=");
+}
+
+#[test]
+fn any_key_can_be_given_as_an_option() {
+    let server = Server::start();
+    for key in ["--", "-c", "--help", "status", "a=b c"] {
+        let output = |line: &str, option: &str, rest: &[&str]| {
+            let mut command = with_lock(&server, line);
+            let end = end_of(command.arg(format!("{option}={key}")).args(rest));
+            assert_eq!(end.code, Some(0), "{line} {key}: {end:?}");
+            end.stdout
+        };
+        let print_key = ["-c", "printf %s \"$REDLEASE_KEY\""];
+        assert_eq!(output("--hold-at-least 1h", "--key", &print_key), key);
+        assert!(output("status", "--key", &[]).starts_with("held by "));
+        assert!(output("list", "--prefix", &[]).contains(&format!("\n{key} ")));
+        assert_eq!(output("release --force", "--key", &[]), "released\n");
+    }
+    check(
+        &run(&server, "--key=a b", "true"),
+        64,
+        "cannot be used with",
+    );
+}
+
+#[test]
 fn what_is_wrong_with_a_password_file_is_named() {
     let server = server_with_password();
     for (content, code, words) in [
         (&b"\n"[..], 64, "is empty"),
-        (b"\xff\xfeh\0u\0", 64, "is not UTF-8"),
+        (b"\xef\xbb\xbf\r\n", 64, "is empty"),
+        (b"h\0u\0", 64, "is not UTF-8"),
+        (b"\xff\xfeh\0u", 64, "is not UTF-8"),
         (&[b'x'; 100_000], 64, "too long"),
-        (
-            b"\xef\xbb\xbfhunter2\n",
-            77,
-            "REDIS_PASSWORD_FILE has a byte order mark",
-        ),
         (
             b"\"hunter2\"\r\n",
             77,

@@ -68,7 +68,10 @@ fn a_nested_run_that_does_not_depend_on_its_parent_is_as_any_other() {
     let (server, other) = (Server::start(), Server::start());
     let shared = run(&server, "-s job", format!("{PROGRAM} -s job -- true"));
     assert_eq!((shared.code, &*shared.stderr), (Some(0), ""));
-    let _: () = ask(&other, "SET job other");
+    let _: () = ask(
+        &other,
+        "SET job 550e8400-e29b-41d4-a716-446655440000:other EX 3600",
+    );
     let elsewhere = format!("{PROGRAM} -n -u {} job -- true", other.url());
     let elsewhere = run(&server, "job", elsewhere);
     assert_eq!((elsewhere.code, &*elsewhere.stderr), (Some(75), ""));
