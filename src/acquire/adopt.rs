@@ -9,7 +9,7 @@ use crate::acquire::admission::wait_for_admission;
 use crate::acquire::retry_budget::Wait;
 use crate::acquire::wait_in_process::LocalWaiter;
 use crate::acquire::{Contender, with_polls_recorded};
-use crate::backend::Adoption;
+use crate::backend::{Adoption, Feature};
 use crate::error::{Error, Fault, Lost};
 use crate::table::{Arrival, Entry};
 use crate::types::key::Key;
@@ -23,6 +23,9 @@ pub(crate) async fn adopt(
     from: &str,
     options: &CheckedOptions,
 ) -> Result<HeldLock, Error> {
+    if let Err(why) = watchdog.backend.supports(Feature::Adopt) {
+        return Err(Error::invalid(Some(key.name()), why));
+    }
     let silent_since = wait_for_admission(watchdog, key, options, Wait::Unbounded).await?;
     let Arrival::Turn(waiter) = watchdog.table.enter(key, options, Entry::Adopt) else {
         return Err(Error::closed(key.name()));
@@ -36,20 +39,16 @@ pub(crate) async fn adopt(
 impl Contender<'_> {
     async fn adopt(mut self, from: &str) -> Result<HeldLock, Error> {
         loop {
-            let fault = match self.take_over(from).await {
-                Ok(Some(Adoption::Adopted { fences, deadline })) => {
+            let fault = match self.adopt_once(from).await {
+                Ok(Adoption::Adopted { fences, deadline }) => {
                     match self.check_grant(fences, deadline) {
                         Ok(granted) => return self.hold(granted).await,
                         Err(fault) => fault,
                     }
                 }
-                Ok(Some(Adoption::Lost(reason))) => {
+                Ok(Adoption::Lost(reason)) => {
                     let name = Arc::clone(self.claim.key.name());
                     return Err(Lost::new(name, reason, None).into());
-                }
-                Ok(None) => {
-                    let problem = "a lease cannot be adopted over a quorum";
-                    return Err(Error::invalid(Some(self.claim.key.name()), problem));
                 }
                 Err(fault) => fault,
             };
@@ -57,13 +56,13 @@ impl Contender<'_> {
         }
     }
 
-    /// Sends one request; `None` if the store does not support it. After a fault its outcome is unknown;
-    /// the next request finds out, because it has the same value.
-    async fn take_over(&mut self, from: &str) -> Result<Option<Adoption>, Fault> {
+    /// Sends one request. After a fault its outcome is unknown; the next request finds out, because it has
+    /// the same value.
+    async fn adopt_once(&mut self, from: &str) -> Result<Adoption, Fault> {
         let timeout = self.connect().await?;
-        match self.watchdog.backend.adopt(&self.claim, from, timeout) {
-            Some(adoption) => adoption.await.map(Some),
-            None => Ok(None),
-        }
+        self.watchdog
+            .backend
+            .adopt(&self.claim, from, timeout)
+            .await
     }
 }

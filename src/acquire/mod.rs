@@ -20,12 +20,13 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use futures_util::StreamExt;
 use tokio::time::{Instant, sleep_until};
 
 use crate::acquire::admission::wait_for_admission;
 use crate::acquire::retry_budget::{RetryBudget, Wait};
 use crate::acquire::wait_in_process::{LocalWaiter, TurnOutcome, request_timeout, wait_for_turn};
-use crate::backend::{Attempt, Claim, Fences, bulk};
+use crate::backend::{Attempt, Claim, Fences};
 use crate::error::{Error, Fault, LostReason};
 use crate::table::{GrantedClaim, KeyState, Waiter};
 use crate::types::key::Key;
@@ -314,9 +315,8 @@ async fn release_after_close(watchdog: &Arc<Watchdog>, claims: &[Arc<Claim>]) ->
     for claim in claims {
         watchdog.leave(Arc::clone(claim));
     }
-    let now = watchdog.clock.now();
     let timeout = watchdog.settings.command_timeout;
-    let _ = bulk::release(&*watchdog.backend, claims, now, timeout).await;
+    watchdog.backend.release(claims, timeout).count().await;
     Error::closed(claims[0].key.name())
 }
 

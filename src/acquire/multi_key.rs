@@ -18,6 +18,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::StreamExt;
 use futures_util::future::{Either, join_all, select};
 use tokio::time::{Instant, sleep_until};
 
@@ -26,7 +27,7 @@ use crate::acquire::retry_budget::{RetryBudget, Wait};
 use crate::acquire::wait_in_process::{LocalWaiter, TurnOutcome, wait_for_turn};
 use crate::acquire::{Contender, TOO_LATE, is_closed, release_after_close, with_polls_recorded};
 use crate::backend::answer::Taken;
-use crate::backend::{Claim, Fences, IfTaken, MAX_KEYS_PER_REQUEST, bulk};
+use crate::backend::{Claim, Fences, IfTaken, MAX_KEYS_PER_REQUEST, Replies};
 use crate::error::{Error, Fault};
 use crate::table::{Arrival, Entry, GrantedClaim, Group};
 use crate::types::key::Key;
@@ -197,11 +198,11 @@ impl<'a> GroupAcquisition<'a> {
 
     /// Makes a last attempt at the next missing keys, with many requests at the same time.
     async fn acquire_missing_in_parallel(&mut self) -> Result<(), Setback> {
-        let store = self.watchdog.backend.multi_key();
-        let same_slot = self
+        let backend = &self.watchdog.backend;
+        let runs = self
             .missing()
-            .chunk_by(|one, other| store.is_some_and(|store| store.slot(one) == store.slot(other)));
-        let parts: Vec<_> = same_slot
+            .chunk_by(|one, other| backend.can_acquire_together(one, other));
+        let parts: Vec<_> = runs
             .flat_map(|keys| keys.chunks(MAX_KEYS_PER_REQUEST))
             .take(MAX_PARALLEL_REQUESTS)
             .map(|keys| self.acquire_part(keys))
@@ -252,17 +253,15 @@ impl<'a> GroupAcquisition<'a> {
     /// Gets a turn for each of the following keys that fit into one request with the first, up to one
     /// that somebody else in this process uses.
     async fn with_following(&self, first: Contender<'a>) -> Result<Vec<Contender<'a>>, Setback> {
-        let Some(store) = self.watchdog.backend.multi_key() else {
-            return Ok(vec![first]);
-        };
         let may_wait = !self.wait.is_over();
         if may_wait && self.watchdog.table.was_contended(first.state()) {
             // A request for several would probably be refused.
             return Ok(vec![first]);
         }
-        let slot = store.slot(&first.state().key);
+        let backend = &self.watchdog.backend;
         let following = self.missing()[1..].iter();
-        let following = following.take_while(|key| store.slot(key) == slot);
+        let following =
+            following.take_while(|key| backend.can_acquire_together(&self.missing()[0], key));
         let mut users = vec![first];
         for key in following.take(MAX_KEYS_PER_REQUEST - 1) {
             if !may_wait {
@@ -342,9 +341,11 @@ impl<'a> GroupAcquisition<'a> {
 
     /// Whether one request can take all of these keys, as far as is known by now.
     fn fit_one_request(&self, users: &[Contender<'_>]) -> bool {
-        let store = self.watchdog.backend.multi_key();
-        let slot = |user: &Contender<'_>| store.map(|store| store.slot(&user.state().key));
-        users.iter().all(|user| slot(user) == slot(&users[0]))
+        let backend = &self.watchdog.backend;
+        let first = &users[0].state().key;
+        users
+            .iter()
+            .all(|user| backend.can_acquire_together(first, &user.state().key))
     }
 
     /// Replaces the leases of all keys, once they are acquired, by one lease with one fencing
@@ -384,12 +385,23 @@ impl<'a> GroupAcquisition<'a> {
         let mut budget = RetryBudget::new(self.options.outage_limit, wait, now);
         loop {
             let timeout = budget.begin_request(watchdog.settings.command_timeout);
-            match bulk::raise(&*watchdog.backend, lagging, fence, timeout).await {
+            match are_all_raised(watchdog.backend.raise_all(lagging, fence, timeout)).await {
                 Ok(raised) => return Ok(raised),
                 Err(fault) => sleep_until(budget.next_try(fault, key)?).await,
             }
         }
     }
+}
+
+/// Waits for all replies, and returns the first that is not a success.
+async fn are_all_raised(mut replies: Replies<'_, bool>) -> Result<bool, Fault> {
+    let mut outcome = Ok(true);
+    while let Some((_, reply)) = replies.next().await {
+        if matches!(outcome, Ok(true)) {
+            outcome = reply;
+        }
+    }
+    outcome
 }
 
 /// Requests the keys of several users at once, and retries until there is a reply.
@@ -426,14 +438,10 @@ async fn request_with_retries(
 /// Sends one request for the keys of several users.
 async fn request_once(users: &mut [Contender<'_>], if_taken: IfTaken) -> Result<Taken, Fault> {
     let timeout = users[0].connect().await?;
-    let watchdog = users[0].watchdog;
-    let store = watchdog
-        .backend
-        .multi_key()
-        .expect("`with_following` has checked that the store takes several keys");
+    let backend = &users[0].watchdog.backend;
     let claims: Vec<_> = users.iter().map(|user| Arc::clone(&user.claim)).collect();
     let floor = Fences::floor(1).first;
-    let taken = store.acquire_all(&claims, floor, if_taken, timeout).await;
+    let taken = backend.acquire_all(&claims, floor, if_taken, timeout).await;
     if taken.is_err() {
         // The request may have taken keys that a later request does not.
         users.iter_mut().for_each(|user| user.may_have_key = true);

@@ -1,6 +1,7 @@
 //! Waits behind other users of the same key in this process.
 
 use std::future::poll_fn;
+use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -167,7 +168,11 @@ async fn ensure_store_replies(
 ) -> Result<(), Error> {
     let claim = watchdog.fresh_claim(key, options);
     let timeout = request_timeout(watchdog, options, wait);
-    let check = watchdog.backend.check(&claim, timeout).await;
+    let check = watchdog
+        .backend
+        .check(slice::from_ref(&claim), timeout)
+        .only()
+        .await;
     if watchdog.table.is_closed() {
         return Err(Error::closed(key.name()));
     }

@@ -73,6 +73,7 @@
 //! `models/src/queue_model.rs` checks these exhaustively on a model.
 
 use std::future::poll_fn;
+use std::slice;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
@@ -275,7 +276,8 @@ impl Contender<'_> {
             let timeout = watchdog.settings.command_timeout;
             match watchdog
                 .backend
-                .renew(&self.claim, Listen::No, timeout)
+                .renew(slice::from_ref(&self.claim), Listen::No, timeout)
+                .only()
                 .await
             {
                 Ok(LeaseStatus::Ours { deadline: known }) => deadline = known.unwrap_or(deadline),

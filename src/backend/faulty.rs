@@ -7,6 +7,7 @@
 use std::collections::{HashSet, VecDeque};
 use std::future::pending;
 use std::io;
+use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,8 +16,8 @@ use tokio::runtime::Handle;
 
 use crate::backend::memory::Memory;
 use crate::backend::{
-    Attempt, Backend, BackendFuture, Claim, Fences, Freed, HeartbeatReply, KeepReply, LeaseStatus,
-    Listen, Listing, SentBehind,
+    Adoption, Attempt, Backend, BackendFuture, Claim, Feature, Fences, Freed, HeartbeatReply,
+    KeepReply, LeaseStatus, Listen, Listing, Replies, SentBehind,
 };
 use crate::error::{Cause, Fault, LostReason};
 use crate::types::holder::Holders;
@@ -199,6 +200,19 @@ impl Backend for Faulty {
         "faulty".into()
     }
 
+    fn supports(&self, feature: Feature) -> Result<(), &'static str> {
+        self.memory.supports(feature)
+    }
+
+    fn raise_all<'a>(
+        &'a self,
+        claims: &'a [Arc<Claim>],
+        fence: u64,
+        timeout: Duration,
+    ) -> Replies<'a, bool> {
+        self.memory.raise_all(claims, fence, timeout)
+    }
+
     fn connect<'a>(&'a self, watchdog: &'a Handle, timeout: Duration) -> BackendFuture<'a, ()> {
         self.memory.connect(watchdog, timeout)
     }
@@ -218,32 +232,53 @@ impl Backend for Faulty {
             return None;
         }
         let (memory, claim) = (Arc::clone(&self.memory), Arc::clone(claim));
-        let release = async move { memory.release(&claim, Duration::ZERO).await };
+        let release = async move { memory.release(&[claim], Duration::ZERO).only().await };
         Some(vec![tokio::spawn(release)])
     }
 
     fn renew<'a>(
         &'a self,
-        claim: &'a Arc<Claim>,
+        claims: &'a [Arc<Claim>],
         listen: Listen,
         timeout: Duration,
-    ) -> BackendFuture<'a, LeaseStatus> {
-        let call = async move { self.memory.renew(claim, listen, timeout).await };
-        self.request(|state| &mut state.renewals, timeout, REMOVED, call)
+    ) -> Replies<'a, LeaseStatus> {
+        Replies::singly(claims, |claim| {
+            let call = async move {
+                self.memory
+                    .renew(slice::from_ref(claim), listen, timeout)
+                    .only()
+                    .await
+            };
+            self.request(|state| &mut state.renewals, timeout, REMOVED, call)
+        })
     }
 
     fn check<'a>(
         &'a self,
-        claim: &'a Arc<Claim>,
+        claims: &'a [Arc<Claim>],
         timeout: Duration,
-    ) -> BackendFuture<'a, LeaseStatus> {
-        let call = async move { self.memory.check(claim, timeout).await };
-        self.request(|state| &mut state.checks, timeout, REMOVED, call)
+    ) -> Replies<'a, LeaseStatus> {
+        Replies::singly(claims, |claim| {
+            let call = async move {
+                self.memory
+                    .check(slice::from_ref(claim), timeout)
+                    .only()
+                    .await
+            };
+            self.request(|state| &mut state.checks, timeout, REMOVED, call)
+        })
     }
 
-    fn release<'a>(&'a self, claim: &'a Arc<Claim>, timeout: Duration) -> BackendFuture<'a, Freed> {
-        let call = async move { self.memory.release(claim, timeout).await };
-        self.request(|state| &mut state.releases, timeout, Freed::NotOurs, call)
+    fn release<'a>(&'a self, claims: &'a [Arc<Claim>], timeout: Duration) -> Replies<'a, Freed> {
+        Replies::singly(claims, |claim| {
+            let call = async move {
+                self.memory
+                    .release(slice::from_ref(claim), timeout)
+                    .only()
+                    .await
+            };
+            self.request(|state| &mut state.releases, timeout, Freed::NotOurs, call)
+        })
     }
 
     fn keep<'a>(
@@ -255,6 +290,29 @@ impl Backend for Faulty {
         let call = async move { self.memory.keep(claim, fences, timeout).await };
         let lie = KeepReply::NotOurs;
         self.request(|state| &mut state.renewals, timeout, lie, call)
+    }
+
+    fn adopt<'a>(
+        &'a self,
+        claim: &'a Arc<Claim>,
+        from: &'a str,
+        timeout: Duration,
+    ) -> BackendFuture<'a, Adoption> {
+        let call = async move { self.memory.adopt(claim, from, timeout).await };
+        Box::pin(self.request_grant(claim, timeout, call))
+    }
+
+    fn forget(&self, claim: &Claim) {
+        self.state.lock().in_doubt.remove(&claim.value);
+    }
+
+    fn downgrade<'a>(
+        &'a self,
+        claim: &'a Arc<Claim>,
+        timeout: Duration,
+    ) -> BackendFuture<'a, LeaseStatus> {
+        let call = async move { self.memory.downgrade(claim, timeout).await };
+        self.request(|state| &mut state.renewals, timeout, REMOVED, call)
     }
 
     fn holders<'a>(
@@ -299,8 +357,15 @@ impl Backend for Faulty {
         Box::pin(self.request_grant(claim, timeout, call))
     }
 
-    fn leave<'a>(&'a self, claim: &'a Arc<Claim>, timeout: Duration) -> BackendFuture<'a, Freed> {
-        let call = async move { self.memory.leave(claim, timeout).await };
-        self.request(|state| &mut state.releases, timeout, Freed::NotOurs, call)
+    fn leave<'a>(&'a self, claims: &'a [Arc<Claim>], timeout: Duration) -> Replies<'a, Freed> {
+        Replies::singly(claims, |claim| {
+            let call = async move {
+                self.memory
+                    .leave(slice::from_ref(claim), timeout)
+                    .only()
+                    .await
+            };
+            self.request(|state| &mut state.releases, timeout, Freed::NotOurs, call)
+        })
     }
 }

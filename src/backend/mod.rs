@@ -1,7 +1,6 @@
 //! Defines `Backend`, the interface of a store of locks, and contains its implementations.
 
 pub(crate) mod answer;
-pub(crate) mod bulk;
 mod claim;
 mod fan_out;
 #[cfg(test)]
@@ -10,12 +9,15 @@ mod in_grace;
 pub(crate) mod memory;
 pub(crate) mod quorum;
 pub(crate) mod redis;
+mod replies;
 pub(crate) mod retry;
 pub(crate) mod timeout;
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::future::ready;
+use std::io;
+use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -36,12 +38,16 @@ pub(crate) use crate::backend::answer::{
 };
 pub(crate) use crate::backend::claim::Claim;
 pub(crate) use crate::backend::in_grace::InGrace;
+pub(crate) use crate::backend::replies::{BackendFuture, Replies};
 
 /// The shortest timeout for connecting to a store that has never replied. Where many processes
 /// start at the same time, connecting may take each of them seconds.
 pub(crate) const FIRST_ANSWER: Duration = Duration::from_secs(5);
 /// The largest number of keys in one request.
 pub(crate) const MAX_KEYS_PER_REQUEST: usize = 64;
+/// How many locks are renewed or checked in one request. Whenever the script reads one key, the server
+/// enters all keys of the script in its tracking table, so larger requests would not be cheaper.
+const MAX_LEASES_PER_REQUEST: usize = 16;
 /// How many keys a listing asks about before it waits for the replies. Other requests on the same
 /// connection wait behind these.
 pub(crate) const MAX_KEYS_LISTED_AT_ONCE: usize = 128;
@@ -49,19 +55,24 @@ pub(crate) const MAX_KEYS_LISTED_AT_ONCE: usize = 128;
 /// The locks that are held, by their keys.
 pub(crate) type Listing = BTreeMap<String, Holders>;
 
-pub(crate) type BackendFuture<'a, T> = BoxFuture<'a, Result<T, Fault>>;
-
 /// A release that was sent behind a request in doubt. It uses the same connection and runtime, so it
 /// cannot overtake that request.
 pub(crate) type SentBehind = JoinHandle<Result<Freed, Fault>>;
 
-/// A store of locks. Every method does its I/O on the runtime it is called on, and takes at most
-/// about `timeout`.
+/// A store of locks. Every method does its I/O on the runtime it is called on.
 ///
-/// After a [`Fault`], it is unknown whether the request was carried out or still will be.
+/// `timeout` limits each request that a method sends. A request gets more time after a pause of this
+/// process ([`timeout`]), on a connection that is busy but replies, and on the first connection
+/// ([`FIRST_ANSWER`]). After a [`Fault`], it is unknown whether the request was carried out or still will be.
+///
+/// A method that returns [`Replies`] takes any claims. The store decides which of them share a request.
 pub(crate) trait Backend: Send + Sync + 'static {
     /// The name of the store in messages: the server's address.
     fn server(&self) -> Arc<str>;
+
+    /// Returns an error with the reason, for the user, if the store lacks a feature. The methods of such
+    /// a feature are not called, and fail by default.
+    fn supports(&self, feature: Feature) -> Result<(), &'static str>;
 
     /// Makes sure that the store can be reached from the present runtime and from the watchdog's,
     /// and is usable.
@@ -76,12 +87,37 @@ pub(crate) trait Backend: Send + Sync + 'static {
         timeout: Duration,
     ) -> BackendFuture<'a, Attempt>;
 
+    /// Whether one call of [`acquire_all`](Self::acquire_all) can take both keys, as far as is known by
+    /// now. In a cluster, they have to be in the same slot.
+    fn can_acquire_together(&self, _one: &Key, _other: &Key) -> bool {
+        false
+    }
+
+    /// Takes up to [`MAX_KEYS_PER_REQUEST`] locks in order, in one request. They get the same fencing
+    /// token, which is at least `floor`. Idempotent for the values.
+    fn acquire_all<'a>(
+        &'a self,
+        _claims: &'a [Arc<Claim>],
+        _floor: u64,
+        _if_taken: IfTaken,
+        _timeout: Duration,
+    ) -> BackendFuture<'a, Taken> {
+        unsupported(&self.server())
+    }
+
+    /// Raises the fencing counter of each lock to `fence` if it is smaller (P8). If one of the locks is
+    /// no longer ours, at least one reply is false.
+    fn raise_all<'a>(
+        &'a self,
+        claims: &'a [Arc<Claim>],
+        fence: u64,
+        timeout: Duration,
+    ) -> Replies<'a, bool>;
+
     /// Sends a release behind each request of a claim that may yet set its key. Returns `None` if
     /// there is no such request. Otherwise the key may also be set already, so the caller has to
     /// release the claim at once as well.
-    fn disown(&self, _claim: &Arc<Claim>) -> Option<Vec<SentBehind>> {
-        None
-    }
+    fn disown(&self, claim: &Arc<Claim>) -> Option<Vec<SentBehind>>;
 
     /// Whether the next attempt needs a new claim, because releases of this one's value may still
     /// be in flight.
@@ -94,41 +130,21 @@ pub(crate) trait Backend: Send + Sync + 'static {
         u64::MAX
     }
 
-    /// Extends the lock if it is ours; never shortens and never creates it (P7).
+    /// Extends each lock if it is ours; never shortens and never creates it (P7). Locks that share a
+    /// request may listen although `listen` does not ask for it.
     fn renew<'a>(
         &'a self,
-        claim: &'a Arc<Claim>,
+        claims: &'a [Arc<Claim>],
         listen: Listen,
         timeout: Duration,
-    ) -> BackendFuture<'a, LeaseStatus>;
+    ) -> Replies<'a, LeaseStatus>;
 
-    /// The most locks that [`renew_or_check_many`](Self::renew_or_check_many) takes. 1 if it is not supported.
-    fn max_leases_per_request(&self) -> usize {
-        1
-    }
+    /// Checks whether each lock is ours, and until when. Changes nothing, and [listens](Listen::Yes).
+    fn check<'a>(&'a self, claims: &'a [Arc<Claim>], timeout: Duration)
+    -> Replies<'a, LeaseStatus>;
 
-    /// Does for several locks, in one request, what [`renew`](Self::renew) or [`check`](Self::check)
-    /// does for one, and [listens](Listen::Yes). All of them have to be mutexes, or none. Returns what
-    /// is known of each lock then, and `None` for those that need a request of their own.
-    fn renew_or_check_many<'a>(
-        &'a self,
-        _request: LeaseRequest,
-        claims: &'a [Arc<Claim>],
-        _timeout: Duration,
-    ) -> BackendFuture<'a, Vec<Option<LeaseStatus>>> {
-        Box::pin(ready(Ok(vec![None; claims.len()])))
-    }
-
-    /// Checks whether the lock is ours, and until when. Changes nothing, and
-    /// [listens](Listen::Yes).
-    fn check<'a>(
-        &'a self,
-        claim: &'a Arc<Claim>,
-        timeout: Duration,
-    ) -> BackendFuture<'a, LeaseStatus>;
-
-    /// Frees the lock if it is ours (P6). Idempotent.
-    fn release<'a>(&'a self, claim: &'a Arc<Claim>, timeout: Duration) -> BackendFuture<'a, Freed>;
+    /// Frees each lock if it is ours (P6). Idempotent.
+    fn release<'a>(&'a self, claims: &'a [Arc<Claim>], timeout: Duration) -> Replies<'a, Freed>;
 
     /// Sends a heartbeat to the queue in which processes wait for the lock, first come, first
     /// served: enters it, or keeps the position there. Idempotent for a claim.
@@ -139,16 +155,16 @@ pub(crate) trait Backend: Send + Sync + 'static {
         timeout: Duration,
     ) -> BackendFuture<'a, HeartbeatReply>;
 
-    /// Leaves the queue permanently, and passes on a lock that was granted meanwhile.
-    fn leave<'a>(&'a self, claim: &'a Arc<Claim>, timeout: Duration) -> BackendFuture<'a, Freed> {
-        self.release(claim, timeout)
-    }
+    /// Removes each claim from its queue permanently, and passes on a lock that was granted meanwhile.
+    fn leave<'a>(&'a self, claims: &'a [Arc<Claim>], timeout: Duration) -> Replies<'a, Freed>;
 
     /// Called when the message about a grant to us did not arrive.
     fn on_missed_grant(&self) {}
 
-    /// Keeps the lock for another handover window, unless another process waits for it. Always releases it
-    /// if only an acquire reserves fencing tokens.
+    /// Keeps the lock for another handover window, unless another process waits for it.
+    ///
+    /// The default releases the lock: a store that reserves fencing tokens only on acquiring cannot begin
+    /// another window.
     fn keep<'a>(
         &'a self,
         claim: &'a Arc<Claim>,
@@ -156,7 +172,8 @@ pub(crate) trait Backend: Send + Sync + 'static {
         timeout: Duration,
     ) -> BackendFuture<'a, KeepReply> {
         Box::pin(async move {
-            Ok(match self.release(claim, timeout).await? {
+            let release = self.release(slice::from_ref(claim), timeout);
+            Ok(match release.only().await? {
                 Freed::Freed => KeepReply::PassedOn,
                 Freed::NotOurs => KeepReply::NotOurs,
             })
@@ -164,45 +181,30 @@ pub(crate) trait Backend: Send + Sync + 'static {
     }
 
     /// Transfers the lock from the value `from` to a claim, which gets a new fencing token. The
-    /// lock is free at no time. Idempotent for a claim. Returns `None` if the store does not
-    /// support this.
+    /// lock is free at no time. Idempotent for a claim.
     fn adopt<'a>(
         &'a self,
         _claim: &'a Arc<Claim>,
         _from: &'a str,
         _timeout: Duration,
-    ) -> Option<BackendFuture<'a, Adoption>> {
-        None
+    ) -> BackendFuture<'a, Adoption> {
+        unsupported(&self.server())
     }
 
     /// Stops tracking the requests of a claim that was [adopted](Self::adopt) for another process.
     /// Requests that may yet run have no effect, and a release behind them would free the lock.
-    fn forget(&self, _claim: &Claim) {}
+    fn forget(&self, claim: &Claim);
 
-    /// Operations on several keys in one request, if the store supports them.
-    fn multi_key(&self) -> Option<&dyn MultiKey> {
-        None
-    }
-
-    /// Returns the store that can [run a user's commands](MultiKey::commit) while a lock is held,
-    /// or why that is not possible.
-    fn commits(&self) -> Result<&dyn MultiKey, &'static str> {
-        self.multi_key().ok_or(
-            "locks in memory have no data beside them to commit to: connect the test to a \
-             redis-server, or have it replace the code that commits",
-        )
-    }
-
-    /// Raises each fencing counter to `fence` if it is smaller. Returns false if one of
-    /// the locks is no longer ours. There is only one lock if the store has no operations on
-    /// [several keys](Self::multi_key).
-    fn raise_fences<'a>(
+    /// Runs a user's commands atomically, if the locks are ours. The locks may be of any kind and
+    /// in any slot. Without a reply, the commands may have been run, or may yet run, so they are
+    /// never sent again.
+    fn commit<'a>(
         &'a self,
         _claims: &'a [Arc<Claim>],
-        _fence: u64,
+        _pipeline: &'a Pipeline,
         _timeout: Duration,
-    ) -> BackendFuture<'a, bool> {
-        Box::pin(ready(Ok(true)))
+    ) -> BackendFuture<'a, Committed> {
+        unsupported(&self.server())
     }
 
     /// Waits for the servers of a quorum that have not replied to a release yet, although a
@@ -212,19 +214,13 @@ pub(crate) trait Backend: Send + Sync + 'static {
         None
     }
 
-    /// Returns why the store does not support locks of this kind, or `None` if it does.
-    fn refuses(&self, _kind: Kind) -> Option<&'static str> {
-        None
-    }
-
-    /// Makes a writer a reader, and extends the lease. Idempotent. Not called if the store does not
-    /// support writers.
+    /// Makes a writer a reader, and extends the lease. Idempotent.
     fn downgrade<'a>(
         &'a self,
-        claim: &'a Arc<Claim>,
-        timeout: Duration,
+        _claim: &'a Arc<Claim>,
+        _timeout: Duration,
     ) -> BackendFuture<'a, LeaseStatus> {
-        self.renew(claim, Listen::No, timeout)
+        unsupported(&self.server())
     }
 
     /// Returns the holders of the lock, and its waiters.
@@ -278,6 +274,25 @@ impl fmt::Debug for dyn Backend {
     }
 }
 
+/// The result of a method that a store has not implemented.
+fn unsupported<'a, T: Send + 'a>(server: &Arc<str>) -> BackendFuture<'a, T> {
+    let cause = io::Error::from(io::ErrorKind::Unsupported);
+    Box::pin(ready(Err(Fault::permanent(server, cause))))
+}
+
+/// Something that not every store [supports](Backend::supports).
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Feature {
+    /// Locks of this kind; for a writer, also [`Backend::downgrade`].
+    Kind(Kind),
+    /// [`Backend::adopt`], by the holder for another process.
+    GiveAway,
+    /// [`Backend::adopt`], by that other process.
+    Adopt,
+    /// [`Backend::commit`].
+    Commit,
+}
+
 /// A request about a lock that is held.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LeaseRequest {
@@ -319,38 +334,4 @@ pub(crate) trait PushListener: Send + Sync + fmt::Debug + 'static {
 
     /// A release granted a lock to a waiter of this process.
     fn granted(&self, grant: Grant);
-}
-
-/// Operations on several keys in one request. The keys have to be in the same [slot](Self::slot),
-/// and there may be no more than [`MAX_KEYS_PER_REQUEST`].
-pub(crate) trait MultiKey: Send + Sync {
-    /// A number that is the same for all keys that can be in one request: in a cluster, their slot.
-    fn slot(&self, key: &Key) -> usize;
-
-    /// Takes the locks in order. They get the same fencing token, which is at least `floor`. Idempotent
-    /// for the values.
-    fn acquire_all<'a>(
-        &'a self,
-        claims: &'a [Arc<Claim>],
-        floor: u64,
-        if_taken: IfTaken,
-        timeout: Duration,
-    ) -> BackendFuture<'a, Taken>;
-
-    /// Frees those of the locks that are ours (P6). Idempotent.
-    fn release_all<'a>(
-        &'a self,
-        claims: &'a [Arc<Claim>],
-        timeout: Duration,
-    ) -> BackendFuture<'a, Vec<Freed>>;
-
-    /// Runs a user's commands atomically, if the locks are ours. The locks may be of any kind and
-    /// in any slot. Without a reply, the commands may have been run, or may yet run, so they are
-    /// never sent again.
-    fn commit<'a>(
-        &'a self,
-        claims: &'a [Arc<Claim>],
-        pipeline: &'a Pipeline,
-        timeout: Duration,
-    ) -> BackendFuture<'a, Committed>;
 }

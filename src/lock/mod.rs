@@ -17,6 +17,7 @@ use tokio::time::Instant;
 
 use crate::acquire::retry_budget::Wait;
 use crate::acquire::{acquire, acquire_all};
+use crate::backend::Feature;
 use crate::error::{Error, Fault};
 use crate::guard::LockGuard;
 use crate::telemetry::events::{emit, event};
@@ -771,7 +772,7 @@ impl Lock {
             owner.check_for(Some(self.key.name()))?;
             options.owner = Some(Arc::clone(owner));
         }
-        if let Some(why) = self.handle.backend.refuses(self.kind) {
+        if let Err(why) = self.handle.backend.supports(Feature::Kind(self.kind)) {
             return Err(Error::invalid(Some(self.key.name()), why));
         }
         self.handle.check_process(Some(self.key.name()))?;

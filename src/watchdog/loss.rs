@@ -11,6 +11,7 @@
 //! While a guard has the lease, the steps are always in this order (D3): the lock table gives the
 //! claim up, the lease ends and fires its token, the holder's turn ends, and the loss is reported.
 
+use std::slice;
 use std::sync::Arc;
 
 use crate::backend::{Claim, LeaseStatus, PushListener};
@@ -125,7 +126,12 @@ impl Watchdog {
     /// Asks the store whether a key that is no longer ours has another holder.
     async fn fetch_lost_reason(&self, claim: &Arc<Claim>) -> LostReason {
         let timeout = self.settings.command_timeout;
-        match self.backend.check(claim, timeout).await {
+        match self
+            .backend
+            .check(slice::from_ref(claim), timeout)
+            .only()
+            .await
+        {
             Ok(LeaseStatus::Lost(reason)) => reason,
             Ok(LeaseStatus::Ours { .. }) | Err(_) => LostReason::Removed,
         }

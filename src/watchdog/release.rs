@@ -10,17 +10,16 @@
 //! A holder that calls `unlock` sends its release itself (`held/`), and comes here only if that
 //! fails or is cancelled.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use futures_util::future::join_all;
+use futures_util::StreamExt;
 use scopeguard::ScopeGuard;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::yield_now;
 use tokio::time::Instant;
 
+use crate::backend::Claim;
 use crate::backend::retry::Retry;
-use crate::backend::{Claim, Freed};
 use crate::error::Fault;
 use crate::table::{HeldLease, ReleaseStep, RemovedLease};
 use crate::util::wait_group::WaitGuard;
@@ -131,18 +130,13 @@ impl Watchdog {
 
     /// Puts releases into as few requests as possible.
     fn group_into_requests(self: &Arc<Self>, releases: Vec<QueuedRelease>) -> Vec<Request> {
-        let mut groups = Vec::new();
-        let mut by_slot = BTreeMap::<_, Vec<_>>::new();
-        for release in releases {
-            match self.backend.multi_key() {
-                Some(store) if release.can_share_request() => {
-                    let slot = store.slot(&release.claim.key);
-                    by_slot.entry(slot).or_default().push(release);
-                }
-                _ => groups.push(vec![release]),
-            }
+        let (shared, apart): (Vec<_>, Vec<_>) = releases
+            .into_iter()
+            .partition(QueuedRelease::can_share_request);
+        let mut groups: Vec<_> = apart.into_iter().map(|release| vec![release]).collect();
+        if !shared.is_empty() {
+            groups.push(shared);
         }
-        groups.extend(by_slot.into_values());
         let requests = groups.into_iter().map(|releases| Request {
             watchdog: Arc::clone(self),
             releases,
@@ -172,12 +166,10 @@ impl Request {
         let retry = self.retry_policy();
         let watchdog = Arc::clone(&self.watchdog);
         let queue = &watchdog.release_queue;
-        let first_attempt = queue.hold_until_silence(in_flight, self.first_attempt());
+        let first_attempt = queue.hold_until_silence(in_flight, self.attempt());
         let Err(fault) = first_attempt.await else {
             return;
         };
-        // Another waiter of this process can now find out itself whether Redis responds.
-        self.end_turns();
         let retries = retry.repeat(fault, &mut self, |request| Box::pin(request.retry()));
         if let Err(fault) = retries.await {
             self.give_up(began, &fault);
@@ -196,71 +188,50 @@ impl Request {
         }
     }
 
-    async fn first_attempt(&mut self) -> Result<(), Fault> {
-        if self.releases.len() > 1 {
-            self.send_together().await?;
-        }
-        self.send_singly().await
-    }
-
     async fn retry(&mut self) -> Result<(), Fault> {
         self.watchdog.release_queue.pace_retry(self.size()).await;
-        self.send_singly().await
+        self.attempt().await
     }
 
-    /// Sends all releases as one script, and keeps the releases that the script did not carry out. A
-    /// refusal may be due to one of the keys, and some proxies send a script to the server of its
-    /// first key, which does not have the others.
-    async fn send_together(&mut self) -> Result<(), Fault> {
-        let Some(store) = self.watchdog.backend.multi_key() else {
-            return Ok(());
-        };
+    /// Sends the releases, and keeps those that failed.
+    async fn attempt(&mut self) -> Result<(), Fault> {
+        let watchdog = &self.watchdog;
+        let timeout = watchdog.settings.command_timeout;
         let claims = self.releases.iter().map(|release| &release.claim);
         let claims: Vec<_> = claims.cloned().collect();
-        let timeout = self.watchdog.settings.command_timeout;
-        match store.release_all(&claims, timeout).await {
-            Ok(replies) => self.finish(replies.iter().map(|reply| *reply == Freed::Freed)),
-            Err(fault) if fault.permanent => {}
-            Err(fault) => return Err(fault),
+        let mut replies = match self.releases[0].action {
+            Action::Release => watchdog.backend.release(&claims, timeout),
+            Action::Leave => watchdog.backend.leave(&claims, timeout),
+        };
+        let mut faults = vec![None; claims.len()];
+        while let Some((index, reply)) = replies.next().await {
+            match reply {
+                Ok(_) => Self::finish(watchdog, &mut self.releases[index]),
+                Err(fault) => {
+                    // Another waiter of this process can now find out itself whether Redis responds.
+                    self.releases[index].end_turn(&watchdog.table);
+                    faults[index] = Some(fault);
+                }
+            }
         }
-        Ok(())
-    }
-
-    /// Sends each release by itself, and keeps the releases that failed.
-    async fn send_singly(&mut self) -> Result<(), Fault> {
-        let backend = &self.watchdog.backend;
-        let timeout = self.watchdog.settings.command_timeout;
-        let requests = self.releases.iter().map(|release| match release.action {
-            Action::Release => backend.release(&release.claim, timeout),
-            Action::Leave => backend.leave(&release.claim, timeout),
-        });
-        let replies = join_all(requests).await;
-        self.finish(replies.iter().map(Result::is_ok));
+        let mut has_failed = faults.iter().map(Option::is_some);
+        self.releases.retain(|_| has_failed.next() == Some(true));
         // A fault that may pass is preferred, so that one refusal does not end the retries of all.
-        let faults = replies.into_iter().filter_map(Result::err);
-        match faults.min_by_key(|fault| fault.permanent) {
-            Some(fault) => Err(fault),
-            None => Ok(()),
-        }
+        let faults = faults.into_iter().flatten();
+        faults
+            .min_by_key(|fault| fault.permanent)
+            .map_or(Ok(()), Err)
     }
 
-    /// Removes the releases that are done, and ends their turns. `are_done` has an item for each
-    /// release, in order.
-    fn finish(&mut self, mut are_done: impl Iterator<Item = bool>) {
-        let watchdog = &self.watchdog;
-        let count_before = self.releases.len();
-        let is_done = |_: &mut QueuedRelease| are_done.next() == Some(true);
-        for mut release in self.releases.extract_if(.., is_done) {
-            // P10: an earlier request of this value may still be in flight on another connection.
-            watchdog.send_behind(&release.claim);
-            watchdog.follow_up_background_release(&release.claim);
-            release.end_turn(&watchdog.table);
-            // Also for a release whose turn has ended before, or that had none.
-            watchdog.table.observed.refresh(release.claim.key.name());
-        }
-        if self.releases.len() < count_before {
-            watchdog.release_queue.note_reply();
-        }
+    /// Follows up a release that has its reply, and ends its turn.
+    fn finish(watchdog: &Arc<Watchdog>, release: &mut QueuedRelease) {
+        // P10: an earlier request of this value may still be in flight on another connection.
+        watchdog.send_behind(&release.claim);
+        watchdog.follow_up_background_release(&release.claim);
+        release.end_turn(&watchdog.table);
+        // Also for a release whose turn has ended before, or that had none.
+        watchdog.table.observed.refresh(release.claim.key.name());
+        watchdog.release_queue.note_reply();
     }
 
     /// Leaves the remaining keys to their TTL. `began` is the time of the first attempt.

@@ -2,8 +2,7 @@
 //!
 //! 1. The loop in `task.rs` takes the requests that are due from the lock table. A *renewal* extends
 //!    the key (`renew.lua`). A *check* only finds out whether the key is still ours.
-//! 2. Requests that are due together are sent as one. If the reply does not say enough about one of
-//!    the leases, a request for that lease alone follows.
+//! 2. Requests that are due together go to the backend in one call, which sends as few as possible.
 //! 3. The reply moves the deadline, or ends the lease (`loss.rs`). After a failure, the lock table
 //!    plans the next attempt.
 //!
@@ -12,81 +11,57 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::backend::{Claim, LeaseRequest, LeaseStatus, Listen, bulk};
+use futures_util::StreamExt;
+
+use crate::backend::{Claim, LeaseRequest, LeaseStatus, Listen};
 use crate::error::{Error, Fault, Lost};
 use crate::table::{DueRequest, HeldLease, Requester};
-use crate::types::kind::Kind;
 use crate::watchdog::Watchdog;
 use crate::watchdog::reports::{report_failed_renewal, report_renewed};
 
+/// The most leases that one task renews or checks. Deadlines are not enforced while such a task runs (D4).
+const MAX_LEASES_PER_TASK: usize = 256;
+
 type Reply = Result<LeaseStatus, Fault>;
-/// The status of each lease in a batch; `None` for a lease that needs a request of its own.
-type BatchReply = Result<Vec<Option<LeaseStatus>>, Fault>;
+
+/// Leases that are renewed, or checked, in one call of the backend.
+pub(super) struct DueTogether {
+    pub(super) request: LeaseRequest,
+    pub(super) leases: Vec<HeldLease>,
+    /// The timeout of the most urgent lease.
+    pub(super) timeout: Duration,
+}
 
 // Sending.
 impl Watchdog {
-    /// Sends the renewals and checks that are due, in as few requests as possible.
+    /// Sends the renewals and checks that are due.
     pub(super) fn send_due(self: &Arc<Self>, due: Vec<DueRequest>) {
-        let store = self.backend.multi_key();
-        let slot = |claim: &Claim| store.map_or(0, |store| store.slot(&claim.key));
-        for mut batch in in_batches(due, self.backend.max_leases_per_request(), slot) {
+        for due in group_by_urgency(due, MAX_LEASES_PER_TASK) {
             let watchdog = Arc::clone(self);
-            match (batch[0].request, batch.len()) {
-                (LeaseRequest::Renew, 1) => self.spawn(watchdog.renew(batch.remove(0))),
-                (LeaseRequest::Renew, _) => self.spawn(watchdog.renew_many(batch)),
-                (LeaseRequest::Check, 1) => self.spawn(watchdog.check(batch.remove(0))),
-                (LeaseRequest::Check, _) => self.spawn(watchdog.check_many(batch)),
+            match due.request {
+                LeaseRequest::Renew => self.spawn(watchdog.renew(due)),
+                LeaseRequest::Check => self.spawn(watchdog.check(due)),
             }
         }
     }
 
-    async fn renew(self: Arc<Self>, due: DueRequest) {
-        // A release may have to follow the renewal (`late_requests.rs`), so `close` waits for it.
+    async fn renew(self: Arc<Self>, due: DueTogether) {
+        // A release may have to follow a renewal (`late_requests.rs`), so `close` waits for it.
         let _pending = self.releases.enter();
         let began = Instant::now();
-        let renewal = self
-            .backend
-            .renew(&due.held.claim, Listen::Yes, due.timeout);
-        let reply = renewal.await;
-        self.on_renewal_reply(&due.held, reply, began.elapsed());
-    }
-
-    async fn renew_many(self: Arc<Self>, batch: Vec<DueRequest>) {
-        let _pending = self.releases.enter();
-        let began = Instant::now();
-        let replies = self.send_batch(&batch).await;
-        let latency = began.elapsed();
-        for (index, due) in batch.into_iter().enumerate() {
-            match reply_at(&replies, index) {
-                Some(reply) => self.on_renewal_reply(&due.held, reply, latency),
-                None => self.spawn(Arc::clone(&self).renew(due)),
-            }
+        let claims = claims_of(&due.leases);
+        let mut replies = self.backend.renew(&claims, Listen::Yes, due.timeout);
+        while let Some((index, reply)) = replies.next().await {
+            self.on_renewal_reply(&due.leases[index], reply, began.elapsed());
         }
     }
 
-    async fn check(self: Arc<Self>, due: DueRequest) {
-        let reply = self.backend.check(&due.held.claim, due.timeout).await;
-        self.on_check_reply(&due.held, reply);
-    }
-
-    async fn check_many(self: Arc<Self>, batch: Vec<DueRequest>) {
-        let replies = self.send_batch(&batch).await;
-        for (index, due) in batch.into_iter().enumerate() {
-            match reply_at(&replies, index) {
-                Some(reply) => self.on_check_reply(&due.held, reply),
-                None => self.spawn(Arc::clone(&self).check(due)),
-            }
+    async fn check(self: Arc<Self>, due: DueTogether) {
+        let claims = claims_of(&due.leases);
+        let mut replies = self.backend.check(&claims, due.timeout);
+        while let Some((index, reply)) = replies.next().await {
+            self.on_check_reply(&due.leases[index], reply);
         }
-    }
-
-    /// Sends a batch as one request, with the timeout of its first and most urgent lease.
-    async fn send_batch(&self, batch: &[DueRequest]) -> BatchReply {
-        let claims = batch.iter().map(|due| Arc::clone(&due.held.claim));
-        let claims: Vec<_> = claims.collect();
-        let first = &batch[0];
-        self.backend
-            .renew_or_check_many(first.request, &claims, first.timeout)
-            .await
     }
 }
 
@@ -125,28 +100,22 @@ impl Watchdog {
 
 // Renewals that a holder waits for.
 impl Watchdog {
-    /// Extends a lease to its full TTL.
-    pub(super) async fn renew_now(&self, held: &HeldLease) -> Result<(), Error> {
-        held.lease.ensure_held()?;
-        let timeout = self.holder_timeout(held);
-        let reply = self.backend.renew(&held.claim, Listen::No, timeout).await;
-        let outcome = self.on_holder_reply(held, reply);
-        held.lease.ensure_held()?;
-        outcome
-    }
-
-    /// Extends the common lease of several keys to its full TTL. `leases` are sorted by key.
-    pub(super) async fn renew_keys_now(&self, leases: &[HeldLease]) -> Result<(), Error> {
+    /// Extends the lease of one key, or the common lease of several, to its full TTL.
+    pub(super) async fn renew_now(&self, leases: &[HeldLease]) -> Result<(), Error> {
         let lease = &leases[0].lease;
         lease.ensure_held()?;
-        let claims: Vec<_> = leases.iter().map(|held| Arc::clone(&held.claim)).collect();
+        let claims = claims_of(leases);
         let timeout = self.holder_timeout(&leases[0]);
+        // Keys that share a request listen in any case, and the other keys of the guard do the same.
+        let listen = if claims.len() > 1 {
+            Listen::Yes
+        } else {
+            Listen::No
+        };
+        let mut replies = self.backend.renew(&claims, listen, timeout);
         let mut outcome = Ok(());
-        for (claim, reply) in bulk::renew(&*self.backend, &claims, timeout).await {
-            let name = claim.key.name();
-            let index = leases.binary_search_by_key(&name, |held| held.claim.key.name());
-            let held = &leases[index.expect("each reply is for one of the leases")];
-            if let Err(error) = self.on_holder_reply(held, reply) {
+        while let Some((index, reply)) = replies.next().await {
+            if let Err(error) = self.on_holder_reply(&leases[index], reply) {
                 outcome = Err(error);
             }
         }
@@ -191,40 +160,29 @@ impl Watchdog {
     }
 }
 
-/// What the reply to a batch says about one of its leases; `None` if it does not say enough.
-fn reply_at(replies: &BatchReply, index: usize) -> Option<Reply> {
-    match replies {
-        Ok(statuses) => statuses[index].map(Ok),
-        Err(fault) => Some(Err(fault.clone())),
-    }
+fn claims_of(leases: &[HeldLease]) -> Vec<Arc<Claim>> {
+    leases.iter().map(|held| Arc::clone(&held.claim)).collect()
 }
 
-/// Groups requests into batches of at most `max_len`. A batch has the timeout of its most urgent
-/// request, so requests with much less time than others get a batch of their own (P13).
-pub(super) fn in_batches(
-    mut requests: Vec<DueRequest>,
-    max_len: usize,
-    slot: impl Fn(&Claim) -> usize,
-) -> impl Iterator<Item = Vec<DueRequest>> {
-    // Only requests that agree in all of these can share a batch.
-    let group_of = |due: &DueRequest| {
-        let is_renewal = due.request == LeaseRequest::Renew;
-        let is_mutex = due.held.claim.kind == Kind::Mutex;
-        (is_renewal, is_mutex, slot(&due.held.claim))
-    };
-    requests.sort_by_cached_key(|due| (group_of(due), due.timeout));
-    let mut batches: Vec<(_, Vec<DueRequest>)> = Vec::new();
+/// Groups requests of the same kind, at most `max_len` of them. A group has the timeout of its most urgent
+/// request, so requests with much less time than others get a group of their own (P13).
+pub(super) fn group_by_urgency(mut requests: Vec<DueRequest>, max_len: usize) -> Vec<DueTogether> {
+    requests.sort_by_key(|due| (due.request == LeaseRequest::Renew, due.timeout));
+    let mut groups: Vec<DueTogether> = Vec::new();
     for due in requests {
-        let group = group_of(&due);
-        if let Some((last_group, batch)) = batches.last_mut()
-            && *last_group == group
-            && batch.len() < max_len
-            && due.timeout <= 2 * batch[0].timeout
+        if let Some(group) = groups.last_mut()
+            && group.request == due.request
+            && group.leases.len() < max_len
+            && due.timeout <= 2 * group.timeout
         {
-            batch.push(due);
+            group.leases.push(due.held);
         } else {
-            batches.push((group, vec![due]));
+            groups.push(DueTogether {
+                request: due.request,
+                leases: vec![due.held],
+                timeout: due.timeout,
+            });
         }
     }
-    batches.into_iter().map(|(_, batch)| batch)
+    groups
 }

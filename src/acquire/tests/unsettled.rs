@@ -1,3 +1,5 @@
+use std::slice;
+
 use super::*;
 
 #[tokio::test(start_paused = true)]
@@ -33,7 +35,11 @@ async fn p10_an_acquire_dropped_at_any_await_point_leaves_nothing() {
         let done = outcome.is_some();
         drop(outcome);
         f.store.clear();
-        f.store.release(&foreign, TIMEOUT).await.unwrap();
+        f.store
+            .release(slice::from_ref(&foreign), TIMEOUT)
+            .only()
+            .await
+            .unwrap();
         f.assert_nothing_left(&format!("after {times} polls")).await;
         if done {
             assert!(times > 5, "{times}");

@@ -16,8 +16,8 @@ use crate::backend::answer::Observed;
 use crate::backend::memory::faults::{Faults, NAME};
 use crate::backend::memory::store::{KeyAccess, Store};
 use crate::backend::{
-    Adoption, Attempt, Backend, BackendFuture, Claim, Fences, Freed, HeartbeatReply, KeepReply,
-    LeaseStatus, Listen, Listing, PushListener,
+    Adoption, Attempt, Backend, BackendFuture, Claim, Feature, Fences, Freed, HeartbeatReply,
+    KeepReply, LeaseStatus, Listen, Listing, PushListener, Replies, SentBehind,
 };
 use crate::error::Fault;
 use crate::types::holder::Holders;
@@ -138,6 +138,16 @@ impl Backend for Memory {
         NAME.into()
     }
 
+    fn supports(&self, feature: Feature) -> Result<(), &'static str> {
+        match feature {
+            Feature::Kind(_) | Feature::GiveAway | Feature::Adopt => Ok(()),
+            Feature::Commit => Err(
+                "locks in memory have no data beside them to commit to: connect the test to a \
+                 redis-server, or have it replace the code that commits",
+            ),
+        }
+    }
+
     fn connect<'a>(&'a self, _watchdog: &'a Handle, _timeout: Duration) -> BackendFuture<'a, ()> {
         Box::pin(ready(Ok(())))
     }
@@ -151,25 +161,46 @@ impl Backend for Memory {
         self.request(&claim.key, timeout, |key| key.acquire(claim, fences.count))
     }
 
+    /// All keys share one counter, which has already reached every token that was granted.
+    fn raise_all<'a>(
+        &'a self,
+        claims: &'a [Arc<Claim>],
+        _fence: u64,
+        _timeout: Duration,
+    ) -> Replies<'a, bool> {
+        Replies::singly(claims, |_| Box::pin(ready(Ok(true))))
+    }
+
+    /// A request is carried out at once or never, so none is in doubt.
+    fn disown(&self, _claim: &Arc<Claim>) -> Option<Vec<SentBehind>> {
+        None
+    }
+
     fn renew<'a>(
         &'a self,
-        claim: &'a Arc<Claim>,
+        claims: &'a [Arc<Claim>],
         _listen: Listen,
         timeout: Duration,
-    ) -> BackendFuture<'a, LeaseStatus> {
-        self.request(&claim.key, timeout, |key| Ok(key.renew(claim)))
+    ) -> Replies<'a, LeaseStatus> {
+        Replies::singly(claims, |claim| {
+            self.request(&claim.key, timeout, |key| Ok(key.renew(claim)))
+        })
     }
 
     fn check<'a>(
         &'a self,
-        claim: &'a Arc<Claim>,
+        claims: &'a [Arc<Claim>],
         timeout: Duration,
-    ) -> BackendFuture<'a, LeaseStatus> {
-        self.request(&claim.key, timeout, |key| Ok(key.check(claim)))
+    ) -> Replies<'a, LeaseStatus> {
+        Replies::singly(claims, |claim| {
+            self.request(&claim.key, timeout, |key| Ok(key.check(claim)))
+        })
     }
 
-    fn release<'a>(&'a self, claim: &'a Arc<Claim>, timeout: Duration) -> BackendFuture<'a, Freed> {
-        self.request(&claim.key, timeout, |key| Ok(key.release(claim)))
+    fn release<'a>(&'a self, claims: &'a [Arc<Claim>], timeout: Duration) -> Replies<'a, Freed> {
+        Replies::singly(claims, |claim| {
+            self.request(&claim.key, timeout, |key| Ok(key.release(claim)))
+        })
     }
 
     fn enqueue<'a>(
@@ -187,8 +218,10 @@ impl Backend for Memory {
         })
     }
 
-    fn leave<'a>(&'a self, claim: &'a Arc<Claim>, timeout: Duration) -> BackendFuture<'a, Freed> {
-        self.request(&claim.key, timeout, |key| Ok(key.leave(claim)))
+    fn leave<'a>(&'a self, claims: &'a [Arc<Claim>], timeout: Duration) -> Replies<'a, Freed> {
+        Replies::singly(claims, |claim| {
+            self.request(&claim.key, timeout, |key| Ok(key.leave(claim)))
+        })
     }
 
     fn keep<'a>(
@@ -205,9 +238,12 @@ impl Backend for Memory {
         claim: &'a Arc<Claim>,
         from: &'a str,
         timeout: Duration,
-    ) -> Option<BackendFuture<'a, Adoption>> {
-        Some(self.request(&claim.key, timeout, |key| Ok(key.adopt(claim, from))))
+    ) -> BackendFuture<'a, Adoption> {
+        self.request(&claim.key, timeout, |key| Ok(key.adopt(claim, from)))
     }
+
+    /// No request is ever in doubt.
+    fn forget(&self, _claim: &Claim) {}
 
     fn downgrade<'a>(
         &'a self,

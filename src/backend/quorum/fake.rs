@@ -1,18 +1,23 @@
 //! A member of a quorum for tests, which fails or delays requests as it is told.
 
+use std::collections::BTreeMap;
+use std::slice;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
 use crate::backend::memory::Memory;
 use crate::backend::quorum::member::{Member, Restoration};
+use crate::backend::replies::GroupReply;
 use crate::backend::{
-    Attempt, Backend, BackendFuture, Claim, Fences, Freed, HeartbeatReply, LeaseRequest,
-    LeaseStatus, Listen, Listing, SentBehind,
+    Attempt, Backend, BackendFuture, Claim, Feature, Fences, Freed, HeartbeatReply, LeaseStatus,
+    Listen, Listing, Replies, SentBehind,
 };
 use crate::error::{Cause, Fault};
 use crate::types::holder::Holders;
@@ -131,7 +136,8 @@ impl Fake {
                 .unwrap();
             if late.is_released {
                 self.memory
-                    .release(&late.claim, Duration::from_secs(1))
+                    .release(slice::from_ref(&late.claim), Duration::from_secs(1))
+                    .only()
                     .await
                     .unwrap();
             }
@@ -156,6 +162,21 @@ impl Backend for Fake {
     fn server(&self) -> Arc<str> {
         "fake".into()
     }
+
+    fn supports(&self, feature: Feature) -> Result<(), &'static str> {
+        self.memory.supports(feature)
+    }
+
+    fn raise_all<'a>(
+        &'a self,
+        claims: &'a [Arc<Claim>],
+        fence: u64,
+        timeout: Duration,
+    ) -> Replies<'a, bool> {
+        self.memory.raise_all(claims, fence, timeout)
+    }
+
+    fn forget(&self, _claim: &Claim) {}
 
     fn connect<'a>(&'a self, _watchdog: &'a Handle, timeout: Duration) -> BackendFuture<'a, ()> {
         Box::pin(self.pass("connect", timeout, async { Ok(()) }))
@@ -187,48 +208,47 @@ impl Backend for Fake {
 
     fn renew<'a>(
         &'a self,
-        claim: &'a Arc<Claim>,
+        claims: &'a [Arc<Claim>],
         listen: Listen,
         timeout: Duration,
-    ) -> BackendFuture<'a, LeaseStatus> {
-        let answer = async move { self.memory.renew(claim, listen, timeout).await };
-        Box::pin(self.pass("renew", timeout, answer))
-    }
-
-    fn max_leases_per_request(&self) -> usize {
-        2
-    }
-
-    /// Like a server, leaves the locks that are not ours to requests of their own.
-    fn renew_or_check_many<'a>(
-        &'a self,
-        _request: LeaseRequest,
-        claims: &'a [Arc<Claim>],
-        timeout: Duration,
-    ) -> BackendFuture<'a, Vec<Option<LeaseStatus>>> {
-        let answer = async move {
-            let mut checks = Vec::new();
-            for claim in claims {
-                let check = self.memory.renew(claim, Listen::Yes, timeout).await?;
-                checks.push(matches!(check, LeaseStatus::Ours { .. }).then_some(check));
-            }
-            Ok(checks)
-        };
-        Box::pin(self.pass("ask_many", timeout, answer))
+    ) -> Replies<'a, LeaseStatus> {
+        Replies::singly(claims, |claim| {
+            let answer = async move {
+                self.memory
+                    .renew(slice::from_ref(claim), listen, timeout)
+                    .only()
+                    .await
+            };
+            Box::pin(self.pass("renew", timeout, answer))
+        })
     }
 
     fn check<'a>(
         &'a self,
-        claim: &'a Arc<Claim>,
+        claims: &'a [Arc<Claim>],
         timeout: Duration,
-    ) -> BackendFuture<'a, LeaseStatus> {
-        let answer = async move { self.memory.check(claim, timeout).await };
-        Box::pin(self.pass("check", timeout, answer))
+    ) -> Replies<'a, LeaseStatus> {
+        Replies::singly(claims, |claim| {
+            let answer = async move {
+                self.memory
+                    .check(slice::from_ref(claim), timeout)
+                    .only()
+                    .await
+            };
+            Box::pin(self.pass("check", timeout, answer))
+        })
     }
 
-    fn release<'a>(&'a self, claim: &'a Arc<Claim>, timeout: Duration) -> BackendFuture<'a, Freed> {
-        let answer = async move { self.memory.release(claim, timeout).await };
-        Box::pin(self.pass("release", timeout, answer))
+    fn release<'a>(&'a self, claims: &'a [Arc<Claim>], timeout: Duration) -> Replies<'a, Freed> {
+        Replies::singly(claims, |claim| {
+            let answer = async move {
+                self.memory
+                    .release(slice::from_ref(claim), timeout)
+                    .only()
+                    .await
+            };
+            Box::pin(self.pass("release", timeout, answer))
+        })
     }
 
     fn holders<'a>(
@@ -247,6 +267,7 @@ impl Backend for Fake {
         kind: Kind,
         timeout: Duration,
     ) -> BackendFuture<'a, bool> {
+        self.has_revoked.store(true, Ordering::SeqCst);
         let answer = async move { self.memory.force_release(key, kind, timeout).await };
         Box::pin(self.pass("force_release", timeout, answer))
     }
@@ -285,9 +306,16 @@ impl Backend for Fake {
         self.log.lock().push("missed grant");
     }
 
-    fn leave<'a>(&'a self, claim: &'a Arc<Claim>, timeout: Duration) -> BackendFuture<'a, Freed> {
-        let answer = async move { self.memory.leave(claim, timeout).await };
-        Box::pin(self.pass("leave", timeout, answer))
+    fn leave<'a>(&'a self, claims: &'a [Arc<Claim>], timeout: Duration) -> Replies<'a, Freed> {
+        Replies::singly(claims, |claim| {
+            let answer = async move {
+                self.memory
+                    .leave(slice::from_ref(claim), timeout)
+                    .only()
+                    .await
+            };
+            Box::pin(self.pass("leave", timeout, answer))
+        })
     }
 }
 
@@ -324,8 +352,32 @@ impl Member for Fake {
         Box::pin(self.pass("restore", timeout, answer))
     }
 
-    fn revoke<'a>(&'a self, key: &'a Arc<Key>, timeout: Duration) -> BackendFuture<'a, bool> {
-        self.has_revoked.store(true, Ordering::SeqCst);
-        self.force_release(key, Kind::Mutex, timeout)
+    fn renew_many<'a>(
+        &'a self,
+        claims: &'a [Arc<Claim>],
+        timeout: Duration,
+    ) -> BoxFuture<'a, GroupReply<LeaseStatus>> {
+        let answer =
+            async move { only_ours(self.memory.renew(claims, Listen::Yes, timeout)).await };
+        Box::pin(self.pass("renew_many", timeout, answer))
     }
+
+    fn check_many<'a>(
+        &'a self,
+        claims: &'a [Arc<Claim>],
+        timeout: Duration,
+    ) -> BoxFuture<'a, GroupReply<LeaseStatus>> {
+        let answer = async move { only_ours(self.memory.check(claims, timeout)).await };
+        Box::pin(self.pass("check_many", timeout, answer))
+    }
+}
+
+/// Like a server, leaves the locks that are not ours to requests of their own.
+async fn only_ours(replies: Replies<'_, LeaseStatus>) -> GroupReply<LeaseStatus> {
+    let replies: BTreeMap<_, _> = replies.collect().await;
+    let if_ours = |status| matches!(status, LeaseStatus::Ours { .. }).then_some(status);
+    replies
+        .into_values()
+        .map(|reply| reply.map(if_ours))
+        .collect()
 }

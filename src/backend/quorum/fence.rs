@@ -57,9 +57,25 @@ impl Quorum {
         Ok(Attempt::Granted { fences, deadline })
     }
 
+    /// Gives a claim that is held a larger token. Returns false if too many servers refuse.
+    pub(super) async fn raise(
+        &self,
+        claim: &Arc<Claim>,
+        fence: u64,
+        timeout: Duration,
+    ) -> Result<bool, Fault> {
+        let fences = Fences::one(fence);
+        let is_raised = self.write_back(claim, fences, &[], timeout).await?;
+        if is_raised {
+            // A repair writes this token.
+            state_of(claim).set_granted(fences);
+        }
+        Ok(is_raised)
+    }
+
     /// Writes the tokens to all servers but the `agreeing` ones, which have them already, and waits
     /// until a majority has them. Returns false if too many servers refuse.
-    pub(super) async fn write_back(
+    async fn write_back(
         &self,
         claim: &Arc<Claim>,
         fences: Fences,

@@ -22,12 +22,12 @@ impl Quorum {
         key: &Arc<Key>,
         timeout: Duration,
     ) -> Result<Option<Holder>, Fault> {
-        let found = self.find_holders(key, timeout).await?;
+        let found = self.mutex_holders(key, timeout).await?;
         Ok(found.holders.into_iter().next())
     }
 
     /// Asks each server for the holder and the waiters: see [`agree_on_holders`](Self::agree_on_holders).
-    pub(super) async fn find_holders(
+    pub(super) async fn mutex_holders(
         &self,
         key: &Arc<Key>,
         timeout: Duration,
@@ -39,9 +39,9 @@ impl Quorum {
         self.agree_on_holders(requests).await
     }
 
-    /// Like [`find_holders`](Self::find_holders), but listens. The servers that have replied are a majority,
+    /// Like [`mutex_holders`](Self::mutex_holders), but listens. The servers that have replied are a majority,
     /// so another holder has to write to one of them.
-    pub(super) async fn observe_holders(
+    pub(super) async fn observe_mutex(
         &self,
         key: &Arc<Key>,
         timeout: Duration,

@@ -17,11 +17,7 @@ use crate::types::holder::{Holders, Holds, kind_of_value};
 use crate::types::key::Key;
 
 impl Quorum {
-    pub(super) async fn list_locks(
-        &self,
-        prefix: &str,
-        timeout: Duration,
-    ) -> Result<Listing, Fault> {
+    pub(super) async fn list(&self, prefix: &str, timeout: Duration) -> Result<Listing, Fault> {
         let names = Vec::from_iter(self.scan_majority(prefix, timeout).await?);
         let mut listing = Listing::new();
         for names in names.chunks(MAX_KEYS_LISTED_AT_ONCE) {
@@ -62,8 +58,8 @@ impl Quorum {
     /// being acquired or released.
     async fn holders_of(&self, name: &str, timeout: Duration) -> Result<Holders, Fault> {
         let key = Arc::new(Key::new("", name.to_owned()));
-        match self.find_holders(&key, timeout).await {
-            Err(fault) if !fault.permanent => self.find_holders(&key, timeout).await,
+        match self.mutex_holders(&key, timeout).await {
+            Err(fault) if !fault.permanent => self.mutex_holders(&key, timeout).await,
             outcome => outcome,
         }
     }

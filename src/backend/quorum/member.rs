@@ -4,14 +4,15 @@ use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
 use crate::backend::redis::script::{Argument, Script};
 use crate::backend::redis::server::Server;
 use crate::backend::redis::server::call::ScriptCall;
-use crate::backend::{Backend, BackendFuture, Claim, Fences};
+use crate::backend::replies::{GroupReply, unsettled_if_refused};
+use crate::backend::{Backend, BackendFuture, Claim, Fences, LeaseStatus};
 use crate::error::Fault;
-use crate::types::key::Key;
 use crate::types::options::whole_millis;
 
 // The replies of `raise.lua`.
@@ -31,7 +32,8 @@ pub(crate) enum Restoration {
     Revoked,
 }
 
-/// A backend that can be a server of a quorum.
+/// A backend that can be a server of a quorum. After its [`force_release`](Backend::force_release), the
+/// holder cannot [restore](Self::restore) the key here.
 pub(crate) trait Member: Backend {
     /// Fails if the server is a replica.
     fn ensure_not_replica(&self, timeout: Duration) -> BackendFuture<'_, ()>;
@@ -53,9 +55,20 @@ pub(crate) trait Member: Backend {
         timeout: Duration,
     ) -> BackendFuture<'a, Restoration>;
 
-    /// Takes the lock from its holder, so that the holder cannot [restore](Self::restore) it here.
-    /// Returns whether there was a holder.
-    fn revoke<'a>(&'a self, key: &'a Arc<Key>, timeout: Duration) -> BackendFuture<'a, bool>;
+    /// Renews several mutexes in one request, and sends no other: the quorum decides what to do about
+    /// a claim that the reply does not settle.
+    fn renew_many<'a>(
+        &'a self,
+        claims: &'a [Arc<Claim>],
+        timeout: Duration,
+    ) -> BoxFuture<'a, GroupReply<LeaseStatus>>;
+
+    /// Checks several mutexes in the same way.
+    fn check_many<'a>(
+        &'a self,
+        claims: &'a [Arc<Claim>],
+        timeout: Duration,
+    ) -> BoxFuture<'a, GroupReply<LeaseStatus>>;
 }
 
 /// The cause of a fault of a member that is a replica.
@@ -120,14 +133,40 @@ impl Member for Server {
         })
     }
 
-    fn revoke<'a>(&'a self, key: &'a Arc<Key>, timeout: Duration) -> BackendFuture<'a, bool> {
-        Box::pin(async move {
-            let [lock, fence, owner, queue, waiters] = key.quorum_keys();
-            // `force_release.lua` takes the keys in the order of the scripts for one server.
-            let keys = [lock, fence, queue, waiters, owner];
-            let call = ScriptCall::new(Script::ForceRelease, &keys, &[Argument::Text("quorum")]);
-            let called = self.call_at_most_once(call, Duration::ZERO, timeout);
-            Ok(called.await?.number()? > 0)
-        })
+    fn renew_many<'a>(
+        &'a self,
+        claims: &'a [Arc<Claim>],
+        timeout: Duration,
+    ) -> BoxFuture<'a, GroupReply<LeaseStatus>> {
+        Box::pin(send_if_possible(
+            self,
+            claims,
+            self.renew_mutexes(claims, timeout),
+        ))
     }
+
+    fn check_many<'a>(
+        &'a self,
+        claims: &'a [Arc<Claim>],
+        timeout: Duration,
+    ) -> BoxFuture<'a, GroupReply<LeaseStatus>> {
+        Box::pin(send_if_possible(
+            self,
+            claims,
+            self.check_mutexes(claims, timeout),
+        ))
+    }
+}
+
+/// A quorum groups its claims without regard to slots, or to a proxy before one of its servers. A server
+/// that cannot take them in one request settles none of them.
+async fn send_if_possible(
+    server: &Server,
+    claims: &[Arc<Claim>],
+    request: impl Future<Output = GroupReply<LeaseStatus>>,
+) -> GroupReply<LeaseStatus> {
+    if server.slot(&claims[0].key).is_none() {
+        return Ok(vec![None; claims.len()]);
+    }
+    unsettled_if_refused(request.await, claims.len())
 }

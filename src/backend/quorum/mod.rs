@@ -75,8 +75,8 @@ use crate::backend::quorum::claim_state::state_of;
 use crate::backend::quorum::server::QuorumServer;
 use crate::backend::quorum::waiters::Waiters;
 use crate::backend::{
-    Attempt, Backend, BackendFuture, Claim, Fences, Freed, HeartbeatReply, LeaseRequest,
-    LeaseStatus, Listen, Listing, MultiKey, SentBehind,
+    Attempt, Backend, BackendFuture, Claim, Feature, Fences, Freed, HeartbeatReply, LeaseStatus,
+    Listen, Listing, MAX_LEASES_PER_REQUEST, Replies, SentBehind,
 };
 use crate::error::Fault;
 use crate::types::holder::Holders;
@@ -172,6 +172,25 @@ impl Backend for Quorum {
         Arc::clone(&self.name)
     }
 
+    fn supports(&self, feature: Feature) -> Result<(), &'static str> {
+        match feature {
+            Feature::Kind(Kind::Mutex) => Ok(()),
+            Feature::Kind(Kind::Permits { .. }) => Err(
+                "a quorum does not support permits: different majorities could grant more of them \
+                 than there are",
+            ),
+            Feature::Kind(Kind::Reader | Kind::Writer) => Err(
+                "a quorum does not support readers and writers: its servers have no common queue, \
+                 without which readers could keep a writer out forever",
+            ),
+            Feature::GiveAway => Err("a lease over a quorum cannot go to another process"),
+            Feature::Adopt => Err("a lease cannot be adopted over a quorum"),
+            Feature::Commit => Err(
+                "a quorum has no one server to commit on: check the fencing token where the data is",
+            ),
+        }
+    }
+
     fn connect<'a>(&'a self, watchdog: &'a Handle, timeout: Duration) -> BackendFuture<'a, ()> {
         Box::pin(self.connect(watchdog, timeout))
     }
@@ -218,40 +237,35 @@ impl Backend for Quorum {
 
     fn renew<'a>(
         &'a self,
-        claim: &'a Arc<Claim>,
+        claims: &'a [Arc<Claim>],
         listen: Listen,
         timeout: Duration,
-    ) -> BackendFuture<'a, LeaseStatus> {
-        Box::pin(self.renew(claim, listen, timeout))
-    }
-
-    /// All servers have the same limit.
-    fn max_leases_per_request(&self) -> usize {
-        self.servers[0].backend.max_leases_per_request()
-    }
-
-    fn renew_or_check_many<'a>(
-        &'a self,
-        request: LeaseRequest,
-        claims: &'a [Arc<Claim>],
-        timeout: Duration,
-    ) -> BackendFuture<'a, Vec<Option<LeaseStatus>>> {
-        match request {
-            LeaseRequest::Renew => Box::pin(self.renew_many(claims, timeout)),
-            LeaseRequest::Check => Box::pin(self.check_many(claims, timeout)),
-        }
+    ) -> Replies<'a, LeaseStatus> {
+        Replies::in_groups(
+            claims,
+            MAX_LEASES_PER_REQUEST,
+            |_| Some(()),
+            |group| async move { self.renew_many(&group, timeout).await },
+            move |claim| Box::pin(self.renew_one(claim, listen, timeout)),
+        )
     }
 
     fn check<'a>(
         &'a self,
-        claim: &'a Arc<Claim>,
+        claims: &'a [Arc<Claim>],
         timeout: Duration,
-    ) -> BackendFuture<'a, LeaseStatus> {
-        Box::pin(self.check(claim, timeout))
+    ) -> Replies<'a, LeaseStatus> {
+        Replies::in_groups(
+            claims,
+            MAX_LEASES_PER_REQUEST,
+            |_| Some(()),
+            |group| async move { self.check_many(&group, timeout).await },
+            move |claim| Box::pin(self.check_one(claim, timeout)),
+        )
     }
 
-    fn release<'a>(&'a self, claim: &'a Arc<Claim>, timeout: Duration) -> BackendFuture<'a, Freed> {
-        Box::pin(self.release(claim, timeout))
+    fn release<'a>(&'a self, claims: &'a [Arc<Claim>], timeout: Duration) -> Replies<'a, Freed> {
+        Replies::singly(claims, |claim| Box::pin(self.release_one(claim, timeout)))
     }
 
     fn enqueue<'a>(
@@ -260,27 +274,25 @@ impl Backend for Quorum {
         fences: Fences,
         timeout: Duration,
     ) -> BackendFuture<'a, HeartbeatReply> {
-        Box::pin(self.take_turn(claim, fences, timeout))
+        Box::pin(self.enqueue(claim, fences, timeout))
     }
 
-    fn raise_fences<'a>(
+    /// The state of a claim says in which queues it may be, and each release leaves those.
+    fn leave<'a>(&'a self, claims: &'a [Arc<Claim>], timeout: Duration) -> Replies<'a, Freed> {
+        self.release(claims, timeout)
+    }
+
+    fn raise_all<'a>(
         &'a self,
         claims: &'a [Arc<Claim>],
         fence: u64,
         timeout: Duration,
-    ) -> BackendFuture<'a, bool> {
-        Box::pin(async move {
-            let fences = Fences::one(fence);
-            for claim in claims {
-                if !self.write_back(claim, fences, &[], timeout).await? {
-                    return Ok(false);
-                }
-                // A repair writes this token.
-                state_of(claim).set_granted(fences);
-            }
-            Ok(true)
-        })
+    ) -> Replies<'a, bool> {
+        Replies::singly(claims, |claim| Box::pin(self.raise(claim, fence, timeout)))
     }
+
+    /// No claim is ever adopted.
+    fn forget(&self, _claim: &Claim) {}
 
     /// A server that does not reply is waited for until its request times out.
     fn remaining_replies(&self, claim: &Claim) -> Option<BoxFuture<'static, ()>> {
@@ -291,31 +303,13 @@ impl Backend for Quorum {
         Some(Box::pin(async move { state.released().await }))
     }
 
-    fn commits(&self) -> Result<&dyn MultiKey, &'static str> {
-        Err("a quorum has no one server to commit on: check the fencing token where the data is")
-    }
-
-    fn refuses(&self, kind: Kind) -> Option<&'static str> {
-        match kind {
-            Kind::Mutex => None,
-            Kind::Permits { .. } => Some(
-                "a quorum does not support permits: different majorities could grant more of them \
-                 than there are",
-            ),
-            Kind::Reader | Kind::Writer => Some(
-                "a quorum does not support readers and writers: its servers have no common queue, \
-                 without which readers could keep a writer out forever",
-            ),
-        }
-    }
-
     fn holders<'a>(
         &'a self,
         key: &'a Arc<Key>,
         _kind: Kind,
         timeout: Duration,
     ) -> BackendFuture<'a, Holders> {
-        Box::pin(self.find_holders(key, timeout))
+        Box::pin(self.mutex_holders(key, timeout))
     }
 
     fn observe<'a>(
@@ -324,7 +318,7 @@ impl Backend for Quorum {
         _kind: Kind,
         timeout: Duration,
     ) -> BackendFuture<'a, Observed> {
-        Box::pin(self.observe_holders(key, timeout))
+        Box::pin(self.observe_mutex(key, timeout))
     }
 
     fn force_release<'a>(
@@ -333,7 +327,7 @@ impl Backend for Quorum {
         _kind: Kind,
         timeout: Duration,
     ) -> BackendFuture<'a, bool> {
-        Box::pin(self.revoke(key, timeout))
+        Box::pin(self.force_release_mutex(key, timeout))
     }
 
     fn force_release_owner<'a>(
@@ -343,11 +337,11 @@ impl Backend for Quorum {
         owner: &'a str,
         timeout: Duration,
     ) -> BackendFuture<'a, bool> {
-        Box::pin(self.revoke_owner(key, owner, timeout))
+        Box::pin(self.force_release_owner_of_mutex(key, owner, timeout))
     }
 
     fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> BackendFuture<'a, Listing> {
-        Box::pin(self.list_locks(prefix, timeout))
+        Box::pin(self.list(prefix, timeout))
     }
 }
 

@@ -14,7 +14,7 @@ use crate::types::kind::Kind;
 impl Quorum {
     /// Releases the claim at all servers. Returns `Freed` if a majority had the key, and `NotOurs`
     /// if a majority had not, or the claim was never granted.
-    pub(super) async fn release(
+    pub(super) async fn release_one(
         &self,
         claim: &Arc<Claim>,
         timeout: Duration,
@@ -25,7 +25,7 @@ impl Quorum {
         let mut releasing = FanOut::new();
         for server in &self.servers {
             if state.may_be_at(server.member) {
-                releasing.push(server.member, server.free(claim, timeout));
+                releasing.push(server.member, server.release(claim, timeout));
             }
         }
         let is_ours = |_, freed| was_granted && freed == Freed::Freed;
@@ -47,32 +47,41 @@ impl Quorum {
         }
         for server in &self.servers {
             if state.may_be_at(server.member) {
-                let free = server.free(claim, timeout);
+                let release = server.release(claim, timeout);
                 server.spawn(async move {
-                    let _ = free.await;
+                    let _ = release.await;
                 });
             }
         }
     }
 
     /// Takes the lock from whoever has it, at all servers. Returns whether a majority had a holder.
-    pub(super) async fn revoke(&self, key: &Arc<Key>, timeout: Duration) -> Result<bool, Fault> {
-        let revoking = self.send_to_all(|server| {
+    pub(super) async fn force_release_mutex(
+        &self,
+        key: &Arc<Key>,
+        timeout: Duration,
+    ) -> Result<bool, Fault> {
+        let requests = self.send_to_all(|server| {
             let key = Arc::clone(key);
-            async move { server.backend.revoke(&key, timeout).await }
+            async move {
+                server
+                    .backend
+                    .force_release(&key, Kind::Mutex, timeout)
+                    .await
+            }
         });
-        self.finish_revoking(revoking).await
+        self.await_majority(requests).await
     }
 
     /// Takes the lock from a holder with this owner label, at all servers. Returns whether a majority had
     /// such a holder.
-    pub(super) async fn revoke_owner(
+    pub(super) async fn force_release_owner_of_mutex(
         &self,
         key: &Arc<Key>,
         owner: &str,
         timeout: Duration,
     ) -> Result<bool, Fault> {
-        let revoking = self.send_to_all(|server| {
+        let requests = self.send_to_all(|server| {
             let (key, owner) = (Arc::clone(key), owner.to_owned());
             async move {
                 let backend = &server.backend;
@@ -81,17 +90,17 @@ impl Quorum {
                     .await
             }
         });
-        self.finish_revoking(revoking).await
+        self.await_majority(requests).await
     }
 
-    async fn finish_revoking(
+    async fn await_majority(
         &self,
-        mut revoking: FanOut<Result<bool, Fault>>,
+        mut requests: FanOut<Result<bool, Fault>>,
     ) -> Result<bool, Fault> {
         let was_held = self
-            .majority_of(&mut revoking, |_, was_held| was_held)
+            .majority_of(&mut requests, |_, was_held| was_held)
             .await;
-        revoking.finish_in_background();
+        requests.finish_in_background();
         was_held
     }
 }

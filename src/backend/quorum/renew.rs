@@ -1,12 +1,13 @@
 //! Renews a claim at a majority of the servers, or checks whether a majority has its key.
 
+use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::backend::fan_out::FanOut;
 use crate::backend::quorum::Quorum;
 use crate::backend::quorum::majority::majority_deadline;
-use crate::backend::{Claim, LeaseRequest, LeaseStatus, Listen};
+use crate::backend::{Claim, LeaseStatus, Listen};
 use crate::error::{Fault, LostReason};
 use crate::util::clock::Moment;
 
@@ -17,7 +18,7 @@ type Statuses = Vec<Option<LeaseStatus>>;
 impl Quorum {
     /// Extends the lock at all servers. Unless the lock is lost, the servers that lack its key are
     /// repaired, even if the renewal fails.
-    pub(super) async fn renew(
+    pub(super) async fn renew_one(
         &self,
         claim: &Arc<Claim>,
         listen: Listen,
@@ -26,7 +27,8 @@ impl Quorum {
         let mut requests = self.send_to_all(|server| {
             let claim = Arc::clone(claim);
             async move {
-                let status = server.backend.renew(&claim, listen, timeout).await;
+                let claims = slice::from_ref(&claim);
+                let status = server.backend.renew(claims, listen, timeout).only().await;
                 server.ensure_counts_for(&claim).and(status)
             }
         });
@@ -61,7 +63,7 @@ impl Quorum {
 
     /// Checks the lock at all servers. Does not wait for a server that replies much later than the
     /// majority.
-    pub(super) async fn check(
+    pub(super) async fn check_one(
         &self,
         claim: &Arc<Claim>,
         timeout: Duration,
@@ -69,7 +71,8 @@ impl Quorum {
         let mut requests = self.send_to_all(|server| {
             let claim = Arc::clone(claim);
             async move {
-                let status = server.backend.check(&claim, timeout).await;
+                let claims = slice::from_ref(&claim);
+                let status = server.backend.check(claims, timeout).only().await;
                 server.ensure_counts_for(&claim).and(status)
             }
         });
@@ -104,7 +107,10 @@ impl Quorum {
         claims: &[Arc<Claim>],
         timeout: Duration,
     ) -> Result<Statuses, Fault> {
-        let mut requests = self.send_many(LeaseRequest::Renew, claims, timeout);
+        let mut requests = self.send_to_all(|server| {
+            let claims = claims.to_vec();
+            async move { server.backend.renew_many(&claims, timeout).await }
+        });
         let statuses = self.collect_statuses(claims, &mut requests).await?;
         let renewed: Vec<_> = claims
             .iter()
@@ -126,28 +132,13 @@ impl Quorum {
         claims: &[Arc<Claim>],
         timeout: Duration,
     ) -> Result<Statuses, Fault> {
-        let mut requests = self.send_many(LeaseRequest::Check, claims, timeout);
+        let mut requests = self.send_to_all(|server| {
+            let claims = claims.to_vec();
+            async move { server.backend.check_many(&claims, timeout).await }
+        });
         let statuses = self.collect_statuses(claims, &mut requests).await?;
         requests.finish_in_background();
         Ok(statuses)
-    }
-
-    /// Sends each server one request about all `claims`.
-    fn send_many(
-        &self,
-        request: LeaseRequest,
-        claims: &[Arc<Claim>],
-        timeout: Duration,
-    ) -> FanOut<Result<Statuses, Fault>> {
-        self.send_to_all(|server| {
-            let claims = claims.to_vec();
-            async move {
-                server
-                    .backend
-                    .renew_or_check_many(request, &claims, timeout)
-                    .await
-            }
-        })
     }
 
     /// Waits for a majority of the servers and for the stragglers, and combines their replies.

@@ -1,5 +1,6 @@
 //! Tracks the health of one server of a quorum, and releases claims there.
 
+use std::slice;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -158,7 +159,7 @@ impl QuorumServer {
     }
 
     /// Frees the claim's key at this server. A release that fails is retried in the background.
-    pub(super) fn free(
+    pub(super) fn release(
         self: &Arc<Self>,
         claim: &Arc<Claim>,
         timeout: Duration,
@@ -168,7 +169,7 @@ impl QuorumServer {
         let releasing = state_of(&claim).releasing(self.member);
         async move {
             let _releasing = releasing;
-            let reply = server.timed(server.release(&claim, timeout)).await;
+            let reply = server.timed(server.send_release(&claim, timeout)).await;
             let reply = state_of(&claim).on_release_reply(server.member, reply);
             let behind = server.backend.disown(&claim);
             let fault = reply.as_ref().err().cloned();
@@ -181,11 +182,12 @@ impl QuorumServer {
     }
 
     /// Sends one release of the claim. A claim that may be in this server's queue also leaves the queue.
-    async fn release(&self, claim: &Arc<Claim>, timeout: Duration) -> Result<Freed, Fault> {
+    async fn send_release(&self, claim: &Arc<Claim>, timeout: Duration) -> Result<Freed, Fault> {
+        let claims = slice::from_ref(claim);
         if state_of(claim).is_queued(self.member) {
-            self.backend.leave(claim, timeout).await
+            self.backend.leave(claims, timeout).only().await
         } else {
-            self.backend.release(claim, timeout).await
+            self.backend.release(claims, timeout).only().await
         }
     }
 
@@ -208,7 +210,7 @@ impl QuorumServer {
                 None
             } else {
                 // It is unknown which request ran last.
-                self.release(&claim, timeout).await.err()
+                self.send_release(&claim, timeout).await.err()
             };
         }
         let Some(fault) = fault else { return };
@@ -218,7 +220,7 @@ impl QuorumServer {
         let retry = Retry::in_background(claim.longest_ttl());
         let context = &mut (self, claim);
         let release = retry.repeat(fault, context, |(server, claim)| {
-            Box::pin(server.release(claim, timeout))
+            Box::pin(server.send_release(claim, timeout))
         });
         let _ = release.await;
     }

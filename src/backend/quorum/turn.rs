@@ -44,6 +44,7 @@
 //!
 //! `models/src/quorum_queue_model.rs` searches for a state from which no contender gets the lock.
 
+use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -88,7 +89,7 @@ enum QueueStep {
 
 impl Quorum {
     /// Sends a heartbeat, and asks for votes if it is the claim's turn.
-    pub(super) async fn take_turn(
+    pub(super) async fn enqueue(
         &self,
         claim: &Arc<Claim>,
         fences: Fences,
@@ -164,7 +165,11 @@ impl Quorum {
         // P15: a vote that had run out is not extended. The server may have voted for another claim
         // since, restarted, and given the key back to this one from the queue of an old snapshot.
         let latest_deadline = claim.deadline(vote.deadline);
-        match server.renew(claim, Listen::No, timeout).await {
+        match server
+            .renew(slice::from_ref(claim), Listen::No, timeout)
+            .only()
+            .await
+        {
             Ok(LeaseStatus::Ours {
                 deadline: Some(deadline),
             }) if deadline <= latest_deadline => {

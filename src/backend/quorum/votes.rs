@@ -1,5 +1,6 @@
 //! Asks the servers for their votes, and counts them.
 
+use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -110,7 +111,10 @@ impl Quorum {
             // Not cancelled with the caller: the reply decides whether the claim can go on.
             tokio::spawn(async move {
                 let _releasing = releasing;
-                let release = server.backend.release(&claim, timeout);
+                let release = server
+                    .backend
+                    .release(slice::from_ref(&claim), timeout)
+                    .only();
                 if server.timed(release).await.is_ok() {
                     state_of(&claim).remove_possible_grant(member);
                 } else {

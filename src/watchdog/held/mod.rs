@@ -10,8 +10,8 @@ use std::time::Duration;
 use futures_util::future::Either;
 use redis::{Pipeline, Value};
 
-use crate::backend::Claim;
 use crate::backend::answer::Committed;
+use crate::backend::{Claim, Feature};
 use crate::error::{Error, Lost};
 use crate::lease::Lease;
 use crate::table::{HeldLease, Requester};
@@ -154,8 +154,8 @@ impl Held {
             let lease = &leases[0].lease;
             lease.ensure_held()?;
             let key = claims[0].key.name();
-            let store = watchdog.backend.commits();
-            let store = store.map_err(|why| Error::invalid(Some(key), why))?;
+            let support = watchdog.backend.supports(Feature::Commit);
+            support.map_err(|why| Error::invalid(Some(key), why))?;
             // A commit without a reply may run for as long as the lock has our value, also if this
             // future is dropped. So from now on the lock is not handed over within the process,
             // which would keep the value (K8).
@@ -169,7 +169,7 @@ impl Held {
             }
             let timeout = watchdog.settings.command_timeout;
             // Not cancelled by a loss that is noticed meanwhile: the commands may have been run.
-            let committed = store.commit(&claims, &pipeline, timeout).await;
+            let committed = watchdog.backend.commit(&claims, &pipeline, timeout).await;
             let committed = committed.map_err(|fault| fault.into_error(Some(key)))?;
             for held in &leases {
                 watchdog.table.end_commit(held);

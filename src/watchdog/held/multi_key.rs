@@ -4,8 +4,10 @@ use std::collections::HashMap;
 use std::mem;
 use std::sync::Arc;
 
+use futures_util::StreamExt;
+
 use crate::backend::retry::Retry;
-use crate::backend::{Claim, Freed, bulk};
+use crate::backend::{Claim, Freed};
 use crate::error::{Error, Fault, LostReason};
 use crate::lease::Lease;
 use crate::table::{Group, HeldLease, Waiter};
@@ -72,7 +74,7 @@ impl HeldKeys {
     pub(crate) fn renew(&self) -> impl Future<Output = Result<(), Error>> + Send + use<> {
         let watchdog = Arc::clone(&self.watchdog);
         let leases = self.leases.clone();
-        async move { watchdog.renew_keys_now(&leases).await }
+        async move { watchdog.renew_now(&leases).await }
     }
 
     /// Releases all keys and waits for the replies. [`Error::Lost`] if one was no longer ours.
@@ -165,12 +167,13 @@ impl KeysRelease {
     /// Makes one attempt at the claims without a reply.
     async fn send(&mut self) -> Result<(), Fault> {
         let watchdog = &self.watchdog;
-        let now = watchdog.clock.now();
         let timeout = watchdog.settings.command_timeout;
-        let replies = bulk::release(&*watchdog.backend, &self.claims, now, timeout).await;
-        self.claims.clear();
+        let replies = watchdog.backend.release(&self.claims, timeout);
+        let mut replies: Vec<_> = replies.collect().await;
+        replies.sort_by_key(|(index, _)| *index);
+        let claims = mem::take(&mut self.claims);
         let mut outcome = Ok(());
-        for (claim, reply) in replies {
+        for (claim, (_, reply)) in claims.into_iter().zip(replies) {
             match reply {
                 Ok(freed) => {
                     // P10: an earlier request of this value may still be in flight on another

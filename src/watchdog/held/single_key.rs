@@ -2,6 +2,7 @@
 //! releasing it, and giving it away.
 
 use std::mem;
+use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use scopeguard::ScopeGuard;
 use tokio::time::{Instant, sleep};
 
 use crate::backend::retry::Retry;
-use crate::backend::{Adoption, BackendFuture, Claim, Fences, Freed, InGrace, KeepReply};
+use crate::backend::{Adoption, BackendFuture, Claim, Feature, Fences, Freed, InGrace, KeepReply};
 use crate::error::{Error, Fault, Lost};
 use crate::lease::Lease;
 use crate::table::{HeldLease, ReleaseStep, RemovedLease};
@@ -79,7 +80,7 @@ impl HeldLock {
     ) -> impl Future<Output = Result<(), Error>> + Send + use<> {
         let watchdog = Arc::clone(&self.watchdog);
         let held = self.held.clone();
-        async move { watchdog.renew_now(&held).await }
+        async move { watchdog.renew_now(&[held]).await }
     }
 
     /// Makes a writer a reader. The future does not borrow, so that it can run on the watchdog's thread.
@@ -188,12 +189,20 @@ impl HeldLock {
             Stage::Releasing(removed) if removed.was_keep_requested => ReleaseAttempt::Repeated,
             _ => ReleaseAttempt::First,
         };
-        let mut reply = self.watchdog.backend.release(self.claim(), timeout).await;
+        let mut reply = self
+            .watchdog
+            .backend
+            .release(slice::from_ref(self.claim()), timeout)
+            .only()
+            .await;
         if let Err(fault) = reply {
             attempt = ReleaseAttempt::Repeated;
             let retry = Retry::for_caller(self.claim().ttl.min(timeout));
             let retries = retry.repeat(fault, self, |lock| {
-                lock.watchdog.backend.release(lock.claim(), timeout)
+                lock.watchdog
+                    .backend
+                    .release(slice::from_ref(lock.claim()), timeout)
+                    .only()
             });
             // Boxed, because most releases need no second attempt.
             reply = Box::pin(retries).await;
@@ -277,15 +286,13 @@ impl HeldLock {
     async fn transfer_to(&self, claim: &Arc<Claim>, outage_limit: Duration) -> Result<(), Error> {
         let name = self.claim().key.name();
         let mut retry = Retry::for_caller(outage_limit.min(self.lease().remaining()));
-        let Some(transfer) = self.send_transfer(claim) else {
-            let problem = "a lease over a quorum cannot go to another process";
-            return Err(Error::invalid(Some(name), problem));
-        };
+        let support = self.watchdog.backend.supports(Feature::GiveAway);
+        support.map_err(|why| Error::invalid(Some(name), why))?;
         // If this call fails or is cancelled, the new claim may have got the lock.
         let undo = scopeguard::guard(Arc::clone(claim), |claim| {
             self.watchdog.release_claim(claim);
         });
-        let mut adoption = transfer.await.map(Some);
+        let mut adoption = self.send_transfer(claim).await.map(Some);
         while let Err(fault) = &adoption {
             let remaining = self.lease().remaining();
             match InGrace::of(fault) {
@@ -319,12 +326,11 @@ impl HeldLock {
         if self.watchdog.table.is_closed() {
             return Ok(None);
         }
-        let transfer = self.send_transfer(claim).expect("the store supports it");
-        transfer.await.map(Some)
+        self.send_transfer(claim).await.map(Some)
     }
 
-    /// Sends one transfer request. Returns `None` if the store does not support transfers.
-    fn send_transfer<'a>(&'a self, claim: &'a Arc<Claim>) -> Option<BackendFuture<'a, Adoption>> {
+    /// Sends one transfer request.
+    fn send_transfer<'a>(&'a self, claim: &'a Arc<Claim>) -> BackendFuture<'a, Adoption> {
         let timeout = self.watchdog.settings.command_timeout;
         let from = &self.claim().value;
         self.watchdog.backend.adopt(claim, from, timeout)

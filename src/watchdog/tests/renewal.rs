@@ -3,7 +3,7 @@ use std::error::Error as _;
 use super::*;
 use crate::backend::LeaseRequest;
 use crate::table::DueRequest;
-use crate::watchdog::renew::in_batches;
+use crate::watchdog::renew::{DueTogether, group_by_urgency};
 
 #[tokio::test(start_paused = true)]
 async fn an_idle_lease_is_renewed_three_times_per_ttl() {
@@ -150,19 +150,14 @@ async fn p13_a_question_that_has_little_time_is_sent_apart_from_those_that_have_
     let renewals = [1000, 3, 700, 4, 900, 1000].map(|millis| question(LeaseRequest::Renew, millis));
     let checks = [800, 4].map(|millis| question(LeaseRequest::Check, millis));
     let questions = renewals.into_iter().chain(checks).collect();
-    let parts = |batch: Vec<DueRequest>| -> Vec<_> {
-        let parts = batch.iter().map(|q| (q.request, q.timeout.as_millis()));
-        parts.collect()
-    };
-    let batches: Vec<_> = in_batches(questions, 3, |_| 0).map(parts).collect();
-    let check = |millis| (LeaseRequest::Check, millis);
-    let renew = |millis| (LeaseRequest::Renew, millis);
+    let summary = |due: &DueTogether| (due.request, due.timeout.as_millis(), due.leases.len());
+    let groups: Vec<_> = group_by_urgency(questions, 3).iter().map(summary).collect();
     let expected = [
-        vec![check(4)],
-        vec![check(800)],
-        vec![renew(3), renew(4)],
-        vec![renew(700), renew(900), renew(1000)],
-        vec![renew(1000)],
+        (LeaseRequest::Check, 4, 1),
+        (LeaseRequest::Check, 800, 1),
+        (LeaseRequest::Renew, 3, 2),
+        (LeaseRequest::Renew, 700, 3),
+        (LeaseRequest::Renew, 1000, 1),
     ];
-    assert_eq!(batches, expected);
+    assert_eq!(groups, expected);
 }

@@ -1,6 +1,7 @@
 mod queue;
 
 use std::pin::pin;
+use std::slice;
 use std::task::{Context, Poll, Waker};
 
 use super::*;
@@ -103,15 +104,19 @@ impl Fixture {
     }
 
     fn release(&self, claim: &Arc<Claim>) -> Freed {
-        now(self.memory.release(claim, NOW)).unwrap()
+        now(self.memory.release(slice::from_ref(claim), NOW).only()).unwrap()
     }
 
     fn leave(&self, claim: &Arc<Claim>) -> Freed {
-        now(self.memory.leave(claim, NOW)).unwrap()
+        now(self.memory.leave(slice::from_ref(claim), NOW).only()).unwrap()
     }
 
     fn renew(&self, claim: &Arc<Claim>) -> LeaseStatus {
-        now(self.memory.renew(claim, Listen::No, NOW)).unwrap()
+        now(self
+            .memory
+            .renew(slice::from_ref(claim), Listen::No, NOW)
+            .only())
+        .unwrap()
     }
 
     fn keep(&self, claim: &Arc<Claim>) -> KeepReply {
@@ -347,7 +352,7 @@ fn kinds_do_not_mix_under_one_key() {
                 assert!(fault.permanent);
                 assert!(fault.cause.to_string().contains(what), "{}", fault.cause);
             }
-            let check = now(f.memory.check(&claim, NOW)).unwrap();
+            let check = now(f.memory.check(slice::from_ref(&claim), NOW).only()).unwrap();
             for check in [f.renew(&claim), check] {
                 assert!(matches!(check, LeaseStatus::Lost(LostReason::Stolen)));
             }

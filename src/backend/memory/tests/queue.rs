@@ -164,7 +164,7 @@ fn a_grant_lasts_for_the_rest_of_its_waiters_life_from_the_last_heartbeat() {
         } => deadline,
         other => panic!("{other:?}"),
     };
-    let check = || deadline(now(f.memory.check(&waiter, NOW)).unwrap());
+    let check = || deadline(now(f.memory.check(slice::from_ref(&waiter), NOW).only()).unwrap());
     assert_eq!(check(), end);
     // G2: the lease ends before the key expires.
     assert!(waiter.lease_of(&grant, f.clock.now()).unwrap() < end);

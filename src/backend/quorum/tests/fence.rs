@@ -23,17 +23,21 @@ async fn different_numbers_are_reported_only_if_the_servers_granted_them() {
 
     let claim = f.granted("a").await;
     let claims = slice::from_ref(&claim);
-    let raised = f.quorum.raise_fences(claims, 1_000, TIMEOUT).await;
+    let raised = f.quorum.raise_all(claims, 1_000, TIMEOUT).only().await;
     assert!(raised.unwrap());
     assert_eq!(reports.load(Ordering::SeqCst), 0);
 
-    f.quorum.release(&claim, TIMEOUT).await.unwrap();
+    f.quorum.release_one(&claim, TIMEOUT).await.unwrap();
     settle().await;
     // From here on, the next number is another one at each member.
     for (fake, count) in f.fakes.iter().zip([1, 2]) {
         let (other, fences) = (f.claim("other"), Fences { first: 0, count });
         fake.memory.acquire(&other, fences, TIMEOUT).await.unwrap();
-        fake.memory.release(&other, TIMEOUT).await.unwrap();
+        fake.memory
+            .release(slice::from_ref(&other), TIMEOUT)
+            .only()
+            .await
+            .unwrap();
     }
     f.granted("b").await;
     assert_eq!(reports.load(Ordering::SeqCst), 1);

@@ -6,10 +6,20 @@ async fn p13_a_holder_that_a_silent_member_could_confirm_is_unknown() {
     let claim = f.granted("a").await;
     let holder = f.quorum.holder(&f.key, TIMEOUT).await.unwrap();
     assert_eq!(holder.unwrap().value, b"a");
-    f.fakes[1].memory.release(&claim, TIMEOUT).await.unwrap();
+    f.fakes[1]
+        .memory
+        .release(slice::from_ref(&claim), TIMEOUT)
+        .only()
+        .await
+        .unwrap();
     f.fakes[2].fail(true);
     assert!(f.quorum.holder(&f.key, TIMEOUT).await.is_err());
-    f.fakes[0].memory.release(&claim, TIMEOUT).await.unwrap();
+    f.fakes[0]
+        .memory
+        .release(slice::from_ref(&claim), TIMEOUT)
+        .only()
+        .await
+        .unwrap();
     assert!(f.quorum.holder(&f.key, TIMEOUT).await.unwrap().is_none());
 }
 

@@ -6,6 +6,8 @@ mod holder;
 mod renew;
 mod turn;
 
+use std::slice;
+
 use super::fake::Fake;
 use super::majority::{majority_deadline, nth_smallest_ttl};
 use super::*;
@@ -77,7 +79,7 @@ impl Fixture {
         if self.quorum.disown(claim).is_none() {
             return false;
         }
-        self.quorum.release(claim, TIMEOUT).await.unwrap();
+        self.quorum.release_one(claim, TIMEOUT).await.unwrap();
         if let Some(rest) = self.quorum.remaining_replies(claim) {
             rest.await;
         }
@@ -121,10 +123,14 @@ async fn a_silent_member_is_not_waited_for() {
     f.fakes[0].hold();
     let start = Instant::now();
     let claim = f.granted("a").await;
-    let renewal = f.quorum.renew(&claim, Listen::Yes, TIMEOUT).await.unwrap();
+    let renewal = f
+        .quorum
+        .renew_one(&claim, Listen::Yes, TIMEOUT)
+        .await
+        .unwrap();
     assert!(matches!(renewal, LeaseStatus::Ours { .. }));
     assert_eq!(
-        f.quorum.release(&claim, TIMEOUT).await.unwrap(),
+        f.quorum.release_one(&claim, TIMEOUT).await.unwrap(),
         Freed::Freed
     );
     assert_eq!(start.elapsed(), Duration::ZERO);
@@ -142,7 +148,7 @@ async fn p10_a_late_grant_is_kept_while_it_is_held_and_undone_when_it_is_not() {
     let f = Fixture::new(3);
     f.fakes[0].hold();
     let claim = f.granted("a").await;
-    f.quorum.release(&claim, TIMEOUT).await.unwrap();
+    f.quorum.release_one(&claim, TIMEOUT).await.unwrap();
     f.fakes[0].let_go();
     settle().await;
     assert_eq!(f.value_at(0).await, None);
@@ -160,7 +166,7 @@ async fn a_split_vote_does_not_wait_for_a_silent_member() {
     assert!(matches!(attempt, Attempt::NotGranted { ttl: Some(_) }));
     assert!(start.elapsed() < TIMEOUT / 10);
     assert!(f.quorum.disown(&claim).is_some());
-    f.quorum.release(&claim, TIMEOUT).await.unwrap();
+    f.quorum.release_one(&claim, TIMEOUT).await.unwrap();
     settle().await;
     f.fakes[2].let_go();
     settle().await;
@@ -196,8 +202,13 @@ async fn only_a_majority_that_does_not_answer_is_a_fault() {
     assert!(matches!(attempt, Attempt::NotGranted { .. }));
     f.fakes[2].fail(true);
     assert!(f.acquire(&f.claim("c")).await.is_err());
-    assert!(f.quorum.renew(&first, Listen::Yes, TIMEOUT).await.is_err());
-    assert!(f.quorum.release(&first, TIMEOUT).await.is_err());
+    assert!(
+        f.quorum
+            .renew_one(&first, Listen::Yes, TIMEOUT)
+            .await
+            .is_err()
+    );
+    assert!(f.quorum.release_one(&first, TIMEOUT).await.is_err());
 }
 
 #[tokio::test(start_paused = true)]
@@ -207,7 +218,10 @@ async fn p7_a_member_that_lost_the_key_is_repaired() {
     // Members that answer before the majority has, and after it.
     for lost in 0..3 {
         f.forget(lost);
-        f.quorum.renew(&claim, Listen::Yes, TIMEOUT).await.unwrap();
+        f.quorum
+            .renew_one(&claim, Listen::Yes, TIMEOUT)
+            .await
+            .unwrap();
         settle().await;
         assert_eq!(f.value_at(lost).await.as_deref(), Some("a"));
     }
@@ -225,10 +239,15 @@ async fn a_member_that_refused_gets_the_key_when_it_is_free() {
     let (claim, loser) = granted_by_a_bare_majority(&f).await;
     tokio::time::sleep(Duration::from_millis(20)).await;
     assert_eq!(f.value_at(0).await.as_deref(), Some("loser"));
-    f.fakes[0].memory.release(&loser, TIMEOUT).await.unwrap();
+    f.fakes[0]
+        .memory
+        .release(slice::from_ref(&loser), TIMEOUT)
+        .only()
+        .await
+        .unwrap();
     tokio::time::sleep(Duration::from_millis(50)).await;
     assert_eq!(f.value_at(0).await.as_deref(), Some("a"));
-    f.quorum.release(&claim, TIMEOUT).await.unwrap();
+    f.quorum.release_one(&claim, TIMEOUT).await.unwrap();
     settle().await;
     for member in 0..3 {
         assert_eq!(f.value_at(member).await, None);
@@ -245,7 +264,7 @@ async fn a_member_that_goes_on_to_refuse_is_left_alone_in_the_end() {
     tokio::time::sleep(TTL / 3).await;
     assert_eq!(f.fakes[0].calls("restore"), restores);
     // S3: it does not have our key.
-    f.quorum.release(&claim, TIMEOUT).await.unwrap();
+    f.quorum.release_one(&claim, TIMEOUT).await.unwrap();
     settle().await;
     assert_eq!(f.fakes[0].calls("release"), 0);
 }
@@ -254,8 +273,13 @@ async fn a_member_that_goes_on_to_refuse_is_left_alone_in_the_end() {
 async fn p10_a_member_that_refused_does_not_get_the_key_after_the_release() {
     let f = Fixture::new(3);
     let (claim, loser) = granted_by_a_bare_majority(&f).await;
-    f.quorum.release(&claim, TIMEOUT).await.unwrap();
-    f.fakes[0].memory.release(&loser, TIMEOUT).await.unwrap();
+    f.quorum.release_one(&claim, TIMEOUT).await.unwrap();
+    f.fakes[0]
+        .memory
+        .release(slice::from_ref(&loser), TIMEOUT)
+        .only()
+        .await
+        .unwrap();
     tokio::time::sleep(TTL / 2).await;
     assert_eq!(f.fakes[0].calls("restore"), 0);
     assert_eq!(f.value_at(0).await, None);
@@ -281,7 +305,7 @@ async fn p10_an_acquire_that_runs_after_the_release_finds_another_release_behind
     let f = Fixture::new(3);
     f.fakes[0].delay();
     let claim = f.granted("a").await;
-    f.quorum.release(&claim, TIMEOUT).await.unwrap();
+    f.quorum.release_one(&claim, TIMEOUT).await.unwrap();
     settle().await;
     assert_eq!(f.fakes[0].run_late().await, 1);
     assert_eq!(f.value_at(0).await, None);
@@ -293,9 +317,12 @@ async fn p10_a_repair_that_runs_after_the_release_finds_another_release_behind_i
     let claim = f.granted("a").await;
     f.forget(0);
     f.fakes[0].delay();
-    f.quorum.renew(&claim, Listen::Yes, TIMEOUT).await.unwrap();
+    f.quorum
+        .renew_one(&claim, Listen::Yes, TIMEOUT)
+        .await
+        .unwrap();
     settle().await;
-    f.quorum.release(&claim, TIMEOUT).await.unwrap();
+    f.quorum.release_one(&claim, TIMEOUT).await.unwrap();
     settle().await;
     assert_eq!(f.fakes[0].run_late().await, 1);
     assert_eq!(f.value_at(0).await, None);
@@ -306,7 +333,11 @@ async fn p7_without_a_majority_nothing_is_repaired_and_the_rest_is_given_up() {
     let f = Fixture::new(3);
     let claim = f.granted("a").await;
     (0..2).for_each(|member| f.forget(member));
-    let renewal = f.quorum.renew(&claim, Listen::Yes, TIMEOUT).await.unwrap();
+    let renewal = f
+        .quorum
+        .renew_one(&claim, Listen::Yes, TIMEOUT)
+        .await
+        .unwrap();
     assert!(matches!(renewal, LeaseStatus::Lost(LostReason::Removed)));
     settle().await;
     for (member, fake) in f.fakes.iter().enumerate() {
@@ -322,8 +353,11 @@ async fn p10_no_repair_begins_after_the_release() {
     f.forget(0);
     // The renewal at the first member is delayed until the others have renewed and released.
     f.fakes[0].hold();
-    f.quorum.renew(&claim, Listen::Yes, TIMEOUT).await.unwrap();
-    f.quorum.release(&claim, TIMEOUT).await.unwrap();
+    f.quorum
+        .renew_one(&claim, Listen::Yes, TIMEOUT)
+        .await
+        .unwrap();
+    f.quorum.release_one(&claim, TIMEOUT).await.unwrap();
     f.fakes[0].let_go();
     settle().await;
     assert!(f.fakes[0].calls("renew") > 0);
@@ -336,11 +370,14 @@ async fn p10_a_repair_under_way_does_not_outlive_the_release() {
     let f = Fixture::new(3);
     let claim = f.granted("a").await;
     f.forget(0);
-    f.quorum.renew(&claim, Listen::Yes, TIMEOUT).await.unwrap();
+    f.quorum
+        .renew_one(&claim, Listen::Yes, TIMEOUT)
+        .await
+        .unwrap();
     // The repair was begun in the background, and its request is delayed.
     f.fakes[0].hold();
     settle().await;
-    f.quorum.release(&claim, TIMEOUT).await.unwrap();
+    f.quorum.release_one(&claim, TIMEOUT).await.unwrap();
     f.fakes[0].let_go();
     settle().await;
     assert_eq!(f.value_at(0).await, None);
@@ -355,10 +392,10 @@ async fn a_release_that_is_tried_again_remembers_what_it_freed() {
     let claim = f.granted("a").await;
     f.fakes[1].fail(true);
     f.fakes[2].fail(true);
-    assert!(f.quorum.release(&claim, TIMEOUT).await.is_err());
+    assert!(f.quorum.release_one(&claim, TIMEOUT).await.is_err());
     f.fakes[1].fail(false);
     assert_eq!(
-        f.quorum.release(&claim, TIMEOUT).await.unwrap(),
+        f.quorum.release_one(&claim, TIMEOUT).await.unwrap(),
         Freed::Freed
     );
 }
@@ -368,7 +405,7 @@ async fn a_release_reaches_a_member_that_failed_meanwhile() {
     let f = Fixture::new(3);
     let claim = f.granted("a").await;
     f.fakes[2].fail(true);
-    f.quorum.release(&claim, TIMEOUT).await.unwrap();
+    f.quorum.release_one(&claim, TIMEOUT).await.unwrap();
     settle().await;
     f.fakes[2].fail(false);
     tokio::time::sleep(TIMEOUT).await;
@@ -396,7 +433,7 @@ fn a_key_without_a_ttl_is_the_last_to_become_free() {
 async fn a_look_tells_what_the_majority_has_and_whether_a_renewal_has_something_to_mend() {
     let f = Fixture::new(3);
     let claim = f.granted("a").await;
-    let check = async || f.quorum.check(&claim, TIMEOUT).await;
+    let check = async || f.quorum.check_one(&claim, TIMEOUT).await;
     assert!(matches!(
         check().await,
         Ok(LeaseStatus::Ours { deadline: Some(_) })

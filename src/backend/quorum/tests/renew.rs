@@ -1,5 +1,6 @@
+use futures_util::StreamExt;
+
 use super::*;
-use crate::backend::bulk;
 
 #[tokio::test(start_paused = true)]
 async fn several_locks_are_renewed_by_one_request_to_each_member() {
@@ -11,12 +12,17 @@ async fn several_locks_are_renewed_by_one_request_to_each_member() {
     };
     let claims = [first, f.granted("b").await];
     let renew = async || {
-        let renewals = bulk::renew(&f.quorum, &claims, TIMEOUT).await;
+        let renewals: Vec<_> = f
+            .quorum
+            .renew(&claims, Listen::Yes, TIMEOUT)
+            .collect()
+            .await;
+        assert_eq!(renewals.len(), 2);
         let mut renewals = renewals.iter().map(|(_, renewal)| renewal);
         assert!(renewals.all(|renewal| matches!(renewal, Ok(LeaseStatus::Ours { .. }))));
         settle().await;
         let calls = |name| f.fakes.iter().map(|fake| fake.calls(name)).sum::<usize>();
-        [calls("ask_many"), calls("renew")]
+        [calls("renew_many"), calls("renew")]
     };
     assert_eq!(renew().await, [3, 0]);
     // What one of them lacks is asked about alone, which repairs it.
@@ -36,7 +42,7 @@ async fn p2_locks_that_are_renewed_together_are_repaired_at_a_slow_member() {
     let claims = [first, f.granted("b").await];
     f.forget(2);
     f.fakes[2].answer_after(Duration::from_millis(200));
-    bulk::renew(&f.quorum, &claims, TIMEOUT).await;
+    f.quorum.renew(&claims, Listen::Yes, TIMEOUT).count().await;
     tokio::time::sleep(TIMEOUT).await;
     assert_eq!(f.value_at(2).await.as_deref(), Some("b"));
     assert_eq!(f.fakes[2].calls("restore"), 1);
@@ -48,7 +54,7 @@ async fn p2_a_look_without_an_outcome_has_a_member_repaired() {
     let claim = f.granted("a").await;
     f.forget(2);
     f.fakes[1].fail(true);
-    assert!(f.quorum.check(&claim, TIMEOUT).await.is_err());
+    assert!(f.quorum.check_one(&claim, TIMEOUT).await.is_err());
     settle().await;
     assert_eq!(f.value_at(2).await.as_deref(), Some("a"));
 }
@@ -59,7 +65,7 @@ async fn p2_a_renewal_does_not_wait_for_a_silent_member_before_it_repairs_anothe
     let claim = f.granted("a").await;
     f.forget(2);
     f.fakes[1].hold();
-    let renewal = f.quorum.renew(&claim, Listen::Yes, TIMEOUT);
+    let renewal = f.quorum.renew_one(&claim, Listen::Yes, TIMEOUT);
     assert!(tokio::time::timeout(TIMEOUT / 2, renewal).await.is_err());
     assert_eq!(f.value_at(2).await.as_deref(), Some("a"));
 }
@@ -69,11 +75,18 @@ async fn p2_a_renewal_does_not_wait_for_a_silent_member_before_it_repairs_anothe
 async fn p4_a_claim_that_one_member_has_revoked_repairs_no_other() {
     let f = Fixture::new(5);
     let claim = f.granted("a").await;
-    assert!(f.fakes[0].revoke(&f.key, TIMEOUT).await.unwrap());
-    f.quorum.renew(&claim, Listen::Yes, TIMEOUT).await.unwrap();
+    let forced = f.fakes[0].force_release(&f.key, Kind::Mutex, TIMEOUT);
+    assert!(forced.await.unwrap());
+    f.quorum
+        .renew_one(&claim, Listen::Yes, TIMEOUT)
+        .await
+        .unwrap();
     settle().await;
     f.forget(1);
-    f.quorum.renew(&claim, Listen::Yes, TIMEOUT).await.unwrap();
+    f.quorum
+        .renew_one(&claim, Listen::Yes, TIMEOUT)
+        .await
+        .unwrap();
     settle().await;
     assert_eq!(f.value_at(1).await, None);
 }

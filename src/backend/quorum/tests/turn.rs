@@ -109,7 +109,12 @@ async fn p2_a_claim_is_not_granted_while_a_vote_of_it_is_being_released() {
     let cancelled = tokio::time::timeout(LATE / 2, f.beat(&claim)).await;
     assert!(cancelled.is_err());
     assert_eq!(f.fakes[2].calls("release"), 1);
-    f.fakes[0].memory.release(&old, TIMEOUT).await.unwrap();
+    f.fakes[0]
+        .memory
+        .release(slice::from_ref(&old), TIMEOUT)
+        .only()
+        .await
+        .unwrap();
     assert!(f.quorum.waiters.call(&claim.value));
     assert!(matches!(
         f.beat(&claim).await,
@@ -134,7 +139,7 @@ async fn a_turn_that_is_announced_before_the_first_reply_is_not_reported_as_miss
         };
         let (beat, ()) = tokio::join!(f.beat(&claim), announce);
         assert!(matches!(beat, Ok(HeartbeatReply::Waiting(_))));
-        f.quorum.release(&holder, TIMEOUT).await.unwrap();
+        f.quorum.release_one(&holder, TIMEOUT).await.unwrap();
         tokio::time::sleep(Duration::from_millis(20)).await;
         assert!(matches!(
             f.beat(&claim).await,

@@ -1,31 +1,35 @@
-//! Implements `Backend` for one Redis: each method leads to the file of its operation.
+//! Implements `Backend` for one Redis: each method leads to the file of its operation, and to a method of
+//! the same name there.
 
+use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
+use redis::Pipeline;
 use tokio::runtime::Handle;
 
-use crate::backend::answer::Observed;
+use crate::backend::answer::{Committed, Observed, Taken};
 use crate::backend::redis::server::Server;
 use crate::backend::{
-    Adoption, Attempt, Backend, BackendFuture, Claim, Fences, Freed, HeartbeatReply, KeepReply,
-    LeaseRequest, LeaseStatus, Listen, Listing, MultiKey, SentBehind,
+    Adoption, Attempt, Backend, BackendFuture, Claim, Feature, Fences, Freed, HeartbeatReply,
+    IfTaken, KeepReply, LeaseStatus, Listen, Listing, MAX_KEYS_PER_REQUEST, MAX_LEASES_PER_REQUEST,
+    Replies, SentBehind,
 };
 use crate::types::holder::Holders;
 use crate::types::key::Key;
 use crate::types::kind::Kind;
-
-/// How many locks are renewed or checked in one request. Whenever the script reads one key, the server
-/// enters all keys of the script in its tracking table, so larger requests would not be cheaper.
-const MAX_LEASES_PER_REQUEST: usize = 16;
 
 impl Backend for Server {
     fn server(&self) -> Arc<str> {
         self.router.current_server()
     }
 
+    fn supports(&self, _feature: Feature) -> Result<(), &'static str> {
+        Ok(())
+    }
+
     fn connect<'a>(&'a self, watchdog: &'a Handle, timeout: Duration) -> BackendFuture<'a, ()> {
-        Box::pin(self.connect_and_check(watchdog, timeout))
+        Box::pin(self.connect(watchdog, timeout))
     }
 
     fn acquire<'a>(
@@ -40,6 +44,39 @@ impl Backend for Server {
         }
     }
 
+    fn can_acquire_together(&self, one: &Key, other: &Key) -> bool {
+        self.slot(one)
+            .is_some_and(|slot| self.slot(other) == Some(slot))
+    }
+
+    fn acquire_all<'a>(
+        &'a self,
+        claims: &'a [Arc<Claim>],
+        floor: u64,
+        if_taken: IfTaken,
+        timeout: Duration,
+    ) -> BackendFuture<'a, Taken> {
+        Box::pin(self.acquire_all(claims, floor, if_taken, timeout))
+    }
+
+    fn raise_all<'a>(
+        &'a self,
+        claims: &'a [Arc<Claim>],
+        fence: u64,
+        timeout: Duration,
+    ) -> Replies<'a, bool> {
+        Replies::in_groups(
+            claims,
+            MAX_KEYS_PER_REQUEST,
+            |claim| self.slot(&claim.key),
+            |group| async move {
+                let are_raised = self.raise_many(&group, fence, timeout).await?;
+                Ok(vec![Some(are_raised); group.len()])
+            },
+            move |claim| Box::pin(self.raise_many(slice::from_ref(claim), fence, timeout)),
+        )
+    }
+
     fn disown(&self, claim: &Arc<Claim>) -> Option<Vec<SentBehind>> {
         let connections = self.in_doubt.take(claim)?.into_iter();
         let releases = connections.map(|connection| self.release_behind(connection, claim));
@@ -48,63 +85,56 @@ impl Backend for Server {
 
     fn renew<'a>(
         &'a self,
-        claim: &'a Arc<Claim>,
+        claims: &'a [Arc<Claim>],
         listen: Listen,
         timeout: Duration,
-    ) -> BackendFuture<'a, LeaseStatus> {
-        match claim.kind {
-            Kind::Mutex => Box::pin(self.renew_mutex(claim, listen, timeout)),
-            _ => Box::pin(self.renew_one_shared(claim, timeout)),
-        }
+    ) -> Replies<'a, LeaseStatus> {
+        Replies::in_groups(
+            claims,
+            MAX_LEASES_PER_REQUEST,
+            |claim| Some((self.slot(&claim.key)?, claim.kind == Kind::Mutex)),
+            |group| async move {
+                match group[0].kind {
+                    Kind::Mutex => self.renew_mutexes(&group, timeout).await,
+                    _ => self.renew_shared(&group, timeout).await,
+                }
+            },
+            move |claim| match claim.kind {
+                Kind::Mutex => Box::pin(self.renew_mutex(claim, listen, timeout)),
+                _ => Box::pin(self.renew_one_shared(claim, timeout)),
+            },
+        )
     }
 
     fn check<'a>(
         &'a self,
-        claim: &'a Arc<Claim>,
-        timeout: Duration,
-    ) -> BackendFuture<'a, LeaseStatus> {
-        match claim.kind {
-            Kind::Mutex => Box::pin(self.check_mutex(claim, timeout)),
-            _ => Box::pin(self.check_shared(claim, timeout)),
-        }
-    }
-
-    fn max_leases_per_request(&self) -> usize {
-        MAX_LEASES_PER_REQUEST
-    }
-
-    fn renew_or_check_many<'a>(
-        &'a self,
-        request: LeaseRequest,
         claims: &'a [Arc<Claim>],
         timeout: Duration,
-    ) -> BackendFuture<'a, Vec<Option<LeaseStatus>>> {
-        Box::pin(async move {
-            let unknown = vec![None; claims.len()];
-            // A quorum groups its locks without regard to a proxy before one of its servers.
-            if claims.len() > 1 && self.sharding.get().is_some() {
-                return Ok(unknown);
-            }
-            let statuses = match (request, claims[0].kind) {
-                (LeaseRequest::Renew, Kind::Mutex) => self.renew_mutexes(claims, timeout).await,
-                (LeaseRequest::Check, Kind::Mutex) => self.check_mutexes(claims, timeout).await,
-                (LeaseRequest::Renew, _) => self.renew_shared(claims, timeout).await,
-                // The server reports no changes of shared locks, so they are hardly ever checked.
-                (LeaseRequest::Check, _) => return Ok(unknown),
-            };
-            match statuses {
-                // The cause may be a single lock, or that there are several.
-                Err(fault) if fault.permanent => Ok(unknown),
-                statuses => statuses,
-            }
-        })
+    ) -> Replies<'a, LeaseStatus> {
+        Replies::in_groups(
+            claims,
+            MAX_LEASES_PER_REQUEST,
+            // The server reports no changes of shared locks, so they are hardly ever checked.
+            |claim| self.slot(&claim.key).filter(|_| claim.kind == Kind::Mutex),
+            |group| async move { self.check_mutexes(&group, timeout).await },
+            move |claim| match claim.kind {
+                Kind::Mutex => Box::pin(self.check_mutex(claim, timeout)),
+                _ => Box::pin(self.check_shared(claim, timeout)),
+            },
+        )
     }
 
-    fn release<'a>(&'a self, claim: &'a Arc<Claim>, timeout: Duration) -> BackendFuture<'a, Freed> {
-        match self.kept_millis(claim) {
-            None => Box::pin(self.free(claim, timeout)),
-            Some(millis) => Box::pin(self.retire(claim, millis, timeout)),
-        }
+    fn release<'a>(&'a self, claims: &'a [Arc<Claim>], timeout: Duration) -> Replies<'a, Freed> {
+        Replies::in_groups(
+            claims,
+            MAX_KEYS_PER_REQUEST,
+            |claim| self.slot(&claim.key).filter(|_| self.fits_in_batch(claim)),
+            |group| async move { self.release_many(&group, timeout).await },
+            move |claim| match self.kept_millis(claim) {
+                None => Box::pin(self.release_one(claim, timeout)),
+                Some(millis) => Box::pin(self.retire(claim, millis, timeout)),
+            },
+        )
     }
 
     fn enqueue<'a>(
@@ -113,14 +143,14 @@ impl Backend for Server {
         fences: Fences,
         timeout: Duration,
     ) -> BackendFuture<'a, HeartbeatReply> {
-        Box::pin(self.send_heartbeat(claim, fences, timeout))
+        Box::pin(self.enqueue(claim, fences, timeout))
     }
 
-    fn leave<'a>(&'a self, claim: &'a Arc<Claim>, timeout: Duration) -> BackendFuture<'a, Freed> {
-        match self.kept_millis(claim) {
-            None => Box::pin(self.leave_queue(claim, timeout)),
+    fn leave<'a>(&'a self, claims: &'a [Arc<Claim>], timeout: Duration) -> Replies<'a, Freed> {
+        Replies::singly(claims, |claim| match self.kept_millis(claim) {
+            None => Box::pin(self.leave_one(claim, timeout)),
             Some(millis) => Box::pin(self.retire(claim, millis, timeout)),
-        }
+        })
     }
 
     fn on_missed_grant(&self) {
@@ -134,7 +164,7 @@ impl Backend for Server {
         fences: Fences,
         timeout: Duration,
     ) -> BackendFuture<'a, KeepReply> {
-        Box::pin(self.keep_or_pass_on(claim, fences, timeout))
+        Box::pin(self.keep(claim, fences, timeout))
     }
 
     fn adopt<'a>(
@@ -142,25 +172,21 @@ impl Backend for Server {
         claim: &'a Arc<Claim>,
         from: &'a str,
         timeout: Duration,
-    ) -> Option<BackendFuture<'a, Adoption>> {
-        Some(Box::pin(self.take_over(claim, from, timeout)))
+    ) -> BackendFuture<'a, Adoption> {
+        Box::pin(self.adopt(claim, from, timeout))
     }
 
     fn forget(&self, claim: &Claim) {
         self.in_doubt.take(claim);
     }
 
-    fn multi_key(&self) -> Option<&dyn MultiKey> {
-        Some(self)
-    }
-
-    fn raise_fences<'a>(
+    fn commit<'a>(
         &'a self,
         claims: &'a [Arc<Claim>],
-        fence: u64,
+        pipeline: &'a Pipeline,
         timeout: Duration,
-    ) -> BackendFuture<'a, bool> {
-        Box::pin(self.raise_all(claims, fence, timeout))
+    ) -> BackendFuture<'a, Committed> {
+        Box::pin(self.commit(claims, pipeline, timeout))
     }
 
     fn downgrade<'a>(
@@ -168,7 +194,7 @@ impl Backend for Server {
         claim: &'a Arc<Claim>,
         timeout: Duration,
     ) -> BackendFuture<'a, LeaseStatus> {
-        Box::pin(self.downgrade_writer(claim, timeout))
+        Box::pin(self.downgrade(claim, timeout))
     }
 
     fn holders<'a>(
@@ -177,7 +203,7 @@ impl Backend for Server {
         kind: Kind,
         timeout: Duration,
     ) -> BackendFuture<'a, Holders> {
-        Box::pin(self.list_holders(key, kind, timeout))
+        Box::pin(self.holders(key, kind, timeout))
     }
 
     fn observe<'a>(
@@ -186,7 +212,7 @@ impl Backend for Server {
         kind: Kind,
         timeout: Duration,
     ) -> BackendFuture<'a, Observed> {
-        Box::pin(self.observe_holders(key, kind, timeout))
+        Box::pin(self.observe(key, kind, timeout))
     }
 
     fn force_release<'a>(
@@ -195,7 +221,7 @@ impl Backend for Server {
         kind: Kind,
         timeout: Duration,
     ) -> BackendFuture<'a, bool> {
-        Box::pin(self.remove_holders(key, kind, timeout))
+        Box::pin(self.force_release(key, kind, timeout))
     }
 
     fn force_release_owner<'a>(
@@ -205,10 +231,10 @@ impl Backend for Server {
         owner: &'a str,
         timeout: Duration,
     ) -> BackendFuture<'a, bool> {
-        Box::pin(self.remove_holders_of_owner(key, kind, owner, timeout))
+        Box::pin(self.force_release_owner(key, kind, owner, timeout))
     }
 
     fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> BackendFuture<'a, Listing> {
-        Box::pin(self.list_locks(prefix, timeout))
+        Box::pin(self.list(prefix, timeout))
     }
 }

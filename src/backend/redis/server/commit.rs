@@ -19,7 +19,7 @@ use crate::backend::redis::script::{self, Argument};
 use crate::backend::redis::server::call::ScriptCall;
 use crate::backend::redis::server::reply::Reply;
 use crate::backend::redis::server::{Server, Sharding};
-use crate::backend::{Claim, LeaseStatus, MultiKey};
+use crate::backend::{Claim, LeaseStatus};
 use crate::error::{Fault, LostReason};
 use crate::types::key::{Key, hashed_part};
 
@@ -42,7 +42,7 @@ const OWN_KEY: i64 = 5;
 
 impl Server {
     /// Runs the commands of a pipeline if all locks are ours.
-    pub(super) async fn commit_if_held(
+    pub(super) async fn commit(
         &self,
         claims: &[Arc<Claim>],
         pipeline: &Pipeline,

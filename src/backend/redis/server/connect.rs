@@ -18,11 +18,7 @@ use crate::error::Fault;
 impl Server {
     /// Connects from the current runtime and from the watchdog's. Runs the checks unless they have
     /// succeeded before.
-    pub(super) async fn connect_and_check(
-        &self,
-        watchdog: &Handle,
-        timeout: Duration,
-    ) -> Result<(), Fault> {
+    pub(super) async fn connect(&self, watchdog: &Handle, timeout: Duration) -> Result<(), Fault> {
         let deadline = Instant::now() + timeout;
         self.router.connect(watchdog, deadline).await?;
         if self.is_checked.load(Ordering::Relaxed) {

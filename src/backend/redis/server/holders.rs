@@ -15,7 +15,7 @@ use crate::types::key::Key;
 use crate::types::kind::Kind;
 
 impl Server {
-    pub(super) async fn list_holders(
+    pub(super) async fn holders(
         &self,
         key: &Arc<Key>,
         kind: Kind,
@@ -34,15 +34,16 @@ impl Server {
     }
 
     /// Takes the lock from all its holders. Returns whether there were any.
-    pub(super) async fn remove_holders(
+    pub(super) async fn force_release(
         &self,
         key: &Key,
         kind: Kind,
         timeout: Duration,
     ) -> Result<bool, Fault> {
         let family = script::family(kind);
-        let keys = &key.shared()[..family.keys];
-        let call = ScriptCall::new(family.force_release, keys, &[]);
+        let (keys, mode) = self.keys_to_force(key, kind);
+        let arguments = mode.map(Argument::Text);
+        let call = ScriptCall::new(family.force_release, &keys, arguments.as_slice());
         let max_idle = Duration::ZERO;
         let reply = self.call_at_most_once(call, max_idle, timeout).await?;
         let deleted_keys = reply.number()?;
@@ -50,7 +51,7 @@ impl Server {
     }
 
     /// Takes the lock from the holders with an owner label. Returns whether there were any.
-    pub(super) async fn remove_holders_of_owner(
+    pub(super) async fn force_release_owner(
         &self,
         key: &Arc<Key>,
         kind: Kind,
@@ -58,19 +59,30 @@ impl Server {
         timeout: Duration,
     ) -> Result<bool, Fault> {
         let family = script::family(kind);
-        let [lock, fence, fence_owner, queue, waiters] = key.quorum_keys();
-        let (keys, mode) = match self.mode {
-            ServerMode::Standalone => (&key.shared()[..family.keys], ""),
-            ServerMode::Quorum => (&[lock, fence, queue, waiters, fence_owner][..], "quorum"),
-        };
-        let arguments = [mode, owner].map(Argument::Text);
-        let call = ScriptCall::new(family.force_release_owner, keys, &arguments);
+        let (keys, mode) = self.keys_to_force(key, kind);
+        let arguments = [mode.unwrap_or_default(), owner].map(Argument::Text);
+        let call = ScriptCall::new(family.force_release_owner, &keys, &arguments);
         let max_idle = Duration::ZERO;
         match self.call_at_most_once(call, max_idle, timeout).await {
             Ok(reply) => Ok(reply.number()? > 0),
             Err(failure) => Err(self
                 .explain_wrong_type(&[key], kind, failure, timeout)
                 .await),
+        }
+    }
+
+    /// The keys of the scripts that take a lock by force, and their argument for a member of a quorum.
+    /// With that argument they leave a mark, so that the holder cannot restore its key there.
+    fn keys_to_force<'a>(&self, key: &'a Key, kind: Kind) -> (Vec<&'a str>, Option<&'static str>) {
+        match self.mode {
+            ServerMode::Standalone => (key.shared()[..script::family(kind).keys].to_vec(), None),
+            ServerMode::Quorum => {
+                let [lock, fence, fence_owner, queue, waiters] = key.quorum_keys();
+                (
+                    vec![lock, fence, queue, waiters, fence_owner],
+                    Some("quorum"),
+                )
+            }
         }
     }
 }

@@ -28,11 +28,7 @@ const FIRST_CURSOR: &str = "0";
 
 impl Server {
     /// Returns the locks whose keys begin with `prefix`. `timeout` is that of each request.
-    pub(super) async fn list_locks(
-        &self,
-        prefix: &str,
-        timeout: Duration,
-    ) -> Result<Listing, Fault> {
+    pub(super) async fn list(&self, prefix: &str, timeout: Duration) -> Result<Listing, Fault> {
         let masters = self.masters(timeout).await?;
         let mut listing = Listing::new();
         for master in &masters {

@@ -1,20 +1,21 @@
 //! Sends the requests that are about several locks at once.
 
-use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::time::Duration;
 
-use redis::{Pipeline, Value};
+use redis::Value;
 use tokio::time::Instant;
 
-use crate::backend::answer::{Committed, Taken};
+use crate::backend::answer::Taken;
 use crate::backend::redis::connection::batch::by_kind;
+use crate::backend::redis::connection::error_class::is_answer;
 use crate::backend::redis::script::{Argument, Script};
 use crate::backend::redis::server::Server;
 use crate::backend::redis::server::call::ScriptCall;
 use crate::backend::redis::server::release::release_outcome;
 use crate::backend::redis::server::reply::Reply;
-use crate::backend::{BackendFuture, Claim, Freed, IfTaken, MultiKey};
+use crate::backend::replies::GroupReply;
+use crate::backend::{Claim, Freed, IfTaken};
 use crate::error::Fault;
 use crate::types::key::{Key, slot};
 
@@ -23,98 +24,92 @@ const BAD_COUNTER: i64 = -1;
 /// The reply of `raise_all.lua` if all locks are ours.
 const RAISED: i64 = 1;
 
-impl MultiKey for Server {
-    fn slot(&self, key: &Key) -> usize {
+impl Server {
+    /// A number that is the same for all keys that can be in one request: in a cluster, their slot.
+    /// `None` behind a proxy that spreads keys, where keys of one slot can be on several servers.
+    pub(in crate::backend) fn slot(&self, key: &Key) -> Option<usize> {
         match self.sharding.get() {
-            // A number for each lock: keys of one cluster slot can be on several servers of a proxy.
-            Some(_) => BuildHasherDefault::<DefaultHasher>::new().hash_one(key.name()) as usize,
-            None if self.has_slots() => slot(key.name()),
-            None => 0,
+            Some(_) => None,
+            None if self.has_slots() => Some(slot(key.name())),
+            None => Some(0),
         }
     }
 
-    fn acquire_all<'a>(
-        &'a self,
-        claims: &'a [Arc<Claim>],
+    pub(super) async fn acquire_all(
+        &self,
+        claims: &[Arc<Claim>],
         floor: u64,
         if_taken: IfTaken,
         timeout: Duration,
-    ) -> BackendFuture<'a, Taken> {
-        Box::pin(async move {
-            let deadline = Instant::now() + timeout;
-            let keys = by_kind(claims.iter(), Key::with_queue);
-            let is_all_or_none = if_taken == IfTaken::TakeNone;
-            let first_arguments = [
-                Argument::Number(claims[0].ttl_millis()),
-                Argument::Number(floor),
-                Argument::Number(is_all_or_none.into()),
-            ];
-            let arguments = with_values(&first_arguments, claims);
-            let call = ScriptCall::new(Script::AcquireAll, &keys, &arguments);
-            let (reply, request) = self.create(claims, call, timeout).await?;
-            let taken = match reply.pair()? {
-                (BAD_COUNTER, position) => Err(bad_counter_at(&reply, claims, position)),
-                (count, fence) => match usize::try_from(count) {
-                    Ok(0) => Ok(Taken {
-                        count: 0,
-                        fence: 0,
-                        deadline: reply.sent,
-                    }),
-                    Ok(count) if count <= claims.len() => {
-                        let confirmed = reply.confirm(deadline).await?;
-                        Ok(Taken {
-                            count,
-                            fence: fence.unsigned_abs(),
-                            deadline: confirmed.lease_deadline(&claims[0]),
-                        })
-                    }
-                    _ => return Err(reply.unexpected()),
-                },
-            };
-            request.mark_answered();
-            taken
-        })
+    ) -> Result<Taken, Fault> {
+        let deadline = Instant::now() + timeout;
+        let keys = by_kind(claims.iter(), Key::with_queue);
+        let is_all_or_none = if_taken == IfTaken::TakeNone;
+        let first_arguments = [
+            Argument::Number(claims[0].ttl_millis()),
+            Argument::Number(floor),
+            Argument::Number(is_all_or_none.into()),
+        ];
+        let arguments = with_values(&first_arguments, claims);
+        let call = ScriptCall::new(Script::AcquireAll, &keys, &arguments);
+        let (reply, request) = self.create(claims, call, timeout).await?;
+        let taken = match reply.pair()? {
+            (BAD_COUNTER, position) => Err(bad_counter_at(&reply, claims, position)),
+            (count, fence) => match usize::try_from(count) {
+                Ok(0) => Ok(Taken {
+                    count: 0,
+                    fence: 0,
+                    deadline: reply.sent,
+                }),
+                Ok(count) if count <= claims.len() => {
+                    let confirmed = reply.confirm(deadline).await?;
+                    Ok(Taken {
+                        count,
+                        fence: fence.unsigned_abs(),
+                        deadline: confirmed.lease_deadline(&claims[0]),
+                    })
+                }
+                _ => return Err(reply.unexpected()),
+            },
+        };
+        request.mark_answered();
+        taken
     }
 
-    fn release_all<'a>(
-        &'a self,
-        claims: &'a [Arc<Claim>],
+    /// Releases several mutexes. Returns `None` for each that was not freed: some proxies send a script
+    /// to the server of its first key, which does not have the others.
+    pub(super) async fn release_many(
+        &self,
+        claims: &[Arc<Claim>],
         timeout: Duration,
-    ) -> BackendFuture<'a, Vec<Freed>> {
-        Box::pin(async move {
-            let keys = by_kind(claims.iter(), Key::with_queue);
-            // A batch that takes no lock, and so has no TTL.
-            let first_arguments = [Argument::Number(0), Argument::Number(0), Argument::Channel];
-            let arguments = with_values(&first_arguments, claims);
-            let call = ScriptCall {
-                has_substitute: true,
-                ..ScriptCall::new(Script::Batch, &keys, &arguments)
-            };
-            let reply = self.call_unrepeated(call, timeout).await?;
-            self.in_doubt.mark_answered(claims, &reply.connection);
-            let numbers = match reply.value {
-                // One reply for all locks.
-                Value::Int(number) => vec![number; claims.len()],
-                _ => reply.numbers(claims.len())?,
-            };
-            Ok(numbers.into_iter().map(release_outcome).collect())
-        })
+    ) -> GroupReply<Freed> {
+        let keys = by_kind(claims.iter(), Key::with_queue);
+        // A batch that takes no lock, and so has no TTL.
+        let first_arguments = [Argument::Number(0), Argument::Number(0), Argument::Channel];
+        let arguments = with_values(&first_arguments, claims);
+        let call = ScriptCall {
+            has_substitute: true,
+            ..ScriptCall::new(Script::Batch, &keys, &arguments)
+        };
+        let reply = match self.call_unrepeated(call, timeout).await {
+            // A proxy may refuse so many keys with an error that looks temporary.
+            Err(fault) if is_answer(&fault) => return Ok(vec![None; claims.len()]),
+            reply => reply?,
+        };
+        self.in_doubt.mark_answered(claims, &reply.connection);
+        let numbers = match reply.value {
+            // One reply for all locks.
+            Value::Int(number) => vec![number; claims.len()],
+            _ => reply.numbers(claims.len())?,
+        };
+        let outcomes = numbers.into_iter().map(release_outcome);
+        let if_freed = |outcome| (outcome == Freed::Freed).then_some(outcome);
+        Ok(outcomes.map(if_freed).collect())
     }
 
-    fn commit<'a>(
-        &'a self,
-        claims: &'a [Arc<Claim>],
-        pipeline: &'a Pipeline,
-        timeout: Duration,
-    ) -> BackendFuture<'a, Committed> {
-        Box::pin(self.commit_if_held(claims, pipeline, timeout))
-    }
-}
-
-impl Server {
     /// Raises the counters of several locks to their common fencing token. Returns false if one of the
     /// locks is no longer ours.
-    pub(super) async fn raise_all(
+    pub(super) async fn raise_many(
         &self,
         claims: &[Arc<Claim>],
         fence: u64,

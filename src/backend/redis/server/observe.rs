@@ -14,7 +14,7 @@ use crate::types::key::Key;
 use crate::types::kind::Kind;
 
 impl Server {
-    pub(super) async fn observe_holders(
+    pub(super) async fn observe(
         &self,
         key: &Arc<Key>,
         kind: Kind,
@@ -23,7 +23,7 @@ impl Server {
         // With a shared lock, each renewal of any holder would make the guards here check their leases.
         if kind != Kind::Mutex {
             return Ok(Observed {
-                holders: self.list_holders(key, kind, timeout).await?,
+                holders: self.holders(key, kind, timeout).await?,
                 is_tracked: false,
             });
         }

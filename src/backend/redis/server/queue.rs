@@ -27,7 +27,7 @@ const WEIGHT_LOST: i64 = 4;
 
 impl Server {
     /// Enters the queue, or keeps the claim's position there.
-    pub(super) async fn send_heartbeat(
+    pub(super) async fn enqueue(
         &self,
         claim: &Arc<Claim>,
         fences: Fences,

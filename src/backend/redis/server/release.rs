@@ -24,7 +24,11 @@ const NOT_OURS: i64 = 0;
 
 impl Server {
     /// Releases a lock that is free from then on.
-    pub(super) async fn free(&self, claim: &Arc<Claim>, timeout: Duration) -> Result<Freed, Fault> {
+    pub(super) async fn release_one(
+        &self,
+        claim: &Arc<Claim>,
+        timeout: Duration,
+    ) -> Result<Freed, Fault> {
         let deadline = Instant::now() + timeout;
         let choice = ConnectionChoice::Any { timeout };
         let family = script::family(claim.kind);
@@ -34,9 +38,8 @@ impl Server {
         let has_unused_tokens = self.to_give_back(claim).is_some();
         // If the claim has waited, others often wait, too. The script then needs the channel.
         let has_waited = claim.has_waited();
-        let fits_in_batch = claim.kind == Kind::Mutex && !has_unused_tokens && !has_waited;
         let in_flight = connection.batches.begin();
-        if fits_in_batch && in_flight.is_busy {
+        if in_flight.is_busy && !has_waited && self.fits_in_batch(claim) {
             let batch = self.run_in_batch(&connection, claim, BatchOp::Release, deadline);
             if let Some(reply) = batch.await? {
                 return self.on_release_reply(claim, &reply);
@@ -58,6 +61,13 @@ impl Server {
         let call = ScriptCall::new(family.release, keys, arguments);
         let called = self.call_over(connection, choice, call, deadline, |_| ());
         self.on_release_reply(claim, &called.await?)
+    }
+
+    /// Whether `batch.lua` does all that the release of a claim needs.
+    pub(super) fn fits_in_batch(&self, claim: &Claim) -> bool {
+        claim.kind == Kind::Mutex
+            && self.to_give_back(claim).is_none()
+            && self.kept_millis(claim).is_none()
     }
 
     /// Releases a lock that stays taken for `kept_millis`, and leaves the queue.
@@ -96,7 +106,7 @@ impl Server {
     }
 
     /// Leaves the queue, and frees the lock if the claim has it.
-    pub(super) async fn leave_queue(
+    pub(super) async fn leave_one(
         &self,
         claim: &Arc<Claim>,
         timeout: Duration,

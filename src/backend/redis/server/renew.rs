@@ -12,6 +12,7 @@ use crate::backend::redis::script::{Argument, Script};
 use crate::backend::redis::server::Server;
 use crate::backend::redis::server::call::{Progress, ScriptCall};
 use crate::backend::redis::server::reply::{Confirmed, Reply, remaining};
+use crate::backend::replies::GroupReply;
 use crate::backend::{Claim, LeaseStatus, Listen};
 use crate::error::{Fault, LostReason};
 use crate::types::options::whole_millis;
@@ -53,11 +54,11 @@ impl Server {
 
     /// Renews several mutexes. Returns `None` for each that was not extended: the script does not find
     /// out why.
-    pub(super) async fn renew_mutexes(
+    pub(in crate::backend) async fn renew_mutexes(
         &self,
         claims: &[Arc<Claim>],
         timeout: Duration,
-    ) -> Result<Vec<Option<LeaseStatus>>, Fault> {
+    ) -> GroupReply<LeaseStatus> {
         let deadline = Instant::now() + timeout;
         let keys = lock_keys(claims);
         let ttls = self.renewal_ttls(claims);
@@ -97,7 +98,7 @@ impl Server {
         &self,
         claims: &[Arc<Claim>],
         timeout: Duration,
-    ) -> Result<Vec<Option<LeaseStatus>>, Fault> {
+    ) -> GroupReply<LeaseStatus> {
         let deadline = Instant::now() + timeout;
         let ttls = self.renewal_ttls(claims);
         let reply = self.send_shared_renewal(claims, &ttls, timeout).await?;
@@ -152,11 +153,11 @@ impl Server {
     }
 
     /// Checks several mutexes. Returns `None` for each whose key could not be read.
-    pub(super) async fn check_mutexes(
+    pub(in crate::backend) async fn check_mutexes(
         &self,
         claims: &[Arc<Claim>],
         timeout: Duration,
-    ) -> Result<Vec<Option<LeaseStatus>>, Fault> {
+    ) -> GroupReply<LeaseStatus> {
         let keys = lock_keys(claims);
         let values = claims.iter().map(|claim| Argument::Text(&claim.value));
         let arguments: Vec<_> = values.collect();
@@ -211,7 +212,7 @@ async fn renewal_statuses(
     reply: &Reply,
     ttls: &[Duration],
     deadline: Instant,
-) -> Result<Vec<Option<LeaseStatus>>, Fault> {
+) -> GroupReply<LeaseStatus> {
     let numbers = reply.numbers(ttls.len())?;
     let confirmed = if numbers.iter().all(|number| *number == EXTENDED) {
         Some(reply.confirm(deadline).await?)

@@ -25,7 +25,7 @@ const BAD_COUNTER: i64 = 3;
 
 impl Server {
     /// Passes the lock on if another process waits for it. Otherwise extends it, and reserves `fences`.
-    pub(super) async fn keep_or_pass_on(
+    pub(super) async fn keep(
         &self,
         claim: &Claim,
         fences: Fences,
@@ -55,7 +55,7 @@ impl Server {
     }
 
     /// Transfers the lock from the value `from` to a claim.
-    pub(super) async fn take_over(
+    pub(super) async fn adopt(
         &self,
         claim: &Arc<Claim>,
         from: &str,

@@ -63,7 +63,7 @@ impl Server {
 
     /// Makes a writer a reader. The weight is checked by a request of its own: a downgrade that is
     /// repeated cannot tell whether the weight was lost or the first attempt has removed it.
-    pub(super) async fn downgrade_writer(
+    pub(super) async fn downgrade(
         &self,
         claim: &Arc<Claim>,
         timeout: Duration,
@@ -114,7 +114,7 @@ impl Server {
     ) -> Fault {
         claim.set_spent();
         let text = "it has lost the weight of a lock that it had granted";
-        match Box::pin(self.leave_queue(claim, timeout)).await {
+        match Box::pin(self.leave_one(claim, timeout)).await {
             Ok(_) => Fault::no_answer(connection.server(), text),
             Err(fault) => fault,
         }

@@ -1,0 +1,232 @@
+//! Defines `Replies`, the result of an operation on several claims, and sends such an operation in as
+//! few requests as possible.
+
+use std::collections::BTreeMap;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use futures_util::future::BoxFuture;
+use futures_util::stream::{self, BoxStream, FuturesUnordered};
+use futures_util::{FutureExt, Stream, StreamExt};
+
+use crate::backend::claim::Claim;
+use crate::error::Fault;
+
+pub(crate) type BackendFuture<'a, T> = BoxFuture<'a, Result<T, Fault>>;
+
+/// What one request about several claims found out about each, in their order. `None` for a claim that
+/// needs a request of its own.
+pub(in crate::backend) type GroupReply<T> = Result<Vec<Option<T>>, Fault>;
+
+/// The index of a claim in the slice that the caller passed, and the reply about that claim.
+type Indexed<T> = (usize, Result<T, Fault>);
+
+/// A stream with one reply for each claim of an operation. Replies come in the order in which they
+/// arrive, so the report of a loss does not wait for a slower server (P4).
+#[must_use = "requests are sent only while their replies are polled"]
+pub(crate) struct Replies<'a, T>(Requests<'a, T>);
+
+enum Requests<'a, T> {
+    /// The usual case, which costs no more than its future. `None` after the reply.
+    One(Option<BackendFuture<'a, T>>),
+    Several(BoxStream<'a, Indexed<T>>),
+}
+
+impl<'a, T: Send + 'a> Replies<'a, T> {
+    /// Returns the reply of an operation on exactly one claim.
+    pub(crate) fn only(self) -> BackendFuture<'a, T> {
+        match self.0 {
+            Requests::One(Some(reply)) => reply,
+            _ => unreachable!("the operation is on one claim, and was not polled"),
+        }
+    }
+
+    /// Sends a request for each claim, all at the same time.
+    pub(in crate::backend) fn singly(
+        claims: &'a [Arc<Claim>],
+        request: impl Fn(&'a Arc<Claim>) -> BackendFuture<'a, T>,
+    ) -> Self {
+        if let [claim] = claims {
+            return Self(Requests::One(Some(request(claim))));
+        }
+        let replies = send_singly(claims, 0..claims.len(), request);
+        Self(Requests::Several(replies))
+    }
+
+    /// Sends one request for up to `max_len` claims that are in the same group. A claim is sent `alone`
+    /// if it has no group, if no other claim is in its group, or if the request for the group is refused
+    /// or does not settle the claim.
+    pub(in crate::backend) fn in_groups<Group: Ord, Together>(
+        claims: &'a [Arc<Claim>],
+        max_len: usize,
+        group_of: impl Fn(&Claim) -> Option<Group>,
+        together: impl Fn(Vec<Arc<Claim>>) -> Together,
+        alone: impl Fn(&'a Arc<Claim>) -> BackendFuture<'a, T> + Copy + Send + 'a,
+    ) -> Self
+    where
+        Together: Future<Output = GroupReply<T>> + Send + 'a,
+    {
+        if claims.len() == 1 {
+            return Self::singly(claims, alone);
+        }
+        let mut singles = Vec::new();
+        let mut groups = BTreeMap::<_, Vec<_>>::new();
+        for (index, claim) in claims.iter().enumerate() {
+            match group_of(claim) {
+                Some(group) => groups.entry(group).or_default().push(index),
+                None => singles.push(index),
+            }
+        }
+        let mut requests = Vec::new();
+        for indices in groups.values().flat_map(|indices| indices.chunks(max_len)) {
+            if let [index] = indices {
+                singles.push(*index);
+                continue;
+            }
+            let group = indices.iter().map(|index| Arc::clone(&claims[*index]));
+            let request = together(group.collect());
+            let replies = settle_group(claims, indices.to_vec(), request, alone);
+            requests.push(replies.flatten_stream().boxed());
+        }
+        requests.push(send_singly(claims, singles, alone));
+        Self(Requests::Several(stream::select_all(requests).boxed()))
+    }
+}
+
+impl<T> Stream for Replies<'_, T> {
+    type Item = Indexed<T>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        match &mut self.0 {
+            Requests::One(None) => Poll::Ready(None),
+            Requests::One(Some(request)) => {
+                let reply = ready!(request.poll_unpin(context));
+                self.0 = Requests::One(None);
+                Poll::Ready(Some((0, reply)))
+            }
+            Requests::Several(replies) => replies.poll_next_unpin(context),
+        }
+    }
+}
+
+/// A store can refuse a request because of one of its claims, or because it has several. So a refusal
+/// settles none of the `len` claims.
+pub(in crate::backend) fn unsettled_if_refused<T>(
+    reply: GroupReply<T>,
+    len: usize,
+) -> GroupReply<T> {
+    match reply {
+        Err(fault) if fault.permanent => Ok((0..len).map(|_| None).collect()),
+        reply => reply,
+    }
+}
+
+/// Awaits the request for the claims at `indices`. Returns the replies that it gave, followed by those to
+/// the requests for the other claims.
+async fn settle_group<'a, T: Send + 'a>(
+    claims: &'a [Arc<Claim>],
+    indices: Vec<usize>,
+    request: impl Future<Output = GroupReply<T>>,
+    alone: impl Fn(&'a Arc<Claim>) -> BackendFuture<'a, T>,
+) -> impl Stream<Item = Indexed<T>> {
+    let mut settled = Vec::with_capacity(indices.len());
+    let mut unsettled = Vec::new();
+    match unsettled_if_refused(request.await, indices.len()) {
+        Ok(replies) => {
+            for (index, reply) in indices.into_iter().zip(replies) {
+                match reply {
+                    Some(reply) => settled.push((index, Ok(reply))),
+                    None => unsettled.push(index),
+                }
+            }
+        }
+        Err(fault) => settled.extend(indices.into_iter().map(|index| (index, Err(fault.clone())))),
+    }
+    stream::iter(settled).chain(send_singly(claims, unsettled, alone))
+}
+
+fn send_singly<'a, T: Send + 'a>(
+    claims: &'a [Arc<Claim>],
+    indices: impl IntoIterator<Item = usize>,
+    request: impl Fn(&'a Arc<Claim>) -> BackendFuture<'a, T>,
+) -> BoxStream<'a, Indexed<T>> {
+    let requests = FuturesUnordered::new();
+    for index in indices {
+        requests.push(request(&claims[index]).map(move |reply| (index, reply)));
+    }
+    requests.boxed()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::{pending, ready};
+    use std::time::Duration;
+
+    use parking_lot::Mutex;
+
+    use super::*;
+    use crate::types::key::Key;
+    use crate::types::kind::Kind;
+
+    /// Claims whose values are these words. The first letter is the group, and `-` is none.
+    fn claims(values: &[&str]) -> Vec<Arc<Claim>> {
+        let key = Arc::new(Key::new("", "key".to_owned()));
+        let ttl = Duration::from_secs(1);
+        let claim = |value: &&str| Claim::new(Arc::clone(&key), (*value).into(), Kind::Mutex, ttl);
+        values.iter().map(claim).map(Arc::new).collect()
+    }
+
+    fn group_of(claim: &Claim) -> Option<char> {
+        claim.value.chars().next().filter(|letter| *letter != '-')
+    }
+
+    /// The replies that are there at once, by index. `None` for a fault.
+    fn arrived<T>(mut replies: Replies<'_, T>) -> BTreeMap<usize, Option<T>> {
+        let mut arrived = BTreeMap::new();
+        while let Some(Some((index, reply))) = replies.next().now_or_never() {
+            assert!(arrived.insert(index, reply.ok()).is_none());
+        }
+        arrived
+    }
+
+    #[test]
+    fn claims_of_a_group_share_requests_of_a_limited_size() {
+        let claims = claims(&["a1", "b1", "a2", "-1", "a3", "-2", "b2", "c1"]);
+        let groups = Mutex::new(Vec::new());
+        let together = |group: Vec<Arc<Claim>>| {
+            let values = || group.iter().map(|claim| claim.value.to_string());
+            groups.lock().push(values().collect::<String>());
+            ready(Ok(values().map(Some).collect()))
+        };
+        let alone = |claim: &Arc<Claim>| ready(Ok(format!("{}!", claim.value))).boxed();
+        let replies = arrived(Replies::in_groups(&claims, 2, group_of, together, alone));
+        let replies: Vec<_> = replies.into_values().flatten().collect();
+        assert_eq!(replies.join(" "), "a1 b1 a2 -1! a3! -2! b2 c1!");
+        assert_eq!(*groups.lock(), ["a1a2", "b1b2"]);
+    }
+
+    #[test]
+    fn a_refusal_is_followed_by_single_requests_and_another_fault_is_not() {
+        let claims = claims(&["a1", "a2"]);
+        for (is_refusal, expected) in [(true, Some(())), (false, None)] {
+            let fault = Fault::new(is_refusal, &"store".into(), std::fmt::Error);
+            let together = |_| ready(Err(fault.clone()));
+            let alone = |_| ready(Ok(())).boxed();
+            let replies = arrived(Replies::in_groups(&claims, 2, group_of, together, alone));
+            assert_eq!(replies, [(0, expected), (1, expected)].into());
+        }
+    }
+
+    #[test]
+    fn p4_a_reply_does_not_wait_for_the_request_about_another_claim() {
+        let claims = claims(&["a-silent", "a-settled", "a-alone", "-silent"]);
+        let together = |_| ready(Ok(vec![None, Some("together"), None]));
+        let alone = |claim: &Arc<Claim>| match claim.value.ends_with("silent") {
+            true => pending().boxed(),
+            false => ready(Ok("alone")).boxed(),
+        };
+        let replies = arrived(Replies::in_groups(&claims, 3, group_of, together, alone));
+        assert_eq!(replies, [(1, Some("together")), (2, Some("alone"))].into());
+    }
+}
