@@ -41,6 +41,8 @@ pub struct Launch {
     pub(crate) arguments: Vec<String>,
     environment: Vec<(OsString, OsString)>,
     configuration: Option<String>,
+    /// The configuration alone decides what the server keeps on disk.
+    is_plain: bool,
     tls: Option<Tls>,
     pub(crate) network: Option<Network>,
 }
@@ -51,6 +53,17 @@ impl Launch {
     #[must_use]
     pub fn with(arguments: &[&str]) -> Self {
         Self::default().and(arguments)
+    }
+
+    /// A server with this configuration file and its own defaults, as a user would run it. It is only
+    /// told where to listen.
+    #[must_use]
+    pub fn plain(configuration: &str) -> Self {
+        let plain = Self {
+            is_plain: true,
+            ..Self::default()
+        };
+        plain.configuration(configuration)
     }
 
     /// Adds arguments.
@@ -121,8 +134,10 @@ impl Launch {
         }
         command
             .args(["--port", &port.to_string(), "--bind", "127.0.0.1"])
-            .args(["--unixsocket", SOCKET])
-            .args(["--save", "", "--appendonly", "no"]);
+            .args(["--unixsocket", SOCKET]);
+        if !self.is_plain {
+            command.args(["--save", "", "--appendonly", "no"]);
+        }
         if let Some(tls) = &self.tls {
             command
                 .args(["--tls-port", &second_port(port).to_string()])

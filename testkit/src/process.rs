@@ -4,6 +4,8 @@ use std::process::Child;
 
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 
+use crate::wait::eventually_blocking;
+
 fn pid(child: &Child) -> Pid {
     let pid = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
     pid.expect("a pid")
@@ -20,6 +22,17 @@ pub fn freeze(child: &Child) {
 /// Lets a process go on that was stopped by [`freeze`].
 pub fn thaw(child: &Child) {
     kill_process(pid(child), Signal::CONT).expect("our own child");
+}
+
+/// Asks a process to end, until it does: a redis-server declines while it writes its first log.
+pub(crate) fn terminate(child: &mut Child) {
+    eventually_blocking("the process ends", || {
+        let has_ended = child.try_wait().expect("our own child").is_some();
+        if !has_ended {
+            kill_process(pid(child), Signal::TERM).expect("our own child");
+        }
+        has_ended
+    });
 }
 
 /// Ends a process for good.

@@ -71,6 +71,25 @@ impl Sentinels {
     pub fn with(options: &SentinelOptions) -> Self {
         let servers = start_servers(options);
         let sentinels = start_sentinels(options, &servers[0]);
+        Self::of(servers, sentinels)
+    }
+
+    /// Starts a master, 2 replicas and 3 sentinels, all [plain](Launch::plain). The servers have this
+    /// configuration, and the sentinels these settings for the master, each as `name value`.
+    pub fn plain(configuration: &str, settings: &[&str]) -> Self {
+        let servers = Launch::start_all(vec![Launch::plain(configuration); 3]);
+        follow_the_first(&servers);
+        let port = servers[0].port;
+        let mut configuration = format!("sentinel monitor {MASTER} 127.0.0.1 {port} 2\n");
+        for setting in settings {
+            let (name, value) = setting.split_once(' ').expect("a name and a value");
+            configuration += &format!("sentinel {name} {MASTER} {value}\n");
+        }
+        let launch = Launch::plain(&configuration).and(&["--sentinel"]);
+        Self::of(servers, Launch::start_all(vec![launch; 3]))
+    }
+
+    fn of(servers: Vec<Server>, sentinels: Vec<Server>) -> Self {
         let started = Self { servers, sentinels };
         started.introduce();
         eventually_blocking("the sentinels know all others", || started.is_settled());
@@ -224,7 +243,8 @@ impl Sentinels {
             .position(|server| server.known_port() == port)
     }
 
-    fn is_settled(&self) -> bool {
+    /// What [`Self::settled`] waits for.
+    pub fn is_settled(&self) -> bool {
         let mut all = self.servers.iter().chain(&self.sentinels);
         let all_run = all.all(Server::runs);
         let Some(master) = self.agreed(&self.named()).filter(|_| all_run) else {
@@ -296,19 +316,23 @@ fn start_servers(options: &SentinelOptions) -> Vec<Server> {
         server.command::<()>(&["CONFIG", "SET", "masteruser", "replica"]);
         server.command::<()>(&["CONFIG", "SET", "masterauth", "pw"]);
     }
+    follow_the_first(&servers);
+    servers
+}
+
+/// Makes the other servers replicas of the first, also after a restart.
+fn follow_the_first(servers: &[Server]) {
     let (master, replicas) = servers.split_first().expect("a master");
-    let port = master.known_port().to_string();
     for replica in replicas {
-        replica.command::<()>(&["REPLICAOF", "127.0.0.1", &port]);
+        replica.replicate(master);
     }
-    for server in &servers {
+    for server in servers {
         server.command::<()>(&["CONFIG", "REWRITE"]);
     }
     // A sentinel that finds replicas at its first look need not wait for the next, 10 s later.
     eventually_blocking("the replicas follow", || {
         replicas.iter().all(Server::follows)
     });
-    servers
 }
 
 fn start_sentinels(options: &SentinelOptions, master: &Server) -> Vec<Server> {

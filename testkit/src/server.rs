@@ -12,7 +12,7 @@ use tempfile::TempDir;
 
 use crate::launch::{ATTEMPTS, Launch, Port, SOCKET, comes_up, second_port};
 use crate::network::{Network, Relay};
-use crate::process::{end, freeze, thaw};
+use crate::process::{end, freeze, terminate, thaw};
 use crate::wait::DEADLINE;
 
 /// A server on a free loopback port and a unix socket, with a folder of its own; ends with the
@@ -227,6 +227,12 @@ impl Server {
     pub fn kill(&mut self) {
         self.runs.store(false, Ordering::SeqCst);
         end(&mut self.child);
+    }
+
+    /// Ends the server as a service manager does, by `SIGTERM`.
+    pub fn shut_down(&mut self) {
+        self.runs.store(false, Ordering::SeqCst);
+        terminate(&mut self.child);
     }
 
     /// Starts the server again, on its port and with what it saved; it may still be loading that.

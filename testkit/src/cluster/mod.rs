@@ -64,13 +64,35 @@ impl Cluster {
 
     /// The same, of other sizes.
     pub fn with(options: &ClusterOptions) -> Self {
-        let nodes = start_nodes(options);
+        Self::of(start_nodes(options), options.masters.into())
+    }
+
+    /// Starts 3 masters with 2 replicas each, all [plain](Launch::plain) and with this configuration.
+    pub fn plain(configuration: &str) -> Self {
+        Self::of(Launch::start_all(vec![plain_node(configuration); 9]), 3)
+    }
+
+    fn of(nodes: Vec<Server>, masters: usize) -> Self {
         let id = |node: &Server| node.command(&["CLUSTER", "MYID"]);
         let ids = nodes.iter().map(id).collect();
         let started = Self { nodes, ids };
-        started.found(usize::from(options.masters));
+        started.found(masters);
         eventually_blocking("the cluster serves all slots", || started.is_settled());
         started
+    }
+
+    /// Adds a [plain](Launch::plain) node: a replica of `master`, or else a master without slots. Returns
+    /// its number.
+    pub fn add(&mut self, configuration: &str, master: Option<usize>) -> usize {
+        let node = plain_node(configuration).start().expect("a node");
+        self.ids.push(node.command(&["CLUSTER", "MYID"]));
+        self.nodes.push(node);
+        let added = self.nodes.len() - 1;
+        self.meet(added);
+        if let Some(master) = master {
+            self.nodes[added].command::<()>(&["CLUSTER", "REPLICATE", &self.ids[master]]);
+        }
+        added
     }
 
     /// The URLs of the nodes over TCP.
@@ -179,7 +201,8 @@ impl Cluster {
         state.is_some_and(|state| state == "ok")
     }
 
-    fn is_settled(&self) -> bool {
+    /// What [`Self::settled`] waits for.
+    pub fn is_settled(&self) -> bool {
         let numbers = 0..self.nodes.len();
         let running: Vec<_> = numbers.filter(|&node| self.nodes[node].runs()).collect();
         let views = running
@@ -213,7 +236,16 @@ impl Cluster {
             let epoch = (number + 1).to_string();
             node.command::<()>(&["CLUSTER", "SET-CONFIG-EPOCH", &epoch]);
         }
-        for (number, node) in self.nodes.iter().enumerate() {
+        self.meet(0);
+        for (number, replica) in replicas.iter().enumerate() {
+            let master = &self.ids[number % masters];
+            replica.command::<()>(&["CLUSTER", "REPLICATE", master]);
+        }
+    }
+
+    /// Makes the nodes from this one on known to all others.
+    fn meet(&self, first: usize) {
+        for (number, node) in self.nodes.iter().enumerate().skip(first) {
             for other in &self.nodes[..number] {
                 let port = other.known_port().to_string();
                 node.command::<()>(&["CLUSTER", "MEET", "127.0.0.1", &port]);
@@ -223,11 +255,11 @@ impl Cluster {
             let mut views = self.nodes.iter().map(view);
             views.all(|view| view.len() == self.nodes.len() && view.iter().all(Line::is_met))
         });
-        for (number, replica) in replicas.iter().enumerate() {
-            let master = &self.ids[number % masters];
-            replica.command::<()>(&["CLUSTER", "REPLICATE", master]);
-        }
     }
+}
+
+fn plain_node(configuration: &str) -> Launch {
+    Launch::plain(configuration).and(&["--cluster-enabled", "yes"])
 }
 
 fn start_nodes(options: &ClusterOptions) -> Vec<Server> {
