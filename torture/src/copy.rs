@@ -71,7 +71,11 @@ impl Copy {
     /// Builds this program, and keeps it under a name. Not optimised: that build is incremental, and
     /// takes seconds in place of minutes.
     pub fn build(&self, name: &str) -> Result<PathBuf> {
-        self.cargo(&["build", "-p", "torture"])?;
+        let mut arguments = vec!["build", "-p", "torture"];
+        if !std::fs::read_to_string(self.folder.join("src/lib.rs"))?.contains("Campaign") {
+            arguments.push("--no-default-features");
+        }
+        self.cargo(&arguments)?;
         let program = self.target.join(name);
         std::fs::copy(self.target.join("debug/torture"), &program)?;
         Ok(program)

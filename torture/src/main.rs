@@ -6,6 +6,8 @@ mod acts;
 mod checker;
 mod clock;
 mod copy;
+#[cfg(feature = "campaigns")]
+mod day;
 mod deployment;
 mod engine;
 mod failover;
@@ -121,6 +123,12 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Role {
+    /// An operator's day: planned maintenance of a set-up of the guide, with locks at work
+    ///
+    /// The servers have the settings that docs/deployments.md names, and no others. Ends with a row
+    /// for each of the operator's steps, and with an error if one cost more than the guide says.
+    #[cfg(feature = "campaigns")]
+    Day(day::Arguments),
     /// A process that locks; this program starts it
     #[command(hide = true)]
     Worker(worker::Arguments),
@@ -143,6 +151,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     match arguments.role {
         Some(Role::Worker(arguments)) => return worker_main::run(arguments),
         Some(Role::Peer(arguments)) => return peer::run(&arguments),
+        #[cfg(feature = "campaigns")]
+        Some(Role::Day(arguments)) => return day::run(&arguments),
         None => {}
     }
     let (engine, servers) = match arguments.engine {

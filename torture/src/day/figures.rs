@@ -1,0 +1,278 @@
+//! What each step has cost the work, and whether that is more than the guide says.
+
+use std::collections::BTreeMap;
+
+use crate::day::work::{Call, Purpose, Record};
+use crate::history::MS;
+
+/// What a step may cost. None may make a call fail.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cost {
+    /// Locks stand for up to 3 s.
+    Pause,
+    /// Locks stand for up to 4 s, because their master restarts.
+    Restart,
+    /// A deposed master goes on for a moment. What it grants is lost and can have a second holder, and what it
+    /// releases stays taken for a TTL.
+    FreshLeases,
+    /// The server comes back empty: all leases are lost, and there are no new ones during its grace.
+    AllLeases,
+}
+
+pub struct Step {
+    pub name: &'static str,
+    pub cost: Cost,
+    pub from: u64,
+    /// What had not recovered when the operator went on.
+    pub stuck: Vec<String>,
+}
+
+/// What happened from the beginning of a step to that of the next.
+pub struct Figures {
+    step: Step,
+    holds: usize,
+    /// For how long there were two holders, each time.
+    overlaps: Vec<u64>,
+    /// The long leases and terms that were lost, and the others.
+    long_lost: usize,
+    short_lost: usize,
+    failures: Vec<String>,
+    /// The longest time in which somebody waited for a lock that nobody held, and its key.
+    standstill: (u64, String),
+    latest_timer: u64,
+}
+
+/// The figures of each step of a day that ended at `end`.
+pub fn of(steps: Vec<Step>, record: &Record, end: u64) -> Vec<Figures> {
+    let mut day = Day(steps.into_iter().map(Figures::new).collect());
+    let mut by_key: BTreeMap<&str, Vec<&Call>> = BTreeMap::new();
+    for call in &record.calls {
+        by_key.entry(&call.key).or_default().push(call);
+        if let Some(figures) = call.lost.and_then(|at| day.at(at)) {
+            match call.purpose {
+                Purpose::Long | Purpose::Leader => figures.long_lost += 1,
+                Purpose::Contended | Purpose::Job => figures.short_lost += 1,
+            }
+        }
+    }
+    for (at, text) in &record.failures {
+        if let Some(figures) = day.at(*at) {
+            figures.failures.push(text.clone());
+        }
+    }
+    for &(at, late) in &record.late_timers {
+        if let Some(figures) = day.at(at) {
+            figures.latest_timer = late.max(figures.latest_timer);
+        }
+    }
+    for calls in by_key.into_values() {
+        day.enter_key(calls, end);
+    }
+    day.0
+}
+
+struct Day(Vec<Figures>);
+
+impl Day {
+    /// Those of the step that was under way; none before the first.
+    fn at(&mut self, moment: u64) -> Option<&mut Figures> {
+        self.0.iter_mut().rfind(|one| one.step.from <= moment)
+    }
+
+    /// Counts the holds, overlaps and standstills of one key. A call that still waits counts as granted at `end`.
+    fn enter_key(&mut self, mut calls: Vec<&Call>, end: u64) {
+        let hold = |call: &Call| call.hold.unwrap_or((end, end));
+        calls.sort_by_key(|call| hold(call));
+        let mut held_until = 0;
+        for (place, call) in calls.iter().enumerate() {
+            let (got, until) = hold(call);
+            let waiting = calls[place..].iter().map(|call| call.called);
+            let stands_since = held_until.max(waiting.min().unwrap_or(got));
+            if let Some(figures) = self.at(got) {
+                figures.holds += usize::from(call.hold.is_some());
+                let both_until = until.min(held_until);
+                figures
+                    .overlaps
+                    .extend((got < both_until).then(|| both_until - got));
+                let standstill = got.saturating_sub(stands_since);
+                if standstill > figures.standstill.0 {
+                    figures.standstill = (standstill, call.key.clone());
+                }
+            }
+            held_until = held_until.max(until);
+        }
+    }
+}
+
+impl Cost {
+    fn longest_standstill(self) -> u64 {
+        let seconds = match self {
+            Self::Pause => 3,
+            Self::Restart => 4,
+            // A pause, and a TTL.
+            Self::FreshLeases => 3 + 10,
+            // A second's absence, a grace of up to 12 s, and a waiter's next attempt.
+            Self::AllLeases => 1 + 12 + 1,
+        };
+        seconds * 1000 * MS
+    }
+}
+
+impl Figures {
+    fn new(step: Step) -> Self {
+        Self {
+            step,
+            holds: 0,
+            overlaps: Vec::new(),
+            long_lost: 0,
+            short_lost: 0,
+            failures: Vec::new(),
+            standstill: (0, String::new()),
+            latest_timer: 0,
+        }
+    }
+
+    pub fn problems(&self) -> Vec<String> {
+        let (cost, mut problems) = (self.step.cost, Vec::new());
+        if !self.overlaps.is_empty() && cost != Cost::FreshLeases {
+            problems.push(format!("{} overlaps", self.overlaps.len()));
+        }
+        if self.long_lost > 0 && cost != Cost::AllLeases {
+            problems.push(format!("{} long leases were lost", self.long_lost));
+        }
+        if self.short_lost > 0 && matches!(cost, Cost::Pause | Cost::Restart) {
+            problems.push(format!("{} short leases were lost", self.short_lost));
+        }
+        if let Some(first) = self.failures.first() {
+            problems.push(format!("{} calls failed: {first}", self.failures.len()));
+        }
+        let (standstill, key) = &self.standstill;
+        if *standstill > cost.longest_standstill() {
+            problems.push(format!("{key} stood for {}", seconds(*standstill)));
+        }
+        if !self.step.stuck.is_empty() {
+            problems.push(format!("{:?} did not recover", self.step.stuck));
+        }
+        if self.holds == 0 {
+            problems.push("no lock was acquired".to_owned());
+        }
+        let named = |problem| format!("{}: {problem}", self.step.name);
+        problems.into_iter().map(named).collect()
+    }
+}
+
+pub fn print(day: &[Figures]) {
+    println!(
+        "{:44}  holds  overlaps (longest)  lost: long short  failed  standstill  latest timer",
+        "step"
+    );
+    for one in day {
+        let longest = one.overlaps.iter().max().copied().map(seconds);
+        println!(
+            "{:44} {:6} {:9} {:>9} {:11} {:5} {:7} {:>11} {:>13}",
+            one.step.name,
+            one.holds,
+            one.overlaps.len(),
+            longest.unwrap_or_default(),
+            one.long_lost,
+            one.short_lost,
+            one.failures.len(),
+            seconds(one.standstill.0),
+            seconds(one.latest_timer),
+        );
+    }
+}
+
+fn seconds(nanos: u64) -> String {
+    format!("{:.2} s", nanos as f64 / 1e9)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Times are milliseconds.
+    fn call(purpose: Purpose, called: u64, hold: Option<(u64, u64)>) -> Call {
+        Call {
+            key: "k".to_owned(),
+            purpose,
+            locker: 0,
+            called: called * MS,
+            hold: hold.map(|(got, until)| (got * MS, until * MS)),
+            lost: None,
+        }
+    }
+
+    /// The problems of a day with one step, from 1 to 20 s.
+    fn problems_in(record: &Record, cost: Cost) -> String {
+        let step = Step {
+            name: "step",
+            cost,
+            from: 1000 * MS,
+            stuck: Vec::new(),
+        };
+        of(vec![step], record, 20_000 * MS)[0].problems().join(", ")
+    }
+
+    fn problems(calls: &[Call], cost: Cost) -> String {
+        let record = Record {
+            calls: calls.to_vec(),
+            ..Record::default()
+        };
+        problems_in(&record, cost)
+    }
+
+    #[test]
+    fn a_lock_stands_from_the_end_of_a_hold_or_from_the_first_call_after_it() {
+        let stands = |called, got, cost| {
+            let first = call(Purpose::Contended, 0, Some((0, 2000)));
+            // It waits longest, and is not the next.
+            let passed = call(Purpose::Contended, called, Some((got + 10, got + 20)));
+            let next = call(Purpose::Contended, got - 1, Some((got, got + 10)));
+            problems(&[first, passed, next], cost)
+        };
+        assert_eq!(stands(0, 5000, Cost::Pause), "");
+        assert_eq!(stands(0, 5010, Cost::Pause), "step: k stood for 3.01 s");
+        assert_eq!(stands(0, 6000, Cost::Restart), "");
+        assert_eq!(stands(2010, 5010, Cost::Pause), "");
+    }
+
+    #[test]
+    fn a_call_that_is_never_granted_stands_until_the_end() {
+        let held = call(Purpose::Long, 0, Some((1000, 15_000)));
+        let calls = [held, call(Purpose::Long, 0, None)];
+        assert_eq!(problems(&calls, Cost::Pause), "step: k stood for 5.00 s");
+    }
+
+    #[test]
+    fn two_holders_are_found_and_holds_that_touch_are_fine() {
+        let first = call(Purpose::Job, 0, Some((0, 2000)));
+        let with = |got| [first.clone(), call(Purpose::Job, 0, Some((got, 3000)))];
+        assert_eq!(problems(&with(2000), Cost::Pause), "");
+        assert_eq!(problems(&with(1999), Cost::AllLeases), "step: 1 overlaps");
+        assert_eq!(problems(&with(1999), Cost::FreshLeases), "");
+    }
+
+    #[test]
+    fn a_step_may_lose_only_the_leases_that_its_cost_names() {
+        let loses = |purpose, cost| {
+            let mut lost = call(purpose, 1000, Some((1000, 2000)));
+            lost.lost = Some(2050 * MS);
+            !problems(&[lost], cost).is_empty()
+        };
+        assert!(loses(Purpose::Job, Cost::Pause) && loses(Purpose::Contended, Cost::Restart));
+        assert!(loses(Purpose::Long, Cost::FreshLeases) && loses(Purpose::Leader, Cost::Pause));
+        assert!(!loses(Purpose::Job, Cost::FreshLeases) && !loses(Purpose::Long, Cost::AllLeases));
+    }
+
+    #[test]
+    fn a_failed_call_and_a_step_without_holds_are_found() {
+        let mut record = Record::default();
+        record.failures.push((2000 * MS, "down".to_owned()));
+        let found = problems_in(&record, Cost::AllLeases);
+        assert_eq!(
+            found,
+            "step: 1 calls failed: down, step: no lock was acquired"
+        );
+    }
+}

@@ -1,0 +1,112 @@
+//! An operator's day: planned maintenance of a set-up that the guide recommends, while locks are at work.
+//!
+//! The other runs look for two holders under faults, with short TTLs and servers that are tuned to get over a
+//! fault quickly. This one measures what users notice, so nothing is tuned: the lockers have the default TTL,
+//! and the servers the settings of the guide.
+
+mod figures;
+mod operator;
+mod routines;
+mod setup;
+mod work;
+
+use std::error::Error;
+use std::time::Duration;
+
+use clap::Args;
+use testkit::{Cluster, Launch, Proxy, Sentinels, Server};
+
+use figures::Figures;
+use operator::Operator;
+use setup::Setup;
+use work::Work;
+
+#[derive(Args)]
+pub struct Arguments {
+    setup: Setup,
+
+    /// From the end of a server that restarts to its start
+    ///
+    /// Sentinels try to reconnect once a second. With 1000 they replace a master that restarts in place,
+    /// just when it is back.
+    #[arg(long, default_value_t = 500, value_name = "MILLISECONDS")]
+    absence: u64,
+}
+
+pub fn run(arguments: &Arguments) -> Result<(), Box<dyn Error>> {
+    // The operator blocks this thread, so the work has one of its own.
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()?;
+    let absence = Duration::from_millis(arguments.absence);
+    let figures = runtime.block_on(carry_out(arguments.setup, absence))?;
+    figures::print(&figures);
+    println!("load average: {}", load_average());
+    let problems: Vec<_> = figures.iter().flat_map(Figures::problems).collect();
+    for problem in &problems {
+        println!("VIOLATION {problem}");
+    }
+    if !problems.is_empty() {
+        return Err("the day has cost more than the guide says".into());
+    }
+    println!("no violation");
+    Ok(())
+}
+
+async fn carry_out(setup: Setup, absence: Duration) -> Result<Vec<Figures>, Box<dyn Error>> {
+    let configuration = setup.configuration();
+    let start = || Launch::plain(&configuration).start();
+    let begin = async |scheme: &str, hosts: String, server: &Server| {
+        println!("{} on {}", setup.name(), server.version()?);
+        let work = Work::begin(setup, &format!("{scheme}://{hosts}")).await?;
+        Ok::<_, Box<dyn Error>>(Operator::new(work, absence))
+    };
+    // Each arm ends the work before its servers go.
+    Ok(match setup {
+        Setup::Persistent | Setup::Volatile => {
+            let mut server = [start()?];
+            let mut operator = begin("redis", hosts(&server), &server[0]).await?;
+            routines::one_server(&mut operator, &mut server[0], setup).await;
+            operator.finish().await
+        }
+        Setup::Quorum => {
+            let mut servers = [start()?, start()?, start()?];
+            let mut operator = begin("redis+quorum", hosts(&servers), &servers[0]).await?;
+            routines::quorum(&mut operator, &mut servers).await;
+            operator.finish().await
+        }
+        Setup::Sentinel => {
+            let mut set = Sentinels::plain(&configuration, setup.of_sentinels());
+            let hosts = format!("{}/{}", hosts(&set.sentinels), testkit::MASTER);
+            let mut operator = begin("redis+sentinel", hosts, &set.servers[0]).await?;
+            routines::sentinel(&mut operator, &mut set).await;
+            operator.finish().await
+        }
+        Setup::OneAddress => {
+            let mut set = Sentinels::plain(&configuration, setup.of_sentinels());
+            let address = Proxy::before(set.servers[0].port);
+            let mut operator = begin("redis", address.server(), &set.servers[0]).await?;
+            routines::one_address(&mut operator, &mut set, &address).await;
+            operator.finish().await
+        }
+        Setup::Cluster => {
+            let mut cluster = Cluster::plain(&configuration);
+            let nodes = &cluster.nodes;
+            let mut operator = begin("redis+cluster", hosts(&nodes[..3]), &nodes[0]).await?;
+            routines::cluster(&mut operator, &mut cluster, &configuration).await;
+            operator.finish().await
+        }
+    })
+}
+
+fn hosts(servers: &[Server]) -> String {
+    let host = |server: &Server| format!("127.0.0.1:{}", server.port);
+    servers.iter().map(host).collect::<Vec<_>>().join(",")
+}
+
+/// Of the last 1, 5 and 15 minutes: a busy machine lengthens the pauses.
+fn load_average() -> String {
+    let text = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
+    text.split(' ').take(3).collect::<Vec<_>>().join(" ")
+}

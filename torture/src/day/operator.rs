@@ -1,0 +1,92 @@
+//! The operator, who does one step after another and lets the work recover in between.
+
+use std::time::{Duration, Instant};
+
+use testkit::{DEADLINE, Server};
+use tokio::time::sleep;
+
+use crate::day::figures::{self, Cost, Figures, Step};
+use crate::day::setup::TTL;
+use crate::day::work::Work;
+use crate::history::now;
+
+/// Long enough for each lease to be renewed.
+const REST: Duration = Duration::from_millis(3500);
+/// Each look at the servers opens a dozen connections, and must not be what slows them down.
+const LOOK_EVERY: Duration = Duration::from_millis(250);
+
+pub struct Operator {
+    work: Work,
+    /// How long a server that restarts is away.
+    absence: Duration,
+    steps: Vec<Step>,
+}
+
+impl Operator {
+    pub fn new(work: Work, absence: Duration) -> Self {
+        Self {
+            work,
+            absence,
+            steps: Vec::new(),
+        }
+    }
+
+    /// Begins a step, once the work has recovered from the one before. All that happens until the next step
+    /// begins is counted against it.
+    pub async fn begin(&mut self, name: &'static str, cost: Cost) {
+        self.rest(REST).await;
+        self.steps.push(Step {
+            name,
+            cost,
+            from: now(),
+            stuck: Vec::new(),
+        });
+    }
+
+    pub async fn restart(&self, server: &mut Server) {
+        server.shut_down();
+        sleep(self.absence).await;
+        server.restart();
+    }
+
+    /// The present step has turned out to be another.
+    pub fn amend(&mut self, name: &'static str, cost: Cost) {
+        if let Some(step) = self.steps.last_mut() {
+            (step.name, step.cost) = (name, cost);
+        }
+    }
+
+    /// Ends the day a TTL after the last step, by when a lease that is no longer renewed has run out.
+    pub async fn finish(mut self) -> Vec<Figures> {
+        self.rest(TTL).await;
+        figures::of(self.steps, &self.work.end(), now())
+    }
+
+    async fn rest(&mut self, time: Duration) {
+        sleep(time).await;
+        let since = now();
+        comes_true(|| self.work.stuck_since(since).is_empty()).await;
+        let stuck = self.work.stuck_since(since);
+        match self.steps.last_mut() {
+            Some(step) => step.stuck = stuck,
+            None => assert!(stuck.is_empty(), "the work does not begin: {stuck:?}"),
+        }
+    }
+}
+
+/// Waits for the servers; panics if they do not get there.
+pub async fn until(what: &str, is_done: impl FnMut() -> bool) {
+    assert!(comes_true(is_done).await, "never: {what}");
+}
+
+async fn comes_true(mut is_done: impl FnMut() -> bool) -> bool {
+    // A sentinel that was not given its time takes no part for as long as one deadline.
+    let end = Instant::now() + 2 * DEADLINE;
+    while !is_done() {
+        if Instant::now() > end {
+            return false;
+        }
+        sleep(LOOK_EVERY).await;
+    }
+    true
+}

@@ -1,0 +1,118 @@
+//! The set-ups of `docs/deployments.md`. A test compares them with the table there.
+
+use std::time::Duration;
+
+use clap::ValueEnum;
+use redlease::{Builder, Locker};
+
+/// The default TTL, for which the set-ups are.
+pub const TTL: Duration = Duration::from_secs(10);
+
+const EVERYWHERE: &str = "maxmemory-policy noeviction";
+const LOGGED: [&str; 2] = ["appendonly yes", "appendfsync always"];
+const NO_DELAY: &str = "repl-diskless-sync-delay 0";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Setup {
+    /// One server that keeps its data
+    Persistent,
+    /// One server without persistence
+    Volatile,
+    /// A master, two replicas and three sentinels
+    Sentinel,
+    /// The same, reached only by an address that leads new connections to the master
+    OneAddress,
+    /// Three masters with two replicas each
+    Cluster,
+    /// Three servers without persistence
+    Quorum,
+}
+
+impl Setup {
+    /// As in the first column of the guide's table.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Persistent => "one server with its data",
+            Self::Volatile => "one server without persistence",
+            Self::Sentinel => "Sentinel",
+            Self::OneAddress => "replicas behind one address",
+            Self::Cluster => "Cluster",
+            Self::Quorum => "a quorum",
+        }
+    }
+
+    /// The configuration file of each server.
+    pub fn configuration(self) -> String {
+        format!("{EVERYWHERE}\n{}\n", self.of_servers().join("\n"))
+    }
+
+    pub fn of_sentinels(self) -> &'static [&'static str] {
+        match self {
+            Self::Sentinel | Self::OneAddress => &["down-after-milliseconds 2000"],
+            _ => &[],
+        }
+    }
+
+    pub fn builder(self) -> Builder {
+        match self {
+            Self::Persistent => Locker::builder(),
+            Self::Volatile | Self::Quorum => Locker::builder().restart_grace(TTL),
+            Self::Sentinel | Self::OneAddress | Self::Cluster => {
+                Locker::builder().wait_for_replicas(1)
+            }
+        }
+    }
+
+    fn of_servers(self) -> Vec<&'static str> {
+        let cluster = [
+            "cluster-node-timeout 2000",
+            "cluster-require-full-coverage no",
+        ];
+        match self {
+            Self::Persistent => LOGGED.to_vec(),
+            Self::Volatile | Self::Quorum => vec!["save \"\""],
+            Self::Sentinel | Self::OneAddress => [&LOGGED[..], &[NO_DELAY]].concat(),
+            Self::Cluster => [&cluster[..], &LOGGED, &[NO_DELAY]].concat(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GUIDE: &str = include_str!("../../../docs/deployments.md");
+
+    /// The cells of each row of the table of set-ups.
+    fn rows() -> Vec<Vec<&'static str>> {
+        let lines = GUIDE.lines();
+        let table = lines.skip_while(|line| !line.starts_with("| deployment | servers |"));
+        let rows = table.skip(2).take_while(|line| line.starts_with('|'));
+        let cells = |row: &'static str| row.split('|').skip(1).map(str::trim).collect();
+        rows.map(cells).collect()
+    }
+
+    fn code_in(cell: &str) -> Vec<&str> {
+        cell.split('`').skip(1).step_by(2).collect()
+    }
+
+    #[test]
+    fn the_set_ups_are_those_of_the_guide() {
+        assert!(GUIDE.contains(&format!("Set `{EVERYWHERE}` in all of them")));
+        assert!(GUIDE.contains(&format!("for the default TTL of {} s", TTL.as_secs())));
+        let (rows, setups) = (rows(), Setup::value_variants());
+        assert_eq!(rows.len(), setups.len());
+        for (row, setup) in rows.iter().zip(setups) {
+            assert_eq!(row[0], setup.name());
+            let settings = [setup.of_sentinels(), &setup.of_servers()].concat();
+            assert_eq!(code_in(row[1]), settings, "{setup:?}");
+            let builder = match code_in(row[2])[..] {
+                [] => Locker::builder(),
+                [".restart_grace(ttl)"] => Locker::builder().restart_grace(TTL),
+                [".wait_for_replicas(1)"] => Locker::builder().wait_for_replicas(1),
+                ref other => panic!("{setup:?}: {other:?}"),
+            };
+            assert_eq!(format!("{builder:?}"), format!("{:?}", setup.builder()));
+        }
+    }
+}
