@@ -282,6 +282,7 @@ impl Deployment for Watched {
                 ("+ping", Fallback),
                 ("&+switch-master", Fallback),
                 ("&+promoted-slave", Fallback),
+                ("&+try-failover", Fallback),
             ];
         }
         let mut table = ONE_SERVER.to_vec();

@@ -16,6 +16,7 @@ mod demoted_master;
 mod elections;
 mod error_wording;
 mod extension;
+mod failover_by_hand;
 mod forks;
 mod in_memory;
 mod listing;

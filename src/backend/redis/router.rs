@@ -188,6 +188,31 @@ impl Router {
         }
     }
 
+    /// Whether the master is about to be replaced. The masters of a cluster need no such warning: they
+    /// pause their clients themselves during a failover by hand.
+    pub(in crate::backend) fn is_failing_over(&self) -> bool {
+        matches!(self, Self::One(connections) if connections.failover_ends_by().is_some())
+    }
+
+    /// Waits until a failover has replaced the master, or is overdue.
+    pub(in crate::backend) async fn wait_for_failover(
+        &self,
+        deadline: Instant,
+    ) -> Result<(), Fault> {
+        let Self::One(connections) = self else {
+            return Ok(());
+        };
+        let mut moves = connections.moves.subscribe();
+        while let Some(end) = connections.failover_ends_by() {
+            if Instant::now() >= deadline {
+                let server = connections.current_server();
+                return Err(Fault::no_answer(&server, "a failover is under way"));
+            }
+            let _ = timeout_at(end.min(deadline), moves.changed()).await;
+        }
+        Ok(())
+    }
+
     /// Waits until a retry makes sense, after a cluster could not serve a key. Returns whether there is
     /// time for a retry.
     pub(in crate::backend) async fn wait_to_retry(&self, deadline: Instant) -> bool {

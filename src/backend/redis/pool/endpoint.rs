@@ -25,6 +25,11 @@ pub(crate) trait Endpoint: Send + Sync + 'static {
     /// Called when the server of this name could not be reached, or is not a master.
     fn on_unavailable(&self, _server: &str) {}
 
+    /// Until when a failover that has begun is expected to replace the server, if one has.
+    fn failover_ends_by(&self) -> Option<Instant> {
+        None
+    }
+
     /// Fails if a connection that was just opened must not be used.
     fn admit<'a>(
         &'a self,

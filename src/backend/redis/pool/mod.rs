@@ -112,6 +112,11 @@ impl Connections {
         self.abandon(|connection| !self.connector.is_current(connection));
     }
 
+    /// Until when a failover that has begun is expected to replace the server, if one has.
+    pub(crate) fn failover_ends_by(&self) -> Option<Instant> {
+        self.connector.endpoint.failover_ends_by()
+    }
+
     /// Closes the connections as soon as their last requests have ended.
     pub(crate) fn close(&self) {
         for (_, runtime) in self.all() {

@@ -20,6 +20,13 @@ use crate::config::tls::{Handshake, Tls};
 
 /// How often a sentinel that closes the connection is asked.
 const MAX_TRIES: u32 = 3;
+/// The steps of a failover in which its sentinel still names the former master.
+const STEPS_BEFORE_SWITCH: [&str; 4] = [
+    "wait_start",
+    "select_slave",
+    "send_slaveof_noone",
+    "wait_promotion",
+];
 
 /// One sentinel.
 pub(super) struct Sentinel {
@@ -39,15 +46,17 @@ pub(crate) struct MasterAddress {
     pub(super) epoch: Option<u64>,
 }
 
-/// The master that a round has found.
+/// The master that one sentinel names, or that a round has found.
 pub(crate) struct NamedMaster {
     pub(super) address: MasterAddress,
     /// How many sentinels gave this reply.
     pub(super) votes: usize,
+    /// Whether one of them has begun to replace this master.
+    pub(super) is_failing_over: bool,
 }
 
 /// The replies that had not arrived at the end of a round.
-pub(super) type OutstandingReplies = FanOut<Result<MasterAddress, LookupError>>;
+pub(super) type OutstandingReplies = FanOut<Result<NamedMaster, LookupError>>;
 
 /// Why a sentinel named no master.
 #[derive(Debug, thiserror::Error)]
@@ -103,7 +112,7 @@ impl Sentinel {
     }
 
     /// Asks the sentinel for the address of the master of this name.
-    pub(super) async fn query_master(&self, master: &str) -> Result<MasterAddress, LookupError> {
+    pub(super) async fn query_master(&self, master: &str) -> Result<NamedMaster, LookupError> {
         for _ in 1..MAX_TRIES {
             match self.query_once(master).await {
                 // The connection may have closed before the alert about a certificate was read.
@@ -115,7 +124,7 @@ impl Sentinel {
         self.query_once(master).await
     }
 
-    async fn query_once(&self, master: &str) -> Result<MasterAddress, LookupError> {
+    async fn query_once(&self, master: &str) -> Result<NamedMaster, LookupError> {
         let config = AsyncConnectionConfig::new()
             .set_connection_timeout(None)
             .set_response_timeout(None);
@@ -156,26 +165,33 @@ impl Sentinel {
         };
         let address: Option<(String, u16)> = address.map_err(RedisError::from)?;
         let (host, port) = address.ok_or(LookupError::UnknownMaster)?;
-        let epoch = epoch_in(next_reply());
-        Ok(MasterAddress { host, port, epoch })
+        // Empty if the user may not send `SENTINEL MASTER`.
+        let state: HashMap<String, String> =
+            redis::from_redis_value(next_reply()).unwrap_or_default();
+        let epoch = state
+            .get("config-epoch")
+            .and_then(|epoch| epoch.parse().ok());
+        let step = state.get("failover-state").map(String::as_str);
+        Ok(NamedMaster {
+            address: MasterAddress { host, port, epoch },
+            votes: 1,
+            is_failing_over: step.is_some_and(|step| STEPS_BEFORE_SWITCH.contains(&step)),
+        })
     }
 }
 
-/// The epoch in a reply to `SENTINEL MASTER`.
-fn epoch_in(reply: Value) -> Option<u64> {
-    let state: HashMap<String, String> = redis::from_redis_value(reply).ok()?;
-    state.get("config-epoch")?.parse().ok()
-}
-
 /// The reply with the highest epoch. Of several, the one that most sentinels give.
-pub(super) fn best(named: Vec<(usize, MasterAddress)>) -> Option<NamedMaster> {
-    let votes = |reply: &MasterAddress| named.iter().filter(|(_, other)| other == reply).count();
-    let best = named
-        .iter()
-        .max_by_key(|(number, reply)| (reply.epoch, votes(reply), Reverse(*number)));
-    best.map(|(_, reply)| NamedMaster {
-        address: reply.clone(),
-        votes: votes(reply),
+pub(super) fn best(named: Vec<(usize, NamedMaster)>) -> Option<NamedMaster> {
+    let replies = || named.iter().map(|(_, reply)| reply);
+    let votes =
+        |address: &MasterAddress| replies().filter(|other| other.address == *address).count();
+    let addresses = named.iter().map(|(number, reply)| (number, &reply.address));
+    let (_, address) = addresses
+        .max_by_key(|&(number, address)| (address.epoch, votes(address), Reverse(number)))?;
+    Some(NamedMaster {
+        address: address.clone(),
+        votes: votes(address),
+        is_failing_over: replies().any(|reply| reply.is_failing_over && reply.address == *address),
     })
 }
 
@@ -202,7 +218,12 @@ mod tests {
     }
 
     fn best_of(answers: &[MasterAddress]) -> Option<u16> {
-        let answers = answers.iter().cloned().enumerate().collect();
+        let answers = answers.iter().map(|address| NamedMaster {
+            address: address.clone(),
+            votes: 1,
+            is_failing_over: false,
+        });
+        let answers = answers.enumerate().collect();
         best(answers).map(|named| named.address.port)
     }
 

@@ -18,6 +18,9 @@ const SWITCH: &str = "+switch-master";
 /// The message of the sentinel that promotes another master. From then on that sentinel names the
 /// new master, about 100 ms before the others. Not all users may subscribe to it.
 const PROMOTION: &str = "+promoted-slave";
+/// The message of a sentinel that begins a failover, about 200 ms before it promotes a replica. Not all
+/// users may subscribe to it.
+const ATTEMPT: &str = "+try-failover";
 /// A sentinel that has been silent for this long gets a `PING`.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 const FIRST_RETRY: Duration = Duration::from_millis(50);
@@ -77,7 +80,9 @@ async fn listen_once(sentinels: &Sentinels, sentinel: &Sentinel) -> bool {
             sentinels.hint.notify_one();
         }
         subscribed?;
-        let _ = connection.subscribe(PROMOTION).await;
+        for channel in [ATTEMPT, PROMOTION] {
+            let _ = connection.subscribe(channel).await;
+        }
         Ok::<_, RedisError>(connection.split())
     };
     let Ok(Ok((mut sink, mut messages))) = timeout(sentinels.command_timeout, subscribe).await
@@ -92,10 +97,7 @@ async fn listen_once(sentinels: &Sentinels, sentinel: &Sentinel) -> bool {
         let is_alive = tokio::select! {
             biased;
             message = messages.next() => {
-                if message.as_ref().is_some_and(|message| is_about(message, &sentinels.master_name)) {
-                    sentinels.hint.notify_one();
-                }
-                message.is_some()
+                message.inspect(|message| on_message(sentinels, message)).is_some()
             }
             () = sleep(PING_INTERVAL) => {
                 match timeout(sentinels.command_timeout, sink.ping::<Value>()).await {
@@ -117,9 +119,16 @@ fn is_refusal(error: &RedisError) -> bool {
     matches!(ServerError::parse(error), ServerError::NoPermission(_))
 }
 
-/// Whether the message contains the name of the master. The name can be a word of another message by
-/// chance, which costs one request.
-fn is_about(message: &Msg, master: &str) -> bool {
+fn on_message(sentinels: &Sentinels, message: &Msg) {
+    let master = sentinels.master_name.as_bytes();
     let mut words = message.get_payload_bytes().split(|byte| *byte == b' ');
-    words.any(|word| word == master.as_bytes())
+    if message.get_channel_name() == ATTEMPT {
+        // The message is `master NAME HOST PORT`.
+        if words.nth(1) == Some(master) {
+            sentinels.on_failover_begun();
+        }
+    } else if words.any(|word| word == master) {
+        // The name can be a word of another master's message by chance, which costs one request.
+        sentinels.hint.notify_one();
+    }
 }

@@ -13,6 +13,8 @@
 //!    may be missing, and their content is not trusted.
 //! 4. When another server is named, the connections to the previous one are closed at once, with
 //!    all requests in flight, and the new one is asked about the leases ([C5]).
+//! 5. From `+try-failover` until then, for [`MAX_FAILOVER`] at most, requests are held back: see
+//!    `server/failover.rs`. A locker that connects meanwhile learns of the failover in its first round.
 //!
 //! # Limitations
 //!
@@ -55,6 +57,9 @@ const ROUND_REUSE_WINDOW: Duration = Duration::from_millis(100);
 const LATE_REPLY_WINDOW: Duration = Duration::from_secs(1);
 /// How long the other sentinels are waited for after the first reply that names a master.
 const STRAGGLER_GRACE: Duration = Duration::from_millis(50);
+/// A failover that takes longer than this from its beginning to the announcement of the new master has
+/// probably come to nothing. A sentinel sees the promotion by its next `INFO`, within a second.
+const MAX_FAILOVER: Duration = Duration::from_secs(2);
 
 /// The sentinels, and the master that they named last.
 pub(crate) struct Sentinels {
@@ -93,6 +98,8 @@ struct Known {
     fallback: Option<Master>,
     /// Whether it was reported that sentinels name another master, of a lower epoch.
     has_warned: bool,
+    /// When a sentinel last began to replace this master.
+    failover_began: Option<Instant>,
 }
 
 impl Known {
@@ -103,6 +110,7 @@ impl Known {
             asked_at: Instant::now(),
             fallback: None,
             has_warned: false,
+            failover_began: None,
         }
     }
 
@@ -187,14 +195,10 @@ impl Sentinels {
         let deadline = Instant::now() + LATE_REPLY_WINDOW;
         while let Ok(Some((_, reply))) = timeout_at(deadline, late.next()).await {
             if let Ok(reply) = reply
-                && reply.epoch > epoch
+                && reply.address.epoch > epoch
             {
-                epoch = reply.epoch;
-                let named = NamedMaster {
-                    address: reply,
-                    votes: 1,
-                };
-                self.update(began, &named);
+                epoch = reply.address.epoch;
+                self.update(began, &reply);
             }
         }
     }
@@ -205,6 +209,8 @@ impl Sentinels {
         let master = self.master_at(&named.address);
         let server = master.server.clone();
         let mut known = self.known.lock();
+        // Later rounds do not count, because a sentinel that is stuck would hold requests back for good.
+        let mut failover_began = named.is_failing_over.then(Instant::now);
         if let Some(current) = known.as_mut() {
             if current.round_began > round_began {
                 return current.master.server.clone();
@@ -221,9 +227,20 @@ impl Sentinels {
                 }
                 return kept;
             }
+            failover_began = current.failover_began.filter(|_| is_same_server);
         }
-        self.replace(known, Known::new(master, round_began));
+        let next = Known {
+            failover_began,
+            ..Known::new(master, round_began)
+        };
+        self.replace(known, next);
         server
+    }
+
+    fn on_failover_begun(&self) {
+        if let Some(known) = self.known.lock().as_mut() {
+            known.failover_began = Some(Instant::now());
+        }
     }
 
     fn master_at(&self, named: &MasterAddress) -> Master {
@@ -274,13 +291,13 @@ impl Sentinels {
         }
         let mut round_ends = deadline;
         let mut may_all_be_stale = true;
-        let mut named: Vec<(usize, MasterAddress)> = Vec::new();
+        let mut named: Vec<(usize, NamedMaster)> = Vec::new();
         let mut errors: Vec<_> = self.all.iter().map(|_| LookupError::TimedOut).collect();
         while let Ok(Some((number, reply))) = timeout_at(round_ends, fan_out.next()).await {
             self.all[number].on_reply();
             match reply {
                 Ok(reply) => {
-                    may_all_be_stale &= reply.epoch < known_epoch;
+                    may_all_be_stale &= reply.address.epoch < known_epoch;
                     let wait_until = if may_all_be_stale {
                         halfway
                     } else {
@@ -352,6 +369,11 @@ impl Endpoint for Arc<Sentinels> {
         }
     }
 
+    fn failover_ends_by(&self) -> Option<Instant> {
+        let end = self.known.lock().as_ref()?.failover_began? + MAX_FAILOVER;
+        (Instant::now() < end).then_some(end)
+    }
+
     fn current_server(&self) -> Option<Arc<str>> {
         let known = self.known.lock();
         let name = known
@@ -411,7 +433,12 @@ mod tests {
             let host = "127.0.0.1".to_owned();
             let epoch = None;
             let address = MasterAddress { host, port, epoch };
-            sentinels.update(began, &NamedMaster { address, votes: 1 });
+            let named = NamedMaster {
+                address,
+                votes: 1,
+                is_failing_over: false,
+            };
+            sentinels.update(began, &named);
             let server = connections.current_server().to_string();
             (server, moves.0.load(Ordering::Relaxed))
         };

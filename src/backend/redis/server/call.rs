@@ -193,6 +193,10 @@ impl Server {
         let mut route = Route::Direct;
         let mut redirections = 0;
         loop {
+            if self.is_held_back(call.script) {
+                Box::pin(self.router.wait_for_failover(deadline)).await?;
+                connection = self.router.get(call.keys[0], choice, deadline).await?;
+            }
             self.ensure_may_send(call.script, &connection)?;
             on_progress(Progress::Sending(&connection));
             // P3: the lease counts from here, before the connection has the request.
@@ -256,7 +260,7 @@ impl Server {
     ) -> Result<Option<Reply>, Fault> {
         // A server without RESP3 is probably a proxy, which may spread keys although the check on
         // connecting could not find that out.
-        if self.has_slots() || !connection.speaks_resp3 {
+        if self.has_slots() || !connection.speaks_resp3 || self.is_held_back(Script::Batch) {
             return Ok(None);
         }
         // P3: the lease counts from here.

@@ -9,6 +9,7 @@ mod backend;
 pub(crate) mod call;
 mod commit;
 mod connect;
+mod failover;
 mod holders;
 mod in_doubt;
 mod list;

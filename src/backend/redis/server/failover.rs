@@ -1,0 +1,23 @@
+//! Holds requests back while a failover replaces a master that still takes writes.
+//!
+//! Sentinel announces a promotion up to a second late. What the former master writes meanwhile is lost,
+//! even if the replica that is left confirms it: a grant gives two holders, and a release leaves its lock
+//! taken for a TTL.
+
+use crate::backend::redis::script::Script;
+use crate::backend::redis::server::Server;
+
+impl Server {
+    /// Whether a script has to wait for the next master.
+    pub(super) fn is_held_back(&self, script: Script) -> bool {
+        match script {
+            // The failover may come to nothing, or take longer than a short lease has left. The check
+            // at the next master finds a renewal that was lost.
+            Script::Renew | Script::RenewMany | Script::SharedRenew => false,
+            Script::Holder | Script::SharedHolder | Script::Kind => false,
+            // Also a check: its reply tells a caller behind others of its process that the lock is
+            // taken, and not that those others are held back (P13).
+            _ => self.router.is_failing_over(),
+        }
+    }
+}

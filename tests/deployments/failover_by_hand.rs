@@ -1,0 +1,155 @@
+//! `SENTINEL FAILOVER`. The master stays up and takes writes for a second after its replica was promoted.
+
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use redlease::{Builder, Error, Lock, LockGuard, Locker};
+use testkit::{DEADLINE, MASTER, SentinelOptions, Sentinels, Server, eventually};
+
+use crate::common::waiters::{begin, each_kind, within};
+use crate::common::watching::DAY;
+
+/// For how long requests are held back at most.
+const MAX_FAILOVER: Duration = Duration::from_secs(2);
+
+/// Puts up with a busy machine. With this TTL, the watchdog repairs nothing during a test.
+fn builder() -> Builder {
+    Locker::builder().ttl(DAY).outage_limit(DEADLINE)
+}
+
+/// Waits until this many lockers would hear of a failover that the sentinel begins.
+async fn until_listening(sentinel: &Server, lockers: usize) {
+    eventually("the lockers listen", || {
+        // A locker sends its first `PING` after its last subscription.
+        let clients: String = sentinel.command(&["CLIENT", "LIST", "TYPE", "PUBSUB"]);
+        clients.matches(" cmd=ping ").count() == lockers
+    })
+    .await;
+}
+
+async fn begin_failover(set: &Sentinels) {
+    let words = ["SENTINEL", "FAILOVER", MASTER];
+    let begins = || set.sentinels[0].query::<()>(&words).is_ok();
+    eventually("a failover begins", begins).await;
+}
+
+/// Begins a failover, and waits until a replica is a master. Returns that server.
+async fn until_promoted(set: &Sentinels) -> &Server {
+    begin_failover(set).await;
+    let role = |server: &Server| server.info(&["INFO", "replication"], "role");
+    let is_master = |server: &&Server| role(server).as_deref() == Some("master");
+    let promoted = || set.servers[1..].iter().find(is_master);
+    eventually("a replica is promoted", || promoted().is_some()).await;
+    promoted().unwrap()
+}
+
+async fn hold(locks: &[Lock]) -> Vec<LockGuard> {
+    let guards = join_all(locks.iter().map(Lock::lock)).await;
+    guards.into_iter().map(Result::unwrap).collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leases_releases_and_commits_of_the_first_second_reach_the_new_master() {
+    for _ in 0..5 {
+        if assert_nothing_is_lost().await {
+            return;
+        }
+    }
+    panic!("no failover took less than {MAX_FAILOVER:?}");
+}
+
+/// Returns `false` if the machine was too slow: nothing is promised of a failover that is overdue.
+async fn assert_nothing_is_lost() -> bool {
+    let set = Sentinels::start();
+    let connect = async |prefix: &str| {
+        let builder = builder().prefix(prefix).command_timeout(DEADLINE);
+        builder.sentinel(set.urls(), MASTER).await.unwrap()
+    };
+    let lockers = join_all(["fresh:", "unlocked:", "dropped:"].map(connect)).await;
+    let unlocked = hold(&each_kind(&lockers[1])).await;
+    let dropped = hold(&each_kind(&lockers[2])).await;
+    let committer = lockers[0].mutex("committer").lock().await.unwrap();
+    until_listening(&set.sentinels[0], 3).await;
+    set.replicated().await;
+
+    let began = Instant::now();
+    let new = until_promoted(&set).await;
+    drop(dropped);
+    let (locks, mut write) = (each_kind(&lockers[0]), redis::pipe());
+    let (fresh, released, committed) = tokio::join!(
+        hold(&locks),
+        join_all(unlocked.into_iter().map(LockGuard::unlock)),
+        committer.commit::<()>(write.set("data", "new").ignore()),
+    );
+
+    if began.elapsed() >= MAX_FAILOVER {
+        return false;
+    }
+    released.into_iter().for_each(Result::unwrap);
+    committed.unwrap();
+    assert_eq!(new.get("data").as_deref(), Some("new"));
+    for guard in &fresh {
+        assert!(guard.keys().all(|key| new.exists(key)), "{}", guard.key());
+    }
+    let released = [each_kind(&lockers[1]), each_kind(&lockers[2])].concat();
+    eventually("the released locks are free", || {
+        let mut keys = released.iter().flat_map(Lock::keys);
+        !keys.any(|key| new.exists(key))
+    })
+    .await;
+    true
+}
+
+/// Sentinels that try to promote a replica although it is frozen.
+fn trusting_sentinels() -> Sentinels {
+    Sentinels::with(&SentinelOptions {
+        down_after: DAY,
+        failover_timeout: DAY,
+        ..SentinelOptions::default()
+    })
+}
+
+#[tokio::test]
+async fn a_locker_that_connects_during_a_failover_is_held_back_until_that_is_overdue() {
+    let set = trusting_sentinels();
+    set.servers[1..].iter().for_each(Server::freeze);
+    begin_failover(&set).await;
+    let began = Instant::now();
+    // Only the sentinel that was asked knows of the failover.
+    let locker = builder().sentinel([set.sentinels[0].url()], MASTER).await;
+    let _guard = locker.unwrap().mutex("k").lock().await.unwrap();
+    assert!(began.elapsed() >= MAX_FAILOVER, "{:?}", began.elapsed());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn p13_a_failover_that_comes_to_nothing_costs_no_lease_and_takes_no_lock_for_taken() {
+    let set = trusting_sentinels();
+    let locker = builder().sentinel(set.urls(), MASTER).await.unwrap();
+    until_listening(&set.sentinels[0], 1).await;
+    // These end before requests are no longer held back, unless they are renewed meanwhile.
+    let short = each_kind(&locker).map(|lock| lock.ttl(Duration::from_secs(2)));
+    let guards = hold(&short).await;
+    let scripts = set.servers[0].calls("evalsha");
+    set.servers[1..].iter().for_each(Server::freeze);
+    begin_failover(&set).await;
+    // Long enough for the message of the sentinel to arrive.
+    eventually("the leases are renewed", || {
+        set.servers[0].calls("evalsha") > scripts + 1
+    })
+    .await;
+
+    let free = locker.mutex("free");
+    let mut first = Box::pin(free.lock());
+    begin(&mut first);
+    match free.try_lock_for(Duration::from_millis(50)).await {
+        Err(Error::Unavailable { .. }) => {}
+        // On a slow machine, the first call has had its turn by now.
+        Ok(None) => assert!(set.servers[0].exists("free")),
+        other => panic!("{other:?}"),
+    }
+    assert!(locker.mutex("mutex").holder().await.unwrap().is_some());
+    let _guard = within(DEADLINE, "locks work again", first).await.unwrap();
+    for guard in guards {
+        assert_eq!(guard.lost_reason(), None, "{}", guard.key());
+    }
+}
