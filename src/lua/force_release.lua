@@ -1,10 +1,13 @@
---#include queue
+--#include writable queue
 -- Takes the lock from all its holders, and grants it to waiters.
 -- KEYS[5] weights of a shared lock; in a quorum, the value of the claim that wrote the counter
 -- ARGV[1] 'quorum' on a server of one
 -- Returns 1 (there were holders) or 0.
 local _, found = holds('', 0)
-local held = redis.call('DEL', KEYS[1])
+-- The first write. HDEL is allowed without free memory, and so are all later writes of the script.
+ensure_writable('')
+-- let_in overwrites or deletes the key of a mutex. It could not create the key while its slot moves.
+local held = type(found) == 'string' and 1 or redis.call('DEL', KEYS[1])
 if ARGV[1] == 'quorum' then
   -- The request reaches one server after the other, and meanwhile the holder would repair those that
   -- it has reached: see restore.lua. The lock is passed on even if there is no memory for the mark.

@@ -20,6 +20,7 @@ mod failover_by_hand;
 mod forks;
 mod in_memory;
 mod listing;
+mod moving_slots;
 mod one_url;
 mod pem_files;
 mod quorum;

@@ -49,8 +49,10 @@ end
 --   has_moved   whether a waiter may have become the first without knowing it
 local function let_in(micros, caller, own, has_moved)
   local now = math.floor(micros / 1000)
-  if not held then
-    survey(now)
+  if not held and survey(now) then
+    -- The lock key went with its last holder, and a script may not create it while its slot moves.
+    -- The next heartbeat finds the lock free.
+    return nil
   end
   local number, is_blocked, has_let_in = nil, false, false
   for _ = 1, MAX_DEAD / CHUNK do

@@ -1,0 +1,236 @@
+//! Each operation on each kind of lock, in each state of a slot that moves.
+//!
+//! While a slot moves, a script may access only keys that exist. A script that removes a key must not
+//! rely on that key afterwards.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use redlease::{Error, Lock, LockGuard, Locker};
+use testkit::{Cluster, ClusterOptions, DEADLINE, Move, eventually, slot_of};
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+
+use crate::common::waiters::{done, wait_for, within};
+use crate::common::watching::DAY;
+
+const KINDS: [&str; 5] = ["mutex", "reader", "writer", "all permits", "some permits"];
+
+#[derive(Clone, Copy, Debug)]
+enum Operation {
+    Unlock,
+    Drop,
+    UnlockAfter,
+    /// Unlocks while a task of the same process waits, after the window for a hand-over.
+    PassOn,
+    Renew,
+    Downgrade,
+    Transfer,
+    Commit,
+    Holders,
+    ForceRelease,
+    ForceReleaseOwner,
+    /// Another waiter gives up.
+    Leave,
+}
+
+const OPERATIONS: [Operation; 12] = {
+    use Operation::*;
+    [
+        Unlock,
+        Drop,
+        UnlockAfter,
+        PassOn,
+        Renew,
+        Downgrade,
+        Transfer,
+        Commit,
+        Holders,
+        ForceRelease,
+        ForceReleaseOwner,
+        Leave,
+    ]
+};
+
+/// The lock of the holder, and one that it excludes.
+fn locks(holder: &Locker, waiter: &Locker, kind: &str, key: &str) -> (Lock, Lock) {
+    match kind {
+        "mutex" => (holder.mutex(key), waiter.mutex(key)),
+        "reader" => (holder.reader(key), waiter.writer(key)),
+        "writer" => (holder.writer(key), waiter.reader(key)),
+        "all permits" => (holder.permits(key, 3, 3), waiter.permit(key, 3)),
+        _ => (holder.permits(key, 2, 3), waiter.permits(key, 2, 3)),
+    }
+}
+
+/// A held lock, for which another process waits in Redis.
+struct Case {
+    operation: Operation,
+    locker: Locker,
+    lock: Lock,
+    guard: LockGuard,
+    waiter: JoinHandle<LockGuard>,
+    rival: Lock,
+}
+
+impl Case {
+    async fn prepare(lockers: &[Locker; 2], tag: &str, kind: &str, operation: Operation) -> Self {
+        let key = format!("{{{tag}}}:{operation:?}:{kind}");
+        let (lock, rival) = locks(&lockers[0], &lockers[1], kind, &key);
+        let guard = lock.lock().await.unwrap();
+        let waiter = wait_for(&rival);
+        let is_queued = async {
+            while lock.holders().await.unwrap().waiting == 0 {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        };
+        within(DEADLINE, "the waiter is in the queue", is_queued).await;
+        Self {
+            operation,
+            locker: lockers[0].clone(),
+            lock,
+            guard,
+            waiter,
+            rival,
+        }
+    }
+
+    /// Carries out the operation, releases the lock if that has not, and lets the waiter have it.
+    async fn run(mut self) -> Result<(), Error> {
+        let (lock, guard) = (self.lock, self.guard);
+        match self.operation {
+            Operation::Unlock => guard.unlock().await?,
+            Operation::Drop => drop(guard),
+            Operation::UnlockAfter => guard.unlock_after(Duration::from_millis(100)).await?,
+            Operation::PassOn => {
+                let next = tokio::spawn(async move { lock.lock().await.map(drop) });
+                tokio::task::yield_now().await;
+                guard.unlock().await?;
+                drop(done(self.waiter).await);
+                return done(next).await;
+            }
+            Operation::Renew => {
+                guard.renew().await?;
+                guard.unlock().await?;
+            }
+            Operation::Downgrade => {
+                if lock.key().ends_with("writer") {
+                    guard.downgrade().await?;
+                    guard.renew().await?;
+                }
+                guard.unlock().await?;
+            }
+            Operation::Transfer => {
+                let lease = guard.into_lease().await?;
+                self.locker.adopt(lease).await?.unlock().await?;
+            }
+            Operation::Commit => {
+                let data = format!("{}:data", lock.key());
+                guard.commit::<()>(redis::pipe().del(data).ignore()).await?;
+                guard.unlock().await?;
+            }
+            Operation::Holders => {
+                assert_eq!(lock.holders().await?.holders.len(), 1);
+                guard.unlock().await?;
+            }
+            Operation::ForceRelease => assert!(lock.force_release().await?),
+            Operation::ForceReleaseOwner => assert!(lock.force_release_owner("holder").await?),
+            Operation::Leave => {
+                self.waiter.abort();
+                let _ = self.waiter.await;
+                self.waiter = wait_for(&self.rival);
+                guard.unlock().await?;
+            }
+        }
+        // Not `unlock`: a waiter whose heartbeats were held up can get a very short lease.
+        drop(done(self.waiter).await);
+        Ok(())
+    }
+}
+
+/// Runs all cases while the keys for which `has_moved` is true are at the new master, and the others at
+/// the former one. Then completes the move.
+async fn assert_all_works(has_moved: fn(&str) -> bool) {
+    let cluster = Cluster::with(&ClusterOptions {
+        masters: 2,
+        replicas: 0,
+        ..ClusterOptions::default()
+    });
+    let connect = async |owner: &str| {
+        let builder = Locker::builder().ttl(DAY).owner(owner);
+        let builder = builder.command_timeout(DEADLINE).outage_limit(DEADLINE);
+        let builder = builder.handover_for(Duration::from_nanos(1));
+        builder.cluster(cluster.urls()).await.unwrap()
+    };
+    let lockers = [connect("holder").await, connect("waiter").await];
+    let tag = cluster.key_at(0);
+    let mut cases = Vec::new();
+    for kind in KINDS {
+        for operation in OPERATIONS {
+            cases.push(Case::prepare(&lockers, &tag, kind, operation));
+        }
+    }
+    let cases = join_all(cases).await;
+
+    let moving = cluster.move_slot(slot_of(&tag), 1);
+    begin_move(&cluster, &moving, has_moved);
+    let run = async |case: Case| {
+        let key = case.lock.key().to_owned();
+        case.run()
+            .await
+            .err()
+            .map(|error| format!("{key}: {error:?}"))
+    };
+    let mut failures = Box::pin(join_all(cases.into_iter().map(run)));
+    // Most requests have to wait for the end of the move, and each has been sent by then.
+    let early = timeout(Duration::from_secs(1), &mut failures).await;
+    moving.move_keys();
+    moving.assign();
+    let failures = match early {
+        Ok(failures) => failures,
+        Err(_) => within(DEADLINE, "all cases end", failures).await,
+    };
+    let failures: Vec<_> = failures.into_iter().flatten().collect();
+    assert!(failures.is_empty(), "{failures:#?}");
+    eventually("only fencing counters are left", || {
+        let keys: Vec<String> = cluster.nodes[1].command(&["KEYS", "*"]);
+        keys.iter().all(|key| key.ends_with("{fence}"))
+    })
+    .await;
+}
+
+fn begin_move(cluster: &Cluster, moving: &Move<'_>, has_moved: fn(&str) -> bool) {
+    moving.import();
+    moving.migrate();
+    let keys: Vec<String> = cluster.nodes[moving.from].command(&["KEYS", "*"]);
+    let keys = keys.iter().map(String::as_str);
+    let moved: Vec<_> = keys.filter(|key| has_moved(key)).collect();
+    if !moved.is_empty() {
+        moving.move_these(&moved);
+    }
+}
+
+#[tokio::test]
+async fn p13_all_works_before_a_key_has_moved() {
+    assert_all_works(|_| false).await;
+}
+
+#[tokio::test]
+async fn p13_all_works_when_only_the_lock_keys_have_moved() {
+    assert_all_works(|key| !key.ends_with('}')).await;
+}
+
+#[tokio::test]
+async fn p13_all_works_when_only_the_companion_keys_have_moved() {
+    assert_all_works(|key| key.ends_with('}')).await;
+}
+
+#[tokio::test]
+async fn p13_all_works_when_only_the_weights_have_moved() {
+    assert_all_works(|key| key.ends_with("{lock-weights}")).await;
+}
+
+#[tokio::test]
+async fn p13_all_works_when_all_keys_have_moved_but_not_the_slot() {
+    assert_all_works(|_| true).await;
+}
