@@ -1,4 +1,4 @@
---#include count digits
+--#include up_to_date count digits
 -- Returns who has the lock, since when, and who waits for it.
 -- KEYS as in waiters.lua
 -- Returns {waiters, value, PTTL, when it was granted in us or ''}, or {waiters} if nobody has it. For

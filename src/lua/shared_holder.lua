@@ -1,4 +1,4 @@
---#include shared_holders count
+--#include up_to_date shared_holders count
 -- Returns who has a share of a shared lock, and who waits for it.
 -- KEYS as in shared_acquire.lua   ARGV[1] a value of the kind of lock that is asked about
 -- Returns {waiters, value, weight, ms until its lease ends, value, …}, in the order in which the

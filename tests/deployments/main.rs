@@ -21,6 +21,7 @@ mod forks;
 mod in_memory;
 mod listing;
 mod moving_slots;
+mod one_address;
 mod one_url;
 mod pem_files;
 mod quorum;

@@ -168,6 +168,11 @@ pub(crate) fn is_wait_on_a_replica(fault: &Fault) -> bool {
     server_error(fault) == ServerError::Temporary(TemporaryState::Replica)
 }
 
+/// Whether the server refused a write because it has too few replicas.
+pub(crate) fn lacks_replicas(fault: &Fault) -> bool {
+    server_error(fault) == ServerError::Temporary(TemporaryState::NoReplicas)
+}
+
 /// Whether the server refused a write because it is not a master.
 pub(crate) fn is_from_no_master(fault: &Fault) -> bool {
     is_answer(fault) && server_error(fault) == ServerError::NotMaster

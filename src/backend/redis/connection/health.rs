@@ -10,7 +10,9 @@ use redis::{RedisError, RedisResult, Value};
 use tokio::sync::SetOnce;
 use tokio::time::Instant;
 
-use crate::backend::redis::connection::error_class::{ErrorClass, is_login_refused};
+use crate::backend::redis::connection::error_class::{
+    ErrorClass, is_login_refused, lacks_replicas,
+};
 use crate::backend::redis::connection::failure::Failure;
 use crate::backend::redis::connection::login::Login;
 use crate::backend::timeout::sleep_past_pauses;
@@ -53,6 +55,8 @@ pub(crate) struct Health {
     pub(super) is_probed: AtomicBool,
     /// Whether replies may belong to other requests.
     is_out_of_step: AtomicBool,
+    /// Whether the master was found without replicas, as it is once another has replaced it (C7).
+    may_be_deposed: AtomicBool,
     outcomes: Mutex<Outcomes>,
     /// Set once another server has replaced the one that the connection leads to (C5).
     abandoned: SetOnce<()>,
@@ -213,6 +217,14 @@ impl Health {
         self.set_broken_by(Fault::temporary(&self.server, cause));
     }
 
+    pub(crate) fn may_be_deposed(&self) -> bool {
+        self.may_be_deposed.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_may_be_deposed(&self) {
+        self.may_be_deposed.store(true, Ordering::Relaxed);
+    }
+
     /// Records that the server was replaced, and ends the requests in flight (C5).
     pub(crate) fn set_abandoned(&self) {
         self.set_broken(ABANDONED);
@@ -293,6 +305,9 @@ impl Health {
         let fault = Fault::new(is_permanent, &self.server, error);
         if self.was_opened() && is_login_refused(&fault) {
             return Failure::Fault(self.on_lost_login(fault));
+        }
+        if lacks_replicas(&fault) {
+            self.set_may_be_deposed();
         }
         match class {
             ErrorClass::Reopen => self.set_broken_by(fault.clone()),

@@ -79,6 +79,9 @@ impl Connection {
             Value::Int(confirmed) if confirmed >= required.count.into() => Ok(()),
             Value::Int(confirmed) => {
                 record(Fact::TooFewReplicas);
+                if confirmed == 0 {
+                    self.health.set_may_be_deposed();
+                }
                 let cause = TooFewReplicas {
                     confirmed,
                     required: required.count,

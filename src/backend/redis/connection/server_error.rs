@@ -8,12 +8,11 @@ const NO_MASTER: [&str; 2] = ["READONLY", "MASTERDOWN"];
 /// Temporary states, some of which an operator has to end. Errors that are in no list are retried as
 /// well. These are listed because they also occur inside the errors of scripts, and because they do not
 /// mean that RESP3 is unsupported.
-const TEMPORARY: [&str; 14] = [
+const TEMPORARY: [&str; 13] = [
     "OOM",
     "BUSY",
     "LOADING",
     "MISCONF",
-    "NOREPLICAS",
     "CLUSTERDOWN",
     "TRYAGAIN",
     "MOVED",
@@ -114,6 +113,8 @@ pub(crate) enum TemporaryState {
     ClusterDown,
     /// The server is a replica, which cannot `WAIT` until it is promoted.
     Replica,
+    /// The master has fewer replicas than its `min-replicas-to-write`.
+    NoReplicas,
     Other,
 }
 
@@ -147,6 +148,8 @@ impl ServerError {
             Self::Temporary(TemporaryState::ClusterDown)
         } else if mentions_any(error, &["used with replica", "used with slave"]) {
             Self::Temporary(TemporaryState::Replica)
+        } else if mentions(error, "NOREPLICAS") {
+            Self::Temporary(TemporaryState::NoReplicas)
         } else if mentions_any(error, &TEMPORARY) {
             Self::Temporary(TemporaryState::Other)
         } else if mentions(error, "WRONGTYPE") {

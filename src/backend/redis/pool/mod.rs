@@ -21,6 +21,8 @@
 //!   flight there are abandoned: a deposed server may hang, or continue as if nothing had happened.
 //! * **C6** All connections lead to one server. A host name can move while a connection to the
 //!   former server stays open: see [`Connections::check_same_server`].
+//! * **C7** A connection to a master without replicas is replaced, once a second while it is in use.
+//!   The replicas may follow a successor, to which the host name leads by now.
 
 mod auth;
 mod connector;
@@ -50,7 +52,7 @@ use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::health::report_not_opened;
 use crate::backend::redis::pool::connector::Connector;
 use crate::backend::redis::pool::endpoint::Endpoint;
-use crate::backend::redis::pool::per_runtime::{Found, Opening, RuntimeConnection};
+use crate::backend::redis::pool::per_runtime::{Found, Opening, RuntimeConnection, lifetime};
 use crate::backend::redis::pool::settings::OpeningOptions;
 use crate::backend::timeout::timeout_past_pauses;
 use crate::error::Fault;
@@ -126,7 +128,7 @@ impl Connections {
 
     /// The current runtime's connection, if there is one that can be used as it is.
     pub(in crate::backend) fn ready(&self) -> Option<Arc<Connection>> {
-        self.usable().filter(|own| !own.is_provisional)
+        self.usable().filter(|own| lifetime(own).is_none())
     }
 
     /// The current runtime's connection, if there is one that answered the last requests.

@@ -16,6 +16,18 @@ use crate::error::Fault;
 
 /// A provisional connection is used this long before another attempt to open a full one.
 const PROVISIONAL_LIFETIME: Duration = Duration::from_secs(60);
+/// While a master has no replicas, another connection is opened this often (C7).
+const DEPOSED_LIFETIME: Duration = Duration::from_secs(1);
+
+/// For how long after the last opening a connection serves before it is replaced. `None` if another
+/// connection would be no better.
+pub(super) fn lifetime(connection: &Connection) -> Option<Duration> {
+    if connection.health.may_be_deposed() {
+        Some(DEPOSED_LIFETIME)
+    } else {
+        connection.is_provisional.then_some(PROVISIONAL_LIFETIME)
+    }
+}
 
 /// The connection of one runtime, if it has one.
 #[derive(Default)]
@@ -78,8 +90,8 @@ impl RuntimeConnection {
         let mut state = self.state.lock();
         let usable = state.usable();
         if let Some(connection) = &usable {
-            let is_due_for_replacement = connection.is_provisional
-                && state.backoff.had_no_opening_for(now, PROVISIONAL_LIFETIME);
+            let is_due_for_replacement = lifetime(connection)
+                .is_some_and(|lifetime| state.backoff.had_no_opening_for(now, lifetime));
             if !is_due_for_replacement {
                 return Found::Connection(Arc::clone(connection));
             }
@@ -96,7 +108,7 @@ impl RuntimeConnection {
             state.opening = Some(opening.clone());
             Found::Opening(opening)
         };
-        // A provisional connection serves until there is another.
+        // A connection that is due for replacement serves until there is another.
         usable.map_or(found, Found::Connection)
     }
 

@@ -3,6 +3,7 @@
 //! Most keys may belong to the application, and be of any size. So a key is read in full only after its
 //! type and its first bytes, or one of its members, have shown a value that this crate writes.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
@@ -12,6 +13,7 @@ use tokio::time::Instant;
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::error_class::{is_about_a_key, is_forbidden};
 use crate::backend::redis::connection::failure::Failure;
+use crate::backend::redis::router::Router;
 use crate::backend::redis::script::{self, Argument};
 use crate::backend::redis::server::Server;
 use crate::backend::redis::server::holders::parse_holders;
@@ -29,6 +31,7 @@ const FIRST_CURSOR: &str = "0";
 impl Server {
     /// Returns the locks whose keys begin with `prefix`. `timeout` is that of each request.
     pub(super) async fn list(&self, prefix: &str, timeout: Duration) -> Result<Listing, Fault> {
+        self.ensure_up_to_date(prefix, timeout).await?;
         let masters = self.masters(timeout).await?;
         let mut listing = Listing::new();
         for master in &masters {
@@ -49,6 +52,21 @@ impl Server {
             self.ensure_unchanged(master, timeout).await?;
         }
         Ok(listing)
+    }
+
+    /// Leaves a server that was demoted and has lost its master. `SCAN` would not notice that, but the
+    /// script that reads holders does, and is then repeated over a new connection.
+    async fn ensure_up_to_date(&self, prefix: &str, timeout: Duration) -> Result<(), Fault> {
+        // The replicas of a cluster redirect.
+        if let Router::Cluster(_) = self.router {
+            return Ok(());
+        }
+        let key = Arc::new(Key::new(prefix, "redlease-probe:".to_owned()));
+        match self.holders(&key, Kind::Mutex, timeout).await {
+            Err(fault) if !fault.permanent => Err(fault),
+            // The user may lack the right to this key.
+            _ => Ok(()),
+        }
     }
 }
 

@@ -1,0 +1,12 @@
+-- Fails on a replica that has lost its master, for the scripts that only read. Its data can be of any age,
+-- as after a demotion. The error makes the client open another connection (P13).
+-- KEYS as in waiters.lua
+
+-- HDEL changes nothing, because no waiter has the empty value. A replica refuses it all the same.
+local write = redis.pcall('HDEL', KEYS[4], '')
+if type(write) == 'table' and string.find(write.err, 'READONLY', 1, true) then
+  local info = redis.pcall('INFO', 'replication')
+  if type(info) ~= 'string' or not string.find(info, 'master_link_status:up', 1, true) then
+    return write
+  end
+end

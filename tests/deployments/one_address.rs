@@ -1,0 +1,159 @@
+//! A master behind an address that moves to its successor, such as a Service in Kubernetes. The
+//! connections to the former master stay open.
+
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use redlease::{Builder, Error, Lock, LockGuard, Locker};
+use testkit::{DEADLINE, Proxy, Replicated, Server, eventually};
+
+use crate::common::waiters::{each_kind, within};
+use crate::common::watching::{DAY, until_owner};
+
+/// Holds a lock of each kind while the master is replaced, and left without replicas.
+async fn assert_leases_move(builder: Builder, min_replicas: &str) {
+    let set = Replicated::start(2);
+    let [old, new, replica] = &set.servers[..] else {
+        unreachable!()
+    };
+    old.command::<()>(&["CONFIG", "SET", "min-replicas-to-write", min_replicas]);
+    let address = Proxy::before(old.port);
+    let builder = builder.ttl(DAY).renew_every(Duration::from_millis(300));
+    let builder = builder.outage_limit(DEADLINE);
+    let locker = builder.connect(address.url()).await.unwrap();
+    let guards = join_all(each_kind(&locker).iter().map(Lock::lock)).await;
+    let guards: Vec<_> = guards.into_iter().map(Result::unwrap).collect();
+    set.replicated(0).await;
+
+    new.promote();
+    replica.replicate(new);
+    // The address moves late: the first new connections still lead to the former master.
+    let opened = address.taken();
+    eventually("the locker looks for another master", || {
+        address.taken() > opened
+    })
+    .await;
+    address.lead_to(new.port);
+
+    // The former master confirms no renewal any more.
+    let end_of = |guard: &LockGuard| Instant::now() + guard.remaining();
+    let renewed_until = guards.iter().map(end_of).max().unwrap() + Duration::from_millis(500);
+    eventually("the new master renews", || {
+        guards.iter().all(|guard| end_of(guard) > renewed_until)
+    })
+    .await;
+    let _fresh = locker.mutex("fresh").lock().await.unwrap();
+    assert!(new.exists("fresh"));
+    for guard in guards {
+        guard.unlock().await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn p13_leases_move_on_from_a_master_that_no_replica_confirms() {
+    assert_leases_move(Locker::builder().wait_for_replicas(1), "0").await;
+}
+
+#[tokio::test]
+async fn p13_leases_move_on_from_a_master_that_refuses_writes_for_lack_of_replicas() {
+    assert_leases_move(Locker::builder(), "1").await;
+}
+
+#[tokio::test]
+async fn a_master_without_replicas_gets_few_new_connections() {
+    let master = Server::with(&["--hz", "100"]);
+    let address = Proxy::before(master.port);
+    let builder = Locker::builder().wait_for_replicas(1);
+    let builder = builder.outage_limit(Duration::from_secs(3));
+    let locker = builder.connect(address.url()).await.unwrap();
+    let (began, opened) = (Instant::now(), address.taken());
+    let locks: Vec<_> = (0..50).map(|key| locker.mutex(key.to_string())).collect();
+    for outcome in join_all(locks.iter().map(Lock::lock)).await {
+        assert!(matches!(outcome, Err(Error::Unavailable { .. })));
+    }
+    let opened = (address.taken() - opened) as u64;
+    // One a second for each of two runtimes, and as many again if openings seem to hang.
+    assert!(opened <= 4 * (began.elapsed().as_secs() + 1), "{opened}");
+}
+
+/// A former master that has lost its link to the new one, where a leader has since got its locks.
+struct Demoted {
+    _servers: [Server; 2],
+    _address: Proxy,
+    _leader: Vec<LockGuard>,
+    /// Has only read so far, and is still connected to the former master.
+    reader: Locker,
+}
+
+impl Demoted {
+    async fn start(url_options: &str) -> Self {
+        let (old, new) = (Server::start(), Server::start());
+        let address = Proxy::before(old.port);
+        let builder = Locker::builder().command_timeout(DEADLINE).ttl(DAY);
+        let reader = builder.clone().connect(address.url() + url_options).await;
+        let reader = reader.unwrap();
+        old.command::<()>(&["REPLICAOF", "127.0.0.1", "1"]);
+        address.lead_to(new.port);
+        let leader = builder.owner("leader").connect(new.url()).await.unwrap();
+        let guards = join_all(each_kind(&leader).iter().map(Lock::lock)).await;
+        Self {
+            _servers: [old, new],
+            _address: address,
+            _leader: guards.into_iter().map(Result::unwrap).collect(),
+            reader,
+        }
+    }
+}
+
+#[tokio::test]
+async fn p13_holder_leaves_a_demoted_master() {
+    for options in ["", "?protocol=resp2"] {
+        for kind in 0..4 {
+            let demoted = Demoted::start(options).await;
+            let lock = &each_kind(&demoted.reader)[kind];
+            assert!(lock.holder().await.unwrap().is_some(), "{lock:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn p13_a_watch_leaves_a_demoted_master() {
+    for kind in 0..4 {
+        let demoted = Demoted::start("").await;
+        let mut watch = each_kind(&demoted.reader)[kind].watch();
+        let first = within(DEADLINE, "the holders", watch.changed()).await;
+        assert_eq!(first.unwrap().holders.len(), 1);
+    }
+}
+
+#[tokio::test]
+async fn p13_list_leaves_a_demoted_master() {
+    for options in ["", "?protocol=resp2"] {
+        let demoted = Demoted::start(options).await;
+        assert_eq!(demoted.reader.list("").await.unwrap().len(), 6);
+    }
+}
+
+#[tokio::test]
+async fn p13_a_replica_names_holders_only_while_it_follows_its_master() {
+    let mut set = Replicated::start(1);
+    let builder = Locker::builder().ttl(DAY).owner("leader");
+    let leader = builder.connect(set.servers[0].url()).await.unwrap();
+    let _guard = leader.mutex("k").lock().await.unwrap();
+    set.replicated(0).await;
+    let builder = Locker::builder().command_timeout(DEADLINE);
+    let reader = builder.connect(set.servers[1].url()).await.unwrap();
+    until_owner(&mut reader.mutex("k").watch(), Some("leader")).await;
+    assert!(reader.mutex("k").holder().await.unwrap().is_some());
+    assert_eq!(reader.list("").await.unwrap().len(), 1);
+
+    set.servers[0].kill();
+    eventually("the link is down", || !set.servers[1].follows()).await;
+    let errors = [
+        reader.mutex("k").holder().await.unwrap_err(),
+        reader.list("").await.unwrap_err(),
+    ];
+    for error in errors {
+        assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
+    }
+}
