@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use redlease::{Builder, Error, Lock, LockGuard, Locker};
 use testkit::{DEADLINE, Proxy, Replicated, Server, eventually};
 
-use crate::common::waiters::{each_kind, within};
+use crate::common::waiters::{each_kind, wait_for, within};
 use crate::common::watching::{DAY, until_owner};
 
 /// Holds a lock of each kind while the master is replaced, and left without replicas.
@@ -156,4 +156,28 @@ async fn p13_a_replica_names_holders_only_while_it_follows_its_master() {
     for error in errors {
         assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
     }
+}
+
+#[tokio::test]
+async fn connecting_does_not_stall_behind_a_sidecar_that_hangs_up_while_it_starts() {
+    let server = Server::start();
+    let sidecar = Proxy::before(server.port);
+    // A server with TLS hangs up, too. The request that finds out about that reaches Redis.
+    let first_commands = ["HELLO", "PING"];
+    for command in first_commands {
+        sidecar.answer(command, "");
+    }
+    let builder = Locker::builder().command_timeout(2 * DEADLINE);
+    let connect = builder.clone().connect(sidecar.url());
+    let error = within(DEADLINE / 2, "it fails", connect).await.unwrap_err();
+    assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
+
+    let builder = builder.outage_limit(2 * DEADLINE);
+    let lock = builder.connect_lazily(sidecar.url()).unwrap().mutex("k");
+    let (locking, closed) = (wait_for(&lock), sidecar.taken());
+    eventually("the locker tries", || sidecar.taken() >= closed + 3).await;
+    for command in first_commands {
+        sidecar.let_pass(command);
+    }
+    let _guard = within(DEADLINE / 2, "it locks", locking).await.unwrap();
 }

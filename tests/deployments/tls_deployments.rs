@@ -198,3 +198,26 @@ async fn a_master_with_tls_is_followed_by_sentinels_without() {
     let again = locker.mutex(unique_key()).lock().await.unwrap();
     drop((guard, again));
 }
+
+#[tokio::test]
+async fn the_wrong_scheme_for_a_sentinel_is_named() {
+    let authority = Authority::new();
+    let Some(launch) = Launch::with_tls(Tls::new(&authority, authority.server())) else {
+        return;
+    };
+    let set = sentinels(launch);
+    let sentinel = &set.sentinels[0];
+    for (url, why) in [
+        (
+            sentinel.tls_url().replace("rediss://", "redis://"),
+            "rediss:// rather than redis://?",
+        ),
+        (
+            sentinel.url().replace("redis://", "rediss://"),
+            "redis:// rather than rediss://?",
+        ),
+    ] {
+        let connect = async || trusting(&authority).sentinel([&url], master()).await;
+        is_refused(connect, why).await;
+    }
+}

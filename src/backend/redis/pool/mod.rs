@@ -32,7 +32,7 @@ mod per_runtime;
 mod reconnect;
 pub(crate) mod restart_grace;
 pub(crate) mod role;
-mod scheme;
+pub(crate) mod scheme;
 pub(crate) mod settings;
 mod subscribe;
 

@@ -21,8 +21,10 @@ use crate::error::Fault;
 
 /// The scheme is checked if an opening takes longer than this, or than half of its timeout.
 const SLOW_OPENING: Duration = Duration::from_millis(500);
-/// A handshake with an empty first message. A server with TLS replies with an alert.
-const EMPTY_CLIENT_HELLO: &[u8] = &[0x16, 3, 1, 0, 4, 1, 0, 0, 0];
+/// The header of a TLS record of 257 bytes, and that of a `ClientHello` of 16 MB.
+const OVERSIZED_HELLO: [u8; 9] = [0x16, 3, 1, 1, 1, 1, 0xff, 0xff, 0xff];
+/// The bytes that complete that record.
+const PADDING: usize = 253;
 /// The first byte of a TLS alert.
 const ALERT: u8 = 0x15;
 
@@ -34,7 +36,7 @@ const NOT_REDIS: &str = "the server does not answer as Redis does: is it the rig
 
 /// Waits for an opening that leads to a server which was never reached. If a wrong scheme makes it
 /// fail, the error says so.
-pub(super) async fn check<T>(
+pub(crate) async fn check<T>(
     server: &Arc<str>,
     address: &ConnectionAddr,
     deadline: Instant,
@@ -67,7 +69,7 @@ pub(super) async fn check<T>(
 async fn find_mistake(address: &ConnectionAddr) -> Option<&'static str> {
     match address {
         ConnectionAddr::Tcp(host, port) => {
-            let reply = first_bytes_of_reply(host, *port, EMPTY_CLIENT_HELLO)
+            let reply = first_bytes_of_reply(host, *port, &bad_handshake())
                 .await
                 .ok()?;
             (reply == [ALERT, 3]).then_some(SPEAKS_TLS)
@@ -79,6 +81,12 @@ async fn find_mistake(address: &ConnectionAddr) -> Option<&'static str> {
         }
         _ => None,
     }
+}
+
+/// A request that both kinds of server refuse at once: one with TLS by an alert, and one without as an
+/// unknown command. It is one line without a zero byte, because Redis finds no end of a line behind one.
+fn bad_handshake() -> Vec<u8> {
+    [&OVERSIZED_HELLO[..], &[b' '; PADDING - 2], b"\r\n"].concat()
 }
 
 /// Sends a request over a new connection, and returns the first two bytes of the reply.

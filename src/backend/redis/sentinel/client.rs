@@ -11,12 +11,15 @@ use redis::{
     AsyncConnectionConfig, ConnectionAddr, ConnectionInfo, Pipeline, RedisConnectionInfo,
     RedisError, RedisResult, Value,
 };
+use tokio::time::Instant;
 
 use crate::backend::fan_out::FanOut;
 use crate::backend::redis::connection::dial;
 use crate::backend::redis::connection::error_class::ends_opening;
 use crate::backend::redis::connection::server_error::{ServerError, without_arguments};
+use crate::backend::redis::pool::scheme;
 use crate::config::tls::{Handshake, Tls};
+use crate::error::Fault;
 
 /// How often a sentinel that closes the connection is asked.
 const MAX_TRIES: u32 = 3;
@@ -35,6 +38,8 @@ pub(super) struct Sentinel {
     pub(super) name: Arc<str>,
     /// Whether the sentinel did not reply in time. Then the next round does not wait for it.
     is_silent: AtomicBool,
+    /// Whether the sentinel has ever replied. Then the scheme of its URL is right.
+    was_reached: AtomicBool,
 }
 
 /// The address of the master, according to one sentinel.
@@ -68,8 +73,12 @@ pub(crate) enum LookupError {
          redis+sentinel:// url"
     )]
     NotLoggedIn,
+    /// The error reply of the sentinel.
     #[error(transparent)]
     Redis(#[from] RedisError),
+    /// The connection failed.
+    #[error("{}", .0.cause)]
+    NotReached(Fault),
     #[error("no answer in time")]
     TimedOut,
 }
@@ -81,6 +90,7 @@ impl Sentinel {
             info,
             tls: Arc::clone(tls),
             is_silent: AtomicBool::new(false),
+            was_reached: AtomicBool::new(false),
         }
     }
 
@@ -112,19 +122,37 @@ impl Sentinel {
     }
 
     /// Asks the sentinel for the address of the master of this name.
-    pub(super) async fn query_master(&self, master: &str) -> Result<NamedMaster, LookupError> {
-        for _ in 1..MAX_TRIES {
-            match self.query_once(master).await {
-                // The connection may have closed before the alert about a certificate was read.
-                Err(LookupError::Redis(error))
-                    if self.has_tls() && error.is_connection_dropped() => {}
-                reply => return reply,
-            }
-        }
-        self.query_once(master).await
+    pub(super) async fn query_master(
+        &self,
+        master: &str,
+        deadline: Instant,
+    ) -> Result<NamedMaster, LookupError> {
+        let request = async {
+            let replies = self.request(master).await;
+            replies.map_err(|error| Fault::new(ends_opening(&error), &self.name, error))
+        };
+        let replies = if self.was_reached.load(Ordering::Relaxed) {
+            request.await
+        } else {
+            scheme::check(&self.name, self.info.addr(), deadline, request).await
+        };
+        let replies = replies.map_err(LookupError::NotReached)?;
+        self.was_reached.store(true, Ordering::Relaxed);
+        self.parse(replies)
     }
 
-    async fn query_once(&self, master: &str) -> Result<NamedMaster, LookupError> {
+    async fn request(&self, master: &str) -> RedisResult<Vec<Value>> {
+        for _ in 1..MAX_TRIES {
+            match self.request_once(master).await {
+                // The connection may have closed before the alert about a certificate was read.
+                Err(error) if self.has_tls() && error.is_connection_dropped() => {}
+                replies => return replies,
+            }
+        }
+        self.request_once(master).await
+    }
+
+    async fn request_once(&self, master: &str) -> RedisResult<Vec<Value>> {
         let config = AsyncConnectionConfig::new()
             .set_connection_timeout(None)
             .set_response_timeout(None);
@@ -148,13 +176,17 @@ impl Sentinel {
             .arg("get-master-addr-by-name")
             .arg(master);
         pipeline.cmd("SENTINEL").arg("MASTER").arg(master);
-        let replies = dialled
+        dialled
             .stream
             .send_packed_commands(&pipeline, 0, pipeline.len())
-            .await;
-        let mut replies = replies?.into_iter();
+            .await
+    }
+
+    /// Parses the replies to [`request_once`](Self::request_once).
+    fn parse(&self, replies: Vec<Value>) -> Result<NamedMaster, LookupError> {
+        let mut replies = replies.into_iter();
         let mut next_reply = || replies.next().unwrap_or(Value::Nil);
-        if settings.password().is_some() {
+        if self.info.redis_settings().password().is_some() {
             next_reply().extract_error().map_err(without_arguments)?;
         }
         let address = match next_reply().extract_error() {
@@ -200,6 +232,7 @@ impl LookupError {
         match self {
             Self::UnknownMaster | Self::NotLoggedIn => true,
             Self::Redis(error) => ends_opening(error),
+            Self::NotReached(fault) => fault.permanent,
             Self::TimedOut => false,
         }
     }

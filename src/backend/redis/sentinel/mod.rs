@@ -287,7 +287,9 @@ impl Sentinels {
         for (number, sentinel) in self.all.iter().enumerate() {
             let sentinel = Arc::clone(sentinel);
             let master = Arc::clone(&self.master_name);
-            fan_out.push(number, async move { sentinel.query_master(&master).await });
+            fan_out.push(number, async move {
+                sentinel.query_master(&master, deadline).await
+            });
         }
         let mut round_ends = deadline;
         let mut may_all_be_stale = true;
