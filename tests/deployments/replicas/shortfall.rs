@@ -1,5 +1,6 @@
 //! While replicas are missing, `WAIT` blocks connections. That harms nothing else.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -48,13 +49,19 @@ async fn p13_requests_with_little_time_behind_a_wait_do_not_end_the_connection()
 
 async fn short_attempts_get_replies_behind_waits() -> bool {
     let pair = Pair::start();
-    let proxy = Proxy::before(pair.master.port);
     let other = pair.plain_locker().await;
     let _taken = other.mutex("taken").lock().await.unwrap();
     // Each `WAIT` takes a second, and a last attempt has a tenth of that.
     let builder = builder().command_timeout(Duration::from_secs(60));
-    let locker = builder.connect(proxy.url()).await.unwrap();
-    let connections = proxy.taken();
+    let locker = builder.connect(pair.master.url()).await.unwrap();
+    let connections = || {
+        let list: String = pair.master.command(&["CLIENT", "LIST", "TYPE", "PUBSUB"]);
+        let ids = list
+            .split_whitespace()
+            .filter(|word| word.starts_with("id="));
+        ids.map(str::to_owned).collect::<HashSet<_>>()
+    };
+    let before = connections();
     pair.replica.freeze();
     let waiter = wait_for(&locker.mutex("k").outage_limit(DEADLINE));
     eventually("the key is set", || pair.master.exists("k")).await;
@@ -65,7 +72,7 @@ async fn short_attempts_get_replies_behind_waits() -> bool {
         all_got_replies &= matches!(outcome, Ok(None));
     }
     waiter.abort();
-    all_got_replies && proxy.taken() == connections
+    all_got_replies && before.is_subset(&connections())
 }
 
 #[tokio::test]

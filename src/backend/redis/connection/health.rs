@@ -221,8 +221,8 @@ impl Health {
         self.may_be_deposed.load(Ordering::Relaxed)
     }
 
-    pub(super) fn set_may_be_deposed(&self) {
-        self.may_be_deposed.store(true, Ordering::Relaxed);
+    pub(crate) fn set_may_be_deposed(&self, may_be_deposed: bool) {
+        self.may_be_deposed.store(may_be_deposed, Ordering::Relaxed);
     }
 
     /// Records that the server was replaced, and ends the requests in flight (C5).
@@ -307,7 +307,7 @@ impl Health {
             return Failure::Fault(self.on_lost_login(fault));
         }
         if lacks_replicas(&fault) {
-            self.set_may_be_deposed();
+            self.set_may_be_deposed(true);
         }
         match class {
             ErrorClass::Reopen => self.set_broken_by(fault.clone()),

@@ -79,9 +79,7 @@ impl Connection {
             Value::Int(confirmed) if confirmed >= required.count.into() => Ok(()),
             Value::Int(confirmed) => {
                 record(Fact::TooFewReplicas);
-                if confirmed == 0 {
-                    self.health.set_may_be_deposed();
-                }
+                self.health.set_may_be_deposed(confirmed == 0);
                 let cause = TooFewReplicas {
                     confirmed,
                     required: required.count,

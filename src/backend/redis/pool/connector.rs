@@ -172,6 +172,11 @@ impl Connector {
         self.endpoint.current_server().is_some()
     }
 
+    /// Whether sentinels or a cluster have announced the address, rather than the user given it.
+    pub(super) fn is_announced(&self) -> bool {
+        self.endpoint.announced_by().is_some()
+    }
+
     /// Whether a connection leads to the server that is to be used now.
     pub(super) fn is_current(&self, connection: &Connection) -> bool {
         let current = self.endpoint.current_server();

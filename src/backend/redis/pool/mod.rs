@@ -21,8 +21,9 @@
 //!   flight there are abandoned: a deposed server may hang, or continue as if nothing had happened.
 //! * **C6** All connections lead to one server. A host name can move while a connection to the
 //!   former server stays open: see [`Connections::check_same_server`].
-//! * **C7** A connection to a master without replicas is replaced, once a second while it is in use.
-//!   The replicas may follow a successor, to which the host name leads by now.
+//! * **C7** The replicas that a master lacks may follow a successor, to which the host name leads by
+//!   now. So while requests find none, a connection is opened each second. It replaces the present one
+//!   unless both are known to lead to the same server.
 
 mod auth;
 mod connector;
@@ -52,7 +53,7 @@ use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::health::report_not_opened;
 use crate::backend::redis::pool::connector::Connector;
 use crate::backend::redis::pool::endpoint::Endpoint;
-use crate::backend::redis::pool::per_runtime::{Found, Opening, RuntimeConnection, lifetime};
+use crate::backend::redis::pool::per_runtime::{Found, Opening, RuntimeConnection, reopen_after};
 use crate::backend::redis::pool::settings::OpeningOptions;
 use crate::backend::timeout::timeout_past_pauses;
 use crate::error::Fault;
@@ -128,7 +129,8 @@ impl Connections {
 
     /// The current runtime's connection, if there is one that can be used as it is.
     pub(in crate::backend) fn ready(&self) -> Option<Arc<Connection>> {
-        self.usable().filter(|own| lifetime(own).is_none())
+        self.usable()
+            .filter(|own| reopen_after(own, &self.connector).is_none())
     }
 
     /// The current runtime's connection, if there is one that answered the last requests.
@@ -226,7 +228,8 @@ impl Connections {
     ) -> Result<Arc<Connection>, NotOpened> {
         let own = self.own();
         loop {
-            let mut opening = match own.find(self.server(), timeout, || self.begin_opening(&own)) {
+            let mut opening = match own.find(&self.connector, timeout, || self.begin_opening(&own))
+            {
                 Found::Connection(connection) => return Ok(connection),
                 Found::Opening(opening) => opening,
                 Found::TooEarly(next, fault) => return Err(NotOpened::TooEarly(next, fault)),
@@ -251,12 +254,15 @@ impl Connections {
         let moves = self.moves.subscribe();
         let connections = Arc::downgrade(self);
         tokio::spawn(async move {
+            let former = own.usable().map(|former| former.number());
             let opened = own.open(&connector, moves).await;
             // C6 is checked even if a waker panics: the wakers of callers may be the user's code.
             catch_panic(|| sender.send(Some(opened.clone())));
             // The rest may take longer than the locker lives, and must not keep a connection open.
             drop((own, connector, sender));
             match opened {
+                // C7
+                Ok(kept) if Some(kept.number()) == former => {}
                 Ok(connection) => {
                     connection.health.report_opened();
                     let newest = Arc::downgrade(&connection);

@@ -16,14 +16,15 @@ use crate::error::Fault;
 
 /// A provisional connection is used this long before another attempt to open a full one.
 const PROVISIONAL_LIFETIME: Duration = Duration::from_secs(60);
-/// While a master has no replicas, another connection is opened this often (C7).
-const DEPOSED_LIFETIME: Duration = Duration::from_secs(1);
+/// While a master has no replicas, this often a new connection shows where its address leads (C7).
+const SUCCESSOR_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// For how long after the last opening a connection serves before it is replaced. `None` if another
+/// How long after the last opening another one is due, although the connection works. `None` if a new
 /// connection would be no better.
-pub(super) fn lifetime(connection: &Connection) -> Option<Duration> {
-    if connection.health.may_be_deposed() {
-        Some(DEPOSED_LIFETIME)
+pub(super) fn reopen_after(connection: &Connection, connector: &Connector) -> Option<Duration> {
+    // Sentinels and clusters announce a successor under its own address.
+    if connection.health.may_be_deposed() && !connector.is_announced() {
+        Some(SUCCESSOR_CHECK_INTERVAL)
     } else {
         connection.is_provisional.then_some(PROVISIONAL_LIFETIME)
     }
@@ -82,7 +83,7 @@ impl RuntimeConnection {
     /// if a connection is needed and may be opened now (C2, C3).
     pub(super) fn find(
         &self,
-        server: &Arc<str>,
+        connector: &Connector,
         timeout: Duration,
         begin_opening: impl FnOnce() -> Opening,
     ) -> Found {
@@ -90,8 +91,8 @@ impl RuntimeConnection {
         let mut state = self.state.lock();
         let usable = state.usable();
         if let Some(connection) = &usable {
-            let is_due_for_replacement = lifetime(connection)
-                .is_some_and(|lifetime| state.backoff.had_no_opening_for(now, lifetime));
+            let is_due_for_replacement = reopen_after(connection, connector)
+                .is_some_and(|time| state.backoff.had_no_opening_for(now, time));
             if !is_due_for_replacement {
                 return Found::Connection(Arc::clone(connection));
             }
@@ -101,7 +102,7 @@ impl RuntimeConnection {
         {
             Found::Opening(opening.clone())
         } else if let Some(next) = state.backoff.paused_until(now, timeout) {
-            Found::TooEarly(next, state.last_fault(server))
+            Found::TooEarly(next, state.last_fault(&connector.server))
         } else {
             state.backoff.begin(now);
             let opening = begin_opening();
@@ -112,8 +113,8 @@ impl RuntimeConnection {
         usable.map_or(found, Found::Connection)
     }
 
-    /// Opens a connection, which replaces the previous one. Starts again if another server replaces
-    /// the one that is being connected to.
+    /// Opens a connection, which replaces the previous one, unless that is as good (C7). Starts again if
+    /// another server replaces the one that is being connected to.
     pub(super) async fn open(
         &self,
         connector: &Connector,
@@ -125,6 +126,9 @@ impl RuntimeConnection {
                 opened = connector.open() => Arc::new(opened?),
                 Ok(()) = moves.changed() => continue,
             };
+            if let Some(kept) = self.keep_beside(&connection, connector).await {
+                return Ok(kept);
+            }
             let mut state = self.state.lock();
             if connector.is_current(&connection) {
                 connection.health.set_opened();
@@ -138,6 +142,23 @@ impl RuntimeConnection {
                 return Ok(connection);
             }
         }
+    }
+
+    /// Returns the connection to a master without replicas, if a new one leads to the same server. On the
+    /// new one, an acquire could overtake the release of its last attempt, and find the lock taken (P13).
+    async fn keep_beside(
+        &self,
+        new: &Connection,
+        connector: &Connector,
+    ) -> Option<Arc<Connection>> {
+        let current = self.usable()?;
+        if !current.health.may_be_deposed() || current.is_provisional {
+            return None;
+        }
+        let deadline = Instant::now() + connector.options.command_timeout;
+        let is_same_server = new.shares_server_with(&current, deadline).await?;
+        current.health.set_may_be_deposed(!is_same_server);
+        (is_same_server && !current.is_broken()).then_some(current)
     }
 }
 
