@@ -25,6 +25,7 @@ mod one_address;
 mod one_url;
 mod pem_files;
 mod quorum;
+mod quorum_backlog;
 mod quorum_contention;
 mod quorum_faults;
 mod quorum_fence;

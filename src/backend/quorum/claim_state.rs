@@ -87,6 +87,10 @@ struct MemberState {
     is_asked: bool,
     /// The server's vote, even if it arrived after the attempt had ended.
     vote: Option<Vote>,
+    /// The server has confirmed that it set the key, and has not replied to a release since.
+    has_key: bool,
+    /// A release has failed, and is in the server's [`Backlog`](super::backlog::Backlog).
+    is_in_backlog: bool,
     /// The server is also in the quorum under another name (S5).
     is_second_name: bool,
     /// The claim may be in the server's queue.
@@ -135,6 +139,7 @@ impl ClaimState {
         at.possible_grants -= 1;
         at.is_asked = false;
         at.vote = None;
+        at.has_key = false;
     }
 
     /// Whether the server may have the key, or may get it yet (S3).
@@ -172,7 +177,20 @@ impl ClaimState {
 
     /// Sets a vote that was granted or renewed.
     pub(super) fn set_vote(&self, vote: Vote) {
-        self.state.lock().at(vote.member).vote = Some(vote);
+        let mut state = self.state.lock();
+        let at = state.at(vote.member);
+        at.vote = Some(vote);
+        at.has_key = true;
+    }
+
+    /// Records that a repair has set the key at the server.
+    pub(super) fn set_repaired(&self, member: usize) {
+        self.state.lock().at(member).has_key = true;
+    }
+
+    /// Whether the server has confirmed the key, and no release since.
+    pub(super) fn has_key(&self, member: usize) -> bool {
+        self.state.lock().at(member).has_key
     }
 
     /// The vote of the server whose queue is used. The claim keeps this vote until its turn ends.
@@ -297,15 +315,28 @@ impl ClaimState {
         self.state.lock().at(member).releases > 0
     }
 
-    /// Whether the first release at a server is still in flight.
+    /// Records that the release is in the server's backlog. Returns false if it already was.
+    pub(super) fn enter_backlog(&self, member: usize) -> bool {
+        !std::mem::replace(&mut self.state.lock().at(member).is_in_backlog, true)
+    }
+
+    pub(super) fn leave_backlog(&self, member: usize) {
+        self.state.lock().at(member).is_in_backlog = false;
+        self.release_ended.notify_waiters();
+    }
+
+    /// Whether the first release at a server is still in flight, or a server that has the key is owed
+    /// another.
     pub(super) fn is_being_released(&self) -> bool {
         let state = self.state.lock();
         let mut members = state.members.iter();
-        members.any(|at| at.releases > 0 && at.released.is_none())
+        members.any(|at| {
+            (at.releases > 0 && at.released.is_none()) || (at.is_in_backlog && at.has_key)
+        })
     }
 
-    /// Waits until a release was tried at all servers. Any release counts: if the caller's runtime
-    /// is blocked, the watchdog's release ends the wait.
+    /// Waits until the claim is no longer [being released](Self::is_being_released). Any release counts:
+    /// if the caller's runtime is blocked, the watchdog's release ends the wait.
     pub(super) async fn released(&self) {
         loop {
             // Receives all notifications from here on, also before it is polled.
@@ -325,7 +356,9 @@ impl ClaimState {
         reply: Result<Freed, Fault>,
     ) -> Result<Freed, Fault> {
         let mut state = self.state.lock();
-        let freed = state.at(member).released.get_or_insert(Freed::NotOurs);
+        let at = state.at(member);
+        at.has_key &= reply.is_err();
+        let freed = at.released.get_or_insert(Freed::NotOurs);
         if reply? == Freed::Freed {
             *freed = Freed::Freed;
         }

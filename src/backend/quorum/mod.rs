@@ -37,7 +37,7 @@
 //!    for a short while, on the watchdog's thread. No repair follows a release: see [`claim_state`].
 //!    [`repair`] explains what keeps a repair from undoing `force_release`.
 //! 5. **Release**: at all servers, including those that did not reply. Only servers that refused
-//!    every request to set the key are left out.
+//!    every request to set the key are left out. Where a release fails, it is repeated: see [`backlog`].
 //! 6. **Wait**: in the queue of one server, which decides whose turn it is to ask for votes: see
 //!    [`turn`].
 //!
@@ -46,6 +46,7 @@
 //! all servers have replied to a release, the watchdog repeats the release. All other clean-up begins
 //! on the watchdog's runtime.
 
+mod backlog;
 mod claim_state;
 #[cfg(test)]
 mod fake;
@@ -294,7 +295,8 @@ impl Backend for Quorum {
     /// No claim is ever adopted.
     fn forget(&self, _claim: &Claim) {}
 
-    /// A server that does not reply is waited for until its request times out.
+    /// A server that does not reply is waited for until its request times out or, if it has confirmed
+    /// the key, until the key is gone.
     fn remaining_replies(&self, claim: &Claim) -> Option<BoxFuture<'static, ()>> {
         let state = Arc::clone(state_of(claim));
         if !state.is_being_released() {

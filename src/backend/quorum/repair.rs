@@ -102,6 +102,7 @@ async fn restore_key(server: Arc<QuorumServer>, claim: Arc<Claim>, timeout: Dura
         };
         match state.create(server.member, request).await {
             Some(Ok(Restoration::Restored)) => {
+                state.set_repaired(server.member);
                 report_restored(claim, fences.first, server.backend.server());
                 return;
             }

@@ -5,22 +5,25 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
-use tokio::sync::Semaphore;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
+use crate::backend::quorum::backlog::{Backlog, OwedRelease};
 use crate::backend::quorum::claim_state::state_of;
 use crate::backend::quorum::member::Member;
 use crate::backend::redis::pool::distinct_servers::SecondName;
-use crate::backend::retry::Retry;
 use crate::backend::{Claim, Freed, SentBehind};
 use crate::error::Fault;
 use crate::telemetry::events::{emit, event};
+use crate::util::backoff::Backoff;
 
-/// How many releases are retried at a time at a server that does not reply. The keys of further
-/// releases stay there until their TTL is over.
-const MAX_RETRIED_RELEASES: usize = 64;
+/// How many releases of the backlog are sent at a time while the server replies.
+const BACKLOG_ROUND: usize = 64;
+/// The pauses between the attempts at a backlog while the server does not reply.
+const FIRST_BACKLOG_PAUSE: Duration = Duration::from_millis(5);
+const MAX_BACKLOG_PAUSE: Duration = Duration::from_millis(500);
 /// The usual reply time is a moving average, in which the newest reply weighs one part in this many.
 const REPLY_TIME_SMOOTHING: u32 = 4;
 
@@ -40,8 +43,7 @@ pub(super) struct QuorumServer {
     pub(super) member: usize,
     /// Runs clean-up and repairs, because the caller's runtime may end before they do.
     pub(super) watchdog: OnceLock<Handle>,
-    /// One permit for each release that may be retried.
-    retries: Arc<Semaphore>,
+    backlog: Backlog,
     /// `None` before the first reply.
     usual_reply_time: Mutex<Option<Duration>>,
     /// Whether a permanent refusal has been logged.
@@ -64,7 +66,7 @@ impl QuorumServer {
             backend,
             member,
             watchdog: OnceLock::new(),
-            retries: Arc::new(Semaphore::new(MAX_RETRIED_RELEASES)),
+            backlog: Backlog::new(member),
             usual_reply_time: Mutex::new(None),
             has_warned: AtomicBool::new(false),
             queue_health: Mutex::default(),
@@ -171,11 +173,12 @@ impl QuorumServer {
             let _releasing = releasing;
             let reply = server.timed(server.send_release(&claim, timeout)).await;
             let reply = state_of(&claim).on_release_reply(server.member, reply);
-            let behind = server.backend.disown(&claim);
-            let fault = reply.as_ref().err().cloned();
-            if behind.is_some() || fault.is_some() {
-                let rest = Arc::clone(&server).complete_release(claim, behind, fault, timeout);
-                server.spawn(rest);
+            if let Some(behind) = server.backend.disown(&claim) {
+                let claim = Arc::clone(&claim);
+                server.spawn(Arc::clone(&server).await_releases_behind(claim, behind, timeout));
+            }
+            if reply.as_ref().is_err_and(|fault| !fault.permanent) {
+                server.repeat_release(&claim, timeout);
             }
             reply
         }
@@ -191,38 +194,51 @@ impl QuorumServer {
         }
     }
 
-    /// Waits for the releases that were sent `behind` requests in doubt (S2), and releases the claim again
-    /// if one of them fails. A release that has failed, with `fault` or in here, is retried until the
-    /// server replies or the TTL of the key is over.
-    async fn complete_release(
+    /// Waits for the releases that were sent `behind` requests in doubt (S2). If one of them fails, it is
+    /// unknown which request ran last, so the claim is released again.
+    async fn await_releases_behind(
         self: Arc<Self>,
         claim: Arc<Claim>,
-        behind: Option<Vec<SentBehind>>,
-        mut fault: Option<Fault>,
+        behind: Vec<SentBehind>,
         timeout: Duration,
     ) {
-        if let Some(behind) = behind {
-            let mut is_free = true;
-            for sent in behind {
-                is_free &= sent.await.is_ok_and(|reply| reply.is_ok());
-            }
-            fault = if is_free {
-                None
-            } else {
-                // It is unknown which request ran last.
-                self.send_release(&claim, timeout).await.err()
-            };
+        let replies = join_all(behind).await;
+        if !replies.iter().all(|reply| matches!(reply, Ok(Ok(_)))) {
+            self.repeat_release(&claim, timeout);
         }
-        let Some(fault) = fault else { return };
-        let Ok(_permit) = Arc::clone(&self.retries).try_acquire_owned() else {
-            return;
-        };
-        let retry = Retry::in_background(claim.longest_ttl());
-        let context = &mut (self, claim);
-        let release = retry.repeat(fault, context, |(server, claim)| {
-            Box::pin(server.send_release(claim, timeout))
-        });
-        let _ = release.await;
+    }
+
+    /// Repeats a release in the background, until the server replies or the TTL of the key is over.
+    fn repeat_release(self: &Arc<Self>, claim: &Arc<Claim>, timeout: Duration) {
+        if self.backlog.push(claim) {
+            self.spawn(Arc::clone(self).send_backlog(timeout));
+        }
+    }
+
+    /// Sends the backlog until it is empty. While the server does not reply, one release stands for all.
+    async fn send_backlog(self: Arc<Self>, timeout: Duration) {
+        let new_pauses = || Backoff::new(FIRST_BACKLOG_PAUSE, MAX_BACKLOG_PAUSE);
+        let mut pauses = new_pauses();
+        let mut count = 1;
+        while let Some(releases) = self.backlog.take(count) {
+            let send = async |release: OwedRelease| {
+                let reply = self.send_release(&release.claim, timeout).await;
+                let reply = state_of(&release.claim).on_release_reply(self.member, reply);
+                reply
+                    .is_err_and(|fault| !fault.permanent)
+                    .then_some(release)
+            };
+            let failed = join_all(releases.into_iter().map(send)).await;
+            let failed: Vec<_> = failed.into_iter().flatten().collect();
+            if failed.is_empty() {
+                pauses = new_pauses();
+                count = BACKLOG_ROUND;
+            } else {
+                self.backlog.put_back(failed);
+                count = 1;
+                sleep(pauses.next()).await;
+            }
+        }
     }
 }
 

@@ -1,0 +1,92 @@
+//! `Backlog`: the releases that have failed at one server of a quorum.
+//!
+//! A release is done for its caller when a majority has replied. A key that stays at another server
+//! counts against the next holder: as soon as one more server fails, the free lock is taken.
+
+use std::collections::VecDeque;
+use std::mem;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::backend::Claim;
+use crate::backend::quorum::claim_state::state_of;
+
+/// A backlog of this length takes only claims whose key the server has confirmed. Those are no more than
+/// the locks that were held when the server failed. The others grow with each acquisition while the
+/// server is down, and few of them have reached it.
+const MAX_UNCONFIRMED: usize = 4096;
+
+/// The releases to repeat at one server, each claim once. One task, the *sender*, repeats them.
+pub(super) struct Backlog {
+    /// The number of the server.
+    member: usize,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    releases: VecDeque<OwedRelease>,
+    has_sender: bool,
+}
+
+/// A release in a backlog. Its claim counts as being released until this is dropped.
+pub(super) struct OwedRelease {
+    pub(super) claim: Arc<Claim>,
+    member: usize,
+    /// When the TTL frees the key at the latest.
+    expires: Instant,
+}
+
+impl Backlog {
+    pub(super) fn new(member: usize) -> Self {
+        Self {
+            member,
+            state: Mutex::default(),
+        }
+    }
+
+    /// Adds the release of a claim. Returns whether the caller has to start the sender.
+    pub(super) fn push(&self, claim: &Arc<Claim>) -> bool {
+        let claim_state = state_of(claim);
+        let has_room = self.state.lock().releases.len() < MAX_UNCONFIRMED;
+        let is_worth_it = has_room || claim_state.has_key(self.member);
+        if !is_worth_it || !claim_state.enter_backlog(self.member) {
+            return false;
+        }
+        let mut state = self.state.lock();
+        state.releases.push_back(OwedRelease {
+            claim: Arc::clone(claim),
+            member: self.member,
+            expires: Instant::now() + claim.longest_ttl(),
+        });
+        !mem::replace(&mut state.has_sender, true)
+    }
+
+    /// Takes the oldest releases, `count` at most. Returns `None` if there are none: the sender has to end.
+    pub(super) fn take(&self, count: usize) -> Option<Vec<OwedRelease>> {
+        let mut state = self.state.lock();
+        let count = count.min(state.releases.len());
+        state.has_sender = count > 0;
+        (count > 0).then(|| state.releases.drain(..count).collect())
+    }
+
+    /// Appends releases that have failed again, and removes all whose keys have expired.
+    pub(super) fn put_back(&self, failed: Vec<OwedRelease>) {
+        let now = Instant::now();
+        let mut state = self.state.lock();
+        let all = mem::take(&mut state.releases).into_iter().chain(failed);
+        let expired: VecDeque<_>;
+        (state.releases, expired) = all.partition(|release| now < release.expires);
+        // In this order, because dropping a release wakes those who wait for it.
+        drop(state);
+        drop(expired);
+    }
+}
+
+impl Drop for OwedRelease {
+    fn drop(&mut self) {
+        state_of(&self.claim).leave_backlog(self.member);
+    }
+}

@@ -1,0 +1,63 @@
+//! Releases that one server of a quorum has missed.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use redlease::{Error, Lock, Locker};
+use testkit::{DEADLINE, Proxy, Server, Servers, eventually};
+
+use crate::common::watching::DAY;
+
+const LOCKS: usize = 1000;
+
+fn held_at(server: &Server) -> usize {
+    server.command::<Vec<String>>(&["KEYS", "lock:*"]).len()
+}
+
+async fn connect_by_links(servers: &Servers) -> (Locker, Vec<Proxy>) {
+    let links = servers.0.iter().map(|server| Proxy::before(server.port));
+    let links: Vec<_> = links.collect();
+    let builder = Locker::builder().ttl(DAY).command_timeout(DEADLINE);
+    let locker = builder.quorum(links.iter().map(Proxy::url)).await;
+    (locker.unwrap(), links)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn p9_a_server_that_returns_after_the_majority_gets_all_releases_and_close_waits_for_it() {
+    let servers = Servers::start(3);
+    let (locker, links) = connect_by_links(&servers).await;
+    let locks: Vec<_> = (0..LOCKS)
+        .map(|n| locker.mutex(format!("lock:{n}")))
+        .collect();
+    let guards = join_all(locks.iter().map(Lock::lock)).await;
+    let everywhere = || servers.0.iter().all(|server| held_at(server) == LOCKS);
+    eventually("the keys are everywhere", everywhere).await;
+
+    links.iter().for_each(Proxy::refuse);
+    let tries = links[2].taken();
+    drop(guards);
+    eventually("the releases fail", || links[2].taken() > tries + 2).await;
+    links[..2].iter().for_each(Proxy::pass);
+    eventually("the majority has released", || {
+        servers.0[..2].iter().all(|server| held_at(server) == 0)
+    })
+    .await;
+    let early = locker.close(Duration::from_secs(1)).await;
+    assert!(matches!(early, Err(Error::Unavailable { .. })), "{early:?}");
+
+    links[2].pass();
+    locker.close(DEADLINE).await.unwrap();
+    assert_eq!(held_at(&servers.0[2]), 0);
+}
+
+#[tokio::test]
+async fn close_does_not_wait_for_a_server_that_was_down_before_the_locks_were_taken() {
+    let mut servers = Servers::start(3);
+    let urls = servers.urls();
+    servers.0[2].kill();
+    let locker = Locker::builder().ttl(DAY).quorum(urls).await.unwrap();
+    drop(locker.mutex("lock:dropped").lock().await.unwrap());
+    let guard = locker.mutex("lock:unlocked").lock().await.unwrap();
+    guard.unlock().await.unwrap();
+    locker.close(DEADLINE).await.unwrap();
+}
