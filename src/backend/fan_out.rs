@@ -2,8 +2,9 @@
 
 use futures_util::future::{BoxFuture, select_all};
 
-/// Requests in flight, each with the number of its server. Dropping this cancels them. They are
-/// polled by the task that calls [`next`](Self::next), so a fan-out can be moved into another task.
+/// Requests in flight, each with the number of its server. Dropping this cancels them. They are polled by
+/// the task that calls [`next`](Self::next), so a fan-out can be moved into another task. Unlike
+/// `FuturesUnordered`, it can say which servers have not replied.
 pub(in crate::backend) struct FanOut<T> {
     requests: Vec<(usize, BoxFuture<'static, T>)>,
 }

@@ -171,8 +171,8 @@ impl Lease {
         self.is_lost() && !self.was_released()
     }
 
-    /// Sets what the last renewal failed with, if it failed. When the lease expires, [`Lost`] has this
-    /// as its source.
+    /// Records the error of the last renewal, or `None` if it succeeded. When the lease expires, [`Lost`]
+    /// has this as its source.
     pub(crate) fn set_last_error(&self, last_error: Option<Cause>) {
         let mut ending = self.ending.lock();
         if ending.reason.is_none() {
@@ -256,8 +256,8 @@ impl Lease {
             return fired_token();
         }
         let mut ending = self.ending.lock();
-        // A reason is there if `lose` was called. If only `is_lost` has found the lease over, `expire`
-        // is yet to come, and will fire this token (L4).
+        // Only `lose` sets a reason. If just `is_lost` has found the lease over, the watchdog has yet to
+        // call `expire`, which will fire this token (L4).
         let is_lost = ending.reason.is_some();
         let signal = Arc::clone(signal(&mut ending).get_or_insert_default());
         drop(ending);
@@ -267,7 +267,8 @@ impl Lease {
         signal.token()
     }
 
-    /// L3: why a lease is over whose deadline has passed. The deadline of a lost lease stays.
+    /// Why a lease has ended by its deadline (L3). A lost lease keeps its deadline, so the reason never
+    /// changes.
     fn reason_by_time(&self) -> LostReason {
         if self.deadline() == self.hold_until {
             LostReason::MaxHold

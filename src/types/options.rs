@@ -45,7 +45,7 @@ pub(crate) struct Options {
     pub(crate) handover_for: Duration,
     pub(crate) outage_limit: Duration,
     pub(crate) hold_at_least: Option<Duration>,
-    /// Needs no check: see [`wait_of`].
+    /// Any value is valid, because [`wait_of`] limits it.
     pub(crate) wait_limit: Option<Duration>,
     /// The longest TTL that a lock may have (P15). Only a locker sets it.
     pub(crate) restart_grace: Option<Duration>,

@@ -44,7 +44,7 @@ impl OwnedFuture {
 impl Drop for OwnedFuture {
     fn drop(&mut self) {
         let locked = self.future.lock();
-        // Borrowed only if the owner is dropped by the future itself, which the task then drops.
+        // The future is borrowed only if it drops its own owner. The task then drops the future.
         let future = locked.try_borrow_mut().map(|mut future| future.take());
         // The task's thread does not have to wait for the drop of the future.
         drop(locked);

@@ -1,4 +1,5 @@
-//! `WaitGroup`: counts work in progress, so that threads and tasks can wait until none is left.
+//! `WaitGroup`: counts work in progress, so that threads and tasks can wait until none is left. The
+//! `TaskTracker` of tokio-util has no blocking wait, which `Drop` needs, and takes a mutex in a fork.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -48,7 +48,7 @@ pub(super) struct KeyAccess<'a> {
 pub(super) struct Notifications {
     /// The waiters that were granted the lock.
     pub(super) grants: Vec<Grant>,
-    /// The holders and waiters of the key have to ask about it again.
+    /// Whether the key changed in a way that its holders and waiters have to check.
     pub(super) is_changed: bool,
     /// A holder was added, removed, replaced or downgraded.
     pub(super) has_other_holders: bool,
@@ -119,7 +119,7 @@ impl Store {
         (result, notifications)
     }
 
-    /// The locks whose keys begin with `prefix`, without those that a foreign value has.
+    /// The locks whose keys begin with `prefix`. A key that holds another program's value is left out.
     pub(super) fn list(&self, prefix: &str, now: Moment) -> Listing {
         let keys = self
             .keys
@@ -273,7 +273,7 @@ impl KeyAccess<'_> {
         // An extension of the former holder ends here.
         held.expires = self.now;
         if claim.kind == Kind::Reader {
-            // The lock may come from a writer.
+            // A writer that was downgraded gives its lock away as a reader.
             held.kind = Kind::Reader;
         }
         self.extend(claim);
@@ -428,7 +428,7 @@ impl KeyAccess<'_> {
                 *self.last_fence += 1;
                 self.entry.fence = *self.last_fence;
             }
-            // The counter may have been set back since, at another key.
+            // A release at another key may have set the shared counter back below this key's token.
             let first = self.entry.fence.min(*self.last_fence);
             *self.last_reader_fence = first.max(*self.last_reader_fence);
             return Fences::one(first);

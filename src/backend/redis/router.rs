@@ -213,8 +213,8 @@ impl Router {
         Ok(())
     }
 
-    /// Waits until a retry makes sense, after a cluster could not serve a key. Returns whether there is
-    /// time for a retry.
+    /// After a cluster could not serve a key, waits until the slot map changes or a pause is over.
+    /// Returns whether there is time for a retry.
     pub(in crate::backend) async fn wait_to_retry(&self, deadline: Instant) -> bool {
         let Self::Cluster(cluster) = self else {
             return false;

@@ -64,7 +64,7 @@ async fn probe(
         Ok(reply) => missing_commands(&reply),
         Err(Failure::NoScript(_)) => Vec::new(),
         Err(Failure::Fault(fault)) if is_login_refused(&fault) => {
-            // No script has run yet, so the user has not lost a right, but never had it.
+            // No script has run yet, so the user never had the right, and a retry cannot help.
             return Err(Fault {
                 permanent: true,
                 ..fault

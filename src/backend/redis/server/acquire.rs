@@ -140,7 +140,7 @@ impl Server {
         let on_progress = |progress: Progress<'_>| match progress {
             Progress::Sending(connection) => request.on_send(connection),
             Progress::Refused => request.on_refusal(),
-            // The reply has to be parsed first.
+            // The request stays in doubt until the caller has parsed the reply.
             Progress::Answered => {}
         };
         let choice = ConnectionChoice::Own;

@@ -86,7 +86,7 @@ impl Server {
         }
     }
 
-    /// Why the proxy could run the commands on another server than that of their keys.
+    /// Returns the reason to refuse a commit, if a proxy could run it on a server that lacks its keys.
     fn proxy_problem(&self, claims: &[Arc<Claim>]) -> Option<&'static str> {
         let has_its_tag = |key: &Key| hashed_part(key.name().as_bytes()) == key.tag().as_bytes();
         match (self.sharding.get()?, claims) {
@@ -139,8 +139,8 @@ impl Server {
     }
 }
 
-/// Why a script could not run the pipeline. Checked here, because the script would notice only after it
-/// has run some of the commands.
+/// Returns the reason if Lua cannot run the pipeline. The script would notice that only after it has run
+/// some of the commands, so it is checked here.
 fn pipeline_problem(pipeline: &Pipeline) -> Option<String> {
     let mut commands = pipeline.cmd_iter().enumerate();
     commands.find_map(|(index, command)| match command.args_iter().len() {

@@ -53,7 +53,7 @@ impl Server {
                 return reply.connection.refusal(text);
             }
         }
-        // A companion key is the cause, or the value has gone since.
+        // No lock key has the wrong type. So a companion key has, or the key was deleted meanwhile.
         if let [key] = keys
             && let Some(explained) = self.explain_companion_keys(key, timeout).await
         {

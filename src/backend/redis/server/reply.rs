@@ -28,7 +28,8 @@ pub(in crate::backend) struct Reply {
     pub(super) value: Value,
 }
 
-/// Proof that a reply counts.
+/// Proof that the required replicas have what the script wrote (P14). A lease can only be counted from
+/// this.
 #[derive(Clone, Copy)]
 pub(super) struct Confirmed {
     sent: Moment,
@@ -47,7 +48,8 @@ impl Confirmed {
 }
 
 impl Reply {
-    /// Waits until the reply counts. After a fault the script has run, but a failover may undo it.
+    /// Waits for the required replicas, if there are any. After a fault the script has run, but a
+    /// failover may undo it.
     pub(super) async fn confirm(&self, deadline: Instant) -> Result<Confirmed, Fault> {
         if let Some(required) = self.connection.required_replicas {
             // Boxed, so that it does not enlarge the future of every request.

@@ -21,7 +21,7 @@ impl Server {
         let Some(end) = connection.grace_end.filter(|_| self.can_grant(script)) else {
             return Ok(());
         };
-        // Again, because a quorum also uses a server that has failed the checks on connecting.
+        // A quorum also uses a server that failed the checks on connecting, so this one is repeated here.
         self.check_uptime(connection)?;
         if Instant::now() < end {
             let cause = InGrace::until_at_most(end);

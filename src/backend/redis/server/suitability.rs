@@ -25,7 +25,8 @@ pub(super) struct Dangers {
 }
 
 impl Dangers {
-    /// Asks the server for its settings and its clock. What it does not tell counts as harmless.
+    /// Asks the server for its settings and its clock. A setting that the server does not reveal causes
+    /// no warning.
     pub(super) async fn of(connection: &Connection, deadline: Instant) -> Self {
         // Over RESP2, a proxy may close the connection when it gets an unknown command.
         if !connection.speaks_resp3 {

@@ -54,7 +54,7 @@ impl Server {
                 }
                 reply => reply?,
             };
-            // Otherwise a downgrade may have overtaken the request.
+            // If the weight has changed, a downgrade may have overtaken the request, so it is repeated.
             if total_weight() == weight_when_sent {
                 return Ok(reply);
             }
