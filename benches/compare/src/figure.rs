@@ -107,21 +107,17 @@ impl Spread {
     }
 }
 
-/// Three significant digits, or all of those before the point, in groups of three. A figure below 0.1
-/// has two.
+/// Two significant digits, which is what a noisy machine supports, in groups of three.
 pub fn text(figure: f64) -> String {
     if !figure.is_finite() {
         return "–".to_owned();
     }
-    let digits = match figure.abs() {
+    let rounded: f64 = format!("{figure:.1e}").parse().expect("a number");
+    let digits = match rounded.abs() {
         0.0 => 0,
-        size if size >= 99.95 => 0,
-        size if size >= 9.995 => 1,
-        size if size >= 0.995 => 2,
-        size if size >= 0.01 => 3,
-        size => 1 + (-size.log10()).ceil() as usize,
+        size => (1.0 - size.log10().floor()).max(0.0) as usize,
     };
-    let plain = format!("{figure:.digits$}");
+    let plain = format!("{rounded:.digits$}");
     let (whole, fraction) = plain.split_at(plain.find('.').unwrap_or(plain.len()));
     let mut grouped = String::new();
     for (index, digit) in whole.chars().enumerate() {
@@ -190,15 +186,16 @@ mod tests {
     }
 
     #[test]
-    fn figures_have_three_digits_and_groups() {
+    fn figures_have_two_digits_and_groups() {
         for (figure, expected) in [
             (0.0, "0"),
             (0.0824, "0.082"),
             (0.000_399, "0.00040"),
-            (9.94, "9.94"),
+            (9.94, "9.9"),
+            (0.996, "1.0"),
             (99.96, "100"),
-            (1234.4, "1,234"),
-            (1_234_567.0, "1,234,567"),
+            (1234.4, "1,200"),
+            (1_234_567.0, "1,200,000"),
             (f64::NAN, "–"),
         ] {
             assert_eq!(text(figure), expected);

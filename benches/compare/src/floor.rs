@@ -11,7 +11,7 @@ use redis::{Cmd, Pipeline, RedisFuture, Script, Value};
 
 use crate::contender::{Client, Lock, Store};
 
-static RELEASE: LazyLock<Script> = LazyLock::new(|| {
+pub static RELEASE: LazyLock<Script> = LazyLock::new(|| {
     Script::new(
         "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end \
          return 0",
@@ -33,7 +33,7 @@ pub struct BareLock {
     connection: Connection,
     key: String,
     value: String,
-    ttl: u64,
+    ttl: Duration,
 }
 
 #[derive(Clone)]
@@ -89,20 +89,29 @@ impl Client for Floor {
         BareLock {
             connection: self.connection.clone(),
             key: key.to_owned(),
-            // As long as a value of redlease.
-            value: format!("00000000-0000-4000-8000-000000000000:host/{key}"),
-            ttl: ttl.as_millis() as u64,
+            value: value_for(key),
+            ttl,
         }
     }
+}
+
+/// As long as a value of redlease.
+pub fn value_for(key: &str) -> String {
+    format!("00000000-0000-4000-8000-000000000000:host/{key}")
+}
+
+pub fn set_if_free(key: &str, value: &str, ttl: Duration) -> Cmd {
+    let mut set = redis::cmd("SET");
+    set.arg(key).arg(value).arg("NX");
+    set.arg("PX").arg(ttl.as_millis() as u64);
+    set
 }
 
 impl Lock for BareLock {
     type Guard = ();
 
     async fn acquire(&mut self) -> Result<()> {
-        let mut set = redis::cmd("SET");
-        set.arg(&self.key).arg(&self.value).arg("NX");
-        set.arg("PX").arg(self.ttl);
+        let set = set_if_free(&self.key, &self.value, self.ttl);
         let set: Option<()> = set.query_async(&mut self.connection).await?;
         ensure!(set.is_some(), "the floor does not wait");
         Ok(())

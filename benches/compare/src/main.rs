@@ -3,12 +3,14 @@
 
 #![allow(unreachable_pub, reason = "the modules of a program")]
 
+mod blocking;
 mod chart;
 mod contender;
 mod counts;
 mod figure;
 mod floor;
 mod hold;
+mod link;
 mod load;
 mod measure;
 mod other_build;
@@ -27,7 +29,8 @@ use anyhow::{Context, Result};
 use clap::{Parser, Subcommand, ValueEnum};
 
 use contender::Contender;
-use scenario::{Scale, Scenario};
+use link::Link;
+use scenario::{ONE_WAY_NEARBY, Scale, Scenario};
 use table::{Row, Setting};
 use testkit::Launch;
 
@@ -102,8 +105,10 @@ fn main() -> Result<()> {
     if scenarios.is_empty() {
         scenarios.extend(Scenario::value_variants());
         if arguments.beside.is_some() {
-            // The workers of the releases do not know these loads.
-            scenarios.retain(|scenario| !matches!(scenario, Scenario::Scoped | Scenario::Replica));
+            // The workers of some releases do not know these loads.
+            use Scenario::{Blocking, BlockingLink, Replica, Scoped, ScopedLink};
+            let unknown = [ScopedLink, Scoped, BlockingLink, Blocking, Replica];
+            scenarios.retain(|scenario| !unknown.contains(scenario));
         }
     }
     let other_build = match &arguments.beside {
@@ -174,12 +179,15 @@ fn setting(scale: Scale, contenders: &'static [Contender]) -> Result<Setting> {
     if cfg!(debug_assertions) {
         run.push_str("; a debug build: the figures say nothing");
     }
+    let server = Launch::default().start()?;
+    let link = Link::before(server.port, ONE_WAY_NEARBY)?;
     Ok(Setting {
         contenders,
+        round_trip_millis: link.round_trip_millis()?,
         versions: format!(
-            "{}, loopback, {}; redlease {}, rslock {}, async-redis-lock {}",
+            "{}, {}; redlease {}, rslock {}, async-redis-lock {}",
             processor(),
-            Launch::default().start()?.version()?,
+            server.version()?,
             version("redlease")?,
             version("rslock")?,
             version("async-redis-lock")?,

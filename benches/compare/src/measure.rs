@@ -7,10 +7,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use testkit::{Cluster, ClusterOptions, Launch, Mode, Proxy, Replicated, Server};
+use testkit::{Cluster, ClusterOptions, Launch, Replicated, Server};
 
 use crate::contender::{Contender, Store};
 use crate::counts::Counts;
+use crate::link::Link;
 use crate::load::{Held, Report, now};
 use crate::worker::{Load, Task, Worker};
 
@@ -77,17 +78,14 @@ pub fn run(case: &Case) -> Result<Samples> {
     };
     // A replica is neither used nor counted.
     let servers = &servers[..case.servers];
-    let links: Option<Vec<Proxy>> = case.delay.map(|delay| {
-        let link = |server: &Server| {
-            let link = Proxy::before(server.port);
-            link.set(Mode::Delay(delay), Mode::Delay(delay));
-            link
-        };
-        servers.iter().map(link).collect()
+    let links = case.delay.map(|delay| {
+        let links = servers.iter().map(|one| Link::before(one.port, delay));
+        links.collect::<io::Result<Vec<_>>>()
     });
+    let links = links.transpose()?;
     let urls: Vec<String> = match &links {
         None => servers.iter().map(Server::url).collect(),
-        Some(links) => links.iter().map(Proxy::url).collect(),
+        Some(links) => links.iter().map(Link::url).collect(),
     };
     let mut samples = Samples::new();
     for round in 0..case.rounds {

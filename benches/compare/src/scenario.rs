@@ -14,10 +14,16 @@ use crate::worker::Load;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Scenario {
-    /// Each task has its own key: 1, 16, 64 and 256 tasks
-    Uncontended,
-    /// Guards are dropped: new names with 1, 16 and 256 tasks, a name for each of 1 and 16 tasks
+    /// Guards are dropped, over a link: new names and the same name again, with 1, 16 and 256 tasks
+    ScopedLink,
+    /// The same on loopback
     Scoped,
+    /// Guards are dropped in the blocking API, over a link: 1 and 16 threads
+    BlockingLink,
+    /// The same on loopback
+    Blocking,
+    /// Each task has its own key, and awaits its release: 1, 16, 64 and 256 tasks
+    Uncontended,
     /// A majority of 3 and of 5 servers, each task its own key: 1 and 64 tasks
     Quorum,
     /// A majority of 3 servers, one of which is stopped in its tracks
@@ -127,12 +133,17 @@ const SECTION: Duration = Duration::from_millis(5);
 const REST: Duration = Duration::from_millis(10);
 /// Half of a round trip over a slow link.
 const ONE_WAY: Duration = Duration::from_millis(10);
+/// What a link within a data centre adds in each direction. Sleeping and passing on take longer still.
+pub const ONE_WAY_NEARBY: Duration = Duration::from_micros(200);
 
 impl Scenario {
     pub fn title(self) -> &'static str {
         match self {
             Self::Uncontended => "uncontended, a key for each task",
-            Self::Scoped => "dropped guards, by the number of tasks",
+            Self::ScopedLink => "dropped guards over a link, by tasks",
+            Self::Scoped => "dropped guards on loopback, by tasks",
+            Self::BlockingLink => "blocking API over a link, by threads",
+            Self::Blocking => "blocking API on loopback, by threads",
             Self::Quorum => "quorum, a key for each task",
             Self::Cluster => "cluster of 3, a key for each task",
             Self::Replica => "one replica, a key for each task",
@@ -155,13 +166,10 @@ impl Scenario {
                     figures: vec![CYCLES, SERVER, CLIENT, REQUESTS],
                 })
                 .into(),
-            Self::Scoped => vec![
-                scale.scoped(Names::New, 1),
-                scale.scoped(Names::New, 16),
-                scale.scoped(Names::New, 256),
-                scale.scoped(Names::OnePerTask, 1),
-                scale.scoped(Names::OnePerTask, 16),
-            ],
+            Self::ScopedLink => scale.scoped(Some(ONE_WAY_NEARBY)),
+            Self::Scoped => scale.scoped(None),
+            Self::BlockingLink => scale.blocking(Some(ONE_WAY_NEARBY)),
+            Self::Blocking => scale.blocking(None),
             Self::Quorum => [(3, 1), (3, 64), (5, 1), (5, 64)]
                 .map(|(servers, tasks)| Entry {
                     label: format!("of {servers}, {}", count(tasks, "task")),
@@ -309,16 +317,29 @@ impl Scale {
     }
 
     /// Guards that go out of scope.
-    fn scoped(self, names: Names, tasks: usize) -> Entry {
-        let (label, contenders) = match names {
-            Names::New => ("new names", &[Redlease, Rslock, AsyncRedisLock][..]),
-            // async-redis-lock would find its own key, and only its pause between tries be measured.
-            Names::OnePerTask => ("own name", &[Redlease, Rslock][..]),
-        };
-        let mut case = self.case(1, contenders);
-        case.load = Load::Scoped(Scoped { tasks, names });
-        let label = format!("{label} × {tasks}");
-        entry(&label, case, [CYCLES, REQUESTS])
+    fn scoped(self, delay: Option<Duration>) -> Vec<Entry> {
+        let entries = scoped_loads(&[1, 16, 256]).map(|(label, load)| {
+            let contenders = match load.names {
+                Names::New => &[Redlease, Rslock, AsyncRedisLock][..],
+                // async-redis-lock would find its own key, and only its pause between tries be measured.
+                Names::OnePerTask => &[Redlease, Rslock][..],
+            };
+            let mut case = self.case(1, contenders);
+            (case.load, case.delay) = (Load::Scoped(load), delay);
+            entry(&label, case, [CYCLES, REQUESTS])
+        });
+        entries.collect()
+    }
+
+    /// Guards of the blocking API that go out of scope.
+    fn blocking(self, delay: Option<Duration>) -> Vec<Entry> {
+        let rate = figure(CYCLES_PER_SECOND, Sample::cycles_per_second, Some(Floor));
+        let entries = scoped_loads(&[1, 16]).map(|(label, load)| {
+            let mut case = self.case(1, &[Floor, Redlease]);
+            (case.load, case.delay) = (Load::Blocking(load), delay);
+            entry(&label, case, [rate])
+        });
+        entries.collect()
     }
 
     /// Many guards at once.
@@ -375,6 +396,15 @@ fn entry(label: &str, case: Case, figures: impl Into<Vec<Figure>>) -> Entry {
         case,
         figures: figures.into(),
     }
+}
+
+/// The loads of scoped guards for these numbers of tasks, each with its label.
+fn scoped_loads(tasks: &[usize]) -> impl Iterator<Item = (String, Scoped)> {
+    let names = [("new names", Names::New), ("own name", Names::OnePerTask)];
+    names.into_iter().flat_map(move |(label, names)| {
+        let load = move |&tasks| (format!("{label} × {tasks}"), Scoped { tasks, names });
+        tasks.iter().map(load)
+    })
 }
 
 fn cycles(tasks: usize, key: Option<&str>) -> Cycles {

@@ -23,6 +23,16 @@ pub enum Names {
     OnePerTask,
 }
 
+impl Names {
+    /// The key of a task's cycle of this number.
+    pub fn key(self, task: &str, cycle: u64) -> String {
+        match self {
+            Self::New => format!("{task}:{cycle}"),
+            Self::OnePerTask => task.to_owned(),
+        }
+    }
+}
+
 pub async fn run<C: Client>(client: C, scoped: Scoped, (start, end): (u64, u64)) -> Result<Report> {
     tokio::time::sleep(Duration::from_nanos(start.saturating_sub(now()))).await;
     let cpu = cpu_time();
@@ -47,10 +57,7 @@ pub async fn run<C: Client>(client: C, scoped: Scoped, (start, end): (u64, u64))
 async fn task<C: Client>(client: C, prefix: String, names: Names, end: u64) -> Result<(u64, u64)> {
     let mut count = 0;
     loop {
-        let mut lock = match names {
-            Names::New => client.lock(&format!("{prefix}:{count}"), TTL),
-            Names::OnePerTask => client.lock(&prefix, TTL),
-        };
+        let mut lock = client.lock(&names.key(&prefix, count), TTL);
         let guard = lock.acquire().await?;
         lock.end_scope(guard).await?;
         if now() >= end {

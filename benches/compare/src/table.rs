@@ -12,6 +12,8 @@ use crate::scenario::{Entry, Figure, Scenario};
 pub struct Setting {
     /// Who has a column.
     pub contenders: &'static [Contender],
+    /// What a `PING` takes over the short link.
+    pub round_trip_millis: f64,
     pub versions: String,
     pub run: String,
     /// The command line that takes the figures again.
@@ -26,7 +28,7 @@ pub struct Row {
     pub in_chart: bool,
     /// The medians of all rounds.
     pub medians: Vec<(Contender, f64)>,
-    /// redlease's figure over another one's, within each round.
+    /// redlease's median over another one's, with the range of the ratios within a round.
     pub ratio: Option<(Contender, Spread)>,
 }
 
@@ -43,7 +45,14 @@ impl Row {
         let ratio = figure.against.and_then(|other| {
             let (ours, theirs) = (rounds(Contender::Redlease)?, rounds(other)?);
             let ratios = ours.iter().zip(&theirs).map(|(a, b)| a / b).collect();
-            Some((other, Spread::of(ratios)))
+            let median = Spread::of(ours).median / Spread::of(theirs).median;
+            Some((
+                other,
+                Spread {
+                    median,
+                    ..Spread::of(ratios)
+                },
+            ))
         });
         Self {
             scenario,
@@ -107,20 +116,21 @@ pub fn page(setting: &Setting, rows: &[Row]) -> String {
         setting.run,
         head(setting),
         lines.join("\n"),
-        notes(),
+        notes(setting),
         setting.command,
     )
 }
 
-fn notes() -> String {
+fn notes(setting: &Setting) -> String {
     format!(
         "How it is measured:\n\n\
          - A cycle is an acquire and a release whose answer is awaited, on a handle that is made \
          once. The contenders take turns in short slices, in new processes each time, on the same \
-         servers. A figure is the median of the rounds, of which the slowest loads have three; the ratio is the median of the ratios \
-         within a round, with the smallest and the largest.\n\
+         servers. A figure is the median of the rounds, of which the slowest loads have three. \
+         The ratio is that of the medians, with the smallest and the largest ratio within a round.\n\
          - A scoped cycle makes a handle, acquires, and drops the guard. rslock awaits its release \
-         there, too, because dropping its guard does not release the lock.\n\
+         there, too, because dropping its guard does not release the lock. So does blocking redis-rs, \
+         which has a connection for each thread.\n\
          - **bare redis-rs** is the floor: `SET NX PX` and a compare-and-delete script over one \
          multiplexed connection, without waiting, renewal or fencing. For the locks held, it is \
          as many compare-and-`PEXPIRE` scripts in pipelines of 100.\n\
@@ -137,9 +147,11 @@ fn notes() -> String {
          system.\n\
          - A wait is from the call to the guard. A hand-off is from the end of one section to the \
          start of the next. Jain's index is over all tasks: 1 is fair.\n\
-         - A frozen server has been stopped by a signal, its connections open. A link of 20 ms is \
-         a proxy on the same machine that passes everything on after 10 ms in each direction.",
+         - A frozen server has been stopped by a signal, its connections open.\n\
+         - Servers are reached over loopback, unless a load names a link. A link is a proxy on the same \
+         machine that delays each direction: a `PING` takes {} ms over it, or 20 ms where that is said.",
         peers::RSLOCK_EAGER_RETRY.as_millis(),
         peers::ASYNC_REDIS_LOCK_RETRY.as_millis(),
+        text(setting.round_trip_millis),
     )
 }

@@ -11,6 +11,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
+use crate::blocking;
 use crate::contender::{Client, Contender, Lock, Store, TTL};
 use crate::floor::Floor;
 use crate::hold::{self, Hold};
@@ -29,6 +30,8 @@ pub enum Load {
     Cycles(Cycles),
     Hold(Hold),
     Scoped(Scoped),
+    /// The same without async, with a thread for each task.
+    Blocking(Scoped),
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -104,6 +107,23 @@ impl Drop for Worker {
 /// What a worker process does.
 pub fn main() -> Result<()> {
     let task: Task = hear()?;
+    let report = match task.load {
+        Load::Blocking(scoped) => run_blocking(&task, scoped)?,
+        _ => run_async(&task)?,
+    };
+    println!("{}", serde_json::to_string(&report)?);
+    Ok(())
+}
+
+fn run_blocking(task: &Task, scoped: Scoped) -> Result<Report> {
+    let mut cycles = blocking::connect(task.contender, &task.store, scoped.tasks)?;
+    for _ in 0..WARM_UP {
+        cycles[0](&format!("warm-up:{}", task.process))?;
+    }
+    blocking::run(cycles, scoped, block_until_slice()?)
+}
+
+fn run_async(task: &Task) -> Result<Report> {
     let mut builder = match task.threads {
         1 => tokio::runtime::Builder::new_current_thread(),
         _ => tokio::runtime::Builder::new_multi_thread(),
@@ -112,7 +132,7 @@ pub fn main() -> Result<()> {
         builder.worker_threads(task.threads);
     }
     let runtime = builder.enable_all().build()?;
-    let report = runtime.block_on(async {
+    runtime.block_on(async {
         match (task.contender, &task.load) {
             (Contender::Floor, Load::Hold(hold)) => {
                 let client = Floor::connect(&task.store).await?;
@@ -120,24 +140,22 @@ pub fn main() -> Result<()> {
                 hold::bare(client, hold).await
             }
             (Contender::Redlease, Load::Hold(hold)) => {
-                hold::run(connect::<redlease::Locker>(&task).await?, hold).await
+                hold::run(connect::<redlease::Locker>(task).await?, hold).await
             }
             (Contender::AsyncRedisLock, Load::Hold(hold)) => {
-                hold::run(connect::<AsyncRedisLock>(&task).await?, hold).await
+                hold::run(connect::<AsyncRedisLock>(task).await?, hold).await
             }
             (Contender::OtherBuild, _) => bail!("another build has workers of its own"),
             (Contender::Rslock | Contender::RslockEager, Load::Hold(_)) => {
                 bail!("rslock does not renew a guard")
             }
-            (Contender::Floor, _) => cycles::<Floor>(&task).await,
-            (Contender::Redlease, _) => cycles::<redlease::Locker>(&task).await,
-            (Contender::Rslock, _) => cycles::<Rslock>(&task).await,
-            (Contender::RslockEager, _) => cycles::<RslockEager>(&task).await,
-            (Contender::AsyncRedisLock, _) => cycles::<AsyncRedisLock>(&task).await,
+            (Contender::Floor, _) => cycles::<Floor>(task).await,
+            (Contender::Redlease, _) => cycles::<redlease::Locker>(task).await,
+            (Contender::Rslock, _) => cycles::<Rslock>(task).await,
+            (Contender::RslockEager, _) => cycles::<RslockEager>(task).await,
+            (Contender::AsyncRedisLock, _) => cycles::<AsyncRedisLock>(task).await,
         }
-    })?;
-    println!("{}", serde_json::to_string(&report)?);
-    Ok(())
+    })
 }
 
 async fn cycles<C: Client>(task: &Task) -> Result<Report> {
@@ -153,7 +171,7 @@ async fn cycles<C: Client>(task: &Task) -> Result<Report> {
         match &task.load {
             Load::Cycles(cycles) => load::run(client, cycles, slice, task.process).await,
             Load::Scoped(load) => scoped::run(client, *load, slice).await,
-            Load::Hold(_) => bail!("holding locks has no cycles"),
+            Load::Hold(_) | Load::Blocking(_) => bail!("this load has no async cycles"),
         }
     };
     let limit = length + PATIENCE;
@@ -168,12 +186,16 @@ async fn connect<C: Client>(task: &Task) -> Result<C> {
     Ok(client)
 }
 
-/// Says that this process is ready, and waits for its slice. An end of the input ends it.
 async fn begin() -> Result<Slice> {
+    tokio::task::spawn_blocking(block_until_slice).await?
+}
+
+/// Says that this process is ready, and waits for its slice. An end of the input ends it.
+fn block_until_slice() -> Result<Slice> {
     let mut output = stdout();
     output.write_all(b"ready\n")?;
     output.flush()?;
-    tokio::task::spawn_blocking(hear).await?
+    hear()
 }
 
 fn hear<T: DeserializeOwned>() -> Result<T> {

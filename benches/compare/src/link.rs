@@ -1,0 +1,91 @@
+//! A link to a server that delays all bytes. It uses threads, because tokio's timers count whole
+//! milliseconds, and a round trip within a data centre is shorter.
+
+use std::io::{self, Read, Write};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, mpsc};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+
+use crate::figure::Spread;
+
+const BUFFER: usize = 64 * 1024;
+/// How many round trips are timed for [`Link::round_trip_millis`].
+const PINGS: usize = 101;
+
+/// Takes connections until it is dropped.
+pub struct Link {
+    address: SocketAddr,
+    is_closed: Arc<AtomicBool>,
+}
+
+impl Link {
+    /// Leads to a loopback port. Each direction takes `delay`, and what the machine adds.
+    pub fn before(port: u16, delay: Duration) -> io::Result<Self> {
+        let listener = TcpListener::bind("127.0.0.1:0")?;
+        let link = Self {
+            address: listener.local_addr()?,
+            is_closed: Arc::default(),
+        };
+        let is_closed = Arc::clone(&link.is_closed);
+        thread::spawn(move || -> io::Result<()> {
+            loop {
+                let (client, _) = listener.accept()?;
+                if is_closed.load(Ordering::SeqCst) {
+                    return Ok(());
+                }
+                let server = TcpStream::connect(("127.0.0.1", port))?;
+                pass_on(client.try_clone()?, server.try_clone()?, delay)?;
+                pass_on(server, client, delay)?;
+            }
+        });
+        Ok(link)
+    }
+
+    pub fn url(&self) -> String {
+        format!("redis://{}/", self.address)
+    }
+
+    /// The median time of a `PING`.
+    pub fn round_trip_millis(&self) -> Result<f64> {
+        let mut connection = redis::Client::open(self.url())?.get_connection()?;
+        let ping = |_| {
+            let sent = Instant::now();
+            redis::cmd("PING").exec(&mut connection)?;
+            Ok(sent.elapsed().as_secs_f64() * 1e3)
+        };
+        Ok(Spread::of((0..PINGS).map(ping).collect::<Result<_>>()?).median)
+    }
+}
+
+impl Drop for Link {
+    fn drop(&mut self) {
+        self.is_closed.store(true, Ordering::SeqCst);
+        // Wakes the thread that accepts.
+        let _ = TcpStream::connect(self.address);
+    }
+}
+
+/// Passes one direction on, until its sender hangs up. One thread reads and another writes, so that
+/// bytes that wait do not delay those behind them.
+fn pass_on(mut from: TcpStream, mut to: TcpStream, delay: Duration) -> io::Result<()> {
+    to.set_nodelay(true)?;
+    let (sender, under_way) = mpsc::channel();
+    thread::spawn(move || {
+        let mut bytes = vec![0; BUFFER];
+        while let Ok(count @ 1..) = from.read(&mut bytes) {
+            let _ = sender.send((Instant::now() + delay, bytes[..count].to_vec()));
+        }
+    });
+    thread::spawn(move || -> io::Result<()> {
+        for (due, bytes) in under_way {
+            thread::sleep(due.saturating_duration_since(Instant::now()));
+            to.write_all(&bytes)?;
+        }
+        to.shutdown(Shutdown::Write)
+    });
+    Ok(())
+}
