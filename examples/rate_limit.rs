@@ -49,7 +49,7 @@ async fn main() -> Result<(), Failure> {
     tokio::spawn(Arc::clone(&service).serve(listener));
 
     println!("\n{PROCESSES} processes with {WORKERS} workers each make {CALLS} calls per worker");
-    let key = format!("{}mail-service", redis.prefix());
+    let key = format!("{}lock:mail-service", redis.prefix());
     let processes = (0..PROCESSES)
         .map(|_| {
             let mut process = Command::new(env::current_exe()?);

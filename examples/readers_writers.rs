@@ -21,7 +21,7 @@ use support::Redis;
 use tokio::fs;
 use tokio::time::sleep;
 
-const KEY: &str = "catalogue";
+const KEY: &str = "lock:catalogue";
 const LOCKERS: usize = 4;
 const READERS: usize = 8;
 const WRITERS: usize = 2;

@@ -56,7 +56,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
         tellers.push(tokio::spawn(async move {
             for _ in 0..TRANSFERS {
                 // The keys are acquired in sorted order, so a transfer the other way cannot deadlock.
-                let guard = locker.all([from, to]).lock().await?;
+                let keys = [from, to].map(|account| format!("lock:{account}"));
+                let guard = locker.all(keys).lock().await?;
                 let (paid, received) = (bank.read(from).await, bank.read(to).await);
                 guard.ensure_held()?;
                 bank.write(from, paid - 1).await;

@@ -34,7 +34,10 @@ async fn settle(
     invoice: u32,
     pay: impl AsyncFnOnce(),
 ) -> Result<bool, Error> {
-    let guard = locker.mutex(format!("invoice:{invoice}")).lock().await?;
+    let guard = locker
+        .mutex(format!("lock:invoice:{invoice}"))
+        .lock()
+        .await?;
     if ledger.is_settled(invoice) {
         return Ok(false);
     }
@@ -57,7 +60,7 @@ async fn main() -> Result<(), Error> {
     println!("two processes settle it: {}, {}", one?, other?);
 
     let lost = settle(&here, &ledger, 2, async || {
-        store.remove("invoice:2");
+        store.remove("lock:invoice:2");
         std::future::pending().await
     });
     println!("the key is deleted meanwhile: {}", lost.await.unwrap_err());
@@ -105,7 +108,7 @@ mod tests {
     async fn a_payment_stops_when_the_lock_is_lost() {
         let (store, ledger) = (InMemory::new(), Ledger::default());
         let lost = settle(&store.locker(), &ledger, 1, async || {
-            assert!(store.remove("invoice:1"));
+            assert!(store.remove("lock:invoice:1"));
             sleep(MINUTE).await;
             panic!("it went on");
         })

@@ -40,10 +40,10 @@ use crate::util::clock::Clock;
 /// let store = InMemory::new();
 /// let (here, there) = (store.locker(), store.locker());
 ///
-/// let guard = here.mutex("invoice:42").lock().await?;
-/// assert!(there.mutex("invoice:42").try_lock().await?.is_none());
+/// let guard = here.mutex("lock:invoice:42").lock().await?;
+/// assert!(there.mutex("lock:invoice:42").try_lock().await?.is_none());
 ///
-/// assert!(store.remove("invoice:42"));
+/// assert!(store.remove("lock:invoice:42"));
 /// guard.lost().cancelled().await;
 /// assert_eq!(guard.lost_reason(), Some(LostReason::Removed));
 /// # Ok(()) }

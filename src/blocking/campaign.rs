@@ -18,7 +18,7 @@ use crate::lock::campaign;
 /// # use std::time::Duration;
 /// # fn sweep(fencing_token: u64) {}
 /// let locker = redlease::blocking::Locker::connect("redis://127.0.0.1/")?;
-/// let campaign = locker.mutex("leader").campaign();
+/// let campaign = locker.mutex("lock:leader").campaign();
 /// loop {
 ///     let term = campaign.elected()?;
 ///     while !term.ends_within(Duration::from_secs(1)) {

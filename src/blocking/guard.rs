@@ -12,7 +12,7 @@ use crate::guard;
 /// A lock that is held. Dropping it releases the lock; see [`LockGuard`](crate::LockGuard).
 ///
 /// ```
-/// let guard = redlease::blocking::Locker::in_memory().mutex("nightly").lock()?;
+/// let guard = redlease::blocking::Locker::in_memory().mutex("lock:nightly").lock()?;
 /// println!("acquired, with fencing token {}", guard.fencing_token());
 /// drop(guard); // or `guard.unlock()?`, an error if the lease was lost
 /// # Ok::<(), redlease::Error>(())
@@ -26,8 +26,8 @@ impl LockGuard {
     /// Returns the key of the lock, with the prefix of the locker.
     ///
     /// ```
-    /// let guard = redlease::blocking::Locker::in_memory().mutex("nightly").lock()?;
-    /// assert_eq!(guard.key(), "nightly");
+    /// let guard = redlease::blocking::Locker::in_memory().mutex("lock:nightly").lock()?;
+    /// assert_eq!(guard.key(), "lock:nightly");
     /// # Ok::<(), redlease::Error>(())
     /// ```
     #[must_use]
@@ -38,8 +38,8 @@ impl LockGuard {
     /// Returns all keys of the lock, with the prefix of the locker, in the order of their names.
     ///
     /// ```
-    /// let guard = redlease::blocking::Locker::in_memory().mutex("nightly").lock()?;
-    /// assert!(guard.keys().eq(["nightly"]));
+    /// let guard = redlease::blocking::Locker::in_memory().mutex("lock:nightly").lock()?;
+    /// assert!(guard.keys().eq(["lock:nightly"]));
     /// # Ok::<(), redlease::Error>(())
     /// ```
     pub fn keys(&self) -> impl ExactSizeIterator<Item = &str> {
@@ -50,7 +50,7 @@ impl LockGuard {
     /// [`LockGuard::value`](crate::LockGuard::value).
     ///
     /// ```
-    /// let guard = redlease::blocking::Locker::in_memory().mutex("nightly").lock()?;
+    /// let guard = redlease::blocking::Locker::in_memory().mutex("lock:nightly").lock()?;
     /// println!("the value in Redis is {}", guard.value());
     /// # Ok::<(), redlease::Error>(())
     /// ```
@@ -63,7 +63,7 @@ impl LockGuard {
     /// [`LockGuard::is_lost`](crate::LockGuard::is_lost).
     ///
     /// ```
-    /// let guard = redlease::blocking::Locker::in_memory().mutex("nightly").lock()?;
+    /// let guard = redlease::blocking::Locker::in_memory().mutex("lock:nightly").lock()?;
     /// assert!(!guard.is_lost());
     /// # Ok::<(), redlease::Error>(())
     /// ```
@@ -75,7 +75,7 @@ impl LockGuard {
     /// Returns an error if the lease is over.
     ///
     /// ```
-    /// let guard = redlease::blocking::Locker::in_memory().mutex("nightly").lock()?;
+    /// let guard = redlease::blocking::Locker::in_memory().mutex("lock:nightly").lock()?;
     /// guard.ensure_held()?; // before each step
     /// # Ok::<(), redlease::Error>(())
     /// ```
@@ -91,7 +91,7 @@ impl LockGuard {
     /// [`LockGuard::lost`](crate::LockGuard::lost).
     ///
     /// ```
-    /// let guard = redlease::blocking::Locker::in_memory().mutex("nightly").lock()?;
+    /// let guard = redlease::blocking::Locker::in_memory().mutex("lock:nightly").lock()?;
     /// assert!(!guard.lost().is_cancelled());
     /// # Ok::<(), redlease::Error>(())
     /// ```
@@ -104,7 +104,7 @@ impl LockGuard {
     /// one for threads that work under the lock. See [`LockGuard::ended`](crate::LockGuard::ended).
     ///
     /// ```
-    /// let guard = redlease::blocking::Locker::in_memory().mutex("nightly").lock()?;
+    /// let guard = redlease::blocking::Locker::in_memory().mutex("lock:nightly").lock()?;
     /// let ended = guard.ended();
     /// drop(guard);
     /// assert!(ended.is_cancelled());
@@ -118,7 +118,7 @@ impl LockGuard {
     /// Returns why the lease was lost, or `None` while it is held.
     ///
     /// ```
-    /// let guard = redlease::blocking::Locker::in_memory().mutex("nightly").lock()?;
+    /// let guard = redlease::blocking::Locker::in_memory().mutex("lock:nightly").lock()?;
     /// assert_eq!(guard.lost_reason(), None);
     /// # Ok::<(), redlease::Error>(())
     /// ```
@@ -130,7 +130,7 @@ impl LockGuard {
     /// Returns how long the lease lasts from now if it is not renewed; zero if it is lost.
     ///
     /// ```
-    /// let guard = redlease::blocking::Locker::in_memory().mutex("nightly").lock()?;
+    /// let guard = redlease::blocking::Locker::in_memory().mutex("lock:nightly").lock()?;
     /// assert!(!guard.remaining().is_zero());
     /// # Ok::<(), redlease::Error>(())
     /// ```
@@ -143,7 +143,7 @@ impl LockGuard {
     /// [`LockGuard::fencing_token`](crate::LockGuard::fencing_token).
     ///
     /// ```
-    /// let guard = redlease::blocking::Locker::in_memory().mutex("nightly").lock()?;
+    /// let guard = redlease::blocking::Locker::in_memory().mutex("lock:nightly").lock()?;
     /// assert!(guard.fencing_token() > 0);
     /// # Ok::<(), redlease::Error>(())
     /// ```
@@ -155,7 +155,7 @@ impl LockGuard {
     /// Asks Redis now whether the lock is still ours, and extends the lease to its full TTL.
     ///
     /// ```
-    /// let guard = redlease::blocking::Locker::in_memory().mutex("nightly").lock()?;
+    /// let guard = redlease::blocking::Locker::in_memory().mutex("lock:nightly").lock()?;
     /// guard.renew()?; // a full TTL for the step that follows
     /// # Ok::<(), redlease::Error>(())
     /// ```
@@ -172,7 +172,7 @@ impl LockGuard {
     /// [`LockGuard::extend`](crate::LockGuard::extend).
     ///
     /// ```
-    /// let guard = redlease::blocking::Locker::in_memory().mutex("nightly").lock()?;
+    /// let guard = redlease::blocking::Locker::in_memory().mutex("lock:nightly").lock()?;
     /// guard.extend(std::time::Duration::from_secs(600))?; // the next step takes minutes
     /// # Ok::<(), redlease::Error>(())
     /// ```
@@ -189,7 +189,7 @@ impl LockGuard {
     /// [`LockGuard::downgrade`](crate::LockGuard::downgrade).
     ///
     /// ```
-    /// let guard = redlease::blocking::Locker::in_memory().writer("catalogue").lock()?;
+    /// let guard = redlease::blocking::Locker::in_memory().writer("lock:catalogue").lock()?;
     /// guard.downgrade()?;
     /// # Ok::<(), redlease::Error>(())
     /// ```
@@ -207,9 +207,9 @@ impl LockGuard {
     ///
     /// ```no_run
     /// let locker = redlease::blocking::Locker::connect("redis://127.0.0.1/")?;
-    /// let guard = locker.mutex("invoice:42").lock()?;
+    /// let guard = locker.mutex("lock:invoice:42").lock()?;
     /// let mut pipeline = redlease::redis::pipe();
-    /// guard.commit::<()>(pipeline.set("{invoice:42}:state", "settled").ignore())?;
+    /// guard.commit::<()>(pipeline.set("{lock:invoice:42}:state", "settled").ignore())?;
     /// # Ok::<(), redlease::Error>(())
     /// ```
     ///
@@ -226,7 +226,7 @@ impl LockGuard {
     /// Releases the lock, and returns an error if the lease was lost before.
     ///
     /// ```
-    /// let guard = redlease::blocking::Locker::in_memory().mutex("nightly").lock()?;
+    /// let guard = redlease::blocking::Locker::in_memory().mutex("lock:nightly").lock()?;
     /// guard.unlock()?;
     /// # Ok::<(), redlease::Error>(())
     /// ```
@@ -252,7 +252,7 @@ impl LockGuard {
     ///
     /// # fn main() -> Result<(), redlease::Error> {
     /// let locker = redlease::blocking::Locker::in_memory();
-    /// let mail = locker.mutex("mail:customer:7");
+    /// let mail = locker.mutex("lock:mail:customer:7");
     /// if let Some(guard) = mail.try_lock()? {
     ///     guard.unlock_after(Duration::from_secs(60))?;
     /// }
@@ -268,8 +268,8 @@ impl LockGuard {
     ///
     /// ```
     /// let locker = redlease::blocking::Locker::in_memory();
-    /// let lease = locker.mutex("invoice:42").lock()?.into_lease()?;
-    /// assert!(locker.mutex("invoice:42").try_lock()?.is_none()); // until it is adopted and released
+    /// let lease = locker.mutex("lock:invoice:42").lock()?.into_lease()?;
+    /// assert!(locker.mutex("lock:invoice:42").try_lock()?.is_none()); // until it is adopted and released
     /// # Ok::<(), redlease::Error>(())
     /// ```
     ///

@@ -15,7 +15,7 @@ use crate::types::options::wait_of;
 ///
 /// ```no_run
 /// let locker = redlease::blocking::Locker::connect("redis://127.0.0.1/")?;
-/// let _guard = locker.mutex("invoice:42").lock()?;
+/// let _guard = locker.mutex("lock:invoice:42").lock()?;
 /// # Ok::<(), redlease::Error>(())
 /// ```
 #[derive(Clone)]
@@ -113,7 +113,7 @@ impl Locker {
     /// Returns a handle on the mutex of a key; see [`Locker::mutex`](crate::Locker::mutex).
     ///
     /// ```
-    /// let _guard = redlease::blocking::Locker::in_memory().mutex("invoice:42").lock()?;
+    /// let _guard = redlease::blocking::Locker::in_memory().mutex("lock:invoice:42").lock()?;
     /// # Ok::<(), redlease::Error>(())
     /// ```
     pub fn mutex(&self, key: impl Into<String>) -> Lock {
@@ -124,7 +124,7 @@ impl Locker {
     /// [`Locker::reader`](crate::Locker::reader).
     ///
     /// ```
-    /// let reader = redlease::blocking::Locker::in_memory().reader("catalogue");
+    /// let reader = redlease::blocking::Locker::in_memory().reader("lock:catalogue");
     /// let _guards = (reader.lock()?, reader.lock()?);
     /// # Ok::<(), redlease::Error>(())
     /// ```
@@ -137,7 +137,7 @@ impl Locker {
     /// [`Locker::writer`](crate::Locker::writer).
     ///
     /// ```
-    /// let _guard = redlease::blocking::Locker::in_memory().writer("catalogue").lock()?;
+    /// let _guard = redlease::blocking::Locker::in_memory().writer("lock:catalogue").lock()?;
     /// # Ok::<(), redlease::Error>(())
     /// ```
     #[doc(alias = "rwlock")]
@@ -149,7 +149,7 @@ impl Locker {
     /// [`Locker::permit`](crate::Locker::permit).
     ///
     /// ```
-    /// let _guard = redlease::blocking::Locker::in_memory().permit("mail-service", 2).lock()?;
+    /// let _guard = redlease::blocking::Locker::in_memory().permit("lock:mail-service", 2).lock()?;
     /// # Ok::<(), redlease::Error>(())
     /// ```
     #[doc(alias = "semaphore")]
@@ -161,7 +161,7 @@ impl Locker {
     /// [`Locker::permits`](crate::Locker::permits).
     ///
     /// ```
-    /// let _guard = redlease::blocking::Locker::in_memory().permits("reports", 6, 8).lock()?;
+    /// let _guard = redlease::blocking::Locker::in_memory().permits("lock:reports", 6, 8).lock()?;
     /// # Ok::<(), redlease::Error>(())
     /// ```
     #[doc(alias = "semaphore")]
@@ -174,8 +174,8 @@ impl Locker {
     ///
     /// ```
     /// let locker = redlease::blocking::Locker::in_memory();
-    /// let _guard = locker.all(["account:7", "account:3"]).lock()?;
-    /// assert!(locker.mutex("account:7").try_lock()?.is_none());
+    /// let _guard = locker.all(["lock:account:7", "lock:account:3"]).lock()?;
+    /// assert!(locker.mutex("lock:account:7").try_lock()?.is_none());
     /// # Ok::<(), redlease::Error>(())
     /// ```
     pub fn all(&self, keys: impl IntoIterator<Item = impl Into<String>>) -> Lock {
@@ -194,10 +194,10 @@ impl Locker {
     /// ```
     /// # fn main() -> Result<(), redlease::Error> {
     /// let locker = redlease::blocking::Locker::in_memory();
-    /// let lease = locker.mutex("invoice:42").lock()?.into_lease()?;
+    /// let lease = locker.mutex("lock:invoice:42").lock()?.into_lease()?;
     /// // … in another process:
     /// let guard = locker.adopt(&lease)?;
-    /// assert_eq!(guard.key(), "invoice:42");
+    /// assert_eq!(guard.key(), "lock:invoice:42");
     /// # Ok(()) }
     /// ```
     pub fn adopt(&self, lease: impl AsRef<str>) -> Result<LockGuard, Error> {
@@ -211,7 +211,7 @@ impl Locker {
     /// [`Locker::list`](crate::Locker::list).
     ///
     /// ```
-    /// assert!(redlease::blocking::Locker::in_memory().list("invoice:")?.is_empty());
+    /// assert!(redlease::blocking::Locker::in_memory().list("lock:invoice:")?.is_empty());
     /// # Ok::<(), redlease::Error>(())
     /// ```
     ///

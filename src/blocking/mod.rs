@@ -25,7 +25,7 @@
 //! # /*
 //! let locker = Locker::connect("redis://127.0.0.1/")?;
 //! # */
-//! let lock = locker.mutex("nightly");
+//! let lock = locker.mutex("lock:nightly");
 //! let _guard = lock.lock()?; // released at the end of the scope
 //!
 //! // The same locks, for asynchronous code.

@@ -12,7 +12,7 @@ use crate::types::holder::Holders;
 ///
 /// ```
 /// # use std::time::Duration;
-/// let lock = redlease::blocking::Locker::in_memory().mutex("leader");
+/// let lock = redlease::blocking::Locker::in_memory().mutex("lock:leader");
 /// let mut watch = lock.watch();
 /// assert!(watch.changed()?.holders.is_empty());
 /// assert!(watch.changed_within(Duration::from_millis(10))?.is_none());

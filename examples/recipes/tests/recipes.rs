@@ -127,7 +127,9 @@ fn worker_threads_lose_no_booking() {
 /// Starts `long_job`, and waits until it has its lock.
 fn long_job(server: &Server) -> Program {
     let program = Program::start(env!("CARGO_BIN_EXE_long_job"), server, &[]);
-    eventually_blocking("the job has its lock", || server.exists("recipes:import"));
+    eventually_blocking("the job has its lock", || {
+        server.exists("lock:recipes:import")
+    });
     program
 }
 
@@ -142,7 +144,7 @@ fn long_job_releases_at_once_when_it_is_interrupted() {
         !status.success() && output.contains("interrupted"),
         "{output}"
     );
-    assert!(!server.exists("recipes:import"));
+    assert!(!server.exists("lock:recipes:import"));
     // It was released, and did not expire.
     let stats: String = server.command(&["INFO", "stats"]);
     assert!(stats.contains("expired_keys:0\r\n"), "{stats}");
@@ -152,7 +154,7 @@ fn long_job_releases_at_once_when_it_is_interrupted() {
 fn long_job_stops_when_its_lock_is_taken_away() {
     let server = Server::start();
     let mut program = long_job(&server);
-    server.command::<()>(&["DEL", "recipes:import"]);
+    server.command::<()>(&["DEL", "lock:recipes:import"]);
     let status = program.end();
     let output = program.output();
     assert!(!status.success(), "{output}");
@@ -198,11 +200,11 @@ fn axum_service_outlives_an_outage_and_ends_when_it_is_told_to() {
     eventually_blocking("Redis is back", || charge(&address, "/charge/7") == "200");
 
     // Somebody else has the customer while the service is told to end.
-    let key = "recipes:customer:7";
+    let key = "lock:recipes:customer:7";
     server.command::<()>(&["SET", key, "somebody else"]);
     let waiting = thread::spawn(move || charge(&address, "/charge/7?wait=60"));
     eventually_blocking("a request waits", || {
-        server.exists("{recipes:customer:7}:lock-queue")
+        server.exists("{lock:recipes:customer:7}:lock-queue")
     });
     kill_process(program.pid(), Signal::TERM).expect("our own child");
     server.command::<()>(&["DEL", key]);

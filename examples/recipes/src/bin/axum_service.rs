@@ -39,7 +39,7 @@ async fn charge(
     Path(customer): Path<u64>,
     Query(options): Query<Options>,
 ) -> Result<String, Refusal> {
-    let lock = locker.mutex(format!("recipes:customer:{customer}"));
+    let lock = locker.mutex(format!("lock:recipes:customer:{customer}"));
     let limit = Duration::from_secs(options.wait.into());
     let guard = lock.wait_limit(limit).lock().await.map_err(refuse)?;
     // Write in one transaction: this is dropped if the lock is lost, or if the client hangs up.
@@ -99,7 +99,7 @@ async fn main() -> Result<()> {
 
 /// Plays the clients of the service, and another instance that has one of the customers.
 async fn demonstrate(locker: Locker, url: &str) -> Result<()> {
-    let customer = Locker::connect(url).await?.mutex("recipes:customer:7");
+    let customer = Locker::connect(url).await?.mutex("lock:recipes:customer:7");
 
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let address = listener.local_addr()?;

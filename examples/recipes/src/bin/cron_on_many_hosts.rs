@@ -51,7 +51,7 @@ async fn keep_schedule(
 async fn run_once(locker: &Locker, time: u64) -> Result<()> {
     // Each run has a lock of its own, which stays taken when the run has ended. (The counter of its
     // fencing tokens, a small key, stays for an hour.)
-    let lock = locker.mutex(format!("recipes:report:{time}"));
+    let lock = locker.mutex(format!("lock:recipes:report:{time}"));
     // Twice the delay leaves time for an acquisition that is retried in an outage.
     let lock = lock.hold_at_least(2 * MAX_DELAY + MAX_CLOCK_DIFFERENCE);
     let one_try = lock.wait_limit(Duration::ZERO);

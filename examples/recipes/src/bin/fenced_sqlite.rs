@@ -40,7 +40,7 @@ fn set_state(database: &Connection, id: i64, state: &str, fencing_token: u64) ->
 fn main() -> Result<()> {
     let url = env::var("REDIS_URL").unwrap_or_else(|_| "redis://127.0.0.1/".into());
     let locker = Locker::connect(url)?;
-    let lock = locker.mutex("recipes:invoice:42").ttl(TTL);
+    let lock = locker.mutex("lock:recipes:invoice:42").ttl(TTL);
     match env::args_os().nth(1) {
         Some(file) => be_frozen(&lock, Path::new(&file)),
         None => demonstrate(&lock),

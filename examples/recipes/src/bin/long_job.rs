@@ -6,7 +6,7 @@
 //! ```
 //!
 //! Runs for three seconds. Press Ctrl-C meanwhile: the lock is free at once. Take the lock away with
-//! `redis-cli DEL recipes:import`: the job stops. Uses the Redis server in `REDIS_URL`, or
+//! `redis-cli DEL lock:recipes:import`: the job stops. Uses the Redis server in `REDIS_URL`, or
 //! `redis://127.0.0.1/`.
 
 use std::env;
@@ -40,7 +40,7 @@ async fn main() -> Result<()> {
 }
 
 async fn import(locker: &Locker) -> Result<()> {
-    let lock = locker.mutex("recipes:import").ttl(TTL);
+    let lock = locker.mutex("lock:recipes:import").ttl(TTL);
     let Some(guard) = lock.try_lock().await? else {
         // `host/pid`, unless `Builder::owner` says otherwise.
         let owner = lock.holder().await?.and_then(|holder| holder.owner);

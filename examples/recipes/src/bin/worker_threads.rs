@@ -35,7 +35,9 @@ fn book_all(url: &str, folder: &Path) -> Result<()> {
         let account = booking % ACCOUNTS;
         // Released at the end of the scope. Start no parallel work of rayon in between: this thread
         // could take up another booking of the same account, and would wait for itself.
-        let guard = locker.mutex(format!("recipes:account:{account}")).lock()?;
+        let guard = locker
+            .mutex(format!("lock:recipes:account:{account}"))
+            .lock()?;
         let file = file(folder, account);
         let balance: u64 = fs::read_to_string(&file)?.parse()?;
         guard.ensure_held()?;
