@@ -69,7 +69,7 @@ pub enum Error {
         source: Cause,
     },
 
-    /// The server refuses permanently (authentication, rights, the type of a key), or a certificate
+    /// The server refuses permanently (authentication, permissions, the type of a key), or a certificate
     /// is rejected: a retry fails until somebody changes the server, the credentials or the
     /// URL.
     #[non_exhaustive]
@@ -95,7 +95,8 @@ pub enum Error {
     /// The server could not be reached, or did not answer in time: try again later.
     ///
     /// The request may have been carried out all the same; a key that it set is cleaned up in the
-    /// background, or by its TTL.
+    /// background, or by its TTL. Right after a link has become slower, a call whose time limit is
+    /// shorter than the new round trip can fail in this way, until one reply has been measured.
     #[non_exhaustive]
     Unavailable {
         /// The key of the lock, where the operation had one.
@@ -179,12 +180,12 @@ impl From<Lost> for Error {
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
-/// let lock = redlease::Locker::in_memory().mutex("nightly");
+/// let lock = redlease::Locker::in_memory().mutex("lock:nightly");
 /// let guard = lock.lock().await?;
 /// lock.force_release().await?; // by an operator
 /// guard.lost().cancelled().await;
 /// let lost = guard.ensure_held().expect_err("the key was removed");
-/// assert_eq!(lost.key(), "nightly");
+/// assert_eq!(lost.key(), "lock:nightly");
 /// assert_eq!(lost.reason(), redlease::LostReason::Removed);
 /// # Ok(()) }
 /// ```

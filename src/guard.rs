@@ -30,7 +30,7 @@ use crate::watchdog::{GuardLifetime, Held, WatchdogHandle};
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
 /// # let locker = redlease::Locker::in_memory();
 /// # async fn settle(token: u64) {}
-/// let guard = locker.mutex("invoice:42").lock().await?;
+/// let guard = locker.mutex("lock:invoice:42").lock().await?;
 /// settle(guard.fencing_token()).await; // the lease is renewed meanwhile
 /// guard.ensure_held()?; // an error if it was lost all the same
 /// guard.unlock().await?; // an error, too, if the lease was lost
@@ -46,6 +46,11 @@ use crate::watchdog::{GuardLifetime, Held, WatchdogHandle};
 /// the release yourself, and to learn whether the lease was lost, call [`unlock`](Self::unlock).
 ///
 /// A guard that is leaked with [`std::mem::forget`] is renewed for as long as the process lives.
+///
+/// While about 500 releases of dropped guards are queued, all new acquisitions of that locker wait. If the
+/// caller's time limit ends first, the result is [`Error::Unavailable`]. So a slow link limits how many
+/// guards a locker can drop: 100,000 a second with a round trip of 10 ms. [`unlock`](Self::unlock) does not
+/// use this queue.
 ///
 /// # Limits
 ///
@@ -129,7 +134,7 @@ impl LockGuard {
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
     /// let locker = redlease::Locker::builder().owner("billing").in_memory()?;
-    /// let guard = locker.mutex("invoice:42").lock().await?;
+    /// let guard = locker.mutex("lock:invoice:42").lock().await?;
     /// assert!(guard.value().ends_with(":billing"));
     /// # Ok(()) }
     /// ```
@@ -149,7 +154,7 @@ impl LockGuard {
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
     /// let locker = redlease::Locker::in_memory();
-    /// let guard = locker.mutex("invoice:42").lock().await?;
+    /// let guard = locker.mutex("lock:invoice:42").lock().await?;
     /// assert!(!guard.is_lost());
     /// # Ok(()) }
     /// ```
@@ -169,7 +174,7 @@ impl LockGuard {
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
     /// # async fn next_page() -> Option<u32> { None }
-    /// let guard = redlease::Locker::in_memory().mutex("export").lock().await?;
+    /// let guard = redlease::Locker::in_memory().mutex("lock:export").lock().await?;
     /// while let Some(page) = next_page().await {
     ///     guard.ensure_held()?; // before each step
     ///     println!("page {page}");
@@ -198,7 +203,7 @@ impl LockGuard {
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
     /// # let locker = redlease::Locker::in_memory();
     /// # async fn next_step() -> bool { false }
-    /// let guard = locker.mutex("invoice:42").lock().await?;
+    /// let guard = locker.mutex("lock:invoice:42").lock().await?;
     /// let lost = guard.lost();
     /// loop {
     ///     tokio::select! {
@@ -230,7 +235,7 @@ impl LockGuard {
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
     /// # let locker = redlease::Locker::in_memory();
     /// # async fn report_progress() { std::future::pending().await }
-    /// let guard = locker.mutex("export").lock().await?;
+    /// let guard = locker.mutex("lock:export").lock().await?;
     /// let ended = guard.ended();
     /// let task = tokio::spawn(async move {
     ///     tokio::select! {
@@ -263,7 +268,7 @@ impl LockGuard {
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
-    /// let lock = redlease::Locker::in_memory().mutex("nightly");
+    /// let lock = redlease::Locker::in_memory().mutex("lock:nightly");
     /// let guard = lock.lock().await?;
     /// lock.force_release().await?; // by an operator
     /// guard.lost().cancelled().await;
@@ -285,7 +290,7 @@ impl LockGuard {
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
     /// # use std::time::Duration;
-    /// let lock = redlease::Locker::in_memory().mutex("nightly").ttl(Duration::from_secs(30));
+    /// let lock = redlease::Locker::in_memory().mutex("lock:nightly").ttl(Duration::from_secs(30));
     /// assert!(lock.lock().await?.remaining() < Duration::from_secs(30));
     /// # Ok(()) }
     /// ```
@@ -294,8 +299,8 @@ impl LockGuard {
         self.lock.lease().remaining()
     }
 
-    /// Returns the fencing token: a number that is larger for every later acquisition of the same
-    /// key.
+    /// Returns the fencing token: for a mutex or a writer, a number that is larger for every later
+    /// acquisition of the same key.
     ///
     /// Send it with each write, and have the store refuse any token smaller than the largest it has
     /// seen. It fits into an SQL `BIGINT`, and into a double without rounding. The
@@ -307,11 +312,19 @@ impl LockGuard {
     /// writer after it, and may equal that of other readers. Permits are held by several at a time,
     /// so a store must not refuse the smaller of their tokens.
     ///
+    /// If Redis comes back with an old counter, after a restart from a snapshot or a failover, readers
+    /// raise the counter to the clock. Until the next writer, a reader can still get too small a token if:
+    ///
+    /// * it joins readers whose leases came back with the old data, after a failover, over RESP2, or
+    ///   without permission for `INFO`;
+    /// * a proxy keeps its connection open while the server restarts;
+    /// * a process with redlease 0.1 grants it the lock.
+    ///
     /// # Examples
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
-    /// let lock = redlease::Locker::in_memory().mutex("invoice:42");
+    /// let lock = redlease::Locker::in_memory().mutex("lock:invoice:42");
     /// let first = lock.lock().await?.fencing_token();
     /// assert!(lock.lock().await?.fencing_token() > first);
     /// # Ok(()) }
@@ -344,7 +357,7 @@ impl LockGuard {
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
-    /// let guard = redlease::Locker::in_memory().mutex("invoice:42").lock().await?;
+    /// let guard = redlease::Locker::in_memory().mutex("lock:invoice:42").lock().await?;
     /// guard.renew().await?; // a full TTL for the step that follows
     /// # Ok(()) }
     /// ```
@@ -419,10 +432,10 @@ impl LockGuard {
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
     /// let locker = redlease::Locker::in_memory();
-    /// let guard = locker.writer("catalogue").lock().await?;
+    /// let guard = locker.writer("lock:catalogue").lock().await?;
     /// // … write …
     /// guard.downgrade().await?;
-    /// assert!(locker.reader("catalogue").try_lock().await?.is_some());
+    /// assert!(locker.reader("lock:catalogue").try_lock().await?.is_some());
     /// # Ok(()) }
     /// ```
     pub async fn downgrade(&self) -> Result<(), Error> {
@@ -447,7 +460,7 @@ impl LockGuard {
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
     /// # let locker = redlease::Locker::in_memory();
     /// # async fn settle() -> u32 { 42 }
-    /// let guard = locker.mutex("invoice:42").lock().await?;
+    /// let guard = locker.mutex("lock:invoice:42").lock().await?;
     /// let settled = guard.run_until_lost(settle()).await?;
     /// assert_eq!(settled, 42);
     /// # Ok(()) }
@@ -495,11 +508,11 @@ impl LockGuard {
     ///
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), Error> {
     /// let store = InMemory::new();
-    /// let lock = store.locker().mutex("invoice:42");
+    /// let lock = store.locker().mutex("lock:invoice:42");
     /// lock.lock().await?.unlock().await?;
     ///
     /// let guard = lock.lock().await?;
-    /// store.remove("invoice:42"); // somebody deletes the key
+    /// store.remove("lock:invoice:42"); // somebody deletes the key
     /// assert!(matches!(guard.unlock().await, Err(Error::Lost(_))));
     /// # Ok(()) }
     /// ```
@@ -561,10 +574,10 @@ impl LockGuard {
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
     /// let locker = redlease::Locker::in_memory();
-    /// let guard = locker.mutex("invoice:42").lock().await?;
+    /// let guard = locker.mutex("lock:invoice:42").lock().await?;
     /// let token = guard.fencing_token();
     /// let lease = guard.into_lease().await?;
-    /// assert!(locker.mutex("invoice:42").try_lock().await?.is_none());
+    /// assert!(locker.mutex("lock:invoice:42").try_lock().await?.is_none());
     ///
     /// // … in another process:
     /// let guard = locker.adopt(&lease).await?;
@@ -618,7 +631,7 @@ impl LockGuard {
     ///
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
     /// let locker = redlease::Locker::in_memory();
-    /// let mail = locker.mutex("mail:customer:7");
+    /// let mail = locker.mutex("lock:mail:customer:7");
     /// if let Some(guard) = mail.try_lock().await? {
     ///     // … send it …
     ///     guard.unlock_after(Duration::from_secs(60)).await?;
@@ -649,8 +662,8 @@ impl LockGuard {
     /// for a second.
     ///
     /// The data must be on the server of the lock. With one server, and with Sentinel, it always
-    /// is. In a cluster, each key needs the hash tag of the lock: `{invoice:42}:state` for the lock
-    /// `invoice:42`, `{42}:state` for the lock `{42}:lock`. The prefix of the locker is part of the
+    /// is. In a cluster, each key needs the hash tag of the lock: `{lock:invoice:42}:state` for the lock
+    /// `lock:invoice:42`, `{42}:state` for the lock `{42}:lock`. The prefix of the locker is part of the
     /// lock's key. A pipeline with other keys is refused. The same applies behind a proxy that
     /// spreads keys over several servers, where the lock must also be on a single key. A quorum and an
     /// in-memory locker do not support this call.
@@ -709,13 +722,13 @@ impl LockGuard {
     ///
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
     /// let locker = redlease::Locker::connect("redis://127.0.0.1/").await?;
-    /// let guard = locker.mutex("invoice:42").lock().await?;
+    /// let guard = locker.mutex("lock:invoice:42").lock().await?;
     /// let (settled,): (u64,) = guard
     ///     .commit(
     ///         redis::pipe()
-    ///             .set("{invoice:42}:state", "settled")
+    ///             .set("{lock:invoice:42}:state", "settled")
     ///             .ignore()
-    ///             .incr("{invoice:42}:times-settled", 1),
+    ///             .incr("{lock:invoice:42}:times-settled", 1),
     ///     )
     ///     .await?;
     /// # Ok(()) }

@@ -8,7 +8,7 @@
 //! # async fn send_receipt(id: u32) {}
 //! # async fn example() -> Result<(), redlease::Error> {
 //! let locker = Locker::connect("redis://127.0.0.1/").await?; // one per process
-//! let lock = locker.mutex("invoice:42"); // a handle; no I/O
+//! let lock = locker.mutex("lock:invoice:42"); // a key in Redis: one that no data has
 //!
 //! let guard = lock.lock().await?; // waits its turn
 //! settle(42, guard.fencing_token()).await; // may take far longer than the TTL
@@ -46,9 +46,13 @@
 //! | feature | what it adds |
 //! |---|---|
 //! | `metrics` | counters, gauges and histograms for the `metrics` crate: see [observing](guide::observing) |
-//! | `tls` | [TLS](guide::deployments#tls) with rustls and ring, trusting the system's certificate authorities |
+//! | `tls` | [TLS](guide::deployments#tls) with rustls and ring, trusting the system's certificate authorities (CAs) |
 //! | `tls-webpki-roots` | `tls`, trusting Mozilla's certificate authorities instead |
 //! | `tls-aws-lc-rs` | TLS with rustls and aws-lc-rs, which takes longer to compile |
+//!
+//! If anything else in your program uses rustls with its default provider, aws-lc-rs, take
+//! `tls-aws-lc-rs`. With `tls`, rustls has two providers, and `ClientConfig::builder()` panics with "Could not
+//! automatically determine the process-level CryptoProvider".
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 #![forbid(unsafe_code)]
@@ -69,8 +73,8 @@ pub mod guide {
     }
 
     chapters! {
-        choosing data deployments failures fencing observing other_libraries patterns primitives
-        promises shutting_down testing with_lock
+        basics choosing data deployments failures fencing observing other_libraries patterns
+        primitives promises shutting_down testing with_lock
     }
 }
 

@@ -8,14 +8,14 @@ use redlease::Error;
 use testkit::Server;
 
 /// The lock that the rules of the docs are for.
-pub const KEY: &str = "invoice:42";
+pub const KEY: &str = "lock:invoice:42";
 
 const PAGE: &str = include_str!("../../docs/data.md");
 
 /// The words of the rule for "One server", for "A sentinel", or for a row of the table of additions.
 pub fn rule(purpose: &str) -> Vec<String> {
     match purpose {
-        "One server" => block_under("## Rights"),
+        "One server" => block_under("## Permissions"),
         "A sentinel" => block_under("### On a sentinel"),
         _ => {
             let not_needed = cell(purpose, 2);

@@ -27,14 +27,14 @@ enum Without {
 use Without::{Fallback, NoLock, NoLocker};
 
 /// For readers, writers and permits only.
-const WEIGHTS: &str = "~{invoice:42}:lock-weights";
+const WEIGHTS: &str = "~{lock:invoice:42}:lock-weights";
 
 /// What each word of the rule for one server is good for.
-const ONE_SERVER: [(&str, Without); 29] = [
-    ("~invoice:42", NoLock),
-    ("~{invoice:42}:fence", NoLock),
-    ("~{invoice:42}:lock-queue", NoLock),
-    ("~{invoice:42}:lock-waiters", NoLock),
+const ONE_SERVER: [(&str, Without); 30] = [
+    ("~lock:invoice:42", NoLock),
+    ("~{lock:invoice:42}:fence", NoLock),
+    ("~{lock:invoice:42}:lock-queue", NoLock),
+    ("~{lock:invoice:42}:lock-waiters", NoLock),
     (WEIGHTS, NoLock),
     ("&redlease:*", Fallback),
     ("+evalsha", NoLocker),
@@ -60,6 +60,7 @@ const ONE_SERVER: [(&str, Without); 29] = [
     ("+client|tracking", Fallback),
     ("+client|caching", Fallback),
     ("+ping", Fallback),
+    ("+info", Fallback),
 ];
 
 /// Servers on which locks are kept, and lockers for them.
@@ -133,7 +134,7 @@ impl Deployment for Quorum {
     fn table(&self) -> Vec<(&'static str, Without)> {
         let mut table = ONE_SERVER.to_vec();
         table.retain(|(word, _)| ![WEIGHTS, "+zcard", "+zscore"].contains(word));
-        table.push(("~{invoice:42}:fence-owner", NoLock));
+        table.push(("~{lock:invoice:42}:fence-owner", NoLock));
         table
     }
 
@@ -286,7 +287,7 @@ impl Deployment for Watched {
             ];
         }
         let mut table = ONE_SERVER.to_vec();
-        table.push(("+role", NoLocker));
+        table.push(("+role", Fallback));
         table
     }
 
@@ -535,7 +536,7 @@ async fn check_suffices(deployment: &impl Deployment) {
         }
         let servers = deployment.servers();
         let calls = || servers.iter().map(|server| server.calls(name)).sum::<u64>();
-        let is_asked_when_connecting = whole == "cluster|slots";
+        let is_asked_when_connecting = matches!(whole, "cluster|slots" | "info");
         assert!(
             is_asked_when_connecting || within_reason(|| calls() > 0).await,
             "{word} is not used"
@@ -614,15 +615,13 @@ async fn a_failover_is_followed_by_a_user_who_may_not_listen_to_the_sentinels() 
     }
 }
 
-/// ROLE is the cheaper of two ways to ask.
 #[tokio::test]
-async fn info_serves_in_place_of_role() {
+async fn a_master_behind_sentinels_needs_role_or_info() {
     let watched = Watched::start(false);
     let mut rule = watched.rule();
-    rule.push("+info".to_owned());
-    watched.grant(&rule, "+role");
-    let locker = watched.locker().await.unwrap();
-    drop(locker.mutex(KEY).lock().await.unwrap());
+    rule.retain(|word| word != "+info");
+    let checked = check_missing(&watched, &rule, "+role", NoLocker).await;
+    checked.unwrap();
 }
 
 /// So that the tests above find a word too many in the docs.
@@ -645,9 +644,9 @@ async fn the_patterns_for_a_prefix_serve_all_locks_behind_it() {
     let server = Server::start();
     let mut rule = rule("One server");
     rule.retain(|word| !word.starts_with('~'));
-    rule.extend(["~app:*".to_owned(), "~{app:*".to_owned()]);
+    rule.extend(["~lock:*".to_owned(), "~{lock:*".to_owned()]);
     grant(&server, &rule, "");
-    let locker = Locker::builder().prefix("app:");
+    let locker = Locker::builder().prefix("lock:");
     let locker = locker.connect(url_of_ann(&server)).await.unwrap();
     for key in ["a", "invoice:42", "x:y"] {
         drop(locker.mutex(key).lock().await.unwrap());
@@ -700,11 +699,11 @@ async fn grants_in_a_cluster_are_told_by_plain_channels_if_either_sharded_comman
 async fn a_key_that_the_user_may_not_touch_is_named() {
     let server = Server::start();
     let rule = rule("One server");
-    grant(&server, &rule, "~{invoice:42}:lock-queue");
+    grant(&server, &rule, "~{lock:invoice:42}:lock-queue");
     let locker = connect_as_ann(&server).await.unwrap();
     let error = locker.mutex(KEY).try_lock().await.unwrap_err();
     let why = why(&error);
-    assert!(why.contains(": {invoice:42}:lock-queue"), "{why}");
+    assert!(why.contains(": {lock:invoice:42}:lock-queue"), "{why}");
     assert!(!why.contains("fence"), "only what is missing: {why}");
     // Also by a user who only takes locks away.
     let error = locker.mutex(KEY).force_release().await.unwrap_err();

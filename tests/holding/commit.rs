@@ -260,7 +260,7 @@ async fn nothing_is_run_if_the_server_has_no_memory_left() {
 
 /// The rule of the docs, and what a pipeline needs that counts.
 fn rule_with(heading: &str) -> Vec<String> {
-    let more = ["+incrby", "~{invoice:42}:count"].map(str::to_owned);
+    let more = ["+incrby", "~{lock:invoice:42}:count"].map(str::to_owned);
     // Not every server has these, and none needs them.
     let is_optional = |word: &String| ["+ssubscribe", "+spublish"].contains(&&**word);
     let mut rule = rule(heading);
@@ -271,7 +271,7 @@ fn rule_with(heading: &str) -> Vec<String> {
 
 #[tokio::test]
 async fn a_user_needs_the_rights_that_the_pipeline_needs() {
-    const COUNT: &str = "{invoice:42}:count";
+    const COUNT: &str = "{lock:invoice:42}:count";
     let server = Server::start();
     grant(&server, &rule_with("One server"), "");
     let locker = Locker::connect(url_of_ann(&server)).await.unwrap();
@@ -313,7 +313,7 @@ async fn a_cluster_tells_its_keys_to_a_user_who_may_ask() {
     let locker = Locker::cluster([url_of_ann(server)]).await.unwrap();
     let guard = locker.mutex(KEY).lock().await.unwrap();
     let mut count = pipe();
-    count.incr("{invoice:42}:count", 1);
+    count.incr("{lock:invoice:42}:count", 1);
     guard.commit::<()>(&count).await.unwrap();
     grant(server, &words, "+command|getkeys");
     let refused = guard.commit::<()>(&count).await;

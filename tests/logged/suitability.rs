@@ -7,8 +7,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use redlease::{Error, Locker, blocking};
 use testkit::*;
 
-use crate::common::said;
 use crate::common::waiters::*;
+use crate::common::{rules, said};
 
 const EVICTION: &str = "may evict locks";
 const REPLICA: &str = "is a replica that takes writes";
@@ -196,4 +196,16 @@ async fn a_clock_that_differs_from_that_of_the_server_is_warned_of() {
         said::times_said(&name(&server), "differ by more than a minute"),
         0
     );
+}
+
+#[tokio::test]
+async fn a_user_with_the_rule_of_the_guide_is_warned_about_eviction() {
+    said::listen();
+    let server = Server::with(&["--maxmemory", "100mb", "--maxmemory-policy", "allkeys-lru"]);
+    rules::grant(&server, &rules::rule("One server"), "");
+    Locker::connect(rules::url_of_ann(&server)).await.unwrap();
+    eventually("the warning", || {
+        said::times_said(&name(&server), EVICTION) == 1
+    })
+    .await;
 }

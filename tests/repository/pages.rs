@@ -208,3 +208,29 @@ fn no_table_is_broken() {
         }
     }
 }
+
+/// The rows of the first table after a heading, as their cells.
+fn rows_under(file: &str, heading: &str) -> Vec<Vec<String>> {
+    let text = fs::read_to_string(root().join(file)).unwrap();
+    let (_, section) = text.split_once(heading).expect(heading);
+    let lines = section.lines().map(|line| line.trim_start_matches("/// "));
+    let table = lines.skip_while(|line| !line.starts_with("|---")).skip(1);
+    let rows = table.map_while(|line| line.strip_prefix("| "));
+    rows.map(|row| row.split(" | ").map(str::to_owned).collect())
+        .collect()
+}
+
+#[test]
+fn the_guide_lists_the_options_of_a_lock_with_their_defaults() {
+    let options = |file| {
+        let rows = rows_under(file, "# Options").into_iter();
+        let name = |cell: &str| cell.split('`').nth(1).expect("a name").to_owned();
+        let mut options: Vec<_> = rows.map(|row| (name(&row[0]), row[1].clone())).collect();
+        // A lock has the owner of its locker, whose default the guide gives.
+        options.retain(|(name, _)| name != "owner");
+        options.sort();
+        options
+    };
+    assert!(options("docs/basics.md").len() > 5);
+    assert_eq!(options("docs/basics.md"), options("src/lock/mod.rs"));
+}

@@ -54,16 +54,16 @@ async fn memory_has_no_grace() {
 async fn the_grace_needs_the_rights_that_the_guide_names() {
     let server = Server::start();
     let url = url_of_ann(&server);
-    let rights = rule("`restart_grace`");
+    let rights = rule("One server");
     grant(&server, &rights, "+info");
     Locker::connect(&url).await.unwrap();
     assert_refused(with_grace(DAY).connect(&url).await, "INFO");
     let lazy = with_grace(DAY).connect_lazily(&url).unwrap();
-    assert_refused(lazy.mutex("invoice:42").lock().await, "INFO");
+    assert_refused(lazy.mutex("lock:invoice:42").lock().await, "INFO");
 
     grant(&server, &rights, "");
     let locker = with_grace(DAY).connect(&url).await.unwrap();
-    assert_in_grace(locker.mutex("invoice:42").try_lock().await);
+    assert_in_grace(locker.mutex("lock:invoice:42").try_lock().await);
 }
 
 #[tokio::test]
