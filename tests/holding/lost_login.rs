@@ -96,6 +96,54 @@ async fn p13_a_user_that_was_switched_off_is_replaced_by_the_next() {
 }
 
 #[tokio::test]
+async fn p13_a_user_that_has_lost_a_right_is_replaced_by_the_next() {
+    async fn case(lost_right: &str, with_waiter: bool) {
+        let Some((server, provider, locker)) = start().await else {
+            return;
+        };
+        let ttl = Duration::from_secs(4);
+        let guard = locker.mutex(unique_key()).ttl(ttl).lock().await.unwrap();
+        let mut waiting = None;
+        if with_waiter {
+            waiting = Some(start_waiter(&server, &locker).await);
+        }
+        // A login that was made a moment ago is not made again.
+        let logged_in = Instant::now();
+        eventually("a second later", || logged_in.elapsed().as_secs() >= 1).await;
+        *provider.user.lock() = "bob";
+        server.command::<()>(&["ACL", "SETUSER", "ann", lost_right]);
+        let lost_at = Instant::now();
+        eventually("a lease later", || lost_at.elapsed() > ttl).await;
+        assert!(!guard.is_lost(), "{lost_right}: {:?}", guard.lost_reason());
+        if let Some((key, waiter)) = waiting {
+            server.command::<()>(&["DEL", &key]);
+            done(waiter).await.unlock().await.unwrap();
+        }
+    }
+    // A script that lacks a command has run in part, so its waiter is refused.
+    tokio::join!(case("resetkeys", true), case("-pexpire", false));
+}
+
+#[tokio::test]
+async fn a_key_that_no_user_may_access_is_refused_and_reconnects_at_a_pace() {
+    let Some((server, provider, locker)) = start().await else {
+        return;
+    };
+    server.command::<()>(&["ACL", "SETUSER", "ann", "resetkeys", "~*allowed*"]);
+    let guard = locker.mutex("allowed").lock().await.unwrap();
+    let (began, before) = (Instant::now(), provider.calls());
+    while began.elapsed() < Duration::from_millis(2500) {
+        let error = locker.mutex("other").lock().await.expect_err("no right");
+        assert!(matches!(error, Error::Refused { .. }), "{error:?}");
+    }
+    let openings = (provider.calls() - before) as u64;
+    // Two runtimes, each once a second.
+    let allowed = 2 * (began.elapsed().as_secs() + 1);
+    assert!(openings <= allowed, "{openings} in {:?}", began.elapsed());
+    guard.unlock().await.unwrap();
+}
+
+#[tokio::test]
 async fn p13_a_provider_that_is_a_moment_late_ends_no_waiter() {
     let deleted = ["ACL", "DELUSER", "ann"].as_slice();
     let switched_off = ["ACL", "SETUSER", "ann", "off", "-@all"].as_slice();

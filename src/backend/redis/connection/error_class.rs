@@ -10,7 +10,7 @@ use std::sync::Arc;
 use redis::{ErrorKind, RedisError, RetryMethod};
 
 use crate::backend::redis::connection::server_error::{
-    Permission, ServerError, TemporaryState, contains_words,
+    Permission, ServerError, TemporaryState, contains_words, lacks_right_in_script,
 };
 use crate::config::tls;
 use crate::error::{Fault, is_reply};
@@ -141,6 +141,12 @@ pub(crate) fn is_login_refused(fault: &Fault) -> bool {
             | ServerError::InvalidPassword
             | ServerError::NoPermission(Permission::Scripts)
     )
+}
+
+/// Whether the user lacks a right to a key of a script, or to one of its commands.
+pub(crate) fn lacks_a_right(fault: &Fault) -> bool {
+    matches!(server_error(fault), ServerError::NoPermission(_))
+        || redis_error(fault).is_some_and(lacks_right_in_script)
 }
 
 /// Whether the user may run the command, but not access one of its keys.
@@ -399,8 +405,9 @@ mod tests {
         assert_eq!(ErrorClass::on_request(&error), ErrorClass::Reopen);
     }
 
+    /// Only a name server can make redis-rs return this error, so a change of its words goes unnoticed here.
     #[test]
-    fn p13_a_host_without_an_address_may_get_one() {
+    fn the_words_for_a_host_without_an_address_do_not_end_an_opening() {
         let error = RedisError::from((ErrorKind::InvalidClientConfig, "No address found for host"));
         assert!(!ends_opening(&error));
         let error = RedisError::from((ErrorKind::InvalidClientConfig, "Invalid database number"));

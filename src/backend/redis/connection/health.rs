@@ -11,7 +11,7 @@ use tokio::sync::SetOnce;
 use tokio::time::Instant;
 
 use crate::backend::redis::connection::error_class::{
-    ErrorClass, is_login_refused, lacks_replicas,
+    ErrorClass, is_login_refused, lacks_a_right, lacks_replicas,
 };
 use crate::backend::redis::connection::failure::Failure;
 use crate::backend::redis::connection::login::Login;
@@ -314,6 +314,16 @@ impl Health {
             ErrorClass::Permanent | ErrorClass::Retry => self.on_reply(),
         }
         Failure::classify(fault)
+    }
+
+    /// Has the connection replaced if the fault is a missing right, which the credentials of a new one may
+    /// have. Returns whether it is replaced.
+    pub(crate) fn replace_if_right_is_lost(&self, fault: &Fault) -> bool {
+        let is_replaced = lacks_a_right(fault) && self.login.may_be_outdated();
+        if is_replaced {
+            self.set_broken("its user has lost a right");
+        }
+        is_replaced
     }
 
     /// Has the connection replaced, because a new one asks for the credentials again. Returns the fault

@@ -9,6 +9,8 @@ use tokio::time::Instant;
 
 /// How long a provider of credentials may lag behind the server.
 const PROVIDER_GRACE: Duration = Duration::from_secs(3);
+/// A login that lacks a right is not made again before it is this old.
+const MIN_LOGIN_AGE: Duration = Duration::from_secs(1);
 
 /// Tracks since when a server refuses the logins that it used to accept.
 ///
@@ -17,8 +19,7 @@ const PROVIDER_GRACE: Duration = Duration::from_secs(3);
 /// learn the next credentials.
 #[derive(Default)]
 pub(crate) struct LoginRefusals {
-    /// How long after the first refusal new logins may still be refused.
-    grace: Duration,
+    has_provider: bool,
     /// When the refusals began. `None` while logins are accepted.
     since: Mutex<Option<Instant>>,
 }
@@ -27,7 +28,7 @@ impl LoginRefusals {
     /// Tracks credentials that come from a provider. Those of a URL never change, and get no grace.
     pub(crate) fn with_provider() -> Self {
         Self {
-            grace: PROVIDER_GRACE,
+            has_provider: true,
             since: Mutex::default(),
         }
     }
@@ -35,7 +36,11 @@ impl LoginRefusals {
     /// Records that the login made at `logged_in` was refused. Returns whether that is final.
     fn on_refusal(&self, logged_in: Instant) -> bool {
         let since = *self.since.lock().get_or_insert_with(Instant::now);
-        logged_in > since + self.grace
+        if self.has_provider {
+            logged_in > since + PROVIDER_GRACE
+        } else {
+            logged_in > since
+        }
     }
 }
 
@@ -59,6 +64,12 @@ impl Login {
     /// Records that the server refused this login. Returns whether that is final.
     pub(crate) fn on_refusal(&self) -> bool {
         self.refusals.on_refusal(self.made_at)
+    }
+
+    /// Whether another login may have a right that this one lacks: the provider may name another user by
+    /// now. A user can lack a right for good, so that is assumed only at a pace.
+    pub(crate) fn may_be_outdated(&self) -> bool {
+        self.refusals.has_provider && self.made_at.elapsed() >= MIN_LOGIN_AGE
     }
 
     /// Records that the server ran a script, which ends the refusals. Only the first script counts: an

@@ -183,6 +183,11 @@ impl Permission {
     }
 }
 
+/// Whether a script has failed because the user may not run one of its commands.
+pub(crate) fn lacks_right_in_script(error: &RedisError) -> bool {
+    mentions_any(error, &MISSING_RIGHT)
+}
+
 /// Whether the error of a command inside a script says that the user may not run the command, or that
 /// the server does not have it.
 pub(crate) fn is_forbidden_in_script(error: &str) -> bool {

@@ -16,7 +16,7 @@ use crate::backend::Claim;
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::batch::{BatchOp, Caller, is_refusal};
 use crate::backend::redis::connection::error_class::{
-    are_apart, is_about_slots, is_answer, is_from_no_master, is_login_refused,
+    are_apart, is_about_a_key, is_about_slots, is_answer, is_from_no_master, is_login_refused,
 };
 use crate::backend::redis::connection::failure::{Failure, Redirection};
 use crate::backend::redis::router::ConnectionChoice;
@@ -192,6 +192,7 @@ impl Server {
     ) -> Result<Reply, Failure> {
         let mut route = Route::Direct;
         let mut redirections = 0;
+        let mut has_logged_in_again = false;
         loop {
             if self.is_held_back(call.script) {
                 Box::pin(self.router.wait_for_failover(deadline)).await?;
@@ -212,6 +213,18 @@ impl Server {
                 }
                 Err(failure) => failure,
             };
+            // The server checks the rights to the keys before it runs a script, so the call can be repeated.
+            if let Failure::Fault(fault) = &failure
+                && !has_logged_in_again
+                && connection.health.replace_if_right_is_lost(fault)
+                && is_about_a_key(fault)
+            {
+                on_progress(Progress::Refused);
+                has_logged_in_again = true;
+                route = Route::Direct;
+                connection = Box::pin(self.router.get(call.keys[0], choice, deadline)).await?;
+                continue;
+            }
             // Rare steps are boxed, so that they do not enlarge the future of every request.
             match failure {
                 // Retries would fail until the slot has moved.
