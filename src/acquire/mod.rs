@@ -10,6 +10,7 @@ pub(crate) mod adopt;
 mod long_wait;
 mod multi_key;
 pub(crate) mod retry_budget;
+mod unconfirmed;
 mod wait_in_process;
 mod wait_in_redis;
 
@@ -104,6 +105,8 @@ struct Contender<'a> {
     is_queued: bool,
     /// The claim may have its key, although the last reply did not say so.
     may_have_key: bool,
+    /// Since when too few replicas confirm the grant, if the store has not replied otherwise since.
+    unconfirmed_since: Option<Instant>,
     retry_budget: RetryBudget,
     /// Closing the locker waits while this is set: Redis may grant the claim, and only
     /// this call can send a release behind its request.
@@ -125,6 +128,7 @@ impl<'a> Contender<'a> {
             claim,
             is_queued: false,
             may_have_key: false,
+            unconfirmed_since: None,
             retry_budget: RetryBudget::new(options.outage_limit, wait, since),
             attempting: Some(watchdog.attempts.enter()),
             local,
@@ -139,7 +143,10 @@ impl<'a> Contender<'a> {
                 match self.attempt().await {
                     Ok(Some(granted)) => return self.hold(granted).await.map(Some),
                     Ok(None) => break,
-                    Err(fault) => Box::pin(self.pause_after(fault)).await?,
+                    Err(fault) => {
+                        self.give_back_if_unconfirmed(&fault);
+                        Box::pin(self.pause_after(fault)).await?;
+                    }
                 }
             }
             self.replace_claim_if_spent();
@@ -216,12 +223,16 @@ impl<'a> Contender<'a> {
     }
 
     /// Makes the checks of `Locker::connect` before the first request, so that they fail before
-    /// anything is granted (P10). Returns how long the request may take.
+    /// anything is granted (P10), and waits for replicas that were missing. Returns how long the request
+    /// may take.
     async fn connect(&mut self) -> Result<Duration, Fault> {
         let limit = self.watchdog.settings.command_timeout;
         let timeout = self.retry_budget.begin_request(limit);
         if !self.watchdog.is_connected() {
             Box::pin(self.watchdog.connect(timeout)).await?;
+        }
+        if self.must_wait_for_replicas() {
+            Box::pin(self.wait_for_replicas(timeout)).await?;
         }
         Ok(timeout)
     }
@@ -263,6 +274,7 @@ impl<'a> Contender<'a> {
     /// Records that the store has replied.
     fn on_answer(&mut self) {
         self.retry_budget.reset();
+        self.unconfirmed_since = None;
         self.watchdog.table.on_answer(self.waiter());
     }
 

@@ -428,7 +428,10 @@ async fn request_with_retries(
             user.retry_budget = budget.clone();
         }
         // Before giving up, because others of the process can wait behind each user (K5).
-        users.iter_mut().for_each(|user| user.on_fault(&fault));
+        for user in &mut *users {
+            user.give_back_if_unconfirmed(&fault);
+            user.on_fault(&fault);
+        }
         let first = &mut users[0];
         let next = first.retry_budget.next_try(fault, first.claim.key.name())?;
         sleep_until(next).await;

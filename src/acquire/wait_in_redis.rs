@@ -152,6 +152,7 @@ impl Contender<'_> {
                 }
                 Ok(HeartbeatOutcome::Granted(grant)) => Some(grant),
                 Err(fault) => {
+                    self.give_back_if_unconfirmed(&fault);
                     let retry_at = self.next_try(fault)?;
                     match self
                         .sleep_unless_woken(retry_at, WakeReason::Prompted)

@@ -158,6 +158,16 @@ pub(crate) trait Backend: Send + Sync + 'static {
     /// Removes each claim from its queue permanently, and passes on a lock that was granted meanwhile.
     fn leave<'a>(&'a self, claims: &'a [Arc<Claim>], timeout: Duration) -> Replies<'a, Freed>;
 
+    /// Waits until enough replicas confirm what was written to the server of a lock (P14). Changes nothing.
+    /// Called only after a store has reported too few replicas.
+    fn wait_for_replicas<'a>(
+        &'a self,
+        _claim: &'a Claim,
+        _timeout: Duration,
+    ) -> BackendFuture<'a, ()> {
+        unsupported(&self.server())
+    }
+
     /// Called when the message about a grant to us did not arrive.
     fn on_missed_grant(&self) {}
 

@@ -153,6 +153,14 @@ impl Backend for Server {
         })
     }
 
+    fn wait_for_replicas<'a>(
+        &'a self,
+        claim: &'a Claim,
+        timeout: Duration,
+    ) -> BackendFuture<'a, ()> {
+        Box::pin(self.wait_for_replicas(claim, timeout))
+    }
+
     fn on_missed_grant(&self) {
         let server = self.router.current_server();
         self.missing_pushes.on_missed_grant(&server);

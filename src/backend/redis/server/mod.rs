@@ -20,6 +20,7 @@ mod observe;
 mod queue;
 mod release;
 mod renew;
+mod replicas;
 mod reply;
 mod restart_grace;
 mod shards;

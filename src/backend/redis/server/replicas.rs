@@ -1,0 +1,26 @@
+//! Finds out whether replicas confirm again, without taking a lock.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::backend::Claim;
+use crate::backend::redis::script::{Argument, Script};
+use crate::backend::redis::server::Server;
+use crate::error::Fault;
+
+impl Server {
+    /// A check of the lock comes first, whatever it finds. `WAIT` alone would not notice that the server is
+    /// no longer the master of the key.
+    pub(super) async fn wait_for_replicas(
+        &self,
+        claim: &Claim,
+        timeout: Duration,
+    ) -> Result<(), Fault> {
+        let deadline = Instant::now() + timeout;
+        let keys = [&**claim.key.name()];
+        let arguments = [Argument::Text(&claim.value)];
+        let reply = self.call(Script::Check, &keys, &arguments, timeout).await?;
+        reply.confirm(deadline).await.map(drop)
+    }
+}
