@@ -19,17 +19,22 @@ use crate::lease::Lease;
 use crate::lock::{Acquisition, Lock, acquired};
 use crate::telemetry::events::{Span, emit, event};
 use crate::types::options::MAX_DURATION;
+use crate::util::backoff::jittered;
 use crate::util::owned_future::OwnedFuture;
 use crate::util::panic::catch_panic;
 
 /// The shortest time from the start of one acquisition to that of the next, however soon terms end.
 const MIN_ROUND: Duration = Duration::from_millis(100);
+/// The pause after Redis has refused the lock, on average.
+const PAUSE_AFTER_REFUSAL: Duration = Duration::from_secs(1);
+/// How often a campaign reports that it is refused.
+const REPORT_REFUSAL_EVERY: Duration = Duration::from_secs(60);
 
 /// A candidate for leader. Made by [`Lock::campaign`].
 ///
 /// The leader is whoever holds the lock. A campaign waits for the lock and holds it; after a loss it gets in
-/// line again. It outlasts any outage of Redis, and ends only by [`resign`](Self::resign), by its drop, when
-/// the locker is [closed](crate::Locker::close), or if Redis refuses the lock. Candidates of different
+/// line again. It outlasts any outage or refusal of Redis, and ends only by [`resign`](Self::resign), by its
+/// drop, or when the locker is [closed](crate::Locker::close). Candidates of different
 /// lockers are elected in the order of their arrival, with the exceptions of
 /// [P11](crate::guide::promises). A campaign for a [permit](crate::Locker::permit) makes as many leaders as there are permits.
 ///
@@ -48,7 +53,14 @@ const MIN_ROUND: Duration = Duration::from_millis(100);
 /// async fn serve(locker: Locker) -> Result<(), Error> {
 ///     let campaign = locker.mutex("leader").owner("10.0.0.7:8080").campaign();
 ///     loop {
-///         let term = campaign.elected().await?;
+///         let term = match campaign.elected().await {
+///             Err(Error::Refused { .. }) => {
+///                 // The campaign has reported it, and goes on.
+///                 tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+///                 continue;
+///             }
+///             term => term?,
+///         };
 ///         let ended = term.ended();
 ///         tokio::select! {
 ///             biased; // the token first, so that the work takes no step after the term
@@ -106,6 +118,8 @@ enum Status {
     Following,
     /// With the token of the guard's end. Once that has fired, the candidacy drops the guard.
     Leading(LockGuard, CancellationToken),
+    /// Until the next attempt begins.
+    Refused(Error),
     /// Final.
     Over(Error),
 }
@@ -116,7 +130,8 @@ struct SharedStatus(watch::Sender<Status>);
 impl Lock {
     /// Stands for leader, from now until the [`Campaign`] is dropped.
     ///
-    /// Returns at once. Errors, such as an invalid option, are returned by [`Campaign::elected`].
+    /// Returns at once. Errors, such as an invalid option, are returned by [`Campaign::elected`], and reported
+    /// in `tracing`.
     ///
     /// # Examples
     ///
@@ -135,7 +150,7 @@ impl Lock {
         let candidacy = match self.checked_options() {
             Ok(_) => Some(self.spawn_candidacy(&status)),
             Err(error) => {
-                status.replace(Status::Over(error));
+                self.end_campaign(&status, error);
                 None
             }
         };
@@ -163,8 +178,9 @@ impl Lock {
 
     /// Acquires the lock, and again after each loss, until there is an error that does not pass.
     async fn stand(self, status: SharedStatus) {
+        let mut next_report = Instant::now();
         let error = loop {
-            let next_round = Instant::now() + MIN_ROUND;
+            let mut next_round = Instant::now() + MIN_ROUND;
             let acquisition = Acquisition::begin(self.kind);
             let outcome = self.acquire(Wait::Unbounded).await;
             // A span would call the subscriber on the watchdog's thread (D3).
@@ -178,16 +194,31 @@ impl Lock {
                     status.replace(Status::Following);
                 }
                 Err(Error::Unavailable { .. }) => {}
+                // An operator can end a refusal: a user or a sentinel's master is often set up late.
+                Err(error @ Error::Refused { .. }) => {
+                    let now = Instant::now();
+                    if now >= next_report {
+                        next_report = now + REPORT_REFUSAL_EVERY;
+                        self.report_refusal(&error);
+                    }
+                    status.replace(Status::Refused(error));
+                    next_round = now + jittered(PAUSE_AFTER_REFUSAL);
+                }
                 Err(error) => break error,
             }
             sleep_until(next_round).await;
+            status.replace(Status::Following);
         };
+        self.end_campaign(&status, error);
+    }
+
+    fn end_campaign(&self, status: &SharedStatus, error: Error) {
         // A program that only asks `is_leader` would never see the error.
         if !matches!(error, Error::Closed { .. }) {
             let (name, owner) = self.names();
-            let cause = error
-                .source()
-                .map_or(error.to_string(), |cause| cause.to_string());
+            // The label may be what is invalid.
+            let owner = owner.escape_debug().to_string();
+            let cause = cause_of(&error);
             emit(move || {
                 event!(
                     warn,
@@ -201,6 +232,25 @@ impl Lock {
         }
         status.replace(Status::Over(error));
     }
+
+    fn report_refusal(&self, error: &Error) {
+        let (name, owner) = self.names();
+        let cause = cause_of(error);
+        emit(move || {
+            event!(
+                warn,
+                "campaign_refused",
+                lock = %name,
+                %owner,
+                %cause,
+                "redis refuses a campaign, which tries again"
+            );
+        });
+    }
+}
+
+fn cause_of(error: &Error) -> String {
+    error.source().unwrap_or(error).to_string()
 }
 
 impl Campaign {
@@ -223,15 +273,19 @@ impl Campaign {
     ///
     /// # Errors
     ///
-    /// An error means that the campaign is over, and each further call returns it again: [`Error::Invalid`]
-    /// for an invalid option or key, or in a fork, [`Error::Refused`] if Redis refuses permanently, and
-    /// [`Error::Closed`] if the locker is closed. An outage is no error; it is reported in `tracing`.
+    /// [`Error::Refused`] while Redis refuses the lock, for instance for a wrong password. The campaign tries
+    /// again about once a second, so a later call can succeed. Until then, calls return at once: pause between
+    /// them.
+    ///
+    /// Any other error means that the campaign is over, and each further call returns it again:
+    /// [`Error::Invalid`] for an invalid option or key, or in a fork, and [`Error::Closed`] if the locker is
+    /// closed. An outage is no error; it is reported in `tracing`.
     pub async fn elected(&self) -> Result<Term, Error> {
         self.lock.handle.check_process(Some(self.lock.key.name()))?;
         let mut status = self.status.0.subscribe();
         loop {
             let lease = match &*status.borrow_and_update() {
-                Status::Over(error) => return Err(error.clone()),
+                Status::Refused(error) | Status::Over(error) => return Err(error.clone()),
                 current => current.lease(),
             };
             if let Some(lease) = lease {
@@ -348,7 +402,7 @@ impl SharedStatus {
         catch_panic(|| self.0.send_if_modified(swap));
         match status {
             Status::Leading(guard, _) => Some(guard),
-            Status::Following | Status::Over(_) => None,
+            Status::Following | Status::Refused(_) | Status::Over(_) => None,
         }
     }
 }

@@ -189,7 +189,7 @@ impl Builder {
     /// The future is polled on a separate thread, so it may block. It runs within the runtime of the
     /// connection: the caller's or the watchdog's, which has I/O and time enabled. An open connection
     /// is not authenticated again: if the server closes it when its token expires, the next one is opened
-    /// with a new token, and no lease is lost. A connection whose user loses a right that a lock needs is
+    /// with a new token, and no lease is lost. A connection whose user loses a permission that a lock needs is
     /// replaced, too, at most once a second.
     ///
     /// All servers of a quorum or a cluster get the same credentials. With sentinels, the function

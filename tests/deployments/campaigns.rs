@@ -79,18 +79,6 @@ async fn a_term_ends_by_the_clock_before_the_watchdog_has_run() {
 }
 
 #[tokio::test]
-async fn a_refusal_ends_a_campaign() {
-    let server = Server::start();
-    let key = unique_key();
-    server.command::<()>(&["RPUSH", &key, "data"]);
-    let campaign = connect(&server).await.mutex(&key).campaign();
-    for _ in 0..2 {
-        let outcome = within(DEADLINE, "the refusal", campaign.elected()).await;
-        assert!(matches!(outcome, Err(Error::Refused { .. })), "{outcome:?}");
-    }
-}
-
-#[tokio::test]
 async fn a_campaign_waits_for_a_server_that_starts_later() {
     let mut server = Server::start();
     server.kill();

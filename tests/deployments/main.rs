@@ -30,6 +30,7 @@ mod quorum_contention;
 mod quorum_faults;
 mod quorum_fence;
 mod quorum_turns;
+mod refused_campaigns;
 mod replicas;
 mod restart_grace;
 mod sentinel;

@@ -394,7 +394,26 @@ async fn a_campaign_that_is_refused_says_so_although_nobody_awaits_it() {
     let no_scripts = ["ACL", "SETUSER", "default", "-evalsha", "-eval"];
     server.query::<()>(&no_scripts).unwrap();
     let _campaign = locker.mutex(&key).campaign();
-    line(&["WARN", "a campaign has ended by an error", &key]).await;
+    let words = ["WARN", "redis refuses a campaign", &key];
+    line(&words).await;
+    // Long enough for further attempts.
+    tokio::time::sleep(Duration::from_millis(2500)).await;
+    assert_eq!(said::lines(&words).len(), 1);
+}
+
+#[tokio::test]
+async fn a_campaign_with_an_invalid_option_says_so_although_nobody_awaits_it() {
+    said::listen();
+    let key = unique_key();
+    let _campaign = Locker::in_memory().mutex(&key).owner("web-1\n").campaign();
+    line(&[
+        "WARN",
+        "a campaign has ended",
+        &key,
+        "owner=web-1\\n ",
+        "cause=",
+    ])
+    .await;
 }
 
 #[tokio::test]

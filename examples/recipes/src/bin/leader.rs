@@ -15,7 +15,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use redlease::Locker;
+use redlease::{Error, Locker};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
@@ -48,7 +48,14 @@ async fn serve(locker: Locker, listener: TcpListener) -> Result<()> {
     let (campaign, mut watch, mut leader) = (lock.campaign(), lock.watch(), None);
     let mut work = Box::pin(async {
         loop {
-            let term = campaign.elected().await?;
+            let term = match campaign.elected().await {
+                // A wrong password, for instance. The campaign has reported it, and goes on.
+                Err(Error::Refused { .. }) => {
+                    sleep(Duration::from_secs(1)).await;
+                    continue;
+                }
+                term => term?,
+            };
             select! {
                 biased; // the token first, so that the work takes no step after the term
                 () = term.ended().cancelled_owned() => {}

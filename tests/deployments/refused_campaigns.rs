@@ -1,0 +1,129 @@
+//! A campaign outlasts what an operator does to Redis, and one that cannot lead keeps nobody else from it.
+
+use std::time::Duration;
+
+use redlease::{Campaign, Error, Locker, Term};
+use testkit::*;
+use tokio::time::sleep;
+
+use crate::common::rules::url_of_ann;
+use crate::common::waiters::*;
+use crate::common::watching::DAY;
+
+async fn assert_refused(campaign: &Campaign) {
+    let outcome = within(DEADLINE, "the refusal", campaign.elected()).await;
+    assert!(matches!(outcome, Err(Error::Refused { .. })), "{outcome:?}");
+}
+
+/// Waits for a term without `elected`, as a program does that only has a readiness check.
+async fn leads_by_itself(campaign: &Campaign) -> Term {
+    eventually("it leads", || campaign.is_leader()).await;
+    campaign.elected().await.unwrap()
+}
+
+#[tokio::test]
+async fn a_refused_campaign_tries_again_at_a_slow_pace_and_can_be_elected() {
+    let server = Server::start();
+    server.command::<()>(&["RPUSH", "leader", "data"]);
+    let campaign = connect(&server).await.mutex("leader").campaign();
+    assert_refused(&campaign).await;
+    let (began, before) = (std::time::Instant::now(), scripts(&server));
+    eventually("it asks again", || scripts(&server) > before).await;
+    sleep(Duration::from_millis(500)).await;
+    assert_refused(&campaign).await;
+    let requests = scripts(&server) - before;
+    let allowed = 6 * (began.elapsed().as_secs() + 1);
+    assert!(requests <= allowed, "{requests} in {:?}", began.elapsed());
+
+    // A follower waits again: the refusal is over, although it does not lead.
+    let mut replace = redis::pipe();
+    replace.atomic().del("leader").set("leader", "another");
+    replace.exec(&mut server.client()).unwrap();
+    until_queued(&server, "leader", 1).await;
+    let mut elected = Box::pin(campaign.elected());
+    begin(&mut elected);
+    server.command::<()>(&["DEL", "leader"]);
+    within(DEADLINE, "the election", elected).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_campaign_outlasts_a_restart_after_which_its_user_is_created_late() {
+    let mut server = Server::start();
+    let rights = ["~*", "&*", "+@all"];
+    server.add_user("ann", &rights);
+    let locker = Locker::connect(url_of_ann(&server)).await.unwrap();
+    let lock = locker.mutex("leader").ttl(Duration::from_secs(2));
+    let campaign = lock.campaign();
+    let first = leads_by_itself(&campaign).await;
+    server.kill();
+    server.restart();
+    within(DEADLINE, "the loss", first.ended().cancelled()).await;
+    assert_refused(&campaign).await;
+
+    server.add_user("ann", &rights);
+    leads_by_itself(&campaign).await;
+}
+
+#[tokio::test]
+async fn a_campaign_outlasts_sentinels_that_do_not_know_the_master() {
+    let set = Sentinels::with(&SentinelOptions {
+        replicas: 1,
+        sentinels: 1,
+        down_after: DEADLINE,
+        ..SentinelOptions::default()
+    });
+    let (sentinel, master) = (&set.sentinels[0], &set.servers[0]);
+    let port = master.port.to_string();
+    let url = format!("redis+sentinel://127.0.0.1:{}/{MASTER}", sentinel.port);
+    sentinel.command::<()>(&["SENTINEL", "REMOVE", MASTER]);
+    let locker = Locker::builder().connect_lazily(url).unwrap();
+    let campaign = locker.mutex("leader").ttl(DAY).campaign();
+    assert_refused(&campaign).await;
+
+    sentinel.command::<()>(&["SENTINEL", "MONITOR", MASTER, "127.0.0.1", &port, "1"]);
+    leads_by_itself(&campaign).await;
+}
+
+#[tokio::test]
+async fn a_candidate_that_lacks_replicas_leaves_the_lock_to_one_that_does_not() {
+    // At this `hz`, a `WAIT` that times out ends on time.
+    let mut servers = Replicated::with(2, Launch::with(&["--hz", "100"])).servers;
+    servers[2].kill();
+    let master = &servers[0];
+    let connect = async |replicas| {
+        let builder = Locker::builder().wait_for_replicas(replicas).ttl(DAY);
+        builder.connect(master.url()).await.unwrap()
+    };
+    let (strict, modest) = (connect(2).await, connect(1).await);
+
+    let campaigns = each_kind(&strict).map(|lock| lock.campaign());
+    let waiter = wait_for(&strict.mutex("job").outage_limit(DAY));
+    let keys = [
+        "mutex", "reader", "writer", "permits", "first", "second", "job",
+    ];
+    let all_have = |is_there| keys.iter().all(|key| master.exists(key) == is_there);
+    eventually("the keys are set", || all_have(true)).await;
+    eventually("the keys are given back", || all_have(false)).await;
+    // No key comes back, so no watch names a leader that does not lead.
+    let before = master.calls("wait");
+    eventually("the candidates try again", || {
+        assert!(all_have(false));
+        master.calls("wait") > before + 4
+    })
+    .await;
+
+    for lock in each_kind(&modest) {
+        let campaign = lock.campaign();
+        leads_by_itself(&campaign).await;
+        campaign.resign().await.unwrap();
+    }
+    assert!(!waiter.is_finished() && !campaigns.iter().any(Campaign::is_leader));
+
+    let port = master.port.to_string();
+    let replica = ["--replicaof", "127.0.0.1", &port];
+    let _replica = Server::with(&replica);
+    for campaign in &campaigns {
+        leads_by_itself(campaign).await;
+    }
+    drop(done(waiter).await);
+}
