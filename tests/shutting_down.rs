@@ -26,8 +26,8 @@ const TTL: Duration = Duration::from_secs(600);
 /// A locker that no code drops.
 static LOCKER: OnceLock<Locker> = OnceLock::new();
 
-/// Not a test by itself: the `main` of the child processes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "the main of a child process"]
 async fn child() {
     let (Ok(url), Ok(part)) = (std::env::var(URL), std::env::var(PART)) else {
         return;

@@ -30,8 +30,8 @@ fn now() -> u64 {
 }
 
 /// A candidate: stands until its input is closed, and logs when it leads and whom it takes for the leader.
-/// Does nothing when it runs as a test.
 #[test]
+#[ignore = "the main of a child process"]
 fn child() {
     let Ok(order) = std::env::var(CHILD) else {
         return;

@@ -33,6 +33,7 @@ fn a_fork_is_told_to_make_a_locker_of_its_own_and_the_parent_keeps_its_locks() {
 }
 
 #[test]
+#[ignore = "the main of a child process"]
 fn child() {
     let Ok(engine) = std::env::var(CHILD) else {
         return;

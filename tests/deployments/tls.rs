@@ -466,8 +466,8 @@ fn a_provider_is_installed_where_there_is_none() {
     }
 }
 
-/// Not a test by itself: the `main` of the child processes.
 #[test]
+#[ignore = "the main of a child process"]
 fn child() {
     let Ok(provider) = std::env::var(PROVIDER) else {
         return;

@@ -176,8 +176,8 @@ fn play(scene: &str, server: &Server, root: &Path, system: &Path) {
     assert!(said.contains("locked"), "{scene}: {said}");
 }
 
-/// Not a test by itself: the `main` of the child processes.
 #[tokio::test]
+#[ignore = "the main of a child process"]
 async fn child() {
     let Ok(scene) = std::env::var(SCENE) else {
         return;

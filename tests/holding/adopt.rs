@@ -282,9 +282,9 @@ fn both_apis_have_it() {
     assert!(lock.try_lock().unwrap().is_some());
 }
 
-/// What the other process does: adopts the lease, says so, and works until it is killed. Does nothing
-/// when it runs as a test.
+/// What the other process does: adopts the lease, says so, and works until it is killed.
 #[test]
+#[ignore = "the main of a child process"]
 fn child() {
     let (Ok(url), Ok(lease)) = (std::env::var(URL), std::env::var(LEASE)) else {
         return;

@@ -75,6 +75,7 @@ async fn p13_a_blocked_runtime_fails_no_call_to_a_quorum() {
 
 /// The process of [`p13_a_waiter_whose_process_was_stopped_goes_on_waiting`].
 #[tokio::test]
+#[ignore = "the main of a child process"]
 async fn child() {
     let Ok(url) = std::env::var(CHILD_URL) else {
         return;

@@ -302,8 +302,8 @@ fn run_child(server: &Server, part: &str) -> (String, bool) {
     (output, child.wait().unwrap().success())
 }
 
-/// Not a test by itself: the `main` of the child processes.
 #[test]
+#[ignore = "the main of a child process"]
 fn child() {
     let (Ok(url), Ok(part)) = (std::env::var(URL), std::env::var(PART)) else {
         return;

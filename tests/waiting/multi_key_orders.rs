@@ -30,8 +30,9 @@ fn rounds() -> usize {
     rounds / PROCESSES / TASKS * PROCESSES * TASKS
 }
 
-/// What each process does. Does nothing when it runs as a test.
+/// What each process does.
 #[test]
+#[ignore = "the main of a child process"]
 fn child() {
     let Ok(url) = std::env::var(CHILD) else {
         return;

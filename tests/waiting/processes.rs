@@ -24,8 +24,9 @@ const OUT_OF_ORDER: usize = 5;
 const WAITERS: usize = 100;
 
 /// What each process does: waits, says in the list `log` what happens to it, and holds as long as
-/// it is told. Does nothing when it runs as a test.
+/// it is told.
 #[test]
+#[ignore = "the main of a child process"]
 fn child() {
     let Ok(order) = std::env::var(CHILD) else {
         return;

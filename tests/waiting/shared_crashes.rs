@@ -20,8 +20,9 @@ const LEASE: Duration = Duration::from_millis(900);
 const SLACK_MILLIS: i64 = 200;
 const ROUNDS: usize = 5;
 
-/// What the process does: holds until it is killed. Does nothing when it runs as a test.
+/// What the process does: holds until it is killed.
 #[test]
+#[ignore = "the main of a child process"]
 fn child() {
     let Ok(order) = std::env::var(CHILD) else {
         return;
