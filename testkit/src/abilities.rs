@@ -106,11 +106,17 @@ impl Launch {
 
 /// Says that the running test, or a part of it, is left out.
 pub fn left_out(why: &str) {
+    say_of_test("left out", why);
+}
+
+/// Says that the running test repeats a step.
+pub fn repeated(why: &str) {
+    say_of_test("repeated", why);
+}
+
+fn say_of_test(what: &str, why: &str) {
     let thread = std::thread::current();
-    say(&format!(
-        "left out: {}: {why}",
-        thread.name().unwrap_or("?")
-    ));
+    say(&format!("{what}: {}: {why}", thread.name().unwrap_or("?")));
 }
 
 /// Says something even if the test passes: what it prints with `println!` is kept back then.

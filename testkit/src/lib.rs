@@ -31,7 +31,7 @@ mod tls;
 mod twemproxy;
 mod wait;
 
-pub use abilities::left_out;
+pub use abilities::{left_out, repeated};
 pub use cluster::{Cluster, ClusterOptions, Move};
 pub use commit::{files_of_commit, run};
 pub use haproxy::HaProxy;

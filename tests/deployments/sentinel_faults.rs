@@ -115,12 +115,15 @@ async fn a_sentinel_that_answers_later_than_others_is_believed_too() {
     }
     // It is waited for, now that a higher epoch is known than that of the other.
     far.hold();
+    let before = far.taken();
     for kind in ["normal", "pubsub"] {
         new.command::<i64>(&["CLIENT", "KILL", "TYPE", kind]);
     }
     let key = unique_key();
     let (guard, ()) = tokio::join!(lock(&locker, &key), async {
-        sleep(SECOND / 5).await;
+        eventually("the far sentinel is asked", || far.taken() > before).await;
+        // Time in which the near one's reply must not be followed.
+        sleep(SECOND / 10).await;
         far.pass();
     });
     assert!(new.exists(guard.key()) && !old.exists(guard.key()));

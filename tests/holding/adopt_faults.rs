@@ -18,6 +18,16 @@ async fn behind_a_proxy(server: &Server) -> (Proxy, Locker) {
     (proxy, locker)
 }
 
+/// Breaks the connections, and waits until a later release in the background has gone over a new one.
+async fn cut_and_clean_up(server: &Server, proxy: &Proxy, locker: &Locker) {
+    let before = proxy.taken();
+    proxy.cut();
+    let marker = locker.mutex(unique_key()).ttl(TTL);
+    drop(marker.lock().await.unwrap());
+    eventually("it is released", || !server.exists(marker.key())).await;
+    assert!(proxy.taken() > before);
+}
+
 #[tokio::test]
 async fn p6_a_renewal_that_runs_late_does_not_reach_the_lock() {
     let server = Server::start();
@@ -57,14 +67,12 @@ async fn p13_an_answer_that_is_lost_costs_neither_side_the_lock() {
     let lease = within(DEADLINE, "it is given away", guard.into_lease()).await;
     let lease = lease.unwrap();
     // What is cleaned up behind the lost requests leaves the lock alone.
-    proxy.cut();
-    tokio::time::sleep(Duration::from_millis(300)).await;
+    cut_and_clean_up(&server, &proxy, &locker).await;
     proxy.go_silent_behind(lock.key());
     let guard = within(DEADLINE, "it is adopted", locker.adopt(&lease)).await;
     let guard = guard.unwrap();
     assert!(guard.fencing_token() > token, "P8");
-    proxy.cut();
-    tokio::time::sleep(Duration::from_millis(300)).await;
+    cut_and_clean_up(&server, &proxy, &locker).await;
     guard.renew().await.unwrap();
     assert!(matches!(other.adopt(&lease).await, Err(Error::Lost(_))));
     guard.unlock().await.unwrap();
@@ -175,10 +183,11 @@ async fn a_server_that_is_away_is_no_loss() {
     let giver = connect(&server).await;
     let lock = giver.mutex(unique_key()).ttl(TTL);
     let lease = lock.lock().await.unwrap().into_lease().await.unwrap();
+    let before = proxy.taken();
     proxy.refuse();
     let adopt = locker.adopt(&lease);
     let come_back = async {
-        tokio::time::sleep(Duration::from_millis(300)).await;
+        eventually("connections are refused", || proxy.taken() > before + 2).await;
         proxy.pass();
     };
     let (guard, ()) = within(DEADLINE, "it is adopted", async {

@@ -553,7 +553,8 @@ async fn p13_what_a_proxy_says_in_words_of_its_own_is_tried_again() {
         );
         let other = locker.mutex(unique_key());
         let waiter = wait_for(&other);
-        sleep(Duration::from_millis(300)).await;
+        let are_refused = || proxy.refused(other.key()) > 1 && proxy.refused(guard.key()) > 0;
+        eventually("the waiter and the holder are refused", are_refused).await;
         for command in ["EVALSHA", "EVAL"] {
             proxy.let_pass(command);
         }

@@ -261,6 +261,13 @@ async fn every_server_of_a_quorum_gets_them() {
     }
     let locker = service.builder().quorum(servers.urls()).await.unwrap();
     let guard = locker.mutex(unique_key()).lock().await.unwrap();
+    for server in &servers.0 {
+        let mut client = server.client();
+        let login = redis::cmd("AUTH").arg("secret").exec(&mut client);
+        login.unwrap();
+        let exists = redis::cmd("EXISTS").arg(guard.key()).take();
+        eventually("it has the key", || exists.query(&mut client).unwrap()).await;
+    }
     guard.unlock().await.unwrap();
 }
 

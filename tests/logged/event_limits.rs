@@ -38,8 +38,9 @@ async fn one_of_the_calls_that_wait_for_a_key_asks_who_has_it() {
     let words = ["waiting for the lock", &format!("lock={} ", guard.key())];
     let first = lines(&words).await;
     assert!(first[0].contains("holder=holding"), "{first:?}");
-    // All of them wait for longer than it takes to ask.
-    tokio::time::sleep(Duration::from_millis(300)).await;
+    let before = scripts(&server);
+    let has_asked_again = || scripts(&server) > before + 1;
+    eventually("a further heartbeat finds it taken", has_asked_again).await;
     guard.unlock().await.unwrap();
     for writer in writers {
         done(writer).await.unlock().await.unwrap();

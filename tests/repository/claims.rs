@@ -1,15 +1,16 @@
-//! The tests that `claims.md` names exist.
+//! The tests that `claims.md` names exist and run. Whether they show their claims, only a reader can tell.
 
 use std::fs;
 use std::path::Path;
 
 #[test]
-fn every_test_that_is_named_exists() {
+fn every_test_that_is_named_exists_and_runs() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let tests = root.join("tests");
     let claims = fs::read_to_string(tests.join("repository/claims.md")).unwrap();
     let code = claims.split('`').skip(1).step_by(2);
     let named = code.filter_map(|word| word.split_once("::"));
+    let suite = fs::read_to_string(tests.join("deployments/conformance/mod.rs")).unwrap();
     let mut count = 0;
     for (file, name) in named.filter(|(file, _)| *file != "file") {
         // Those of other members of the workspace are named with their folders.
@@ -20,7 +21,15 @@ fn every_test_that_is_named_exists() {
         };
         let source = fs::read_to_string(folder.join(file).with_extension("rs"));
         let source = source.unwrap_or_else(|error| panic!("{file}: {error}"));
-        assert!(source.contains(&format!("fn {name}(")), "{file}::{name}");
+        let (before, _) = source
+            .split_once(&format!("fn {name}("))
+            .unwrap_or_else(|| panic!("there is no {file}::{name}"));
+        let attributes = before.rsplit("\n\n").next().unwrap_or_default();
+        let is_test = attributes.contains("#[test]") || attributes.contains("#[tokio::test");
+        let is_in_suite =
+            suite.contains(&format!("::{name}\n")) || suite.contains(&format!("::{name} "));
+        let runs = (is_test || is_in_suite) && !attributes.contains("#[ignore");
+        assert!(runs, "{file}::{name} does not run as a test");
         count += 1;
     }
     assert!(count > 50, "{count}");

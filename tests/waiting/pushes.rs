@@ -186,6 +186,7 @@ async fn p4_a_theft_fires_the_token_of_a_guard_that_was_handed_over() {
             let value = first.value().to_owned();
             let (second, third) = (wait_for(&lock), wait_for(&lock));
             tokio::task::yield_now().await;
+            let before = tracked(&server);
             // The first goes through Redis, on whose connection differs; the second does not.
             if in_background {
                 drop(first);
@@ -195,8 +196,8 @@ async fn p4_a_theft_fires_the_token_of_a_guard_that_was_handed_over() {
             drop(done(second).await);
             let guard = done(third).await;
             assert_eq!(guard.value(), value, "handed over");
-            // What the two connections heard of each other is dealt with.
-            sleep(Duration::from_millis(50)).await;
+            // From then on only a push can tell of the theft.
+            eventually("the first check", || tracked(&server) > before).await;
             expect_loss(&server, guard, theft).await;
         }
     }

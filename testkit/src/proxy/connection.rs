@@ -109,6 +109,8 @@ impl Connection {
                 Some(error) => {
                     // Clients tell replies apart by their order.
                     let _ = answered.wait_for(|answered| *answered >= before).await;
+                    let text = String::from_utf8_lossy(&request).into_owned();
+                    self.state.refused.lock().expect("no panic").push(text);
                     let reply = format!("-{error}\r\n").into_bytes();
                     let _ = replies.send(Some((arrived, reply)));
                 }

@@ -11,7 +11,7 @@ mod sharding;
 use std::collections::{HashMap, HashSet};
 use std::net::TcpListener;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, LazyLock};
+use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 
 use tokio::runtime::{Builder, Handle, Runtime};
@@ -54,6 +54,8 @@ struct State {
     taken: AtomicUsize,
     /// How many connections have a request that waits for [`Proxy::let_go`].
     waiting: AtomicUsize,
+    /// The requests that were answered from here, with an error.
+    refused: Mutex<Vec<String>>,
 }
 
 #[derive(Debug, Default)]
@@ -111,6 +113,7 @@ impl Proxy {
             rules: watch::Sender::new(rules),
             taken: AtomicUsize::new(0),
             waiting: AtomicUsize::new(0),
+            refused: Mutex::default(),
         });
         runtime().spawn(accept(Arc::clone(&state), listener));
         Self { port, state }
@@ -257,6 +260,12 @@ impl Proxy {
     /// How many connections it has taken so far.
     pub fn taken(&self) -> usize {
         self.state.taken.load(Ordering::SeqCst)
+    }
+
+    /// How many requests with these words it has answered itself, with an error.
+    pub fn refused(&self, words: &str) -> usize {
+        let refused = self.state.refused.lock().expect("no panic");
+        refused.iter().filter(|it| it.contains(words)).count()
     }
 
     fn change(&self, change: impl FnOnce(&mut Rules)) {
