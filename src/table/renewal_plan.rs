@@ -23,7 +23,7 @@
 //! | granted for much less than the TTL | after [`FIRST_CHECK_AFTER`] | none |
 //! | renewed by the watchdog | `renew_every` after the request was sent | none |
 //! | renewed by the holder | the same | as after the grant |
-//! | checked | unchanged | none |
+//! | checked | unchanged | none, or when the key expires if that is early and nothing renews it |
 //! | no answer | soon, if one was due | soon, if no renewal was due |
 //! | Redis reports a change | unchanged | at once, but not before the first check |
 
@@ -180,6 +180,10 @@ impl RenewalPlan {
         } else {
             Phase::Idle
         };
+        // A failover can undo a renewal of the holder, and nothing reports the end of a shared lease (P4).
+        if let Some(deadline) = deadline.filter(|_| is_short && next == Phase::Idle) {
+            self.check_at = self.check_at.min(deadline.max(now + MIN_RETRY));
+        }
         self.end_request(next, now);
     }
 
@@ -433,6 +437,17 @@ mod tests {
             assert_eq!(plan.next_request_at(), Moment::from_nanos(0));
             assert_eq!(plan.due(now), Some(LeaseRequest::Renew));
         }
+    }
+
+    #[test]
+    fn p4_without_renewal_a_key_that_lives_shorter_than_granted_is_checked_when_it_expires() {
+        let mut plan = granted(None, false);
+        let expires = START + TTL / 2;
+        plan.key_changed(START);
+        plan.sent();
+        plan.checked(Some(expires), START);
+        assert_eq!(plan.next_request_at(), expires);
+        assert_eq!(plan.due(expires), Some(LeaseRequest::Check));
     }
 
     #[test]

@@ -11,8 +11,8 @@ impl Server {
     /// Whether a script has to wait for the next master.
     pub(super) fn is_held_back(&self, script: Script) -> bool {
         match script {
-            // The failover may come to nothing, or take longer than a short lease has left. The check
-            // at the next master finds a renewal that was lost.
+            // The failover may come to nothing, or take longer than a short lease has left. If a renewal
+            // is lost, the check at the next master finds the key too short: see `RenewalPlan::checked`.
             Script::Renew | Script::RenewMany | Script::SharedRenew => false,
             Script::Holder | Script::SharedHolder | Script::Kind => false,
             // Also a check: its reply tells a caller behind others of its process that the lock is
