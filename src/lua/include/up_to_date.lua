@@ -6,7 +6,8 @@
 local write = redis.pcall('HDEL', KEYS[4], '')
 if type(write) == 'table' and string.find(write.err, 'READONLY', 1, true) then
   local info = redis.pcall('INFO', 'replication')
-  if type(info) ~= 'string' or not string.find(info, 'master_link_status:up', 1, true) then
+  -- A user without the right to INFO may be reading from a healthy replica on purpose.
+  if type(info) == 'string' and not string.find(info, 'master_link_status:up', 1, true) then
     return write
   end
 end
