@@ -684,7 +684,8 @@ impl LockGuard {
     ///
     /// * The server does nothing else while the pipeline runs: keep it short.
     /// * The lock's key and its [companion keys](crate::guide::data) can only be read, by plain commands such
-    ///   as `GET` and `PTTL`. A pipeline that does more with them is [`Error::Invalid`].
+    ///   as `GET` and `PTTL`. A pipeline that does more with them is [`Error::Invalid`], if the user may run
+    ///   `COMMAND GETKEYS`.
     /// * A command has at most 7,900 arguments, including its name.
     /// * An integer reply of 2^53 or more is not exact. It converts into a float; into an integer
     ///   it is an error.
