@@ -51,6 +51,30 @@ async fn p9_a_server_that_returns_after_the_majority_gets_all_releases_and_close
 }
 
 #[tokio::test]
+async fn p9_a_server_that_refuses_releases_for_a_while_gets_them_afterwards() {
+    let servers = Servers::start(3);
+    let (locker, links) = connect_by_links(&servers).await;
+    // So that the grant needs the vote of the last server.
+    links[0].hold();
+    let guard = locker.mutex("lock:k").lock().await.unwrap();
+    links[0].pass();
+    eventually("the key is everywhere", || servers.with_key("lock:k") == 3).await;
+
+    let commands = ["EVALSHA", "EVAL"];
+    for command in commands {
+        links[2].answer(command, "NOPERM No permissions to access a key");
+    }
+    guard.unlock().await.unwrap();
+    let early = locker.close(Duration::from_millis(500)).await;
+    assert!(matches!(early, Err(Error::Unavailable { .. })), "{early:?}");
+    for command in commands {
+        links[2].let_pass(command);
+    }
+    locker.close(DEADLINE).await.unwrap();
+    assert_eq!(held_at(&servers.0[2]), 0);
+}
+
+#[tokio::test]
 async fn close_does_not_wait_for_a_server_that_was_down_before_the_locks_were_taken() {
     let mut servers = Servers::start(3);
     let urls = servers.urls();

@@ -177,7 +177,7 @@ impl QuorumServer {
                 let claim = Arc::clone(&claim);
                 server.spawn(Arc::clone(&server).await_releases_behind(claim, behind, timeout));
             }
-            if reply.as_ref().is_err_and(|fault| !fault.permanent) {
+            if server.is_still_owed(&claim, &reply) {
                 server.repeat_release(&claim, timeout);
             }
             reply
@@ -208,6 +208,15 @@ impl QuorumServer {
         }
     }
 
+    /// Whether a release has to be repeated. A key that the server has confirmed outlasts a refusal, as
+    /// when its ACL user is created a moment after its restart.
+    fn is_still_owed(&self, claim: &Claim, reply: &Result<Freed, Fault>) -> bool {
+        let has_key = || state_of(claim).has_key(self.member);
+        reply
+            .as_ref()
+            .is_err_and(|fault| !fault.permanent || has_key())
+    }
+
     /// Repeats a release in the background, until the server replies or the TTL of the key is over.
     fn repeat_release(self: &Arc<Self>, claim: &Arc<Claim>, timeout: Duration) {
         if self.backlog.push(claim) {
@@ -224,8 +233,7 @@ impl QuorumServer {
             let send = async |release: OwedRelease| {
                 let reply = self.send_release(&release.claim, timeout).await;
                 let reply = state_of(&release.claim).on_release_reply(self.member, reply);
-                reply
-                    .is_err_and(|fault| !fault.permanent)
+                self.is_still_owed(&release.claim, &reply)
                     .then_some(release)
             };
             let failed = join_all(releases.into_iter().map(send)).await;
