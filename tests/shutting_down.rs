@@ -9,11 +9,12 @@ mod common;
 use std::io::{BufRead, BufReader, Read};
 use std::process::{Child, ExitStatus, Stdio};
 use std::sync::OnceLock;
+use std::thread;
 use std::time::Duration;
 
-use redlease::{LockGuard, Locker};
+use redlease::{LockGuard, Locker, blocking};
 use rustix::process::{Pid, Signal, kill_process};
-use testkit::{DEADLINE, Server};
+use testkit::{DEADLINE, Mode, Proxy, Server};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::common::child::child_process;
@@ -35,6 +36,7 @@ async fn child() {
     let mut terminate =
         (part != "unhandled signal").then(|| signal(SignalKind::terminate()).unwrap());
     let builder = Locker::builder().command_timeout(DEADLINE);
+    let builder = builder.flush_timeout(DEADLINE);
     let locker = builder.connect(url).await.unwrap();
     let guard = locker.mutex("child").ttl(TTL).lock().await.unwrap();
     println!("\nheld");
@@ -44,10 +46,19 @@ async fn child() {
             locker.close(DEADLINE).await.unwrap();
             std::process::exit(0);
         }
-        ("static", _) => {
-            let locker = LOCKER.get_or_init(|| locker);
+        ("drop and exit", _) => {
             drop(guard);
-            locker.close(DEADLINE).await.unwrap();
+            std::process::exit(0);
+        }
+        ("static", _) => {
+            LOCKER.get_or_init(|| locker);
+        }
+        ("thread", _) => {
+            let lock = locker.mutex("leader").ttl(TTL);
+            let campaign = lock.campaign();
+            campaign.elected().await.unwrap();
+            let mut watch = blocking::Locker::from(locker).mutex("leader").watch();
+            thread::spawn(move || while watch.changed().is_ok() {});
         }
         ("signal", Some(terminate)) => {
             tokio::select! {
@@ -65,9 +76,9 @@ async fn work(_guard: LockGuard) {
 }
 
 /// A process that holds the lock `child`.
-fn start(server: &Server, part: &str) -> Child {
+fn start(url: String, part: &str) -> Child {
     let mut child = child_process(module_path!())
-        .env(URL, server.url())
+        .env(URL, url)
         .env(PART, part)
         .stdout(Stdio::piped())
         .spawn()
@@ -96,27 +107,33 @@ fn terminate(child: &Child) {
 #[test]
 fn exit_leaves_the_key_to_its_ttl_and_after_close_it_is_free() {
     let server = Server::start();
-    assert!(end(start(&server, "close and exit")).success());
+    assert!(end(start(server.url(), "close and exit")).success());
     assert!(!server.exists("child"));
-    assert!(end(start(&server, "exit")).success());
+    assert!(end(start(server.url(), "exit")).success());
     assert!(server.exists("child"));
 }
 
 #[test]
-fn a_locker_in_a_static_is_flushed_by_close() {
+fn p12_the_exit_waits_for_releases_although_a_handle_of_the_locker_is_left() {
     let server = Server::start();
-    assert!(end(start(&server, "static")).success());
-    assert!(!server.exists("child"));
+    // A process that does not wait ends before its release has passed.
+    let link = Proxy::before(server.port);
+    link.set(Mode::Delay(Duration::from_millis(100)), Mode::Pass);
+    for part in ["thread", "static", "drop and exit"] {
+        assert!(end(start(link.url(), part)).success(), "{part}");
+        let keys = ["child", "leader"];
+        assert!(!keys.iter().any(|key| server.exists(key)), "{part}");
+    }
 }
 
 #[test]
 fn a_signal_that_is_handled_frees_the_key_and_one_that_is_not_leaves_it() {
     let server = Server::start();
-    let handles = start(&server, "signal");
+    let handles = start(server.url(), "signal");
     terminate(&handles);
     assert!(end(handles).success());
     assert!(!server.exists("child"));
-    let dies = start(&server, "unhandled signal");
+    let dies = start(server.url(), "unhandled signal");
     terminate(&dies);
     assert!(!end(dies).success());
     assert!(server.exists("child"));

@@ -156,7 +156,8 @@ impl Builder {
         self
     }
 
-    /// Sets how long dropping a locker's last handle may wait for pending releases.
+    /// Sets how long to wait for pending releases when a locker's last handle is dropped, or the process
+    /// exits before that.
     ///
     /// Zero disables the wait. At most 24 hours; defaults to 1 second.
     ///

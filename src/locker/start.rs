@@ -305,6 +305,7 @@ impl LockerParts {
             clock,
             table,
         } = self;
+        let has_own_thread = clock.runtime().is_none();
         let watchdog = match clock.runtime().cloned() {
             Some(runtime) => Watchdog::start_on(&runtime, backend, table, clock, settings),
             None => Watchdog::start(backend, table, clock, settings).map_err(|error| {
@@ -316,6 +317,9 @@ impl LockerParts {
             })?,
         };
         let handle = Arc::new(WatchdogHandle(watchdog));
+        if has_own_thread {
+            handle.flush_on_exit();
+        }
         Ok(Locker { handle })
     }
 }
