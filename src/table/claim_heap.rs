@@ -4,10 +4,16 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use smallvec::SmallVec;
+
 use crate::backend::Claim;
 use crate::table::HeldClaim;
-use crate::table::state::HeldClaims;
 use crate::util::clock::Moment;
+
+/// A binary heap, whose first claim is the one that needs attention first. Each claim knows its index,
+/// so finding, changing or removing one takes no more steps than the heap has levels.
+#[derive(Debug, Default)]
+pub(super) struct HeldClaims(SmallVec<[HeldClaim; 1]>);
 
 impl HeldClaims {
     pub(super) fn is_empty(&self) -> bool {
@@ -158,7 +164,7 @@ mod tests {
     use super::*;
     use crate::backend::Fences;
     use crate::table::Requester;
-    use crate::table::state::WaiterStage;
+    use crate::table::waiter::WaiterStage;
     use crate::table::{GrantedClaim, KeyState, Waiter};
     use crate::types::key::Key;
     use crate::types::kind::Kind;

@@ -1,14 +1,60 @@
 //! `Group`: keys that are acquired one after another, and then held together by one lease.
 
+use std::collections::BTreeSet;
 use std::mem;
 use std::sync::Arc;
 
+use tokio::sync::Notify;
+
+use crate::backend::Claim;
 use crate::error::LostReason;
 use crate::lease::Lease;
-use crate::table::LockTable;
-use crate::table::state::{Group, GroupLink, GroupMember, GroupState, HeldClaim, HeldLease};
+use crate::table::{HeldClaim, HeldLease, KeyState, LockTable};
 use crate::types::options::CheckedOptions;
 use crate::util::clock::Moment;
+use crate::util::sync::Mutex;
+
+/// The keys of one acquisition. Its lock is taken while a key's is held, or alone.
+#[derive(Debug, Default)]
+pub(crate) struct Group {
+    state: Mutex<GroupState>,
+    lost: Notify,
+}
+
+#[derive(Debug, Default)]
+struct GroupState {
+    members: Vec<GroupMember>,
+    /// The deadline and the index of each member. Renewing one member must not take a step for each
+    /// of the others: there may be thousands.
+    deadlines: BTreeSet<(Moment, usize)>,
+    /// The indices of the members whose last renewal failed.
+    failed: BTreeSet<usize>,
+    /// Until when the keys that are held are renewed while the acquisition waits for the others.
+    renew_until: Option<Moment>,
+    is_loss_reported: bool,
+    /// The common lease is lost, and [`LockTable::take_others`] has been called for one of the members.
+    are_members_taken: bool,
+    /// The store replied that one of the keys is no longer ours.
+    is_gone: bool,
+}
+
+#[derive(Clone, Debug)]
+struct GroupMember {
+    state: Arc<KeyState>,
+    claim: Arc<Claim>,
+    /// Until when the claim was granted.
+    deadline: Moment,
+}
+
+/// What a claim knows of the group that it belongs to.
+#[derive(Debug)]
+pub(super) struct GroupLink {
+    group: Arc<Group>,
+    /// Where the claim is among the members.
+    index: usize,
+    /// All keys are held, by one lease.
+    is_joined: bool,
+}
 
 impl Group {
     /// Has the keys that are held renewed until `deadline`. The acquisition calls this whenever it

@@ -5,10 +5,46 @@ use std::time::Duration;
 
 use crate::backend::{Claim, Fences, LeaseRequest};
 use crate::lease::Lease;
+use crate::table::group::GroupLink;
 use crate::table::renewal_plan::{MIN_RETRY, RenewalPlan, Requester};
-use crate::table::state::{HeldClaim, HeldLease, Waiter};
+use crate::table::{KeyState, Waiter};
 use crate::types::kind::Kind;
 use crate::util::clock::{Clock, Moment};
+
+/// A lease, the claim that it is on, and the state of the key.
+#[derive(Clone, Debug)]
+pub(crate) struct HeldLease {
+    pub(crate) state: Arc<KeyState>,
+    pub(crate) claim: Arc<Claim>,
+    pub(crate) lease: Arc<Lease>,
+}
+
+/// A claim and its current lease. Several leases follow each other on a claim by hand-over.
+#[derive(Debug)]
+pub(crate) struct HeldClaim {
+    pub(crate) lease: Arc<Lease>,
+    pub(crate) claim: Arc<Claim>,
+    /// The user that holds the current lease.
+    pub(crate) holder: Arc<Waiter>,
+    /// The fencing tokens that are reserved, beginning with the token of the current lease.
+    pub(super) fences: Fences,
+    /// The end of the handover window. Until then the claim is handed on without asking Redis
+    /// whether others wait.
+    handover_until: Moment,
+    /// How many commits of its holders have not been answered (K8).
+    pub(super) unanswered_commits: u32,
+    /// The claim is a writer's whose downgrade has begun.
+    pub(super) is_downgraded: bool,
+    /// The holder is releasing the lease, and has asked Redis whether to keep the claim. Until the
+    /// reply, the claim is not renewed, handed on or reported as lost (K7, K8).
+    pub(super) is_keep_requested: bool,
+    pub(super) plan: RenewalPlan,
+    /// When the claim needs attention, which orders the key's claims. Too early if the lease of a
+    /// group was extended through another member.
+    pub(super) wake: Moment,
+    /// Set if the key is one of several that are acquired together.
+    pub(super) group_link: Option<Box<GroupLink>>,
+}
 
 /// What the store granted a contender.
 #[derive(Debug)]

@@ -1,18 +1,137 @@
-//! The rules for one key: who has a turn, who is called next, and when the key can be forgotten.
+//! The state of one key, and its rules: who has a turn, who is called next, and when the key can be
+//! forgotten.
+//!
+//! While a key's lock is held, only the locks of a waiter, a lease, a group, the schedule and the
+//! table are taken, and nothing is woken or dropped that could run foreign code.
 
-use std::sync::Arc;
+use std::collections::VecDeque;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 use crate::backend::Claim;
-use crate::table::state::{
-    HeldClaim, HeldLease, KeyRecord, NextStep, REMEMBER_FOR, Remembered, Waiter, Wakes,
-};
+use crate::error::Fault;
+use crate::table::claim_heap::HeldClaims;
+use crate::table::local_queue::LocalQueue;
+use crate::table::shared_turns::SharedTurns;
+use crate::table::wakes::Wakes;
+use crate::table::{HeldClaim, HeldLease, NextStep, Waiter};
+use crate::types::key::Key;
 use crate::types::kind::Kind;
 use crate::types::options::CheckedOptions;
 use crate::util::clock::{Clock, Moment};
+use crate::util::sync::{Mutex, MutexGuard};
 
 /// How many claims that waited in Redis are remembered. If an older claim is granted the lock, the
 /// key stays until it expires.
 const MAX_REMEMBERED_CLAIMS: usize = 256;
+/// How long a contended key is remembered: as long as a waiter counts as alive without a heartbeat.
+/// Until then a late heartbeat of a waiter that has left may run, or a grant for it may arrive.
+pub(super) const REMEMBER_FOR: Duration = Duration::from_secs(3);
+
+pub(super) type Locked<'a> = MutexGuard<'a, KeyRecord>;
+
+/// One key, from its first user until it has no user and nothing has to be remembered.
+#[derive(Debug)]
+pub(crate) struct KeyState {
+    pub(crate) key: Arc<Key>,
+    record: Mutex<KeyRecord>,
+}
+
+impl KeyState {
+    pub(super) fn new(key: &Arc<Key>) -> Self {
+        Self {
+            key: Arc::clone(key),
+            record: Mutex::new(KeyRecord::default()),
+        }
+    }
+
+    pub(super) fn lock(&self) -> Locked<'_> {
+        self.record.lock()
+    }
+
+    /// Whether there are waiters for the key in this process.
+    pub(crate) fn has_waiters(&self) -> bool {
+        self.lock().has_waiters()
+    }
+
+    /// Returns the right to ask the store who has the key, or `None` if another call of this
+    /// process has that right. The reply also counts the waiters, which takes the server milliseconds if
+    /// there are many.
+    pub(crate) fn begin_holder_query(&self) -> Option<Arc<()>> {
+        let mut record = self.lock();
+        let running = &mut record.remembered.get_or_insert_default().holder_query;
+        if running.strong_count() > 0 {
+            return None;
+        }
+        let query = Arc::new(());
+        *running = Arc::downgrade(&query);
+        Some(query)
+    }
+
+    /// Whether it is time to report again that a call waits long for another process. If so, the time
+    /// until the next report begins.
+    pub(crate) fn mark_wait_reported(&self, every: Duration) -> bool {
+        let now = Instant::now();
+        let mut record = self.lock();
+        let reported_at = &mut record.remembered.get_or_insert_default().wait_reported_at;
+        let is_due = reported_at.is_none_or(|reported_at| now - reported_at >= every);
+        if is_due {
+            *reported_at = Some(now);
+        }
+        is_due
+    }
+}
+
+/// All that changes about a key, behind the key's lock.
+#[derive(Debug, Default)]
+pub(super) struct KeyRecord {
+    /// The user of a mutex, or the writer, that has the turn (K2). It contends, was called, or
+    /// holds the lock.
+    pub(super) turn: Option<Arc<Waiter>>,
+    pub(super) waiters: LocalQueue,
+    /// The users that have a turn to contend for permits, or the readers that have one (K12).
+    pub(super) shared_turns: SharedTurns,
+    /// Contenders that need no turn, or whose turn was taken from them (K6). A holder without a
+    /// turn is here while its lock is being released.
+    pub(super) without_turn: Vec<Arc<Waiter>>,
+    pub(super) held: HeldClaims,
+    pub(super) outage: Option<Box<Outage>>,
+    /// Boxed, because most keys are never contended.
+    pub(super) remembered: Option<Box<Remembered>>,
+    /// The moment under which the key is in the schedule (K10).
+    pub(super) wake: Option<Moment>,
+    /// The watchdog checks whether the waiter that has the turn is polled (K6), and for how long guards
+    /// keep others of this process waiting.
+    pub(super) is_watched: bool,
+    /// The key was removed from the table, and no user enters this record any more (K1).
+    pub(super) is_retired: bool,
+}
+
+/// What is known of a key that was contended.
+#[derive(Debug, Default)]
+pub(super) struct Remembered {
+    /// When this is forgotten, if nobody uses the key.
+    pub(super) forget_at: Moment,
+    /// Another process had the lock at the last attempt.
+    pub(super) was_contended: bool,
+    /// The claims that no longer wait in Redis, the latest first. One of their heartbeats may yet run.
+    left_queue: VecDeque<Arc<Claim>>,
+    /// When an event last reported that a call waits long for another process.
+    wait_reported_at: Option<Instant>,
+    /// Exists while a call asks the store who has the key.
+    holder_query: Weak<()>,
+}
+
+/// The store does not reply to the contender.
+#[derive(Debug)]
+pub(super) struct Outage {
+    /// When the store last replied. `None` if it is up, but in its restart grace.
+    pub(super) since: Option<Instant>,
+    /// The latest fault.
+    pub(super) fault: Fault,
+}
 
 impl KeyRecord {
     pub(super) fn has_waiters(&self) -> bool {

@@ -4,7 +4,21 @@ use std::collections::VecDeque;
 use std::mem;
 use std::sync::Arc;
 
-use crate::table::state::{LocalQueue, Waiter};
+use crate::table::Waiter;
+
+/// The users that wait for others of this process. `None` if nobody has waited yet, as for most
+/// keys.
+#[derive(Debug, Default)]
+pub(super) struct LocalQueue(Option<Box<Queue>>);
+
+#[derive(Debug, Default)]
+struct Queue {
+    /// A waiter that has left is removed when it is first, or when more than half of all have left.
+    /// So leaving takes constant time on average.
+    waiters: VecDeque<Arc<Waiter>>,
+    /// How many of `waiters` have left.
+    left: usize,
+}
 
 impl LocalQueue {
     pub(super) fn is_empty(&self) -> bool {

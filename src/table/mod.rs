@@ -7,7 +7,7 @@
 //! # Invariants
 //!
 //! * **K1** A key is in the table while somebody contends for it, waits for it, or holds or releases a
-//!   lease on it, and for [`REMEMBER_FOR`](state::REMEMBER_FOR) longer if it was contended. So keys
+//!   lease on it, and for [`REMEMBER_FOR`](key_record::REMEMBER_FOR) longer if it was contended. So keys
 //!   that are not used any more take no memory.
 //! * **K2** A user of a mutex, or a writer, has the *turn* from when it contends until it has released
 //!   the lock. Only one has it at a time: the others of the process wait, in the order of their
@@ -54,12 +54,12 @@ mod release;
 mod renewal_plan;
 mod schedule;
 mod shared_turns;
-mod state;
 #[cfg(test)]
 mod tests;
 mod unpolled;
 mod updates;
 mod waiter;
+mod wakes;
 
 use std::collections::HashMap;
 use std::mem;
@@ -71,9 +71,11 @@ use tokio::time::Instant;
 
 use crate::backend::{Claim, InGrace};
 use crate::error::{Fault, LostReason};
+use crate::table::key_record::{Locked, Outage};
 use crate::table::observed::ObservedKeys;
 use crate::table::schedule::Schedule;
-use crate::table::state::{Locked, Outage, WaiterStage, Wakes};
+use crate::table::waiter::WaiterStage;
+use crate::table::wakes::Wakes;
 use crate::types::key::Key;
 use crate::types::kind::Kind;
 use crate::types::options::CheckedOptions;
@@ -81,15 +83,14 @@ use crate::util::clock::Clock;
 use crate::util::panic::catch_panic;
 use crate::util::sync::Mutex;
 
-pub(crate) use crate::table::held_claim::{DueRequest, GrantedClaim};
+pub(crate) use crate::table::group::Group;
+pub(crate) use crate::table::held_claim::{DueRequest, GrantedClaim, HeldClaim, HeldLease};
+pub(crate) use crate::table::key_record::KeyState;
 pub(crate) use crate::table::observed::{Observation, ObservedKey};
 pub(crate) use crate::table::release::{ReleaseStep, RemovedLease};
 pub(crate) use crate::table::renewal_plan::Requester;
-pub(crate) use crate::table::state::{
-    Group, HeldClaim, HeldLease, KeyState, NextStep, Waiter, WakeReason,
-};
 pub(crate) use crate::table::unpolled::AwaitedLeases;
-pub(crate) use crate::table::waiter::Wakeup;
+pub(crate) use crate::table::waiter::{NextStep, Waiter, WakeReason, Wakeup};
 
 /// All keys of a locker.
 #[derive(Debug, Default)]

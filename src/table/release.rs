@@ -13,9 +13,10 @@ use std::sync::Arc;
 
 use crate::backend::Fences;
 use crate::error::LostReason;
+use crate::table::key_record::{KeyRecord, Locked};
 use crate::table::renewal_plan::Requester;
-use crate::table::state::{HeldClaim, HeldLease, KeyRecord, Locked, NextStep, Wakes};
-use crate::table::{KeyState, LockTable, Waiter};
+use crate::table::wakes::Wakes;
+use crate::table::{HeldClaim, HeldLease, KeyState, LockTable, NextStep, Waiter};
 use crate::types::kind::Kind;
 use crate::util::clock::Moment;
 use crate::util::panic::catch_panic;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tokio::sync::Notify;
 
-use crate::table::state::KeyState;
+use crate::table::KeyState;
 use crate::util::clock::Moment;
 use crate::util::sync::Mutex;
 

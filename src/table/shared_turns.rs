@@ -5,8 +5,17 @@
 
 use std::sync::Arc;
 
-use crate::table::state::{SharedTurns, Waiter};
+use crate::table::Waiter;
 use crate::types::kind::Kind;
+
+/// The turns that several users can have at once: only as many users as could hold the lock
+/// together. The others wait until one of these is granted the lock, or leaves (K2, K12).
+#[derive(Debug, Default)]
+pub(super) struct SharedTurns {
+    contenders: Vec<Arc<Waiter>>,
+    /// How many permits `contenders` want in total.
+    wanted: u64,
+}
 
 impl SharedTurns {
     pub(super) fn is_empty(&self) -> bool {

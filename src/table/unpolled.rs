@@ -4,8 +4,9 @@
 use std::mem;
 use std::sync::Arc;
 
-use crate::table::state::{KeyRecord, Locked, NextStep, WaiterStage};
-use crate::table::{HeldLease, KeyState, LockTable, Waiter};
+use crate::table::key_record::{KeyRecord, Locked};
+use crate::table::waiter::WaiterStage;
+use crate::table::{HeldLease, KeyState, LockTable, NextStep, Waiter};
 
 /// The leases of this process on a key, while other users of it wait for that key.
 #[derive(Debug)]

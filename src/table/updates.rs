@@ -13,7 +13,7 @@ use std::time::Duration;
 use crate::backend::{Claim, Grant, PushListener};
 use crate::error::Cause;
 use crate::table::renewal_plan::{COALESCE_WINDOW, Requester};
-use crate::table::state::Wakes;
+use crate::table::wakes::Wakes;
 use crate::table::{DueRequest, HeldClaim, HeldLease, KeyState, LockTable, Waiter, WakeReason};
 use crate::types::key::Key;
 use crate::util::clock::Moment;

@@ -4,21 +4,94 @@
 //! while a waiter's lock is held.
 
 use std::mem;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
 use crate::backend::{Claim, Grant};
-use crate::table::KeyState;
-use crate::table::state::{NextStep, Queued, Waiter, WaiterStage, WaiterState, WakeReason};
+use crate::error::Fault;
+use crate::table::{HeldLease, KeyState};
 use crate::types::options::CheckedOptions;
 use crate::util::sync::{Mutex, MutexGuard};
 
 /// How long after its last reply a contender counts as unanswered. It sends a heartbeat at least
 /// once a second.
 const MAX_SILENCE: Duration = Duration::from_millis(1500);
+
+/// A user of a key in this process, from its arrival until it holds a lease or has left.
+#[derive(Debug)]
+pub(crate) struct Waiter {
+    /// The state of the key, which refers to this waiter until the waiter has left.
+    pub(crate) key_state: Arc<KeyState>,
+    pub(crate) options: CheckedOptions,
+    pub(crate) arrived: Instant,
+    state: Mutex<WaiterState>,
+}
+
+#[derive(Debug, Default)]
+struct WaiterState {
+    stage: WaiterStage,
+    waker: Option<Waker>,
+    /// When the watchdog woke the waiter, if the waiter has not been polled since (K6).
+    unpolled_since: Option<Instant>,
+    /// Set while the waiter is in the queue in Redis. Boxed, because most waiters never are.
+    queued: Option<Box<Queued>>,
+    /// The claim with which the waiter contends.
+    claim: Weak<Claim>,
+    /// When the store last replied to the waiter.
+    answered_at: Option<Instant>,
+    /// The waiter was called to contend, and has neither the lock nor a place in the queue in Redis
+    /// yet (K12).
+    lacks_place: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) enum WaiterStage {
+    /// Behind others of this process.
+    #[default]
+    Waiting,
+    /// Called, and not polled since.
+    Called(NextStep),
+    /// Sends requests to Redis.
+    Contending,
+    /// Turned away, because the locker was closed.
+    Closed,
+    /// Has left, or was granted a lease, or its call went to the next waiter (K6).
+    Done,
+}
+
+/// What a waiter knows while it waits in the queue in Redis.
+#[derive(Debug)]
+struct Queued {
+    claim: Arc<Claim>,
+    grant: Option<Grant>,
+    wake_reason: Option<WakeReason>,
+}
+
+/// What a waiter in the local queue is called to do.
+#[derive(Debug)]
+pub(crate) enum NextStep {
+    /// To contend in Redis. `silent_since`: the store has not replied to the previous contender since
+    /// then (K5).
+    Contend { silent_since: Option<Instant> },
+    /// To hold the lease that the previous holder released.
+    Hold(HeldLease),
+    /// To fail, because the store has not replied for this waiter's `outage_limit` (K5).
+    GiveUp(Box<Fault>),
+}
+
+/// Why a contender should send a heartbeat now, from the least urgent reason to the most urgent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum WakeReason {
+    /// The lock's key changed: of interest to the first of the queue.
+    Changed,
+    /// Messages may have been missed, or all keys changed: of interest to every waiter.
+    Missed,
+    /// A script asks this waiter for a heartbeat. No grant follows.
+    Prompted,
+}
 
 /// Why a contender that waits in Redis was woken.
 #[derive(Debug)]

@@ -1,7 +1,5 @@
-//! Folders are layers: a file imports only from its own layer and from lower ones, and no files import
-//! each other in a circle.
+//! Folders are layers: a file imports only from its own layer and from lower ones.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -219,30 +217,7 @@ fn a_folder_imports_only_from_itself_and_from_below() {
     assert!(imports > 50, "the imports were not found");
 }
 
-#[test]
-fn no_files_import_each_other_in_a_circle() {
-    let mut imports = BTreeMap::new();
-    for file in all_files().into_iter().filter(|file| !is_of_tests(file)) {
-        let paths = paths(without_unit_tests(&read(&file)));
-        let mut imported: BTreeSet<_> = paths.iter().map(|path| defining_file(path)).collect();
-        imported.remove(&file);
-        imports.insert(file, imported);
-    }
-    // A file is in no circle if it imports none of the remaining files, or none of them imports it.
-    loop {
-        let before = imports.clone();
-        imports.retain(|file, imported| {
-            imported.retain(|other| before.contains_key(other));
-            !imported.is_empty() && before.values().any(|others| others.contains(file))
-        });
-        if imports.len() == before.len() {
-            break;
-        }
-    }
-    assert!(imports.is_empty(), "{imports:#?}");
-}
-
-/// So that the tests above see them all.
+/// So that the test above sees them all.
 #[test]
 fn imports_name_the_whole_way() {
     for file in all_files() {

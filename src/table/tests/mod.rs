@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use super::*;
 use crate::backend::{Fences, LeaseRequest};
-use crate::table::state::REMEMBER_FOR;
+use crate::table::key_record::REMEMBER_FOR;
 use crate::types::kind::Kind;
 use crate::types::options::Options;
 use crate::util::clock::Moment;

@@ -1,0 +1,28 @@
+//! `Wakes`: the tasks that a step of the lock table wakes at its end.
+
+use std::task::Waker;
+
+use smallvec::SmallVec;
+
+use crate::util::panic::catch_panic;
+
+/// Tasks to wake when no lock is held any more, because a waker is foreign code.
+#[derive(Debug, Default)]
+#[must_use = "the tasks have to be woken"]
+pub(super) struct Wakes(SmallVec<[Waker; 1]>);
+
+impl Wakes {
+    pub(super) fn add(&mut self, waker: Option<Waker>) {
+        self.0.extend(waker);
+    }
+
+    pub(super) fn append(&mut self, other: Self) {
+        self.0.extend(other.0);
+    }
+
+    pub(super) fn wake(self) {
+        for waker in self.0 {
+            catch_panic(|| waker.wake());
+        }
+    }
+}
