@@ -560,8 +560,8 @@ impl Locker {
     ///
     /// The call scans all keys of each master, a thousand at a time, so Redis goes on serving others.
     /// [`command_timeout`](Builder::command_timeout) limits each step, not the whole. The list is no
-    /// snapshot: a lock that is held throughout the call is in it, and any other may or may not be. A key
-    /// whose TTL somebody has removed is listed only while its fencing counter exists.
+    /// snapshot: a lock that has the same holder throughout the call is in it, and any other may or may not
+    /// be. A key whose TTL somebody has removed is listed only while its fencing counter exists.
     ///
     /// Locks are recognized by their values, `<uuid>:<owner label>`. The locks of other libraries are left
     /// out, and so are keys that the ACL user may not read. Of the application's data, only the first 300
@@ -578,10 +578,13 @@ impl Locker {
     /// The list is never cut short:
     ///
     /// * [`Error::Unavailable`] if a master fails or is replaced during the call, or a slot of a cluster is
-    ///   moving; over a quorum, if the servers that reply cannot decide who holds a lock.
+    ///   moving; over a quorum, if the servers that reply cannot decide who holds a lock. A cluster that
+    ///   changes during the call is scanned again, twice at most.
     /// * [`Error::Refused`] if the user may not run `SCAN`, `TYPE`, `GETRANGE` or, in a cluster,
-    ///   `CLUSTER NODES`; if the user may read a lock, but lacks the rights to use it; and behind a proxy that
-    ///   spreads the keys over several servers.
+    ///   `CLUSTER NODES`; if the user may read a lock, but lacks the rights to use it; behind a proxy that
+    ///   spreads the keys over several servers; and if the locker's only server has become one of several
+    ///   masters of a cluster. Without the right to `CLUSTER NODES`, that is noticed only if the server has
+    ///   lost the first, the middle or the last slot.
     /// * [`Error::Closed`] after [`close`](Self::close), and [`Error::Invalid`] in a fork of the process.
     ///
     /// # Examples

@@ -1,6 +1,7 @@
 //! `Locker::list` beside the application's data, with few rights, and while servers fail or slots move;
 //! the times of holders; `Lock::force_release_owner` with several owners.
 
+use std::pin::Pin;
 use std::time::{Duration, SystemTime};
 
 use redlease::{Error, InMemory, LockGuard, Locker};
@@ -222,23 +223,14 @@ async fn a_cluster_is_listed_whole_or_not_at_all() {
     cluster.settled().await;
     assert_eq!(names(&locker, "").await, held);
 
-    // A whole move between two steps of a scan, to a master that is done. The call does not go on while it
-    // is not polled.
+    // A whole move between two steps of a scan, to a master that is done.
     let second = &cluster.nodes[1];
     fill_slot(second, &key_in(*cluster.slots_of(1).last().unwrap()));
-    let scans = second.calls("scan");
     let late = held.iter().find(|key| cluster.master_of(key) == 1).unwrap();
     let mut listing = Box::pin(locker.list(late));
-    while second.calls("scan") == scans {
-        begin(&mut listing);
-        tokio::time::sleep(Duration::from_millis(1)).await;
-    }
+    until_scanning(second, &mut listing).await;
     cluster.move_slot(slot_of(late), 0).run();
-    let listed = listing.await;
-    assert!(
-        matches!(listed, Err(Error::Unavailable { .. })),
-        "{listed:?}"
-    );
+    assert_eq!(listing.await.unwrap()[0].name, *late);
 
     cluster.nodes[2].kill();
     let listed = locker.list("").await;
@@ -246,6 +238,85 @@ async fn a_cluster_is_listed_whole_or_not_at_all() {
         matches!(listed, Err(Error::Unavailable { .. })),
         "{listed:?}"
     );
+}
+
+fn cluster_of_masters() -> Cluster {
+    Cluster::with(&ClusterOptions {
+        replicas: 0,
+        ..ClusterOptions::default()
+    })
+}
+
+#[tokio::test]
+async fn an_open_slot_is_named_and_a_key_that_it_leaves_behind_does_no_harm() {
+    let cluster = cluster_of_masters();
+    let locker = Locker::cluster(cluster.urls()).await.unwrap();
+    let (held, stray) = (cluster.key_at(2), cluster.key_at(1));
+    let _guard = hold(&locker, &held).await;
+    cluster.nodes[1].command::<()>(&["SET", &stray, "data"]);
+    let slot_move = cluster.move_slot(slot_of(&stray), 0);
+    slot_move.import();
+    slot_move.migrate();
+    slot_move.move_keys();
+    let error = locker.list("").await.unwrap_err();
+    slot_move.give_up();
+    assert_eq!(names(&locker, "").await, [held]);
+
+    let why = std::error::Error::source(&error).unwrap().to_string();
+    assert!(why.contains(&format!("slot {} ", slot_of(&stray))), "{why}");
+    assert!(why.contains("redis-cli --cluster fix"), "{why}");
+}
+
+#[tokio::test]
+async fn a_cluster_is_scanned_again_if_a_master_is_replaced_meanwhile() {
+    let cluster = Cluster::start();
+    let builder = Locker::builder().command_timeout(DEADLINE);
+    let locker = builder.cluster(cluster.urls()).await.unwrap();
+    let held = cluster.key_at(0);
+    let _guard = hold(&locker, &held).await;
+    let master = &cluster.nodes[0];
+    fill_slot(master, &key_in(*cluster.slots_of(0).last().unwrap()));
+    cluster.replicated(0).await;
+    let mut listing = Box::pin(locker.list(&held));
+    until_scanning(master, &mut listing).await;
+    cluster.failover(cluster.replicas_of(0)[0]).await;
+    cluster.settled().await;
+    assert_eq!(listing.await.unwrap()[0].name, held);
+}
+
+#[tokio::test]
+async fn a_cluster_of_one_master_is_refused_once_it_has_grown() {
+    let [first, second] = [(); 2].map(|()| Server::with(&["--cluster-enabled", "yes"]));
+    first.own_all_slots();
+    first.command::<()>(&["CLUSTER", "MEET", "127.0.0.1", &second.port.to_string()]);
+    let is_up = |node: &Server| node.info(&["CLUSTER", "INFO"], "cluster_state").unwrap() == "ok";
+    eventually("both are up", || is_up(&first) && is_up(&second)).await;
+    rules::grant(&first, &rules::rule("Listing locks"), "");
+    first.command::<()>(&["ACL", "SETUSER", "ann", "allkeys", "-cluster"]);
+    let locker = connect(&first).await;
+    let without_the_right = Locker::connect(rules::url_of_ann(&first)).await.unwrap();
+    let _guard = hold(&locker, "job").await;
+    assert_eq!(names(&locker, "").await, ["job"]);
+    assert_eq!(names(&without_the_right, "").await, ["job"]);
+
+    let id: String = second.command(&["CLUSTER", "MYID"]);
+    // Without the right to ask for the slots, only the first, the middle and the last one are tried.
+    for (slot, locker) in [("77", locker), ("0", without_the_right)] {
+        for node in [&second, &first] {
+            node.command::<()>(&["CLUSTER", "SETSLOT", slot, "NODE", &id]);
+        }
+        let why = rules::why(&locker.list("").await.unwrap_err());
+        assert!(why.contains("redis+cluster://"), "{why}");
+    }
+}
+
+/// Polls a listing until it has sent the first step of a scan. It does not go on while it is not polled.
+async fn until_scanning(server: &Server, listing: &mut Pin<Box<impl Future>>) {
+    let scans = server.calls("scan");
+    while server.calls("scan") == scans {
+        begin(listing);
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
 }
 
 /// Writes enough keys into the slot of `key` that a scan of its server takes several steps.
@@ -278,6 +349,27 @@ async fn a_quorum_lists_what_a_majority_has() {
         matches!(listed, Err(Error::Unavailable { .. })),
         "{listed:?}"
     );
+}
+
+#[tokio::test]
+async fn a_quorum_without_one_server_lists_past_a_lock_that_keeps_changing_hands() {
+    let mut servers = Servers::start(3);
+    let locker = Locker::quorum(servers.urls()).await.unwrap();
+    servers.0[2].kill();
+    let _guard = hold(&locker, "steady").await;
+    // Each holder has reached only one of the two servers.
+    let change_hands = async {
+        for holder in 0.. {
+            let value = format!("{UUID}:{holder}");
+            servers.0[0].command::<()>(&["SET", "busy", &value, "PX", MINUTE]);
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        () = change_hands => {}
+        listed = names(&locker, "") => assert_eq!(listed, ["steady"]),
+    }
 }
 
 #[tokio::test]

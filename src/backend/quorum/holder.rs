@@ -15,6 +15,25 @@ use crate::types::holder::{Holder, Holders};
 use crate::types::key::Key;
 use crate::types::kind::Kind;
 
+/// What the replies of a majority say about a lock.
+pub(super) enum Verdict {
+    Agreed(Holders),
+    /// Each of `values` has the lock if the servers that did not reply have that value (P13).
+    Undecided {
+        values: Vec<Vec<u8>>,
+        fault: Fault,
+    },
+}
+
+impl Verdict {
+    fn into_holders(self) -> Result<Holders, Fault> {
+        match self {
+            Self::Agreed(holders) => Ok(holders),
+            Self::Undecided { fault, .. } => Err(fault),
+        }
+    }
+}
+
 impl Quorum {
     /// The holder that a majority agrees on.
     pub(super) async fn holder(
@@ -32,6 +51,16 @@ impl Quorum {
         key: &Arc<Key>,
         timeout: Duration,
     ) -> Result<Holders, Fault> {
+        self.ask_for_verdict(key, timeout).await?.into_holders()
+    }
+
+    /// Like [`mutex_holders`](Self::mutex_holders), but names the possible holders if the replies do not
+    /// decide.
+    pub(super) async fn ask_for_verdict(
+        &self,
+        key: &Arc<Key>,
+        timeout: Duration,
+    ) -> Result<Verdict, Fault> {
         let requests = self.send_to_all(|server| {
             let key = Arc::clone(key);
             async move { server.backend.holders(&key, Kind::Mutex, timeout).await }
@@ -56,7 +85,7 @@ impl Quorum {
             }
         });
         Ok(Observed {
-            holders: self.agree_on_holders(requests).await?,
+            holders: self.agree_on_holders(requests).await?.into_holders()?,
             is_tracked: do_all_track.load(Ordering::Relaxed),
         })
     }
@@ -66,7 +95,7 @@ impl Quorum {
     async fn agree_on_holders(
         &self,
         mut requests: FanOut<Result<Holders, Fault>>,
-    ) -> Result<Holders, Fault> {
+    ) -> Result<Verdict, Fault> {
         let mut found = Holders::default();
         // One entry for each server that has replied; `None` if the key is free there.
         let mut named: Vec<Option<Holder>> = Vec::new();
@@ -102,25 +131,27 @@ impl Quorum {
                     since,
                     ..holder
                 }));
-                return Ok(found);
+                return Ok(Verdict::Agreed(found));
             }
         }
         if named.len() < self.majority {
             return Err(self.no_majority(&faults));
         }
         *self.last_majority.lock() = Instant::now();
-        // P13: together with the servers that did not reply, a holder may have a majority.
-        let may_have_majority = |holder: &Holder| {
+        let may_have_majority = |holder: &&Holder| {
             let agreeing = named
                 .iter()
                 .flatten()
                 .filter(|other| other.value == holder.value);
             agreeing.count() + faults.len() >= self.majority
         };
-        if named.iter().flatten().any(may_have_majority) {
-            return Err(self.no_majority(&faults));
+        let possible = named.iter().flatten().filter(may_have_majority);
+        let values: Vec<_> = possible.map(|holder| holder.value.clone()).collect();
+        if values.is_empty() {
+            return Ok(Verdict::Agreed(found));
         }
-        Ok(found)
+        let fault = self.no_majority(&faults);
+        Ok(Verdict::Undecided { values, fault })
     }
 }
 

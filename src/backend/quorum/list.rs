@@ -9,12 +9,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
+use tokio::time::{Instant, sleep};
 
 use crate::backend::quorum::Quorum;
+use crate::backend::quorum::holder::Verdict;
 use crate::backend::{Listing, MAX_KEYS_LISTED_AT_ONCE};
 use crate::error::Fault;
 use crate::types::holder::{Holders, Holds, kind_of_value};
 use crate::types::key::Key;
+
+/// The pause before the servers are asked again about a lock on which they disagree.
+const ASK_AGAIN_AFTER: Duration = Duration::from_millis(10);
 
 impl Quorum {
     pub(super) async fn list(&self, prefix: &str, timeout: Duration) -> Result<Listing, Fault> {
@@ -54,13 +59,31 @@ impl Quorum {
         Ok(names)
     }
 
-    /// Asks twice if need be: while a server is down, the others have no majority for a lock that is just
-    /// being acquired or released.
+    /// The holders of a lock; none if the lock changes hands during the call.
+    ///
+    /// While a server is down, the others have no majority for a lock that is just being acquired or
+    /// released, and a busy lock nearly always is. So the servers are asked until they agree, or until no
+    /// value is left that may have had the lock each time.
     async fn holders_of(&self, name: &str, timeout: Duration) -> Result<Holders, Fault> {
         let key = Arc::new(Key::new("", name.to_owned()));
-        match self.mutex_holders(&key, timeout).await {
-            Err(fault) if !fault.permanent => self.mutex_holders(&key, timeout).await,
-            outcome => outcome,
+        let deadline = Instant::now() + timeout;
+        let mut earlier: Option<Vec<Vec<u8>>> = None;
+        loop {
+            let (mut values, fault) = match self.ask_for_verdict(&key, timeout).await? {
+                Verdict::Agreed(holders) => return Ok(holders),
+                Verdict::Undecided { values, fault } => (values, fault),
+            };
+            if let Some(earlier) = &earlier {
+                values.retain(|value| earlier.contains(value));
+                if values.is_empty() {
+                    return Ok(Holders::default());
+                }
+                if Instant::now() >= deadline {
+                    return Err(fault);
+                }
+            }
+            earlier = Some(values);
+            sleep(ASK_AGAIN_AFTER).await;
         }
     }
 }

@@ -10,13 +10,13 @@ use futures_util::future::try_join_all;
 use redis::{Cmd, FromRedisValue};
 use tokio::time::Instant;
 
-use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::error_class::{is_about_a_key, is_forbidden};
 use crate::backend::redis::connection::failure::Failure;
 use crate::backend::redis::router::Router;
 use crate::backend::redis::script::{self, Argument};
 use crate::backend::redis::server::Server;
 use crate::backend::redis::server::holders::parse_holders;
+use crate::backend::redis::server::masters::Master;
 use crate::backend::{Listing, MAX_KEYS_LISTED_AT_ONCE};
 use crate::error::Fault;
 use crate::types::holder::{Holders, MAX_VALUE, kind_of_value};
@@ -25,30 +25,56 @@ use crate::types::kind::Kind;
 
 /// How many keys the server looks at for one `SCAN`, which takes it about a millisecond.
 const SCAN_COUNT: usize = 1000;
+/// How often a cluster is scanned, if its masters or their slots change each time.
+const MAX_SCANS_OF_CLUSTER: u32 = 3;
 /// The cursor with which a scan begins and ends.
 const FIRST_CURSOR: &str = "0";
 
 impl Server {
     /// Returns the locks whose keys begin with `prefix`. `timeout` is that of each request.
-    pub(super) async fn list(&self, prefix: &str, timeout: Duration) -> Result<Listing, Fault> {
+    pub(super) async fn list(
+        &self,
+        prefix: &str,
+        timeout: Duration,
+    ) -> Result<Listing, Fault> {
         self.ensure_up_to_date(prefix, timeout).await?;
-        let masters = self.masters(timeout).await?;
+        // In a cluster, a failover or the move of a slot is routine, and over by the next scan.
+        let mut scans_left = match self.router {
+            Router::Cluster(_) => MAX_SCANS_OF_CLUSTER,
+            Router::One(_) => 1,
+        };
+        loop {
+            scans_left -= 1;
+            let masters = self.masters(timeout).await?;
+            match self.scan_masters(&masters, prefix, timeout).await {
+                Err(fault) if !fault.permanent && scans_left > 0 => {}
+                outcome => return outcome,
+            }
+        }
+    }
+
+    /// Scans each master. Fails if their keys may have moved meanwhile.
+    async fn scan_masters(
+        &self,
+        masters: &[Master],
+        prefix: &str,
+        timeout: Duration,
+    ) -> Result<Listing, Fault> {
         let mut listing = Listing::new();
-        for master in &masters {
-            let connection = &*master.connection;
+        for master in masters {
             if self.sharding.get().is_some() {
                 let text = "a proxy spreads the keys over several servers, which cannot be scanned \
                             through it: list the locks at each server";
-                return Err(connection.refusal(text.to_owned()));
+                return Err(master.connection.refusal(text.to_owned()));
             }
             let scan = Scan {
                 server: self,
-                connection,
+                master,
                 timeout,
             };
             listing.append(&mut scan.run(prefix).await?);
         }
-        for master in &masters {
+        for master in masters {
             self.ensure_unchanged(master, timeout).await?;
         }
         Ok(listing)
@@ -73,7 +99,7 @@ impl Server {
 /// The scan of one master.
 struct Scan<'a> {
     server: &'a Server,
-    connection: &'a Connection,
+    master: &'a Master,
     timeout: Duration,
 }
 
@@ -90,6 +116,7 @@ impl Scan<'_> {
             for names in names.chunks(MAX_KEYS_LISTED_AT_ONCE) {
                 // The name of a lock is text.
                 let names = names.iter().filter_map(|name| str::from_utf8(name).ok());
+                let names = names.filter(|name| self.master.serves(name));
                 let requests: Vec<_> = names.map(|name| self.lock_named(name)).collect();
                 // `SCAN` may return a key twice, which is one entry of the map.
                 listing.extend(try_join_all(requests).await?.into_iter().flatten());
@@ -172,20 +199,18 @@ impl Scan<'_> {
     }
 
     async fn query<T: FromRedisValue>(&self, command: &Cmd) -> Result<T, Failure> {
+        let connection = &self.master.connection;
         let deadline = Instant::now() + self.timeout;
-        let reply = match self.connection.send(command, deadline).await {
+        let reply = match connection.send(command, deadline).await {
             Err(Failure::Fault(fault)) if is_forbidden(&fault) && !is_about_a_key(&fault) => {
                 let cause = fault.cause;
                 let text = format!("listing locks needs SCAN, TYPE and GETRANGE: {cause}");
-                return Err(self.connection.refusal(text).into());
+                return Err(connection.refusal(text).into());
             }
             reply => reply?,
         };
         // The message does not show the reply, which may be the application's data.
-        let unexpected = |_| {
-            self.connection
-                .refusal("unexpected reply during a scan".to_owned())
-        };
+        let unexpected = |_| connection.refusal("unexpected reply during a scan".to_owned());
         Ok(redis::from_redis_value(reply).map_err(unexpected)?)
     }
 }

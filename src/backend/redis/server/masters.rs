@@ -7,15 +7,17 @@
 use std::io;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::router::{ConnectionChoice, Router};
+use crate::backend::redis::connection::error_class::declines;
+use crate::backend::redis::router::{ConnectionChoice, Router, one_of_a_cluster};
 use crate::backend::redis::server::Server;
 use crate::error::Fault;
-use crate::types::key::{SLOTS, number_in};
+use crate::types::key::{SLOTS, number_in, slot};
 
 /// How many connections are tried: this runtime's, another runtime's, and a new one.
 const MAX_TRIES: u32 = 3;
@@ -24,8 +26,17 @@ const MAX_TRIES: u32 = 3;
 /// that has restarted, or to another one.
 pub(super) struct Master {
     pub(super) connection: Arc<Connection>,
-    /// `None` outside of a cluster.
+    /// `None` outside of a cluster, or if the only server does not name its slots.
     share: Option<Share>,
+}
+
+impl Master {
+    /// Whether the master serves a key. A move of a slot that was given up can leave keys at a master that
+    /// does not, where no client can use them.
+    pub(super) fn serves(&self, key: &str) -> bool {
+        let share = self.share.as_ref();
+        share.is_none_or(|share| share.has(slot(key)))
+    }
 }
 
 /// What a master of a cluster says about its own slots.
@@ -34,8 +45,8 @@ struct Share {
     /// Usually grows when the master gets a slot, so it shows a slot that has left and come back.
     epoch: String,
     slots: Vec<RangeInclusive<usize>>,
-    /// Whether keys are moving to or from the master.
-    is_moving: bool,
+    /// A slot whose keys are moving to or from the master, if there is one.
+    open_slot: Option<usize>,
 }
 
 impl Server {
@@ -43,7 +54,7 @@ impl Server {
     pub(super) async fn masters(&self, timeout: Duration) -> Result<Vec<Master>, Fault> {
         if let Router::One(_) = self.router {
             let connection = self.live_connection("", timeout).await?;
-            let share = None;
+            let share = self.share_of_only_server(&connection, timeout).await?;
             return Ok(vec![Master { connection, share }]);
         }
         let deadline = Instant::now() + timeout;
@@ -75,6 +86,32 @@ impl Server {
         }
     }
 
+    /// The slots of the server of a locker that knows no other. Fails if that server is one of several
+    /// masters: it may have been the only one when the locker connected.
+    async fn share_of_only_server(
+        &self,
+        connection: &Connection,
+        timeout: Duration,
+    ) -> Result<Option<Share>, Fault> {
+        if !self.has_slots.load(Ordering::Relaxed) || self.sharding.get().is_some() {
+            return Ok(None);
+        }
+        let share = match Share::fetch(connection, timeout).await {
+            // The user lacks the right, or the server has slots without being part of a cluster.
+            Err(fault) if fault.permanent || declines(&fault) => {
+                self.check_slots(connection, Instant::now() + timeout)
+                    .await?;
+                return Ok(None);
+            }
+            share => share?,
+        };
+        if !(0..SLOTS).all(|slot| share.has(slot)) {
+            return Err(one_of_a_cluster(connection));
+        }
+        share.ensure_stable(connection)?;
+        Ok(Some(share))
+    }
+
     async fn masters_of_cluster(&self, timeout: Duration) -> Result<Vec<Master>, Fault> {
         let mut masters = Vec::new();
         let mut is_covered = vec![false; SLOTS];
@@ -85,8 +122,10 @@ impl Server {
             for slots in &share.slots {
                 is_covered[slots.clone()].fill(true);
             }
-            if share.is_moving || !is_covered[slot] {
-                return Err(incomplete(&connection, "a slot of the server is moving"));
+            share.ensure_stable(&connection)?;
+            if !is_covered[slot] {
+                let why = format!("the server no longer has slot {slot}");
+                return Err(incomplete(&connection, &why));
             }
             let share = Some(share);
             masters.push(Master { connection, share });
@@ -124,6 +163,22 @@ impl Share {
         share.ok_or_else(|| connection.unexpected(&reply))
     }
 
+    fn has(&self, slot: usize) -> bool {
+        self.slots.iter().any(|slots| slots.contains(&slot))
+    }
+
+    /// Fails if keys are moving to or from the master.
+    fn ensure_stable(&self, connection: &Connection) -> Result<(), Fault> {
+        let Some(slot) = self.open_slot else {
+            return Ok(());
+        };
+        let cause = io::Error::other(format!(
+            "slot {slot} is moving, so the list could lack locks: try again when the move is over, or, \
+             if it was interrupted, run `redis-cli --cluster fix`"
+        ));
+        Err(Fault::temporary(connection.server(), cause))
+    }
+
     /// Parses a line of `CLUSTER NODES`. `None` if it is about another server, or malformed.
     fn parse(line: &str) -> Option<Self> {
         let fields: Vec<&str> = line.split_whitespace().collect();
@@ -142,12 +197,16 @@ impl Share {
             return None;
         };
         flags.split(',').find(|flag| *flag == "myself")?;
-        // A slot that is moving is also named in brackets.
+        // A slot that is moving is also named in brackets: `[77->-id]` or `[77-<-id]`.
         let (moving, owned): (Vec<&str>, _) = slots.iter().partition(|text| text.starts_with('['));
+        let open_slot = match moving.first() {
+            Some(text) => Some(text[1..].split_once('-')?.0.parse().ok()?),
+            None => None,
+        };
         Some(Self {
             epoch: (*epoch).to_owned(),
             slots: owned.into_iter().map(parse_slots).collect::<Option<_>>()?,
-            is_moving: !moving.is_empty(),
+            open_slot,
         })
     }
 }
