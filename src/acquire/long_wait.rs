@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::acquire::Contender;
-use crate::backend::Claim;
+use crate::backend::{Claim, MAX_NAMED_WAITERS};
 use crate::telemetry::events::{emit, event};
 use crate::telemetry::is_info;
 use crate::types::holder::Holders;
@@ -112,7 +112,7 @@ async fn holders(watchdog: &Watchdog, claim: &Claim) -> Holders {
     let timeout = watchdog.settings.command_timeout;
     let holders = watchdog
         .backend
-        .holders(&claim.key, claim.kind, timeout)
+        .holders(&claim.key, claim.kind, MAX_NAMED_WAITERS, timeout)
         .await;
     holders.unwrap_or_default()
 }

@@ -27,7 +27,7 @@ use tokio::time::{Instant, sleep_until};
 use crate::acquire::admission::wait_for_admission;
 use crate::acquire::retry_budget::{RetryBudget, Wait};
 use crate::acquire::wait_in_process::{LocalWaiter, TurnOutcome, request_timeout, wait_for_turn};
-use crate::backend::{Attempt, Claim, Fences};
+use crate::backend::{Attempt, BackendFuture, Claim, Fences};
 use crate::error::{Error, Fault, LostReason};
 use crate::table::{GrantedClaim, KeyState, Waiter};
 use crate::types::key::Key;
@@ -216,9 +216,23 @@ impl<'a> Contender<'a> {
         let timeout = self.connect().await?;
         let fences = Fences::floor(self.fences_wanted());
         let backend = &self.watchdog.backend;
-        match backend.acquire(&self.claim, fences, timeout).await? {
+        match self
+            .send(|| backend.acquire(&self.claim, fences, timeout))
+            .await?
+        {
             Attempt::Granted { fences, deadline } => self.check_grant(fences, deadline).map(Some),
             Attempt::NotGranted { .. } => Ok(None),
+        }
+    }
+
+    /// Sends a request. That of a campaign waits until the watchdog has room for it (D4).
+    fn send<'r, T: Send + 'r>(
+        &'r self,
+        request: impl FnOnce() -> BackendFuture<'r, T> + Send + 'r,
+    ) -> BackendFuture<'r, T> {
+        match self.retry_budget.wait {
+            Wait::Campaign => Box::pin(self.watchdog.send_paced(async { request().await })),
+            _ => request(),
         }
     }
 

@@ -31,6 +31,8 @@ pub(crate) enum Wait {
     Zero,
     Until(Instant),
     Unbounded,
+    /// Unbounded, on the watchdog's thread, where the requests are paced (D4).
+    Campaign,
 }
 
 impl Wait {
@@ -39,7 +41,7 @@ impl Wait {
     pub(super) fn end(self) -> Option<Instant> {
         match self {
             Self::Until(end) => Some(end),
-            Self::None | Self::Zero | Self::Unbounded => None,
+            Self::None | Self::Zero | Self::Unbounded | Self::Campaign => None,
         }
     }
 
@@ -48,7 +50,7 @@ impl Wait {
         match self {
             Self::None | Self::Zero => true,
             Self::Until(end) => end <= Instant::now(),
-            Self::Unbounded => false,
+            Self::Unbounded | Self::Campaign => false,
         }
     }
 }

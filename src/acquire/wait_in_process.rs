@@ -94,7 +94,7 @@ pub(super) async fn wait_for_turn<'a>(
 ) -> Result<TurnOutcome<'a>, Error> {
     let mut entry = match wait {
         Wait::None | Wait::Zero => Entry::Try,
-        Wait::Until(_) | Wait::Unbounded => Entry::Wait,
+        Wait::Until(_) | Wait::Unbounded | Wait::Campaign => Entry::Wait,
     };
     loop {
         let mut local = match watchdog.table.enter(key, options, entry) {

@@ -32,6 +32,7 @@
 //!    of P3, and renews. A grant with a stamp in the future, or for longer than a waiter lives,
 //!    does not come from a release: the next heartbeat shows the true state. With
 //!    `wait_for_replicas`, a grant only prompts that heartbeat, whose reply the replicas confirm (P14).
+//!    It does the same for a campaign (D4).
 //! 4. If the waiter missed its grant, `enqueue` finds the waiter's value in the lock key. If the key is
 //!    free while another waiter is before this one, `enqueue` grants that one the lock.
 //! 5. A waiter that gives up sends `leave`, which passes on a lock that it was granted meanwhile. A
@@ -80,6 +81,7 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::acquire::Contender;
 use crate::acquire::long_wait::LongWait;
+use crate::acquire::retry_budget::Wait;
 use crate::backend::{
     Fences, Grant, HeartbeatReply, LeaseStatus, Listen, PushSupport, QueuePosition,
 };
@@ -183,10 +185,11 @@ impl Contender<'_> {
         let fences = Fences::floor(self.fences_wanted());
         self.waiter().clear_wake_reason();
         let backend = &self.watchdog.backend;
+        let heartbeat = self.send(|| backend.enqueue(&self.claim, fences, timeout));
         tokio::select! {
             biased;
             grant = self.wait_for_grant() => Ok(HeartbeatOutcome::Granted(grant)),
-            reply = backend.enqueue(&self.claim, fences, timeout) => reply.map(HeartbeatOutcome::Answered),
+            reply = heartbeat => reply.map(HeartbeatOutcome::Answered),
         }
     }
 
@@ -268,6 +271,11 @@ impl Contender<'_> {
         let watchdog = self.watchdog;
         if watchdog.settings.options.replicas > 0 {
             // P14: another client wrote the grant, and nobody has waited for the replicas.
+            return None;
+        }
+        if matches!(self.retry_budget.wait, Wait::Campaign) {
+            // D4: a grant lasts for seconds at most, and thousands can arrive at once. The heartbeat is
+            // paced, and extends the lease to its full TTL.
             return None;
         }
         let now = watchdog.clock.now();

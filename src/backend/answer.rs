@@ -12,6 +12,7 @@ use crate::util::clock::Moment;
 /// The holders of a lock that is watched.
 #[derive(Debug)]
 pub(crate) struct Observed {
+    /// May lack the waiters, the time of the grant, and the number of each holder's permits.
     pub(crate) holders: Holders,
     /// Whether the store will report the next change that another client makes to the holders.
     pub(crate) is_tracked: bool,

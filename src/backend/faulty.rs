@@ -319,9 +319,19 @@ impl Backend for Faulty {
         &'a self,
         key: &'a Arc<Key>,
         kind: Kind,
+        max_waiters: usize,
         timeout: Duration,
     ) -> BackendFuture<'a, Holders> {
-        self.memory.holders(key, kind, timeout)
+        self.memory.holders(key, kind, max_waiters, timeout)
+    }
+
+    fn unobserve<'a>(
+        &'a self,
+        key: &'a Arc<Key>,
+        kind: Kind,
+        timeout: Duration,
+    ) -> BackendFuture<'a, ()> {
+        self.memory.unobserve(key, kind, timeout)
     }
 
     fn force_release<'a>(

@@ -52,6 +52,9 @@ const MAX_LEASES_PER_REQUEST: usize = 16;
 /// connection wait behind these.
 pub(crate) const MAX_KEYS_LISTED_AT_ONCE: usize = 128;
 
+/// The most waiters of one lock that a user is shown. Naming them takes Redis a few milliseconds.
+pub(crate) const MAX_NAMED_WAITERS: usize = 1000;
+
 /// The locks that are held, by their keys.
 pub(crate) type Listing = BTreeMap<String, Holders>;
 
@@ -233,15 +236,18 @@ pub(crate) trait Backend: Send + Sync + 'static {
         unsupported(&self.server())
     }
 
-    /// Returns the holders of the lock, and its waiters.
+    /// Returns the holders of the lock, and its waiters. Each waiter that is named costs Redis a command, so
+    /// it names only the first `max_waiters`, which must not be zero, and counts the others unchecked.
     fn holders<'a>(
         &'a self,
         key: &'a Arc<Key>,
         kind: Kind,
+        max_waiters: usize,
         timeout: Duration,
     ) -> BackendFuture<'a, Holders>;
 
-    /// Like [`holders`](Self::holders), but [listens](Listen::Yes) if the store can.
+    /// Returns the holders at a cost that does not depend on the waiters, and [listens](Listen::Yes) if the
+    /// store can.
     fn observe<'a>(
         &'a self,
         key: &'a Arc<Key>,
@@ -250,11 +256,19 @@ pub(crate) trait Backend: Send + Sync + 'static {
     ) -> BackendFuture<'a, Observed> {
         Box::pin(async move {
             Ok(Observed {
-                holders: self.holders(key, kind, timeout).await?,
+                holders: self.holders(key, kind, 1, timeout).await?,
                 is_tracked: false,
             })
         })
     }
+
+    /// Frees what the store keeps in order to notify those that have [observed](Self::observe) a key.
+    fn unobserve<'a>(
+        &'a self,
+        key: &'a Arc<Key>,
+        kind: Kind,
+        timeout: Duration,
+    ) -> BackendFuture<'a, ()>;
 
     /// Takes the lock from all its holders. Returns whether there were any.
     fn force_release<'a>(

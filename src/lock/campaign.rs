@@ -94,6 +94,10 @@ const REPORT_REFUSAL_EVERY: Duration = Duration::from_secs(60);
 /// [`fencing_token`](Term::fencing_token) where the data is stored. In a fork, a campaign of the parent
 /// never leads.
 ///
+/// A locker can have thousands of campaigns. So that they do not delay its renewals, at most 64 requests of
+/// campaigns and watches are under way at a time. Each follower sends a heartbeat a second: if the locker
+/// cannot keep up with that, followers lose their places in the queue, and are elected later.
+///
 /// A custom waker must not drop the campaign from within `wake`: while the locker closes, that can deadlock.
 /// The wakers of tokio never do.
 #[doc(alias = "election", alias = "leader")]
@@ -182,7 +186,7 @@ impl Lock {
         let error = loop {
             let mut next_round = Instant::now() + MIN_ROUND;
             let acquisition = Acquisition::begin(self.kind);
-            let outcome = self.acquire(Wait::Unbounded).await;
+            let outcome = self.acquire(Wait::Campaign).await;
             // A span would call the subscriber on the watchdog's thread (D3).
             acquisition.end(&self, &Span::none(), &outcome);
             match acquired(outcome) {

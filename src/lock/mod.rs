@@ -18,6 +18,7 @@ use tokio::time::Instant;
 use crate::acquire::retry_budget::Wait;
 use crate::acquire::{acquire, acquire_all};
 use crate::backend::Feature;
+use crate::backend::MAX_NAMED_WAITERS;
 use crate::error::{Error, Fault};
 use crate::guard::LockGuard;
 use crate::telemetry::events::{emit, event};
@@ -739,7 +740,7 @@ impl Lock {
         let timeout = self.handle.settings.command_timeout;
         let backend = &self.handle.backend;
         let keys = self.all_keys().iter();
-        let requests = keys.map(|key| backend.holders(key, self.kind, timeout));
+        let requests = keys.map(|key| backend.holders(key, self.kind, MAX_NAMED_WAITERS, timeout));
         let mut all = Holders::default();
         for (key, reply) in self.all_keys().iter().zip(join_all(requests).await) {
             let of_key = reply.map_err(|fault| fault.into_error(Some(key.name())))?;

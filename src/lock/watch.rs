@@ -6,11 +6,10 @@ use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::time::Duration;
 
 use futures_util::future::select_all;
-use tokio::sync::watch::Receiver;
 
 use crate::error::Error;
 use crate::lock::Lock;
-use crate::table::Observation;
+use crate::table::{Observation, Subscription};
 use crate::types::holder::Holders;
 
 /// Follows who holds a lock, whichever program acquired it. Made by [`Lock::watch`].
@@ -40,23 +39,31 @@ use crate::types::holder::Holders;
 ///
 /// # Delay and cost
 ///
-/// Where Redis sends pushes, it reports each change of a mutex, and the watch knows of it a round trip
+/// Where Redis sends pushes, it reports each change of a mutex, and the watch knows of it two round trips
 /// later. The watch also asks when a lease is due to end, after a reconnect or a failover, and every 3 s in
 /// case the link has gone silent. Such a link is replaced after two requests without a reply: see
 /// [`command_timeout`](crate::Builder::command_timeout).
 ///
 /// Without pushes (RESP2, some proxies, no right to `CLIENT TRACKING`), and for readers, writers and
-/// permits, the watch asks every 200 ms.
+/// permits, the watch asks every 300 ms. If it does not find a guard of its own locker among the holders,
+/// that guard is checked at once, and so learns of its loss before its next renewal.
 ///
-/// All watches of a key that come from one [`Locker`](crate::Locker) share these requests, of which there
-/// are at most 100 a second. They begin with the first call of [`changed`](Self::changed), and end when
+/// All watches of a key that come from one [`Locker`](crate::Locker) share these requests, and ask at most
+/// 100 times a second. Only a change takes a second request, which reads the waiters. The requests begin with the first call of [`changed`](Self::changed), and end when
 /// the last watch is dropped. The locker's background thread sends them, so a watch works with any
 /// runtime, and outlives the one on which it was made. Like a [`Lock`], it keeps that thread alive.
+///
+/// Thousands of watches on one locker do not delay its renewals, but notice changes later: their requests
+/// are [paced](crate::Campaign#limits) together with those of campaigns.
+///
+/// Redis remembers a watched mutex until its key changes. So if the lock is free when the last watch is
+/// dropped, one script sets the key and deletes it again, which only keyspace notifications show. If the
+/// locker ends first, the entry stays, within the server's `tracking-table-max-keys`.
 #[must_use = "a watch does nothing until `changed` is called"]
 pub struct Watch {
     pub(crate) lock: Lock,
     /// One for each key of the lock; empty before the first call of `changed`.
-    observations: Vec<Receiver<Observation>>,
+    subscriptions: Vec<Subscription>,
     /// What `changed` has returned last.
     last: Option<Result<Holders, Error>>,
 }
@@ -79,20 +86,22 @@ impl Lock {
     pub fn watch(&self) -> Watch {
         Watch {
             lock: self.clone(),
-            observations: Vec::new(),
+            subscriptions: Vec::new(),
             last: None,
         }
     }
 }
 
 impl Watch {
-    /// Returns the holders of the lock. The first call returns the present ones, and each later call waits
-    /// until they have changed.
+    /// Returns the holders of the lock. The first call asks Redis for the present ones, and each later
+    /// call waits until they have changed.
     ///
     /// Changes are not queued: a caller that is slow gets the latest holders, and a holder that comes and
     /// goes quickly may not be seen. A [downgrade](crate::LockGuard::downgrade) is a change. A renewal is
     /// none, nor is a change among the waiters, nor a [hand-over](Lock::handover_for) inside a process,
-    /// which keeps the value and the owner. TTLs and waiters are those of the last request to Redis.
+    /// which keeps the value and the owner. TTLs and waiters are read together with a change, and are
+    /// not kept up to date in between: for those, call [`Lock::holders`]. Of a longer queue in Redis,
+    /// only the first 100 waiters are named.
     ///
     /// The keys of a lock on [several](crate::Locker::all) are followed one by one, so for a moment only
     /// some of them may have a holder.
@@ -122,8 +131,8 @@ impl Watch {
                 self.last = Some(now.clone());
                 return now;
             }
-            let observations = self.observations.iter_mut();
-            let changes = observations.map(|observation| Box::pin(observation.changed()));
+            let subscriptions = self.subscriptions.iter_mut();
+            let changes = subscriptions.map(|subscription| Box::pin(subscription.changed()));
             if select_all(changes).await.0.is_err() {
                 break;
             }
@@ -131,12 +140,12 @@ impl Watch {
         Err(Error::closed(self.lock.key.name()))
     }
 
-    /// Has the keys observed, unless they are already.
+    /// Subscribes to each key, on the first call.
     fn subscribe(&mut self) {
-        if self.observations.is_empty() {
+        if self.subscriptions.is_empty() {
             let lock = &self.lock;
             let keys = lock.all_keys().iter();
-            self.observations = keys
+            self.subscriptions = keys
                 .map(|key| lock.handle.observe(key, lock.kind))
                 .collect();
         }
@@ -147,15 +156,15 @@ impl Watch {
         let mut all = Holders::default();
         let mut is_complete = true;
         let mut error = None;
-        for (key, observation) in self.lock.all_keys().iter().zip(&mut self.observations) {
-            match &*observation.borrow_and_update() {
-                Observation::Holders(of_key) => all.append(of_key.clone()),
-                Observation::Failed { fault, failing_for }
-                    if fault.permanent || *failing_for >= outage_limit =>
+        for (key, subscription) in self.lock.all_keys().iter().zip(&mut self.subscriptions) {
+            match subscription.latest() {
+                Some(Observation::Holders(of_key)) => all.append(of_key),
+                Some(Observation::Failed { fault, failing_for })
+                    if fault.permanent || failing_for >= outage_limit =>
                 {
-                    error.get_or_insert_with(|| fault.clone().into_error(Some(key.name())));
+                    error.get_or_insert_with(|| fault.into_error(Some(key.name())));
                 }
-                Observation::Failed { .. } | Observation::Pending => is_complete = false,
+                Some(Observation::Failed { .. }) | None => is_complete = false,
             }
         }
         match error {
@@ -178,7 +187,7 @@ impl Drop for Watch {
     fn drop(&mut self) {
         // Dropping a receiver takes a lock, which another thread may have held at the fork.
         if self.lock.handle.is_forked() {
-            mem::forget(mem::take(&mut self.observations));
+            mem::forget(mem::take(&mut self.subscriptions));
         }
     }
 }

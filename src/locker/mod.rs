@@ -680,7 +680,11 @@ impl Locker {
     /// Redis does not reply.
     async fn was_cut_short(&self, key: &Arc<Key>, lease: &LeaseText) -> bool {
         let timeout = self.handle.settings.command_timeout;
-        let all = self.handle.backend.holders(key, lease.kind, timeout).await;
+        let all = self
+            .handle
+            .backend
+            .holders(key, lease.kind, 1, timeout)
+            .await;
         all.is_ok_and(|all| all.holders.iter().any(|one| lease.is_cut_from(&one.value)))
     }
 }

@@ -86,7 +86,7 @@ use crate::util::sync::Mutex;
 pub(crate) use crate::table::group::Group;
 pub(crate) use crate::table::held_claim::{DueRequest, GrantedClaim, HeldClaim, HeldLease};
 pub(crate) use crate::table::key_record::KeyState;
-pub(crate) use crate::table::observed::{Observation, ObservedKey};
+pub(crate) use crate::table::observed::{Observation, ObservedKey, Subscription};
 pub(crate) use crate::table::release::{ReleaseStep, RemovedLease};
 pub(crate) use crate::table::renewal_plan::Requester;
 pub(crate) use crate::table::unpolled::AwaitedLeases;

@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 use std::mem;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -18,17 +18,31 @@ use crate::types::key::Key;
 use crate::types::kind::Kind;
 use crate::util::panic::catch_panic;
 
-/// The outcome of the last request for the holders of a key.
-#[derive(Debug)]
+/// The outcome of a request for the holders of a key.
+#[derive(Clone, Debug)]
 pub(crate) enum Observation {
-    /// The first request has not ended yet.
-    Pending,
     Holders(Holders),
     Failed {
         fault: Fault,
         /// The time since the first of the requests that have failed in a row.
         failing_for: Duration,
     },
+}
+
+/// An observation, and the watches that it is recent enough for.
+#[derive(Debug)]
+struct Published {
+    observation: Observation,
+    /// How many subscriptions had been made when the request began.
+    subscriptions: u64,
+}
+
+/// What one watch knows of one key.
+#[derive(Debug)]
+pub(crate) struct Subscription {
+    receiver: watch::Receiver<Published>,
+    /// The position among the subscriptions to the key, from 1.
+    number: u64,
 }
 
 /// All keys of a locker that are watched.
@@ -45,7 +59,9 @@ pub(crate) struct ObservedKeys {
 pub(crate) struct ObservedKey {
     pub(crate) key: Arc<Key>,
     pub(crate) kind: Kind,
-    observation: watch::Sender<Observation>,
+    published: watch::Sender<Published>,
+    /// How many subscriptions have been made, including those that have ended.
+    subscriptions: AtomicU64,
     /// Notified when the holders may have changed.
     hint: Notify,
 }
@@ -57,29 +73,34 @@ impl ObservedKeys {
         &self,
         key: &Arc<Key>,
         kind: Kind,
-    ) -> (watch::Receiver<Observation>, Option<Arc<ObservedKey>>) {
+    ) -> (Subscription, Option<Arc<ObservedKey>>) {
         let mut keys = self.keys.lock();
         let entries = keys.entry(Arc::clone(key.name())).or_default();
         let is_same_lock = |entry: &&Arc<ObservedKey>| entry.kind.is_compatible_with(kind);
         if let Some(entry) = entries.iter().find(is_same_lock) {
-            return (entry.observation.subscribe(), None);
+            let subscription = entry.subscribe();
+            entry.hint.notify_one();
+            return (subscription, None);
         }
-        let (observation, receiver) = watch::channel(Observation::Pending);
         let entry = Arc::new(ObservedKey {
             key: Arc::clone(key),
             kind,
-            observation,
+            published: watch::Sender::new(Published {
+                observation: Observation::Holders(Holders::default()),
+                subscriptions: 0,
+            }),
+            subscriptions: AtomicU64::new(0),
             hint: Notify::new(),
         });
         entries.push(Arc::clone(&entry));
         self.is_used.store(true, Ordering::Release);
-        (receiver, Some(entry))
+        (entry.subscribe(), Some(entry))
     }
 
     /// Removes an entry, unless it has a watch. Returns whether it was removed.
     pub(crate) fn remove_if_unwatched(&self, entry: &Arc<ObservedKey>) -> bool {
         let mut keys = self.keys.lock();
-        if !entry.observation.is_closed() {
+        if !entry.published.is_closed() {
             return false;
         }
         let name = entry.key.name();
@@ -93,7 +114,7 @@ impl ObservedKeys {
         true
     }
 
-    /// Has the holders of a key read again, if it is watched.
+    /// Prompts a request for the holders of a key, if the key is watched.
     pub(crate) fn refresh(&self, key: &str) {
         if self.is_used.load(Ordering::Acquire) {
             for entry in self.keys.lock().get(key).into_iter().flatten() {
@@ -102,7 +123,7 @@ impl ObservedKeys {
         }
     }
 
-    /// Has the holders of all watched keys read again.
+    /// Prompts a request for the holders of each watched key.
     pub(super) fn refresh_all(&self) {
         for entry in self.keys.lock().values().flatten() {
             entry.hint.notify_one();
@@ -114,23 +135,38 @@ impl ObservedKeys {
         let keys = mem::take(&mut *self.keys.lock());
         for entry in keys.values().flatten() {
             entry.hint.notify_one();
-            catch_panic(|| entry.observation.send_modify(|_| ()));
+            catch_panic(|| entry.published.send_modify(|_| ()));
         }
     }
 }
 
 impl ObservedKey {
-    /// Records an observation, and wakes the watches unless it shows the same holders as the last.
-    pub(crate) fn publish(&self, new: Observation) {
-        let replace = |last: &mut Observation| {
-            let is_same = matches!(
-                (&*last, &new),
-                (Observation::Holders(last), Observation::Holders(new)) if last.has_same_holders(new)
-            );
-            *last = new;
-            !is_same
+    fn subscribe(&self) -> Subscription {
+        Subscription {
+            receiver: self.published.subscribe(),
+            number: self.subscriptions.fetch_add(1, Ordering::AcqRel) + 1,
+        }
+    }
+
+    /// How many subscriptions have been made. To be read before a request.
+    pub(crate) fn subscriptions(&self) -> u64 {
+        self.subscriptions.load(Ordering::Acquire)
+    }
+
+    /// Whether the first `subscriptions` have an observation of holders, and these satisfy `predicate`.
+    pub(crate) fn shows(&self, subscriptions: u64, predicate: impl Fn(&Holders) -> bool) -> bool {
+        let published = self.published.borrow();
+        published.subscriptions >= subscriptions
+            && matches!(&published.observation, Observation::Holders(holders) if predicate(holders))
+    }
+
+    /// Records an observation for the first `subscriptions`, and wakes the watches.
+    pub(crate) fn publish(&self, subscriptions: u64, observation: Observation) {
+        let published = Published {
+            observation,
+            subscriptions,
         };
-        catch_panic(|| self.observation.send_if_modified(replace));
+        catch_panic(|| self.published.send_replace(published));
     }
 
     /// Waits until the holders may have changed since the last call.
@@ -140,7 +176,21 @@ impl ObservedKey {
 
     /// Waits until the key has no watch.
     pub(crate) async fn unwatched(&self) {
-        self.observation.closed().await;
+        self.published.closed().await;
+    }
+}
+
+impl Subscription {
+    /// Returns the last observation, unless its request began before this subscription: the watch's
+    /// caller may know of a later change.
+    pub(crate) fn latest(&mut self) -> Option<Observation> {
+        let published = self.receiver.borrow_and_update();
+        (published.subscriptions >= self.number).then(|| published.observation.clone())
+    }
+
+    /// Waits for an observation after the [latest](Self::latest). Fails if none can follow.
+    pub(crate) async fn changed(&mut self) -> Result<(), watch::error::RecvError> {
+        self.receiver.changed().await
     }
 }
 

@@ -6,6 +6,7 @@
 //! Pushes are only hints. If one is missing, the next heartbeat of a waiter, or the next renewal of a
 //! holder, finds out the same (P11).
 
+use std::collections::HashSet;
 use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,6 +16,7 @@ use crate::error::Cause;
 use crate::table::renewal_plan::{COALESCE_WINDOW, Requester};
 use crate::table::wakes::Wakes;
 use crate::table::{DueRequest, HeldClaim, HeldLease, KeyState, LockTable, Waiter, WakeReason};
+use crate::types::holder::Holder;
 use crate::types::key::Key;
 use crate::util::clock::Moment;
 
@@ -103,6 +105,25 @@ impl LockTable {
         };
         let record = state.lock();
         record.held.iter().map(HeldClaim::held_lease).collect()
+    }
+
+    /// Plans a check of each lease on a key that is not among the holders that the store has named. The
+    /// lease may be newer than that reply, so only the check can end it.
+    pub(crate) fn check_leases_not_among(&self, key: &Key, holders: &[Holder]) {
+        let Some(state) = self.get(key.name()) else {
+            return;
+        };
+        let values: HashSet<_> = holders.iter().map(|holder| &*holder.value).collect();
+        let now = self.clock.now();
+        let mut record = state.lock();
+        let claims = record.held.iter().map(|held| &held.claim);
+        let missing = claims.filter(|claim| !values.contains(claim.value.as_bytes()));
+        for claim in Vec::from_iter(missing.cloned()) {
+            record
+                .held
+                .change(&claim, |held| held.plan.key_changed(now));
+        }
+        self.reschedule(&state, record);
     }
 
     /// Takes the claims that were granted after their waiter had left.

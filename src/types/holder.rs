@@ -183,7 +183,7 @@ pub struct Holders {
     /// unless it is behind a writer that does not.
     pub waiting: u64,
     /// The waiters that [`waiting`](Self::waiting) counts, in the order of the queue. Of a longer queue in
-    /// Redis, only the first 1,000 are named.
+    /// Redis, only the first 1,000 are named, or 100 by a [`Watch`](crate::Watch).
     pub waiters: Vec<Waiter>,
 }
 
@@ -246,15 +246,16 @@ impl Holders {
         self.waiters.extend(of_key.waiters);
     }
 
-    /// Whether the same values hold the same shares in both, whatever their TTLs, order and waiters.
+    /// Whether both have the same holders, whatever their TTLs, order and waiters. The share of a value
+    /// changes only by a downgrade, so permits are not counted.
     pub(crate) fn has_same_holders(&self, other: &Self) -> bool {
         self.holders.len() == other.holders.len() && self.shares() == other.shares()
     }
 
-    fn shares(&self) -> HashSet<(&[u8], Holds)> {
+    fn shares(&self) -> HashSet<(&[u8], bool)> {
         let holders = self.holders.iter();
         holders
-            .map(|holder| (&*holder.value, holder.holds))
+            .map(|holder| (&*holder.value, holder.holds == Holds::Writer))
             .collect()
     }
 }

@@ -80,8 +80,8 @@ impl Watchdog {
         release: SentBehind,
         pending: WaitGuard,
     ) {
-        let queue = &self.release_queue;
-        let mut release = pin!(queue.count_in_flight(self.settings.command_timeout, release));
+        let in_flight = &self.release_queue.in_flight;
+        let mut release = pin!(in_flight.count(self.settings.command_timeout, release));
         let mut pending = Some(pending);
         let reply = match timeout(MAX_PENDING, &mut release).await {
             Ok(reply) => reply,
@@ -91,7 +91,7 @@ impl Watchdog {
             }
         };
         match reply {
-            Ok(Ok(_)) => queue.note_reply(),
+            Ok(Ok(_)) => in_flight.note_reply(),
             // An error reply shows that the request ahead of the release has run.
             Ok(Err(fault)) if is_answer(&fault) => self.leave(claim),
             Ok(Err(_)) | Err(_) => {

@@ -26,13 +26,15 @@
 //! * **D3** No subscriber of `tracing` is called on the watchdog's thread. Nor is one called for a loss
 //!   before the lease is lost, its token has fired and its turn has ended (P4).
 //! * **D4** Callers cannot pile up work ahead of deadlines and renewals. Releases and clean-ups go
-//!   through a queue that sends a bounded number at a time (`release_queue.rs`), and each thread has
-//!   at most one blocking call here.
+//!   through a queue that sends a bounded number at a time (`release_queue.rs`). Watches and campaigns
+//!   together have a bounded number of requests in flight, and each thread has at most one blocking call
+//!   here.
 
 mod close;
 mod failed_releases;
 mod handle;
 mod held;
+mod in_flight;
 mod late_requests;
 mod loss;
 mod observe;
@@ -72,6 +74,7 @@ use crate::util::clock::Clock;
 use crate::util::fork::Process;
 use crate::util::wait_group::WaitGroup;
 use crate::watchdog::failed_releases::FailedReleases;
+use crate::watchdog::in_flight::InFlight;
 use crate::watchdog::release_queue::ReleaseQueue;
 
 pub(crate) use crate::watchdog::handle::WatchdogHandle;
@@ -79,6 +82,9 @@ pub(crate) use crate::watchdog::held::Held;
 pub(crate) use crate::watchdog::held::multi_key::HeldKeys;
 pub(crate) use crate::watchdog::held::single_key::HeldLock;
 pub(crate) use crate::watchdog::reports::{GuardLifetime, report_handed_over, report_outage};
+
+/// How many requests of watches and campaigns a renewal can find ahead of it (D4).
+const MAX_PACED_IN_FLIGHT: usize = 64;
 
 thread_local! {
     static IS_WATCHDOG_THREAD: Cell<bool> = const { Cell::new(false) };
@@ -98,6 +104,9 @@ pub(crate) struct Watchdog {
     pub(crate) attempts: Arc<WaitGroup>,
     failed_releases: FailedReleases,
     release_queue: ReleaseQueue,
+    /// The requests of watches and campaigns. They have a limit of their own, because there may always be
+    /// thousands in line, and a release must not wait behind those (P9).
+    paced: InFlight,
     unfinished: UnfinishedReleases,
     runtime: Handle,
     /// The thread of the user's runtime, if the watchdog runs there: see [`Self::start_on`].
@@ -130,6 +139,7 @@ impl Watchdog {
             attempts: WaitGroup::new(),
             failed_releases: FailedReleases::default(),
             release_queue: ReleaseQueue::new(),
+            paced: InFlight::new(MAX_PACED_IN_FLIGHT),
             unfinished: UnfinishedReleases::default(),
             runtime,
             shared_thread: OnceLock::new(),
@@ -170,6 +180,17 @@ impl Watchdog {
         self.runtime.spawn(future);
     }
 
+    /// Sends a request of a watch or a campaign, as soon as few enough of those are in flight (D4).
+    pub(crate) async fn send_paced<T>(
+        &self,
+        request: impl Future<Output = Result<T, Fault>>,
+    ) -> Result<T, Fault> {
+        let permit = self.paced.wait_for_room(1).await;
+        let reply = self.paced.hold_until_silence(permit, request).await?;
+        self.paced.note_reply();
+        Ok(reply)
+    }
+
     /// Runs a future on the watchdog's thread and blocks until it is done. Returns an error about `key`
     /// if that thread has ended, or is the caller's own.
     pub(crate) fn block_on<T: Send + 'static>(
@@ -196,7 +217,7 @@ impl Watchdog {
 
     /// When Redis last replied to a release in the background.
     pub(crate) fn last_release_reply(&self) -> Option<Instant> {
-        self.release_queue.last_reply()
+        self.release_queue.in_flight.last_reply()
     }
 
     /// Refuses a blocking call on the watchdog's thread of any locker, where a user's waker can

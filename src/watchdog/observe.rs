@@ -2,46 +2,51 @@
 //!
 //! | the holders are read | because |
 //! |---|---|
+//! | for a new watch | the last observation may be older than what the watch's caller knows |
 //! | after a push about the key | another client has written it |
 //! | when pushes may have been missed | a server forgets what it was to report when the connection ends |
 //! | when this locker has acquired or released the lock | Redis does not report a connection's own writes |
 //! | when the first lease ends | Redis may notice an expiry much later |
 //! | every [`POLL_INTERVAL`] | the store reports no changes of this key |
 //! | every [`CHECK_INTERVAL`] | pushes are only hints, and a link that went silent sends none |
+//!
+//! Most of these requests find the same holders: Redis reports a renewal like any other change. So they
+//! leave out the waiters, of which there can be as many as watches. Only other holders, or a new watch, are
+//! followed by a second request for the rest.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::backend::answer::Observed;
-use crate::table::{Observation, ObservedKey};
+use crate::error::Fault;
+use crate::table::{Observation, ObservedKey, Subscription};
+use crate::types::holder::Holders;
 use crate::types::key::Key;
 use crate::types::kind::Kind;
 use crate::util::backoff::Backoff;
 use crate::watchdog::Watchdog;
 use crate::watchdog::reports::report_outage;
 
-/// The shortest pause between two requests, however often the key changes.
+/// The shortest pause between two observations, however often the key changes.
 const MIN_PAUSE: Duration = Duration::from_millis(10);
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// At this pace, a watch of a shared lock costs Redis less than the heartbeats of one waiter.
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
+/// How many waiters a watch names. If each waiter is watching, too, all of them ask after the same change.
+const MAX_WAITERS: usize = 100;
 /// The longest pause in an outage, before jitter.
 const MAX_RETRY_PAUSE: Duration = Duration::from_millis(400);
 
 impl Watchdog {
-    /// Returns what is known of the holders of a key. That is kept up to date while a receiver lives.
-    pub(crate) fn observe(
-        self: &Arc<Self>,
-        key: &Arc<Key>,
-        kind: Kind,
-    ) -> watch::Receiver<Observation> {
-        let (receiver, new_entry) = self.table.observed.subscribe(key, kind);
+    /// Returns what is known of the holders of a key. That is kept up to date while a subscription lives.
+    pub(crate) fn observe(self: &Arc<Self>, key: &Arc<Key>, kind: Kind) -> Subscription {
+        let (subscription, new_entry) = self.table.observed.subscribe(key, kind);
         if let Some(entry) = new_entry {
             self.spawn(Arc::clone(self).observe_while_watched(entry));
         }
-        receiver
+        subscription
     }
 
     async fn observe_while_watched(self: Arc<Self>, entry: Arc<ObservedKey>) {
@@ -51,21 +56,30 @@ impl Watchdog {
                 () = entry.unwatched() => {}
                 () = self.observe_until_closed(&entry) => entry.unwatched().await,
             }
+            // Before the entry goes: it would also end the pushes for a later entry of the key.
+            if !self.table.is_closed() {
+                let timeout = self.settings.command_timeout;
+                let request = async {
+                    self.backend
+                        .unobserve(&entry.key, entry.kind, timeout)
+                        .await
+                };
+                // After a failure, the server only keeps a few bytes for longer.
+                let _ = self.send_paced(request).await;
+            }
         }
     }
 
     async fn observe_until_closed(&self, entry: &ObservedKey) {
-        let command_timeout = self.settings.command_timeout;
         let mut outage = None;
         while !self.table.is_closed() {
-            let request = self
-                .backend
-                .observe(&entry.key, entry.kind, command_timeout);
-            let pause = match request.await {
-                Ok(observed) => {
+            let subscriptions = entry.subscriptions();
+            let pause = match self
+                .send_paced(self.observe_once(entry, subscriptions))
+                .await
+            {
+                Ok(pause) => {
                     outage = None;
-                    let pause = pause_after(&observed);
-                    entry.publish(Observation::Holders(observed.holders));
                     pause
                 }
                 Err(fault) => {
@@ -79,7 +93,7 @@ impl Watchdog {
                         report_outage(&fault, failing_for);
                         backoff.next()
                     };
-                    entry.publish(Observation::Failed { fault, failing_for });
+                    entry.publish(subscriptions, Observation::Failed { fault, failing_for });
                     pause
                 }
             };
@@ -87,14 +101,41 @@ impl Watchdog {
             let _ = timeout(pause.saturating_sub(MIN_PAUSE), entry.hinted()).await;
         }
     }
+
+    /// Reads the holders, and publishes them unless the first `subscriptions` know them already. Returns
+    /// how long to wait for a hint before the next time.
+    async fn observe_once(
+        &self,
+        entry: &ObservedKey,
+        subscriptions: u64,
+    ) -> Result<Duration, Fault> {
+        let ObservedKey { key, kind, .. } = entry;
+        let timeout = self.settings.command_timeout;
+        let mut observed = self.backend.observe(key, *kind, timeout).await?;
+        let is_known = entry.shows(subscriptions, |known| {
+            known.has_same_holders(&observed.holders) && !is_about_to_be_granted(known)
+        });
+        if !is_known {
+            observed.holders = self
+                .backend
+                .holders(key, *kind, MAX_WAITERS, timeout)
+                .await?;
+            entry.publish(
+                subscriptions,
+                Observation::Holders(observed.holders.clone()),
+            );
+        }
+        // A guard gets no push about a shared lock, or over RESP2.
+        self.table
+            .check_leases_not_among(key, &observed.holders.holders);
+        Ok(pause_after(&observed))
+    }
 }
 
 /// How long to wait for a hint before the holders are read again.
 fn pause_after(observed: &Observed) -> Duration {
     let holders = &observed.holders;
-    // The next heartbeat grants such a lock. If it is one of this locker, there is no push.
-    let is_about_to_be_granted = holders.holders.is_empty() && holders.waiting > 0;
-    let interval = if observed.is_tracked && !is_about_to_be_granted {
+    let interval = if observed.is_tracked && !is_about_to_be_granted(holders) {
         CHECK_INTERVAL
     } else {
         POLL_INTERVAL
@@ -103,4 +144,10 @@ fn pause_after(observed: &Observed) -> Duration {
     // A key lives through the millisecond in which its TTL is zero.
     let expiries = ttls.map(|ttl| ttl + Duration::from_millis(1));
     expiries.fold(interval, Duration::min)
+}
+
+/// Whether the next heartbeat of a waiter grants the lock. If this locker sends that heartbeat, there is no
+/// push.
+fn is_about_to_be_granted(holders: &Holders) -> bool {
+    holders.holders.is_empty() && holders.waiting > 0
 }

@@ -121,7 +121,11 @@ impl Watchdog {
     async fn send_queued(self: &Arc<Self>) {
         while let Some(releases) = self.release_queue.next_round() {
             for request in self.group_into_requests(releases) {
-                let permit = self.release_queue.wait_for_room(request.size()).await;
+                let permit = self
+                    .release_queue
+                    .in_flight
+                    .wait_for_room(request.size())
+                    .await;
                 self.spawn(request.run(permit));
             }
             yield_now().await;
@@ -165,8 +169,8 @@ impl Request {
         let began = Instant::now();
         let retry = self.retry_policy();
         let watchdog = Arc::clone(&self.watchdog);
-        let queue = &watchdog.release_queue;
-        let first_attempt = queue.hold_until_silence(in_flight, self.attempt());
+        let limit = &watchdog.release_queue.in_flight;
+        let first_attempt = limit.hold_until_silence(in_flight, self.attempt());
         let Err(fault) = first_attempt.await else {
             return;
         };
@@ -231,7 +235,7 @@ impl Request {
         release.end_turn(&watchdog.table);
         // Also for a release whose turn has ended before, or that had none.
         watchdog.table.observed.refresh(release.claim.key.name());
-        watchdog.release_queue.note_reply();
+        watchdog.release_queue.in_flight.note_reply();
     }
 
     /// Leaves the remaining keys to their TTL. `began` is the time of the first attempt.

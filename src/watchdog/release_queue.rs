@@ -15,29 +15,25 @@
 //!   depends on another being polled (P9).
 
 use std::collections::VecDeque;
-use std::future;
 use std::mem;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::sync::{Semaphore, oneshot};
+use tokio::time::sleep;
 
 use crate::backend::{Claim, MAX_KEYS_PER_REQUEST};
 use crate::table::{LockTable, Waiter};
 use crate::types::kind::Kind;
 use crate::util::panic::catch_panic;
 use crate::util::wait_group::{WaitGroup, WaitGuard};
+use crate::watchdog::in_flight::InFlight;
 
 /// How many releases the sender sends, and how many callers it admits, before other tasks run.
 const MAX_PER_ROUND: usize = MAX_KEYS_PER_REQUEST;
 /// How many releases a renewal can find ahead of it on the connection to a server that replies.
 const MAX_IN_FLIGHT: usize = 1024;
-/// If no release gets a reply for this long, the releases in flight stop counting towards
-/// [`MAX_IN_FLIGHT`] (Q2).
-const MAX_SILENCE: Duration = Duration::from_millis(50);
 /// At most [`MAX_PER_ROUND`] releases are repeated in this time.
 const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 /// Acquisitions wait while at least this many releases are queued.
@@ -46,8 +42,7 @@ const MAX_QUEUED: usize = 512;
 /// The releases that are not sent yet, and the callers that wait until there are fewer.
 pub(super) struct ReleaseQueue {
     state: Mutex<State>,
-    /// A permit for each release that may be in flight.
-    in_flight: Arc<Semaphore>,
+    pub(super) in_flight: InFlight,
     /// A permit for each release that may be repeated in one [`RETRY_INTERVAL`].
     retries: Semaphore,
 }
@@ -57,7 +52,6 @@ struct State {
     releases: VecDeque<QueuedRelease>,
     callers: VecDeque<oneshot::Sender<()>>,
     has_sender: bool,
-    last_reply: Option<Instant>,
 }
 
 // Releases.
@@ -65,7 +59,7 @@ impl ReleaseQueue {
     pub(super) fn new() -> Self {
         Self {
             state: Mutex::default(),
-            in_flight: Arc::new(Semaphore::new(MAX_IN_FLIGHT)),
+            in_flight: InFlight::new(MAX_IN_FLIGHT),
             retries: Semaphore::new(MAX_PER_ROUND),
         }
     }
@@ -122,68 +116,12 @@ impl ReleaseQueue {
     }
 }
 
-// The limits on sending (Q1, Q2).
+// The limit on retries (Q1).
 impl ReleaseQueue {
-    /// Waits until `count` more releases may be in flight.
-    pub(super) async fn wait_for_room(&self, count: u32) -> OwnedSemaphorePermit {
-        let permit = Arc::clone(&self.in_flight).acquire_many_owned(count).await;
-        permit.expect("the semaphore is never closed")
-    }
-
-    /// Awaits a request, and holds its permit for as long as other releases get replies: a slow server
-    /// is not sent more, but a silent one does not stop the queue.
-    pub(super) async fn hold_until_silence<T>(
-        &self,
-        permit: OwnedSemaphorePermit,
-        request: impl Future<Output = T>,
-    ) -> T {
-        let mut request = pin!(request);
-        loop {
-            if let Ok(output) = timeout(MAX_SILENCE, &mut request).await {
-                return output;
-            }
-            let last_reply = self.last_reply();
-            if last_reply.is_none_or(|at| at.elapsed() >= MAX_SILENCE) {
-                drop(permit);
-                return request.await;
-            }
-        }
-    }
-
-    /// Awaits a release that went past the queue, over the connection of a cancelled call. For at most
-    /// `limit`, it counts towards [`MAX_IN_FLIGHT`]. So a backlog of such releases slows the sender,
-    /// and thereby the acquisitions that add to that backlog.
-    pub(super) async fn count_in_flight<T>(
-        &self,
-        limit: Duration,
-        request: impl Future<Output = T>,
-    ) -> T {
-        let mut request = pin!(request);
-        let counted = async {
-            let permit = self.wait_for_room(1).await;
-            self.hold_until_silence(permit, future::pending::<()>())
-                .await;
-        };
-        tokio::select! {
-            biased;
-            output = &mut request => output,
-            _ = timeout(limit, counted) => request.await,
-        }
-    }
-
     /// Waits until `count` releases may be repeated.
     pub(super) async fn pace_retry(&self, count: u32) {
         let _permit = self.retries.acquire_many(count).await;
         sleep(RETRY_INTERVAL).await;
-    }
-
-    pub(super) fn note_reply(&self) {
-        self.state.lock().last_reply = Some(Instant::now());
-    }
-
-    /// When Redis last replied to a release in the background.
-    pub(super) fn last_reply(&self) -> Option<Instant> {
-        self.state.lock().last_reply
     }
 }
 

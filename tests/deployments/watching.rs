@@ -2,8 +2,9 @@
 
 use std::time::{Duration, Instant};
 
+use futures_util::FutureExt;
 use futures_util::future::join_all;
-use redlease::{Error, InMemory, Locker, LostReason, Watch};
+use redlease::{Error, InMemory, Lock, Locker, LostReason, Watch};
 use testkit::*;
 use tokio::time::{sleep, timeout};
 
@@ -38,24 +39,29 @@ async fn a_thousand_watches_cost_what_one_costs_and_the_last_ends_the_requests()
 
     let mut watches: Vec<_> = (0..1000).map(|_| lock.watch()).collect();
     join_all(watches.iter_mut().map(|watch| until_owner(watch, None))).await;
+    let arrivals = began.elapsed().as_millis() as u64 / 10;
     for change in 0..CHANGES {
         let owner = change.to_string();
         set_holder(&server, lock.key(), &owner);
         let watches = watches.iter_mut();
         join_all(watches.map(|watch| until_owner(watch, Some(&owner)))).await;
     }
-    // Long enough for five requests of a watch that polls.
+    // Long enough for three requests of a watch that polls.
     sleep(Duration::from_secs(1)).await;
     let requests = scripts(&server) - before;
     let checks = began.elapsed().as_secs() / 3;
-    // The first request, and two that a loaded machine may have repeated.
-    assert!(requests <= 3 + CHANGES + checks, "{requests}");
+    // The first observation, those for watches that arrive during it, and two that a loaded machine may have
+    // repeated. Each that finds something new takes two requests.
+    assert!(
+        requests <= 2 * (3 + arrivals + CHANGES) + checks,
+        "{requests}"
+    );
 
+    server.command::<()>(&["DEL", lock.key()]);
+    until_owner(&mut watches[0], None).await;
+    let deletions = server.calls("del");
     drop(watches);
-    // The watchdog takes its tasks in order, so this call comes after the end of the watches.
-    redlease::blocking::Lock::from(lock.clone())
-        .holder()
-        .unwrap();
+    eventually("the last request", || server.calls("del") > deletions).await;
     let before = scripts(&server);
     set_holder(&server, lock.key(), "unseen");
     sleep(Duration::from_millis(300)).await;
@@ -78,9 +84,179 @@ async fn a_key_that_changes_all_the_time_is_read_a_hundred_times_a_second_at_mos
     }
     let requests = u128::from(scripts(&server) - before);
     assert!(
-        requests <= began.elapsed().as_millis() / 10 + 2,
+        requests <= 2 * (began.elapsed().as_millis() / 10 + 2),
         "{requests}"
     );
+}
+
+/// How many commands the server has run, also inside of scripts, and how many heartbeats: only those send
+/// `HSET`. Both are from one reply.
+fn commands_and_heartbeats(server: &Server) -> (f64, f64) {
+    let info: redis::InfoDict = server.command(&["INFO", "all"]);
+    let hset: String = info.get("cmdstat_hset").unwrap();
+    let heartbeats = hset.split(['=', ',']).nth(1).unwrap().parse().unwrap();
+    (info.get("total_commands_processed").unwrap(), heartbeats)
+}
+
+/// A follower sends a heartbeat each second. The watches are compared with that rate, not with a measured
+/// one, so a slow machine can only lower their share.
+async fn assert_watches_at_most_double_the_commands(kind: fn(&Locker) -> Lock) {
+    const FOLLOWERS: u64 = 29;
+    let server = Server::start();
+    let mut locks = Vec::new();
+    for _ in 0..=FOLLOWERS {
+        let lock = kind(&connect(&server).await).ttl(TTL);
+        locks.push(lock.renew_every(Duration::from_secs(1)));
+    }
+    let leader = locks[0].clone().owner("leader").campaign();
+    let term = leader.elected().await.unwrap();
+    let _followers = Vec::from_iter(locks[1..].iter().map(Lock::campaign));
+    until_queued(&server, locks[0].key(), FOLLOWERS).await;
+    let count = async |seconds| {
+        let (began, before) = (Instant::now(), commands_and_heartbeats(&server));
+        sleep(Duration::from_secs(seconds)).await;
+        let after = commands_and_heartbeats(&server);
+        (
+            after.0 - before.0,
+            after.1 - before.1,
+            began.elapsed().as_secs_f64(),
+        )
+    };
+    let (commands, heartbeats, _) = count(2).await;
+    let per_heartbeat = commands / heartbeats;
+
+    let mut watches = Vec::from_iter(locks.iter().map(Lock::watch));
+    let watches = watches.iter_mut();
+    join_all(watches.map(|watch| until_owner(watch, Some("leader")))).await;
+    let (commands, heartbeats, seconds) = count(3).await;
+    let of_watches = (commands - heartbeats * per_heartbeat) / seconds;
+    let of_campaigns = FOLLOWERS as f64 * per_heartbeat;
+    assert!(of_watches <= of_campaigns, "{of_watches} > {of_campaigns}");
+    assert!(!term.has_ended());
+}
+
+#[tokio::test]
+async fn watches_at_most_double_the_commands_of_campaigns_for_a_mutex() {
+    assert_watches_at_most_double_the_commands(|locker| locker.mutex("leader")).await;
+}
+
+#[tokio::test]
+async fn watches_at_most_double_the_commands_of_campaigns_for_a_writer() {
+    assert_watches_at_most_double_the_commands(|locker| locker.writer("leader")).await;
+}
+
+#[tokio::test]
+async fn a_change_costs_a_watch_no_more_than_a_hundred_waiters() {
+    let server = Server::start();
+    let lock = connect(&server).await.mutex("key");
+    let enqueue = "local now = redis.call('TIME')[1] * 1000
+        for i = 1, 300 do
+          redis.call('ZADD', '{key}:lock-queue', i, i)
+          redis.call('HSET', '{key}:lock-waiters', i, string.format('%.0f 3000 9000 1 1 redlease:c', now + 6e4))
+        end";
+    server.command::<()>(&["EVAL", enqueue, "0"]);
+    set_holder(&server, "key", "leader");
+    let before = server.calls("hget");
+    let now = lock.watch().changed().await.unwrap();
+    assert_eq!((now.waiting, now.waiters.len()), (300, 100));
+    assert_eq!(server.calls("hget") - before, 100);
+    assert_eq!(lock.holders().await.unwrap().waiters.len(), 300);
+}
+
+#[tokio::test]
+async fn keys_that_were_watched_leave_nothing_in_the_tracking_table() {
+    let servers = Servers::start(3);
+    let one = connect(&servers.0[0]).await;
+    for locker in [one, Locker::quorum(servers.urls()).await.unwrap()] {
+        let mut watches = Vec::new();
+        for key in ["free", "freed", "held"] {
+            watches.push(locker.mutex(key).watch());
+            until_owner(watches.last_mut().unwrap(), None).await;
+        }
+        let on_all = |step: &dyn Fn(&Server)| servers.0.iter().for_each(step);
+        let delete = |key| on_all(&|server| server.command(&["DEL", key]));
+        on_all(&|server| set_holder(server, "freed", "other"));
+        until_owner(&mut watches[1], Some("other")).await;
+        delete("freed");
+        until_owner(&mut watches[1], None).await;
+        on_all(&|server| set_holder(server, "held", "other"));
+        until_owner(&mut watches[2], Some("other")).await;
+        drop(watches);
+
+        let tracked = |server: &Server| server.info(&["INFO", "stats"], "tracking_total_keys");
+        let are_at_most = |limit: u32| {
+            let mut counts = servers.0.iter().map(|server| tracked(server).unwrap());
+            counts.all(|count| count.parse::<u32>().unwrap() <= limit)
+        };
+        eventually("only the key that is held is tracked", || are_at_most(1)).await;
+        on_all(&|server| assert_eq!(server.command::<Vec<String>>(&["KEYS", "*"]), ["held"]));
+        delete("held");
+        eventually("no key is tracked", || are_at_most(0)).await;
+    }
+}
+
+#[tokio::test]
+async fn a_guard_is_checked_when_a_watch_does_not_see_it() {
+    let server = Server::start();
+    let without_pushes = Proxy::before(server.port);
+    without_pushes.refuse_hello();
+    let over_resp2 = Locker::connect(without_pushes.url()).await.unwrap();
+    let (locker, operator) = (connect(&server).await, connect(&server).await);
+    for (lock, same_lock) in [
+        (locker.writer("writer"), operator.writer("writer")),
+        (locker.permit("permit", 2), operator.permit("permit", 2)),
+        (over_resp2.mutex("mutex"), operator.mutex("mutex")),
+    ] {
+        let checks = server.calls("hdel");
+        let campaign = lock.clone().ttl(DAY).owner("me").campaign();
+        let term = campaign.elected().await.unwrap();
+        if lock.key() == "mutex" {
+            eventually("the first check", || server.calls("hdel") > checks).await;
+        }
+        let mut watch = lock.watch();
+        until_owner(&mut watch, Some("me")).await;
+        assert!(same_lock.force_release().await.unwrap());
+        within(DEADLINE, lock.key(), term.ended().cancelled()).await;
+    }
+}
+
+/// Starts thousands of followers on a store that does not reply. Returns them with the number of requests
+/// that they have sent at once.
+async fn pile_up<T>(store: &InMemory, follow: impl Fn(Lock) -> T) -> (Vec<T>, usize) {
+    const PILE: usize = 5_000;
+    let locker = store.locker();
+    store.hang_next(PILE);
+    let locks = (0..PILE).map(|number| locker.mutex(number.to_string()));
+    let followers = locks.map(follow).collect();
+    sleep(Duration::from_millis(10)).await;
+    // Each request that was not sent has left a fault for one of these.
+    let lock = locker.mutex("other");
+    let calls = (0..PILE).filter_map(|_| tokio::task::unconstrained(lock.holder()).now_or_never());
+    (followers, calls.count())
+}
+
+#[tokio::test(start_paused = true)]
+async fn thousands_of_watches_send_a_few_requests_at_a_time() {
+    let begin = |lock: Lock| {
+        let mut watch = lock.watch();
+        assert!(watch.changed().now_or_never().is_none());
+        watch
+    };
+    let (watches, sent) = pile_up(&InMemory::new(), begin).await;
+    assert!((1..500).contains(&sent), "{sent}");
+    for mut watch in watches {
+        until_owner(&mut watch, None).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn thousands_of_campaigns_send_a_few_requests_at_a_time() {
+    let (campaigns, sent) = pile_up(&InMemory::new(), |lock| lock.campaign()).await;
+    assert!((1..500).contains(&sent), "{sent}");
+    for campaign in &campaigns {
+        let elected = within(DEADLINE, "the election", campaign.elected());
+        elected.await.unwrap();
+    }
 }
 
 #[tokio::test]
@@ -222,10 +398,12 @@ async fn a_guard_notices_a_theft_at_once_while_its_key_is_watched() {
     let lock = connect(&server).await.mutex(unique_key()).ttl(DAY);
     let mut watch = lock.watch();
     until_owner(&mut watch, None).await;
+    let before = server.calls("hdel");
     let guard = lock.clone().owner("me").lock().await.unwrap();
     until_owner(&mut watch, Some("me")).await;
-    // Only the guard's first check sends `HDEL`. After that check, a theft is noticed by a push or not at all.
-    eventually("the first check", || server.calls("hdel") > 0).await;
+    // The watch has sent one `HDEL`, and the guard's first check sends another. After that check, a theft is
+    // noticed by a push or not at all.
+    eventually("the first check", || server.calls("hdel") >= before + 2).await;
     set_holder(&server, lock.key(), "thief");
     within(DEADLINE, "the loss", guard.lost().cancelled()).await;
     assert_eq!(guard.lost_reason(), Some(LostReason::Stolen));

@@ -56,7 +56,7 @@ async fn p10_a_grant_that_comes_when_the_thread_has_ended_is_given_back() {
     let acquire = f.acquire(Wait::Unbounded);
     let (end, ()) = tokio::join!(acquire, end_the_thread(&f));
     assert!(matches!(end, Err(Error::Closed { .. })), "{end:?}");
-    let holder = f.store.holders(&f.key, Kind::Mutex, TIMEOUT).await;
+    let holder = f.store.holders(&f.key, Kind::Mutex, 1000, TIMEOUT).await;
     assert!(holder.unwrap().holders.is_empty());
     let late = f.acquire(Wait::None).await;
     assert!(matches!(late, Err(Error::Closed { .. })), "{late:?}");

@@ -87,7 +87,7 @@ impl Fixture {
     async fn is_free(&self) -> bool {
         self.settled().await;
         self.store
-            .holders(&self.key, Kind::Mutex, TIMEOUT)
+            .holders(&self.key, Kind::Mutex, 1000, TIMEOUT)
             .await
             .unwrap()
             .holders

@@ -257,6 +257,7 @@ impl Backend for Memory {
         &'a self,
         key: &'a Arc<Key>,
         kind: Kind,
+        _max_waiters: usize,
         timeout: Duration,
     ) -> BackendFuture<'a, Holders> {
         self.request(key, timeout, |key| key.holders(kind))
@@ -275,6 +276,15 @@ impl Backend for Memory {
                 is_tracked: true,
             })
         })
+    }
+
+    fn unobserve<'a>(
+        &'a self,
+        _key: &'a Arc<Key>,
+        _kind: Kind,
+        _timeout: Duration,
+    ) -> BackendFuture<'a, ()> {
+        Box::pin(ready(Ok(())))
     }
 
     fn force_release<'a>(

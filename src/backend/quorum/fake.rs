@@ -255,10 +255,20 @@ impl Backend for Fake {
         &'a self,
         key: &'a Arc<Key>,
         kind: Kind,
+        max_waiters: usize,
         timeout: Duration,
     ) -> BackendFuture<'a, Holders> {
-        let answer = async move { self.memory.holders(key, kind, timeout).await };
+        let answer = async move { self.memory.holders(key, kind, max_waiters, timeout).await };
         Box::pin(self.pass("holders", timeout, answer))
+    }
+
+    fn unobserve<'a>(
+        &'a self,
+        key: &'a Arc<Key>,
+        kind: Kind,
+        timeout: Duration,
+    ) -> BackendFuture<'a, ()> {
+        self.memory.unobserve(key, kind, timeout)
     }
 
     fn force_release<'a>(

@@ -41,7 +41,7 @@ impl Quorum {
         key: &Arc<Key>,
         timeout: Duration,
     ) -> Result<Option<Holder>, Fault> {
-        let found = self.mutex_holders(key, timeout).await?;
+        let found = self.mutex_holders(key, 1, timeout).await?;
         Ok(found.holders.into_iter().next())
     }
 
@@ -49,9 +49,12 @@ impl Quorum {
     pub(super) async fn mutex_holders(
         &self,
         key: &Arc<Key>,
+        max_waiters: usize,
         timeout: Duration,
     ) -> Result<Holders, Fault> {
-        self.ask_for_verdict(key, timeout).await?.into_holders()
+        self.ask_for_verdict(key, max_waiters, timeout)
+            .await?
+            .into_holders()
     }
 
     /// Like [`mutex_holders`](Self::mutex_holders), but names the possible holders if the replies do not
@@ -59,11 +62,17 @@ impl Quorum {
     pub(super) async fn ask_for_verdict(
         &self,
         key: &Arc<Key>,
+        max_waiters: usize,
         timeout: Duration,
     ) -> Result<Verdict, Fault> {
         let requests = self.send_to_all(|server| {
             let key = Arc::clone(key);
-            async move { server.backend.holders(&key, Kind::Mutex, timeout).await }
+            async move {
+                server
+                    .backend
+                    .holders(&key, Kind::Mutex, max_waiters, timeout)
+                    .await
+            }
         });
         self.agree_on_holders(requests).await
     }

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::backend::quorum::Quorum;
 use crate::backend::quorum::holder::Verdict;
-use crate::backend::{Listing, MAX_KEYS_LISTED_AT_ONCE};
+use crate::backend::{Listing, MAX_KEYS_LISTED_AT_ONCE, MAX_NAMED_WAITERS};
 use crate::error::Fault;
 use crate::types::holder::{Holders, Holds, kind_of_value};
 use crate::types::key::Key;
@@ -69,7 +69,10 @@ impl Quorum {
         let deadline = Instant::now() + timeout;
         let mut earlier: Option<Vec<Vec<u8>>> = None;
         loop {
-            let (mut values, fault) = match self.ask_for_verdict(&key, timeout).await? {
+            let (mut values, fault) = match self
+                .ask_for_verdict(&key, MAX_NAMED_WAITERS, timeout)
+                .await?
+            {
                 Verdict::Agreed(holders) => return Ok(holders),
                 Verdict::Undecided { values, fault } => (values, fault),
             };

@@ -309,9 +309,10 @@ impl Backend for Quorum {
         &'a self,
         key: &'a Arc<Key>,
         _kind: Kind,
+        max_waiters: usize,
         timeout: Duration,
     ) -> BackendFuture<'a, Holders> {
-        Box::pin(self.mutex_holders(key, timeout))
+        Box::pin(self.mutex_holders(key, max_waiters, timeout))
     }
 
     fn observe<'a>(
@@ -321,6 +322,23 @@ impl Backend for Quorum {
         timeout: Duration,
     ) -> BackendFuture<'a, Observed> {
         Box::pin(self.observe_mutex(key, timeout))
+    }
+
+    fn unobserve<'a>(
+        &'a self,
+        key: &'a Arc<Key>,
+        kind: Kind,
+        timeout: Duration,
+    ) -> BackendFuture<'a, ()> {
+        Box::pin(async move {
+            let mut requests = self.send_to_all(|server| {
+                let key = Arc::clone(key);
+                async move { server.backend.unobserve(&key, kind, timeout).await }
+            });
+            let outcome = self.majority_of(&mut requests, |_, ()| true).await;
+            requests.finish_in_background();
+            outcome.map(drop)
+        })
     }
 
     fn force_release<'a>(

@@ -314,7 +314,7 @@ impl Quorum {
             return false;
         };
         let server = &self.servers[self.queue_server()].backend;
-        let there = server.holders(key, Kind::Mutex, timeout).await;
+        let there = server.holders(key, Kind::Mutex, 1, timeout).await;
         there.is_ok_and(|there| {
             there
                 .holders

@@ -1,9 +1,15 @@
 -- Fails on a replica that has lost its master, for the scripts that only read. Its data can be of any age,
 -- as after a demotion. The error makes the client open another connection (P13).
--- KEYS as in waiters.lua
+-- KEYS as in waiters.lua, or only the lock key
 
--- HDEL changes nothing, because no waiter has the empty value. A replica refuses it all the same.
-local write = redis.pcall('HDEL', KEYS[4], '')
+-- A write that changes nothing, and is no error on a master. A replica refuses it all the same.
+local write
+if KEYS[4] or redis.call('EXISTS', KEYS[1]) == 0 then
+  -- No waiter has the empty value.
+  write = redis.pcall('HDEL', KEYS[4] or KEYS[1], '')
+else
+  write = redis.pcall('SET', KEYS[1], '', 'NX', 'PX', '1')
+end
 if type(write) == 'table' and string.find(write.err, 'READONLY', 1, true) then
   local info = redis.pcall('INFO', 'replication')
   -- A user without the right to INFO may be reading from a healthy replica on purpose.

@@ -43,7 +43,7 @@ impl Fixture {
 
     /// The holder of the lock in the store.
     pub(super) async fn holder(&self, key: &Arc<Key>) -> Option<Holder> {
-        let holders = self.store.holders(key, Kind::Mutex, TTL).await;
+        let holders = self.store.holders(key, Kind::Mutex, 1000, TTL).await;
         holders.unwrap().holders.into_iter().next()
     }
 

@@ -107,7 +107,7 @@ async fn a_store_that_replies_slowly_is_not_sent_more_and_more() {
     sleep(TICK).await;
     let in_flight = f.store.releases();
     for _ in 0..20 {
-        f.watchdog.release_queue.note_reply();
+        f.watchdog.release_queue.in_flight.note_reply();
         sleep(Duration::from_millis(10)).await;
     }
     assert!(in_flight < PILE);

@@ -73,6 +73,7 @@ macro_rules! one_holder {
                 wait_limit::a_wait_limit_ends_with_taken
                 wait_limit::a_blocking_wait_limit_ends_with_taken
                 watch::a_watch_soon_names_each_holder
+                watch::a_new_watch_of_a_watched_key_begins_with_the_present_holders
                 watch::a_watch_sees_a_lease_expire
                 watch::renewals_waiters_and_hand_overs_are_no_change
                 watch::a_slow_or_cancelled_watch_gets_the_latest_holders

@@ -36,6 +36,22 @@ pub async fn a_watch_soon_names_each_holder(b: Backend) {
     }
 }
 
+pub async fn a_new_watch_of_a_watched_key_begins_with_the_present_holders(b: Backend) {
+    let lock = b.lock(&b.one, &unique_key()).owner("me").ttl(TTL);
+    let mut earlier = lock.watch();
+    until_owner(&mut earlier, None).await;
+    let first_owner = async || {
+        let now = within(DEADLINE, "the holders", lock.watch().changed()).await;
+        owner_in(&now.unwrap()).map(str::to_owned)
+    };
+    for _ in 0..5 {
+        let guard = lock.lock().await.unwrap();
+        assert_eq!(first_owner().await.as_deref(), Some("me"));
+        guard.unlock().await.unwrap();
+        assert_eq!(first_owner().await, None);
+    }
+}
+
 pub async fn a_watch_sees_a_lease_expire(b: Backend) {
     let key = unique_key();
     let mut watch = b.lock(&b.one, &key).watch();

@@ -124,7 +124,7 @@ impl Fixture {
     }
 
     fn holders(&self, kind: Kind) -> Holders {
-        now(self.memory.holders(&self.key, kind, NOW)).unwrap()
+        now(self.memory.holders(&self.key, kind, 1000, NOW)).unwrap()
     }
 
     /// The values of the holders.
@@ -345,7 +345,7 @@ fn kinds_do_not_mix_under_one_key() {
             let refused = [
                 f.attempt(&claim).map(|_| ()),
                 now(f.memory.enqueue(&claim, Fences::floor(1), NOW)).map(|_| ()),
-                now(f.memory.holders(&f.key, kind, NOW)).map(|_| ()),
+                now(f.memory.holders(&f.key, kind, 1000, NOW)).map(|_| ()),
             ];
             for refused in refused {
                 let fault = refused.unwrap_err();

@@ -103,7 +103,7 @@ impl Fixture {
     async fn value_at(&self, member: usize) -> Option<String> {
         let holder = self.fakes[member]
             .memory
-            .holders(&self.key, Kind::Mutex, TIMEOUT)
+            .holders(&self.key, Kind::Mutex, 1000, TIMEOUT)
             .await;
         let holder = holder.unwrap().holders.pop()?;
         Some(String::from_utf8(holder.value).unwrap())

@@ -45,6 +45,7 @@ scripts! {
     Keep = "keep",
     Kind = "kind",
     Leave = "leave",
+    Observe = "observe",
     Probe = "probe",
     Raise = "raise",
     RaiseAll = "raise_all",
@@ -64,9 +65,11 @@ scripts! {
     SharedHolder = "shared_holder",
     SharedKeep = "shared_keep",
     SharedLeave = "shared_leave",
+    SharedObserve = "shared_observe",
     SharedRelease = "shared_release",
     SharedRenew = "shared_renew",
     SharedRetire = "shared_retire",
+    Unobserve = "unobserve",
 }
 
 /// The scripts that are called in the same way for mutexes and for shared locks.

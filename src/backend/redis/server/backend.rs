@@ -209,9 +209,10 @@ impl Backend for Server {
         &'a self,
         key: &'a Arc<Key>,
         kind: Kind,
+        max_waiters: usize,
         timeout: Duration,
     ) -> BackendFuture<'a, Holders> {
-        Box::pin(self.holders(key, kind, timeout))
+        Box::pin(self.holders(key, kind, max_waiters, timeout))
     }
 
     fn observe<'a>(
@@ -221,6 +222,15 @@ impl Backend for Server {
         timeout: Duration,
     ) -> BackendFuture<'a, Observed> {
         Box::pin(self.observe(key, kind, timeout))
+    }
+
+    fn unobserve<'a>(
+        &'a self,
+        key: &'a Arc<Key>,
+        kind: Kind,
+        timeout: Duration,
+    ) -> BackendFuture<'a, ()> {
+        Box::pin(self.unobserve(key, kind, timeout))
     }
 
     fn force_release<'a>(

@@ -19,12 +19,16 @@ impl Server {
         &self,
         key: &Arc<Key>,
         kind: Kind,
+        max_waiters: usize,
         timeout: Duration,
     ) -> Result<Holders, Fault> {
         let family = script::family(kind);
         let keys = &key.shared()[..family.keys];
-        // The script for mutexes ignores this argument.
-        let arguments = [Argument::Text(kind.word())];
+        // The script for mutexes ignores the first argument.
+        let arguments = [
+            Argument::Text(kind.word()),
+            Argument::Number(max_waiters as u64),
+        ];
         let failure = match self.call(family.holder, keys, &arguments, timeout).await {
             Ok(reply) => return parse_holders(&reply),
             Err(failure) => failure,

@@ -32,11 +32,7 @@ const FIRST_CURSOR: &str = "0";
 
 impl Server {
     /// Returns the locks whose keys begin with `prefix`. `timeout` is that of each request.
-    pub(super) async fn list(
-        &self,
-        prefix: &str,
-        timeout: Duration,
-    ) -> Result<Listing, Fault> {
+    pub(super) async fn list(&self, prefix: &str, timeout: Duration) -> Result<Listing, Fault> {
         self.ensure_up_to_date(prefix, timeout).await?;
         // In a cluster, a failover or the move of a slot is routine, and over by the next scan.
         let mut scans_left = match self.router {
@@ -88,7 +84,7 @@ impl Server {
             return Ok(());
         }
         let key = Arc::new(Key::new(prefix, "redlease-probe:".to_owned()));
-        match self.holders(&key, Kind::Mutex, timeout).await {
+        match self.holders(&key, Kind::Mutex, 1, timeout).await {
             Err(fault) if !fault.permanent => Err(fault),
             // The user may lack the right to this key.
             _ => Ok(()),

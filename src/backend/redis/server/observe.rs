@@ -4,8 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use tokio::time::Instant;
+
 use crate::backend::answer::Observed;
-use crate::backend::redis::script;
+use crate::backend::redis::router::ConnectionChoice;
+use crate::backend::redis::script::Script;
 use crate::backend::redis::server::Server;
 use crate::backend::redis::server::call::{Progress, ScriptCall};
 use crate::backend::redis::server::holders::parse_holders;
@@ -20,18 +23,14 @@ impl Server {
         kind: Kind,
         timeout: Duration,
     ) -> Result<Observed, Fault> {
-        // With a shared lock, each renewal of any holder would make the guards here check their leases.
-        if kind != Kind::Mutex {
-            return Ok(Observed {
-                holders: self.holders(key, kind, timeout).await?,
-                is_tracked: false,
-            });
-        }
-        let family = script::family(kind);
-        let keys = &key.shared()[..family.keys];
-        let call = ScriptCall {
-            listens: true,
-            ..ScriptCall::new(family.holder, keys, &[])
+        let keys = key.shared();
+        let call = match kind {
+            Kind::Mutex => ScriptCall {
+                listens: true,
+                ..ScriptCall::new(Script::Observe, &keys[..1], &[])
+            },
+            // With pushes, each renewal of any holder would make the guards here check their leases.
+            _ => ScriptCall::new(Script::SharedObserve, &keys, &[]),
         };
         // A request that follows a moving slot cannot ask for a notification.
         let was_redirected = AtomicBool::new(false);
@@ -48,9 +47,30 @@ impl Server {
         };
         Ok(Observed {
             holders: parse_holders(&reply)?,
-            is_tracked: reply.connection.tracks
+            is_tracked: call.listens
+                && reply.connection.tracks
                 && !was_redirected.into_inner()
                 && !self.missing_pushes.are_unreliable(),
         })
+    }
+
+    pub(super) async fn unobserve(
+        &self,
+        key: &Key,
+        kind: Kind,
+        timeout: Duration,
+    ) -> Result<(), Fault> {
+        if kind != Kind::Mutex {
+            return Ok(());
+        }
+        let choice = ConnectionChoice::Any { timeout };
+        let connection = self
+            .router
+            .get(key.name(), choice, Instant::now() + timeout);
+        if connection.await?.tracks {
+            self.call(Script::Unobserve, &[key.name()], &[], timeout)
+                .await?;
+        }
+        Ok(())
     }
 }
