@@ -7,7 +7,6 @@
 
 mod admission;
 pub(crate) mod adopt;
-mod long_wait;
 mod multi_key;
 pub(crate) mod retry_budget;
 mod unconfirmed;

@@ -80,7 +80,6 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
 use crate::acquire::Contender;
-use crate::acquire::long_wait::LongWait;
 use crate::acquire::retry_budget::Wait;
 use crate::backend::{
     Fences, Grant, HeartbeatReply, LeaseStatus, Listen, PushSupport, QueuePosition,
@@ -111,7 +110,6 @@ impl Contender<'_> {
         self.is_queued = true;
         let mut has_waited = false;
         let mut has_received_grant = false;
-        let mut long_wait = LongWait::default();
         let (granted, is_handed_over) = loop {
             // The last heartbeat is sent at the end, and finds a lock that became free without a
             // message.
@@ -141,8 +139,7 @@ impl Contender<'_> {
                 Ok(HeartbeatOutcome::Answered(HeartbeatReply::Waiting(position))) => {
                     watchdog.table.mark_contended(self.state());
                     self.on_answer();
-                    watchdog.table.on_placed(self.waiter());
-                    long_wait.on_still_held(&self, position.ttl);
+                    watchdog.table.on_placed(self.waiter(), position.ttl);
                     has_waited = true;
                     has_received_grant = false;
                     self.replace_claim_if_spent();

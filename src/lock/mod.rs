@@ -12,7 +12,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::acquire::retry_budget::Wait;
@@ -22,6 +21,7 @@ use crate::backend::MAX_NAMED_WAITERS;
 use crate::error::{Error, Fault};
 use crate::guard::LockGuard;
 use crate::telemetry::events::{emit, event};
+use crate::telemetry::throttle::Throttle;
 use crate::types::holder::{Holder, Holders, Owner};
 use crate::types::key::Key;
 use crate::types::kind::Kind;
@@ -854,13 +854,9 @@ impl RefUnwindSafe for Lock {}
 
 /// Warns that the lock `name` is named like a companion key of the lock `other`, once for each name.
 fn warn_of_name_clash(name: &Arc<str>, other: &str) {
-    static WARNED: Mutex<Vec<Arc<str>>> = Mutex::new(Vec::new());
-    {
-        let mut warned = WARNED.lock();
-        if warned.len() >= MAX_NAME_WARNINGS || warned.contains(name) {
-            return;
-        }
-        warned.push(Arc::clone(name));
+    static WARNINGS: Throttle<Arc<str>> = Throttle::once().for_at_most(MAX_NAME_WARNINGS);
+    if !WARNINGS.allows(Arc::clone(name)) {
+        return;
     }
     let lock = Arc::clone(name);
     let other = other.to_owned();

@@ -14,6 +14,7 @@ use crate::backend::Claim;
 use crate::error::Fault;
 use crate::table::claim_heap::HeldClaims;
 use crate::table::local_queue::LocalQueue;
+use crate::table::long_waits::Waits;
 use crate::table::shared_turns::SharedTurns;
 use crate::table::wakes::Wakes;
 use crate::table::{HeldClaim, HeldLease, NextStep, Waiter};
@@ -23,6 +24,8 @@ use crate::types::options::CheckedOptions;
 use crate::util::clock::{Clock, Moment};
 use crate::util::sync::{Mutex, MutexGuard};
 
+/// The time between two visits of a key. Most waits are shorter, and cost no visit.
+pub(super) const VISIT_INTERVAL: Duration = Duration::from_millis(250);
 /// How many claims that waited in Redis are remembered. If an older claim is granted the lock, the
 /// key stays until it expires.
 const MAX_REMEMBERED_CLAIMS: usize = 256;
@@ -69,19 +72,6 @@ impl KeyState {
         *running = Arc::downgrade(&query);
         Some(query)
     }
-
-    /// Whether it is time to report again that a call waits long for another process. If so, the time
-    /// until the next report begins.
-    pub(crate) fn mark_wait_reported(&self, every: Duration) -> bool {
-        let now = Instant::now();
-        let mut record = self.lock();
-        let reported_at = &mut record.remembered.get_or_insert_default().wait_reported_at;
-        let is_due = reported_at.is_none_or(|reported_at| now - reported_at >= every);
-        if is_due {
-            *reported_at = Some(now);
-        }
-        is_due
-    }
 }
 
 /// All that changes about a key, behind the key's lock.
@@ -102,9 +92,9 @@ pub(super) struct KeyRecord {
     pub(super) remembered: Option<Box<Remembered>>,
     /// The moment under which the key is in the schedule (K10).
     pub(super) wake: Option<Moment>,
-    /// The watchdog checks whether the waiter that has the turn is polled (K6), and for how long guards
-    /// keep others of this process waiting.
-    pub(super) is_watched: bool,
+    /// When the watchdog next *visits* the key, because somebody waits for it: it probes those that have a
+    /// turn (K6), and reports long waits.
+    pub(super) visit_at: Option<Moment>,
     /// The key was removed from the table, and no user enters this record any more (K1).
     pub(super) is_retired: bool,
 }
@@ -118,8 +108,7 @@ pub(super) struct Remembered {
     pub(super) was_contended: bool,
     /// The claims that no longer wait in Redis, the latest first. One of their heartbeats may yet run.
     left_queue: VecDeque<Arc<Claim>>,
-    /// When an event last reported that a call waits long for another process.
-    wait_reported_at: Option<Instant>,
+    pub(super) waits: Waits,
     /// Exists while a call asks the store who has the key.
     holder_query: Weak<()>,
 }
@@ -300,6 +289,23 @@ impl KeyRecord {
         claims.find(|claim| *claim.value == *value).cloned()
     }
 
+    /// Plans a visit of the key, unless one is planned.
+    pub(super) fn plan_visit(&mut self, clock: &Clock) {
+        self.visit_at
+            .get_or_insert_with(|| clock.now() + VISIT_INTERVAL);
+    }
+
+    /// Returns whether a visit is due. If so, plans the next one for as long as users of this process
+    /// depend on each other. A contender that waits only for other processes plans one with each heartbeat.
+    pub(super) fn begin_visit(&mut self, now: Moment) -> bool {
+        if self.visit_at.is_none_or(|at| now < at) {
+            return false;
+        }
+        let goes_on = self.to_be_polled().next().is_some() || self.is_lease_awaited();
+        self.visit_at = goes_on.then(|| now + VISIT_INTERVAL);
+        true
+    }
+
     /// Whether nobody uses the key, and nothing has to be remembered any more. Drops what was
     /// remembered for long enough.
     pub(super) fn is_idle(&mut self, clock: &Clock) -> bool {
@@ -314,7 +320,7 @@ impl KeyRecord {
     /// The earliest moment at which the key needs attention (K10).
     pub(super) fn next_wake(&self) -> Option<Moment> {
         if self.is_in_use() {
-            return self.held.next_wake();
+            return self.held.next_wake().into_iter().chain(self.visit_at).min();
         }
         let remembered = self.remembered.as_ref()?;
         Some(remembered.forget_at)

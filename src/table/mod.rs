@@ -25,7 +25,7 @@
 //!   later one whose options do is not preferred.
 //! * **K5** When the store does not reply to a contender, the waiters behind it learn that. So each of
 //!   them fails when its own limit is reached, and none reports the lock as taken (P13).
-//! * **K6** No waiter depends on a future that is not polled. The watchdog watches each key that has
+//! * **K6** No waiter depends on a future that is not polled. The watchdog visits each key that has
 //!   waiters (`watchdog/unpolled.rs`). A waiter that was called, and is not polled, is treated as if it
 //!   had left; it queues again when it is polled. A contender that is not polled loses its turn without
 //!   being told: it and the next one then contend as two processes would (P1).
@@ -47,6 +47,7 @@ mod group;
 mod held_claim;
 mod key_record;
 mod local_queue;
+mod long_waits;
 #[cfg(all(test, redlease_loom))]
 mod models;
 mod observed;
@@ -65,6 +66,7 @@ use std::collections::HashMap;
 use std::mem;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -86,10 +88,10 @@ use crate::util::sync::Mutex;
 pub(crate) use crate::table::group::Group;
 pub(crate) use crate::table::held_claim::{DueRequest, GrantedClaim, HeldClaim, HeldLease};
 pub(crate) use crate::table::key_record::KeyState;
+pub(crate) use crate::table::long_waits::{Awaited, LongWait};
 pub(crate) use crate::table::observed::{Observation, ObservedKey, Subscription};
 pub(crate) use crate::table::release::{ReleaseStep, RemovedLease};
 pub(crate) use crate::table::renewal_plan::Requester;
-pub(crate) use crate::table::unpolled::AwaitedLeases;
 pub(crate) use crate::table::waiter::{NextStep, Waiter, WakeReason, Wakeup};
 
 /// All keys of a locker.
@@ -103,10 +105,6 @@ pub(crate) struct LockTable {
     schedule: Schedule,
     /// Claims of ours that were granted after their waiter had left.
     unwanted: Mutex<Vec<Arc<Claim>>>,
-    /// Keys to watch from now on (K6).
-    to_watch: Mutex<Vec<Arc<KeyState>>>,
-    /// Notified when `to_watch` gets a key.
-    pub(crate) somebody_waits: Notify,
     /// Notified when a shared lock, or a lock whose holder had no turn, was released or handed on.
     /// Wakes [`wait_for_releases`](Self::wait_for_releases).
     somebody_left: Notify,
@@ -181,7 +179,8 @@ impl LockTable {
             }
             let waiter = Waiter::new(&state, WaiterStage::Waiting, options);
             record.waiters.push(&waiter);
-            self.watch(&state, record);
+            record.plan_visit(&self.clock);
+            self.reschedule(&state, record);
             return Arrival::Behind(waiter);
         }
     }
@@ -286,17 +285,18 @@ impl LockTable {
     }
 
     /// Records that a contender has a place in the queue in Redis, and calls the readers behind it
-    /// (K12).
-    pub(crate) fn on_placed(&self, waiter: &Arc<Waiter>) {
+    /// (K12). `ttl` is that of the lock's key.
+    pub(crate) fn on_placed(&self, waiter: &Arc<Waiter>, ttl: Option<Duration>) {
         let mut record = waiter.key_state.lock();
         waiter.set_placed();
         let wakes = record.call_waiters();
-        if record.held.is_empty() {
-            drop(record);
-        } else {
-            // The contender may be waiting for a guard of its own task.
-            self.watch(&waiter.key_state, record);
-        }
+        record
+            .remembered
+            .get_or_insert_default()
+            .waits
+            .key_lacks_ttl = ttl.is_none();
+        record.plan_visit(&self.clock);
+        self.reschedule(&waiter.key_state, record);
         wakes.wake();
     }
 

@@ -11,37 +11,54 @@ use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::time::Instant;
+
 use crate::backend::{Claim, Grant, PushListener};
 use crate::error::Cause;
 use crate::table::renewal_plan::{COALESCE_WINDOW, Requester};
 use crate::table::wakes::Wakes;
-use crate::table::{DueRequest, HeldClaim, HeldLease, KeyState, LockTable, Waiter, WakeReason};
+use crate::table::{
+    DueRequest, HeldClaim, HeldLease, KeyState, LockTable, LongWait, Waiter, WakeReason,
+};
 use crate::types::holder::Holder;
 use crate::types::key::Key;
 use crate::util::clock::Moment;
 
+/// What the watchdog has to do now.
+#[derive(Debug, Default)]
+pub(crate) struct Due {
+    /// The claims whose leases are over. They are removed: the watchdog has to expire the leases, and to
+    /// end the turns.
+    pub(crate) over: Vec<HeldClaim>,
+    pub(crate) requests: Vec<DueRequest>,
+    /// The users that others depend on being polled (K6).
+    pub(crate) to_probe: Vec<Arc<Waiter>>,
+    pub(crate) long_waits: Vec<LongWait>,
+}
+
 impl LockTable {
-    /// Removes and returns the claims whose leases are over at `now`: the watchdog has to expire the
-    /// leases, and to end the turns. Also returns the requests that are due.
-    pub(crate) fn due(
-        &self,
-        now: Moment,
-        command_timeout: Duration,
-    ) -> (Vec<HeldClaim>, Vec<DueRequest>) {
-        let mut over = Vec::new();
-        let mut requests = Vec::new();
+    /// Takes what is due at `now`.
+    pub(crate) fn due(&self, now: Moment, command_timeout: Duration) -> Due {
+        let mut due = Due::default();
         for state in self.schedule.due(now + COALESCE_WINDOW) {
             let mut record = state.lock();
-            over.extend(record.held.attend(now + COALESCE_WINDOW, |held| {
-                if held.lease.is_lost() {
-                    return false;
-                }
-                requests.extend(held.take_due_request(now, command_timeout));
-                true
-            }));
+            due.over
+                .extend(record.held.attend(now + COALESCE_WINDOW, |held| {
+                    if held.lease.is_lost() {
+                        return false;
+                    }
+                    due.requests
+                        .extend(held.take_due_request(now, command_timeout));
+                    true
+                }));
+            if record.begin_visit(now) {
+                due.to_probe.extend(record.to_be_polled().cloned());
+                due.long_waits
+                    .extend(record.take_long_waits(Instant::now()));
+            }
             self.reschedule(&state, record);
         }
-        (over, requests)
+        due
     }
 
     /// Returns until when the watchdog may sleep now.

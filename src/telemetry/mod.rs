@@ -3,6 +3,7 @@
 pub(crate) mod events;
 pub(crate) mod metrics;
 mod span;
+pub(crate) mod throttle;
 
 use tracing::level_filters::LevelFilter;
 

@@ -14,6 +14,8 @@
 //! | `unlock` and `into_lease` | `held/` |
 //! | the clean-up of a cancelled call | `late_requests.rs` |
 //! | `close` | `close.rs` |
+//! | a future that is not polled | `unpolled.rs` |
+//! | the events about long waits | `long_waits.rs` |
 //! | the requests of a `Watch` | `observe.rs` |
 //!
 //! # Invariants
@@ -36,6 +38,7 @@ mod handle;
 mod held;
 mod in_flight;
 mod late_requests;
+mod long_waits;
 mod loss;
 mod observe;
 mod release;

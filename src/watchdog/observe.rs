@@ -34,8 +34,8 @@ const MIN_PAUSE: Duration = Duration::from_millis(10);
 /// At this pace, a watch of a shared lock costs Redis less than the heartbeats of one waiter.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
-/// How many waiters a watch names. If each waiter is watching, too, all of them ask after the same change.
-const MAX_WAITERS: usize = 100;
+/// How many waiters the watchdog asks about. The watchdog of each waiter may be asking at the same moment.
+pub(super) const MAX_WAITERS: usize = 100;
 /// The longest pause in an outage, before jitter.
 const MAX_RETRY_PAUSE: Duration = Duration::from_millis(400);
 

@@ -4,9 +4,8 @@
 
 use std::collections::hash_map::Entry;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use parking_lot::Mutex;
 use redis::RedisError;
 
 use crate::backend::Claim;
@@ -17,6 +16,7 @@ use crate::telemetry::events::{emit, emit_debug, event, lease_event};
 use crate::telemetry::is_debug;
 use crate::telemetry::metrics::fact::{Fact, Through};
 use crate::telemetry::metrics::{self, record};
+use crate::telemetry::throttle::Throttle;
 use crate::util::clock::{Clock, Moment};
 use crate::watchdog::{Held, HeldLock, Incident, Watchdog};
 
@@ -165,22 +165,10 @@ impl Watchdog {
     }
 }
 
-/// Reports that one guard of this process has kept other callers of the process waiting for long.
-pub(super) fn report_held_up(held: HeldLease, waited: Duration) {
-    emit(move || {
-        lease_event!(
-            warn,
-            "waiting_for_own_lock",
-            held,
-            ?waited,
-            "a call waits for a lock that this process holds itself, perhaps for ever"
-        );
-    });
-}
-
 /// Reports that a server has not replied, or has refused requests, for the time `silent`.
 pub(crate) fn report_outage(fault: &Fault, silent: Duration) {
-    if silent < LONG_OUTAGE || !is_report_due(&fault.server) {
+    static SERVERS: Throttle<Arc<str>> = Throttle::every(OUTAGE_REPORT_PAUSE);
+    if silent < LONG_OUTAGE || !SERVERS.allows(Arc::clone(&fault.server)) {
         return;
     }
     let fault = fault.clone();
@@ -217,18 +205,6 @@ pub(crate) fn report_outage(fault: &Fault, silent: Duration) {
             "redis does not answer and is tried again"
         );
     });
-}
-
-/// Whether no outage of this server was reported lately.
-fn is_report_due(server: &Arc<str>) -> bool {
-    static REPORTED: Mutex<Vec<(Arc<str>, Instant)>> = Mutex::new(Vec::new());
-    let mut reported = REPORTED.lock();
-    reported.retain(|(_, at)| at.elapsed() < OUTAGE_REPORT_PAUSE);
-    let is_new = reported.iter().all(|(other, _)| other != server);
-    if is_new {
-        reported.push((Arc::clone(server), Instant::now()));
-    }
-    is_new
 }
 
 /// Reports a renewal or check that failed. `silent` is how long the lease has had no reply.

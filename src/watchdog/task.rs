@@ -1,4 +1,5 @@
-//! Starts the watchdog, and runs its loop: expire what is over, renew what is due, sleep.
+//! Starts the watchdog, and runs its loop: expire what is over, renew what is due, look after
+//! those that wait, sleep.
 
 use std::io;
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use crate::backend::Backend;
 use crate::table::LockTable;
 use crate::telemetry::{events, metrics};
 use crate::util::clock::Clock;
-use crate::watchdog::{IS_WATCHDOG_THREAD, Settings, Watchdog, unpolled};
+use crate::watchdog::{IS_WATCHDOG_THREAD, Settings, Watchdog};
 
 /// The longest sleep while a lease is held (D1).
 const MAX_SLEEP: Duration = Duration::from_secs(1);
@@ -65,11 +66,17 @@ impl Watchdog {
                 self.leave(claim);
             }
             let now = self.clock.now();
-            let (expired, due) = self.table.due(now, self.settings.command_timeout);
-            for held in expired {
+            let due = self.table.due(now, self.settings.command_timeout);
+            for held in due.over {
                 self.expire(&held);
             }
-            self.send_due(due);
+            self.send_due(due.requests);
+            for waiter in due.to_probe {
+                self.probe(&waiter);
+            }
+            for wait in due.long_waits {
+                self.report_long_wait(wait);
+            }
 
             let wake_at = self.table.fall_asleep();
             let pause = wake_at.map(|at| at.since(self.clock.now()).min(MAX_SLEEP));
@@ -89,9 +96,7 @@ pub(super) struct CloseOnExit(pub(super) Arc<Watchdog>);
 impl CloseOnExit {
     /// Runs the watchdog until it is stopped.
     async fn run(self) {
-        let watch = tokio::spawn(unpolled::watch(Arc::clone(&self.0)));
         self.0.run().await;
-        watch.abort();
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use redlease::{InMemory, Lock, Locker};
 use tokio::time::sleep;
 
@@ -53,6 +54,17 @@ async fn a_second_reader_behind_a_writer_of_another_process_causes_a_warning() {
     let _second = wait_for(&reader);
     sleep(35 * SECOND).await;
     assert_eq!(warnings(&reader), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn tasks_that_take_turns_cause_no_warning_however_long_it_goes_on() {
+    let mutex = locker(&InMemory::new()).mutex("own:turns");
+    let job = async |_| {
+        let _guard = mutex.lock().await.unwrap();
+        sleep(25 * SECOND).await;
+    };
+    join_all((0..10).map(job)).await;
+    assert_eq!(warnings(&mutex), 0);
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,7 +1,6 @@
 //! Tracks the health of one server of a quorum, and releases claims there.
 
 use std::slice;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -17,6 +16,7 @@ use crate::backend::redis::pool::distinct_servers::SecondName;
 use crate::backend::{Claim, Freed, SentBehind};
 use crate::error::Fault;
 use crate::telemetry::events::{emit, event};
+use crate::telemetry::throttle::Throttle;
 use crate::util::backoff::Backoff;
 
 /// How many releases of the backlog are sent at a time while the server replies.
@@ -46,8 +46,8 @@ pub(super) struct QuorumServer {
     backlog: Backlog,
     /// `None` before the first reply.
     usual_reply_time: Mutex<Option<Duration>>,
-    /// Whether a permanent refusal has been logged.
-    has_warned: AtomicBool,
+    /// For the warning about a permanent refusal.
+    refusal_warning: Throttle,
     queue_health: Mutex<QueueHealth>,
 }
 
@@ -68,7 +68,7 @@ impl QuorumServer {
             watchdog: OnceLock::new(),
             backlog: Backlog::new(member),
             usual_reply_time: Mutex::new(None),
-            has_warned: AtomicBool::new(false),
+            refusal_warning: Throttle::once(),
             queue_health: Mutex::default(),
         })
     }
@@ -144,7 +144,7 @@ impl QuorumServer {
         let reply = request.await;
         match &reply {
             Ok(_) => self.record_reply_time(start.elapsed()),
-            Err(fault) if fault.permanent && !self.has_warned.swap(true, Ordering::Relaxed) => {
+            Err(fault) if fault.permanent && self.refusal_warning.allows(()) => {
                 // Logged by a task: the request may be polled under a lock (S1), for which the
                 // watchdog's thread would wait while the subscriber stalls (P4).
                 self.spawn(report_refusal(fault.clone()));

@@ -48,6 +48,12 @@ impl LockTable {
     }
 }
 
+impl KeyState {
+    fn to_be_polled(&self) -> Vec<Arc<Waiter>> {
+        self.lock().to_be_polled().cloned().collect()
+    }
+}
+
 /// A process that uses one key.
 #[derive(Clone)]
 pub(super) struct Fixture {
@@ -184,9 +190,11 @@ impl Fixture {
 
     /// What the watchdog has to do now.
     pub(super) fn due(&self) -> Vec<Due> {
-        let (over, requests) = self.keys.due(self.clock.now(), SECOND);
-        let requests = requests.into_iter().map(Due::Ask);
-        requests.chain(over.into_iter().map(Due::Expire)).collect()
+        let due = self.keys.due(self.clock.now(), SECOND);
+        let requests = due.requests.into_iter().map(Due::Ask);
+        requests
+            .chain(due.over.into_iter().map(Due::Expire))
+            .collect()
     }
 
     /// Checks K1, K2, K3 and K10.

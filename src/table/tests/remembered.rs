@@ -66,7 +66,6 @@ fn the_state_of_a_key_is_freed_however_its_users_end() {
         end(&f);
         f.assert_nothing_left();
         // The watchdog takes these.
-        drop(f.keys.take_to_watch());
         assert_eq!(state.strong_count(), 0, "{how}");
     }
 }

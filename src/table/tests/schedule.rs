@@ -57,11 +57,14 @@ fn short_cycles_do_not_wake_the_driver_each_time() {
 }
 
 #[test]
-fn a_contender_and_its_waiters_do_not_wake_the_driver() {
+fn only_the_first_waiter_of_a_key_wakes_the_watchdog() {
     let f = Fixture::new();
-    let (turn, waiters) = (f.first(), [f.behind(), f.behind()]);
-    assert_eq!(f.keys.fall_asleep(), None);
-    drop((turn, waiters));
+    let turn = f.first();
+    assert!(!f.keys.schedule.was_woken());
+    let first = f.behind();
+    assert!(f.keys.schedule.was_woken());
+    f.keys.fall_asleep();
+    drop((f.behind(), first, turn));
     assert!(!f.keys.schedule.was_woken());
 }
 
@@ -238,7 +241,6 @@ fn the_schedule_has_one_moment_for_each_key_whatever_happens() {
         let _ = walk.f.due();
         walk.f.assert_nothing_left();
         walk.asked.clear();
-        drop(walk.f.keys.take_to_watch());
         let mut states = walk.states.iter();
         assert!(states.all(|state| state.strong_count() == 0), "K1: freed");
     }

@@ -85,7 +85,7 @@ fn k12_readers_wait_until_the_writer_before_them_has_a_place_in_redis() {
     drop(first);
     assert!(second.is_called_to_contend());
     assert!(reader.poll().is_pending());
-    writers.keys.on_placed(&second.waiter);
+    writers.keys.on_placed(&second.waiter, Some(SECOND));
     assert!(reader.is_called_to_contend());
     writers.assert_consistent();
     // Neither a hand-over nor the end of the turn lets the third writer overtake the reader.

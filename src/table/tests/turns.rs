@@ -198,17 +198,19 @@ fn a_contender_whose_turn_was_taken_leaves_without_a_trace() {
 }
 
 #[test]
-fn a_key_is_watched_only_while_somebody_depends_on_it() {
+fn a_key_is_visited_only_while_somebody_depends_on_it() {
     let f = Fixture::new();
-    let turn = f.first();
+    let _turn = f.first();
+    let visit = || {
+        f.clock.advance(key_record::VISIT_INTERVAL);
+        f.keys.due(f.clock.now(), SECOND).to_probe.len()
+    };
     for _ in 0..2 {
-        assert!(turn.state.to_be_polled().is_empty());
-        assert!(!turn.state.keep_watching());
-        assert!(f.keys.take_to_watch().is_empty());
-        let waiters = [f.behind(), f.behind()];
-        assert_eq!(f.keys.take_to_watch().len(), 1, "once");
-        assert!(!turn.state.to_be_polled().is_empty());
-        assert!(turn.state.keep_watching());
+        assert_eq!(f.keys.fall_asleep(), None);
+        let waiters = (f.behind(), f.behind());
+        assert_eq!((visit(), visit()), (1, 1));
+        f.assert_consistent();
         drop(waiters);
+        assert_eq!(visit(), 0);
     }
 }

@@ -43,9 +43,17 @@ async fn p5_a_lost_lease_is_not_renewed_again() {
     );
     assert!(matches!(lease.lost_reason(), Some(LostReason::Removed)));
     let renewals = f.store.renewals();
-    sleep(5 * TTL).await;
-    assert_eq!(f.store.renewals(), renewals);
     assert!(waiters[0].is_called_to_contend());
+    for _ in 0..5 {
+        sleep(TTL).await;
+        // Or it would lose its turn (K6).
+        assert!(
+            waiters[0]
+                .waiter
+                .on_poll(&mut Context::from_waker(Waker::noop()))
+        );
+    }
+    assert_eq!(f.store.renewals(), renewals);
     drop(lock);
     assert!(waiters[1].poll().is_pending(), "K2: the turn ends once");
 }

@@ -2,6 +2,7 @@ mod loss;
 mod overload;
 mod release;
 mod renewal;
+mod unpolled;
 
 use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};

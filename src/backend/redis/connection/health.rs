@@ -34,7 +34,8 @@ const MAX_REPLY_GAP: Duration = Duration::from_millis(100);
 /// How long past its deadline a request waits behind a backlog.
 const MAX_BACKLOG_WAIT: Duration = Duration::from_secs(5);
 
-const OUT_OF_STEP: &str = "it has given up slots, as in a failover, and the reply was lost with that";
+const OUT_OF_STEP: &str =
+    "it has given up slots, as in a failover, and the reply was lost with that";
 const ABANDONED: &str = "it is no longer the master";
 
 /// What is known about one connection. It is shared with the tasks that receive replies and pushes.

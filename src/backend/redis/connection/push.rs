@@ -1,7 +1,6 @@
 //! Handles the pushes of a server over a RESP3 connection.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -12,6 +11,7 @@ use tokio::time::Instant;
 use crate::backend::redis::connection::health::Health;
 use crate::backend::{Fences, Grant, PushListener};
 use crate::telemetry::events::{emit, event};
+use crate::telemetry::throttle::Throttle;
 use crate::util::clock::Moment;
 
 /// How long waiters do not rely on pushes after one was missing.
@@ -97,7 +97,7 @@ impl MissingPushes {
 }
 
 /// The notifications that a server does not send.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MissingPush {
     All,
     /// The notification that another client changed a key.
@@ -119,13 +119,18 @@ impl MissingPush {
     }
 }
 
-/// Warns once about each kind of missing notification. It has a flag for each [`MissingPush`].
-#[derive(Default)]
-pub(crate) struct PushWarnings([AtomicBool; 3]);
+/// Warns once about each kind of missing notification.
+pub(crate) struct PushWarnings(Throttle<MissingPush>);
+
+impl Default for PushWarnings {
+    fn default() -> Self {
+        Self(Throttle::once())
+    }
+}
 
 impl PushWarnings {
     pub(crate) fn warn(&self, server: &Arc<str>, missing: MissingPush, cause: &'static str) {
-        if !self.0[missing as usize].swap(true, Ordering::Relaxed) {
+        if self.0.allows(missing) {
             let server = Arc::clone(server);
             let effect = missing.effect();
             emit(move || {

@@ -1,7 +1,6 @@
 //! Logs in with `AUTH`, over RESP2. With RESP3, redis-rs logs in with `HELLO`.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use redis::{Cmd, RedisConnectionInfo, RedisError};
 use tokio::time::Instant;
@@ -11,14 +10,15 @@ use crate::backend::redis::connection::error_class::server_error;
 use crate::backend::redis::connection::server_error::{ServerError, without_arguments};
 use crate::error::{Cause, Fault};
 use crate::telemetry::events::{emit, event};
+use crate::telemetry::throttle::Throttle;
 
 /// Sends the credentials, if there are any: redis-rs would hide the server's reply to `AUTH`.
 ///
-/// Warns if the server has no users, unless `has_warned` is set already.
+/// Warns if the server has no users, as far as `warning` allows.
 pub(super) async fn log_in(
     connection: &Connection,
     settings: &RedisConnectionInfo,
-    has_warned: &AtomicBool,
+    warning: &Throttle,
     deadline: Instant,
 ) -> Result<(), Fault> {
     let Some(password) = settings.password() else {
@@ -42,7 +42,7 @@ pub(super) async fn log_in(
     if !password.is_empty() {
         return send(redis::cmd("AUTH").arg(password).take()).await;
     }
-    if !has_warned.swap(true, Ordering::Relaxed) {
+    if warning.allows(()) {
         report_no_users(Arc::clone(connection.server()));
     }
     Ok(())

@@ -51,6 +51,7 @@ use crate::backend::redis::pool::{role, scheme};
 use crate::backend::{FIRST_ANSWER, PushListener};
 use crate::config::tls::Handshake;
 use crate::error::Fault;
+use crate::telemetry::throttle::Throttle;
 
 /// The size of the queue in redis-rs in which requests wait until they are written. It never fills up,
 /// because a request that has to wait for room can be overtaken by the release that undoes it (P10).
@@ -91,8 +92,8 @@ pub(crate) struct Connector {
     /// Whether something between client and server drops pushes, even those that answer a request.
     pub(super) drops_pushes: AtomicBool,
     pub(super) push_warnings: PushWarnings,
-    /// Whether it was reported that the server has no users.
-    has_warned_of_user: AtomicBool,
+    /// For the warning that the server has no users.
+    user_warning: Throttle,
     login_refusals: Arc<LoginRefusals>,
 }
 
@@ -156,7 +157,7 @@ impl Connector {
             resp2_until: Mutex::default(),
             drops_pushes: AtomicBool::new(false),
             push_warnings: PushWarnings::default(),
-            has_warned_of_user: AtomicBool::new(false),
+            user_warning: Throttle::once(),
             login_refusals: Arc::new(login_refusals),
         }
     }
@@ -352,7 +353,7 @@ impl Connector {
         let connection = self.connect(target, settings, deadline).await?;
         let connection = connection.map_err(|error| self.fault(error))?;
         let wanted = target.info.redis_settings();
-        log_in(&connection, wanted, &self.has_warned_of_user, deadline).await?;
+        log_in(&connection, wanted, &self.user_warning, deadline).await?;
         if wanted.db() != 0 {
             let mut select = redis::cmd("SELECT");
             if let Err(fault) = connection.request(select.arg(wanted.db()), deadline).await {

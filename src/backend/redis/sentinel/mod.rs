@@ -47,6 +47,7 @@ use crate::backend::redis::sentinel::client::{
 use crate::backend::{BackendFuture, PushListener};
 use crate::error::Fault;
 use crate::telemetry::events::{emit, event};
+use crate::telemetry::throttle::Throttle;
 
 pub(crate) use crate::backend::redis::sentinel::urls::Deployment;
 
@@ -96,8 +97,8 @@ struct Known {
     asked_at: Instant,
     /// The master of a lower epoch that most sentinels named in the last round.
     fallback: Option<Master>,
-    /// Whether it was reported that sentinels name another master, of a lower epoch.
-    has_warned: bool,
+    /// For the warning that sentinels name another master, of a lower epoch.
+    stale_warning: Throttle,
     /// When a sentinel last began to replace this master.
     failover_began: Option<Instant>,
 }
@@ -109,7 +110,7 @@ impl Known {
             round_began,
             asked_at: Instant::now(),
             fallback: None,
-            has_warned: false,
+            stale_warning: Throttle::once(),
             failover_began: None,
         }
     }
@@ -220,8 +221,7 @@ impl Sentinels {
             // Sentinels that were set up anew name the same master with a lower epoch.
             if master.epoch < current.master.epoch && !(is_majority && is_same_server) {
                 let kept = current.keep(is_majority.then_some(master));
-                if !is_same_server && !current.has_warned {
-                    current.has_warned = true;
+                if !is_same_server && current.stale_warning.allows(()) {
                     drop(known);
                     report_stale_master(Arc::clone(&kept.name), server.name);
                 }

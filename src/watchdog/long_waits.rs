@@ -1,0 +1,99 @@
+//! Reports the long waits that the lock table finds (`table/long_waits.rs`).
+//!
+//! The DEBUG event about a wait of 50 ms is not among them. It belongs in the span of its call, so
+//! `lock/instrument.rs` emits it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::backend::Claim;
+use crate::table::{Awaited, HeldLease, LongWait};
+use crate::telemetry::events::{emit, event, lease_event};
+use crate::telemetry::is_info;
+use crate::types::holder::Holders;
+use crate::watchdog::Watchdog;
+use crate::watchdog::observe::MAX_WAITERS;
+
+impl Watchdog {
+    pub(super) fn report_long_wait(self: &Arc<Self>, LongWait { awaited, waited }: LongWait) {
+        let watchdog = Arc::clone(self);
+        match awaited {
+            Awaited::Holder(claim) if is_info() => {
+                self.spawn(report_holder(watchdog, claim, waited))
+            }
+            Awaited::Holder(_) => {}
+            Awaited::KeyWithoutTtl(claim) => {
+                self.spawn(report_missing_ttl(watchdog, claim, waited))
+            }
+            Awaited::OwnGuards(newest) => report_own_guards(newest, waited),
+        }
+    }
+}
+
+/// Reports that one guard of this process has kept other callers of the process waiting for long.
+fn report_own_guards(held: HeldLease, waited: Duration) {
+    emit(move || {
+        lease_event!(
+            warn,
+            "waiting_for_own_lock",
+            held,
+            ?waited,
+            "a call waits for a lock that this process holds itself, perhaps for ever"
+        );
+    });
+}
+
+/// Reports who has the lock, unless the waiter has it by now.
+async fn report_holder(watchdog: Arc<Watchdog>, claim: Arc<Claim>, waited: Duration) {
+    let holders = holders(&watchdog, &claim).await;
+    let queued = holders.waiting;
+    let Some(holder) = holders.holders.into_iter().next() else {
+        return;
+    };
+    if holder.value == claim.value.as_bytes() {
+        return;
+    }
+    emit(move || {
+        event!(
+            info,
+            "still_waiting",
+            lock = %claim.key.name(),
+            owner = %claim.owner(),
+            holder = %holder.in_words(),
+            queued,
+            ?waited,
+            "still waiting for the lock"
+        );
+    });
+}
+
+/// Reports what the key holds, if it still has no TTL.
+async fn report_missing_ttl(watchdog: Arc<Watchdog>, claim: Arc<Claim>, waited: Duration) {
+    let holders = holders(&watchdog, &claim).await.holders;
+    let Some(holder) = holders.into_iter().find(|holder| holder.ttl.is_none()) else {
+        return;
+    };
+    emit(move || {
+        event!(
+            warn,
+            "waiting_without_ttl",
+            lock = %claim.key.name(),
+            owner = %claim.owner(),
+            holder = %holder.in_words(),
+            ?waited,
+            "a call waits for a key that has no ttl, perhaps for ever"
+        );
+    });
+}
+
+/// Returns who has the key, and how many wait for it; nobody if the store does not reply.
+async fn holders(watchdog: &Watchdog, claim: &Claim) -> Holders {
+    let timeout = watchdog.settings.command_timeout;
+    let request = async {
+        watchdog
+            .backend
+            .holders(&claim.key, claim.kind, MAX_WAITERS, timeout)
+            .await
+    };
+    watchdog.send_paced(request).await.unwrap_or_default()
+}

@@ -1,0 +1,64 @@
+//! K6: futures that are not polled.
+
+use super::*;
+
+/// P11 gives such a future between these two times.
+const AT_LEAST: Duration = Duration::from_secs(1);
+const AT_MOST: Duration = Duration::from_millis(1500);
+
+#[tokio::test(start_paused = true)]
+async fn p11_a_call_that_is_not_taken_up_for_a_second_goes_on() {
+    let f = Fixture::new();
+    let (turn, unpolled, next) = (f.user("k"), f.user("k"), f.user("k"));
+    drop(turn);
+    sleep(AT_LEAST).await;
+    assert!(next.poll().is_pending());
+    sleep(AT_MOST - AT_LEAST).await;
+    assert!(next.is_called_to_contend(), "K6: the next is called");
+    drop(unpolled);
+    drop(next);
+    assert_eq!(f.watchdog.table.len(), 0, "K1");
+}
+
+#[tokio::test(start_paused = true)]
+async fn p9_a_lease_that_is_not_taken_up_is_released_though_nobody_waits() {
+    let f = Fixture::new();
+    let (lock, unpolled) = (f.hold("k").await, f.user("k"));
+    drop(lock);
+    sleep(AT_LEAST).await;
+    assert_eq!(f.store.releases(), 0);
+    sleep(AT_MOST - AT_LEAST).await;
+    assert_eq!(f.store.releases(), 1, "K6");
+    assert_eq!(f.watchdog.table.len(), 0, "K1");
+    drop(unpolled);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_contender_that_is_not_polled_has_its_turn_ended() {
+    let f = Fixture::new();
+    let (turn, next) = (f.user("k"), f.user("k"));
+    let mut context = Context::from_waker(Waker::noop());
+    for _ in 0..10 {
+        sleep(AT_LEAST).await;
+        assert!(turn.waiter.on_poll(&mut context));
+    }
+    assert!(next.poll().is_pending(), "it was polled");
+    sleep(AT_MOST).await;
+    assert!(next.is_called_to_contend(), "K6: it contends beside it");
+    drop(turn);
+    assert_eq!(f.watchdog.table.len(), 1, "K2: the turn is the next one's");
+    drop(next);
+    assert_eq!(f.watchdog.table.len(), 0, "K1");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_holder_and_those_who_wait_for_it_need_not_be_polled() {
+    let f = Fixture::new();
+    let (lock, mut waiter) = (f.hold("k").await, f.user("k"));
+    assert!(waiter.poll().is_pending());
+    sleep(10 * AT_MOST).await;
+    assert!(waiter.poll().is_pending());
+    drop(lock);
+    sleep(TICK).await;
+    drop(waiter.taken());
+}
