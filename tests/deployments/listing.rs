@@ -63,12 +63,12 @@ async fn the_data_of_the_application_is_neither_shown_nor_read_whole() {
     let (sent, gets) = (sent_bytes(&server), server.calls("get"));
     assert_eq!(names(&locker, "").await, ["lock"]);
     assert!(sent_bytes(&server) - sent < 50_000);
-    // The lock and its counter, and perhaps the watchdog's check of the lock.
-    assert!(server.calls("get") - gets <= 3);
+    // The probe for a replica, the lock and its counter, and perhaps the watchdog's check of the lock.
+    assert!(server.calls("get") - gets <= 4);
     let scripts_before = scripts(&server);
     assert!(names(&locker, "scores").await.is_empty() && names(&locker, "huge").await.is_empty());
-    // Only that check, by its digest and then with its text.
-    assert!(scripts(&server) - scripts_before <= 2);
+    // Only the two probes, and that check, by its digest and then with its text.
+    assert!(scripts(&server) - scripts_before <= 4);
 }
 
 #[tokio::test]
