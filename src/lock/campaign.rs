@@ -18,6 +18,7 @@ use crate::guard::{LockGuard, convert_replies};
 use crate::lease::Lease;
 use crate::lock::{Acquisition, Lock, acquired};
 use crate::telemetry::events::{Span, emit, event};
+use crate::telemetry::throttle::Throttle;
 use crate::types::options::MAX_DURATION;
 use crate::util::backoff::jittered;
 use crate::util::owned_future::OwnedFuture;
@@ -182,7 +183,7 @@ impl Lock {
 
     /// Acquires the lock, and again after each loss, until there is an error that does not pass.
     async fn stand(self, status: SharedStatus) {
-        let mut next_report = Instant::now();
+        let refusal_warning = Throttle::every(REPORT_REFUSAL_EVERY);
         let error = loop {
             let mut next_round = Instant::now() + MIN_ROUND;
             let acquisition = Acquisition::begin(self.kind);
@@ -201,8 +202,7 @@ impl Lock {
                 // An operator can end a refusal: a user or a sentinel's master is often set up late.
                 Err(error @ Error::Refused { .. }) => {
                     let now = Instant::now();
-                    if now >= next_report {
-                        next_report = now + REPORT_REFUSAL_EVERY;
+                    if refusal_warning.allows_at((), now.into_std()) {
                         self.report_refusal(&error);
                     }
                     status.replace(Status::Refused(error));
