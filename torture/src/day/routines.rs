@@ -115,7 +115,11 @@ pub async fn cluster(operator: &mut Operator, cluster: &mut Cluster, configurati
             restart_node(operator, cluster, replica).await;
         }
         operator.begin("CLUSTER FAILOVER", Cost::Pause).await;
-        cluster.failover(replicas[0]).await;
+        cluster.nodes[replicas[0]].command::<()>(&["CLUSTER", "FAILOVER"]);
+        until("the replica takes over", || {
+            cluster.master_of_slot(slot) != master
+        })
+        .await;
         until("the former master follows", || cluster.is_settled()).await;
         operator.begin("restart a replica", Cost::Pause).await;
         restart_node(operator, cluster, master).await;
@@ -161,7 +165,8 @@ fn pause_writes(master: &Server) {
 /// Returns the new master, once all sentinels name it.
 async fn fail_over(set: &Sentinels, from: usize, options: &[&str]) -> usize {
     set.sentinels[0].command::<()>(&[&["SENTINEL", "FAILOVER", MASTER], options].concat());
-    set.switched(from).await.master
+    until("the sentinels name another master", || set.master() != from).await;
+    set.master()
 }
 
 fn has_coordinated_failover(sentinel: &Server) -> bool {

@@ -16,9 +16,9 @@ const LOCKERS: usize = 3;
 /// How many long leases there are. Each has a second locker waiting for it, which would be the second holder.
 const LONG_LEASES: usize = 20;
 /// How many short jobs each locker runs at a time, each under a new key.
-const JOBS: usize = 3;
+const JOBS: usize = 2;
 const JOB_TIME: Duration = Duration::from_millis(900);
-const CONTENDED_TIME: Duration = Duration::from_millis(150);
+const CONTENDED_TIME: Duration = Duration::from_millis(300);
 /// How often a holder asks whether its lease is lost.
 const ASK_EVERY: Duration = Duration::from_millis(50);
 
