@@ -3,7 +3,7 @@
 //! A line `--#include NAME …` is replaced by the files of these names; each file is included once,
 //! where it is first named. A script for shared locks, `shared_NAME`, includes `shared_X` instead
 //! of `X` if both exist. So mutexes and shared locks can have the same script over different
-//! functions. Tests use this file, too.
+//! functions. Tests and `examples/scripts.rs` use this file, too.
 
 macro_rules! files {
     ($($folder:literal: $($name:ident)*;)*) => {

@@ -1,0 +1,65 @@
+//! Prints the Lua scripts as Redis gets them: put together from the files in `src/lua`, without comments.
+//!
+//! ```sh
+//! cargo run --example scripts                   # all of them
+//! cargo run --example scripts -- shared_release # only the text of one
+//! ```
+//!
+//! The line numbers in an error of Redis count in these texts, and `SLOWLOG` shows their digests. The first
+//! line has the default of `Builder::fencing_counter_ttl`; with another setting, the digests differ.
+
+#[path = "../src/backend/redis/script/names.rs"]
+#[expect(dead_code, reason = "only the names are needed")]
+mod names;
+#[path = "../src/backend/redis/script/text.rs"]
+mod text;
+
+use std::io::{self, Write};
+use std::process::ExitCode;
+
+use names::NAMES;
+
+const COUNTER_TTL_MILLIS: u64 = 3_600_000;
+
+fn main() -> ExitCode {
+    let output = match std::env::args().nth(1) {
+        None => all_scripts(),
+        Some(name) if NAMES.contains(&&*name) => text::text(&name, COUNTER_TTL_MILLIS),
+        Some(name) => {
+            eprintln!("no script {name:?}; there are: {}", NAMES.join(" "));
+            return ExitCode::FAILURE;
+        }
+    };
+    // Not `print!`, which panics if the reader is `head`.
+    match io::stdout().write_all(output.as_bytes()) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(_) => ExitCode::FAILURE,
+    }
+}
+
+/// Each script, under a comment with its name and its digest.
+fn all_scripts() -> String {
+    let scripts = NAMES.iter().map(|name| {
+        let text = text::text(name, COUNTER_TTL_MILLIS);
+        let script = redis::Script::new(&text);
+        format!("-- {name}: {}\n{text}\n", script.get_hash())
+    });
+    scripts.collect()
+}
+
+#[cfg(all(test, unix))]
+mod tests {
+    #[test]
+    fn redis_has_got_the_scripts_that_are_printed() {
+        let server = testkit::Server::start();
+        let locker = redlease::blocking::Locker::connect(server.url()).unwrap();
+        locker.reader("lock:a").lock().unwrap().unlock().unwrap();
+
+        let printed = super::all_scripts();
+        for heading in ["-- shared_acquire: ", "-- shared_release: "] {
+            let digest = printed.lines().find_map(|line| line.strip_prefix(heading));
+            let known: Vec<bool> = server.command(&["SCRIPT", "EXISTS", digest.unwrap()]);
+            assert_eq!(known, [true], "{heading}");
+        }
+    }
+}

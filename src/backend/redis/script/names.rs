@@ -1,0 +1,59 @@
+//! The list of all scripts. `examples/scripts.rs` uses this file, too.
+
+macro_rules! scripts {
+    ($($script:ident = $name:literal,)*) => {
+        /// A script of `src/lua`.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+        pub(crate) enum Script {
+            $($script,)*
+        }
+
+        /// The name that `text` takes for each [`Script`], in the same order.
+        pub(super) const NAMES: &[&str] = &[$($name,)*];
+    };
+}
+
+scripts! {
+    Acquire = "acquire",
+    AcquireAll = "acquire_all",
+    AcquireMember = "acquire_member",
+    Adopt = "adopt",
+    Batch = "batch",
+    Check = "check",
+    CheckMany = "check_many",
+    Commit = "commit",
+    CountVisit = "count_visit",
+    Enqueue = "enqueue",
+    ForceRelease = "force_release",
+    ForceReleaseOwner = "force_release_owner",
+    Holder = "holder",
+    Identity = "identity",
+    Keep = "keep",
+    Kind = "kind",
+    Leave = "leave",
+    Observe = "observe",
+    Probe = "probe",
+    Raise = "raise",
+    RaiseAll = "raise_all",
+    Release = "release",
+    Renew = "renew",
+    RenewMany = "renew_many",
+    Restore = "restore",
+    Retire = "retire",
+    SharedAcquire = "shared_acquire",
+    SharedAdopt = "shared_adopt",
+    SharedCheck = "shared_check",
+    SharedCommit = "shared_commit",
+    SharedDowngrade = "shared_downgrade",
+    SharedEnqueue = "shared_enqueue",
+    SharedForceRelease = "shared_force_release",
+    SharedForceReleaseOwner = "shared_force_release_owner",
+    SharedHolder = "shared_holder",
+    SharedKeep = "shared_keep",
+    SharedLeave = "shared_leave",
+    SharedObserve = "shared_observe",
+    SharedRelease = "shared_release",
+    SharedRenew = "shared_renew",
+    SharedRetire = "shared_retire",
+    Unobserve = "unobserve",
+}
