@@ -308,6 +308,8 @@ impl LockGuard {
     /// smaller. It survives the loss of the server's data, up to the error of the clients' wall
     /// clocks.
     ///
+    /// More than a million hand-overs a second within one process put the tokens ahead of the clock.
+    ///
     /// A reader's token is no smaller than that of any writer before it, smaller than that of every
     /// writer after it, and may equal that of other readers. Permits are held by several at a time,
     /// so a store must not refuse the smaller of their tokens.
@@ -671,7 +673,7 @@ impl LockGuard {
     /// The result is the same as from `pipeline.query_async`, including `ignore()` and `ignore_errors()`. As
     /// with `atomic()`, which makes no difference here, **a command that fails does not undo or
     /// stop the others**. Some mistakes are found before the first command runs: unknown commands,
-    /// a wrong number of arguments and, from Redis 7 on, missing rights.
+    /// a wrong number of arguments and, from Redis 7 on, missing permissions.
     ///
     /// # Compared with fencing tokens
     ///
@@ -706,11 +708,12 @@ impl LockGuard {
     ///   [`Builder::command_timeout`](crate::Builder::command_timeout), or cannot write for now.
     ///   **It is unknown whether the pipeline was run**, and it may still run until the lock is
     ///   free. It is not sent again. If you want to repeat it, write it so that running it twice
-    ///   does no harm (`SET`, not `INCR`).
+    ///   does no harm (`SET`, not `INCR`). Replies of more than 32 MB (`client-output-buffer-limit
+    ///   pubsub`) cause this error, too.
     /// * [`Error::Pipeline`]: it was run, but one of its commands failed, or the replies do not
     ///   convert into `T`. The [`source()`](std::error::Error::source) is the `redis::RedisError`.
     /// * [`Error::Invalid`]: it cannot be run here, and nothing was written.
-    /// * [`Error::Refused`]: the user lacks a right, and nothing was written.
+    /// * [`Error::Refused`]: the user lacks a permission, and nothing was written.
     ///
     /// # Panics
     ///

@@ -17,7 +17,7 @@ use crate::types::options::wait_of;
 /// ```
 /// # use std::time::Duration;
 /// let locker = redlease::blocking::Locker::in_memory();
-/// let lock = locker.mutex("nightly").ttl(Duration::from_secs(5)).auto_renew(false);
+/// let lock = locker.mutex("lock:nightly").ttl(Duration::from_secs(5)).auto_renew(false);
 /// # Ok::<(), redlease::Error>(())
 /// ```
 #[derive(Clone)]
@@ -29,7 +29,7 @@ impl Lock {
     /// [`wait_limit`](Self::wait_limit) is over.
     ///
     /// ```
-    /// let _guard = redlease::blocking::Locker::in_memory().mutex("nightly").lock()?;
+    /// let _guard = redlease::blocking::Locker::in_memory().mutex("lock:nightly").lock()?;
     /// # Ok::<(), redlease::Error>(())
     /// ```
     ///
@@ -45,7 +45,7 @@ impl Lock {
     /// one. **Check the result**: see [`Lock::try_lock`](crate::Lock::try_lock).
     ///
     /// ```
-    /// let lock = redlease::blocking::Locker::in_memory().mutex("nightly");
+    /// let lock = redlease::blocking::Locker::in_memory().mutex("lock:nightly");
     /// let _guard = lock.try_lock()?.expect("the lock is free");
     /// assert!(lock.try_lock()?.is_none());
     /// # Ok::<(), redlease::Error>(())
@@ -62,7 +62,7 @@ impl Lock {
     /// result**, or use [`wait_limit`](Self::wait_limit), which makes a taken lock an error.
     ///
     /// ```
-    /// let lock = redlease::blocking::Locker::in_memory().mutex("nightly");
+    /// let lock = redlease::blocking::Locker::in_memory().mutex("lock:nightly");
     /// assert!(lock.try_lock_for(std::time::Duration::from_millis(200))?.is_some());
     /// # Ok::<(), redlease::Error>(())
     /// ```
@@ -91,7 +91,7 @@ impl Lock {
     /// ```
     /// # fn main() -> Result<(), redlease::Error> {
     /// let locker = redlease::blocking::Locker::in_memory();
-    /// let token = locker.mutex("nightly").run_checked(|guard| guard.fencing_token())?;
+    /// let token = locker.mutex("lock:nightly").run_checked(|guard| guard.fencing_token())?;
     /// assert!(token > 0);
     /// # Ok(()) }
     /// ```
@@ -112,7 +112,7 @@ impl Lock {
     /// Returns who holds the lock; `None` if it is free. See [`Lock::holder`](crate::Lock::holder).
     ///
     /// ```
-    /// assert!(redlease::blocking::Locker::in_memory().mutex("nightly").holder()?.is_none());
+    /// assert!(redlease::blocking::Locker::in_memory().mutex("lock:nightly").holder()?.is_none());
     /// # Ok::<(), redlease::Error>(())
     /// ```
     ///
@@ -127,7 +127,7 @@ impl Lock {
     /// [`Lock::holders`](crate::Lock::holders).
     ///
     /// ```
-    /// assert_eq!(redlease::blocking::Locker::in_memory().mutex("nightly").holders()?.waiting, 0);
+    /// assert_eq!(redlease::blocking::Locker::in_memory().mutex("lock:nightly").holders()?.waiting, 0);
     /// # Ok::<(), redlease::Error>(())
     /// ```
     ///
@@ -141,7 +141,7 @@ impl Lock {
     /// Takes the lock from all its holders, and returns whether there were any. For operators.
     ///
     /// ```
-    /// let lock = redlease::blocking::Locker::in_memory().mutex("nightly");
+    /// let lock = redlease::blocking::Locker::in_memory().mutex("lock:nightly");
     /// assert!(!lock.force_release()?); // it was free
     /// # Ok::<(), redlease::Error>(())
     /// ```
@@ -157,7 +157,7 @@ impl Lock {
     /// [`Lock::force_release_owner`](crate::Lock::force_release_owner).
     ///
     /// ```
-    /// let lock = redlease::blocking::Locker::in_memory().mutex("nightly");
+    /// let lock = redlease::blocking::Locker::in_memory().mutex("lock:nightly");
     /// assert!(!lock.force_release_owner("web-1")?); // it was free
     /// # Ok::<(), redlease::Error>(())
     /// ```

@@ -52,7 +52,7 @@ const REPORT_REFUSAL_EVERY: Duration = Duration::from_secs(60);
 ///
 /// # async fn lead(fencing_token: u64) { std::future::pending().await }
 /// async fn serve(locker: Locker) -> Result<(), Error> {
-///     let campaign = locker.mutex("leader").owner("10.0.0.7:8080").campaign();
+///     let campaign = locker.mutex("lock:leader").owner("10.0.0.7:8080").campaign();
 ///     loop {
 ///         let term = match campaign.elected().await {
 ///             Err(Error::Refused { .. }) => {
@@ -76,7 +76,7 @@ const REPORT_REFUSAL_EVERY: Duration = Duration::from_secs(60);
 ///
 /// | option of the lock | in a campaign |
 /// |---|---|
-/// | [`ttl`](Lock::ttl) | how long there is no leader after a crash, and the longest outage that a term survives |
+/// | [`ttl`](Lock::ttl) | how long there is no leader after a crash. A term is sure to survive an outage of about two thirds of it |
 /// | [`max_hold`](Lock::max_hold) | the longest term. The lock is then released at once, and the candidate gets in line again |
 /// | [`auto_renew(false)`](Lock::auto_renew) | a term ends one TTL after its start, or after the last [`Term::renew`] |
 /// | [`hold_at_least`](Lock::hold_at_least) | the shortest time from one election to the next. If a term ends earlier, nobody leads until then, although a watch still shows the last leader |
@@ -142,7 +142,7 @@ impl Lock {
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
-    /// let campaign = redlease::Locker::in_memory().mutex("leader").campaign();
+    /// let campaign = redlease::Locker::in_memory().mutex("lock:leader").campaign();
     /// let term = campaign.elected().await?;
     /// assert!(campaign.is_leader());
     ///
@@ -311,7 +311,7 @@ impl Campaign {
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
-    /// let campaign = redlease::Locker::in_memory().mutex("leader").campaign();
+    /// let campaign = redlease::Locker::in_memory().mutex("lock:leader").campaign();
     /// let term = campaign.elected().await?;
     /// campaign.step_down();
     /// assert!(term.has_ended());

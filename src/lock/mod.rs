@@ -66,7 +66,8 @@ const MAX_NAME_WARNINGS: usize = 10;
 /// can take a mutex whenever it is free.
 ///
 /// Each way to acquire, `try_lock` included, first waits while about 500 releases of the locker's
-/// dropped guards are queued. [The guide](crate::guide::primitives#waiting) has the details.
+/// dropped guards are queued. [`LockGuard`](LockGuard#dropping) has the details, and [the
+/// guide](crate::guide::primitives#waiting) more about waiting.
 ///
 /// # Examples
 ///
@@ -76,7 +77,7 @@ const MAX_NAME_WARNINGS: usize = 10;
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
 /// let locker = redlease::Locker::in_memory();
 /// let lock = locker
-///     .mutex("invoice:42")
+///     .mutex("lock:invoice:42")
 ///     .ttl(Duration::from_secs(5))
 ///     .max_hold(Duration::from_secs(3600))
 ///     .outage_limit(Duration::from_secs(2));
@@ -139,7 +140,7 @@ impl Lock {
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
     /// let locker = redlease::Locker::in_memory();
-    /// let guard = locker.mutex("nightly").lock().await?;
+    /// let guard = locker.mutex("lock:nightly").lock().await?;
     /// // … as long as it takes; the lease is renewed meanwhile …
     /// drop(guard);
     /// # Ok(()) }
@@ -175,7 +176,7 @@ impl Lock {
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
-    /// let lock = redlease::Locker::in_memory().mutex("nightly");
+    /// let lock = redlease::Locker::in_memory().mutex("lock:nightly");
     /// let _guard = lock.try_lock().await?.expect("the lock is free");
     /// assert!(lock.try_lock().await?.is_none());
     /// # Ok(()) }
@@ -207,7 +208,7 @@ impl Lock {
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
-    /// let lock = redlease::Locker::in_memory().mutex("nightly");
+    /// let lock = redlease::Locker::in_memory().mutex("lock:nightly");
     /// match lock.try_lock_for(std::time::Duration::from_millis(200)).await? {
     ///     Some(guard) => println!("acquired, with fencing token {}", guard.fencing_token()),
     ///     None => println!("still taken"),
@@ -239,7 +240,7 @@ impl Lock {
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
     /// # async fn settle(token: u64) -> bool { token > 0 }
-    /// let lock = redlease::Locker::in_memory().mutex("invoice:42");
+    /// let lock = redlease::Locker::in_memory().mutex("lock:invoice:42");
     /// let settled = lock.run(async |guard| settle(guard.fencing_token()).await).await?;
     /// assert!(settled);
     /// # Ok(()) }
@@ -263,7 +264,7 @@ impl Lock {
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # async fn read_amount() -> std::io::Result<u64> { Ok(40) }
-    /// # let lock = redlease::Locker::in_memory().mutex("invoice:42");
+    /// # let lock = redlease::Locker::in_memory().mutex("lock:invoice:42");
     /// let total = lock
     ///     .run(async |_guard| -> std::io::Result<u64> {
     ///         let amount = read_amount().await?;
@@ -309,7 +310,7 @@ impl Lock {
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
-    /// let lock = redlease::Locker::in_memory().mutex("nightly");
+    /// let lock = redlease::Locker::in_memory().mutex("lock:nightly");
     /// assert!(lock.holder().await?.is_none());
     /// # Ok(()) }
     /// ```
@@ -332,7 +333,7 @@ impl Lock {
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
-    /// let three = redlease::Locker::in_memory().permits("reports", 3, 8);
+    /// let three = redlease::Locker::in_memory().permits("lock:reports", 3, 8);
     /// let _guard = three.lock().await?;
     /// let holders = three.holders().await?;
     /// assert_eq!(holders.holders[0].holds, redlease::Holds::Permits(3));
@@ -351,6 +352,10 @@ impl Lock {
     /// lockers notice the loss of a shared lock only at their next renewal. Until then such a holder may go
     /// on working; the fencing token tells its writes from the next holder's.
     ///
+    /// Over a quorum, check with [`holder`](Self::holder) that the call has worked. The holder can restore its
+    /// key if another process tries for the lock before the call has reached all servers. If the call reaches
+    /// only a minority, the holder keeps the lock, but stops repairing missing copies of its key.
+    ///
     /// # Cancel safety
     ///
     /// A cancelled call may or may not have taken the lock.
@@ -364,7 +369,7 @@ impl Lock {
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
-    /// let lock = redlease::Locker::in_memory().mutex("nightly");
+    /// let lock = redlease::Locker::in_memory().mutex("lock:nightly");
     /// let guard = lock.lock().await?;
     /// assert!(lock.force_release().await?);
     /// guard.lost().cancelled().await; // the holder is notified
@@ -396,7 +401,7 @@ impl Lock {
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
-    /// let lock = redlease::Locker::builder().owner("web-1").in_memory()?.mutex("nightly");
+    /// let lock = redlease::Locker::builder().owner("web-1").in_memory()?.mutex("lock:nightly");
     /// let guard = lock.lock().await?;
     /// assert!(!lock.force_release_owner("web-2").await?);
     /// assert!(lock.force_release_owner("web-1").await?);
@@ -444,7 +449,7 @@ impl Lock {
     ///
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
     /// # let locker = redlease::Locker::in_memory();
-    /// let lock = locker.mutex("invoice:42").ttl(Duration::from_secs(5));
+    /// let lock = locker.mutex("lock:invoice:42").ttl(Duration::from_secs(5));
     /// let guard = lock.lock().await?;
     /// assert!(guard.remaining() < Duration::from_secs(5)); // until the next renewal
     /// # Ok(()) }
@@ -468,7 +473,7 @@ impl Lock {
     /// # let locker = redlease::Locker::in_memory();
     /// // Survives an outage of nearly 25 s.
     /// let lock = locker
-    ///     .mutex("nightly")
+    ///     .mutex("lock:nightly")
     ///     .ttl(Duration::from_secs(30))
     ///     .renew_every(Duration::from_secs(5));
     /// let guard = lock.lock().await?;
@@ -496,7 +501,7 @@ impl Lock {
     ///
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
     /// # let locker = redlease::Locker::in_memory();
-    /// let lock = locker.mutex("nightly").max_hold(Duration::from_millis(50));
+    /// let lock = locker.mutex("lock:nightly").max_hold(Duration::from_millis(50));
     /// let guard = lock.lock().await?;
     /// guard.lost().cancelled().await; // the job hangs
     /// assert_eq!(guard.lost_reason(), Some(LostReason::MaxHold));
@@ -517,7 +522,7 @@ impl Lock {
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
     /// # let locker = redlease::Locker::in_memory();
-    /// let lock = locker.mutex("nightly").auto_renew(false);
+    /// let lock = locker.mutex("lock:nightly").auto_renew(false);
     /// let guard = lock.lock().await?;
     /// // … a step that takes less than the TTL …
     /// guard.renew().await?;
@@ -547,7 +552,7 @@ impl Lock {
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
     /// # let locker = redlease::Locker::in_memory();
     /// // Fairer to other processes, at fewer acquisitions per second.
-    /// let lock = locker.mutex("invoice:42").handover_for(Duration::ZERO);
+    /// let lock = locker.mutex("lock:invoice:42").handover_for(Duration::ZERO);
     /// let guard = lock.lock().await?;
     /// # drop(guard);
     /// # Ok(()) }
@@ -576,10 +581,10 @@ impl Lock {
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
     /// # let locker = redlease::Locker::in_memory();
     /// # async fn sweep() { unreachable!("the lock is taken") }
-    /// let _guard = locker.mutex("sweep").wait_limit(Duration::from_secs(5)).lock().await?;
+    /// let _guard = locker.mutex("lock:sweep").wait_limit(Duration::from_secs(5)).lock().await?;
     ///
     /// // Skips the job if the lock is taken.
-    /// match locker.mutex("sweep").wait_limit(Duration::ZERO).run(async |_| sweep().await).await {
+    /// match locker.mutex("lock:sweep").wait_limit(Duration::ZERO).run(async |_| sweep().await).await {
     ///     Err(Error::Taken { .. }) => println!("skipped"),
     ///     outcome => outcome?,
     /// }
@@ -608,7 +613,7 @@ impl Lock {
     /// # let _ = locker;
     /// let store = InMemory::new();
     /// store.set_available(false);
-    /// let lock = store.locker().mutex("invoice:42");
+    /// let lock = store.locker().mutex("lock:invoice:42");
     /// let outcome = lock.outage_limit(Duration::from_millis(100)).lock().await;
     /// assert!(matches!(outcome, Err(Error::Unavailable { .. })));
     /// # Ok(()) }
@@ -636,7 +641,7 @@ impl Lock {
     ///
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
     /// # let locker = redlease::Locker::in_memory();
-    /// let nightly = locker.mutex("nightly:2026-03-01").hold_at_least(Duration::from_secs(60));
+    /// let nightly = locker.mutex("lock:nightly:2026-03-01").hold_at_least(Duration::from_secs(60));
     /// if let Some(guard) = nightly.try_lock().await? {
     ///     // … the job takes a second …
     ///     guard.unlock().await?;
@@ -663,8 +668,8 @@ impl Lock {
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
     /// # let locker = redlease::Locker::in_memory();
-    /// let _guard = locker.mutex("export").owner("job 7").lock().await?;
-    /// let holder = locker.mutex("export").holder().await?.expect("it is held");
+    /// let _guard = locker.mutex("lock:export").owner("job 7").lock().await?;
+    /// let holder = locker.mutex("lock:export").holder().await?.expect("it is held");
     /// assert_eq!(holder.owner.as_deref(), Some("job 7"));
     /// # Ok(()) }
     /// ```

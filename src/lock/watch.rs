@@ -75,7 +75,7 @@ impl Lock {
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
-    /// let lock = redlease::Locker::in_memory().mutex("leader");
+    /// let lock = redlease::Locker::in_memory().mutex("lock:leader");
     /// let mut watch = lock.watch();
     /// assert!(watch.changed().await?.holders.is_empty());
     ///

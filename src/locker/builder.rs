@@ -53,7 +53,7 @@ const MAX_RESTART_GRACE: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 /// # async fn example() -> Result<(), redlease::Error> {
 /// let locker = redlease::Locker::builder()
 ///     .owner("billing")
-///     .prefix("locks:")
+///     .prefix("lock:")
 ///     .ttl(Duration::from_secs(30)) // of each lock that sets no other
 ///     .connect("redis://127.0.0.1/")
 ///     .await?;
@@ -109,7 +109,7 @@ impl Builder {
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
-    /// let lock = redlease::Locker::builder().owner("billing").in_memory()?.mutex("invoice:42");
+    /// let lock = redlease::Locker::builder().owner("billing").in_memory()?.mutex("lock:invoice:42");
     /// let _guard = lock.lock().await?;
     /// let holder = lock.holder().await?.expect("it is held");
     /// assert_eq!(holder.owner.as_deref(), Some("billing"));
@@ -120,7 +120,7 @@ impl Builder {
         self
     }
 
-    /// Sets a prefix for every key. Defaults to none.
+    /// Sets a prefix for every key, which keeps locks apart from your data. Defaults to none.
     ///
     /// # Examples
     ///
@@ -375,8 +375,8 @@ impl Builder {
     /// ```
     /// # use std::time::Duration;
     /// let locker = redlease::Locker::builder().ttl(Duration::from_secs(30)).in_memory()?;
-    /// let nightly = locker.mutex("nightly"); // 30 s
-    /// let short = locker.mutex("short").ttl(Duration::from_secs(2));
+    /// let nightly = locker.mutex("lock:nightly"); // 30 s
+    /// let short = locker.mutex("lock:short").ttl(Duration::from_secs(2));
     /// # Ok::<(), redlease::Error>(())
     /// ```
     pub fn ttl(mut self, ttl: Duration) -> Self {
@@ -528,7 +528,7 @@ impl Builder {
 
 #[cfg(any(feature = "tls", feature = "tls-aws-lc-rs"))]
 impl Builder {
-    /// Sets the certificate authorities to trust, as PEM, instead of the system's. Needs a `rediss://`
+    /// Sets the certificate authorities (CAs) to trust, as PEM, instead of the system's. Needs a `rediss://`
     /// URL, or a client with TLS.
     ///
     /// The PEM can contain several certificates. By default, the system's authorities are trusted, or

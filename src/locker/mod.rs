@@ -31,6 +31,9 @@ use crate::watchdog::{Held, WatchdogHandle};
 /// the watchdog uses one of the others. After a
 /// [fork](crate::guide::failures#the-process-forks), only the parent can use the locker.
 ///
+/// Copies of a virtual machine that start from one memory snapshot exclude each other like separate
+/// processes. Take the snapshot while no lock is held or waited for: every copy would count it as its own.
+///
 /// # Dropping
 ///
 /// Dropping the last handle (a locker, [`Lock`] or guard) waits up to [`Builder::flush_timeout`] for
@@ -42,7 +45,7 @@ use crate::watchdog::{Held, WatchdogHandle};
 /// ```no_run
 /// # async fn example() -> Result<(), redlease::Error> {
 /// let locker = redlease::Locker::connect("redis://127.0.0.1/").await?;
-/// let guard = locker.mutex("invoice:42").lock().await?;
+/// let guard = locker.mutex("lock:invoice:42").lock().await?;
 /// # drop(guard);
 /// # Ok(()) }
 /// ```
@@ -81,6 +84,15 @@ impl Locker {
     /// `tracing` shows a warning about a server that may evict locks, and about a replica that accepts
     /// writes, if the user may run `INFO` and the server supports RESP3. The call also finds out whether the
     /// address is a [proxy with several servers](crate::guide::deployments#proxies).
+    ///
+    /// # URLs of other clients
+    ///
+    /// The forms of fred and Lettuce work too: `redis-cluster://a?node=b`, `redis-sentinel://a,b/1#mymaster`,
+    /// and the options `sentinelServiceName` and `sentinelMasterId`; in these, write a password alone as
+    /// `:password@`. So does the option `addr` of go-redis, in the URL of a cluster or of sentinels. Celery's
+    /// `sentinel://a;sentinel://b` does not name the master, and is [`Error::Invalid`].
+    ///
+    /// A user without a password logs in with an empty password.
     ///
     /// # Cancel safety
     ///
@@ -123,7 +135,7 @@ impl Locker {
     /// # Limits
     ///
     /// * All processes must list the same servers, or there can be two holders. To change them, add or
-    ///   remove one server in each deployment: see [the guide](crate::guide::deployments).
+    ///   remove one server in each rollout: see [the guide](crate::guide::deployments#changing-the-servers).
     /// * A server that restarts without its data lacks the locks until their next renewal. If a second
     ///   server also lacks one, there can be two holders. [`Builder::restart_grace`] prevents that.
     ///   A failover to a replica can lose locks, too.
@@ -180,6 +192,9 @@ impl Locker {
     /// new one, and each held lock is checked there. While no sentinel can be reached, the open
     /// connections stay in use, and no others are opened.
     ///
+    /// Sentinels that were set up anew have low epochs. A running locker follows them only if more than
+    /// half of its sentinels agree, and its present master is unreachable or no longer a master.
+    ///
     /// # What a failover costs
     ///
     /// * A lock whose key reached the new master stays held, if the failover takes less than two thirds of
@@ -218,7 +233,7 @@ impl Locker {
     /// # async fn example() -> Result<(), redlease::Error> {
     /// let sentinels = ["redis://sentinel-a/", "redis://sentinel-b/", "redis://sentinel-c/"];
     /// let locker = redlease::Locker::sentinel(sentinels, "mymaster").await?;
-    /// let guard = locker.mutex("invoice:42").lock().await?;
+    /// let guard = locker.mutex("lock:invoice:42").lock().await?;
     /// # drop(guard);
     ///
     /// // The sentinels and the master each have credentials of their own.
@@ -286,7 +301,7 @@ impl Locker {
     /// ```no_run
     /// # async fn example() -> Result<(), redlease::Error> {
     /// let locker = redlease::Locker::cluster(["redis://redis-a/", "redis://redis-b/"]).await?;
-    /// let guard = locker.mutex("invoice:42").lock().await?;
+    /// let guard = locker.mutex("lock:invoice:42").lock().await?;
     /// # drop(guard);
     /// # Ok(()) }
     /// ```
@@ -326,12 +341,14 @@ impl Locker {
     ///
     /// The key in Redis is exactly this one, after [`Builder::prefix`]. It must not be empty.
     ///
+    /// Choose a key that holds no data of your program: such a lock would be taken forever.
+    ///
     /// # Examples
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
     /// let locker = redlease::Locker::in_memory();
-    /// let _guard = locker.mutex("invoice:42").lock().await?; // released at the end of the scope
+    /// let _guard = locker.mutex("lock:invoice:42").lock().await?; // released at the end of the scope
     /// # Ok(()) }
     /// ```
     pub fn mutex(&self, key: impl Into<String>) -> Lock {
@@ -346,14 +363,19 @@ impl Locker {
     /// between, the task would wait for itself. Over a quorum, acquiring is [`Error::Invalid`]. More
     /// in [`guide::primitives`](crate::guide::primitives).
     ///
+    /// Each waiting reader sends its own heartbeats, of roughly 0.1 ms of server time each. Ten thousand
+    /// can saturate a server, and a release that admits a thousand blocks Redis for tens of milliseconds.
+    /// To avoid that, let many tasks share one reader's guard in an `Arc`, and replace the guard from time
+    /// to time so that writers get their turn.
+    ///
     /// # Examples
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
     /// let locker = redlease::Locker::in_memory();
-    /// let one = locker.reader("catalogue").lock().await?;
-    /// let another = locker.reader("catalogue").lock().await?;
-    /// assert!(locker.writer("catalogue").try_lock().await?.is_none());
+    /// let one = locker.reader("lock:catalogue").lock().await?;
+    /// let another = locker.reader("lock:catalogue").lock().await?;
+    /// assert!(locker.writer("lock:catalogue").try_lock().await?.is_none());
     /// # drop((one, another));
     /// # Ok(()) }
     /// ```
@@ -373,8 +395,8 @@ impl Locker {
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
     /// let locker = redlease::Locker::in_memory();
-    /// let _guard = locker.writer("catalogue").lock().await?;
-    /// assert!(locker.reader("catalogue").try_lock().await?.is_none());
+    /// let _guard = locker.writer("lock:catalogue").lock().await?;
+    /// assert!(locker.reader("lock:catalogue").try_lock().await?.is_none());
     /// # Ok(()) }
     /// ```
     #[doc(alias = "rwlock")]
@@ -394,7 +416,7 @@ impl Locker {
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
     /// let locker = redlease::Locker::in_memory();
-    /// let permit = locker.permit("mail-service", 2);
+    /// let permit = locker.permit("lock:mail-service", 2);
     /// let one = permit.lock().await?;
     /// let another = permit.lock().await?;
     /// assert!(permit.try_lock().await?.is_none());
@@ -416,8 +438,8 @@ impl Locker {
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
     /// let locker = redlease::Locker::in_memory();
-    /// let _guard = locker.permits("reports", 6, 8).lock().await?;
-    /// assert!(locker.permits("reports", 3, 8).try_lock().await?.is_none()); // only two are free
+    /// let _guard = locker.permits("lock:reports", 6, 8).lock().await?;
+    /// assert!(locker.permits("lock:reports", 3, 8).try_lock().await?.is_none()); // only two are free
     /// # Ok(()) }
     /// ```
     #[doc(alias = "semaphore")]
@@ -469,10 +491,10 @@ impl Locker {
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
     /// let locker = redlease::Locker::in_memory();
-    /// let both = locker.all(["account:7", "account:3"]);
+    /// let both = locker.all(["lock:account:7", "lock:account:3"]);
     /// let guard = both.lock().await?;
-    /// assert!(guard.keys().eq(["account:3", "account:7"]));
-    /// assert!(locker.mutex("account:7").try_lock().await?.is_none());
+    /// assert!(guard.keys().eq(["lock:account:3", "lock:account:7"]));
+    /// assert!(locker.mutex("lock:account:7").try_lock().await?.is_none());
     /// # Ok(()) }
     /// ```
     pub fn all(&self, keys: impl IntoIterator<Item = impl Into<String>>) -> Lock {
@@ -523,7 +545,7 @@ impl Locker {
     ///
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
     /// # let locker = redlease::Locker::in_memory();
-    /// # let job = locker.mutex("invoice:42").lock().await?.into_lease().await?;
+    /// # let job = locker.mutex("lock:invoice:42").lock().await?.into_lease().await?;
     /// // `job` came from a queue.
     /// match locker.adopt(&job).await {
     ///     Ok(guard) => println!("continuing with {}", guard.key()),
@@ -581,7 +603,7 @@ impl Locker {
     ///   moving; over a quorum, if the servers that reply cannot decide who holds a lock. A cluster that
     ///   changes during the call is scanned again, twice at most.
     /// * [`Error::Refused`] if the user may not run `SCAN`, `TYPE`, `GETRANGE` or, in a cluster,
-    ///   `CLUSTER NODES`; if the user may read a lock, but lacks the rights to use it; behind a proxy that
+    ///   `CLUSTER NODES`; if the user may read a lock, but lacks the permissions to use it; behind a proxy that
     ///   spreads the keys over several servers; and if the locker's only server has become one of several
     ///   masters of a cluster. Without the right to `CLUSTER NODES`, that is noticed only if the server has
     ///   lost the first, the middle or the last slot.
@@ -592,7 +614,7 @@ impl Locker {
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
     /// # let locker = redlease::Locker::in_memory();
-    /// for lock in locker.list("invoice:").await? {
+    /// for lock in locker.list("lock:invoice:").await? {
     ///     for holder in &lock.holders.holders {
     ///         println!("{:?}: {:?} since {:?}", lock.name, holder.owner, holder.since);
     ///     }
@@ -655,7 +677,7 @@ impl Locker {
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
     /// let locker = redlease::Locker::in_memory();
-    /// let guard = locker.mutex("invoice:42").lock().await?;
+    /// let guard = locker.mutex("lock:invoice:42").lock().await?;
     /// locker.close(std::time::Duration::from_secs(5)).await?;
     /// assert!(guard.is_lost());
     /// # Ok(()) }

@@ -48,7 +48,7 @@ impl Builder {
     ///
     /// ```
     /// let locker = redlease::Locker::builder().connect_lazily("redis://127.0.0.1/")?;
-    /// let lock = locker.mutex("invoice:42");
+    /// let lock = locker.mutex("lock:invoice:42");
     /// # Ok::<(), redlease::Error>(())
     /// ```
     pub fn connect_lazily(self, url: impl AsRef<str>) -> Result<Locker, Error> {

@@ -25,7 +25,7 @@ const MAX_EXCERPT: usize = 4;
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
-/// let lock = redlease::Locker::in_memory().mutex("nightly");
+/// let lock = redlease::Locker::in_memory().mutex("lock:nightly");
 /// let guard = lock.lock().await?;
 /// let holder = lock.holder().await?.expect("it is held");
 /// assert_eq!(holder.value, guard.value().as_bytes());
@@ -137,7 +137,7 @@ impl Holder {
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
-/// let permits = redlease::Locker::in_memory().permits("reports", 3, 8);
+/// let permits = redlease::Locker::in_memory().permits("lock:reports", 3, 8);
 /// let _guard = permits.lock().await?;
 /// let holder = permits.holder().await?.expect("it is held");
 /// assert_eq!(holder.holds, redlease::Holds::Permits(3));
@@ -163,7 +163,7 @@ pub enum Holds {
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
-/// let reader = redlease::Locker::in_memory().reader("catalogue");
+/// let reader = redlease::Locker::in_memory().reader("lock:catalogue");
 /// let _guards = (reader.lock().await?, reader.lock().await?);
 /// let all = reader.holders().await?;
 /// assert_eq!((all.holders.len(), all.waiting), (2, 0));
@@ -193,7 +193,7 @@ pub struct Holders {
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
-/// # let lock = redlease::Locker::in_memory().mutex("nightly");
+/// # let lock = redlease::Locker::in_memory().mutex("lock:nightly");
 /// for waiter in lock.holders().await?.waiters {
 ///     println!("{:?} has been waiting since {:?}", waiter.owner, waiter.since);
 /// }

@@ -44,7 +44,7 @@ async fn serve(locker: Locker, listener: TcpListener) -> Result<()> {
     // Sent by systemd, Docker and Kubernetes.
     let mut terminated = signal(SignalKind::terminate())?;
     let address = listener.local_addr()?.to_string();
-    let lock = locker.mutex("recipes:leader").owner(address).ttl(TTL);
+    let lock = locker.mutex("lock:recipes:leader").owner(address).ttl(TTL);
     let (campaign, mut watch, mut leader) = (lock.campaign(), lock.watch(), None);
     let mut work = Box::pin(async {
         loop {
