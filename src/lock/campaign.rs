@@ -196,7 +196,9 @@ impl Lock {
                     let ended = guard.ended();
                     status.replace(Status::Leading(guard, ended.clone()));
                     ended.cancelled().await;
-                    status.replace(Status::Following);
+                    if let Some(guard) = status.replace(Status::Following) {
+                        self.release_for_others(guard);
+                    }
                 }
                 Err(Error::Unavailable { .. }) => {}
                 // An operator can end a refusal: a user or a sentinel's master is often set up late.
@@ -214,6 +216,16 @@ impl Lock {
             status.replace(Status::Following);
         };
         self.end_campaign(&status, error);
+    }
+
+    /// Drops the guard of a term. After a step down, the next round begins in the queue: in a quorum, a first
+    /// attempt could get its votes before the candidate whose turn it is.
+    fn release_for_others(&self, guard: LockGuard) {
+        if !guard.is_lost() {
+            for held in guard.lock.leases() {
+                self.handle.table.mark_contended(&held.state);
+            }
+        }
     }
 
     fn end_campaign(&self, status: &SharedStatus, error: Error) {
