@@ -13,9 +13,12 @@ use crate::common::{PROGRAM, answered, ask, end_of, with_lock};
 const OPTIONS: &str = "-c --command -n --no-wait -w --wait -E --conflict-exit-code -s --shared -x \
     --exclusive --permits --ttl --hold-at-least --grace -v --verbose -u --url --sentinel --cluster \
     --quorum --tls-ca --tls-cert --tls-key --json --force -h --help -V --version";
+/// What `3e84ac7` has added to them.
+const OPTIONS_OF_3E84AC7: &str = "--nonblock --nonblocking --nb --timeout --max-hold --replicas \
+    --restart-grace --owner list --foreign --holder --man-page --completions";
 
 /// Each with its exit status. What stands for the words in capital letters is in the test.
-const LINES: [(&str, i32); 41] = [
+const LINES: [(&str, i32); 59] = [
     ("job -- true", 0),
     ("job -c FAIL", 3),
     ("job --command FAIL", 3),
@@ -60,6 +63,24 @@ const LINES: [(&str, i32); 41] = [
     ("job -- /", 126),
     ("job -- /nowhere", 127),
     ("job -c KILLED", 128 + 9),
+    ("--nonblock taken -- true", 75),
+    ("--nonblocking taken -- true", 75),
+    ("--nb taken -- true", 75),
+    ("--timeout 2 taken -- true", 75),
+    ("--max-hold 1h30m job -- true", 0),
+    ("--max-hold 100ms job -- sleep 60", 74),
+    ("-w 10ms --replicas 1 -u NOWHERE job -- true", 69),
+    ("-w 10ms --restart-grace 10s -u NOWHERE job -- true", 69),
+    ("--owner web-1 --hold-at-least 1h owned -- true", 0),
+    ("status -v owned", 0),
+    ("list", 0),
+    ("list --json -v own", 0),
+    ("release --force -v --holder web-1 owned", 0),
+    ("-w 20s owned -- true", 0),
+    ("release --force --foreign taken", 0),
+    ("-w 20s taken -- true", 0),
+    ("--man-page", 0),
+    ("--completions bash", 0),
 ];
 
 #[test]
@@ -114,10 +135,11 @@ fn command_lines_of_an_earlier_release_do_the_same() {
 }
 
 #[test]
-fn each_option_of_the_earlier_release_is_used() {
+fn each_option_of_the_earlier_releases_is_used() {
     let used: Vec<&str> = LINES.iter().flat_map(|(line, _)| line.split(' ')).collect();
-    let unused: Vec<_> = OPTIONS
-        .split_whitespace()
+    let unused: Vec<_> = [OPTIONS, OPTIONS_OF_3E84AC7]
+        .iter()
+        .flat_map(|options| options.split_whitespace())
         .filter(|one| !used.contains(one))
         .collect();
     assert!(unused.is_empty(), "{unused:?}");

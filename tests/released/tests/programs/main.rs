@@ -17,5 +17,8 @@ mod of_6bdd33f;
 #[rustfmt::skip]
 mod of_1c432a1;
 
+#[rustfmt::skip]
+mod of_3e84ac7;
+
 /// A new reason goes to the end, so that a cast gives the number that it gave in `1c432a1`.
 const _: () = assert!(redlease::LostReason::Stolen as isize == 5);
