@@ -12,7 +12,7 @@ use crate::error::{Cause, Fault};
 use crate::telemetry::events::{emit, event};
 use crate::telemetry::throttle::Throttle;
 
-/// Sends the credentials, if there are any: redis-rs would hide the server's reply to `AUTH`.
+/// Sends the credentials, if there are any. This is not left to redis-rs, which hides the reply to `AUTH`.
 ///
 /// Warns if the server has no users, as far as `warning` allows.
 pub(super) async fn log_in(

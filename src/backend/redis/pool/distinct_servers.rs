@@ -1,7 +1,7 @@
 //! Keeps a server from being in a quorum under two names, where it would count twice.
 //!
-//! A name can come to lead to another server at any time, so each new connection asks its server for
-//! its `run_id`. The connection is refused while another member has a working one to that server.
+//! A name can come to lead to another server at any time, so each new connection asks its server for its
+//! `run_id`. The connection is refused while another member has a working connection to that server.
 
 use std::sync::{Arc, Weak};
 
@@ -18,7 +18,7 @@ use crate::error::Fault;
 
 const RUN_ID_LENGTH: usize = 40;
 
-/// The cause of a fault of a member whose server is that of another member.
+/// The cause of the fault when a member leads to the same server as another member.
 #[derive(Debug, thiserror::Error)]
 #[error("it is already in this quorum, under another name")]
 pub(crate) struct SecondName;
@@ -29,7 +29,7 @@ impl SecondName {
     }
 }
 
-/// The endpoint of each member of one quorum. Its clones share what is known of the servers.
+/// The endpoint that the members of one quorum share: all clones see the same list of connections.
 #[derive(Clone, Default)]
 pub(crate) struct DistinctServers {
     connections: Arc<Mutex<Vec<Admitted>>>,
@@ -69,7 +69,7 @@ impl Endpoint for DistinctServers {
     }
 }
 
-/// The random number that the server chose when it started. `None` if it does not tell.
+/// The random number that the server chose when it started. `None` if the server does not report one.
 async fn run_id(connection: &Connection, deadline: Instant) -> Result<Option<String>, Fault> {
     // Over RESP2, a proxy may close the connection when it gets an unknown command.
     if !connection.speaks_resp3 {
@@ -82,6 +82,6 @@ async fn run_id(connection: &Connection, deadline: Instant) -> Result<Option<Str
     };
     let info: Option<InfoDict> = redis::from_redis_value(reply).ok();
     let run_id: Option<String> = info.and_then(|info| info.get("run_id"));
-    // A placeholder would be the same for different servers.
+    // A placeholder would be the same for different servers, and make them look like one.
     Ok(run_id.filter(|id| id.len() == RUN_ID_LENGTH && id.bytes().any(|digit| digit != b'0')))
 }

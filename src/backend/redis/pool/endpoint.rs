@@ -25,7 +25,7 @@ pub(crate) trait Endpoint: Send + Sync + 'static {
     /// Called when the server of this name could not be reached, or is not a master.
     fn on_unavailable(&self, _server: &str) {}
 
-    /// Until when a failover that has begun is expected to replace the server, if one has.
+    /// When the failover in progress is expected to have replaced the server. `None` if there is none.
     fn failover_ends_by(&self) -> Option<Instant> {
         None
     }
@@ -39,8 +39,8 @@ pub(crate) trait Endpoint: Send + Sync + 'static {
         Box::pin(ready(Ok(())))
     }
 
-    /// The name, in messages, of the server to use now, or of the endpoint if no server is known.
-    /// `None` if the server never changes.
+    /// The name of the current server in messages. While no server is known, this is the name of the
+    /// endpoint. `None` if the server never changes.
     fn current_server(&self) -> Option<Arc<str>> {
         None
     }
@@ -92,7 +92,7 @@ pub(crate) fn with_same_tls(model: &ConnectionAddr, host: String, port: u16) -> 
 
 type Map = dyn Fn(&str, u16) -> (String, u16) + Send + Sync;
 
-/// The user's function from an announced address to the one at which this process reaches the server.
+/// The user's function that translates an announced address into one that this process can reach.
 #[derive(Clone)]
 pub(crate) struct AddressMap(Arc<Map>);
 
@@ -123,8 +123,8 @@ impl fmt::Debug for AddressMap {
     }
 }
 
-/// The name, in messages, of a server that could not be reached. It says who announced the address,
-/// and which address the map returned for it.
+/// Names an unreachable server for messages. If the address was announced, the name also says by whom,
+/// and what the address map made of the address.
 pub(super) fn describe_server(
     endpoint: &dyn Endpoint,
     server: &str,

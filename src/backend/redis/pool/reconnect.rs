@@ -10,7 +10,8 @@ use crate::util::backoff::Backoff;
 
 const FIRST_PAUSE: Duration = Duration::from_millis(10);
 const MAX_PAUSE: Duration = Duration::from_millis(500);
-/// A caller in a hurry, such as a renewal of a lease that ends soon, waits no longer than this.
+/// A caller pauses for at most half of its timeout, so that a lease that ends soon can still be
+/// renewed. This is the lower bound of that limit.
 const URGENT_PAUSE: Duration = Duration::from_millis(50);
 /// After this long without an opening, the next one is not delayed.
 const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(1);
@@ -36,8 +37,8 @@ pub(super) struct ReconnectBackoff {
 }
 
 impl ReconnectBackoff {
-    /// Until when a caller whose request has this timeout may not open a connection. `None` if the
-    /// caller may open one now.
+    /// Returns the end of the pause, or `None` if a connection may be opened now. A short `timeout` of
+    /// the caller's request shortens the pause.
     pub(super) fn paused_until(&self, now: Instant, timeout: Duration) -> Option<Instant> {
         let pause = self.pause.min(URGENT_PAUSE.max(timeout / 2));
         let end = self.last? + pause;

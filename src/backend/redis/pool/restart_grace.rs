@@ -1,4 +1,4 @@
-//! Finds out, for each new connection, from when on its server may grant locks (P15).
+//! Finds out, for each new connection, when its server may begin to grant locks (P15).
 //!
 //! A server that has restarted may have lost keys whose holders still count their leases. Each of these
 //! leases ends within a TTL of the end of the former process, so the server is safe once it has been up
@@ -29,7 +29,7 @@ const UPTIME_RESOLUTION: Duration = Duration::from_secs(1);
 /// The setting `restart_grace` of a locker.
 pub(crate) struct RestartGrace {
     longest_ttl: Duration,
-    /// Whether any server has told its uptime.
+    /// Whether any server has reported its uptime.
     has_read_uptime: AtomicBool,
     /// For each server, the `run_id` of the last process whose grace was logged.
     reported: Mutex<HashMap<Arc<str>, Option<String>>>,
@@ -70,8 +70,9 @@ impl RestartGrace {
         connection: &Connection,
         deadline: Instant,
     ) -> Result<InfoDict, Fault> {
-        // Some proxies close the connection on a command that they do not know. So does a server that
-        // crashes, and a proxy whose server is down. Those have told an uptime before, or fail this ping.
+        // Some proxies close the connection on a command that they do not know. A server that crashes,
+        // or a proxy whose server is down, looks the same. But then either an uptime was read before,
+        // or this ping fails too.
         let may_lack_info =
             !connection.speaks_resp3 && !self.has_read_uptime.load(Ordering::Relaxed);
         if may_lack_info {
@@ -114,8 +115,8 @@ impl RestartGrace {
     }
 }
 
-/// How long a server with this uptime, in seconds, may not grant locks yet. The uptime is negative if the
-/// server's clock was set back.
+/// The remaining grace of a server with this uptime, in seconds. The uptime is negative if the server's
+/// clock was set back.
 fn remaining_grace(longest_ttl: Duration, uptime: i64) -> Duration {
     let uptime = Duration::from_secs(u64::try_from(uptime).unwrap_or(0));
     let shortest_uptime = uptime.saturating_sub(UPTIME_RESOLUTION);

@@ -34,8 +34,8 @@ const SPEAKS_PLAIN_TEXT: &str = "the server answers in plain text, without TLS: 
                                  begin with redis:// rather than rediss://?";
 const NOT_REDIS: &str = "the server does not answer as Redis does: is it the right port?";
 
-/// Waits for an opening that leads to a server which was never reached. If a wrong scheme makes it
-/// fail, the error says so.
+/// Awaits an opening to a server that was never reached. If the opening fails or hangs because the
+/// scheme is wrong, returns a fault that names the right scheme.
 pub(crate) async fn check<T>(
     server: &Arc<str>,
     address: &ConnectionAddr,
@@ -83,8 +83,9 @@ async fn find_mistake(address: &ConnectionAddr) -> Option<&'static str> {
     }
 }
 
-/// A request that both kinds of server refuse at once: one with TLS by an alert, and one without as an
-/// unknown command. It is one line without a zero byte, because Redis finds no end of a line behind one.
+/// A request that both kinds of server refuse at once: a server with TLS sends an alert, and one
+/// without TLS reports an unknown command. Redis finds no end of a line behind a zero byte, so the
+/// request contains none.
 fn bad_handshake() -> Vec<u8> {
     [&OVERSIZED_HELLO[..], &[b' '; PADDING - 2], b"\r\n"].concat()
 }

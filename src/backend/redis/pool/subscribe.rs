@@ -17,8 +17,8 @@ use crate::error::Fault;
 struct GrantChannel {
     name: String,
     subscription: Subscription,
-    /// Whether a later opening may get a better channel: the slot of this one is no longer on the
-    /// server, or the server had no memory left.
+    /// Whether a later opening may get a better channel, because this channel's slot has left the
+    /// server, or because the server was out of memory.
     is_provisional: bool,
 }
 
@@ -73,9 +73,10 @@ impl Connector {
 
     /// Subscribes to the channel on which grants are published to the connection.
     ///
-    /// The confirmation is a push. If it is missing, redis-rs takes the next reply for it. So this
-    /// is done before the connection is used, and followed by a command whose reply shows whether
-    /// the confirmation was missing: `HELLO`, which needs no rights and has succeeded before.
+    /// The confirmation is a push. If the push is dropped on the way, redis-rs takes the next reply for
+    /// the confirmation. So the subscription is made before the connection is used, and a `HELLO`
+    /// follows it: if the subscription gets the reply to `HELLO`, pushes are dropped. `HELLO` needs no
+    /// permissions, and has succeeded before.
     async fn subscribe(
         &self,
         connection: &Connection,
@@ -90,8 +91,8 @@ impl Connector {
             return Ok(grants);
         }
         if grants.name.contains('{') {
-            // The channel is useless if those that release locks may not publish to it. Usually
-            // they have the same rights as this user.
+            // The channel is useless if the clients that release locks may not publish to it. They
+            // usually have the same permissions as this user, so this user tries.
             let mut publish = redis::cmd("SPUBLISH");
             publish.arg(&grants.name).arg("");
             let published = connection.send(&publish, deadline).await;
@@ -156,7 +157,8 @@ impl Connector {
     ) -> Result<Option<Value>, Fault> {
         match reply {
             Ok(reply) => return Ok(Some(reply)),
-            // From Redis 8.8 on. The server still renews and releases locks.
+            // From 8.8 on, Redis refuses this when it is out of memory. It still renews and releases
+            // locks, so the opening goes on.
             Err(Failure::Fault(fault)) if is_out_of_memory(&fault) => {
                 grants.is_provisional = true;
             }
