@@ -29,8 +29,8 @@ const MAX_RETRY: Duration = Duration::from_secs(1);
 const PAUSE_AFTER_PANIC: Duration = Duration::from_secs(1);
 
 impl Sentinels {
-    /// Listens to the sentinels for as long as the current runtime lives. Continues after a panic,
-    /// which a waker of the user can cause.
+    /// Listens to the sentinels for as long as the current runtime lives. A waker of the user can
+    /// panic, so listening starts again after a panic.
     pub(crate) async fn run(self: Arc<Self>) {
         loop {
             let _ = tokio::spawn(listen(Arc::clone(&self))).await;
@@ -76,7 +76,7 @@ async fn listen_once(sentinels: &Sentinels, sentinel: &Sentinel) -> bool {
         let mut connection = sentinel.listen().await?;
         let subscribed = connection.subscribe(SWITCH).await;
         if subscribed.as_ref().is_err_and(is_refusal) {
-            // The user may not subscribe. Ask for the master at each attempt instead.
+            // The user may not subscribe, so each failed attempt asks for the master instead.
             sentinels.hint.notify_one();
         }
         subscribed?;
@@ -89,7 +89,7 @@ async fn listen_once(sentinels: &Sentinels, sentinel: &Sentinel) -> bool {
     else {
         return false;
     };
-    // Earlier messages were missed.
+    // A failover may have been announced before the subscription, so the sentinels are asked now.
     sentinels.hint.notify_one();
     let mut has_heard = false;
     loop {
@@ -128,7 +128,7 @@ fn on_message(sentinels: &Sentinels, message: &Msg) {
             sentinels.on_failover_begun();
         }
     } else if words.any(|word| word == master) {
-        // The name can be a word of another master's message by chance, which costs one request.
+        // Another master's message can contain the name by chance. That costs only one needless round.
         sentinels.hint.notify_one();
     }
 }

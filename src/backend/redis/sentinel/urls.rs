@@ -15,7 +15,7 @@ const SENTINEL_PORT: u16 = 26379;
 pub(crate) struct Deployment {
     pub(super) sentinels: Vec<ConnectionInfo>,
     pub(super) master: Arc<str>,
-    /// How to connect to the master, but for its address.
+    /// The settings for connections to the master. The sentinels provide the address.
     pub(super) template: ConnectionInfo,
 }
 
@@ -46,7 +46,7 @@ impl Deployment {
         let (master, template) = if master.contains("://") {
             parse_master_url(master, parse)?
         } else if master.contains(['@', '/']) {
-            // The message does not quote it, because it may contain a password.
+            // The text may contain a password, so the message does not quote it.
             return refuse(
                 "a master with credentials or a database must be given as a url, such as \
                  redis://user:password@mymaster/1",
@@ -56,7 +56,7 @@ impl Deployment {
         };
         let is_forbidden = |c: char| c == '@' || c.is_whitespace() || c.is_control();
         if master.is_empty() || master.contains(is_forbidden) {
-            // Not quoted either: the text may be a secret in the wrong place.
+            // The text may be a secret in the wrong place, so the message does not quote it.
             return refuse(
                 "that is not the name of a master: it is empty, or has an @, spaces or control \
                  characters",
@@ -102,7 +102,8 @@ fn master_name_in(url: &str, info: &ConnectionInfo) -> Result<String, Error> {
     }
 }
 
-/// How to connect to a sentinel: by RESP2, because RESP3 is not needed there, and may not be supported.
+/// The settings for connections to a sentinel. They use RESP2: a sentinel may not support RESP3, and
+/// nothing here needs it.
 fn sentinel_settings(url: &str, mut info: ConnectionInfo) -> Result<ConnectionInfo, Error> {
     if info.redis_settings().db() != 0 {
         let name = info.addr();
