@@ -1,8 +1,8 @@
-//! Finds out since when a server cannot have set its fencing counters back.
+//! Finds the last time at which a server may have lost writes.
 //!
 //! A reader gets the fencing token of the last writer. After a restart from a snapshot, or a failover, the
-//! counter can hold an earlier writer's token. Tokens follow the wall clock, so `shared_catch_up.lua` can
-//! tell a counter from before such an event by its value, and raises it (P8).
+//! counter can hold an earlier writer's token. Tokens follow the wall clock, so `shared_catch_up.lua`
+//! recognizes such a counter by its value, and raises the counter (P8).
 
 use std::sync::OnceLock;
 
@@ -15,9 +15,10 @@ const MICROS_PER_SECOND: u64 = 1_000_000;
 /// What one connection knows of the age of its server's data. Times are of the wall clock, in
 /// microseconds.
 pub(crate) struct DataAge {
-    /// A connection does not outlive its server, so no restart was later than this.
+    /// When the connection was opened. A connection does not outlive its server, so no restart was later.
     pub(super) connected: u64,
-    /// When the server was started with saved data, at the latest; 0 if it was not, or does not tell.
+    /// The latest time at which the server may have started with saved data. 0 if the server is known
+    /// to have started empty, or does not report its uptime.
     pub(super) restarted: OnceLock<u64>,
 }
 

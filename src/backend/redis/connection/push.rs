@@ -14,7 +14,7 @@ use crate::telemetry::events::{emit, event};
 use crate::telemetry::throttle::Throttle;
 use crate::util::clock::Moment;
 
-/// How long waiters do not rely on pushes after one was missing.
+/// After a push was missed, waiters do not rely on pushes for this long.
 const DISTRUST_PERIOD: Duration = Duration::from_secs(10);
 
 /// Receives the pushes of one connection. redis-rs drops it together with the task that drives the
@@ -74,8 +74,8 @@ impl Drop for PushReceiver {
     }
 }
 
-/// Remembers that the message about a grant did not arrive, although the server sends such messages. It
-/// may have been lost with a connection, or never have been sent.
+/// Remembers that the push about a grant did not arrive, although the server sends such pushes. The
+/// push may have been lost with a connection, or never have been sent.
 #[derive(Default)]
 pub(crate) struct MissingPushes {
     unreliable_until: Mutex<Option<Instant>>,

@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
-/// Replicas get this fraction of the timeout of a command to confirm.
+/// The timeout of `WAIT` is the timeout of a command divided by this.
 const WAITS_PER_COMMAND_TIMEOUT: u32 = 4;
 /// `WAIT` counts in milliseconds, and 0 would mean no timeout.
 const MIN_WAIT: Duration = Duration::from_millis(1);
-/// Releases and heartbeats are held up behind a `WAIT`, however long a command may take.
+/// Releases and heartbeats are held up behind a `WAIT`, so it stays short even if `command_timeout` is
+/// long.
 const MAX_WAIT: Duration = Duration::from_secs(1);
-/// An idle server ends a `WAIT` late, because it looks at timeouts only ten times a second.
+/// An idle server checks timeouts only ten times a second, so a `WAIT` can end this much too late.
 const SERVER_DELAY: Duration = Duration::from_millis(150);
 
 /// How many replicas have to confirm a write, and how soon.

@@ -5,9 +5,8 @@ use redis::RedisError;
 /// The server is no longer a master, or is a replica without one.
 const NO_MASTER: [&str; 2] = ["READONLY", "MASTERDOWN"];
 
-/// Temporary states, some of which an operator has to end. Errors that are in no list are retried as
-/// well. These are listed because they also occur inside the errors of scripts, and because they do not
-/// mean that RESP3 is unsupported.
+/// Temporary states, some of which an operator has to end. An error that is in no list is retried as well.
+/// But these also occur inside the errors of scripts, and must not be taken for a refusal of RESP3.
 const TEMPORARY: [&str; 13] = [
     "OOM",
     "BUSY",
@@ -30,7 +29,7 @@ const OTHER_REFUSALS: [&str; 12] = [
     // Before Redis 6: a password for a server that has none.
     "no password is set",
     "without any password configured",
-    // The credentials or the rights, inside the error of a script.
+    // Wrong credentials or missing permissions, inside the error of a script.
     "NOPERM",
     "permissions to",
     "can't run this command",
@@ -59,7 +58,7 @@ const MISSING_COMMAND: [&str; 8] = [
     "not allowed from script",
 ];
 
-/// How servers report a missing right to a command, inside a script.
+/// How servers report inside a script that the user may not run a command.
 const MISSING_RIGHT: [&str; 2] = ["permissions to run", "can't run this command"];
 
 /// What an error reply says.
@@ -71,7 +70,7 @@ pub(crate) enum ServerError {
     WrongCredentials,
     /// A wrong password, before Redis 6.
     InvalidPassword,
-    /// `NOPERM`: the user lacks a right.
+    /// `NOPERM`: the user lacks a permission.
     NoPermission(Permission),
     /// `DENIED`: the server accepts connections from its own machine only.
     ProtectedMode,
@@ -93,7 +92,7 @@ pub(crate) enum ServerError {
     Unknown,
 }
 
-/// The right that a user lacks.
+/// The permission that a user lacks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Permission {
     /// To run scripts at all.
@@ -119,8 +118,8 @@ pub(crate) enum TemporaryState {
 }
 
 impl ServerError {
-    /// Parses an error. Its code decides before its text, which can mislead: "user is disabled" is not
-    /// about a command.
+    /// Parses an error. The code is read first, because the text can mislead: "user is disabled" is not
+    /// about a disabled command.
     pub(crate) fn parse(error: &RedisError) -> Self {
         match error.code() {
             Some("NOAUTH") => Self::NotLoggedIn,
@@ -139,8 +138,8 @@ impl ServerError {
     /// Parses an error by its words. Servers before version 7 report the error of a command in a script
     /// as text only, and services have words of their own.
     ///
-    /// States that pass come first: "commands are disabled" after a failed save to disk is not about a
-    /// missing command.
+    /// Temporary states are checked first: "commands are disabled" after a failed save to disk is not
+    /// about a missing command.
     fn parse_text(error: &RedisError) -> Self {
         if mentions_any(error, &NO_MASTER) {
             Self::NotMaster
@@ -208,7 +207,8 @@ pub(crate) fn without_arguments(error: RedisError) -> RedisError {
     }
 }
 
-/// Whether a text contains these words as whole words. Errors can quote keys, such as `TASK`.
+/// Whether a text contains these words as whole words. An error can quote a key, and a key named `TASK`
+/// must not be taken for `ASK`.
 pub(super) fn contains_words(text: &str, words: &str) -> bool {
     text.match_indices(words).any(|(start, _)| {
         let before = text[..start].chars().next_back();
