@@ -1,7 +1,7 @@
 //! `Backlog`: the releases that have failed at one server of a quorum.
 //!
-//! A release is done for its caller when a majority has replied. A key that stays at another server
-//! counts against the next holder: as soon as one more server fails, the free lock is taken.
+//! The caller's release returns when a majority has replied. A key that stays at another server is a
+//! vote that the next contender cannot get. If one more server fails, the free lock may look taken.
 
 use std::collections::VecDeque;
 use std::mem;
@@ -13,9 +13,9 @@ use tokio::time::Instant;
 use crate::backend::Claim;
 use crate::backend::quorum::claim_state::state_of;
 
-/// A backlog of this length takes only claims whose key the server has confirmed. Those are no more than
-/// the locks that were held when the server failed. The others grow with each acquisition while the
-/// server is down, and few of them have reached it.
+/// From this length on, a backlog takes only claims whose key the server has confirmed. Their number is
+/// bounded by the locks that were held when the server failed. Unconfirmed claims pile up with each
+/// acquisition while the server is down, and few of them have reached the server.
 const MAX_UNCONFIRMED: usize = 4096;
 
 /// The releases to repeat at one server, each claim once. One task, the *sender*, repeats them.
@@ -79,7 +79,7 @@ impl Backlog {
         let all = mem::take(&mut state.releases).into_iter().chain(failed);
         let expired: VecDeque<_>;
         (state.releases, expired) = all.partition(|release| now < release.expires);
-        // In this order, because dropping a release wakes those who wait for it.
+        // Dropping a release wakes the tasks that wait for it, so the lock is released first.
         drop(state);
         drop(expired);
     }

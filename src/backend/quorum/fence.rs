@@ -57,7 +57,7 @@ impl Quorum {
         Ok(Attempt::Granted { fences, deadline })
     }
 
-    /// Gives a claim that is held a larger token. Returns false if too many servers refuse.
+    /// Raises the token of a held claim. Returns false if too many servers refuse.
     pub(super) async fn raise(
         &self,
         claim: &Arc<Claim>,
@@ -67,7 +67,7 @@ impl Quorum {
         let fences = Fences::one(fence);
         let is_raised = self.write_back(claim, fences, &[], timeout).await?;
         if is_raised {
-            // A repair writes this token.
+            // Later repairs have to write the new token.
             state_of(claim).set_granted(fences);
         }
         Ok(is_raised)

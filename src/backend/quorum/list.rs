@@ -1,7 +1,7 @@
 //! Lists the locks that a majority of the servers has.
 //!
-//! The scans of a majority find the name of each such lock, because two majorities share a server. They
-//! pass a key at different times, though, and may see different holders. So all servers are then asked
+//! Two majorities share a server, so the scans of a majority find the name of each such lock. But the
+//! scans pass a key at different times, and may see different holders. So all servers are then asked
 //! about each name at once.
 
 use std::collections::BTreeSet;
@@ -38,7 +38,7 @@ impl Quorum {
         Ok(listing)
     }
 
-    /// The names of the mutexes at any server of the majority that finishes its scans first.
+    /// Scans all servers, and returns the names of the mutexes that the fastest majority has found.
     async fn scan_majority(
         &self,
         prefix: &str,

@@ -82,7 +82,8 @@ impl Quorum {
             is_ours(status)
         };
         match self.majority_and_stragglers(&mut requests, count).await {
-            // Without a deadline, a renewal follows at once, which repairs the other servers.
+            // A reply without a deadline makes the watchdog renew at once, and the renewal repairs the
+            // servers that lack the key.
             Ok(true) if tally.removed > 0 => Ok(LeaseStatus::Ours { deadline: None }),
             Ok(true) => Ok(LeaseStatus::Ours {
                 deadline: tally.deadline(self.majority),
@@ -92,7 +93,8 @@ impl Quorum {
                 Ok(LeaseStatus::Lost(tally.lost_reason()))
             }
             Err(fault) => {
-                // No renewal follows a check that fails, and the next renewal may be hours away.
+                // No renewal follows a check that fails, and the next one may be hours away. So the
+                // repairs begin here.
                 self.repair_removed(claim, tally.to_repair, requests, timeout);
                 Err(fault)
             }
@@ -159,8 +161,8 @@ impl Quorum {
         Ok(claims.iter().enumerate().map(status).collect())
     }
 
-    /// The status of the claim that is at `index` in each of the `replies`. `None` unless a majority has
-    /// replied, and all of the replies say until when the lock is ours.
+    /// The status of the claim at `index` in each of the `replies`. `None` unless a majority has
+    /// replied, and every reply confirms the lock with a deadline.
     fn unanimous_status(
         &self,
         claim: &Claim,
@@ -196,7 +198,8 @@ impl Quorum {
 /// What the servers have replied about one claim.
 #[derive(Default)]
 struct Tally {
-    /// One entry for each server that has the key: until when it keeps the key, if it has said so.
+    /// One entry for each server that has the key: the key's deadline there, if the server has reported
+    /// one.
     deadlines: Vec<Option<Moment>>,
     /// How many servers have no such key.
     removed: usize,
@@ -249,8 +252,8 @@ fn is_ours(status: LeaseStatus) -> bool {
     matches!(status, LeaseStatus::Ours { .. })
 }
 
-/// The claims that the quorum has `renewed`, but one server has not, according to its `statuses`. Both
-/// lists are in the order of the request.
+/// The claims that the quorum has `renewed`, but that one server has not extended, according to its
+/// `statuses`. Both lists are in the order of the request.
 fn not_extended(renewed: &[Option<Arc<Claim>>], statuses: Statuses) -> Vec<Arc<Claim>> {
     renewed
         .iter()

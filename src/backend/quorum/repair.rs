@@ -41,8 +41,8 @@ impl Quorum {
         spawn_repair(server, Arc::clone(claim), Duration::ZERO, timeout);
     }
 
-    /// Repairs the servers in `without_key`, and each server for whose `late` reply `is_without_key`
-    /// returns true. Each repair begins after a `pause`.
+    /// Repairs the servers in `without_key`. Also repairs each server whose `late` reply satisfies
+    /// `is_without_key`. Each repair begins after a `pause`.
     pub(super) fn repair_all<T: Send + 'static>(
         &self,
         claim: &Arc<Claim>,

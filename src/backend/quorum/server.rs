@@ -24,15 +24,15 @@ const BACKLOG_ROUND: usize = 64;
 /// The pauses between the attempts at a backlog while the server does not reply.
 const FIRST_BACKLOG_PAUSE: Duration = Duration::from_millis(5);
 const MAX_BACKLOG_PAUSE: Duration = Duration::from_millis(500);
-/// The usual reply time is a moving average, in which the newest reply weighs one part in this many.
+/// The usual reply time is a moving average. The newest reply has a weight of one divided by this.
 const REPLY_TIME_SMOOTHING: u32 = 4;
 
 /// A heartbeat times out after this many times the server's usual reply time, but not before
 /// [`MIN_HEARTBEAT_TIMEOUT`].
 const HEARTBEAT_TIMEOUT_FACTOR: u32 = 8;
 const MIN_HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(250);
-/// For how long the queue of a server is not used after a failure. The pause doubles with each further
-/// failure, up to half a minute.
+/// How long the queue of a server is avoided after a failure. The pause doubles with each further
+/// failure, up to about half a minute.
 const FIRST_QUEUE_PAUSE: Duration = Duration::from_secs(1);
 const MAX_DOUBLINGS: u32 = 5;
 
@@ -120,7 +120,7 @@ impl QuorumServer {
         *self.queue_health.lock() = QueueHealth::default();
     }
 
-    /// Called when a heartbeat failed that was sent at `sent`. Heartbeats that were in flight
+    /// Called when a heartbeat has failed. `sent` is when it was sent: heartbeats that were in flight
     /// together count as one failure.
     pub(super) fn on_queue_failure(&self, sent: Instant) {
         let mut health = self.queue_health.lock();
@@ -145,8 +145,8 @@ impl QuorumServer {
         match &reply {
             Ok(_) => self.record_reply_time(start.elapsed()),
             Err(fault) if fault.permanent && self.refusal_warning.allows(()) => {
-                // Logged by a task: the request may be polled under a lock (S1), for which the
-                // watchdog's thread would wait while the subscriber stalls (P4).
+                // A task logs the refusal, because the request may be polled under a lock (S1). If the
+                // subscriber stalled here, the watchdog's thread would wait for that lock (P4).
                 self.spawn(report_refusal(fault.clone()));
             }
             Err(_) => {}
@@ -224,7 +224,8 @@ impl QuorumServer {
         }
     }
 
-    /// Sends the backlog until it is empty. While the server does not reply, one release stands for all.
+    /// Sends the backlog until it is empty. While the server does not reply, only one release is sent
+    /// at a time.
     async fn send_backlog(self: Arc<Self>, timeout: Duration) {
         let new_pauses = || Backoff::new(FIRST_BACKLOG_PAUSE, MAX_BACKLOG_PAUSE);
         let mut pauses = new_pauses();

@@ -72,7 +72,8 @@ const MAX_ROUND_PAUSE: Duration = Duration::from_millis(4);
 const MAX_TURN: Duration = Duration::from_millis(250);
 /// For how long the contenders of the process ignore the queues after a turn has lasted too long.
 const QUEUELESS_PERIOD: Duration = Duration::from_secs(3);
-/// If no majority has replied for this long, waiters find out whether there still is one.
+/// If no majority has replied for this long, waiters ask all servers, to find out whether a majority is
+/// still up.
 const MAX_MAJORITY_SILENCE: Duration = Duration::from_secs(1);
 /// Heartbeats reserve no fencing tokens: a quorum reserves them with its votes.
 const NO_FENCES: Fences = Fences { first: 0, count: 0 };
@@ -130,7 +131,8 @@ impl Quorum {
         if state.with_entry(WaiterEntry::is_called) == Some(true) {
             return Ok(QueueStep::OurTurn);
         }
-        // Votes that arrived after a turn had ended would be in the way of others.
+        // Votes can arrive after a turn has ended. They would block other contenders, so they are
+        // released.
         self.release_votes(claim, timeout).await;
         let has_waited = state.queue_member().is_some();
         let reply = self.send_heartbeat(claim, timeout).await?;
@@ -270,13 +272,13 @@ impl Quorum {
             // S4: a heartbeat that was cancelled may have been releasing a vote.
             return Ok(start_anew(state));
         }
-        // The message about a grant has arrived: the next heartbeat must not miss it.
+        // The push about the grant has arrived, so the next heartbeat must not report it as missed.
         claim.replace_heard_on(0);
         let mut pauses = Backoff::new(FIRST_ROUND_PAUSE, MAX_ROUND_PAUSE);
         let mut rounds = 0;
         loop {
             if state.count_silent() > self.minority() {
-                // With another value, the servers without a reply can be asked again (S4).
+                // Too many servers have not replied, and they cannot be asked again with this value (S4).
                 return Ok(start_anew(state));
             }
             let attempt = self.ask_for_votes(claim, fences, timeout).await?;
@@ -308,7 +310,7 @@ impl Quorum {
         false
     }
 
-    /// Whether there is a holder that lacks the key of the queue's server.
+    /// Whether the lock is held by a claim that lacks the key at the queue's server.
     async fn is_holder_without_queue(&self, key: &Arc<Key>, timeout: Duration) -> bool {
         let Ok(Some(holder)) = self.holder(key, timeout).await else {
             return false;
@@ -323,7 +325,7 @@ impl Quorum {
         })
     }
 
-    /// Makes an attempt without the queue, after which no vote is kept.
+    /// Makes one attempt without the queue. If the attempt fails, all its votes are released.
     async fn try_at_random(
         &self,
         claim: &Arc<Claim>,

@@ -17,7 +17,7 @@ pub(crate) struct Waiters {
 }
 
 impl Waiters {
-    /// Enters a claim that is not called yet.
+    /// Adds a claim that is not called yet.
     pub(super) fn add(self: &Arc<Self>, value: &Arc<str>) -> WaiterEntry {
         self.waiting.lock().insert(Arc::clone(value), false);
         WaiterEntry {
@@ -97,8 +97,8 @@ impl PushListener for QuorumPushListener {
         self.locker.pushes_missed(None);
     }
 
-    /// Wakes the waiter by a grant that has already expired, so that it sends its next heartbeat at
-    /// once.
+    /// Passes the grant on as one that has already expired. The waiter then wakes, and sends its next
+    /// heartbeat at once.
     fn granted(&self, grant: Grant) {
         if self.waiters.call(&grant.value) {
             self.locker.granted(Grant {
