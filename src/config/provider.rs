@@ -1,4 +1,4 @@
-//! `Provider`: a function of the caller's that returns what connections are opened with.
+//! `Provider`: a function of the user that returns the current credentials or client certificate.
 
 use std::convert::Infallible;
 use std::fmt;
@@ -18,7 +18,7 @@ const MAX_CONCURRENT_CALLS: usize = 16;
 
 type ProviderFuture<T> = Pin<Box<dyn Future<Output = Result<T, Cause>> + Send>>;
 
-/// The caller's function that knows the current `T`.
+/// The user's function that returns the current `T`.
 #[derive(Clone)]
 pub(crate) struct Provider<T> {
     provider: Arc<dyn Fn() -> ProviderFuture<T> + Send + Sync>,
@@ -45,8 +45,8 @@ impl<T: Send + 'static> Provider<T> {
 
     /// Asks for the current value. A panic of the provider is an error like any other.
     ///
-    /// The provider is polled on a separate thread: if it blocks, it must not block the watchdog's
-    /// thread, and with it renewals and tokens (P4).
+    /// A provider may block, and blocking the watchdog's thread would stop renewals and tokens (P4). So
+    /// the provider is polled on a separate thread.
     pub(crate) async fn get(&self) -> Result<T, Cause> {
         let permit = Arc::clone(&self.permits).acquire_owned().await;
         let permit = permit.map_err(Cause::new)?;

@@ -57,7 +57,7 @@ pub(crate) fn parse(url: &str, certificates: &Certificates) -> Result<Connection
     complete(info, protocol, certificates)
 }
 
-/// What to write in place of text that redis-rs does not take for a URL.
+/// The advice for a text that redis-rs does not accept as a URL.
 fn advice_on_malformed(url: &str) -> String {
     let scheme = url.split(':').next().unwrap_or_default();
     if redis::parse_redis_url(&format!("{scheme}://host")).is_some() {
@@ -79,7 +79,7 @@ pub(crate) fn complete(
     let info = certificates.apply(info)?;
     let mut settings = info.redis_settings().clone().set_protocol(protocol);
     let user = settings.username().unwrap_or_default();
-    // Without a password, redis-rs would log in as the default user.
+    // Without a password, redis-rs would ignore the user name and log in as the default user.
     if !matches!(user, "" | "default") && settings.password().is_none() {
         settings = settings.set_password("");
     }

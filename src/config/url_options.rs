@@ -1,8 +1,8 @@
 //! Judges the options of a URL that redis-rs ignores.
 //!
-//! Other clients have options for the server, the database, the credentials and TLS. With such a URL we
-//! would lock in another place, as another user or without TLS. So an option whose name speaks of one of
-//! these has to agree with the rest of the URL.
+//! Other clients have options for the server, the database, the credentials and TLS. If such an option
+//! were ignored, we would lock in another place, as another user or without TLS. So these options have
+//! to agree with the rest of the URL.
 
 use redis::{ConnectionAddr, ConnectionInfo};
 
@@ -10,7 +10,7 @@ use crate::config::deployment_url::FORMS;
 use crate::config::tls::Certificates;
 use crate::config::url_parts::normalize;
 
-/// What the name of an option speaks of.
+/// What an option is about, judging by its name.
 #[derive(Clone, Copy)]
 enum Subject {
     Server,
@@ -21,8 +21,8 @@ enum Subject {
     Other,
 }
 
-/// The first of these words that a normalized name contains gives its subject. So `ssl_check_hostname` is
-/// about TLS, and `node_timeout` is not about a server.
+/// The first entry whose word occurs in a normalized name decides the subject. So `ssl_check_hostname`
+/// is about TLS, and `node_timeout` is not about a server.
 const WORDS: [(&str, Subject); 16] = [
     ("addr", Subject::Server),
     ("ssl", Subject::Tls),
@@ -113,7 +113,8 @@ pub(super) fn problem_of(
 }
 
 fn subject_of(name: &str) -> Subject {
-    // These are also part of many harmless names, such as `socket_read_size` and `user_agent`.
+    // These words also occur in harmless names, such as `socket_read_size` and `user_agent`. So they
+    // count only as whole names.
     match name {
         "socket" => Subject::Server,
         "user" | "username" => Subject::User,
@@ -145,7 +146,8 @@ fn problem_of_tls(
 ) -> Option<&'static str> {
     let (_, setting) = name.split_once("ssl").or_else(|| name.split_once("tls"))?;
     let permits_plain_text = PLAIN_TEXT.contains(&&*value.to_ascii_lowercase());
-    // `ssl_cert_reqs` says whether to check the server's certificate. That is always done.
+    // `ssl_cert_reqs` names no file. It says whether to check the server's certificate, and cannot turn
+    // that check off here.
     let names_a_file = setting != "certreqs"
         && !value.is_empty()
         && !SYSTEM_ROOTS.contains(&value)

@@ -29,7 +29,7 @@ impl<'a> UrlParts<'a> {
         })
     }
 
-    /// Whether a `/`, `?` or `#` in the credentials has moved their end behind the hosts.
+    /// Whether an `@` stands after the hosts, as it does if the credentials contain a `/`, `?` or `#`.
     pub(super) fn has_misplaced_at_sign(&self) -> bool {
         self.path.contains('@')
             || self.fragment.contains('@')

@@ -22,7 +22,7 @@ use redis::IntoConnectionInfo;
 use crate::config::url_parts::{UrlParts, normalize};
 use crate::error::Error;
 
-/// All characters but those that have no meaning in any part of a URL.
+/// The characters to percent-encode: all that may have a meaning in some part of a URL.
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
 
 /// The forms of all deployments, for messages.
@@ -55,7 +55,7 @@ pub(crate) fn parse(url: &str) -> Result<Option<ServerUrls>, Error> {
     })
 }
 
-/// What to write instead, if a URL that has to name one server names several.
+/// The advice for a URL that names several servers where one is expected. `None` for any other URL.
 pub(super) fn advice_on_several_servers(url: &str) -> Option<String> {
     let parts = UrlParts::split(url)?;
     if Scheme::parse(parts.scheme).is_some() {
@@ -139,7 +139,7 @@ impl<'a> Query<'a> {
         values
     }
 
-    /// The end of a server's URL, with the options that are left.
+    /// Formats the end of a server's URL: the path, the options that are left, and the fragment.
     fn after(&self, path: &str, fragment: &str) -> String {
         format!("{path}?{}{}", self.0.join("&"), with_number_sign(fragment))
     }
@@ -189,12 +189,13 @@ fn check_credentials(scheme: &Scheme, parts: &UrlParts<'_>) -> Result<(), Proble
     Ok(())
 }
 
-/// The hosts of a list with commas, and those of the options `node` and `addr`; each with its port, if it has one.
+/// Collects the hosts from the comma-separated `list` and from the options `node` and `addr`. Each host
+/// keeps its port, if it has one.
 fn hosts(list: &str, nodes: &[&str]) -> Result<Vec<String>, Problem> {
     let mut hosts: Vec<_> = list.split(',').map(|host| host.trim().to_owned()).collect();
     for node in nodes {
         let node = percent_decode_str(node).decode_utf8_lossy().into_owned();
-        // For fred, it is usual to list all nodes, including the URL's host.
+        // URLs for fred usually list all nodes, so the URL's host may appear again.
         if !hosts.contains(&node) {
             hosts.push(node);
         }
@@ -224,7 +225,8 @@ fn is_number(text: &str) -> bool {
     text.parse::<u32>().is_ok()
 }
 
-/// The credentials, the database and the options are the master's. The sentinels share only its TLS.
+/// Makes the URLs of the sentinels and of the master. The credentials, the database and the options
+/// belong to the master. The sentinels share only its TLS setting.
 fn sentinel_urls(
     scheme: &Scheme,
     parts: &UrlParts<'_>,
@@ -236,7 +238,8 @@ fn sentinel_urls(
     let mut names = query.take(&["sentinelservicename", "sentinelmasterid"]);
     let fragment = match parts.fragment {
         "" | "insecure" => parts.fragment,
-        // The fragment may be the end of that password, and errors show the master's name.
+        // The fragment may be the end of that password. Errors show the master's name, so the fragment
+        // must not be taken for the name.
         _ if password.is_some() => return Err("in the password of the sentinels, # is %23"),
         name => {
             names.push(name);

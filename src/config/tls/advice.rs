@@ -1,4 +1,4 @@
-//! Says what to do about the certificates that rustls rejects with a message that does not help.
+//! Adds advice to the errors with which rustls rejects a certificate, where its own message does not help.
 
 use std::sync::Arc;
 use std::{fmt, io};
@@ -30,7 +30,7 @@ impl Mistake {
         else {
             return None;
         };
-        // rustls does not export the type of the cause, so only its name tells.
+        // rustls does not export the type of the cause, so the cause is recognized by its `Debug` name.
         let name = format!("{cause:?}");
         let mut known = [Self::Authority, Self::Version1].into_iter();
         known.find(|mistake| mistake.name_in_rustls() == name)
@@ -44,7 +44,7 @@ impl Mistake {
     }
 }
 
-// The message of rustls contains the `Debug` form.
+// rustls prints the cause with `Debug`, so the advice has to be in that form.
 impl fmt::Debug for Mistake {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {self}", self.name_in_rustls())

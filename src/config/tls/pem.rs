@@ -1,7 +1,7 @@
 //! Reads certificates and private keys from PEM, as editors and shells save it.
 //!
-//! The errors of the PEM parser quote their input, and any file may contain a private key. So they
-//! end here: a [`Problem`] has a fixed text, and no source.
+//! The errors of the PEM parser quote their input, and any file may contain a private key. So these
+//! errors are not passed on: a [`Problem`] has a fixed text, and no source.
 
 use rustls::pki_types::pem::{Error as ParseError, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -79,14 +79,14 @@ pub(super) fn private_key(file: &[u8]) -> Result<PrivateKeyDer<'static>, Problem
     }
 }
 
-/// The text of a file without what editors and shells put before a `BEGIN` marker. The parser skips a
-/// section whose marker does not begin a line, without an error.
+/// Removes what editors and shells put before a `BEGIN` marker. The parser silently skips a section
+/// whose marker does not begin a line.
 pub(super) fn tidy(file: &[u8]) -> String {
     // PEM is ASCII. Leaving out all else removes byte order marks and turns UTF-16 into ASCII, also
     // in a bundle of files with different encodings.
     let ascii = file.iter().filter(|&&byte| byte.is_ascii() && byte != 0);
     let text: String = ascii.map(|&byte| char::from(byte)).collect();
-    // A file without a last line break, joined with the next one.
+    // Joining two files puts two markers on one line if the first file has no final line break.
     let text = text.replace("----------BEGIN ", "-----\n-----BEGIN ");
     let lines: Vec<_> = text.split(['\r', '\n']).map(str::trim).collect();
     lines.join("\n")

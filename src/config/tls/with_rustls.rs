@@ -39,7 +39,7 @@ const PERMANENT_ALERTS: [AlertDescription; 15] = [
     AlertDescription::CertificateUnknown,
     // The signature of a certificate is wrong.
     AlertDescription::DecryptError,
-    // With TLS 1.2 also: a certificate is required.
+    // With TLS 1.2, this alert also means that a client certificate is required.
     AlertDescription::HandshakeFailure,
     AlertDescription::InsufficientSecurity,
     AlertDescription::NoApplicationProtocol,
@@ -76,7 +76,8 @@ impl Certificates {
         self.roots.is_some() || self.client.is_some() || self.server_name.is_some()
     }
 
-    /// Installs a crypto provider. Given certificates replace the certificates of a user's client.
+    /// Installs a crypto provider. If the builder has certificates, they replace those of the user's
+    /// client.
     pub(super) fn prepare(&self, info: ConnectionInfo) -> Result<ConnectionInfo, Error> {
         install_provider();
         let mut address = info.addr().clone();
