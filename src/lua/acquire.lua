@@ -1,7 +1,7 @@
 --#include take
 -- Takes the lock if it is free, and gives it a fencing token.
--- KEYS[1] lock key   KEYS[2] fencing counter   KEYS[3], KEYS[4] as in queue.lua: not used here, but
--- declared, so that a user who may not release the lock cannot acquire it
+-- KEYS[1] lock key   KEYS[2] fencing counter   KEYS[3], KEYS[4] as in queue.lua. These two are not used.
+-- They are declared so that a user who may not release the lock cannot acquire it.
 -- ARGV as in number.lua
 -- Returns {TAKEN, PTTL of the lock key} if somebody else has the lock, otherwise what number.lua does.
 local TAKEN = 0

@@ -24,7 +24,7 @@ if lacks_weight(KEYS[5], from, ARGV[7]) then
   return {REMOVED, 0}
 end
 give_back(ARGV[5], ARGV[6])
--- Before the weight is transferred: fence_of uses it to see whether a writer was downgraded.
+-- fence_of reads the weight to see whether a writer was downgraded, so it runs before the transfer.
 local fence = fence_of(ARGV[3], 1, from, is_held)
 if not fence then
   return {BAD_COUNTER, 0}

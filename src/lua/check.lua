@@ -5,7 +5,7 @@
 -- Returns its PTTL (-1 without one), REMOVED (no such key) or STOLEN (another value).
 local REMOVED, STOLEN = -2, -3
 local held = redis.pcall('GET', KEYS[1])
--- A "yes" also counts only from a writable server.
+-- A replica's data can be out of date, so even "ours" counts only from a server that may write.
 ensure_authoritative(held, ARGV[1])
 if held == ARGV[1] then
   return redis.call('PTTL', KEYS[1])

@@ -6,7 +6,7 @@
 -- the others.
 local REMOVED, STOLEN, UNREADABLE = -2, -3, -4
 local replies = {}
--- A "yes" also counts only from a writable server.
+-- A replica's data can be out of date, so even "ours" counts only from a server that may write.
 ensure_writable(ARGV[1])
 for i, key in ipairs(KEYS) do
   local held = redis.pcall('GET', key)

@@ -10,8 +10,8 @@
 -- lock n; {INVALID, n, error}, {FORBIDDEN, n}, {UNDECLARED_KEY, n, key} or {OWN_KEY, n, key} about
 -- command n.
 local RUN, STOLEN, REMOVED, INVALID, FORBIDDEN, UNDECLARED_KEY, OWN_KEY = 1, 0, -1, 2, 3, 4, 5
--- The commands that may have a key of the lock. Asking the server which commands only read would take
--- another right.
+-- The commands that may name one of the lock's own keys, because they only read. Asking the server
+-- which commands only read would need another permission.
 local READS = ' EXISTS TYPE TTL PTTL EXPIRETIME PEXPIRETIME DUMP OBJECT MEMORY GET MGET GETRANGE STRLEN'
   .. ' ZCARD ZCOUNT ZSCORE ZMSCORE ZRANK ZREVRANK ZRANGE ZREVRANGE ZRANGEBYSCORE ZREVRANGEBYSCORE ZSCAN'
   .. ' HGET HMGET HGETALL HKEYS HVALS HLEN HEXISTS HSCAN '
@@ -55,7 +55,7 @@ while ARGV[at] do
   elseif keys.err and is_cluster and not string.find(keys.err, 'no key', 1, true) then
     error(keys.err .. ' (COMMAND GETKEYS)', 0)
   end
-  -- Exists from version 7.0 on.
+  -- redis.acl_check_cmd exists from version 7.0 on.
   if redis.acl_check_cmd then
     local is_known, is_allowed = pcall(redis.acl_check_cmd, unpack(command))
     if is_known and not is_allowed then
@@ -72,9 +72,9 @@ while ARGV[at] do
   commands[n], at = command, last + 1
 end
 
--- The commands may change nothing, because an earlier attempt has run them. WAIT covers only what its own
--- connection wrote, so this writes, and leaves the lock as it is (P14). No such write is possible if
--- somebody has removed the TTL, until a renewal sets it again.
+-- WAIT covers only what its own connection wrote, and the commands may write nothing if an earlier
+-- attempt has run them. So the lock's remaining TTL is written again (P14). If somebody has removed the
+-- TTL, there is no such write until a renewal sets the TTL again.
 if ARGV[4] ~= '0' then
   local rest = redis.call('PTTL', KEYS[1])
   if rest > 0 then

@@ -6,11 +6,13 @@
 local _, found = holds('', 0)
 -- The first write. HDEL is allowed without free memory, and so are all later writes of the script.
 ensure_writable('')
--- let_in overwrites or deletes the key of a mutex. It could not create the key while its slot moves.
+-- A script cannot create a key while its slot moves. So the key of a mutex stays, for let_in to
+-- overwrite or delete.
 local held = type(found) == 'string' and 1 or redis.call('DEL', KEYS[1])
 if ARGV[1] == 'quorum' then
-  -- The request reaches one server after the other, and meanwhile the holder would repair those that
-  -- it has reached: see restore.lua. The lock is passed on even if there is no memory for the mark.
+  -- The request reaches one server after the other. Without a mark, the holder would meanwhile repair
+  -- the servers that the request has reached: see restore.lua. The lock is passed on even if there is
+  -- no memory for the mark.
   if type(found) == 'string' then
     redis.pcall('SET', KEYS[5], 'revoked:' .. found, 'PX', COUNTER_TTL)
   end

@@ -8,9 +8,9 @@
 -- second, and the clocks of clients differ.
 local MAX_DISAGREEMENT = 2000
 
--- Each grant writes the counter, which tells the time twice: by its number, which follows a clock, and by
--- the TTL that it has left. Either can mislead. The number may be ahead of the clock. The TTL may be from
--- a locker with another setting, or from a later write of an old number.
+-- Each grant writes the counter, so both its token and its remaining TTL show when the lock was
+-- granted. Either can mislead, so the two have to agree. The token may be ahead of the clock. The TTL
+-- may be from a locker with another setting, or from a later write of an old token.
 local function granted_at()
   local counter = stored_number(redis.pcall('GET', KEYS[2]))
   local rest = redis.call('PTTL', KEYS[2])

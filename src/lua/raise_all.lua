@@ -8,7 +8,7 @@ local RAISED, NOT_RAISED = 1, 0
 local number = tonumber(ARGV[1])
 for i = 1, #KEYS / 2 do
   local free
-  -- Only the holder may write: somebody else's number may be larger already.
+  -- Only the holder may write, because somebody else may already have a larger token.
   if redis.call('GET', KEYS[2 * i - 1]) == ARGV[i + 1] then
     free = number_after(redis.pcall('GET', KEYS[2 * i]), ARGV[1])
   end
@@ -16,7 +16,8 @@ for i = 1, #KEYS / 2 do
     ensure_writable(ARGV[2])
     return NOT_RAISED
   end
-  -- Also if an earlier attempt has raised it: WAIT covers only what its own connection wrote (P14).
+  -- WAIT covers only what its own connection wrote, so this writes even if an earlier attempt has
+  -- raised the counter (P14).
   redis.call('SET', KEYS[2 * i], ARGV[1], 'PX', COUNTER_TTL)
 end
 return RAISED

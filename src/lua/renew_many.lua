@@ -9,7 +9,7 @@ for i, key in ipairs(KEYS) do
   replies[i] = NOT_EXTENDED
   if redis.pcall('GET', key) == ARGV[2 * i - 1] then
     local ttl = ARGV[2 * i]
-    -- Usually one call is enough, from version 7.0 on. It is a write: see renew.lua.
+    -- From version 7.0 on, one call is usually enough. The call has to be a write: see renew.lua.
     if redis.pcall('PEXPIRE', key, ttl, 'GT') ~= 1 then
 --#include at_least
       redis.call('PEXPIRE', key, at_least(key, ttl))

@@ -14,7 +14,7 @@ if not redis.call('SET', KEYS[1], ARGV[1], 'NX', 'PX', ARGV[2])
     and redis.call('GET', KEYS[1]) ~= ARGV[1] then
   return TAKEN
 end
--- An unusable counter is kept: this server then reserves no numbers.
+-- An unusable counter is left as it is, so this server reserves no tokens.
 if next_fence(ARGV[3]) == tonumber(ARGV[3]) then
   redis.call('SET', KEYS[2], ARGV[4], 'PX', COUNTER_TTL)
   redis.call('SET', KEYS[3], ARGV[1], 'PX', COUNTER_TTL)

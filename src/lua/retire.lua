@@ -11,7 +11,8 @@ if not is_ours then
   ensure_authoritative(failure, ARGV[1])
   return NOT_OURS
 end
--- First, because a short time can be over before this script is, and the weight expires with it.
+-- The weight expires with the lease, and a short lease can end while this script runs. So the weight is
+-- read first.
 local was_lost = lacks_weight(KEYS[5], ARGV[1], ARGV[5])
 leave_taken(ARGV[1], now, ARGV[2])
 give_back(ARGV[3], ARGV[4])

@@ -21,7 +21,7 @@ if is_free and first[1] then
   is_free = tonumber(first[2]) > now and string.sub(first[1], 1, 7) ~= 'writer:'
     and FAMILY[string.sub(first[1], 1, 7)] == FAMILY[string.sub(value, 1, 7)]
 end
--- An error if the key of the weights holds something else, such as another lock of that name.
+-- HGET returns an error if the key of the weights holds something else, such as another lock of that name.
 local extra = is_free and redis.pcall('HGET', KEYS[5], '') or '0'
 is_free = is_free and type(extra) == 'string'
 if is_free and first[1] then

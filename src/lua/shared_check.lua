@@ -6,7 +6,7 @@
 -- something else).
 local REMOVED, STOLEN = -2, -3
 local ends = redis.pcall('ZSCORE', KEYS[1], ARGV[1])
--- A "yes" also counts only from a writable server.
+-- A replica's data can be out of date, so even "ours" counts only from a server that may write.
 ensure_authoritative(ends, ARGV[1])
 if type(ends) == 'table' then
   return STOLEN

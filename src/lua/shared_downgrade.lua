@@ -15,7 +15,8 @@ end
 -- The first write. HDEL is allowed without free memory, and so are all later writes of the script.
 ensure_writable(ARGV[1])
 remove_weight(ARGV[1])
--- Before extend(), which makes the counter outlive the lease.
+-- give_back resets the TTL of the counter. So it runs before extend, which makes the counter outlive
+-- the lease.
 give_back(ARGV[3], ARGV[4])
 extend(ARGV[1], now, ARGV[5])
 let_in(micros, nil, ARGV[2])

@@ -1,5 +1,5 @@
 -- Recognizes the usual case of the fencing counter, for the scripts that include this file: the counter
--- is missing or behind the clock, so the tokens from the floor on are free. This is no function,
+-- is missing or behind the clock, so the tokens from the floor on are free. This is not a function,
 -- because creating one would cost time in each call.
 --   floor   the caller's wall clock, us
 --   stored  the result of redis.pcall('GET') for the counter

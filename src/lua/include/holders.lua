@@ -17,7 +17,8 @@ local function replace(_, value, _, ttl)
   redis.call('SET', KEYS[1], value, 'PX', ttl)
 end
 
--- The error why a value cannot wait for the lock: the key holds something else. False if it can.
+-- Returns an error if the key holds something other than a mutex, so that nobody waits for it.
+-- Otherwise false.
 local function refusal()
   return type(holder) == 'table' and holder
 end

@@ -1,5 +1,5 @@
 --#include writable queue holders weight
--- The heartbeat of a waiter that may get the lock, or has it, for the scripts that include this file.
+-- The rest of a heartbeat, for a waiter that may get the lock or already has it.
 local failure = refusal(value, now)
 if failure then
   ensure_writable(value)

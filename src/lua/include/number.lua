@@ -8,7 +8,7 @@
 -- {BAD_COUNTER, 0}.
 local GRANTED, BAD_COUNTER = 1, 3
 
--- Read before it is written: if the key holds something else, that keeps its value and its TTL.
+-- The counter's key may hold something else, which must keep its value and its TTL. So it is read first.
 local floor, stored = ARGV[3], redis.pcall('GET', KEYS[2])
 --#include clock_ahead
 if is_clock_ahead then

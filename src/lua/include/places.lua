@@ -8,7 +8,7 @@ end
 
 -- The first waiter that is alive; dead ones before it are removed. Returns nil if nobody waits, and
 -- '' if there are more dead waiters than one call removes.
---   caller  a waiter that is known to be alive, and gets the errors of commands; or nil
+--   caller  a waiter that is known to be alive, or nil. With a caller, a failed read raises its error.
 local function first_waiter(now, caller)
   local call = caller and redis.call or redis.pcall
   for _ = 1, MAX_DEAD do

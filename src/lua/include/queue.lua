@@ -17,9 +17,9 @@ local fence_of = take_numbers
 -- lock if there is none. Returns the fencing token if the caller was granted the lock, and false
 -- if the counter is unusable. A holder can release the lock even if the queue or the counter holds
 -- something else.
---   micros   the server's clock, which is the floor of the numbers
---   caller   the waiter that called, or nil. It gets errors raised, and its grant in the reply, not
---            by a message.
+--   micros   the server's clock, which is the floor of the tokens
+--   caller   the waiter that called, or nil. With a caller, a failed command raises its error. The
+--            caller's grant is returned, and not published.
 --   own      see grant.lua
 local function let_in(micros, caller, own)
   local call = caller and redis.call or redis.pcall

@@ -90,13 +90,14 @@ local function survey(now)
     ends = tonumber(first[2]),
   }
   if held.extra == 0 and string.sub(first[1], 1, 7) == 'writer:' then
-    -- Keeps others out if only the sum is gone. Without its own weight, the writer may be downgraded.
+    -- If only the sum is gone, the writer's own weight still keeps others out. A writer without a
+    -- weight may have been downgraded.
     held.extra = excess(first[1])
   end
 end
 
--- The error why a value cannot become a holder: the lock key or the weights key holds something
--- else. Nil if it can.
+-- Returns an error if the lock key or the weights key holds something else, so that the value cannot
+-- become a holder. Otherwise nil.
 local function refusal(value, now)
   local failure = survey(now)
   if failure then
@@ -131,7 +132,7 @@ local function put_in(value, weight, ends)
 end
 
 -- Makes the keys expire with the last lease, and the counter later: all readers between two writers
--- have to get the same number, however long they hold the lock. Called after a lease was written, so
+-- have to get the same token, however long they hold the lock. Called after a lease was written, so
 -- there is a last one.
 local function expire_with_last(now)
   local last = redis.call('ZRANGE', KEYS[1], '-1', '-1', 'WITHSCORES')

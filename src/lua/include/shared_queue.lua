@@ -6,9 +6,9 @@
 local CHUNK = 32
 local MAX_LIMIT = 2 ^ 40
 
--- The first fencing token of a holder; nil if the counter is unusable. A reader gets the number of
--- the last writer, and every other holder a new one. A writer that was downgraded, whose request
--- runs late, also gets the last one: a new number would be larger than that of the other readers.
+-- The first fencing token of a holder; nil if the counter is unusable. A reader gets the token of the
+-- last writer, and every other holder a new one. The late request of a downgraded writer also gets the
+-- last token, because a new one would be larger than that of the other readers.
 --   is_holder  whether the value is a holder already
 local function fence_of(floor, count, value, is_holder)
   local word = string.sub(value, 1, 7)
@@ -17,7 +17,8 @@ local function fence_of(floor, count, value, is_holder)
     if last then
       local fence = number_after(last, 0) and stored_number(last)
       if fence and not string.find(last, '^%d+$') then
-        -- Earlier releases refuse a counter with an exponent, and readers would keep it alive.
+        -- Earlier releases refuse a counter with an exponent, and readers would keep such a counter
+        -- alive. So it is rewritten in plain digits.
         reserve(fence, 1)
       end
       return fence
