@@ -56,7 +56,23 @@ pub struct Guard {
     pub ended: Option<(u64, String)>,
     /// When that was over, as far as the one who gave it up waited.
     pub over: Option<u64>,
+    /// What `hold_at_least` and `unlock_after` asked for: a reading before the time began, and its length.
+    pub keeps: Vec<(u64, u64)>,
+    /// Whether `unlock_after` has succeeded.
+    pub is_keep_confirmed: bool,
 }
+
+/// The time in which a campaign certainly led.
+#[derive(Clone, Debug)]
+pub struct Term {
+    pub lane: usize,
+    pub life: usize,
+    pub from: u64,
+    pub until: u64,
+}
+
+/// From when on a watch named which owner as the leader, or none.
+pub type Report = (u64, Option<String>);
 
 impl Claim {
     /// The time in which the guard certainly was there and not lost.
@@ -114,6 +130,10 @@ pub struct Disturbance {
 pub struct Record {
     pub claims: Vec<Claim>,
     pub lives: Vec<Life>,
+    /// In the order in which they were told.
+    pub terms: Vec<Term>,
+    /// The reports of each process, by its lane and life.
+    pub watches: HashMap<(usize, usize), Vec<Report>>,
     pub writes: Vec<Write>,
     pub disturbances: Vec<Disturbance>,
     /// When a worker was late for a moment that it had chosen, though nothing kept it but the
@@ -163,6 +183,25 @@ impl Record {
         if kind == "error" {
             let versions = self.errors.entry(rest.to_owned()).or_default();
             versions[usize::from(is_earlier(lane))] += 1;
+            return Some(());
+        }
+        if kind == "leads" {
+            let (from, until) = (number(&mut words)?, number(&mut words)?);
+            let is_it = |term: &&mut Term| (term.lane, term.from) == (lane, from);
+            match self.terms.iter_mut().rfind(is_it) {
+                Some(term) => term.until = until,
+                None => self.terms.push(Term {
+                    lane,
+                    life,
+                    from,
+                    until,
+                }),
+            }
+            return Some(());
+        }
+        if kind == "sees" {
+            let report = (number(&mut words)?, words.next().map(str::to_owned));
+            self.watches.entry((lane, life)).or_default().push(report);
             return Some(());
         }
         if kind == "crowd" {
@@ -226,6 +265,8 @@ impl Claim {
             }
             "fired" => guard.fired = Some(number(words)?),
             "downgrade" => guard.downgraded = Some(number(words)?),
+            "keeps" => guard.keeps.push((number(words)?, number(words)?)),
+            "confirmed" => guard.is_keep_confirmed = true,
             "over" => guard.over = Some(number(words)?),
             "end" => guard.ended = Some((number(words)?, words.next()?.to_owned())),
             _ => return None,
@@ -292,6 +333,26 @@ mod tests {
             assert_eq!((claim.part, guard.token), (Part::OneOfSeveral, 41));
             assert_eq!(guard.ended, Some((200, "dropped".to_owned())));
         }
+    }
+
+    #[test]
+    fn the_lines_of_a_candidate_make_terms_and_reports() {
+        let mut record = Record::default();
+        for line in [
+            "sees 5",
+            "leads 10 12",
+            "sees 13 a",
+            "leads 10 20",
+            "leads 30 31",
+        ] {
+            assert!(record.enter(3, 1, line).is_some(), "{line}");
+        }
+        let terms: Vec<_> = record.terms.iter().map(|t| (t.from, t.until)).collect();
+        assert_eq!(terms, [(10, 20), (30, 31)]);
+        assert_eq!(
+            record.watches[&(3, 1)],
+            [(5, None), (13, Some("a".to_owned()))]
+        );
     }
 
     #[test]

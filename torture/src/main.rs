@@ -9,6 +9,8 @@ mod copy;
 #[cfg(feature = "campaigns")]
 mod day;
 mod deployment;
+#[cfg(feature = "campaigns")]
+mod election;
 mod engine;
 mod failover;
 mod faults;

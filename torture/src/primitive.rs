@@ -15,6 +15,8 @@ const WHOLE: u64 = 1 << 40;
 /// The keys of a run, and the TTL of each in milliseconds.
 pub const TTLS: [u64; 6] = [300, 400, 500, 650, 800, 1000];
 pub const LONGEST_TTL: Duration = Duration::from_millis(TTLS[TTLS.len() - 1]);
+/// That of the lock for which the workers campaign.
+pub const TERM_TTL: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Primitive {

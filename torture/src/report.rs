@@ -89,6 +89,8 @@ impl Outcome {
         let is_covered = plan.loses_keys() && plan.class() == Class::Safe;
         if holds < MIN_HOLDS {
             Some(format!("only {holds} holds"))
+        } else if self.findings.leaders.terms == 0 {
+            Some("nobody has led".to_owned())
         } else if is_covered && unsafe_faults_met == 0 {
             Some("no fault that loses keys met a holder".to_owned())
         } else if is_covered && holds_after < MIN_HOLDS_AFTER {
@@ -130,6 +132,7 @@ impl Outcome {
                 findings.handovers.to_string(),
             ),
             ("holds longer than the TTL", findings.long_holds.to_string()),
+            ("locks left taken, judged", findings.left_taken.to_string()),
             ("overlaps", findings.overlaps.len().to_string()),
             ("losses", findings.losses.to_string()),
             (
@@ -173,6 +176,7 @@ impl Outcome {
             println!("{name:34} {value}");
         }
         self.print_faults(plan);
+        self.print_leaders();
         self.print_by_way();
         let mut errors: Vec<_> = self.errors.iter().collect();
         errors.sort();
@@ -207,6 +211,17 @@ impl Outcome {
             let text = format!("{met} met a holder, {after} holds after the last");
             println!("{:34} {text}", "faults that lose keys");
         }
+    }
+
+    fn print_leaders(&self) {
+        let seen = &self.findings.leaders;
+        println!(
+            "terms: {}, {} overlaps, at most {} ms without a leader, {} reports of watches judged",
+            seen.terms,
+            seen.overlaps,
+            seen.longest_vacancy / MS,
+            seen.judged_reports
+        );
     }
 
     /// The guards, by how their acquisitions waited, and what of a lock they were.
@@ -255,7 +270,7 @@ pub fn is_left_over(key: &str, millis: i64) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::checker::Overlap;
+    use crate::checker::{Leaders, Overlap};
     use crate::engine::Engine;
     use crate::protection::Protection;
 
@@ -263,6 +278,10 @@ mod tests {
         Outcome {
             findings: Findings {
                 holds: 100,
+                leaders: Leaders {
+                    terms: 1,
+                    ..Leaders::default()
+                },
                 ..Findings::default()
             },
             minority: Minority::default(),
@@ -333,6 +352,8 @@ mod tests {
         assert_eq!(lost, "fencing: 1 lost updates");
         let few = problem(|o| o.findings.holds = 99);
         assert_eq!(few, "only 99 holds: nothing is proven");
+        let unled = problem(|o| o.findings.leaders.terms = 0);
+        assert_eq!(unled, "nobody has led: nothing is proven");
     }
 
     #[test]

@@ -10,7 +10,7 @@ use tokio::sync::MutexGuard;
 use crate::deployment::{Deployment, Side};
 use crate::failover::Replicas;
 use crate::faults::{Class, Fault, Kind};
-use crate::history::{Disturbance, History, now};
+use crate::history::{Disturbance, History, Record, now};
 use crate::links::Links;
 use crate::protection::{PAST_GRACE, Protection};
 use crate::server::Server;
@@ -20,6 +20,8 @@ use crate::workers::Workers;
 pub const HEAD_START: Duration = Duration::from_millis(100);
 /// For how long locks are left alone after a failover, so that the next one finds them at work.
 const REST: Duration = Duration::from_secs(1);
+/// How long a leader is waited for after a fault: longer than the checker allows.
+const ELECTION: Duration = Duration::from_secs(6);
 
 /// A server, and the ways that lead to it.
 pub struct Node {
@@ -74,12 +76,26 @@ impl Target {
             let fault = faults[random.usize(..faults.len())];
             // What one fault draws in its course does not change the next.
             self.carry_out(fault, random.fork(), until).await?;
-            if fault.is_failover() {
-                tokio::time::sleep(REST).await;
-            }
-            tokio::time::sleep(pause(&mut random)).await;
+            let rest = if fault.is_failover() {
+                REST
+            } else {
+                Duration::ZERO
+            };
+            tokio::join!(
+                tokio::time::sleep(rest + pause(&mut random)),
+                self.until_led()
+            );
         }
         Ok(())
+    }
+
+    /// Waits until somebody leads. Otherwise the next fault would excuse that nobody did after this one.
+    async fn until_led(&self) {
+        let since = now();
+        let is_led = |record: &mut Record| record.terms.iter().any(|term| term.until > since);
+        while !self.history.with(is_led) && Duration::from_nanos(now() - since) < ELECTION {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
     }
 
     async fn carry_out(&self, fault: Fault, mut random: fastrand::Rng, until: u64) -> Outcome {

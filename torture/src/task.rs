@@ -13,6 +13,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::history::{key, now};
 use crate::primitive::{HEAVIEST, Keys, Part, Primitive, TTLS, deal, takes_several};
+#[allow(unused_imports, reason = "only the first release needs it")]
+use crate::worker::EarlierGuard;
 use crate::worker::{Arguments, Slot, Worker, release, tell};
 
 pub async fn run(worker: Arc<Worker>, index: usize) {
@@ -29,15 +31,17 @@ pub async fn run(worker: Arc<Worker>, index: usize) {
         let lock = goal.lock(&worker).ttl(ttl);
         // One that will be forgotten must end by itself.
         let is_forgotten = random.u32(..600) == 0;
-        let lock = match is_forgotten {
-            true => lock.max_hold(ttl),
-            false => lock,
+        let at_least = time_to_keep(ttl, &mut random).filter(|_| !is_forgotten);
+        let lock = match at_least {
+            Some(time) => lock.hold_at_least(time),
+            None if is_forgotten => lock.max_hold(ttl),
+            None => lock,
         };
         let way = Way::choose(&mut random);
         let (keys, part) = (goal.names(), goal.part.to_word());
+        let called = now();
         tell(&format!(
-            "call {number} {keys} {} {} {part}",
-            now(),
+            "call {number} {keys} {called} {} {part}",
             way.name()
         ));
         if goal.part.is_shared() && random.u32(..100) == 0 {
@@ -49,6 +53,9 @@ pub async fn run(worker: Arc<Worker>, index: usize) {
             continue;
         };
         let slot = worker.observe(number, guard);
+        if let Some(time) = at_least {
+            tell(&format!("keeps {number} {called} {}", time.as_nanos()));
+        }
         let section = Section {
             worker: &worker,
             slot: &slot,
@@ -59,7 +66,10 @@ pub async fn run(worker: Arc<Worker>, index: usize) {
         if is_forgotten {
             std::mem::forget(worker.take(&slot, "forgotten"));
         } else {
-            give_up(&worker, &slot, &mut random).await;
+            match time_to_keep(ttl, &mut random) {
+                Some(time) => unlock_after(&worker, &slot, time).await,
+                None => give_up(&worker, &slot, &mut random).await,
+            }
             tell(&format!("over {number} {}", now()));
         }
         sleep(Duration::from_micros(random.u64(..8_000))).await;
@@ -234,6 +244,31 @@ async fn on_a_runtime_of_its_own(lock: Lock) -> Option<LockGuard> {
         runtime.block_on(lock.try_lock_for(limit)).ok().flatten()
     };
     tokio::task::spawn_blocking(work).await.ok().flatten()
+}
+
+/// Now and then, for how long a lock is to stay taken: mostly briefly, at times for longer than its TTL.
+fn time_to_keep(ttl: Duration, random: &mut fastrand::Rng) -> Option<Duration> {
+    match random.u32(..1000) {
+        0 => Some(ttl.mul_f64(0.5 + random.f64())),
+        1..10 => Some(Duration::from_millis(random.u64(1..100))),
+        _ => None,
+    }
+}
+
+async fn unlock_after(worker: &Worker, slot: &Slot, time: Duration) {
+    let Some(guard) = worker.take(slot, "left-taken") else {
+        return;
+    };
+    // Beforehand, because the process can be killed during the call.
+    tell(&format!(
+        "keeps {} {} {}",
+        slot.number,
+        now(),
+        time.as_nanos()
+    ));
+    if guard.unlock_after(time).await.is_ok() {
+        tell(&format!("confirmed {}", slot.number));
+    }
 }
 
 async fn give_up(worker: &Arc<Worker>, slot: &Arc<Slot>, random: &mut fastrand::Rng) {

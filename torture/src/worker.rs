@@ -107,6 +107,11 @@ pub fn client_name(lane: usize) -> String {
     format!("worker-{lane}")
 }
 
+/// The owner label of a process.
+pub fn owner_label(lane: usize, life: usize) -> String {
+    format!("{}.{life}", client_name(lane))
+}
+
 /// Connects to what is at these ports as the client with this name, however long it takes.
 pub async fn connect(
     engine: Engine,
@@ -141,6 +146,22 @@ pub async fn connect(
 #[allow(deprecated)]
 pub async fn release(guard: LockGuard) -> Result<(), redlease::Error> {
     guard.release().await.map(|_| ())
+}
+
+/// `unlock_after` for the release that has only its former name. Where the guard has the method, its own takes
+/// precedence.
+#[allow(dead_code)]
+pub trait EarlierGuard {
+    /// Never says that Redis has confirmed it.
+    async fn unlock_after(self, time: Duration) -> Result<(), ()>;
+}
+
+impl EarlierGuard for LockGuard {
+    #[allow(deprecated)]
+    async fn unlock_after(self, time: Duration) -> Result<(), ()> {
+        let _ = self.release_after(time).await;
+        Err(())
+    }
 }
 
 /// Writes a line of history at once: a killed process must not take it along.

@@ -10,7 +10,7 @@ use tokio::runtime;
 
 use crate::pulse;
 use crate::task;
-use crate::worker::{Arguments, THREADS, Worker, client_name, connect};
+use crate::worker::{Arguments, THREADS, Worker, client_name, connect, owner_label};
 
 const TASKS: usize = 4;
 
@@ -25,7 +25,7 @@ pub fn run(arguments: Arguments) -> Result<(), Box<dyn Error>> {
         .build()?;
     let stop = CancellationToken::new();
     let client = client_name(arguments.lane);
-    let owner = format!("{client}.{}", arguments.life);
+    let owner = owner_label(arguments.lane, arguments.life);
     let builder = || arguments.protection.apply(Locker::builder().owner(&owner));
     let locker = runtime.block_on(connect(
         arguments.engine,
@@ -49,6 +49,8 @@ pub fn run(arguments: Arguments) -> Result<(), Box<dyn Error>> {
     std::thread::spawn(move || sampling.sample());
     let witnessing = worker.witness.clone();
     std::thread::spawn(move || pulse::of_worker(&witnessing));
+    #[cfg(feature = "campaigns")]
+    crate::election::begin(Arc::clone(&worker))?;
     runtime.block_on(async {
         let tasks: Vec<_> = (0..TASKS)
             .map(|index| tokio::spawn(task::run(Arc::clone(&worker), index)))

@@ -41,8 +41,7 @@ impl Checker<'_> {
                     until: until.min(fits.unwrap_or(until)),
                     lanes: (other.lane, claim.lane),
                 };
-                // Without a fault that is unsafe, nothing explains it.
-                if self.class == Class::Safe || self.disruptions.unsafe_ones.is_empty() {
+                if self.must_exclude() {
                     self.violation(format!(
                         "P1: key {key} was held by workers {} and {} at once for {:.3} ms, at {}{}",
                         other.lane,

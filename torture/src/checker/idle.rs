@@ -1,6 +1,6 @@
 //! P9, P11: a lock that is free does not stay so while somebody waits for it.
 
-use crate::checker::disruptions::RECOVERY;
+use crate::checker::disruptions::{RECOVERY, Span};
 use crate::checker::{Checker, SLACK};
 use crate::history::{Claim, MS};
 use crate::observer::Run;
@@ -86,16 +86,21 @@ impl Checker<'_> {
         let taken = taken[first..].iter().take_while(|&&at| at <= until);
         let mut breaks: Vec<_> = taken.map(|&at| (at, at)).collect();
         breaks.extend(self.disruptions.unrest(lane, from, until));
-        breaks.push((until, until));
-        breaks.sort_unstable();
-        let mut longest = (0, from);
-        let mut began = from;
-        for (at, ended) in breaks {
-            longest = longest.max((at.saturating_sub(began), began));
-            began = began.max(ended);
-        }
-        longest
+        longest_between(breaks, from, until)
     }
+}
+
+/// The longest stretch from `from` to `until` that is outside of all breaks, and its beginning.
+pub(super) fn longest_between(mut breaks: Vec<Span>, from: u64, until: u64) -> (u64, u64) {
+    breaks.push((until, until));
+    breaks.sort_unstable();
+    let mut longest = (0, from);
+    let mut began = from;
+    for (at, ended) in breaks {
+        longest = longest.max((at.min(until).saturating_sub(began), began));
+        began = began.max(ended);
+    }
+    longest
 }
 
 /// Those who certainly wait for the key: one that takes several may be waiting for another of them.

@@ -12,7 +12,7 @@ const STALE: u64 = 1000 * MS;
 /// What the clocks of a server and of the machine, and the time of a look, are apart by.
 const READINGS: u64 = 100 * MS;
 /// The shortest life of a waiter in the queue: for so long it may be granted a lock.
-const WAITER: u64 = 500 * MS;
+pub(super) const WAITER: u64 = 500 * MS;
 
 impl<'a> Checker<'a> {
     /// P3, P4, P9, P10: what each value's time in the key says.
@@ -48,10 +48,11 @@ impl<'a> Checker<'a> {
                 let end = self.life_end(claim);
                 // A renewal that was under way may be carried out later.
                 let last = self.disruptions.delivery(claim.lane, end, end + SLACK)?;
-                (end < run.last && end < self.end).then_some((claim.lane, last))
+                (end < run.last && end < self.end).then_some((claim, last))
             });
-        if let Some((lane, last)) = dead {
-            let limit = last + TTLS[key] * MS + READINGS;
+        if let Some((claim, last)) = dead {
+            let lane = claim.lane;
+            let limit = last + (TTLS[key] * MS).max(claim.longest_keep()) + READINGS;
             if run.expires > limit {
                 self.violation(format!(
                     "P9: key {key}: the lease of worker {lane}, which has ended, was extended by \
@@ -76,7 +77,10 @@ impl<'a> Checker<'a> {
         // A request that was kept may yet be carried out, and give the key its TTL again.
         let lane = claims().next().map(|claim| claim.lane).or(lane_of(value));
         let delivered = lane.and_then(|lane| self.disruptions.delivery(lane, end, limit));
-        delivered.map_or(limit, |at| limit.max(at + ttl.max(WAITER) + SLACK))
+        let longest = claims()
+            .map(Claim::longest_keep)
+            .fold(ttl.max(WAITER), u64::max);
+        delivered.map_or(limit, |at| limit.max(at + longest + SLACK))
     }
 
     /// When the value of a claim that led to a guard must be gone, but for the machine.
@@ -91,7 +95,7 @@ impl<'a> Checker<'a> {
             (None, Some((_, at, _))) => at + ttl,
             (None, None) => life + ttl,
         };
-        Some(end.min(life + ttl))
+        Some(end.min(life + ttl).max(claim.kept_at_most(life)))
     }
 
     /// The claims on a key whose value this is.
@@ -271,7 +275,7 @@ fn lane_of(value: &str) -> Option<usize> {
 }
 
 /// By how much a lease ends before its key, at least.
-fn margin(key: usize) -> u64 {
+pub(super) fn margin(key: usize) -> u64 {
     (TTLS[key] / 100 + 2) * MS
 }
 

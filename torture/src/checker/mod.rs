@@ -8,7 +8,9 @@ mod claims;
 mod disruptions;
 mod failovers;
 mod idle;
+mod kept;
 mod keys;
+mod leaders;
 mod order;
 mod progress;
 #[cfg(test)]
@@ -17,6 +19,7 @@ mod story;
 use std::collections::{BTreeMap, HashMap};
 
 use disruptions::Disruptions;
+pub use leaders::Leaders;
 
 use crate::faults::{Class, Fault};
 use crate::history::{Claim, MS, Record};
@@ -57,6 +60,9 @@ pub struct Findings {
     pub judged_waits: usize,
     /// Readers whose token was too small, with a fault before that can have taken the counter.
     pub open_readers: usize,
+    /// The locks that were left taken, and could be judged.
+    pub left_taken: usize,
+    pub leaders: Leaders,
     /// How often each kind of lock was waited for and got, and how many writers became readers.
     pub parts: BTreeMap<String, (usize, usize)>,
     pub downgrades: usize,
@@ -85,12 +91,14 @@ pub fn check(record: &Record, runs: &[Vec<Run>], class: Class, end: u64) -> Find
         checker.readers(key, &claims);
         checker.order(key, &claims);
         checker.losses(&claims);
+        checker.left_taken(key, &claims);
         checker.tokens_at_loss(&claims);
         checker.values(key, runs);
         checker.idle(key, &claims, runs);
     }
     checker.crowds();
     checker.log();
+    checker.leaders();
     checker.progress();
     let pauses = record.pauses.iter().map(|&(_, from, until)| (from, until));
     let pauses = pauses.chain(record.starved.iter().copied());
@@ -165,6 +173,11 @@ impl<'a> Checker<'a> {
         self.findings.violations.push(text);
     }
 
+    /// Whether nothing in the run explains two holders.
+    fn must_exclude(&self) -> bool {
+        self.class == Class::Safe || self.disruptions.unsafe_ones.is_empty()
+    }
+
     /// Whether Redis must still have, at `until`, what it had confirmed since `from`. In a safe run a
     /// failover is one whose replica the workers have waited for.
     fn keeps_what_it_confirmed(&self, from: u64, until: u64) -> bool {
@@ -201,8 +214,16 @@ impl<'a> Checker<'a> {
 
     /// When the process of a claim ended.
     fn life_end(&self, claim: &Claim) -> u64 {
-        let mut lives = self.record.lives.iter().filter(|l| l.lane == claim.lane);
-        let life = lives.nth(claim.life);
+        self.end_of_life(claim.lane, claim.life)
+    }
+
+    fn end_of_life(&self, lane: usize, life: usize) -> u64 {
+        let life = self
+            .record
+            .lives
+            .iter()
+            .filter(|l| l.lane == lane)
+            .nth(life);
         life.and_then(|life| life.until).unwrap_or(self.end)
     }
 }

@@ -2,9 +2,10 @@
 
 use crate::checker::{Findings, check, failed_over, passed_over};
 use crate::faults::Class;
-use crate::history::{Claim, Disturbance, Guard, Life, MS, Record, Write};
+use crate::history::{Claim, Disturbance, Guard, Life, MS, Record, Term, Write};
 use crate::observer::Run;
 use crate::primitive::Part;
+use crate::worker::owner_label;
 
 /// A history of two workers and key 0, whose TTL is 300 ms, up to second 20.
 pub(super) struct Story {
@@ -78,6 +79,15 @@ impl Claim {
 
     pub(super) fn lost(self, at: u64, reason: &str) -> Self {
         self.with(|guard| guard.lost = Some((at * MS, at * MS, reason.to_owned())))
+    }
+
+    /// It is to stay taken so long from `since`.
+    pub(super) fn keeps(self, since: u64, time: u64) -> Self {
+        self.with(|guard| guard.keeps.push((since * MS, time * MS)))
+    }
+
+    pub(super) fn confirmed(self) -> Self {
+        self.with(|guard| guard.is_keep_confirmed = true)
     }
 
     pub(super) fn fired(self, at: u64) -> Self {
@@ -160,6 +170,23 @@ impl Story {
             .iter()
             .map(|(value, end)| (value.clone(), end * MS))
             .collect();
+        self
+    }
+
+    pub(super) fn term(mut self, lane: usize, (from, until): Span) -> Self {
+        self.record.terms.push(Term {
+            lane,
+            life: 0,
+            from: from * MS,
+            until: until * MS,
+        });
+        self
+    }
+
+    /// The watch of a worker names this leader from then on. A worker that watches also campaigns.
+    pub(super) fn watches(mut self, lane: usize, at: u64, leader: Option<usize>) -> Self {
+        let reports = self.record.watches.entry((lane, 0)).or_default();
+        reports.push((at * MS, leader.map(|lane| owner_label(lane, 0))));
         self
     }
 

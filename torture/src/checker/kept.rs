@@ -1,0 +1,134 @@
+//! Locks that stay taken without a guard, by `hold_at_least` or `unlock_after`.
+
+use crate::checker::Checker;
+use crate::checker::keys::margin;
+use crate::history::{Claim, MS};
+use crate::primitive::Part;
+
+impl Checker<'_> {
+    /// Nobody gets what was left taken before its time is over.
+    pub(super) fn left_taken(&mut self, key: usize, by_got: &[&Claim]) {
+        for (place, claim) in by_got.iter().enumerate() {
+            let Some(until) = claim.kept_at_least() else {
+                continue;
+            };
+            if !self.disruptions.spare(claim.called, until) {
+                continue;
+            }
+            self.findings.left_taken += 1;
+            let is_reader = claim.guard.as_ref().is_some_and(|g| g.downgraded.is_some());
+            let part = if is_reader { Part::Reader } else { claim.part };
+            let later = by_got[place + 1..].iter();
+            let later = later.filter_map(|other| Some((other.certain()?.0, other)));
+            let mut early = later.take_while(|&(got, _)| got < until);
+            let fits = |other: Part| part.weight() + other.weight() <= other.limit();
+            if let Some((got, other)) = early.find(|(_, other)| !fits(other.part)) {
+                self.violation(format!(
+                    "left taken: key {key}: worker {} got it {:.1} ms before the time of worker {} was over, at {}",
+                    other.lane,
+                    (until - got) as f64 / MS as f64,
+                    claim.lane,
+                    got / MS
+                ));
+            }
+        }
+    }
+}
+
+impl Claim {
+    /// The longest time that it was to stay taken for.
+    pub(super) fn longest_keep(&self) -> u64 {
+        let keeps = self.guard.iter().flat_map(|guard| &guard.keeps);
+        keeps.map(|&(_, time)| time).max().unwrap_or(0)
+    }
+
+    /// When the time for which it stays taken is over at the latest, if its process ended at `life_end`.
+    pub(super) fn kept_at_most(&self, life_end: u64) -> u64 {
+        let Some(guard) = &self.guard else { return 0 };
+        let began_by = |since: u64| match since <= guard.got {
+            // `hold_at_least` counts from the acquisition, and `unlock_after` from some moment of its call.
+            true => guard.got,
+            false => guard.over.unwrap_or(life_end),
+        };
+        let ends = guard
+            .keeps
+            .iter()
+            .map(|&(since, time)| began_by(since) + time);
+        ends.max().unwrap_or(0)
+    }
+
+    /// Until when it certainly stays taken. A release that is not confirmed may never arrive, and then only the
+    /// lease counts.
+    fn kept_at_least(&self) -> Option<u64> {
+        let guard = self.guard.as_ref().filter(|guard| guard.lost.is_none())?;
+        let ends = guard
+            .keeps
+            .iter()
+            .map(|&(since, time)| since + time - time / 100);
+        let until = ends.max()?.saturating_sub(margin(self.key));
+        Some(match guard.is_keep_confirmed {
+            true => until,
+            false => until.min(guard.deadline),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::checker::story::{Story, hold, value};
+    use crate::history::Claim;
+    use crate::primitive::Part::{Permits, Reader, Writer};
+
+    /// It stays taken for a second from 100. Less the margins, that is until 1085.
+    fn kept() -> Claim {
+        let held = hold(0, 1, (100, 200)).deadline(400).ended(200, "dropped");
+        held.keeps(100, 1000)
+    }
+
+    fn next(kept: Claim, got: u64) -> Story {
+        Story::new().claim(kept).claim(hold(1, 2, (got, got + 10)))
+    }
+
+    #[test]
+    fn a_lock_that_is_got_before_its_time_is_over_is_found() {
+        next(kept().confirmed(), 1085).is_fine();
+        next(kept().confirmed(), 1084).shows("left taken: key 0: worker 1 got it 1.0 ms before");
+    }
+
+    #[test]
+    fn without_a_confirmation_only_the_lease_is_certain() {
+        next(kept(), 400).is_fine();
+        next(kept(), 399).shows("left taken");
+    }
+
+    #[test]
+    fn a_loss_and_an_unsafe_fault_end_it_early() {
+        next(kept().lost(201, "expired"), 300).is_fine();
+        let story = next(kept().confirmed(), 500).under_unsafe_faults();
+        story.fault("flushall", None, (300, 350)).is_fine();
+    }
+
+    #[test]
+    fn a_share_that_is_left_taken_keeps_out_only_what_does_not_fit() {
+        let beside = |kept: Claim, part, token| {
+            Story::new()
+                .claim(kept)
+                .claim(hold(1, token, (300, 310)).of(part))
+        };
+        beside(kept().of(Permits(2)), Permits(2), 2).is_fine();
+        beside(kept().of(Permits(2)), Permits(3), 2).shows("left taken");
+        beside(kept().of(Writer), Reader, 1).shows("left taken");
+        beside(kept().of(Writer).downgraded(150), Reader, 1).is_fine();
+    }
+
+    #[test]
+    fn p9_a_value_that_stays_beyond_its_time_is_found() {
+        let stays = |until| {
+            Story::new()
+                .claim(kept())
+                .sees(Some(value(0, 1)), (100, until))
+        };
+        stays(100 + 1000 + 400).is_fine();
+        stays(100 + 1000 + 401).shows("P9, P10");
+    }
+}

@@ -1,0 +1,90 @@
+//! Each worker process campaigns for one lock, and watches who leads.
+
+use std::error::Error as _;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use redlease::{Error, Lock, Term};
+use tokio::runtime::Builder;
+use tokio::time::{Instant, sleep};
+
+use crate::history::now;
+use crate::primitive::TERM_TTL;
+use crate::worker::{Worker, tell};
+
+/// How often a leader asks whether its term has ended.
+const ASK_EVERY: Duration = Duration::from_millis(10);
+const AFTER_ERROR: Duration = Duration::from_millis(100);
+
+/// On a thread of its own: faults block the runtime of the tasks, and nothing may delay that of the witness.
+pub fn begin(worker: Arc<Worker>) -> io::Result<()> {
+    let runtime = Builder::new_current_thread().enable_all().build()?;
+    std::thread::spawn(move || runtime.block_on(run(&worker)));
+    Ok(())
+}
+
+async fn run(worker: &Worker) {
+    let arguments = &worker.arguments;
+    let seed = arguments.seed ^ (arguments.lane as u64) << 32 ^ (arguments.life as u64) << 40;
+    let lock = worker.locker.mutex("torture:leader").ttl(TERM_TTL);
+    tokio::select! {
+        biased; // the locker is closed after the stop
+        () = worker.stop.cancelled() => {}
+        () = stand(&lock, fastrand::Rng::with_seed(seed)) => {}
+        () = follow(&lock) => {}
+    }
+}
+
+/// A campaign ends only when its leader has had enough. It has to get over each fault and each loss by itself.
+async fn stand(lock: &Lock, mut random: fastrand::Rng) {
+    loop {
+        let campaign = lock.campaign();
+        loop {
+            match campaign.elected().await {
+                Ok(term) if lead(&term, TERM_TTL.mul_f64(4.0 * random.f64())).await => break,
+                Ok(_) => {}
+                Err(error) => tell_refusal("a campaign", &error).await,
+            }
+        }
+        if random.bool() {
+            let _ = campaign.resign().await;
+        }
+    }
+}
+
+/// Returns whether the term has lasted for all of `time`.
+async fn lead(term: &Term, time: Duration) -> bool {
+    let (elected, end) = (now(), Instant::now() + time);
+    while Instant::now() < end {
+        let asked = now();
+        if term.has_ended() {
+            return false;
+        }
+        tell(&format!("leads {elected} {asked}"));
+        sleep(ASK_EVERY).await;
+    }
+    true
+}
+
+async fn follow(lock: &Lock) {
+    let mut watch = lock.watch();
+    loop {
+        match watch.changed().await {
+            Ok(seen) => match seen.holders.first().and_then(|one| one.owner.as_ref()) {
+                Some(leader) => tell(&format!("sees {} {leader}", now())),
+                None => tell(&format!("sees {}", now())),
+            },
+            Err(Error::Unavailable { .. }) => tell("error unavailable"),
+            Err(error) => tell_refusal("a watch", &error).await,
+        }
+    }
+}
+
+async fn tell_refusal(to: &str, error: &Error) {
+    let cause = error
+        .source()
+        .map_or(error.to_string(), ToString::to_string);
+    tell(&format!("error refused: {to}: {cause}").replace('\n', " "));
+    sleep(AFTER_ERROR).await;
+}
