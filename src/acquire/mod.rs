@@ -338,7 +338,7 @@ impl Drop for Contender<'_> {
 /// and the watchdog may have ended (P10).
 async fn release_after_close(watchdog: &Arc<Watchdog>, claims: &[Arc<Claim>]) -> Error {
     for claim in claims {
-        watchdog.leave(Arc::clone(claim));
+        watchdog.queue_leave(Arc::clone(claim));
     }
     let timeout = watchdog.settings.command_timeout;
     watchdog.backend.release(claims, timeout).count().await;

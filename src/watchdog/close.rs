@@ -26,14 +26,14 @@ impl Watchdog {
         let ClosedKeys { queued, held } = self.table.close();
         // Done here, because the futures of the waiters may not be polled soon.
         for claim in queued {
-            self.leave(claim);
+            self.queue_leave(claim);
         }
         for held in &held {
-            self.release_claim(Arc::clone(&held.claim));
+            self.queue_release(Arc::clone(&held.claim));
         }
         // The cause of a refusal may be gone.
         for claim in self.failed_releases.claims() {
-            self.release_claim(claim);
+            self.queue_release(claim);
         }
         self.take_over_unfinished();
         self.release_queue.admit_all();
@@ -94,7 +94,7 @@ impl Watchdog {
     /// Releases what Redis may have granted to calls that were not polled since the close (P10).
     fn undo_attempts(self: &Arc<Self>) {
         for claim in self.table.claims_turned_away() {
-            self.leave(claim);
+            self.queue_leave(claim);
         }
     }
 

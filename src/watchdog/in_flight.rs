@@ -39,7 +39,7 @@ impl InFlight {
     /// is not sent more, but a silent one does not stop those that wait.
     pub(super) async fn hold_until_silence<T>(
         &self,
-        permit: OwnedSemaphorePermit,
+        permit: impl Sized,
         request: impl Future<Output = T>,
     ) -> T {
         let mut request = pin!(request);

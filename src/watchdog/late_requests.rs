@@ -45,7 +45,7 @@ impl Watchdog {
     pub(crate) fn undo_acquire(self: &Arc<Self>, claim: &Arc<Claim>) {
         if !self.is_forked() {
             self.send_behind(claim);
-            self.leave(Arc::clone(claim));
+            self.queue_leave(Arc::clone(claim));
         }
     }
 
@@ -53,7 +53,7 @@ impl Watchdog {
     /// once, in case they have run, and another behind them, in case they will.
     pub(crate) fn undo_requests_in_doubt(self: &Arc<Self>, claim: &Arc<Claim>) {
         if !self.is_forked() && self.send_behind(claim) {
-            self.leave(Arc::clone(claim));
+            self.queue_leave(Arc::clone(claim));
         }
     }
 
@@ -93,9 +93,9 @@ impl Watchdog {
         match reply {
             Ok(Ok(_)) => in_flight.note_reply(),
             // An error reply shows that the request ahead of the release has run.
-            Ok(Err(fault)) if is_answer(&fault) => self.leave(claim),
+            Ok(Err(fault)) if is_answer(&fault) => self.queue_leave(claim),
             Ok(Err(_)) | Err(_) => {
-                self.leave(Arc::clone(&claim));
+                self.queue_leave(Arc::clone(&claim));
                 drop(pending);
                 self.undo_late_acquire(&claim).await;
             }
@@ -109,7 +109,7 @@ impl Watchdog {
             sleep(pause).await;
             // In an outage, the first release is still being retried.
             if claim.is_release_confirmed() {
-                self.leave(Arc::clone(claim));
+                self.queue_leave(Arc::clone(claim));
             }
         }
     }
@@ -124,15 +124,15 @@ impl Watchdog {
         }
         claim.set_late_renewal();
         if claim.is_release_confirmed() && claim.take_late_renewal() {
-            self.leave(Arc::clone(claim));
+            self.queue_leave(Arc::clone(claim));
         }
     }
 
     /// Called when a release has a reply.
-    pub(super) fn after_release(self: &Arc<Self>, claim: &Arc<Claim>) {
+    pub(super) fn undo_late_renewals(self: &Arc<Self>, claim: &Arc<Claim>) {
         claim.set_release_confirmed();
         if claim.take_late_renewal() {
-            self.leave(Arc::clone(claim));
+            self.queue_leave(Arc::clone(claim));
         } else if claim.has_unanswered_renewals()
             && let Some(rest) = claim.kept_for(self.clock.now())
         {
@@ -141,7 +141,7 @@ impl Watchdog {
             self.spawn(async move {
                 sleep(rest).await;
                 // A renewal that runs after this finds no key (P7).
-                watchdog.leave(claim);
+                watchdog.queue_leave(claim);
             });
         }
     }

@@ -9,9 +9,9 @@
 //! |---|---|
 //! | the loop of the watchdog | `task.rs` |
 //! | a renewal | `renew.rs` |
-//! | the release on drop | `release.rs` |
+//! | a release, by `unlock` or on drop | `held/`, then `release.rs` and `sender.rs` |
 //! | a loss | `loss.rs` |
-//! | `unlock` and `into_lease` | `held/` |
+//! | `into_lease` | `held/give_away.rs` |
 //! | the clean-up of a cancelled call | `late_requests.rs` |
 //! | `close` | `close.rs` |
 //! | a future that is not polled | `unpolled.rs` |
@@ -45,6 +45,7 @@ mod release;
 mod release_queue;
 mod renew;
 mod reports;
+mod sender;
 mod task;
 mod unfinished_releases;
 mod unpolled;

@@ -1,6 +1,6 @@
 //! `ReleaseQueue`: the releases that wait to be sent, and the limits on sending them.
 //!
-//! `release.rs` fills the queue, and its *sender* empties it. While the queue is long, new
+//! `release.rs` fills the queue, and `sender.rs` empties it. While the queue is long, new
 //! acquisitions wait in line (`acquire/admission.rs`), because they are what fills it.
 //!
 //! # Invariants
@@ -25,7 +25,6 @@ use tokio::time::sleep;
 
 use crate::backend::{Claim, MAX_KEYS_PER_REQUEST};
 use crate::table::{LockTable, Waiter};
-use crate::types::kind::Kind;
 use crate::util::panic::catch_panic;
 use crate::util::wait_group::{WaitGroup, WaitGuard};
 use crate::watchdog::in_flight::InFlight;
@@ -49,7 +48,7 @@ pub(super) struct ReleaseQueue {
 
 #[derive(Default)]
 struct State {
-    releases: VecDeque<QueuedRelease>,
+    releases: VecDeque<PendingRelease>,
     callers: VecDeque<oneshot::Sender<()>>,
     has_sender: bool,
 }
@@ -68,7 +67,7 @@ impl ReleaseQueue {
     /// that sender counts in `pending` (Q3).
     pub(super) fn push(
         &self,
-        releases: impl IntoIterator<Item = QueuedRelease>,
+        releases: impl IntoIterator<Item = PendingRelease>,
         pending: &Arc<WaitGroup>,
     ) -> Option<WaitGuard> {
         let mut state = self.state.lock();
@@ -83,7 +82,7 @@ impl ReleaseQueue {
 
     /// Takes the next releases, and admits the next callers if there is room for them. Returns `None`
     /// if there are neither releases nor callers; the sender then has to end.
-    pub(super) fn next_round(&self) -> Option<Vec<QueuedRelease>> {
+    pub(super) fn next_round(&self) -> Option<Vec<PendingRelease>> {
         let mut state = self.state.lock();
         if state.releases.is_empty() && state.callers.is_empty() {
             state.has_sender = false;
@@ -109,7 +108,7 @@ impl ReleaseQueue {
     }
 
     /// Admits all callers and returns all releases, because the sender was dropped.
-    pub(super) fn abandon(&self) -> VecDeque<QueuedRelease> {
+    pub(super) fn abandon(&self) -> VecDeque<PendingRelease> {
         let state = mem::take(&mut *self.state.lock());
         admit(state.callers);
         state.releases
@@ -154,11 +153,12 @@ fn admit(callers: impl IntoIterator<Item = oneshot::Sender<()>>) {
 }
 
 /// A claim to release.
-pub(super) struct QueuedRelease {
+pub(super) struct PendingRelease {
     pub(super) claim: Arc<Claim>,
     pub(super) action: Action,
     /// The holder whose turn ends with the release.
     holder: Option<Arc<Waiter>>,
+    is_finished: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -169,12 +169,13 @@ pub(super) enum Action {
     Leave,
 }
 
-impl QueuedRelease {
+impl PendingRelease {
     pub(super) fn new(claim: Arc<Claim>, action: Action) -> Self {
         Self {
             claim,
             action,
             holder: None,
+            is_finished: false,
         }
     }
 
@@ -182,12 +183,18 @@ impl QueuedRelease {
         Self { holder, ..self }
     }
 
-    /// Whether the script that releases several locks does all that this release needs.
-    pub(super) fn can_share_request(&self) -> bool {
-        self.action == Action::Release
-            && self.claim.kind == Kind::Mutex
-            && !self.claim.is_kept()
-            && self.claim.to_give_back().is_none()
+    /// Records the reply, and ends the turn.
+    pub(super) fn finish(&mut self, table: &LockTable) {
+        self.is_finished = true;
+        match self.holder.take() {
+            Some(holder) => table.end_turn(&holder),
+            // The end of a turn does the same.
+            None => table.observed.refresh(self.claim.key.name()),
+        }
+    }
+
+    pub(super) fn is_finished(&self) -> bool {
+        self.is_finished
     }
 
     pub(super) fn end_turn(&mut self, table: &LockTable) {

@@ -63,7 +63,7 @@ impl Watchdog {
     pub(super) async fn run(self: &Arc<Self>) {
         loop {
             for claim in self.table.take_unwanted() {
-                self.leave(claim);
+                self.queue_leave(claim);
             }
             let now = self.clock.now();
             let due = self.table.due(now, self.settings.command_timeout);

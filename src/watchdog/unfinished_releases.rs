@@ -8,13 +8,24 @@ use std::mem;
 use std::sync::Arc;
 
 use crate::backend::Claim;
+use crate::table::Requester;
 use crate::watchdog::Watchdog;
 
 impl Watchdog {
+    /// Called when a release has its reply, on the runtime of its requester.
+    pub(super) fn after_release(self: &Arc<Self>, claim: &Arc<Claim>, requester: Requester) {
+        // P10: an earlier request of this value may still be in flight on another connection.
+        self.send_behind(claim);
+        self.undo_late_renewals(claim);
+        match requester {
+            Requester::Watchdog => self.follow_up_background_release(claim),
+            Requester::Holder => self.follow_up_holder_release(claim),
+        }
+    }
+
     /// Called when a release from the queue has its reply. The release counts as pending until all
     /// servers have replied.
-    pub(super) fn follow_up_background_release(self: &Arc<Self>, claim: &Arc<Claim>) {
-        self.after_release(claim);
+    fn follow_up_background_release(self: &Arc<Self>, claim: &Arc<Claim>) {
         let Some(remaining_replies) = self.backend.remaining_replies(claim) else {
             return;
         };
@@ -27,8 +38,7 @@ impl Watchdog {
 
     /// Called when a holder's own release has its reply, on the runtime that sent it. Tracks the
     /// release until all servers have replied.
-    pub(super) fn follow_up_holder_release(self: &Arc<Self>, claim: &Arc<Claim>) {
-        self.after_release(claim);
+    fn follow_up_holder_release(self: &Arc<Self>, claim: &Arc<Claim>) {
         let Some(remaining_replies) = self.backend.remaining_replies(claim) else {
             return;
         };
@@ -51,7 +61,7 @@ impl Watchdog {
     pub(super) fn take_over_unfinished(self: &Arc<Self>) {
         let unfinished = mem::take(&mut *self.unfinished.lock());
         for claim in unfinished.into_values() {
-            self.leave(claim);
+            self.queue_leave(claim);
         }
     }
 }
@@ -75,7 +85,7 @@ impl UnfinishedRelease {
 impl Drop for UnfinishedRelease {
     fn drop(&mut self) {
         if !self.watchdog.is_forked() && self.stop_tracking() {
-            self.watchdog.leave(Arc::clone(&self.claim));
+            self.watchdog.queue_leave(Arc::clone(&self.claim));
         }
     }
 }

@@ -1,5 +1,6 @@
 //! `Held`: what a guard owns, which is the lock of one key or of several. Dropping it starts the release.
 
+mod give_away;
 pub(crate) mod multi_key;
 pub(crate) mod single_key;
 

@@ -36,10 +36,8 @@ impl Server {
         let connection = self.router.get(keys[0], choice, deadline).await?;
 
         let has_unused_tokens = self.to_give_back(claim).is_some();
-        // If the claim has waited, others often wait, too. The script then needs the channel.
-        let has_waited = claim.has_waited();
         let in_flight = connection.batches.begin();
-        if in_flight.is_busy && !has_waited && self.fits_in_batch(claim) {
+        if in_flight.is_busy && self.fits_in_batch(claim) {
             let batch = self.run_in_batch(&connection, claim, BatchOp::Release, deadline);
             if let Some(reply) = batch.await? {
                 return self.on_release_reply(claim, &reply);
@@ -53,7 +51,8 @@ impl Server {
             &[value, channel, used, reserved, weight]
         } else if has_unused_tokens {
             &[value, channel, used, reserved]
-        } else if has_waited {
+        } else if claim.has_waited() {
+            // Others often wait, too. The script then needs the channel.
             &[value, channel]
         } else {
             &[value]
@@ -63,9 +62,11 @@ impl Server {
         self.on_release_reply(claim, &called.await?)
     }
 
-    /// Whether `batch.lua` does all that the release of a claim needs.
+    /// Whether `batch.lua` does all that the release of a claim needs. The rule for all batches: for the claims
+    /// of one call, and for those that a connection collects from several.
     pub(super) fn fits_in_batch(&self, claim: &Claim) -> bool {
         claim.kind == Kind::Mutex
+            && !claim.has_waited()
             && self.to_give_back(claim).is_none()
             && self.kept_millis(claim).is_none()
     }

@@ -1,0 +1,147 @@
+//! The *sender*: the task of the watchdog that empties the release queue.
+//!
+//! It takes the releases in rounds, and the store puts those of a round into as few requests as it can. The
+//! reply or the first failure ends the turn of a holder. A release that fails is retried until the TTL is
+//! over.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use scopeguard::ScopeGuard;
+use smallvec::SmallVec;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::task::yield_now;
+use tokio::time::Instant;
+
+use crate::backend::Claim;
+use crate::backend::retry::Retry;
+use crate::error::Fault;
+use crate::table::Requester;
+use crate::watchdog::Watchdog;
+use crate::watchdog::release::Release;
+use crate::watchdog::release_queue::{Action, PendingRelease};
+
+// Queueing.
+impl Watchdog {
+    /// Queues the release of a claim that was held, and on which no turn depends.
+    pub(super) fn queue_release(self: &Arc<Self>, claim: Arc<Claim>) {
+        self.enqueue([PendingRelease::new(claim, Action::Release)]);
+    }
+
+    /// Queues the release of a claim that may be in the queue in Redis, and may yet be granted there.
+    pub(crate) fn queue_leave(self: &Arc<Self>, claim: Arc<Claim>) {
+        self.enqueue([PendingRelease::new(claim, Action::Leave)]);
+    }
+
+    /// Appends releases to the queue, and starts the sender unless it runs (Q3). Does nothing in a
+    /// fork, whose locks belong to the parent.
+    pub(super) fn enqueue(self: &Arc<Self>, releases: impl IntoIterator<Item = PendingRelease>) {
+        if self.is_forked() {
+            return;
+        }
+        let Some(sender) = self.release_queue.push(releases, &self.releases) else {
+            return;
+        };
+        // The task is dropped before its end only if the watchdog has ended.
+        let watchdog = scopeguard::guard(Arc::clone(self), |watchdog| watchdog.abandon_queue());
+        self.spawn(async move {
+            watchdog.send_queued().await;
+            ScopeGuard::into_inner(watchdog);
+            drop(sender);
+        });
+    }
+
+    /// Empties the queue without sending anything, so that nobody waits for a watchdog that has ended
+    /// (D2).
+    fn abandon_queue(&self) {
+        for mut release in self.release_queue.abandon() {
+            release.end_turn(&self.table);
+        }
+    }
+}
+
+// Sending.
+impl Watchdog {
+    /// The sender. Returns when no release is queued and no caller waits in line.
+    async fn send_queued(self: &Arc<Self>) {
+        while let Some(round) = self.release_queue.next_round() {
+            for release in self.sort_round(round) {
+                if release.action().is_none() {
+                    continue;
+                }
+                let in_flight = &self.release_queue.in_flight;
+                let permits = in_flight.wait_for_room(size(&release)).await;
+                let pending = self.releases.enter();
+                let watchdog = Arc::clone(self);
+                self.spawn(async move {
+                    watchdog.carry_out(release, permits).await;
+                    drop(pending);
+                });
+            }
+            yield_now().await;
+        }
+    }
+
+    /// Returns the releases of a round, one for each [`Action`].
+    fn sort_round(self: &Arc<Self>, round: Vec<PendingRelease>) -> [Release; 2] {
+        let (mut releases, mut leaves) = (SmallVec::new(), SmallVec::new());
+        for release in round {
+            match release.action {
+                Action::Release => releases.push(release),
+                Action::Leave => leaves.push(release),
+            }
+        }
+        [releases, leaves].map(|pending| Release::of(self, Requester::Watchdog, pending))
+    }
+
+    /// Makes attempts until all claims have a reply, or the TTL of their keys is over.
+    async fn carry_out(self: &Arc<Self>, mut release: Release, permits: OwnedSemaphorePermit) {
+        let began = Instant::now();
+        let in_flight = &self.release_queue.in_flight;
+        // A round can go to several servers. One that hangs must not keep the permits of the others (Q2).
+        let permits = Mutex::new(Some(permits));
+        let attempt = release.send(|| {
+            in_flight.note_reply();
+            drop(permits.lock().as_mut().and_then(|left| left.split(1)));
+        });
+        let remaining_permits = scopeguard::guard((), |()| drop(permits.lock().take()));
+        let attempt = in_flight.hold_until_silence(remaining_permits, attempt);
+        if let Err(fault) = attempt.await {
+            // Boxed, because most releases need no second attempt.
+            Box::pin(self.retry(release, began, fault)).await;
+        }
+    }
+
+    /// Retries a release whose first attempt was made at `began`.
+    async fn retry(self: &Arc<Self>, mut release: Release, began: Instant, fault: Fault) {
+        let action = release.action();
+        let ttls = release.claims().map(|claim| claim.longest_ttl());
+        let ttl = ttls.max().unwrap_or_default();
+        let mut retry = Retry::in_background(ttl.saturating_sub(began.elapsed()));
+        if action == Some(Action::Release) {
+            retry = retry.despite_refusals();
+        }
+        let context = &mut (&self.release_queue, &mut release);
+        let retries = retry.repeat(fault, context, |(queue, release)| {
+            Box::pin(async {
+                queue.pace_retry(size(release)).await;
+                release.send(|| queue.in_flight.note_reply()).await
+            })
+        });
+        let Err(fault) = retries.await else {
+            return;
+        };
+        for claim in release.claims() {
+            self.send_behind(claim);
+            if action == Some(Action::Release) {
+                self.failed_releases.insert(claim, began, &fault);
+            }
+            self.report_unconfirmed(claim, &fault);
+        }
+        release.give_up();
+    }
+}
+
+fn size(release: &Release) -> u32 {
+    u32::try_from(release.claims().len()).expect("a round is small")
+}
