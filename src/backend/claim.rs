@@ -5,7 +5,10 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::Mutex;
+
 use crate::backend::answer::{Fences, Grant};
+use crate::backend::clean_up_plan::{CleanUpPlan, Event};
 use crate::types::holder::label_in;
 use crate::types::key::Key;
 use crate::types::kind::Kind;
@@ -16,7 +19,8 @@ use crate::util::clock::Moment;
 const MAX_WAITER_TTL: Duration = Duration::from_secs(3);
 const MIN_WAITER_TTL: Duration = Duration::from_millis(500);
 
-/// What a contender asks for: the same from the first attempt to the release.
+/// What a contender asks for, and what has become of that request. The key, the value, the kind and the TTL stay
+/// the same from the first attempt to the release.
 #[derive(Debug)]
 pub(crate) struct Claim {
     pub(crate) key: Arc<Key>,
@@ -48,16 +52,8 @@ pub(crate) struct Claim {
     is_downgraded: AtomicBool,
     /// The claim was released although it still waits, so it must not ask again with its value.
     is_spent: AtomicBool,
-    /// The holder has released the claim.
-    is_released: AtomicBool,
-    /// The store has replied to a release of the claim.
-    is_release_confirmed: AtomicBool,
-    /// A renewal was in flight when the claim was released, and the release was not repeated since.
-    has_late_renewal: AtomicBool,
-    /// How many renewals were sent and have no reply. Each of them may yet run.
-    unanswered_renewals: AtomicU32,
-    /// An event has reported that the release was not confirmed.
-    is_unconfirmed: AtomicBool,
+    /// Whether the claim may still have a key after its release.
+    pub(crate) clean_up: Mutex<CleanUpPlan>,
     /// The claim's index in the list of held claims of its key.
     pub(crate) index_in_held: AtomicU32,
     /// What the backend keeps about the claim: for a quorum, its state at each server.
@@ -81,11 +77,7 @@ impl Claim {
             was_held: AtomicBool::new(false),
             is_downgraded: AtomicBool::new(false),
             is_spent: AtomicBool::new(false),
-            is_released: AtomicBool::new(false),
-            is_release_confirmed: AtomicBool::new(false),
-            has_late_renewal: AtomicBool::new(false),
-            unanswered_renewals: AtomicU32::new(0),
-            is_unconfirmed: AtomicBool::new(false),
+            clean_up: Mutex::default(),
             index_in_held: AtomicU32::new(0),
             at_store: OnceLock::new(),
         }
@@ -245,51 +237,14 @@ impl Claim {
         self.kept_until.load(Ordering::Relaxed) != 0
     }
 
-    pub(crate) fn set_released(&self) {
-        self.is_released.store(true, Ordering::Relaxed);
-    }
-
-    // This flag and the next are `SeqCst`: two threads each set one and then read the other, and at
-    // least one of them has to see both.
-    pub(crate) fn set_release_confirmed(&self) {
-        self.is_release_confirmed.store(true, Ordering::SeqCst);
-    }
-
-    pub(crate) fn is_release_confirmed(&self) -> bool {
-        self.is_release_confirmed.load(Ordering::SeqCst)
-    }
-
-    pub(crate) fn set_late_renewal(&self) {
-        self.has_late_renewal.store(true, Ordering::SeqCst);
-    }
-
-    /// Returns whether a renewal may have run after the release, and clears the flag.
-    pub(crate) fn take_late_renewal(&self) -> bool {
-        self.has_late_renewal.swap(false, Ordering::SeqCst)
-    }
-
     /// Called before each request that extends the key, also before a repeated one.
     pub(crate) fn on_renewal_sent(&self) {
-        self.unanswered_renewals.fetch_add(1, Ordering::Relaxed);
+        _ = self.clean_up.lock().on(Event::RenewalSent);
     }
 
+    /// Called when that request has its reply. What follows is decided when the whole renewal has ended.
     pub(crate) fn on_renewal_answered(&self) {
-        self.unanswered_renewals.fetch_sub(1, Ordering::Relaxed);
-    }
-
-    pub(crate) fn has_unanswered_renewals(&self) -> bool {
-        self.unanswered_renewals.load(Ordering::Relaxed) > 0
-    }
-
-    /// Records that the release was not confirmed. Returns whether that is new.
-    pub(crate) fn set_unconfirmed(&self) -> bool {
-        !self.is_unconfirmed.swap(true, Ordering::Relaxed)
-    }
-
-    /// Whether the key may live on after the release: a late renewal extends a lock that stays
-    /// taken for a while, and nothing shortens it again.
-    pub(crate) fn may_outlast_its_release(&self) -> bool {
-        self.is_released.load(Ordering::Relaxed) && self.is_kept()
+        _ = self.clean_up.lock().on(Event::RenewalReplied);
     }
 
     /// For how long a release leaves the lock taken from now on. `None` if it frees the lock.

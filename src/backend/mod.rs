@@ -2,6 +2,7 @@
 
 pub(crate) mod answer;
 mod claim;
+pub(crate) mod clean_up_plan;
 mod fan_out;
 #[cfg(test)]
 pub(crate) mod faulty;

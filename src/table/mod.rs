@@ -356,7 +356,6 @@ impl LockTable {
             for held in mem::take(&mut record.held).into_all() {
                 // No waiter is left to get the turn.
                 record.turn.take_if(|turn| Arc::ptr_eq(turn, &held.holder));
-                held.claim.set_released();
                 closed.held.push(held);
             }
             record.remembered = None;

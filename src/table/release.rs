@@ -142,7 +142,6 @@ impl LockTable {
         let Some(claim) = record.take_held(held) else {
             return RemovedLease::default();
         };
-        held.claim.set_released();
         if !record.has_exclusive_turn(&claim.holder) {
             record.without_turn.push(Arc::clone(&claim.holder));
         }

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use tokio::time::{self, Instant};
 
+use crate::backend::clean_up_plan::Event;
 use crate::error::Fault;
 use crate::table::ClosedKeys;
 use crate::watchdog::Watchdog;
@@ -31,11 +32,9 @@ impl Watchdog {
         for held in &held {
             self.queue_release(Arc::clone(&held.claim));
         }
-        // The cause of a refusal may be gone.
-        for claim in self.failed_releases.claims() {
-            self.queue_release(claim);
+        for claim in self.unfinished.claims() {
+            self.follow_plan(&claim, Event::Closing);
         }
-        self.take_over_unfinished();
         self.release_queue.admit_all();
         for held in &held {
             if held.lease.was_lost() {
@@ -60,7 +59,7 @@ impl Watchdog {
             self.releases.wait_async().await;
         };
         match time::timeout(timeout, steps).await {
-            Ok(()) => self.failed_releases.ensure_no_key_is_left(),
+            Ok(()) => self.unfinished.ensure_no_key_is_left(),
             Err(_) => Err(self.not_confirmed()),
         }
     }
@@ -77,7 +76,7 @@ impl Watchdog {
         if is_timeout_over || !self.releases.wait(rest_of(timeout)) {
             return Err(self.not_confirmed());
         }
-        self.failed_releases.ensure_no_key_is_left()
+        self.unfinished.ensure_no_key_is_left()
     }
 
     /// How long a call can take to end after the close, if it is polled. `close` waits no longer

@@ -13,6 +13,7 @@
 //! | a loss | `loss.rs` |
 //! | `into_lease` | `held/give_away.rs` |
 //! | the clean-up of a cancelled call | `late_requests.rs` |
+//! | a release that is repeated | `backend/clean_up_plan.rs`, then `clean_up.rs` |
 //! | `close` | `close.rs` |
 //! | a future that is not polled | `unpolled.rs` |
 //! | the events about long waits | `long_waits.rs` |
@@ -32,8 +33,8 @@
 //!   together have a bounded number of requests in flight, and each thread has at most one blocking call
 //!   here.
 
+mod clean_up;
 mod close;
-mod failed_releases;
 mod handle;
 mod held;
 mod in_flight;
@@ -77,9 +78,9 @@ use crate::types::options::{CheckedOptions, Options};
 use crate::util::clock::Clock;
 use crate::util::fork::Process;
 use crate::util::wait_group::WaitGroup;
-use crate::watchdog::failed_releases::FailedReleases;
 use crate::watchdog::in_flight::InFlight;
 use crate::watchdog::release_queue::ReleaseQueue;
+use crate::watchdog::unfinished_releases::UnfinishedReleases;
 
 pub(crate) use crate::watchdog::handle::WatchdogHandle;
 pub(crate) use crate::watchdog::held::Held;
@@ -106,7 +107,6 @@ pub(crate) struct Watchdog {
     calls: Arc<WaitGroup>,
     /// The calls that Redis may have granted a lock.
     pub(crate) attempts: Arc<WaitGroup>,
-    failed_releases: FailedReleases,
     release_queue: ReleaseQueue,
     /// The requests of watches and campaigns. They have a limit of their own, because there may always be
     /// thousands in line, and a release must not wait behind those (P9).
@@ -141,7 +141,6 @@ impl Watchdog {
             releases: WaitGroup::new(),
             calls: WaitGroup::new(),
             attempts: WaitGroup::new(),
-            failed_releases: FailedReleases::default(),
             release_queue: ReleaseQueue::new(),
             paced: InFlight::new(MAX_PACED_IN_FLIGHT),
             unfinished: UnfinishedReleases::default(),
@@ -292,9 +291,6 @@ enum Incident {
 
 /// For each incident, the locks that it has affected since the first one was reported.
 type Incidents = Arc<Mutex<HashMap<Incident, Vec<Arc<str>>>>>;
-
-/// Claims whose release some servers have not replied to yet, by their values.
-type UnfinishedReleases = Mutex<HashMap<Arc<str>, Arc<Claim>>>;
 
 #[cfg(test)]
 mod tests;

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use futures_util::StreamExt;
 use smallvec::SmallVec;
 
+use crate::backend::clean_up_plan::Event;
 use crate::backend::retry::Retry;
 use crate::backend::{Claim, Freed};
 use crate::error::{Error, Fault};
@@ -131,6 +132,10 @@ impl Release {
         let claims = pending.iter().map(|release| Arc::clone(&release.claim));
         let claims: SmallVec<[_; 1]> = claims.collect();
         let timeout = watchdog.settings.command_timeout;
+        for claim in &claims {
+            watchdog.follow_plan(claim, Event::ReleaseSent);
+        }
+        let sent = watchdog.clock.now();
         let mut replies = match action {
             Action::Release => watchdog.backend.release(&claims, timeout),
             Action::Leave => watchdog.backend.leave(&claims, timeout),
@@ -140,7 +145,7 @@ impl Release {
             let release = &mut pending[index];
             match reply {
                 Ok(freed) => {
-                    watchdog.after_release(&release.claim, *requester);
+                    watchdog.after_release(&release.claim, *requester, sent);
                     release.finish(&watchdog.table);
                     on_reply();
                     if freed == Freed::NotOurs && not_ours.is_none() {

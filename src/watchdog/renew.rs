@@ -46,7 +46,7 @@ impl Watchdog {
     }
 
     async fn renew(self: Arc<Self>, due: DueTogether) {
-        // A release may have to follow a renewal (`late_requests.rs`), so `close` waits for it.
+        // A release may have to follow a renewal (`clean_up.rs`), so `close` waits for it.
         let _pending = self.releases.enter();
         let began = Instant::now();
         let claims = claims_of(&due.leases);

@@ -120,11 +120,9 @@ impl Watchdog {
         });
     }
 
-    /// Reports a release that is given up. Only once for each claim: the releases behind its
-    /// requests can fail as well.
+    /// Reports a release that is given up.
     pub(super) fn report_unconfirmed(&self, claim: &Arc<Claim>, fault: &Fault) {
-        if !claim.set_unconfirmed() || !self.note_incident(Incident::Unconfirmed, claim.key.name())
-        {
+        if !self.note_incident(Incident::Unconfirmed, claim.key.name()) {
             return;
         }
         let claim = Arc::clone(claim);

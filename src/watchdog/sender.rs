@@ -114,11 +114,11 @@ impl Watchdog {
 
     /// Retries a release whose first attempt was made at `began`.
     async fn retry(self: &Arc<Self>, mut release: Release, began: Instant, fault: Fault) {
-        let action = release.action();
+        let was_held = release.action() == Some(Action::Release);
         let ttls = release.claims().map(|claim| claim.longest_ttl());
         let ttl = ttls.max().unwrap_or_default();
         let mut retry = Retry::in_background(ttl.saturating_sub(began.elapsed()));
-        if action == Some(Action::Release) {
+        if was_held {
             retry = retry.despite_refusals();
         }
         let context = &mut (&self.release_queue, &mut release);
@@ -132,11 +132,7 @@ impl Watchdog {
             return;
         };
         for claim in release.claims() {
-            self.send_behind(claim);
-            if action == Some(Action::Release) {
-                self.failed_releases.insert(claim, began, &fault);
-            }
-            self.report_unconfirmed(claim, &fault);
+            self.after_giving_up(claim, was_held, began, &fault);
         }
         release.give_up();
     }

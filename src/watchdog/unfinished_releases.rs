@@ -1,91 +1,92 @@
-//! Completes releases that some servers of a quorum have not replied to yet.
+//! `UnfinishedReleases`: the claims that may have a key which the watchdog is not releasing. `close` and the
+//! last handle find them here.
 //!
-//! A release returns when a majority has replied. The requests to the other servers continue on the
-//! runtime that sent them. If a caller's runtime ends before they do, or if the locker is closed, the
-//! release is repeated in the background.
+//! In an outage, a release is retried until the TTL has freed its key. So only a release that Redis refuses
+//! is given up while the key may still exist.
 
-use std::mem;
+use std::collections::HashMap;
 use std::sync::Arc;
 
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
 use crate::backend::Claim;
-use crate::table::Requester;
-use crate::watchdog::Watchdog;
+use crate::error::Fault;
 
-impl Watchdog {
-    /// Called when a release has its reply, on the runtime of its requester.
-    pub(super) fn after_release(self: &Arc<Self>, claim: &Arc<Claim>, requester: Requester) {
-        // P10: an earlier request of this value may still be in flight on another connection.
-        self.send_behind(claim);
-        self.undo_late_renewals(claim);
-        match requester {
-            Requester::Watchdog => self.follow_up_background_release(claim),
-            Requester::Holder => self.follow_up_holder_release(claim),
-        }
-    }
+/// The claims by their values. This is locked while the plan of a claim is, and never the other way round.
+#[derive(Default)]
+pub(super) struct UnfinishedReleases(Mutex<HashMap<Arc<str>, Unfinished>>);
 
-    /// Called when a release from the queue has its reply. The release counts as pending until all
-    /// servers have replied.
-    fn follow_up_background_release(self: &Arc<Self>, claim: &Arc<Claim>) {
-        let Some(remaining_replies) = self.backend.remaining_replies(claim) else {
-            return;
-        };
-        let pending = self.releases.enter();
-        self.spawn(async move {
-            remaining_replies.await;
-            drop(pending);
-        });
-    }
-
-    /// Called when a holder's own release has its reply, on the runtime that sent it. Tracks the
-    /// release until all servers have replied.
-    fn follow_up_holder_release(self: &Arc<Self>, claim: &Arc<Claim>) {
-        let Some(remaining_replies) = self.backend.remaining_replies(claim) else {
-            return;
-        };
-        let value = Arc::clone(&claim.value);
-        self.unfinished.lock().insert(value, Arc::clone(claim));
-        if self.table.is_closed() {
-            self.take_over_unfinished();
-        }
-        let release = UnfinishedRelease {
-            watchdog: Arc::clone(self),
-            claim: Arc::clone(claim),
-        };
-        tokio::spawn(async move {
-            remaining_replies.await;
-            release.stop_tracking();
-        });
-    }
-
-    /// Repeats all unfinished releases in the background, where they count as pending.
-    pub(super) fn take_over_unfinished(self: &Arc<Self>) {
-        let unfinished = mem::take(&mut *self.unfinished.lock());
-        for claim in unfinished.into_values() {
-            self.queue_leave(claim);
-        }
-    }
-}
-
-/// A release that some servers have not replied to yet. It is repeated in the background if this is
-/// dropped before they do.
-struct UnfinishedRelease {
-    watchdog: Arc<Watchdog>,
+#[derive(Clone)]
+struct Unfinished {
     claim: Arc<Claim>,
+    failure: Option<Failure>,
 }
 
-impl UnfinishedRelease {
-    /// Returns whether the release was still tracked: not if it has ended, or the watchdog has taken it
-    /// over.
-    fn stop_tracking(&self) -> bool {
-        let mut unfinished = self.watchdog.unfinished.lock();
-        unfinished.remove(&self.claim.value).is_some()
+/// Why a release was given up.
+#[derive(Clone)]
+struct Failure {
+    fault: Fault,
+    /// When the TTL frees the key at the latest.
+    expires: Instant,
+}
+
+impl UnfinishedReleases {
+    pub(super) fn insert(&self, claim: &Arc<Claim>) {
+        let mut by_value = self.0.lock();
+        // Only before the map grows, so that many refusals do not take quadratic time.
+        if by_value.len() == by_value.capacity() {
+            by_value.retain(|_, release| release.may_have_key());
+        }
+        let release = Unfinished {
+            claim: Arc::clone(claim),
+            failure: None,
+        };
+        by_value.insert(Arc::clone(&claim.value), release);
+    }
+
+    pub(super) fn remove(&self, claim: &Claim) {
+        self.0.lock().remove(&claim.value);
+    }
+
+    /// Records why a release was given up, if its claim is here. `began` is the time of its first attempt. A
+    /// release that `close` has repeated keeps its first failure.
+    pub(super) fn set_failure(&self, claim: &Claim, began: Instant, fault: &Fault) {
+        if let Some(release) = self.0.lock().get_mut(&claim.value) {
+            release.failure.get_or_insert_with(|| Failure {
+                fault: fault.clone(),
+                expires: began + claim.longest_ttl(),
+            });
+        }
+    }
+
+    /// The claims whose keys may still exist.
+    pub(super) fn claims(&self) -> impl Iterator<Item = Arc<Claim>> + use<> {
+        self.with_keys().into_iter().map(|release| release.claim)
+    }
+
+    /// Fails with the fault of a release that was given up while its key may still exist.
+    pub(super) fn ensure_no_key_is_left(&self) -> Result<(), Fault> {
+        for Unfinished { claim, failure } in self.with_keys() {
+            if let Some(failure) = failure
+                && claim.clean_up.lock().is_given_up()
+            {
+                return Err(failure.fault);
+            }
+        }
+        Ok(())
+    }
+
+    fn with_keys(&self) -> Vec<Unfinished> {
+        let by_value = self.0.lock();
+        let left = by_value.values().filter(|release| release.may_have_key());
+        left.cloned().collect()
     }
 }
 
-impl Drop for UnfinishedRelease {
-    fn drop(&mut self) {
-        if !self.watchdog.is_forked() && self.stop_tracking() {
-            self.watchdog.queue_leave(Arc::clone(&self.claim));
-        }
+impl Unfinished {
+    fn may_have_key(&self) -> bool {
+        let failure = self.failure.as_ref();
+        failure.is_none_or(|failure| Instant::now() < failure.expires)
     }
 }

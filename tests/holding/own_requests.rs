@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use redlease::{Error, Lock, LockGuard, Locker, blocking};
-use testkit::{DEADLINE, Proxy, Server, Servers, eventually, eventually_blocking, unique_key};
+use testkit::{
+    DEADLINE, Mode, Proxy, Server, Servers, eventually, eventually_blocking, unique_key,
+};
 use tokio::runtime;
 use tokio::task::spawn_blocking;
 
@@ -181,4 +183,34 @@ async fn p9_a_renewal_that_timed_out_and_runs_behind_unlock_after_does_not_keep_
     tokio::time::sleep(PAUSE / 4).await;
     proxy.let_go(WATCHDOG);
     drop(done(wait_for(&lock)).await);
+}
+
+/// The reply comes when the lock should be free, but the release has left it taken, and the renewal has found it.
+#[tokio::test]
+async fn p9_a_cancelled_renewal_does_not_keep_the_lock_if_the_reply_to_unlock_after_is_late() {
+    let server = Server::start();
+    let proxy = Proxy::before(server.port);
+    let locker = patient_locker(&proxy).await;
+    let lock = MUTEX(&locker).ttl(TTL);
+    // The server learns the scripts.
+    let first = MUTEX(&locker).lock().await.unwrap();
+    first.renew().await.unwrap();
+    first.unlock_after(PAUSE).await.unwrap();
+    let guard = lock.lock().await.unwrap();
+    proxy.hold_connection(CALLER);
+    let mut renewal = Box::pin(guard.renew());
+    begin(&mut renewal);
+    eventually("the renewal is held up", || proxy.waiting() == 1).await;
+    drop(renewal);
+
+    proxy.set(Mode::Pass, Mode::Hold);
+    let guard = blocking::LockGuard::from(guard);
+    let unlocking = spawn_blocking(|| guard.unlock_after(PAUSE));
+    let left = || server.command::<i64>(&["PTTL", lock.key()]);
+    eventually("it is released", || left() <= PAUSE.as_millis() as i64).await;
+    proxy.let_go(CALLER);
+    tokio::time::sleep(PAUSE).await;
+    proxy.pass();
+    done(unlocking).await.unwrap();
+    eventually("the key is gone", || !server.exists(lock.key())).await;
 }

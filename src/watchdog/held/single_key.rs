@@ -130,20 +130,21 @@ impl HeldLock {
     async fn keep_or_pass_on(&mut self, fences: u64) -> Release {
         let (watchdog, table) = (&self.watchdog, &self.watchdog.table);
         let timeout = watchdog.settings.command_timeout;
+        let sent = watchdog.clock.now();
         let request = watchdog
             .backend
             .keep(self.claim(), Fences::floor(fences), timeout);
         let step = match request.await {
             Ok(KeepReply::Ours { fences, deadline }) => table.kept(&self.held, fences, deadline),
             Ok(KeepReply::PassedOn) => {
-                watchdog.after_release(self.claim(), Requester::Holder);
+                watchdog.after_release(self.claim(), Requester::Holder, sent);
                 let removed = table.remove_lease(&self.held);
                 let mut release = self.begin_release(ReleaseStep::Release(removed));
                 release.set_passed_on();
                 return release;
             }
             Ok(KeepReply::NotOurs) => {
-                watchdog.after_release(self.claim(), Requester::Holder);
+                watchdog.after_release(self.claim(), Requester::Holder, sent);
                 ReleaseStep::Nothing(table.remove_lease(&self.held))
             }
             // Without a reply, the lock may have been passed on. The release finds that out.

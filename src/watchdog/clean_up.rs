@@ -1,0 +1,124 @@
+//! Tells the `CleanUpPlan` of a claim what has happened, and does what the plan says.
+
+use std::sync::Arc;
+
+use scopeguard::ScopeGuard;
+use tokio::time::{Instant, sleep};
+
+use crate::backend::Claim;
+use crate::backend::clean_up_plan::{Event, Next};
+use crate::error::Fault;
+use crate::table::Requester;
+use crate::util::clock::Moment;
+use crate::watchdog::Watchdog;
+
+// Events.
+impl Watchdog {
+    /// Called when nobody waits for a renewal any more.
+    pub(super) fn after_renewal(self: &Arc<Self>, claim: &Arc<Claim>) {
+        self.follow_plan(claim, Event::RenewalEnded);
+    }
+
+    /// Called when a release that began at `sent` has its reply, on the runtime of its requester.
+    pub(super) fn after_release(
+        self: &Arc<Self>,
+        claim: &Arc<Claim>,
+        requester: Requester,
+        sent: Moment,
+    ) {
+        // P10: an earlier request of this value may still be in flight on another connection.
+        self.send_behind(claim);
+        self.await_outstanding_servers(claim, requester);
+        let min_hold_left = |_| claim.kept_for(self.clock.now()).unwrap_or_default();
+        let left_taken_for = claim.kept_for(sent).map(min_hold_left);
+        // Last, because `close` may return as soon as the plan knows of the reply.
+        self.follow_plan(claim, Event::ReleaseReplied { left_taken_for });
+    }
+
+    /// Called when a release that began at `began` is not retried any longer.
+    pub(super) fn after_giving_up(
+        self: &Arc<Self>,
+        claim: &Arc<Claim>,
+        was_held: bool,
+        began: Instant,
+        fault: &Fault,
+    ) {
+        self.send_behind(claim);
+        let next = self.record(claim, Event::GivenUp { was_held });
+        self.unfinished.set_failure(claim, began, fault);
+        if next == Next::Warn {
+            self.report_unconfirmed(claim, fault);
+        }
+    }
+
+    /// Repeats the releases that depend on the runtime of a caller, so that they count as pending.
+    pub(super) fn take_over_unfinished(self: &Arc<Self>) {
+        for claim in self.unfinished.claims() {
+            self.follow_plan(&claim, Event::CallerEnding);
+        }
+    }
+
+    /// A release returns when a majority of a quorum has replied. The requests to the other servers
+    /// continue on the runtime that sent them, and a caller's runtime may be blocked, or end before they do.
+    fn await_outstanding_servers(self: &Arc<Self>, claim: &Arc<Claim>, requester: Requester) {
+        let Some(remaining_replies) = self.backend.remaining_replies(claim) else {
+            return;
+        };
+        if requester == Requester::Watchdog {
+            let pending = self.releases.enter();
+            return self.spawn(async move {
+                remaining_replies.await;
+                drop(pending);
+            });
+        }
+        self.follow_plan(claim, Event::ServersOutstanding);
+        if self.table.is_closed() {
+            return self.follow_plan(claim, Event::CallerEnding);
+        }
+        let owned = (Arc::clone(self), Arc::clone(claim));
+        let if_runtime_ends = scopeguard::guard(owned, |(watchdog, claim)| {
+            watchdog.follow_plan(&claim, Event::CallerEnding);
+        });
+        tokio::spawn(async move {
+            remaining_replies.await;
+            let (watchdog, claim) = ScopeGuard::into_inner(if_runtime_ends);
+            watchdog.follow_plan(&claim, Event::AllServersReplied);
+        });
+    }
+}
+
+// Consequences.
+impl Watchdog {
+    /// Records an event, and does what follows from it. Does nothing in a fork, where the plan may be locked
+    /// for ever.
+    pub(super) fn follow_plan(self: &Arc<Self>, claim: &Arc<Claim>, event: Event) {
+        if self.is_forked() {
+            return;
+        }
+        match self.record(claim, event) {
+            Next::Nothing | Next::Warn => {}
+            Next::Release => self.queue_release(Arc::clone(claim)),
+            Next::Leave => self.queue_leave(Arc::clone(claim)),
+            Next::LeaveAfter(wait, timer) => {
+                let (watchdog, claim) = (Arc::clone(self), Arc::clone(claim));
+                self.spawn(async move {
+                    sleep(wait).await;
+                    watchdog.follow_plan(&claim, Event::TimerFired(timer));
+                });
+            }
+        }
+    }
+
+    /// Records an event, and keeps the claim among the unfinished ones for as long as its plan says.
+    fn record(&self, claim: &Arc<Claim>, event: Event) -> Next {
+        let mut plan = claim.clean_up.lock();
+        let was_unfinished = plan.is_unfinished();
+        let next = plan.on(event);
+        match (was_unfinished, plan.is_unfinished()) {
+            (false, true) => self.unfinished.insert(claim),
+            (true, false) => self.unfinished.remove(claim),
+            _ => {}
+        }
+        next
+    }
+}
