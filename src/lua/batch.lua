@@ -1,5 +1,5 @@
 --#include counter
--- Takes several locks, and then releases several others.
+-- Releases several locks, and then takes several, which may be the same ones.
 -- KEYS for the locks to take, those of acquire.lua or acquire_member.lua: all lock keys, then all
 -- counters, and so on; then those of release.lua for the locks to release, in the same order
 -- ARGV[1] how many locks to take   ARGV[2] their ttl (ms)   ARGV[3] as ARGV[2] of release.lua
@@ -15,6 +15,29 @@ local to_release = #ARGV - 3 - 2 * to_take
 local before = #KEYS - 4 * to_release
 local has_writer_keys = before == 5 * to_take
 local replies, taken = {}, 0
+
+-- Usually all are ours, and nobody waits for any of them.
+local is_released = to_release == 0
+if not is_released then
+  local queues = before + 2 * to_release
+  local is_usual = call('EXISTS', unpack(KEYS, queues + 1, queues + to_release)) == 0
+  for i = 1, to_release do
+    is_usual = is_usual and call('GET', KEYS[before + i]) == ARGV[3 + 2 * to_take + i]
+  end
+  is_released = is_usual
+    and type(call('DEL', unpack(KEYS, before + 1, before + to_release))) == 'number'
+end
+if not is_released then
+  local function release_one(KEYS, ARGV)
+--#include release
+  end
+  for i = 1, to_release do
+    local at, n = before + i, to_release
+    local keys = {KEYS[at], KEYS[at + n], KEYS[at + 2 * n], KEYS[at + 3 * n]}
+    local has_run, reply = pcall(release_one, keys, {ARGV[3 + 2 * to_take + i], ARGV[3]})
+    replies[to_take + i] = has_run and reply
+  end
+end
 
 -- Only in the usual cases: the clock is ahead of the counter, and the lock is free or somebody else's.
 for i = 1, to_take do
@@ -45,30 +68,12 @@ for i = 1, to_take do
   end
 end
 
--- Usually all are ours, and nobody waits for any of them.
-local is_released = to_release == 0
-if not is_released then
-  local queues = before + 2 * to_release
-  local is_usual = call('EXISTS', unpack(KEYS, queues + 1, queues + to_release)) == 0
+if is_released then
+  if taken == to_take then
+    return DONE
+  end
   for i = 1, to_release do
-    is_usual = is_usual and call('GET', KEYS[before + i]) == ARGV[3 + 2 * to_take + i]
+    replies[to_take + i] = DONE
   end
-  is_released = is_usual
-    and type(call('DEL', unpack(KEYS, before + 1, before + to_release))) == 'number'
-end
-if is_released and taken == to_take then
-  return DONE
-end
-local function release_one(KEYS, ARGV)
---#include release
-end
-for i = 1, to_release do
-  local has_run, reply = true, DONE
-  if not is_released then
-    local at, n = before + i, to_release
-    local keys = {KEYS[at], KEYS[at + n], KEYS[at + 2 * n], KEYS[at + 3 * n]}
-    has_run, reply = pcall(release_one, keys, {ARGV[3 + 2 * to_take + i], ARGV[3]})
-  end
-  replies[to_take + i] = has_run and reply
 end
 return replies

@@ -165,13 +165,22 @@ fn p6_releases_in_a_batch_are_as_each_alone() {
 }
 
 #[test]
-fn p10_a_batch_acquires_before_it_releases() {
+fn a_batch_releases_before_it_acquires() {
     let server = Server::start();
+    prepare(&server, &[&["SET", "a", "old"]]);
     let keys = [by_kind(&["a"], BESIDE), by_kind(&["a"], BESIDE)].concat();
-    let arguments = ["1", "9000", "", "v", FLOOR, "v"];
+    let arguments = ["1", "9000", "", "new", FLOOR, "old"];
     let answer = call(&mut server.client(), "batch", &keys, &arguments);
     assert_eq!(answer, Value::Int(1));
-    assert!(!server.exists("a"));
+    assert_eq!(server.get("a").as_deref(), Some("new"));
+
+    // A release that has run already.
+    let arguments = ["1", "9000", "", "newer", FLOOR, "old"];
+    let Value::Array(replies) = call(&mut server.client(), "batch", &keys, &arguments) else {
+        panic!("it did everything");
+    };
+    assert_eq!(replies[1], Value::Int(0));
+    assert_eq!(server.get("a").as_deref(), Some("new"), "P6");
 }
 
 #[test]

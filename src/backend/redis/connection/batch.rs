@@ -8,9 +8,11 @@
 //!
 //! * **R1** A request is sent at once unless [`BUSY_THRESHOLD`] others are in flight. Otherwise it waits
 //!   until the tasks that are ready have run, and no longer.
-//! * **R2** A release does not overtake the acquire that it undoes (P10). So the collected requests are
-//!   sent before any single one but a clean-up, and a batch acquires before it releases.
-//! * **R3** A caller that gives up before the batch is sent is left out of it.
+//! * **R2** No request overtakes an earlier one that it depends on: a release the acquire that it undoes (P10),
+//!   or an acquire the release of the same lock. So the collected requests are sent before any single one but a
+//!   clean-up, and of the collected ones the releases run first.
+//! * **R3** A caller that gives up before the batch is sent is left out of it. An acquire is given up before its
+//!   claim is released, so the two are never collected together.
 //! * **R4** For each caller, a batch does what the caller's own script would have done, or nothing.
 //!   If it did nothing, the caller sends its own script. So an error about one lock does not affect
 //!   others. After an error that a proxy may have sent although the batch ran, a release fails
@@ -24,6 +26,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 use futures_util::future::{MaybeDone, join_all, maybe_done};
 use parking_lot::Mutex;
@@ -79,6 +82,13 @@ pub(crate) struct Caller {
     pub(crate) scripts: Arc<Scripts>,
     pub(crate) deadline: Instant,
     pub(crate) answer: oneshot::Sender<CallerReply>,
+}
+
+impl Caller {
+    /// `None` if the caller releases its lock.
+    fn ttl_to_acquire(&self) -> Option<Duration> {
+        (self.op != BatchOp::Release).then_some(self.claim.ttl)
+    }
 }
 
 /// What a batch does for one caller.
@@ -189,14 +199,21 @@ impl Batches {
         let mut callers = mem::take(&mut *self.collected.lock());
         // R3
         callers.retain(|caller| !caller.answer.is_closed());
-        // R2. All that is acquired in a batch has the same TTL.
-        callers.sort_by_key(|caller| (caller.op == BatchOp::Release, caller.claim.ttl));
+        // R2
+        callers.sort_by_key(Caller::ttl_to_acquire);
         let mut callers = callers.into_iter().peekable();
         let mut deliveries = Vec::new();
-        while let Some(ttl) = callers.peek().map(|caller| caller.claim.ttl) {
-            let fits = |next: &Caller| next.op == BatchOp::Release || next.claim.ttl == ttl;
-            let batch = iter::from_fn(|| callers.next_if(fits));
-            let batch: Vec<_> = batch.take(MAX_CALLERS).collect();
+        while callers.peek().is_some() {
+            // All that is acquired in a batch has the same TTL.
+            let mut common_ttl = None;
+            let mut fits = |next: &Caller| {
+                let ttl = next.ttl_to_acquire();
+                ttl.is_none_or(|ttl| *common_ttl.get_or_insert(ttl) == ttl)
+            };
+            let batch = iter::from_fn(|| callers.next_if(&mut fits));
+            let mut batch: Vec<_> = batch.take(MAX_CALLERS).collect();
+            // The order of the script's arguments, in which it also replies.
+            batch.sort_by_key(|caller| caller.op == BatchOp::Release);
             let request = self.send(&batch);
             deliveries.push(Arc::clone(self).deliver(request, batch));
         }
@@ -364,8 +381,6 @@ pub(crate) fn by_kind<'a, const KINDS: usize>(
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use redis::{AsyncConnectionConfig, ProtocolVersion, RedisConnectionInfo};
     use tokio::io::AsyncReadExt;
     use tokio::time::timeout;
@@ -398,12 +413,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn p10_what_was_collected_is_written_first_and_acquires_before_releases() {
+    async fn p10_what_was_collected_is_written_first_and_releases_before_acquires() {
         let (connection, mut written) = connection().await;
         let deadline = Instant::now() + LIMIT;
         let mut calls = Vec::new();
         let acquire = BatchOp::Acquire { floor: 1 };
-        for (value, op) in [("released", BatchOp::Release), ("acquired", acquire)] {
+        // A full batch: within one, the order is up to the script.
+        let releases = iter::repeat_n(("released", BatchOp::Release), MAX_CALLERS);
+        for (value, op) in iter::once(("acquired", acquire)).chain(releases) {
             let key = Arc::new(Key::new("", "a".to_owned()));
             let (sender, answer) = oneshot::channel();
             let caller = Caller {
@@ -425,7 +442,7 @@ mod tests {
         assert!(alone.as_mut().poll(&mut context).is_pending());
 
         let mut seen = String::new();
-        let words = ["acquired", "released", "PING"];
+        let words = ["released", "acquired", "PING"];
         while !words.iter().all(|word| seen.contains(word)) {
             let mut bytes = [0; 4096];
             let read = timeout(LIMIT, written.read(&mut bytes)).await;
