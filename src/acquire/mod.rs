@@ -33,7 +33,7 @@ use crate::types::key::Key;
 use crate::types::options::CheckedOptions;
 use crate::util::clock::Moment;
 use crate::util::wait_group::WaitGuard;
-use crate::watchdog::{HeldLock, Watchdog};
+use crate::watchdog::{HeldLock, ReleaseAhead, Watchdog};
 
 pub(crate) use crate::acquire::adopt::adopt;
 pub(crate) use crate::acquire::multi_key::acquire_all;
@@ -48,29 +48,36 @@ pub(crate) async fn acquire(
     wait: Wait,
 ) -> Result<Option<HeldLock>, Error> {
     let mut silent_since = wait_for_admission(watchdog, key, options, wait).await?;
+    let mut ahead = ReleaseAhead::take(watchdog, slice::from_ref(key), options.kind);
     let mut is_repeated = false;
     loop {
         let turn = wait_for_turn(watchdog, key, options, wait, silent_since.take());
-        let (local, since) = match turn.await? {
+        let (local, since) = match ahead.precede(pin!(turn)).await? {
             TurnOutcome::Contend(local, since) => (local, since),
             TurnOutcome::Hold(lock) => return Ok(Some(lock)),
             TurnOutcome::Taken => return Ok(None),
         };
-        // The last attempt is repeated, once, if this process was releasing the lock meanwhile.
-        let releasing = if wait.is_over() && !is_repeated {
+        // The last attempt is repeated, once, if this process was releasing the lock meanwhile (A2).
+        let releasing = if (wait.is_over() || ahead.has_releases()) && !is_repeated {
             local.waiter.key_state.releasing_users()
         } else {
             Vec::new()
         };
         let waiter = [Arc::clone(&local.waiter)];
-        let contender = Contender::new(local, since, wait);
-        let lock = with_polls_recorded(&waiter, pin!(contender.contend())).await?;
+        let lock = {
+            let contend = pin!(Contender::new(local, since, wait).contend());
+            let contend = pin!(with_polls_recorded(&waiter, contend));
+            ahead.precede(contend).await?
+        };
         if lock.is_some() || releasing.is_empty() {
             return Ok(lock);
         }
         is_repeated = true;
         let state = &waiter[0].key_state;
-        let released = watchdog.table.wait_for_releases(state, &releasing);
+        let released = async {
+            ahead.finish().await;
+            watchdog.table.wait_for_releases(state, &releasing).await;
+        };
         let timeout = request_timeout(watchdog, options, wait);
         let _ = Box::pin(tokio::time::timeout(timeout, released)).await;
     }
@@ -78,11 +85,11 @@ pub(crate) async fn acquire(
 
 /// Runs the future of one or several contenders, and records each poll (K6). Fails when the locker is
 /// closed.
-async fn with_polls_recorded<T>(
+fn with_polls_recorded<T>(
     waiters: &[Arc<Waiter>],
     mut contend: Pin<&mut impl Future<Output = Result<T, Error>>>,
-) -> Result<T, Error> {
-    poll_fn(|context| {
+) -> impl Future<Output = Result<T, Error>> {
+    poll_fn(move |context| {
         let mut is_open = true;
         for waiter in waiters {
             is_open &= waiter.on_poll(context);
@@ -92,7 +99,6 @@ async fn with_polls_recorded<T>(
         }
         contend.as_mut().poll(context)
     })
-    .await
 }
 
 /// A user of a key that asks Redis for the lock. If it is dropped without the lock, its requests

@@ -32,7 +32,7 @@ use crate::error::{Error, Fault};
 use crate::table::{Arrival, Entry, GrantedClaim, Group};
 use crate::types::key::Key;
 use crate::types::options::CheckedOptions;
-use crate::watchdog::{HeldKeys, Watchdog};
+use crate::watchdog::{HeldKeys, ReleaseAhead, Watchdog};
 
 /// While the acquisition waits for a key, the keys that it holds are renewed until this long after
 /// its last poll (P9).
@@ -54,6 +54,7 @@ pub(crate) async fn acquire_all(
     wait: Wait,
 ) -> Result<Option<HeldKeys>, Error> {
     let mut silent_since = wait_for_admission(watchdog, &keys[0], options, wait).await?;
+    let mut ahead = ReleaseAhead::take(watchdog, keys, options.kind);
     let key_options = single_key_options(options);
     let mut budget = RetryBudget::new(options.outage_limit, wait, Instant::now());
     loop {
@@ -70,8 +71,10 @@ pub(crate) async fn acquire_all(
             held: HeldKeys::new(watchdog, &group),
             may_have_short_leases: false,
         };
-        match acquisition.run_until_lost().await {
+        let outcome = ahead.precede(pin!(acquisition.run_until_lost())).await;
+        match outcome {
             Ok(held) => return Ok(Some(held)),
+            Err(Setback::Taken) if ahead.finish().await => {}
             Err(Setback::Taken) => return Ok(None),
             Err(Setback::Failed(error)) => return Err(error),
             Err(Setback::Lost { is_answered }) => {

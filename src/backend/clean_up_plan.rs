@@ -22,6 +22,7 @@
 //! | the connection of an acquire in doubt breaks | the acquire sets the key, at any time | at once, and after each of [`PAUSES`] |
 //! | a caller's runtime ends before all servers of a quorum have replied | stays at those servers | at once |
 //! | the release was given up | stays | by `close` |
+//! | the next acquire took the release along, and has no reply | stays if its runtime is blocked | after a head start |
 //!
 //! A renewal never causes a repetition before the first release has its reply. The repetition could
 //! overtake the holder's own request, which would then find no key and report a loss.
@@ -49,6 +50,8 @@ pub(crate) enum Event {
     RenewalReplied,
     /// Nobody waits for the renewal any more: it has a reply, has failed, or was cancelled.
     RenewalEnded,
+    /// The next acquire of the key sends the release, which is in the release queue as well.
+    TakenAlong,
     /// A release is about to be sent.
     ReleaseSent,
     /// A release has its reply.
@@ -90,6 +93,16 @@ pub(crate) enum Next {
     Warn,
 }
 
+/// What the watchdog does with the release of a held lock that it takes from the release queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Dispatch {
+    Send,
+    /// The next acquire is sending the release. Ask again after its head start.
+    Defer,
+    /// The next acquire has carried the release out.
+    Skip,
+}
+
 /// Tells the timers of a plan apart. Only the latest counts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Timer(u8);
@@ -97,6 +110,7 @@ pub(crate) struct Timer(u8);
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct CleanUpPlan {
     stage: Stage,
+    head_start: HeadStart,
     /// The renewals that were sent and have no reply. Each of them may yet run.
     renewals_in_doubt: u32,
     /// A renewal may have run after the last release.
@@ -120,6 +134,16 @@ enum Stage {
     Freed,
 }
 
+/// The time that the watchdog leaves to an acquire that has taken the release along.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+enum HeadStart {
+    #[default]
+    NotAskedFor,
+    Due,
+    /// There is only one, so a row of blocked callers cannot delay the release for ever (P9).
+    Given,
+}
+
 impl CleanUpPlan {
     /// Records an event, and returns what follows from it.
     pub(crate) fn on(&mut self, event: Event) -> Next {
@@ -134,6 +158,9 @@ impl CleanUpPlan {
                 return Next::Leave;
             }
             Event::RenewalEnded => self.has_late_renewal |= self.stage != Stage::InUse,
+            Event::TakenAlong if self.head_start == HeadStart::NotAskedFor => {
+                self.head_start = HeadStart::Due;
+            }
             Event::ReleaseSent if self.stage == Stage::InUse => self.stage = Stage::Releasing,
             Event::ReleaseReplied { left_taken_for } => return self.on_reply(left_taken_for),
             Event::GivenUp { was_held } => return self.on_given_up(was_held),
@@ -153,9 +180,26 @@ impl CleanUpPlan {
                 self.pauses_left = self.pauses_left.saturating_sub(1);
                 return Next::Leave;
             }
-            Event::ReleaseSent | Event::CallerEnding | Event::Closing | Event::TimerFired(_) => {}
+            Event::TakenAlong
+            | Event::ReleaseSent
+            | Event::CallerEnding
+            | Event::Closing
+            | Event::TimerFired(_) => {}
         }
         Next::Nothing
+    }
+
+    /// Decides about the release of a held lock that has reached the front of the release queue.
+    pub(crate) fn dispatch(&mut self) -> Dispatch {
+        match (self.head_start, self.stage) {
+            (HeadStart::NotAskedFor, _) => Dispatch::Send,
+            (_, Stage::LeftTaken | Stage::Freed) => Dispatch::Skip,
+            (HeadStart::Given, _) => Dispatch::Send,
+            (HeadStart::Due, _) => {
+                self.head_start = HeadStart::Given;
+                Dispatch::Defer
+            }
+        }
     }
 
     /// Whether a key may be left that the watchdog is not releasing, so that `close` has to find the claim.

@@ -316,6 +316,9 @@ pub(crate) enum Feature {
     Adopt,
     /// [`Backend::commit`].
     Commit,
+    /// An acquire right behind the release of the same lock, which has to leave the lock to those that
+    /// wait (P11).
+    ReleaseAhead,
 }
 
 /// A request about a lock that is held.

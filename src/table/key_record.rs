@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use crate::backend::Claim;
 use crate::error::Fault;
 use crate::table::claim_heap::HeldClaims;
+use crate::table::dropped::Dropped;
 use crate::table::local_queue::LocalQueue;
 use crate::table::long_waits::Waits;
 use crate::table::shared_turns::SharedTurns;
@@ -87,6 +88,8 @@ pub(super) struct KeyRecord {
     /// turn is here while its lock is being released.
     pub(super) without_turn: Vec<Arc<Waiter>>,
     pub(super) held: HeldClaims,
+    /// The last guard that was dropped, while its release has no reply and no acquire has taken it along.
+    pub(super) dropped: Option<Dropped>,
     pub(super) outage: Option<Box<Outage>>,
     /// Boxed, because most keys are never contended.
     pub(super) remembered: Option<Box<Remembered>>,

@@ -14,6 +14,7 @@
 //!   arrival. Users that want permits have a turn until they are granted, as many at a time as could
 //!   hold their permits together. Readers need no turn, because all of them can hold at the same time
 //!   (but see K12).
+//!   The turn of a dropped guard ends earlier if the next user takes its release along (`dropped.rs`).
 //!   A turn is identified by its [`Waiter`], so ending it twice, or late, does not end somebody else's.
 //!   A caller that asks for another kind of lock than those that have a turn contends at once, so that
 //!   Redis can refuse it. So does one that adopts a lease: those that have a turn may wait for that
@@ -43,6 +44,7 @@
 //!   Redis. Then the reader has a turn until it is granted, so that no later writer overtakes it (P11).
 
 mod claim_heap;
+mod dropped;
 mod group;
 mod held_claim;
 mod key_record;
@@ -73,6 +75,7 @@ use tokio::time::Instant;
 
 use crate::backend::{Claim, InGrace};
 use crate::error::{Fault, LostReason};
+use crate::table::dropped::Dropped;
 use crate::table::key_record::{Locked, Outage};
 use crate::table::observed::ObservedKeys;
 use crate::table::schedule::Schedule;
@@ -212,6 +215,8 @@ impl LockTable {
         let mut record = holder.key_state.lock();
         // Whoever wants a mutex waits for its turn, and not in `wait_for_releases`.
         let must_notify = !record.has_exclusive_turn(holder) || holder.options.kind != Kind::Mutex;
+        let is_holders = |dropped: &mut Dropped| Arc::ptr_eq(&dropped.holder, holder);
+        record.dropped.take_if(is_holders);
         let wakes = record.end_turn(holder);
         self.reschedule(&holder.key_state, record);
         self.observed.refresh(holder.key_state.key.name());

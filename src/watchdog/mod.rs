@@ -10,6 +10,7 @@
 //! | the loop of the watchdog | `task.rs` |
 //! | a renewal | `renew.rs` |
 //! | a release, by `unlock` or on drop | `held/`, then `release.rs` and `sender.rs` |
+//! | the same name again | `release_ahead.rs` |
 //! | a loss | `loss.rs` |
 //! | `into_lease` | `held/give_away.rs` |
 //! | the clean-up of a cancelled call | `late_requests.rs` |
@@ -43,6 +44,7 @@ mod long_waits;
 mod loss;
 mod observe;
 mod release;
+mod release_ahead;
 mod release_queue;
 mod renew;
 mod reports;
@@ -86,6 +88,7 @@ pub(crate) use crate::watchdog::handle::WatchdogHandle;
 pub(crate) use crate::watchdog::held::Held;
 pub(crate) use crate::watchdog::held::multi_key::HeldKeys;
 pub(crate) use crate::watchdog::held::single_key::HeldLock;
+pub(crate) use crate::watchdog::release_ahead::ReleaseAhead;
 pub(crate) use crate::watchdog::reports::{GuardLifetime, report_handed_over, report_outage};
 
 /// How many requests of watches and campaigns a renewal can find ahead of it (D4).

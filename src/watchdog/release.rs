@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | a holder that calls `unlock` | awaits it on its own task, and retries for a short time | this one |
 //! | the watchdog | takes it from the release queue, and retries until the TTL is over | `sender.rs` |
+//! | the next acquire of the key | makes one attempt, right before its own request | `release_ahead.rs` |
 //!
 //! Dropping a `Release` puts its claims without a reply into the release queue. So a guard that is dropped, an
 //! `unlock` that is cancelled and one that fails all end in the same way, and none of them waits (P12).
@@ -91,9 +92,15 @@ impl Release {
 
 // Sending.
 impl Release {
-    /// Leaves the whole release to the watchdog.
+    /// Leaves the claims without a reply to the watchdog, and to the next acquire of their keys.
     pub(super) fn continue_in_background(self) {
-        drop(self);
+        for release in &self.pending {
+            if let Some(holder) = &release.holder
+                && !self.watchdog.is_forked()
+            {
+                self.watchdog.table.set_dropped(holder, &release.claim);
+            }
+        }
     }
 
     /// Retries for as long as a holder waits. [`Error::Lost`] if one of the keys was no longer ours.

@@ -157,7 +157,7 @@ pub(super) struct PendingRelease {
     pub(super) claim: Arc<Claim>,
     pub(super) action: Action,
     /// The holder whose turn ends with the release.
-    holder: Option<Arc<Waiter>>,
+    pub(super) holder: Option<Arc<Waiter>>,
     is_finished: bool,
 }
 

@@ -5,21 +5,27 @@
 //! over.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use scopeguard::ScopeGuard;
 use smallvec::SmallVec;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::yield_now;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use crate::backend::Claim;
+use crate::backend::clean_up_plan::Dispatch;
 use crate::backend::retry::Retry;
 use crate::error::Fault;
 use crate::table::Requester;
 use crate::watchdog::Watchdog;
 use crate::watchdog::release::Release;
 use crate::watchdog::release_queue::{Action, PendingRelease};
+
+/// For how long the watchdog leaves a release to the acquire that has taken it along. A blocked runtime delays
+/// the release by this much (P9), and a reply that takes longer costs a second request.
+const HEAD_START: Duration = Duration::from_millis(20);
 
 // Queueing.
 impl Watchdog {
@@ -64,7 +70,13 @@ impl Watchdog {
 impl Watchdog {
     /// The sender. Returns when no release is queued and no caller waits in line.
     async fn send_queued(self: &Arc<Self>) {
-        while let Some(round) = self.release_queue.next_round() {
+        loop {
+            // Also before the first round: a blocking call that follows a drop runs on this thread, and can
+            // then take the release along.
+            yield_now().await;
+            let Some(round) = self.release_queue.next_round() else {
+                return;
+            };
             for release in self.sort_round(round) {
                 if release.action().is_none() {
                     continue;
@@ -78,20 +90,42 @@ impl Watchdog {
                     drop(pending);
                 });
             }
-            yield_now().await;
         }
     }
 
-    /// Returns the releases of a round, one for each [`Action`].
+    /// Returns the releases of a round that are to be sent now, one for each [`Action`].
     fn sort_round(self: &Arc<Self>, round: Vec<PendingRelease>) -> [Release; 2] {
         let (mut releases, mut leaves) = (SmallVec::new(), SmallVec::new());
-        for release in round {
-            match release.action {
-                Action::Release => releases.push(release),
-                Action::Leave => leaves.push(release),
+        let mut deferred = Vec::new();
+        for mut release in round {
+            if release.action == Action::Leave {
+                leaves.push(release);
+                continue;
+            }
+            let dispatch = release.claim.clean_up.lock().dispatch();
+            match dispatch {
+                Dispatch::Send => releases.push(release),
+                Dispatch::Defer => deferred.push(release),
+                Dispatch::Skip => release.end_turn(&self.table),
             }
         }
+        if !deferred.is_empty() {
+            self.queue_after_head_start(deferred);
+        }
         [releases, leaves].map(|pending| Release::of(self, Requester::Watchdog, pending))
+    }
+
+    /// Queues releases again that acquires have taken along, in case those do not get them out (A1).
+    fn queue_after_head_start(self: &Arc<Self>, releases: Vec<PendingRelease>) {
+        let owned = (Arc::clone(self), releases, self.releases.enter());
+        // Also if the watchdog ends first, so that the turns end (D2).
+        let queue_again = scopeguard::guard(owned, |(watchdog, releases, _pending)| {
+            watchdog.enqueue(releases);
+        });
+        self.spawn(async move {
+            sleep(HEAD_START).await;
+            drop(queue_again);
+        });
     }
 
     /// Makes attempts until all claims have a reply, or the TTL of their keys is over.

@@ -31,6 +31,7 @@ mod own_requests;
 mod redis_py;
 mod release_and_drop;
 mod restarts;
+mod same_name_again;
 mod server_faults;
 mod slow_link;
 mod storms;

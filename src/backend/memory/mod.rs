@@ -140,7 +140,7 @@ impl Backend for Memory {
 
     fn supports(&self, feature: Feature) -> Result<(), &'static str> {
         match feature {
-            Feature::Kind(_) | Feature::GiveAway | Feature::Adopt => Ok(()),
+            Feature::Kind(_) | Feature::GiveAway | Feature::Adopt | Feature::ReleaseAhead => Ok(()),
             Feature::Commit => Err(
                 "locks in memory have no data beside them to commit to: connect the test to a \
                  redis-server, or have it replace the code that commits",

@@ -186,6 +186,10 @@ impl Backend for Quorum {
             ),
             Feature::GiveAway => Err("a lease over a quorum cannot go to another process"),
             Feature::Adopt => Err("a lease cannot be adopted over a quorum"),
+            Feature::ReleaseAhead => Err(
+                "only one server of a quorum has the queue: an acquire right behind a release \
+                 would get the votes of the others before the first waiter asks for them",
+            ),
             Feature::Commit => Err(
                 "a quorum has no one server to commit on: check the fencing token where the data is",
             ),

@@ -1,0 +1,322 @@
+//! An acquire takes the release of a dropped guard along. That saves it a round trip, and costs nobody else
+//! anything.
+
+use std::sync::mpsc;
+use std::time::Duration;
+
+use redlease::{Lock, LockGuard, Locker, blocking};
+use testkit::{
+    DEADLINE, Mode, Proxy, Server, Servers, eventually, eventually_blocking, unique_key,
+};
+use tokio::task::spawn_blocking;
+
+use crate::common::waiters::{begin, done, scripts, until_queued, wait_for, within};
+
+/// So long that no key expires, and no lease is renewed, while a test runs.
+const TTL: Duration = Duration::from_secs(600);
+/// The numbers that a proxy gives to the connections of a locker.
+const CALLER: usize = 0;
+const WATCHDOG: usize = 1;
+/// Whether the watchdog or the next acquire is first at a release is a matter of chance.
+const ROUNDS: usize = 10;
+
+/// No request times out while a test runs.
+async fn connect(url: String) -> Locker {
+    let builder = Locker::builder().command_timeout(4 * DEADLINE);
+    let builder = builder.outage_limit(4 * DEADLINE).ttl(TTL);
+    builder.connect(url).await.unwrap()
+}
+
+/// The locks that their own last guard keeps from being acquired.
+fn exclusive_locks(locker: &Locker) -> [Lock; 4] {
+    [
+        locker.mutex(unique_key()),
+        locker.writer(unique_key()),
+        locker.permit(unique_key(), 1),
+        locker.all([unique_key(), unique_key()]),
+    ]
+}
+
+/// Acquires a lock whose scripts the server knows.
+async fn hold(lock: &Lock) -> LockGuard {
+    lock.lock().await.unwrap().unlock().await.unwrap();
+    lock.lock().await.unwrap()
+}
+
+/// The values that hold the first key of a lock.
+fn holders(server: &Server, lock: &Lock) -> Vec<String> {
+    let script = "local kind = redis.call('TYPE', KEYS[1]).ok
+        if kind == 'zset' then return redis.call('ZRANGE', KEYS[1], 0, -1) end
+        return {redis.call('GET', KEYS[1]) or nil}";
+    server.command(&["EVAL", script, "1", lock.key()])
+}
+
+/// A second round trip could begin only after a reply, and none arrives here.
+#[tokio::test]
+async fn the_same_name_again_takes_one_round_trip() {
+    let server = Server::start();
+    let proxy = Proxy::before(server.port);
+    let locker = connect(proxy.url()).await;
+    for lock in exclusive_locks(&locker) {
+        let mut guard = hold(&lock).await;
+        for round in 0..ROUNDS {
+            let (before, token) = (holders(&server, &lock), guard.fencing_token());
+            proxy.set(Mode::Pass, Mode::Hold);
+            drop(guard);
+            if round % 2 == 1 {
+                let is_released = || holders(&server, &lock).is_empty();
+                eventually("the watchdog is first", is_released).await;
+            }
+            let mut again = Box::pin(lock.lock());
+            begin(&mut again);
+            let is_granted = || {
+                !holders(&server, &lock)
+                    .iter()
+                    .all(|now| before.contains(now))
+            };
+            eventually("it is granted before any reply", is_granted).await;
+            let granted = holders(&server, &lock);
+            proxy.pass();
+            guard = within(DEADLINE, "the guard", again).await.unwrap();
+            assert_eq!(granted, [guard.value()], "{lock:?}");
+            assert!(guard.fencing_token() > token, "P8");
+        }
+        guard.unlock().await.unwrap();
+    }
+}
+
+#[test]
+fn the_same_name_again_takes_one_round_trip_in_the_blocking_api() {
+    let server = Server::start();
+    let proxy = Proxy::before(server.port);
+    let builder = blocking::Locker::builder().command_timeout(4 * DEADLINE);
+    let locker = builder.ttl(TTL).connect(proxy.url()).unwrap();
+    let lock = locker.mutex(unique_key());
+    // The server learns the scripts, also that of batches.
+    for lock in [&lock, &locker.all([unique_key(), unique_key()])] {
+        lock.lock().unwrap().unlock().unwrap();
+    }
+    let guard = lock.lock().unwrap();
+    let before = guard.value().to_owned();
+    proxy.set(Mode::Pass, Mode::Hold);
+    drop(guard);
+    std::thread::scope(|scope| {
+        let again = scope.spawn(|| lock.lock().unwrap());
+        let is_granted = || server.get(lock.key()).is_some_and(|now| now != before);
+        eventually_blocking("it is granted before any reply", is_granted);
+        proxy.pass();
+        again.join().unwrap().unlock().unwrap();
+    });
+}
+
+/// Each cycle has two requests, or a third if the watchdog sends the release as well.
+#[tokio::test]
+async fn no_release_is_sent_more_than_twice() {
+    const CYCLES: u64 = 200;
+    let server = Server::start();
+    let locker = connect(server.url()).await;
+    // Nobody checks the key of a writer, and its releases share no request.
+    let lock = locker.writer(unique_key());
+    hold(&lock).await.unlock().await.unwrap();
+    let before = scripts(&server);
+    for _ in 0..CYCLES {
+        drop(lock.lock().await.unwrap());
+    }
+    locker.close(DEADLINE).await.unwrap();
+    let spent = scripts(&server) - before;
+    assert!((2 * CYCLES..=3 * CYCLES).contains(&spent), "{spent}");
+    assert!(!server.exists(lock.key()));
+}
+
+/// While others are in flight, the release and the acquire are in one batch.
+#[tokio::test]
+async fn a_batch_releases_a_lock_before_it_takes_it_again() {
+    const LOCKS: usize = 100;
+    let server = Server::start();
+    let proxy = Proxy::before(server.port);
+    let locker = connect(proxy.url()).await;
+    let locks: Vec<_> = (0..LOCKS).map(|_| locker.mutex(unique_key())).collect();
+    let hold_all = || futures_util::future::join_all(locks.iter().map(hold));
+    // The server learns the script of batches.
+    for guard in hold_all().await {
+        guard.unlock().await.unwrap();
+    }
+    let guards = hold_all().await;
+    let before: Vec<_> = locks.iter().map(|lock| server.get(lock.key())).collect();
+    proxy.hold_connection(WATCHDOG);
+    proxy.set(Mode::Pass, Mode::Hold);
+    drop(guards);
+    let mut again: Vec<_> = locks.iter().map(|lock| Box::pin(lock.lock())).collect();
+    again.iter_mut().for_each(begin);
+    for (lock, before) in locks.iter().zip(before) {
+        let is_granted = || ![None, before.clone()].contains(&server.get(lock.key()));
+        eventually("it is granted before any reply", is_granted).await;
+    }
+    proxy.pass();
+    proxy.let_go(WATCHDOG);
+    for guard in futures_util::future::join_all(again).await {
+        // P6: the watchdog's releases, which come late, do not free the next lease.
+        guard.unwrap().unlock().await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn p11_a_waiter_of_another_process_comes_first() {
+    let server = Server::start();
+    let (here, there) = (connect(server.url()).await, connect(server.url()).await);
+    let kinds: [fn(&Locker, &str) -> Lock; 3] = [
+        |locker, name| locker.mutex(name),
+        |locker, name| locker.writer(name),
+        |locker, name| locker.permit(name, 1),
+    ];
+    for new_lock in kinds {
+        let name = unique_key();
+        let lock = new_lock(&here, &name);
+        let mut guard = hold(&lock).await;
+        for _ in 0..ROUNDS {
+            let waiter = wait_for(&new_lock(&there, &name));
+            until_queued(&server, &name, 1).await;
+            drop(guard);
+            let mut again = Box::pin(lock.lock());
+            let first = tokio::select! {
+                biased;
+                _ = &mut again => panic!("the waiter was overtaken: {lock:?}"),
+                first = done(waiter) => first,
+            };
+            drop(first);
+            guard = within(DEADLINE, "the lock", again).await.unwrap();
+        }
+    }
+}
+
+/// Only one server of a quorum has the queue. An acquire right behind the release would get the votes of the
+/// others, each time.
+#[tokio::test]
+async fn an_acquire_in_a_quorum_waits_for_the_release() {
+    let servers = Servers::start(3);
+    let proxies = [0, 1, 2].map(|index| Proxy::before(servers.0[index].port));
+    let builder = Locker::builder().command_timeout(4 * DEADLINE).ttl(TTL);
+    let locker = builder.quorum(proxies.iter().map(Proxy::url)).await;
+    let locker = locker.unwrap();
+    let lock = locker.mutex(unique_key());
+    let guard = hold(&lock).await;
+    eventually("all have it", || servers.with_key(lock.key()) == 3).await;
+    for proxy in &proxies {
+        proxy.set(Mode::Pass, Mode::Hold);
+    }
+    drop(guard);
+    let mut again = Box::pin(lock.lock());
+    begin(&mut again);
+    eventually("none has it", || servers.with_key(lock.key()) == 0).await;
+    proxies.iter().for_each(Proxy::pass);
+    drop(within(DEADLINE, "the guard", again).await.unwrap());
+}
+
+/// Returns a guard, and a waiter of another process for its lock.
+async fn awaited_guard(
+    server: &Server,
+    lock: &Lock,
+    other: &Locker,
+) -> (LockGuard, mpsc::Receiver<LockGuard>) {
+    let guard = within(DEADLINE, "the lock", hold(lock)).await;
+    let theirs = blocking::Lock::from(other.mutex(lock.key()));
+    let (sender, granted) = mpsc::channel();
+    spawn_blocking(move || sender.send(theirs.lock().unwrap().into()));
+    until_queued(server, lock.key(), 1).await;
+    (guard, granted)
+}
+
+/// The only thread of the runtime is blocked, so nothing is written to the caller's connection.
+#[tokio::test]
+async fn p9_the_release_does_not_depend_on_a_caller_that_is_blocked() {
+    let server = Server::start();
+    let (locker, other) = (connect(server.url()).await, connect(server.url()).await);
+    for _ in 0..ROUNDS {
+        let lock = locker.mutex(unique_key());
+        let (guard, granted) = awaited_guard(&server, &lock, &other).await;
+        drop(guard);
+        let mut again = Box::pin(lock.lock());
+        begin(&mut again);
+        let theirs = granted.recv_timeout(DEADLINE).expect("it is granted");
+        drop(theirs);
+        drop(within(DEADLINE, "the lock", again).await.unwrap());
+    }
+}
+
+#[tokio::test]
+async fn p9_the_release_does_not_depend_on_a_caller_that_is_cancelled_or_not_polled() {
+    let server = Server::start();
+    let proxy = Proxy::before(server.port);
+    let (locker, other) = (connect(proxy.url()).await, connect(server.url()).await);
+    for round in 0..2 * ROUNDS {
+        let lock = locker.mutex(unique_key());
+        let (guard, granted) = awaited_guard(&server, &lock, &other).await;
+        // So only the watchdog can release the lock.
+        proxy.hold_connection(CALLER);
+        drop(guard);
+        let mut again = Box::pin(lock.lock());
+        begin(&mut again);
+        let _not_polled = (round % 2 == 0).then_some(again);
+        let theirs = spawn_blocking(move || granted.recv_timeout(DEADLINE));
+        drop(done(theirs).await.expect("it is granted"));
+        proxy.let_go(CALLER);
+    }
+}
+
+#[tokio::test]
+async fn p12_close_waits_for_a_release_that_was_taken_along() {
+    let server = Server::start();
+    for _ in 0..ROUNDS {
+        let proxy = Proxy::before(server.port);
+        let locker = connect(proxy.url()).await;
+        let lock = locker.mutex(unique_key());
+        let guard = hold(&lock).await;
+        proxy.hold_connection(CALLER);
+        drop(guard);
+        begin(&mut Box::pin(lock.lock()));
+        locker.close(DEADLINE).await.unwrap();
+        assert!(!server.exists(lock.key()));
+    }
+}
+
+/// The acquire runs first, because the release has to be sent again with the text of its script.
+#[tokio::test]
+async fn p13_a_release_that_its_acquire_overtakes_does_not_make_the_lock_taken() {
+    let server = Server::start();
+    let proxy = Proxy::before(server.port);
+    let locker = connect(proxy.url()).await;
+    proxy.hold_connection(WATCHDOG);
+    for limit in [None, Some(Duration::ZERO), Some(Duration::from_micros(200))] {
+        for lock in exclusive_locks(&locker) {
+            server.command::<()>(&["SCRIPT", "FLUSH"]);
+            drop(lock.lock().await.unwrap());
+            let again = match limit {
+                None => lock.try_lock().await,
+                Some(limit) => lock.try_lock_for(limit).await,
+            };
+            // A short limit may be too short for a loaded machine, which is an error.
+            assert!(!matches!(again, Ok(None)), "{lock:?}, {limit:?}");
+            assert!(again.is_ok() || limit.is_some(), "{again:?}");
+            if let Ok(Some(guard)) = again {
+                guard.unlock().await.unwrap();
+            }
+        }
+    }
+    proxy.let_go(WATCHDOG);
+}
+
+#[tokio::test]
+async fn p13_a_cancelled_acquire_leaves_the_release_to_the_next() {
+    let server = Server::start();
+    let proxy = Proxy::before(server.port);
+    let locker = connect(proxy.url()).await;
+    proxy.hold_connection(WATCHDOG);
+    for lock in exclusive_locks(&locker) {
+        server.command::<()>(&["SCRIPT", "FLUSH"]);
+        drop(lock.lock().await.unwrap());
+        begin(&mut Box::pin(lock.lock()));
+        let again = within(DEADLINE, "the attempt", lock.try_lock()).await;
+        again.unwrap().expect("it is free").unlock().await.unwrap();
+    }
+    proxy.let_go(WATCHDOG);
+}
