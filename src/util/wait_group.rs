@@ -2,6 +2,7 @@
 //! `TaskTracker` of tokio-util has no blocking wait, which `Drop` needs, and takes a mutex in a fork.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
@@ -12,7 +13,9 @@ use crate::util::fork::Process;
 /// Counts the [`WaitGuard`]s that exist.
 #[derive(Debug)]
 pub(crate) struct WaitGroup {
-    count: Mutex<usize>,
+    count: AtomicUsize,
+    /// Held by a thread from reading the count until it sleeps, so that it misses no notification.
+    falling_asleep: Mutex<()>,
     none_left: Condvar,
     none_left_async: Notify,
     process: Process,
@@ -21,7 +24,8 @@ pub(crate) struct WaitGroup {
 impl WaitGroup {
     pub(crate) fn new() -> Arc<Self> {
         Arc::new(Self {
-            count: Mutex::new(0),
+            count: AtomicUsize::new(0),
+            falling_asleep: Mutex::new(()),
             none_left: Condvar::new(),
             none_left_async: Notify::new(),
             process: Process::current(),
@@ -30,27 +34,31 @@ impl WaitGroup {
 
     /// Counts one piece of work, until the guard is dropped.
     pub(crate) fn enter(self: &Arc<Self>) -> WaitGuard {
-        *self.count.lock() += 1;
+        self.count.fetch_add(1, Ordering::SeqCst);
         WaitGuard(Arc::clone(self))
     }
 
     /// Blocks until no work is left, for at most `timeout`. Returns whether none is left.
     pub(crate) fn wait(&self, timeout: Duration) -> bool {
         let deadline = Instant::now() + timeout;
-        let mut count = self.count.lock();
-        while *count > 0 && !self.none_left.wait_until(&mut count, deadline).timed_out() {}
-        *count == 0
+        let mut awake = self.falling_asleep.lock();
+        while !self.is_empty() && !self.none_left.wait_until(&mut awake, deadline).timed_out() {}
+        self.is_empty()
     }
 
     /// Waits until no work is left.
     pub(crate) async fn wait_async(&self) {
         loop {
             let notified = self.none_left_async.notified();
-            if *self.count.lock() == 0 {
+            if self.is_empty() {
                 return;
             }
             notified.await;
         }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.count.load(Ordering::SeqCst) == 0
     }
 }
 
@@ -66,12 +74,9 @@ impl Drop for WaitGuard {
         if group.process.is_forked() {
             return;
         }
-        let mut count = group.count.lock();
-        *count -= 1;
-        if *count == 0 {
+        if group.count.fetch_sub(1, Ordering::SeqCst) == 1 {
+            drop(group.falling_asleep.lock());
             group.none_left.notify_all();
-            // Without the lock, because a waker may drop the future that it wakes.
-            drop(count);
             group.none_left_async.notify_waiters();
         }
     }

@@ -69,6 +69,8 @@ pub(crate) struct Batches {
     /// Held while requests are handed over, so that no later one overtakes them (R2). More callers can
     /// be collected meanwhile.
     sending: Mutex<()>,
+    /// How many callers are collected, or are being submitted. Most requests find none, and take neither lock.
+    unsent: AtomicUsize,
     /// Whether the server did not know the script. Then the next batch is sent with the text of the script.
     is_script_unknown: AtomicBool,
 }
@@ -123,6 +125,7 @@ impl Batches {
             in_flight: AtomicUsize::new(0),
             collected: Mutex::default(),
             sending: Mutex::default(),
+            unsent: AtomicUsize::new(0),
             is_script_unknown: AtomicBool::new(false),
         })
     }
@@ -156,6 +159,7 @@ impl Batches {
 
     /// Adds a caller to the collected ones. The first starts the task that sends them.
     fn collect(self: &Arc<Self>, caller: Caller) {
+        self.unsent.fetch_add(1, Ordering::Relaxed);
         let mut collected = self.collected.lock();
         let is_first = collected.is_empty();
         collected.push(caller);
@@ -173,6 +177,9 @@ impl Batches {
 
     /// Sends the collected requests. Called before any request is sent singly (R2).
     pub(super) fn send_collected(self: &Arc<Self>) {
+        if self.unsent.load(Ordering::Acquire) == 0 {
+            return;
+        }
         let deliveries = self.send_batches();
         // Not under the lock: a runtime that has ended drops a task immediately, which wakes callers, and
         // their wakers may be the user's code.
@@ -197,6 +204,7 @@ impl Batches {
     fn send_batches(self: &Arc<Self>) -> Vec<impl Future<Output = ()> + use<>> {
         let _sending = self.sending.lock();
         let mut callers = mem::take(&mut *self.collected.lock());
+        let count = callers.len();
         // R3
         callers.retain(|caller| !caller.answer.is_closed());
         // R2
@@ -217,6 +225,7 @@ impl Batches {
             let request = self.send(&batch);
             deliveries.push(Arc::clone(self).deliver(request, batch));
         }
+        self.unsent.fetch_sub(count, Ordering::Release);
         deliveries
     }
 
