@@ -66,7 +66,7 @@ pub(crate) struct Batches {
     in_flight: AtomicUsize,
     /// The callers of the next batches.
     collected: Mutex<Vec<Caller>>,
-    /// Held while requests are handed over, so that no later one overtakes them (R2). More callers can
+    /// Held while requests are submitted, so that no later one overtakes them (R2). More callers can
     /// be collected meanwhile.
     sending: Mutex<()>,
     /// How many callers are collected, or are being submitted. Most requests find none, and take neither lock.
@@ -83,7 +83,7 @@ pub(crate) struct Caller {
     pub(crate) mode: ServerMode,
     pub(crate) scripts: Arc<Scripts>,
     pub(crate) deadline: Instant,
-    pub(crate) answer: oneshot::Sender<CallerReply>,
+    pub(crate) reply: oneshot::Sender<CallerReply>,
 }
 
 impl Caller {
@@ -106,7 +106,7 @@ pub(crate) enum BatchOp {
 /// The caller's part of the reply to a batch. `Value::Nil` if the batch did nothing for the caller.
 type CallerReply = Result<Value, Fault>;
 
-/// A request that was handed to redis-rs.
+/// A request that was submitted to redis-rs.
 pub(super) type Request = MaybeDone<Pin<Box<dyn Future<Output = RedisResult<Value>> + Send>>>;
 
 /// Counts an acquire or a release as in flight until it is dropped.
@@ -138,11 +138,11 @@ impl Batches {
         }
     }
 
-    /// Puts a caller into the next batch, and waits for its reply. `answer` receives from `caller.answer`.
+    /// Puts a caller into the next batch, and waits for its reply. `reply` receives from `caller.reply`.
     pub(crate) async fn call(
         self: &Arc<Self>,
         caller: Caller,
-        answer: oneshot::Receiver<CallerReply>,
+        reply: oneshot::Receiver<CallerReply>,
     ) -> CallerReply {
         let before = self.health.snapshot();
         let deadline = caller.deadline;
@@ -150,8 +150,8 @@ impl Batches {
         self.collect(caller);
         tokio::select! {
             biased;
-            answer = answer => {
-                answer.unwrap_or_else(|_| Err(self.health.no_answer("its runtime has ended")))
+            reply = reply => {
+                reply.unwrap_or_else(|_| Err(self.health.no_answer("its runtime has ended")))
             }
             () = self.health.timed_out(collected, deadline) => Err(self.health.give_up(before)),
         }
@@ -199,14 +199,14 @@ impl Batches {
         self.runtime.spawn(async {});
     }
 
-    /// Hands the collected requests to redis-rs. Returns a future for each batch, which delivers the
+    /// Submits the collected requests to redis-rs. Returns a future for each batch, which delivers the
     /// reply to its callers.
     fn send_batches(self: &Arc<Self>) -> Vec<impl Future<Output = ()> + use<>> {
         let _sending = self.sending.lock();
         let mut callers = mem::take(&mut *self.collected.lock());
         let count = callers.len();
         // R3
-        callers.retain(|caller| !caller.answer.is_closed());
+        callers.retain(|caller| !caller.reply.is_closed());
         // R2
         callers.sort_by_key(Caller::ttl_to_acquire);
         let mut callers = callers.into_iter().peekable();
@@ -229,7 +229,7 @@ impl Batches {
         deliveries
     }
 
-    /// Hands a batch to redis-rs.
+    /// Submits a batch to redis-rs.
     fn send(&self, callers: &[Caller]) -> Request {
         let script = callers[0].scripts.get(Script::Batch);
         let keys = batch_keys(callers);
@@ -239,18 +239,18 @@ impl Batches {
         } else {
             script.by_digest(&keys, &arguments, NO_CHANNEL)
         };
-        self.hand_over(command)
+        self.submit(command)
     }
 
-    /// Hands over the release that undoes a request whose caller has given up. That request was handed
-    /// over before, or never will be (R3). The collected ones stay, since their callers may give up next.
-    pub(super) fn hand_over_clean_up(&self, command: Cmd) -> Request {
+    /// Submits the release that undoes a request whose caller has given up. That request was
+    /// submitted before, or never will be (R3). The collected ones stay, since their callers may give up next.
+    pub(super) fn submit_clean_up(&self, command: Cmd) -> Request {
         let _sending = self.sending.lock();
-        self.hand_over(command)
+        self.submit(command)
     }
 
-    /// Hands a command to redis-rs, which writes it before all that it gets later.
-    fn hand_over(&self, command: Cmd) -> Request {
+    /// Submits a command to redis-rs, which writes it before all that it gets later.
+    fn submit(&self, command: Cmd) -> Request {
         let mut stream = self.stream.clone();
         let reply = async move { stream.send_packed_command(&command).await };
         let mut request: Request = maybe_done(Box::pin(reply));
@@ -301,7 +301,7 @@ impl Batches {
         let replies = replies.into_iter().chain(iter::repeat(Ok(Value::Nil)));
         for (caller, reply) in callers.into_iter().zip(replies) {
             // The waker may be the user's code.
-            catch_panic(|| caller.answer.send(reply));
+            catch_panic(|| caller.reply.send(reply));
         }
         releases
     }
@@ -431,16 +431,16 @@ mod tests {
         let releases = iter::repeat_n(("released", BatchOp::Release), MAX_CALLERS);
         for (value, op) in iter::once(("acquired", acquire)).chain(releases) {
             let key = Arc::new(Key::new("", "a".to_owned()));
-            let (sender, answer) = oneshot::channel();
+            let (sender, reply) = oneshot::channel();
             let caller = Caller {
                 claim: Arc::new(Claim::new(key, value.into(), Kind::Mutex, LIMIT)),
                 op,
                 mode: ServerMode::Standalone,
                 scripts: Arc::new(Scripts::new(COUNTER_TTL)),
                 deadline,
-                answer: sender,
+                reply: sender,
             };
-            calls.push(Box::pin(connection.batches.call(caller, answer)));
+            calls.push(Box::pin(connection.batches.call(caller, reply)));
         }
         let mut context = Context::from_waker(Waker::noop());
         for call in &mut calls {

@@ -149,7 +149,7 @@ impl Connection {
         cmd: Cmd,
         timeout: Duration,
     ) -> impl Future<Output = Result<Value, Failure>> + Send + use<> {
-        let reply = reply_to(self.batches.hand_over_clean_up(cmd));
+        let reply = reply_to(self.batches.submit_clean_up(cmd));
         let connection = Arc::clone(self);
         async move {
             let deadline = connection.extend_deadline(Instant::now() + timeout);

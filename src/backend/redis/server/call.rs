@@ -278,18 +278,18 @@ impl Server {
         }
         // P3: the lease counts from here.
         let sent = self.clock.now();
-        let (sender, answer) = oneshot::channel();
+        let (sender, reply) = oneshot::channel();
         let caller = Caller {
             claim: Arc::clone(claim),
             op,
             mode: self.mode,
             scripts: Arc::clone(&self.scripts),
             deadline: connection.extend_deadline(deadline),
-            answer: sender,
+            reply: sender,
         };
         // An acquire may run twice, so it is also sent again if the batch may have run (R4).
         let may_run_twice = op != BatchOp::Release;
-        match connection.batches.call(caller, answer).await {
+        match connection.batches.call(caller, reply).await {
             Ok(Value::Nil) => Ok(None),
             Ok(value) => Ok(Some(Reply {
                 connection: Arc::clone(connection),
