@@ -1,6 +1,6 @@
 //! `CleanUpPlan`: whether a claim may still have a key after its release, and when to release it again.
 //!
-//! Pure: no lock, no I/O and no clock.
+//! Pure: no lock, no I/O and no clock. `models/src/clean_up_model.rs` searches this very file.
 //!
 //! ```text
 //!  +--------+  sent   +-----------+  reply, within the minimum hold  +------------+
