@@ -71,6 +71,16 @@ where
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn tasks_that_lock_the_same_name_again_cost_no_other_lease() {
+    assert_survives(|lock| async move {
+        for _ in 0..3 {
+            drop(lock.lock().await.unwrap());
+        }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn tasks_that_drop_guards_cost_no_other_lease() {
     assert_survives(|lock| async move { drop(lock.lock().await.unwrap()) }).await;
 }
