@@ -52,6 +52,8 @@ pub(crate) struct Claim {
     is_downgraded: AtomicBool,
     /// The claim was released although it still waits, so it must not ask again with its value.
     is_spent: AtomicBool,
+    /// A batch with the claim's release had an error reply.
+    has_failed_in_batch: AtomicBool,
     /// Whether the claim may still have a key after its release.
     pub(crate) clean_up: Mutex<CleanUpPlan>,
     /// The claim's index in the list of held claims of its key.
@@ -77,6 +79,7 @@ impl Claim {
             was_held: AtomicBool::new(false),
             is_downgraded: AtomicBool::new(false),
             is_spent: AtomicBool::new(false),
+            has_failed_in_batch: AtomicBool::new(false),
             clean_up: Mutex::default(),
             index_in_held: AtomicU32::new(0),
             at_store: OnceLock::new(),
@@ -153,6 +156,14 @@ impl Claim {
 
     pub(crate) fn is_spent(&self) -> bool {
         self.is_spent.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_failed_in_batch(&self) {
+        self.has_failed_in_batch.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn has_failed_in_batch(&self) -> bool {
+        self.has_failed_in_batch.load(Ordering::Relaxed)
     }
 
     /// Until when a lease lasts that was requested at `sent` (P3).

@@ -302,7 +302,13 @@ impl Server {
                 }
                 Ok(None)
             }
-            Err(fault) => Err(fault),
+            Err(fault) => {
+                // A proxy may reject all scripts with so many keys, and the retry would be collected again.
+                if is_answer(&fault) {
+                    claim.set_failed_in_batch();
+                }
+                Err(fault)
+            }
         }
     }
 

@@ -67,6 +67,7 @@ impl Server {
     pub(super) fn fits_in_batch(&self, claim: &Claim) -> bool {
         claim.kind == Kind::Mutex
             && !claim.has_waited()
+            && !claim.has_failed_in_batch()
             && self.to_give_back(claim).is_none()
             && self.kept_millis(claim).is_none()
     }
