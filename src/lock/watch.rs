@@ -49,9 +49,10 @@ use crate::types::holder::Holders;
 /// that guard is checked at once, and so learns of its loss before its next renewal.
 ///
 /// All watches of a key that come from one [`Locker`](crate::Locker) share these requests, and ask at most
-/// 100 times a second. Only a change takes a second request, which reads the waiters. The requests begin with the first call of [`changed`](Self::changed), and end when
-/// the last watch is dropped. The locker's background thread sends them, so a watch works with any
-/// runtime, and outlives the one on which it was made. Like a [`Lock`], it keeps that thread alive.
+/// 100 times a second. Only a change takes a second request, which reads the waiters. The requests begin
+/// with the first call of [`changed`](Self::changed), and end when the last watch is dropped. The locker's
+/// background thread sends them, so a watch works with any runtime, and outlives the one on which it was
+/// made. Like a [`Lock`], it keeps that thread alive.
 ///
 /// Thousands of watches on one locker do not delay its renewals, but notice changes later: their requests
 /// are [paced](crate::Campaign#limits) together with those of campaigns.
