@@ -19,7 +19,7 @@ use redis::{
 use rustls::client::Resumption;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, RootCertStore};
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::TcpStream;
 use tokio::task::spawn_blocking;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -31,6 +31,7 @@ use crate::config::tls::with_rustls::{
     is_alert, parse_name, parse_roots,
 };
 use crate::error::{Cause, Error};
+use crate::util::dns::addresses_of;
 
 /// How long the system's authorities are cached for all lockers, of which many may reconnect at the
 /// same time.
@@ -162,15 +163,11 @@ impl Handshake {
             (ServerName::IpAddress(_), Some(name)) => name.clone(),
             (name, _) => name.to_owned(),
         };
-        let addresses = lookup_host((host.as_str(), *port)).await?;
+        let addresses = addresses_of(host, *port).await?.into_iter();
         let settings = info.tcp_settings();
         let dialled: Vec<_> = addresses
             .map(|address| Box::pin(tls.dial(config, address, name.clone(), settings)))
             .collect();
-        if dialled.is_empty() {
-            let error = io::Error::new(io::ErrorKind::NotFound, "No address found for host");
-            return Err(error.into());
-        }
         let (stream, _) = select_ok(dialled).await?;
         Ok(Some(stream))
     }

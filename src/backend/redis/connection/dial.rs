@@ -1,11 +1,15 @@
 //! Opens the stream of a connection, over which redis-rs sends its requests.
 
+use std::net::SocketAddr;
+
 use redis::aio::{MultiplexedConnection, PubSub};
-use redis::{AsyncConnectionConfig, Client, ConnectionInfo, RedisResult};
+use redis::io::AsyncDNSResolver;
+use redis::{AsyncConnectionConfig, Client, ConnectionInfo, RedisFuture, RedisResult};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::backend::redis::connection::server_error::without_arguments;
 use crate::config::tls::Handshake;
+use crate::util::dns::addresses_of;
 
 /// An open connection of redis-rs.
 pub(crate) struct Dialled {
@@ -23,6 +27,7 @@ pub(crate) async fn connect(
 ) -> RedisResult<Dialled> {
     let Some(socket) = handshake.dial(&info).await? else {
         let client = Client::open(info)?;
+        let config = config.set_dns_resolver(Resolver);
         let opening = client.get_multiplexed_async_connection_with_config(&config);
         return Ok(Dialled {
             stream: opening.await.map_err(without_arguments)?,
@@ -42,5 +47,19 @@ pub(crate) async fn listen(info: ConnectionInfo, handshake: &Handshake) -> Redis
     match handshake.dial(&info).await? {
         Some(stream) => PubSub::new(info.redis_settings(), stream).await,
         None => Client::open(info)?.get_async_pubsub().await,
+    }
+}
+
+/// The resolver of redis-rs reports a host without an address as invalid settings, which are never retried.
+/// This one reports an I/O error (P13).
+struct Resolver;
+
+impl AsyncDNSResolver for Resolver {
+    fn resolve<'a, 'b: 'a>(
+        &'a self,
+        host: &'b str,
+        port: u16,
+    ) -> RedisFuture<'a, Box<dyn Iterator<Item = SocketAddr> + Send + 'a>> {
+        Box::pin(async move { Ok(Box::new(addresses_of(host, port).await?.into_iter()) as _) })
     }
 }

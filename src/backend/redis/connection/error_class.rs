@@ -40,7 +40,6 @@ impl ErrorClass {
                 Self::Permanent
             }
             ErrorKind::Io | ErrorKind::Parse => Self::Reopen,
-            ErrorKind::InvalidClientConfig if has_no_address(error) => Self::Retry,
             // redis-rs itself rejects the settings.
             ErrorKind::InvalidClientConfig | ErrorKind::Client => Self::Permanent,
             _ => match ServerError::parse(error) {
@@ -201,12 +200,6 @@ fn redis_error(fault: &Fault) -> Option<&RedisError> {
     fault.cause.downcast_ref()
 }
 
-/// Whether a name server knows the host, but no address of it, as while a service has no server.
-/// redis-rs reports that as invalid settings, and says so only in the description of the error.
-fn has_no_address(error: &RedisError) -> bool {
-    contains_words(&error.to_string(), "No address found")
-}
-
 /// Whether the network refused a connection with `EPERM`, as some do while a service has no server.
 fn is_no_route(error: &RedisError) -> bool {
     let shared = error.source().and_then(|source| source.downcast_ref());
@@ -216,7 +209,8 @@ fn is_no_route(error: &RedisError) -> bool {
     code == Some(EPERM)
 }
 
-/// Whether the connection ended before the reply was complete.
+/// Whether the connection ended before the reply was complete. In the middle of a reply, redis-rs says so
+/// only in the text of its parser's error. A test below fails if that text changes.
 fn was_cut_off(error: &RedisError) -> bool {
     match error.kind() {
         ErrorKind::Parse => contains_words(error.detail().unwrap_or_default(), "end of input"),
@@ -229,10 +223,13 @@ fn was_cut_off(error: &RedisError) -> bool {
 mod tests {
     use std::io;
 
-    use redis::Value;
+    use redis::aio::MultiplexedConnection;
+    use redis::{AsyncConnectionConfig, RedisConnectionInfo, Value};
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
     use crate::backend::redis::connection::server_error::is_forbidden_in_script;
+    use crate::util::dns::at_least_one;
 
     fn error(line: &str) -> RedisError {
         let reply = redis::parse_redis_value(format!("-{line}\r\n").as_bytes());
@@ -405,10 +402,36 @@ mod tests {
         assert_eq!(ErrorClass::on_request(&error), ErrorClass::Reopen);
     }
 
-    /// Only a name server can make redis-rs return this error, so a change of its words goes unnoticed here.
+    /// The error of redis-rs for a server that replies with `bytes` and then hangs up.
+    async fn error_after(bytes: &[u8]) -> RedisError {
+        let (ours, mut theirs) = tokio::io::duplex(1024);
+        let settings = RedisConnectionInfo::default().set_skip_set_lib_name();
+        let config = AsyncConnectionConfig::new().set_response_timeout(None);
+        let opened = MultiplexedConnection::new_with_config(&settings, ours, config);
+        let (mut connection, driver) = opened.await.unwrap();
+        tokio::spawn(driver);
+        let server = async move {
+            theirs.read_u8().await.unwrap();
+            theirs.write_all(bytes).await.unwrap();
+        };
+        let ping = redis::cmd("PING");
+        let (reply, ()) = tokio::join!(connection.send_packed_command(&ping), server);
+        reply.unwrap_err()
+    }
+
+    #[tokio::test]
+    async fn a_reply_that_is_cut_off_is_told_from_one_that_makes_no_sense() {
+        let cut_off = error_after(b"$5\r\nab").await;
+        assert_eq!(cut_off.kind(), ErrorKind::Parse, "{cut_off}");
+        assert!(was_cut_off(&cut_off), "{cut_off}");
+        let nonsense = error_after(b"HTTP/1.1 400 Bad Request\r\n").await;
+        assert_eq!(nonsense.kind(), ErrorKind::Parse, "{nonsense}");
+        assert!(!was_cut_off(&nonsense), "{nonsense}");
+    }
+
     #[test]
-    fn the_words_for_a_host_without_an_address_do_not_end_an_opening() {
-        let error = RedisError::from((ErrorKind::InvalidClientConfig, "No address found for host"));
+    fn p13_a_host_without_an_address_may_get_one() {
+        let error = RedisError::from(at_least_one(Vec::new()).unwrap_err());
         assert!(!ends_opening(&error));
         let error = RedisError::from((ErrorKind::InvalidClientConfig, "Invalid database number"));
         assert!(ends_opening(&error));
