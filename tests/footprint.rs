@@ -11,9 +11,9 @@ use testkit::{DEADLINE, Server, Servers, unique_key};
 /// What one cycle leaves to be done once: scripts made known, connections opened, subscriptions.
 const WARM_UP: usize = 20;
 
-/// A lock that is held for longer is looked at.
-const YOUTH: Duration = Duration::from_millis(50);
-/// So often a machine may stretch a cycle to more than that.
+/// The watchdog checks a lock that is held for longer, which would count as one more request.
+const FIRST_CHECK_AFTER: Duration = Duration::from_millis(50);
+/// How often to retry a cycle that was too slow.
 const TRIES: usize = 100;
 
 async fn cycle(lock: &Lock) {
@@ -71,7 +71,7 @@ async fn the_commands_of_each_script_are_these() {
         guard.renew().await.unwrap();
         let renewed = calls(&mut counting);
         guard.unlock().await.unwrap();
-        if began.elapsed() < YOUTH {
+        if began.elapsed() < FIRST_CHECK_AFTER {
             break (before, acquired, renewed, calls(&mut counting));
         }
     };
@@ -100,7 +100,7 @@ async fn a_quorum_asks_each_server_twice_a_cycle_and_the_commands_are_these() {
         let guard = lock.lock().await.unwrap();
         let acquired = answered(&mut counting, &before).await;
         guard.unlock().await.unwrap();
-        let in_time = began.elapsed() < YOUTH;
+        let in_time = began.elapsed() < FIRST_CHECK_AFTER;
         let released = answered(&mut counting, &acquired).await;
         if round >= WARM_UP && in_time {
             for server in 0..counting.len() {

@@ -1,4 +1,4 @@
-//! As whom to log in, where the URLs and the environment both say something about it.
+//! Chooses between the credentials in the URLs and those in the environment.
 
 use std::env;
 use std::fs::File;
@@ -30,7 +30,7 @@ pub(crate) struct Choice {
 }
 
 /// Chooses between the URLs and the environment. `is_explicit` says that the URLs are arguments.
-pub(crate) fn besides(urls: &[String], is_explicit: bool) -> Result<Choice, Failure> {
+pub(crate) fn resolve(urls: &[String], is_explicit: bool) -> Result<Choice, Failure> {
     // A URL that cannot be read is reported by the locker.
     let infos = urls
         .iter()

@@ -102,10 +102,10 @@ impl Server {
         let deployment = self.deployment_in(&urls)?;
         let is_argument = !self.urls.is_empty();
         let login = match (&deployment, &self.sentinel) {
-            (Some(url), _) => credentials::besides(&[url.credentials_as_url()], is_argument)?,
+            (Some(url), _) => credentials::resolve(&[url.credentials_as_url()], is_argument)?,
             // The URLs have the credentials of the sentinels.
-            (None, Some(master)) => credentials::besides(slice::from_ref(master), true)?,
-            (None, None) => credentials::besides(&urls, is_argument)?,
+            (None, Some(master)) => credentials::resolve(slice::from_ref(master), true)?,
+            (None, None) => credentials::resolve(&urls, is_argument)?,
         };
         let builder = self.with_certificates(with_credentials(builder, login.credentials))?;
         let members = match &deployment {
