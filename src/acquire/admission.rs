@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::acquire::retry_budget::{RetryBudget, Wait};
+use crate::acquire::wait::Wait;
 use crate::backend::timeout::timeout_past_pauses;
 use crate::error::{Error, Fault};
 use crate::types::key::Key;
@@ -42,7 +42,7 @@ async fn wait_in_line(
 ) -> Result<Instant, Fault> {
     let mut silent_since = Instant::now();
     loop {
-        let budget = RetryBudget::new(options.outage_limit, wait, silent_since);
+        let budget = wait.retry_budget(options.outage_limit, silent_since);
         let deadline = Instant::now() + budget.bound(Duration::MAX);
         let is_admitted = timeout_past_pauses(deadline, &mut admitted).await.is_some();
         // While releases get replies, the line is long but there is no outage.

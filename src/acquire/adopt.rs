@@ -6,7 +6,7 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use crate::acquire::admission::wait_for_admission;
-use crate::acquire::retry_budget::Wait;
+use crate::acquire::wait::Wait;
 use crate::acquire::wait_in_process::LocalWaiter;
 use crate::acquire::{Contender, with_polls_recorded};
 use crate::backend::{Adoption, Feature};

@@ -8,8 +8,8 @@
 mod admission;
 pub(crate) mod adopt;
 mod multi_key;
-pub(crate) mod retry_budget;
 mod unconfirmed;
+pub(crate) mod wait;
 mod wait_in_process;
 mod wait_in_redis;
 
@@ -24,8 +24,9 @@ use futures_util::StreamExt;
 use tokio::time::{Instant, sleep_until};
 
 use crate::acquire::admission::wait_for_admission;
-use crate::acquire::retry_budget::{RetryBudget, Wait};
+use crate::acquire::wait::Wait;
 use crate::acquire::wait_in_process::{LocalWaiter, TurnOutcome, request_timeout, wait_for_turn};
+use crate::backend::retry::RetryBudget;
 use crate::backend::{Attempt, BackendFuture, Claim, Fences};
 use crate::error::{Error, Fault, LostReason};
 use crate::table::{GrantedClaim, KeyState, Waiter};
@@ -112,6 +113,7 @@ struct Contender<'a> {
     may_have_key: bool,
     /// Since when too few replicas confirm the grant, if the store has not replied otherwise since.
     unconfirmed_since: Option<Instant>,
+    wait: Wait,
     retry_budget: RetryBudget,
     /// Closing the locker waits while this is set: Redis may grant the claim, and only
     /// this call can send a release behind its request.
@@ -134,7 +136,8 @@ impl<'a> Contender<'a> {
             is_queued: false,
             may_have_key: false,
             unconfirmed_since: None,
-            retry_budget: RetryBudget::new(options.outage_limit, wait, since),
+            wait,
+            retry_budget: wait.retry_budget(options.outage_limit, since),
             attempting: Some(watchdog.attempts.enter()),
             local,
         }
@@ -166,7 +169,7 @@ impl<'a> Contender<'a> {
 
     /// Whether the caller's wait is over, so that the call ends if others hold the lock.
     fn is_last_attempt(&self) -> bool {
-        self.retry_budget.wait.is_over()
+        self.wait.is_over()
     }
 
     fn state(&self) -> &Arc<KeyState> {
@@ -235,7 +238,7 @@ impl<'a> Contender<'a> {
         &'r self,
         request: impl FnOnce() -> BackendFuture<'r, T> + Send + 'r,
     ) -> BackendFuture<'r, T> {
-        match self.retry_budget.wait {
+        match self.wait {
             Wait::Campaign => Box::pin(self.watchdog.send_paced(async { request().await })),
             _ => request(),
         }
@@ -278,7 +281,8 @@ impl<'a> Contender<'a> {
     /// When to retry a server that did not reply, unless it is time to give up.
     fn next_try(&mut self, fault: Fault) -> Result<Instant, Error> {
         self.on_fault(&fault);
-        self.retry_budget.next_try(fault, self.claim.key.name())
+        self.wait
+            .next_try(&mut self.retry_budget, fault, self.claim.key.name())
     }
 
     /// Records a failed request, and tells the waiters behind this contender of an outage (K5).

@@ -23,7 +23,7 @@ use futures_util::future::{Either, join_all, select};
 use tokio::time::{Instant, sleep_until};
 
 use crate::acquire::admission::wait_for_admission;
-use crate::acquire::retry_budget::{RetryBudget, Wait};
+use crate::acquire::wait::Wait;
 use crate::acquire::wait_in_process::{LocalWaiter, TurnOutcome, wait_for_turn};
 use crate::acquire::{Contender, TOO_LATE, is_closed, release_after_close, with_polls_recorded};
 use crate::backend::answer::Taken;
@@ -56,7 +56,7 @@ pub(crate) async fn acquire_all(
     let mut silent_since = wait_for_admission(watchdog, &keys[0], options, wait).await?;
     let mut ahead = ReleaseAhead::take(watchdog, keys, options.kind);
     let key_options = single_key_options(options);
-    let mut budget = RetryBudget::new(options.outage_limit, wait, Instant::now());
+    let mut budget = wait.retry_budget(options.outage_limit, Instant::now());
     loop {
         let began = Instant::now();
         let group = Arc::<Group>::default();
@@ -87,7 +87,7 @@ pub(crate) async fn acquire_all(
                     &watchdog.backend.server(),
                     "one of the keys was lost before all of them were acquired",
                 );
-                sleep_until(budget.next_try(fault, keys[0].name())?).await;
+                sleep_until(wait.next_try(&mut budget, fault, keys[0].name())?).await;
             }
         }
     }
@@ -385,12 +385,12 @@ impl<'a> GroupAcquisition<'a> {
         } else {
             self.wait
         };
-        let mut budget = RetryBudget::new(self.options.outage_limit, wait, now);
+        let mut budget = wait.retry_budget(self.options.outage_limit, now);
         loop {
             let timeout = budget.begin_request(watchdog.settings.command_timeout);
             match are_all_raised(watchdog.backend.raise_all(lagging, fence, timeout)).await {
                 Ok(raised) => return Ok(raised),
-                Err(fault) => sleep_until(budget.next_try(fault, key)?).await,
+                Err(fault) => sleep_until(wait.next_try(&mut budget, fault, key)?).await,
             }
         }
     }
@@ -436,7 +436,9 @@ async fn request_with_retries(
             user.on_fault(&fault);
         }
         let first = &mut users[0];
-        let next = first.retry_budget.next_try(fault, first.claim.key.name())?;
+        let next = first
+            .wait
+            .next_try(&mut first.retry_budget, fault, first.claim.key.name())?;
         sleep_until(next).await;
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 
-use crate::acquire::retry_budget::{RetryBudget, Wait};
+use crate::acquire::wait::Wait;
 use crate::backend::timeout::timeout_past_pauses;
 use crate::error::{Error, Fault};
 use crate::table::{Arrival, Entry, GrantedClaim, HeldLease, NextStep, Waiter};
@@ -188,6 +188,6 @@ pub(super) fn request_timeout(
     options: &CheckedOptions,
     wait: Wait,
 ) -> Duration {
-    let budget = RetryBudget::new(options.outage_limit, wait, Instant::now());
+    let budget = wait.retry_budget(options.outage_limit, Instant::now());
     budget.bound(watchdog.settings.command_timeout)
 }

@@ -80,7 +80,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
 use crate::acquire::Contender;
-use crate::acquire::retry_budget::Wait;
+use crate::acquire::wait::Wait;
 use crate::backend::{
     Fences, Grant, HeartbeatReply, LeaseStatus, Listen, PushSupport, QueuePosition,
 };
@@ -197,7 +197,7 @@ impl Contender<'_> {
         next: Instant,
         position: &QueuePosition,
     ) -> Option<Grant> {
-        let deadline = match self.retry_budget.wait.end() {
+        let deadline = match self.wait.end() {
             Some(end) => end.min(next),
             None => next,
         };
@@ -270,7 +270,7 @@ impl Contender<'_> {
             // P14: another client wrote the grant, and nobody has waited for the replicas.
             return None;
         }
-        if matches!(self.retry_budget.wait, Wait::Campaign) {
+        if matches!(self.wait, Wait::Campaign) {
             // D4: a grant lasts for seconds at most, and thousands can arrive at once. The heartbeat is
             // paced, and extends the lease to its full TTL.
             return None;

@@ -1,63 +1,176 @@
-//! Repeats requests that have failed for now, such as releases.
+//! `RetryBudget`: when a request that has failed is repeated, and for how long.
+//!
+//! Two other limits are separate: how long one request may take (`timeout.rs`), and when a renewal is
+//! repeated, which depends on its lease (`table/renewal_plan.rs`).
 
+use std::ops::Range;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep_until};
 
-use crate::backend::BackendFuture;
+use crate::backend::{BackendFuture, InGrace};
 use crate::error::Fault;
 use crate::util::backoff::Backoff;
 
-const FIRST_PAUSE: Duration = Duration::from_millis(5);
-const MAX_PAUSE: Duration = Duration::from_millis(500);
-const MAX_PAUSE_FOR_CALLER: Duration = Duration::from_millis(100);
+const ACQUIRE_BACKOFF: Backoff =
+    Backoff::new(Duration::from_millis(10), Duration::from_millis(500));
+const CALLER_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(100));
+const BACKGROUND_BACKOFF: Backoff =
+    Backoff::new(Duration::from_millis(5), Duration::from_millis(500));
 /// The release of a lock that was held is repeated for this long although it is refused. The cause may be
 /// gone soon, as with an old password.
 const MAX_REFUSAL: Duration = Duration::from_secs(3);
+/// A request gets at least this long, even at the end of the budget.
+const MIN_REQUEST_TIMEOUT: Duration = Duration::from_millis(100);
+/// A task that is later than this was paused: it was not polled, its runtime was blocked, or its process
+/// was stopped.
+const PAUSE_TOLERANCE: Duration = Duration::from_millis(100);
+/// The most time that a task gets for further requests after a pause, if its limits have passed.
+const MAX_TIME_AFTER_PAUSE: Duration = Duration::from_secs(1);
 
-/// Decides when a request is repeated, and for how long.
-#[derive(Debug)]
-pub(crate) struct Retry {
-    pauses: Backoff,
-    deadline: Instant,
-    /// Until when a refusal does not end the retries.
-    ignores_refusals_until: Instant,
+/// How long, and when, a call retries while the store does not reply.
+///
+/// A restart grace does not count (P15). Nor do pauses of the task (P13), if the call announces its
+/// requests with [`begin_request`](Self::begin_request).
+#[derive(Clone, Debug)]
+pub(crate) struct RetryBudget {
+    /// How long the store may be silent.
+    limit: Duration,
+    /// When the call has to end, whatever the store does.
+    ends_by: Option<Instant>,
+    /// Until when a refusal is retried like any other fault.
+    retries_refusals_until: Option<Instant>,
+    backoff: Backoff,
+    /// When the first request without a reply was sent, plus the pauses since. `None` after a reply.
+    silent_since: Option<Instant>,
+    /// When the first request after the last reply failed.
+    failing_since: Option<Instant>,
+    /// When the request in flight was sent, and its deadline.
+    request: Option<Range<Instant>>,
+    /// When the next request is sent at the latest, unless the task is paused.
+    next_request_by: Option<Instant>,
+    /// Set by the first pause after a reply: the budget does not end before this.
+    extended_until: Option<Instant>,
 }
 
-impl Retry {
-    /// For a request that a caller waits for, from now on for at most `limit`.
-    pub(crate) fn for_caller(limit: Duration) -> Self {
-        Self::new(limit, MAX_PAUSE_FOR_CALLER)
+// Creating a budget.
+impl RetryBudget {
+    /// For an acquisition. `silent_since` is in the past if the store did not reply to an earlier waiter.
+    pub(crate) fn for_acquire(limit: Duration, silent_since: Instant) -> Self {
+        Self::new(limit, ACQUIRE_BACKOFF, silent_since)
     }
 
-    /// For a release in the background, from now on for at most `limit`.
+    /// For a holder that waits for its release or transfer.
+    pub(crate) fn for_caller(limit: Duration) -> Self {
+        Self::new(limit, CALLER_BACKOFF, Instant::now())
+    }
+
+    /// For a release in the background.
     pub(crate) fn in_background(limit: Duration) -> Self {
-        Self::new(limit, MAX_PAUSE)
+        Self::new(limit, BACKGROUND_BACKOFF, Instant::now())
+    }
+
+    /// Also ends at `end`, even if the store has replied meanwhile.
+    pub(crate) fn ending_by(mut self, end: Option<Instant>) -> Self {
+        self.ends_by = end;
+        self
     }
 
     /// Goes on for a while even if the request is refused. For the release of a lock that was held.
     pub(crate) fn despite_refusals(mut self) -> Self {
-        self.ignores_refusals_until = Instant::now() + MAX_REFUSAL;
+        self.retries_refusals_until = Some(Instant::now() + MAX_REFUSAL);
         self
     }
 
-    fn new(limit: Duration, max_pause: Duration) -> Self {
+    fn new(limit: Duration, backoff: Backoff, silent_since: Instant) -> Self {
         Self {
-            pauses: Backoff::new(FIRST_PAUSE, max_pause),
-            deadline: Instant::now() + limit,
-            ignores_refusals_until: Instant::now(),
+            limit,
+            ends_by: None,
+            retries_refusals_until: None,
+            backoff,
+            silent_since: Some(silent_since),
+            failing_since: None,
+            request: None,
+            next_request_by: Some(silent_since + limit),
+            extended_until: None,
         }
     }
+}
 
-    /// Repeats a request that failed with `fault` until it has a reply or is refused for good, or the
-    /// time is over. `context` is what the request borrows.
+// Spending it.
+impl RetryBudget {
+    /// Returns how long a request that is sent now may take.
+    pub(crate) fn bound(&self, command_timeout: Duration) -> Duration {
+        let left = self.end() - Instant::now();
+        command_timeout.min(left.max(MIN_REQUEST_TIMEOUT))
+    }
+
+    /// Records that a request is sent now, and returns how long it may take.
+    pub(crate) fn begin_request(&mut self, command_timeout: Duration) -> Duration {
+        self.end_request();
+        if let Some(due) = self.next_request_by.take() {
+            self.discount_pause(due..due);
+        }
+        let now = Instant::now();
+        self.silent_since.get_or_insert(now);
+        let timeout = self.bound(command_timeout);
+        self.request = Some(now..now + timeout);
+        timeout
+    }
+
+    /// Begins the budget anew, after a reply of the store.
+    pub(crate) fn reset(&mut self) {
+        self.backoff.reset();
+        self.silent_since = None;
+        self.failing_since = None;
+        self.request = None;
+        self.next_request_by = self.ends_by;
+        self.extended_until = None;
+    }
+
+    /// Records that a request has failed. Returns since when the store counts as silent.
+    pub(crate) fn on_fault(&mut self) -> Instant {
+        self.end_request();
+        *self.silent_since.get_or_insert_with(Instant::now)
+    }
+
+    /// Returns when to retry after a fault, or `None` if it is time to give up.
+    pub(crate) fn next_try(&mut self, fault: &Fault) -> Option<Instant> {
+        let now = Instant::now();
+        if let Some(grace) = InGrace::of(fault) {
+            // The server is up, so there is no outage (P15).
+            self.reset();
+            return match self.ends_by {
+                Some(end) => (now < end).then(|| end.min(grace.retry_at)),
+                None => Some(grace.retry_at),
+            };
+        }
+        self.on_fault();
+        let end = self.end();
+        let retries_refusals = self.retries_refusals_until.is_some_and(|until| now < until);
+        if now >= end || (fault.permanent && !retries_refusals) {
+            return None;
+        }
+        self.failing_since.get_or_insert(now);
+        self.next_request_by = Some(end.min(now + self.backoff.next()));
+        self.next_request_by
+    }
+
+    /// For how long requests have failed since the last reply. `None` if none has.
+    pub(crate) fn failing_for(&self) -> Option<Duration> {
+        self.failing_since.map(|since| since.elapsed())
+    }
+
+    /// Repeats a request that failed with `fault` until it has a reply, or it is time to give up.
+    /// `context` is what the request borrows.
     pub(crate) async fn repeat<C, T>(
         mut self,
         mut fault: Fault,
         context: &mut C,
         request: impl for<'a> Fn(&'a mut C) -> BackendFuture<'a, T>,
     ) -> Result<T, Fault> {
-        while self.pause_after(&fault).await {
+        while let Some(retry_at) = self.next_try(&fault) {
+            sleep_until(retry_at).await;
             match request(context).await {
                 Ok(reply) => return Ok(reply),
                 Err(again) => fault = again,
@@ -66,17 +179,126 @@ impl Retry {
         Err(fault)
     }
 
-    /// Waits until the next request is due. Returns `false` at once if it is time to give up.
-    pub(crate) async fn pause_after(&mut self, fault: &Fault) -> bool {
-        let deadline = if fault.permanent {
-            self.deadline.min(self.ignores_refusals_until)
-        } else {
-            self.deadline
-        };
-        if Instant::now() >= deadline {
-            return false;
+    fn end_request(&mut self) {
+        if let Some(request) = self.request.take() {
+            self.discount_pause(request);
         }
-        sleep(self.pauses.next()).await;
-        true
+    }
+
+    /// Takes a pause out of the outage, if a step ends later than it was planned to.
+    ///
+    /// A pause may be why a request failed. So the first pause forgives its whole step, and leaves time
+    /// for another request. Later pauses forgive only the delay, so that the budget ends even for a task
+    /// that is always late.
+    fn discount_pause(&mut self, planned: Range<Instant>) {
+        let now = Instant::now();
+        let pause = now - planned.end;
+        if pause <= PAUSE_TOLERANCE {
+            return;
+        }
+        let mut not_counted = pause;
+        if self.extended_until.is_none() {
+            not_counted = now - planned.start;
+            self.extended_until = Some(now + pause.min(MAX_TIME_AFTER_PAUSE));
+        }
+        if let Some(since) = &mut self.silent_since {
+            *since += not_counted;
+        }
+    }
+
+    fn end(&self) -> Instant {
+        let mut end = self.silent_since.unwrap_or_else(Instant::now) + self.limit;
+        if let Some(ends_by) = self.ends_by {
+            end = end.min(ends_by);
+        }
+        self.extended_until.map_or(end, |until| end.max(until))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn fault() -> Fault {
+        Fault::no_answer(&"server".into(), "nothing")
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn it_ends_when_the_time_without_a_reply_is_over() {
+        let second = Duration::from_secs(1);
+        let mut budget = RetryBudget::for_caller(second);
+        assert!(budget.next_try(&fault()).is_some());
+        tokio::time::advance(second / 2).await;
+        budget.reset();
+        budget.begin_request(second);
+        tokio::time::advance(second * 3 / 4).await;
+        assert!(
+            budget.next_try(&fault()).is_some(),
+            "counted from the reply"
+        );
+        tokio::time::advance(second / 4).await;
+        assert!(budget.next_try(&fault()).is_none());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn it_ends_when_the_caller_stops_waiting() {
+        let second = Duration::from_secs(1);
+        let end = Instant::now() + second;
+        let mut budget = RetryBudget::for_caller(10 * second).ending_by(Some(end));
+        assert_eq!(budget.bound(10 * second), second);
+        tokio::time::advance(second).await;
+        assert_eq!(budget.bound(10 * second), MIN_REQUEST_TIMEOUT);
+        assert!(budget.next_try(&fault()).is_none());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn p13_pauses_of_the_task_do_not_count() {
+        let second = Duration::from_secs(1);
+        let hour = 3600 * second;
+        let mut budget = RetryBudget::for_caller(10 * second);
+        budget.reset();
+        tokio::time::advance(hour).await;
+        assert_eq!(budget.begin_request(hour), 10 * second, "after a reply");
+        tokio::time::advance(hour).await;
+        let retry_at = budget.next_try(&fault()).expect("during a request");
+        tokio::time::advance(retry_at + hour - Instant::now()).await;
+        assert!(budget.begin_request(hour) > 9 * second, "before a retry");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn p13_a_pause_past_the_callers_limit_is_followed_by_another_request() {
+        let second = Duration::from_secs(1);
+        let end = Instant::now() + second;
+        let mut budget = RetryBudget::for_caller(10 * second).ending_by(Some(end));
+        budget.begin_request(second);
+        tokio::time::advance(60 * second).await;
+        assert!(budget.next_try(&fault()).is_some());
+        assert_eq!(budget.begin_request(second), MAX_TIME_AFTER_PAUSE);
+        tokio::time::advance(60 * second).await;
+        assert!(budget.next_try(&fault()).is_none(), "only once");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn p13_it_ends_for_a_task_that_is_always_late() {
+        let second = Duration::from_secs(1);
+        let mut budget = RetryBudget::for_caller(10 * second);
+        for _ in 0..20 {
+            budget.begin_request(second);
+            tokio::time::advance(60 * second).await;
+            if budget.next_try(&fault()).is_none() {
+                return;
+            }
+        }
+        panic!("it never ends");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_refusal_for_good_ends_it_at_once() {
+        let mut budget = RetryBudget::for_caller(Duration::from_secs(1));
+        let refusal = Fault {
+            permanent: true,
+            ..fault()
+        };
+        assert!(budget.next_try(&refusal).is_none());
     }
 }

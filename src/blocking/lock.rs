@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::acquire::retry_budget::Wait;
+use crate::acquire::wait::Wait;
 use crate::blocking::guard::LockGuard;
 use crate::error::Error;
 use crate::lock::{self, Acquisition, Method};

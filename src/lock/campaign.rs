@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use crate::acquire::retry_budget::Wait;
+use crate::acquire::wait::Wait;
 use crate::error::{Error, Lost};
 use crate::guard::{LockGuard, convert_replies};
 use crate::lease::Lease;

@@ -9,7 +9,7 @@ use futures_util::future::{Either, select};
 use tokio::time::{Instant, sleep};
 use tracing::field::{Empty, debug};
 
-use crate::acquire::retry_budget::Wait;
+use crate::acquire::wait::Wait;
 use crate::error::Error;
 use crate::guard::LockGuard;
 use crate::lock::{Lock, Method};

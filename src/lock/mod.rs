@@ -14,7 +14,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
-use crate::acquire::retry_budget::Wait;
+use crate::acquire::wait::Wait;
 use crate::acquire::{acquire, acquire_all};
 use crate::backend::Feature;
 use crate::backend::MAX_NAMED_WAITERS;

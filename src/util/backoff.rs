@@ -6,14 +6,24 @@ use std::time::Duration;
 /// that failed together do not come back together.
 #[derive(Clone, Debug)]
 pub(crate) struct Backoff {
+    first: Duration,
     /// The next pause, before jitter.
     next: Duration,
     max: Duration,
 }
 
 impl Backoff {
-    pub(crate) fn new(first: Duration, max: Duration) -> Self {
-        Self { next: first, max }
+    pub(crate) const fn new(first: Duration, max: Duration) -> Self {
+        Self {
+            first,
+            next: first,
+            max,
+        }
+    }
+
+    /// Begins again with the first pause.
+    pub(crate) fn reset(&mut self) {
+        self.next = self.first;
     }
 
     /// Returns the next pause.

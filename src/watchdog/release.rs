@@ -15,7 +15,7 @@ use futures_util::StreamExt;
 use smallvec::SmallVec;
 
 use crate::backend::clean_up_plan::Event;
-use crate::backend::retry::Retry;
+use crate::backend::retry::RetryBudget;
 use crate::backend::{Claim, Freed};
 use crate::error::{Error, Fault};
 use crate::lease::Lease;
@@ -107,7 +107,7 @@ impl Release {
     pub(super) async fn wait(mut self, lease: &Lease) -> Result<(), Error> {
         if let Err(fault) = self.send(|| ()).await {
             let ttl = self.pending[0].claim.ttl;
-            let retry = Retry::for_caller(ttl.min(self.watchdog.settings.command_timeout));
+            let retry = RetryBudget::for_caller(ttl.min(self.watchdog.settings.command_timeout));
             let retries = retry.repeat(fault, &mut self, |release| Box::pin(release.send(|| ())));
             // The rare steps are boxed, so that they do not enlarge the future of every `unlock`.
             if let Err(fault) = Box::pin(retries).await {

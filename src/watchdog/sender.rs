@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::backend::Claim;
 use crate::backend::clean_up_plan::Dispatch;
-use crate::backend::retry::Retry;
+use crate::backend::retry::RetryBudget;
 use crate::error::Fault;
 use crate::table::Requester;
 use crate::watchdog::Watchdog;
@@ -151,7 +151,7 @@ impl Watchdog {
         let was_held = release.action() == Some(Action::Release);
         let ttls = release.claims().map(|claim| claim.longest_ttl());
         let ttl = ttls.max().unwrap_or_default();
-        let mut retry = Retry::in_background(ttl.saturating_sub(began.elapsed()));
+        let mut retry = RetryBudget::in_background(ttl.saturating_sub(began.elapsed()));
         if was_held {
             retry = retry.despite_refusals();
         }

@@ -161,3 +161,18 @@ async fn p13_an_outage_that_is_over_is_not_told_any_more() {
     assert!(matches!(end, Ok(None)), "{end:?}");
     drop(lock);
 }
+
+#[tokio::test(start_paused = true)]
+async fn p13_a_pause_of_the_task_does_not_count_when_a_lock_is_given_away() {
+    let f = Fixture::new();
+    let lock = f.acquire(Wait::None).await.unwrap().expect("a lock");
+    f.store.always(Some(Trouble::Fail));
+    let mut transfer = pin!(lock.give_away());
+    assert!(poll_times(&mut transfer, 1).await.is_none());
+    tokio::time::sleep(2 * GIVE_UP).await;
+    let resumed = Instant::now();
+    let error = transfer.await.unwrap_err();
+    assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
+    let took = resumed.elapsed();
+    assert!(took > GIVE_UP - TIMEOUT && took <= GIVE_UP, "{took:?}");
+}

@@ -4,18 +4,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use scopeguard::ScopeGuard;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep_until};
 
-use crate::backend::retry::Retry;
-use crate::backend::{Adoption, BackendFuture, Claim, Feature, InGrace};
-use crate::error::{Error, Fault, Lost};
+use crate::backend::retry::RetryBudget;
+use crate::backend::{Adoption, Claim, Feature, InGrace};
+use crate::error::{Error, Lost};
 use crate::table::ReleaseStep;
 use crate::types::holder::Owner;
 use crate::types::kind::Kind;
 use crate::watchdog::held::single_key::HeldLock;
 
-/// Short, because `close` waits for a transfer to notice it. No request is sent during a grace.
-const PAUSE_IN_GRACE: Duration = Duration::from_millis(50);
+/// The longest pause between two attempts of a transfer. Short, because `close` waits for a transfer to
+/// notice it. No request is sent during a restart grace.
+const MAX_TRANSFER_PAUSE: Duration = Duration::from_millis(100);
 
 impl HeldLock {
     /// Transfers the lock to a new claim, for a full TTL, and returns that claim.
@@ -60,58 +61,41 @@ impl HeldLock {
         Ok(new)
     }
 
-    /// Transfers the lock to `claim`. Retries for at most `outage_limit`, and sits out a restart grace,
-    /// while the lease lasts and the locker is open.
+    /// Transfers the lock to `claim`. Retries for at most `outage_limit`, while the lease lasts and the
+    /// locker is open.
     async fn transfer_to(&self, claim: &Arc<Claim>, outage_limit: Duration) -> Result<(), Error> {
-        let name = self.claim().key.name();
-        let mut retry = Retry::for_caller(outage_limit.min(self.lease().remaining()));
-        let support = self.watchdog.backend.supports(Feature::GiveAway);
+        let watchdog = &self.watchdog;
+        let name = claim.key.name();
+        let support = watchdog.backend.supports(Feature::GiveAway);
         support.map_err(|why| Error::invalid(Some(name), why))?;
         // If this call fails or is cancelled, the new claim may have got the lock.
-        let undo = scopeguard::guard(Arc::clone(claim), |claim| {
-            self.watchdog.queue_release(claim);
-        });
-        let mut adoption = self.send_transfer(claim).await.map(Some);
-        while let Err(fault) = &adoption {
-            let remaining = self.lease().remaining();
-            match InGrace::of(fault) {
-                Some(grace) if grace.end >= Instant::now() + remaining => break,
-                Some(_) => {
-                    // A grace is no outage (P15).
-                    sleep(PAUSE_IN_GRACE).await;
-                    retry = Retry::for_caller(outage_limit.min(self.lease().remaining()));
+        let undo = scopeguard::guard(Arc::clone(claim), |claim| watchdog.queue_release(claim));
+        let lease_end = Instant::now() + self.lease().remaining();
+        let mut budget = RetryBudget::for_caller(outage_limit).ending_by(Some(lease_end));
+        loop {
+            let timeout = budget.begin_request(watchdog.settings.command_timeout);
+            let fault = match watchdog
+                .backend
+                .adopt(claim, &self.claim().value, timeout)
+                .await
+            {
+                Ok(Adoption::Adopted { .. }) => {
+                    ScopeGuard::into_inner(undo);
+                    return Ok(());
                 }
-                None if retry.pause_after(fault).await => {}
-                None => break,
+                Ok(Adoption::Lost(reason)) => {
+                    return Err(Lost::new(Arc::clone(name), reason, None).into());
+                }
+                Err(fault) => fault,
+            };
+            let outlasts_lease = InGrace::of(&fault).is_some_and(|grace| grace.end >= lease_end);
+            let Some(retry_at) = budget.next_try(&fault).filter(|_| !outlasts_lease) else {
+                return Err(fault.into_error(Some(name)));
+            };
+            sleep_until(retry_at.min(Instant::now() + MAX_TRANSFER_PAUSE)).await;
+            if watchdog.table.is_closed() {
+                return Err(Error::closed(name));
             }
-            adoption = self.retry_unless_closed(claim).await;
         }
-        match adoption {
-            Ok(Some(Adoption::Adopted { .. })) => {
-                ScopeGuard::into_inner(undo);
-                Ok(())
-            }
-            Ok(Some(Adoption::Lost(reason))) => {
-                Err(Lost::new(Arc::clone(name), reason, None).into())
-            }
-            Ok(None) => Err(Error::closed(name)),
-            Err(fault) => Err(fault.into_error(Some(name))),
-        }
-    }
-
-    /// Repeats the transfer. Returns `None` if the locker is closed, because `close` does not wait
-    /// for retries.
-    async fn retry_unless_closed(&self, claim: &Arc<Claim>) -> Result<Option<Adoption>, Fault> {
-        if self.watchdog.table.is_closed() {
-            return Ok(None);
-        }
-        self.send_transfer(claim).await.map(Some)
-    }
-
-    /// Sends one transfer request.
-    fn send_transfer<'a>(&'a self, claim: &'a Arc<Claim>) -> BackendFuture<'a, Adoption> {
-        let timeout = self.watchdog.settings.command_timeout;
-        let from = &self.claim().value;
-        self.watchdog.backend.adopt(claim, from, timeout)
     }
 }
