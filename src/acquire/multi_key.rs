@@ -32,12 +32,9 @@ use crate::error::{Error, Fault};
 use crate::table::{Arrival, Entry, GrantedClaim, Group};
 use crate::types::key::Key;
 use crate::types::options::CheckedOptions;
+use crate::types::timing::{GROUP_KEEP_ALIVE_EVERY, MAX_GROUP_UNPOLLED_TIME};
 use crate::watchdog::{HeldKeys, ReleaseAhead, Watchdog};
 
-/// While the acquisition waits for a key, the keys that it holds are renewed until this long after
-/// its last poll (P9).
-const MAX_TIME_UNPOLLED: Duration = Duration::from_millis(1500);
-const KEEP_ALIVE_EVERY: Duration = Duration::from_millis(500);
 /// How many requests are sent at the same time when the time limit is over. Each has little time, so
 /// it must not wait behind thousands of others.
 const MAX_PARALLEL_REQUESTS: usize = 64;
@@ -108,8 +105,8 @@ fn single_key_options(options: &CheckedOptions) -> CheckedOptions {
 /// Has the keys of a group renewed for as long as this is polled (P9). Ends when one of them is lost.
 async fn keep_alive_until_lost(watchdog: &Watchdog, group: &Group) -> Setback {
     loop {
-        group.renew_until(watchdog.clock.now() + MAX_TIME_UNPOLLED);
-        if let Ok(is_answered) = tokio::time::timeout(KEEP_ALIVE_EVERY, group.lost()).await {
+        group.renew_until(watchdog.clock.now() + MAX_GROUP_UNPOLLED_TIME);
+        if let Ok(is_answered) = tokio::time::timeout(GROUP_KEEP_ALIVE_EVERY, group.lost()).await {
             return Setback::Lost { is_answered };
         }
     }

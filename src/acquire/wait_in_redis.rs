@@ -87,13 +87,12 @@ use crate::backend::{
 use crate::error::{Error, Fault};
 use crate::table::{GrantedClaim, WakeReason, Wakeup};
 use crate::telemetry::metrics::fact::Through;
+use crate::types::timing::HEARTBEATS_PER_WAITER_TTL;
 use crate::util::backoff::{Backoff, jittered};
 use crate::watchdog::{HeldLock, report_handed_over};
 
 const MIN_POLL: Duration = Duration::from_millis(1);
 const MAX_POLL: Duration = Duration::from_millis(50);
-/// A waiter can miss two heartbeats and still count as alive.
-const HEARTBEATS_PER_WAITER_TTL: u32 = 3;
 /// How often the first of the queue checks whether a program that does not use the queue has freed the
 /// key, if the server reports grants but no changes.
 const CHECK_EVERY: Duration = Duration::from_millis(200);

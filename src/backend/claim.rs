@@ -13,11 +13,8 @@ use crate::types::holder::label_in;
 use crate::types::key::Key;
 use crate::types::kind::Kind;
 use crate::types::options::{lease_time, whole_millis};
+use crate::types::timing::{MAX_WAITER_TTL, MIN_WAITER_TTL};
 use crate::util::clock::Moment;
-
-/// A waiter in the queue in Redis counts as alive for at most this long after its last heartbeat.
-const MAX_WAITER_TTL: Duration = Duration::from_secs(3);
-const MIN_WAITER_TTL: Duration = Duration::from_millis(500);
 
 /// What a contender asks for, and what has become of that request. The key, the value, the kind and the TTL stay
 /// the same from the first attempt to the release.

@@ -6,7 +6,6 @@
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use tokio::time::Instant;
 
@@ -22,17 +21,13 @@ use crate::table::{HeldClaim, HeldLease, NextStep, Waiter};
 use crate::types::key::Key;
 use crate::types::kind::Kind;
 use crate::types::options::CheckedOptions;
+use crate::types::timing::{REMEMBER_FOR, VISIT_INTERVAL};
 use crate::util::clock::{Clock, Moment};
 use crate::util::sync::{Mutex, MutexGuard};
 
-/// The time between two visits of a key. Most waits are shorter, and cost no visit.
-pub(super) const VISIT_INTERVAL: Duration = Duration::from_millis(250);
 /// How many claims that waited in Redis are remembered. If an older claim is granted the lock, the
 /// key stays until it expires.
 const MAX_REMEMBERED_CLAIMS: usize = 256;
-/// How long a contended key is remembered: as long as a waiter counts as alive without a heartbeat.
-/// Until then a late heartbeat of a waiter that has left may run, or a grant for it may arrive.
-pub(super) const REMEMBER_FOR: Duration = Duration::from_secs(3);
 
 pub(super) type Locked<'a> = MutexGuard<'a, KeyRecord>;
 

@@ -7,7 +7,7 @@
 //! # Invariants
 //!
 //! * **K1** A key is in the table while somebody contends for it, waits for it, or holds or releases a
-//!   lease on it, and for [`REMEMBER_FOR`](key_record::REMEMBER_FOR) longer if it was contended. So keys
+//!   lease on it, and for [`REMEMBER_FOR`](crate::types::timing::REMEMBER_FOR) longer if it was contended. So keys
 //!   that are not used any more take no memory.
 //! * **K2** A user of a mutex, or a writer, has the *turn* from when it contends until it has released
 //!   the lock. Only one has it at a time: the others of the process wait, in the order of their

@@ -14,11 +14,8 @@ use crate::backend::{Claim, Grant};
 use crate::error::Fault;
 use crate::table::{HeldLease, KeyState};
 use crate::types::options::CheckedOptions;
+use crate::types::timing::MAX_CONTENDER_SILENCE;
 use crate::util::sync::{Mutex, MutexGuard};
-
-/// How long after its last reply a contender counts as unanswered. It sends a heartbeat at least
-/// once a second.
-const MAX_SILENCE: Duration = Duration::from_millis(1500);
 
 /// A user of a key in this process, from its arrival until it holds a lease or has left.
 #[derive(Debug)]
@@ -190,7 +187,7 @@ impl Waiter {
     pub(super) fn is_unanswered(&self) -> bool {
         let state = self.state.lock();
         let answered_at = state.answered_at;
-        let is_silent = answered_at.is_none_or(|at| at.elapsed() > MAX_SILENCE);
+        let is_silent = answered_at.is_none_or(|at| at.elapsed() > MAX_CONTENDER_SILENCE);
         match state.stage {
             WaiterStage::Contending | WaiterStage::Called(NextStep::Contend { .. }) => is_silent,
             _ => false,

@@ -1,16 +1,13 @@
 //! Takes turns and leases back from futures that are not polled (K6).
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::time::Instant;
 
 use crate::table::Waiter;
+use crate::types::timing::MAX_UNPOLLED_TIME;
 use crate::util::panic::catch_panic;
 use crate::watchdog::Watchdog;
-
-/// A future that is not polled for this long after it was woken loses its turn.
-const MAX_UNPOLLED_TIME: Duration = Duration::from_secs(1);
 
 impl Watchdog {
     /// Wakes a user that others depend on. Takes its turn, or the lease that it was called to hold, if an

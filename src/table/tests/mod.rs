@@ -23,9 +23,9 @@ use std::time::Duration;
 
 use super::*;
 use crate::backend::{Fences, LeaseRequest};
-use crate::table::key_record::REMEMBER_FOR;
 use crate::types::kind::Kind;
 use crate::types::options::Options;
+use crate::types::timing::REMEMBER_FOR;
 use crate::util::clock::Moment;
 
 pub(super) const SECOND: Duration = Duration::from_secs(1);

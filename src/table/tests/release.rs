@@ -197,7 +197,7 @@ fn p9_a_lease_that_its_holder_lets_go_is_not_renewed_any_more() {
     for _ in 0..3 {
         f.clock.advance(f.options().ttl / 2);
         assert!(f.due().is_empty(), "whoever lets go asks for itself");
-        let next_visit = f.clock.now() + key_record::VISIT_INTERVAL;
+        let next_visit = f.clock.now() + crate::types::timing::VISIT_INTERVAL;
         assert_eq!(f.keys.fall_asleep(), Some(next_visit), "no watchdog spins");
     }
 }

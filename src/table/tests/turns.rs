@@ -202,7 +202,7 @@ fn a_key_is_visited_only_while_somebody_depends_on_it() {
     let f = Fixture::new();
     let _turn = f.first();
     let visit = || {
-        f.clock.advance(key_record::VISIT_INTERVAL);
+        f.clock.advance(crate::types::timing::VISIT_INTERVAL);
         f.keys.due(f.clock.now(), SECOND).to_probe.len()
     };
     for _ in 0..2 {
