@@ -180,7 +180,7 @@ impl<'a> Contender<'a> {
         &self.local.waiter
     }
 
-    /// Has the contender notified of grants to its claim and of changes to the key, from now on.
+    /// Subscribes to grants to the claim and to changes of the key.
     fn listen(&self) {
         self.watchdog.table.queue(self.waiter(), &self.claim);
     }

@@ -102,7 +102,8 @@ fn single_key_options(options: &CheckedOptions) -> CheckedOptions {
     }
 }
 
-/// Has the keys of a group renewed for as long as this is polled (P9). Ends when one of them is lost.
+/// Lets the watchdog renew the keys of a group for as long as this future is polled (P9). Ends when one
+/// of them is lost.
 async fn keep_alive_until_lost(watchdog: &Watchdog, group: &Group) -> Setback {
     loop {
         group.renew_until(watchdog.clock.now() + MAX_GROUP_UNPOLLED_TIME);

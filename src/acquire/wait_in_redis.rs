@@ -71,7 +71,7 @@
 //!   passes the lock on at once; or, if the process does not remember the value any more, the key
 //!   expires after a waiter TTL.
 //!
-//! `models/src/queue_model.rs` checks these exhaustively on a model.
+//! `models/src/queue_model/` checks these exhaustively on a model.
 
 use std::future::poll_fn;
 use std::slice;

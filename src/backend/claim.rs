@@ -223,8 +223,8 @@ impl Claim {
             .fetch_max(deadline.nanos(), Ordering::Relaxed);
     }
 
-    /// Takes over from the claim that this one replaces how long the lock stays taken, its extension,
-    /// and which fencing tokens are to be given back.
+    /// Copies from `other` how long the lock stays taken, its extension, and which fencing tokens are to
+    /// be given back.
     pub(crate) fn take_over_from(&self, other: &Self) {
         let deadline = other.kept_until.load(Ordering::Relaxed);
         self.keep_until(Moment::from_nanos(deadline));

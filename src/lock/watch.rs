@@ -124,7 +124,7 @@ impl Watch {
         self.subscribe();
         loop {
             let now = self.current(outage_limit);
-            // After `current`, which also consumes the wake-up by `close`.
+            // `current` consumes the wake-up by `close`, so a check before it could miss the close.
             if self.lock.handle.table.is_closed() {
                 break;
             }

@@ -14,7 +14,7 @@ use crate::types::options::CheckedOptions;
 use crate::util::clock::Moment;
 use crate::util::sync::Mutex;
 
-/// The keys of one acquisition. Its lock is taken while a key's is held, or alone.
+/// The keys of one acquisition. The group's mutex is taken after that of a key, never before.
 #[derive(Debug, Default)]
 pub(crate) struct Group {
     state: Mutex<GroupState>,
@@ -57,9 +57,9 @@ pub(super) struct GroupLink {
 }
 
 impl Group {
-    /// Has the keys that are held renewed until `deadline`. The acquisition calls this whenever it
-    /// is polled while it waits for other keys. So a future that is not polled keeps no key for
-    /// longer than a TTL after `deadline` (P9).
+    /// Lets the watchdog renew the keys that are held until `deadline`. The acquisition calls this
+    /// whenever it is polled while it waits for other keys. So a future that is not polled keeps no key
+    /// for longer than a TTL after `deadline` (P9).
     pub(crate) fn renew_until(&self, deadline: Moment) {
         self.state.lock().renew_until = Some(deadline);
     }
@@ -70,8 +70,7 @@ impl Group {
         self.state.lock().is_gone
     }
 
-    /// Returns whether the loss is to be reported, which counts as done from now on: it is reported
-    /// once for all keys.
+    /// Returns `true` the first time, because a loss is reported once for all keys.
     pub(crate) fn mark_loss_reported(&self) -> bool {
         !mem::replace(&mut self.state.lock().is_loss_reported, true)
     }
@@ -168,8 +167,8 @@ impl HeldClaim {
         }
     }
 
-    /// Returns whether its loss is to be reported: of several keys that are held together, only one
-    /// loss is.
+    /// Returns whether to report the loss. Of several keys that are held together, only the first loss is
+    /// reported.
     pub(crate) fn mark_loss_reported(&self) -> bool {
         let group = self.group_link.as_ref().map(|group_link| &group_link.group);
         group.is_none_or(|group| group.mark_loss_reported())
@@ -221,7 +220,8 @@ impl LockTable {
             return false;
         }
         if let Some(time) = options.hold_at_least {
-            // P10: only now, because until all are held, a release has to free each key at once.
+            // P10: an acquisition that fails has to free each key at once, so the minimum hold begins
+            // only here.
             for held in leases {
                 held.claim.keep_until(now + time);
             }

@@ -236,7 +236,7 @@ impl KeyRecord {
             let silent_since = since.map(|since| since.max(next.arrived));
             wakes.add(next.call(NextStep::Contend { silent_since }));
         }
-        // A holder would never learn that the outage is over.
+        // Only a contender sees an outage end. Without one, the record of the outage would stay for ever.
         if self.outage.is_some() && !self.turns().any(|waiter| waiter.is_contending()) {
             self.outage = None;
         }

@@ -163,7 +163,7 @@ impl LockTable {
             let state = self.get_or_insert(key);
             let mut record = state.lock();
             if self.is_closed() {
-                // If the state is new, nobody else removes it.
+                // A new state has no other user, so it would never be removed otherwise.
                 self.reschedule(&state, record);
                 return Arrival::Closed;
             }
@@ -213,7 +213,7 @@ impl LockTable {
     /// Ends the turn of a user that held the lock (K2).
     pub(crate) fn end_turn(&self, holder: &Arc<Waiter>) {
         let mut record = holder.key_state.lock();
-        // Whoever wants a mutex waits for its turn, and not in `wait_for_releases`.
+        // A caller that wants a mutex is woken by its turn, so only the others need this notification.
         let must_notify = !record.has_exclusive_turn(holder) || holder.options.kind != Kind::Mutex;
         let is_holders = |dropped: &mut Dropped| Arc::ptr_eq(&dropped.holder, holder);
         record.dropped.take_if(is_holders);
@@ -366,7 +366,7 @@ impl LockTable {
             record.remembered = None;
             self.reschedule(&state, record);
         }
-        // Before tasks are woken, because a waker is foreign code, and may be slow (P4).
+        // A waker is foreign code and may be slow, so the tokens fire before any task is woken (P4).
         for held in closed.held.iter().filter(|held| !held.is_keep_requested) {
             catch_panic(|| held.lease.lose(LostReason::Closed));
         }

@@ -90,7 +90,8 @@ impl LockTable {
         let mut record = state.lock();
         let held_claim = record.held.get(claim);
         if held_claim.is_some_and(|held| held.is_keep_requested) {
-            // Perhaps the holder's own request released it: the holder finds out, and ends its turn.
+            // The holder's own request may have removed the key. So this is no loss, and the holder ends
+            // its own turn.
             record.held.change(claim, |held| {
                 held.plan.refused(requester, self.clock.now());
             });

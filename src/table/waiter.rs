@@ -55,7 +55,7 @@ pub(super) enum WaiterStage {
     Contending,
     /// Turned away, because the locker was closed.
     Closed,
-    /// Has left, or was granted a lease, or its call went to the next waiter (K6).
+    /// The waiter has left, or was granted a lease, or its call went to the next waiter (K6).
     Done,
 }
 
@@ -204,7 +204,7 @@ impl Waiter {
                 return Poll::Pending;
             }
             WaiterStage::Called(NextStep::Contend { .. }) => WaiterStage::Contending,
-            // It may have a turn to end when it leaves.
+            // The stage stays, because the waiter may have a turn to end when it leaves.
             WaiterStage::Closed => WaiterStage::Closed,
             _ => WaiterStage::Done,
         };

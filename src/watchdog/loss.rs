@@ -59,7 +59,8 @@ impl Watchdog {
     /// Takes a key from all its holders; returns whether there were any. When this returns `Ok`, the
     /// guards that this locker had on the key are lost, and their turns have ended.
     pub(crate) async fn force_release(&self, key: &Arc<Key>, kind: Kind) -> Result<bool, Fault> {
-        // Before the request: a lease that is granted later may belong to the next holder.
+        // A lease that is granted after the request may belong to the next holder, so the leases are read
+        // first.
         let leases = self.table.leases_on(key);
         let timeout = self.settings.command_timeout;
         let reply = self.backend.force_release(key, kind, timeout).await;

@@ -49,6 +49,7 @@ mod release_queue;
 mod renew;
 mod reports;
 mod sender;
+mod settings;
 mod task;
 mod unfinished_releases;
 mod unpolled;
@@ -66,17 +67,12 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
-use crate::backend::redis::pool::endpoint::AddressMap;
-use crate::backend::{Backend, Claim, FIRST_ANSWER};
-use crate::config::credentials::Credentials;
-use crate::config::provider::Provider;
-use crate::config::tls::Certificates;
+use crate::backend::{Backend, Claim};
 use crate::error::{Error, Fault, LostReason};
 use crate::table::LockTable;
 use crate::telemetry::metrics;
-use crate::types::holder::Owner;
 use crate::types::key::Key;
-use crate::types::options::{CheckedOptions, Options};
+use crate::types::options::CheckedOptions;
 use crate::util::clock::Clock;
 use crate::util::fork::Process;
 use crate::util::wait_group::WaitGroup;
@@ -90,6 +86,7 @@ pub(crate) use crate::watchdog::held::multi_key::HeldKeys;
 pub(crate) use crate::watchdog::held::single_key::HeldLock;
 pub(crate) use crate::watchdog::release_ahead::ReleaseAhead;
 pub(crate) use crate::watchdog::reports::{GuardLifetime, report_handed_over, report_outage};
+pub(crate) use crate::watchdog::settings::Settings;
 
 /// How many requests of watches and campaigns a renewal can find ahead of it (D4).
 const MAX_PACED_IN_FLIGHT: usize = 64;
@@ -260,28 +257,6 @@ impl Watchdog {
 impl fmt::Debug for Watchdog {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Watchdog({:?})", self.backend)
-    }
-}
-
-/// The settings of a locker.
-#[derive(Clone, Debug)]
-pub(crate) struct Settings {
-    pub(crate) owner: Owner,
-    pub(crate) prefix: String,
-    pub(crate) command_timeout: Duration,
-    pub(crate) flush_timeout: Duration,
-    pub(crate) credentials: Option<Provider<Credentials>>,
-    pub(crate) certificates: Certificates,
-    pub(crate) address_map: Option<AddressMap>,
-    pub(crate) counter_ttl: Duration,
-    /// The options of a lock that sets no others.
-    pub(crate) options: Options,
-}
-
-impl Settings {
-    /// How long connecting may take.
-    pub(crate) fn time_to_connect(&self) -> Duration {
-        self.command_timeout.max(FIRST_ANSWER)
     }
 }
 

@@ -1,0 +1,33 @@
+//! `Settings`: what a `Builder` has set for a locker.
+
+use std::time::Duration;
+
+use crate::backend::FIRST_ANSWER;
+use crate::backend::redis::pool::endpoint::AddressMap;
+use crate::config::credentials::Credentials;
+use crate::config::provider::Provider;
+use crate::config::tls::Certificates;
+use crate::types::holder::Owner;
+use crate::types::options::Options;
+
+/// The settings of a locker.
+#[derive(Clone, Debug)]
+pub(crate) struct Settings {
+    pub(crate) owner: Owner,
+    pub(crate) prefix: String,
+    pub(crate) command_timeout: Duration,
+    pub(crate) flush_timeout: Duration,
+    pub(crate) credentials: Option<Provider<Credentials>>,
+    pub(crate) certificates: Certificates,
+    pub(crate) address_map: Option<AddressMap>,
+    pub(crate) counter_ttl: Duration,
+    /// The options of a lock that sets no others.
+    pub(crate) options: Options,
+}
+
+impl Settings {
+    /// How long connecting may take.
+    pub(crate) fn time_to_connect(&self) -> Duration {
+        self.command_timeout.max(FIRST_ANSWER)
+    }
+}
