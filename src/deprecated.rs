@@ -73,7 +73,7 @@ impl LockGuard {
     /// Releases the lock, and leaves it taken for `time`. Unlike `unlock`, this also waits for the release
     /// of a lease that is known to be lost.
     async fn release_keeping(self, time: Duration) -> Result<Released, Error> {
-        self.keep_for(time);
+        self.set_min_hold(time);
         self.handle.check_process(Some(self.lock.name()))?;
         self.fire_end();
         match self.lock.release().await {

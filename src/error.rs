@@ -392,7 +392,7 @@ impl Fault {
     }
 
     /// Makes the temporary fault of a server whose reply came too late, or was of no use.
-    pub(crate) fn no_answer(server: &Arc<str>, message: &'static str) -> Self {
+    pub(crate) fn no_reply(server: &Arc<str>, message: &'static str) -> Self {
         Self::temporary(server, io::Error::new(io::ErrorKind::TimedOut, message))
     }
 

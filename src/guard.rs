@@ -308,7 +308,7 @@ impl LockGuard {
     /// smaller. It survives the loss of the server's data, up to the error of the clients' wall
     /// clocks.
     ///
-    /// More than a million hand-overs a second within one process put the tokens ahead of the clock.
+    /// More than a million handovers a second within one process put the tokens ahead of the clock.
     ///
     /// A reader's token is no smaller than that of any writer before it, smaller than that of every
     /// writer after it, and may equal that of other readers. Permits are held by several at a time,
@@ -642,16 +642,16 @@ impl LockGuard {
     /// # Ok(()) }
     /// ```
     pub async fn unlock_after(self, time: Duration) -> Result<(), Error> {
-        self.keep_for(time);
+        self.set_min_hold(time);
         self.unlock().await
     }
 
     /// Makes the release leave the lock taken until `time` from now.
-    pub(crate) fn keep_for(&self, time: Duration) {
+    pub(crate) fn set_min_hold(&self, time: Duration) {
         if !time.is_zero() {
             let deadline = self.handle.clock.now() + wait_of(time);
             for held in self.lock.leases() {
-                held.claim.keep_until(deadline);
+                held.claim.set_min_hold(deadline);
             }
         }
     }

@@ -55,7 +55,7 @@ async fn wait_in_line(
         }
         if reply.is_none() || wait.end().is_some_and(|end| end <= Instant::now()) {
             let what = "earlier releases by this process were not answered in time";
-            return Err(Fault::no_answer(&watchdog.backend.server(), what));
+            return Err(Fault::no_reply(&watchdog.backend.server(), what));
         }
     }
 }

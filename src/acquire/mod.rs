@@ -29,7 +29,7 @@ use crate::acquire::wait_in_process::{LocalWaiter, TurnOutcome, request_timeout,
 use crate::backend::retry::RetryBudget;
 use crate::backend::{Attempt, BackendFuture, Claim, Fences};
 use crate::error::{Error, Fault, LostReason};
-use crate::table::{GrantedClaim, KeyState, Waiter};
+use crate::table::{GrantedClaim, KeyState, LocalUser};
 use crate::types::key::Key;
 use crate::types::options::CheckedOptions;
 use crate::util::clock::Moment;
@@ -87,7 +87,7 @@ pub(crate) async fn acquire(
 /// Runs the future of one or several contenders, and records each poll (K6). Fails when the locker is
 /// closed.
 fn with_polls_recorded<T>(
-    waiters: &[Arc<Waiter>],
+    waiters: &[Arc<LocalUser>],
     mut contend: Pin<&mut impl Future<Output = Result<T, Error>>>,
 ) -> impl Future<Output = Result<T, Error>> {
     poll_fn(move |context| {
@@ -158,7 +158,7 @@ impl<'a> Contender<'a> {
                 }
             }
             self.replace_claim_if_spent();
-            self.on_answer();
+            self.on_reply();
             if self.is_last_attempt() {
                 return Ok(None);
             }
@@ -176,7 +176,7 @@ impl<'a> Contender<'a> {
         &self.local.waiter.key_state
     }
 
-    fn waiter(&self) -> &Arc<Waiter> {
+    fn waiter(&self) -> &Arc<LocalUser> {
         &self.local.waiter
     }
 
@@ -193,7 +193,7 @@ impl<'a> Contender<'a> {
     }
 
     /// Releases a claim that was granted, and continues with another.
-    fn give_back(&mut self) {
+    fn discard_grant(&mut self) {
         self.may_have_key = true;
         self.replace_claim();
     }
@@ -295,10 +295,10 @@ impl<'a> Contender<'a> {
     }
 
     /// Records that the store has replied.
-    fn on_answer(&mut self) {
+    fn on_reply(&mut self) {
         self.retry_budget.reset();
         self.unconfirmed_since = None;
-        self.watchdog.table.on_answer(self.waiter());
+        self.watchdog.table.on_reply(self.waiter());
     }
 
     /// Checks that a granted lease is not over yet. If it is, the claim is undone, and the next attempt
@@ -307,8 +307,8 @@ impl<'a> Contender<'a> {
         if let Some(granted) = self.granted(fences, deadline) {
             return Ok(granted);
         }
-        self.give_back();
-        Err(Fault::no_answer(&self.watchdog.backend.server(), TOO_LATE))
+        self.discard_grant();
+        Err(Fault::no_reply(&self.watchdog.backend.server(), TOO_LATE))
     }
 
     /// What the claim was granted; `None` if the lease is already over.

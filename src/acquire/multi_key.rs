@@ -26,7 +26,7 @@ use crate::acquire::admission::wait_for_admission;
 use crate::acquire::wait::Wait;
 use crate::acquire::wait_in_process::{LocalWaiter, TurnOutcome, wait_for_turn};
 use crate::acquire::{Contender, TOO_LATE, is_closed, release_after_close, with_polls_recorded};
-use crate::backend::answer::Taken;
+use crate::backend::reply::Taken;
 use crate::backend::{Claim, Fences, IfTaken, MAX_KEYS_PER_REQUEST, Replies};
 use crate::error::{Error, Fault};
 use crate::table::{Arrival, Entry, GrantedClaim, Group};
@@ -74,13 +74,13 @@ pub(crate) async fn acquire_all(
             Err(Setback::Taken) if ahead.finish().await => {}
             Err(Setback::Taken) => return Ok(None),
             Err(Setback::Failed(error)) => return Err(error),
-            Err(Setback::Lost { is_answered }) => {
+            Err(Setback::Lost { has_reply }) => {
                 // Keys that are held are renewed. So if the attempt took longer than a TTL, the server
                 // replied in the meantime.
-                if is_answered || began.elapsed() > options.ttl {
+                if has_reply || began.elapsed() > options.ttl {
                     budget.reset();
                 }
-                let fault = Fault::no_answer(
+                let fault = Fault::no_reply(
                     &watchdog.backend.server(),
                     "one of the keys was lost before all of them were acquired",
                 );
@@ -91,7 +91,7 @@ pub(crate) async fn acquire_all(
 }
 
 /// Returns the options for each single key: it is renewed while the acquisition waits for the next one,
-/// and never handed on. The other options apply to the lease of all keys.
+/// and never handed over. The other options apply to the lease of all keys.
 fn single_key_options(options: &CheckedOptions) -> CheckedOptions {
     CheckedOptions {
         renew_every: options.renew_every.or(Some(options.ttl / 3)),
@@ -107,8 +107,8 @@ fn single_key_options(options: &CheckedOptions) -> CheckedOptions {
 async fn keep_alive_until_lost(watchdog: &Watchdog, group: &Group) -> Setback {
     loop {
         group.renew_until(watchdog.clock.now() + MAX_GROUP_UNPOLLED_TIME);
-        if let Ok(is_answered) = tokio::time::timeout(GROUP_KEEP_ALIVE_EVERY, group.lost()).await {
-            return Setback::Lost { is_answered };
+        if let Ok(has_reply) = tokio::time::timeout(GROUP_KEEP_ALIVE_EVERY, group.lost()).await {
+            return Setback::Lost { has_reply };
         }
     }
 }
@@ -120,7 +120,7 @@ enum Setback {
     /// A key was lost before the last one was acquired.
     Lost {
         /// A reply of the store reported the loss.
-        is_answered: bool,
+        has_reply: bool,
     },
     Failed(Error),
 }
@@ -223,7 +223,7 @@ impl<'a> GroupAcquisition<'a> {
         let mut part = GroupAcquisition {
             keys,
             key_options: &key_options,
-            wait: Wait::Zero,
+            wait: Wait::TryOnceChecked,
             silent_since: None,
             held: HeldKeys::new(self.watchdog, self.group),
             ..*self
@@ -359,7 +359,7 @@ impl<'a> GroupAcquisition<'a> {
         let lagging = leases.filter(|held| held.lease.fence() < fence);
         let lagging: Vec<_> = lagging.map(|held| Arc::clone(&held.claim)).collect();
         if !lagging.is_empty() && !self.raise(&lagging, fence).await? {
-            return Err(Setback::Lost { is_answered: true });
+            return Err(Setback::Lost { has_reply: true });
         }
         if self.may_have_short_leases && self.options.renew_every.is_none() {
             // Without the watchdog, nothing else would extend the lease to its full TTL.
@@ -368,7 +368,7 @@ impl<'a> GroupAcquisition<'a> {
         match self.held.join(fence, self.options) {
             Some(held) => Ok(held),
             None if watchdog.table.is_closed() => Err(Error::closed(self.keys[0].name()).into()),
-            None => Err(Setback::Lost { is_answered: false }),
+            None => Err(Setback::Lost { has_reply: false }),
         }
     }
 
@@ -414,12 +414,12 @@ async fn request_with_retries(
     loop {
         let fault = match request_once(users, if_taken).await {
             Ok(taken) if taken.count == 0 || watchdog.clock.now() < taken.deadline => {
-                users.iter_mut().for_each(Contender::on_answer);
+                users.iter_mut().for_each(Contender::on_reply);
                 return Ok(taken);
             }
             Ok(_) => {
-                users.iter_mut().for_each(Contender::give_back);
-                Fault::no_answer(&watchdog.backend.server(), TOO_LATE)
+                users.iter_mut().for_each(Contender::discard_grant);
+                Fault::no_reply(&watchdog.backend.server(), TOO_LATE)
             }
             Err(fault) => fault,
         };

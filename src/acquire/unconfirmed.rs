@@ -24,7 +24,7 @@ impl Contender<'_> {
             self.may_have_key = true;
         }
         if self.may_have_key && self.is_unconfirmed_for_long() {
-            self.give_back();
+            self.discard_grant();
         }
     }
 

@@ -13,10 +13,10 @@ use crate::watchdog::report_outage;
 /// How long to wait while others hold the lock.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Wait {
-    None,
-    /// Like `None`, but another call of this process that asks for the lock makes it "taken" only if the
-    /// store replies (P13).
-    Zero,
+    /// Makes one attempt. Reports "taken" at once if another call of this process asks for the lock.
+    TryOnce,
+    /// Makes one attempt. Reports "taken" only after the store has shown that it is up (P13).
+    TryOnceChecked,
     Until(Instant),
     Unbounded,
     /// Unbounded, on the watchdog's thread, where the requests are paced (D4).
@@ -29,14 +29,14 @@ impl Wait {
     pub(super) fn end(self) -> Option<Instant> {
         match self {
             Self::Until(end) => Some(end),
-            Self::None | Self::Zero | Self::Unbounded | Self::Campaign => None,
+            Self::TryOnce | Self::TryOnceChecked | Self::Unbounded | Self::Campaign => None,
         }
     }
 
     /// Whether the next attempt is the last one, if others hold the lock.
     pub(super) fn is_over(self) -> bool {
         match self {
-            Self::None | Self::Zero => true,
+            Self::TryOnce | Self::TryOnceChecked => true,
             Self::Until(end) => end <= Instant::now(),
             Self::Unbounded | Self::Campaign => false,
         }

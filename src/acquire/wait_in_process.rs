@@ -10,7 +10,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::acquire::wait::Wait;
 use crate::backend::timeout::timeout_past_pauses;
 use crate::error::{Error, Fault};
-use crate::table::{Arrival, Entry, GrantedClaim, HeldLease, NextStep, Waiter};
+use crate::table::{Arrival, Entry, GrantedClaim, HeldLease, LocalUser, NextStep};
 use crate::telemetry::metrics::fact::Through;
 use crate::types::key::Key;
 use crate::types::options::CheckedOptions;
@@ -20,13 +20,13 @@ use crate::watchdog::{HeldLock, Watchdog, report_handed_over};
 /// earlier, its turn, or a lease that it was called to hold, goes to the next waiter (K3).
 pub(super) struct LocalWaiter<'a> {
     pub(super) watchdog: &'a Arc<Watchdog>,
-    pub(super) waiter: Arc<Waiter>,
+    pub(super) waiter: Arc<LocalUser>,
     pub(super) has_lock: bool,
 }
 
 impl<'a> LocalWaiter<'a> {
     /// Takes charge of a waiter that has just entered the table.
-    pub(super) fn new(watchdog: &'a Arc<Watchdog>, waiter: Arc<Waiter>) -> Self {
+    pub(super) fn new(watchdog: &'a Arc<Watchdog>, waiter: Arc<LocalUser>) -> Self {
         Self {
             watchdog,
             waiter,
@@ -50,7 +50,7 @@ impl<'a> LocalWaiter<'a> {
         self.take(held)
     }
 
-    /// Takes a lease that the store granted, or that a previous holder of this process handed on.
+    /// Takes a lease that the store granted, or that a previous holder of this process handed over.
     fn take(&mut self, held: HeldLease) -> HeldLock {
         self.has_lock = true;
         HeldLock::new(self.watchdog, held)
@@ -93,7 +93,7 @@ pub(super) async fn wait_for_turn<'a>(
     mut silent_since: Option<Instant>,
 ) -> Result<TurnOutcome<'a>, Error> {
     let mut entry = match wait {
-        Wait::None | Wait::Zero => Entry::Try,
+        Wait::TryOnce | Wait::TryOnceChecked => Entry::Try,
         Wait::Until(_) | Wait::Unbounded | Wait::Campaign => Entry::Wait,
     };
     loop {
@@ -106,7 +106,8 @@ pub(super) async fn wait_for_turn<'a>(
             // While the store does not reply, it is unknown whether the lock is held (P13).
             Arrival::Taken(Some(fault)) => return Err(fault.into_error(Some(key.name()))),
             Arrival::Taken(None) => {
-                if matches!(wait, Wait::Zero | Wait::Until(_)) && watchdog.table.is_unanswered(key)
+                if matches!(wait, Wait::TryOnceChecked | Wait::Until(_))
+                    && watchdog.table.is_unanswered(key)
                 {
                     ensure_store_replies(watchdog, key, options, wait).await?;
                 }
@@ -132,7 +133,7 @@ pub(super) async fn wait_for_turn<'a>(
                 continue;
             }
             let what = "an earlier release by this process was not answered in time";
-            let fault = Fault::no_answer(&watchdog.backend.server(), what);
+            let fault = Fault::no_reply(&watchdog.backend.server(), what);
             return Err(fault.into_error(Some(key.name())));
         };
         let Some(next_step) = called else {

@@ -27,7 +27,7 @@
 //!    if there are more, and a heartbeat that meets that many is followed by the next at once, until
 //!    the first that lives is the first of the queue. The channel belongs to the connection that
 //!    brought the heartbeat. An empty message to the holder's own channel comes before it and means
-//!    nothing: it only has the server write the grant before the answer to the holder.
+//!    nothing: it only has the server write the grant before the reply to the holder.
 //! 3. A waiter that receives its grant holds the lock from the stamp for the life, less the margin
 //!    of P3, and renews. A grant with a stamp in the future, or for longer than a waiter lives,
 //!    does not come from a release: the next heartbeat shows the true state. With
@@ -116,7 +116,7 @@ impl Contender<'_> {
             let outcome = self.send_heartbeat().await;
             self.attempting = None;
             let grant = match outcome {
-                Ok(HeartbeatOutcome::Answered(HeartbeatReply::Granted {
+                Ok(HeartbeatOutcome::Replied(HeartbeatReply::Granted {
                     fences,
                     deadline,
                     told,
@@ -135,9 +135,9 @@ impl Contender<'_> {
                         }
                     }
                 }
-                Ok(HeartbeatOutcome::Answered(HeartbeatReply::Waiting(position))) => {
+                Ok(HeartbeatOutcome::Replied(HeartbeatReply::Waiting(position))) => {
                     watchdog.table.mark_contended(self.state());
-                    self.on_answer();
+                    self.on_reply();
                     watchdog.table.on_placed(self.waiter(), position.ttl);
                     has_waited = true;
                     has_received_grant = false;
@@ -185,7 +185,7 @@ impl Contender<'_> {
         tokio::select! {
             biased;
             grant = self.wait_for_grant() => Ok(HeartbeatOutcome::Granted(grant)),
-            reply = heartbeat => reply.map(HeartbeatOutcome::Answered),
+            reply = heartbeat => reply.map(HeartbeatOutcome::Replied),
         }
     }
 
@@ -296,6 +296,6 @@ impl Contender<'_> {
 
 /// What came first after a heartbeat was sent.
 enum HeartbeatOutcome {
-    Answered(HeartbeatReply),
+    Replied(HeartbeatReply),
     Granted(Grant),
 }

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::backend::answer::{Fences, Grant};
 use crate::backend::clean_up_plan::{CleanUpPlan, Event};
+use crate::backend::reply::{Fences, Grant};
 use crate::types::holder::label_in;
 use crate::types::key::Key;
 use crate::types::kind::Kind;
@@ -38,7 +38,7 @@ pub(crate) struct Claim {
     /// requested, else 0.
     tracked_on: AtomicU64,
     /// Until when a release leaves the lock taken, as nanoseconds of the clock, else 0.
-    kept_until: AtomicU64,
+    min_hold_until: AtomicU64,
     /// Until when the holder has asked for the lease to last, as nanoseconds of the clock, else 0.
     extended_until: AtomicU64,
     /// The longest time that the holder has extended the lease by, in milliseconds, else 0.
@@ -70,7 +70,7 @@ impl Claim {
             last_reserved: AtomicU64::new(0),
             heard_on: AtomicU64::new(0),
             tracked_on: AtomicU64::new(0),
-            kept_until: AtomicU64::new(0),
+            min_hold_until: AtomicU64::new(0),
             extended_until: AtomicU64::new(0),
             longest_extension: AtomicU64::new(0),
             was_held: AtomicBool::new(false),
@@ -103,7 +103,7 @@ impl Claim {
         }
     }
 
-    /// Whether the key may live for longer than a TTL. Such a claim is not handed on: the next holder has
+    /// Whether the key may live for longer than a TTL. Such a claim is not handed over: the next holder has
     /// not asked for that.
     pub(crate) fn is_extended(&self) -> bool {
         self.extended_until.load(Ordering::Relaxed) != 0
@@ -218,16 +218,16 @@ impl Claim {
 
     /// Keeps the lock taken until a moment, also if it is released before. The latest moment
     /// counts.
-    pub(crate) fn keep_until(&self, deadline: Moment) {
-        self.kept_until
+    pub(crate) fn set_min_hold(&self, deadline: Moment) {
+        self.min_hold_until
             .fetch_max(deadline.nanos(), Ordering::Relaxed);
     }
 
     /// Copies from `other` how long the lock stays taken, its extension, and which fencing tokens are to
     /// be given back.
     pub(crate) fn take_over_from(&self, other: &Self) {
-        let deadline = other.kept_until.load(Ordering::Relaxed);
-        self.keep_until(Moment::from_nanos(deadline));
+        let deadline = other.min_hold_until.load(Ordering::Relaxed);
+        self.set_min_hold(Moment::from_nanos(deadline));
         for (own, former) in [
             (&self.extended_until, &other.extended_until),
             (&self.longest_extension, &other.longest_extension),
@@ -240,9 +240,9 @@ impl Claim {
         }
     }
 
-    /// Whether the lock stays taken until some moment. Such a claim is not handed on.
-    pub(crate) fn is_kept(&self) -> bool {
-        self.kept_until.load(Ordering::Relaxed) != 0
+    /// Whether the lock stays taken until some moment. Such a claim is not handed over.
+    pub(crate) fn has_min_hold(&self) -> bool {
+        self.min_hold_until.load(Ordering::Relaxed) != 0
     }
 
     /// Called before each request that extends the key, also before a repeated one.
@@ -251,13 +251,13 @@ impl Claim {
     }
 
     /// Called when that request has its reply. What follows is decided when the whole renewal has ended.
-    pub(crate) fn on_renewal_answered(&self) {
+    pub(crate) fn on_renewal_reply(&self) {
         _ = self.clean_up.lock().on(Event::RenewalReplied);
     }
 
     /// For how long a release leaves the lock taken from now on. `None` if it frees the lock.
-    pub(crate) fn kept_for(&self, now: Moment) -> Option<Duration> {
-        let deadline = Moment::from_nanos(self.kept_until.load(Ordering::Relaxed));
+    pub(crate) fn min_hold_left(&self, now: Moment) -> Option<Duration> {
+        let deadline = Moment::from_nanos(self.min_hold_until.load(Ordering::Relaxed));
         (deadline > now).then(|| deadline.since(now))
     }
 

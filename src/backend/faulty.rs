@@ -32,8 +32,8 @@ pub(crate) enum Trouble {
     Fail,
     /// It is not carried out, and fails for good.
     Refuse,
-    /// It is carried out, and its answer is lost.
-    LoseAnswer,
+    /// It is carried out, and its reply is lost.
+    LoseReply,
     /// It is not carried out, and is never answered.
     Hang,
     /// It is carried out, and never answered.
@@ -126,14 +126,14 @@ impl Faulty {
     ) -> Result<T, Fault> {
         let trouble = self.trouble(|state| &mut state.acquires);
         let was_in_doubt = !self.state.lock().in_doubt.insert(Arc::clone(&claim.value));
-        let answer = self.answer(trouble, timeout, None, Box::pin(call)).await;
-        if answer.is_ok() && !was_in_doubt {
+        let reply = self.reply(trouble, timeout, None, Box::pin(call)).await;
+        if reply.is_ok() && !was_in_doubt {
             self.state.lock().in_doubt.remove(&claim.value);
         }
-        answer
+        reply
     }
 
-    /// Sends a request that is counted, and has a false answer.
+    /// Sends a request that is counted, and has a false reply.
     fn request<'a, T: Send + 'a>(
         &'a self,
         count: fn(&mut FaultyState) -> &mut u32,
@@ -143,12 +143,12 @@ impl Faulty {
     ) -> BackendFuture<'a, T> {
         Box::pin(async move {
             let trouble = self.trouble(count);
-            let answer = self.answer(trouble, timeout, Some(lie), Box::pin(call));
-            answer.await
+            let reply = self.reply(trouble, timeout, Some(lie), Box::pin(call));
+            reply.await
         })
     }
 
-    async fn answer<T>(
+    async fn reply<T>(
         &self,
         trouble: Option<Trouble>,
         timeout: Duration,
@@ -159,7 +159,7 @@ impl Faulty {
             None => call.await,
             Some(Trouble::Fail) => Err(temporary_fault()),
             Some(Trouble::Refuse) => Err(refusal()),
-            Some(Trouble::LoseAnswer) => {
+            Some(Trouble::LoseReply) => {
                 call.await?;
                 Err(temporary_fault())
             }

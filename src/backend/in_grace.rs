@@ -9,7 +9,7 @@ use crate::error::Fault;
 
 /// How often a caller checks whether the store has changed: it may have failed, or another server may have
 /// taken its place. For one server, the check sends no request.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const RETRY_IN_GRACE_EVERY: Duration = Duration::from_secs(1);
 
 /// The store is in its `restart_grace`. That is no outage: its end is known, and it does not count
 /// towards `outage_limit`.
@@ -23,7 +23,7 @@ pub(crate) struct InGrace {
 impl InGrace {
     /// A grace that a change of the store can cut short.
     pub(crate) fn until_at_most(end: Instant) -> Self {
-        let retry_at = end.min(Instant::now() + CHECK_INTERVAL);
+        let retry_at = end.min(Instant::now() + RETRY_IN_GRACE_EVERY);
         Self { end, retry_at }
     }
 

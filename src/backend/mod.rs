@@ -1,16 +1,16 @@
 //! Defines `Backend`, the interface of a store of locks, and contains its implementations.
 
-pub(crate) mod answer;
 mod claim;
 pub(crate) mod clean_up_plan;
 mod fan_out;
 #[cfg(test)]
 pub(crate) mod faulty;
+mod grouping;
 mod in_grace;
 pub(crate) mod memory;
 pub(crate) mod quorum;
 pub(crate) mod redis;
-mod replies;
+pub(crate) mod reply;
 pub(crate) mod retry;
 pub(crate) mod timeout;
 
@@ -27,23 +27,23 @@ use futures_util::future::BoxFuture;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
-use crate::backend::answer::{Committed, Observed, Taken};
+use crate::backend::reply::{Committed, Observed, Taken};
 use crate::error::Fault;
 use crate::types::holder::Holders;
 use crate::types::key::Key;
 use crate::types::kind::Kind;
 
-pub(crate) use crate::backend::answer::{
+pub(crate) use crate::backend::claim::Claim;
+pub(crate) use crate::backend::grouping::{BackendFuture, Replies};
+pub(crate) use crate::backend::in_grace::InGrace;
+pub(crate) use crate::backend::reply::{
     Adoption, Attempt, Fences, Freed, Grant, HeartbeatReply, KeepReply, LeaseStatus, PushSupport,
     QueuePosition,
 };
-pub(crate) use crate::backend::claim::Claim;
-pub(crate) use crate::backend::in_grace::InGrace;
-pub(crate) use crate::backend::replies::{BackendFuture, Replies};
 
 /// The shortest timeout for connecting to a store that has never replied. Where many processes
 /// start at the same time, connecting may take each of them seconds.
-pub(crate) const FIRST_ANSWER: Duration = Duration::from_secs(5);
+pub(crate) const MIN_FIRST_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The largest number of keys in one request.
 pub(crate) const MAX_KEYS_PER_REQUEST: usize = 64;
 /// How many locks are renewed or checked in one request. Whenever the script reads one key, the server
@@ -67,7 +67,7 @@ pub(crate) type SentBehind = JoinHandle<Result<Freed, Fault>>;
 ///
 /// `timeout` limits each request that a method sends. A request gets more time after a pause of this
 /// process ([`timeout`]), on a connection that is busy but replies, and on the first connection
-/// ([`FIRST_ANSWER`]). After a [`Fault`], it is unknown whether the request was carried out or still will be.
+/// ([`MIN_FIRST_CONNECT_TIMEOUT`]). After a [`Fault`], it is unknown whether the request was carried out or still will be.
 ///
 /// A method that returns [`Replies`] takes any claims. The store decides which of them share a request.
 pub(crate) trait Backend: Send + Sync + 'static {

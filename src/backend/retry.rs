@@ -220,7 +220,7 @@ mod tests {
     use super::*;
 
     fn fault() -> Fault {
-        Fault::no_answer(&"server".into(), "nothing")
+        Fault::no_reply(&"server".into(), "nothing")
     }
 
     #[tokio::test(start_paused = true)]

@@ -55,7 +55,7 @@ impl Lock {
     ///
     /// Same as [`Lock::try_lock`](crate::Lock::try_lock).
     pub fn try_lock(&self) -> Result<Option<LockGuard>, Error> {
-        self.acquire_in_span(Method::TryLock, Wait::None)
+        self.acquire_in_span(Method::TryLock, Wait::TryOnce)
     }
 
     /// Acquires the lock if it becomes free within `limit`; returns `None` otherwise. **Check the

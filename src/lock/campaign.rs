@@ -335,7 +335,7 @@ impl Campaign {
             return;
         }
         // The candidacy drops the guard, before it asks again. If this thread did, the candidacy could be
-        // waiting by then, and get the lock by hand-over, ahead of other processes.
+        // waiting by then, and get the lock by handover, ahead of other processes.
         let lease = self.status.0.borrow().lease();
         if let Some(lease) = lease {
             lease.fire_end();

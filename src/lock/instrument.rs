@@ -168,7 +168,7 @@ impl Lock {
         &self,
         wait: Wait,
     ) -> Result<Option<LockGuard>, Error> {
-        if matches!(wait, Wait::None | Wait::Zero) {
+        if matches!(wait, Wait::TryOnce | Wait::TryOnceChecked) {
             return self.acquire(wait).await;
         }
         // Boxed, so that it does not enlarge the future of a call that reports nothing.

@@ -182,7 +182,7 @@ impl Lock {
     /// # Ok(()) }
     /// ```
     pub async fn try_lock(&self) -> Result<Option<LockGuard>, Error> {
-        self.acquire_in_span(Method::TryLock, Wait::None).await
+        self.acquire_in_span(Method::TryLock, Wait::TryOnce).await
     }
 
     /// Acquires the lock if it becomes free within `limit`; returns `None` otherwise.
@@ -630,7 +630,7 @@ impl Lock {
     /// a late host finds the lock taken.
     /// The time starts with the acquisition, and may be longer than the TTL. It applies whether
     /// the guard ends by a release, a drop or [`close`](crate::Locker::close); a release then succeeds at
-    /// once. The next waiter gets the lock when the time is over; it is not handed on within the process.
+    /// once. The next waiter gets the lock when the time is over; it is not handed over within the process.
     /// [`force_release`](Self::force_release) frees it earlier. If the holder crashes, or hands the lock
     /// over with [`into_lease`](crate::LockGuard::into_lease), only the TTL counts. None by default.
     ///
@@ -710,7 +710,7 @@ impl Lock {
     pub(crate) fn wait(&self) -> Wait {
         match self.options.wait_limit {
             None => Wait::Unbounded,
-            Some(Duration::ZERO) => Wait::Zero,
+            Some(Duration::ZERO) => Wait::TryOnceChecked,
             Some(limit) => Wait::Until(Instant::now() + wait_of(limit)),
         }
     }

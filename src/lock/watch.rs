@@ -99,7 +99,7 @@ impl Watch {
     ///
     /// Changes are not queued: a caller that is slow gets the latest holders, and a holder that comes and
     /// goes quickly may not be seen. A [downgrade](crate::LockGuard::downgrade) is a change. A renewal is
-    /// none, nor is a change among the waiters, nor a [hand-over](Lock::handover_for) inside a process,
+    /// none, nor is a change among the waiters, nor a [handover](Lock::handover_for) inside a process,
     /// which keeps the value and the owner. TTLs and waiters are read together with a change, and are
     /// not kept up to date in between: for those, call [`Lock::holders`]. Of a longer queue in Redis,
     /// only the first 100 waiters are named.
@@ -128,7 +128,7 @@ impl Watch {
             if self.lock.handle.table.is_closed() {
                 break;
             }
-            if let Some(now) = now.filter(|now| self.is_news(now)) {
+            if let Some(now) = now.filter(|now| self.differs_from_last(now)) {
                 self.last = Some(now.clone());
                 return now;
             }
@@ -175,7 +175,7 @@ impl Watch {
     }
 
     /// Whether an outcome differs from the one that was returned last.
-    fn is_news(&self, now: &Result<Holders, Error>) -> bool {
+    fn differs_from_last(&self, now: &Result<Holders, Error>) -> bool {
         match (&self.last, now) {
             (Some(Ok(last)), Ok(now)) => !last.has_same_holders(now),
             (Some(Err(last)), Err(now)) => mem::discriminant(last) != mem::discriminant(now),

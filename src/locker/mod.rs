@@ -140,7 +140,7 @@ impl Locker {
     ///   server also lacks one, there can be two holders. [`Builder::restart_grace`] prevents that.
     ///   A failover to a replica can lose locks, too.
     /// * Waiters queue at *one* server: the first by name of those that respond. When it fails, or
-    ///   when processes name the servers differently, the order is lost, and a hand-over can take some
+    ///   when processes name the servers differently, the order is lost, and a handover can take some
     ///   seconds longer. So give all processes the same URLs.
     /// * `try_lock`, and the first attempt at a key that was free a moment ago, do not queue: two of
     ///   them can each win some of the servers, and both fail. If one of these servers then stops
@@ -278,7 +278,7 @@ impl Locker {
     /// # Limits
     ///
     /// Only one server's settings (`maxmemory-policy`) are checked on connecting. A cluster has
-    /// only database 0. Before version 7, a server sends a message about each hand-over to all
+    /// only database 0. Before version 7, a server sends a message about each handover to all
     /// servers of the cluster; later versions send it only to the server of the key and its
     /// replicas.
     ///
@@ -467,7 +467,7 @@ impl Locker {
     /// keys for at most 1.5 seconds and a TTL.
     ///
     /// If [`try_lock`](Lock::try_lock) or a limited wait returns `None`, all keys are released. The keys
-    /// are not handed on within the process; [`handover_for`](Lock::handover_for) has no effect.
+    /// are not handed over within the process; [`handover_for`](Lock::handover_for) has no effect.
     ///
     /// # Cost
     ///

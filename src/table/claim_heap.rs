@@ -164,8 +164,8 @@ mod tests {
     use super::*;
     use crate::backend::Fences;
     use crate::table::Requester;
-    use crate::table::waiter::WaiterStage;
-    use crate::table::{GrantedClaim, KeyState, Waiter};
+    use crate::table::waiter::UserStage;
+    use crate::table::{GrantedClaim, KeyState, LocalUser};
     use crate::types::key::Key;
     use crate::types::kind::Kind;
     use crate::types::options::Options;
@@ -213,7 +213,7 @@ mod tests {
             };
             let state = Arc::new(KeyState::new(&self.key));
             let options = options.check(None, KIND).unwrap();
-            let waiter = Waiter::new(&state, WaiterStage::Contending, &options);
+            let waiter = LocalUser::new(&state, UserStage::Contending, &options);
             let held = HeldClaim::new(granted, &waiter, &self.clock, now);
             self.held.push(held);
             self.ends.insert(value, now + life);
@@ -272,9 +272,9 @@ mod tests {
                         let (mut due, mut over) = (Vec::new(), Vec::new());
                         let removed = f.held.attend(deadline, |held| {
                             due.push(Arc::clone(&held.claim.value));
-                            let is_kept = random.bool();
-                            over.extend((!is_kept).then(|| Arc::clone(&held.claim.value)));
-                            is_kept
+                            let has_min_hold = random.bool();
+                            over.extend((!has_min_hold).then(|| Arc::clone(&held.claim.value)));
+                            has_min_hold
                         });
                         let removed = removed.iter().map(|held| &held.claim.value);
                         assert!(removed.eq(&over));

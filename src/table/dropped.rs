@@ -3,23 +3,23 @@
 use std::sync::Arc;
 
 use crate::backend::Claim;
-use crate::table::{LockTable, Waiter};
+use crate::table::{LocalUser, LockTable};
 use crate::types::key::Key;
 use crate::types::kind::Kind;
 
 /// A claim that is being released in the background, and the user that held it.
 #[derive(Debug)]
 pub(crate) struct Dropped {
-    pub(crate) holder: Arc<Waiter>,
+    pub(crate) holder: Arc<LocalUser>,
     pub(crate) claim: Arc<Claim>,
 }
 
 impl LockTable {
     /// Records that nobody waits for the reply to the release of a claim, so the next user may send that
     /// release, too. The record ends with the holder's turn.
-    pub(crate) fn set_dropped(&self, holder: &Arc<Waiter>, claim: &Arc<Claim>) {
+    pub(crate) fn set_dropped(&self, holder: &Arc<LocalUser>, claim: &Arc<Claim>) {
         // Such a release does not make the lock free.
-        if claim.kept_for(self.clock.now()).is_some() {
+        if claim.min_hold_left(self.clock.now()).is_some() {
             return;
         }
         let mut record = holder.key_state.lock();

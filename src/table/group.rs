@@ -118,7 +118,7 @@ impl GroupLink {
     }
 
     /// Records that the store has replied about this key.
-    pub(super) fn set_answered(&self, lease: &Lease) {
+    pub(super) fn set_replied(&self, lease: &Lease) {
         let mut state = self.group.state.lock();
         state.failed.remove(&self.index);
         if !self.is_joined || state.failed.is_empty() {
@@ -223,7 +223,7 @@ impl LockTable {
             // P10: an acquisition that fails has to free each key at once, so the minimum hold begins
             // only here.
             for held in leases {
-                held.claim.keep_until(now + time);
+                held.claim.set_min_hold(now + time);
             }
         }
         true

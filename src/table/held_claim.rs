@@ -7,7 +7,7 @@ use crate::backend::{Claim, Fences, LeaseRequest};
 use crate::lease::Lease;
 use crate::table::group::GroupLink;
 use crate::table::renewal_plan::{MIN_RETRY, RenewalPlan, Requester};
-use crate::table::{KeyState, Waiter};
+use crate::table::{KeyState, LocalUser};
 use crate::types::kind::Kind;
 use crate::util::clock::{Clock, Moment};
 
@@ -19,16 +19,16 @@ pub(crate) struct HeldLease {
     pub(crate) lease: Arc<Lease>,
 }
 
-/// A claim and its current lease. Several leases follow each other on a claim by hand-over.
+/// A claim and its current lease. Several leases follow each other on a claim by handover.
 #[derive(Debug)]
 pub(crate) struct HeldClaim {
     pub(crate) lease: Arc<Lease>,
     pub(crate) claim: Arc<Claim>,
     /// The user that holds the current lease.
-    pub(crate) holder: Arc<Waiter>,
+    pub(crate) holder: Arc<LocalUser>,
     /// The fencing tokens that are reserved, beginning with the token of the current lease.
     pub(super) fences: Fences,
-    /// The end of the handover window. Until then the claim is handed on without asking Redis
+    /// The end of the handover window. Until then the claim is handed over without asking Redis
     /// whether others wait.
     handover_until: Moment,
     /// How many commits of its holders have not been answered (K8).
@@ -36,7 +36,7 @@ pub(crate) struct HeldClaim {
     /// The claim is a writer's whose downgrade has begun.
     pub(super) is_downgraded: bool,
     /// The holder is releasing the lease, and has asked Redis whether to keep the claim. Until the
-    /// reply, the claim is not renewed, handed on or reported as lost (K7, K8).
+    /// reply, the claim is not renewed, handed over or reported as lost (K7, K8).
     pub(super) is_keep_requested: bool,
     pub(super) plan: RenewalPlan,
     /// When the claim needs attention, which orders the key's claims. Too early if the lease of a
@@ -65,7 +65,7 @@ pub(crate) struct DueRequest {
 impl HeldClaim {
     pub(super) fn new(
         granted: GrantedClaim,
-        holder: &Arc<Waiter>,
+        holder: &Arc<LocalUser>,
         clock: &Clock,
         now: Moment,
     ) -> Self {
@@ -107,7 +107,7 @@ impl HeldClaim {
         held
     }
 
-    /// Begins a handover window, in which the claim is handed on without asking Redis.
+    /// Begins a handover window, in which the claim is handed over without asking Redis.
     pub(super) fn begin_handover_window(&mut self, fences: Fences, now: Moment) {
         self.is_keep_requested = false;
         self.fences = fences;
@@ -125,18 +125,18 @@ impl HeldClaim {
     }
 
     /// Whether the claim may be handed to another holder.
-    pub(super) fn can_be_handed_on(&self) -> bool {
+    pub(super) fn can_be_handed_over(&self) -> bool {
         !self.is_keep_requested
             && !self.is_downgraded
             && self.unanswered_commits == 0
-            && !self.claim.is_kept()
+            && !self.claim.has_min_hold()
             && !self.claim.is_extended()
             && self.holder.options.hands_over()
             && !self.lease.is_lost()
             && !self.lease.last_renewal_failed()
     }
 
-    /// Whether the claim can be handed on without asking Redis whether other processes wait.
+    /// Whether the claim can be handed over without asking Redis whether other processes wait.
     pub(super) fn is_in_handover_window(&self, now: Moment) -> bool {
         self.fences.count > 1 && now < self.handover_until
     }
@@ -150,7 +150,7 @@ impl HeldClaim {
     }
 
     /// Replaces the current lease by a lease for `next`, with the next fencing token.
-    pub(super) fn hand_over(&mut self, next: &Arc<Waiter>, clock: &Clock) {
+    pub(super) fn hand_over(&mut self, next: &Arc<LocalUser>, clock: &Clock) {
         self.lease.set_released();
         self.fences.first += 1;
         self.fences.count -= 1;
@@ -201,7 +201,7 @@ impl HeldClaim {
     /// Records that the claim was extended until `deadline`.
     pub(super) fn renewed(&mut self, deadline: Moment, requester: Requester, now: Moment) {
         self.plan.renewed(deadline, requester, now);
-        self.set_answered();
+        self.set_replied();
         let lease_deadline = match &self.group_link {
             Some(group_link) => group_link.extend(deadline),
             None => deadline,
@@ -212,13 +212,13 @@ impl HeldClaim {
     /// Records that a check found the key ours, until `deadline` at least, if that is known.
     pub(super) fn checked(&mut self, deadline: Option<Moment>, now: Moment) {
         self.plan.checked(deadline, now);
-        self.set_answered();
+        self.set_replied();
     }
 
     /// Records that the store has replied about the key.
-    fn set_answered(&self) {
+    fn set_replied(&self) {
         match &self.group_link {
-            Some(group_link) => group_link.set_answered(&self.lease),
+            Some(group_link) => group_link.set_replied(&self.lease),
             None => self.lease.set_last_error(None),
         }
     }

@@ -17,7 +17,7 @@ use crate::table::local_queue::LocalQueue;
 use crate::table::long_waits::Waits;
 use crate::table::shared_turns::SharedTurns;
 use crate::table::wakes::Wakes;
-use crate::table::{HeldClaim, HeldLease, NextStep, Waiter};
+use crate::table::{HeldClaim, HeldLease, LocalUser, NextStep};
 use crate::types::key::Key;
 use crate::types::kind::Kind;
 use crate::types::options::CheckedOptions;
@@ -75,13 +75,13 @@ impl KeyState {
 pub(super) struct KeyRecord {
     /// The user of a mutex, or the writer, that has the turn (K2). It contends, was called, or
     /// holds the lock.
-    pub(super) turn: Option<Arc<Waiter>>,
+    pub(super) turn: Option<Arc<LocalUser>>,
     pub(super) waiters: LocalQueue,
     /// The users that have a turn to contend for permits, or the readers that have one (K12).
     pub(super) shared_turns: SharedTurns,
     /// Contenders that need no turn, or whose turn was taken from them (K6). A holder without a
     /// turn is here while its lock is being released.
-    pub(super) without_turn: Vec<Arc<Waiter>>,
+    pub(super) without_turn: Vec<Arc<LocalUser>>,
     pub(super) held: HeldClaims,
     /// The last guard that was dropped, while its release has no reply and no acquire has taken it along.
     pub(super) dropped: Option<Dropped>,
@@ -126,17 +126,17 @@ impl KeyRecord {
     }
 
     /// All users that have a turn.
-    pub(super) fn turns(&self) -> impl Iterator<Item = &Arc<Waiter>> {
+    pub(super) fn turns(&self) -> impl Iterator<Item = &Arc<LocalUser>> {
         self.turn.iter().chain(self.shared_turns.iter())
     }
 
     /// Whether `waiter` has the turn of a mutex or of a writer.
-    pub(super) fn has_exclusive_turn(&self, waiter: &Arc<Waiter>) -> bool {
+    pub(super) fn has_exclusive_turn(&self, waiter: &Arc<LocalUser>) -> bool {
         self.turn.iter().any(|turn| Arc::ptr_eq(turn, waiter))
     }
 
     /// Whether `waiter` has a turn of any kind.
-    pub(super) fn has_turn(&self, waiter: &Arc<Waiter>) -> bool {
+    pub(super) fn has_turn(&self, waiter: &Arc<LocalUser>) -> bool {
         self.turns().any(|turn| Arc::ptr_eq(turn, waiter))
     }
 
@@ -171,7 +171,7 @@ impl KeyRecord {
     }
 
     /// Whether this contender held the lock, and its release is under way.
-    pub(super) fn is_releasing(&self, contender: &Arc<Waiter>) -> bool {
+    pub(super) fn is_releasing(&self, contender: &Arc<LocalUser>) -> bool {
         let mut held = self.held.iter();
         contender.is_done()
             && !held.any(|held| Arc::ptr_eq(&held.holder, contender) && !held.is_keep_requested)
@@ -179,7 +179,7 @@ impl KeyRecord {
 
     /// Adds a contender. It gets a turn if it needs one, and no user of another kind of lock has
     /// one.
-    pub(super) fn begin(&mut self, contender: &Arc<Waiter>) {
+    pub(super) fn begin(&mut self, contender: &Arc<LocalUser>) {
         let kind_of_turns = self.turns().next().map(|turn| turn.options.kind);
         match contender.options.kind {
             Kind::Permits { .. } if kind_of_turns.is_none_or(Kind::is_of_permits) => {
@@ -193,7 +193,7 @@ impl KeyRecord {
     }
 
     /// Gives a turn to `next`, which is the first waiter in the local queue.
-    pub(super) fn give_turn(&mut self, next: &Arc<Waiter>) {
+    pub(super) fn give_turn(&mut self, next: &Arc<LocalUser>) {
         self.waiters.remove_first();
         if next.options.kind.is_exclusive() {
             self.turn = Some(Arc::clone(next));
@@ -210,12 +210,12 @@ impl KeyRecord {
     }
 
     /// All users that may be waiting in Redis, with or without a turn.
-    pub(super) fn contenders(&self) -> impl Iterator<Item = &Arc<Waiter>> {
+    pub(super) fn contenders(&self) -> impl Iterator<Item = &Arc<LocalUser>> {
         self.turns().chain(&self.without_turn)
     }
 
     /// Ends the turn of this waiter, if it has one, and gives it to the next.
-    pub(super) fn end_turn(&mut self, waiter: &Arc<Waiter>) -> Wakes {
+    pub(super) fn end_turn(&mut self, waiter: &Arc<LocalUser>) -> Wakes {
         let turn = self.turn.take_if(|turn| Arc::ptr_eq(turn, waiter));
         if turn.is_none() && !self.shared_turns.remove(waiter) {
             self.without_turn

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::mem;
 use std::sync::Arc;
 
-use crate::table::Waiter;
+use crate::table::LocalUser;
 
 /// The users that wait for others of this process. `None` if nobody has waited yet, as for most
 /// keys.
@@ -15,7 +15,7 @@ pub(super) struct LocalQueue(Option<Box<Queue>>);
 struct Queue {
     /// A waiter that has left is removed when it is first, or when more than half of all have left.
     /// So leaving takes constant time on average.
-    waiters: VecDeque<Arc<Waiter>>,
+    waiters: VecDeque<Arc<LocalUser>>,
     /// How many of `waiters` have left.
     left: usize,
 }
@@ -26,13 +26,13 @@ impl LocalQueue {
         queue.is_none_or(|queue| queue.waiters.len() == queue.left)
     }
 
-    pub(super) fn push(&mut self, waiter: &Arc<Waiter>) {
+    pub(super) fn push(&mut self, waiter: &Arc<LocalUser>) {
         let queue = self.0.get_or_insert_default();
         queue.waiters.push_back(Arc::clone(waiter));
     }
 
     /// Returns the first waiter that has not left.
-    pub(super) fn first(&mut self) -> Option<Arc<Waiter>> {
+    pub(super) fn first(&mut self) -> Option<Arc<LocalUser>> {
         let queue = self.0.as_mut()?;
         while queue.left > 0 && !queue.waiters.front()?.is_waiting() {
             queue.waiters.pop_front();
@@ -59,12 +59,15 @@ impl LocalQueue {
     }
 
     /// Removes and returns all waiters that have not left.
-    pub(super) fn take_all(&mut self) -> VecDeque<Arc<Waiter>> {
+    pub(super) fn take_all(&mut self) -> VecDeque<Arc<LocalUser>> {
         self.take_if(|_| true)
     }
 
     /// Removes and returns the waiters that match `predicate` and have not left.
-    pub(super) fn take_if(&mut self, predicate: impl Fn(&Waiter) -> bool) -> VecDeque<Arc<Waiter>> {
+    pub(super) fn take_if(
+        &mut self,
+        predicate: impl Fn(&LocalUser) -> bool,
+    ) -> VecDeque<Arc<LocalUser>> {
         let Some(queue) = &mut self.0 else {
             return VecDeque::new();
         };

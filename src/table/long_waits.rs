@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use crate::backend::Claim;
 use crate::table::key_record::KeyRecord;
-use crate::table::{HeldLease, Waiter};
+use crate::table::{HeldLease, LocalUser};
 use crate::telemetry::throttle::Throttle;
 
 /// How long a call waits in Redis before an event names the holder.
@@ -91,7 +91,7 @@ impl KeyRecord {
 
     /// Whether this process holds a lease, while one of its users waits here or in Redis.
     pub(super) fn is_lease_awaited(&self) -> bool {
-        let waits_in_redis = |contender: &Arc<Waiter>| contender.queued().is_some();
+        let waits_in_redis = |contender: &Arc<LocalUser>| contender.queued().is_some();
         !self.held.is_empty() && (self.has_waiters() || self.contenders().any(waits_in_redis))
     }
 

@@ -15,7 +15,7 @@
 //!   hold their permits together. Readers need no turn, because all of them can hold at the same time
 //!   (but see K12).
 //!   The turn of a dropped guard ends earlier if the next user takes its release along (`dropped.rs`).
-//!   A turn is identified by its [`Waiter`], so ending it twice, or late, does not end somebody else's.
+//!   A turn is identified by its [`LocalUser`], so ending it twice, or late, does not end somebody else's.
 //!   A caller that asks for another kind of lock than those that have a turn contends at once, so that
 //!   Redis can refuse it. So does one that adopts a lease: those that have a turn may wait for that
 //!   very lease.
@@ -30,11 +30,11 @@
 //!   waiters (`watchdog/unpolled.rs`). A waiter that was called, and is not polled, is treated as if it
 //!   had left; it queues again when it is polled. A contender that is not polled loses its turn without
 //!   being told: it and the next one then contend as two processes would (P1).
-//! * **K7** A lease is among the held ones from its grant until it is released, handed on or lost, and
+//! * **K7** A lease is among the held ones from its grant until it is released, handed over or lost, and
 //!   only those are renewed (P5). Whoever removes one that is over fires its token (P4), unless its
 //!   holder was already releasing it: a release fires no token (L4).
 //! * **K8** A commit, or a request to keep a claim, that was not answered may be carried out at any
-//!   later time, for whoever holds the claim then. So such a claim is not handed on, only released.
+//!   later time, for whoever holds the claim then. So such a claim is not handed over, only released.
 //! * **K9** The watchdog has one request about a lease in flight at a time, and watches the deadline of
 //!   the lease meanwhile.
 //! * **K10** The schedule has exactly one moment for each key that needs attention: the earliest.
@@ -79,7 +79,7 @@ use crate::table::dropped::Dropped;
 use crate::table::key_record::{Locked, Outage};
 use crate::table::observed::ObservedKeys;
 use crate::table::schedule::Schedule;
-use crate::table::waiter::WaiterStage;
+use crate::table::waiter::UserStage;
 use crate::table::wakes::Wakes;
 use crate::types::key::Key;
 use crate::types::kind::Kind;
@@ -95,7 +95,7 @@ pub(crate) use crate::table::long_waits::{Awaited, LongWait};
 pub(crate) use crate::table::observed::{Observation, ObservedKey, Subscription};
 pub(crate) use crate::table::release::{ReleaseStep, RemovedLease};
 pub(crate) use crate::table::renewal_plan::Requester;
-pub(crate) use crate::table::waiter::{NextStep, Waiter, WakeReason, Wakeup};
+pub(crate) use crate::table::waiter::{LocalUser, NextStep, WakeReason, Wakeup};
 
 /// All keys of a locker.
 #[derive(Debug, Default)]
@@ -108,7 +108,7 @@ pub(crate) struct LockTable {
     schedule: Schedule,
     /// Claims of ours that were granted after their waiter had left.
     unwanted: Mutex<Vec<Arc<Claim>>>,
-    /// Notified when a shared lock, or a lock whose holder had no turn, was released or handed on.
+    /// Notified when a shared lock, or a lock whose holder had no turn, was released or handed over.
     /// Wakes [`wait_for_releases`](Self::wait_for_releases).
     somebody_left: Notify,
     /// The keys whose holders a `Watch` follows. They are refreshed after each write of this locker,
@@ -131,9 +131,9 @@ pub(crate) enum Entry {
 #[derive(Debug)]
 pub(crate) enum Arrival {
     /// The user contends at once.
-    Turn(Arc<Waiter>),
+    Turn(Arc<LocalUser>),
     /// The user is in the local queue, and waits to be called.
-    Behind(Arc<Waiter>),
+    Behind(Arc<LocalUser>),
     /// The user would have to wait, and does not want to. Has a fault if the store does not reply
     /// to the other users.
     Taken(Option<Fault>),
@@ -171,7 +171,7 @@ impl LockTable {
                 continue;
             }
             if entry == Entry::Adopt || !record.has_to_wait(options) {
-                let waiter = Waiter::new(&state, WaiterStage::Contending, options);
+                let waiter = LocalUser::new(&state, UserStage::Contending, options);
                 record.begin(&waiter);
                 self.reschedule(&state, record);
                 return Arrival::Turn(waiter);
@@ -180,7 +180,7 @@ impl LockTable {
                 let outage = record.outage.as_ref();
                 return Arrival::Taken(outage.map(|outage| outage.fault.clone()));
             }
-            let waiter = Waiter::new(&state, WaiterStage::Waiting, options);
+            let waiter = LocalUser::new(&state, UserStage::Waiting, options);
             record.waiters.push(&waiter);
             record.plan_visit(&self.clock);
             self.reschedule(&state, record);
@@ -191,16 +191,16 @@ impl LockTable {
     /// Removes a user that waits or contends, and gives its turn to the next one. Returns the lease
     /// that the user was called to hold and has not taken, if any.
     #[must_use = "the lease has to be released"]
-    pub(crate) fn leave(&self, waiter: &Arc<Waiter>) -> Option<HeldLease> {
+    pub(crate) fn leave(&self, waiter: &Arc<LocalUser>) -> Option<HeldLease> {
         let mut record = waiter.key_state.lock();
         let (stage, queued, waker) = waiter.end();
         record.remember_claim(queued, &self.clock);
         let (lease, wakes) = match stage {
-            WaiterStage::Waiting => (None, record.on_waiter_left()),
-            WaiterStage::Called(NextStep::Hold(held)) => (Some(held), Wakes::default()),
+            UserStage::Waiting => (None, record.on_waiter_left()),
+            UserStage::Called(NextStep::Hold(held)) => (Some(held), Wakes::default()),
             // If a lease was taken back from it (K6), the release of that lease ends the turn.
-            WaiterStage::Done => (None, Wakes::default()),
-            WaiterStage::Called(_) | WaiterStage::Contending | WaiterStage::Closed => {
+            UserStage::Done => (None, Wakes::default()),
+            UserStage::Called(_) | UserStage::Contending | UserStage::Closed => {
                 (None, record.end_turn(waiter))
             }
         };
@@ -211,7 +211,7 @@ impl LockTable {
     }
 
     /// Ends the turn of a user that held the lock (K2).
-    pub(crate) fn end_turn(&self, holder: &Arc<Waiter>) {
+    pub(crate) fn end_turn(&self, holder: &Arc<LocalUser>) {
         let mut record = holder.key_state.lock();
         // A caller that wants a mutex is woken by its turn, so only the others need this notification.
         let must_notify = !record.has_exclusive_turn(holder) || holder.options.kind != Kind::Mutex;
@@ -228,7 +228,7 @@ impl LockTable {
 
     /// Records that a contender was granted the lock. Its lease is held from now on, or lost at
     /// once if the locker was closed (K11). Waiters that can have a turn now are called.
-    pub(crate) fn grant(&self, waiter: &Arc<Waiter>, granted: GrantedClaim) -> HeldLease {
+    pub(crate) fn grant(&self, waiter: &Arc<LocalUser>, granted: GrantedClaim) -> HeldLease {
         let now = self.clock.now();
         let mut record = waiter.key_state.lock();
         if record.has_turn(waiter) {
@@ -247,7 +247,7 @@ impl LockTable {
         let held = claim.held_lease();
         if !is_closed {
             if let Some(time) = waiter.options.hold_at_least {
-                held.claim.keep_until(now + time);
+                held.claim.set_min_hold(now + time);
             }
             record.held.push(claim);
         }
@@ -284,14 +284,14 @@ impl LockTable {
 
     /// Records that a contender waits in Redis with `claim`, in place of its former claim, if any.
     /// From now on the contender is notified of a grant and of changes.
-    pub(crate) fn queue(&self, waiter: &Arc<Waiter>, claim: &Arc<Claim>) {
+    pub(crate) fn queue(&self, waiter: &Arc<LocalUser>, claim: &Arc<Claim>) {
         let mut record = waiter.key_state.lock();
         record.remember_claim(waiter.queue(claim), &self.clock);
     }
 
     /// Records that a contender has a place in the queue in Redis, and calls the readers behind it
     /// (K12). `ttl` is that of the lock's key.
-    pub(crate) fn on_placed(&self, waiter: &Arc<Waiter>, ttl: Option<Duration>) {
+    pub(crate) fn on_placed(&self, waiter: &Arc<LocalUser>, ttl: Option<Duration>) {
         let mut record = waiter.key_state.lock();
         waiter.set_placed();
         let wakes = record.call_waiters();
@@ -307,7 +307,7 @@ impl LockTable {
 
     /// Records that the store has not replied to a contender since `since`, and fails the waiters
     /// whose `outage_limit` is reached (K5). A restart grace does not count towards that limit.
-    pub(crate) fn on_outage(&self, waiter: &Arc<Waiter>, since: Instant, fault: &Fault) {
+    pub(crate) fn on_outage(&self, waiter: &Arc<LocalUser>, since: Instant, fault: &Fault) {
         let now = Instant::now();
         let mut record = waiter.key_state.lock();
         if !record.has_turn(waiter) {
@@ -337,8 +337,8 @@ impl LockTable {
     }
 
     /// Records that the store has replied to a contender.
-    pub(crate) fn on_answer(&self, waiter: &Arc<Waiter>) {
-        waiter.set_answered();
+    pub(crate) fn on_reply(&self, waiter: &Arc<LocalUser>) {
+        waiter.set_replied();
         let mut record = waiter.key_state.lock();
         if record.outage.is_some() && record.has_turn(waiter) {
             record.outage = None;

@@ -1,6 +1,6 @@
 //! Releases a lease: hands its claim to the next waiter of this process, or has it released in Redis.
 //!
-//! # Local hand-over
+//! # Local handover
 //!
 //! Several holders can have a claim one after another. When a holder releases its lease, and the next
 //! waiter of the process wants one with the same options, that waiter gets the claim without a round
@@ -16,7 +16,7 @@ use crate::error::LostReason;
 use crate::table::key_record::{KeyRecord, Locked};
 use crate::table::renewal_plan::Requester;
 use crate::table::wakes::Wakes;
-use crate::table::{HeldClaim, HeldLease, KeyState, LockTable, NextStep, Waiter};
+use crate::table::{HeldClaim, HeldLease, KeyState, LocalUser, LockTable, NextStep};
 use crate::types::kind::Kind;
 use crate::util::clock::Moment;
 use crate::util::panic::catch_panic;
@@ -40,7 +40,7 @@ pub(crate) enum ReleaseStep {
 #[derive(Debug, Default)]
 pub(crate) struct RemovedLease {
     /// The holder of the lease; `None` if the lease was removed before.
-    pub(crate) holder: Option<Arc<Waiter>>,
+    pub(crate) holder: Option<Arc<LocalUser>>,
     /// The lease was over before it was released, which is to be reported (K7).
     pub(crate) is_lost: bool,
     /// Redis was asked whether to keep the claim, and may have passed the lock on (K8).
@@ -50,7 +50,7 @@ pub(crate) struct RemovedLease {
 }
 
 impl LockTable {
-    /// Releases a lease: hands its claim on, or returns what has to be sent to Redis.
+    /// Releases a lease: hands its claim over, or returns what has to be sent to Redis.
     pub(crate) fn release(&self, held: &HeldLease) -> ReleaseStep {
         let mut record = held.state.lock();
         // The key is certainly not ours any more, or closing the locker releases it.
@@ -72,7 +72,7 @@ impl LockTable {
         };
         let claim = record.claim_of(held).expect("a claim with an heir is held");
         if claim.is_in_handover_window(self.clock.now()) {
-            return self.hand_on(record, held, &heir);
+            return self.hand_over(record, held, &heir);
         }
         let fences = claim.holder.options.fences_per_handover_window();
         record.change_held(held, HeldClaim::begin_keep_request);
@@ -90,12 +90,12 @@ impl LockTable {
             claim.begin_handover_window(fences, now);
         });
         if let Some(heir) = record.heir(held) {
-            return self.hand_on(record, held, &heir);
+            return self.hand_over(record, held, &heir);
         }
         ReleaseStep::Release(self.remove(record, held))
     }
 
-    /// Records that a writer is being downgraded: its claim is no longer handed on, and its turn
+    /// Records that a writer is being downgraded: its claim is no longer handed over, and its turn
     /// ends.
     pub(crate) fn begin_downgrade(&self, held: &HeldLease) {
         let mut record = held.state.lock();
@@ -108,7 +108,7 @@ impl LockTable {
         wakes.unwrap_or_default().wake();
     }
 
-    /// Records that a commit begins. Until its reply, the claim is not handed on (K8).
+    /// Records that a commit begins. Until its reply, the claim is not handed over (K8).
     pub(crate) fn begin_commit(&self, held: &HeldLease) {
         let mut record = held.state.lock();
         record.change_held(held, |claim| claim.unanswered_commits += 1);
@@ -121,7 +121,7 @@ impl LockTable {
     }
 
     /// Waits until none of these users is releasing the key any more.
-    pub(crate) async fn wait_for_releases(&self, state: &KeyState, users: &[Arc<Waiter>]) {
+    pub(crate) async fn wait_for_releases(&self, state: &KeyState, users: &[Arc<LocalUser>]) {
         loop {
             let somebody_left = self.somebody_left.notified();
             let is_awaited = |contender| users.iter().any(|other| Arc::ptr_eq(other, contender));
@@ -132,7 +132,7 @@ impl LockTable {
         }
     }
 
-    /// Removes a lease whose claim is not handed on.
+    /// Removes a lease whose claim is not handed over.
     pub(crate) fn remove_lease(&self, held: &HeldLease) -> RemovedLease {
         self.remove(held.state.lock(), held)
     }
@@ -161,7 +161,12 @@ impl LockTable {
     }
 
     /// Gives the claim and the turn to `heir`, and calls the readers behind it (K12).
-    fn hand_on(&self, mut record: Locked<'_>, held: &HeldLease, heir: &Arc<Waiter>) -> ReleaseStep {
+    fn hand_over(
+        &self,
+        mut record: Locked<'_>,
+        held: &HeldLease,
+        heir: &Arc<LocalUser>,
+    ) -> ReleaseStep {
         record.give_turn(heir);
         let mut wakes = Wakes::default();
         record.held.change(&held.claim, |claim| {
@@ -180,7 +185,7 @@ impl LockTable {
 
 impl KeyState {
     /// The users of the key whose release is under way.
-    pub(crate) fn releasing_users(&self) -> Vec<Arc<Waiter>> {
+    pub(crate) fn releasing_users(&self) -> Vec<Arc<LocalUser>> {
         let record = self.lock();
         let contenders = record.contenders();
         let releasing = contenders.filter(|contender| record.is_releasing(contender));
@@ -190,12 +195,12 @@ impl KeyState {
 
 impl KeyRecord {
     /// The first waiter, if it can take the claim over unchanged (K4).
-    fn heir(&mut self, held: &HeldLease) -> Option<Arc<Waiter>> {
-        // Readers and holders of permits hand nothing on.
+    fn heir(&mut self, held: &HeldLease) -> Option<Arc<LocalUser>> {
+        // Readers and holders of permits hand nothing over.
         self.turn.as_ref()?;
         let first = self.waiters.first()?;
         let claim = self.claim_of(held)?;
-        let can_take_over = claim.can_be_handed_on()
+        let can_take_over = claim.can_be_handed_over()
             && self.has_exclusive_turn(&claim.holder)
             // K12: readers that have a turn arrived before the first waiter.
             && self.shared_turns.is_empty()

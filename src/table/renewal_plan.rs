@@ -24,7 +24,7 @@
 //! | renewed by the watchdog | `renew_every` after the request was sent | none |
 //! | renewed by the holder | the same | as after the grant |
 //! | checked | unchanged | none, or when the key expires if that is early and nothing renews it |
-//! | no answer | soon, if one was due | soon, if no renewal was due |
+//! | no reply | soon, if one was due | soon, if no renewal was due |
 //! | Redis reports a change | unchanged | at once, but not before the first check |
 
 use std::mem;
@@ -462,19 +462,19 @@ mod tests {
 
     #[test]
     fn a_change_during_a_request_is_looked_at_after_the_answer() {
-        let answers: [fn(&mut RenewalPlan, Moment); 4] = [
+        let replies: [fn(&mut RenewalPlan, Moment); 4] = [
             |plan, now| plan.renewed(now + lease_time(TTL), Requester::Watchdog, now),
             |plan, now| plan.checked(Some(plan.granted_until()), now),
             |plan, now| _ = plan.failed(now),
             |plan, now| plan.refused(Requester::Watchdog, now),
         ];
-        for answer in answers {
+        for reply in replies {
             let (mut plan, _) = checked_at();
             let now = START + EVERY;
             plan.sent();
             plan.key_changed(now);
             assert_eq!(plan.due(now), None, "K9");
-            answer(&mut plan, now);
+            reply(&mut plan, now);
             assert_eq!(plan.next_request_at(), now);
         }
     }

@@ -5,14 +5,14 @@
 
 use std::sync::Arc;
 
-use crate::table::Waiter;
+use crate::table::LocalUser;
 use crate::types::kind::Kind;
 
 /// The turns that several users can have at once: only as many users as could hold the lock
 /// together. The others wait until one of these is granted the lock, or leaves (K2, K12).
 #[derive(Debug, Default)]
 pub(super) struct SharedTurns {
-    contenders: Vec<Arc<Waiter>>,
+    contenders: Vec<Arc<LocalUser>>,
     /// How many permits `contenders` want in total.
     wanted: u64,
 }
@@ -22,7 +22,7 @@ impl SharedTurns {
         self.contenders.is_empty()
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = &Arc<Waiter>> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Arc<LocalUser>> {
         self.contenders.iter()
     }
 
@@ -32,13 +32,13 @@ impl SharedTurns {
         self.wanted + demand.weight <= demand.limit
     }
 
-    pub(super) fn push(&mut self, contender: &Arc<Waiter>) {
+    pub(super) fn push(&mut self, contender: &Arc<LocalUser>) {
         self.wanted += weight(contender);
         self.contenders.push(Arc::clone(contender));
     }
 
     /// Ends the turn of `waiter`. Returns whether it had one.
-    pub(super) fn remove(&mut self, waiter: &Arc<Waiter>) -> bool {
+    pub(super) fn remove(&mut self, waiter: &Arc<LocalUser>) -> bool {
         let mut contenders = self.contenders.iter();
         let Some(index) = contenders.position(|other| Arc::ptr_eq(other, waiter)) else {
             return false;
@@ -49,6 +49,6 @@ impl SharedTurns {
     }
 }
 
-fn weight(waiter: &Waiter) -> u64 {
+fn weight(waiter: &LocalUser) -> u64 {
     waiter.options.kind.demand().unwrap_or_default().weight
 }

@@ -3,21 +3,21 @@
 use std::sync::Arc;
 
 use crate::table::key_record::KeyRecord;
-use crate::table::waiter::WaiterStage;
-use crate::table::{HeldLease, LockTable, NextStep, Waiter};
+use crate::table::waiter::UserStage;
+use crate::table::{HeldLease, LocalUser, LockTable, NextStep};
 
 impl LockTable {
     /// Takes the turn from a waiter that has not been polled since it was [probed](Waiter::probe).
     /// Returns the lease that the waiter was called to hold, if any.
     #[must_use = "the lease has to be released"]
-    pub(crate) fn reclaim(&self, waiter: &Arc<Waiter>) -> Option<HeldLease> {
+    pub(crate) fn reclaim(&self, waiter: &Arc<LocalUser>) -> Option<HeldLease> {
         let mut record = waiter.key_state.lock();
         if !record.has_turn(waiter) {
             return None;
         }
         match waiter.reclaim()? {
-            WaiterStage::Called(NextStep::Hold(held)) => return Some(held),
-            WaiterStage::Contending => record.without_turn.push(Arc::clone(waiter)),
+            UserStage::Called(NextStep::Hold(held)) => return Some(held),
+            UserStage::Contending => record.without_turn.push(Arc::clone(waiter)),
             _ => {}
         }
         let wakes = record.end_turn(waiter);
@@ -29,7 +29,7 @@ impl LockTable {
 
 impl KeyRecord {
     /// The users that have a turn, if others depend on them being polled.
-    pub(super) fn to_be_polled(&self) -> impl Iterator<Item = &Arc<Waiter>> {
+    pub(super) fn to_be_polled(&self) -> impl Iterator<Item = &Arc<LocalUser>> {
         let has_waiters = self.has_waiters();
         let turns = self.turns();
         turns.filter(move |waiter| has_waiters || waiter.is_called())

@@ -1,6 +1,6 @@
 //! Records what Redis reports: its replies to the watchdog, and its pushes.
 //!
-//! A reply is about a claim. If the claim was handed on since the request, the reply applies to the new
+//! A reply is about a claim. If the claim was handed over since the request, the reply applies to the new
 //! lease.
 //!
 //! Pushes are only hints. If one is missing, the next heartbeat of a waiter, or the next renewal of a
@@ -18,7 +18,7 @@ use crate::error::Cause;
 use crate::table::renewal_plan::{COALESCE_WINDOW, Requester};
 use crate::table::wakes::Wakes;
 use crate::table::{
-    DueRequest, HeldClaim, HeldLease, KeyState, LockTable, LongWait, Waiter, WakeReason,
+    DueRequest, HeldClaim, HeldLease, KeyState, LocalUser, LockTable, LongWait, WakeReason,
 };
 use crate::types::holder::Holder;
 use crate::types::key::Key;
@@ -32,7 +32,7 @@ pub(crate) struct Due {
     pub(crate) over: Vec<HeldClaim>,
     pub(crate) requests: Vec<DueRequest>,
     /// The users that others depend on being polled (K6).
-    pub(crate) to_probe: Vec<Arc<Waiter>>,
+    pub(crate) to_probe: Vec<Arc<LocalUser>>,
     pub(crate) long_waits: Vec<LongWait>,
 }
 
@@ -236,7 +236,7 @@ enum Audience {
 }
 
 impl Audience {
-    fn includes_waiter(self, waiter: &Waiter) -> bool {
+    fn includes_waiter(self, waiter: &LocalUser) -> bool {
         match self {
             Self::Everybody => true,
             Self::Connection(number) => {

@@ -1,4 +1,4 @@
-//! `Waiter`: a user of a key in this process, from its arrival until it holds a lease or has left.
+//! `LocalUser`: a user of a key in this process, from its arrival until it holds a lease or has left.
 //!
 //! A waiter's lock is taken while the key's lock is held, or alone. Nothing is woken or dropped
 //! while a waiter's lock is held.
@@ -19,7 +19,7 @@ use crate::util::sync::{Mutex, MutexGuard};
 
 /// A user of a key in this process, from its arrival until it holds a lease or has left.
 #[derive(Debug)]
-pub(crate) struct Waiter {
+pub(crate) struct LocalUser {
     /// The state of the key, which refers to this waiter until the waiter has left.
     pub(crate) key_state: Arc<KeyState>,
     pub(crate) options: CheckedOptions,
@@ -29,7 +29,7 @@ pub(crate) struct Waiter {
 
 #[derive(Debug, Default)]
 struct WaiterState {
-    stage: WaiterStage,
+    stage: UserStage,
     waker: Option<Waker>,
     /// When the watchdog woke the waiter, if the waiter has not been polled since (K6).
     unpolled_since: Option<Instant>,
@@ -38,14 +38,14 @@ struct WaiterState {
     /// The claim with which the waiter contends.
     claim: Weak<Claim>,
     /// When the store last replied to the waiter.
-    answered_at: Option<Instant>,
+    replied_at: Option<Instant>,
     /// The waiter was called to contend, and has neither the lock nor a place in the queue in Redis
     /// yet (K12).
     lacks_place: bool,
 }
 
 #[derive(Debug, Default)]
-pub(super) enum WaiterStage {
+pub(super) enum UserStage {
     /// Behind others of this process.
     #[default]
     Waiting,
@@ -98,10 +98,10 @@ pub(crate) enum Wakeup {
     Hint(WakeReason),
 }
 
-impl Waiter {
+impl LocalUser {
     pub(super) fn new(
         key_state: &Arc<KeyState>,
-        stage: WaiterStage,
+        stage: UserStage,
         options: &CheckedOptions,
     ) -> Arc<Self> {
         Arc::new(Self {
@@ -118,9 +118,9 @@ impl Waiter {
     /// Ends the wait in the local queue. Returns the task to wake.
     pub(super) fn call(&self, next_step: NextStep) -> Option<Waker> {
         let mut state = self.state.lock();
-        debug_assert!(matches!(state.stage, WaiterStage::Waiting), "K3");
+        debug_assert!(matches!(state.stage, UserStage::Waiting), "K3");
         state.lacks_place = matches!(next_step, NextStep::Contend { .. });
-        state.stage = WaiterStage::Called(next_step);
+        state.stage = UserStage::Called(next_step);
         state.waker.take()
     }
 
@@ -129,12 +129,12 @@ impl Waiter {
     pub(super) fn turn_away(&self) -> Option<Waker> {
         let mut state = self.state.lock();
         match state.stage {
-            WaiterStage::Waiting
-            | WaiterStage::Called(NextStep::Contend { .. })
-            | WaiterStage::Contending => {}
+            UserStage::Waiting
+            | UserStage::Called(NextStep::Contend { .. })
+            | UserStage::Contending => {}
             _ => return None,
         }
-        state.stage = WaiterStage::Closed;
+        state.stage = UserStage::Closed;
         state.waker.clone()
     }
 
@@ -147,26 +147,26 @@ impl Waiter {
     pub(super) fn claim_turned_away(&self) -> Option<Arc<Claim>> {
         let state = self.state.lock();
         match state.stage {
-            WaiterStage::Closed => state.claim.upgrade(),
+            UserStage::Closed => state.claim.upgrade(),
             _ => None,
         }
     }
 
     pub(super) fn is_waiting(&self) -> bool {
-        matches!(self.state.lock().stage, WaiterStage::Waiting)
+        matches!(self.state.lock().stage, UserStage::Waiting)
     }
 
     /// Whether the waiter contends, or is called to.
     pub(super) fn is_contending(&self) -> bool {
         matches!(
             self.state.lock().stage,
-            WaiterStage::Contending | WaiterStage::Called(NextStep::Contend { .. })
+            UserStage::Contending | UserStage::Called(NextStep::Contend { .. })
         )
     }
 
     /// Whether the waiter has left, or was granted a lease, or its call went to the next waiter.
     pub(super) fn is_done(&self) -> bool {
-        matches!(self.state.lock().stage, WaiterStage::Done)
+        matches!(self.state.lock().stage, UserStage::Done)
     }
 
     /// Whether the waiter was called from the local queue, and Redis does not know of it yet (K12).
@@ -179,17 +179,17 @@ impl Waiter {
         self.state.lock().lacks_place = false;
     }
 
-    pub(super) fn set_answered(&self) {
-        self.state.lock().answered_at = Some(Instant::now());
+    pub(super) fn set_replied(&self) {
+        self.state.lock().replied_at = Some(Instant::now());
     }
 
     /// Whether the waiter contends, or is called to, and has had no reply of the store lately.
     pub(super) fn is_unanswered(&self) -> bool {
         let state = self.state.lock();
-        let answered_at = state.answered_at;
-        let is_silent = answered_at.is_none_or(|at| at.elapsed() > MAX_CONTENDER_SILENCE);
+        let replied_at = state.replied_at;
+        let is_silent = replied_at.is_none_or(|at| at.elapsed() > MAX_CONTENDER_SILENCE);
         match state.stage {
-            WaiterStage::Contending | WaiterStage::Called(NextStep::Contend { .. }) => is_silent,
+            UserStage::Contending | UserStage::Called(NextStep::Contend { .. }) => is_silent,
             _ => false,
         }
     }
@@ -199,18 +199,18 @@ impl Waiter {
     pub(crate) fn poll_called(&self, context: &mut Context<'_>) -> Poll<Option<NextStep>> {
         let mut state = self.state.lock();
         let next = match &state.stage {
-            WaiterStage::Waiting => {
+            UserStage::Waiting => {
                 keep_waker(state, context);
                 return Poll::Pending;
             }
-            WaiterStage::Called(NextStep::Contend { .. }) => WaiterStage::Contending,
+            UserStage::Called(NextStep::Contend { .. }) => UserStage::Contending,
             // The stage stays, because the waiter may have a turn to end when it leaves.
-            WaiterStage::Closed => WaiterStage::Closed,
-            _ => WaiterStage::Done,
+            UserStage::Closed => UserStage::Closed,
+            _ => UserStage::Done,
         };
         state.unpolled_since = None;
         Poll::Ready(match mem::replace(&mut state.stage, next) {
-            WaiterStage::Called(call) => Some(call),
+            UserStage::Called(call) => Some(call),
             _ => None,
         })
     }
@@ -218,16 +218,16 @@ impl Waiter {
     /// Records that the contender is polled (K6). Returns whether the locker is open.
     pub(crate) fn on_poll(&self, context: &mut Context<'_>) -> bool {
         let state = self.state.lock();
-        let is_open = !matches!(state.stage, WaiterStage::Closed);
+        let is_open = !matches!(state.stage, UserStage::Closed);
         keep_waker(state, context);
         is_open
     }
 
     /// Records that the waiter has left, or holds a lease. Returns its last stage, the claim with
     /// which it waited in Redis, and its waker, to be dropped when no lock is held.
-    pub(super) fn end(&self) -> (WaiterStage, Option<Arc<Claim>>, Option<Waker>) {
+    pub(super) fn end(&self) -> (UserStage, Option<Arc<Claim>>, Option<Waker>) {
         let mut state = self.state.lock();
-        let stage = mem::replace(&mut state.stage, WaiterStage::Done);
+        let stage = mem::replace(&mut state.stage, UserStage::Done);
         state.lacks_place = false;
         let queued = state.queued.take();
         let claim = queued.map(|queued| queued.claim);
@@ -309,7 +309,7 @@ impl Waiter {
     /// Whether the waiter was called, and has not been polled since. It keeps others waiting
     /// meanwhile.
     pub(super) fn is_called(&self) -> bool {
-        matches!(self.state.lock().stage, WaiterStage::Called(_))
+        matches!(self.state.lock().stage, UserStage::Called(_))
     }
 
     /// Wakes a waiter that was called or contends, to see whether it is polled. Returns for how
@@ -317,7 +317,7 @@ impl Waiter {
     pub(crate) fn probe(&self, now: Instant) -> Duration {
         let mut state = self.state.lock();
         match state.stage {
-            WaiterStage::Called(_) | WaiterStage::Contending => {}
+            UserStage::Called(_) | UserStage::Contending => {}
             _ => return Duration::ZERO,
         }
         if let Some(since) = state.unpolled_since {
@@ -335,12 +335,12 @@ impl Waiter {
     /// Takes the call or the turn from the waiter, unless it was polled since the
     /// [`probe`](Self::probe). Returns the stage that it was in. A contender may go on without a
     /// turn.
-    pub(super) fn reclaim(&self) -> Option<WaiterStage> {
+    pub(super) fn reclaim(&self) -> Option<UserStage> {
         let mut state = self.state.lock();
         state.unpolled_since?;
         match state.stage {
-            WaiterStage::Called(_) => Some(mem::replace(&mut state.stage, WaiterStage::Done)),
-            WaiterStage::Contending => Some(WaiterStage::Contending),
+            UserStage::Called(_) => Some(mem::replace(&mut state.stage, UserStage::Done)),
+            UserStage::Contending => Some(UserStage::Contending),
             _ => None,
         }
     }

@@ -57,7 +57,7 @@ pub struct Holder {
     /// * over a quorum, if a server that replied got the key later, by a repair.
     ///
     /// Giving a lease away and adopting it count as grants. So does the start of each
-    /// [hand-over window](crate::Lock::handover_for), within which the guards of a process follow each
+    /// [handover window](crate::Lock::handover_for), within which the guards of a process follow each
     /// other unknown to Redis. Two readings of the same grant may differ by a millisecond or so.
     pub since: Option<SystemTime>,
 }

@@ -36,7 +36,7 @@ impl Kind {
     }
 
     /// Whether locks of this kind have at most one holder at a time, so that a holder can hand its
-    /// claim on to the next waiter of its process.
+    /// claim over to the next waiter of its process.
     pub(crate) fn is_exclusive(self) -> bool {
         matches!(self, Self::Mutex | Self::Writer)
     }

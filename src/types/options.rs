@@ -164,7 +164,7 @@ impl CheckedOptions {
         self.kind == other.kind
             && self.ttl == other.ttl
             && self.renew_every == other.renew_every
-            // The label is part of the value in Redis, which a hand-over keeps.
+            // The label is part of the value in Redis, which a handover keeps.
             && self.label() == other.label()
             && self.hands_over()
             && other.hands_over()

@@ -29,8 +29,8 @@ impl Watchdog {
         // P10: an earlier request of this value may still be in flight on another connection.
         self.send_behind(claim);
         self.await_outstanding_servers(claim, requester);
-        let min_hold_left = |_| claim.kept_for(self.clock.now()).unwrap_or_default();
-        let left_taken_for = claim.kept_for(sent).map(min_hold_left);
+        let min_hold_left = |_| claim.min_hold_left(self.clock.now()).unwrap_or_default();
+        let left_taken_for = claim.min_hold_left(sent).map(min_hold_left);
         // Last, because `close` may return as soon as the plan knows of the reply.
         self.follow_plan(claim, Event::ReleaseReplied { left_taken_for });
     }

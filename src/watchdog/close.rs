@@ -99,6 +99,6 @@ impl Watchdog {
 
     fn not_confirmed(&self) -> Fault {
         let server = self.backend.server();
-        Fault::no_answer(&server, "releases were not confirmed in time")
+        Fault::no_reply(&server, "releases were not confirmed in time")
     }
 }

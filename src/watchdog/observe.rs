@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::backend::answer::Observed;
+use crate::backend::reply::Observed;
 use crate::error::Fault;
 use crate::table::{Observation, ObservedKey, Subscription};
 use crate::types::holder::Holders;

@@ -24,7 +24,7 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::time::sleep;
 
 use crate::backend::{Claim, MAX_KEYS_PER_REQUEST};
-use crate::table::{LockTable, Waiter};
+use crate::table::{LocalUser, LockTable};
 use crate::util::panic::catch_panic;
 use crate::util::wait_group::{WaitGroup, WaitGuard};
 use crate::watchdog::in_flight::InFlight;
@@ -157,7 +157,7 @@ pub(super) struct PendingRelease {
     pub(super) claim: Arc<Claim>,
     pub(super) action: Action,
     /// The holder whose turn ends with the release.
-    pub(super) holder: Option<Arc<Waiter>>,
+    pub(super) holder: Option<Arc<LocalUser>>,
     is_finished: bool,
 }
 
@@ -179,7 +179,7 @@ impl PendingRelease {
         }
     }
 
-    pub(super) fn ending_turn_of(self, holder: Option<Arc<Waiter>>) -> Self {
+    pub(super) fn ending_turn_of(self, holder: Option<Arc<LocalUser>>) -> Self {
         Self { holder, ..self }
     }
 

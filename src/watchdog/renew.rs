@@ -22,7 +22,7 @@ use crate::watchdog::reports::{report_failed_renewal, report_renewed};
 /// The most leases that one task renews or checks. Deadlines are not enforced while such a task runs (D4).
 const MAX_LEASES_PER_TASK: usize = 256;
 
-type Reply = Result<LeaseStatus, Fault>;
+type LeaseReply = Result<LeaseStatus, Fault>;
 
 /// Leases that are renewed, or checked, in one call of the backend.
 pub(super) struct DueTogether {
@@ -67,7 +67,7 @@ impl Watchdog {
 
 // Replies.
 impl Watchdog {
-    fn on_renewal_reply(self: &Arc<Self>, held: &HeldLease, reply: Reply, latency: Duration) {
+    fn on_renewal_reply(self: &Arc<Self>, held: &HeldLease, reply: LeaseReply, latency: Duration) {
         match reply {
             Ok(LeaseStatus::Ours {
                 deadline: Some(deadline),
@@ -82,7 +82,7 @@ impl Watchdog {
         self.after_renewal(&held.claim);
     }
 
-    fn on_check_reply(&self, held: &HeldLease, reply: Reply) {
+    fn on_check_reply(&self, held: &HeldLease, reply: LeaseReply) {
         match reply {
             Ok(LeaseStatus::Ours { deadline }) => self.table.checked(held, deadline),
             Ok(LeaseStatus::Lost(reason)) => self.lose(held, reason, Requester::Watchdog),
@@ -141,7 +141,7 @@ impl Watchdog {
         self.settings.command_timeout.min(held.lease.remaining())
     }
 
-    fn on_holder_reply(&self, held: &HeldLease, reply: Reply) -> Result<(), Error> {
+    fn on_holder_reply(&self, held: &HeldLease, reply: LeaseReply) -> Result<(), Error> {
         let name = held.claim.key.name();
         match reply {
             Ok(LeaseStatus::Ours { deadline }) => {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::backend::FIRST_ANSWER;
+use crate::backend::MIN_FIRST_CONNECT_TIMEOUT;
 use crate::backend::redis::pool::endpoint::AddressMap;
 use crate::config::credentials::Credentials;
 use crate::config::provider::Provider;
@@ -28,6 +28,6 @@ pub(crate) struct Settings {
 impl Settings {
     /// How long connecting may take.
     pub(crate) fn time_to_connect(&self) -> Duration {
-        self.command_timeout.max(FIRST_ANSWER)
+        self.command_timeout.max(MIN_FIRST_CONNECT_TIMEOUT)
     }
 }

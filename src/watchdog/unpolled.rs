@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use crate::table::Waiter;
+use crate::table::LocalUser;
 use crate::types::timing::MAX_UNPOLLED_TIME;
 use crate::util::panic::catch_panic;
 use crate::watchdog::Watchdog;
@@ -12,7 +12,7 @@ use crate::watchdog::Watchdog;
 impl Watchdog {
     /// Wakes a user that others depend on. Takes its turn, or the lease that it was called to hold, if an
     /// earlier probe has not led to a poll in time.
-    pub(super) fn probe(self: &Arc<Self>, waiter: &Arc<Waiter>) {
+    pub(super) fn probe(self: &Arc<Self>, waiter: &Arc<LocalUser>) {
         // A waker is the user's code.
         catch_panic(|| {
             if waiter.probe(Instant::now()) >= MAX_UNPOLLED_TIME

@@ -10,7 +10,7 @@ async fn closing_ends_an_acquire_that_waits() {
     assert!(matches!(end, Err(Error::Closed { .. })), "{end:?}");
     f.store.always(None);
     assert!(f.is_free().await, "P10");
-    let late = f.acquire(Wait::None).await;
+    let late = f.acquire(Wait::TryOnce).await;
     assert!(matches!(late, Err(Error::Closed { .. })), "{late:?}");
 }
 
@@ -58,14 +58,14 @@ async fn p10_a_grant_that_comes_when_the_thread_has_ended_is_given_back() {
     assert!(matches!(end, Err(Error::Closed { .. })), "{end:?}");
     let holder = f.store.holders(&f.key, Kind::Mutex, 1000, TIMEOUT).await;
     assert!(holder.unwrap().holders.is_empty());
-    let late = f.acquire(Wait::None).await;
+    let late = f.acquire(Wait::TryOnce).await;
     assert!(matches!(late, Err(Error::Closed { .. })), "{late:?}");
 }
 
 #[tokio::test]
 async fn who_waits_behind_a_holder_hears_that_the_thread_has_ended() {
     let f = Fixture::new();
-    let lock = f.acquire(Wait::None).await.unwrap().expect("a lock");
+    let lock = f.acquire(Wait::TryOnce).await.unwrap().expect("a lock");
     let waiting = f.acquire(Wait::Unbounded);
     let (end, ()) = tokio::join!(waiting, end_the_thread(&f));
     assert!(matches!(end, Err(Error::Closed { .. })), "{end:?}");
@@ -77,11 +77,11 @@ async fn who_waits_behind_a_holder_hears_that_the_thread_has_ended() {
 #[tokio::test(start_paused = true)]
 async fn p10_a_grant_that_came_after_the_close_is_given_back_by_the_driver() {
     let f = Fixture::new();
-    let turn = wait_for_turn(&f.watchdog, &f.key, &f.options, Wait::None, None).await;
+    let turn = wait_for_turn(&f.watchdog, &f.key, &f.options, Wait::TryOnce, None).await;
     let Ok(TurnOutcome::Contend(local, since)) = turn else {
         panic!("somebody is there");
     };
-    let mut contender = Contender::new(local, since, Wait::None);
+    let mut contender = Contender::new(local, since, Wait::TryOnce);
     let won = contender.attempt().await.unwrap().expect("it is free");
     f.watchdog.close();
     f.store.always(Some(Trouble::Dawdle));

@@ -98,7 +98,7 @@ impl Fixture {
         assert!(self.is_free().await, "P10: {what}");
         assert_eq!(self.store.in_doubt(), 0, "{what}");
         self.store.always(None);
-        let next = self.acquire(Wait::None).await.unwrap();
+        let next = self.acquire(Wait::TryOnce).await.unwrap();
         assert!(next.is_some(), "the key is blocked: {what}");
     }
 }
@@ -124,8 +124,8 @@ async fn poll_times<F: Future>(future: F, times: usize) -> Option<F::Output> {
 #[tokio::test(start_paused = true)]
 async fn a_release_whose_answer_was_lost_did_free_the_lock() {
     let f = Fixture::new();
-    let lock = f.acquire(Wait::None).await.unwrap().expect("a lock");
-    f.store.next([Trouble::LoseAnswer]);
+    let lock = f.acquire(Wait::TryOnce).await.unwrap().expect("a lock");
+    f.store.next([Trouble::LoseReply]);
     lock.release().await.unwrap();
     assert_eq!(f.store.releases(), 2);
 }
@@ -134,7 +134,7 @@ async fn a_release_whose_answer_was_lost_did_free_the_lock() {
 #[tokio::test(start_paused = true)]
 async fn p9_a_release_in_the_background_that_is_refused_for_a_moment_is_repeated() {
     let f = Fixture::new();
-    let lock = f.acquire(Wait::None).await.unwrap().expect("a lock");
+    let lock = f.acquire(Wait::TryOnce).await.unwrap().expect("a lock");
     f.store.next([Trouble::Refuse, Trouble::Refuse]);
     drop(lock);
     assert!(f.is_free().await);

@@ -4,8 +4,8 @@ use super::*;
 async fn p13_faults_are_retried() {
     let f = Fixture::new();
     f.store
-        .next([Trouble::Fail, Trouble::Hang, Trouble::LoseAnswer]);
-    let lock = f.acquire(Wait::None).await.unwrap().expect("a lock");
+        .next([Trouble::Fail, Trouble::Hang, Trouble::LoseReply]);
+    let lock = f.acquire(Wait::TryOnce).await.unwrap().expect("a lock");
     assert_eq!(f.store.acquires(), 4);
     assert!(!lock.lease().is_lost());
 }
@@ -13,7 +13,7 @@ async fn p13_faults_are_retried() {
 #[tokio::test(start_paused = true)]
 async fn p13_a_dead_store_is_unavailable_after_the_time_told() {
     for trouble in [Trouble::Fail, Trouble::Hang] {
-        for wait in [Wait::None, Wait::Unbounded] {
+        for wait in [Wait::TryOnce, Wait::Unbounded] {
             let f = Fixture::new();
             f.store.always(Some(trouble));
             let began = Instant::now();
@@ -67,11 +67,11 @@ async fn p13_a_dead_store_is_never_taken_for_those_behind() {
             assert!(matches!(end, Err(Error::Unavailable { .. })), "{end:?}");
         }
     }
-    let end = f.acquire(Wait::None).await;
+    let end = f.acquire(Wait::TryOnce).await;
     assert!(matches!(end, Err(Error::Unavailable { .. })), "{end:?}");
     f.store.always(None);
     let lock = first.await.unwrap();
-    let end = f.acquire(Wait::None).await;
+    let end = f.acquire(Wait::TryOnce).await;
     assert!(matches!(end, Ok(None)), "{end:?}");
     drop(lock);
 }
@@ -113,7 +113,7 @@ async fn a_limited_wait_for_a_dead_store_ends_in_time() {
 async fn the_time_for_a_dead_store_counts_from_the_last_answer() {
     let f = Fixture::new();
     let other = f.beside();
-    let lock = other.acquire(Wait::None).await.unwrap().expect("a lock");
+    let lock = other.acquire(Wait::TryOnce).await.unwrap().expect("a lock");
     let waiting = f.acquire(Wait::Unbounded);
     let trouble = async {
         tokio::time::sleep(10 * GIVE_UP).await;
@@ -141,7 +141,7 @@ async fn a_refusal_for_good_ends_the_acquire_at_once() {
 async fn p13_an_outage_that_is_over_is_not_told_any_more() {
     let f = Fixture::new();
     let other = f.beside();
-    let lock = other.acquire(Wait::None).await.unwrap();
+    let lock = other.acquire(Wait::TryOnce).await.unwrap();
     f.store.always(Some(Trouble::Fail));
     let limit = Instant::now() + TIMEOUT;
     let mut second = pin!(async {
@@ -157,7 +157,7 @@ async fn p13_an_outage_that_is_over_is_not_told_any_more() {
     f.store.always(None);
     let soon = tokio::time::timeout(TIMEOUT, &mut second).await;
     assert!(soon.is_err(), "somebody else has the lock");
-    let end = f.acquire(Wait::None).await;
+    let end = f.acquire(Wait::TryOnce).await;
     assert!(matches!(end, Ok(None)), "{end:?}");
     drop(lock);
 }
@@ -165,7 +165,7 @@ async fn p13_an_outage_that_is_over_is_not_told_any_more() {
 #[tokio::test(start_paused = true)]
 async fn p13_a_pause_of_the_task_does_not_count_when_a_lock_is_given_away() {
     let f = Fixture::new();
-    let lock = f.acquire(Wait::None).await.unwrap().expect("a lock");
+    let lock = f.acquire(Wait::TryOnce).await.unwrap().expect("a lock");
     f.store.always(Some(Trouble::Fail));
     let mut transfer = pin!(lock.give_away());
     assert!(poll_times(&mut transfer, 1).await.is_none());

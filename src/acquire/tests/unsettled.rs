@@ -19,7 +19,7 @@ async fn p10_an_acquire_dropped_at_any_await_point_leaves_nothing() {
         f.store.next([
             Trouble::Dawdle,
             Trouble::HangAfter,
-            Trouble::LoseAnswer,
+            Trouble::LoseReply,
             Trouble::Fail,
         ]);
         let free = async {
@@ -52,7 +52,7 @@ async fn p10_an_acquire_dropped_at_any_await_point_leaves_nothing() {
 async fn p10_a_doubt_outlasts_an_answer_that_came_another_way() {
     let f = Fixture::new();
     let other = f.beside();
-    let lock = other.acquire(Wait::None).await.unwrap();
+    let lock = other.acquire(Wait::TryOnce).await.unwrap();
     // The first request is still under way when a second one is answered.
     f.store.next([Trouble::Hang]);
     let limit = Instant::now() + 2 * TIMEOUT;
@@ -66,7 +66,7 @@ async fn p10_a_doubt_outlasts_an_answer_that_came_another_way() {
 async fn p10_a_doubt_outlasts_a_guard_that_was_lost() {
     let f = Fixture::new();
     f.store.next([Trouble::Hang]);
-    let lock = f.acquire(Wait::None).await.unwrap().expect("a lock");
+    let lock = f.acquire(Wait::TryOnce).await.unwrap().expect("a lock");
     lock.lease().lose(LostReason::Removed);
     drop(lock);
     f.settled().await;

@@ -56,7 +56,7 @@ impl SimulatedFault {
     pub(super) async fn fail<T>(self, timeout: Duration) -> Result<T, Fault> {
         if let Self::Hang = self {
             sleep(timeout).await;
-            return Err(Fault::no_answer(&NAME.into(), "no answer in time"));
+            return Err(Fault::no_reply(&NAME.into(), "no answer in time"));
         }
         let broken = io::Error::new(io::ErrorKind::ConnectionReset, "connection reset");
         Err(Fault::temporary(&NAME.into(), RedisError::from(broken)))

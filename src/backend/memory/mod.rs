@@ -12,9 +12,9 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::runtime::Handle;
 
-use crate::backend::answer::Observed;
 use crate::backend::memory::faults::{Faults, NAME};
 use crate::backend::memory::store::{KeyAccess, Store};
+use crate::backend::reply::Observed;
 use crate::backend::{
     Adoption, Attempt, Backend, BackendFuture, Claim, Feature, Fences, Freed, HeartbeatReply,
     KeepReply, LeaseStatus, Listen, Listing, PushListener, Replies, SentBehind,

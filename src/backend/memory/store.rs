@@ -207,7 +207,7 @@ impl KeyAccess<'_> {
             return Freed::NotOurs;
         };
         self.give_back(claim);
-        if let Some(rest) = claim.kept_for(self.now) {
+        if let Some(rest) = claim.min_hold_left(self.now) {
             self.entry.holders[index].expires = self.now + rest;
             // The lease now ends at another time than the waiters expect.
             self.notifications.is_changed = true;

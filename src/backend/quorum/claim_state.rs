@@ -31,8 +31,8 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::backend::Claim;
-use crate::backend::answer::{Fences, Freed};
 use crate::backend::quorum::waiters::WaiterEntry;
+use crate::backend::reply::{Fences, Freed};
 use crate::error::Fault;
 use crate::util::clock::Moment;
 use crate::util::panic::catch_panic;

@@ -12,9 +12,9 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
+use crate::backend::grouping::GroupReply;
 use crate::backend::memory::Memory;
 use crate::backend::quorum::member::{Member, Restoration};
-use crate::backend::replies::GroupReply;
 use crate::backend::{
     Attempt, Backend, BackendFuture, Claim, Feature, Fences, Freed, HeartbeatReply, LeaseStatus,
     Listen, Listing, Replies, SentBehind,
@@ -88,7 +88,7 @@ impl Fake {
         self.thaw.notify_waiters();
     }
 
-    pub(super) fn answer_after(&self, distance: Duration) {
+    pub(super) fn reply_after(&self, distance: Duration) {
         *self.distance.lock() = distance;
     }
 
@@ -96,7 +96,7 @@ impl Fake {
         &self,
         name: &'static str,
         timeout: Duration,
-        answer: impl Future<Output = Result<T, Fault>>,
+        reply: impl Future<Output = Result<T, Fault>>,
     ) -> Result<T, Fault> {
         let thawed = self.thaw.notified();
         if self.holds.load(Ordering::SeqCst) && tokio::time::timeout(timeout, thawed).await.is_err()
@@ -111,7 +111,7 @@ impl Fake {
         if !distance.is_zero() {
             tokio::time::sleep(distance).await;
         }
-        answer.await
+        reply.await
     }
 
     pub(super) fn delay(&self) {
@@ -188,11 +188,11 @@ impl Backend for Fake {
         fences: Fences,
         timeout: Duration,
     ) -> BackendFuture<'a, Attempt> {
-        let answer = async move {
+        let reply = async move {
             self.arrive(claim).await;
             self.memory.acquire(claim, fences, timeout).await
         };
-        Box::pin(self.pass("acquire", timeout, answer))
+        Box::pin(self.pass("acquire", timeout, reply))
     }
 
     fn disown(&self, claim: &Arc<Claim>) -> Option<Vec<SentBehind>> {
@@ -213,13 +213,13 @@ impl Backend for Fake {
         timeout: Duration,
     ) -> Replies<'a, LeaseStatus> {
         Replies::singly(claims, |claim| {
-            let answer = async move {
+            let reply = async move {
                 self.memory
                     .renew(slice::from_ref(claim), listen, timeout)
                     .only()
                     .await
             };
-            Box::pin(self.pass("renew", timeout, answer))
+            Box::pin(self.pass("renew", timeout, reply))
         })
     }
 
@@ -229,25 +229,25 @@ impl Backend for Fake {
         timeout: Duration,
     ) -> Replies<'a, LeaseStatus> {
         Replies::singly(claims, |claim| {
-            let answer = async move {
+            let reply = async move {
                 self.memory
                     .check(slice::from_ref(claim), timeout)
                     .only()
                     .await
             };
-            Box::pin(self.pass("check", timeout, answer))
+            Box::pin(self.pass("check", timeout, reply))
         })
     }
 
     fn release<'a>(&'a self, claims: &'a [Arc<Claim>], timeout: Duration) -> Replies<'a, Freed> {
         Replies::singly(claims, |claim| {
-            let answer = async move {
+            let reply = async move {
                 self.memory
                     .release(slice::from_ref(claim), timeout)
                     .only()
                     .await
             };
-            Box::pin(self.pass("release", timeout, answer))
+            Box::pin(self.pass("release", timeout, reply))
         })
     }
 
@@ -258,8 +258,8 @@ impl Backend for Fake {
         max_waiters: usize,
         timeout: Duration,
     ) -> BackendFuture<'a, Holders> {
-        let answer = async move { self.memory.holders(key, kind, max_waiters, timeout).await };
-        Box::pin(self.pass("holders", timeout, answer))
+        let reply = async move { self.memory.holders(key, kind, max_waiters, timeout).await };
+        Box::pin(self.pass("holders", timeout, reply))
     }
 
     fn unobserve<'a>(
@@ -278,8 +278,8 @@ impl Backend for Fake {
         timeout: Duration,
     ) -> BackendFuture<'a, bool> {
         self.has_revoked.store(true, Ordering::SeqCst);
-        let answer = async move { self.memory.force_release(key, kind, timeout).await };
-        Box::pin(self.pass("force_release", timeout, answer))
+        let reply = async move { self.memory.force_release(key, kind, timeout).await };
+        Box::pin(self.pass("force_release", timeout, reply))
     }
 
     fn force_release_owner<'a>(
@@ -289,17 +289,17 @@ impl Backend for Fake {
         owner: &'a str,
         timeout: Duration,
     ) -> BackendFuture<'a, bool> {
-        let answer = async move {
+        let reply = async move {
             self.memory
                 .force_release_owner(key, kind, owner, timeout)
                 .await
         };
-        Box::pin(self.pass("force_release_owner", timeout, answer))
+        Box::pin(self.pass("force_release_owner", timeout, reply))
     }
 
     fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> BackendFuture<'a, Listing> {
-        let answer = async move { self.memory.list(prefix, timeout).await };
-        Box::pin(self.pass("list", timeout, answer))
+        let reply = async move { self.memory.list(prefix, timeout).await };
+        Box::pin(self.pass("list", timeout, reply))
     }
 
     fn enqueue<'a>(
@@ -308,8 +308,8 @@ impl Backend for Fake {
         fences: Fences,
         timeout: Duration,
     ) -> BackendFuture<'a, HeartbeatReply> {
-        let answer = async move { self.memory.enqueue(claim, fences, timeout).await };
-        Box::pin(self.pass("enqueue", timeout, answer))
+        let reply = async move { self.memory.enqueue(claim, fences, timeout).await };
+        Box::pin(self.pass("enqueue", timeout, reply))
     }
 
     fn on_missed_grant(&self) {
@@ -318,13 +318,13 @@ impl Backend for Fake {
 
     fn leave<'a>(&'a self, claims: &'a [Arc<Claim>], timeout: Duration) -> Replies<'a, Freed> {
         Replies::singly(claims, |claim| {
-            let answer = async move {
+            let reply = async move {
                 self.memory
                     .leave(slice::from_ref(claim), timeout)
                     .only()
                     .await
             };
-            Box::pin(self.pass("leave", timeout, answer))
+            Box::pin(self.pass("leave", timeout, reply))
         })
     }
 }
@@ -349,7 +349,7 @@ impl Member for Fake {
         fences: Fences,
         timeout: Duration,
     ) -> BackendFuture<'a, Restoration> {
-        let answer = async move {
+        let reply = async move {
             self.arrive(claim).await;
             if self.has_revoked.load(Ordering::SeqCst) {
                 return Ok(Restoration::Revoked);
@@ -359,7 +359,7 @@ impl Member for Fake {
                 Attempt::NotGranted { .. } => Restoration::Taken,
             })
         };
-        Box::pin(self.pass("restore", timeout, answer))
+        Box::pin(self.pass("restore", timeout, reply))
     }
 
     fn renew_many<'a>(
@@ -367,9 +367,8 @@ impl Member for Fake {
         claims: &'a [Arc<Claim>],
         timeout: Duration,
     ) -> BoxFuture<'a, GroupReply<LeaseStatus>> {
-        let answer =
-            async move { only_ours(self.memory.renew(claims, Listen::Yes, timeout)).await };
-        Box::pin(self.pass("renew_many", timeout, answer))
+        let reply = async move { only_ours(self.memory.renew(claims, Listen::Yes, timeout)).await };
+        Box::pin(self.pass("renew_many", timeout, reply))
     }
 
     fn check_many<'a>(
@@ -377,8 +376,8 @@ impl Member for Fake {
         claims: &'a [Arc<Claim>],
         timeout: Duration,
     ) -> BoxFuture<'a, GroupReply<LeaseStatus>> {
-        let answer = async move { only_ours(self.memory.check(claims, timeout)).await };
-        Box::pin(self.pass("check_many", timeout, answer))
+        let reply = async move { only_ours(self.memory.check(claims, timeout)).await };
+        Box::pin(self.pass("check_many", timeout, reply))
     }
 }
 

@@ -6,10 +6,10 @@ use std::time::{Duration, SystemTime};
 
 use tokio::time::Instant;
 
-use crate::backend::answer::Observed;
 use crate::backend::fan_out::FanOut;
 use crate::backend::quorum::Quorum;
 use crate::backend::quorum::majority::nth_smallest_ttl;
+use crate::backend::reply::Observed;
 use crate::error::Fault;
 use crate::types::holder::{Holder, Holders};
 use crate::types::key::Key;

@@ -13,9 +13,9 @@ use crate::error::Fault;
 use crate::util::clock::Moment;
 
 /// Once a majority has replied, the other servers get this many times the time that the majority took,
-/// plus [`MIN_STRAGGLER_GRACE`].
+/// plus [`MIN_STRAGGLER_WAIT`].
 const STRAGGLER_FACTOR: u32 = 4;
-const MIN_STRAGGLER_GRACE: Duration = Duration::from_millis(2);
+const MIN_STRAGGLER_WAIT: Duration = Duration::from_millis(2);
 /// A server that is always slow gets this many times its usual reply time, if that is longer.
 const USUAL_REPLY_TIME_FACTOR: u32 = 2;
 
@@ -105,8 +105,8 @@ impl Quorum {
             .max()
             .unwrap_or_default();
         let majority_took = start.elapsed();
-        let grace = majority_took * STRAGGLER_FACTOR + MIN_STRAGGLER_GRACE;
-        start + (majority_took + grace).max(slowest_usual * USUAL_REPLY_TIME_FACTOR)
+        let extra = majority_took * STRAGGLER_FACTOR + MIN_STRAGGLER_WAIT;
+        start + (majority_took + extra).max(slowest_usual * USUAL_REPLY_TIME_FACTOR)
     }
 
     /// Combines the faults of single servers into the fault of the quorum, which is permanent if the

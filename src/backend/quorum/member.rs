@@ -7,10 +7,10 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
+use crate::backend::grouping::{GroupReply, unsettled_if_refused};
 use crate::backend::redis::script::{Argument, Script};
 use crate::backend::redis::server::Server;
 use crate::backend::redis::server::call::ScriptCall;
-use crate::backend::replies::{GroupReply, unsettled_if_refused};
 use crate::backend::{Backend, BackendFuture, Claim, Fences, LeaseStatus};
 use crate::error::Fault;
 use crate::types::options::whole_millis;
@@ -128,7 +128,7 @@ impl Member for Server {
                 REVOKED => Restoration::Revoked,
                 _ => Restoration::Taken,
             };
-            request.mark_answered();
+            request.mark_replied();
             Ok(restoration)
         })
     }

@@ -71,10 +71,10 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout_at};
 
-use crate::backend::answer::Observed;
 use crate::backend::quorum::claim_state::state_of;
 use crate::backend::quorum::server::QuorumServer;
 use crate::backend::quorum::waiters::Waiters;
+use crate::backend::reply::Observed;
 use crate::backend::{
     Attempt, Backend, BackendFuture, Claim, Feature, Fences, Freed, HeartbeatReply, LeaseStatus,
     Listen, Listing, MAX_LEASES_PER_REQUEST, Replies, SentBehind,

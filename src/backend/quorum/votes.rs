@@ -18,7 +18,7 @@ use crate::backend::{Attempt, Claim, Fences, InGrace};
 use crate::error::Fault;
 
 /// A server's reply to an attempt. `None` if the claim ended before the reply came.
-type Reply = Option<Result<Attempt, Fault>>;
+type VoteReply = Option<Result<Attempt, Fault>>;
 
 /// The outcome of one round of asking the servers for their votes.
 #[derive(Default)]
@@ -34,7 +34,7 @@ struct Ballot {
 
 impl Ballot {
     /// Records a reply. A vote is not recorded here, but in the state of the claim.
-    fn add(&mut self, member: usize, reply: Reply) {
+    fn add(&mut self, member: usize, reply: VoteReply) {
         if is_without_key(&reply) {
             self.without_key.push(member);
         }
@@ -131,7 +131,7 @@ impl Quorum {
         claim: &Arc<Claim>,
         fences: Fences,
         timeout: Duration,
-    ) -> FanOut<Reply> {
+    ) -> FanOut<VoteReply> {
         let state = state_of(claim);
         let mut requests = FanOut::new();
         for server in &self.servers {
@@ -171,7 +171,7 @@ impl Quorum {
     async fn count_votes(
         &self,
         state: &ClaimState,
-        requests: &mut FanOut<Reply>,
+        requests: &mut FanOut<VoteReply>,
         timeout: Duration,
     ) -> Ballot {
         let mut ballot = Ballot {
@@ -209,7 +209,7 @@ impl Quorum {
 
 /// Whether the server refused, or failed temporarily. If the claim gets a majority, the key is then set
 /// there, too.
-fn is_without_key(reply: &Reply) -> bool {
+fn is_without_key(reply: &VoteReply) -> bool {
     match reply {
         Some(Ok(Attempt::NotGranted { .. })) => true,
         Some(Err(fault)) => !fault.permanent,

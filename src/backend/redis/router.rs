@@ -206,7 +206,7 @@ impl Router {
         while let Some(end) = connections.failover_ends_by() {
             if Instant::now() >= deadline {
                 let server = connections.current_server();
-                return Err(Fault::no_answer(&server, "a failover is under way"));
+                return Err(Fault::no_reply(&server, "a failover is under way"));
             }
             let _ = timeout_at(end.min(deadline), moves.changed()).await;
         }
@@ -253,7 +253,7 @@ async fn find_in_cluster(
         changes.borrow_and_update();
         let known = cluster.owner_of(key);
         let known = known.as_ref();
-        if known.ok().and_then(|known| known.answering()).is_none() {
+        if known.ok().and_then(|known| known.replying()).is_none() {
             cluster.refresh();
         }
         let open = async { choice.open(known.map_err(Fault::clone)?, deadline).await };

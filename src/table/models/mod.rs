@@ -3,9 +3,9 @@
 //! The users are those of the unit tests, and call the real `LockTable`.
 
 mod adopt;
-mod answers;
 mod closing;
 mod permits;
+mod replies;
 mod unpolled;
 
 use std::time::Duration;

@@ -110,7 +110,7 @@ fn an_adopter_that_fails_leaves_the_turn_to_the_next() {
 fn a_lock_that_is_to_stay_taken_is_not_handed_on() {
     let f = Fixture::new();
     let (holder, mut next) = (f.hold(), f.behind());
-    holder.claim.keep_until(f.clock.now() + SECOND);
+    holder.claim.set_min_hold(f.clock.now() + SECOND);
     assert!(matches!(holder.release(), ReleaseStep::Release(_)));
     assert!(next.poll().is_pending(), "K2: not before it is released");
     drop(next);

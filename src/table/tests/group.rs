@@ -19,7 +19,7 @@ fn p10_a_claim_is_not_kept_taken_if_another_is_lost_before_they_are_one_lease() 
     };
     let mut leases = [&first, &second].map(|holder| holder.held.clone());
     assert!(!f.keys.join(&group, &mut leases, 1, &options));
-    assert_eq!(first.claim.kept_for(f.clock.now()), None);
+    assert_eq!(first.claim.min_hold_left(f.clock.now()), None);
 }
 
 #[test]

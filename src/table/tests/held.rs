@@ -142,7 +142,7 @@ fn a_caller_that_renews_leaves_the_drivers_question_under_way() {
     assert_eq!(extends(&f.due()), [true]);
 }
 
-/// The watchdog sent its request before the hand-over, and is answered after it.
+/// The watchdog sent its request before the handover, and is answered after it.
 #[test]
 fn p9_a_question_under_way_at_a_hand_over_is_answered_for_the_heir() {
     let mut f = fixture(true);

@@ -51,7 +51,7 @@ fn first_looks_that_fall_due_together_go_out_together() {
     assert_eq!(extends(&f.due()), [false; 10]);
 }
 
-/// The first check counts from the grant of the claim, not from the hand-over.
+/// The first check counts from the grant of the claim, not from the handover.
 #[test]
 fn p4_an_heirs_lease_is_looked_at_when_the_claim_is_50_ms_old() {
     let f = slow_fixture();

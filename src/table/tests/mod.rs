@@ -43,13 +43,13 @@ impl LockTable {
     }
 
     /// Who has the turn.
-    fn turn_of(&self, state: &KeyState) -> Arc<Waiter> {
+    fn turn_of(&self, state: &KeyState) -> Arc<LocalUser> {
         Arc::clone(state.lock().turn.as_ref().expect("nobody has the turn"))
     }
 }
 
 impl KeyState {
-    fn to_be_polled(&self) -> Vec<Arc<Waiter>> {
+    fn to_be_polled(&self) -> Vec<Arc<LocalUser>> {
         self.lock().to_be_polled().cloned().collect()
     }
 }
@@ -122,7 +122,7 @@ impl Fixture {
         }
     }
 
-    pub(super) fn user(&self, waiter: Arc<Waiter>) -> User {
+    pub(super) fn user(&self, waiter: Arc<LocalUser>) -> User {
         User {
             f: self.clone(),
             state: Arc::clone(&waiter.key_state),
@@ -257,7 +257,7 @@ impl Wake for Woken {
 pub(super) struct User {
     f: Fixture,
     pub(super) state: Arc<KeyState>,
-    pub(super) waiter: Arc<Waiter>,
+    pub(super) waiter: Arc<LocalUser>,
     is_done: bool,
 }
 

@@ -247,7 +247,7 @@ async fn p13_waiters_hear_of_an_outage_when_their_own_time_is_over() {
     ));
     assert!(late.poll().is_pending());
     drop(early);
-    f.keys.on_answer(&contender.waiter);
+    f.keys.on_reply(&contender.waiter);
     assert!(f.keys.outage(&contender.state).is_none());
     assert!(matches!(f.enter(false), Arrival::Taken(None)));
 }

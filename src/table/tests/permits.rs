@@ -162,7 +162,7 @@ fn p13_those_behind_a_store_that_is_silent_fail_when_their_own_limit_is_reached(
     ));
     assert!(patient.poll().is_pending());
     assert!(matches!(f.enter(false), Arrival::Taken(Some(_))));
-    f.keys.on_answer(waiter);
+    f.keys.on_reply(waiter);
     assert!(matches!(f.enter(false), Arrival::Taken(None)));
     drop(contender);
     assert!(patient.is_called_to_contend());

@@ -260,7 +260,7 @@ fn p4_a_lease_that_is_over_is_lost_by_whoever_takes_it_off() {
 
 #[test]
 fn p4_a_lease_that_was_let_go_in_time_fires_no_token() {
-    for is_kept in [false, true] {
+    for has_min_hold in [false, true] {
         let f = Fixture::new();
         let (holder, _waiter) = (f.first().win_with("v", 1), f.behind());
         let (token, held) = (holder.lease.token(), holder.held.clone());
@@ -268,7 +268,7 @@ fn p4_a_lease_that_was_let_go_in_time_fires_no_token() {
         // The lease ends while its holder's request is under way.
         f.clock.advance(2 * f.options().ttl);
         assert!(held.lease.is_lost());
-        let removed = if is_kept {
+        let removed = if has_min_hold {
             let deadline = held.claim.deadline(f.clock.now());
             match f.keys.kept(&held, Fences::floor(2), deadline) {
                 ReleaseStep::Release(removed) => removed,

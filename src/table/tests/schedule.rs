@@ -150,7 +150,7 @@ impl Walk {
                     }
                 }
             }
-            8 => self.answer(),
+            8 => self.reply(),
             9 => self.f.keys.changed("a"),
             10 => {
                 if let Some((user, _)) = self.users.iter().find(|(_, contends)| *contends) {
@@ -202,7 +202,7 @@ impl Walk {
         }
     }
 
-    fn answer(&mut self) {
+    fn reply(&mut self) {
         if self.asked.is_empty() {
             return;
         }

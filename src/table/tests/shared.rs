@@ -88,7 +88,7 @@ fn k12_readers_wait_until_the_writer_before_them_has_a_place_in_redis() {
     writers.keys.on_placed(&second.waiter, Some(SECOND));
     assert!(reader.is_called_to_contend());
     writers.assert_consistent();
-    // Neither a hand-over nor the end of the turn lets the third writer overtake the reader.
+    // Neither a handover nor the end of the turn lets the third writer overtake the reader.
     drop(second.win());
     assert!(third.poll().is_pending());
     writers.assert_consistent();
@@ -374,7 +374,7 @@ fn what_is_kept_for_a_while_counts_from_the_grant_unless_the_locker_was_closed()
             f.keys.close();
         }
         let holder = user.win();
-        let kept = holder.claim.kept_for(f.clock.now());
+        let kept = holder.claim.min_hold_left(f.clock.now());
         assert_eq!(kept, (!is_closed).then_some(SECOND), "P10");
     }
 }

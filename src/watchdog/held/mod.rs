@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures_util::future::Either;
 use redis::{Pipeline, Value};
 
-use crate::backend::answer::Committed;
+use crate::backend::reply::Committed;
 use crate::backend::{Claim, Feature};
 use crate::error::{Error, Lost};
 use crate::lease::Lease;

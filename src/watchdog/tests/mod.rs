@@ -17,7 +17,7 @@ use crate::backend::faulty::{Faulty, Trouble};
 use crate::backend::{Attempt, Claim, Fences, Grant, PushListener};
 use crate::config::tls::Certificates;
 use crate::error::Cause;
-use crate::table::{Arrival, Entry, GrantedClaim, KeyState, NextStep, Waiter};
+use crate::table::{Arrival, Entry, GrantedClaim, KeyState, LocalUser, NextStep};
 use crate::types::holder::Holder;
 use crate::types::holder::Owner;
 use crate::types::key::Key;
@@ -165,7 +165,7 @@ fn checked(options: Options) -> CheckedOptions {
 pub(super) struct User {
     watchdog: Arc<Watchdog>,
     pub(super) state: Arc<KeyState>,
-    pub(super) waiter: Arc<Waiter>,
+    pub(super) waiter: Arc<LocalUser>,
     is_done: bool,
 }
 

@@ -6,7 +6,7 @@ async fn a_dropped_guards_release_is_tried_until_it_is_answered() {
     let f = Fixture::new();
     let lock = f.hold("k").await;
     f.store
-        .next([Trouble::Fail, Trouble::LoseAnswer, Trouble::Fail]);
+        .next([Trouble::Fail, Trouble::LoseReply, Trouble::Fail]);
     drop(lock);
     f.watchdog.releases.wait_async().await;
     assert_eq!(f.store.releases(), 4);
@@ -59,7 +59,7 @@ async fn p12_a_release_dropped_at_any_await_point_ends_in_the_background() {
             // The next release asks Redis who else waits.
             sleep(FIRST_CHECK / 2).await;
             f.store
-                .next([Trouble::LoseAnswer, Trouble::Dawdle, Trouble::Dawdle]);
+                .next([Trouble::LoseReply, Trouble::Dawdle, Trouble::Dawdle]);
             {
                 let mut release = std::pin::pin!(lock.release());
                 let mut context = Context::from_waker(Waker::noop());
@@ -168,7 +168,7 @@ async fn p5_closing_the_locker_hides_no_loss_that_a_release_finds() {
 /// Without a reply, the claim may still be ours, so it is released.
 #[tokio::test(start_paused = true)]
 async fn a_question_without_an_answer_is_followed_by_a_release() {
-    for trouble in [Trouble::Fail, Trouble::LoseAnswer, Trouble::Lie] {
+    for trouble in [Trouble::Fail, Trouble::LoseReply, Trouble::Lie] {
         let f = Fixture::new();
         let (lock, waiter) = (f.hold("k").await, f.user("k"));
         sleep(FIRST_CHECK / 2).await;

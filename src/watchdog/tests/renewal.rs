@@ -22,7 +22,7 @@ async fn p13_renewals_that_fail_are_tried_again_within_the_lease() {
         Trouble::Fail,
         Trouble::Refuse,
         Trouble::Hang,
-        Trouble::LoseAnswer,
+        Trouble::LoseReply,
         Trouble::HangAfter,
     ] {
         let f = Fixture::new();

@@ -34,10 +34,10 @@ struct Fixture {
 }
 
 /// Polls a request once. The store in memory replies at the first poll.
-fn now<T>(answer: impl Future<Output = T>) -> T {
+fn now<T>(reply: impl Future<Output = T>) -> T {
     let mut context = Context::from_waker(Waker::noop());
-    match pin!(answer).poll(&mut context) {
-        Poll::Ready(answer) => answer,
+    match pin!(reply).poll(&mut context) {
+        Poll::Ready(reply) => reply,
         Poll::Pending => panic!("the store in memory has nothing to wait for"),
     }
 }
@@ -412,7 +412,7 @@ fn a_lock_that_is_to_be_held_for_longer_is_kept_by_its_release() {
     let f = Fixture::new();
     let start = f.clock.now();
     let holder = f.holder(Kind::Mutex);
-    holder.keep_until(start + 2 * TTL);
+    holder.set_min_hold(start + 2 * TTL);
     let waiter = f.waiter(Kind::Mutex);
     for way in [Fixture::release, Fixture::leave] {
         assert_eq!(way(&f, &holder), Freed::Freed);
@@ -432,7 +432,7 @@ fn a_release_after_the_time_to_hold_frees_at_once() {
     let f = Fixture::new();
     let start: Moment = f.clock.now();
     let holder = f.holder(permits(2, 2));
-    holder.keep_until(start + TTL / 2);
+    holder.set_min_hold(start + TTL / 2);
     f.clock.advance(TTL / 2);
     assert_eq!(f.release(&holder), Freed::Freed);
     f.assert_nothing_left();

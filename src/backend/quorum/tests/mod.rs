@@ -181,7 +181,7 @@ async fn a_split_vote_does_not_wait_for_a_silent_member() {
 async fn a_distant_member_can_tip_the_balance() {
     let f = Fixture::new(3);
     f.taken_at(1, "other").await;
-    f.fakes[2].answer_after(Duration::from_millis(200));
+    f.fakes[2].reply_after(Duration::from_millis(200));
     for attempt in 0..5 {
         let claim = f.claim(&format!("attempt {attempt}"));
         if let Attempt::Granted { .. } = f.acquire(&claim).await.unwrap() {

@@ -41,7 +41,7 @@ async fn p2_locks_that_are_renewed_together_are_repaired_at_a_slow_member() {
     };
     let claims = [first, f.granted("b").await];
     f.forget(2);
-    f.fakes[2].answer_after(Duration::from_millis(200));
+    f.fakes[2].reply_after(Duration::from_millis(200));
     f.quorum.renew(&claims, Listen::Yes, TIMEOUT).count().await;
     tokio::time::sleep(TIMEOUT).await;
     assert_eq!(f.value_at(2).await.as_deref(), Some("b"));

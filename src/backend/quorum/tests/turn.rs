@@ -97,7 +97,7 @@ async fn p2_a_claim_is_not_granted_while_a_vote_of_it_is_being_released() {
     const LATE: Duration = Duration::from_millis(100);
     let f = Fixture::new(3);
     let (old, claim) = (f.taken_at(0, "old").await, f.claim("a"));
-    f.fakes[2].answer_after(LATE);
+    f.fakes[2].reply_after(LATE);
     // The second time, it asks for votes, because it is the first of the queue and nobody holds.
     for _ in 0..2 {
         assert!(matches!(
@@ -130,7 +130,7 @@ async fn a_turn_that_is_announced_before_the_first_reply_is_not_reported_as_miss
         let f = Fixture::new(3);
         let holder = f.granted("other").await;
         let claim = f.claim("a");
-        f.fakes[0].answer_after(Duration::from_millis(10));
+        f.fakes[0].reply_after(Duration::from_millis(10));
         let announce = async {
             tokio::time::sleep(Duration::from_millis(5)).await;
             for _ in 0..announcements {

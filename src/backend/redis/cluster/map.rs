@@ -177,11 +177,11 @@ mod tests {
 
     #[test]
     fn the_first_server_of_a_range_is_its_master() {
-        let answer = Value::Array(vec![
+        let reply = Value::Array(vec![
             range(0, 99, &[(text("h"), 1), (text("h"), 4)]),
             range(100, 16_383, &[(text("h"), 2)]),
         ]);
-        let map = SlotMap::parse(&answer, "asked").unwrap();
+        let map = SlotMap::parse(&reply, "asked").unwrap();
         assert!(map.is_whole());
         assert_eq!(master_of(&map, 0), Some(&at(1)));
         assert_eq!(master_of(&map, 99), Some(&at(1)));
@@ -193,23 +193,23 @@ mod tests {
     #[test]
     fn a_master_without_a_host_has_that_of_the_server_that_was_asked() {
         for host in [Value::Nil, text("")] {
-            let answer = Value::Array(vec![range(0, 16_383, &[(host, 1)])]);
-            let map = SlotMap::parse(&answer, "h").unwrap();
+            let reply = Value::Array(vec![range(0, 16_383, &[(host, 1)])]);
+            let map = SlotMap::parse(&reply, "h").unwrap();
             assert_eq!(master_of(&map, 5), Some(&at(1)));
         }
     }
 
     #[test]
     fn a_replica_does_not_stand_in_for_a_master_that_is_unknown() {
-        let answer = Value::Array(vec![range(0, 9, &[(text("?"), 1), (text("h"), 4)])]);
-        let map = SlotMap::parse(&answer, "asked").unwrap();
+        let reply = Value::Array(vec![range(0, 9, &[(text("?"), 1), (text("h"), 4)])]);
+        let map = SlotMap::parse(&reply, "asked").unwrap();
         assert_eq!(map.covered(), 0);
         assert_eq!(master_of(&map, 5), None);
     }
 
     #[test]
     fn what_is_no_answer_is_none() {
-        for answer in [
+        for reply in [
             Value::Okay,
             Value::Array(vec![Value::Nil]),
             Value::Array(vec![range(0, 16_384, &[(text("h"), 1)])]),
@@ -219,7 +219,7 @@ mod tests {
             Value::Array(vec![range(0, 5, &[(text("h"), 70_000)])]),
             Value::Array(vec![range(0, 5, &[(Value::Int(1), 1)])]),
         ] {
-            assert_eq!(SlotMap::parse(&answer, "asked"), None, "{answer:?}");
+            assert_eq!(SlotMap::parse(&reply, "asked"), None, "{reply:?}");
         }
     }
 

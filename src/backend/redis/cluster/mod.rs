@@ -35,7 +35,7 @@ use crate::types::key::{number_in, slot};
 use crate::util::panic::catch_panic;
 
 /// How long connecting waits for the other servers once one has replied.
-const STRAGGLER_GRACE: Duration = Duration::from_millis(250);
+const WAIT_FOR_OTHER_SERVERS: Duration = Duration::from_millis(250);
 
 /// For how long the connections to a server without slots are kept after their last request. While
 /// slots move there, more requests usually follow.
@@ -216,7 +216,7 @@ impl Cluster {
     /// The fault of a request while there is no slot map.
     fn no_map_fault(&self) -> Fault {
         let fault = self.fault.lock().clone();
-        fault.unwrap_or_else(|| Fault::no_answer(&self.name, "the cluster has not replied"))
+        fault.unwrap_or_else(|| Fault::no_reply(&self.name, "the cluster has not replied"))
     }
 
     /// Connects to all masters. Succeeds if one can be reached, and none refuses for good.
@@ -232,7 +232,7 @@ impl Cluster {
         while let Ok(Some((_, connected))) = timeout_at(deadline, opened.next()).await {
             match connected {
                 Ok(()) => {
-                    deadline = deadline.min(Instant::now() + STRAGGLER_GRACE);
+                    deadline = deadline.min(Instant::now() + WAIT_FOR_OTHER_SERVERS);
                     outcome = Ok(());
                 }
                 Err(fault) if fault.permanent => return Err(fault),
@@ -263,7 +263,7 @@ impl ClusterServers for Cluster {
         match topology.slots.owner(slot(key)) {
             Some(index) => Ok(Arc::clone(&topology.connections[index])),
             None if topology.connections.is_empty() => Err(self.no_map_fault()),
-            None => Err(Fault::no_answer(
+            None => Err(Fault::no_reply(
                 &self.name,
                 "no server has the slot of the key",
             )),
@@ -273,7 +273,7 @@ impl ClusterServers for Cluster {
     fn any(&self, key: &str) -> Option<Arc<Connections>> {
         let all = self.topology.read().connections.clone();
         let mut candidates = self.owner_of(key).ok().into_iter().chain(all);
-        candidates.find(|known| known.answering().is_some())
+        candidates.find(|known| known.replying().is_some())
     }
 
     fn changes(&self) -> watch::Receiver<()> {

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::backend::FIRST_ANSWER;
+use crate::backend::MIN_FIRST_CONNECT_TIMEOUT;
 use crate::backend::fan_out::FanOut;
 use crate::backend::redis::cluster::map::SlotMap;
 use crate::backend::redis::cluster::{Cluster, host_of};
@@ -24,7 +24,7 @@ use crate::error::Fault;
 /// How long a refresh waits for replies, once there has been a slot map.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long the other servers are waited for once one has reported all slots.
-const STRAGGLER_GRACE: Duration = Duration::from_millis(30);
+const WAIT_FOR_OTHER_MAPS: Duration = Duration::from_millis(30);
 /// The shortest pause between two refreshes.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(50);
 /// The pause after a panic.
@@ -61,13 +61,13 @@ impl Cluster {
         let masters = self.topology.read().connections.clone();
         let is_first = masters.is_empty();
         let timeout = if is_first {
-            FIRST_ANSWER
+            MIN_FIRST_CONNECT_TIMEOUT
         } else {
             REFRESH_TIMEOUT
         };
         let mut deadline = Instant::now() + timeout;
         let mut requests = FanOut::new();
-        let is_any_live = masters.iter().any(|master| master.answering().is_some());
+        let is_any_live = masters.iter().any(|master| master.replying().is_some());
         for (number, master) in masters.into_iter().enumerate() {
             requests.push(number, fetch_from(master, deadline));
         }
@@ -82,7 +82,7 @@ impl Cluster {
             match reply {
                 Ok(map) => {
                     if map.is_whole() {
-                        deadline = deadline.min(Instant::now() + STRAGGLER_GRACE);
+                        deadline = deadline.min(Instant::now() + WAIT_FOR_OTHER_MAPS);
                     }
                     maps.push(map);
                 }

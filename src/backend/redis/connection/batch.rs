@@ -39,7 +39,7 @@ use tokio::task::unconstrained;
 use tokio::time::Instant;
 
 use crate::backend::Claim;
-use crate::backend::redis::connection::error_class::is_answer;
+use crate::backend::redis::connection::error_class::is_error_reply;
 use crate::backend::redis::connection::failure::Failure;
 use crate::backend::redis::connection::health::Health;
 use crate::backend::redis::script::{Argument, Script, Scripts, ServerMode};
@@ -151,7 +151,7 @@ impl Batches {
         tokio::select! {
             biased;
             reply = reply => {
-                reply.unwrap_or_else(|_| Err(self.health.no_answer("its runtime has ended")))
+                reply.unwrap_or_else(|_| Err(self.health.no_reply("its runtime has ended")))
             }
             () = self.health.timed_out(collected, deadline) => Err(self.health.give_up(before)),
         }
@@ -323,7 +323,7 @@ pub(super) async fn reply_to(mut request: Request) -> RedisResult<Value> {
 /// Whether an error reply shows that the batch did not run. Any other may come from a proxy that has
 /// passed the batch on, and lost the server's reply.
 pub(crate) fn is_refusal(fault: &Fault) -> bool {
-    is_answer(fault) && fault.permanent
+    is_error_reply(fault) && fault.permanent
 }
 
 /// How many of the callers in a batch acquire. They come first.

@@ -109,7 +109,7 @@ pub(crate) fn ends_opening(error: &RedisError) -> bool {
 }
 
 /// Whether the fault is an error reply of the server or of a proxy.
-pub(crate) fn is_answer(fault: &Fault) -> bool {
+pub(crate) fn is_error_reply(fault: &Fault) -> bool {
     redis_error(fault).is_some_and(is_reply)
 }
 
@@ -119,7 +119,7 @@ pub(crate) fn declines(fault: &Fault) -> bool {
         server_error(fault),
         ServerError::NotMaster | ServerError::Temporary(_)
     );
-    is_answer(fault) && !may_pass
+    is_error_reply(fault) && !may_pass
 }
 
 /// Whether the user may not send the command, or the server does not know it.
@@ -180,7 +180,7 @@ pub(crate) fn lacks_replicas(fault: &Fault) -> bool {
 
 /// Whether the server refused a write because it is not a master.
 pub(crate) fn is_from_no_master(fault: &Fault) -> bool {
-    is_answer(fault) && server_error(fault) == ServerError::NotMaster
+    is_error_reply(fault) && server_error(fault) == ServerError::NotMaster
 }
 
 /// Whether the server may use another protocol: it hung up, or sent something unintelligible.

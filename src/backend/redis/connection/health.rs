@@ -149,18 +149,18 @@ impl Health {
     /// when the request was sent.
     pub(super) fn give_up(&self, before: Snapshot) -> Fault {
         if self.is_out_of_step.load(Ordering::Acquire) {
-            return self.no_answer(OUT_OF_STEP);
+            return self.no_reply(OUT_OF_STEP);
         }
         if self.abandoned.initialized() {
-            return self.no_answer(ABANDONED);
+            return self.no_reply(ABANDONED);
         }
         self.on_timeout(before);
-        self.no_answer("no answer in time")
+        self.no_reply("no answer in time")
     }
 
     /// The fault of a request without a usable reply.
-    pub(super) fn no_answer(&self, why: &'static str) -> Fault {
-        Fault::no_answer(&self.server, why)
+    pub(super) fn no_reply(&self, why: &'static str) -> Fault {
+        Fault::no_reply(&self.server, why)
     }
 
     pub(crate) fn is_broken(&self) -> bool {
@@ -286,7 +286,7 @@ impl Health {
     /// Classifies what redis-rs returned for a request, and updates the health by it.
     fn classify(&self, reply: RedisResult<Value>) -> Result<Value, Failure> {
         if self.is_out_of_step.load(Ordering::Acquire) {
-            return Err(self.no_answer(OUT_OF_STEP).into());
+            return Err(self.no_reply(OUT_OF_STEP).into());
         }
         match reply {
             Ok(Value::ServerError(error)) => Err(self.on_error(error.into())),

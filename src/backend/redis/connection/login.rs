@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// How long a provider of credentials may lag behind the server.
-const PROVIDER_GRACE: Duration = Duration::from_secs(3);
+const MAX_PROVIDER_LAG: Duration = Duration::from_secs(3);
 /// A login that lacks a right is not made again before it is this old.
 const MIN_LOGIN_AGE: Duration = Duration::from_secs(1);
 
@@ -37,7 +37,7 @@ impl LoginRefusals {
     fn on_refusal(&self, logged_in: Instant) -> bool {
         let since = *self.since.lock().get_or_insert_with(Instant::now);
         if self.has_provider {
-            logged_in > since + PROVIDER_GRACE
+            logged_in > since + MAX_PROVIDER_LAG
         } else {
             logged_in > since
         }

@@ -29,7 +29,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::backend::redis::connection::batch::{Batches, reply_to};
 use crate::backend::redis::connection::data_age::{DataAge, restart_time, wall_clock};
 use crate::backend::redis::connection::dial::Dialled;
-use crate::backend::redis::connection::error_class::{is_answer, is_forbidden};
+use crate::backend::redis::connection::error_class::{is_error_reply, is_forbidden};
 use crate::backend::redis::connection::failure::Failure;
 use crate::backend::redis::connection::health::Health;
 use crate::backend::redis::connection::required_replicas::RequiredReplicas;
@@ -228,7 +228,7 @@ impl Connection {
             // Callers do not wait for each other, because one of them may not be polled (P9).
             None => match Box::pin(self.fetch_restart_time(deadline)).await {
                 Ok(restarted) => *age.restarted.get_or_init(|| restarted),
-                Err(Failure::Fault(fault)) if is_answer(&fault) => {
+                Err(Failure::Fault(fault)) if is_error_reply(&fault) => {
                     // After a temporary error, the next call asks again.
                     if fault.permanent {
                         *age.restarted.get_or_init(|| 0)

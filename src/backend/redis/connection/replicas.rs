@@ -61,7 +61,7 @@ impl Connection {
         tokio::select! {
             biased;
             outcome = outcome => {
-                outcome.unwrap_or_else(|_| Err(self.health.no_answer("its runtime has ended")))
+                outcome.unwrap_or_else(|_| Err(self.health.no_reply("its runtime has ended")))
             }
             () = self.health.timed_out(asked, deadline) => Err(self.health.give_up(before)),
         }

@@ -15,7 +15,7 @@
 //!
 //! # Time
 //!
-//! An opening takes three to five round trips. Its timeout is at least [`FIRST_ANSWER`], even if its
+//! An opening takes three to five round trips. Its timeout is at least [`MIN_FIRST_CONNECT_TIMEOUT`], even if its
 //! callers have less time. An attempt may hang, for instance because its first packet was lost, or
 //! because the provider of credentials blocks. So if it takes much longer than the last one that
 //! succeeded, another attempt begins at the same time, and the first to end decides. The number of
@@ -48,7 +48,7 @@ use crate::backend::redis::pool::auth::log_in;
 use crate::backend::redis::pool::endpoint::{self, Endpoint};
 use crate::backend::redis::pool::settings::{OpeningOptions, await_provider};
 use crate::backend::redis::pool::{role, scheme};
-use crate::backend::{FIRST_ANSWER, PushListener};
+use crate::backend::{MIN_FIRST_CONNECT_TIMEOUT, PushListener};
 use crate::config::tls::Handshake;
 use crate::error::Fault;
 use crate::telemetry::throttle::Throttle;
@@ -187,8 +187,8 @@ impl Connector {
     /// Opens a connection that is driven by the current runtime.
     pub(super) async fn open(&self) -> Result<Connection, Fault> {
         let began = Instant::now();
-        let deadline = began + self.options.command_timeout.max(FIRST_ANSWER);
-        let mut pause = self.hangs_after.lock().unwrap_or(FIRST_ANSWER);
+        let deadline = began + self.options.command_timeout.max(MIN_FIRST_CONNECT_TIMEOUT);
+        let mut pause = self.hangs_after.lock().unwrap_or(MIN_FIRST_CONNECT_TIMEOUT);
         let mut wait = pause;
         let mut attempts = FuturesUnordered::new();
         attempts.push(self.attempt(deadline));
@@ -397,7 +397,7 @@ impl Connector {
                 };
                 Connection::new(dialled, health, channel, speaks_resp3)
             })),
-            Err(_) => Err(Fault::no_answer(&target.server, "no connection in time")),
+            Err(_) => Err(Fault::no_reply(&target.server, "no connection in time")),
         }
     }
 

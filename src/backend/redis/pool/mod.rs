@@ -134,7 +134,7 @@ impl Connections {
     }
 
     /// The current runtime's connection, if there is one that answered the last requests.
-    pub(in crate::backend) fn answering(&self) -> Option<Arc<Connection>> {
+    pub(in crate::backend) fn replying(&self) -> Option<Arc<Connection>> {
         self.usable().filter(|own| !own.health.is_silent())
     }
 
@@ -187,7 +187,7 @@ impl Connections {
             let task = watchdog.spawn(async move { connections.ensure_alive(deadline).await });
             // The watchdog's thread cannot end before the locker does.
             let joined = task.await;
-            joined.unwrap_or_else(|_| Err(Fault::no_answer(self.server(), "no background thread")))
+            joined.unwrap_or_else(|_| Err(Fault::no_reply(self.server(), "no background thread")))
         };
         tokio::try_join!(self.ensure_alive(deadline), on_watchdog).map(drop)
     }
@@ -236,7 +236,7 @@ impl Connections {
             };
             let opened = timeout_past_pauses(deadline, opening.wait_for(Option::is_some));
             let Some(opened) = opened.await else {
-                let fault = Fault::no_answer(self.server(), "no connection in time");
+                let fault = Fault::no_reply(self.server(), "no connection in time");
                 return Err(NotOpened::Failed(fault));
             };
             // Without an outcome, the runtime of the opening is about to end.

@@ -186,7 +186,7 @@ impl State {
         }
         let current = self.current.as_ref();
         let broken_by = current.and_then(|current| current.health.broken_by().cloned());
-        broken_by.unwrap_or_else(|| Fault::no_answer(server, "connections keep breaking"))
+        broken_by.unwrap_or_else(|| Fault::no_reply(server, "connections keep breaking"))
     }
 }
 

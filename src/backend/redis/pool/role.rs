@@ -16,7 +16,7 @@ pub(super) async fn ensure_master(connection: &Connection, deadline: Instant) ->
         Err(fault) => return Err(fault),
     };
     if !is_master {
-        return Err(Fault::no_answer(connection.server(), "it is not a master"));
+        return Err(Fault::no_reply(connection.server(), "it is not a master"));
     }
     Ok(())
 }

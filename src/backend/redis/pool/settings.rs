@@ -63,7 +63,7 @@ impl OpeningOptions {
             return Ok(info);
         };
         let mapped = map.apply(info.addr()).map(|address| info.set_addr(address));
-        mapped.ok_or_else(|| Fault::no_answer(server, "the address map panicked"))
+        mapped.ok_or_else(|| Fault::no_reply(server, "the address map panicked"))
     }
 }
 
@@ -81,6 +81,6 @@ pub(super) async fn await_provider<T>(
             server: Arc::clone(server),
             cause,
         }),
-        Err(_) => Err(Fault::no_answer(server, timeout_message)),
+        Err(_) => Err(Fault::no_reply(server, timeout_message)),
     }
 }

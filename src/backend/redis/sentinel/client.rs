@@ -250,14 +250,14 @@ mod tests {
         }
     }
 
-    fn best_of(answers: &[MasterAddress]) -> Option<u16> {
-        let answers = answers.iter().map(|address| NamedMaster {
+    fn best_of(replies: &[MasterAddress]) -> Option<u16> {
+        let replies = replies.iter().map(|address| NamedMaster {
             address: address.clone(),
             votes: 1,
             is_failing_over: false,
         });
-        let answers = answers.enumerate().collect();
-        best(answers).map(|named| named.address.port)
+        let replies = replies.enumerate().collect();
+        best(replies).map(|named| named.address.port)
     }
 
     #[test]

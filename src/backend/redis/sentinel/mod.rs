@@ -57,7 +57,7 @@ const ROUND_REUSE_WINDOW: Duration = Duration::from_millis(100);
 /// For how long after the end of a round late replies still count.
 const LATE_REPLY_WINDOW: Duration = Duration::from_secs(1);
 /// How long the other sentinels are waited for after the first reply that names a master.
-const STRAGGLER_GRACE: Duration = Duration::from_millis(50);
+const WAIT_FOR_OTHER_SENTINELS: Duration = Duration::from_millis(50);
 /// A failover that takes longer than this from its beginning to the announcement of the new master has
 /// probably come to nothing. A sentinel sees the promotion by its next `INFO`, within a second.
 const MAX_FAILOVER: Duration = Duration::from_secs(2);
@@ -303,7 +303,7 @@ impl Sentinels {
                     let wait_until = if may_all_be_stale {
                         halfway
                     } else {
-                        Instant::now() + STRAGGLER_GRACE
+                        Instant::now() + WAIT_FOR_OTHER_SENTINELS
                     };
                     round_ends = round_ends.min(wait_until);
                     named.push((number, reply));

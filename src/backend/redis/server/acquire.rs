@@ -13,7 +13,7 @@ use crate::backend::redis::pool::distinct_servers::SecondName;
 use crate::backend::redis::router::ConnectionChoice;
 use crate::backend::redis::script::{Argument, Script, ServerMode};
 use crate::backend::redis::server::Server;
-use crate::backend::redis::server::call::{Progress, ScriptCall};
+use crate::backend::redis::server::call::{CallProgress, ScriptCall};
 use crate::backend::redis::server::in_doubt::InDoubtRequest;
 use crate::backend::redis::server::reply::{Reply, remaining};
 use crate::backend::{Attempt, Claim, Fences};
@@ -137,11 +137,11 @@ impl Server {
         deadline: Instant,
     ) -> Result<Reply, Fault> {
         let claims = request.claims;
-        let on_progress = |progress: Progress<'_>| match progress {
-            Progress::Sending(connection) => request.on_send(connection),
-            Progress::Refused => request.on_refusal(),
+        let on_progress = |progress: CallProgress<'_>| match progress {
+            CallProgress::Sending(connection) => request.on_send(connection),
+            CallProgress::Refused => request.on_refusal(),
             // The request stays in doubt until the caller has parsed the reply.
-            Progress::Answered => {}
+            CallProgress::Replied => {}
         };
         let choice = ConnectionChoice::Own;
         let called = self.call_over(connection, choice, call, deadline, on_progress);
@@ -173,7 +173,7 @@ async fn finish_attempt(
         }),
         None => parse_refusal(reply, claim),
     };
-    request.mark_answered();
+    request.mark_replied();
     attempt
 }
 

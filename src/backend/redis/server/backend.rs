@@ -8,8 +8,8 @@ use std::time::Duration;
 use redis::Pipeline;
 use tokio::runtime::Handle;
 
-use crate::backend::answer::{Committed, Observed, Taken};
 use crate::backend::redis::server::Server;
+use crate::backend::reply::{Committed, Observed, Taken};
 use crate::backend::{
     Adoption, Attempt, Backend, BackendFuture, Claim, Feature, Fences, Freed, HeartbeatReply,
     IfTaken, KeepReply, LeaseStatus, Listen, Listing, MAX_KEYS_PER_REQUEST, MAX_LEASES_PER_REQUEST,
@@ -130,7 +130,7 @@ impl Backend for Server {
             MAX_KEYS_PER_REQUEST,
             |claim| self.slot(&claim.key).filter(|_| self.fits_in_batch(claim)),
             |group| async move { self.release_many(&group, timeout).await },
-            move |claim| match self.kept_millis(claim) {
+            move |claim| match self.min_hold_millis(claim) {
                 None => Box::pin(self.release_one(claim, timeout)),
                 Some(millis) => Box::pin(self.retire(claim, millis, timeout)),
             },
@@ -147,7 +147,7 @@ impl Backend for Server {
     }
 
     fn leave<'a>(&'a self, claims: &'a [Arc<Claim>], timeout: Duration) -> Replies<'a, Freed> {
-        Replies::singly(claims, |claim| match self.kept_millis(claim) {
+        Replies::singly(claims, |claim| match self.min_hold_millis(claim) {
             None => Box::pin(self.leave_one(claim, timeout)),
             Some(millis) => Box::pin(self.retire(claim, millis, timeout)),
         })

@@ -16,7 +16,7 @@ use crate::backend::Claim;
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::batch::{BatchOp, Caller, is_refusal};
 use crate::backend::redis::connection::error_class::{
-    are_apart, is_about_a_key, is_about_slots, is_answer, is_from_no_master, is_login_refused,
+    are_apart, is_about_a_key, is_about_slots, is_error_reply, is_from_no_master, is_login_refused,
 };
 use crate::backend::redis::connection::failure::{Failure, Redirection};
 use crate::backend::redis::router::ConnectionChoice;
@@ -70,13 +70,13 @@ impl<'a> ScriptCall<'a> {
 
 /// What has happened to one attempt of a call. If nothing follows `Sending`, the script may yet run.
 #[derive(Clone, Copy)]
-pub(super) enum Progress<'a> {
+pub(super) enum CallProgress<'a> {
     /// The script is about to be sent over this connection.
     Sending(&'a Arc<Connection>),
     /// The server did not run the script, because it cannot serve the keys.
     Refused,
     /// The script has run.
-    Answered,
+    Replied,
 }
 
 /// How a cluster has led a call to its server.
@@ -117,7 +117,7 @@ impl Server {
         &self,
         call: ScriptCall<'_>,
         timeout: Duration,
-        on_progress: impl Fn(Progress<'_>) + Send + Sync,
+        on_progress: impl Fn(CallProgress<'_>) + Send + Sync,
     ) -> Result<Reply, Failure> {
         let deadline = Instant::now() + timeout;
         let choice = ConnectionChoice::Any { timeout };
@@ -188,7 +188,7 @@ impl Server {
         choice: ConnectionChoice,
         call: ScriptCall<'_>,
         deadline: Instant,
-        mut on_progress: impl FnMut(Progress<'_>) + Send,
+        mut on_progress: impl FnMut(CallProgress<'_>) + Send,
     ) -> Result<Reply, Failure> {
         let mut route = Route::Direct;
         let mut redirections = 0;
@@ -199,12 +199,12 @@ impl Server {
                 connection = self.router.get(call.keys[0], choice, deadline).await?;
             }
             self.ensure_may_send(call.script, &connection)?;
-            on_progress(Progress::Sending(&connection));
+            on_progress(CallProgress::Sending(&connection));
             // P3: the lease counts from here, before the connection has the request.
             let sent = self.clock.now();
             let failure = match self.send(&connection, call, sent, route, deadline).await {
                 Ok(value) => {
-                    on_progress(Progress::Answered);
+                    on_progress(CallProgress::Replied);
                     return Ok(Reply {
                         connection,
                         sent,
@@ -219,7 +219,7 @@ impl Server {
                 && connection.health.replace_if_right_is_lost(fault)
                 && is_about_a_key(fault)
             {
-                on_progress(Progress::Refused);
+                on_progress(CallProgress::Refused);
                 has_logged_in_again = true;
                 route = Route::Direct;
                 connection = Box::pin(self.router.get(call.keys[0], choice, deadline)).await?;
@@ -235,7 +235,7 @@ impl Server {
                     }));
                 }
                 Failure::Redirected(ref to, _) if redirections < MAX_REDIRECTIONS => {
-                    on_progress(Progress::Refused);
+                    on_progress(CallProgress::Refused);
                     redirections += 1;
                     route = Route::after(to);
                     let key = call.keys[0];
@@ -243,7 +243,7 @@ impl Server {
                     connection = Box::pin(next).await?;
                 }
                 Failure::Redirected(..) | Failure::NotNow(_) => {
-                    on_progress(Progress::Refused);
+                    on_progress(CallProgress::Refused);
                     if !Box::pin(self.router.wait_to_retry(deadline)).await {
                         return Err(failure);
                     }
@@ -296,7 +296,7 @@ impl Server {
                 sent,
                 value,
             })),
-            Err(fault) if is_refusal(&fault) || (may_run_twice && is_answer(&fault)) => {
+            Err(fault) if is_refusal(&fault) || (may_run_twice && is_error_reply(&fault)) => {
                 if is_about_slots(&fault) {
                     self.has_slots.store(true, Ordering::Relaxed);
                 }
@@ -304,7 +304,7 @@ impl Server {
             }
             Err(fault) => {
                 // A proxy may reject all scripts with so many keys, and the retry would be collected again.
-                if is_answer(&fault) {
+                if is_error_reply(&fault) {
                     claim.set_failed_in_batch();
                 }
                 Err(fault)

@@ -13,12 +13,12 @@ use std::time::Duration;
 use redis::{Arg, Cmd, Pipeline, Value};
 use tokio::time::Instant;
 
-use crate::backend::answer::Committed;
 use crate::backend::redis::router::Router;
 use crate::backend::redis::script::{self, Argument};
 use crate::backend::redis::server::call::ScriptCall;
 use crate::backend::redis::server::reply::Reply;
 use crate::backend::redis::server::{Server, Sharding};
+use crate::backend::reply::Committed;
 use crate::backend::{Claim, LeaseStatus};
 use crate::error::{Fault, LostReason};
 use crate::types::key::{Key, hashed_part};

@@ -35,7 +35,7 @@ impl InDoubtRequests {
 
     /// Records that a request of the claims was answered over a connection, so all earlier ones on that
     /// connection have run. Requests over other connections stay in doubt.
-    pub(super) fn mark_answered(&self, claims: &[Arc<Claim>], connection: &Arc<Connection>) {
+    pub(super) fn mark_replied(&self, claims: &[Arc<Claim>], connection: &Arc<Connection>) {
         let mut by_value = self.0.lock();
         for claim in claims {
             if let Some(connections) = by_value.get_mut(&claim.value) {
@@ -79,9 +79,9 @@ impl InDoubtRequest<'_> {
         self.connection = None;
     }
 
-    pub(in crate::backend) fn mark_answered(mut self) {
+    pub(in crate::backend) fn mark_replied(mut self) {
         if let Some(connection) = self.connection.take() {
-            self.all.mark_answered(self.claims, &connection);
+            self.all.mark_replied(self.claims, &connection);
         }
     }
 }

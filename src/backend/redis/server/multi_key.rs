@@ -6,15 +6,15 @@ use std::time::Duration;
 use redis::Value;
 use tokio::time::Instant;
 
-use crate::backend::answer::Taken;
+use crate::backend::grouping::GroupReply;
 use crate::backend::redis::connection::batch::by_kind;
-use crate::backend::redis::connection::error_class::is_answer;
+use crate::backend::redis::connection::error_class::is_error_reply;
 use crate::backend::redis::script::{Argument, Script};
 use crate::backend::redis::server::Server;
 use crate::backend::redis::server::call::ScriptCall;
 use crate::backend::redis::server::release::release_outcome;
 use crate::backend::redis::server::reply::Reply;
-use crate::backend::replies::GroupReply;
+use crate::backend::reply::Taken;
 use crate::backend::{Claim, Freed, IfTaken};
 use crate::error::Fault;
 use crate::types::key::{Key, slot};
@@ -72,7 +72,7 @@ impl Server {
                 _ => return Err(reply.unexpected()),
             },
         };
-        request.mark_answered();
+        request.mark_replied();
         taken
     }
 
@@ -93,10 +93,10 @@ impl Server {
         };
         let reply = match self.call_unrepeated(call, timeout).await {
             // A proxy may refuse so many keys with an error that looks temporary.
-            Err(fault) if is_answer(&fault) => return Ok(vec![None; claims.len()]),
+            Err(fault) if is_error_reply(&fault) => return Ok(vec![None; claims.len()]),
             reply => reply?,
         };
-        self.in_doubt.mark_answered(claims, &reply.connection);
+        self.in_doubt.mark_replied(claims, &reply.connection);
         let numbers = match reply.value {
             // One reply for all locks.
             Value::Int(number) => vec![number; claims.len()],

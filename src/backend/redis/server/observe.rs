@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::backend::answer::Observed;
 use crate::backend::redis::router::ConnectionChoice;
 use crate::backend::redis::script::Script;
 use crate::backend::redis::server::Server;
-use crate::backend::redis::server::call::{Progress, ScriptCall};
+use crate::backend::redis::server::call::{CallProgress, ScriptCall};
 use crate::backend::redis::server::holders::parse_holders;
+use crate::backend::reply::Observed;
 use crate::error::Fault;
 use crate::types::key::Key;
 use crate::types::kind::Kind;
@@ -34,8 +34,8 @@ impl Server {
         };
         // A request that follows a moving slot cannot ask for a notification.
         let was_redirected = AtomicBool::new(false);
-        let on_progress = |progress: Progress<'_>| {
-            was_redirected.fetch_or(matches!(progress, Progress::Refused), Ordering::Relaxed);
+        let on_progress = |progress: CallProgress<'_>| {
+            was_redirected.fetch_or(matches!(progress, CallProgress::Refused), Ordering::Relaxed);
         };
         let reply = match self.call_with(call, timeout, on_progress).await {
             Ok(reply) => reply,

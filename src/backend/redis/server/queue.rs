@@ -84,7 +84,7 @@ impl Server {
             }
             _ => return Err(reply.unexpected()),
         };
-        request.mark_answered();
+        request.mark_replied();
         outcome
     }
 

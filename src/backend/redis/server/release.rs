@@ -1,5 +1,5 @@
 //! Releases locks, and leaves the queue. A lock can stay taken for a while after its release: see
-//! [`Claim::keep_until`].
+//! [`Claim::set_min_hold`].
 
 use std::slice;
 use std::sync::Arc;
@@ -69,14 +69,14 @@ impl Server {
             && !claim.has_waited()
             && !claim.has_failed_in_batch()
             && self.to_give_back(claim).is_none()
-            && self.kept_millis(claim).is_none()
+            && self.min_hold_millis(claim).is_none()
     }
 
-    /// Releases a lock that stays taken for `kept_millis`, and leaves the queue.
+    /// Releases a lock that stays taken for `min_hold_millis`, and leaves the queue.
     pub(super) async fn retire(
         &self,
         claim: &Arc<Claim>,
-        kept_millis: u64,
+        min_hold_millis: u64,
         timeout: Duration,
     ) -> Result<Freed, Fault> {
         let deadline = Instant::now() + timeout;
@@ -85,7 +85,7 @@ impl Server {
         let [used, reserved] = self.give_back_arguments(claim);
         let arguments = [
             Argument::Text(&claim.value),
-            Argument::Number(kept_millis),
+            Argument::Number(min_hold_millis),
             used,
             reserved,
             Argument::Number(claim.weight()),
@@ -132,12 +132,15 @@ impl Server {
         connection: Arc<Connection>,
         claim: &Arc<Claim>,
     ) -> SentBehind {
-        let Some(kept_millis) = self.kept_millis(claim) else {
+        let Some(min_hold_millis) = self.min_hold_millis(claim) else {
             return self.leave_behind(connection, claim);
         };
         let family = script::family(claim.kind);
         let keys = &claim.key.shared()[..family.keys];
-        let arguments = [Argument::Text(&claim.value), Argument::Number(kept_millis)];
+        let arguments = [
+            Argument::Text(&claim.value),
+            Argument::Number(min_hold_millis),
+        ];
         let code = self.scripts.get(family.retire);
         send_behind(connection, code.in_full(keys, &arguments, ""), claim.ttl)
     }
@@ -153,8 +156,8 @@ impl Server {
 
     /// For how many milliseconds a lock that is released now stays taken. `None` if it is free at
     /// once, as always if it was never held (P10).
-    pub(super) fn kept_millis(&self, claim: &Claim) -> Option<u64> {
-        let rest = claim.kept_for(self.clock.now())?;
+    pub(super) fn min_hold_millis(&self, claim: &Claim) -> Option<u64> {
+        let rest = claim.min_hold_left(self.clock.now())?;
         // Rounded up, so that the lock is not free too early.
         u64::try_from(rest.as_nanos().div_ceil(1_000_000)).ok()
     }
@@ -162,7 +165,7 @@ impl Server {
     /// Parses the reply to a release, which has undone the claim's earlier requests on its connection.
     fn on_release_reply(&self, claim: &Arc<Claim>, reply: &Reply) -> Result<Freed, Fault> {
         self.in_doubt
-            .mark_answered(slice::from_ref(claim), &reply.connection);
+            .mark_replied(slice::from_ref(claim), &reply.connection);
         reply.number().map(release_outcome)
     }
 }

@@ -8,11 +8,11 @@ use futures_util::FutureExt;
 use redis::Value;
 use tokio::time::Instant;
 
+use crate::backend::grouping::GroupReply;
 use crate::backend::redis::script::{Argument, Script};
 use crate::backend::redis::server::Server;
-use crate::backend::redis::server::call::{Progress, ScriptCall};
+use crate::backend::redis::server::call::{CallProgress, ScriptCall};
 use crate::backend::redis::server::reply::{Confirmed, Reply, remaining};
-use crate::backend::replies::GroupReply;
 use crate::backend::{Claim, LeaseStatus, Listen};
 use crate::error::{Fault, LostReason};
 use crate::types::options::whole_millis;
@@ -42,7 +42,7 @@ impl Server {
             ..ScriptCall::new(Script::Renew, &keys, &arguments)
         };
         let claims = slice::from_ref(claim);
-        let on_progress = |progress: Progress<'_>| {
+        let on_progress = |progress: CallProgress<'_>| {
             count_renewal(claims, progress);
             if call.listens {
                 record_tracking(claims, progress);
@@ -68,7 +68,7 @@ impl Server {
             has_substitute: true,
             ..ScriptCall::new(Script::RenewMany, &keys, &arguments)
         };
-        let on_progress = |progress: Progress<'_>| {
+        let on_progress = |progress: CallProgress<'_>| {
             count_renewal(claims, progress);
             record_tracking(claims, progress);
         };
@@ -119,7 +119,7 @@ impl Server {
         timeout: Duration,
     ) -> Result<Reply, Fault> {
         let arguments = values_and_ttls(claims, ttls);
-        let on_progress = |progress: Progress<'_>| count_renewal(claims, progress);
+        let on_progress = |progress: CallProgress<'_>| count_renewal(claims, progress);
         self.call_with_weights(Script::SharedRenew, claims, arguments, timeout, on_progress)
             .await
     }
@@ -147,7 +147,7 @@ impl Server {
             ..ScriptCall::new(Script::Check, &keys, &arguments)
         };
         let claims = slice::from_ref(claim);
-        let on_progress = |progress: Progress<'_>| record_tracking(claims, progress);
+        let on_progress = |progress: CallProgress<'_>| record_tracking(claims, progress);
         let reply = self.call_with(call, timeout, on_progress).await?;
         Ok(check_status(&reply, reply.number()?))
     }
@@ -166,7 +166,7 @@ impl Server {
             has_substitute: true,
             ..ScriptCall::new(Script::CheckMany, &keys, &arguments)
         };
-        let on_progress = |progress: Progress<'_>| record_tracking(claims, progress);
+        let on_progress = |progress: CallProgress<'_>| record_tracking(claims, progress);
         let reply = self.call_with(call, timeout, on_progress).await?;
         let numbers = reply.numbers(claims.len())?.into_iter();
         let statuses = numbers.map(|number| match number {
@@ -252,18 +252,18 @@ fn check_status(reply: &Reply, number: i64) -> LeaseStatus {
 }
 
 /// Counts the renewals of each claim that may yet run.
-pub(super) fn count_renewal(claims: &[Arc<Claim>], progress: Progress<'_>) {
+pub(super) fn count_renewal(claims: &[Arc<Claim>], progress: CallProgress<'_>) {
     for claim in claims {
         match progress {
-            Progress::Sending(_) => claim.on_renewal_sent(),
-            Progress::Refused | Progress::Answered => claim.on_renewal_answered(),
+            CallProgress::Sending(_) => claim.on_renewal_sent(),
+            CallProgress::Refused | CallProgress::Replied => claim.on_renewal_reply(),
         }
     }
 }
 
 /// Records on which connection the server is asked to report changes of the lock keys.
-fn record_tracking(claims: &[Arc<Claim>], progress: Progress<'_>) {
-    if let Progress::Sending(connection) = progress {
+fn record_tracking(claims: &[Arc<Claim>], progress: CallProgress<'_>) {
+    if let CallProgress::Sending(connection) = progress {
         for claim in claims {
             claim.set_tracked_on(connection.number());
         }

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::error_class::is_answer;
+use crate::backend::redis::connection::error_class::is_error_reply;
 use crate::backend::redis::connection::failure::Failure;
 use crate::backend::redis::script::{Argument, Script};
 use crate::backend::redis::server::{Server, Sharding};
@@ -90,7 +90,7 @@ async fn visit(
     let replies = commands.iter().map(|command| async move {
         match connection.send(command, deadline).await {
             Ok(reply) => Ok(reply),
-            Err(Failure::Fault(fault)) if !is_answer(&fault) => Err(fault),
+            Err(Failure::Fault(fault)) if !is_error_reply(&fault) => Err(fault),
             Err(_) => Ok(Value::Nil),
         }
     });

@@ -86,7 +86,7 @@ impl Server {
             (BAD_COUNTER, _) => Err(reply.bad_counter(claim)),
             _ => Ok(Adoption::Lost(LostReason::Removed)),
         };
-        request.mark_answered();
+        request.mark_replied();
         adoption
     }
 }

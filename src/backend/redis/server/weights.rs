@@ -18,7 +18,7 @@ use crate::backend::redis::connection::error_class::are_apart;
 use crate::backend::redis::connection::failure::Failure;
 use crate::backend::redis::script::{Argument, Script};
 use crate::backend::redis::server::Server;
-use crate::backend::redis::server::call::{Progress, ScriptCall};
+use crate::backend::redis::server::call::{CallProgress, ScriptCall};
 use crate::backend::redis::server::renew::{count_renewal, renewal_status};
 use crate::backend::redis::server::reply::Reply;
 use crate::backend::{Claim, LeaseStatus};
@@ -33,7 +33,7 @@ impl Server {
         claims: &[Arc<Claim>],
         mut arguments: Vec<Argument<'_>>,
         timeout: Duration,
-        on_progress: impl Fn(Progress<'_>) + Copy + Send + Sync,
+        on_progress: impl Fn(CallProgress<'_>) + Copy + Send + Sync,
     ) -> Result<Reply, Fault> {
         let keys: Vec<_> = claims.iter().flat_map(|claim| claim.key.shared()).collect();
         let total_weight = || claims.iter().map(|claim| claim.weight()).sum::<u64>();
@@ -81,7 +81,8 @@ impl Server {
         arguments.push(Argument::Number(claim.ttl_millis()));
         let call = ScriptCall::new(Script::SharedDowngrade, &keys, &arguments);
         let timeout = deadline.saturating_duration_since(Instant::now());
-        let on_progress = |progress: Progress<'_>| count_renewal(slice::from_ref(claim), progress);
+        let on_progress =
+            |progress: CallProgress<'_>| count_renewal(slice::from_ref(claim), progress);
         let reply = self.call_with(call, timeout, on_progress).await?;
         renewal_status(&reply, claim.ttl, deadline).await
     }
@@ -115,7 +116,7 @@ impl Server {
         claim.set_spent();
         let text = "it has lost the weight of a lock that it had granted";
         match Box::pin(self.leave_one(claim, timeout)).await {
-            Ok(_) => Fault::no_answer(connection.server(), text),
+            Ok(_) => Fault::no_reply(connection.server(), text),
             Err(fault) => fault,
         }
     }

@@ -5,7 +5,7 @@ use std::task::{Context, Waker};
 use super::*;
 use crate::table::tests::Woken;
 
-/// K9: the answer extends the lease of the next holder, or the watchdog sends another request about it.
+/// K9: the reply extends the lease of the next holder, or the watchdog sends another request about it.
 #[test]
 fn p9_an_answer_that_comes_as_the_lease_is_handed_on_is_the_heirs() {
     loom::model(|| {
