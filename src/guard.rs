@@ -15,7 +15,7 @@ use crate::error::{Cause, Error, Lost, LostReason};
 use crate::lease::Lease;
 use crate::lease::text::LeaseText;
 use crate::types::options::wait_of;
-use crate::watchdog::{GuardLifetime, Held, WatchdogHandle};
+use crate::watchdog::{CoreHandle, GuardLifetime, Held};
 
 /// A lock that is held. Dropping it releases the lock.
 ///
@@ -68,7 +68,7 @@ pub struct LockGuard {
     // Dropped after the lock, because it reports the release.
     _lifetime: GuardLifetime,
     // Dropped after the lock, so that the last handle waits for its release.
-    pub(crate) handle: Arc<WatchdogHandle>,
+    pub(crate) handle: Arc<CoreHandle>,
 }
 
 /// Fires the tokens of [`LockGuard::ended`] when it is dropped.
@@ -81,7 +81,7 @@ impl Drop for FireEndOnDrop {
 }
 
 impl LockGuard {
-    pub(crate) fn new(lock: Held, handle: &Arc<WatchdogHandle>) -> Self {
+    pub(crate) fn new(lock: Held, handle: &Arc<CoreHandle>) -> Self {
         Self {
             end: OnceLock::new(),
             _lifetime: GuardLifetime::begin(&lock, &handle.clock),

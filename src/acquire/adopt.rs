@@ -14,23 +14,23 @@ use crate::error::{Error, Fault, Lost};
 use crate::table::{Arrival, Entry};
 use crate::types::key::Key;
 use crate::types::options::CheckedOptions;
-use crate::watchdog::{HeldLock, Watchdog};
+use crate::watchdog::{HeldLock, LockerCore};
 
 /// Takes the lock over from the value `from`, if that still has it.
 pub(crate) async fn adopt(
-    watchdog: &Arc<Watchdog>,
+    core: &Arc<LockerCore>,
     key: &Arc<Key>,
     from: &str,
     options: &CheckedOptions,
 ) -> Result<HeldLock, Error> {
-    if let Err(why) = watchdog.backend.supports(Feature::Adopt) {
+    if let Err(why) = core.backend.supports(Feature::Adopt) {
         return Err(Error::invalid(Some(key.name()), why));
     }
-    let silent_since = wait_for_admission(watchdog, key, options, Wait::Unbounded).await?;
-    let Arrival::Turn(waiter) = watchdog.table.enter(key, options, Entry::Adopt) else {
+    let silent_since = wait_for_admission(core, key, options, Wait::Unbounded).await?;
+    let Arrival::Turn(waiter) = core.table.enter(key, options, Entry::Adopt) else {
         return Err(Error::closed(key.name()));
     };
-    let local = LocalWaiter::new(watchdog, Arc::clone(&waiter));
+    let local = LocalWaiter::new(core, Arc::clone(&waiter));
     let since = silent_since.unwrap_or_else(Instant::now);
     let contender = Contender::new(local, since, Wait::Unbounded);
     with_polls_recorded(&[waiter], pin!(contender.adopt(from))).await
@@ -60,9 +60,6 @@ impl Contender<'_> {
     /// the same value.
     async fn adopt_once(&mut self, from: &str) -> Result<Adoption, Fault> {
         let timeout = self.connect().await?;
-        self.watchdog
-            .backend
-            .adopt(&self.claim, from, timeout)
-            .await
+        self.core.backend.adopt(&self.claim, from, timeout).await
     }
 }

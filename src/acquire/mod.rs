@@ -34,7 +34,7 @@ use crate::types::key::Key;
 use crate::types::options::CheckedOptions;
 use crate::util::clock::Moment;
 use crate::util::wait_group::WaitGuard;
-use crate::watchdog::{HeldLock, ReleaseAhead, Watchdog};
+use crate::watchdog::{HeldLock, LockerCore, ReleaseAhead};
 
 pub(crate) use crate::acquire::adopt::adopt;
 pub(crate) use crate::acquire::multi_key::acquire_all;
@@ -43,16 +43,16 @@ const TOO_LATE: &str = "the answer took longer than the lease lasts";
 
 /// Acquires a lock; `None` if others held it for the whole wait.
 pub(crate) async fn acquire(
-    watchdog: &Arc<Watchdog>,
+    core: &Arc<LockerCore>,
     key: &Arc<Key>,
     options: &CheckedOptions,
     wait: Wait,
 ) -> Result<Option<HeldLock>, Error> {
-    let mut silent_since = wait_for_admission(watchdog, key, options, wait).await?;
-    let mut ahead = ReleaseAhead::take(watchdog, slice::from_ref(key), options.kind);
+    let mut silent_since = wait_for_admission(core, key, options, wait).await?;
+    let mut ahead = ReleaseAhead::take(core, slice::from_ref(key), options.kind);
     let mut is_repeated = false;
     loop {
-        let turn = wait_for_turn(watchdog, key, options, wait, silent_since.take());
+        let turn = wait_for_turn(core, key, options, wait, silent_since.take());
         let (local, since) = match ahead.precede(pin!(turn)).await? {
             TurnOutcome::Contend(local, since) => (local, since),
             TurnOutcome::Hold(lock) => return Ok(Some(lock)),
@@ -77,9 +77,9 @@ pub(crate) async fn acquire(
         let state = &waiter[0].key_state;
         let released = async {
             ahead.finish().await;
-            watchdog.table.wait_for_releases(state, &releasing).await;
+            core.table.wait_for_releases(state, &releasing).await;
         };
-        let timeout = request_timeout(watchdog, options, wait);
+        let timeout = request_timeout(core, options, wait);
         let _ = Box::pin(tokio::time::timeout(timeout, released)).await;
     }
 }
@@ -105,7 +105,7 @@ fn with_polls_recorded<T>(
 /// A user of a key that asks Redis for the lock. If it is dropped without the lock, its requests
 /// are undone (P10).
 struct Contender<'a> {
-    watchdog: &'a Arc<Watchdog>,
+    core: &'a Arc<LockerCore>,
     claim: Arc<Claim>,
     /// The claim has, or may have, a place in the queue in Redis.
     is_queued: bool,
@@ -125,20 +125,20 @@ struct Contender<'a> {
 impl<'a> Contender<'a> {
     /// Creates a contender. As far as is known, the store has not replied since `since`.
     fn new(local: LocalWaiter<'a>, since: Instant, wait: Wait) -> Self {
-        let watchdog = local.watchdog;
+        let core = local.core;
         let options = &local.waiter.options;
         let key = &local.waiter.key_state.key;
-        let claim = watchdog.fresh_claim(key, options);
+        let claim = core.fresh_claim(key, options);
         local.waiter.set_claim(&claim);
         Self {
-            watchdog,
+            core,
             claim,
             is_queued: false,
             may_have_key: false,
             unconfirmed_since: None,
             wait,
             retry_budget: wait.retry_budget(options.outage_limit, since),
-            attempting: Some(watchdog.attempts.enter()),
+            attempting: Some(core.attempts.enter()),
             local,
         }
     }
@@ -146,7 +146,7 @@ impl<'a> Contender<'a> {
     /// Makes attempts until the server replies. If others have the lock, waits in the queue in Redis.
     async fn contend(mut self) -> Result<Option<HeldLock>, Error> {
         // An attempt at a key that was contended a moment ago would probably be refused.
-        if self.is_last_attempt() || !self.watchdog.table.was_contended(self.state()) {
+        if self.is_last_attempt() || !self.core.table.was_contended(self.state()) {
             loop {
                 match self.attempt().await {
                     Ok(Some(granted)) => return self.hold(granted).await.map(Some),
@@ -182,12 +182,12 @@ impl<'a> Contender<'a> {
 
     /// Subscribes to grants to the claim and to changes of the key.
     fn listen(&self) {
-        self.watchdog.table.queue(self.waiter(), &self.claim);
+        self.core.table.queue(self.waiter(), &self.claim);
     }
 
     /// Replaces a claim that was not granted, if the backend cannot use it again.
     fn replace_claim_if_spent(&mut self) {
-        if self.watchdog.backend.is_spent(&self.claim) {
+        if self.core.backend.is_spent(&self.claim) {
             self.replace_claim();
         }
     }
@@ -201,9 +201,9 @@ impl<'a> Contender<'a> {
     /// Undoes the requests of the claim, in the background.
     fn clean_up(&self) {
         if self.is_queued || self.may_have_key {
-            self.watchdog.undo_acquire(&self.claim);
+            self.core.undo_acquire(&self.claim);
         } else {
-            self.watchdog.undo_requests_in_doubt(&self.claim);
+            self.core.undo_requests_in_doubt(&self.claim);
         }
     }
 
@@ -211,7 +211,7 @@ impl<'a> Contender<'a> {
     fn replace_claim(&mut self) {
         self.clean_up();
         let options = &self.waiter().options;
-        self.claim = self.watchdog.fresh_claim(&self.claim.key, options);
+        self.claim = self.core.fresh_claim(&self.claim.key, options);
         self.waiter().set_claim(&self.claim);
         self.may_have_key = false;
         if self.is_queued {
@@ -223,7 +223,7 @@ impl<'a> Contender<'a> {
     async fn attempt(&mut self) -> Result<Option<GrantedClaim>, Fault> {
         let timeout = self.connect().await?;
         let fences = Fences::floor(self.fences_wanted());
-        let backend = &self.watchdog.backend;
+        let backend = &self.core.backend;
         match self
             .send(|| backend.acquire(&self.claim, fences, timeout))
             .await?
@@ -239,7 +239,7 @@ impl<'a> Contender<'a> {
         request: impl FnOnce() -> BackendFuture<'r, T> + Send + 'r,
     ) -> BackendFuture<'r, T> {
         match self.wait {
-            Wait::Campaign => Box::pin(self.watchdog.send_paced(async { request().await })),
+            Wait::Campaign => Box::pin(self.core.send_paced(async { request().await })),
             _ => request(),
         }
     }
@@ -248,10 +248,10 @@ impl<'a> Contender<'a> {
     /// anything is granted (P10), and waits for replicas that were missing. Returns how long the request
     /// may take.
     async fn connect(&mut self) -> Result<Duration, Fault> {
-        let limit = self.watchdog.settings.command_timeout;
+        let limit = self.core.settings.command_timeout;
         let timeout = self.retry_budget.begin_request(limit);
-        if !self.watchdog.is_connected() {
-            Box::pin(self.watchdog.connect(timeout)).await?;
+        if !self.core.is_connected() {
+            Box::pin(self.core.connect(timeout)).await?;
         }
         if self.must_wait_for_replicas() {
             Box::pin(self.wait_for_replicas(timeout)).await?;
@@ -264,7 +264,7 @@ impl<'a> Contender<'a> {
     fn fences_wanted(&self) -> u64 {
         let options = &self.waiter().options;
         if options.hands_over() && self.state().has_waiters() {
-            let max = self.watchdog.backend.max_block();
+            let max = self.core.backend.max_block();
             options.fences_per_handover_window().min(max)
         } else {
             1
@@ -290,7 +290,7 @@ impl<'a> Contender<'a> {
         self.replace_claim_if_spent();
         if !fault.permanent {
             let since = self.retry_budget.on_fault();
-            self.watchdog.table.on_outage(self.waiter(), since, fault);
+            self.core.table.on_outage(self.waiter(), since, fault);
         }
     }
 
@@ -298,7 +298,7 @@ impl<'a> Contender<'a> {
     fn on_reply(&mut self) {
         self.retry_budget.reset();
         self.unconfirmed_since = None;
-        self.watchdog.table.on_reply(self.waiter());
+        self.core.table.on_reply(self.waiter());
     }
 
     /// Checks that a granted lease is not over yet. If it is, the claim is undone, and the next attempt
@@ -308,12 +308,12 @@ impl<'a> Contender<'a> {
             return Ok(granted);
         }
         self.discard_grant();
-        Err(Fault::no_reply(&self.watchdog.backend.server(), TOO_LATE))
+        Err(Fault::no_reply(&self.core.backend.server(), TOO_LATE))
     }
 
     /// What the claim was granted; `None` if the lease is already over.
     fn granted(&self, fences: Fences, deadline: Moment) -> Option<GrantedClaim> {
-        let is_in_time = self.watchdog.clock.now() < deadline;
+        let is_in_time = self.core.clock.now() < deadline;
         is_in_time.then(|| GrantedClaim {
             claim: Arc::clone(&self.claim),
             fences,
@@ -329,7 +329,7 @@ impl<'a> Contender<'a> {
         }
         drop(lock);
         let claims = slice::from_ref(&self.claim);
-        Err(Box::pin(release_after_close(self.watchdog, claims)).await)
+        Err(Box::pin(release_after_close(self.core, claims)).await)
     }
 }
 
@@ -346,12 +346,12 @@ impl Drop for Contender<'_> {
 /// Releases claims that were granted while the locker was being closed, and returns the error for
 /// the caller. Releases them both in the background and here, because this call may be cancelled,
 /// and the watchdog may have ended (P10).
-async fn release_after_close(watchdog: &Arc<Watchdog>, claims: &[Arc<Claim>]) -> Error {
+async fn release_after_close(core: &Arc<LockerCore>, claims: &[Arc<Claim>]) -> Error {
     for claim in claims {
-        watchdog.queue_leave(Arc::clone(claim));
+        core.queue_leave(Arc::clone(claim));
     }
-    let timeout = watchdog.settings.command_timeout;
-    watchdog.backend.release(claims, timeout).count().await;
+    let timeout = core.settings.command_timeout;
+    core.backend.release(claims, timeout).count().await;
     Error::closed(claims[0].key.name())
 }
 

@@ -33,7 +33,7 @@ use crate::table::{Arrival, Entry, GrantedClaim, Group};
 use crate::types::key::Key;
 use crate::types::options::CheckedOptions;
 use crate::types::timing::{GROUP_KEEP_ALIVE_EVERY, MAX_GROUP_UNPOLLED_TIME};
-use crate::watchdog::{HeldKeys, ReleaseAhead, Watchdog};
+use crate::watchdog::{HeldKeys, LockerCore, ReleaseAhead};
 
 /// How many requests are sent at the same time when the time limit is over. Each has little time, so
 /// it must not wait behind thousands of others.
@@ -45,27 +45,27 @@ const PARALLEL_TIMEOUT: Duration = Duration::from_millis(500);
 /// Acquires several distinct keys, which are in order; `None` if one of them was held by others for
 /// the whole wait.
 pub(crate) async fn acquire_all(
-    watchdog: &Arc<Watchdog>,
+    core: &Arc<LockerCore>,
     keys: &[Arc<Key>],
     options: &CheckedOptions,
     wait: Wait,
 ) -> Result<Option<HeldKeys>, Error> {
-    let mut silent_since = wait_for_admission(watchdog, &keys[0], options, wait).await?;
-    let mut ahead = ReleaseAhead::take(watchdog, keys, options.kind);
+    let mut silent_since = wait_for_admission(core, &keys[0], options, wait).await?;
+    let mut ahead = ReleaseAhead::take(core, keys, options.kind);
     let key_options = single_key_options(options);
     let mut budget = wait.retry_budget(options.outage_limit, Instant::now());
     loop {
         let began = Instant::now();
         let group = Arc::<Group>::default();
         let acquisition = GroupAcquisition {
-            watchdog,
+            core,
             keys,
             options,
             key_options: &key_options,
             wait,
             silent_since: silent_since.take(),
             group: &group,
-            held: HeldKeys::new(watchdog, &group),
+            held: HeldKeys::new(core, &group),
             may_have_short_leases: false,
         };
         let outcome = ahead.precede(pin!(acquisition.run_until_lost())).await;
@@ -81,7 +81,7 @@ pub(crate) async fn acquire_all(
                     budget.reset();
                 }
                 let fault = Fault::no_reply(
-                    &watchdog.backend.server(),
+                    &core.backend.server(),
                     "one of the keys was lost before all of them were acquired",
                 );
                 sleep_until(wait.next_try(&mut budget, fault, keys[0].name())?).await;
@@ -104,9 +104,9 @@ fn single_key_options(options: &CheckedOptions) -> CheckedOptions {
 
 /// Lets the watchdog renew the keys of a group for as long as this future is polled (P9). Ends when one
 /// of them is lost.
-async fn keep_alive_until_lost(watchdog: &Watchdog, group: &Group) -> Setback {
+async fn keep_alive_until_lost(core: &LockerCore, group: &Group) -> Setback {
     loop {
-        group.renew_until(watchdog.clock.now() + MAX_GROUP_UNPOLLED_TIME);
+        group.renew_until(core.clock.now() + MAX_GROUP_UNPOLLED_TIME);
         if let Ok(has_reply) = tokio::time::timeout(GROUP_KEEP_ALIVE_EVERY, group.lost()).await {
             return Setback::Lost { has_reply };
         }
@@ -133,7 +133,7 @@ impl From<Error> for Setback {
 
 /// One attempt at all keys. If it is dropped before it has all of them, it releases those that it has.
 struct GroupAcquisition<'a> {
-    watchdog: &'a Arc<Watchdog>,
+    core: &'a Arc<LockerCore>,
     keys: &'a [Arc<Key>],
     options: &'a CheckedOptions,
     key_options: &'a CheckedOptions,
@@ -149,7 +149,7 @@ struct GroupAcquisition<'a> {
 impl<'a> GroupAcquisition<'a> {
     /// Makes the attempt, and gives it up if one of the keys is lost meanwhile.
     async fn run_until_lost(self) -> Result<HeldKeys, Setback> {
-        let lost = pin!(keep_alive_until_lost(self.watchdog, self.group));
+        let lost = pin!(keep_alive_until_lost(self.core, self.group));
         // Not `tokio::select!`, which polls nothing if the task has used up its budget: the first poll
         // takes the caller's place in the queue (P11).
         match select(lost, pin!(self.run())).await {
@@ -199,7 +199,7 @@ impl<'a> GroupAcquisition<'a> {
 
     /// Makes a last attempt at the next missing keys, with many requests at the same time.
     async fn acquire_missing_in_parallel(&mut self) -> Result<(), Setback> {
-        let backend = &self.watchdog.backend;
+        let backend = &self.core.backend;
         let runs = self
             .missing()
             .chunk_by(|one, other| backend.can_acquire_together(one, other));
@@ -225,7 +225,7 @@ impl<'a> GroupAcquisition<'a> {
             key_options: &key_options,
             wait: Wait::TryOnceChecked,
             silent_since: None,
-            held: HeldKeys::new(self.watchdog, self.group),
+            held: HeldKeys::new(self.core, self.group),
             ..*self
         };
         while !part.missing().is_empty() {
@@ -236,15 +236,7 @@ impl<'a> GroupAcquisition<'a> {
 
     async fn wait_for_turn(&self, key: &Arc<Key>) -> Result<Contender<'a>, Setback> {
         let silent_since = self.silent_since.filter(|_| self.held.leases.is_empty());
-        match wait_for_turn(
-            self.watchdog,
-            key,
-            self.key_options,
-            self.wait,
-            silent_since,
-        )
-        .await?
-        {
+        match wait_for_turn(self.core, key, self.key_options, self.wait, silent_since).await? {
             TurnOutcome::Contend(local, since) => Ok(Contender::new(local, since, self.wait)),
             TurnOutcome::Taken => Err(Setback::Taken),
             TurnOutcome::Hold(_) => unreachable!("K4: no lease is handed to a key of a group"),
@@ -255,11 +247,11 @@ impl<'a> GroupAcquisition<'a> {
     /// that somebody else in this process uses.
     async fn with_following(&self, first: Contender<'a>) -> Result<Vec<Contender<'a>>, Setback> {
         let may_wait = !self.wait.is_over();
-        if may_wait && self.watchdog.table.was_contended(first.state()) {
+        if may_wait && self.core.table.was_contended(first.state()) {
             // A request for several would probably be refused.
             return Ok(vec![first]);
         }
-        let backend = &self.watchdog.backend;
+        let backend = &self.core.backend;
         let following = self.missing()[1..].iter();
         let following =
             following.take_while(|key| backend.can_acquire_together(&self.missing()[0], key));
@@ -269,15 +261,15 @@ impl<'a> GroupAcquisition<'a> {
                 users.push(self.wait_for_turn(key).await?);
                 continue;
             }
-            match self.watchdog.table.enter(key, self.key_options, Entry::Try) {
+            match self.core.table.enter(key, self.key_options, Entry::Try) {
                 Arrival::Turn(waiter) => {
-                    let local = LocalWaiter::new(self.watchdog, waiter);
+                    let local = LocalWaiter::new(self.core, waiter);
                     users.push(Contender::new(local, Instant::now(), self.wait));
                 }
                 Arrival::Behind(waiter) => {
                     // The key is being released. This user leaves, and enters again when the key is
                     // the first that is missing.
-                    drop(LocalWaiter::new(self.watchdog, waiter));
+                    drop(LocalWaiter::new(self.core, waiter));
                     break;
                 }
                 Arrival::Taken(_) => break,
@@ -296,7 +288,7 @@ impl<'a> GroupAcquisition<'a> {
         if users.len() == 1 {
             return Ok(users.pop());
         }
-        let _attempt = self.watchdog.attempts.enter();
+        let _attempt = self.core.attempts.enter();
         let if_taken = if self.wait.is_over() {
             IfTaken::TakeNone
         } else {
@@ -328,7 +320,7 @@ impl<'a> GroupAcquisition<'a> {
         }
         if !is_open {
             let claims = self.held.claims();
-            return Err(release_after_close(self.watchdog, &claims).await.into());
+            return Err(release_after_close(self.core, &claims).await.into());
         }
         let Some(first) = refused.into_iter().next() else {
             return Ok(None);
@@ -336,13 +328,13 @@ impl<'a> GroupAcquisition<'a> {
         if if_taken == IfTaken::TakeNone {
             return Err(Setback::Taken);
         }
-        self.watchdog.table.mark_contended(first.state());
+        self.core.table.mark_contended(first.state());
         Ok(Some(first))
     }
 
     /// Whether one request can take all of these keys, as far as is known by now.
     fn fit_one_request(&self, users: &[Contender<'_>]) -> bool {
-        let backend = &self.watchdog.backend;
+        let backend = &self.core.backend;
         let first = &users[0].state().key;
         users
             .iter()
@@ -352,7 +344,7 @@ impl<'a> GroupAcquisition<'a> {
     /// Replaces the leases of all keys, once they are acquired, by one lease with one fencing
     /// token.
     async fn join(self) -> Result<HeldKeys, Setback> {
-        let watchdog = self.watchdog;
+        let core = self.core;
         let leases = self.held.leases.iter();
         let fence = leases.clone().map(|held| held.lease.fence()).max();
         let fence = fence.unwrap_or_default();
@@ -367,7 +359,7 @@ impl<'a> GroupAcquisition<'a> {
         }
         match self.held.join(fence, self.options) {
             Some(held) => Ok(held),
-            None if watchdog.table.is_closed() => Err(Error::closed(self.keys[0].name()).into()),
+            None if core.table.is_closed() => Err(Error::closed(self.keys[0].name()).into()),
             None => Err(Setback::Lost { has_reply: false }),
         }
     }
@@ -375,7 +367,7 @@ impl<'a> GroupAcquisition<'a> {
     /// Raises the counters of these keys to the common fencing token (P8). Returns whether all of
     /// the keys are still ours.
     async fn raise(&self, lagging: &[Arc<Claim>], fence: u64) -> Result<bool, Error> {
-        let watchdog = self.watchdog;
+        let core = self.core;
         let key = lagging[0].key.name();
         let now = Instant::now();
         let wait = if self.is_past_limit() {
@@ -385,8 +377,8 @@ impl<'a> GroupAcquisition<'a> {
         };
         let mut budget = wait.retry_budget(self.options.outage_limit, now);
         loop {
-            let timeout = budget.begin_request(watchdog.settings.command_timeout);
-            match are_all_raised(watchdog.backend.raise_all(lagging, fence, timeout)).await {
+            let timeout = budget.begin_request(core.settings.command_timeout);
+            match are_all_raised(core.backend.raise_all(lagging, fence, timeout)).await {
                 Ok(raised) => return Ok(raised),
                 Err(fault) => sleep_until(wait.next_try(&mut budget, fault, key)?).await,
             }
@@ -410,16 +402,16 @@ async fn request_with_retries(
     users: &mut [Contender<'_>],
     if_taken: IfTaken,
 ) -> Result<Taken, Error> {
-    let watchdog = users[0].watchdog;
+    let core = users[0].core;
     loop {
         let fault = match request_once(users, if_taken).await {
-            Ok(taken) if taken.count == 0 || watchdog.clock.now() < taken.deadline => {
+            Ok(taken) if taken.count == 0 || core.clock.now() < taken.deadline => {
                 users.iter_mut().for_each(Contender::on_reply);
                 return Ok(taken);
             }
             Ok(_) => {
                 users.iter_mut().for_each(Contender::discard_grant);
-                Fault::no_reply(&watchdog.backend.server(), TOO_LATE)
+                Fault::no_reply(&core.backend.server(), TOO_LATE)
             }
             Err(fault) => fault,
         };
@@ -444,7 +436,7 @@ async fn request_with_retries(
 /// Sends one request for the keys of several users.
 async fn request_once(users: &mut [Contender<'_>], if_taken: IfTaken) -> Result<Taken, Fault> {
     let timeout = users[0].connect().await?;
-    let backend = &users[0].watchdog.backend;
+    let backend = &users[0].core.backend;
     let claims: Vec<_> = users.iter().map(|user| Arc::clone(&user.claim)).collect();
     let floor = Fences::floor(1).first;
     let taken = backend.acquire_all(&claims, floor, if_taken, timeout).await;

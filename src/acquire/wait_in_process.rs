@@ -14,21 +14,21 @@ use crate::table::{Arrival, Entry, GrantedClaim, HeldLease, LocalUser, NextStep}
 use crate::telemetry::metrics::fact::Through;
 use crate::types::key::Key;
 use crate::types::options::CheckedOptions;
-use crate::watchdog::{HeldLock, Watchdog, report_handed_over};
+use crate::watchdog::{HeldLock, LockerCore, report_handed_over};
 
 /// A user of a key in this process, from its arrival until it holds the lock. If it is dropped
 /// earlier, its turn, or a lease that it was called to hold, goes to the next waiter (K3).
 pub(super) struct LocalWaiter<'a> {
-    pub(super) watchdog: &'a Arc<Watchdog>,
+    pub(super) core: &'a Arc<LockerCore>,
     pub(super) waiter: Arc<LocalUser>,
     pub(super) has_lock: bool,
 }
 
 impl<'a> LocalWaiter<'a> {
     /// Takes charge of a waiter that has just entered the table.
-    pub(super) fn new(watchdog: &'a Arc<Watchdog>, waiter: Arc<LocalUser>) -> Self {
+    pub(super) fn new(core: &'a Arc<LockerCore>, waiter: Arc<LocalUser>) -> Self {
         Self {
-            watchdog,
+            core,
             waiter,
             has_lock: false,
         }
@@ -46,24 +46,24 @@ impl<'a> LocalWaiter<'a> {
 
     /// Holds the lock that the store has granted.
     pub(super) fn hold(&mut self, granted: GrantedClaim) -> HeldLock {
-        let held = self.watchdog.table.grant(&self.waiter, granted);
+        let held = self.core.table.grant(&self.waiter, granted);
         self.take(held)
     }
 
     /// Takes a lease that the store granted, or that a previous holder of this process handed over.
     fn take(&mut self, held: HeldLease) -> HeldLock {
         self.has_lock = true;
-        HeldLock::new(self.watchdog, held)
+        HeldLock::new(self.core, held)
     }
 }
 
 impl Drop for LocalWaiter<'_> {
     fn drop(&mut self) {
         if !self.has_lock
-            && !self.watchdog.is_forked()
-            && let Some(held) = self.watchdog.table.leave(&self.waiter)
+            && !self.core.is_forked()
+            && let Some(held) = self.core.table.leave(&self.waiter)
         {
-            self.watchdog.release_in_background(&held);
+            self.core.release_in_background(&held);
         }
     }
 }
@@ -86,7 +86,7 @@ pub(super) enum TurnOutcome<'a> {
 ///
 /// `silent_since`: the caller has already waited for the store since then, without a reply.
 pub(super) async fn wait_for_turn<'a>(
-    watchdog: &'a Arc<Watchdog>,
+    core: &'a Arc<LockerCore>,
     key: &Arc<Key>,
     options: &CheckedOptions,
     wait: Wait,
@@ -97,23 +97,23 @@ pub(super) async fn wait_for_turn<'a>(
         Wait::Until(_) | Wait::Unbounded | Wait::Campaign => Entry::Wait,
     };
     loop {
-        let mut local = match watchdog.table.enter(key, options, entry) {
+        let mut local = match core.table.enter(key, options, entry) {
             Arrival::Turn(waiter) => {
                 let since = silent_since.unwrap_or(waiter.arrived);
-                let local = LocalWaiter::new(watchdog, waiter);
+                let local = LocalWaiter::new(core, waiter);
                 return Ok(TurnOutcome::Contend(local, since));
             }
             // While the store does not reply, it is unknown whether the lock is held (P13).
             Arrival::Taken(Some(fault)) => return Err(fault.into_error(Some(key.name()))),
             Arrival::Taken(None) => {
                 if matches!(wait, Wait::TryOnceChecked | Wait::Until(_))
-                    && watchdog.table.is_unanswered(key)
+                    && core.table.is_unanswered(key)
                 {
-                    ensure_store_replies(watchdog, key, options, wait).await?;
+                    ensure_store_replies(core, key, options, wait).await?;
                 }
                 return Ok(TurnOutcome::Taken);
             }
-            Arrival::Behind(waiter) => LocalWaiter::new(watchdog, waiter),
+            Arrival::Behind(waiter) => LocalWaiter::new(core, waiter),
             Arrival::Closed => return Err(Error::closed(key.name())),
         };
         // From here on, the users ahead find out whether the store replies (K5).
@@ -122,7 +122,7 @@ pub(super) async fn wait_for_turn<'a>(
             (Entry::Wait, None) => Some(local.called().await),
             (Entry::Wait, Some(end)) => timeout_at(end, local.called()).await.ok(),
             _ => {
-                let deadline = Instant::now() + request_timeout(watchdog, options, wait);
+                let deadline = Instant::now() + request_timeout(core, options, wait);
                 timeout_past_pauses(deadline, local.called()).await
             }
         };
@@ -133,7 +133,7 @@ pub(super) async fn wait_for_turn<'a>(
                 continue;
             }
             let what = "an earlier release by this process was not answered in time";
-            let fault = Fault::no_reply(&watchdog.backend.server(), what);
+            let fault = Fault::no_reply(&core.backend.server(), what);
             return Err(fault.into_error(Some(key.name())));
         };
         let Some(next_step) = called else {
@@ -162,19 +162,19 @@ pub(super) async fn wait_for_turn<'a>(
 /// Fails unless the store replies to a check. While it does not reply to the other users of this
 /// process, it is unknown whether the lock is taken (P13).
 async fn ensure_store_replies(
-    watchdog: &Watchdog,
+    core: &LockerCore,
     key: &Arc<Key>,
     options: &CheckedOptions,
     wait: Wait,
 ) -> Result<(), Error> {
-    let claim = watchdog.fresh_claim(key, options);
-    let timeout = request_timeout(watchdog, options, wait);
-    let check = watchdog
+    let claim = core.fresh_claim(key, options);
+    let timeout = request_timeout(core, options, wait);
+    let check = core
         .backend
         .check(slice::from_ref(&claim), timeout)
         .only()
         .await;
-    if watchdog.table.is_closed() {
+    if core.table.is_closed() {
         return Err(Error::closed(key.name()));
     }
     check
@@ -184,11 +184,7 @@ async fn ensure_store_replies(
 
 /// Returns how long a request of a caller may take, and so how long to wait for another one of this
 /// process.
-pub(super) fn request_timeout(
-    watchdog: &Watchdog,
-    options: &CheckedOptions,
-    wait: Wait,
-) -> Duration {
+pub(super) fn request_timeout(core: &LockerCore, options: &CheckedOptions, wait: Wait) -> Duration {
     let budget = wait.retry_budget(options.outage_limit, Instant::now());
-    budget.bound(watchdog.settings.command_timeout)
+    budget.bound(core.settings.command_timeout)
 }

@@ -101,7 +101,7 @@ impl Contender<'_> {
     /// Waits until a release grants the lock, or a heartbeat finds the key free; `None` at the end of the
     /// caller's wait.
     pub(super) async fn wait_in_queue(mut self) -> Result<Option<HeldLock>, Error> {
-        let watchdog = self.watchdog;
+        let core = self.core;
         let mut poll = Backoff::new(MIN_POLL, MAX_POLL);
         // Before the first heartbeat, because a grant for an unknown value is passed on
         // (`LockTable::granted`).
@@ -122,10 +122,10 @@ impl Contender<'_> {
                     told,
                 })) => {
                     if told && !has_received_grant && !self.waiter().has_grant() {
-                        watchdog.backend.on_missed_grant();
+                        core.backend.on_missed_grant();
                     }
                     if !has_waited {
-                        watchdog.table.mark_uncontended(self.state());
+                        core.table.mark_uncontended(self.state());
                     }
                     match self.check_grant(fences, deadline) {
                         Ok(granted) => break (granted, told),
@@ -136,9 +136,9 @@ impl Contender<'_> {
                     }
                 }
                 Ok(HeartbeatOutcome::Replied(HeartbeatReply::Waiting(position))) => {
-                    watchdog.table.mark_contended(self.state());
+                    core.table.mark_contended(self.state());
                     self.on_reply();
-                    watchdog.table.on_placed(self.waiter(), position.ttl);
+                    core.table.on_placed(self.waiter(), position.ttl);
                     has_waited = true;
                     has_received_grant = false;
                     self.replace_claim_if_spent();
@@ -180,7 +180,7 @@ impl Contender<'_> {
         let timeout = self.connect().await?;
         let fences = Fences::floor(self.fences_wanted());
         self.waiter().clear_wake_reason();
-        let backend = &self.watchdog.backend;
+        let backend = &self.core.backend;
         let heartbeat = self.send(|| backend.enqueue(&self.claim, fences, timeout));
         tokio::select! {
             biased;
@@ -264,8 +264,8 @@ impl Contender<'_> {
     /// Accepts a lock that a release granted, unless the lease is already over, or the message did not
     /// come from our scripts. The next heartbeat then finds the true state.
     async fn accept(&self, grant: &Grant) -> Option<GrantedClaim> {
-        let watchdog = self.watchdog;
-        if watchdog.settings.options.replicas > 0 {
+        let core = self.core;
+        if core.settings.options.replicas > 0 {
             // P14: another client wrote the grant, and nobody has waited for the replicas.
             return None;
         }
@@ -274,12 +274,12 @@ impl Contender<'_> {
             // paced, and extends the lease to its full TTL.
             return None;
         }
-        let now = watchdog.clock.now();
+        let now = core.clock.now();
         let mut deadline = self.claim.lease_of(grant, now)?;
         if now < deadline && self.waiter().options.renew_every.is_none() {
             // Without the watchdog, nothing else would extend the lease to its full TTL.
-            let timeout = watchdog.settings.command_timeout;
-            match watchdog
+            let timeout = core.settings.command_timeout;
+            match core
                 .backend
                 .renew(slice::from_ref(&self.claim), Listen::No, timeout)
                 .only()

@@ -142,7 +142,7 @@ impl Term {
         &self,
         call: impl Future<Output = Result<T, Error>> + Send + 'static,
     ) -> Result<T, Error> {
-        let watchdog = self.0.with_guard(|guard| Arc::clone(&guard.handle.0))?;
-        watchdog.block_on(Some(self.0.lease.key().name()), call)
+        let core = self.0.with_guard(|guard| Arc::clone(&guard.handle.0))?;
+        core.block_on(Some(self.0.lease.key().name()), call)
     }
 }

@@ -26,7 +26,7 @@ use crate::types::holder::{Holder, Holders, Owner};
 use crate::types::key::Key;
 use crate::types::kind::Kind;
 use crate::types::options::{CheckedOptions, Options, wait_of};
-use crate::watchdog::{Held, WatchdogHandle};
+use crate::watchdog::{CoreHandle, Held};
 
 pub(crate) use crate::lock::instrument::Acquisition;
 
@@ -90,7 +90,7 @@ const MAX_NAME_WARNINGS: usize = 10;
 #[derive(Clone)]
 #[must_use = "a lock does nothing until it is acquired"]
 pub struct Lock {
-    pub(crate) handle: Arc<WatchdogHandle>,
+    pub(crate) handle: Arc<CoreHandle>,
     /// The only key, or the first of several.
     pub(crate) key: Arc<Key>,
     /// All keys, in the order of their names; `None` if there is exactly one.
@@ -680,7 +680,7 @@ impl Lock {
         self
     }
 
-    pub(crate) fn new(handle: &Arc<WatchdogHandle>, key: String, kind: Kind) -> Self {
+    pub(crate) fn new(handle: &Arc<CoreHandle>, key: String, kind: Kind) -> Self {
         Self {
             key: Arc::new(Key::new(&handle.settings.prefix, key)),
             keys: None,
@@ -692,7 +692,7 @@ impl Lock {
     }
 
     /// Makes a handle on the mutexes of several keys. With a single key, that is a plain mutex.
-    pub(crate) fn all(handle: &Arc<WatchdogHandle>, names: impl Iterator<Item = String>) -> Self {
+    pub(crate) fn all(handle: &Arc<CoreHandle>, names: impl Iterator<Item = String>) -> Self {
         let prefix = &handle.settings.prefix;
         let mut keys: Vec<_> = names.map(|name| Arc::new(Key::new(prefix, name))).collect();
         // All processes use this order, so that no two locks wait for each other.

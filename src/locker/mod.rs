@@ -21,7 +21,7 @@ use crate::types::holder::LockInfo;
 use crate::types::key::Key;
 use crate::types::kind::Kind;
 use crate::types::options::{Options, wait_of};
-use crate::watchdog::{Held, WatchdogHandle};
+use crate::watchdog::{CoreHandle, Held};
 
 /// Makes locks. One locker per process is enough; clones are cheap and share everything.
 ///
@@ -51,7 +51,7 @@ use crate::watchdog::{Held, WatchdogHandle};
 /// ```
 #[derive(Clone)]
 pub struct Locker {
-    pub(crate) handle: Arc<WatchdogHandle>,
+    pub(crate) handle: Arc<CoreHandle>,
 }
 
 impl Locker {

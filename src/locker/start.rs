@@ -27,7 +27,7 @@ use crate::locker::builder::Builder;
 use crate::table::LockTable;
 use crate::telemetry::events::{emit, event};
 use crate::util::clock::Clock;
-use crate::watchdog::{Settings, Watchdog, WatchdogHandle};
+use crate::watchdog::{CoreHandle, LockerCore, Settings};
 
 const MIN_SERVERS: usize = 3;
 
@@ -306,9 +306,9 @@ impl LockerParts {
             table,
         } = self;
         let has_own_thread = clock.runtime().is_none();
-        let watchdog = match clock.runtime().cloned() {
-            Some(runtime) => Watchdog::start_on(&runtime, backend, table, clock, settings),
-            None => Watchdog::start(backend, table, clock, settings).map_err(|error| {
+        let core = match clock.runtime().cloned() {
+            Some(runtime) => LockerCore::start_on(&runtime, backend, table, clock, settings),
+            None => LockerCore::start(backend, table, clock, settings).map_err(|error| {
                 Error::Invalid {
                     key: None,
                     problem: "failed to spawn the background thread".to_owned(),
@@ -316,7 +316,7 @@ impl LockerParts {
                 }
             })?,
         };
-        let handle = Arc::new(WatchdogHandle(watchdog));
+        let handle = Arc::new(CoreHandle(core));
         if has_own_thread {
             handle.flush_on_exit();
         }

@@ -10,10 +10,10 @@ use crate::backend::clean_up_plan::{Event, Next};
 use crate::error::Fault;
 use crate::table::Requester;
 use crate::util::clock::Moment;
-use crate::watchdog::Watchdog;
+use crate::watchdog::LockerCore;
 
 // Events.
-impl Watchdog {
+impl LockerCore {
     /// Called when nobody waits for a renewal any more.
     pub(super) fn after_renewal(self: &Arc<Self>, claim: &Arc<Claim>) {
         self.follow_plan(claim, Event::RenewalEnded);
@@ -76,19 +76,19 @@ impl Watchdog {
             return self.follow_plan(claim, Event::CallerEnding);
         }
         let owned = (Arc::clone(self), Arc::clone(claim));
-        let if_runtime_ends = scopeguard::guard(owned, |(watchdog, claim)| {
-            watchdog.follow_plan(&claim, Event::CallerEnding);
+        let if_runtime_ends = scopeguard::guard(owned, |(core, claim)| {
+            core.follow_plan(&claim, Event::CallerEnding);
         });
         tokio::spawn(async move {
             remaining_replies.await;
-            let (watchdog, claim) = ScopeGuard::into_inner(if_runtime_ends);
-            watchdog.follow_plan(&claim, Event::AllServersReplied);
+            let (core, claim) = ScopeGuard::into_inner(if_runtime_ends);
+            core.follow_plan(&claim, Event::AllServersReplied);
         });
     }
 }
 
 // Consequences.
-impl Watchdog {
+impl LockerCore {
     /// Records an event, and does what follows from it. Does nothing in a fork, where the plan may be locked
     /// for ever.
     pub(super) fn follow_plan(self: &Arc<Self>, claim: &Arc<Claim>, event: Event) {
@@ -100,10 +100,10 @@ impl Watchdog {
             Next::Release => self.queue_release(Arc::clone(claim)),
             Next::Leave => self.queue_leave(Arc::clone(claim)),
             Next::LeaveAfter(wait, timer) => {
-                let (watchdog, claim) = (Arc::clone(self), Arc::clone(claim));
+                let (core, claim) = (Arc::clone(self), Arc::clone(claim));
                 self.spawn(async move {
                     sleep(wait).await;
-                    watchdog.follow_plan(&claim, Event::TimerFired(timer));
+                    core.follow_plan(&claim, Event::TimerFired(timer));
                 });
             }
         }

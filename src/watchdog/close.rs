@@ -16,9 +16,9 @@ use tokio::time::{self, Instant};
 use crate::backend::clean_up_plan::Event;
 use crate::error::Fault;
 use crate::table::ClosedKeys;
-use crate::watchdog::Watchdog;
+use crate::watchdog::LockerCore;
 
-impl Watchdog {
+impl LockerCore {
     /// Fails all present and future waiters of the locker, and releases every lease. A lease is lost by
     /// that, unless its holder is releasing it already.
     pub(crate) fn close(self: &Arc<Self>) {

@@ -1,4 +1,4 @@
-//! `WatchdogHandle`: the handle that lockers, locks and guards have on their watchdog.
+//! `CoreHandle`: the handle that lockers, locks and guards have on their `LockerCore`.
 //!
 //! The last handle waits for pending releases (P12). A handle in a `static`, or in a thread that outlives
 //! `main`, is never dropped, so the exit of the process waits for them as well.
@@ -10,28 +10,28 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::util::panic::catch_panic;
-use crate::watchdog::Watchdog;
+use crate::watchdog::LockerCore;
 
 /// In a fork, [`HANDLES`] may be locked for ever.
 const MAX_LOCK_WAIT: Duration = Duration::from_millis(100);
 
 /// The lockers of this process, and some that were dropped.
-static HANDLES: Mutex<Vec<Weak<WatchdogHandle>>> = Mutex::new(Vec::new());
+static HANDLES: Mutex<Vec<Weak<CoreHandle>>> = Mutex::new(Vec::new());
 
-/// A handle on a watchdog. Dropping the last handle waits up to `flush_timeout` for pending releases,
-/// then stops the watchdog. The watchdog itself has no handle, so its own work does not keep it alive.
+/// A handle on a locker. Dropping the last handle waits up to `flush_timeout` for pending releases, then
+/// stops the watchdog. The watchdog itself has no handle, so its own work does not keep it alive.
 #[derive(Debug)]
-pub(crate) struct WatchdogHandle(pub(crate) Arc<Watchdog>);
+pub(crate) struct CoreHandle(pub(crate) Arc<LockerCore>);
 
-impl Deref for WatchdogHandle {
-    type Target = Arc<Watchdog>;
+impl Deref for CoreHandle {
+    type Target = Arc<LockerCore>;
 
-    fn deref(&self) -> &Arc<Watchdog> {
+    fn deref(&self) -> &Arc<LockerCore> {
         &self.0
     }
 }
 
-impl WatchdogHandle {
+impl CoreHandle {
     /// Makes the process [flush](Self::flush) this locker when `main` returns or `exit` is called.
     pub(crate) fn flush_on_exit(self: &Arc<Self>) {
         static HOOK: Once = Once::new();
@@ -57,7 +57,7 @@ impl WatchdogHandle {
     }
 }
 
-impl Drop for WatchdogHandle {
+impl Drop for CoreHandle {
     fn drop(&mut self) {
         if !self.is_forked() {
             self.flush();

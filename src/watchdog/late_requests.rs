@@ -13,13 +13,13 @@ use crate::backend::clean_up_plan::Event;
 use crate::backend::redis::connection::error_class::is_error_reply;
 use crate::backend::{Claim, SentBehind};
 use crate::util::wait_group::WaitGuard;
-use crate::watchdog::Watchdog;
+use crate::watchdog::LockerCore;
 
 /// For how long a release that was sent behind a request in doubt counts as pending. A dead
 /// connection may take long to fail, and no caller should wait for that.
 const MAX_PENDING: Duration = Duration::from_millis(100);
 
-impl Watchdog {
+impl LockerCore {
     /// Undoes an acquire that has, or may have, its key or a place in the queue in Redis. Does nothing
     /// in a fork, because the acquire continues in the parent.
     pub(crate) fn undo_acquire(self: &Arc<Self>, claim: &Arc<Claim>) {

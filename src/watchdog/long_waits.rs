@@ -11,20 +11,16 @@ use crate::table::{Awaited, HeldLease, LongWait};
 use crate::telemetry::events::{emit, event, lease_event};
 use crate::telemetry::is_info;
 use crate::types::holder::Holders;
-use crate::watchdog::Watchdog;
+use crate::watchdog::LockerCore;
 use crate::watchdog::observe::MAX_WAITERS;
 
-impl Watchdog {
+impl LockerCore {
     pub(super) fn report_long_wait(self: &Arc<Self>, LongWait { awaited, waited }: LongWait) {
-        let watchdog = Arc::clone(self);
+        let core = Arc::clone(self);
         match awaited {
-            Awaited::Holder(claim) if is_info() => {
-                self.spawn(report_holder(watchdog, claim, waited))
-            }
+            Awaited::Holder(claim) if is_info() => self.spawn(report_holder(core, claim, waited)),
             Awaited::Holder(_) => {}
-            Awaited::KeyWithoutTtl(claim) => {
-                self.spawn(report_missing_ttl(watchdog, claim, waited))
-            }
+            Awaited::KeyWithoutTtl(claim) => self.spawn(report_missing_ttl(core, claim, waited)),
             Awaited::OwnGuards(newest) => report_own_guards(newest, waited),
         }
     }
@@ -44,8 +40,8 @@ fn report_own_guards(held: HeldLease, waited: Duration) {
 }
 
 /// Reports who has the lock, unless the waiter has it by now.
-async fn report_holder(watchdog: Arc<Watchdog>, claim: Arc<Claim>, waited: Duration) {
-    let holders = holders(&watchdog, &claim).await;
+async fn report_holder(core: Arc<LockerCore>, claim: Arc<Claim>, waited: Duration) {
+    let holders = holders(&core, &claim).await;
     let queued = holders.waiting;
     let Some(holder) = holders.holders.into_iter().next() else {
         return;
@@ -68,8 +64,8 @@ async fn report_holder(watchdog: Arc<Watchdog>, claim: Arc<Claim>, waited: Durat
 }
 
 /// Reports what the key holds, if it still has no TTL.
-async fn report_missing_ttl(watchdog: Arc<Watchdog>, claim: Arc<Claim>, waited: Duration) {
-    let holders = holders(&watchdog, &claim).await.holders;
+async fn report_missing_ttl(core: Arc<LockerCore>, claim: Arc<Claim>, waited: Duration) {
+    let holders = holders(&core, &claim).await.holders;
     let Some(holder) = holders.into_iter().find(|holder| holder.ttl.is_none()) else {
         return;
     };
@@ -87,13 +83,12 @@ async fn report_missing_ttl(watchdog: Arc<Watchdog>, claim: Arc<Claim>, waited: 
 }
 
 /// Returns who has the key, and how many wait for it; nobody if the store does not reply.
-async fn holders(watchdog: &Watchdog, claim: &Claim) -> Holders {
-    let timeout = watchdog.settings.command_timeout;
+async fn holders(core: &LockerCore, claim: &Claim) -> Holders {
+    let timeout = core.settings.command_timeout;
     let request = async {
-        watchdog
-            .backend
+        core.backend
             .holders(&claim.key, claim.kind, MAX_WAITERS, timeout)
             .await
     };
-    watchdog.send_paced(request).await.unwrap_or_default()
+    core.send_paced(request).await.unwrap_or_default()
 }

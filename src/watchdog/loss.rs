@@ -2,10 +2,10 @@
 //!
 //! | cause | function |
 //! |---|---|
-//! | the deadline passes | [`Watchdog::expire`] |
-//! | the reply to a renewal, a check or a commit says that the key is not ours | [`Watchdog::lose`] |
-//! | this locker takes the key by force | [`Watchdog::force_release`], [`Watchdog::force_release_owner`] |
-//! | the holder's release does not find its key | [`Watchdog::check_loss`] |
+//! | the deadline passes | [`LockerCore::expire`] |
+//! | the reply to a renewal, a check or a commit says that the key is not ours | [`LockerCore::lose`] |
+//! | this locker takes the key by force | [`LockerCore::force_release`], [`LockerCore::force_release_owner`] |
+//! | the holder's release does not find its key | [`LockerCore::check_loss`] |
 //! | the locker is closed | `close.rs` |
 //!
 //! While a guard has the lease, the steps are always in this order (D3): the lock table gives the
@@ -21,7 +21,7 @@ use crate::table::{HeldClaim, HeldLease, Requester};
 use crate::types::key::Key;
 use crate::types::kind::Kind;
 use crate::util::panic::catch_panic;
-use crate::watchdog::Watchdog;
+use crate::watchdog::LockerCore;
 
 /// Whether a release follows another request that may have freed the key, but got no reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,7 +30,7 @@ pub(super) enum ReleaseAttempt {
     Repeated,
 }
 
-impl Watchdog {
+impl LockerCore {
     /// Ends a lease whose deadline has passed. The lock table has given the claim up already.
     pub(super) fn expire(&self, held: &HeldClaim) {
         catch_panic(|| held.lease.expire());

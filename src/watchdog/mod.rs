@@ -80,7 +80,7 @@ use crate::watchdog::in_flight::InFlight;
 use crate::watchdog::release_queue::ReleaseQueue;
 use crate::watchdog::unfinished_releases::UnfinishedReleases;
 
-pub(crate) use crate::watchdog::handle::WatchdogHandle;
+pub(crate) use crate::watchdog::handle::CoreHandle;
 pub(crate) use crate::watchdog::held::Held;
 pub(crate) use crate::watchdog::held::multi_key::HeldKeys;
 pub(crate) use crate::watchdog::held::single_key::HeldLock;
@@ -95,8 +95,9 @@ thread_local! {
     static IS_WATCHDOG_THREAD: Cell<bool> = const { Cell::new(false) };
 }
 
-/// The state that the handles of a locker share with its watchdog.
-pub(crate) struct Watchdog {
+/// The inside of a locker, which its handles share with its watchdog. The files of this folder add its
+/// methods.
+pub(crate) struct LockerCore {
     pub(crate) backend: Arc<dyn Backend>,
     pub(crate) clock: Clock,
     pub(crate) settings: Settings,
@@ -123,8 +124,8 @@ pub(crate) struct Watchdog {
     process: Process,
 }
 
-impl Watchdog {
-    /// Creates a watchdog. The caller has to call [`run`](Self::run) on `runtime`.
+impl LockerCore {
+    /// Starts nothing: the caller has to call [`run`](Self::run) on `runtime`.
     fn new(
         runtime: Handle,
         backend: Arc<dyn Backend>,
@@ -254,7 +255,7 @@ impl Watchdog {
     }
 }
 
-impl fmt::Debug for Watchdog {
+impl fmt::Debug for LockerCore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Watchdog({:?})", self.backend)
     }

@@ -26,7 +26,7 @@ use crate::types::holder::Holders;
 use crate::types::key::Key;
 use crate::types::kind::Kind;
 use crate::util::backoff::Backoff;
-use crate::watchdog::Watchdog;
+use crate::watchdog::LockerCore;
 use crate::watchdog::reports::report_outage;
 
 /// The shortest pause between two observations, however often the key changes.
@@ -39,7 +39,7 @@ pub(super) const MAX_WAITERS: usize = 100;
 /// The longest pause in an outage, before jitter.
 const MAX_RETRY_PAUSE: Duration = Duration::from_millis(400);
 
-impl Watchdog {
+impl LockerCore {
     /// Returns what is known of the holders of a key. That is kept up to date while a subscription lives.
     pub(crate) fn observe(self: &Arc<Self>, key: &Arc<Key>, kind: Kind) -> Subscription {
         let (subscription, new_entry) = self.table.observed.subscribe(key, kind);

@@ -20,12 +20,12 @@ use crate::backend::{Claim, Freed};
 use crate::error::{Error, Fault};
 use crate::lease::Lease;
 use crate::table::{HeldLease, RemovedLease, Requester};
-use crate::watchdog::Watchdog;
+use crate::watchdog::LockerCore;
 use crate::watchdog::loss::ReleaseAttempt;
 use crate::watchdog::release_queue::{Action, PendingRelease};
 
 pub(super) struct Release {
-    watchdog: Arc<Watchdog>,
+    core: Arc<LockerCore>,
     /// Whose runtime sends the requests.
     requester: Requester,
     /// All have the same [`Action`].
@@ -40,18 +40,18 @@ pub(super) struct Release {
 // Beginning.
 impl Release {
     /// Creates a release without claims, for their holder.
-    pub(super) fn new(watchdog: &Arc<Watchdog>) -> Self {
-        Self::of(watchdog, Requester::Holder, SmallVec::new())
+    pub(super) fn new(core: &Arc<LockerCore>) -> Self {
+        Self::of(core, Requester::Holder, SmallVec::new())
     }
 
     /// Creates the release of claims that have the same [`Action`].
     pub(super) fn of(
-        watchdog: &Arc<Watchdog>,
+        core: &Arc<LockerCore>,
         requester: Requester,
         pending: SmallVec<[PendingRelease; 1]>,
     ) -> Self {
         Self {
-            watchdog: Arc::clone(watchdog),
+            core: Arc::clone(core),
             requester,
             pending,
             attempt: ReleaseAttempt::First,
@@ -73,14 +73,14 @@ impl Release {
     /// Adds the claim of a removed lease whose key is somebody else's, or is released by `close`.
     pub(super) fn add_lost(&mut self, claim: &Arc<Claim>, removed: RemovedLease) {
         let release = PendingRelease::new(Arc::clone(claim), Action::Release);
-        finish_without_request(&self.watchdog, release.ending_turn_of(removed.holder));
+        finish_without_request(&self.core, release.ending_turn_of(removed.holder));
         self.not_ours = Some((Arc::clone(claim), ReleaseAttempt::First));
     }
 
     /// Records that another request has passed the locks on, so that nothing is left to send.
     pub(super) fn set_passed_on(&mut self) {
         for release in self.pending.drain(..) {
-            finish_without_request(&self.watchdog, release);
+            finish_without_request(&self.core, release);
         }
     }
 
@@ -96,9 +96,9 @@ impl Release {
     pub(super) fn continue_in_background(self) {
         for release in &self.pending {
             if let Some(holder) = &release.holder
-                && !self.watchdog.is_forked()
+                && !self.core.is_forked()
             {
-                self.watchdog.table.set_dropped(holder, &release.claim);
+                self.core.table.set_dropped(holder, &release.claim);
             }
         }
     }
@@ -107,7 +107,7 @@ impl Release {
     pub(super) async fn wait(mut self, lease: &Lease) -> Result<(), Error> {
         if let Err(fault) = self.send(|| ()).await {
             let ttl = self.pending[0].claim.ttl;
-            let retry = RetryBudget::for_caller(ttl.min(self.watchdog.settings.command_timeout));
+            let retry = RetryBudget::for_caller(ttl.min(self.core.settings.command_timeout));
             let retries = retry.repeat(fault, &mut self, |release| Box::pin(release.send(|| ())));
             // The rare steps are boxed, so that they do not enlarge the future of every `unlock`.
             if let Err(fault) = Box::pin(retries).await {
@@ -117,9 +117,9 @@ impl Release {
         let Some((claim, attempt)) = self.not_ours.take() else {
             return Ok(());
         };
-        let watchdog = Arc::clone(&self.watchdog);
+        let core = Arc::clone(&self.core);
         drop(self);
-        Box::pin(watchdog.check_loss(lease, &claim, attempt)).await
+        Box::pin(core.check_loss(lease, &claim, attempt)).await
     }
 
     /// Makes one attempt at the claims without a reply, and keeps those that fail. Calls `on_reply` for each
@@ -129,7 +129,7 @@ impl Release {
             return Ok(());
         };
         let Self {
-            watchdog,
+            core,
             requester,
             pending,
             attempt,
@@ -138,22 +138,22 @@ impl Release {
         } = self;
         let claims = pending.iter().map(|release| Arc::clone(&release.claim));
         let claims: SmallVec<[_; 1]> = claims.collect();
-        let timeout = watchdog.settings.command_timeout;
+        let timeout = core.settings.command_timeout;
         for claim in &claims {
-            watchdog.follow_plan(claim, Event::ReleaseSent);
+            core.follow_plan(claim, Event::ReleaseSent);
         }
-        let sent = watchdog.clock.now();
+        let sent = core.clock.now();
         let mut replies = match action {
-            Action::Release => watchdog.backend.release(&claims, timeout),
-            Action::Leave => watchdog.backend.leave(&claims, timeout),
+            Action::Release => core.backend.release(&claims, timeout),
+            Action::Leave => core.backend.leave(&claims, timeout),
         };
         let mut failure: Option<Fault> = None;
         while let Some((index, reply)) = replies.next().await {
             let release = &mut pending[index];
             match reply {
                 Ok(freed) => {
-                    watchdog.after_release(&release.claim, *requester, sent);
-                    release.finish(&watchdog.table);
+                    core.after_release(&release.claim, *requester, sent);
+                    release.finish(&core.table);
                     on_reply();
                     if freed == Freed::NotOurs && not_ours.is_none() {
                         *not_ours = Some((Arc::clone(&release.claim), *attempt));
@@ -163,7 +163,7 @@ impl Release {
                     if *requester == Requester::Watchdog {
                         // Its retries can take a TTL. The next waiter finds out itself whether
                         // Redis responds (P11).
-                        release.end_turn(&watchdog.table);
+                        release.end_turn(&core.table);
                     }
                     // A fault that may pass is preferred, so that one refusal does not end the
                     // retries of all.
@@ -195,22 +195,22 @@ impl Release {
 impl Drop for Release {
     fn drop(&mut self) {
         // The locks belong to the parent.
-        if self.watchdog.is_forked() {
+        if self.core.is_forked() {
             return;
         }
         self.pending.retain(|release| !release.is_finished());
         if !self.pending.is_empty() {
-            self.watchdog.enqueue(self.pending.drain(..));
+            self.core.enqueue(self.pending.drain(..));
         }
         if let Some(held) = self.loss_to_report.take() {
-            self.watchdog.report_lease_lost(&held);
+            self.core.report_lease_lost(&held);
         }
     }
 }
 
 /// Ends the turn of a claim that no longer has its key.
-fn finish_without_request(watchdog: &Arc<Watchdog>, mut release: PendingRelease) {
+fn finish_without_request(core: &Arc<LockerCore>, mut release: PendingRelease) {
     // P10: an earlier request of this value may still be in flight on another connection.
-    watchdog.undo_requests_in_doubt(&release.claim);
-    release.end_turn(&watchdog.table);
+    core.undo_requests_in_doubt(&release.claim);
+    release.end_turn(&core.table);
 }

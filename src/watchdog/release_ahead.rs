@@ -26,7 +26,7 @@ use crate::backend::clean_up_plan::Event;
 use crate::table::Requester;
 use crate::types::key::Key;
 use crate::types::kind::Kind;
-use crate::watchdog::Watchdog;
+use crate::watchdog::LockerCore;
 use crate::watchdog::release::Release;
 use crate::watchdog::release_queue::{Action, PendingRelease};
 
@@ -40,19 +40,19 @@ pub(crate) struct ReleaseAhead {
 impl ReleaseAhead {
     /// Takes along the releases that an acquisition of these keys would wait for. Their holders lose
     /// their turns.
-    pub(crate) fn take(watchdog: &Arc<Watchdog>, keys: &[Arc<Key>], kind: Kind) -> Self {
+    pub(crate) fn take(core: &Arc<LockerCore>, keys: &[Arc<Key>], kind: Kind) -> Self {
         let mut pending = SmallVec::new();
-        if watchdog.backend.supports(Feature::ReleaseAhead).is_ok() {
-            let table = &watchdog.table;
+        if core.backend.supports(Feature::ReleaseAhead).is_ok() {
+            let table = &core.table;
             for dropped in keys.iter().filter_map(|key| table.take_dropped(key, kind)) {
-                watchdog.follow_plan(&dropped.claim, Event::TakenAlong);
+                core.follow_plan(&dropped.claim, Event::TakenAlong);
                 let release = PendingRelease::new(dropped.claim, Action::Release);
                 pending.push(release.ending_turn_of(Some(dropped.holder)));
             }
         }
         let has_releases = !pending.is_empty();
         let attempt = has_releases.then(|| -> BoxFuture<'static, ()> {
-            let release = Release::of(watchdog, Requester::Holder, pending);
+            let release = Release::of(core, Requester::Holder, pending);
             let mut release = scopeguard::guard(release, Release::continue_in_background);
             // A1: the watchdog retries, and reports a fault that lasts.
             Box::pin(async move { _ = release.send(|| ()).await })

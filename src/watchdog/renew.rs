@@ -16,7 +16,7 @@ use futures_util::StreamExt;
 use crate::backend::{Claim, LeaseRequest, LeaseStatus, Listen};
 use crate::error::{Error, Fault, Lost};
 use crate::table::{DueRequest, HeldLease, Requester};
-use crate::watchdog::Watchdog;
+use crate::watchdog::LockerCore;
 use crate::watchdog::reports::{report_failed_renewal, report_renewed};
 
 /// The most leases that one task renews or checks. Deadlines are not enforced while such a task runs (D4).
@@ -33,14 +33,14 @@ pub(super) struct DueTogether {
 }
 
 // Sending.
-impl Watchdog {
+impl LockerCore {
     /// Sends the renewals and checks that are due.
     pub(super) fn send_due(self: &Arc<Self>, due: Vec<DueRequest>) {
         for due in group_by_urgency(due, MAX_LEASES_PER_TASK) {
-            let watchdog = Arc::clone(self);
+            let core = Arc::clone(self);
             match due.request {
-                LeaseRequest::Renew => self.spawn(watchdog.renew(due)),
-                LeaseRequest::Check => self.spawn(watchdog.check(due)),
+                LeaseRequest::Renew => self.spawn(core.renew(due)),
+                LeaseRequest::Check => self.spawn(core.check(due)),
             }
         }
     }
@@ -66,7 +66,7 @@ impl Watchdog {
 }
 
 // Replies.
-impl Watchdog {
+impl LockerCore {
     fn on_renewal_reply(self: &Arc<Self>, held: &HeldLease, reply: LeaseReply, latency: Duration) {
         match reply {
             Ok(LeaseStatus::Ours {
@@ -99,7 +99,7 @@ impl Watchdog {
 }
 
 // Renewals that a holder waits for.
-impl Watchdog {
+impl LockerCore {
     /// Extends the lease of one key, or the common lease of several, to its full TTL.
     pub(super) async fn renew_now(&self, leases: &[HeldLease]) -> Result<(), Error> {
         let lease = &leases[0].lease;

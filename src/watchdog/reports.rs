@@ -18,7 +18,7 @@ use crate::telemetry::metrics::fact::{Fact, Through};
 use crate::telemetry::metrics::{self, record};
 use crate::telemetry::throttle::Throttle;
 use crate::util::clock::{Clock, Moment};
-use crate::watchdog::{Held, HeldLock, Incident, Watchdog};
+use crate::watchdog::{Held, HeldLock, Incident, LockerCore};
 
 /// An outage is reported when it has lasted for this long.
 const LONG_OUTAGE: Duration = Duration::from_secs(1);
@@ -97,7 +97,7 @@ pub(super) fn report_renewed(held: &HeldLease, took: Duration) {
     });
 }
 
-impl Watchdog {
+impl LockerCore {
     /// Reports the loss of a claim, once. To be called when its token has fired and its turn has ended
     /// (D3).
     pub(super) fn report_lost(&self, held: &HeldClaim) {

@@ -19,7 +19,7 @@ use crate::backend::clean_up_plan::Dispatch;
 use crate::backend::retry::RetryBudget;
 use crate::error::Fault;
 use crate::table::Requester;
-use crate::watchdog::Watchdog;
+use crate::watchdog::LockerCore;
 use crate::watchdog::release::Release;
 use crate::watchdog::release_queue::{Action, PendingRelease};
 
@@ -28,7 +28,7 @@ use crate::watchdog::release_queue::{Action, PendingRelease};
 const HEAD_START: Duration = Duration::from_millis(20);
 
 // Queueing.
-impl Watchdog {
+impl LockerCore {
     /// Queues the release of a claim that was held, and on which no turn depends.
     pub(super) fn queue_release(self: &Arc<Self>, claim: Arc<Claim>) {
         self.enqueue([PendingRelease::new(claim, Action::Release)]);
@@ -49,10 +49,10 @@ impl Watchdog {
             return;
         };
         // The task is dropped before its end only if the watchdog has ended.
-        let watchdog = scopeguard::guard(Arc::clone(self), |watchdog| watchdog.abandon_queue());
+        let core = scopeguard::guard(Arc::clone(self), |core| core.abandon_queue());
         self.spawn(async move {
-            watchdog.send_queued().await;
-            ScopeGuard::into_inner(watchdog);
+            core.send_queued().await;
+            ScopeGuard::into_inner(core);
             drop(sender);
         });
     }
@@ -67,7 +67,7 @@ impl Watchdog {
 }
 
 // Sending.
-impl Watchdog {
+impl LockerCore {
     /// The sender. Returns when no release is queued and no caller waits in line.
     async fn send_queued(self: &Arc<Self>) {
         loop {
@@ -84,9 +84,9 @@ impl Watchdog {
                 let in_flight = &self.release_queue.in_flight;
                 let permits = in_flight.wait_for_room(size(&release)).await;
                 let pending = self.releases.enter();
-                let watchdog = Arc::clone(self);
+                let core = Arc::clone(self);
                 self.spawn(async move {
-                    watchdog.carry_out(release, permits).await;
+                    core.carry_out(release, permits).await;
                     drop(pending);
                 });
             }
@@ -119,8 +119,8 @@ impl Watchdog {
     fn queue_after_head_start(self: &Arc<Self>, releases: Vec<PendingRelease>) {
         let owned = (Arc::clone(self), releases, self.releases.enter());
         // Also if the watchdog ends first, so that the turns end (D2).
-        let queue_again = scopeguard::guard(owned, |(watchdog, releases, _pending)| {
-            watchdog.enqueue(releases);
+        let queue_again = scopeguard::guard(owned, |(core, releases, _pending)| {
+            core.enqueue(releases);
         });
         self.spawn(async move {
             sleep(HEAD_START).await;

@@ -13,14 +13,14 @@ use crate::backend::Backend;
 use crate::table::LockTable;
 use crate::telemetry::{events, metrics};
 use crate::util::clock::Clock;
-use crate::watchdog::{IS_WATCHDOG_THREAD, Settings, Watchdog};
+use crate::watchdog::{IS_WATCHDOG_THREAD, LockerCore, Settings};
 
 /// The longest sleep while a lease is held (D1).
 const MAX_SLEEP: Duration = Duration::from_secs(1);
 /// How long the watchdog continues with pending releases after the locker was dropped.
 const MAX_LINGER: Duration = Duration::from_secs(10);
 
-impl Watchdog {
+impl LockerCore {
     /// Starts a watchdog on a thread of its own. `table` has to receive the pushes of `backend`.
     pub(crate) fn start(
         backend: Arc<dyn Backend>,
@@ -31,8 +31,8 @@ impl Watchdog {
         let runtime = runtime::Builder::new_current_thread().enable_all().build();
         // Unlike tokio's own drop, this one also works in asynchronous code.
         let runtime = scopeguard::guard(runtime?, Runtime::shutdown_background);
-        let watchdog = Self::new(runtime.handle().clone(), backend, table, clock, settings);
-        let close_on_exit = CloseOnExit(Arc::clone(&watchdog));
+        let core = Self::new(runtime.handle().clone(), backend, table, clock, settings);
+        let close_on_exit = CloseOnExit(Arc::clone(&core));
         thread::Builder::new()
             .name("redlease".to_owned())
             .spawn(move || {
@@ -41,7 +41,7 @@ impl Watchdog {
                 metrics::forward();
                 runtime.block_on(close_on_exit.run());
             })?;
-        Ok(watchdog)
+        Ok(core)
     }
 
     /// Starts a watchdog as a task of a test's runtime whose clock is paused, so that both use the
@@ -53,10 +53,10 @@ impl Watchdog {
         clock: Clock,
         settings: Settings,
     ) -> Arc<Self> {
-        let watchdog = Self::new(runtime.clone(), backend, table, clock, settings);
-        let _ = watchdog.shared_thread.set(thread::current().id());
-        runtime.spawn(CloseOnExit(Arc::clone(&watchdog)).run());
-        watchdog
+        let core = Self::new(runtime.clone(), backend, table, clock, settings);
+        let _ = core.shared_thread.set(thread::current().id());
+        runtime.spawn(CloseOnExit(Arc::clone(&core)).run());
+        core
     }
 
     /// The loop of the watchdog. Returns after the last handle was dropped.
@@ -91,7 +91,7 @@ impl Watchdog {
 }
 
 /// Closes the lock table when the watchdog ends, also by a panic (D2).
-pub(super) struct CloseOnExit(pub(super) Arc<Watchdog>);
+pub(super) struct CloseOnExit(pub(super) Arc<LockerCore>);
 
 impl CloseOnExit {
     /// Runs the watchdog until it is stopped.

@@ -7,9 +7,9 @@ use tokio::time::Instant;
 use crate::table::LocalUser;
 use crate::types::timing::MAX_UNPOLLED_TIME;
 use crate::util::panic::catch_panic;
-use crate::watchdog::Watchdog;
+use crate::watchdog::LockerCore;
 
-impl Watchdog {
+impl LockerCore {
     /// Wakes a user that others depend on. Takes its turn, or the lease that it was called to hold, if an
     /// earlier probe has not led to a poll in time.
     pub(super) fn probe(self: &Arc<Self>, waiter: &Arc<LocalUser>) {

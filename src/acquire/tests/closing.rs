@@ -5,7 +5,7 @@ async fn closing_ends_an_acquire_that_waits() {
     let f = Fixture::new();
     f.store.always(Some(Trouble::Hang));
     let waiting = f.acquire(Wait::Unbounded);
-    let close = async { f.watchdog.close() };
+    let close = async { f.core.close() };
     let (end, ()) = tokio::join!(waiting, close);
     assert!(matches!(end, Err(Error::Closed { .. })), "{end:?}");
     f.store.always(None);
@@ -19,7 +19,7 @@ async fn p10_a_grant_that_comes_as_the_locker_closes_is_given_back() {
     let f = Fixture::new();
     f.store.next([Trouble::Dawdle]);
     let acquire = f.acquire(Wait::Unbounded);
-    let close = async { f.watchdog.close() };
+    let close = async { f.core.close() };
     let (end, ()) = tokio::join!(acquire, close);
     assert!(matches!(end, Err(Error::Closed { .. })), "{end:?}");
     assert!(f.is_free().await);
@@ -32,8 +32,8 @@ async fn p10_closing_waits_until_an_acquire_without_an_answer_is_undone() {
     f.store.next([Trouble::HangAfter]);
     let acquire = f.acquire(Wait::Unbounded);
     let close = async {
-        f.watchdog.close();
-        f.watchdog.wait_until_released(10 * TIMEOUT).await.unwrap();
+        f.core.close();
+        f.core.wait_until_released(10 * TIMEOUT).await.unwrap();
         f.is_free().await
     };
     let (end, is_free) = tokio::join!(acquire, close);
@@ -43,8 +43,8 @@ async fn p10_closing_waits_until_an_acquire_without_an_answer_is_undone() {
 
 /// Ends the watchdog, as a panic would (D2), and blocks the test until then.
 async fn end_the_thread(f: &Fixture) {
-    drop(WatchdogHandle(Arc::clone(&f.watchdog)));
-    while !f.watchdog.table.is_closed() {
+    drop(CoreHandle(Arc::clone(&f.core)));
+    while !f.core.table.is_closed() {
         std::thread::yield_now();
     }
 }
@@ -77,13 +77,13 @@ async fn who_waits_behind_a_holder_hears_that_the_thread_has_ended() {
 #[tokio::test(start_paused = true)]
 async fn p10_a_grant_that_came_after_the_close_is_given_back_by_the_driver() {
     let f = Fixture::new();
-    let turn = wait_for_turn(&f.watchdog, &f.key, &f.options, Wait::TryOnce, None).await;
+    let turn = wait_for_turn(&f.core, &f.key, &f.options, Wait::TryOnce, None).await;
     let Ok(TurnOutcome::Contend(local, since)) = turn else {
         panic!("somebody is there");
     };
     let mut contender = Contender::new(local, since, Wait::TryOnce);
     let won = contender.attempt().await.unwrap().expect("it is free");
-    f.watchdog.close();
+    f.core.close();
     f.store.always(Some(Trouble::Dawdle));
     let end = poll_times(contender.hold(won), 1).await;
     assert!(end.is_none(), "it waits for the release");

@@ -15,13 +15,13 @@ use crate::types::holder::Owner;
 use crate::types::kind::Kind;
 use crate::types::options::{COUNTER_TTL, Options};
 use crate::util::clock::Clock;
-use crate::watchdog::{Settings, WatchdogHandle};
+use crate::watchdog::{CoreHandle, Settings};
 
 const TIMEOUT: Duration = Duration::from_secs(1);
 const GIVE_UP: Duration = Duration::from_secs(5);
 
 /// A locker on a store, as another process would have it.
-fn process(store: &Arc<Faulty>, clock: Clock) -> WatchdogHandle {
+fn process(store: &Arc<Faulty>, clock: Clock) -> CoreHandle {
     let settings = Settings {
         owner: Owner::of_this_process(),
         prefix: String::new(),
@@ -35,12 +35,12 @@ fn process(store: &Arc<Faulty>, clock: Clock) -> WatchdogHandle {
     };
     let keys = Arc::new(LockTable::new(clock.clone()));
     let backend: Arc<dyn Backend> = store.clone();
-    WatchdogHandle(Watchdog::start(backend, keys, clock, settings).unwrap())
+    CoreHandle(LockerCore::start(backend, keys, clock, settings).unwrap())
 }
 
 struct Fixture {
     store: Arc<Faulty>,
-    watchdog: WatchdogHandle,
+    core: CoreHandle,
     clock: Clock,
     key: Arc<Key>,
     options: CheckedOptions,
@@ -56,7 +56,7 @@ impl Fixture {
             ..Options::default()
         };
         Self {
-            watchdog: process(&store, clock.clone()),
+            core: process(&store, clock.clone()),
             store,
             clock,
             key: Arc::new(Key::new("", "k".to_owned())),
@@ -68,7 +68,7 @@ impl Fixture {
     fn beside(&self) -> Self {
         Self {
             store: Arc::clone(&self.store),
-            watchdog: process(&self.store, self.clock.clone()),
+            core: process(&self.store, self.clock.clone()),
             clock: self.clock.clone(),
             key: Arc::clone(&self.key),
             options: self.options.clone(),
@@ -76,12 +76,12 @@ impl Fixture {
     }
 
     async fn acquire(&self, wait: Wait) -> Result<Option<HeldLock>, Error> {
-        acquire(&self.watchdog, &self.key, &self.options, wait).await
+        acquire(&self.core, &self.key, &self.options, wait).await
     }
 
     /// Waits until the watchdog has nothing left to do.
     async fn settled(&self) {
-        self.watchdog.releases.wait_async().await;
+        self.core.releases.wait_async().await;
     }
 
     async fn is_free(&self) -> bool {
@@ -157,6 +157,6 @@ async fn a_key_that_is_used_leaves_nothing_behind() {
         );
         released.unwrap();
         f.settled().await;
-        assert_eq!(f.watchdog.table.len(), 0, "K1");
+        assert_eq!(f.core.table.len(), 0, "K1");
     }
 }

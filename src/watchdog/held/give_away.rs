@@ -30,14 +30,14 @@ impl HeldLock {
     pub(crate) async fn give_away(self) -> Result<Arc<Claim>, Error> {
         self.lease().ensure_held()?;
         // Dropped after the lock, which is released in the background if this fails or is cancelled.
-        let _call = self.watchdog.calls.enter();
+        let _call = self.core.calls.enter();
         self.replace_claim().await
     }
 
     /// Removes the lease, and puts a new claim in the place of the old one.
     async fn replace_claim(mut self) -> Result<Arc<Claim>, Error> {
         // Before the request: a renewal that found the new value would report a loss (K7).
-        let removed = self.watchdog.table.remove_lease(&self.held);
+        let removed = self.core.table.remove_lease(&self.held);
         let kind = if removed.is_downgraded {
             Kind::Reader
         } else {
@@ -56,7 +56,7 @@ impl HeldLock {
         // Before the request, so that it also applies if the new claim is released.
         new.take_over_from(old);
         self.transfer_to(&new, outage_limit).await?;
-        self.watchdog.backend.forget(&new);
+        self.core.backend.forget(&new);
         release.set_passed_on();
         Ok(new)
     }
@@ -64,17 +64,17 @@ impl HeldLock {
     /// Transfers the lock to `claim`. Retries for at most `outage_limit`, while the lease lasts and the
     /// locker is open.
     async fn transfer_to(&self, claim: &Arc<Claim>, outage_limit: Duration) -> Result<(), Error> {
-        let watchdog = &self.watchdog;
+        let core = &self.core;
         let name = claim.key.name();
-        let support = watchdog.backend.supports(Feature::GiveAway);
+        let support = core.backend.supports(Feature::GiveAway);
         support.map_err(|why| Error::invalid(Some(name), why))?;
         // If this call fails or is cancelled, the new claim may have got the lock.
-        let undo = scopeguard::guard(Arc::clone(claim), |claim| watchdog.queue_release(claim));
+        let undo = scopeguard::guard(Arc::clone(claim), |claim| core.queue_release(claim));
         let lease_end = Instant::now() + self.lease().remaining();
         let mut budget = RetryBudget::for_caller(outage_limit).ending_by(Some(lease_end));
         loop {
-            let timeout = budget.begin_request(watchdog.settings.command_timeout);
-            let fault = match watchdog
+            let timeout = budget.begin_request(core.settings.command_timeout);
+            let fault = match core
                 .backend
                 .adopt(claim, &self.claim().value, timeout)
                 .await
@@ -93,7 +93,7 @@ impl HeldLock {
                 return Err(fault.into_error(Some(name)));
             };
             sleep_until(retry_at.min(Instant::now() + MAX_TRANSFER_PAUSE)).await;
-            if watchdog.table.is_closed() {
+            if core.table.is_closed() {
                 return Err(Error::closed(name));
             }
         }

@@ -18,7 +18,7 @@ use crate::lease::Lease;
 use crate::table::{HeldLease, Requester};
 use crate::types::kind::Kind;
 use crate::types::options::margin;
-use crate::watchdog::Watchdog;
+use crate::watchdog::LockerCore;
 use crate::watchdog::held::multi_key::HeldKeys;
 use crate::watchdog::held::single_key::HeldLock;
 
@@ -50,10 +50,10 @@ impl Held {
         &self.leases()[0].claim.value
     }
 
-    fn watchdog(&self) -> &Arc<Watchdog> {
+    fn core(&self) -> &Arc<LockerCore> {
         match self {
-            Self::One(lock) => &lock.watchdog,
-            Self::Several(keys) => &keys.watchdog,
+            Self::One(lock) => &lock.core,
+            Self::Several(keys) => &keys.core,
         }
     }
 
@@ -63,12 +63,12 @@ impl Held {
             Self::One(lock) => Either::Left(lock.renew()),
             Self::Several(keys) => Either::Right(Box::pin(keys.renew())),
         };
-        let (watchdog, leases) = (Arc::clone(self.watchdog()), self.leases().to_vec());
+        let (core, leases) = (Arc::clone(self.core()), self.leases().to_vec());
         async move {
             // A campaign can release its lock while a term renews it.
             scopeguard::defer! {
                 for held in &leases {
-                    watchdog.after_renewal(&held.claim);
+                    core.after_renewal(&held.claim);
                 }
             }
             renewal.await
@@ -81,18 +81,18 @@ impl Held {
         &self,
         time: Duration,
     ) -> impl Future<Output = Result<(), Error>> + Send + use<> {
-        let (watchdog, leases) = (Arc::clone(self.watchdog()), self.leases().to_vec());
+        let (core, leases) = (Arc::clone(self.core()), self.leases().to_vec());
         let renewal = self.renew();
         async move {
             let lease = &leases[0].lease;
-            let options = &watchdog.settings.options;
+            let options = &core.settings.options;
             options.check_extension(lease.key().name(), time)?;
             lease.ensure_held()?;
             // The key of a holder that hangs must not stay for long after `max_hold`. Twice the margin
             // is enough for the lease to last until then.
             let left = lease.max_hold_left();
             let time = time.min(left + 2 * margin(left));
-            let now = watchdog.clock.now();
+            let now = core.clock.now();
             for held in &leases {
                 held.claim.extend(now, time);
             }
@@ -147,7 +147,7 @@ impl Held {
         &self,
         pipeline: &Pipeline,
     ) -> impl Future<Output = Result<Vec<Value>, Error>> + Send + use<> {
-        let watchdog = Arc::clone(self.watchdog());
+        let core = Arc::clone(self.core());
         let pipeline = pipeline.clone();
         let leases = self.leases().to_vec();
         let claims: Vec<_> = leases.iter().map(|held| Arc::clone(&held.claim)).collect();
@@ -155,31 +155,31 @@ impl Held {
             let lease = &leases[0].lease;
             lease.ensure_held()?;
             let key = claims[0].key.name();
-            let support = watchdog.backend.supports(Feature::Commit);
+            let support = core.backend.supports(Feature::Commit);
             support.map_err(|why| Error::invalid(Some(key), why))?;
             // A commit without a reply may run for as long as the lock has our value, also if this
             // future is dropped. So from now on the lock is not handed over within the process,
             // which would keep the value (K8).
             for held in &leases {
-                watchdog.table.begin_commit(held);
+                core.table.begin_commit(held);
             }
             // A campaign can release its lock while a term commits. If that came first, the value may be
             // the next holder's (P6).
             if lease.was_released() {
                 return Err(lease.released().into());
             }
-            let timeout = watchdog.settings.command_timeout;
+            let timeout = core.settings.command_timeout;
             // Not cancelled by a loss that is noticed meanwhile: the commands may have been run.
-            let committed = watchdog.backend.commit(&claims, &pipeline, timeout).await;
+            let committed = core.backend.commit(&claims, &pipeline, timeout).await;
             let committed = committed.map_err(|fault| fault.into_error(Some(key)))?;
             for held in &leases {
-                watchdog.table.end_commit(held);
+                core.table.end_commit(held);
             }
             match committed {
                 Committed::Run(replies) => Ok(replies),
                 Committed::Unfit(problem) => Err(Error::invalid(Some(key), problem)),
                 Committed::NotOurs(index, reason) => {
-                    watchdog.lose(&leases[index], reason, Requester::Holder);
+                    core.lose(&leases[index], reason, Requester::Holder);
                     lease.ensure_held()?;
                     // The lease may not say so yet, if the watchdog is about to report the same loss.
                     Err(Lost::new(Arc::clone(key), reason, None).into())

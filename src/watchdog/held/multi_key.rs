@@ -7,7 +7,7 @@ use crate::backend::Claim;
 use crate::error::{Error, LostReason};
 use crate::table::{Group, HeldLease};
 use crate::types::options::CheckedOptions;
-use crate::watchdog::Watchdog;
+use crate::watchdog::LockerCore;
 use crate::watchdog::held::single_key::HeldLock;
 use crate::watchdog::release::Release;
 
@@ -15,7 +15,7 @@ use crate::watchdog::release::Release;
 /// handed to another waiter of this process.
 #[derive(Debug)]
 pub(crate) struct HeldKeys {
-    pub(super) watchdog: Arc<Watchdog>,
+    pub(super) core: Arc<LockerCore>,
     group: Arc<Group>,
     /// The lease on each key, in the order of their names. When all keys are acquired, they share one.
     pub(crate) leases: Vec<HeldLease>,
@@ -25,19 +25,19 @@ pub(crate) struct HeldKeys {
 
 impl Drop for HeldKeys {
     fn drop(&mut self) {
-        if !self.leases.is_empty() && !self.watchdog.is_forked() {
+        if !self.leases.is_empty() && !self.core.is_forked() {
             // `close` does not find leases that were removed, and has to wait until their releases
             // are queued.
-            let _call = self.watchdog.calls.enter();
+            let _call = self.core.calls.enter();
             self.begin_release().continue_in_background();
         }
     }
 }
 
 impl HeldKeys {
-    pub(crate) fn new(watchdog: &Arc<Watchdog>, group: &Arc<Group>) -> Self {
+    pub(crate) fn new(core: &Arc<LockerCore>, group: &Arc<Group>) -> Self {
         Self {
-            watchdog: Arc::clone(watchdog),
+            core: Arc::clone(core),
             group: Arc::clone(group),
             leases: Vec::new(),
             is_joined: false,
@@ -46,7 +46,7 @@ impl HeldKeys {
 
     pub(crate) fn push(&mut self, lock: HeldLock) {
         let held = lock.into_held();
-        self.watchdog.table.enter_group(&self.group, &held);
+        self.core.table.enter_group(&self.group, &held);
         self.leases.push(held);
     }
 
@@ -58,7 +58,7 @@ impl HeldKeys {
     /// Replaces the leases by a common one, when all keys are acquired. If one of the keys is no
     /// longer held, releases all and returns `None`.
     pub(crate) fn join(mut self, fence: u64, options: &CheckedOptions) -> Option<Self> {
-        let table = &self.watchdog.table;
+        let table = &self.core.table;
         self.is_joined = table.join(&self.group, &mut self.leases, fence, options);
         self.is_joined.then_some(self)
     }
@@ -66,9 +66,9 @@ impl HeldKeys {
     /// Renews the lease on each key now. The future does not borrow, so that it can run on the
     /// watchdog's thread.
     pub(crate) fn renew(&self) -> impl Future<Output = Result<(), Error>> + Send + use<> {
-        let watchdog = Arc::clone(&self.watchdog);
+        let core = Arc::clone(&self.core);
         let leases = self.leases.clone();
-        async move { watchdog.renew_now(&leases).await }
+        async move { core.renew_now(&leases).await }
     }
 
     /// Releases all keys and waits for the replies. [`Error::Lost`] if one was no longer ours.
@@ -78,7 +78,7 @@ impl HeldKeys {
     /// If the future is dropped, the release continues in the background.
     pub(crate) async fn release(self) -> Result<(), Error> {
         // Dropped after the keys, whose release continues in the background if this is cancelled.
-        let _call = self.watchdog.calls.enter();
+        let _call = self.core.calls.enter();
         let mut keys = self;
         let lease = Arc::clone(&keys.leases[0].lease);
         keys.begin_release().wait(&lease).await
@@ -90,10 +90,10 @@ impl HeldKeys {
         let leases = mem::take(&mut self.leases);
         let common = if self.is_joined { leases.first() } else { None };
         let lost_reason = common.and_then(|held| held.lease.finish_loss());
-        let mut release = Release::new(&self.watchdog);
+        let mut release = Release::new(&self.core);
         let mut is_lost = false;
         for held in &leases {
-            let removed = self.watchdog.table.remove_lease(held);
+            let removed = self.core.table.remove_lease(held);
             is_lost |= removed.is_lost;
             match lost_reason {
                 Some(LostReason::Closed) => release.add_lost(&held.claim, removed),

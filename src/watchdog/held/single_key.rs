@@ -6,13 +6,13 @@ use crate::backend::{Claim, Fences, KeepReply};
 use crate::error::Error;
 use crate::lease::Lease;
 use crate::table::{HeldLease, ReleaseStep, RemovedLease, Requester};
-use crate::watchdog::Watchdog;
+use crate::watchdog::LockerCore;
 use crate::watchdog::release::Release;
 
 /// A held lock. Dropping it hands it over within the process, or releases it in the background.
 #[derive(Debug)]
 pub(crate) struct HeldLock {
-    pub(super) watchdog: Arc<Watchdog>,
+    pub(super) core: Arc<LockerCore>,
     pub(in crate::watchdog) held: HeldLease,
     /// Somebody else is responsible for the claim now, so dropping this does nothing.
     has_ended: bool,
@@ -20,19 +20,19 @@ pub(crate) struct HeldLock {
 
 impl Drop for HeldLock {
     fn drop(&mut self) {
-        if self.has_ended || self.watchdog.is_forked() {
+        if self.has_ended || self.core.is_forked() {
             return;
         }
         // `close` does not find a lease that was removed, and has to wait until its release is queued.
-        let _call = self.watchdog.calls.enter();
-        match self.watchdog.table.release(&self.held) {
+        let _call = self.core.calls.enter();
+        match self.core.table.release(&self.held) {
             ReleaseStep::KeepOrPassOn { fences } => self.spawn_keep_or_pass_on(fences),
             step => self.begin_release(step).continue_in_background(),
         }
     }
 }
 
-impl Watchdog {
+impl LockerCore {
     /// Releases a lease that no guard has taken, without waiting for Redis.
     pub(crate) fn release_in_background(self: &Arc<Self>, held: &HeldLease) {
         drop(HeldLock::new(self, held.clone()));
@@ -40,9 +40,9 @@ impl Watchdog {
 }
 
 impl HeldLock {
-    pub(crate) fn new(watchdog: &Arc<Watchdog>, held: HeldLease) -> Self {
+    pub(crate) fn new(core: &Arc<LockerCore>, held: HeldLease) -> Self {
         Self {
-            watchdog: Arc::clone(watchdog),
+            core: Arc::clone(core),
             held,
             has_ended: false,
         }
@@ -66,16 +66,16 @@ impl HeldLock {
     pub(in crate::watchdog) fn renew(
         &self,
     ) -> impl Future<Output = Result<(), Error>> + Send + use<> {
-        let watchdog = Arc::clone(&self.watchdog);
+        let core = Arc::clone(&self.core);
         let held = self.held.clone();
-        async move { watchdog.renew_now(&[held]).await }
+        async move { core.renew_now(&[held]).await }
     }
 
     /// Makes a writer a reader. The future does not borrow, so that it can run on the watchdog's thread.
     pub(super) fn downgrade(&self) -> impl Future<Output = Result<(), Error>> + Send + use<> {
-        let watchdog = Arc::clone(&self.watchdog);
+        let core = Arc::clone(&self.core);
         let held = self.held.clone();
-        async move { watchdog.downgrade(&held).await }
+        async move { core.downgrade(&held).await }
     }
 
     /// Releases the lock and waits for the reply. [`Error::Lost`] if it was no longer ours.
@@ -85,9 +85,9 @@ impl HeldLock {
     /// If the future is dropped, the release continues in the background.
     pub(crate) async fn release(self) -> Result<(), Error> {
         // Dropped after the lock and its release, which are queued if this is cancelled.
-        let _call = self.watchdog.calls.enter();
+        let _call = self.core.calls.enter();
         let mut lock = self;
-        let release = match lock.watchdog.table.release(&lock.held) {
+        let release = match lock.core.table.release(&lock.held) {
             // Boxed to keep the future small, because most releases do not need this.
             ReleaseStep::KeepOrPassOn { fences } => Box::pin(lock.keep_or_pass_on(fences)).await,
             step => lock.begin_release(step),
@@ -98,7 +98,7 @@ impl HeldLock {
     /// Ends this lock, and returns what is left to do after the step that the lock table has taken.
     pub(super) fn begin_release(&mut self, step: ReleaseStep) -> Release {
         self.has_ended = true;
-        let mut release = Release::new(&self.watchdog);
+        let mut release = Release::new(&self.core);
         if let ReleaseStep::Release(removed) | ReleaseStep::Nothing(removed) = &step
             && removed.is_lost
         {
@@ -117,9 +117,9 @@ impl HeldLock {
 // The end of a handover window.
 impl HeldLock {
     fn spawn_keep_or_pass_on(&self, fences: u64) {
-        let mut lock = Self::new(&self.watchdog, self.held.clone());
-        let pending = self.watchdog.releases.enter();
-        self.watchdog.spawn(async move {
+        let mut lock = Self::new(&self.core, self.held.clone());
+        let pending = self.core.releases.enter();
+        self.core.spawn(async move {
             lock.keep_or_pass_on(fences).await.continue_in_background();
             drop(pending);
         });
@@ -128,23 +128,23 @@ impl HeldLock {
     /// Asks Redis to pass the lock on if another process waits. If none does, the next waiter of this
     /// process gets the lock, with `fences` new fencing tokens. Returns what is left to do.
     async fn keep_or_pass_on(&mut self, fences: u64) -> Release {
-        let (watchdog, table) = (&self.watchdog, &self.watchdog.table);
-        let timeout = watchdog.settings.command_timeout;
-        let sent = watchdog.clock.now();
-        let request = watchdog
+        let (core, table) = (&self.core, &self.core.table);
+        let timeout = core.settings.command_timeout;
+        let sent = core.clock.now();
+        let request = core
             .backend
             .keep(self.claim(), Fences::floor(fences), timeout);
         let step = match request.await {
             Ok(KeepReply::Ours { fences, deadline }) => table.kept(&self.held, fences, deadline),
             Ok(KeepReply::PassedOn) => {
-                watchdog.after_release(self.claim(), Requester::Holder, sent);
+                core.after_release(self.claim(), Requester::Holder, sent);
                 let removed = table.remove_lease(&self.held);
                 let mut release = self.begin_release(ReleaseStep::Release(removed));
                 release.set_passed_on();
                 return release;
             }
             Ok(KeepReply::NotOurs) => {
-                watchdog.after_release(self.claim(), Requester::Holder, sent);
+                core.after_release(self.claim(), Requester::Holder, sent);
                 ReleaseStep::Nothing(table.remove_lease(&self.held))
             }
             // Without a reply, the lock may have been passed on. The release finds that out.

@@ -74,7 +74,7 @@ async fn p5_a_holders_renewal_that_is_answered_after_the_deadline_changes_nothin
 async fn p4_a_holder_learns_from_its_renewal_what_the_driver_is_about_to_report() {
     let f = Fixture::new();
     let lock = f.hold("k").await;
-    let taken = f.watchdog.table.refused(&lock.held, Requester::Watchdog);
+    let taken = f.core.table.refused(&lock.held, Requester::Watchdog);
     assert!(taken.is_some() && !lock.lease().is_lost());
     let key = key_of("k");
     f.store.force_release(&key, Kind::Mutex, TTL).await.unwrap();
@@ -98,7 +98,7 @@ async fn p4_a_lease_that_is_over_is_lost_by_whoever_takes_it_off() {
                 drop(lock);
             }
             assert!(token.is_cancelled());
-            f.watchdog.releases.wait_async().await;
+            f.core.releases.wait_async().await;
             assert!(waiter.is_none_or(|waiter| waiter.is_called_to_contend()));
         }
     }
@@ -120,7 +120,7 @@ async fn p4_a_lease_that_was_released_in_time_fires_no_token() {
         assert!(lease.is_lost() && !token.is_cancelled());
         f.store.clear();
         let _ = release.await.unwrap();
-        f.watchdog.releases.wait_async().await;
+        f.core.releases.wait_async().await;
         assert!(!token.is_cancelled(), "L4");
         assert!(waiter.is_called_to_contend());
     }
@@ -145,7 +145,7 @@ async fn a_driver_that_dies_loses_its_leases_and_closes_the_locker() {
         matches!(reason, Some(LostReason::Closed)),
         "nobody would renew it"
     );
-    assert!(f.watchdog.table.is_closed());
+    assert!(f.core.table.is_closed());
 }
 
 /// A waker that panics.
@@ -175,19 +175,19 @@ async fn p4_a_panic_at_one_loss_keeps_no_other_from_being_told() {
     assert_eq!(panics.0.load(Ordering::SeqCst), 2);
     assert!(tokens.iter().all(|token| token.is_cancelled()));
     assert!(waiters.iter().all(User::is_called_to_contend));
-    assert!(!f.life.is_finished() && !f.watchdog.table.is_closed());
+    assert!(!f.life.is_finished() && !f.core.table.is_closed());
 }
 
 /// A subscriber that checks whether a release is pending when it is called.
 #[derive(Clone)]
 struct Witness {
-    watchdog: Arc<Watchdog>,
+    core: Arc<LockerCore>,
     saw_release: Arc<AtomicBool>,
 }
 
 impl io::Write for Witness {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let is_pending = !self.watchdog.releases.wait(Duration::ZERO);
+        let is_pending = !self.core.releases.wait(Duration::ZERO);
         self.saw_release.fetch_or(is_pending, Ordering::SeqCst);
         Ok(bytes.len())
     }
@@ -200,7 +200,7 @@ impl io::Write for Witness {
 #[tokio::test(start_paused = true)]
 async fn p4_the_loss_of_several_keys_is_told_when_their_release_has_begun() {
     let f = Fixture::stopped();
-    let mut held = HeldKeys::new(&f.watchdog, &Arc::<Group>::default());
+    let mut held = HeldKeys::new(&f.core, &Arc::<Group>::default());
     for key in ["k", "other"] {
         held.push(f.hold(key).await);
     }
@@ -208,7 +208,7 @@ async fn p4_the_loss_of_several_keys_is_told_when_their_release_has_begun() {
     let held = held.expect("both are held");
     sleep(TTL).await;
     let witness = Witness {
-        watchdog: Arc::clone(&f.watchdog),
+        core: Arc::clone(&f.core),
         saw_release: Arc::default(),
     };
     let saw_release = Arc::clone(&witness.saw_release);

@@ -35,13 +35,13 @@ const FIRST_CHECK: Duration = Duration::from_millis(50);
 /// A watchdog that runs as a task of the test's runtime, whose clock is paused.
 pub(super) struct Fixture {
     pub(super) store: Arc<Faulty>,
-    pub(super) watchdog: Arc<Watchdog>,
+    pub(super) core: Arc<LockerCore>,
     life: JoinHandle<()>,
 }
 
 impl Fixture {
     pub(super) fn new() -> Self {
-        Self::with(|watchdog| async move { watchdog.0.run().await })
+        Self::with(|core| async move { core.0.run().await })
     }
 
     /// The holder of the lock in the store.
@@ -52,8 +52,8 @@ impl Fixture {
 
     /// A watchdog that does not get to run, as in a process that is stopped.
     pub(super) fn stopped() -> Self {
-        Self::with(|watchdog| async move {
-            let _watchdog = watchdog;
+        Self::with(|core| async move {
+            let _watchdog = core;
             std::future::pending().await
         })
     }
@@ -73,13 +73,9 @@ impl Fixture {
             counter_ttl: COUNTER_TTL,
             options: Options::default(),
         };
-        let watchdog = Watchdog::new(Handle::current(), store.clone(), keys, clock, settings);
-        let life = tokio::spawn(life(CloseOnExit(Arc::clone(&watchdog))));
-        Self {
-            store,
-            watchdog,
-            life,
-        }
+        let core = LockerCore::new(Handle::current(), store.clone(), keys, clock, settings);
+        let life = tokio::spawn(life(CloseOnExit(Arc::clone(&core))));
+        Self { store, core, life }
     }
 
     pub(super) fn user(&self, key: &str) -> User {
@@ -88,13 +84,9 @@ impl Fixture {
 
     fn user_with(&self, key: &str, options: Options) -> User {
         let key = key_of(key);
-        match self
-            .watchdog
-            .table
-            .enter(&key, &checked(options), Entry::Wait)
-        {
+        match self.core.table.enter(&key, &checked(options), Entry::Wait) {
             Arrival::Turn(waiter) | Arrival::Behind(waiter) => User {
-                watchdog: Arc::clone(&self.watchdog),
+                core: Arc::clone(&self.core),
                 state: Arc::clone(&waiter.key_state),
                 waiter,
                 is_done: false,
@@ -123,23 +115,23 @@ impl Fixture {
             deadline,
         };
         user.is_done = true;
-        let held = self.watchdog.table.grant(&user.waiter, won);
-        HeldLock::new(&self.watchdog, held)
+        let held = self.core.table.grant(&user.waiter, won);
+        HeldLock::new(&self.core, held)
     }
 
     /// Whether a caller that does not wait gets the turn of a key.
     fn is_free(&self, key: &str) -> bool {
         match self
-            .watchdog
+            .core
             .table
             .enter(&key_of(key), &checked(Options::default()), Entry::Try)
         {
             Arrival::Turn(waiter) => {
-                assert!(self.watchdog.table.leave(&waiter).is_none());
+                assert!(self.core.table.leave(&waiter).is_none());
                 true
             }
             Arrival::Behind(waiter) => {
-                assert!(self.watchdog.table.leave(&waiter).is_none());
+                assert!(self.core.table.leave(&waiter).is_none());
                 false
             }
             Arrival::Taken(_) => false,
@@ -163,7 +155,7 @@ fn checked(options: Options) -> CheckedOptions {
 
 /// A caller that waits or contends, and leaves when it is dropped.
 pub(super) struct User {
-    watchdog: Arc<Watchdog>,
+    core: Arc<LockerCore>,
     pub(super) state: Arc<KeyState>,
     pub(super) waiter: Arc<LocalUser>,
     is_done: bool,
@@ -185,16 +177,16 @@ impl User {
             panic!("K4: the lease was not handed on");
         };
         self.is_done = true;
-        HeldLock::new(&self.watchdog, held)
+        HeldLock::new(&self.core, held)
     }
 }
 
 impl Drop for User {
     fn drop(&mut self) {
         if !self.is_done
-            && let Some(held) = self.watchdog.table.leave(&self.waiter)
+            && let Some(held) = self.core.table.leave(&self.waiter)
         {
-            self.watchdog.release_in_background(&held);
+            self.core.release_in_background(&held);
         }
     }
 }

@@ -40,7 +40,7 @@ async fn a_renewal_overtakes_the_releases_of_dropped_guards() {
     drop_many_guards(&f, None).await;
     let releases = releases_before(&f, || f.store.renewals() > 0).await;
     assert!(releases < FEW, "{releases}");
-    f.watchdog.releases.wait_async().await;
+    f.core.releases.wait_async().await;
     assert_eq!(f.store.releases(), PILE);
 }
 
@@ -51,12 +51,12 @@ async fn a_renewal_overtakes_the_clean_ups_of_cancelled_calls() {
     sleep(EVERY - SOON).await;
     for number in 0..PILE {
         let key = key_of(&format!("cancelled:{number}"));
-        let claim = f.watchdog.fresh_claim(&key, &checked(Options::default()));
-        f.watchdog.undo_acquire(&claim);
+        let claim = f.core.fresh_claim(&key, &checked(Options::default()));
+        f.core.undo_acquire(&claim);
     }
     let releases = releases_before(&f, || f.store.renewals() > 0).await;
     assert!(releases < FEW, "{releases}");
-    f.watchdog.releases.wait_async().await;
+    f.core.releases.wait_async().await;
     assert_eq!(f.store.releases(), PILE);
 }
 
@@ -82,7 +82,7 @@ async fn retries_in_an_outage_are_paced_and_free_every_key_after_it() {
     assert!((1..FEW).contains(&retries), "{retries}");
     f.store.clear();
     let began = Instant::now();
-    f.watchdog.releases.wait_async().await;
+    f.core.releases.wait_async().await;
     assert!(began.elapsed() < TTL * 2 / 3, "not by their ttl");
     for number in 0..PILE {
         assert_eq!(f.holder(&key_of(&format!("dropped:{number}"))).await, None);
@@ -96,7 +96,7 @@ async fn releases_without_a_reply_are_sent_in_portions_and_do_not_block_the_rest
     sleep(TICK).await;
     assert!(f.store.releases() < PILE / 4, "{}", f.store.releases());
     // The first ones have not timed out by then.
-    sleep(f.watchdog.settings.command_timeout / 2).await;
+    sleep(f.core.settings.command_timeout / 2).await;
     assert_eq!(f.store.releases(), PILE);
 }
 
@@ -107,7 +107,7 @@ async fn a_store_that_replies_slowly_is_not_sent_more_and_more() {
     sleep(TICK).await;
     let in_flight = f.store.releases();
     for _ in 0..20 {
-        f.watchdog.release_queue.in_flight.note_reply();
+        f.core.release_queue.in_flight.note_reply();
         sleep(Duration::from_millis(10)).await;
     }
     assert!(in_flight < PILE);

@@ -8,7 +8,7 @@ async fn a_dropped_guards_release_is_tried_until_it_is_answered() {
     f.store
         .next([Trouble::Fail, Trouble::LoseReply, Trouble::Fail]);
     drop(lock);
-    f.watchdog.releases.wait_async().await;
+    f.core.releases.wait_async().await;
     assert_eq!(f.store.releases(), 4);
     assert!(f.is_free("k"));
     let holder = f.holder(&key_of("k")).await;
@@ -22,7 +22,7 @@ async fn a_release_is_given_up_when_the_ttl_has_freed_the_key() {
     f.store.always(Some(Trouble::Fail));
     let began = Instant::now();
     drop(lock);
-    f.watchdog.releases.wait_async().await;
+    f.core.releases.wait_async().await;
     assert!(began.elapsed() >= TTL);
     assert!(began.elapsed() < 3 * TTL);
     assert!(f.is_free("k"));
@@ -70,12 +70,12 @@ async fn p12_a_release_dropped_at_any_await_point_ends_in_the_background() {
                     tokio::task::yield_now().await;
                 }
             }
-            f.watchdog.releases.wait_async().await;
+            f.core.releases.wait_async().await;
             match waiter {
                 Some(waiter) => drop(waiter),
                 None => assert!(f.is_free("k"), "{times}"),
             }
-            f.watchdog.releases.wait_async().await;
+            f.core.releases.wait_async().await;
             let holder = f.holder(&key_of("k")).await;
             assert_eq!(holder, None, "{times}");
             assert!(f.is_free("k"), "{times}");
@@ -91,7 +91,7 @@ async fn a_guard_that_is_dropped_after_its_stretch_has_the_driver_ask() {
     sleep(FIRST_CHECK / 2).await;
     drop(lock);
     assert!(heir.poll().is_pending());
-    f.watchdog.releases.wait_async().await;
+    f.core.releases.wait_async().await;
     let lock = heir.taken();
     assert!(lock.lease().fence() > fence + 1, "P8: a new stretch");
     assert_eq!(f.store.releases(), 0);
@@ -107,7 +107,7 @@ async fn a_lease_counts_as_released_while_the_driver_asks() {
     drop(lock);
     assert!(heir.poll().is_pending());
     assert!(lease.was_released());
-    f.watchdog.releases.wait_async().await;
+    f.core.releases.wait_async().await;
 }
 
 /// Its holder had the lock until it let go of it.
@@ -121,9 +121,9 @@ async fn a_release_that_waits_for_an_answer_succeeds_if_the_locker_is_closed() {
     let mut release = std::pin::pin!(lock.release());
     let mut context = Context::from_waker(Waker::noop());
     assert!(release.as_mut().poll(&mut context).is_pending());
-    f.watchdog.close();
+    f.core.close();
     release.await.unwrap();
-    f.watchdog.releases.wait_async().await;
+    f.core.releases.wait_async().await;
     assert!(!token.is_cancelled());
     assert_eq!(f.holder(&key_of("k")).await, None);
 }
@@ -141,10 +141,10 @@ async fn a_lease_that_ends_after_its_release_began_is_not_lost() {
         assert!(release.as_mut().poll(&mut context).is_pending());
         sleep(2 * TTL).await;
         if is_closed {
-            f.watchdog.close();
+            f.core.close();
         }
         drop(release);
-        f.watchdog.releases.wait_async().await;
+        f.core.releases.wait_async().await;
         assert!(!token.is_cancelled(), "{is_closed}");
     }
 }
@@ -160,7 +160,7 @@ async fn p5_closing_the_locker_hides_no_loss_that_a_release_finds() {
     let mut release = std::pin::pin!(lock.release());
     let mut context = Context::from_waker(Waker::noop());
     assert!(release.as_mut().poll(&mut context).is_pending());
-    f.watchdog.close();
+    f.core.close();
     let released = release.await;
     assert!(matches!(released, Err(Error::Lost(_))), "{released:?}");
 }
@@ -174,7 +174,7 @@ async fn a_question_without_an_answer_is_followed_by_a_release() {
         sleep(FIRST_CHECK / 2).await;
         f.store.next([trouble]);
         drop(lock);
-        f.watchdog.releases.wait_async().await;
+        f.core.releases.wait_async().await;
         assert!(waiter.is_called_to_contend(), "{trouble:?}");
         let releases = u32::from(trouble != Trouble::Lie);
         assert_eq!(f.store.releases(), releases, "{trouble:?}");
@@ -188,9 +188,9 @@ fn p12_a_guard_that_is_dropped_when_the_runtime_has_ended_ends_its_turn() {
         let runtime = runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.unwrap();
         let (f, lock, waiter) = runtime.block_on(async {
-            let f = Fixture::with(|watchdog| {
+            let f = Fixture::with(|core| {
                 // So that the end of the thread does not close the keys.
-                std::mem::forget(watchdog);
+                std::mem::forget(core);
                 std::future::ready(())
             });
             let (lock, waiter) = (f.hold("k").await, f.user("k"));
@@ -215,19 +215,19 @@ async fn p10_a_grant_for_one_that_has_left_is_passed_on() {
     let f = Fixture::new();
     let user = f.user("k");
     let claim = Arc::new(Claim::new(key_of("k"), "v".into(), Kind::Mutex, TTL));
-    f.watchdog.table.queue(&user.waiter, &claim);
+    f.core.table.queue(&user.waiter, &claim);
     drop(user);
     let granted = f.store.acquire(&claim, Fences::floor(1), TTL).await;
     assert!(matches!(granted, Ok(Attempt::Granted { .. })));
-    f.watchdog.table.granted(Grant {
+    f.core.table.granted(Grant {
         key: "k".to_owned(),
         value: "v".to_owned(),
         fences: Fences::floor(1),
-        stamp: f.watchdog.clock.now(),
+        stamp: f.core.clock.now(),
         life: TTL,
     });
     sleep(TICK).await;
-    f.watchdog.releases.wait_async().await;
+    f.core.releases.wait_async().await;
     let holder = f.holder(&key_of("k")).await;
     assert_eq!(holder, None);
 }
@@ -238,12 +238,12 @@ async fn closing_releases_what_is_held_and_leaves_what_waits() {
     let lock = f.hold("k").await;
     let user = f.user("other");
     let claim = Arc::new(Claim::new(key_of("other"), "v".into(), Kind::Mutex, TTL));
-    f.watchdog.table.queue(&user.waiter, &claim);
+    f.core.table.queue(&user.waiter, &claim);
     let granted = f.store.acquire(&claim, Fences::floor(1), TTL).await;
     assert!(matches!(granted, Ok(Attempt::Granted { .. })));
-    f.watchdog.close();
+    f.core.close();
     assert!(lock.lease().token().is_cancelled());
-    f.watchdog.releases.wait_async().await;
+    f.core.releases.wait_async().await;
     for key in ["k", "other"] {
         let holder = f.holder(&key_of(key)).await;
         assert_eq!(holder, None, "{key}");
@@ -252,14 +252,14 @@ async fn closing_releases_what_is_held_and_leaves_what_waits() {
 
 /// A waker that closes the locker, as another thread could at that moment.
 struct Closer {
-    watchdog: Arc<Watchdog>,
+    core: Arc<LockerCore>,
     closed: OnceLock<Result<(), Fault>>,
 }
 
 impl Wake for Closer {
     fn wake(self: Arc<Self>) {
-        self.watchdog.close();
-        let closed = self.watchdog.block_until_released(Duration::ZERO);
+        self.core.close();
+        let closed = self.core.block_until_released(Duration::ZERO);
         self.closed.get_or_init(|| closed);
     }
 }
@@ -272,14 +272,14 @@ async fn close_waits_for_a_guard_that_is_being_dropped() {
         let f = Fixture::stopped();
         let lock = f.hold("k").await;
         let held = if has_group {
-            let mut keys = HeldKeys::new(&f.watchdog, &Arc::<Group>::default());
+            let mut keys = HeldKeys::new(&f.core, &Arc::<Group>::default());
             keys.push(lock);
             Held::Several(Box::new(keys))
         } else {
             Held::One(lock)
         };
         let closer = Arc::new(Closer {
-            watchdog: Arc::clone(&f.watchdog),
+            core: Arc::clone(&f.core),
             closed: OnceLock::new(),
         });
         let waker = Waker::from(Arc::clone(&closer));

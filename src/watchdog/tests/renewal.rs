@@ -89,7 +89,7 @@ async fn p4_a_change_is_looked_at_at_once_and_nothing_is_written() {
     let lock = f.hold("k").await;
     let lease = lock.lease();
     sleep(FIRST_CHECK + TICK).await;
-    f.watchdog.table.changed("k");
+    f.core.table.changed("k");
     sleep(TICK).await;
     assert_eq!((f.store.checks(), f.store.renewals()), (2, 0));
     assert!(!lease.is_lost());
@@ -99,7 +99,7 @@ async fn p4_a_change_is_looked_at_at_once_and_nothing_is_written() {
             .await
             .unwrap()
     );
-    f.watchdog.table.changed("k");
+    f.core.table.changed("k");
     sleep(TICK).await;
     assert!(lease.token().is_cancelled());
     assert!(matches!(lease.lost_reason(), Some(LostReason::Removed)));

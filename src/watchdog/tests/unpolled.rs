@@ -17,7 +17,7 @@ async fn p11_a_call_that_is_not_taken_up_for_a_second_goes_on() {
     assert!(next.is_called_to_contend(), "K6: the next is called");
     drop(unpolled);
     drop(next);
-    assert_eq!(f.watchdog.table.len(), 0, "K1");
+    assert_eq!(f.core.table.len(), 0, "K1");
 }
 
 #[tokio::test(start_paused = true)]
@@ -29,7 +29,7 @@ async fn p9_a_lease_that_is_not_taken_up_is_released_though_nobody_waits() {
     assert_eq!(f.store.releases(), 0);
     sleep(AT_MOST - AT_LEAST).await;
     assert_eq!(f.store.releases(), 1, "K6");
-    assert_eq!(f.watchdog.table.len(), 0, "K1");
+    assert_eq!(f.core.table.len(), 0, "K1");
     drop(unpolled);
 }
 
@@ -46,9 +46,9 @@ async fn a_contender_that_is_not_polled_has_its_turn_ended() {
     sleep(AT_MOST).await;
     assert!(next.is_called_to_contend(), "K6: it contends beside it");
     drop(turn);
-    assert_eq!(f.watchdog.table.len(), 1, "K2: the turn is the next one's");
+    assert_eq!(f.core.table.len(), 1, "K2: the turn is the next one's");
     drop(next);
-    assert_eq!(f.watchdog.table.len(), 0, "K1");
+    assert_eq!(f.core.table.len(), 0, "K1");
 }
 
 #[tokio::test(start_paused = true)]
