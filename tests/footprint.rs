@@ -211,7 +211,7 @@ fn requests_of_tasks_that_are_ready_together_are_written_together() {
     );
 }
 
-/// Allocations of the caller's thread, which does the whole of a cycle; the driver sleeps.
+/// Allocations of the caller's thread, which does the whole of a cycle; the watchdog sleeps.
 fn allocations_of_a_cycle(runtime: &tokio::runtime::Runtime, lock: &Lock) -> u64 {
     const CYCLES: u64 = 1_000;
     runtime.block_on(warm(lock));

@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mutex_is_looked_at_first_and_then_renewed() {
+    fn a_mutex_is_checked_first_and_then_renewed() {
         let (mut plan, now) = checked_at();
         assert_eq!(plan.due(now), None);
         assert_eq!(plan.next_request_at(), START + EVERY);
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn a_short_grant_is_renewed_in_place_of_the_first_look_also_right_after_a_boot() {
+    fn a_short_grant_is_renewed_in_place_of_the_first_check_also_right_after_a_boot() {
         let ttl = Duration::from_secs(24 * 60 * 60);
         let granted_until = START + Duration::from_secs(3);
         for checks_first in [false, true] {
@@ -374,13 +374,13 @@ mod tests {
     }
 
     #[test]
-    fn a_shared_lock_is_renewed_without_a_look() {
+    fn a_shared_lock_is_renewed_without_a_check() {
         let plan = granted(Some(EVERY), false);
         assert_eq!(plan.next_request_at(), START + EVERY);
     }
 
     #[test]
-    fn without_renewal_only_the_first_look_is_planned() {
+    fn without_renewal_only_the_first_check_is_planned() {
         let mut plan = granted(None, true);
         assert_eq!(plan.next_request_at(), START + FIRST_CHECK_AFTER);
         plan.sent();
@@ -451,7 +451,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_is_looked_at_once_but_not_before_the_first_look() {
+    fn a_change_is_checked_once_but_not_before_the_first_check() {
         let mut plan = granted(Some(EVERY), true);
         plan.key_changed(START);
         assert_eq!(plan.next_request_at(), START + FIRST_CHECK_AFTER);
@@ -461,7 +461,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_during_a_request_is_looked_at_after_the_answer() {
+    fn a_change_during_a_request_is_checked_after_the_reply() {
         let replies: [fn(&mut RenewalPlan, Moment); 4] = [
             |plan, now| plan.renewed(now + lease_time(TTL), Requester::Watchdog, now),
             |plan, now| plan.checked(Some(plan.granted_until()), now),
@@ -480,7 +480,7 @@ mod tests {
     }
 
     #[test]
-    fn a_renewal_by_the_holder_plans_another_first_look_and_answers_no_request() {
+    fn a_renewal_by_the_holder_plans_another_first_check_and_answers_no_request() {
         let (mut plan, now) = checked_at();
         plan.renewed(now + lease_time(TTL), Requester::Holder, now);
         assert_eq!(plan.next_request_at(), now + FIRST_CHECK_AFTER);
@@ -490,7 +490,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_without_an_answer_is_repeated_soon() {
+    fn a_request_without_a_reply_is_repeated_soon() {
         let (mut plan, _) = checked_at();
         let now = START + EVERY;
         let soon = now + 2 * EVERY / RETRIES_PER_RENEWAL;
@@ -505,7 +505,7 @@ mod tests {
     }
 
     #[test]
-    fn a_look_without_an_answer_is_repeated_as_a_look() {
+    fn a_check_without_a_reply_is_repeated_as_a_check() {
         let (mut plan, now) = checked_at();
         plan.key_changed(now);
         plan.sent();
@@ -526,7 +526,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_that_are_held_together_are_renewed_in_place_of_the_first_look() {
+    fn keys_that_are_held_together_are_renewed_in_place_of_the_first_check() {
         let mut plan = granted(Some(EVERY), true);
         plan.enter_group();
         plan.join_group(START);

@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn the_shortest_stretch_reserves_a_number_for_an_heir() {
+    fn the_shortest_handover_window_reserves_a_number_for_an_heir() {
         let options = Options {
             handover_for: Duration::from_nanos(1),
             ..Options::default()

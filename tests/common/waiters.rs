@@ -63,8 +63,8 @@ pub fn scripts(server: &Server) -> u64 {
     server.calls("evalsha") + server.calls("eval")
 }
 
-/// How many of them asked to be told of changes: the heartbeats of waiters, the renewals and looks of
-/// the driver.
+/// How many of them asked to be told of changes: the heartbeats of waiters, the renewals and checks of
+/// the watchdog.
 pub fn tracked(server: &Server) -> u64 {
     // Before Redis 7 the subcommand is not told.
     server.calls("client|caching") + server.calls("client")

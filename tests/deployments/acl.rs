@@ -817,7 +817,7 @@ async fn p11_a_waiter_that_may_not_take_its_turn_hears_of_it() {
 }
 
 #[tokio::test]
-async fn a_holder_that_may_not_look_who_waits_lets_go_all_the_same() {
+async fn a_holder_that_may_not_see_who_waits_lets_go_all_the_same() {
     for command in ["zpopmin", "hget"] {
         let server = Server::start();
         grant_but(&server, "");

@@ -143,7 +143,7 @@ async fn a_reshard_leaves_the_connections_to_its_source_alone() {
     let slots = cluster.slots_of(0);
     // An attempt to connect that was given up may be there for a moment, at any time.
     let mut before = Vec::new();
-    eventually("the caller's and the driver's", || {
+    eventually("the caller's and the watchdog's", || {
         before = subscribers();
         before.len() == 2
     })

@@ -1,7 +1,7 @@
 //! A connection to the old master after a failover: what that says of a lock means nothing (P13).
 //!
 //! The old master is a replica now whose link is down, and says nothing of that to whoever only
-//! reads. The locker's first runtime and its driver are still connected to it; connections that
+//! reads. The locker's first runtime and its watchdog are still connected to it; connections that
 //! are opened now reach the new master.
 
 use std::future::Future;
@@ -48,7 +48,7 @@ impl Failover {
             locker,
             elsewhere,
         };
-        eventually("the driver is connected, too", || {
+        eventually("the watchdog is connected, too", || {
             let list: String = this.old.command(&["CLIENT", "LIST", "TYPE", "PUBSUB"]);
             list.lines().count() == 2
         })
@@ -170,7 +170,7 @@ async fn p9_a_lock_whose_release_was_lost_in_a_failover_is_free_after_its_ttl() 
 }
 
 #[tokio::test]
-async fn p9_a_lease_at_the_end_of_its_stretch_goes_on_at_the_new_master() {
+async fn p9_a_lease_at_the_end_of_its_handover_window_goes_on_at_the_new_master() {
     let failover = Failover::begin().await;
     failover.take_place();
     let lock = failover.lock().handover_for(Duration::from_nanos(1));

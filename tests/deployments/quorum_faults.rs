@@ -331,7 +331,7 @@ async fn p10_a_release_reaches_a_server_that_was_frozen_meanwhile() {
     .await;
 }
 
-/// The connection of the request dies without a word. The driver's does not.
+/// The connection of the request dies without a word. The watchdog's does not.
 #[tokio::test]
 async fn p10_a_cancelled_acquire_whose_connection_is_dead_leaves_no_key() {
     let servers = Servers::start(3);
@@ -423,7 +423,7 @@ async fn a_dead_server_is_not_stormed_with_connections() {
     }
     let elapsed = start.elapsed();
     let connections = connections.load(Ordering::Relaxed);
-    // The caller's runtime and the driver's.
+    // The caller's runtime and the watchdog's.
     let allowed = 2 * (elapsed.as_millis() as usize / 10 + 1);
     assert!(connections <= allowed, "{connections} in {elapsed:?}");
 }

@@ -39,7 +39,7 @@ async fn p6_a_renewal_that_runs_late_does_not_reach_the_lock() {
     let lock = giver.mutex(unique_key()).ttl(TTL).renew_every(often);
     let guard = lock.lock().await.unwrap();
     let lost = guard.lost();
-    // That of the driver, over which it renews.
+    // That of the watchdog, over which it renews.
     proxy.hold_connection(1);
     eventually("a renewal is held up", || proxy.waiting() > 0).await;
     let lease = guard.into_lease().await.unwrap();
@@ -56,7 +56,7 @@ async fn p6_a_renewal_that_runs_late_does_not_reach_the_lock() {
 }
 
 #[tokio::test]
-async fn p13_an_answer_that_is_lost_costs_neither_side_the_lock() {
+async fn p13_a_reply_that_is_lost_costs_neither_side_the_lock() {
     let server = Server::start();
     let (proxy, locker) = behind_a_proxy(&server).await;
     let other = connect(&server).await;
@@ -80,7 +80,7 @@ async fn p13_an_answer_that_is_lost_costs_neither_side_the_lock() {
 }
 
 #[tokio::test]
-async fn a_request_whose_answer_was_lost_does_not_end_what_stays_taken() {
+async fn a_request_whose_reply_was_lost_does_not_end_what_stays_taken() {
     let server = Server::start();
     let (proxy, locker) = behind_a_proxy(&server).await;
     let giver = connect(&server).await;

@@ -105,7 +105,7 @@ async fn nothing_is_written_when_the_key_has_expired() {
 }
 
 #[tokio::test]
-async fn a_commit_without_an_answer_is_in_doubt_and_not_repeated() {
+async fn a_commit_without_a_reply_is_in_doubt_and_not_repeated() {
     let server = Server::start();
     let proxy = Proxy::before(server.port);
     let builder = Locker::builder().command_timeout(Duration::from_millis(300));
@@ -167,7 +167,7 @@ async fn a_commit_that_arrives_late_does_not_land_under_the_next_holder() {
         guard.commit::<()>(&pipe()).await.unwrap();
         let heir = wait_for(&lock);
         tokio::task::yield_now().await;
-        // Connection 0 is the caller's, 1 the driver's.
+        // Connection 0 is the caller's, 1 the watchdog's.
         proxy.hold_connection(0);
         let mut pipeline = pipe();
         pipeline.set("late", 1);

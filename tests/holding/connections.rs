@@ -115,7 +115,7 @@ async fn p13_a_caller_that_gives_up_does_not_end_the_opening() {
 }
 
 #[tokio::test]
-async fn p4_connecting_needs_a_connection_for_the_driver_too() {
+async fn p4_connecting_needs_a_connection_for_the_watchdog_too() {
     let server = Server::start();
     let mut control = server.client();
     // One for the control, one more.
@@ -128,7 +128,7 @@ async fn p4_connecting_needs_a_connection_for_the_driver_too() {
         clients(&mut control).is_empty()
     })
     .await;
-    // The blocking API has no other connection than the driver's.
+    // The blocking API has no other connection than the watchdog's.
     let url = server.url();
     // Repeated, because an opening of the locker that has failed may still take the place for a moment.
     let connect = move || {
@@ -165,7 +165,7 @@ async fn p4_a_quorum_needs_a_majority_that_takes_both_connections() {
 }
 
 #[tokio::test]
-async fn p13_a_renewal_goes_over_the_callers_connection_if_the_drivers_cannot_be_opened() {
+async fn p13_a_renewal_goes_over_the_callers_connection_if_the_watchdogs_cannot_be_opened() {
     let server = Server::start();
     let mut control = server.client();
     let locker = Locker::connect(server.url()).await.unwrap();
@@ -198,14 +198,14 @@ async fn p13_a_renewal_goes_over_the_callers_connection_if_the_drivers_cannot_be
         run_meanwhile <= 200,
         "{run_meanwhile} scripts for ten guards"
     );
-    // P4: the connection that reads the key for the driver hears of a theft, long before the
+    // P4: the connection that reads the key for the watchdog hears of a theft, long before the
     // renewal after this one.
     let old = ttl - renew_every / 3;
     eventually("the last renewal is old", || guard.remaining() < old).await;
     eventually("a renewal", || guard.remaining() > old).await;
     run::<()>(&mut control, &["SET", lock.key(), "thief"]);
     within(renew_every / 2, "the loss", guard.lost().cancelled()).await;
-    // What the driver has to release goes the same way.
+    // What the watchdog has to release goes the same way.
     let keys: Vec<String> = others.iter().map(|other| other.key().to_owned()).collect();
     drop(others);
     let of_others = [vec!["EXISTS"], keys.iter().map(String::as_str).collect()].concat();
@@ -214,7 +214,7 @@ async fn p13_a_renewal_goes_over_the_callers_connection_if_the_drivers_cannot_be
 }
 
 #[tokio::test]
-async fn p13_a_renewal_goes_over_the_callers_connection_if_the_drivers_is_silent() {
+async fn p13_a_renewal_goes_over_the_callers_connection_if_the_watchdogs_is_silent() {
     let server = Server::start();
     let proxy = Proxy::before(server.port);
     let builder = Locker::builder().command_timeout(Duration::from_millis(300));
@@ -224,7 +224,7 @@ async fn p13_a_renewal_goes_over_the_callers_connection_if_the_drivers_is_silent
     for _ in 0..3 {
         guards.push(locker.mutex(unique_key()).ttl(ttl).lock().await.unwrap());
     }
-    // One of the two is the driver's. New ones are as silent.
+    // One of the two is the watchdog's. New ones are as silent.
     (1..100).for_each(|number| proxy.hold_connection(number));
     let lock = locker.mutex(unique_key());
     if lock.holder().await.is_err() {
@@ -248,12 +248,12 @@ async fn p13_an_opening_that_hangs_costs_no_lease() {
     let proxy = Proxy::before(server.port);
     let builder = Locker::builder().command_timeout(DEADLINE);
     let (url, ttl) = (proxy.url(), Duration::from_secs(3));
-    // The caller's runtime ends, so the driver has no other connection than its own.
+    // The caller's runtime ends, so the watchdog has no other connection than its own.
     let guard = elsewhere(async move {
         let locker = builder.connect(url).await.unwrap();
         locker.mutex(unique_key()).ttl(ttl).lock().await.unwrap()
     });
-    // The one that the driver opens next.
+    // The one that the watchdog opens next.
     proxy.hold_connection(2);
     server.command::<i64>(&["CLIENT", "KILL", "TYPE", "normal"]);
     server.command::<i64>(&["CLIENT", "KILL", "TYPE", "pubsub"]);

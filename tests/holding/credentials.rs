@@ -160,7 +160,7 @@ async fn credentials_are_asked_for_at_each_opening_and_not_in_between() {
     assert_eq!(
         service.asked(),
         2,
-        "the caller's connection and the driver's"
+        "the caller's connection and the watchdog's"
     );
     for _ in 0..10 {
         drop(locker.mutex(unique_key()).lock().await.unwrap());
@@ -194,7 +194,7 @@ async fn what_the_provider_says_counts_not_the_url() {
 }
 
 #[tokio::test]
-async fn p13_a_provider_without_an_answer_is_an_outage() {
+async fn p13_a_provider_without_a_reply_is_an_outage() {
     let Some(server) = server_with("token") else {
         return;
     };
@@ -237,7 +237,7 @@ async fn p4_a_provider_that_blocks_its_thread_delays_no_renewal_and_no_token() {
     service.becomes(Behaviour::Block(ttl * 2));
     let before = service.asked();
     kill_connections(&server);
-    eventually("it blocks for the driver", || service.asked() > before).await;
+    eventually("it blocks for the watchdog", || service.asked() > before).await;
     eventually("the lease is over", || expiring.is_lost()).await;
     let over = Instant::now();
     eventually("the token", || expiring.lost().is_cancelled()).await;

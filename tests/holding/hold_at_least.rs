@@ -300,7 +300,7 @@ async fn a_renewal_that_runs_behind_the_release_does_not_lengthen_it() {
         let lock = lock.ttl(LONG).renew_every(often).hold_at_least(TTL);
         let taken = clock(&server);
         let guard = lock.lock().await.unwrap();
-        // That of the driver, over which it renews.
+        // That of the watchdog, over which it renews.
         proxy.hold_connection(1);
         eventually("a renewal is held up", || proxy.waiting() > 0).await;
         guard.unlock().await.unwrap();
@@ -314,7 +314,7 @@ async fn a_renewal_that_runs_behind_the_release_does_not_lengthen_it() {
 }
 
 #[tokio::test]
-async fn a_request_whose_answer_was_lost_does_not_end_it() {
+async fn a_request_whose_reply_was_lost_does_not_end_it() {
     let server = Server::start();
     let proxy = Proxy::before(server.port);
     let locker = Locker::connect(proxy.url()).await.unwrap();

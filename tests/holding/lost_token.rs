@@ -135,7 +135,7 @@ async fn p4_the_reason_of_a_guard_that_goes_as_soon_as_it_is_lost_is_the_clock()
 /// Time enough to begin a release in, also on a slow machine.
 const LEASE: Duration = Duration::from_secs(1);
 
-/// The deadline of a lease has passed, and the driver has seen it.
+/// The deadline of a lease has passed, and the watchdog has seen it.
 async fn until_well_past_the_deadline() {
     tokio::time::sleep(LEASE * 3 / 2).await;
 }
@@ -171,7 +171,8 @@ async fn p4_a_release_that_takes_longer_than_the_lease_fires_no_token() {
 
 /// The question whether anybody else waits is part of a release.
 #[tokio::test]
-async fn p4_a_question_at_the_end_of_a_stretch_that_takes_longer_than_the_lease_fires_no_token() {
+async fn p4_a_request_at_the_end_of_a_handover_window_that_takes_longer_than_the_lease_fires_no_token()
+ {
     let server = Server::start();
     let locker = connect(&server).await;
     for (in_background, cut_short) in [(false, false), (false, true), (true, false)] {

@@ -17,7 +17,7 @@ fn clients(server: &Server) -> Vec<String> {
 
 #[tokio::test]
 async fn all_connections_follow_the_first_that_leads_to_another_server() {
-    // The caller's is the first to break, or the driver's.
+    // The caller's is the first to break, or the watchdog's.
     for first in [0, 1] {
         let (former, present) = (Server::start(), Server::start());
         let proxy = Proxy::before(former.port);

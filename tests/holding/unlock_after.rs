@@ -138,7 +138,7 @@ async fn the_next_is_in_at_that_time(lock: &Lock) {
 }
 
 #[tokio::test]
-async fn it_is_not_handed_on_within_the_process() {
+async fn it_is_not_handed_over_within_the_process() {
     let server = Server::start();
     let locker = connect(&server).await;
     the_next_is_in_at_that_time(&locker.mutex(unique_key()).ttl(TTL)).await;

@@ -111,7 +111,7 @@ async fn p4_the_watchdog_finds_the_lost_weight_among_other_locks() {
 }
 
 #[tokio::test]
-async fn p1_a_writer_without_its_weight_is_not_kept_for_another_stretch() {
+async fn p1_a_writer_without_its_weight_is_not_kept_for_another_handover_window() {
     let server = Server::start();
     let locker = connect(&server).await;
     let [writer, _] = heavy_locks(&locker);

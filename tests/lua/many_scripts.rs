@@ -194,7 +194,7 @@ fn p6_a_lock_that_is_released_twice_in_a_batch_does_not_affect_others() {
 }
 
 #[test]
-fn p4_looks_at_several_are_as_each_alone() {
+fn p4_checks_of_several_are_as_each_alone() {
     let server = Server::start();
     let mut connection = server.client();
     for (state, commands) in STATES {

@@ -22,11 +22,11 @@ async fn hold(server: &Server, locker: &Locker) -> Vec<LockGuard> {
         tasks.spawn(async move { lock.lock().await.unwrap() });
     }
     let guards = tasks.join_all().await;
-    until_looked_at(server, 0, GUARDS).await;
+    until_checked(server, 0, GUARDS).await;
     guards
 }
 
-async fn until_looked_at(server: &Server, before: u64, count: usize) {
+async fn until_checked(server: &Server, before: u64, count: usize) {
     let what = format!("{count} keys are looked at");
     eventually(&what, || server.calls("pttl") >= before + count as u64).await;
 }
@@ -43,7 +43,7 @@ fn touch(server: &Server, guards: &[LockGuard]) {
 }
 
 #[tokio::test]
-async fn changes_that_are_reported_together_are_looked_at_in_few_requests() {
+async fn changes_that_are_reported_together_are_checked_in_few_requests() {
     let server = Server::start();
     let locker = Locker::connect(server.url()).await.expect("a locker");
     let guards = hold(&server, &locker).await;
@@ -51,7 +51,7 @@ async fn changes_that_are_reported_together_are_looked_at_in_few_requests() {
     for _ in 0..2 {
         let (looks, asked) = (server.calls("pttl"), scripts(&server));
         touch(&server, &guards);
-        until_looked_at(&server, looks, GUARDS).await;
+        until_checked(&server, looks, GUARDS).await;
         let asked = scripts(&server) - asked;
         assert!(asked < GUARDS as u64 / 2, "{asked} requests for {GUARDS}");
     }
@@ -59,7 +59,7 @@ async fn changes_that_are_reported_together_are_looked_at_in_few_requests() {
 }
 
 #[tokio::test]
-async fn p4_of_keys_that_are_looked_at_together_only_the_taken_are_lost() {
+async fn p4_of_keys_that_are_checked_together_only_the_taken_are_lost() {
     let server = Server::start();
     let locker = Locker::connect(server.url()).await.expect("a locker");
     let guards = hold(&server, &locker).await;
@@ -84,7 +84,7 @@ async fn p4_of_keys_that_are_looked_at_together_only_the_taken_are_lost() {
         timeout(DEADLINE, lost).await.expect("it is lost");
         assert_eq!(guards[number].lost_reason(), Some(reason), "{number}");
     }
-    until_looked_at(&server, looks, GUARDS - taken.len()).await;
+    until_checked(&server, looks, GUARDS - taken.len()).await;
     let lost = || guards.iter().filter(|guard| guard.is_lost()).count();
     assert_eq!(lost(), taken.len());
 
@@ -97,7 +97,7 @@ async fn p4_of_keys_that_are_looked_at_together_only_the_taken_are_lost() {
 
 /// A second request could find the server frozen, and the loss would be noticed at the deadline.
 #[tokio::test]
-async fn p4_a_look_at_many_says_of_each_that_it_is_lost() {
+async fn p4_a_check_of_many_says_of_each_that_it_is_lost() {
     let server = Server::start();
     let locker = Locker::connect(server.url()).await.expect("a locker");
     let guards = hold(&server, &locker).await;

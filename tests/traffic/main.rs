@@ -53,7 +53,7 @@ async fn introduce(server: &Server, locker: &Locker) {
 }
 
 /// How often a request of ours was preceded by the wish to be told of changes: the heartbeats of
-/// waiters, the renewals and looks of the driver.
+/// waiters, the renewals and checks of the watchdog.
 fn tracked(calls: &BTreeMap<String, i64>) -> i64 {
     // Before Redis 7 the subcommand is not told.
     let names = ["client|caching", "client"];

@@ -66,7 +66,7 @@ async fn p1_p8_one_is_inside_and_tokens_grow_on_several_threads() {
 }
 
 #[tokio::test]
-async fn p8_tokens_grow_in_the_shortest_stretches() {
+async fn p8_tokens_grow_in_the_shortest_handover_windows() {
     let server = Server::start();
     let locker = connect(&server).await;
     for stretch in [1, 1_000, 100_000] {
@@ -76,7 +76,7 @@ async fn p8_tokens_grow_in_the_shortest_stretches() {
 }
 
 #[tokio::test]
-async fn a_lease_is_handed_on_to_one_with_the_same_options_only() {
+async fn a_lease_is_handed_over_to_one_with_the_same_options_only() {
     let server = Server::start();
     let locker = connect(&server).await;
     let key = unique_key();
@@ -152,7 +152,7 @@ async fn without_hand_over_every_turn_goes_through_redis() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_process_passes_the_lock_on_after_its_stretch() {
+async fn a_process_passes_the_lock_on_after_its_handover_window() {
     let server = Server::start();
     let (busy, foreign) = (connect(&server).await, connect(&server).await);
     let key = unique_key();
@@ -215,7 +215,7 @@ async fn p1_a_release_cancelled_while_redis_is_asked_leaves_the_lock_to_one() {
     let first = lock.lock().await.unwrap();
     let local = wait_for(&lock);
     tokio::task::yield_now().await;
-    // Connection 0 is the caller's, 1 the driver's.
+    // Connection 0 is the caller's, 1 the watchdog's.
     proxy.hold_connection(0);
     let mut release = Box::pin(first.unlock());
     begin(&mut release);
@@ -261,7 +261,7 @@ async fn p10_a_heartbeat_that_the_grant_overtook_takes_nothing_for_nobody() {
     let second = done(waiter).await;
     let local = wait_for(&lock);
     tokio::task::yield_now().await;
-    // Asks over the driver's connection, which passes the lock on.
+    // Asks over the watchdog's connection, which passes the lock on.
     drop(second);
     done(foreign).await.unlock().await.unwrap();
     let start = Instant::now();

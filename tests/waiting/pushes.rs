@@ -135,7 +135,7 @@ async fn p4_a_theft_fires_the_token_of_a_guard_that_was_renewed() {
             Theft::Del | Theft::Flush => lock.lock().await.unwrap(),
             Theft::Steal | Theft::Hash => continue,
         };
-        // By the driver, this time.
+        // By the watchdog, this time.
         until_after_a_heartbeat(&server).await;
         expect_loss(&server, guard, theft).await;
     }
@@ -299,7 +299,7 @@ async fn a_key_whose_life_was_shortened_is_repaired_long_before_the_next_renewal
 }
 
 #[test]
-fn the_drivers_connection_hears_of_changes_after_many_renewals() {
+fn the_watchdogs_connection_hears_of_changes_after_many_renewals() {
     let server = Server::start();
     let locker = blocking::Locker::connect(server.url()).unwrap();
     let guard = locker.mutex(unique_key()).ttl(TTL).lock().unwrap();
@@ -316,7 +316,7 @@ fn the_drivers_connection_hears_of_changes_after_many_renewals() {
 }
 
 #[tokio::test]
-async fn a_change_that_leaves_the_key_ours_is_looked_at_and_loses_nothing() {
+async fn a_change_that_leaves_the_key_ours_is_checked_and_loses_nothing() {
     let server = Server::start();
     let locker = connect(&server).await;
     let earlier = server.calls("pttl");

@@ -27,7 +27,7 @@ async fn p10_a_grant_that_comes_as_the_locker_closes_is_given_back() {
 
 // With a paused clock, the time-out would end while the watchdog's thread is still at work.
 #[tokio::test]
-async fn p10_closing_waits_until_an_acquire_without_an_answer_is_undone() {
+async fn p10_closing_waits_until_an_acquire_without_a_reply_is_undone() {
     let f = Fixture::new();
     f.store.next([Trouble::HangAfter]);
     let acquire = f.acquire(Wait::Unbounded);
@@ -75,7 +75,7 @@ async fn who_waits_behind_a_holder_hears_that_the_thread_has_ended() {
 
 /// Even if the future is dropped while it waits.
 #[tokio::test(start_paused = true)]
-async fn p10_a_grant_that_came_after_the_close_is_given_back_by_the_driver() {
+async fn p10_a_grant_that_came_after_the_close_is_given_back_by_the_watchdog() {
     let f = Fixture::new();
     let turn = wait_for_turn(&f.core, &f.key, &f.options, Wait::TryOnce, None).await;
     let Ok(TurnOutcome::Contend(local, since)) = turn else {

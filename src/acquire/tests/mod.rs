@@ -122,7 +122,7 @@ async fn poll_times<F: Future>(future: F, times: usize) -> Option<F::Output> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_release_whose_answer_was_lost_did_free_the_lock() {
+async fn a_release_whose_reply_was_lost_did_free_the_lock() {
     let f = Fixture::new();
     let lock = f.acquire(Wait::TryOnce).await.unwrap().expect("a lock");
     f.store.next([Trouble::LoseReply]);

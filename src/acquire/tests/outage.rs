@@ -110,7 +110,7 @@ async fn a_limited_wait_for_a_dead_store_ends_in_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_time_for_a_dead_store_counts_from_the_last_answer() {
+async fn the_time_for_a_dead_store_counts_from_the_last_reply() {
     let f = Fixture::new();
     let other = f.beside();
     let lock = other.acquire(Wait::TryOnce).await.unwrap().expect("a lock");

@@ -49,7 +49,7 @@ async fn p10_an_acquire_dropped_at_any_await_point_leaves_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn p10_a_doubt_outlasts_an_answer_that_came_another_way() {
+async fn p10_a_doubt_outlasts_a_reply_that_came_another_way() {
     let f = Fixture::new();
     let other = f.beside();
     let lock = other.acquire(Wait::TryOnce).await.unwrap();

@@ -70,7 +70,7 @@ fn p5_a_grant_that_comes_as_the_locker_is_closed_is_lost() {
 
 /// K11: so is a lease that is being handed over.
 #[test]
-fn p5_a_lease_that_is_handed_on_as_the_locker_is_closed_is_lost() {
+fn p5_a_lease_that_is_handed_over_as_the_locker_is_closed_is_lost() {
     loom::model(|| {
         let f = Fixture::new();
         let (holder, mut waiter) = (f.hold(), f.behind());

@@ -7,7 +7,7 @@ use crate::table::tests::Woken;
 
 /// K9: the reply extends the lease of the next holder, or the watchdog sends another request about it.
 #[test]
-fn p9_an_answer_that_comes_as_the_lease_is_handed_on_is_the_heirs() {
+fn p9_a_reply_that_comes_as_the_lease_is_handed_over_is_the_heirs() {
     loom::model(|| {
         let f = Fixture::new();
         let (holder, heir) = (f.hold(), f.behind());

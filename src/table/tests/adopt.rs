@@ -107,7 +107,7 @@ fn an_adopter_that_fails_leaves_the_turn_to_the_next() {
 }
 
 #[test]
-fn a_lock_that_is_to_stay_taken_is_not_handed_on() {
+fn a_lock_that_is_to_stay_taken_is_not_handed_over() {
     let f = Fixture::new();
     let (holder, mut next) = (f.hold(), f.behind());
     holder.claim.set_min_hold(f.clock.now() + SECOND);

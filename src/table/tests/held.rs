@@ -51,7 +51,7 @@ fn a_renewal_under_way_does_not_hide_the_deadline() {
 }
 
 #[test]
-fn p4_the_token_has_fired_when_a_lost_lease_is_released_before_the_driver_ends_it() {
+fn p4_the_token_has_fired_when_a_lost_lease_is_released_before_the_watchdog_ends_it() {
     let f = fixture(false);
     let holder = f.hold();
     let token = holder.lease.token();
@@ -129,7 +129,7 @@ fn p5_a_renewal_that_is_answered_after_the_deadline_changes_nothing() {
 }
 
 #[test]
-fn a_caller_that_renews_leaves_the_drivers_question_under_way() {
+fn a_caller_that_renews_leaves_the_watchdogs_request_under_way() {
     let f = fixture(true);
     let holder = f.hold();
     f.clock.advance(EVERY);
@@ -144,7 +144,7 @@ fn a_caller_that_renews_leaves_the_drivers_question_under_way() {
 
 /// The watchdog sent its request before the handover, and is answered after it.
 #[test]
-fn p9_a_question_under_way_at_a_hand_over_is_answered_for_the_heir() {
+fn p9_a_request_under_way_at_a_handover_is_answered_for_the_heir() {
     let mut f = fixture(true);
     f.options.handover_for = SECOND;
     let (holder, mut heir) = (f.hold(), f.behind());

@@ -2,11 +2,11 @@
 //! I/O.
 
 mod adopt;
+mod checks;
 mod close;
 mod group;
 mod held;
-mod looks;
-mod news;
+mod notifications;
 mod permits;
 mod release;
 mod remembered;

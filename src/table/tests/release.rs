@@ -103,7 +103,7 @@ fn a_turn_goes_on_with_the_lease_though_the_one_it_is_taken_from_leaves_first() 
 }
 
 #[test]
-fn after_a_stretch_redis_is_asked() {
+fn after_a_handover_window_redis_is_asked() {
     let f = Fixture::new();
     let (holder, mut heir) = (f.hold(), f.behind());
     let end = f.options.handover_for;
@@ -156,7 +156,7 @@ fn a_claim_that_is_kept_for_nobody_is_released() {
 }
 
 #[test]
-fn after_a_question_without_an_answer_a_claim_is_only_released() {
+fn after_a_request_without_a_reply_a_claim_is_only_released() {
     let f = Fixture::new();
     let holder = f.first().win_with("v", 1);
     let mut heir = f.behind();
@@ -171,7 +171,7 @@ fn after_a_question_without_an_answer_a_claim_is_only_released() {
 }
 
 #[test]
-fn p13_a_lease_in_trouble_is_not_handed_on() {
+fn p13_a_lease_in_trouble_is_not_handed_over() {
     let f = Fixture::new();
     let (holder, mut waiter) = (f.hold(), f.behind());
     let cause = Cause::new(std::io::Error::other("on purpose"));
@@ -181,7 +181,7 @@ fn p13_a_lease_in_trouble_is_not_handed_on() {
 }
 
 #[test]
-fn a_lease_that_nobody_renews_is_not_handed_on() {
+fn a_lease_that_nobody_renews_is_not_handed_over() {
     let mut f = Fixture::new();
     f.options.auto_renew = false;
     let (holder, mut waiter) = (f.hold(), f.behind());
@@ -295,7 +295,7 @@ fn what_is_lost_for_sure_needs_no_release() {
 /// The watchdog sent a request before the holder released the lock with one of its own, and is answered
 /// after that.
 #[test]
-fn p9_a_turn_ends_although_the_driver_hears_that_a_ceded_lease_is_gone() {
+fn p9_a_turn_ends_although_the_watchdog_hears_that_a_ceded_lease_is_gone() {
     let f = Fixture::new();
     let (holder, mut waiter) = (f.first().win_with("v", 1), f.behind());
     f.clock.advance(f.options().ttl / 2);

@@ -1,6 +1,6 @@
 //! What is remembered of a key that nobody uses (K1).
 
-use super::news::{fault, grant};
+use super::notifications::{fault, grant};
 use super::*;
 use crate::backend::PushListener;
 

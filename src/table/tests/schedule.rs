@@ -7,7 +7,7 @@ use super::*;
 use crate::backend::PushListener;
 
 #[test]
-fn a_late_lease_does_not_wake_the_driver() {
+fn a_late_lease_does_not_wake_the_watchdog() {
     let f = fixture(true);
     let _first = f.hold();
     assert!(f.keys.schedule.was_woken(), "it slept without end");
@@ -18,7 +18,7 @@ fn a_late_lease_does_not_wake_the_driver() {
 }
 
 #[test]
-fn an_early_moment_wakes_the_driver() {
+fn an_early_moment_wakes_the_watchdog() {
     let f = fixture(true);
     let _first = f.hold();
     f.keys.fall_asleep();
@@ -37,7 +37,7 @@ fn an_early_moment_wakes_the_driver() {
 
 /// The watchdog is woken for the first lease, and not for those that follow until it would wake up anyway.
 #[test]
-fn short_cycles_do_not_wake_the_driver_each_time() {
+fn short_cycles_do_not_wake_the_watchdog_each_time() {
     let f = Fixture::new();
     let (mut woken, mut sleep) = (0, None);
     for _ in 0..1000 {
@@ -69,7 +69,7 @@ fn only_the_first_waiter_of_a_key_wakes_the_watchdog() {
 }
 
 #[test]
-fn p4_an_heir_with_a_max_hold_wakes_the_driver() {
+fn p4_an_heir_with_a_max_hold_wakes_the_watchdog() {
     let f = Fixture::new();
     let holder = f.hold();
     let hasty = Fixture {

@@ -175,7 +175,7 @@ fn a_release_counts_until_it_has_ended_and_a_holder_never() {
 }
 
 #[test]
-fn a_writer_whose_lease_is_handed_on_after_all_is_not_waited_for() {
+fn a_writer_whose_lease_is_handed_over_after_all_is_not_waited_for() {
     let f = Fixture::new().of(Kind::Writer);
     let holder = f.first().win_with("v", 1);
     let mut heir = f.behind();
@@ -194,7 +194,7 @@ fn a_writer_whose_lease_is_handed_on_after_all_is_not_waited_for() {
 }
 
 #[test]
-fn each_of_several_is_renewed_and_none_is_looked_at_while_it_is_young() {
+fn each_of_several_is_renewed_and_none_is_checked_while_it_is_young() {
     let f = Fixture::new().of(Kind::Reader);
     let first = f.first().win_with("a", 1);
     f.clock.advance(SECOND);
@@ -251,7 +251,7 @@ fn p5_one_of_several_that_is_lost_takes_no_other_with_it() {
 }
 
 #[test]
-fn a_writer_that_became_a_reader_is_not_handed_on_and_its_turn_ends() {
+fn a_writer_that_became_a_reader_is_not_handed_over_and_its_turn_ends() {
     let f = Fixture::new();
     let writers = f.of(Kind::Writer);
     let holder = writers.hold();

@@ -71,7 +71,7 @@ async fn p5_a_holders_renewal_that_is_answered_after_the_deadline_changes_nothin
 }
 
 #[tokio::test(start_paused = true)]
-async fn p4_a_holder_learns_from_its_renewal_what_the_driver_is_about_to_report() {
+async fn p4_a_holder_learns_from_its_renewal_what_the_watchdog_is_about_to_report() {
     let f = Fixture::new();
     let lock = f.hold("k").await;
     let taken = f.core.table.refused(&lock.held, Requester::Watchdog);
@@ -127,7 +127,7 @@ async fn p4_a_lease_that_was_released_in_time_fires_no_token() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_driver_that_dies_loses_its_leases_and_closes_the_locker() {
+async fn a_watchdog_that_dies_loses_its_leases_and_closes_the_locker() {
     let f = Fixture::new();
     let (lock, waiter) = (f.hold("k").await, f.user("k"));
     let late = f.user("other");

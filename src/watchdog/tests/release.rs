@@ -30,7 +30,7 @@ async fn a_release_is_given_up_when_the_ttl_has_freed_the_key() {
 
 /// The next waiter then finds out by its own request whether the store replies.
 #[tokio::test(start_paused = true)]
-async fn p11_the_turn_ends_with_the_first_answer_or_fault_of_a_release() {
+async fn p11_the_turn_ends_with_the_first_reply_or_fault_of_a_release() {
     for trouble in [None, Some(Trouble::Fail), Some(Trouble::Refuse)] {
         let f = Fixture::new();
         let lock = f.hold("k").await;
@@ -84,7 +84,7 @@ async fn p12_a_release_dropped_at_any_await_point_ends_in_the_background() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_guard_that_is_dropped_after_its_stretch_has_the_driver_ask() {
+async fn a_guard_that_is_dropped_after_its_handover_window_has_the_watchdog_ask() {
     let f = Fixture::new();
     let (lock, mut heir) = (f.hold("k").await, f.user("k"));
     let fence = lock.lease().fence();
@@ -99,7 +99,7 @@ async fn a_guard_that_is_dropped_after_its_stretch_has_the_driver_ask() {
 
 /// Otherwise there would be no event about the end of the guard.
 #[tokio::test(start_paused = true)]
-async fn a_lease_counts_as_released_while_the_driver_asks() {
+async fn a_lease_counts_as_released_while_the_watchdog_asks() {
     let f = Fixture::new();
     let (lock, heir) = (f.hold("k").await, f.user("k"));
     let lease = Arc::clone(lock.lease());
@@ -112,7 +112,7 @@ async fn a_lease_counts_as_released_while_the_driver_asks() {
 
 /// Its holder had the lock until it let go of it.
 #[tokio::test(start_paused = true)]
-async fn a_release_that_waits_for_an_answer_succeeds_if_the_locker_is_closed() {
+async fn a_release_that_waits_for_a_reply_succeeds_if_the_locker_is_closed() {
     let f = Fixture::new();
     let (lock, _waiter) = (f.hold("k").await, f.user("k"));
     let token = lock.lease().token();
@@ -167,7 +167,7 @@ async fn p5_closing_the_locker_hides_no_loss_that_a_release_finds() {
 
 /// Without a reply, the claim may still be ours, so it is released.
 #[tokio::test(start_paused = true)]
-async fn a_question_without_an_answer_is_followed_by_a_release() {
+async fn a_request_without_a_reply_is_followed_by_a_release() {
     for trouble in [Trouble::Fail, Trouble::LoseReply, Trouble::Lie] {
         let f = Fixture::new();
         let (lock, waiter) = (f.hold("k").await, f.user("k"));

@@ -70,7 +70,7 @@ async fn a_lease_that_was_released_is_left_alone() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn p4_a_young_lease_is_looked_at_and_not_renewed() {
+async fn p4_a_young_lease_is_checked_and_not_renewed() {
     let f = Fixture::new();
     let lock = f.hold("k").await;
     let key = key_of("k");
@@ -84,7 +84,7 @@ async fn p4_a_young_lease_is_looked_at_and_not_renewed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn p4_a_change_is_looked_at_at_once_and_nothing_is_written() {
+async fn p4_a_change_is_checked_at_once_and_nothing_is_written() {
     let f = Fixture::new();
     let lock = f.hold("k").await;
     let lease = lock.lease();
@@ -120,7 +120,7 @@ async fn a_holder_that_renews_hears_that_the_key_is_gone() {
 
 /// The lease is handed over while the watchdog's renewal is in flight.
 #[tokio::test(start_paused = true)]
-async fn p9_an_heirs_lease_is_renewed_although_the_driver_was_asking() {
+async fn p9_an_heirs_lease_is_renewed_although_the_watchdog_was_asking() {
     let f = Fixture::new();
     let options = Options {
         handover_for: 10 * TTL,
@@ -139,19 +139,23 @@ async fn p9_an_heirs_lease_is_renewed_although_the_driver_was_asking() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn p13_a_question_that_has_little_time_is_sent_apart_from_those_that_have_more() {
+async fn p13_a_request_that_has_little_time_is_sent_apart_from_those_that_have_more() {
     let f = Fixture::new();
     let lock = f.hold("k").await;
-    let question = |request, millis| DueRequest {
+    let due_request = |request, millis| DueRequest {
         held: lock.held.clone(),
         request,
         timeout: Duration::from_millis(millis),
     };
-    let renewals = [1000, 3, 700, 4, 900, 1000].map(|millis| question(LeaseRequest::Renew, millis));
-    let checks = [800, 4].map(|millis| question(LeaseRequest::Check, millis));
-    let questions = renewals.into_iter().chain(checks).collect();
+    let renewals =
+        [1000, 3, 700, 4, 900, 1000].map(|millis| due_request(LeaseRequest::Renew, millis));
+    let checks = [800, 4].map(|millis| due_request(LeaseRequest::Check, millis));
+    let due_requests = renewals.into_iter().chain(checks).collect();
     let summary = |due: &DueTogether| (due.request, due.timeout.as_millis(), due.leases.len());
-    let groups: Vec<_> = group_by_urgency(questions, 3).iter().map(summary).collect();
+    let groups: Vec<_> = group_by_urgency(due_requests, 3)
+        .iter()
+        .map(summary)
+        .collect();
     let expected = [
         (LeaseRequest::Check, 4, 1),
         (LeaseRequest::Check, 800, 1),

@@ -34,7 +34,7 @@ async fn p13_requests_that_fail_are_tried_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn p13_a_request_without_an_answer_ends_by_its_time_out() {
+async fn p13_a_request_without_a_reply_ends_by_its_time_out() {
     let store = InMemory::new();
     let lock = store.locker().mutex(KEY);
     store.hang_next(1);

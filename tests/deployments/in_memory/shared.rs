@@ -118,7 +118,7 @@ async fn a_guard_that_is_no_writers_is_not_downgraded() {
 }
 
 #[tokio::test]
-async fn writers_of_a_process_hand_over_and_readers_get_in_after_a_stretch() {
+async fn writers_of_a_process_hand_over_and_readers_get_in_after_a_handover_window() {
     let locker = Locker::in_memory();
     let stretch = Duration::from_millis(20);
     let (reader, writer) = (locker.reader(KEY), locker.writer(KEY).handover_for(stretch));

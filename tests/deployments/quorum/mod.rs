@@ -373,7 +373,7 @@ async fn the_token_does_not_fire_because_of_a_release_that_others_wait_for() {
     let guard = lock.lock().await.unwrap();
     let token = guard.lost();
     let renewals = || servers.0.iter().map(|s| s.calls("pexpire")).min();
-    eventually("the driver's thread has renewed it", || {
+    eventually("the watchdog's thread has renewed it", || {
         renewals() >= Some(1)
     })
     .await;

@@ -430,7 +430,7 @@ fn a_key_without_a_ttl_is_the_last_to_become_free() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_look_tells_what_the_majority_has_and_whether_a_renewal_has_something_to_mend() {
+async fn a_check_tells_what_the_majority_has_and_whether_a_renewal_has_something_to_mend() {
     let f = Fixture::new(3);
     let claim = f.granted("a").await;
     let check = async || f.quorum.check_one(&claim, TIMEOUT).await;

@@ -49,7 +49,7 @@ async fn p2_locks_that_are_renewed_together_are_repaired_at_a_slow_member() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn p2_a_look_without_an_outcome_has_a_member_repaired() {
+async fn p2_a_check_without_an_outcome_has_a_member_repaired() {
     let f = Fixture::new(3);
     let claim = f.granted("a").await;
     f.forget(2);

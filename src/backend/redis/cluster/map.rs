@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_answer_is_none() {
+    fn what_is_no_reply_is_none() {
         for reply in [
             Value::Okay,
             Value::Array(vec![Value::Nil]),

@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn the_server_that_is_named_is_read_from_the_answer() {
+    fn the_server_that_is_named_is_read_from_the_reply() {
         for (line, host, is_ask) in [
             ("MOVED 3999 127.0.0.1:6381", "127.0.0.1", false),
             ("ASK 3999 127.0.0.1:6381", "127.0.0.1", true),

@@ -418,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_ends_the_silence() {
+    fn a_reply_ends_the_silence() {
         let health = Health::default();
         for _ in 0..10 {
             health.on_timeout(health.snapshot());

@@ -23,7 +23,7 @@ fn slow_fixture() -> Fixture {
 }
 
 #[test]
-fn p4_a_lease_is_looked_at_when_it_is_50_ms_old() {
+fn p4_a_lease_is_checked_when_it_is_50_ms_old() {
     let f = slow_fixture();
     let holder = f.hold();
     assert_eq!(
@@ -40,7 +40,7 @@ fn p4_a_lease_is_looked_at_when_it_is_50_ms_old() {
 }
 
 #[test]
-fn first_looks_that_fall_due_together_go_out_together() {
+fn first_checks_that_fall_due_together_go_out_together() {
     let f = slow_fixture();
     let mut holders = Vec::new();
     for number in 0..10 {
@@ -53,7 +53,7 @@ fn first_looks_that_fall_due_together_go_out_together() {
 
 /// The first check counts from the grant of the claim, not from the handover.
 #[test]
-fn p4_an_heirs_lease_is_looked_at_when_the_claim_is_50_ms_old() {
+fn p4_an_heirs_lease_is_checked_when_the_claim_is_50_ms_old() {
     let f = slow_fixture();
     let (holder, mut heir) = (f.hold(), f.behind());
     f.clock.advance(Duration::from_millis(5));
@@ -64,7 +64,7 @@ fn p4_an_heirs_lease_is_looked_at_when_the_claim_is_50_ms_old() {
 }
 
 #[test]
-fn p4_a_change_told_while_two_questions_are_under_way_is_asked_about() {
+fn p4_a_change_told_while_two_requests_are_under_way_is_asked_about() {
     let f = slow_fixture();
     let holder = f.hold();
     f.clock.advance(SECOND / 3);
@@ -78,7 +78,7 @@ fn p4_a_change_told_while_two_questions_are_under_way_is_asked_about() {
 }
 
 #[test]
-fn a_change_is_looked_at_and_puts_no_renewal_off() {
+fn a_change_is_checked_and_puts_no_renewal_off() {
     let f = fixture(true);
     let holder = f.checked_at();
     assert!(f.keys.schedule.was_woken(), "it slept without end");
@@ -102,7 +102,7 @@ fn a_change_is_looked_at_and_puts_no_renewal_off() {
 }
 
 #[test]
-fn a_change_at_the_time_of_a_renewal_costs_no_look() {
+fn a_change_at_the_time_of_a_renewal_costs_no_check() {
     let f = fixture(true);
     let _holder = f.hold();
     f.clock.advance(EVERY);
@@ -135,7 +135,7 @@ fn a_caller_that_renews_does_not_put_a_repair_off() {
 }
 
 #[test]
-fn a_key_that_the_holder_renews_is_only_looked_at() {
+fn a_key_that_the_holder_renews_is_only_checked() {
     let f = fixture(false);
     let holder = f.checked_at();
     changed(&f);
@@ -145,7 +145,7 @@ fn a_key_that_the_holder_renews_is_only_looked_at() {
 }
 
 #[test]
-fn a_look_that_fails_is_tried_again_as_a_look() {
+fn a_check_that_fails_is_tried_again_as_a_check() {
     let f = fixture(true);
     let holder = f.checked_at();
     changed(&f);
@@ -156,7 +156,7 @@ fn a_look_that_fails_is_tried_again_as_a_look() {
 }
 
 #[test]
-fn p4_an_answer_that_the_key_is_gone_loses_the_lease_once() {
+fn p4_a_reply_that_the_key_is_gone_loses_the_lease_once() {
     let f = fixture(true);
     let holder = f.hold();
     let lost = f.keys.refused(&holder, Requester::Watchdog);
@@ -171,7 +171,7 @@ fn p4_an_answer_that_the_key_is_gone_loses_the_lease_once() {
 
 /// A lost connection affects only the keys whose changes were reported on it.
 #[test]
-fn p4_what_is_watched_over_a_connection_that_is_lost_is_looked_at() {
+fn p4_what_is_watched_over_a_connection_that_is_lost_is_checked() {
     let f = slow_fixture();
     let holders = [f.hold(), f.beside("another").hold()];
     f.clock.advance(FIRST_CHECK_AFTER);
@@ -192,7 +192,7 @@ fn p4_what_is_watched_over_a_connection_that_is_lost_is_looked_at() {
 
 /// The server may have failed, and another may have taken its place.
 #[test]
-fn p4_what_is_told_while_a_question_goes_unanswered_is_looked_at_at_once() {
+fn p4_what_is_told_while_a_request_goes_unanswered_is_checked_at_once() {
     let f = slow_fixture();
     let holder = f.hold();
     f.clock.advance(FIRST_CHECK_AFTER);

@@ -84,7 +84,7 @@ fn a_lost_connection_concerns_only_those_that_are_heard_of_on_it() {
 }
 
 #[test]
-fn news_is_forgotten_when_it_is_acted_on() {
+fn a_wake_reason_is_forgotten_when_it_is_acted_on() {
     let f = Fixture::new();
     let contender = f.first();
     contender.queue("v");
@@ -143,7 +143,7 @@ fn p11_a_contender_is_woken_by_what_it_hears() {
 
 /// The contender left while its last heartbeat was under way, and that was granted the lock.
 #[test]
-fn p10_a_grant_for_one_that_has_left_is_handed_to_the_driver() {
+fn p10_a_grant_for_one_that_has_left_is_handed_to_the_watchdog() {
     let f = Fixture::new();
     let contender = f.first();
     let claim = contender.queue("v");
@@ -158,7 +158,7 @@ fn p10_a_grant_for_one_that_has_left_is_handed_to_the_driver() {
 }
 
 #[test]
-fn p10_a_grant_for_a_claim_that_was_given_up_for_another_is_handed_to_the_driver() {
+fn p10_a_grant_for_a_claim_that_was_given_up_for_another_is_handed_to_the_watchdog() {
     let f = Fixture::new();
     let contender = f.first();
     contender.queue("former");
