@@ -63,13 +63,13 @@ const KEEP_ALIVE: Duration = Duration::from_secs(15);
 /// How long a refusal of RESP3 is remembered. The server may have been upgraded by then.
 const RESP3_RETRY_AFTER: Duration = Duration::from_secs(60 * 60);
 
-/// An attempt counts as hanging after this time at the earliest.
+/// The shortest time after which an attempt counts as hanging.
 const MIN_HANG_TIME: Duration = Duration::from_millis(250);
 /// The pauses between attempts double up to this. They are longer if an opening usually takes
 /// longer, or if all attempts have been hanging for several times as long.
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 
-/// In a whole process, one additional attempt may begin in this time.
+/// The shortest time between two additional attempts in the whole process.
 const EXTRA_ATTEMPT_INTERVAL: Duration = Duration::from_millis(125);
 
 /// The number of the last connection. Numbers are unique in the process, because claims refer to
@@ -89,7 +89,7 @@ pub(crate) struct Connector {
     hangs_after: Mutex<Option<Duration>>,
     /// Until when the server is known not to support RESP3.
     resp2_until: Mutex<Option<Instant>>,
-    /// Whether something between client and server drops pushes, even those that answer a request.
+    /// Whether something between client and server drops pushes, even the confirmation of a subscription.
     pub(super) drops_pushes: AtomicBool,
     pub(super) push_warnings: PushWarnings,
     /// For the warning that the server has no users.
@@ -173,7 +173,7 @@ impl Connector {
         self.endpoint.current_server().is_some()
     }
 
-    /// Whether sentinels or a cluster have announced the address, rather than the user given it.
+    /// Whether the address comes from sentinels or a cluster, and not from the user.
     pub(super) fn is_announced(&self) -> bool {
         self.endpoint.announced_by().is_some()
     }
@@ -202,7 +202,8 @@ impl Connector {
             }
             attempts.push(self.attempt(deadline));
             pause = pause.max(MAX_PAUSE.min(2 * pause));
-            // Each attempt that hangs keeps a socket, and `command_timeout` can be long.
+            // Each attempt that hangs keeps a socket, and `command_timeout` can be long. So the pause
+            // also grows with the time spent.
             pause = pause.max(began.elapsed() / 4);
             wait = pause;
         }
@@ -229,7 +230,7 @@ impl Connector {
         if !fault.permanent {
             self.endpoint.on_unavailable(&target.server);
         }
-        // The provider may be about to name the next credentials.
+        // The provider may lag behind the server, so a refused login is not final at once.
         if was_reached && self.options.credentials.is_some() && is_login_refused(&fault) {
             fault.permanent = self.login(&target).on_refusal();
         }
@@ -304,7 +305,8 @@ impl Connector {
         };
         let mut fallback = self.open_resp2(target, deadline).await?;
         if refusal == Resp3Refusal::Other {
-            // The server replies now. Only if it refuses `HELLO` again was the protocol the cause.
+            // The server replies over RESP2. The first refusal may still have been a temporary fault,
+            // so `HELLO` is tried once more.
             fallback.is_provisional = true;
             refusal = match self.open_resp3(target, deadline).await {
                 Ok(connection) => return Ok(connection),
@@ -412,8 +414,8 @@ impl Connector {
     }
 }
 
-/// Whether an additional attempt may begin now. This limits the rate, and not the number at a time: a
-/// blocked runtime could then keep others from opening connections.
+/// Whether an additional attempt may begin now. The rate is limited, and not the number of attempts at
+/// a time: a blocked runtime could use up that number, and keep the others from opening connections.
 fn may_begin_extra_attempt() -> bool {
     // Not tokio's clock, which a test can pause.
     static LAST: Mutex<Option<std::time::Instant>> = Mutex::new(None);

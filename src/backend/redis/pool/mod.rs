@@ -3,7 +3,7 @@
 //! A multiplexed connection is driven by a task on the runtime that opened it, so every runtime
 //! gets one of its own: the caller's, and the watchdog's. A connection is replaced when it
 //! breaks, when it loses its login, when the server reports that it is no longer a master, and when
-//! requests keep timing out. Requests in flight on the old one may still be answered.
+//! requests keep timing out. Requests in flight on the old connection may still get their replies.
 //!
 //! # Invariants
 //!
@@ -72,7 +72,7 @@ pub(crate) struct Connections {
     /// Notifies that another server has replaced the one that the connections led to. Openings then
     /// start again.
     pub(super) moves: watch::Sender<()>,
-    /// How long to wait before the next check of C6.
+    /// The pause before the next check of C6. It grows while the checks keep replacing the connections.
     check_pause: Mutex<Duration>,
 }
 
@@ -115,7 +115,7 @@ impl Connections {
         self.abandon(|connection| !self.connector.is_current(connection));
     }
 
-    /// Until when a failover that has begun is expected to replace the server, if one has.
+    /// When the failover in progress is expected to have replaced the server. `None` if there is none.
     pub(crate) fn failover_ends_by(&self) -> Option<Instant> {
         self.connector.endpoint.failover_ends_by()
     }
@@ -127,13 +127,13 @@ impl Connections {
         }
     }
 
-    /// The current runtime's connection, if there is one that can be used as it is.
+    /// The current runtime's connection, unless it is broken or may have to be replaced by a better one.
     pub(in crate::backend) fn ready(&self) -> Option<Arc<Connection>> {
         self.usable()
             .filter(|own| reopen_after(own, &self.connector).is_none())
     }
 
-    /// The current runtime's connection, if there is one that answered the last requests.
+    /// The current runtime's connection, unless it is broken or its requests are timing out.
     pub(in crate::backend) fn replying(&self) -> Option<Arc<Connection>> {
         self.usable().filter(|own| !own.health.is_silent())
     }
@@ -147,8 +147,9 @@ impl Connections {
         self.open_after_backoff(deadline, timeout).await
     }
 
-    /// The current runtime's connection or, if that cannot be opened or does not reply, one of another
-    /// runtime. For requests that have to arrive. `timeout` is the whole timeout of the request.
+    /// Like `open`, but borrows the connection of another runtime if the current runtime's cannot be
+    /// opened or is timing out. This is for requests that must reach the server. `timeout` is the whole
+    /// timeout of the request.
     pub(in crate::backend) async fn open_or_borrow(
         self: &Arc<Self>,
         deadline: Instant,
@@ -239,7 +240,7 @@ impl Connections {
                 let fault = Fault::no_reply(self.server(), "no connection in time");
                 return Err(NotOpened::Failed(fault));
             };
-            // Without an outcome, the runtime of the opening is about to end.
+            // The sender is dropped without an outcome if the runtime of the opening is about to end.
             if let Some(outcome) = opened.ok().and_then(|opened| opened.clone()) {
                 return outcome.map_err(NotOpened::Failed);
             }
@@ -258,10 +259,10 @@ impl Connections {
             let opened = own.open(&connector, moves).await;
             // C6 is checked even if a waker panics: the wakers of callers may be the user's code.
             catch_panic(|| sender.send(Some(opened.clone())));
-            // The rest may take longer than the locker lives, and must not keep a connection open.
+            // The check of C6 below can outlive the locker, so this task must not keep a connection open.
             drop((own, connector, sender));
             match opened {
-                // C7
+                // The new connection led to the same server, so the former one was kept (C7).
                 Ok(kept) if Some(kept.number()) == former => {}
                 Ok(connection) => {
                     connection.health.report_opened();
@@ -298,15 +299,15 @@ impl Connections {
         let owned = Arc::clone(&own);
         let mut moves = self.moves.subscribe();
         tokio::spawn(async move {
-            // Fails as soon as these connections are dropped.
+            // `changed` fails when `Connections` is dropped. Until then, this task keeps the entry alive.
             while moves.changed().await.is_ok() {}
             drop(owned);
         });
         own
     }
 
-    /// The entries of all runtimes, for use without the lock. If a runtime ends meanwhile, the caller
-    /// drops the last handle of its connection, which emits an event.
+    /// Copies the entries of all runtimes out of the lock. If a runtime ends meanwhile, the caller
+    /// drops the last handle of that runtime's connection, and the drop emits an event.
     fn all(&self) -> Vec<(runtime::Id, Arc<RuntimeConnection>)> {
         let runtimes = self.by_runtime.lock();
         runtimes
@@ -315,12 +316,13 @@ impl Connections {
             .collect()
     }
 
-    /// The connection of another runtime that answered last, if it answered the last requests.
+    /// The most recently active connection of another runtime, unless it is timing out.
     fn lender(&self) -> Option<Arc<Connection>> {
         self.latest_other(|connection| !connection.health.is_silent())
     }
 
-    /// Of the matching connections of other runtimes, the one that replied last.
+    /// The most recently active connection of another runtime that `matches`. Connections that are
+    /// timing out come last.
     fn latest_other(&self, matches: impl Fn(&Arc<Connection>) -> bool) -> Option<Arc<Connection>> {
         let here = Handle::current().id();
         let all = self.all().into_iter();
@@ -331,7 +333,7 @@ impl Connections {
             .max_by_key(|other| (!other.health.is_silent(), other.health.last_reply()))
     }
 
-    /// Abandons the connections that lead to a former server, even if it still answers (C5).
+    /// Abandons the connections that lead to a former server, even if that server still replies (C5).
     fn abandon(&self, is_former: impl Fn(&Connection) -> bool) {
         for (_, runtime) in self.all() {
             if let Some(former) = runtime.take_former(&is_former) {
@@ -370,10 +372,12 @@ impl Connections {
 
     /// Finds out whether a new connection leads to the server of another runtime's connection.
     ///
-    /// The new connection publishes a message to the channel of the other, and the server replies
-    /// whether a client received it. The other is not used: it may lead to a former server that hangs.
+    /// The new connection publishes a message to the other connection's channel, and the server replies
+    /// whether a client received the message. Nothing is sent over the other connection, because it may
+    /// lead to a former server that hangs.
     async fn compare_servers(&self, newest: &Connection) -> Comparison {
-        // Not in a cluster: its servers redirect, and the slot of a channel can move.
+        // A cluster's connections are not compared: its servers redirect, and the slot of a channel can
+        // move.
         let is_comparable =
             |other: &Arc<Connection>| other.gets_grants && !other.channel.contains('{');
         let Some(other) = self.latest_other(is_comparable) else {
@@ -385,7 +389,8 @@ impl Connections {
             Some(false) => {}
             None => return Comparison::Unknown,
         }
-        // The reply proves nothing if the service does not count the new connection itself, either.
+        // Some services do not count subscribers as Redis does. So "no receiver" proves nothing unless
+        // the new connection is counted on its own channel.
         if newest.shares_server_with(newest, deadline).await != Some(true) {
             return Comparison::Unknown;
         }

@@ -14,13 +14,14 @@ use crate::backend::redis::pool::reconnect::{
 };
 use crate::error::Fault;
 
-/// A provisional connection is used this long before another attempt to open a full one.
+/// How long a provisional connection is used before the next attempt to open a better one.
 const PROVISIONAL_LIFETIME: Duration = Duration::from_secs(60);
-/// While a master has no replicas, this often a new connection shows where its address leads (C7).
+/// While a master has no replicas, a connection is opened at this interval to find out where the
+/// address leads (C7).
 const SUCCESSOR_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long after the last opening another one is due, although the connection works. `None` if a new
-/// connection would be no better.
+/// For a connection that works, but may have to be replaced: the time from the last opening to the
+/// next. `None` if a new connection would be no better.
 pub(super) fn reopen_after(connection: &Connection, connector: &Connector) -> Option<Duration> {
     // Sentinels and clusters announce a successor under its own address.
     if connection.health.may_be_deposed() && !connector.is_announced() {
@@ -109,12 +110,12 @@ impl RuntimeConnection {
             state.opening = Some(opening.clone());
             Found::Opening(opening)
         };
-        // A connection that is due for replacement serves until there is another.
+        // A connection that is due for replacement is used until the new one is open.
         usable.map_or(found, Found::Connection)
     }
 
-    /// Opens a connection, which replaces the previous one, unless that is as good (C7). Starts again if
-    /// another server replaces the one that is being connected to.
+    /// Opens a connection and replaces the previous one, unless the new one is no better (C7). Starts
+    /// again if the server is replaced during the opening.
     pub(super) async fn open(
         &self,
         connector: &Connector,
@@ -144,8 +145,9 @@ impl RuntimeConnection {
         }
     }
 
-    /// Returns the connection to a master without replicas, if a new one leads to the same server. On the
-    /// new one, an acquire could overtake the release of its last attempt, and find the lock taken (P13).
+    /// Returns the current connection if its master has no replicas and the `new` one leads to the same
+    /// server. Switching would do harm: on the new connection, an acquire could overtake the release of
+    /// its last attempt, and find the lock taken (P13).
     async fn keep_beside(
         &self,
         new: &Connection,
@@ -172,7 +174,7 @@ impl State {
 
     fn take_if(&mut self, predicate: impl FnOnce(&Connection) -> bool) -> Option<Arc<Connection>> {
         let taken = self.current.take_if(|own| predicate(own))?;
-        // The outcome of the last opening would keep the connection open, too.
+        // The outcome of the last opening holds the connection too, and would keep it open.
         self.opening.take_if(|opening| !is_under_way(opening));
         Some(taken)
     }

@@ -21,7 +21,8 @@ pub(super) async fn ensure_master(connection: &Connection, deadline: Instant) ->
     Ok(())
 }
 
-/// Fails if the server says that it is a sentinel. That explains why it lacks a command.
+/// Fails if the server is a sentinel. A sentinel lacks most commands, and "unknown command" would not
+/// tell the user why.
 pub(crate) async fn refuse_sentinel(
     connection: &Connection,
     deadline: Instant,

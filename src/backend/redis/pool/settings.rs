@@ -43,7 +43,7 @@ impl OpeningOptions {
             await_provider(provider.get(), server, deadline, "no credentials in time");
         let credentials = credentials.await?;
         let settings = given.clone().set_password(&credentials.password);
-        // A user name can be replaced, but not removed. Without one, the server takes `default`.
+        // redis-rs can replace a user name, but not remove it. `default` means the same as no name.
         let default = given.username().map(|_| "default");
         Ok(match credentials.user.as_deref().or(default) {
             Some(name) => settings.set_username(name),
