@@ -21,7 +21,7 @@ use crate::backend::redis::pool::scheme;
 use crate::config::tls::{Handshake, Tls};
 use crate::error::Fault;
 
-/// How often a sentinel that closes the connection is asked.
+/// How many times a request is tried if a sentinel with TLS closes the connection.
 const MAX_TRIES: u32 = 3;
 /// The steps of a failover in which its sentinel still names the former master.
 const STEPS_BEFORE_SWITCH: [&str; 4] = [
@@ -36,9 +36,9 @@ pub(super) struct Sentinel {
     info: ConnectionInfo,
     tls: Arc<Tls>,
     pub(super) name: Arc<str>,
-    /// Whether the sentinel did not reply in time. Then the next round does not wait for it.
+    /// Whether the sentinel missed the end of a round. If so, the next round does not wait for it.
     is_silent: AtomicBool,
-    /// Whether the sentinel has ever replied. Then the scheme of its URL is right.
+    /// Whether the sentinel has ever replied, which proves that the scheme of its URL is right.
     was_reached: AtomicBool,
 }
 
@@ -56,7 +56,7 @@ pub(crate) struct NamedMaster {
     pub(super) address: MasterAddress,
     /// How many sentinels gave this reply.
     pub(super) votes: usize,
-    /// Whether one of them has begun to replace this master.
+    /// Whether one of those sentinels has begun to replace this master.
     pub(super) is_failing_over: bool,
 }
 
@@ -144,7 +144,8 @@ impl Sentinel {
     async fn request(&self, master: &str) -> RedisResult<Vec<Value>> {
         for _ in 1..MAX_TRIES {
             match self.request_once(master).await {
-                // The connection may have closed before the alert about a certificate was read.
+                // The connection may have closed before the alert about a certificate was read. Another
+                // try may get the alert.
                 Err(error) if self.has_tls() && error.is_connection_dropped() => {}
                 replies => return replies,
             }
@@ -156,10 +157,10 @@ impl Sentinel {
         let config = AsyncConnectionConfig::new()
             .set_connection_timeout(None)
             .set_response_timeout(None);
-        // Without credentials. `AUTH` is sent separately, because redis-rs hides its reply.
+        // redis-rs hides the reply to `AUTH`, so it gets no credentials, and `AUTH` is sent below.
         let mut without_credentials = RedisConnectionInfo::default();
-        // A certificate can be rejected after the handshake. redis-rs reports that only if one of
-        // its own requests is in flight then, so it has to send some.
+        // A certificate can be rejected after the handshake. redis-rs reports the rejection only if one
+        // of its own requests is in flight, so with TLS it is left to send `CLIENT SETINFO`.
         if !self.has_tls() {
             without_credentials = without_credentials.set_skip_set_lib_name();
         }
@@ -212,7 +213,7 @@ impl Sentinel {
     }
 }
 
-/// The reply with the highest epoch. Of several, the one that most sentinels give.
+/// Picks the reply with the highest epoch. If several have that epoch, the most frequent one wins.
 pub(super) fn best(named: Vec<(usize, NamedMaster)>) -> Option<NamedMaster> {
     let replies = || named.iter().map(|(_, reply)| reply);
     let votes =

@@ -58,8 +58,8 @@ const ROUND_REUSE_WINDOW: Duration = Duration::from_millis(100);
 const LATE_REPLY_WINDOW: Duration = Duration::from_secs(1);
 /// How long the other sentinels are waited for after the first reply that names a master.
 const WAIT_FOR_OTHER_SENTINELS: Duration = Duration::from_millis(50);
-/// A failover that takes longer than this from its beginning to the announcement of the new master has
-/// probably come to nothing. A sentinel sees the promotion by its next `INFO`, within a second.
+/// A sentinel sees a promotion by its next `INFO`, within a second. So a failover that has announced no
+/// new master after this time has probably failed.
 const MAX_FAILOVER: Duration = Duration::from_secs(2);
 
 /// The sentinels, and the master that they named last.
@@ -71,7 +71,7 @@ pub(crate) struct Sentinels {
     name: Arc<str>,
     /// The names of the sentinels in messages.
     announcers: Arc<str>,
-    /// Determines the kind of the master's address: with or without TLS.
+    /// An address from which the master's address takes its TLS settings.
     template: ConnectionAddr,
     command_timeout: Duration,
     known: Mutex<Option<Known>>,
@@ -95,7 +95,7 @@ struct Known {
     round_began: Instant,
     /// When the last round ended.
     asked_at: Instant,
-    /// The master of a lower epoch that most sentinels named in the last round.
+    /// A master with a lower epoch, if a majority of the sentinels named it in the last round.
     fallback: Option<Master>,
     /// For the warning that sentinels name another master, of a lower epoch.
     stale_warning: Throttle,
@@ -117,9 +117,8 @@ impl Known {
 
     /// Keeps the master, although a round has named one of a lower epoch.
     ///
-    /// A deposed master may still grant locks, so a lower epoch never leads away from a master that is
-    /// well. The `fallback` takes over only if connecting fails from now on: an earlier outage may be
-    /// over.
+    /// A deposed master may still grant locks, so a lower epoch never replaces a master that works. The
+    /// `fallback` takes over only if a later opening fails, because an earlier outage may be over.
     fn keep(&mut self, fallback: Option<Master>) -> FoundServer {
         self.asked_at = Instant::now();
         self.fallback = fallback;
@@ -210,7 +209,8 @@ impl Sentinels {
         let master = self.master_at(&named.address);
         let server = master.server.clone();
         let mut known = self.known.lock();
-        // Later rounds do not count, because a sentinel that is stuck would hold requests back for good.
+        // Only the first round can report a failover. A sentinel that is stuck would report one in
+        // every round, and hold requests back forever.
         let mut failover_began = named.is_failing_over.then(Instant::now);
         if let Some(current) = known.as_mut() {
             if current.round_began > round_began {
@@ -276,7 +276,8 @@ impl Sentinels {
     /// replies.
     ///
     /// A reply with a lower epoch than `known_epoch` may come from a sentinel that is cut off from the
-    /// others. While there is no other, the round waits for up to half of the time.
+    /// others. While all replies are such, the round waits for a better one until half of its time is
+    /// over.
     async fn run_round(
         &self,
         known_epoch: Option<u64>,
@@ -350,7 +351,7 @@ fn report_stale_master(server: Arc<str>, named: Arc<str>) {
 
 /// Leads to the current master.
 impl Endpoint for Arc<Sentinels> {
-    /// Asks the sentinels, unless that was done a moment ago.
+    /// Asks the sentinels, unless a round ended a moment ago.
     fn find(&self, deadline: Instant) -> BackendFuture<'_, Option<FoundServer>> {
         Box::pin(async move {
             match self.recently_named() {
