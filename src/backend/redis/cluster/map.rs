@@ -61,7 +61,7 @@ impl SlotMap {
             }
             parsed.push((slots, parse_address(master, asked_host)?));
         }
-        // So that maps are equal if they have the same slots in another order.
+        // Servers may list the same ranges in different orders. Sorting makes their maps equal.
         parsed.sort_by_key(|(slots, _)| *slots.start());
         let mut map = Self::empty();
         for (slots, master) in parsed {
@@ -96,9 +96,8 @@ impl SlotMap {
         self.masters.iter().position(|known| known == master)
     }
 
-    /// The slot of the channel for notifications from a master. This is its last slot, because a
-    /// connection ends when that slot moves, and tools that move some of the slots begin with the
-    /// first.
+    /// The slot for the channel of a master's grants: the master's last one. A connection ends when the
+    /// slot of its channel moves, and resharding tools move the first slots first.
     pub(super) fn slot_of(&self, master: &Address) -> Option<usize> {
         let index = self.position(master)?;
         self.owners
@@ -106,7 +105,7 @@ impl SlotMap {
             .rposition(|owner| usize::from(*owner) == index)
     }
 
-    /// Assigns a slot to a master. Returns whether that is new.
+    /// Assigns a slot to a master. Returns `false` if that master already had the slot.
     pub(super) fn assign(&mut self, slot: usize, master: Address) -> bool {
         let index = self.index_of(master);
         index.is_none_or(|index| mem::replace(&mut self.owners[slot], index) != index)

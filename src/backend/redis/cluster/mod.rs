@@ -37,8 +37,8 @@ use crate::util::panic::catch_panic;
 /// How long connecting waits for the other servers once one has replied.
 const WAIT_FOR_OTHER_SERVERS: Duration = Duration::from_millis(250);
 
-/// For how long the connections to a server without slots are kept after their last request. While
-/// slots move there, more requests usually follow.
+/// How long the connections to a server without slots are kept after their last request. While slots
+/// move to that server, more requests usually follow.
 const MAX_GUEST_IDLE: Duration = Duration::from_secs(10);
 
 /// The slot map of a cluster, and the connections to its servers.
@@ -47,7 +47,7 @@ pub(crate) struct Cluster {
     name: Arc<str>,
     /// The servers that the user named. All connections use the settings of the first seed.
     seeds: Vec<ConnectionInfo>,
-    /// The connections to the seeds. Kept, because they space out their openings (C3).
+    /// The connections to the seeds. They remember when they were last opened (C3), so they are reused.
     seed_connections: OnceLock<Vec<Arc<Connections>>>,
     listener: Arc<dyn PushListener>,
     options: OpeningOptions,
@@ -137,7 +137,8 @@ impl Cluster {
     fn update(&self, slots: SlotMap) {
         let mut topology = self.topology.write();
         let reused = |master: &Address| {
-            // The connections to a master without slots have no channel for notifications.
+            // Connections to a master that had no slots have no channel in one of its slots, so they
+            // are not reused.
             topology.slots.slot_of(master)?;
             let index = topology.slots.position(master)?;
             Some(Arc::clone(&topology.connections[index]))
@@ -149,7 +150,7 @@ impl Cluster {
         let connections = connections.collect();
         let before = std::mem::replace(&mut *topology, Topology { slots, connections });
         drop(topology);
-        // Closes connections that are no longer used, without the lock.
+        // Dropping the old topology closes the unused connections, so the lock is released first.
         drop(before);
         let mut guests = self.guests.lock();
         guests.retain(|_, guest| guest.last_used.elapsed() < MAX_GUEST_IDLE);
@@ -171,7 +172,7 @@ impl Cluster {
         Arc::clone(&guest.connections)
     }
 
-    /// Assigns a slot to a master. Returns whether that is new.
+    /// Assigns a slot to a master. Returns `false` if that master already had the slot.
     fn assign(&self, slot: usize, master: &Address) -> bool {
         let mut topology = self.topology.write();
         let is_new = topology.slots.assign(slot, master.clone());
@@ -183,16 +184,16 @@ impl Cluster {
 
     /// Notifies the requests that wait for a change of the slot map.
     fn notify_of_change(&self) {
-        // Their wakers may be the user's code, and the request that learns of the change may renew
-        // the lock of somebody else.
+        // A waker may be the user's code. Its panic must not reach the request that found the change,
+        // which may be renewing somebody else's lock.
         catch_panic(|| self.changes.send_replace(()));
     }
 
     /// Waits until the slots are known. Returns the connections to their masters.
     async fn wait_for_topology(&self, deadline: Instant) -> Result<Vec<Arc<Connections>>, Fault> {
         let mut changes = self.changes.subscribe();
-        // Servers that cannot be reached are retried, but not for as long as a slow server is
-        // waited for.
+        // A slow server is waited for until the deadline. Servers that cannot be reached are retried
+        // only for the timeout of one command.
         let retry_until = deadline.min(Instant::now() + self.options.command_timeout);
         self.refresh();
         loop {
@@ -205,7 +206,7 @@ impl Cluster {
             {
                 return Err(self.no_map_fault());
             }
-            // Only after a refresh, because a server may accept now what it refused earlier.
+            // A server may accept now what it refused earlier, so the fault is read only after a refresh.
             if let Some(fault) = self.fault.lock().take_if(|fault| fault.permanent) {
                 return Err(fault);
             }
@@ -219,7 +220,7 @@ impl Cluster {
         fault.unwrap_or_else(|| Fault::no_reply(&self.name, "the cluster has not replied"))
     }
 
-    /// Connects to all masters. Succeeds if one can be reached, and none refuses for good.
+    /// Connects to all masters. Succeeds if one can be reached, and none refuses permanently.
     async fn connect(&self, watchdog: &Handle, mut deadline: Instant) -> Result<(), Fault> {
         let servers = self.wait_for_topology(deadline).await?;
         let mut opened = FanOut::new();

@@ -32,7 +32,7 @@ const PAUSE_AFTER_PANIC: Duration = Duration::from_secs(1);
 
 impl Cluster {
     /// Refreshes the map whenever it may be out of date, for as long as the current runtime lives.
-    /// It runs on the watchdog, which user code does not block (N2). Continues after a panic.
+    /// Runs on the watchdog, which user code does not block (N2). Starts again after a panic.
     pub(crate) async fn run(self: Arc<Self>) {
         loop {
             let _ = tokio::spawn(Arc::clone(&self).refresh_on_demand()).await;
@@ -93,7 +93,8 @@ impl Cluster {
                 }
             }
         }
-        // So that the health check notices an unresponsive connection, and replaces it.
+        // The remaining requests run until they time out. Otherwise a silent connection would never be
+        // noticed and replaced.
         requests.finish_in_background();
         most_agreed(maps).ok_or_else(|| fault.unwrap_or_else(|| self.no_map_fault()))
     }
@@ -105,7 +106,7 @@ async fn fetch_from(connections: Arc<Connections>, deadline: Instant) -> Result<
     let mut command = redis::cmd("CLUSTER");
     command.arg("SLOTS");
     let reply = match connection.request(&command, deadline).await {
-        // Also for "cluster support disabled".
+        // A server that replies "cluster support disabled" ends up here, too.
         Err(fault) if server_error(&fault) == ServerError::MissingCommand => {
             let text = "the server is not part of a Redis Cluster: connect with `Locker::connect` \
                         and a redis:// url";
@@ -117,8 +118,8 @@ async fn fetch_from(connections: Arc<Connections>, deadline: Instant) -> Result<
     map.ok_or_else(|| connection.unexpected(&reply))
 }
 
-/// The slot map according to a server that the user named. Its connection is closed afterwards,
-/// because a server that is no master gets no other requests.
+/// The slot map according to a seed. These connections carry no other requests, so they are closed
+/// afterwards.
 async fn fetch_from_seed(seed: Arc<Connections>, deadline: Instant) -> Result<SlotMap, Fault> {
     let reply = fetch_from(Arc::clone(&seed), deadline).await;
     seed.close();
