@@ -51,7 +51,8 @@ use crate::util::panic::catch_panic;
 const BUSY_THRESHOLD: usize = 2;
 /// The most callers in a batch. The server does nothing else while it runs one.
 const MAX_CALLERS: usize = 32;
-/// None of the callers has waited for its lock, so probably nobody else waits, and no channel is named.
+/// None of the callers has waited for its lock, so probably nobody else waits. A batch therefore names
+/// no channel.
 const NO_CHANNEL: &str = "";
 /// The reply of `batch.lua` if all locks were taken and released. Each caller gets it as its own.
 const ALL_DONE: i64 = 1;
@@ -165,7 +166,8 @@ impl Batches {
         collected.push(caller);
         drop(collected);
         if is_first {
-            // Sent in any case, so that the callers learn of it if the runtime has ended.
+            // If the runtime has ended, the task is dropped. The guard then sends the requests, so that
+            // their callers get an error.
             let batches = scopeguard::guard(Arc::clone(self), |batches| batches.send_collected());
             self.spawn_for_any_worker(async move {
                 let_others_run().await;
@@ -284,14 +286,16 @@ impl Batches {
             Ok(Value::Int(ALL_DONE)) => vec![Ok(Value::Int(ALL_DONE)); callers.len()],
             Ok(_) => Vec::new(),
             Err(Failure::NoScript(_)) => {
-                // Perhaps a batch was sent with the text since then. Another one does no harm.
+                // Another batch may have brought the text of the script by now. Sending the text twice
+                // does no harm.
                 self.is_script_unknown.store(true, Ordering::Relaxed);
                 releases = callers.split_off(count_acquires(&callers));
                 Vec::new()
             }
             Err(failure) => {
                 let fault = Fault::from(failure);
-                // Perhaps one of the locks may not be acquired.
+                // The refusal may concern only one of the acquires, so the releases are sent again
+                // without them.
                 if is_refusal(&fault) && count_acquires(&callers) > 0 {
                     releases = callers.split_off(count_acquires(&callers));
                 }
@@ -363,8 +367,8 @@ fn batch_arguments(callers: &[Caller]) -> Vec<Argument<'_>> {
     arguments
 }
 
-/// Waits until the tasks that are ready have run. Not tokio's `yield_now`: after that, only the current
-/// thread can continue the task, which may be blocked.
+/// Waits until the tasks that are ready have run. After tokio's `yield_now`, only the current thread
+/// could continue the task, and that thread may be blocked.
 async fn let_others_run() {
     let mut has_waited = false;
     poll_fn(|context| {

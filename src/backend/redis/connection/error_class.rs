@@ -33,7 +33,7 @@ impl ErrorClass {
     /// Classifies the error of a request.
     pub(crate) fn on_request(error: &RedisError) -> Self {
         match error.kind() {
-            // No right to the socket, or an address of an unknown kind.
+            // The process may not use the socket, or the address is of an unknown kind.
             ErrorKind::Io
                 if matches!(error.retry_method(), RetryMethod::NoRetry) && !is_no_route(error) =>
             {
@@ -96,7 +96,7 @@ impl Resp3Refusal {
     }
 }
 
-/// Whether no retry can help if a connection could not be opened.
+/// Whether an opening that failed with this error would fail again.
 pub(crate) fn ends_opening(error: &RedisError) -> bool {
     if was_cut_off(error) {
         return false;
@@ -113,7 +113,8 @@ pub(crate) fn is_error_reply(fault: &Fault) -> bool {
     redis_error(fault).is_some_and(is_reply)
 }
 
-/// Whether the server refused the request for good, so that it was not carried out.
+/// Whether the server replied with an error that names no temporary state. The request was then not
+/// carried out.
 pub(crate) fn declines(fault: &Fault) -> bool {
     let may_pass = matches!(
         server_error(fault),
@@ -142,7 +143,7 @@ pub(crate) fn is_login_refused(fault: &Fault) -> bool {
     )
 }
 
-/// Whether the user lacks a right to a key of a script, or to one of its commands.
+/// Whether the user may not access a key of a script, or run one of its commands.
 pub(crate) fn lacks_a_right(fault: &Fault) -> bool {
     matches!(server_error(fault), ServerError::NoPermission(_))
         || redis_error(fault).is_some_and(lacks_right_in_script)
@@ -183,7 +184,8 @@ pub(crate) fn is_from_no_master(fault: &Fault) -> bool {
     is_error_reply(fault) && server_error(fault) == ServerError::NotMaster
 }
 
-/// Whether the server may use another protocol: it hung up, or sent something unintelligible.
+/// Whether the server closed the connection or sent something unintelligible. Either can mean that it
+/// speaks another protocol.
 pub(crate) fn is_not_understood(fault: &Fault) -> bool {
     redis_error(fault).is_some_and(|error| {
         was_cut_off(error) || error.kind() == ErrorKind::Parse || tls::is_not_tls(error)

@@ -62,10 +62,10 @@ impl From<Failure> for Fault {
 /// The server that another one redirects to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Redirection {
-    /// Empty for the host that sent the redirection.
+    /// Empty if the target is on the same host as the server that sent the redirection.
     pub(crate) host: String,
     pub(crate) port: u16,
-    /// Whether to send only this request there, because the slot is still moving (`ASK`).
+    /// Whether this is an `ASK`: the slot is still moving, so only this request goes to the target.
     pub(crate) is_ask: bool,
 }
 

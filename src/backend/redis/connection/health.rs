@@ -1,4 +1,4 @@
-//! Awaits the replies over a connection, and tracks by them whether the connection is still usable.
+//! Awaits the replies over a connection, and tracks whether the connection is still usable.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,7 +23,7 @@ use crate::telemetry::events::{emit_debug, event};
 /// How many requests may time out in a row, without any reply in between, before the connection is
 /// considered dead.
 const MAX_TIMEOUTS_IN_A_ROW: u64 = 2;
-/// Upper bound for the minimum timeout, which is derived from the round trip.
+/// The minimum timeout of a request follows the round trip, up to this limit.
 const MIN_TIMEOUT_CAP: Duration = Duration::from_millis(500);
 /// How long a request over an abandoned connection may take: long enough to send a clean-up, the
 /// only request that is still allowed there (C5).
@@ -52,11 +52,11 @@ pub(crate) struct Health {
     is_opened: AtomicBool,
     /// Whether the end of the connection was reported.
     is_close_reported: AtomicBool,
-    /// Whether a ping is under way that is to show whether the connection is alive.
+    /// Whether a ping is in flight to find out if the connection is alive.
     pub(super) is_probed: AtomicBool,
     /// Whether replies may belong to other requests.
     is_out_of_step: AtomicBool,
-    /// Whether the master was found without replicas, as it is once another has replaced it (C7).
+    /// Whether the master was found without replicas. The replicas may follow a new master by now (C7).
     may_be_deposed: AtomicBool,
     outcomes: Mutex<Outcomes>,
     /// Set once another server has replaced the one that the connection leads to (C5).
@@ -128,8 +128,9 @@ impl Health {
 
     /// Waits until a request with this deadline has timed out through no fault of this process (P13).
     ///
-    /// Replies come in the order of the requests. While they keep coming, the request only waits behind
-    /// others of ours, as when thousands of callers make their last attempt at once.
+    /// Replies come in the order of the requests. While replies keep coming, the server is well, and
+    /// the request only waits behind others of ours. This happens when thousands of callers make their
+    /// last attempt at once.
     pub(super) async fn timed_out(&self, sent: Instant, deadline: Instant) {
         let mut wake_at = deadline;
         loop {
@@ -317,8 +318,8 @@ impl Health {
         Failure::classify(fault)
     }
 
-    /// Has the connection replaced if the fault is a missing right, which the credentials of a new one may
-    /// have. Returns whether it is replaced.
+    /// Marks the connection as broken if its user lacks a permission, because a new connection may log
+    /// in as another user. Returns whether the connection was marked.
     pub(crate) fn replace_if_right_is_lost(&self, fault: &Fault) -> bool {
         let is_replaced = lacks_a_right(fault) && self.login.may_be_outdated();
         if is_replaced {
@@ -327,8 +328,8 @@ impl Health {
         is_replaced
     }
 
-    /// Has the connection replaced, because a new one asks for the credentials again. Returns the fault
-    /// of the request.
+    /// Marks the connection as broken, because only a new connection asks for the credentials again.
+    /// Returns the fault of the request.
     fn on_lost_login(&self, fault: Fault) -> Fault {
         // Not permanent, so that the next request waits for the next opening (C3).
         self.set_broken_by(Fault {

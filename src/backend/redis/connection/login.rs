@@ -9,10 +9,10 @@ use tokio::time::Instant;
 
 /// How long a provider of credentials may lag behind the server.
 const MAX_PROVIDER_LAG: Duration = Duration::from_secs(3);
-/// A login that lacks a right is not made again before it is this old.
+/// A login that lacks a permission is not repeated before it is this old.
 const MIN_LOGIN_AGE: Duration = Duration::from_secs(1);
 
-/// Tracks since when a server refuses the logins that it used to accept.
+/// Tracks when a server began to refuse the logins that it used to accept.
 ///
 /// A connection can lose its login while it is open, and a new one may be accepted. So a refusal is
 /// final only for a login that was made after the refusals began, and after a provider has had time to
@@ -25,7 +25,8 @@ pub(crate) struct LoginRefusals {
 }
 
 impl LoginRefusals {
-    /// Tracks credentials that come from a provider. Those of a URL never change, and get no grace.
+    /// Allows a provider time to learn the next credentials. Credentials in a URL never change, so the
+    /// default allows no time.
     pub(crate) fn with_provider() -> Self {
         Self {
             has_provider: true,
@@ -33,7 +34,7 @@ impl LoginRefusals {
         }
     }
 
-    /// Records that the login made at `logged_in` was refused. Returns whether that is final.
+    /// Records that the login made at `logged_in` was refused. Returns whether the refusal is final.
     fn on_refusal(&self, logged_in: Instant) -> bool {
         let since = *self.since.lock().get_or_insert_with(Instant::now);
         if self.has_provider {
@@ -61,13 +62,13 @@ impl Login {
         }
     }
 
-    /// Records that the server refused this login. Returns whether that is final.
+    /// Records that the server refused this login. Returns whether the refusal is final.
     pub(crate) fn on_refusal(&self) -> bool {
         self.refusals.on_refusal(self.made_at)
     }
 
-    /// Whether another login may have a right that this one lacks: the provider may name another user by
-    /// now. A user can lack a right for good, so that is assumed only at a pace.
+    /// Whether the provider may name another user by now, who has a permission that this login lacks. A
+    /// permission can be missing for good, so a recent login does not count as outdated.
     pub(crate) fn may_be_outdated(&self) -> bool {
         self.refusals.has_provider && self.made_at.elapsed() >= MIN_LOGIN_AGE
     }

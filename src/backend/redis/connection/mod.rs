@@ -55,12 +55,12 @@ pub(crate) struct Connection {
     pub(super) is_provisional: bool,
     pub(super) sent_in_full: SentInFull,
     pub(super) data_age: DataAge,
-    /// From when on the server may grant locks (P15). `None` without `restart_grace`.
+    /// When the server may begin to grant locks (P15). `None` without `restart_grace`.
     pub(super) grace_end: Option<Instant>,
     /// The replicas that have to confirm a lease (P14).
     pub(super) required_replicas: Option<RequiredReplicas>,
-    /// Leads to the task that sends `WAIT`, from its first use on. Each caller leaves the sender of its
-    /// result there.
+    /// The channel to the task that sends `WAIT`, which the first caller starts. Each caller passes the
+    /// sender for its own result.
     replica_callers: OnceLock<mpsc::UnboundedSender<oneshot::Sender<Result<(), Fault>>>>,
 }
 
@@ -127,7 +127,8 @@ impl Connection {
     ) -> Result<Value, Failure> {
         self.batches.send_collected();
         let mut stream = self.batches.stream.clone();
-        // The future of redis-rs takes more than a kilobyte. Batches do without it.
+        // The future of redis-rs takes more than a kilobyte. Boxed, it does not enlarge the futures of
+        // callers whose requests go in a batch.
         let request = Box::pin(async move {
             let Some(prefix) = prefix else {
                 return stream.send_packed_command(&cmd).await;
@@ -142,8 +143,8 @@ impl Connection {
             .await
     }
 
-    /// Sends a release behind a request whose caller has given up. The release has its place on the
-    /// connection when this returns, and not only when the future is polled.
+    /// Sends a release behind a request whose caller has given up. The release is queued on the connection
+    /// before this function returns, so its order does not depend on when the future is polled.
     pub(crate) fn send_clean_up(
         self: &Arc<Self>,
         cmd: Cmd,
@@ -162,8 +163,7 @@ impl Connection {
         Ok(self.send(cmd, deadline).await?)
     }
 
-    /// Makes sure that the server responds. An error because the user may not run `PING` is a response,
-    /// too.
+    /// Makes sure that the server replies. An error because the user may not run `PING` counts as a reply.
     pub(crate) async fn ping(&self, deadline: Instant) -> Result<(), Fault> {
         match self.request(&redis::cmd("PING"), deadline).await {
             Err(fault) if !is_forbidden(&fault) => Err(fault),
@@ -185,7 +185,7 @@ impl Connection {
     }
 
     /// Whether this connection leads to the same server as `other`, which must be subscribed to its own
-    /// channel. `None` if the server does not tell.
+    /// channel. `None` if `PUBLISH` fails.
     pub(super) async fn shares_server_with(&self, other: &Self, deadline: Instant) -> Option<bool> {
         let mut publish = redis::cmd("PUBLISH");
         publish.arg(&other.channel).arg("");
@@ -195,8 +195,8 @@ impl Connection {
         }
     }
 
-    /// Finds out in the background whether an unresponsive connection is alive. If it is not,
-    /// the next request opens another.
+    /// Pings a silent connection in the background. If the connection is dead, the timeout of the ping
+    /// counts towards replacing it.
     pub(super) fn probe(self: &Arc<Self>, timeout: Duration) {
         if !self.health.is_probed.swap(true, Ordering::AcqRel) {
             let connection = Arc::clone(self);
@@ -255,7 +255,7 @@ impl Connection {
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        // The event is emitted later: the last handle may be dropped under a lock.
+        // The last handle may be dropped under a lock, so a task emits the event.
         if let Some(report) = self.health.report_closed_on_drop() {
             self.batches.runtime.spawn(async move { drop(report) });
         }

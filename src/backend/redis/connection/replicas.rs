@@ -37,7 +37,7 @@ pub(crate) struct TooFewReplicas {
 type Outcome = Result<(), Fault>;
 
 impl Connection {
-    /// Waits until enough replicas have all writes that were answered over this connection.
+    /// Waits until enough replicas have every write that has had its reply over this connection.
     ///
     /// Waits past the deadline for as long as the `WAIT` may take, so that a caller with little time
     /// still learns how many replicas are missing.
@@ -67,13 +67,14 @@ impl Connection {
         }
     }
 
-    /// Sends one `WAIT`, and judges its reply.
+    /// Sends one `WAIT`. Fails if too few replicas confirm.
     async fn send_wait(&self, required: RequiredReplicas) -> Outcome {
         let timeout = required.timeout();
         let mut wait = redis::cmd("WAIT");
         wait.arg(required.count).arg(timeout.as_millis() as u64);
         let now = Instant::now();
-        // W3
+        // The server serves nothing else on this connection meanwhile, so other requests get more time
+        // (W3).
         let _blocked = self.health.block_until(now + required.max_block());
         match self.request(&wait, now + required.command_timeout).await? {
             Value::Int(confirmed) if confirmed >= required.count.into() => Ok(()),
