@@ -13,13 +13,13 @@ use crate::backend::redis::pool::Connections;
 use crate::backend::{BackendFuture, PushListener};
 use crate::error::Fault;
 
-/// The pause before the same server is tried again after a failure. It ends early if another server
-/// replaces it.
+/// The pause before the same server is tried again after a failure. The pause ends early if the server
+/// is replaced.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// How often to refresh the slot map while the known server of a key cannot be reached.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The shortest pause before a request that the servers of a cluster refuse is sent again.
+/// The shortest pause before a request is sent again after a cluster has refused it.
 const MIN_RETRY_PAUSE: Duration = Duration::from_millis(10);
 
 /// Knows which server has a key.
@@ -43,8 +43,8 @@ pub(crate) trait ClusterServers: Send + Sync + 'static {
     /// The connections to the server that has the key, as far as is known.
     fn owner_of(&self, key: &str) -> Result<Arc<Connections>, Fault>;
 
-    /// The connections to a server that replies over the current runtime's connection: if possible, to
-    /// the one that has the key.
+    /// The connections to any server that replies to the current runtime. The server that has the key
+    /// is preferred.
     fn any(&self, key: &str) -> Option<Arc<Connections>>;
 
     /// Notifies when [`owner_of`](Self::owner_of) may return another server than before.
@@ -153,7 +153,7 @@ impl Router {
         }
     }
 
-    /// A connection to a server that can be reached: if possible, to the one that has the key.
+    /// A connection to any server that can be reached. The server that has the key is preferred.
     pub(in crate::backend) async fn any(
         &self,
         key: &str,
@@ -188,8 +188,8 @@ impl Router {
         }
     }
 
-    /// Whether the master is about to be replaced. The masters of a cluster need no such warning: they
-    /// pause their clients themselves during a failover by hand.
+    /// Whether the master is about to be replaced. Always `false` for a cluster, whose masters pause
+    /// their clients themselves during a manual failover.
     pub(in crate::backend) fn is_failing_over(&self) -> bool {
         matches!(self, Self::One(connections) if connections.failover_ends_by().is_some())
     }
@@ -226,22 +226,22 @@ impl Router {
         let mut changes = cluster.changes();
         cluster.refresh();
         // Servers that redirect to each other change the slot map with each reply, which ends the wait
-        // below at once.
+        // below at once. Without this sleep, the request would spin.
         sleep(MIN_RETRY_PAUSE).await;
         let _ = timeout_at(retry_at, changes.changed()).await;
         true
     }
 }
 
-/// The fault if a locker for a single server was connected to one of several masters of a cluster.
+/// The fault for a locker that expects a single server, but is connected to one of a cluster's masters.
 pub(super) fn one_of_a_cluster(connection: &Connection) -> Fault {
     let text = "the server belongs to a Redis Cluster, where others have some of the keys: \
                 connect with `Locker::cluster` or a redis+cluster:// url";
     connection.refusal(text.to_owned())
 }
 
-/// A connection to the server of a cluster that has the key, which can change while one is being
-/// opened.
+/// Opens a connection to the server of a cluster that has the key. Starts again if the key moves to
+/// another server during the opening.
 async fn find_in_cluster(
     cluster: &dyn ClusterServers,
     key: &str,
