@@ -48,8 +48,8 @@ pub(super) fn state_of(claim: &Claim) -> &Arc<ClaimState> {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Vote {
     pub(super) member: usize,
-    /// The tokens that the server reserved: for a vote that was kept, perhaps fewer than are
-    /// needed now.
+    /// The tokens that the server reserved. A vote that was kept from an earlier attempt may have fewer
+    /// than the claim needs now.
     pub(super) fences: Fences,
     pub(super) deadline: Moment,
 }
@@ -65,23 +65,23 @@ pub(crate) struct ClaimState {
 #[derive(Default)]
 struct Inner {
     has_ended: bool,
-    /// The requests in flight that can set the key, and perhaps some that are over.
+    /// The requests in flight that can set the key. Finished ones are removed when the next one is added.
     creations: Vec<Weak<dyn Cancel>>,
     /// The fencing tokens of the grant; `None` before there is a grant.
     fences: Option<Fences>,
     queued: Option<QueuedClaim>,
     /// A release has begun.
     is_released: bool,
-    /// A server has said that the lock was taken from the claim by force.
+    /// A server has replied that the lock was taken from the claim by force.
     is_revoked: bool,
-    /// By the numbers of the servers. The list grows when an entry is first needed.
+    /// Indexed by the number of the server. The list grows when an entry is first needed.
     members: Vec<MemberState>,
 }
 
 /// What is known about the claim at one server.
 #[derive(Default)]
 struct MemberState {
-    /// Requests that set the key, may have set it, or may yet set it.
+    /// How many requests have set the key here, may have set it, or may still set it.
     possible_grants: usize,
     /// The server was asked for its vote, and has neither refused nor released the vote (S4).
     is_asked: bool,
@@ -142,7 +142,7 @@ impl ClaimState {
         at.has_key = false;
     }
 
-    /// Whether the server may have the key, or may get it yet (S3).
+    /// Whether the server may have the key, or may still get it (S3).
     pub(super) fn may_be_at(&self, member: usize) -> bool {
         self.state.lock().at(member).possible_grants > 0
     }
@@ -188,7 +188,7 @@ impl ClaimState {
         self.state.lock().at(member).has_key = true;
     }
 
-    /// Whether the server has confirmed the key, and no release since.
+    /// Whether the server has confirmed the key, and has not replied to a release since.
     pub(super) fn has_key(&self, member: usize) -> bool {
         self.state.lock().at(member).has_key
     }
@@ -278,8 +278,8 @@ impl ClaimState {
     pub(super) fn end(&self) -> bool {
         let mut state = self.state.lock();
         let is_first = !std::mem::replace(&mut state.has_ended, true);
-        // Cloned, not taken: a second call also cancels the requests that the first one has not
-        // reached yet.
+        // The list is cloned, not taken. A concurrent call must not return while the first one is still
+        // cancelling, so it cancels the requests too.
         let creations = state.creations.clone();
         state.queued = None;
         drop(state);
@@ -310,7 +310,8 @@ impl ClaimState {
         })
     }
 
-    /// Whether a release at the server is in flight, which runs after the requests in doubt there (S2).
+    /// Whether a release is in flight at the server. Such a release runs after the requests in doubt
+    /// there (S2).
     pub(super) fn is_releasing(&self, member: usize) -> bool {
         self.state.lock().at(member).releases > 0
     }

@@ -77,8 +77,8 @@ impl Quorum {
         self.agree_on_holders(requests).await
     }
 
-    /// Like [`mutex_holders`](Self::mutex_holders), but listens. The servers that have replied are a majority,
-    /// so another holder has to write to one of them.
+    /// Like [`mutex_holders`](Self::mutex_holders), but also asks for a push when the key changes. The
+    /// servers that have replied are a majority, so the next holder has to write to one of them.
     pub(super) async fn observe_mutex(
         &self,
         key: &Arc<Key>,
@@ -99,8 +99,8 @@ impl Quorum {
         })
     }
 
-    /// The holder that a majority agrees on, and the waiters at the server that has the most, because that
-    /// server's queue is the one in use.
+    /// Finds the holder that a majority agrees on. The waiters come from the server that has the most
+    /// of them, because that server's queue is the one in use.
     async fn agree_on_holders(
         &self,
         mut requests: FanOut<Result<Holders, Fault>>,
@@ -164,8 +164,8 @@ impl Quorum {
     }
 }
 
-/// When the last of several servers granted a lock, if all of them know. One alone may show the time of the
-/// holder before: a queue gives the key to a waiter without writing the counter.
+/// The latest of the servers' grant times, or `None` if one of them is unknown. A single server may show
+/// the time of the previous holder, because a queue gives the key to a waiter without writing the counter.
 fn latest_grant<'a>(holders: impl Iterator<Item = &'a Holder>) -> Option<SystemTime> {
     let times: Option<Vec<_>> = holders.map(|holder| holder.since).collect();
     times?.into_iter().max()

@@ -95,9 +95,9 @@ impl Quorum {
         Ok(is_majority)
     }
 
-    /// Until when to wait for the outstanding replies to requests that were sent at `start`, now that a
-    /// majority has replied. The wait is short, because the keys of a claim without a majority keep
-    /// other contenders from getting one.
+    /// When to stop waiting for the outstanding replies, once a majority has replied. The requests were
+    /// sent at `start`. The wait is short, because the keys of a claim without a majority keep other
+    /// contenders from getting one.
     pub(super) fn straggler_deadline<T>(&self, start: Instant, requests: &FanOut<T>) -> Instant {
         let slowest_usual = requests
             .servers()
@@ -124,7 +124,8 @@ impl Quorum {
         Fault::new(permanent > self.minority(), &self.name, cause)
     }
 
-    /// Returns the grace of the quorum, if a majority can reply once enough servers have left theirs.
+    /// If a majority is missing only until enough servers have ended their restart grace, returns when
+    /// that will be.
     fn grace_before_majority(&self, faults: &[Fault]) -> Option<InGrace> {
         let graces = faults.iter().filter_map(InGrace::of);
         let mut ends: Vec<_> = graces.map(|grace| grace.end).collect();
@@ -134,7 +135,7 @@ impl Quorum {
         if ends.len() == faults.len() {
             Some(InGrace::until(end))
         } else {
-            // A server that has failed may be back sooner.
+            // A server that failed for another reason may be back sooner, and complete the majority.
             Some(InGrace::until_at_most(end))
         }
     }
@@ -148,7 +149,7 @@ struct NoMajority {
     reasons: Vec<String>,
 }
 
-/// Until when a majority keeps the key, given the deadlines of at least that many servers.
+/// When the key stops being at a majority. `deadlines` must have an entry for at least `majority` servers.
 pub(super) fn majority_deadline(
     deadlines: impl Iterator<Item = Moment>,
     majority: usize,

@@ -158,8 +158,8 @@ impl Member for Server {
     }
 }
 
-/// A quorum groups its claims without regard to slots, or to a proxy before one of its servers. A server
-/// that cannot take them in one request settles none of them.
+/// A quorum groups its claims without regard to slots or proxies, so a server may be unable to take a
+/// group in one request. Then no claim of the group gets a status from that server.
 async fn send_if_possible(
     server: &Server,
     claims: &[Arc<Claim>],

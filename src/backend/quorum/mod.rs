@@ -103,8 +103,8 @@ pub(crate) struct Quorum {
     /// The name of the whole quorum in messages.
     name: Arc<str>,
     waiters: Arc<Waiters>,
-    /// Until when contenders try at random times instead of queueing. Set when a contender has had
-    /// its turn for too long without getting the lock: see [`turn`].
+    /// Until this time, contenders try at random times instead of queueing. Set when a contender has
+    /// had its turn for too long without getting the lock: see [`turn`].
     at_random_until: Mutex<Option<Instant>>,
     /// When a majority last replied.
     last_majority: Mutex<Instant>,
@@ -160,7 +160,8 @@ impl Quorum {
                 return Ok(());
             }
             if faults.len() > self.minority() {
-                // There can be no majority. The others are only waited for to complete the error.
+                // There can be no majority. The other servers get a little more time, so that the error
+                // can list their faults too.
                 deadline = deadline.min(Instant::now() + timeout / 5);
             }
         }
@@ -282,7 +283,8 @@ impl Backend for Quorum {
         Box::pin(self.enqueue(claim, fences, timeout))
     }
 
-    /// The state of a claim says in which queues it may be, and each release leaves those.
+    /// The state of a claim records which queues the claim may be in, and every release leaves them. So
+    /// leaving is the same as releasing.
     fn leave<'a>(&'a self, claims: &'a [Arc<Claim>], timeout: Duration) -> Replies<'a, Freed> {
         self.release(claims, timeout)
     }
@@ -296,7 +298,7 @@ impl Backend for Quorum {
         Replies::singly(claims, |claim| Box::pin(self.raise(claim, fence, timeout)))
     }
 
-    /// No claim is ever adopted.
+    /// A quorum adopts no claims, so there is nothing to forget.
     fn forget(&self, _claim: &Claim) {}
 
     /// A server that does not reply is waited for until its request times out or, if it has confirmed

@@ -57,9 +57,9 @@ impl Ballot {
 }
 
 impl Quorum {
-    /// Asks the servers for the votes that are missing, until there is a majority, or it is clear that
-    /// this attempt will not get one. A claim without a majority can be used for another attempt, and
-    /// votes that arrive later count as well. After a fault, the claim has ended.
+    /// Asks the servers for the missing votes, until the claim has a majority or cannot get one in this
+    /// attempt. Without a majority, the claim can be used for another attempt, in which late votes
+    /// count as well. After a fault, the claim has ended.
     pub(super) async fn ask_for_votes(
         &self,
         claim: &Arc<Claim>,
@@ -76,7 +76,7 @@ impl Quorum {
         *self.last_majority.lock() = Instant::now();
         if ballot.votes.len() < self.majority {
             requests.finish_in_background();
-            // So many more keys have to become free for a majority.
+            // The claim can get a majority once this many more keys have expired.
             let missing = self.majority - ballot.votes.len();
             let ttl = nth_smallest_ttl(ballot.refusals, missing);
             return Ok(Attempt::NotGranted { ttl });
@@ -108,7 +108,8 @@ impl Quorum {
             let server = Arc::clone(&self.servers[member]);
             let claim = Arc::clone(claim);
             let releasing = state_of(&claim).releasing(member);
-            // Not cancelled with the caller: the reply decides whether the claim can go on.
+            // The reply decides whether the claim can go on, so the release runs in a task that
+            // outlives the caller.
             tokio::spawn(async move {
                 let _releasing = releasing;
                 let release = server
@@ -195,7 +196,7 @@ impl Quorum {
             let majority_may_be_up =
                 ballot.replies() + ballot.in_grace() + outstanding >= self.majority;
             // A claim that cannot win still has to learn whether the lock is taken, the quorum is
-            // unavailable (P13), or it only has to wait for a grace to end (P15).
+            // unavailable (P13), or a restart grace has to end first (P15).
             if !can_win && (majority_has_replied || !majority_may_be_up) {
                 break;
             }

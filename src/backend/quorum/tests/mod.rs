@@ -215,7 +215,7 @@ async fn only_a_majority_that_does_not_answer_is_a_fault() {
 async fn p7_a_member_that_lost_the_key_is_repaired() {
     let f = Fixture::new(3);
     let claim = f.granted("a").await;
-    // Members that answer before the majority has, and after it.
+    // Covers members that reply before the majority, and after it.
     for lost in 0..3 {
         f.forget(lost);
         f.quorum
