@@ -33,8 +33,7 @@ use crate::config::tls::with_rustls::{
 use crate::error::{Cause, Error};
 use crate::util::dns::addresses_of;
 
-/// How long the system's authorities are cached for all lockers, of which many may reconnect at the
-/// same time.
+/// Many lockers may reconnect at the same time, so they share the system's authorities for this long.
 const ROOTS_CACHE_TIME: Duration = Duration::from_secs(1);
 
 pub(crate) type Stream = TlsStream<TcpStream>;
@@ -134,8 +133,9 @@ impl Tls {
         settings: &TcpSettings,
     ) -> RedisResult<Stream> {
         let mut stream = open(Arc::clone(config), address, name.clone(), settings).await;
-        // The alert may be about the session that was offered, which rustls would offer again each
-        // time. Redis sends one with TLS 1.2, client certificates and `tls-session-caching no`.
+        // The alert may be about the session that was offered, and rustls would offer that session
+        // again each time. So the second handshake offers none. Redis sends such an alert with TLS 1.2,
+        // client certificates and `tls-session-caching no`.
         if stream.as_ref().is_err_and(is_alert) {
             let mut without_sessions = ClientConfig::clone(config);
             without_sessions.resumption = Resumption::disabled();
@@ -184,7 +184,7 @@ fn with_identity(info: ConnectionInfo, identity: &Identity) -> Result<Connection
         }),
         root_cert: None,
     };
-    // The error of redis-rs may quote the key.
+    // The error of redis-rs may quote the key, so a fixed text replaces it.
     let refused = "the crate `redis` does not accept the client certificate or its key";
     let client = Client::build_with_tls(info, certificates);
     let client = client.map_err(|_| Cause::new(io::Error::other(refused)))?;
