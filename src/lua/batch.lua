@@ -5,9 +5,9 @@
 -- ARGV[1] how many locks to take   ARGV[2] their ttl (ms)   ARGV[3] as ARGV[2] of release.lua
 -- ARGV[4] onwards for each lock to take: value, floor of the fencing token (wall clock, us); then for
 -- each lock to release: value
--- Returns DONE if all were taken and released. Otherwise for each what the script for one lock does,
--- or nil: nothing has changed, and that script has to be called. Raises no error, because that would
--- affect the other callers.
+-- Returns DONE if all locks were taken and released. Otherwise returns a reply for each lock: that of
+-- the script for one lock, or nil. After nil, nothing has changed, and that script has to be called. An
+-- error would affect the other callers, so none is raised.
 local DONE, TAKEN = 1, 0
 local call = redis.pcall
 local to_take, ttl = tonumber(ARGV[1]), ARGV[2]
@@ -39,7 +39,8 @@ if not is_released then
   end
 end
 
--- Only in the usual cases: the clock is ahead of the counter, and the lock is free or somebody else's.
+-- Handles only the usual cases: the clock is ahead of the counter, and the lock is free or somebody
+-- else's. Any other lock gets nil.
 for i = 1, to_take do
   local key, counter, value, floor = KEYS[i], KEYS[to_take + i], ARGV[2 * i + 2], ARGV[2 * i + 3]
   replies[i] = false
