@@ -184,8 +184,7 @@ impl Builder {
     ///
     /// If the server rejects the user or password, acquires fail with [`Error::Refused`]. If that server
     /// has accepted the locker before, the function first gets 3 seconds to return the next credentials.
-    /// A connection is replaced when it loses its login, or its user the right to run scripts, but not
-    /// when the user only loses the right to a key.
+    /// A connection is replaced when it loses its login.
     ///
     /// The future is polled on a separate thread, so it may block. It runs within the runtime of the
     /// connection: the caller's or the watchdog's, which has I/O and time enabled. An open connection

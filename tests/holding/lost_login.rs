@@ -2,7 +2,7 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -141,6 +141,31 @@ async fn a_key_that_no_user_may_access_is_refused_and_reconnects_at_a_pace() {
     let allowed = 2 * (began.elapsed().as_secs() + 1);
     assert!(openings <= allowed, "{openings} in {:?}", began.elapsed());
     guard.unlock().await.unwrap();
+}
+
+#[tokio::test]
+async fn p13_a_forbidden_key_costs_no_other_lease_while_the_provider_is_down() {
+    let Some(server) = Server::with_command("ACL") else {
+        return;
+    };
+    server.add_user("ann", &["~*allowed*", "&*", "+@all"]);
+    let is_down = Arc::new(AtomicBool::new(false));
+    let seen_down = Arc::clone(&is_down);
+    let provider = move || {
+        let credentials = Credentials::new("pw").user("ann");
+        let is_down = seen_down.load(Ordering::SeqCst);
+        async move { (!is_down).then_some(credentials).ok_or("it is down") }
+    };
+    let builder = Locker::builder().credentials(provider);
+    let locker = builder.connect(server.url()).await.unwrap();
+    let ttl = Duration::from_secs(4);
+    let guard = locker.mutex("allowed").ttl(ttl).lock().await.unwrap();
+    is_down.store(true, Ordering::SeqCst);
+    // A campaign uses the connection of the renewals, and is refused once a second.
+    let _campaign = locker.mutex("other").campaign();
+    let began = Instant::now();
+    eventually("two leases later", || began.elapsed() > 2 * ttl).await;
+    assert_eq!(guard.lost_reason(), None);
 }
 
 #[tokio::test]

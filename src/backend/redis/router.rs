@@ -188,6 +188,26 @@ impl Router {
         }
     }
 
+    /// Waits for the connection that replaces one that still works. Returns `None` if there is none by the
+    /// deadline.
+    pub(in crate::backend) async fn replacement_of(
+        &self,
+        former: &Connection,
+        key: &str,
+        choice: ConnectionChoice,
+        deadline: Instant,
+    ) -> Option<Arc<Connection>> {
+        while Instant::now() < deadline {
+            // The first call begins the opening.
+            let current = self.get(key, choice, deadline).await.ok()?;
+            if current.number() != former.number() {
+                return Some(current);
+            }
+            sleep(MIN_RETRY_PAUSE).await;
+        }
+        None
+    }
+
     /// Whether the master is about to be replaced. Always `false` for a cluster, whose masters pause
     /// their clients themselves during a manual failover.
     pub(in crate::backend) fn is_failing_over(&self) -> bool {

@@ -58,6 +58,8 @@ pub(crate) struct Health {
     is_out_of_step: AtomicBool,
     /// Whether the master was found without replicas. The replicas may follow a new master by now (C7).
     may_be_deposed: AtomicBool,
+    /// Whether the user lacks a permission, and the provider of credentials may name another by now.
+    has_outdated_login: AtomicBool,
     outcomes: Mutex<Outcomes>,
     /// Set once another server has replaced the one that the connection leads to (C5).
     abandoned: SetOnce<()>,
@@ -214,7 +216,7 @@ impl Health {
     }
 
     /// Marks the connection as unusable, so that the next request opens another.
-    pub(super) fn set_broken(&self, why: &'static str) {
+    pub(crate) fn set_broken(&self, why: &'static str) {
         let cause = io::Error::new(io::ErrorKind::ConnectionAborted, why);
         self.set_broken_by(Fault::temporary(&self.server, cause));
     }
@@ -318,14 +320,18 @@ impl Health {
         Failure::classify(fault)
     }
 
-    /// Marks the connection as broken if its user lacks a permission, because a new connection may log
-    /// in as another user. Returns whether the connection was marked.
-    pub(crate) fn replace_if_right_is_lost(&self, fault: &Fault) -> bool {
-        let is_replaced = lacks_a_right(fault) && self.login.may_be_outdated();
-        if is_replaced {
-            self.set_broken("its user has lost a right");
-        }
-        is_replaced
+    /// Asks for another connection if the fault is a missing permission, which the provider's next
+    /// credentials may have. Returns whether it does. This connection serves until there is another,
+    /// because the provider may be down.
+    pub(crate) fn set_outdated_by(&self, fault: &Fault) -> bool {
+        let is_outdated = lacks_a_right(fault) && self.login.may_be_outdated();
+        self.has_outdated_login
+            .fetch_or(is_outdated, Ordering::Relaxed);
+        is_outdated
+    }
+
+    pub(crate) fn has_outdated_login(&self) -> bool {
+        self.has_outdated_login.load(Ordering::Relaxed)
     }
 
     /// Marks the connection as broken, because only a new connection asks for the credentials again.

@@ -16,16 +16,17 @@ use crate::error::Fault;
 
 /// How long a provisional connection is used before the next attempt to open a better one.
 const PROVISIONAL_LIFETIME: Duration = Duration::from_secs(60);
-/// While a master has no replicas, a connection is opened at this interval to find out where the
-/// address leads (C7).
-const SUCCESSOR_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How often to open a connection that may lead to the successor of a master without replicas (C7), or log
+/// in with the permissions that the present one lacks.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// For a connection that works, but may have to be replaced: the time from the last opening to the
 /// next. `None` if a new connection would be no better.
 pub(super) fn reopen_after(connection: &Connection, connector: &Connector) -> Option<Duration> {
     // Sentinels and clusters announce a successor under its own address.
-    if connection.health.may_be_deposed() && !connector.is_announced() {
-        Some(SUCCESSOR_CHECK_INTERVAL)
+    let may_have_moved = connection.health.may_be_deposed() && !connector.is_announced();
+    if may_have_moved || connection.health.has_outdated_login() {
+        Some(RECHECK_INTERVAL)
     } else {
         connection.is_provisional.then_some(PROVISIONAL_LIFETIME)
     }
@@ -154,7 +155,8 @@ impl RuntimeConnection {
         connector: &Connector,
     ) -> Option<Arc<Connection>> {
         let current = self.usable()?;
-        if !current.health.may_be_deposed() || current.is_provisional {
+        let is_second_best = current.is_provisional || current.health.has_outdated_login();
+        if !current.health.may_be_deposed() || is_second_best {
             return None;
         }
         let deadline = Instant::now() + connector.options.command_timeout;

@@ -213,17 +213,26 @@ impl Server {
                 }
                 Err(failure) => failure,
             };
-            // The server checks the rights to the keys before it runs a script, so the call can be repeated.
             if let Failure::Fault(fault) = &failure
                 && !has_logged_in_again
-                && connection.health.replace_if_right_is_lost(fault)
-                && is_about_a_key(fault)
+                && connection.health.set_outdated_by(fault)
             {
-                on_progress(CallProgress::Refused);
                 has_logged_in_again = true;
-                route = Route::Direct;
-                connection = Box::pin(self.router.get(call.keys[0], choice, deadline)).await?;
-                continue;
+                let key = call.keys[0];
+                let next = self
+                    .router
+                    .replacement_of(&connection, key, choice, deadline);
+                match Box::pin(next).await {
+                    // The server checks the keys before it runs a script, so any call can be repeated.
+                    Some(next) if is_about_a_key(fault) => {
+                        on_progress(CallProgress::Refused);
+                        (connection, route) = (next, Route::Direct);
+                        continue;
+                    }
+                    // The script has run in part. A caller that may repeat it does so after a break.
+                    Some(_) => connection.health.set_broken("its user lacks a permission"),
+                    None => {}
+                }
             }
             // Rare steps are boxed, so that they do not enlarge the future of every request.
             match failure {
