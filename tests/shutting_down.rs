@@ -53,6 +53,12 @@ async fn child() {
         ("static", _) => {
             LOCKER.get_or_init(|| locker);
         }
+        ("last handle in a thread", _) => {
+            drop(guard);
+            thread::spawn(move || drop(locker));
+            // Long enough for the thread to begin its wait, and shorter than the release takes.
+            thread::sleep(Duration::from_millis(20));
+        }
         ("thread", _) => {
             let lock = locker.mutex("leader").ttl(TTL);
             let campaign = lock.campaign();
@@ -119,7 +125,12 @@ fn p12_the_exit_waits_for_releases_although_a_handle_of_the_locker_is_left() {
     // A process that does not wait ends before its release has passed.
     let link = Proxy::before(server.port);
     link.set(Mode::Delay(Duration::from_millis(100)), Mode::Pass);
-    for part in ["thread", "static", "drop and exit"] {
+    for part in [
+        "thread",
+        "last handle in a thread",
+        "static",
+        "drop and exit",
+    ] {
         assert!(end(start(link.url(), part)).success(), "{part}");
         let keys = ["child", "leader"];
         assert!(!keys.iter().any(|key| server.exists(key)), "{part}");

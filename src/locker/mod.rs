@@ -37,8 +37,9 @@ use crate::watchdog::{CoreHandle, Held};
 /// # Dropping
 ///
 /// Dropping the last handle (a locker, [`Lock`] or guard) waits up to [`Builder::flush_timeout`] for
-/// pending releases. So a guard that is dropped at the end of `main` leaves no key behind. A locker in
-/// a `static` is never dropped: call [`close`](Self::close) before `main` returns.
+/// pending releases. So a guard that is dropped at the end of `main` leaves no key behind. If a handle
+/// is left, as in a `static`, the exit of the process waits instead. Only [`close`](Self::close) releases
+/// a guard that is never dropped.
 ///
 /// # Examples
 ///

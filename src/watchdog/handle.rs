@@ -3,8 +3,9 @@
 //! The last handle waits for pending releases (P12). A handle in a `static`, or in a thread that outlives
 //! `main`, is never dropped, so the exit of the process waits for them as well.
 
+use std::collections::BTreeMap;
 use std::ops::Deref;
-use std::sync::{Arc, Once, Weak};
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -12,11 +13,12 @@ use parking_lot::Mutex;
 use crate::util::panic::catch_panic;
 use crate::watchdog::LockerCore;
 
-/// In a fork, [`HANDLES`] may be locked for ever.
+/// In a fork, [`TO_FLUSH`] may be locked for ever.
 const MAX_LOCK_WAIT: Duration = Duration::from_millis(100);
 
-/// The lockers of this process, and some that were dropped.
-static HANDLES: Mutex<Vec<Weak<CoreHandle>>> = Mutex::new(Vec::new());
+/// The lockers of this process, by their addresses. Each stays until its last handle has waited, because the
+/// process may exit while another thread does that.
+static TO_FLUSH: Mutex<BTreeMap<usize, Arc<LockerCore>>> = Mutex::new(BTreeMap::new());
 
 /// A handle on a locker. Dropping the last handle waits up to `flush_timeout` for pending releases, then
 /// stops the watchdog. The watchdog itself has no handle, so its own work does not keep it alive.
@@ -32,35 +34,24 @@ impl Deref for CoreHandle {
 }
 
 impl CoreHandle {
-    /// Makes the process [flush](Self::flush) this locker when `main` returns or `exit` is called.
-    pub(crate) fn flush_on_exit(self: &Arc<Self>) {
+    /// Makes the process wait for pending releases when `main` returns or `exit` is called.
+    pub(crate) fn flush_on_exit(&self) {
         static HOOK: Once = Once::new();
         // If there is no room for the hook, the TTL frees the locks.
         HOOK.call_once(|| _ = shutdown_hooks::add_shutdown_hook(flush_all));
-        let mut handles = HANDLES.lock();
-        // Only before the list grows, so that many lockers do not take quadratic time.
-        if handles.len() == handles.capacity() {
-            handles.retain(|handle| handle.strong_count() > 0);
-        }
-        handles.push(Arc::downgrade(self));
+        TO_FLUSH.lock().insert(self.address(), Arc::clone(&self.0));
     }
 
-    /// Blocks until no release is pending, for `flush_timeout` at most.
-    fn flush(&self) {
-        if self.is_forked() {
-            return;
-        }
-        self.take_over_unfinished();
-        if self.check_may_block(None).is_ok() {
-            self.releases.wait(self.settings.flush_timeout);
-        }
+    fn address(&self) -> usize {
+        Arc::as_ptr(&self.0).addr()
     }
 }
 
 impl Drop for CoreHandle {
     fn drop(&mut self) {
         if !self.is_forked() {
-            self.flush();
+            flush(self);
+            TO_FLUSH.lock().remove(&self.address());
             self.stop.notify_one();
         }
     }
@@ -70,9 +61,16 @@ impl Drop for CoreHandle {
 extern "C" fn flush_all() {
     // A panic would abort the process, and change its exit status.
     catch_panic(|| {
-        let handles = HANDLES.try_lock_for(MAX_LOCK_WAIT).map(|all| all.clone());
-        for handle in handles.iter().flatten().filter_map(Weak::upgrade) {
-            handle.flush();
-        }
+        let all = TO_FLUSH.try_lock_for(MAX_LOCK_WAIT).map(|all| all.clone());
+        let all = all.iter().flat_map(BTreeMap::values);
+        all.filter(|core| !core.is_forked()).for_each(flush);
     });
+}
+
+/// Blocks until no release is pending, for `flush_timeout` at most.
+fn flush(core: &Arc<LockerCore>) {
+    core.take_over_unfinished();
+    if core.check_may_block(None).is_ok() {
+        core.releases.wait(core.settings.flush_timeout);
+    }
 }

@@ -231,7 +231,10 @@ impl LockerCore {
         self.check_process(key)?;
         let problem = if IS_WATCHDOG_THREAD.get() {
             "a blocking call is not possible on the background thread of a locker"
-        } else if self.shared_thread.get() == Some(&thread::current().id()) {
+        } else if let Some(shared) = self.shared_thread.get()
+            // Not asked otherwise: on macOS, it panics while the process exits.
+            && *shared == thread::current().id()
+        {
             "a blocking call is not possible where the clock of the runtime is paused"
         } else {
             return Ok(());
