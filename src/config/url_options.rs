@@ -23,12 +23,13 @@ enum Subject {
 
 /// The first entry whose word occurs in a normalized name decides the subject. So `ssl_check_hostname`
 /// is about TLS, and `node_timeout` is not about a server.
-const WORDS: [(&str, Subject); 16] = [
+const WORDS: [(&str, Subject); 17] = [
     ("addr", Subject::Server),
     ("ssl", Subject::Tls),
     ("tls", Subject::Tls),
     ("timeout", Subject::Other),
     ("transport", Subject::Other),
+    ("nodelay", Subject::Other),
     ("database", Subject::Database),
     ("db", Subject::Database),
     ("endpoint", Subject::Server),
@@ -83,11 +84,12 @@ pub(super) fn problem_of(
     info: &ConnectionInfo,
     certificates: &Certificates,
 ) -> Option<String> {
+    let subject = subject_of(name);
     let name = normalize(name);
     let settings = info.redis_settings();
     // A switch, such as `standby=true`, names no server and no database.
     let is_switch = matches!(&*value.to_ascii_lowercase(), "true" | "false");
-    let (agrees, problem) = match subject_of(&name) {
+    let (agrees, problem) = match subject {
         Subject::Server => (
             is_switch || is_part_of(info.addr(), value),
             format!(
@@ -112,15 +114,19 @@ pub(super) fn problem_of(
     (!agrees && !value.is_empty()).then_some(problem)
 }
 
-fn subject_of(name: &str) -> Subject {
+fn subject_of(written: &str) -> Subject {
+    let name = normalize(written);
+    // These two letters also meet between words, as in `read_buffer` and `loadBalancer`.
+    let has_db = name == "db" || ["db", "Db", "DB"].iter().any(|db| written.contains(db));
+    let occurs = |word: &str| name.contains(word) && (word != "db" || has_db);
     // These words also occur in harmless names, such as `socket_read_size` and `user_agent`. So they
     // count only as whole names.
-    match name {
+    match name.as_str() {
         "socket" => Subject::Server,
         "user" | "username" => Subject::User,
         "pass" | "password" | "auth" => Subject::Password,
         _ => {
-            let found = WORDS.iter().find(|(word, _)| name.contains(word));
+            let found = WORDS.iter().find(|(word, _)| occurs(word));
             found.map_or(Subject::Other, |(_, subject)| *subject)
         }
     }

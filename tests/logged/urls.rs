@@ -225,6 +225,10 @@ async fn urls_that_say_no_more_than_they_do_work() {
             1,
         ),
         (
+            format!("redis://{host}?tcp_nodelay=1&read_buffer_size=9&loadBalancer=random"),
+            1,
+        ),
+        (
             format!("redis://{host}/?ssl=False&ssl_cert_reqs=none&db=&sslmode=prefer"),
             1,
         ),
