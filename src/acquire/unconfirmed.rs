@@ -36,7 +36,8 @@ impl Contender<'_> {
     /// Fails while the replicas do not confirm. After a success, the next request may take the key.
     pub(super) async fn wait_for_replicas(&mut self, timeout: Duration) -> Result<(), Fault> {
         let backend = &self.core.backend;
-        backend.wait_for_replicas(&self.claim, timeout).await?;
+        self.send(|| backend.wait_for_replicas(&self.claim, timeout))
+            .await?;
         self.may_have_key = true;
         Ok(())
     }
