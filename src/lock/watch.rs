@@ -30,7 +30,7 @@ use crate::types::holder::Holders;
 ///                 Some(leader) => println!("{:?} leads", leader.owner),
 ///                 None => println!("nobody leads"),
 ///             },
-///             Err(Error::Unavailable { .. }) => println!("it is unknown who leads"),
+///             Err(Error::Unavailable { .. } | Error::Refused { .. }) => println!("it is unknown who leads"),
 ///             Err(error) => return Err(error),
 ///         }
 ///     }

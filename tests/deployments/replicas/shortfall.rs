@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use redlease::{Lock, LostReason};
-use testkit::{Cluster, DEADLINE, Proxy, Server, eventually, key_in, slot_of};
+use testkit::{Cluster, DEADLINE, Server, eventually, key_in, slot_of};
 
 use super::{Pair, assert_unconfirmed, builder, each_kind, impatient};
 use crate::common::waiters::{begin, done, wait_for, within};
