@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use rustix::process::{Signal, kill_process};
 use testkit::{Server, eventually_blocking};
 
-use crate::common::{PROGRAM, Running, as_pid, ask, keys_left, lives, on_server, state};
+use crate::common::{PROGRAM, Running, as_pid, ask, keys_left, lives, on_server};
 use crate::loss::UNWILLING;
 
 /// Says who runs it, what it reads, and how often Ctrl-C has reached it before another signal.
@@ -72,12 +72,12 @@ fn a_lock_that_is_lost_ends_all_that_the_command_has_started() {
     }
 }
 
-/// Starts a run in the background of a shell with job control, which says `fg` when it has read a line.
+/// Starts a run in the background of a shell with job control, which says `fg` after the command `until`.
 /// Returns the shell, and the process id of with_lock.
-fn in_the_background(server: &Server, command: &str) -> (Running, String) {
+fn in_the_background(server: &Server, until: &str, command: &str) -> (Running, String) {
     fs::write(server.folder().join("command"), command).unwrap();
     let shell = format!(
-        "set -m; {PROGRAM} --ttl 1h job -- sh command & echo $! >pid; read line; fg >/dev/null"
+        "set -m; {PROGRAM} --ttl 1h job -- sh command & echo $! >pid; {until}; fg >/dev/null"
     );
     let mut running = terminal(server, &format!("stty -echo; exec bash -c '{shell}'"));
     assert_eq!(running.line(), "started");
@@ -89,13 +89,14 @@ fn in_the_background(server: &Server, command: &str) -> (Running, String) {
 #[test]
 fn a_command_that_reads_in_the_background_stops_the_run_until_fg() {
     let server = Server::start();
-    let (mut running, pid) =
-        in_the_background(&server, "echo started; read line; echo read: $line");
-    eventually_blocking("with_lock has stopped", || state(&pid) == Some('T'));
-    running.write("fg\ntext\n");
-    // The shell may report the stop first.
-    let mut lines = std::iter::repeat_with(|| running.line()).take(5);
-    assert!(lines.any(|line| line == "read: text"));
+    // `wait` returns when the shell knows that the run has stopped. Before that, `fg` would not resume it.
+    let command = "echo started; read line; echo read: $line";
+    let (mut running, _) = in_the_background(&server, "wait $!; echo waited: $?", command);
+    running.write("text\n");
+    let lines = Vec::from_iter(std::iter::repeat_with(|| running.line()).take(6));
+    let stopped = format!("waited: {}", 128 + Signal::STOP.as_raw());
+    assert!(lines.contains(&stopped), "{lines:?}");
+    assert!(lines.contains(&"read: text".to_owned()), "{lines:?}");
     assert_eq!(running.end().code, Some(0));
     assert_eq!(keys_left(&server), [""; 0]);
 }
@@ -106,7 +107,7 @@ fn after_fg_the_command_reads_from_the_terminal_and_ctrl_c_reaches_it_once() {
     // The fifth field is the process group of with_lock, and the eighth that in the foreground.
     let until_fg = "echo started
         until [ -s pid ] && set -- $(cat /proc/$(cat pid)/stat) && [ $5 = $8 ]; do sleep 0.01; done";
-    let (mut running, _) = in_the_background(&server, &format!("{until_fg}{COMMAND}"));
+    let (mut running, _) = in_the_background(&server, "read line", &format!("{until_fg}{COMMAND}"));
     running.write("fg\ntext\n");
     let parent = as_pid(&running.line());
     assert_eq!(running.line(), "read: text");
@@ -120,8 +121,10 @@ fn after_fg_the_command_reads_from_the_terminal_and_ctrl_c_reaches_it_once() {
 #[test]
 fn in_the_background_an_interrupt_for_with_lock_alone_reaches_the_command() {
     let server = Server::start();
-    let command = "trap 'echo interrupted; exit' INT; echo started; sleep 60";
-    let (mut running, pid) = in_the_background(&server, command);
+    // Short sleeps: one that begins just after the signal delays the trap until its end.
+    let command = "trap 'echo interrupted; exit' INT; echo started
+        for step in $(seq 600); do sleep 0.1; done";
+    let (mut running, pid) = in_the_background(&server, "read line", command);
     kill_process(as_pid(&pid), Signal::INT).unwrap();
     assert_eq!(running.line(), "interrupted");
     eventually_blocking("the lock is released", || !server.exists("job"));
