@@ -27,7 +27,7 @@ pub struct Arguments {
 
     /// From the end of a server that restarts to its start
     ///
-    /// Sentinels try to reconnect once a second. With 1000 they replace a master that restarts in place,
+    /// Sentinels try to reconnect once a second. With 1000 they can replace a master that restarts in place,
     /// just when it is back.
     #[arg(long, default_value_t = 500, value_name = "MILLISECONDS")]
     absence: u64,
