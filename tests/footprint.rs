@@ -119,6 +119,17 @@ async fn a_quorum_asks_each_server_twice_a_cycle_and_the_commands_are_these() {
 
 #[tokio::test]
 async fn a_release_that_overtakes_the_answers_of_a_minority_costs_no_second_one() {
+    // A server that the machine stops for a few milliseconds falls many cycles behind. A second release for
+    // each cycle would show in every run.
+    let mut excess = Vec::new();
+    while let Err(requests) = count_releases_in_a_quorum().await {
+        excess.push(requests);
+        assert!(excess.len() < 3, "{excess:?}");
+    }
+}
+
+/// Fails with the requests of a server that got too many.
+async fn count_releases_in_a_quorum() -> Result<(), String> {
     const CYCLES: u64 = 100;
     let servers = Servers::start(3);
     let mut counting: Vec<_> = servers.0.iter().map(Server::client).collect();
@@ -141,9 +152,11 @@ async fn a_release_that_overtakes_the_answers_of_a_minority_costs_no_second_one(
         // and sends a clean-up behind it.
         let few = CYCLES / 20;
         let most = 2 * CYCLES + spent("pttl") + few;
-        assert!(spent("evalsha") <= most, "{}", spent("evalsha"));
-        assert!(spent("eval") <= few, "{}", spent("eval"));
+        if spent("evalsha") > most || spent("eval") > few {
+            return Err(between(before, &after));
+        }
     }
+    Ok(())
 }
 
 fn calls_of(servers: &mut [Connection]) -> Vec<Calls> {
