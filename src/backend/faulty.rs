@@ -325,13 +325,13 @@ impl Backend for Faulty {
         self.memory.holders(key, kind, max_waiters, timeout)
     }
 
-    fn unobserve<'a>(
+    fn unwatch<'a>(
         &'a self,
         key: &'a Arc<Key>,
         kind: Kind,
         timeout: Duration,
     ) -> BackendFuture<'a, ()> {
-        self.memory.unobserve(key, kind, timeout)
+        self.memory.unwatch(key, kind, timeout)
     }
 
     fn force_release<'a>(

@@ -27,7 +27,7 @@ use futures_util::future::BoxFuture;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
-use crate::backend::reply::{Committed, Observed, Taken};
+use crate::backend::reply::{Committed, Taken, WatchReply};
 use crate::error::Fault;
 use crate::types::holder::Holders;
 use crate::types::key::Key;
@@ -249,22 +249,22 @@ pub(crate) trait Backend: Send + Sync + 'static {
 
     /// Returns the holders at a cost that does not depend on the waiters, and [listens](Listen::Yes) if the
     /// store can.
-    fn observe<'a>(
+    fn watch<'a>(
         &'a self,
         key: &'a Arc<Key>,
         kind: Kind,
         timeout: Duration,
-    ) -> BackendFuture<'a, Observed> {
+    ) -> BackendFuture<'a, WatchReply> {
         Box::pin(async move {
-            Ok(Observed {
+            Ok(WatchReply {
                 holders: self.holders(key, kind, 1, timeout).await?,
                 is_tracked: false,
             })
         })
     }
 
-    /// Frees what the store keeps in order to notify those that have [observed](Self::observe) a key.
-    fn unobserve<'a>(
+    /// Frees what the store keeps in order to notify those that have [watched](Self::watch) a key.
+    fn unwatch<'a>(
         &'a self,
         key: &'a Arc<Key>,
         kind: Kind,
@@ -353,7 +353,7 @@ pub(crate) trait PushListener: Send + Sync + fmt::Debug + 'static {
     fn changed(&self, key: &str);
 
     /// A lock was acquired or released in the usual way, which concerns only those who
-    /// [observe](Backend::observe) it. A store that cannot tell that calls [`changed`](Self::changed).
+    /// [watch](Backend::watch) it. A store that cannot tell that calls [`changed`](Self::changed).
     fn holders_changed(&self, _key: &str) {}
 
     /// Notifications on the connection of this number may have been missed, or concern all keys at

@@ -11,7 +11,7 @@ use crate::util::clock::Moment;
 
 /// The holders of a lock that is watched.
 #[derive(Debug)]
-pub(crate) struct Observed {
+pub(crate) struct WatchReply {
     /// May lack the waiters, the time of the grant, and the number of each holder's permits.
     pub(crate) holders: Holders,
     /// Whether the store will report the next change that another client makes to the holders.

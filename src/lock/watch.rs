@@ -1,4 +1,4 @@
-//! `Watch`: follows who holds a lock. The requests are sent by `watchdog/observe.rs`.
+//! `Watch`: follows who holds a lock. The requests are sent by `watchdog/watch.rs`.
 
 use std::fmt;
 use std::mem;
@@ -9,7 +9,7 @@ use futures_util::future::select_all;
 
 use crate::error::Error;
 use crate::lock::Lock;
-use crate::table::{Observation, Subscription};
+use crate::table::{Reading, Subscription};
 use crate::types::holder::Holders;
 
 /// Follows who holds a lock, whichever program acquired it. Made by [`Lock::watch`].
@@ -146,9 +146,7 @@ impl Watch {
         if self.subscriptions.is_empty() {
             let lock = &self.lock;
             let keys = lock.all_keys().iter();
-            self.subscriptions = keys
-                .map(|key| lock.handle.observe(key, lock.kind))
-                .collect();
+            self.subscriptions = keys.map(|key| lock.handle.watch(key, lock.kind)).collect();
         }
     }
 
@@ -159,13 +157,13 @@ impl Watch {
         let mut error = None;
         for (key, subscription) in self.lock.all_keys().iter().zip(&mut self.subscriptions) {
             match subscription.latest() {
-                Some(Observation::Holders(of_key)) => all.append(of_key),
-                Some(Observation::Failed { fault, failing_for })
+                Some(Reading::Holders(of_key)) => all.append(of_key),
+                Some(Reading::Failed { fault, failing_for })
                     if fault.permanent || failing_for >= outage_limit =>
                 {
                     error.get_or_insert_with(|| fault.into_error(Some(key.name())));
                 }
-                Some(Observation::Failed { .. }) | None => is_complete = false,
+                Some(Reading::Failed { .. }) | None => is_complete = false,
             }
         }
         match error {

@@ -52,7 +52,6 @@ mod local_queue;
 mod long_waits;
 #[cfg(all(test, redlease_loom))]
 mod models;
-mod observed;
 mod release;
 mod renewal_plan;
 mod schedule;
@@ -63,6 +62,7 @@ mod unpolled;
 mod updates;
 mod waiter;
 mod wakes;
+mod watched;
 
 use std::collections::HashMap;
 use std::mem;
@@ -77,10 +77,10 @@ use crate::backend::{Claim, InGrace};
 use crate::error::{Fault, LostReason};
 use crate::table::dropped::Dropped;
 use crate::table::key_record::{Locked, Outage};
-use crate::table::observed::ObservedKeys;
 use crate::table::schedule::Schedule;
 use crate::table::waiter::UserStage;
 use crate::table::wakes::Wakes;
+use crate::table::watched::WatchedKeys;
 use crate::types::key::Key;
 use crate::types::kind::Kind;
 use crate::types::options::CheckedOptions;
@@ -92,10 +92,10 @@ pub(crate) use crate::table::group::Group;
 pub(crate) use crate::table::held_claim::{DueRequest, GrantedClaim, HeldClaim, HeldLease};
 pub(crate) use crate::table::key_record::KeyState;
 pub(crate) use crate::table::long_waits::{Awaited, LongWait};
-pub(crate) use crate::table::observed::{Observation, ObservedKey, Subscription};
 pub(crate) use crate::table::release::{ReleaseStep, RemovedLease};
 pub(crate) use crate::table::renewal_plan::Requester;
 pub(crate) use crate::table::waiter::{LocalUser, NextStep, WakeReason, Wakeup};
+pub(crate) use crate::table::watched::{Reading, Subscription, WatchedKey};
 
 /// All keys of a locker.
 #[derive(Debug, Default)]
@@ -113,7 +113,7 @@ pub(crate) struct LockTable {
     somebody_left: Notify,
     /// The keys whose holders a `Watch` follows. They are refreshed after each write of this locker,
     /// because Redis does not report the writes of a connection to itself.
-    pub(crate) observed: ObservedKeys,
+    pub(crate) watched: WatchedKeys,
 }
 
 /// What a new user of a key does if it would have to wait for others of this process.
@@ -219,7 +219,7 @@ impl LockTable {
         record.dropped.take_if(is_holders);
         let wakes = record.end_turn(holder);
         self.reschedule(&holder.key_state, record);
-        self.observed.refresh(holder.key_state.key.name());
+        self.watched.refresh(holder.key_state.key.name());
         if must_notify {
             catch_panic(|| self.somebody_left.notify_waiters());
         }
@@ -256,7 +256,7 @@ impl LockTable {
         if is_closed {
             held.lease.lose(LostReason::Closed);
         }
-        self.observed.refresh(held.claim.key.name());
+        self.watched.refresh(held.claim.key.name());
         wakes.wake();
         held
     }
@@ -371,7 +371,7 @@ impl LockTable {
             catch_panic(|| held.lease.lose(LostReason::Closed));
         }
         wakes.wake();
-        self.observed.close();
+        self.watched.close();
         closed
     }
 

@@ -175,11 +175,11 @@ impl PushListener for LockTable {
         if let Some(state) = self.get(key) {
             self.notify(&state, WakeReason::Changed, Audience::Everybody);
         }
-        self.observed.refresh(key);
+        self.watched.refresh(key);
     }
 
     fn holders_changed(&self, key: &str) {
-        self.observed.refresh(key);
+        self.watched.refresh(key);
     }
 
     fn pushes_missed(&self, connection: Option<u64>) {
@@ -187,7 +187,7 @@ impl PushListener for LockTable {
         for state in self.all() {
             self.notify(&state, WakeReason::Missed, audience);
         }
-        self.observed.refresh_all();
+        self.watched.refresh_all();
     }
 
     fn granted(&self, grant: Grant) {

@@ -12,7 +12,7 @@ use crate::telemetry::events::{emit, event, lease_event};
 use crate::telemetry::is_info;
 use crate::types::holder::Holders;
 use crate::watchdog::LockerCore;
-use crate::watchdog::observe::MAX_WAITERS;
+use crate::watchdog::watch::MAX_WAITERS;
 
 impl LockerCore {
     pub(super) fn report_long_wait(self: &Arc<Self>, LongWait { awaited, waited }: LongWait) {

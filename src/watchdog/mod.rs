@@ -18,7 +18,7 @@
 //! | `close` | `close.rs` |
 //! | a future that is not polled | `unpolled.rs` |
 //! | the events about long waits | `long_waits.rs` |
-//! | the requests of a `Watch` | `observe.rs` |
+//! | the requests of a `Watch` | `watch.rs` |
 //!
 //! # Invariants
 //!
@@ -42,7 +42,6 @@ mod in_flight;
 mod late_requests;
 mod long_waits;
 mod loss;
-mod observe;
 mod release;
 mod release_ahead;
 mod release_queue;
@@ -53,6 +52,7 @@ mod settings;
 mod task;
 mod unfinished_releases;
 mod unpolled;
+mod watch;
 
 use std::cell::Cell;
 use std::collections::HashMap;

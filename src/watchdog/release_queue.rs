@@ -189,7 +189,7 @@ impl PendingRelease {
         match self.holder.take() {
             Some(holder) => table.end_turn(&holder),
             // The end of a turn does the same.
-            None => table.observed.refresh(self.claim.key.name()),
+            None => table.watched.refresh(self.claim.key.name()),
         }
     }
 

@@ -52,8 +52,8 @@ fn no_script_passes_a_number_to_a_command() {
         ("renew_many", 1, "v,1000".to_owned()),
         ("check_many", 1, "v".to_owned()),
         ("holder", 4, String::new()),
-        ("observe", 1, String::new()),
-        ("unobserve", 1, String::new()),
+        ("watch", 1, String::new()),
+        ("unwatch", 1, String::new()),
         ("batch", 4, "0,0,,v".to_owned()),
         ("batch", 4, format!("1,1000,,v,{raised}")),
         (
@@ -62,7 +62,7 @@ fn no_script_passes_a_number_to_a_command() {
             format!("permit:v,100000000,{floor},1,100000001,200000000"),
         ),
         ("kind", 1, String::new()),
-        ("shared_observe", 5, String::new()),
+        ("shared_watch", 5, String::new()),
         ("shared_holder", 5, "permit:".to_owned()),
     ];
     for (script, keys, arguments) in steps {

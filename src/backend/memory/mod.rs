@@ -14,7 +14,7 @@ use tokio::runtime::Handle;
 
 use crate::backend::memory::faults::{Faults, NAME};
 use crate::backend::memory::store::{KeyAccess, Store};
-use crate::backend::reply::Observed;
+use crate::backend::reply::WatchReply;
 use crate::backend::{
     Adoption, Attempt, Backend, BackendFuture, Claim, Feature, Fences, Freed, HeartbeatReply,
     KeepReply, LeaseStatus, Listen, Listing, PushListener, Replies, SentBehind,
@@ -41,7 +41,7 @@ struct MemoryState {
     /// Each locker receives all notifications, and ignores the ones about unknown keys and claims.
     lockers: Vec<Weak<dyn PushListener>>,
     /// Whether any key was ever watched. Until then, acquires and releases cost no notification.
-    is_observed: bool,
+    is_watched: bool,
 }
 
 impl Memory {
@@ -106,14 +106,14 @@ impl Memory {
         step: impl FnOnce(&mut KeyAccess<'_>) -> T,
     ) -> T {
         let (result, notifications) = state.store.with_key(key, self.clock.now(), step);
-        let is_observed = state.is_observed;
+        let is_watched = state.is_watched;
         drop(state);
         for grant in notifications.grants {
             self.notify(|locker| locker.granted(grant.clone()));
         }
         if notifications.is_changed {
             self.notify(|locker| locker.changed(key.name()));
-        } else if notifications.has_other_holders && is_observed {
+        } else if notifications.has_other_holders && is_watched {
             self.notify(|locker| locker.holders_changed(key.name()));
         }
         result
@@ -263,22 +263,22 @@ impl Backend for Memory {
         self.request(key, timeout, |key| key.holders(kind))
     }
 
-    fn observe<'a>(
+    fn watch<'a>(
         &'a self,
         key: &'a Arc<Key>,
         kind: Kind,
         timeout: Duration,
-    ) -> BackendFuture<'a, Observed> {
-        self.state.lock().is_observed = true;
+    ) -> BackendFuture<'a, WatchReply> {
+        self.state.lock().is_watched = true;
         self.request(key, timeout, |key| {
-            Ok(Observed {
+            Ok(WatchReply {
                 holders: key.holders(kind)?,
                 is_tracked: true,
             })
         })
     }
 
-    fn unobserve<'a>(
+    fn unwatch<'a>(
         &'a self,
         _key: &'a Arc<Key>,
         _kind: Kind,

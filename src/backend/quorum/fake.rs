@@ -262,13 +262,13 @@ impl Backend for Fake {
         Box::pin(self.pass("holders", timeout, reply))
     }
 
-    fn unobserve<'a>(
+    fn unwatch<'a>(
         &'a self,
         key: &'a Arc<Key>,
         kind: Kind,
         timeout: Duration,
     ) -> BackendFuture<'a, ()> {
-        self.memory.unobserve(key, kind, timeout)
+        self.memory.unwatch(key, kind, timeout)
     }
 
     fn force_release<'a>(

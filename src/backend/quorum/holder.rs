@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use crate::backend::fan_out::FanOut;
 use crate::backend::quorum::Quorum;
 use crate::backend::quorum::majority::nth_smallest_ttl;
-use crate::backend::reply::Observed;
+use crate::backend::reply::WatchReply;
 use crate::error::Fault;
 use crate::types::holder::{Holder, Holders};
 use crate::types::key::Key;
@@ -79,21 +79,21 @@ impl Quorum {
 
     /// Like [`mutex_holders`](Self::mutex_holders), but also asks for a push when the key changes. The
     /// servers that have replied are a majority, so the next holder has to write to one of them.
-    pub(super) async fn observe_mutex(
+    pub(super) async fn watch_mutex(
         &self,
         key: &Arc<Key>,
         timeout: Duration,
-    ) -> Result<Observed, Fault> {
+    ) -> Result<WatchReply, Fault> {
         let do_all_track = Arc::new(AtomicBool::new(true));
         let requests = self.send_to_all(|server| {
             let (key, do_all_track) = (Arc::clone(key), Arc::clone(&do_all_track));
             async move {
-                let observed = server.backend.observe(&key, Kind::Mutex, timeout).await?;
-                do_all_track.fetch_and(observed.is_tracked, Ordering::Relaxed);
-                Ok(observed.holders)
+                let reply = server.backend.watch(&key, Kind::Mutex, timeout).await?;
+                do_all_track.fetch_and(reply.is_tracked, Ordering::Relaxed);
+                Ok(reply.holders)
             }
         });
-        Ok(Observed {
+        Ok(WatchReply {
             holders: self.agree_on_holders(requests).await?.into_holders()?,
             is_tracked: do_all_track.load(Ordering::Relaxed),
         })

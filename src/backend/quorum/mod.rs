@@ -74,7 +74,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::backend::quorum::claim_state::state_of;
 use crate::backend::quorum::server::QuorumServer;
 use crate::backend::quorum::waiters::Waiters;
-use crate::backend::reply::Observed;
+use crate::backend::reply::WatchReply;
 use crate::backend::{
     Attempt, Backend, BackendFuture, Claim, Feature, Fences, Freed, HeartbeatReply, LeaseStatus,
     Listen, Listing, MAX_LEASES_PER_REQUEST, Replies, SentBehind,
@@ -321,16 +321,16 @@ impl Backend for Quorum {
         Box::pin(self.mutex_holders(key, max_waiters, timeout))
     }
 
-    fn observe<'a>(
+    fn watch<'a>(
         &'a self,
         key: &'a Arc<Key>,
         _kind: Kind,
         timeout: Duration,
-    ) -> BackendFuture<'a, Observed> {
-        Box::pin(self.observe_mutex(key, timeout))
+    ) -> BackendFuture<'a, WatchReply> {
+        Box::pin(self.watch_mutex(key, timeout))
     }
 
-    fn unobserve<'a>(
+    fn unwatch<'a>(
         &'a self,
         key: &'a Arc<Key>,
         kind: Kind,
@@ -339,7 +339,7 @@ impl Backend for Quorum {
         Box::pin(async move {
             let mut requests = self.send_to_all(|server| {
                 let key = Arc::clone(key);
-                async move { server.backend.unobserve(&key, kind, timeout).await }
+                async move { server.backend.unwatch(&key, kind, timeout).await }
             });
             let outcome = self.majority_of(&mut requests, |_, ()| true).await;
             requests.finish_in_background();

@@ -17,9 +17,9 @@ macro_rules! files {
 const FILES: &[(&str, &str)] = &files! {
     "":
         acquire acquire_all acquire_member adopt batch check check_many commit count_visit enqueue
-        force_release force_release_owner holder identity keep kind leave observe probe raise raise_all
+        force_release force_release_owner holder identity keep kind leave probe raise raise_all
         release renew renew_many restore retire shared_acquire shared_check shared_downgrade
-        shared_enqueue shared_holder shared_observe shared_renew unobserve;
+        shared_enqueue shared_holder shared_renew shared_watch unwatch watch;
     "include/":
         at_least clock_ahead count counter digits early_release fence find grant holder_value holders
         letting_in number owned places queue record shared_catch_up shared_early_release shared_family

@@ -9,7 +9,7 @@ use redis::Pipeline;
 use tokio::runtime::Handle;
 
 use crate::backend::redis::server::Server;
-use crate::backend::reply::{Committed, Observed, Taken};
+use crate::backend::reply::{Committed, Taken, WatchReply};
 use crate::backend::{
     Adoption, Attempt, Backend, BackendFuture, Claim, Feature, Fences, Freed, HeartbeatReply,
     IfTaken, KeepReply, LeaseStatus, Listen, Listing, MAX_KEYS_PER_REQUEST, MAX_LEASES_PER_REQUEST,
@@ -215,22 +215,22 @@ impl Backend for Server {
         Box::pin(self.holders(key, kind, max_waiters, timeout))
     }
 
-    fn observe<'a>(
+    fn watch<'a>(
         &'a self,
         key: &'a Arc<Key>,
         kind: Kind,
         timeout: Duration,
-    ) -> BackendFuture<'a, Observed> {
-        Box::pin(self.observe(key, kind, timeout))
+    ) -> BackendFuture<'a, WatchReply> {
+        Box::pin(self.watch(key, kind, timeout))
     }
 
-    fn unobserve<'a>(
+    fn unwatch<'a>(
         &'a self,
         key: &'a Arc<Key>,
         kind: Kind,
         timeout: Duration,
     ) -> BackendFuture<'a, ()> {
-        Box::pin(self.unobserve(key, kind, timeout))
+        Box::pin(self.unwatch(key, kind, timeout))
     }
 
     fn force_release<'a>(

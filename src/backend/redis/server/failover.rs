@@ -15,7 +15,7 @@ impl Server {
             // is lost, the check at the next master finds the key too short: see `RenewalPlan::checked`.
             Script::Renew | Script::RenewMany | Script::SharedRenew => false,
             Script::Holder | Script::SharedHolder | Script::Kind => false,
-            Script::Observe | Script::SharedObserve | Script::Unobserve => false,
+            Script::Watch | Script::SharedWatch | Script::Unwatch => false,
             // Also a check: its reply tells a caller behind others of its process that the lock is
             // taken, and not that those others are held back (P13).
             _ => self.router.is_failing_over(),

@@ -16,7 +16,6 @@ mod list;
 mod masters;
 mod multi_key;
 mod name_conflicts;
-mod observe;
 mod queue;
 mod release;
 mod renew;
@@ -27,6 +26,7 @@ mod shards;
 mod slots;
 mod suitability;
 mod transfer;
+mod watch;
 mod weights;
 
 use std::sync::atomic::AtomicBool;

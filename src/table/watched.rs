@@ -1,7 +1,7 @@
 //! The keys that a `Watch` follows, each with the last that is known of its holders.
 //!
-//! All watches of a key share one [`ObservedKey`], which one task of the watchdog keeps up to date
-//! (`watchdog/observe.rs`).
+//! All watches of a key share one [`WatchedKey`], which one task of the watchdog keeps up to date
+//! (`watchdog/watch.rs`).
 
 use std::collections::HashMap;
 use std::mem;
@@ -20,7 +20,7 @@ use crate::util::panic::catch_panic;
 
 /// The outcome of a request for the holders of a key.
 #[derive(Clone, Debug)]
-pub(crate) enum Observation {
+pub(crate) enum Reading {
     Holders(Holders),
     Failed {
         fault: Fault,
@@ -29,10 +29,10 @@ pub(crate) enum Observation {
     },
 }
 
-/// An observation, and the watches that it is recent enough for.
+/// A reading, and the watches that it is recent enough for.
 #[derive(Debug)]
 struct Published {
-    observation: Observation,
+    reading: Reading,
     /// How many subscriptions had been made when the request began.
     subscriptions: u64,
 }
@@ -47,16 +47,16 @@ pub(crate) struct Subscription {
 
 /// All keys of a locker that are watched.
 #[derive(Debug, Default)]
-pub(crate) struct ObservedKeys {
+pub(crate) struct WatchedKeys {
     /// A name has several entries only if it is watched as kinds of locks that cannot share a key.
-    keys: Mutex<HashMap<Arc<str>, Vec<Arc<ObservedKey>>>>,
+    keys: Mutex<HashMap<Arc<str>, Vec<Arc<WatchedKey>>>>,
     /// Whether `keys` has an entry, so that a program without watches never locks it.
     is_used: AtomicBool,
 }
 
 /// A key that is watched.
 #[derive(Debug)]
-pub(crate) struct ObservedKey {
+pub(crate) struct WatchedKey {
     pub(crate) key: Arc<Key>,
     pub(crate) kind: Kind,
     published: watch::Sender<Published>,
@@ -66,27 +66,27 @@ pub(crate) struct ObservedKey {
     hint: Notify,
 }
 
-impl ObservedKeys {
+impl WatchedKeys {
     /// Adds a watch of a key. Also returns the key's entry if it is new: the caller then has to start the
-    /// task that observes the key.
+    /// task that reads the key.
     pub(crate) fn subscribe(
         &self,
         key: &Arc<Key>,
         kind: Kind,
-    ) -> (Subscription, Option<Arc<ObservedKey>>) {
+    ) -> (Subscription, Option<Arc<WatchedKey>>) {
         let mut keys = self.keys.lock();
         let entries = keys.entry(Arc::clone(key.name())).or_default();
-        let is_same_lock = |entry: &&Arc<ObservedKey>| entry.kind.is_compatible_with(kind);
+        let is_same_lock = |entry: &&Arc<WatchedKey>| entry.kind.is_compatible_with(kind);
         if let Some(entry) = entries.iter().find(is_same_lock) {
             let subscription = entry.subscribe();
             entry.hint.notify_one();
             return (subscription, None);
         }
-        let entry = Arc::new(ObservedKey {
+        let entry = Arc::new(WatchedKey {
             key: Arc::clone(key),
             kind,
             published: watch::Sender::new(Published {
-                observation: Observation::Holders(Holders::default()),
+                reading: Reading::Holders(Holders::default()),
                 subscriptions: 0,
             }),
             subscriptions: AtomicU64::new(0),
@@ -98,7 +98,7 @@ impl ObservedKeys {
     }
 
     /// Removes an entry, unless it has a watch. Returns whether it was removed.
-    pub(crate) fn remove_if_unwatched(&self, entry: &Arc<ObservedKey>) -> bool {
+    pub(crate) fn remove_if_unwatched(&self, entry: &Arc<WatchedKey>) -> bool {
         let mut keys = self.keys.lock();
         if !entry.published.is_closed() {
             return false;
@@ -140,7 +140,7 @@ impl ObservedKeys {
     }
 }
 
-impl ObservedKey {
+impl WatchedKey {
     fn subscribe(&self) -> Subscription {
         Subscription {
             receiver: self.published.subscribe(),
@@ -153,17 +153,17 @@ impl ObservedKey {
         self.subscriptions.load(Ordering::Acquire)
     }
 
-    /// Whether the first `subscriptions` have an observation of holders, and these satisfy `predicate`.
+    /// Whether the first `subscriptions` have a reading of holders, and these satisfy `predicate`.
     pub(crate) fn shows(&self, subscriptions: u64, predicate: impl Fn(&Holders) -> bool) -> bool {
         let published = self.published.borrow();
         published.subscriptions >= subscriptions
-            && matches!(&published.observation, Observation::Holders(holders) if predicate(holders))
+            && matches!(&published.reading, Reading::Holders(holders) if predicate(holders))
     }
 
-    /// Records an observation for the first `subscriptions`, and wakes the watches.
-    pub(crate) fn publish(&self, subscriptions: u64, observation: Observation) {
+    /// Records a reading for the first `subscriptions`, and wakes the watches.
+    pub(crate) fn publish(&self, subscriptions: u64, reading: Reading) {
         let published = Published {
-            observation,
+            reading,
             subscriptions,
         };
         catch_panic(|| self.published.send_replace(published));
@@ -181,14 +181,14 @@ impl ObservedKey {
 }
 
 impl Subscription {
-    /// Returns the last observation, unless its request began before this subscription: the watch's
+    /// Returns the last reading, unless its request began before this subscription: the watch's
     /// caller may know of a later change.
-    pub(crate) fn latest(&mut self) -> Option<Observation> {
+    pub(crate) fn latest(&mut self) -> Option<Reading> {
         let published = self.receiver.borrow_and_update();
-        (published.subscriptions >= self.number).then(|| published.observation.clone())
+        (published.subscriptions >= self.number).then(|| published.reading.clone())
     }
 
-    /// Waits for an observation after the [latest](Self::latest). Fails if none can follow.
+    /// Waits for a reading after the [latest](Self::latest). Fails if none can follow.
     pub(crate) async fn changed(&mut self) -> Result<(), watch::error::RecvError> {
         self.receiver.changed().await
     }
@@ -200,20 +200,20 @@ mod tests {
 
     #[test]
     fn watches_of_a_lock_share_an_entry_which_goes_with_the_last() {
-        let observed = ObservedKeys::default();
+        let watched = WatchedKeys::default();
         let key = Arc::new(Key::new("", "k".to_owned()));
-        let (first, entry) = observed.subscribe(&key, Kind::Reader);
+        let (first, entry) = watched.subscribe(&key, Kind::Reader);
         let entry = entry.unwrap();
-        let (second, none) = observed.subscribe(&key, Kind::Writer);
+        let (second, none) = watched.subscribe(&key, Kind::Writer);
         assert!(none.is_none());
-        let (of_mutex, mutex_entry) = observed.subscribe(&key, Kind::Mutex);
+        let (of_mutex, mutex_entry) = watched.subscribe(&key, Kind::Mutex);
 
         drop(first);
-        assert!(!observed.remove_if_unwatched(&entry));
+        assert!(!watched.remove_if_unwatched(&entry));
         drop((second, of_mutex));
-        assert!(observed.remove_if_unwatched(&entry));
-        assert!(observed.remove_if_unwatched(&mutex_entry.unwrap()));
-        assert!(observed.keys.lock().is_empty());
-        assert!(!observed.is_used.load(Ordering::Acquire));
+        assert!(watched.remove_if_unwatched(&entry));
+        assert!(watched.remove_if_unwatched(&mutex_entry.unwrap()));
+        assert!(watched.keys.lock().is_empty());
+        assert!(!watched.is_used.load(Ordering::Acquire));
     }
 }

@@ -11,26 +11,26 @@ use crate::backend::redis::script::Script;
 use crate::backend::redis::server::Server;
 use crate::backend::redis::server::call::{CallProgress, ScriptCall};
 use crate::backend::redis::server::holders::parse_holders;
-use crate::backend::reply::Observed;
+use crate::backend::reply::WatchReply;
 use crate::error::Fault;
 use crate::types::key::Key;
 use crate::types::kind::Kind;
 
 impl Server {
-    pub(super) async fn observe(
+    pub(super) async fn watch(
         &self,
         key: &Arc<Key>,
         kind: Kind,
         timeout: Duration,
-    ) -> Result<Observed, Fault> {
+    ) -> Result<WatchReply, Fault> {
         let keys = key.shared();
         let call = match kind {
             Kind::Mutex => ScriptCall {
                 listens: true,
-                ..ScriptCall::new(Script::Observe, &keys[..1], &[])
+                ..ScriptCall::new(Script::Watch, &keys[..1], &[])
             },
             // With pushes, each renewal of any holder would make the guards here check their leases.
-            _ => ScriptCall::new(Script::SharedObserve, &keys, &[]),
+            _ => ScriptCall::new(Script::SharedWatch, &keys, &[]),
         };
         // A request that follows a moving slot cannot ask for a notification.
         let was_redirected = AtomicBool::new(false);
@@ -45,7 +45,7 @@ impl Server {
                     .await);
             }
         };
-        Ok(Observed {
+        Ok(WatchReply {
             holders: parse_holders(&reply)?,
             is_tracked: call.listens
                 && reply.connection.tracks
@@ -54,7 +54,7 @@ impl Server {
         })
     }
 
-    pub(super) async fn unobserve(
+    pub(super) async fn unwatch(
         &self,
         key: &Key,
         kind: Kind,
@@ -68,7 +68,7 @@ impl Server {
             .router
             .get(key.name(), choice, Instant::now() + timeout);
         if connection.await?.tracks {
-            self.call(Script::Unobserve, &[key.name()], &[], timeout)
+            self.call(Script::Unwatch, &[key.name()], &[], timeout)
                 .await?;
         }
         Ok(())

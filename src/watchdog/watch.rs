@@ -2,7 +2,7 @@
 //!
 //! | the holders are read | because |
 //! |---|---|
-//! | for a new watch | the last observation may be older than what the watch's caller knows |
+//! | for a new watch | the last reading may be older than what the watch's caller knows |
 //! | after a push about the key | another client has written it |
 //! | when pushes may have been missed | a server forgets what it was to report when the connection ends |
 //! | when this locker has acquired or released the lock | Redis does not report a connection's own writes |
@@ -19,9 +19,9 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::backend::reply::Observed;
+use crate::backend::reply::WatchReply;
 use crate::error::Fault;
-use crate::table::{Observation, ObservedKey, Subscription};
+use crate::table::{Reading, Subscription, WatchedKey};
 use crate::types::holder::Holders;
 use crate::types::key::Key;
 use crate::types::kind::Kind;
@@ -29,7 +29,7 @@ use crate::util::backoff::Backoff;
 use crate::watchdog::LockerCore;
 use crate::watchdog::reports::report_outage;
 
-/// The shortest pause between two observations, however often the key changes.
+/// The shortest pause between two readings, however often the key changes.
 const MIN_PAUSE: Duration = Duration::from_millis(10);
 /// At this pace, a watch of a shared lock costs Redis less than the heartbeats of one waiter.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
@@ -41,43 +41,36 @@ const MAX_RETRY_PAUSE: Duration = Duration::from_millis(400);
 
 impl LockerCore {
     /// Returns what is known of the holders of a key. That is kept up to date while a subscription lives.
-    pub(crate) fn observe(self: &Arc<Self>, key: &Arc<Key>, kind: Kind) -> Subscription {
-        let (subscription, new_entry) = self.table.observed.subscribe(key, kind);
+    pub(crate) fn watch(self: &Arc<Self>, key: &Arc<Key>, kind: Kind) -> Subscription {
+        let (subscription, new_entry) = self.table.watched.subscribe(key, kind);
         if let Some(entry) = new_entry {
-            self.spawn(Arc::clone(self).observe_while_watched(entry));
+            self.spawn(Arc::clone(self).read_while_watched(entry));
         }
         subscription
     }
 
-    async fn observe_while_watched(self: Arc<Self>, entry: Arc<ObservedKey>) {
+    async fn read_while_watched(self: Arc<Self>, entry: Arc<WatchedKey>) {
         // A new watch may arrive just after the last one has gone.
-        while !self.table.observed.remove_if_unwatched(&entry) {
+        while !self.table.watched.remove_if_unwatched(&entry) {
             tokio::select! {
                 () = entry.unwatched() => {}
-                () = self.observe_until_closed(&entry) => entry.unwatched().await,
+                () = self.read_until_closed(&entry) => entry.unwatched().await,
             }
             // Before the entry goes: it would also end the pushes for a later entry of the key.
             if !self.table.is_closed() {
                 let timeout = self.settings.command_timeout;
-                let request = async {
-                    self.backend
-                        .unobserve(&entry.key, entry.kind, timeout)
-                        .await
-                };
+                let request = async { self.backend.unwatch(&entry.key, entry.kind, timeout).await };
                 // After a failure, the server only keeps a few bytes for longer.
                 let _ = self.send_paced(request).await;
             }
         }
     }
 
-    async fn observe_until_closed(&self, entry: &ObservedKey) {
+    async fn read_until_closed(&self, entry: &WatchedKey) {
         let mut outage = None;
         while !self.table.is_closed() {
             let subscriptions = entry.subscriptions();
-            let pause = match self
-                .send_paced(self.observe_once(entry, subscriptions))
-                .await
-            {
+            let pause = match self.send_paced(self.read_once(entry, subscriptions)).await {
                 Ok(pause) => {
                     outage = None;
                     pause
@@ -93,7 +86,7 @@ impl LockerCore {
                         report_outage(&fault, failing_for);
                         backoff.next()
                     };
-                    entry.publish(subscriptions, Observation::Failed { fault, failing_for });
+                    entry.publish(subscriptions, Reading::Failed { fault, failing_for });
                     pause
                 }
             };
@@ -104,38 +97,31 @@ impl LockerCore {
 
     /// Reads the holders, and publishes them unless the first `subscriptions` know them already. Returns
     /// how long to wait for a hint before the next time.
-    async fn observe_once(
-        &self,
-        entry: &ObservedKey,
-        subscriptions: u64,
-    ) -> Result<Duration, Fault> {
-        let ObservedKey { key, kind, .. } = entry;
+    async fn read_once(&self, entry: &WatchedKey, subscriptions: u64) -> Result<Duration, Fault> {
+        let WatchedKey { key, kind, .. } = entry;
         let timeout = self.settings.command_timeout;
-        let mut observed = self.backend.observe(key, *kind, timeout).await?;
+        let mut reply = self.backend.watch(key, *kind, timeout).await?;
         let is_known = entry.shows(subscriptions, |known| {
-            known.has_same_holders(&observed.holders) && !is_about_to_be_granted(known)
+            known.has_same_holders(&reply.holders) && !is_about_to_be_granted(known)
         });
         if !is_known {
-            observed.holders = self
+            reply.holders = self
                 .backend
                 .holders(key, *kind, MAX_WAITERS, timeout)
                 .await?;
-            entry.publish(
-                subscriptions,
-                Observation::Holders(observed.holders.clone()),
-            );
+            entry.publish(subscriptions, Reading::Holders(reply.holders.clone()));
         }
         // A guard gets no push about a shared lock, or over RESP2.
         self.table
-            .check_leases_not_among(key, &observed.holders.holders);
-        Ok(pause_after(&observed))
+            .check_leases_not_among(key, &reply.holders.holders);
+        Ok(pause_after(&reply))
     }
 }
 
 /// How long to wait for a hint before the holders are read again.
-fn pause_after(observed: &Observed) -> Duration {
-    let holders = &observed.holders;
-    let interval = if observed.is_tracked && !is_about_to_be_granted(holders) {
+fn pause_after(reply: &WatchReply) -> Duration {
+    let holders = &reply.holders;
+    let interval = if reply.is_tracked && !is_about_to_be_granted(holders) {
         CHECK_INTERVAL
     } else {
         POLL_INTERVAL
