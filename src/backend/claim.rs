@@ -1,7 +1,7 @@
 //! Defines `Claim`, the request of one acquisition for a lock.
 
 use std::any::Any;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -53,8 +53,6 @@ pub(crate) struct Claim {
     has_failed_in_batch: AtomicBool,
     /// Whether the claim may still have a key after its release.
     pub(crate) clean_up: Mutex<CleanUpPlan>,
-    /// The claim's index in the list of held claims of its key.
-    pub(crate) index_in_held: AtomicU32,
     /// What the backend keeps about the claim: for a quorum, its state at each server.
     pub(super) at_store: OnceLock<Box<dyn Any + Send + Sync>>,
 }
@@ -78,7 +76,6 @@ impl Claim {
             is_spent: AtomicBool::new(false),
             has_failed_in_batch: AtomicBool::new(false),
             clean_up: Mutex::default(),
-            index_in_held: AtomicU32::new(0),
             at_store: OnceLock::new(),
         }
     }

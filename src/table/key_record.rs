@@ -11,8 +11,8 @@ use tokio::time::Instant;
 
 use crate::backend::Claim;
 use crate::error::Fault;
-use crate::table::claim_heap::HeldClaims;
 use crate::table::dropped::Dropped;
+use crate::table::held_claims::HeldClaims;
 use crate::table::local_queue::LocalQueue;
 use crate::table::long_waits::Waits;
 use crate::table::shared_turns::SharedTurns;

@@ -43,10 +43,10 @@
 //!   nothing. It waits behind that writer, until the writer has the lock or a place in the queue in
 //!   Redis. Then the reader has a turn until it is granted, so that no later writer overtakes it (P11).
 
-mod claim_heap;
 mod dropped;
 mod group;
 mod held_claim;
+mod held_claims;
 mod key_record;
 mod local_queue;
 mod long_waits;

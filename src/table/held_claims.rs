@@ -1,61 +1,88 @@
 //! `HeldClaims`: the claims on one key that are held. There may be tens of thousands of readers or
 //! permits.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-
-use smallvec::SmallVec;
 
 use crate::backend::Claim;
 use crate::table::HeldClaim;
 use crate::util::clock::Moment;
 
-/// A binary heap, whose first claim is the one that needs attention first. Each claim knows its index,
-/// so finding, changing or removing one takes no more steps than the heap has levels.
+/// The address of a claim. No other claim has it while that one is held.
+type Id = usize;
+
+fn id_of(claim: &Arc<Claim>) -> Id {
+    Arc::as_ptr(claim).addr()
+}
+
 #[derive(Debug, Default)]
-pub(super) struct HeldClaims(SmallVec<[HeldClaim; 1]>);
+pub(super) struct HeldClaims {
+    /// Most keys have one holder, which so costs no allocation.
+    inline: Option<HeldClaim>,
+    others: BTreeMap<Id, HeldClaim>,
+    /// When each of the `others` needs attention.
+    wakes: BTreeSet<(Moment, Id)>,
+}
 
 impl HeldClaims {
     pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.inline.is_none() && self.others.is_empty()
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &HeldClaim> {
-        self.0.iter()
+        self.inline.iter().chain(self.others.values())
     }
 
     pub(super) fn into_all(self) -> impl Iterator<Item = HeldClaim> {
-        self.0.into_iter()
+        self.inline.into_iter().chain(self.others.into_values())
     }
 
     /// The earliest moment at which a claim needs attention.
     pub(super) fn next_wake(&self) -> Option<Moment> {
-        self.0.first().map(|first| first.wake)
+        let of_inline = self.inline.as_ref().map(|held| held.wake);
+        let of_others = self.wakes.first().map(|(wake, _)| *wake);
+        of_inline.into_iter().chain(of_others).min()
     }
 
     pub(super) fn get(&self, claim: &Arc<Claim>) -> Option<&HeldClaim> {
-        self.find(claim).map(|index| &self.0[index])
+        let id = id_of(claim);
+        let inline = self.inline.as_ref().filter(|held| id_of(&held.claim) == id);
+        inline.or_else(|| self.others.get(&id))
     }
 
-    /// Calls `change` on a claim, if it is held, and restores the order of the heap.
+    pub(super) fn push(&mut self, mut held: HeldClaim) {
+        held.wake = held.next_wake();
+        if self.inline.is_none() {
+            self.inline = Some(held);
+        } else {
+            let id = id_of(&held.claim);
+            self.wakes.insert((held.wake, id));
+            self.others.insert(id, held);
+        }
+    }
+
+    pub(super) fn take(&mut self, claim: &Arc<Claim>) -> Option<HeldClaim> {
+        self.remove(id_of(claim))
+    }
+
+    /// Calls `change` on a claim, if it is held.
     pub(super) fn change<T>(
         &mut self,
         claim: &Arc<Claim>,
         change: impl FnOnce(&mut HeldClaim) -> T,
     ) -> Option<T> {
-        let index = self.find(claim)?;
-        let changed = change(&mut self.0[index]);
-        self.sift(index);
+        let mut held = self.take(claim)?;
+        let changed = change(&mut held);
+        self.push(held);
         Some(changed)
     }
 
-    pub(super) fn push(&mut self, held: HeldClaim) {
-        self.0.push(held);
-        self.sift(self.0.len() - 1);
-    }
-
-    pub(super) fn take(&mut self, claim: &Arc<Claim>) -> Option<HeldClaim> {
-        self.find(claim).map(|index| self.remove(index))
+    pub(super) fn change_all(&mut self, mut change: impl FnMut(&mut HeldClaim)) {
+        for mut held in mem::take(self).into_all() {
+            change(&mut held);
+            self.push(held);
+        }
     }
 
     /// Calls `attend` once for each claim that needs attention by `deadline`. `attend` returns
@@ -65,94 +92,30 @@ impl HeldClaims {
         deadline: Moment,
         mut attend: impl FnMut(&mut HeldClaim) -> bool,
     ) -> Vec<HeldClaim> {
-        let mut over = Vec::new();
-        // Kept out of the heap until the end, so that each is attended to only once.
-        let mut still_due = Vec::new();
-        while let Some(first) = self.0.first_mut().filter(|first| first.wake <= deadline) {
-            if !attend(first) {
-                over.push(self.remove(0));
-            } else if first.next_wake() <= deadline {
-                still_due.push(self.remove(0));
-            } else {
-                self.sift(0);
-            }
+        let mut due = Vec::from_iter(self.inline.take_if(|held| held.wake <= deadline));
+        while let Some(&(wake, id)) = self.wakes.first()
+            && wake <= deadline
+        {
+            due.extend(self.remove(id));
         }
-        for held in still_due {
-            self.push(held);
+        let mut over = Vec::new();
+        for mut held in due {
+            if attend(&mut held) {
+                self.push(held);
+            } else {
+                over.push(held);
+            }
         }
         over
     }
 
-    pub(super) fn change_all(&mut self, mut change: impl FnMut(&mut HeldClaim)) {
-        for held in &mut self.0 {
-            change(held);
-            held.wake = held.next_wake();
+    fn remove(&mut self, id: Id) -> Option<HeldClaim> {
+        if let Some(held) = self.inline.take_if(|held| id_of(&held.claim) == id) {
+            return Some(held);
         }
-        // A sorted vector is a heap.
-        self.0.sort_unstable_by_key(|held| held.wake);
-        for index in 0..self.0.len() {
-            self.set_index(index);
-        }
-    }
-
-    fn find(&self, claim: &Arc<Claim>) -> Option<usize> {
-        let index = claim.index_in_held.load(Ordering::Relaxed) as usize;
-        let held = self.0.get(index)?;
-        Arc::ptr_eq(&held.claim, claim).then_some(index)
-    }
-
-    /// Stores the index of a claim in the claim.
-    fn set_index(&self, index: usize) {
-        let claim = &self.0[index].claim;
-        claim.index_in_held.store(index as u32, Ordering::Relaxed);
-    }
-
-    fn remove(&mut self, index: usize) -> HeldClaim {
-        let removed = self.0.swap_remove(index);
-        if index < self.0.len() {
-            self.sift(index);
-        }
-        removed
-    }
-
-    /// Restores the order of the heap after the claim at `index` was changed.
-    fn sift(&mut self, index: usize) {
-        self.0[index].wake = self.0[index].next_wake();
-        let index = self.sift_up(index);
-        let index = self.sift_down(index);
-        self.set_index(index);
-    }
-
-    /// Moves a claim up past all later parents. Returns its new index.
-    fn sift_up(&mut self, mut index: usize) -> usize {
-        while index > 0 {
-            let parent = (index - 1) / 2;
-            if self.0[parent].wake <= self.0[index].wake {
-                break;
-            }
-            self.0.swap(index, parent);
-            self.set_index(index);
-            index = parent;
-        }
-        index
-    }
-
-    /// Moves a claim down past all earlier children. Returns its new index.
-    fn sift_down(&mut self, mut index: usize) -> usize {
-        loop {
-            let mut earliest = index;
-            for child in [2 * index + 1, 2 * index + 2] {
-                if child < self.0.len() && self.0[child].wake < self.0[earliest].wake {
-                    earliest = child;
-                }
-            }
-            if earliest == index {
-                return index;
-            }
-            self.0.swap(index, earliest);
-            self.set_index(index);
-            index = earliest;
-        }
+        let held = self.others.remove(&id)?;
+        self.wakes.remove(&(held.wake, id));
+        Some(held)
     }
 }
 
@@ -229,12 +192,6 @@ mod tests {
             *end = (now + life).max(*end);
         }
 
-        fn indexes(&self) -> Vec<usize> {
-            let indexes = self.claims.iter();
-            let indexes = indexes.map(|claim| claim.index_in_held.load(Ordering::Relaxed) as usize);
-            indexes.collect()
-        }
-
         fn assert_filed(&self) {
             for claim in &self.claims {
                 let held = self.held.get(claim).expect("it is found");
@@ -246,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_is_found_and_the_first_is_in_front_whatever_happens() {
+    fn each_claim_is_found_and_attended_to_in_time_whatever_happens() {
         for seed in 0..50 {
             let mut random = fastrand::Rng::with_seed(seed);
             let mut f = Fixture::new();
@@ -272,9 +229,9 @@ mod tests {
                         let (mut due, mut over) = (Vec::new(), Vec::new());
                         let removed = f.held.attend(deadline, |held| {
                             due.push(Arc::clone(&held.claim.value));
-                            let has_min_hold = random.bool();
-                            over.extend((!has_min_hold).then(|| Arc::clone(&held.claim.value)));
-                            has_min_hold
+                            let is_still_held = random.bool();
+                            over.extend((!is_still_held).then(|| Arc::clone(&held.claim.value)));
+                            is_still_held
                         });
                         let removed = removed.iter().map(|held| &held.claim.value);
                         assert!(removed.eq(&over));
@@ -290,24 +247,5 @@ mod tests {
             f.held.change_all(|_| {});
             f.assert_filed();
         }
-    }
-
-    #[test]
-    fn what_a_renewal_costs_hardly_depends_on_how_many_are_held() {
-        let mut f = Fixture::new();
-        for number in 0..10_000 {
-            f.push(Duration::from_millis(1_000 + number));
-        }
-        let before = f.indexes();
-        let first = Arc::clone(&f.claims[0]);
-        f.extend(&first, Duration::from_secs(60));
-        let after = f.indexes();
-        let moved = before
-            .iter()
-            .zip(&after)
-            .filter(|(one, other)| one != other);
-        // The levels of a heap of 10,000.
-        assert!((1..=14).contains(&moved.count()));
-        f.assert_filed();
     }
 }
