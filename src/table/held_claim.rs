@@ -112,7 +112,7 @@ impl HeldClaim {
         self.is_keep_requested = false;
         self.fences = fences;
         self.handover_until = now + self.holder.options.handover_for;
-        self.claim.set_reserved(fences);
+        self.claim.reserved.set(fences);
     }
 
     /// Returns the current lease.
@@ -154,7 +154,7 @@ impl HeldClaim {
         self.lease.set_released();
         self.fences.first += 1;
         self.fences.count -= 1;
-        self.claim.set_last_fence(self.fences.first);
+        self.claim.reserved.set_last_used(self.fences.first);
         self.lease = Arc::new(Lease::new(
             clock.clone(),
             Arc::clone(&self.claim.key),

@@ -241,7 +241,7 @@ impl Audience {
             Self::Everybody => true,
             Self::Connection(number) => {
                 let claim = waiter.queued();
-                claim.is_some_and(|claim| claim.may_be_heard_on(number))
+                claim.is_some_and(|claim| claim.pushes.may_be_heard_on(number))
             }
         }
     }
@@ -249,7 +249,7 @@ impl Audience {
     fn includes_holder(self, held: &HeldClaim) -> bool {
         match self {
             Self::Everybody => true,
-            Self::Connection(number) => held.claim.is_tracked_on(number),
+            Self::Connection(number) => held.claim.pushes.is_tracked_on(number),
         }
     }
 }

@@ -442,7 +442,7 @@ impl KeyAccess<'_> {
     /// Sets the counter back to the last token in use, so that a reader gets the last writer's token. This
     /// happens only once for each reservation, because others may reserve the same tokens next.
     fn give_back(&mut self, claim: &Claim) {
-        let Some((used, reserved)) = claim.to_give_back() else {
+        let Some((used, reserved)) = claim.reserved.to_give_back() else {
             return;
         };
         if *self.last_fence == reserved && *self.last_reader_fence <= used {
@@ -451,7 +451,7 @@ impl KeyAccess<'_> {
         if self.entry.fence == reserved {
             self.entry.fence = used;
         }
-        claim.set_reserved(Fences::one(used));
+        claim.reserved.set(Fences::one(used));
     }
 
     /// Fails if the key holds a kind of lock that cannot share a key with `kind`.

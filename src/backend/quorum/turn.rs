@@ -273,7 +273,7 @@ impl Quorum {
             return Ok(start_anew(state));
         }
         // The push about the grant has arrived, so the next heartbeat must not report it as missed.
-        claim.replace_heard_on(0);
+        claim.pushes.replace_heard_on(0);
         let mut pauses = Backoff::new(FIRST_ROUND_PAUSE, MAX_ROUND_PAUSE);
         let mut rounds = 0;
         loop {

@@ -177,7 +177,7 @@ fn p4_what_is_watched_over_a_connection_that_is_lost_is_checked() {
     f.clock.advance(FIRST_CHECK_AFTER);
     assert_eq!(extends(&f.due()), [false, false]);
     for (holder, connection) in holders.iter().zip([1, 2]) {
-        holder.claim.set_tracked_on(connection);
+        holder.claim.pushes.set_tracked_on(connection);
         holder.checked(Some(holder.lease.deadline()));
     }
     f.keys.pushes_missed(Some(3));

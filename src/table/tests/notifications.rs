@@ -75,7 +75,7 @@ fn a_lost_connection_concerns_only_those_that_are_heard_of_on_it() {
     for (user, connection) in users.iter().zip([1, 2]) {
         user.queue("v");
         let claim = user.waiter.queued().unwrap();
-        claim.replace_heard_on(connection);
+        claim.pushes.replace_heard_on(connection);
     }
     f.keys.pushes_missed(Some(2));
     assert!(heard(&users[0], Some(WakeReason::Changed)).is_none());

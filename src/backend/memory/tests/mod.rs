@@ -209,8 +209,8 @@ fn a_reader_gets_the_number_of_the_last_writer() {
         panic!("it is free");
     };
     assert!(fences.first > first, "P8");
-    writer.set_reserved(fences);
-    writer.set_last_fence(fences.first + 1);
+    writer.reserved.set(fences);
+    writer.reserved.set_last_used(fences.first + 1);
     f.release(&writer);
     let readers = [f.held(Kind::Reader), f.held(Kind::Reader)];
     assert!(readers.iter().all(|(_, fence)| *fence == fences.first + 1));
@@ -229,7 +229,7 @@ fn p8_a_number_is_given_back_once() {
     let Ok(Attempt::Granted { fences, .. }) = now(f.memory.acquire(&writer, three, NOW)) else {
         panic!("it is free");
     };
-    writer.set_reserved(fences);
+    writer.reserved.set(fences);
     now(f.memory.downgrade(&writer, NOW)).unwrap();
     // Another key reserves the numbers that were given back.
     let other = Fixture {
@@ -257,7 +257,7 @@ fn p8_numbers_given_back_at_one_key_are_not_below_a_readers_at_another() {
         let Ok(Attempt::Granted { fences, .. }) = now(f.memory.acquire(&writer, many, NOW)) else {
             panic!("it is free");
         };
-        writer.set_reserved(fences);
+        writer.reserved.set(fences);
         let other = Fixture {
             key: Arc::new(Key::new("", "other".to_owned())),
             ..f

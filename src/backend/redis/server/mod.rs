@@ -110,7 +110,7 @@ impl Server {
     /// The last fencing token in use and the last reserved one, if there are tokens to give back.
     fn to_give_back(&self, claim: &Claim) -> Option<(u64, u64)> {
         match self.mode {
-            ServerMode::Standalone => claim.to_give_back(),
+            ServerMode::Standalone => claim.reserved.to_give_back(),
             // The other members have reserved the tokens as well.
             ServerMode::Quorum => None,
         }

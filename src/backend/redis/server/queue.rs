@@ -58,7 +58,7 @@ impl Server {
                 let confirmed = reply.confirm(deadline).await?;
                 // On the connection that the grant was published to, its message comes before
                 // this reply.
-                let is_same_connection = claim.replace_heard_on(0) == connection.number();
+                let is_same_connection = claim.pushes.replace_heard_on(0) == connection.number();
                 let was_published = *granted == GRANTED_EARLIER && connection.gets_grants;
                 Ok(HeartbeatReply::Granted {
                     fences: fences.granted_from(*first),
@@ -70,7 +70,7 @@ impl Server {
                 if claim.kind == Kind::Mutex {
                     self.ensure_not_a_counter(&claim.key, timeout).await?;
                 }
-                claim.replace_heard_on(connection.number());
+                claim.pushes.replace_heard_on(connection.number());
                 Ok(HeartbeatReply::Waiting(QueuePosition {
                     first: *is_first == 1,
                     ttl: remaining(*ttl),

@@ -265,7 +265,7 @@ pub(super) fn count_renewal(claims: &[Arc<Claim>], progress: CallProgress<'_>) {
 fn record_tracking(claims: &[Arc<Claim>], progress: CallProgress<'_>) {
     if let CallProgress::Sending(connection) = progress {
         for claim in claims {
-            claim.set_tracked_on(connection.number());
+            claim.pushes.set_tracked_on(connection.number());
         }
     }
 }

@@ -1,5 +1,9 @@
 //! Defines `Claim`, the request of one acquisition for a lock.
 
+mod extension;
+mod pushes;
+mod reserved;
+
 use std::any::Any;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -7,8 +11,11 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use crate::backend::claim::extension::Extension;
+use crate::backend::claim::pushes::PushConnections;
+use crate::backend::claim::reserved::ReservedFences;
 use crate::backend::clean_up_plan::{CleanUpPlan, Event};
-use crate::backend::reply::{Fences, Grant};
+use crate::backend::reply::Grant;
 use crate::types::holder::label_in;
 use crate::types::key::Key;
 use crate::types::kind::Kind;
@@ -26,23 +33,11 @@ pub(crate) struct Claim {
     pub(crate) kind: Kind,
     /// In whole milliseconds.
     pub(crate) ttl: Duration,
-    /// The last fencing token in use, if more were reserved, else 0. The release gives the unused
-    /// ones back, so that the counter does not run ahead of the clock (P8).
-    last_fence: AtomicU64,
-    /// The last fencing token that was reserved.
-    last_reserved: AtomicU64,
-    /// The number of the connection on which the last heartbeat had its reply, else 0. A grant is
-    /// announced there.
-    heard_on: AtomicU64,
-    /// The number of the connection on which notifications of changes to the key were last
-    /// requested, else 0.
-    tracked_on: AtomicU64,
+    pub(crate) reserved: ReservedFences,
+    pub(crate) pushes: PushConnections,
+    extension: Extension,
     /// Until when a release leaves the lock taken, as nanoseconds of the clock, else 0.
     min_hold_until: AtomicU64,
-    /// Until when the holder has asked for the lease to last, as nanoseconds of the clock, else 0.
-    extended_until: AtomicU64,
-    /// The longest time that the holder has extended the lease by, in milliseconds, else 0.
-    longest_extension: AtomicU64,
     /// The claim has had a lease, so it will not ask for the lock again.
     was_held: AtomicBool,
     /// A request that makes the writer a reader may have been sent.
@@ -64,13 +59,10 @@ impl Claim {
             value,
             kind,
             ttl,
-            last_fence: AtomicU64::new(0),
-            last_reserved: AtomicU64::new(0),
-            heard_on: AtomicU64::new(0),
-            tracked_on: AtomicU64::new(0),
+            reserved: ReservedFences::default(),
+            pushes: PushConnections::default(),
+            extension: Extension::default(),
             min_hold_until: AtomicU64::new(0),
-            extended_until: AtomicU64::new(0),
-            longest_extension: AtomicU64::new(0),
             was_held: AtomicBool::new(false),
             is_downgraded: AtomicBool::new(false),
             is_spent: AtomicBool::new(false),
@@ -87,37 +79,6 @@ impl Claim {
 
     pub(crate) fn ttl_millis(&self) -> u64 {
         whole_millis(self.ttl)
-    }
-
-    /// Makes all renewals from now on ask for `time` after `now` at least. So they restore an extension
-    /// that a server has missed or lost. A time within the TTL needs no record.
-    pub(crate) fn extend(&self, now: Moment, time: Duration) {
-        if time > self.ttl {
-            self.extended_until
-                .fetch_max((now + time).nanos(), Ordering::Relaxed);
-            self.longest_extension
-                .fetch_max(whole_millis(time), Ordering::Relaxed);
-        }
-    }
-
-    /// Whether the key may live for longer than a TTL. Such a claim is not handed over: the next holder has
-    /// not asked for that.
-    pub(crate) fn is_extended(&self) -> bool {
-        self.extended_until.load(Ordering::Relaxed) != 0
-    }
-
-    /// The time that a renewal asks for at `now`, in whole milliseconds: the TTL, or what is left of an
-    /// extension.
-    pub(crate) fn renewal_ttl(&self, now: Moment) -> Duration {
-        let end = Moment::from_nanos(self.extended_until.load(Ordering::Relaxed));
-        let rest = end.since(now) + Duration::from_nanos(999_999);
-        self.ttl.max(Duration::from_millis(whole_millis(rest)))
-    }
-
-    /// For how long the key can outlive its last renewal.
-    pub(crate) fn longest_ttl(&self) -> Duration {
-        let extension = self.longest_extension.load(Ordering::Relaxed);
-        self.ttl.max(Duration::from_millis(extension))
     }
 
     /// Records that a lease begins on the claim.
@@ -179,38 +140,9 @@ impl Claim {
         is_ours.then(|| grant.deadline().min(self.deadline(now)))
     }
 
-    /// Sets the reserved fencing tokens, of which the first is in use. If only one is reserved,
-    /// there are none to give back.
-    pub(crate) fn set_reserved(&self, fences: Fences) {
-        if fences.count > 1 || self.last_fence.load(Ordering::Relaxed) > 0 {
-            self.set_last_fence(fences.first);
-            self.last_reserved.store(fences.last(), Ordering::Relaxed);
-        }
-    }
-
-    pub(crate) fn set_last_fence(&self, fence: u64) {
-        self.last_fence.store(fence, Ordering::Relaxed);
-    }
-
-    /// Sets on which connection a grant would arrive, and returns the previous one.
-    pub(crate) fn replace_heard_on(&self, connection: u64) -> u64 {
-        self.heard_on.swap(connection, Ordering::Relaxed)
-    }
-
-    /// Whether a grant may have been announced on this connection. Before the first reply, it may
-    /// have been announced on any.
-    pub(crate) fn may_be_heard_on(&self, connection: u64) -> bool {
-        let heard_on = self.heard_on.load(Ordering::Relaxed);
-        heard_on == 0 || heard_on == connection
-    }
-
-    /// Sets on which connection notifications of changes are about to be requested.
-    pub(crate) fn set_tracked_on(&self, connection: u64) {
-        self.tracked_on.store(connection, Ordering::Relaxed);
-    }
-
-    pub(crate) fn is_tracked_on(&self, connection: u64) -> bool {
-        self.tracked_on.load(Ordering::Relaxed) == connection
+    /// Whether the claim has waited in the queue. Then others may be waiting as well.
+    pub(crate) fn has_waited(&self) -> bool {
+        self.pushes.is_heard()
     }
 
     /// Keeps the lock taken until a moment, also if it is released before. The latest moment
@@ -225,16 +157,8 @@ impl Claim {
     pub(crate) fn take_over_from(&self, other: &Self) {
         let deadline = other.min_hold_until.load(Ordering::Relaxed);
         self.set_min_hold(Moment::from_nanos(deadline));
-        for (own, former) in [
-            (&self.extended_until, &other.extended_until),
-            (&self.longest_extension, &other.longest_extension),
-        ] {
-            own.store(former.load(Ordering::Relaxed), Ordering::Relaxed);
-        }
-        if let Some((used, reserved)) = other.to_give_back() {
-            self.last_fence.store(used, Ordering::Relaxed);
-            self.last_reserved.store(reserved, Ordering::Relaxed);
-        }
+        self.extension.copy_from(&other.extension);
+        self.reserved.copy_from(&other.reserved);
     }
 
     /// Whether the lock stays taken until some moment. Such a claim is not handed over.
@@ -256,18 +180,5 @@ impl Claim {
     pub(crate) fn min_hold_left(&self, now: Moment) -> Option<Duration> {
         let deadline = Moment::from_nanos(self.min_hold_until.load(Ordering::Relaxed));
         (deadline > now).then(|| deadline.since(now))
-    }
-
-    /// Whether the claim has waited in the queue. Then others may be waiting as well.
-    pub(crate) fn has_waited(&self) -> bool {
-        self.heard_on.load(Ordering::Relaxed) != 0
-    }
-
-    /// The last fencing token in use and the last one reserved, if there are any to give back.
-    pub(crate) fn to_give_back(&self) -> Option<(u64, u64)> {
-        match self.last_fence.load(Ordering::Relaxed) {
-            0 => None,
-            fence => Some((fence, self.last_reserved.load(Ordering::Relaxed))),
-        }
     }
 }
