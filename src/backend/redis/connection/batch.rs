@@ -142,11 +142,12 @@ impl Batches {
     /// Puts a caller into the next batch, and waits for its reply. `reply` receives from `caller.reply`.
     pub(crate) async fn call(
         self: &Arc<Self>,
-        caller: Caller,
+        mut caller: Caller,
         reply: oneshot::Receiver<CallerReply>,
     ) -> CallerReply {
         let before = self.health.snapshot();
-        let deadline = caller.deadline;
+        let deadline = before.extend_deadline(caller.deadline);
+        caller.deadline = deadline;
         let collected = Instant::now();
         self.collect(caller);
         tokio::select! {
@@ -281,7 +282,8 @@ impl Batches {
         let deadlines = callers.iter().map(|caller| caller.deadline);
         let deadline = deadlines.max().unwrap_or_else(Instant::now);
         let mut releases = Vec::new();
-        let replies = match self.health.reply(reply_to(request), deadline).await {
+        let before = self.health.snapshot();
+        let replies = match self.health.reply(reply_to(request), before, deadline).await {
             Ok(Value::Array(replies)) => replies.into_iter().map(Ok).collect(),
             Ok(Value::Int(ALL_DONE)) => vec![Ok(Value::Int(ALL_DONE)); callers.len()],
             Ok(_) => Vec::new(),

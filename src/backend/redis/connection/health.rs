@@ -66,7 +66,7 @@ pub(crate) struct Health {
 }
 
 /// What became of the requests.
-#[derive(Default)]
+#[derive(Clone, Copy, Default)]
 struct Outcomes {
     /// The number of replies and counted timeouts.
     count: u64,
@@ -86,9 +86,21 @@ impl Outcomes {
     }
 }
 
-/// The count of [`Outcomes`] when a request was sent.
+/// What was known of the connection when a request was sent.
 #[derive(Clone, Copy)]
-pub(super) struct Snapshot(u64);
+pub(super) struct Snapshot {
+    /// [`Outcomes::count`] at that time.
+    count: u64,
+    earliest_deadline: Instant,
+}
+
+impl Snapshot {
+    /// Postpones a deadline that is too close for the link. Otherwise no request with a short timeout
+    /// would succeed over a slow link, and the connection would count as dead.
+    pub(super) fn extend_deadline(self, deadline: Instant) -> Instant {
+        deadline.max(self.earliest_deadline)
+    }
+}
 
 impl Health {
     /// The health of a new connection.
@@ -102,12 +114,13 @@ impl Health {
     }
 
     /// Awaits the reply to a request until its deadline, or until the connection is abandoned (C5).
+    /// `before` was taken when the request was sent.
     pub(super) async fn reply(
         &self,
         request: impl Future<Output = RedisResult<Value>>,
+        before: Snapshot,
         mut deadline: Instant,
     ) -> Result<Value, Failure> {
-        let before = self.snapshot();
         let sent = Instant::now();
         let was_abandoned = self.abandoned.initialized();
         if was_abandoned {
@@ -115,10 +128,7 @@ impl Health {
         }
         let outcome = tokio::select! {
             biased;
-            reply = request => {
-                self.outcomes.lock().round_trip = sent.elapsed();
-                self.classify(reply)
-            }
+            reply = request => self.classify(reply, sent),
             () = self.timed_out(sent, deadline) => Err(self.give_up(before).into()),
             _ = self.abandoned.wait(), if !was_abandoned => Err(self.give_up(before).into()),
         };
@@ -137,10 +147,11 @@ impl Health {
         let mut wake_at = deadline;
         loop {
             sleep_past_pauses(wake_at).await;
-            let Some(last_reply) = self.last_reply() else {
+            let outcomes = *self.outcomes.lock();
+            let Some(last_reply) = outcomes.last_reply else {
                 return;
             };
-            let next_reply_by = last_reply + self.min_timeout().max(MAX_REPLY_GAP);
+            let next_reply_by = last_reply + outcomes.min_timeout().max(MAX_REPLY_GAP);
             wake_at = next_reply_by.min(deadline + MAX_BACKLOG_WAIT);
             if last_reply <= sent || wake_at <= Instant::now() {
                 return;
@@ -181,23 +192,17 @@ impl Health {
     }
 
     pub(super) fn snapshot(&self) -> Snapshot {
-        Snapshot(self.outcomes.lock().count)
+        let now = Instant::now();
+        let outcomes = self.outcomes.lock();
+        let served_from = outcomes.blocked_until.map_or(now, |until| until.max(now));
+        Snapshot {
+            count: outcomes.count,
+            earliest_deadline: served_from + outcomes.min_timeout(),
+        }
     }
 
     pub(crate) fn last_reply(&self) -> Option<Instant> {
         self.outcomes.lock().last_reply
-    }
-
-    fn min_timeout(&self) -> Duration {
-        self.outcomes.lock().min_timeout()
-    }
-
-    /// The earliest deadline of a request that is sent now.
-    pub(super) fn earliest_deadline(&self) -> Instant {
-        let now = Instant::now();
-        let outcomes = self.outcomes.lock();
-        let served_from = outcomes.blocked_until.map_or(now, |until| until.max(now));
-        served_from + outcomes.min_timeout()
     }
 
     /// Records that the server may not serve further requests before `until`, or before the returned
@@ -287,22 +292,22 @@ impl Health {
     }
 
     /// Classifies what redis-rs returned for a request, and updates the health by it.
-    fn classify(&self, reply: RedisResult<Value>) -> Result<Value, Failure> {
+    fn classify(&self, reply: RedisResult<Value>, sent: Instant) -> Result<Value, Failure> {
         if self.is_out_of_step.load(Ordering::Acquire) {
             return Err(self.no_reply(OUT_OF_STEP).into());
         }
         match reply {
-            Ok(Value::ServerError(error)) => Err(self.on_error(error.into())),
+            Ok(Value::ServerError(error)) => Err(self.on_error(error.into(), sent)),
             Ok(value) => {
-                self.on_reply();
+                self.on_reply(sent);
                 Ok(value)
             }
-            Err(error) => Err(self.on_error(error)),
+            Err(error) => Err(self.on_error(error, sent)),
         }
     }
 
     /// Classifies an error, and updates the health by it.
-    fn on_error(&self, error: RedisError) -> Failure {
+    fn on_error(&self, error: RedisError, sent: Instant) -> Failure {
         let class = ErrorClass::on_request(&error);
         // With TLS 1.3, the server checks our certificate after the connection is open.
         let is_permanent = class == ErrorClass::Permanent || tls::is_refusal(&error);
@@ -315,7 +320,7 @@ impl Health {
         }
         match class {
             ErrorClass::Reopen => self.set_broken_by(fault.clone()),
-            ErrorClass::Permanent | ErrorClass::Retry => self.on_reply(),
+            ErrorClass::Permanent | ErrorClass::Retry => self.on_reply(sent),
         }
         Failure::classify(fault)
     }
@@ -348,11 +353,13 @@ impl Health {
         }
     }
 
-    fn on_reply(&self) {
+    fn on_reply(&self, sent: Instant) {
+        let now = Instant::now();
         let mut outcomes = self.outcomes.lock();
         outcomes.count += 1;
         outcomes.timeouts_in_a_row = 0;
-        outcomes.last_reply = Some(Instant::now());
+        outcomes.last_reply = Some(now);
+        outcomes.round_trip = now - sent;
     }
 
     /// Counts a timeout. `before` was taken when the request was sent.
@@ -360,7 +367,7 @@ impl Health {
         let mut outcomes = self.outcomes.lock();
         // If the server has replied to any request since, it is slow, but reachable. And of several
         // requests that were sent together, only the first counts.
-        if outcomes.count != before.0 {
+        if outcomes.count != before.count {
             return;
         }
         outcomes.count += 1;
@@ -418,7 +425,7 @@ mod tests {
         let health = Health::default();
         for _ in 0..10 {
             let seen = health.snapshot();
-            health.on_reply();
+            health.on_reply(Instant::now());
             health.on_timeout(seen);
         }
         assert!(!health.is_broken());
@@ -430,7 +437,7 @@ mod tests {
         for _ in 0..10 {
             health.on_timeout(health.snapshot());
             assert!(health.is_silent());
-            health.on_reply();
+            health.on_reply(Instant::now());
             assert!(!health.is_silent());
         }
         assert!(!health.is_broken());
@@ -445,12 +452,12 @@ mod tests {
         let replies = async {
             while sent.elapsed() < backlog {
                 tokio::time::sleep(MAX_REPLY_GAP / 2).await;
-                health.on_reply();
+                health.on_reply(Instant::now());
             }
         };
         let request = async {
-            let reply = health.reply(std::future::pending(), sent + TIMEOUT).await;
-            assert!(reply.is_err());
+            let reply = health.reply(std::future::pending(), health.snapshot(), sent + TIMEOUT);
+            assert!(reply.await.is_err());
             sent.elapsed()
         };
         tokio::join!(replies, request).1

@@ -103,12 +103,6 @@ impl Connection {
         self.health.is_broken()
     }
 
-    /// Postpones a deadline that is too close for the link. Otherwise no request with a short timeout
-    /// would succeed over a slow link, and the connection would count as dead.
-    pub(super) fn extend_deadline(&self, deadline: Instant) -> Instant {
-        deadline.max(self.health.earliest_deadline())
-    }
-
     /// Sends one command and waits for its reply.
     pub(crate) async fn send(&self, cmd: &Cmd, deadline: Instant) -> Result<Value, Failure> {
         let no_prefix = None;
@@ -138,9 +132,9 @@ impl Connection {
             let replies = stream.send_packed_commands(&pair, 1, 1).await;
             replies.map(|mut replies| replies.pop().unwrap_or(Value::Nil))
         });
-        self.health
-            .reply(request, self.extend_deadline(deadline))
-            .await
+        let before = self.health.snapshot();
+        let deadline = before.extend_deadline(deadline);
+        self.health.reply(request, before, deadline).await
     }
 
     /// Sends a release behind a request whose caller has given up. The release is queued on the connection
@@ -153,8 +147,9 @@ impl Connection {
         let reply = reply_to(self.batches.submit_clean_up(cmd));
         let connection = Arc::clone(self);
         async move {
-            let deadline = connection.extend_deadline(Instant::now() + timeout);
-            connection.health.reply(reply, deadline).await
+            let before = connection.health.snapshot();
+            let deadline = before.extend_deadline(Instant::now() + timeout);
+            connection.health.reply(reply, before, deadline).await
         }
     }
 

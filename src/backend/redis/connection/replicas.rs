@@ -48,7 +48,7 @@ impl Connection {
     ) -> Outcome {
         let before = self.health.snapshot();
         let asked = Instant::now();
-        let deadline = deadline.max(self.extend_deadline(asked) + required.max_block());
+        let deadline = deadline.max(before.extend_deadline(asked) + required.max_block());
         let callers = self.replica_callers.get_or_init(|| {
             let (sender, callers) = mpsc::unbounded_channel();
             let task = serve_callers(Arc::downgrade(self), required, callers);

@@ -293,7 +293,7 @@ impl Server {
             op,
             mode: self.mode,
             scripts: Arc::clone(&self.scripts),
-            deadline: connection.extend_deadline(deadline),
+            deadline,
             reply: sender,
         };
         // An acquire may run twice, so it is also sent again if the batch may have run (R4).
