@@ -22,26 +22,23 @@
 use std::future::{Future, poll_fn};
 use std::iter;
 use std::mem;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::task::{Context, Poll, Waker};
+use std::task::Poll;
 use std::time::Duration;
 
-use futures_util::future::{MaybeDone, join_all, maybe_done};
+use futures_util::future::join_all;
 use parking_lot::Mutex;
-use redis::aio::MultiplexedConnection;
-use redis::{Cmd, RedisResult, Value};
+use redis::{Cmd, Value};
 use scopeguard::ScopeGuard;
-use tokio::runtime::Handle;
 use tokio::sync::oneshot;
-use tokio::task::unconstrained;
 use tokio::time::Instant;
 
 use crate::backend::Claim;
 use crate::backend::redis::connection::error_class::is_error_reply;
 use crate::backend::redis::connection::failure::Failure;
 use crate::backend::redis::connection::health::Health;
+use crate::backend::redis::connection::transport::{Request, Transport, reply_to};
 use crate::backend::redis::script::{Argument, Script, Scripts, ServerMode};
 use crate::error::Fault;
 use crate::types::key::Key;
@@ -59,10 +56,8 @@ const ALL_DONE: i64 = 1;
 
 /// Collects requests on one connection, and sends them in batches.
 pub(crate) struct Batches {
-    pub(super) stream: MultiplexedConnection,
+    transport: Transport,
     health: Arc<Health>,
-    /// The runtime that drives the connection.
-    pub(crate) runtime: Handle,
     /// How many acquires and releases have begun and not ended.
     in_flight: AtomicUsize,
     /// The callers of the next batches.
@@ -107,9 +102,6 @@ pub(crate) enum BatchOp {
 /// The caller's part of the reply to a batch. `Value::Nil` if the batch did nothing for the caller.
 type CallerReply = Result<Value, Fault>;
 
-/// A request that was submitted to redis-rs.
-pub(super) type Request = MaybeDone<Pin<Box<dyn Future<Output = RedisResult<Value>> + Send>>>;
-
 /// Counts an acquire or a release as in flight until it is dropped.
 pub(crate) struct InFlight {
     batches: Arc<Batches>,
@@ -118,11 +110,10 @@ pub(crate) struct InFlight {
 }
 
 impl Batches {
-    pub(super) fn new(stream: MultiplexedConnection, health: Arc<Health>) -> Arc<Self> {
+    pub(super) fn new(transport: Transport, health: Arc<Health>) -> Arc<Self> {
         Arc::new(Self {
-            stream,
+            transport,
             health,
-            runtime: Handle::current(),
             in_flight: AtomicUsize::new(0),
             collected: Mutex::default(),
             sending: Mutex::default(),
@@ -170,7 +161,7 @@ impl Batches {
             // If the runtime has ended, the task is dropped. The guard then sends the requests, so that
             // their callers get an error.
             let batches = scopeguard::guard(Arc::clone(self), |batches| batches.send_collected());
-            self.spawn_for_any_worker(async move {
+            self.transport.spawn_for_any_worker(async move {
                 let_others_run().await;
                 let deliveries = ScopeGuard::into_inner(batches).send_batches();
                 join_all(deliveries).await;
@@ -187,19 +178,10 @@ impl Batches {
         // Not under the lock: a runtime that has ended drops a task immediately, which wakes callers, and
         // their wakers may be the user's code.
         if !deliveries.is_empty() {
-            self.spawn_for_any_worker(async move {
+            self.transport.spawn_for_any_worker(async move {
                 join_all(deliveries).await;
             });
         }
-    }
-
-    /// Spawns a task that other callers depend on, although the current caller may block its thread next (R5).
-    ///
-    /// tokio keeps the task that a worker has spawned last in that worker's LIFO slot, from which no
-    /// other worker can steal it. A second, empty task takes its place there.
-    pub(super) fn spawn_for_any_worker(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.runtime.spawn(task);
-        self.runtime.spawn(async {});
     }
 
     /// Submits the collected requests to redis-rs. Returns a future for each batch, which delivers the
@@ -242,25 +224,14 @@ impl Batches {
         } else {
             script.by_digest(&keys, &arguments, NO_CHANNEL)
         };
-        self.submit(command)
+        self.transport.submit(command)
     }
 
     /// Submits the release that undoes a request whose caller has given up. That request was
     /// submitted before, or never will be (R3). The collected ones stay, since their callers may give up next.
     pub(super) fn submit_clean_up(&self, command: Cmd) -> Request {
         let _sending = self.sending.lock();
-        self.submit(command)
-    }
-
-    /// Submits a command to redis-rs, which writes it before all that it gets later.
-    fn submit(&self, command: Cmd) -> Request {
-        let mut stream = self.stream.clone();
-        let reply = async move { stream.send_packed_command(&command).await };
-        let mut request: Request = maybe_done(Box::pin(reply));
-        // redis-rs accepts nothing from a task that has used up its budget in tokio.
-        let mut poll = unconstrained(&mut request);
-        let _ = Pin::new(&mut poll).poll(&mut Context::from_waker(Waker::noop()));
-        request
+        self.transport.submit(command)
     }
 
     /// Passes the reply to a batch on to its callers.
@@ -317,13 +288,6 @@ impl Drop for InFlight {
     fn drop(&mut self) {
         self.batches.in_flight.fetch_sub(1, Ordering::Relaxed);
     }
-}
-
-/// Waits for the reply to a request.
-pub(super) async fn reply_to(mut request: Request) -> RedisResult<Value> {
-    (&mut request).await;
-    let reply = Pin::new(&mut request).take_output();
-    reply.unwrap_or_else(|| unreachable!("it is taken once"))
 }
 
 /// Whether an error reply shows that the batch did not run. Any other may come from a proxy that has
@@ -396,6 +360,9 @@ pub(crate) fn by_kind<'a, const KINDS: usize>(
 
 #[cfg(test)]
 mod tests {
+    use std::task::{Context, Waker};
+
+    use redis::aio::MultiplexedConnection;
     use redis::{AsyncConnectionConfig, ProtocolVersion, RedisConnectionInfo};
     use tokio::io::AsyncReadExt;
     use tokio::time::timeout;

@@ -7,19 +7,23 @@
 use std::sync::OnceLock;
 
 use redis::InfoDict;
+use tokio::time::Instant;
 
 use crate::backend::Fences;
+use crate::backend::redis::connection::Connection;
+use crate::backend::redis::connection::error_class::is_error_reply;
+use crate::backend::redis::connection::failure::Failure;
 
 const MICROS_PER_SECOND: u64 = 1_000_000;
 
 /// What one connection knows of the age of its server's data. Times are of the wall clock, in
 /// microseconds.
-pub(crate) struct DataAge {
+pub(super) struct DataAge {
     /// When the connection was opened. A connection does not outlive its server, so no restart was later.
-    pub(super) connected: u64,
+    connected: u64,
     /// The latest time at which the server may have started with saved data. 0 if the server is known
     /// to have started empty, or does not report its uptime.
-    pub(super) restarted: OnceLock<u64>,
+    restarted: OnceLock<u64>,
 }
 
 impl DataAge {
@@ -31,8 +35,44 @@ impl DataAge {
     }
 }
 
+impl Connection {
+    /// The arguments `connected` and `restarted` of `shared_catch_up.lua`. The first call asks the server.
+    pub(crate) async fn data_age(&self, deadline: Instant) -> Result<[u64; 2], Failure> {
+        let age = &self.data_age;
+        let restarted = match age.restarted.get() {
+            Some(restarted) => *restarted,
+            // Over RESP2, a proxy may close the connection when it gets an unknown command.
+            None if !self.speaks_resp3 => 0,
+            // Callers do not wait for each other, because one of them may not be polled (P9).
+            None => match Box::pin(self.fetch_restart_time(deadline)).await {
+                Ok(restarted) => *age.restarted.get_or_init(|| restarted),
+                Err(Failure::Fault(fault)) if is_error_reply(&fault) => {
+                    // After a temporary error, the next call asks again.
+                    if fault.permanent {
+                        *age.restarted.get_or_init(|| 0)
+                    } else {
+                        0
+                    }
+                }
+                Err(failure) => return Err(failure),
+            },
+        };
+        Ok([age.connected, restarted.min(age.connected)])
+    }
+
+    async fn fetch_restart_time(&self, deadline: Instant) -> Result<u64, Failure> {
+        let info = async |section: &str| {
+            let command = redis::cmd("INFO").arg(section).take();
+            let info = redis::from_redis_value(self.send(&command, deadline).await?);
+            Ok::<_, Failure>(info.unwrap_or_else(|_| InfoDict::new("")))
+        };
+        let (server, persistence) = tokio::try_join!(info("server"), info("persistence"))?;
+        Ok(restart_time(&server, &persistence, wall_clock()))
+    }
+}
+
 /// Computes [`DataAge::restarted`] from two sections of `INFO`.
-pub(super) fn restart_time(server: &InfoDict, persistence: &InfoDict, now: u64) -> u64 {
+fn restart_time(server: &InfoDict, persistence: &InfoDict, now: u64) -> u64 {
     let evidence_of_data = ["rdb_last_load_keys_loaded", "aof_enabled", "loading"];
     let is_zero = |field: &&str| persistence.get(field) == Some(0);
     match server.get::<u64>("uptime_in_seconds") {
@@ -46,6 +86,6 @@ pub(super) fn restart_time(server: &InfoDict, persistence: &InfoDict, now: u64) 
 }
 
 /// The time in microseconds, as fencing tokens count it.
-pub(super) fn wall_clock() -> u64 {
+fn wall_clock() -> u64 {
     Fences::floor(1).first
 }

@@ -1,8 +1,8 @@
 //! Sends requests over one connection to a server.
 //!
-//! [`dial`] opens the stream. [`health`] awaits each reply, and notices when the connection has to be
-//! replaced. [`batch`] combines the requests of several tasks, [`push`] receives notifications, and
-//! [`replicas`] waits until writes are replicated.
+//! [`dial`] opens the stream, and [`transport`] passes commands to it. [`health`] awaits each reply, and
+//! notices when the connection has to be replaced. [`batch`] combines the requests of several tasks,
+//! [`push`] receives notifications, and [`replicas`] waits until writes are replicated.
 
 pub(crate) mod batch;
 mod data_age;
@@ -15,29 +15,32 @@ pub(crate) mod push;
 pub(crate) mod replicas;
 pub(crate) mod required_replicas;
 pub(crate) mod server_error;
+pub(crate) mod transport;
 
 use std::io;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use redis::{Cmd, InfoDict, Pipeline, Value};
+use redis::{Cmd, Value};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::backend::redis::connection::batch::{Batches, reply_to};
-use crate::backend::redis::connection::data_age::{DataAge, restart_time, wall_clock};
+use crate::backend::redis::connection::batch::Batches;
+use crate::backend::redis::connection::data_age::DataAge;
 use crate::backend::redis::connection::dial::Dialled;
-use crate::backend::redis::connection::error_class::{is_error_reply, is_forbidden};
+use crate::backend::redis::connection::error_class::is_forbidden;
 use crate::backend::redis::connection::failure::Failure;
 use crate::backend::redis::connection::health::Health;
 use crate::backend::redis::connection::required_replicas::RequiredReplicas;
+use crate::backend::redis::connection::transport::{Transport, reply_to};
 use crate::backend::redis::script::SentInFull;
 use crate::error::Fault;
 
 /// A connection and its health.
 pub(crate) struct Connection {
+    pub(super) transport: Transport,
     pub(super) batches: Arc<Batches>,
     /// The task that drives the connection, unless redis-rs owns that task. Aborted on drop.
     _driver: Option<AbortOnDropHandle<()>>,
@@ -54,7 +57,7 @@ pub(crate) struct Connection {
     /// subscription.
     pub(super) is_provisional: bool,
     pub(super) sent_in_full: SentInFull,
-    pub(super) data_age: DataAge,
+    data_age: DataAge,
     /// When the server may begin to grant locks (P15). `None` without `restart_grace`.
     pub(super) grace_end: Option<Instant>,
     /// The replicas that have to confirm a lease (P14).
@@ -72,8 +75,10 @@ impl Connection {
         channel: String,
         speaks_resp3: bool,
     ) -> Self {
+        let transport = Transport::new(dialled.stream);
         Self {
-            batches: Batches::new(dialled.stream, Arc::clone(&health)),
+            batches: Batches::new(transport.clone(), Arc::clone(&health)),
+            transport,
             _driver: dialled.driver,
             health,
             channel,
@@ -120,18 +125,9 @@ impl Connection {
         deadline: Instant,
     ) -> Result<Value, Failure> {
         self.batches.send_collected();
-        let mut stream = self.batches.stream.clone();
         // The future of redis-rs takes more than a kilobyte. Boxed, it does not enlarge the futures of
         // callers whose requests go in a batch.
-        let request = Box::pin(async move {
-            let Some(prefix) = prefix else {
-                return stream.send_packed_command(&cmd).await;
-            };
-            let mut pair = Pipeline::with_capacity(2);
-            pair.add_command(prefix).add_command(cmd);
-            let replies = stream.send_packed_commands(&pair, 1, 1).await;
-            replies.map(|mut replies| replies.pop().unwrap_or(Value::Nil))
-        });
+        let request = Box::pin(self.transport.send(prefix, cmd));
         let before = self.health.snapshot();
         let deadline = before.extend_deadline(deadline);
         self.health.reply(request, before, deadline).await
@@ -195,7 +191,7 @@ impl Connection {
     pub(super) fn probe(self: &Arc<Self>, timeout: Duration) {
         if !self.health.is_probed.swap(true, Ordering::AcqRel) {
             let connection = Arc::clone(self);
-            self.batches.runtime.spawn(async move {
+            self.transport.runtime.spawn(async move {
                 let _ = connection.ping(Instant::now() + timeout).await;
                 connection.health.is_probed.store(false, Ordering::Release);
             });
@@ -212,47 +208,13 @@ impl Connection {
         let cause = io::Error::new(io::ErrorKind::InvalidData, text);
         Fault::permanent(self.server(), cause)
     }
-
-    /// The arguments `connected` and `restarted` of `shared_catch_up.lua`. The first call asks the server.
-    pub(crate) async fn data_age(&self, deadline: Instant) -> Result<[u64; 2], Failure> {
-        let age = &self.data_age;
-        let restarted = match age.restarted.get() {
-            Some(restarted) => *restarted,
-            // Over RESP2, a proxy may close the connection when it gets an unknown command.
-            None if !self.speaks_resp3 => 0,
-            // Callers do not wait for each other, because one of them may not be polled (P9).
-            None => match Box::pin(self.fetch_restart_time(deadline)).await {
-                Ok(restarted) => *age.restarted.get_or_init(|| restarted),
-                Err(Failure::Fault(fault)) if is_error_reply(&fault) => {
-                    // After a temporary error, the next call asks again.
-                    if fault.permanent {
-                        *age.restarted.get_or_init(|| 0)
-                    } else {
-                        0
-                    }
-                }
-                Err(failure) => return Err(failure),
-            },
-        };
-        Ok([age.connected, restarted.min(age.connected)])
-    }
-
-    async fn fetch_restart_time(&self, deadline: Instant) -> Result<u64, Failure> {
-        let info = async |section: &str| {
-            let command = redis::cmd("INFO").arg(section).take();
-            let info = redis::from_redis_value(self.send(&command, deadline).await?);
-            Ok::<_, Failure>(info.unwrap_or_else(|_| InfoDict::new("")))
-        };
-        let (server, persistence) = tokio::try_join!(info("server"), info("persistence"))?;
-        Ok(restart_time(&server, &persistence, wall_clock()))
-    }
 }
 
 impl Drop for Connection {
     fn drop(&mut self) {
         // The last handle may be dropped under a lock, so a task emits the event.
         if let Some(report) = self.health.report_closed_on_drop() {
-            self.batches.runtime.spawn(async move { drop(report) });
+            self.transport.runtime.spawn(async move { drop(report) });
         }
     }
 }

@@ -52,7 +52,7 @@ impl Connection {
         let callers = self.replica_callers.get_or_init(|| {
             let (sender, callers) = mpsc::unbounded_channel();
             let task = serve_callers(Arc::downgrade(self), required, callers);
-            self.batches.spawn_for_any_worker(task);
+            self.transport.spawn_for_any_worker(task);
             sender
         });
         let (caller, outcome) = oneshot::channel();

@@ -184,7 +184,7 @@ pub(super) fn release_outcome(number: i64) -> Freed {
 fn send_behind(connection: Arc<Connection>, command: Cmd, ttl: Duration) -> SentBehind {
     // A server that hangs may run the acquire when it recovers, and the key would then live for a TTL.
     let reply = connection.send_clean_up(command, ttl);
-    let runtime = connection.batches.runtime.clone();
+    let runtime = connection.transport.runtime.clone();
     runtime.spawn(async move {
         // If the slot has moved, this fails, and the watchdog releases the claim on the new server, as
         // after every failure.
