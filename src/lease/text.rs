@@ -6,9 +6,9 @@ use std::time::Duration;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
 use crate::error::Error;
-use crate::types::holder::label_in;
 use crate::types::kind::Kind;
 use crate::types::options::whole_millis;
+use crate::types::value::label_in;
 
 /// The beginning of the text, before the number of the format.
 const NAME: &str = "redlease";

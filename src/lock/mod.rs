@@ -22,10 +22,11 @@ use crate::error::{Error, Fault};
 use crate::guard::LockGuard;
 use crate::telemetry::events::{emit, event};
 use crate::telemetry::throttle::Throttle;
-use crate::types::holder::{Holder, Holders, Owner};
+use crate::types::holder::{Holder, Holders};
 use crate::types::key::Key;
 use crate::types::kind::Kind;
 use crate::types::options::{CheckedOptions, Options, wait_of};
+use crate::types::value::Owner;
 use crate::watchdog::{CoreHandle, Held};
 
 pub(crate) use crate::lock::instrument::Acquisition;

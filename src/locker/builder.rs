@@ -7,9 +7,9 @@ use crate::config::credentials::Credentials;
 use crate::config::provider::Provider;
 use crate::config::tls::Certificates;
 use crate::error::Error;
-use crate::types::holder::Owner;
 use crate::types::kind::Kind;
 use crate::types::options::{COUNTER_TTL, MAX_DURATION, MIN_COUNTER_TTL, MIN_TTL, Options};
+use crate::types::value::Owner;
 use crate::watchdog::Settings;
 
 #[cfg(any(feature = "tls", feature = "tls-aws-lc-rs"))]

@@ -1,18 +1,9 @@
-//! The value in a lock's key: `Owner` writes it, and `Holder` shows users who holds the lock.
+//! What users are shown of who holds a lock, and who waits for it.
 
 use std::collections::HashSet;
-use std::io::Write;
-use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
-use uuid::{Builder, Uuid};
-
-use crate::error::Error;
-use crate::types::kind::Kind;
-
-const MAX_LABEL: usize = 256;
-const UUID_LENGTH: usize = 36;
-pub(crate) const MAX_VALUE: usize = "reader:".len() + UUID_LENGTH + ":".len() + MAX_LABEL;
+use crate::types::value::label_in;
 
 /// Values by which people mark a key as taken. These are shown in full; any other value may be a secret.
 const MARKS: [&str; 8] = ["0", "1", "lock", "locked", "ok", "taken", "true", "yes"];
@@ -260,191 +251,11 @@ impl Holders {
     }
 }
 
-/// The owner label: what a person reads in the key, after the UUID.
-#[derive(Clone, Debug)]
-pub(crate) struct Owner(OnceLock<Arc<str>>);
-
-impl Owner {
-    pub(crate) fn new(label: String) -> Self {
-        Self(OnceLock::from(Arc::<str>::from(label)))
-    }
-
-    /// Makes the label `host/pid`. It is filled in when it is first read, because a builder may have
-    /// been made before a fork.
-    pub(crate) fn of_this_process() -> Self {
-        Self(OnceLock::new())
-    }
-
-    /// Checks the label of a locker.
-    pub(crate) fn check(&self) -> Result<(), Error> {
-        self.check_for(None)
-    }
-
-    /// Checks the label, and names the lock on `key` in the error.
-    pub(crate) fn check_for(&self, key: Option<&Arc<str>>) -> Result<(), Error> {
-        let label = self.label();
-        if label.is_empty() || label.len() > MAX_LABEL {
-            let problem = format!("the owner label must have 1 to {MAX_LABEL} bytes");
-            return Err(Error::invalid(key, problem));
-        }
-        if label.chars().any(char::is_control) {
-            let problem = "the owner label must not hold control characters";
-            return Err(Error::invalid(key, problem));
-        }
-        Ok(())
-    }
-
-    pub(crate) fn label(&self) -> &Arc<str> {
-        let of_this_process = || format!("{}/{}", host(), std::process::id()).into();
-        self.0.get_or_init(of_this_process)
-    }
-
-    /// Returns a value that no other acquisition ever had or will have (P6).
-    ///
-    /// The random bits of each value come from the system. A generator in this process, however it was
-    /// seeded, would repeat itself in every clone of a snapshot of the machine. `Uuid::new_v4` uses such
-    /// a generator if any crate of the program asks for its feature `fast-rng`.
-    pub(crate) fn fresh_value(&self, kind: Kind) -> Arc<str> {
-        let mut random = [0; 16];
-        getrandom::fill(&mut random).expect("the system provides random bits");
-        let uuid = Builder::from_random_bytes(random).into_uuid();
-        // On the stack, so that nothing but the value is allocated.
-        let mut buffer = [0_u8; MAX_VALUE];
-        let mut rest = &mut buffer[..];
-        write!(rest, "{}{uuid}:{}", kind.word(), self.label()).expect("no value is longer");
-        let length = MAX_VALUE - rest.len();
-        let value = std::str::from_utf8(&buffer[..length]);
-        value.expect("a label is UTF-8").into()
-    }
-}
-
-/// The owner label in a value, if the value has the form that this crate writes.
-pub(crate) fn label_in(value: &[u8]) -> Option<&str> {
-    let (mut uuid, mut label) = std::str::from_utf8(value).ok()?.split_once(':')?;
-    // The value of a shared lock has a word in front: see `Kind::word`.
-    if matches!(uuid, "reader" | "writer" | "permit") {
-        (uuid, label) = label.split_once(':')?;
-    }
-    let is_uuid = uuid.len() == UUID_LENGTH && Uuid::try_parse(uuid).is_ok();
-    (is_uuid && (1..=MAX_LABEL).contains(&label.len())).then_some(label)
-}
-
-/// The kind of lock that has a value like this; `None` if this crate writes no such value. A value does not
-/// show the number of its permits, nor their limit.
-pub(crate) fn kind_of_value(value: &[u8]) -> Option<Kind> {
-    label_in(value)?;
-    let permits = Kind::Permits { count: 1, limit: 1 };
-    // The mutex is last, because its word is empty.
-    let mut kinds = [Kind::Reader, Kind::Writer, permits, Kind::Mutex].into_iter();
-    kinds.find(|kind| value.starts_with(kind.word().as_bytes()))
-}
-
-#[cfg(unix)]
-fn host() -> String {
-    let uname = rustix::system::uname();
-    uname.nodename().to_string_lossy().into_owned()
-}
-
-#[cfg(not(unix))]
-fn host() -> String {
-    std::env::var("COMPUTERNAME").unwrap_or_else(|_| "localhost".to_owned())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_label_is_read_back_from_a_fresh_value() {
-        let owner = Owner::new("worker: 7".to_owned());
-        let value = owner.fresh_value(Kind::Mutex);
-        assert_ne!(value, owner.fresh_value(Kind::Mutex));
-        assert_eq!(label_in(value.as_bytes()), Some("worker: 7"));
-    }
-
-    #[test]
-    fn p6_no_value_comes_twice_and_each_is_a_random_uuid() {
-        const COUNT: usize = 100_000;
-        let owners = [(); 4].map(|()| Owner::new("same".to_owned()));
-        let mut values = HashSet::new();
-        let mut ones = [0; 128];
-        for _ in 0..COUNT / owners.len() {
-            for owner in &owners {
-                let value = owner.fresh_value(Kind::Mutex);
-                let uuid = Uuid::try_parse(&value[..UUID_LENGTH]).unwrap();
-                assert_eq!(uuid.get_version(), Some(uuid::Version::Random));
-                for (bit, ones) in ones.iter_mut().enumerate() {
-                    *ones += usize::from(uuid.as_u128() >> bit & 1 == 1);
-                }
-                values.insert(value);
-            }
-        }
-        assert_eq!(values.len(), COUNT);
-        // Six bits say which kind of UUID it is. The others are as often one as zero.
-        let even = ones
-            .iter()
-            .filter(|ones| ones.abs_diff(COUNT / 2) < COUNT / 50);
-        assert_eq!(even.count(), 122);
-    }
-
-    /// A fork has the memory of its parent. So two forks with the same process id are like two copies
-    /// of a machine that go on from one snapshot. The test runs itself again where it may choose the
-    /// ids: in a namespace of its own.
-    #[cfg(target_os = "linux")]
-    #[test]
-    fn p6_copies_of_one_snapshot_draw_different_values() {
-        const IS_ALONE: &str = "REDLEASE_TEST_COPIES";
-        if std::env::var_os(IS_ALONE).is_none() {
-            let in_namespace = |program: &std::path::Path, arguments: &[&str]| {
-                let mut command = std::process::Command::new("unshare");
-                command.args(["--pid", "--fork"]).arg(program);
-                command.args(arguments).env(IS_ALONE, "1").output()
-            };
-            if !in_namespace("true".as_ref(), &[]).is_ok_and(|output| output.status.success()) {
-                // As `testkit::left_out` says it; the published package has no `testkit`.
-                let line = b"left out: copies of a snapshot: only root can make a namespace\n";
-                return std::io::Write::write_all(&mut std::io::stderr(), line).unwrap();
-            }
-            let this = std::env::current_exe().unwrap();
-            let test = "types::holder::tests::p6_copies_of_one_snapshot_draw_different_values";
-            let output = in_namespace(&this, &["--exact", test]).unwrap();
-            // Not by the exit status: with a name that is outdated, no test runs, which is a success.
-            let printed = String::from_utf8_lossy(&output.stdout);
-            return assert!(printed.contains("ok. 1 passed"), "{printed}");
-        }
-        let owner = Owner::of_this_process();
-        // So that whatever it might keep for the next value is there.
-        owner.fresh_value(Kind::Mutex);
-        let (id, value) = value_in_fork(&owner);
-        std::fs::write("/proc/sys/kernel/ns_last_pid", (id - 1).to_string()).unwrap();
-        let (other_id, other_value) = value_in_fork(&owner);
-        assert_eq!(id, other_id);
-        assert_ne!(value, other_value);
-    }
-
-    /// What a fork of this process draws, and its process id.
-    #[cfg(target_os = "linux")]
-    fn value_in_fork(owner: &Owner) -> (i32, String) {
-        use std::io::{Read, Write};
-
-        use fork::{Fork, fork, waitpid};
-
-        let (mut reader, mut writer) = std::io::pipe().unwrap();
-        match fork().unwrap() {
-            Fork::Child => {
-                let value = owner.fresh_value(Kind::Mutex);
-                let _ = writer.write_all(value.as_bytes());
-                std::process::exit(0)
-            }
-            Fork::Parent(id) => {
-                drop(writer);
-                let mut value = String::new();
-                reader.read_to_string(&mut value).unwrap();
-                waitpid(id).unwrap();
-                (id, value)
-            }
-        }
-    }
+    use crate::types::kind::Kind;
+    use crate::types::value::Owner;
 
     #[test]
     fn what_a_shared_value_holds_is_read_back_from_it() {
@@ -461,13 +272,6 @@ mod tests {
             assert_eq!(holder.owner.as_deref(), Some("worker"));
             assert_eq!(holder.holds, holds);
         }
-    }
-
-    #[test]
-    fn values_of_others_have_no_label() {
-        assert_eq!(label_in(b"redis-py-token"), None);
-        assert_eq!(label_in(b"not-a-uuid:label"), None);
-        assert_eq!(label_in(&[0xff, 0xfe]), None);
     }
 
     #[test]
@@ -491,12 +295,5 @@ mod tests {
             assert_eq!(in_words(value.as_bytes()), words);
         }
         assert_eq!(in_words(&[0xff, 0xfe]), "2 bytes");
-    }
-
-    #[test]
-    fn a_label_that_would_garble_the_value_is_refused() {
-        for label in ["", "a\nb", &"x".repeat(257)] {
-            assert!(Owner::new(label.to_owned()).check().is_err(), "{label:?}");
-        }
     }
 }

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::error::Error;
-use crate::types::holder::Owner;
 use crate::types::kind::Kind;
+use crate::types::value::Owner;
 
 pub(crate) const MIN_TTL: Duration = Duration::from_millis(10);
 const MIN_RENEWAL: Duration = Duration::from_millis(1);

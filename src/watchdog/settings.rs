@@ -7,8 +7,8 @@ use crate::backend::redis::pool::endpoint::AddressMap;
 use crate::config::credentials::Credentials;
 use crate::config::provider::Provider;
 use crate::config::tls::Certificates;
-use crate::types::holder::Owner;
 use crate::types::options::Options;
+use crate::types::value::Owner;
 
 /// The settings of a locker.
 #[derive(Clone, Debug)]

@@ -11,9 +11,9 @@ use crate::backend::Backend;
 use crate::backend::faulty::{Faulty, Trouble};
 use crate::config::tls::Certificates;
 use crate::table::LockTable;
-use crate::types::holder::Owner;
 use crate::types::kind::Kind;
 use crate::types::options::{COUNTER_TTL, Options};
+use crate::types::value::Owner;
 use crate::util::clock::Clock;
 use crate::watchdog::{CoreHandle, Settings};
 

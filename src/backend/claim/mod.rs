@@ -16,11 +16,11 @@ use crate::backend::claim::pushes::PushConnections;
 use crate::backend::claim::reserved::ReservedFences;
 use crate::backend::clean_up_plan::{CleanUpPlan, Event};
 use crate::backend::reply::Grant;
-use crate::types::holder::label_in;
 use crate::types::key::Key;
 use crate::types::kind::Kind;
 use crate::types::options::{lease_time, whole_millis};
 use crate::types::timing::{MAX_WAITER_TTL, MIN_WAITER_TTL};
+use crate::types::value::label_in;
 use crate::util::clock::Moment;
 
 /// What a contender asks for, and what has become of that request. The key, the value, the kind and the TTL stay

@@ -14,10 +14,11 @@ use crate::backend::{
     Listing, PushSupport, QueuePosition,
 };
 use crate::error::{Fault, LostReason};
-use crate::types::holder::{Holder, Holders, Waiter, label_in};
+use crate::types::holder::{Holder, Holders, Waiter};
 use crate::types::key::Key;
 use crate::types::kind::{Demand, Kind};
 use crate::types::options::lease_time;
+use crate::types::value::label_in;
 use crate::util::clock::Moment;
 
 /// All keys that have a holder or a waiter.

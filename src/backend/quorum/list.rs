@@ -15,8 +15,9 @@ use crate::backend::quorum::Quorum;
 use crate::backend::quorum::holder::Verdict;
 use crate::backend::{Listing, MAX_KEYS_LISTED_AT_ONCE, MAX_NAMED_WAITERS};
 use crate::error::Fault;
-use crate::types::holder::{Holders, Holds, kind_of_value};
+use crate::types::holder::{Holders, Holds};
 use crate::types::key::Key;
+use crate::types::value::kind_of_value;
 
 /// The pause before the servers are asked again about a lock on which they disagree.
 const ASK_AGAIN_AFTER: Duration = Duration::from_millis(10);

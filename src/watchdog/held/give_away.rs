@@ -10,8 +10,8 @@ use crate::backend::retry::RetryBudget;
 use crate::backend::{Adoption, Claim, Feature, InGrace};
 use crate::error::{Error, Lost};
 use crate::table::ReleaseStep;
-use crate::types::holder::Owner;
 use crate::types::kind::Kind;
+use crate::types::value::Owner;
 use crate::watchdog::held::single_key::HeldLock;
 
 /// The longest pause between two attempts of a transfer. Short, because `close` waits for a transfer to

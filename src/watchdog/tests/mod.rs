@@ -19,10 +19,10 @@ use crate::config::tls::Certificates;
 use crate::error::Cause;
 use crate::table::{Arrival, Entry, GrantedClaim, KeyState, LocalUser, NextStep};
 use crate::types::holder::Holder;
-use crate::types::holder::Owner;
 use crate::types::key::Key;
 use crate::types::kind::Kind;
 use crate::types::options::{COUNTER_TTL, CheckedOptions, Options};
+use crate::types::value::Owner;
 use crate::watchdog::task::CloseOnExit;
 
 const TTL: Duration = Duration::from_millis(900);

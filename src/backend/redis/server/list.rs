@@ -19,9 +19,10 @@ use crate::backend::redis::server::holders::parse_holders;
 use crate::backend::redis::server::masters::Master;
 use crate::backend::{Listing, MAX_KEYS_LISTED_AT_ONCE};
 use crate::error::Fault;
-use crate::types::holder::{Holders, MAX_VALUE, kind_of_value};
+use crate::types::holder::Holders;
 use crate::types::key::Key;
 use crate::types::kind::Kind;
+use crate::types::value::{MAX_VALUE, kind_of_value};
 
 /// How many keys the server looks at for one `SCAN`, which takes it about a millisecond.
 const SCAN_COUNT: usize = 1000;
