@@ -32,9 +32,9 @@ const REPLY_TIME_SMOOTHING: u32 = 4;
 const HEARTBEAT_TIMEOUT_FACTOR: u32 = 8;
 const MIN_HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(250);
 /// How long the queue of a server is avoided after a failure. The pause doubles with each further
-/// failure, up to about half a minute.
+/// failure.
 const FIRST_QUEUE_PAUSE: Duration = Duration::from_secs(1);
-const MAX_DOUBLINGS: u32 = 5;
+const MAX_QUEUE_PAUSE: Duration = Duration::from_secs(32);
 
 /// A server of the quorum.
 pub(super) struct QuorumServer {
@@ -54,7 +54,8 @@ pub(super) struct QuorumServer {
 /// The recent failures of a server's queue.
 #[derive(Default)]
 struct QueueHealth {
-    failures: u32,
+    /// The pause after the last failure; zero if there was none.
+    pause: Duration,
     failed_at: Option<Instant>,
     /// The queue is not used until then.
     paused_until: Option<Instant>,
@@ -128,10 +129,9 @@ impl QuorumServer {
             return;
         }
         let now = Instant::now();
-        let pause = FIRST_QUEUE_PAUSE * (1 << health.failures.min(MAX_DOUBLINGS));
-        health.failures += 1;
+        health.pause = (health.pause * 2).clamp(FIRST_QUEUE_PAUSE, MAX_QUEUE_PAUSE);
         health.failed_at = Some(now);
-        health.paused_until = Some(now + pause);
+        health.paused_until = Some(now + health.pause);
     }
 
     /// Measures how long the reply to a request takes. Logs the first permanent refusal, which
@@ -227,8 +227,7 @@ impl QuorumServer {
     /// Sends the backlog until it is empty. While the server does not reply, only one release is sent
     /// at a time.
     async fn send_backlog(self: Arc<Self>, timeout: Duration) {
-        let new_pauses = || Backoff::new(FIRST_BACKLOG_PAUSE, MAX_BACKLOG_PAUSE);
-        let mut pauses = new_pauses();
+        let mut pauses = Backoff::new(FIRST_BACKLOG_PAUSE, MAX_BACKLOG_PAUSE);
         let mut count = 1;
         while let Some(releases) = self.backlog.take(count) {
             let send = async |release: OwedRelease| {
@@ -240,7 +239,7 @@ impl QuorumServer {
             let failed = join_all(releases.into_iter().map(send)).await;
             let failed: Vec<_> = failed.into_iter().flatten().collect();
             if failed.is_empty() {
-                pauses = new_pauses();
+                pauses.reset();
                 count = BACKLOG_ROUND;
             } else {
                 self.backlog.put_back(failed);

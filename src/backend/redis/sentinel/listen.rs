@@ -23,8 +23,9 @@ const PROMOTION: &str = "+promoted-slave";
 const ATTEMPT: &str = "+try-failover";
 /// A sentinel that has been silent for this long gets a `PING`.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
-const FIRST_RETRY: Duration = Duration::from_millis(50);
-const MAX_RETRY: Duration = Duration::from_secs(1);
+/// The pauses between the attempts to listen to a sentinel.
+const FIRST_LISTEN_PAUSE: Duration = Duration::from_millis(50);
+const MAX_LISTEN_PAUSE: Duration = Duration::from_secs(1);
 /// The pause after a panic.
 const PAUSE_AFTER_PANIC: Duration = Duration::from_secs(1);
 
@@ -59,13 +60,12 @@ async fn listen(sentinels: Arc<Sentinels>) {
 
 /// Listens to one sentinel, and reconnects when the connection fails. Never ends.
 async fn listen_to(sentinels: &Sentinels, sentinel: &Sentinel) {
-    let new_backoff = || Backoff::new(FIRST_RETRY, MAX_RETRY);
-    let mut retry = new_backoff();
+    let mut pauses = Backoff::new(FIRST_LISTEN_PAUSE, MAX_LISTEN_PAUSE);
     loop {
         if listen_once(sentinels, sentinel).await {
-            retry = new_backoff();
+            pauses.reset();
         }
-        sleep(retry.next()).await;
+        sleep(pauses.next()).await;
     }
 }
 
