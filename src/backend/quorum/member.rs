@@ -138,11 +138,8 @@ impl Member for Server {
         claims: &'a [Arc<Claim>],
         timeout: Duration,
     ) -> BoxFuture<'a, GroupReply<LeaseStatus>> {
-        Box::pin(send_if_possible(
-            self,
-            claims,
-            self.renew_mutexes(claims, timeout),
-        ))
+        let request = self.renew_mutexes(claims, timeout);
+        Box::pin(send_if_possible(self, claims, request))
     }
 
     fn check_many<'a>(
@@ -150,11 +147,8 @@ impl Member for Server {
         claims: &'a [Arc<Claim>],
         timeout: Duration,
     ) -> BoxFuture<'a, GroupReply<LeaseStatus>> {
-        Box::pin(send_if_possible(
-            self,
-            claims,
-            self.check_mutexes(claims, timeout),
-        ))
+        let request = self.check_mutexes(claims, timeout);
+        Box::pin(send_if_possible(self, claims, request))
     }
 }
 

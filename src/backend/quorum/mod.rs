@@ -93,7 +93,7 @@ const ACQUIRE_TTL_DIVISOR: u32 = 4;
 /// The most fencing tokens that are reserved at once. Unused tokens are not given back, because the
 /// servers could not agree on which are unused. The counter still does not run ahead of the clock, which
 /// counts microseconds (P8): an acquisition takes more microseconds than it reserves tokens.
-const MAX_BLOCK: u64 = 100;
+const MAX_QUORUM_BLOCK: u64 = 100;
 
 /// Several servers, of which a majority grants a lock.
 pub(crate) struct Quorum {
@@ -238,7 +238,7 @@ impl Backend for Quorum {
     }
 
     fn max_block(&self) -> u64 {
-        MAX_BLOCK
+        MAX_QUORUM_BLOCK
     }
 
     fn renew<'a>(

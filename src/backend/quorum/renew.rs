@@ -151,11 +151,11 @@ impl Quorum {
     ) -> Result<Statuses, Fault> {
         let mut replies = Vec::new();
         // Every reply counts as a yes: the majority is decided for each claim afterwards.
-        let keep = |member, statuses| {
+        let collect = |member, statuses| {
             replies.push((member, statuses));
             true
         };
-        self.majority_and_stragglers(requests, keep).await?;
+        self.majority_and_stragglers(requests, collect).await?;
         let status =
             |(index, claim): (usize, &Arc<Claim>)| self.unanimous_status(claim, index, &replies);
         Ok(claims.iter().enumerate().map(status).collect())

@@ -193,7 +193,7 @@ async fn a_distant_member_can_tip_the_balance() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_a_majority_that_does_not_answer_is_a_fault() {
+async fn only_a_majority_that_does_not_reply_is_a_fault() {
     let f = Fixture::new(5);
     f.fakes[0].fail(true);
     f.fakes[1].fail(true);

@@ -103,7 +103,7 @@ pub(crate) enum BatchOp {
 type CallerReply = Result<Value, Fault>;
 
 /// Counts an acquire or a release as in flight until it is dropped.
-pub(crate) struct InFlight {
+pub(crate) struct InFlightGuard {
     batches: Arc<Batches>,
     /// Whether the request is to be collected (R1).
     pub(crate) is_busy: bool,
@@ -123,8 +123,8 @@ impl Batches {
     }
 
     /// Counts an acquire or a release as in flight.
-    pub(crate) fn begin(self: &Arc<Self>) -> InFlight {
-        InFlight {
+    pub(crate) fn begin(self: &Arc<Self>) -> InFlightGuard {
+        InFlightGuard {
             is_busy: self.in_flight.fetch_add(1, Ordering::Relaxed) >= BUSY_THRESHOLD,
             batches: Arc::clone(self),
         }
@@ -284,7 +284,7 @@ impl Batches {
     }
 }
 
-impl Drop for InFlight {
+impl Drop for InFlightGuard {
     fn drop(&mut self) {
         self.batches.in_flight.fetch_sub(1, Ordering::Relaxed);
     }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use redis::{ErrorKind, RedisError, RetryMethod};
 
 use crate::backend::redis::connection::server_error::{
-    Permission, ServerError, TemporaryState, contains_words, lacks_right_in_script,
+    Permission, ServerError, TemporaryState, contains_words, lacks_permission_in_script,
 };
 use crate::config::tls;
 use crate::error::{Fault, is_reply};
@@ -144,9 +144,9 @@ pub(crate) fn is_login_refused(fault: &Fault) -> bool {
 }
 
 /// Whether the user may not access a key of a script, or run one of its commands.
-pub(crate) fn lacks_a_right(fault: &Fault) -> bool {
+pub(crate) fn lacks_permission(fault: &Fault) -> bool {
     matches!(server_error(fault), ServerError::NoPermission(_))
-        || redis_error(fault).is_some_and(lacks_right_in_script)
+        || redis_error(fault).is_some_and(lacks_permission_in_script)
 }
 
 /// Whether the user may run the command, but not access one of its keys.

@@ -11,7 +11,7 @@ use tokio::sync::SetOnce;
 use tokio::time::Instant;
 
 use crate::backend::redis::connection::error_class::{
-    ErrorClass, is_login_refused, lacks_a_right, lacks_replicas,
+    ErrorClass, is_login_refused, lacks_permission, lacks_replicas,
 };
 use crate::backend::redis::connection::failure::Failure;
 use crate::backend::redis::connection::login::Login;
@@ -329,7 +329,7 @@ impl Health {
     /// credentials may have. Returns whether it does. This connection serves until there is another,
     /// because the provider may be down.
     pub(crate) fn set_outdated_by(&self, fault: &Fault) -> bool {
-        let is_outdated = lacks_a_right(fault) && self.login.may_be_outdated();
+        let is_outdated = lacks_permission(fault) && self.login.may_be_outdated();
         self.has_outdated_login
             .fetch_or(is_outdated, Ordering::Relaxed);
         is_outdated
@@ -421,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_answers_something_is_slow_not_gone() {
+    fn a_server_that_replies_to_something_is_slow_not_gone() {
         let health = Health::default();
         for _ in 0..10 {
             let seen = health.snapshot();

@@ -59,7 +59,7 @@ const MISSING_COMMAND: [&str; 8] = [
 ];
 
 /// How servers report inside a script that the user may not run a command.
-const MISSING_RIGHT: [&str; 2] = ["permissions to run", "can't run this command"];
+const MISSING_PERMISSION: [&str; 2] = ["permissions to run", "can't run this command"];
 
 /// What an error reply says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -183,15 +183,15 @@ impl Permission {
 }
 
 /// Whether a script has failed because the user may not run one of its commands.
-pub(crate) fn lacks_right_in_script(error: &RedisError) -> bool {
-    mentions_any(error, &MISSING_RIGHT)
+pub(crate) fn lacks_permission_in_script(error: &RedisError) -> bool {
+    mentions_any(error, &MISSING_PERMISSION)
 }
 
 /// Whether the error of a command inside a script says that the user may not run the command, or that
 /// the server does not have it.
 pub(crate) fn is_forbidden_in_script(error: &str) -> bool {
     let says_any = |phrases: &[&str]| phrases.iter().any(|words| contains_words(error, words));
-    (says_any(&MISSING_RIGHT) || says_any(&MISSING_COMMAND)) && !says_any(&TEMPORARY)
+    (says_any(&MISSING_PERMISSION) || says_any(&MISSING_COMMAND)) && !says_any(&TEMPORARY)
 }
 
 /// Removes the arguments from the error of `AUTH` or `HELLO`. A server that does not know the command

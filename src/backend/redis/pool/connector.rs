@@ -67,7 +67,7 @@ const RESP3_RETRY_AFTER: Duration = Duration::from_secs(60 * 60);
 const MIN_HANG_TIME: Duration = Duration::from_millis(250);
 /// The pauses between attempts double up to this. They are longer if an opening usually takes
 /// longer, or if all attempts have been hanging for several times as long.
-const MAX_PAUSE: Duration = Duration::from_secs(1);
+const MAX_ATTEMPT_PAUSE: Duration = Duration::from_secs(1);
 
 /// The shortest time between two additional attempts in the whole process.
 const EXTRA_ATTEMPT_INTERVAL: Duration = Duration::from_millis(125);
@@ -122,7 +122,7 @@ impl From<Fault> for Resp3Error {
 
 /// What came of subscribing to the channel of a connection.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Subscription {
+pub(super) enum SubscribeOutcome {
     Confirmed,
     Refused,
     /// The confirmation was dropped between server and client. The connection is unusable, because
@@ -201,7 +201,7 @@ impl Connector {
                 continue;
             }
             attempts.push(self.attempt(deadline));
-            pause = pause.max(MAX_PAUSE.min(2 * pause));
+            pause = pause.max(MAX_ATTEMPT_PAUSE.min(2 * pause));
             // Each attempt that hangs keeps a socket, and `command_timeout` can be long. So the pause
             // also grows with the time spent.
             pause = pause.max(began.elapsed() / 4);
@@ -337,7 +337,7 @@ impl Connector {
                 },
             };
             // If pushes are dropped, the next connection does not subscribe.
-            if self.enable_pushes(&mut connection, deadline).await? != Subscription::Dropped {
+            if self.enable_pushes(&mut connection, deadline).await? != SubscribeOutcome::Dropped {
                 return Ok(connection);
             }
         }

@@ -60,7 +60,7 @@ use crate::error::Fault;
 use crate::util::panic::catch_panic;
 
 /// A connection that had a reply this recently counts as working, without a ping.
-const MAX_IDLE: Duration = Duration::from_millis(100);
+const MAX_IDLE_ON_CONNECT: Duration = Duration::from_millis(100);
 /// The pauses between one replacement of all connections because of C6 and the next.
 const FIRST_CHECK_PAUSE: Duration = Duration::from_secs(1);
 const MAX_CHECK_PAUSE: Duration = Duration::from_secs(10 * 60);
@@ -195,7 +195,7 @@ impl Connections {
 
     async fn ensure_alive(self: &Arc<Self>, deadline: Instant) -> Result<(), Fault> {
         let connection = self.open(deadline).await?;
-        connection.ensure_alive(MAX_IDLE, deadline).await
+        connection.ensure_alive(MAX_IDLE_ON_CONNECT, deadline).await
     }
 
     /// Like [`try_open`](Self::try_open), but waits until an opening is allowed (C3).

@@ -8,8 +8,8 @@ use crate::error::Fault;
 use crate::telemetry::events::{emit, event};
 use crate::util::backoff::Backoff;
 
-const FIRST_PAUSE: Duration = Duration::from_millis(10);
-const MAX_PAUSE: Duration = Duration::from_millis(500);
+const FIRST_RECONNECT_PAUSE: Duration = Duration::from_millis(10);
+const MAX_RECONNECT_PAUSE: Duration = Duration::from_millis(500);
 /// A caller pauses for at most half of its timeout, so that a lease that ends soon can still be
 /// renewed. This is the lower bound of that limit.
 const URGENT_PAUSE: Duration = Duration::from_millis(50);
@@ -56,7 +56,7 @@ impl ReconnectBackoff {
         }
         let pauses = self
             .pauses
-            .get_or_insert_with(|| Backoff::new(FIRST_PAUSE, MAX_PAUSE));
+            .get_or_insert_with(|| Backoff::new(FIRST_RECONNECT_PAUSE, MAX_RECONNECT_PAUSE));
         self.pause = pauses.next();
         self.last = Some(now);
     }
@@ -164,6 +164,6 @@ mod tests {
         assert_eq!(pace.paused_until(now, SECOND), None);
         pace.begin(now);
         let end = pace.paused_until(now, SECOND).expect("a pause");
-        assert!(end <= now + FIRST_PAUSE * 3 / 2);
+        assert!(end <= now + FIRST_RECONNECT_PAUSE * 3 / 2);
     }
 }

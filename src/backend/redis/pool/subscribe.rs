@@ -10,13 +10,13 @@ use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::error_class::{declines, is_out_of_memory};
 use crate::backend::redis::connection::failure::Failure;
 use crate::backend::redis::connection::push::MissingPush;
-use crate::backend::redis::pool::connector::{Connector, Subscription, new_channel};
+use crate::backend::redis::pool::connector::{Connector, SubscribeOutcome, new_channel};
 use crate::error::Fault;
 
 /// The channel on which grants reach a connection.
 struct GrantChannel {
     name: String,
-    subscription: Subscription,
+    subscription: SubscribeOutcome,
     /// Whether a later opening may get a better channel, because this channel's slot has left the
     /// server, or because the server was out of memory.
     is_provisional: bool,
@@ -24,24 +24,24 @@ struct GrantChannel {
 
 impl Connector {
     /// Asks for notifications of changes and of grants, in one round trip if possible. After
-    /// [`Subscription::Dropped`] the connection is unusable, and later ones do not subscribe.
+    /// [`SubscribeOutcome::Dropped`] the connection is unusable, and later ones do not subscribe.
     pub(super) async fn enable_pushes(
         &self,
         connection: &mut Connection,
         deadline: Instant,
-    ) -> Result<Subscription, Fault> {
+    ) -> Result<SubscribeOutcome, Fault> {
         let tracking = self.track(connection, deadline);
         let subscribing = self.subscribe(connection, deadline);
         let (tracks, grants) = tokio::join!(tracking, subscribing);
         let grants = grants?;
-        if grants.subscription == Subscription::Dropped {
+        if grants.subscription == SubscribeOutcome::Dropped {
             self.drops_pushes.store(true, Ordering::Relaxed);
             let why = "something between client and server drops them";
             self.push_warnings.warn(&self.server, MissingPush::All, why);
-            return Ok(Subscription::Dropped);
+            return Ok(SubscribeOutcome::Dropped);
         }
         connection.tracks = tracks? && !self.drops_pushes.load(Ordering::Relaxed);
-        connection.gets_grants = grants.subscription == Subscription::Confirmed;
+        connection.gets_grants = grants.subscription == SubscribeOutcome::Confirmed;
         connection.channel = grants.name;
         connection.is_provisional = grants.is_provisional;
         Ok(grants.subscription)
@@ -84,7 +84,7 @@ impl Connector {
     ) -> Result<GrantChannel, Fault> {
         let mut grants = GrantChannel {
             name: connection.channel.clone(),
-            subscription: Subscription::Refused,
+            subscription: SubscribeOutcome::Refused,
             is_provisional: false,
         };
         if self.drops_pushes.load(Ordering::Relaxed) {
@@ -99,7 +99,7 @@ impl Connector {
             if self.unless_refused(published, &mut grants)?.is_some() {
                 self.try_to_subscribe("SSUBSCRIBE", &mut grants, connection, deadline)
                     .await?;
-                if grants.subscription != Subscription::Refused {
+                if grants.subscription != SubscribeOutcome::Refused {
                     return Ok(grants);
                 }
             }
@@ -108,7 +108,7 @@ impl Connector {
         }
         self.try_to_subscribe("SUBSCRIBE", &mut grants, connection, deadline)
             .await?;
-        if grants.subscription == Subscription::Refused {
+        if grants.subscription == SubscribeOutcome::Refused {
             let why = "the server refuses subscriptions";
             self.push_warnings
                 .warn(&self.server, MissingPush::Grants, why);
@@ -138,9 +138,9 @@ impl Connector {
             () = hello => unreachable!("it is pending"),
         };
         grants.subscription = match self.unless_refused(reply, grants)? {
-            Some(Value::Push { .. }) => Subscription::Confirmed,
-            Some(_) => Subscription::Dropped,
-            None => Subscription::Refused,
+            Some(Value::Push { .. }) => SubscribeOutcome::Confirmed,
+            Some(_) => SubscribeOutcome::Dropped,
+            None => SubscribeOutcome::Refused,
         };
         Ok(())
     }

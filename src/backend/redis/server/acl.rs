@@ -18,9 +18,9 @@ impl Server {
     /// Fails if the user may not run a command that locks need: otherwise a lock could be acquired, but
     /// not released.
     ///
-    /// Rights to keys are not checked: they depend on the lock, and the acquire checks them by naming all
-    /// keys of the lock.
-    pub(super) async fn check_rights(
+    /// Permissions for keys are not checked: they depend on the lock, and the acquire checks them by naming
+    /// all keys of the lock.
+    pub(super) async fn check_permissions(
         &self,
         connection: &Connection,
         unused_key: &str,
@@ -64,7 +64,7 @@ async fn probe(
         Ok(reply) => missing_commands(&reply),
         Err(Failure::NoScript(_)) => Vec::new(),
         Err(Failure::Fault(fault)) if is_login_refused(&fault) => {
-            // No script has run yet, so the user never had the right, and a retry cannot help.
+            // No script has run yet, so the user never had the permission, and a retry cannot help.
             return Err(Fault {
                 permanent: true,
                 ..fault
@@ -102,7 +102,7 @@ pub(super) async fn name_refused_keys(
     }
     let mut refused = Vec::new();
     for &key in keys {
-        // `EVAL` needs the same rights as our scripts: to read and write each key.
+        // `EVAL` needs the same permissions as our scripts: to read and write each key.
         let mut command = redis::cmd("EVAL");
         command.arg("return 1").arg(1).arg(key);
         if let Err(Failure::Fault(fault)) = connection.send(&command, deadline).await

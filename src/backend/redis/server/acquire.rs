@@ -34,7 +34,7 @@ impl Server {
         fences: Fences,
         timeout: Duration,
     ) -> Result<Attempt, Fault> {
-        // Includes the keys that only the release uses: a user without the right to release a lock must
+        // Includes the keys that only the release uses: a user who may not release a lock must
         // not acquire it.
         let (script, keys): (_, &[_]) = match self.mode {
             ServerMode::Standalone => (Script::Acquire, &claim.key.with_queue()),
@@ -111,7 +111,7 @@ impl Server {
     }
 
     /// Calls a script that may set the keys of locks, which are all of one kind. The request is in doubt
-    /// until the caller has parsed the reply, and marks the request as answered.
+    /// until the caller has parsed the reply, and marks the request as replied to.
     pub(in crate::backend) async fn create<'a>(
         &'a self,
         claims: &'a [Arc<Claim>],

@@ -28,7 +28,7 @@ use crate::error::Fault;
 use crate::util::clock::Moment;
 
 /// How many connections are tried: this runtime's, another runtime's, and a new one.
-const MAX_TRIES: u32 = 3;
+pub(super) const MAX_CONNECTIONS_TRIED: u32 = 3;
 /// How many redirections are followed in a row. Servers that learn of a change at different times
 /// can redirect to each other.
 const MAX_REDIRECTIONS: u32 = 4;
@@ -121,7 +121,7 @@ impl Server {
     ) -> Result<Reply, Failure> {
         let deadline = Instant::now() + timeout;
         let choice = ConnectionChoice::Any { timeout };
-        let mut tries_left = MAX_TRIES;
+        let mut tries_left = MAX_CONNECTIONS_TRIED;
         loop {
             tries_left -= 1;
             let connection = self.router.get(call.keys[0], choice, deadline).await?;
@@ -162,12 +162,12 @@ impl Server {
         let deadline = Instant::now() + timeout;
         let choice = ConnectionChoice::Any { timeout };
         let was_not_run = |fault: &Fault| is_from_no_master(fault) || is_login_refused(fault);
-        let mut tries_left = MAX_TRIES;
+        let mut tries_left = MAX_CONNECTIONS_TRIED;
         loop {
             tries_left -= 1;
             let mut connection = self.router.get(call.keys[0], choice, deadline).await?;
-            for _ in 1..MAX_TRIES {
-                let give_up_at = Instant::now() + timeout / (2 * MAX_TRIES);
+            for _ in 1..MAX_CONNECTIONS_TRIED {
+                let give_up_at = Instant::now() + timeout / (2 * MAX_CONNECTIONS_TRIED);
                 if connection.ensure_alive(max_idle, give_up_at).await.is_ok() {
                     break;
                 }
@@ -337,7 +337,7 @@ impl Server {
         }
         let send = async |mut command: Cmd| {
             command.arg(data_age.as_ref());
-            let prelude = if route == Route::Asking {
+            let prefix = if route == Route::Asking {
                 // The server cannot be asked for a notification as well: that command, too, has to come
                 // right before the call.
                 Some(redis::cmd("ASKING"))
@@ -346,7 +346,7 @@ impl Server {
             } else {
                 None
             };
-            connection.send_after(prelude, command, deadline).await
+            connection.send_after(prefix, command, deadline).await
         };
         let code = self.scripts.get(call.script);
         let channel = &connection.channel;

@@ -25,9 +25,9 @@ use crate::types::key::{Key, hashed_part};
 
 /// Lua takes a little less than 8000 values from a table at once.
 const MAX_WORDS: usize = 7900;
-/// A connection over which something was answered this recently counts as working. The last request of
+/// A connection that had a reply this recently counts as working. The last request of
 /// the holder may have been hours ago.
-const MAX_IDLE: Duration = Duration::from_secs(1);
+const MAX_IDLE_BEFORE_COMMIT: Duration = Duration::from_secs(1);
 /// From this number on, Lua rounds integers.
 const FIRST_ROUNDED: u64 = 1 << 53;
 
@@ -135,7 +135,8 @@ impl Server {
         }
         let script = script::family(claims[0].kind).commit;
         let call = ScriptCall::new(script, &keys, &arguments);
-        Ok(self.call_at_most_once(call, MAX_IDLE, timeout).await?)
+        let called = self.call_at_most_once(call, MAX_IDLE_BEFORE_COMMIT, timeout);
+        Ok(called.await?)
     }
 }
 

@@ -26,14 +26,14 @@ impl Server {
         }
         let unused_key = self.unused_key();
         let connection = self.router.any(&unused_key, deadline).await?;
-        let (rights, slots, dangers, may_have_shards) = tokio::join!(
-            self.check_rights(&connection, &unused_key, deadline),
+        let (permissions, slots, dangers, may_have_shards) = tokio::join!(
+            self.check_permissions(&connection, &unused_key, deadline),
             self.check_slots(&connection, deadline),
             Dangers::of(&connection, deadline),
             self.may_have_shards(&connection, deadline),
         );
         slots?;
-        rights?;
+        permissions?;
         if may_have_shards? {
             self.check_shards(&connection, deadline).await?;
         }

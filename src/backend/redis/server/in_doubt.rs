@@ -33,7 +33,7 @@ impl InDoubtRequests {
         by_value.remove(&claim.value)
     }
 
-    /// Records that a request of the claims was answered over a connection, so all earlier ones on that
+    /// Records that a request of the claims had its reply over a connection, so all earlier ones on that
     /// connection have run. Requests over other connections stay in doubt.
     pub(super) fn mark_replied(&self, claims: &[Arc<Claim>], connection: &Arc<Connection>) {
         let mut by_value = self.0.lock();
@@ -59,7 +59,7 @@ impl InDoubtRequests {
     }
 }
 
-/// A request that may set the keys of its claims. If it is dropped before it is answered, it stays in
+/// A request that may set the keys of its claims. If it is dropped before it has its reply, it stays in
 /// doubt.
 pub(in crate::backend) struct InDoubtRequest<'a> {
     all: &'a InDoubtRequests,

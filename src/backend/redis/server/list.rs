@@ -16,7 +16,7 @@ use crate::backend::redis::router::Router;
 use crate::backend::redis::script::{self, Argument};
 use crate::backend::redis::server::Server;
 use crate::backend::redis::server::holders::parse_holders;
-use crate::backend::redis::server::masters::Master;
+use crate::backend::redis::server::masters::ConnectedMaster;
 use crate::backend::{Listing, MAX_KEYS_LISTED_AT_ONCE};
 use crate::error::Fault;
 use crate::types::holder::Holders;
@@ -53,7 +53,7 @@ impl Server {
     /// Scans each master. Fails if their keys may have moved meanwhile.
     async fn scan_masters(
         &self,
-        masters: &[Master],
+        masters: &[ConnectedMaster],
         prefix: &str,
         timeout: Duration,
     ) -> Result<Listing, Fault> {
@@ -87,7 +87,7 @@ impl Server {
         let key = Arc::new(Key::new(prefix, "redlease-probe:".to_owned()));
         match self.holders(&key, Kind::Mutex, 1, timeout).await {
             Err(fault) if !fault.permanent => Err(fault),
-            // The user may lack the right to this key.
+            // The user may lack the permission for this key.
             _ => Ok(()),
         }
     }
@@ -96,7 +96,7 @@ impl Server {
 /// The scan of one master.
 struct Scan<'a> {
     server: &'a Server,
-    master: &'a Master,
+    master: &'a ConnectedMaster,
     timeout: Duration,
 }
 

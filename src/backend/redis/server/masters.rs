@@ -16,21 +16,19 @@ use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::error_class::declines;
 use crate::backend::redis::router::{ConnectionChoice, Router, one_of_a_cluster};
 use crate::backend::redis::server::Server;
+use crate::backend::redis::server::call::MAX_CONNECTIONS_TRIED;
 use crate::error::Fault;
 use crate::types::key::{SLOTS, number_in, slot};
 
-/// How many connections are tried: this runtime's, another runtime's, and a new one.
-const MAX_TRIES: u32 = 3;
-
 /// A server that has keys. A scan stays on one connection, because its cursor means nothing to a server
 /// that has restarted, or to another one.
-pub(super) struct Master {
+pub(super) struct ConnectedMaster {
     pub(super) connection: Arc<Connection>,
     /// `None` outside of a cluster, or if the only server does not name its slots.
     share: Option<Share>,
 }
 
-impl Master {
+impl ConnectedMaster {
     /// Whether the master serves a key. A move of a slot that was given up can leave keys at a master that
     /// does not, where no client can use them.
     pub(super) fn serves(&self, key: &str) -> bool {
@@ -51,11 +49,11 @@ struct Share {
 
 impl Server {
     /// Returns the masters. Fails if a slot has none that replies, or is moving.
-    pub(super) async fn masters(&self, timeout: Duration) -> Result<Vec<Master>, Fault> {
+    pub(super) async fn masters(&self, timeout: Duration) -> Result<Vec<ConnectedMaster>, Fault> {
         if let Router::One(_) = self.router {
             let connection = self.live_connection("", timeout).await?;
             let share = self.share_of_only_server(&connection, timeout).await?;
-            return Ok(vec![Master { connection, share }]);
+            return Ok(vec![ConnectedMaster { connection, share }]);
         }
         let deadline = Instant::now() + timeout;
         loop {
@@ -69,7 +67,7 @@ impl Server {
     /// Fails unless a master still has the keys that it had when it was found.
     pub(super) async fn ensure_unchanged(
         &self,
-        master: &Master,
+        master: &ConnectedMaster,
         timeout: Duration,
     ) -> Result<(), Fault> {
         let connection = &master.connection;
@@ -97,7 +95,7 @@ impl Server {
             return Ok(None);
         }
         let share = match Share::fetch(connection, timeout).await {
-            // The user lacks the right, or the server has slots without being part of a cluster.
+            // The user lacks the permission, or the server has slots without being part of a cluster.
             Err(fault) if fault.permanent || declines(&fault) => {
                 self.check_slots(connection, Instant::now() + timeout)
                     .await?;
@@ -112,7 +110,7 @@ impl Server {
         Ok(Some(share))
     }
 
-    async fn masters_of_cluster(&self, timeout: Duration) -> Result<Vec<Master>, Fault> {
+    async fn masters_of_cluster(&self, timeout: Duration) -> Result<Vec<ConnectedMaster>, Fault> {
         let mut masters = Vec::new();
         let mut is_covered = vec![false; SLOTS];
         while let Some(slot) = is_covered.iter().position(|is_covered| !is_covered) {
@@ -128,7 +126,7 @@ impl Server {
                 return Err(incomplete(&connection, &why));
             }
             let share = Some(share);
-            masters.push(Master { connection, share });
+            masters.push(ConnectedMaster { connection, share });
         }
         Ok(masters)
     }
@@ -141,7 +139,7 @@ impl Server {
     ) -> Result<Arc<Connection>, Fault> {
         let deadline = Instant::now() + timeout;
         let choice = ConnectionChoice::Any { timeout };
-        let mut tries_left = MAX_TRIES;
+        let mut tries_left = MAX_CONNECTIONS_TRIED;
         loop {
             tries_left -= 1;
             let connection = self.router.get(key, choice, deadline).await?;

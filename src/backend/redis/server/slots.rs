@@ -40,7 +40,7 @@ impl Server {
                 .await;
             match outcome {
                 Err(Failure::Redirected(to, _)) if !to.is_ask => Err(one_of_a_cluster(connection)),
-                // Any other error is reported by the check of the rights, or by an acquire.
+                // Any other error is reported by the check of the permissions, or by an acquire.
                 _ => Ok(()),
             }
         };

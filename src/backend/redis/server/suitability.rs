@@ -110,15 +110,15 @@ impl Dangers {
 }
 
 /// Whether this machine's clock is ahead or behind, and by how much, if that is more than the tolerance.
-/// `there` is the server's clock, read between `sent` and `answered`.
+/// `there` is the server's clock, read between `sent` and `replied`.
 fn clock_error(
     there: SystemTime,
     sent: SystemTime,
-    answered: SystemTime,
+    replied: SystemTime,
 ) -> Option<(&'static str, Duration)> {
     let (direction, by) = match sent.duration_since(there) {
         Ok(by) => ("ahead", by),
-        Err(_) => ("behind", there.duration_since(answered).ok()?),
+        Err(_) => ("behind", there.duration_since(replied).ok()?),
     };
     (by > CLOCK_TOLERANCE).then_some((direction, by))
 }
@@ -182,11 +182,11 @@ mod tests {
     fn clocks_may_differ_by_a_minute_and_the_time_of_the_request() {
         let second = Duration::from_secs(1);
         let sent = SystemTime::now();
-        let answered = sent + 10 * second;
-        let error = |there| clock_error(there, sent, answered);
+        let replied = sent + 10 * second;
+        let error = |there| clock_error(there, sent, replied);
         assert_eq!(error(sent - 60 * second), None);
-        assert_eq!(error(answered + 60 * second), None);
+        assert_eq!(error(replied + 60 * second), None);
         assert_eq!(error(sent - 61 * second), Some(("ahead", 61 * second)));
-        assert_eq!(error(answered + 61 * second), Some(("behind", 61 * second)));
+        assert_eq!(error(replied + 61 * second), Some(("behind", 61 * second)));
     }
 }
