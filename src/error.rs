@@ -72,6 +72,9 @@ pub enum Error {
     /// The server refuses permanently (authentication, permissions, the type of a key), or a certificate
     /// is rejected: a retry fails until somebody changes the server, the credentials or the
     /// URL.
+    ///
+    /// Acquiring is also refused if the lock's fencing counter is not a number, or is too close to 2^53. The
+    /// error names the counter. Delete it; the tokens then continue from the clock.
     #[non_exhaustive]
     Refused {
         /// The key of the lock, where the operation had one.
@@ -250,7 +253,8 @@ pub enum LostReason {
     /// stays in Redis until the guard is dropped or its TTL is over, so that the holder has time to stop.
     MaxHold,
     /// The key is gone from Redis: deleted, flushed, evicted, or lost in a failover. For a writer or
-    /// several permits, it may be the key of their weights that is gone.
+    /// several permits, it may be the key of their weights that is gone. Such a holder notices at its next
+    /// request; until then, readers or other holders of permits can get in beside it.
     Removed,
     /// The key holds another value: another holder has the lock.
     Stolen,

@@ -52,6 +52,18 @@ use crate::watchdog::{CoreHandle, GuardLifetime, Held};
 /// guards a locker can drop: 100,000 a second with a round trip of 10 ms. [`unlock`](Self::unlock) does not
 /// use this queue.
 ///
+/// # How soon a loss is noticed
+///
+/// A lease that was not renewed is lost exactly at its deadline. If the key of a mutex is deleted or
+/// overwritten, the holder is notified at once, but no sooner than 50 ms after acquiring. It learns of the loss
+/// only at its next renewal, or from a [watch](crate::Watch) of the key on the same locker, if:
+///
+/// * the guard is a reader, a writer or holds permits;
+/// * the server has no client tracking, as on several managed services;
+/// * the key vanished through `SWAPDB`, which Redis does not report.
+///
+/// With [`auto_renew(false)`](crate::Lock::auto_renew), only the guard's own requests find such a loss.
+///
 /// # Limits
 ///
 /// A lease does not stop anybody: a process that was paused after it called `is_lost` may continue when
@@ -485,6 +497,9 @@ impl LockGuard {
     /// Use it at the end of work that must not have run twice. Dropping the guard releases the lock as
     /// well, but does not tell you of a loss.
     ///
+    /// The call can miss a loss in two cases: when it retries the release, and when it hands the lock to a task
+    /// of this process without asking Redis.
+    ///
     /// # Cancel safety
     ///
     /// A cancelled call leaves the release to the watchdog.
@@ -667,8 +682,9 @@ impl LockGuard {
     /// is. In a cluster, each key needs the hash tag of the lock: `{lock:invoice:42}:state` for the lock
     /// `lock:invoice:42`, `{42}:state` for the lock `{42}:lock`. The prefix of the locker is part of the
     /// lock's key. A pipeline with other keys is refused. The same applies behind a proxy that
-    /// spreads keys over several servers, where the lock must also be on a single key. A quorum and an
-    /// in-memory locker do not support this call.
+    /// spreads keys over several servers, where the lock must also be on a single key, and the proxy must have
+    /// hash tags turned on. If the prefix has a hash tag, redlease sees only one server behind such a proxy, and
+    /// cannot check the keys. A quorum and an in-memory locker do not support this call.
     ///
     /// The result is the same as from `pipeline.query_async`, including `ignore()` and `ignore_errors()`. As
     /// with `atomic()`, which makes no difference here, **a command that fails does not undo or

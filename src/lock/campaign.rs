@@ -76,7 +76,7 @@ const REPORT_REFUSAL_EVERY: Duration = Duration::from_secs(60);
 ///
 /// | option of the lock | in a campaign |
 /// |---|---|
-/// | [`ttl`](Lock::ttl) | how long there is no leader after a crash. A term is sure to survive an outage of about two thirds of it |
+/// | [`ttl`](Lock::ttl) | how long there is no leader after a crash. It also sets the [outage that a term survives](crate::guide::choosing#choosing-a-ttl) |
 /// | [`max_hold`](Lock::max_hold) | the longest term. The lock is then released at once, and the candidate gets in line again |
 /// | [`auto_renew(false)`](Lock::auto_renew) | a term ends one TTL after its start, or after the last [`Term::renew`] |
 /// | [`hold_at_least`](Lock::hold_at_least) | the shortest time from one election to the next. If a term ends earlier, nobody leads until then, although a watch still shows the last leader |

@@ -66,6 +66,18 @@ const MAX_NAME_WARNINGS: usize = 10;
 /// waiter that cannot have the lock yet holds up those behind it. Programs that do not use the queue
 /// can take a mutex whenever it is free.
 ///
+/// A waiter counts as alive for up to 3 s after its last heartbeat. Behind several dead waiters, the next one can
+/// wait until 4 s after the last of them died.
+///
+/// Waiters poll in two cases, each of which causes a warning. Without RESP3, or without permission to publish
+/// and subscribe, they ask about every 50 ms. Without client tracking, the first waiter checks every 200 ms
+/// whether another library has freed the key.
+///
+/// An acquire that follows the drop of a guard of the same lock sends that release itself, right before its own
+/// request. So it takes one round trip, as with a new name, and waiters of other processes still come first. If
+/// the watchdog was faster, or the reply takes longer than 20 ms, Redis gets the release twice. In a quorum, the
+/// acquire waits for the release instead, or it would overtake the waiters each time.
+///
 /// Each way to acquire, `try_lock` included, first waits while about 500 releases of the locker's
 /// dropped guards are queued. [`LockGuard`](LockGuard#dropping) has the details, and [the
 /// guide](crate::guide::primitives#waiting) more about waiting.
@@ -634,6 +646,9 @@ impl Lock {
     /// once. The next waiter gets the lock when the time is over; it is not handed over within the process.
     /// [`force_release`](Self::force_release) frees it earlier. If the holder crashes, or hands the lock
     /// over with [`into_lease`](crate::LockGuard::into_lease), only the TTL counts. None by default.
+    ///
+    /// With [permits](crate::Locker::permit), this limits a rate: at most `limit` permits are acquired in any
+    /// such period. The next waiter can get a permit up to a second after it has become free.
     ///
     /// # Examples
     ///

@@ -44,7 +44,7 @@ use crate::types::holder::Holders;
 /// case the link has gone silent. Such a link is replaced after two requests without a reply: see
 /// [`command_timeout`](crate::Builder::command_timeout).
 ///
-/// Without pushes (RESP2, some proxies, no right to `CLIENT TRACKING`), and for readers, writers and
+/// Without pushes (RESP2, some proxies, no permission for `CLIENT TRACKING`), and for readers, writers and
 /// permits, the watch asks every 300 ms. If it does not find a guard of its own locker among the holders,
 /// that guard is checked at once, and so learns of its loss before its next renewal.
 ///

@@ -259,7 +259,11 @@ impl Builder {
     /// smaller count gives. Processes with and without this setting can share locks, but only the
     /// locks of the former are protected.
     ///
-    /// It costs a second round trip, and one to the replicas, for each acquisition and renewal. The
+    /// The price of waiting for all replicas: no lock is granted or renewed while any server is down, nor after a
+    /// failover until the former master is a replica, which takes Sentinel about 10 s. So [the
+    /// guide](crate::guide::deployments#failovers-and-restarts) waits for one of two.
+    ///
+    /// Waiting costs a second round trip, and one to the replicas, for each acquisition and renewal. The
     /// same goes for `adopt`, `into_lease`, `downgrade`, `commit`, and a release that leaves the lock taken
     /// (`unlock_after`, `hold_at_least`). A commit also counts as a change of the lock's key, which the
     /// watchdog and watches then read again.
@@ -267,9 +271,10 @@ impl Builder {
     /// Replicas have a quarter of [`command_timeout`](Self::command_timeout) to confirm, and at most
     /// 1 s. While too few of them do, the master counts as unavailable:
     ///
-    /// * An acquisition is repeated for [`outage_limit`](crate::Lock::outage_limit). Others find the lock
-    ///   taken meanwhile. Then it is undone, and returns [`Error::Unavailable`], whose source says "only
-    ///   1 of 2 replicas confirmed".
+    /// * An acquisition is repeated for [`outage_limit`](crate::Lock::outage_limit). Then it returns
+    ///   [`Error::Unavailable`], whose source says "only 1 of 2 replicas confirmed". Others find the lock
+    ///   taken for up to about 3 s. After that, the call gives the key back, and asks again when the replicas
+    ///   confirm.
     /// * A renewal is repeated within the lease. The lock is lost if the lease ends first.
     /// * A `commit` returns [`Error::Unavailable`]. It has run, but a failover may undo it.
     /// * Each request can wait behind the unanswered `WAIT`s of others, and then for its own. So a call
@@ -338,6 +343,7 @@ impl Builder {
     ///   grace ends before the lease does; otherwise it fails at once, and releases the lock.
     ///   [`adopt`](crate::Locker::adopt) waits, by when a lease from before the restart has expired.
     /// * The other masters of a cluster grant their locks, and the other servers of a quorum vote.
+    /// * A master of a cluster that is demoted can keep callers waiting until its grace ends.
     ///
     /// The grace protects guards. A lock that stays taken without one, by
     /// [`hold_at_least`](crate::Lock::hold_at_least) or [`unlock_after`](crate::LockGuard::unlock_after),
@@ -537,7 +543,10 @@ impl Builder {
     ///
     /// A server is trusted if its certificate is valid now, was issued by one of the authorities, and
     /// contains the host of the URL. If the host is an IP address, the certificate must contain it as an
-    /// IP address.
+    /// IP address. If a certificate is rejected later, a held lock is lost at its deadline, not earlier.
+    /// New authorities of the system are found without a restart.
+    ///
+    /// For a file that is not PEM, the error says how to convert it.
     ///
     /// # Examples
     ///

@@ -28,11 +28,27 @@ use crate::watchdog::{CoreHandle, Held};
 /// A locker has a *watchdog*: a background thread, `redlease`, which renews leases, watches their
 /// deadlines and releases dropped guards. The watchdog has its own connection to Redis, and each tokio
 /// runtime that acquires locks has another. While its connection cannot be opened or does not respond,
-/// the watchdog uses one of the others. After a
-/// [fork](crate::guide::failures#the-process-forks), only the parent can use the locker.
+/// the watchdog uses one of the others.
+///
+/// # Forks and snapshots
+///
+/// A fork does not copy the watchdog's thread, so a locker works only in the process that made it. In the
+/// child, every call fails, and an inherited guard is lost ([`Forked`](crate::LostReason::Forked)); dropping
+/// it releases nothing. The parent keeps its locks. A daemon or a preforking server must make its locker
+/// after the fork.
 ///
 /// Copies of a virtual machine that start from one memory snapshot exclude each other like separate
 /// processes. Take the snapshot while no lock is held or waited for: every copy would count it as its own.
+///
+/// # Events and metrics
+///
+/// At level DEBUG, a call that waits for longer than 50 ms sends one more request, to ask who has the lock. At
+/// level INFO, only the [events](crate::guide::observing) about long waits cost a request each.
+///
+/// The panics of a subscriber are caught. If a subscriber stalls, the call that reported the event stalls with
+/// it, but renewals, the tokens of [`lost`](LockGuard::lost) and the release of dropped guards continue. Up to
+/// 1,024 events of the watchdog are queued meanwhile, and the rest are dropped. If a recorder of metrics stalls
+/// for long, counts from the watchdog are lost.
 ///
 /// # Dropping
 ///
@@ -60,7 +76,8 @@ impl Locker {
     ///
     /// The [URL](crate::guide::deployments#urls) is `redis://user:password@host:port/db`,
     /// `rediss://…` for [TLS](crate::guide::deployments#tls), or `unix:///path/to/socket`. RESP3 is
-    /// tried first, unless the URL ends with `?protocol=resp2`.
+    /// tried first, unless the URL ends with `?protocol=resp2`. Redis 5 has no RESP3 and no users. Without
+    /// RESP3, waiters and watches poll, and a stolen lock is noticed at the next renewal.
     ///
     /// With one of these URLs, the call behaves and fails like another method:
     ///
@@ -77,14 +94,30 @@ impl Locker {
     /// that is longer. A refused connection is an error at once.
     ///
     /// A connection is opened anew when it breaks or falls silent, and when its server has become a
-    /// replica; so a host name that moves to a new master is followed. As soon as one connection leads
-    /// to another server, the others are opened anew as well. A connection is kept while a master
-    /// refuses writes for lack of replicas (`min-replicas-to-write`). A proxy that hangs up at
-    /// `PING` cannot be used. For passwords and tokens that change, see [`Builder::credentials`].
+    /// replica. TCP keep-alive is on (15 s). A proxy that hangs up at `PING` cannot be used. For passwords
+    /// and tokens that change, see [`Builder::credentials`].
     ///
     /// `tracing` shows a warning about a server that may evict locks, and about a replica that accepts
     /// writes, if the user may run `INFO` and the server supports RESP3. The call also finds out whether the
     /// address is a [proxy with several servers](crate::guide::deployments#proxies).
+    ///
+    /// # A host name that moves
+    ///
+    /// If the name moves to another server, the locker follows when one of its connections breaks, and then
+    /// replaces the others as well. With RESP2, or without permission to publish, each connection stays with its
+    /// server until it breaks.
+    ///
+    /// A master that was replaced can stay up, so that no connection breaks. With [`Builder::wait_for_replicas`]
+    /// or `min-replicas-to-write`, the locker notices that the replicas have left, and opens a new connection each
+    /// second to see where the name leads. A locker that has neither setting, or only reads, stays until that
+    /// server is made a replica. `holder`, `watch` and `list` accept the replies of a replica only while its link
+    /// to the master is up. A replica notices a silent link after `repl-timeout`.
+    ///
+    /// **A failover by hand can give two holders**, unless you [pause the writes
+    /// first](crate::guide::deployments#planned-maintenance). Lockers go on with the former master for one to two
+    /// seconds, until its last replica has left it. Older leases survive. A lock that is acquired in that time is
+    /// lost, and can have a second holder until the first one reaches the new master, at worst for a TTL. A lock
+    /// that is released in that time stays taken for a TTL.
     ///
     /// # URLs of other clients
     ///
@@ -94,6 +127,10 @@ impl Locker {
     /// `sentinel://a;sentinel://b` does not name the master, and is [`Error::Invalid`].
     ///
     /// A user without a password logs in with an empty password.
+    ///
+    /// Other options are ignored with a warning. But an option is [`Error::Invalid`] if its name speaks of a
+    /// server, a database, a user or TLS, and its value contradicts the URL, as in `?ssl=true` or
+    /// `?defaultDatabase=2`. Of a URL, errors and logs show only hosts, ports and the name of the master.
     ///
     /// # Cancel safety
     ///
@@ -130,16 +167,32 @@ impl Locker {
     /// it again. Each step costs a request to every server, and takes as long as the fastest majority.
     /// Prefer one server if the work may stop when that fails, or if the lock only saves work.
     ///
-    /// Use three or five servers that do not replicate each other. Four servers tolerate no more failures
-    /// than three, and a server under two names counts once. `tracing` shows a warning in both cases.
+    /// **Follow the [rules of the guide](crate::guide::deployments#quorum-redlock)** for listing and restarting
+    /// the servers, or there can be two holders.
+    ///
+    /// # Changing the servers
+    ///
+    /// Add or remove **one** server in each rollout, so that each old majority shares a server with each new
+    /// one. Begin the next rollout only when no process with the old list runs any more.
+    ///
+    /// | change | the lists, one rollout each |
+    /// |---|---|
+    /// | from three servers to five | `a b c`, `a b c d`, `a b c d e` |
+    /// | replace `c` by `d` | `a b c`, `a b c d`, `a b d` |
+    ///
+    /// Start a server before the rollout that adds it, and stop it after the one that removes it. A new server
+    /// has no fencing counters, so tokens keep their order only up to the error of the wall clocks.
     ///
     /// # Limits
     ///
-    /// * All processes must list the same servers, or there can be two holders. To change them, add or
-    ///   remove one server in each rollout: see [the guide](crate::guide::deployments#changing-the-servers).
+    /// * Four servers tolerate no more failures than three, and a server under two names counts once.
+    ///   `tracing` shows a warning in both cases.
+    /// * A server under two names, and a replica, are detected only over RESP3; the former only with
+    ///   permission for `INFO`.
     /// * A server that restarts without its data lacks the locks until their next renewal. If a second
     ///   server also lacks one, there can be two holders. [`Builder::restart_grace`] prevents that.
     ///   A failover to a replica can lose locks, too.
+    /// * If only a minority of the servers denies a permission, there is a warning and no error.
     /// * Waiters queue at *one* server: the first by name of those that respond. When it fails, or
     ///   when processes name the servers differently, the order is lost, and a handover can take some
     ///   seconds longer. So give all processes the same URLs.
@@ -198,8 +251,9 @@ impl Locker {
     ///
     /// # What a failover costs
     ///
-    /// * A lock whose key reached the new master stays held, if the failover takes less than two thirds of
-    ///   its TTL (the default is 10 s; with `down-after-milliseconds 1000`, a failover takes about 2 s).
+    /// * A lock whose key reached the new master stays held, if the failover is as short as an [outage
+    ///   that a holder survives](crate::guide::choosing#choosing-a-ttl). That depends on the [settings of the
+    ///   sentinels](crate::guide::deployments#server-settings).
     /// * Redis replicates after it has replied. So a key that was set just before the old master
     ///   failed may be missing at the new one. Its guard is lost
     ///   ([`Removed`](crate::LostReason::Removed) or `Stolen`) as soon as the new master is known, and until
@@ -211,6 +265,26 @@ impl Locker {
     ///
     /// [`Builder::wait_for_replicas`] prevents a second holder in both cases, under the assumptions that
     /// it names.
+    ///
+    /// Sentinels announce a new master up to a second after its promotion, and what the former master writes
+    /// meanwhile is lost. So from the moment that a sentinel begins a failover until the switch, for 2 s at
+    /// most, a locker sends only renewals and questions about holders; its other requests wait. That is a best
+    /// effort, because the sentinel's message can be missed: before a failover by hand, [pause the
+    /// writes](crate::guide::deployments#planned-maintenance). A call of `renew` or `extend` in that second can
+    /// be undone by the failover, which only the watchdog's own renewals repair. If a lease runs out while its
+    /// release waits, `unlock` reports a loss.
+    ///
+    /// # Missing permissions
+    ///
+    /// The locker works without these parts of the [ACL rules](crate::guide::data#permissions):
+    ///
+    /// | missing | effect |
+    /// |---|---|
+    /// | `role` on the master | `info` is used; without either, connecting fails |
+    /// | `sentinel\|master` | the locker cannot tell which sentinel is up to date, and follows the majority |
+    /// | `subscribe` or `&+switch-master` on a sentinel | all sentinels are asked once a second |
+    /// | `&+promoted-slave` | a failover is noticed some 100 ms later |
+    /// | `&+try-failover` | `SENTINEL FAILOVER` loses the new leases and the releases of its first second |
     ///
     /// # Cancel safety
     ///
@@ -271,8 +345,9 @@ impl Locker {
     /// yet. So a failover can lose a lock, and another process may acquire it before the old holder
     /// is notified ([`LostReason::Removed`](crate::LostReason::Removed) or `Stolen`). Fencing tokens
     /// keep growing. A lock that was replicated survives if the election, which usually takes twice
-    /// `cluster-node-timeout`, takes less than two thirds of its TTL. A server that fails affects only its
-    /// own locks; with `cluster-require-full-coverage no`, the others keep working.
+    /// `cluster-node-timeout`, is as short as an [outage that a holder
+    /// survives](crate::guide::choosing#choosing-a-ttl). A server that fails affects only its own
+    /// locks; with `cluster-require-full-coverage no`, the others keep working.
     ///
     /// [`Builder::wait_for_replicas`] prevents the second holder, under the assumptions that it names.
     ///
@@ -282,6 +357,13 @@ impl Locker {
     /// only database 0. Before version 7, a server sends a message about each handover to all
     /// servers of the cluster; later versions send it only to the server of the key and its
     /// replicas.
+    ///
+    /// Without permission for `SSUBSCRIBE` and `SPUBLISH`, the locker uses `SUBSCRIBE` and `PUBLISH`, which send
+    /// each grant to all servers. Without permission for `ASKING`, a lock in a slot that is being moved waits
+    /// until the move is over.
+    ///
+    /// With the "standard" hashing policy of Redis Software and Redis Cloud, a lock whose name or prefix
+    /// contains braces is [`Error::Refused`].
     ///
     /// # Cancel safety
     ///
@@ -343,6 +425,11 @@ impl Locker {
     /// The key in Redis is exactly this one, after [`Builder::prefix`]. It must not be empty.
     ///
     /// Choose a key that holds no data of your program: such a lock would be taken forever.
+    /// Nor name it like a [companion key](crate::guide::data#keys) of another lock, such as
+    /// `{lock:invoice:42}:fence`: acquiring either lock can then be [`Error::Refused`].
+    ///
+    /// If a name has a `}` but no hash tag, its companion keys begin with a number in braces. The key patterns
+    /// of an [ACL rule](crate::guide::data#permissions) have to allow those, too.
     ///
     /// # Examples
     ///
@@ -606,7 +693,7 @@ impl Locker {
     /// * [`Error::Refused`] if the user may not run `SCAN`, `TYPE`, `GETRANGE` or, in a cluster,
     ///   `CLUSTER NODES`; if the user may read a lock, but lacks the permissions to use it; behind a proxy that
     ///   spreads the keys over several servers; and if the locker's only server has become one of several
-    ///   masters of a cluster. Without the right to `CLUSTER NODES`, that is noticed only if the server has
+    ///   masters of a cluster. Without permission for `CLUSTER NODES`, that is noticed only if the server has
     ///   lost the first, the middle or the last slot.
     /// * [`Error::Closed`] after [`close`](Self::close), and [`Error::Invalid`] in a fork of the process.
     ///
@@ -657,6 +744,14 @@ impl Locker {
     /// Guards that still exist are lost with [`LostReason::Closed`](crate::LostReason::Closed); no
     /// lock can be acquired any more. Closing twice is harmless. Any `timeout` works:
     /// [`Duration::MAX`] waits until the last release is confirmed or its TTL is over.
+    ///
+    /// A failover of Sentinel holds releases back for up to 2 s, which is longer than the default
+    /// [`Builder::flush_timeout`].
+    ///
+    /// With a quorum, the call waits for every server that hangs, or that failed while it had the key of a lock.
+    /// So it can return [`Error::Unavailable`] although a majority has released all locks. While a locker lives,
+    /// it sends a server that comes back the releases that the server missed: those of all keys that it had
+    /// confirmed, and up to 4,096 others.
     ///
     /// # Cancel safety
     ///
@@ -729,6 +824,7 @@ impl Builder {
     /// RESP3 is tried first, whatever protocol version the client asks for. For RESP2 alone,
     /// [`connect`](Self::connect) to a URL that ends with `?protocol=resp2`. `TCP_NODELAY` and keep-alive
     /// are switched on. A client with TLS needs the Cargo feature `tls`, or is [`Error::Invalid`].
+    /// With the TLS settings of a client, TLS sessions are not resumed.
     ///
     /// # Errors
     ///
