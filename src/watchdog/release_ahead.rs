@@ -42,7 +42,8 @@ impl ReleaseAhead {
     /// their turns.
     pub(crate) fn take(core: &Arc<LockerCore>, keys: &[Arc<Key>], kind: Kind) -> Self {
         let mut pending = SmallVec::new();
-        if core.backend.supports(Feature::ReleaseAhead).is_ok() {
+        // A release that can be taken along counts as pending (A1). So most calls skip a lookup in the table.
+        if !core.releases.is_empty() && core.backend.supports(Feature::ReleaseAhead).is_ok() {
             let table = &core.table;
             for dropped in keys.iter().filter_map(|key| table.take_dropped(key, kind)) {
                 core.follow_plan(&dropped.claim, Event::TakenAlong);

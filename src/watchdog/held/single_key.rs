@@ -26,6 +26,7 @@ impl Drop for HeldLock {
         // `close` does not find a lease that was removed, and has to wait until its release is queued.
         let _call = self.core.calls.enter();
         match self.core.table.release(&self.held) {
+            ReleaseStep::HandedOver => {}
             ReleaseStep::KeepOrPassOn { fences } => self.spawn_keep_or_pass_on(fences),
             step => self.begin_release(step).continue_in_background(),
         }
@@ -88,6 +89,10 @@ impl HeldLock {
         let _call = self.core.calls.enter();
         let mut lock = self;
         let release = match lock.core.table.release(&lock.held) {
+            ReleaseStep::HandedOver => {
+                lock.has_ended = true;
+                return Ok(());
+            }
             // Boxed to keep the future small, because most releases do not need this.
             ReleaseStep::KeepOrPassOn { fences } => Box::pin(lock.keep_or_pass_on(fences)).await,
             step => lock.begin_release(step),
