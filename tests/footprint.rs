@@ -271,5 +271,5 @@ fn a_cycle_in_memory_allocates_no_more_than_this() {
 #[test]
 fn the_future_of_a_call_is_no_larger_than_this() {
     let size = size_of_val(&Locker::in_memory().mutex("k").lock());
-    assert!(size <= 1_800, "{size} bytes");
+    assert!(size <= 1_700, "{size} bytes");
 }

@@ -66,7 +66,8 @@ pub(crate) async fn acquire(
         };
         let waiter = [Arc::clone(&local.waiter)];
         let lock = {
-            let contend = pin!(Contender::new(local, since, wait).contend());
+            let mut contender = Contender::new(local, since, wait);
+            let contend = pin!(contender.contend());
             let contend = pin!(with_polls_recorded(&waiter, contend));
             ahead.precede(contend).await?
         };
@@ -144,7 +145,7 @@ impl<'a> Contender<'a> {
     }
 
     /// Makes attempts until the server replies. If others have the lock, waits in the queue in Redis.
-    async fn contend(mut self) -> Result<Option<HeldLock>, Error> {
+    async fn contend(&mut self) -> Result<Option<HeldLock>, Error> {
         // An attempt at a key that was contended a moment ago would probably be refused.
         if self.is_last_attempt() || !self.core.table.was_contended(self.state()) {
             loop {

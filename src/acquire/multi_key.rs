@@ -187,7 +187,7 @@ impl<'a> GroupAcquisition<'a> {
     async fn acquire_next(&mut self) -> Result<(), Setback> {
         let first = self.wait_for_turn(&self.missing()[0]).await?;
         let users = self.with_following(first).await?;
-        let Some(contender) = self.request_together(users).await? else {
+        let Some(mut contender) = self.request_together(users).await? else {
             return Ok(());
         };
         self.may_have_short_leases = true;

@@ -100,7 +100,7 @@ const CHECK_EVERY: Duration = Duration::from_millis(200);
 impl Contender<'_> {
     /// Waits until a release grants the lock, or a heartbeat finds the key free; `None` at the end of the
     /// caller's wait.
-    pub(super) async fn wait_in_queue(mut self) -> Result<Option<HeldLock>, Error> {
+    pub(super) async fn wait_in_queue(&mut self) -> Result<Option<HeldLock>, Error> {
         let core = self.core;
         let mut poll = Backoff::new(MIN_POLL, MAX_POLL);
         // Before the first heartbeat, because a grant for an unknown value is passed on
