@@ -1,6 +1,5 @@
 //! `Key`: the name of a lock in Redis, the names of its companion keys, and their slot in a cluster.
 
-use std::fmt::Write;
 use std::ops::Range;
 use std::sync::{Arc, LazyLock};
 
@@ -47,7 +46,7 @@ pub(crate) struct Key {
 
 impl Key {
     pub(crate) fn new(prefix: &str, key: String) -> Self {
-        let name: Arc<str> = format!("{prefix}{key}").into();
+        let name: Arc<str> = [prefix, &key].concat().into();
         // Exact, unless the key has a stray brace.
         let lengths = COMPANIONS.map(|word| name.len() + "{}:".len() + word.len());
         let mut companions = String::with_capacity(lengths.iter().sum());
@@ -148,14 +147,14 @@ impl Key {
 
 /// Appends the name of a companion key of `lock`, in the form that the table of [`Key`] gives.
 fn append_companion(names: &mut String, lock: &str, word: &str) {
-    let written = if hash_tag(lock).is_some() {
-        write!(names, "{lock}:{{{word}}}")
+    if hash_tag(lock).is_some() {
+        names.extend([lock, ":{", word, "}"]);
     } else if lock.contains('}') {
-        write!(names, "{{{}}}{lock}:{word}", number_in(slot(lock)))
+        let number = number_in(slot(lock)).to_string();
+        names.extend(["{", &number, "}", lock, ":", word]);
     } else {
-        write!(names, "{{{lock}}}:{word}")
-    };
-    written.expect("writing to a String does not fail");
+        names.extend(["{", lock, "}:", word]);
+    }
 }
 
 /// The slot of a key in a cluster.
