@@ -219,9 +219,12 @@ impl Server {
             {
                 has_logged_in_again = true;
                 let key = call.keys[0];
+                // The other half is for the requests that follow. If those time out, they break the
+                // connection, which cannot be opened again while the provider of credentials is down.
+                let halfway = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
                 let next = self
                     .router
-                    .replacement_of(&connection, key, choice, deadline);
+                    .replacement_of(&connection, key, choice, halfway);
                 match Box::pin(next).await {
                     // The server checks the keys before it runs a script, so any call can be repeated.
                     Some(next) if is_about_a_key(fault) => {
