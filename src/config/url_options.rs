@@ -4,6 +4,8 @@
 //! were ignored, we would lock in another place, as another user or without TLS. So these options have
 //! to agree with the rest of the URL.
 
+use std::iter;
+
 use redis::{ConnectionAddr, ConnectionInfo};
 
 use crate::config::deployment_url::FORMS;
@@ -116,9 +118,12 @@ pub(super) fn problem_of(
 
 fn subject_of(written: &str) -> Subject {
     let name = normalize(written);
-    // These two letters also meet between words, as in `read_buffer` and `loadBalancer`.
-    let has_db = name == "db" || ["db", "Db", "DB"].iter().any(|db| written.contains(db));
-    let occurs = |word: &str| name.contains(word) && (word != "db" || has_db);
+    let starts = starts_of_words(written);
+    // Letters that meet between two words, as in `read_buffer` and `ttl_seconds`, are no word.
+    let occurs = |word: &str| {
+        let mut places = name.match_indices(word);
+        places.any(|(at, _)| starts[at] || !starts[at..at + word.len()].contains(&true))
+    };
     // These words also occur in harmless names, such as `socket_read_size` and `user_agent`. So they
     // count only as whole names.
     match name.as_str() {
@@ -130,6 +135,19 @@ fn subject_of(written: &str) -> Subject {
             found.map_or(Subject::Other, |(_, subject)| *subject)
         }
     }
+}
+
+/// For each character of the normalized name, whether a word begins there: after a separator, or with a
+/// capital after a small letter.
+fn starts_of_words(written: &str) -> Vec<bool> {
+    let previous = iter::once('_').chain(written.chars());
+    let pairs = previous.zip(written.chars());
+    let kept = pairs.filter(|(_, this)| this.is_ascii_alphanumeric());
+    kept.map(|(before, this)| {
+        !before.is_ascii_alphanumeric()
+            || (before.is_ascii_lowercase() && this.is_ascii_uppercase())
+    })
+    .collect()
 }
 
 /// Whether `value` is the address, its host or its port.

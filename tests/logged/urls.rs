@@ -53,6 +53,9 @@ async fn what_would_lock_elsewhere_or_as_somebody_else_is_invalid_and_says_how_i
         (format!("{host}?defaultDatabase=2"), "PORT/DATABASE"),
         (format!("{host}?DEFAULTDATABASE=2"), "PORT/DATABASE"),
         (format!("{host}?redis_db_number=2"), "PORT/DATABASE"),
+        (format!("{host}?defaultDataBase=2"), "PORT/DATABASE"),
+        (format!("{host}?usessl=true"), "rediss://"),
+        (format!("{host}?TlS=true"), "rediss://"),
         (format!("{host}?enableTLS=true"), "rediss://"),
         (format!("{host}?addr=127.0.0.1:1"), "redis+cluster://"),
         (format!("{host}?Endpoints=127.0.0.1:1"), "redis://HOST:PORT"),
@@ -226,6 +229,10 @@ async fn urls_that_say_no_more_than_they_do_work() {
         ),
         (
             format!("redis://{host}?tcp_nodelay=1&read_buffer_size=9&loadBalancer=random"),
+            1,
+        ),
+        (
+            format!("redis://{host}?ttl_seconds=30&lockTtlSecs=30&access_log=1&process_limit=4"),
             1,
         ),
         (
