@@ -47,7 +47,7 @@ const DIFFERENCES_FROM_FLOCK: [&str; 4] = [
     "-x is not the default: a plain lock and one with -s or -x are different kinds, and fail with 77 \
      when they meet. Where some runs say -s, the others say -x.",
     "-u means --url. There is no -e, -o, -F or --unlock, and no form with a file descriptor.",
-    "Processes that COMMAND leaves in the background do not keep the lock.",
+    "After a normal exit, processes that COMMAND leaves in the background do not keep the lock.",
 ];
 
 const SEE_ALSO: &str =

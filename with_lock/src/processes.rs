@@ -38,7 +38,8 @@ impl Group {
         let streams = [tcgetpgrp(stdin()), tcgetpgrp(stdout()), tcgetpgrp(stderr())];
         if is_in_foreground() {
             Self::Foreground
-        } else if streams.iter().any(Result::is_ok) {
+        } else if streams.iter().any(Result::is_ok) && tree::is_known() {
+            // Where the processes cannot be listed, only a group of its own lets us stop the whole job.
             Self::Background
         } else {
             Self::Own

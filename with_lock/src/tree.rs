@@ -39,6 +39,11 @@ pub(crate) fn below(root: Pid, excluded: impl Fn(Pid) -> bool) -> Option<Vec<Pro
     Some(found)
 }
 
+/// Whether the system tells the descendants of a process.
+pub(crate) fn is_known() -> bool {
+    all().is_some()
+}
+
 /// Whether the first word of a process's command line is `name`.
 pub(crate) fn is_named(pid: Pid, name: &str) -> bool {
     let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
