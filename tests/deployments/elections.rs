@@ -44,13 +44,12 @@ fn child() {
     let lock = lock.mutex("leader").owner(name).ttl(TTL);
     let (campaign, mut watch) = (lock.campaign(), lock.watch());
     let input = thread::spawn(|| std::io::stdin().lines().count());
-    let mut token = 0;
     while !input.is_finished() {
-        if let Some(term) = campaign.elected_within(Duration::ZERO).unwrap() {
-            token = term.fencing_token();
-        }
+        let term = campaign.elected_within(Duration::ZERO).unwrap();
         let before = now();
-        if token > 0 && campaign.is_leader() {
+        // Asks the term and not the campaign, which may have begun another term meanwhile.
+        if let Some(term) = term.filter(|term| !term.has_ended()) {
+            let token = term.fencing_token();
             let line = format!("leads {name} {token} {before} {}\n", now());
             log.write_all(line.as_bytes()).unwrap();
         }

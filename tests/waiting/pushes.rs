@@ -182,11 +182,12 @@ async fn p4_a_theft_fires_the_token_of_a_guard_that_was_handed_over() {
     for theft in THEFTS {
         for in_background in [false, true] {
             let lock = locker.mutex(unique_key()).ttl(TTL);
+            // Before the lock is held: on a slow machine, the first check may follow at once.
+            let before = tracked(&server);
             let first = lock.lock().await.unwrap();
             let value = first.value().to_owned();
             let (second, third) = (wait_for(&lock), wait_for(&lock));
             tokio::task::yield_now().await;
-            let before = tracked(&server);
             // The first goes through Redis, on whose connection differs; the second does not.
             if in_background {
                 drop(first);
