@@ -15,7 +15,9 @@ impl Checker<'_> {
             if !self.disruptions.spare(claim.called, until) {
                 continue;
             }
-            self.findings.left_taken += 1;
+            // While the guard lives, the check proves nothing about the time.
+            let outlasts_guard = claim.guard.as_ref().is_some_and(|guard| guard.held < until);
+            self.findings.left_taken += usize::from(outlasts_guard);
             let is_reader = claim.guard.as_ref().is_some_and(|g| g.downgraded.is_some());
             let part = if is_reader { Part::Reader } else { claim.part };
             let later = by_got[place + 1..].iter();
