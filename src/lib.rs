@@ -73,8 +73,8 @@ pub mod guide {
     }
 
     chapters! {
-        basics choosing data deployments failures fencing observing other_libraries patterns
-        primitives promises shutting_down testing with_lock
+        basics benchmarks choosing data deployments failures fencing observing other_libraries
+        patterns primitives promises shutting_down testing with_lock
     }
 }
 

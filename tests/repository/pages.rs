@@ -144,10 +144,9 @@ fn a_page_of_a_package_links_only_to_files_of_that_package() {
 #[test]
 fn a_link_between_pages_of_the_guide_leads_to_the_same_place_in_rustdoc() {
     let in_rustdoc = definitions(&root().join(RUSTDOC_LINKS));
-    // The benchmarks are not a module of `guide`.
-    let is_module = |name: &str| name.contains(".md") && !name.contains("benchmarks.md");
+    let is_module = |name: &str| name.contains(".md");
     let mut guide = pages();
-    guide.retain(|page| page.starts_with(root().join("docs")) && !page.ends_with("benchmarks.md"));
+    guide.retain(|page| page.starts_with(root().join("docs")));
     for page in guide {
         let place = page.display();
         for target in enclosed(&page, "](", ')') {
