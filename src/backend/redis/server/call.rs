@@ -32,6 +32,9 @@ pub(super) const MAX_CONNECTIONS_TRIED: u32 = 3;
 /// How many redirections are followed in a row. Servers that learn of a change at different times
 /// can redirect to each other.
 const MAX_REDIRECTIONS: u32 = 4;
+/// The time that a wait for a new login leaves to the requests that follow. If those time out, they break the
+/// connection, which cannot be opened again while the provider of credentials is down.
+const TIME_AFTER_LOGIN: Duration = Duration::from_millis(100);
 
 /// A call of a script.
 #[derive(Clone, Copy)]
@@ -219,12 +222,9 @@ impl Server {
             {
                 has_logged_in_again = true;
                 let key = call.keys[0];
-                // The other half is for the requests that follow. If those time out, they break the
-                // connection, which cannot be opened again while the provider of credentials is down.
-                let halfway = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
-                let next = self
-                    .router
-                    .replacement_of(&connection, key, choice, halfway);
+                let rest = deadline.saturating_duration_since(Instant::now());
+                let limit = deadline - TIME_AFTER_LOGIN.min(rest / 2);
+                let next = self.router.replacement_of(&connection, key, choice, limit);
                 match Box::pin(next).await {
                     // The server checks the keys before it runs a script, so any call can be repeated.
                     Some(next) if is_about_a_key(fault) => {
