@@ -5,6 +5,7 @@
 //! `fg`. Only then may it read from the terminal, and gets what is typed there (Ctrl-C, Ctrl-Z). A group
 //! is never enough: the shared one can hold a script that runs with_lock, and programs such as
 //! timeout(1) leave theirs. So the processes are also looked for one by one.
+//! Where the system cannot list them, a job that begins in the background has its own group after all.
 
 use std::collections::HashSet;
 use std::fs::File;
