@@ -28,9 +28,11 @@ impl Claim {
     /// that a server has missed or lost. A time within the TTL needs no record.
     pub(crate) fn extend(&self, now: Moment, time: Duration) {
         if time > self.ttl {
-            self.extension.until
+            self.extension
+                .until
                 .fetch_max((now + time).nanos(), Ordering::Relaxed);
-            self.extension.longest
+            self.extension
+                .longest
                 .fetch_max(whole_millis(time), Ordering::Relaxed);
         }
     }
