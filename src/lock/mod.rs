@@ -76,7 +76,8 @@ const MAX_NAME_WARNINGS: usize = 10;
 /// An acquire that follows the drop of a guard of the same lock sends that release itself, right before its own
 /// request. So it takes one round trip, as with a new name, and waiters of other processes still come first. If
 /// the watchdog was faster, or the reply takes longer than 20 ms, Redis gets the release twice. In a quorum, the
-/// acquire waits for the release instead, or it would overtake the waiters each time.
+/// acquire waits for the release instead, or it would overtake the waiters each time. It also waits while about
+/// 500 acquires of the locker are in flight, which saves memory.
 ///
 /// Each way to acquire, `try_lock` included, first waits while about 500 releases of the locker's
 /// dropped guards are queued. [`LockGuard`](LockGuard#dropping) has the details, and [the

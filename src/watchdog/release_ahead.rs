@@ -30,6 +30,10 @@ use crate::watchdog::LockerCore;
 use crate::watchdog::release::Release;
 use crate::watchdog::release_queue::{Action, PendingRelease};
 
+/// While this many acquires are in flight, no release is taken along. Each costs kilobytes until its reply, and
+/// the watchdog sends so many more cheaply, in rounds.
+const MAX_ATTEMPTS: usize = 512;
+
 /// The releases that one acquisition has taken along, if any.
 pub(crate) struct ReleaseAhead {
     /// `None` when the attempt has ended.
@@ -43,7 +47,10 @@ impl ReleaseAhead {
     pub(crate) fn take(core: &Arc<LockerCore>, keys: &[Arc<Key>], kind: Kind) -> Self {
         let mut pending = SmallVec::new();
         // A release that can be taken along counts as pending (A1). So most calls skip a lookup in the table.
-        if !core.releases.is_empty() && core.backend.supports(Feature::ReleaseAhead).is_ok() {
+        if !core.releases.is_empty()
+            && core.attempts.len() < MAX_ATTEMPTS
+            && core.backend.supports(Feature::ReleaseAhead).is_ok()
+        {
             let table = &core.table;
             for dropped in keys.iter().filter_map(|key| table.take_dropped(key, kind)) {
                 core.follow_plan(&dropped.claim, Event::TakenAlong);
