@@ -134,6 +134,14 @@ async fn a_scan_may_take_longer_than_the_command_timeout_but_a_broken_one_is_an_
         "{listed:?}"
     );
     proxy.pass();
+    // `list` does not retry, and may still meet a connection that was opened during the cut.
+    let recovered = async {
+        while locker.list("job").await.is_err() {
+            tokio::task::yield_now().await;
+        }
+    };
+    let recovered = tokio::time::timeout(testkit::DEADLINE, recovered).await;
+    recovered.expect("the locker connects again");
     assert_eq!(names(&locker, "job").await, ["job"]);
 }
 
