@@ -30,8 +30,8 @@ use crate::watchdog::LockerCore;
 use crate::watchdog::release::Release;
 use crate::watchdog::release_queue::{Action, PendingRelease};
 
-/// While this many acquires are in flight, no release is taken along. Each costs kilobytes until its reply, and
-/// the watchdog sends so many more cheaply, in rounds.
+/// While this many acquires are in flight, no release is taken along. A release that is taken along costs
+/// kilobytes until its reply; in the rounds of the watchdog it costs less.
 const MAX_ATTEMPTS: usize = 512;
 
 /// The releases that one acquisition has taken along, if any.

@@ -40,9 +40,9 @@ impl Group {
         if is_in_foreground() {
             Self::Foreground
         } else if streams.iter().any(Result::is_ok) && tree::is_known() {
-            // Where the processes cannot be listed, only a group of its own lets us stop the whole job.
             Self::Background
         } else {
+            // Where the processes cannot be listed, only a group of its own lets us stop the whole job.
             Self::Own
         }
     }
