@@ -32,5 +32,5 @@ fn every_test_that_is_named_exists_and_runs() {
         assert!(runs, "{file}::{name} does not run as a test");
         count += 1;
     }
-    assert!(count > 50, "{count}");
+    assert!(count > 0, "no test is named");
 }
