@@ -4,8 +4,6 @@
 //! were ignored, we would lock in another place, as another user or without TLS. So these options have
 //! to agree with the rest of the URL.
 
-use std::iter;
-
 use redis::{ConnectionAddr, ConnectionInfo};
 
 use crate::config::deployment_url::FORMS;
@@ -23,8 +21,8 @@ enum Subject {
     Other,
 }
 
-/// The first entry whose word occurs in a normalized name decides the subject. So `ssl_check_hostname`
-/// is about TLS, and `node_timeout` is not about a server.
+/// The first of these words that a name speaks of decides its subject. So `ssl_check_hostname` is about
+/// TLS, and `node_timeout` is not about a server.
 const WORDS: [(&str, Subject); 17] = [
     ("addr", Subject::Server),
     ("ssl", Subject::Tls),
@@ -43,6 +41,28 @@ const WORDS: [(&str, Subject); 17] = [
     ("seed", Subject::Server),
     ("server", Subject::Server),
     ("unix", Subject::Server),
+];
+
+/// How names begin that other clients read in any letter case, so that nothing may show where their
+/// words begin. Each speaks of the [`WORDS`] that it contains.
+const SPELLINGS: [&str; 17] = [
+    "clusternodes",
+    "dbindex",
+    "defaultdatabase",
+    "defaultdb",
+    "enablessl",
+    "enabletls",
+    "hostname",
+    "redisdatabase",
+    "redisdb",
+    "redishost",
+    "redisport",
+    "ssl",
+    "startupnodes",
+    "tls",
+    "unixsocketpath",
+    "usessl",
+    "usetls",
 ];
 
 /// Values of a TLS option that permit connections without TLS.
@@ -118,11 +138,17 @@ pub(super) fn problem_of(
 
 fn subject_of(written: &str) -> Subject {
     let name = normalize(written);
-    let starts = starts_of_words(written);
-    // Letters that meet between two words, as in `read_buffer` and `ttl_seconds`, are no word.
-    let occurs = |word: &str| {
-        let mut places = name.match_indices(word);
-        places.any(|(at, _)| starts[at] || !starts[at..at + word.len()].contains(&true))
+    let words = words_of(written);
+    let spelling = SPELLINGS.iter().find(|start| name.starts_with(**start));
+    let speaks_of = |(word, subject): &&(&str, Subject)| match subject {
+        // These only excuse a name, so they count anywhere in it, as in `nodetimeout`.
+        Subject::Other => name.contains(word),
+        // Letters inside a word say nothing: `sandbox` is not about a `db`.
+        _ => {
+            name == *word
+                || words.iter().any(|own| own.starts_with(word))
+                || spelling.is_some_and(|spelling| spelling.contains(word))
+        }
     };
     // These words also occur in harmless names, such as `socket_read_size` and `user_agent`. So they
     // count only as whole names.
@@ -131,23 +157,26 @@ fn subject_of(written: &str) -> Subject {
         "user" | "username" => Subject::User,
         "pass" | "password" | "auth" => Subject::Password,
         _ => {
-            let found = WORDS.iter().find(|(word, _)| occurs(word));
+            let found = WORDS.iter().find(speaks_of);
             found.map_or(Subject::Other, |(_, subject)| *subject)
         }
     }
 }
 
-/// For each character of the normalized name, whether a word begins there: after a separator, or with a
-/// capital after a small letter.
-fn starts_of_words(written: &str) -> Vec<bool> {
-    let previous = iter::once('_').chain(written.chars());
-    let pairs = previous.zip(written.chars());
-    let kept = pairs.filter(|(_, this)| this.is_ascii_alphanumeric());
-    kept.map(|(before, this)| {
-        !before.is_ascii_alphanumeric()
-            || (before.is_ascii_lowercase() && this.is_ascii_uppercase())
-    })
-    .collect()
+/// The words of a name, in small letters. `tcp_port`, `tcpPort` and `TCPPort` have the same two.
+fn words_of(written: &str) -> Vec<String> {
+    let letters: Vec<char> = written.chars().collect();
+    let mut spaced = String::new();
+    for (at, letter) in letters.iter().enumerate() {
+        let follows_capital = letters[..at].last().is_some_and(char::is_ascii_uppercase);
+        let precedes_small = letters.get(at + 1).is_some_and(char::is_ascii_lowercase);
+        if letter.is_ascii_uppercase() && (!follows_capital || precedes_small) {
+            spaced.push(' ');
+        }
+        spaced.push(letter.to_ascii_lowercase());
+    }
+    let words = spaced.split(|letter: char| !letter.is_ascii_alphanumeric());
+    words.map(str::to_owned).collect()
 }
 
 /// Whether `value` is the address, its host or its port.

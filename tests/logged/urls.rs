@@ -236,6 +236,10 @@ async fn urls_that_say_no_more_than_they_do_work() {
             1,
         ),
         (
+            format!("redis://{host}?report_interval=5&sandbox=1&loadbalance=random&observer=app"),
+            1,
+        ),
+        (
             format!("redis://{host}/?ssl=False&ssl_cert_reqs=none&db=&sslmode=prefer"),
             1,
         ),
@@ -251,6 +255,36 @@ async fn urls_that_say_no_more_than_they_do_work() {
         let guard = locker.mutex(unique_key()).try_lock().await.unwrap();
         guard.expect("it is free").unlock().await.unwrap();
         assert_eq!(ignored() - before, warnings, "{url}");
+    }
+}
+
+#[test]
+fn an_option_is_judged_by_its_words_and_not_by_letters_inside_them() {
+    let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
+    let host = listener.local_addr().unwrap();
+    let forms = [
+        format!("redis://{host}"),
+        format!("redis+cluster://{host}"),
+        format!("redis+sentinel://{host}/mymaster"),
+    ];
+    let is_refused = |form: &str, option: &str| {
+        let locker = Locker::builder().connect_lazily(format!("{form}?{option}"));
+        matches!(locker, Err(Error::Invalid { .. }))
+    };
+    let harmless = "report_interval=5 sandbox=1 loadbalance=random LOADBALANCE=random observer=app \
+        support=a export=1 xpath=a ghost=1 webmaster=ann readbuffer=9 ttlseconds=30 TTLSeconds=30 \
+        accesslog=1 usedbytes=9 add_retries=3 addRetries=3 no_debug=1 tcpNoDelay=1 nodelay=1 \
+        nodetimeout=5 transport_host=a";
+    let misleading = "dB=2 dBindex=2 dbnum=2 redisDB=2 redisdb=2 defaultdatabase=2 dEfaultdAtabase=2 \
+        data_base=2 hoStname=a REDIS_HOST=a TCPPort=1 ipv4Address=a startup_nodes=a startupnodes=a \
+        unixsocketpath=a USESSL=true usetls=1 enabletls=1 sSlmode=require ssl.enabled=true";
+    for form in &forms {
+        let options = harmless.split_whitespace();
+        let refused: Vec<_> = options.filter(|it| is_refused(form, it)).collect();
+        assert_eq!(refused, [""; 0], "{form}");
+        let options = misleading.split_whitespace();
+        let ignored: Vec<_> = options.filter(|it| !is_refused(form, it)).collect();
+        assert_eq!(ignored, [""; 0], "{form}");
     }
 }
 
