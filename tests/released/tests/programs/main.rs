@@ -1,6 +1,7 @@
-//! Programs that use all that a release of redlease offered. They only have to compile.
+//! A program that uses all that the releases of redlease offered. It only has to compile.
 //!
-//! `CONTRIBUTING.md` says how one is written for a new release. Those that are here never change.
+//! `api.rs` was generated from `0d0bab6e`, which has the whole API of the releases before it.
+//! `CONTRIBUTING.md` says how it is generated again for a new release.
 
 #![allow(
     clippy::all,
@@ -12,13 +13,7 @@
 )]
 
 #[rustfmt::skip]
-mod of_6bdd33f;
-
-#[rustfmt::skip]
-mod of_1c432a1;
-
-#[rustfmt::skip]
-mod of_3e84ac7;
+mod api;
 
 /// A new reason goes to the end, so that a cast gives the number that it gave in `1c432a1`.
 const _: () = assert!(redlease::LostReason::Stolen as isize == 5);

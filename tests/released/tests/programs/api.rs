@@ -55,6 +55,7 @@ fn blocking_Builder_is() where redlease::blocking::Builder: Clone + Debug + Defa
 fn blocking_Campaign_is_leader(this: &redlease::blocking::Campaign) -> bool { redlease::blocking::Campaign::is_leader(this) }
 fn blocking_Campaign_elected(this: &redlease::blocking::Campaign) -> Result<redlease::blocking::Term, redlease::Error> { redlease::blocking::Campaign::elected(this) }
 fn blocking_Campaign_elected_within(this: &redlease::blocking::Campaign, limit: Duration) -> Result<Option<redlease::blocking::Term>, redlease::Error> { redlease::blocking::Campaign::elected_within(this, limit) }
+fn blocking_Campaign_step_down(this: &redlease::blocking::Campaign) { redlease::blocking::Campaign::step_down(this) }
 fn blocking_Campaign_resign(this: redlease::blocking::Campaign) -> Result<(), redlease::Error> { redlease::blocking::Campaign::resign(this) }
 fn blocking_Campaign_is() where redlease::blocking::Campaign: Debug + From<redlease::Campaign> + From<redlease::blocking::Campaign> + RefUnwindSafe + Send + Sync + Unpin + UnwindSafe {}
 
@@ -63,6 +64,8 @@ fn blocking_Term_fencing_token(this: &redlease::blocking::Term) -> u64 { redleas
 fn blocking_Term_ended(this: &redlease::blocking::Term) -> redlease::CancellationToken { redlease::blocking::Term::ended(this) }
 fn blocking_Term_has_ended(this: &redlease::blocking::Term) -> bool { redlease::blocking::Term::has_ended(this) }
 fn blocking_Term_ends_within(this: &redlease::blocking::Term, limit: Duration) -> bool { redlease::blocking::Term::ends_within(this, limit) }
+fn blocking_Term_renew(this: &redlease::blocking::Term) -> Result<(), redlease::Error> { redlease::blocking::Term::renew(this) }
+fn blocking_Term_commit<T>(this: &redlease::blocking::Term, pipeline: &redlease::redis::Pipeline) -> Result<T, redlease::Error> where T: redlease::redis::FromRedisValue { redlease::blocking::Term::commit(this, pipeline) }
 fn blocking_Term_is() where redlease::blocking::Term: Clone + Debug + From<redlease::Term> + From<redlease::blocking::Term> + RefUnwindSafe + Send + Sync + Unpin + UnwindSafe {}
 
 // redlease::blocking::LockGuard
@@ -77,6 +80,7 @@ fn blocking_LockGuard_lost_reason(this: &redlease::blocking::LockGuard) -> Optio
 fn blocking_LockGuard_remaining(this: &redlease::blocking::LockGuard) -> Duration { redlease::blocking::LockGuard::remaining(this) }
 fn blocking_LockGuard_fencing_token(this: &redlease::blocking::LockGuard) -> u64 { redlease::blocking::LockGuard::fencing_token(this) }
 fn blocking_LockGuard_renew(this: &redlease::blocking::LockGuard) -> Result<(), redlease::Error> { redlease::blocking::LockGuard::renew(this) }
+fn blocking_LockGuard_extend(this: &redlease::blocking::LockGuard, time: Duration) -> Result<(), redlease::Error> { redlease::blocking::LockGuard::extend(this, time) }
 fn blocking_LockGuard_downgrade(this: &redlease::blocking::LockGuard) -> Result<(), redlease::Error> { redlease::blocking::LockGuard::downgrade(this) }
 fn blocking_LockGuard_commit<T>(this: &redlease::blocking::LockGuard, pipeline: &redlease::redis::Pipeline) -> Result<T, redlease::Error> where T: redlease::redis::FromRedisValue { redlease::blocking::LockGuard::commit(this, pipeline) }
 fn blocking_LockGuard_unlock(this: redlease::blocking::LockGuard) -> Result<(), redlease::Error> { redlease::blocking::LockGuard::unlock(this) }
@@ -181,6 +185,8 @@ fn LostReason_Removed(it: redlease::LostReason) -> Option<()> { if let redlease:
 fn new_LostReason_Removed((): ()) -> redlease::LostReason { redlease::LostReason::Removed }
 fn LostReason_Stolen(it: redlease::LostReason) -> Option<()> { if let redlease::LostReason::Stolen = it { Some(()) } else { None } }
 fn new_LostReason_Stolen((): ()) -> redlease::LostReason { redlease::LostReason::Stolen }
+fn LostReason_Released(it: redlease::LostReason) -> Option<()> { if let redlease::LostReason::Released = it { Some(()) } else { None } }
+fn new_LostReason_Released((): ()) -> redlease::LostReason { redlease::LostReason::Released }
 fn LostReason_is() where redlease::LostReason: Clone + Copy + Debug + Display + Eq + Hash + PartialEq + RefUnwindSafe + Send + Sync + Unpin + UnwindSafe {}
 
 // redlease::LockGuard
@@ -197,6 +203,7 @@ fn LockGuard_lost_reason(this: &redlease::LockGuard) -> Option<redlease::LostRea
 fn LockGuard_remaining(this: &redlease::LockGuard) -> Duration { redlease::LockGuard::remaining(this) }
 fn LockGuard_fencing_token(this: &redlease::LockGuard) -> u64 { redlease::LockGuard::fencing_token(this) }
 async fn LockGuard_renew(this: &redlease::LockGuard) -> Result<(), redlease::Error> { sent(redlease::LockGuard::renew(this)).await }
+async fn LockGuard_extend(this: &redlease::LockGuard, time: Duration) -> Result<(), redlease::Error> { sent(redlease::LockGuard::extend(this, time)).await }
 async fn LockGuard_downgrade(this: &redlease::LockGuard) -> Result<(), redlease::Error> { sent(redlease::LockGuard::downgrade(this)).await }
 async fn LockGuard_run_until_lost<F>(this: &redlease::LockGuard, future: F) -> Result<<F as Future>::Output, redlease::Lost> where F: Future, F: Send { sent(redlease::LockGuard::run_until_lost(this, future)).await }
 async fn LockGuard_unlock(this: redlease::LockGuard) -> Result<(), redlease::Error> { sent(redlease::LockGuard::unlock(this)).await }
@@ -243,6 +250,7 @@ fn Lock_is() where redlease::Lock: Clone + Debug + From<redlease::Lock> + From<r
 // redlease::Campaign
 fn Campaign_is_leader(this: &redlease::Campaign) -> bool { redlease::Campaign::is_leader(this) }
 async fn Campaign_elected(this: &redlease::Campaign) -> Result<redlease::Term, redlease::Error> { sent(redlease::Campaign::elected(this)).await }
+fn Campaign_step_down(this: &redlease::Campaign) { redlease::Campaign::step_down(this) }
 async fn Campaign_resign(this: redlease::Campaign) -> Result<(), redlease::Error> { sent(redlease::Campaign::resign(this)).await }
 fn Campaign_is() where redlease::Campaign: Debug + From<redlease::Campaign> + From<redlease::blocking::Campaign> + RefUnwindSafe + Send + Sync + Unpin + UnwindSafe {}
 
@@ -250,6 +258,8 @@ fn Campaign_is() where redlease::Campaign: Debug + From<redlease::Campaign> + Fr
 fn Term_fencing_token(this: &redlease::Term) -> u64 { redlease::Term::fencing_token(this) }
 fn Term_ended(this: &redlease::Term) -> redlease::CancellationToken { redlease::Term::ended(this) }
 fn Term_has_ended(this: &redlease::Term) -> bool { redlease::Term::has_ended(this) }
+async fn Term_renew(this: &redlease::Term) -> Result<(), redlease::Error> { sent(redlease::Term::renew(this)).await }
+async fn Term_commit<T>(this: &redlease::Term, pipeline: &redlease::redis::Pipeline) -> Result<T, redlease::Error> where T: redlease::redis::FromRedisValue, T: Send { sent(redlease::Term::commit(this, pipeline)).await }
 fn Term_is() where redlease::Term: Clone + Debug + From<redlease::Term> + From<redlease::blocking::Term> + RefUnwindSafe + Send + Sync + Unpin + UnwindSafe {}
 
 // redlease::Watch
@@ -313,6 +323,7 @@ fn Builder_is() where redlease::Builder: Clone + Debug + Default + From<redlease
 
 // redlease::Holder
 fn Holder(it: redlease::Holder) -> Option<(Option<String>, Vec<u8>, Option<Duration>, redlease::Holds, Option<SystemTime>)> { if let redlease::Holder { owner, value, ttl, holds, since, .. } = it { Some((owner, value, ttl, holds, since)) } else { None } }
+fn Holder_excerpt(this: &redlease::Holder) -> &str { redlease::Holder::excerpt(this) }
 fn Holder_is() where redlease::Holder: Clone + Debug + Eq + Hash + PartialEq + RefUnwindSafe + Send + Sync + Unpin + UnwindSafe {}
 
 // redlease::Holders
