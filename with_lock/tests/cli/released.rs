@@ -16,9 +16,11 @@ const OPTIONS: &str = "-c --command -n --no-wait -w --wait -E --conflict-exit-co
 /// What `3e84ac7` has added to them.
 const OPTIONS_OF_3E84AC7: &str = "--nonblock --nonblocking --nb --timeout --max-hold --replicas \
     --restart-grace --owner list --foreign --holder --man-page --completions";
+/// What `0d0bab6e` has added.
+const OPTIONS_OF_0D0BAB6E: &str = "--key --prefix";
 
 /// Each with its exit status. What stands for the words in capital letters is in the test.
-const LINES: [(&str, i32); 59] = [
+const LINES: [(&str, i32); 66] = [
     ("job -- true", 0),
     ("job -c FAIL", 3),
     ("job --command FAIL", 3),
@@ -81,6 +83,13 @@ const LINES: [(&str, i32); 59] = [
     ("-w 20s taken -- true", 0),
     ("--man-page", 0),
     ("--completions bash", 0),
+    ("-u WITH_OPTIONS job -- true", 0),
+    ("--key status -- true", 0),
+    ("--key=-job --hold-at-least 1h -- true", 0),
+    ("-n --key=-job -- true", 75),
+    ("status --key=-job", 0),
+    ("list --prefix own", 0),
+    ("release --force --key=-job", 0),
 ];
 
 #[test]
@@ -102,6 +111,7 @@ fn command_lines_of_an_earlier_release_do_the_same() {
     };
     let meant = [
         ("URL", first.url()),
+        ("WITH_OPTIONS", first.url() + "?report_interval=5&sandbox=1"),
         ("SECOND", second.url()),
         ("THIRD", third.url()),
         ("NOWHERE", nowhere.url()),
@@ -137,7 +147,7 @@ fn command_lines_of_an_earlier_release_do_the_same() {
 #[test]
 fn each_option_of_the_earlier_releases_is_used() {
     let used: Vec<&str> = LINES.iter().flat_map(|(line, _)| line.split(' ')).collect();
-    let unused: Vec<_> = [OPTIONS, OPTIONS_OF_3E84AC7]
+    let unused: Vec<_> = [OPTIONS, OPTIONS_OF_3E84AC7, OPTIONS_OF_0D0BAB6E]
         .iter()
         .flat_map(|options| options.split_whitespace())
         .filter(|one| !used.contains(one))
