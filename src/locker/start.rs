@@ -88,6 +88,18 @@ impl Builder {
     ///
     /// Same as [`connect_lazily`](Self::connect_lazily), and [`Error::Invalid`] for fewer than
     /// three servers or the same server twice.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use redlease::Locker;
+    ///
+    /// let locker = Locker::builder().quorum_lazily(["redis://a/", "redis://b/", "redis://c/"])?;
+    ///
+    /// let error = Locker::builder().quorum_lazily(["redis://a/"]).expect_err("one is no quorum");
+    /// assert!(error.to_string().contains("`Locker::connect`"));
+    /// # Ok::<(), redlease::Error>(())
+    /// ```
     pub fn quorum_lazily(
         self,
         urls: impl IntoIterator<Item = impl AsRef<str>>,
@@ -327,7 +339,10 @@ impl LockerParts {
 /// Refuses a quorum with too few servers, and warns about an even number of them.
 fn check_quorum_size(servers: usize) -> Result<(), Error> {
     if servers < MIN_SERVERS {
-        let problem = format!("a quorum needs at least {MIN_SERVERS} servers, not {servers}");
+        let mut problem = format!("a quorum needs at least {MIN_SERVERS} servers, not {servers}");
+        if servers == 1 {
+            problem.push_str(": for one server, pass its own url to `Locker::connect`");
+        }
         return Err(Error::invalid(None, problem));
     }
     if servers.is_multiple_of(2) {
