@@ -61,8 +61,7 @@
 // `docs/rustdoc/links.md` come before those: of several with one name, Markdown takes the first.
 #[cfg(doc)]
 pub mod guide {
-    //! The chapters of the guide. [The front page](crate#the-guide) says which one answers which
-    //! question.
+    //! The chapters of the guide. [The front page](crate#the-guide) groups them by purpose.
 
     macro_rules! chapters {
         ($($name:ident)*) => {$(
@@ -74,7 +73,7 @@ pub mod guide {
 
     chapters! {
         basics benchmarks choosing data deployments failures fencing observing other_libraries
-        patterns primitives promises shutting_down testing with_lock
+        patterns porting primitives promises shutting_down testing with_lock
     }
 }
 

@@ -82,6 +82,28 @@ const MAX_NAME_WARNINGS: usize = 10;
 /// Each way to acquire, `try_lock` included, first waits while about 500 releases of the locker's
 /// dropped guards are queued. [`LockGuard`](LockGuard#dropping) has the details, and [the
 /// guide](crate::guide::primitives#waiting) more about waiting.
+/// # Names in other libraries
+///
+/// For rslock and a hand-written `SET NX`, see [Porting](crate::guide::porting). Unlike Redisson's, these
+/// locks are not re-entrant.
+///
+/// | redlease | async-redis-lock | redis-py | node-redlock 5 | Redisson | DistributedLock (.NET) |
+/// |---|---|---|---|---|---|
+/// | `locker.mutex(key)` | | `client.lock(key)` | | `getLock`, `getFairLock`, `getFencedLock` | `RedisDistributedLock` |
+/// | `lock.lock()` | `acquire_with_options`, without a timeout | `acquire()` | `acquire` with `retryCount: -1` | `lock()` | `AcquireAsync()` |
+/// | `lock.wait_limit(limit).lock()` | `acquire(key)`, which tries for 1 s | `with client.lock(key, blocking_timeout=…)` | `acquire`, which tries for about 2 s, or once with `retryCount: 0` | | `AcquireAsync(timeout)` |
+/// | `lock.try_lock()` | | `acquire(blocking=False)` | | `tryLock()` | `TryAcquireAsync()` |
+/// | `lock.try_lock_for(limit)` | | `acquire(blocking_timeout=…)` | | `tryLock(time, unit)` | `TryAcquireAsync(timeout)` |
+/// | `lock.ttl(time).auto_renew(false)` | | `timeout=…` | `ttl` | `lock(time, unit)` | |
+/// | `lock.wait_limit(limit).run(…)` | | | `using` | | |
+/// | `guard.extend(time)`, which never shortens | | `extend(time, replace_ttl=True)` | `extend(time)` | | |
+/// | `guard.renew()` | | `reacquire()` | | | |
+/// | `guard.is_lost()`, `guard.lost()` | | `not owned()` | `signal.aborted` | | `HandleLostToken` |
+/// | `guard.unlock()`, or a drop | `release()` | `release()` | `release()` | `unlock()` | `DisposeAsync()` |
+/// | `lock.holder()` | | `locked()` | | `isLocked()` | |
+/// | `locker.all(keys)` | | | `acquire([a, b], ttl)` | `getMultiLock` | |
+/// | `locker.reader(key)`, `locker.writer(key)` | | | | `getReadWriteLock` | `RedisDistributedReaderWriterLock` |
+/// | `locker.permit(key, limit)` | | | | `getSemaphore` | `RedisDistributedSemaphore` |
 ///
 /// # Examples
 ///
@@ -168,7 +190,8 @@ impl Lock {
     /// one.
     ///
     /// **Check the result**: `let _guard = lock.try_lock().await?;` goes on without the lock if it is taken,
-    /// and the compiler does not warn. [`wait_limit`](Self::wait_limit) makes a taken lock an error.
+    /// and the compiler does not warn. Nor does it about `if lock.try_lock().await?.is_some() { … }`, which drops
+    /// the guard before the body. [`wait_limit`](Self::wait_limit) makes a taken lock an error.
     ///
     /// `None` does not mean that somebody is doing the work, or will finish it. The holder may have crashed
     /// less than a TTL ago, or may fail a moment later, and a waiter may give up. If the work must be done,
