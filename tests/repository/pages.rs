@@ -165,6 +165,19 @@ fn a_link_between_pages_of_the_guide_leads_to_the_same_place_in_rustdoc() {
     }
 }
 
+/// Such a link leads to the source on a repository host. Rustdoc does not have that file beside its pages.
+#[test]
+fn a_link_from_the_guide_to_the_source_leads_to_the_api_documentation_in_rustdoc() {
+    let in_rustdoc = definitions(&root().join(RUSTDOC_LINKS));
+    let mut guide = pages();
+    guide.retain(|page| page.starts_with(root().join("docs")));
+    let mut links: Vec<_> = guide.iter().flat_map(|page| definitions(page)).collect();
+    links.retain(|(_, target)| target.ends_with(".rs"));
+    assert!(!links.is_empty(), "the links were not found");
+    links.retain(|(name, _)| in_rustdoc.iter().all(|(other, _)| other != name));
+    assert!(links.is_empty(), "{RUSTDOC_LINKS} lacks {links:?}");
+}
+
 /// Rustdoc checks the module of such a link, but not the anchor.
 #[test]
 fn each_link_from_the_source_into_the_guide_leads_to_a_heading() {
