@@ -39,11 +39,13 @@ use crate::watchdog::{CoreHandle, GuardLifetime, Held};
 ///
 /// # Dropping
 ///
-/// `drop` never blocks and never panics: it leaves the release to the watchdog. It works
-/// in a task, on a plain thread, after the runtime has ended, and while unwinding. Only if the
-/// guard is the last handle of its [`Locker`](crate::Locker) does its drop wait until the release
-/// is confirmed, for at most [`Builder::flush_timeout`](crate::Builder::flush_timeout). To wait for
-/// the release yourself, and to learn whether the lease was lost, call [`unlock`](Self::unlock).
+/// A drop leaves the release to the watchdog, and never panics. It works in a task, on a plain thread,
+/// after the runtime has ended, and while unwinding. To wait for the release, and to learn whether the
+/// lease was lost, call [`unlock`](Self::unlock).
+///
+/// A drop returns at once, unless the guard is the [last handle](crate::Locker#dropping) of its locker.
+/// That drop blocks its thread until the release is confirmed, for at most
+/// [`Builder::flush_timeout`](crate::Builder::flush_timeout).
 ///
 /// A guard that is leaked with [`std::mem::forget`] is renewed for as long as the process lives.
 ///
@@ -76,6 +78,8 @@ use crate::watchdog::{CoreHandle, GuardLifetime, Held};
 pub struct LockGuard {
     // Dropped before the lock. Empty until `ended` is called.
     end: OnceLock<FireEndOnDrop>,
+    // The guard has no `Drop` of its own: that of `HeldLock` or `HeldKeys` in this field releases the
+    // lock. Both are in `watchdog/release/on_drop.rs`.
     pub(crate) lock: Held,
     // Dropped after the lock, because it reports the release.
     _lifetime: GuardLifetime,
@@ -331,8 +335,7 @@ impl LockGuard {
     ///
     /// * it joins readers whose leases came back with the old data, after a failover, over RESP2, or
     ///   without permission for `INFO`;
-    /// * a proxy keeps its connection open while the server restarts;
-    /// * a process with redlease 0.1 grants it the lock.
+    /// * a proxy keeps its connection open while the server restarts.
     ///
     /// # Examples
     ///
@@ -390,10 +393,13 @@ impl LockGuard {
     /// [`max_hold`](crate::Lock::max_hold) still ends the lease, a release still frees the lock, and the
     /// next holder gets its own TTL.
     ///
+    /// If one of [several keys](crate::Locker::all) is gone, the call returns [`Error::Lost`], but has extended
+    /// the others. They stay taken until the guard is dropped, or `time` is over.
+    ///
     /// # Cancel safety
     ///
     /// A call that is cancelled, or gets no usable reply, may or may not have extended the key. The guard
-    /// assumes the shorter lease, and its next renewal makes up for the extension.
+    /// assumes the shorter lease, and its next renewal asks for the extension again.
     ///
     /// # Errors
     ///

@@ -50,9 +50,8 @@
 //! | `tls-webpki-roots` | `tls`, trusting Mozilla's certificate authorities instead |
 //! | `tls-aws-lc-rs` | TLS with rustls and aws-lc-rs, which takes longer to compile |
 //!
-//! If anything else in your program uses rustls with its default provider, aws-lc-rs, take
-//! `tls-aws-lc-rs`. With `tls`, rustls has two providers, and `ClientConfig::builder()` panics with "Could not
-//! automatically determine the process-level CryptoProvider".
+//! A feature for TLS also affects your program's own use of rustls and of `redis`: see [which one to
+//! take](guide::deployments#tls).
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 #![forbid(unsafe_code)]

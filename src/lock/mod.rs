@@ -37,7 +37,8 @@ const MAX_NAME_WARNINGS: usize = 10;
 /// A handle on the lock of one key, or of [several](crate::Locker::all). Making one does no I/O;
 /// clones are cheap.
 ///
-/// Locks are **not re-entrant**: a task that acquires a key that it already holds waits for itself.
+/// Locks are **not re-entrant**, unlike Redisson's: a task that acquires a key that it already holds [waits for
+/// itself](crate::guide::primitives#deadlocks).
 ///
 /// # Options
 ///
@@ -79,13 +80,12 @@ const MAX_NAME_WARNINGS: usize = 10;
 /// acquire waits for the release instead, or it would overtake the waiters each time. It also waits while about
 /// 500 acquires of the locker are in flight, which saves memory.
 ///
-/// Each way to acquire, `try_lock` included, first waits while about 500 releases of the locker's
-/// dropped guards are queued. [`LockGuard`](LockGuard#dropping) has the details, and [the
-/// guide](crate::guide::primitives#waiting) more about waiting.
+/// Each way to acquire, `try_lock` included, first waits while the locker has [too many releases
+/// queued](LockGuard#dropping). [The guide](crate::guide::primitives#waiting) has more about waiting.
+///
 /// # Names in other libraries
 ///
-/// For rslock and a hand-written `SET NX`, see [Porting](crate::guide::porting). Unlike Redisson's, these
-/// locks are not re-entrant.
+/// For rslock and a hand-written `SET NX`, see [Porting](crate::guide::porting).
 ///
 /// | redlease | async-redis-lock | redis-py | node-redlock 5 | Redisson | DistributedLock (.NET) |
 /// |---|---|---|---|---|---|
@@ -197,10 +197,10 @@ impl Lock {
     /// less than a TTL ago, or may fail a moment later, and a waiter may give up. If the work must be done,
     /// wait for the lock, and then check whether it is done.
     ///
-    /// For a mutex and a writer, returns without I/O if this process holds the lock or waits for it. A
-    /// guard that was just dropped in this process does not block this call, which waits for the release
-    /// in the background: usually one round trip. If Redis does not respond, the call retries for
-    /// [`outage_limit`](Self::outage_limit).
+    /// For a mutex and a writer, returns `None` without I/O if this process holds the lock or is asking for it,
+    /// even while Redis is down. Otherwise the call retries an outage for
+    /// [`outage_limit`](Self::outage_limit). A guard that this process has just dropped does not count as a
+    /// holder: its release goes first.
     ///
     /// If it always returns `None`, ask [`holder`](Self::holder) who has the lock: another program may have
     /// set the key without a TTL.
@@ -646,8 +646,6 @@ impl Lock {
     /// use redlease::{Error, InMemory};
     ///
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
-    /// # let locker = redlease::Locker::in_memory();
-    /// # let _ = locker;
     /// let store = InMemory::new();
     /// store.set_available(false);
     /// let lock = store.locker().mutex("lock:invoice:42");

@@ -30,6 +30,7 @@ const MAX_RESTART_GRACE: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 /// | [`flush_timeout`](Self::flush_timeout) | 1 s | how long the drop of the last handle waits for releases |
 /// | [`fencing_counter_ttl`](Self::fencing_counter_ttl) | 1 h | how long Redis remembers the last fencing token of a lock |
 /// | [`restart_grace`](Self::restart_grace) | none | how long a server that has restarted grants no locks |
+/// | [`wait_for_replicas`](Self::wait_for_replicas) | 0 | how many replicas must have a lock before it counts |
 /// | `root_certificates` | the system's | the authorities that servers are trusted by, with [TLS](crate::guide::deployments#tls) |
 /// | `client_certificate`, `client_certificate_from` | none | how this client identifies itself, with TLS |
 /// | `certificate_name` | the host | the name in the certificate of a server that is reached at an IP address, with TLS |
@@ -213,6 +214,8 @@ impl Builder {
     ///     .await?;
     /// # Ok(()) }
     /// ```
+    ///
+    /// [Porting](crate::guide::porting#connecting) has an example with a fixed password.
     pub fn credentials<F, R, E>(mut self, provider: F) -> Self
     where
         F: Fn() -> R + Send + Sync + 'static,
@@ -341,7 +344,8 @@ impl Builder {
     ///   limit fails in the same way if the limit ends first.
     /// * No lease moves to another process. [`into_lease`](crate::LockGuard::into_lease) waits if the
     ///   grace ends before the lease does; otherwise it fails at once, and releases the lock.
-    ///   [`adopt`](crate::Locker::adopt) waits, by when a lease from before the restart has expired.
+    ///   [`adopt`](crate::Locker::adopt) waits for the end of the grace. By then, a lease from before the
+    ///   restart has expired.
     /// * The other masters of a cluster grant their locks, and the other servers of a quorum vote.
     /// * A master of a cluster that is demoted can keep callers waiting until its grace ends.
     ///
@@ -373,8 +377,6 @@ impl Builder {
 
     /// Sets the TTL of each lock that does not set its own; see [`Lock::ttl`](crate::Lock::ttl).
     ///
-    /// Defaults to 10 seconds.
-    ///
     /// # Examples
     ///
     /// ```
@@ -392,8 +394,7 @@ impl Builder {
     /// Sets how often the watchdog renews the lease of each lock that does not set this itself; see
     /// [`Lock::renew_every`](crate::Lock::renew_every).
     ///
-    /// Defaults to a third of the TTL of the lock. Once set, it must fit the TTL of every lock,
-    /// including those that set their own.
+    /// The interval must fit the TTL of every lock, including those that set their own TTL.
     ///
     /// # Examples
     ///
@@ -409,8 +410,7 @@ impl Builder {
     /// Sets how long a guard can be held, for each lock that does not set this itself; see
     /// [`Lock::max_hold`](crate::Lock::max_hold).
     ///
-    /// Unlimited by default. Once set, a lock can set another limit, such as 100 years, but cannot
-    /// remove it.
+    /// A lock can set another limit, such as 100 years, but cannot remove it.
     ///
     /// # Examples
     ///
@@ -426,8 +426,6 @@ impl Builder {
     /// Sets whether the watchdog renews the lease of each lock that does not set this itself; see
     /// [`Lock::auto_renew`](crate::Lock::auto_renew).
     ///
-    /// Defaults to `true`.
-    ///
     /// # Examples
     ///
     /// ```
@@ -440,8 +438,6 @@ impl Builder {
 
     /// Sets how long this process passes a lock on among its own waiters, for each lock that does
     /// not set this itself; see [`Lock::handover_for`](crate::Lock::handover_for).
-    ///
-    /// Defaults to 10 milliseconds.
     ///
     /// # Examples
     ///
@@ -457,8 +453,6 @@ impl Builder {
     /// Sets how long an acquire retries while Redis is unreachable, for each lock that does not set
     /// this itself; see [`Lock::outage_limit`](crate::Lock::outage_limit).
     ///
-    /// Defaults to 10 seconds.
-    ///
     /// # Examples
     ///
     /// ```
@@ -472,8 +466,6 @@ impl Builder {
 
     /// Sets how long `lock` and `run` wait while others hold the lock, for each lock that does not set this
     /// itself; see [`Lock::wait_limit`](crate::Lock::wait_limit).
-    ///
-    /// Unlimited by default.
     ///
     /// # Examples
     ///
@@ -489,8 +481,6 @@ impl Builder {
 
     /// Sets how long a lock stays taken at least, for each lock that does not set this itself; see
     /// [`Lock::hold_at_least`](crate::Lock::hold_at_least).
-    ///
-    /// None by default.
     ///
     /// # Examples
     ///

@@ -40,6 +40,16 @@ use crate::watchdog::{CoreHandle, Held};
 /// Copies of a virtual machine that start from one memory snapshot exclude each other like separate
 /// processes. Take the snapshot while no lock is held or waited for: every copy would count it as its own.
 ///
+/// # In a host that is not Rust
+///
+/// If redlease is in a library that a program in another language loads:
+///
+/// * `SIGPIPE` must be ignored, as it is in a Rust program. Otherwise a broken connection can end the process.
+/// * If the host blocks signals in order to wait for them, it must do so before the locker is made. The
+///   watchdog's thread inherits the signal mask, and would get them otherwise.
+/// * The library must stay loaded. Nobody joins the watchdog's thread, so `dlclose` can crash the process, even
+///   after [`close`](Self::close).
+///
 /// # Events and metrics
 ///
 /// At level DEBUG, a call that waits for longer than 50 ms sends one more request, to ask who has the lock. At
@@ -138,7 +148,7 @@ impl Locker {
     ///
     /// # Errors
     ///
-    /// [`Error::Invalid`] if the URL is malformed, or needs TLS without the cargo feature `tls`;
+    /// [`Error::Invalid`] if the URL is malformed, or needs TLS without a Cargo feature for it;
     /// [`Error::Unavailable`] if the server cannot be reached, or does not accept both connections;
     /// [`Error::Refused`] if it is not a Redis server, is a sentinel or one of several masters of a
     /// Redis Cluster, rejects the credentials, or denies the user a command that locks need, and also if
@@ -206,7 +216,8 @@ impl Locker {
     ///
     /// # Errors
     ///
-    /// [`Error::Invalid`] for a malformed URL, fewer than three servers, or the same server twice;
+    /// [`Error::Invalid`] for a malformed URL, fewer than three servers (for one, use
+    /// [`connect`](Self::connect)), or the same server twice;
     /// [`Error::Unavailable`] if no majority accepts both connections (see
     /// [`connect`](Self::connect)); [`Error::Refused`] if so many servers refuse permanently, or
     /// are replicas, that no majority is left.
@@ -570,9 +581,8 @@ impl Locker {
     ///
     /// # Limits
     ///
-    /// Not re-entrant: a task that already holds one of the keys, alone or with others, waits for itself.
-    /// The order does not protect a task that holds one lock and then acquires another: pass all keys at
-    /// once.
+    /// The order does not prevent a [deadlock](crate::guide::primitives#deadlocks) of a task that holds one lock
+    /// and then acquires another, or one of its own keys again: pass all keys at once.
     ///
     /// # Examples
     ///
@@ -823,7 +833,7 @@ impl Builder {
     ///
     /// RESP3 is tried first, whatever protocol version the client asks for. For RESP2 alone,
     /// [`connect`](Self::connect) to a URL that ends with `?protocol=resp2`. `TCP_NODELAY` and keep-alive
-    /// are switched on. A client with TLS needs the Cargo feature `tls`, or is [`Error::Invalid`].
+    /// are switched on. A client with TLS needs a Cargo feature for TLS, or is [`Error::Invalid`].
     /// With the TLS settings of a client, TLS sessions are not resumed.
     ///
     /// # Errors
