@@ -183,3 +183,34 @@ async fn connecting_does_not_stall_behind_a_sidecar_that_hangs_up_while_it_start
     }
     let _guard = within(DEADLINE / 2, "it locks", locking).await.unwrap();
 }
+
+/// The commands with which the guide's recipe closes the connections to the former master.
+fn kills_of_the_guide() -> Vec<Vec<&'static str>> {
+    let code = include_str!("../../docs/deployments.md").split('`');
+    let kills = code.filter(|code| code.starts_with("CLIENT KILL"));
+    kills.map(|kill| kill.split(' ').collect()).collect()
+}
+
+/// A connection with RESP3 is a subscriber, and one with RESP2 is not.
+#[tokio::test]
+async fn p1_the_recipe_of_the_guide_leaves_no_locker_at_the_former_master() {
+    for options in ["", "?protocol=resp2"] {
+        let (old, new) = (Server::start(), Server::start());
+        let address = Proxy::before(old.port);
+        let builder = Locker::builder().command_timeout(DEADLINE).ttl(DAY);
+        let earlier = builder.clone().connect(address.url() + options).await;
+        let earlier = earlier.unwrap();
+        address.lead_to(new.port);
+        for kill in kills_of_the_guide() {
+            old.command::<i64>(&kill);
+        }
+
+        let later = builder.connect(address.url()).await.unwrap();
+        for (held, lock) in each_kind(&later).iter().zip(each_kind(&earlier)) {
+            let _guard = held.lock().await.unwrap();
+            assert!(lock.holder().await.unwrap().is_some(), "{lock:?}");
+        }
+        let _guard = later.mutex("k").lock().await.unwrap();
+        assert!(earlier.mutex("k").try_lock().await.unwrap().is_none());
+    }
+}
