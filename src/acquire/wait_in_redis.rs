@@ -97,96 +97,149 @@ const MAX_POLL: Duration = Duration::from_millis(50);
 /// key, if the server reports grants but no changes.
 const CHECK_EVERY: Duration = Duration::from_millis(200);
 
+/// What came of a heartbeat.
+enum Outcome {
+    /// The reply grants the lock. `by_release`: a release had granted it before the heartbeat ran.
+    Granted {
+        granted: GrantedClaim,
+        by_release: bool,
+    },
+    /// The reply grants a lease that is over already.
+    GrantedTooLate(Fault),
+    /// Others have the lock.
+    Waiting(QueuePosition),
+    /// The message about a grant came before the reply.
+    Message(Grant),
+    Failed(Fault),
+}
+
+/// What has happened to a waiter so far.
+#[derive(Default)]
+struct History {
+    /// A reply has said that others have the lock.
+    has_waited: bool,
+    /// The message about a grant has arrived since the last such reply.
+    has_received_grant: bool,
+}
+
 impl Contender<'_> {
     /// Waits until a release grants the lock, or a heartbeat finds the key free; `None` at the end of the
     /// caller's wait.
     pub(super) async fn wait_in_queue(&mut self) -> Result<Option<HeldLock>, Error> {
-        let core = self.core;
-        let mut poll = Backoff::new(MIN_POLL, MAX_POLL);
         // Before the first heartbeat, because a grant for an unknown value is passed on
         // (`LockTable::granted`).
         self.listen();
         self.is_queued = true;
-        let mut has_waited = false;
-        let mut has_received_grant = false;
-        let (granted, is_handed_over) = loop {
+        let mut history = History::default();
+        let mut poll = Backoff::new(MIN_POLL, MAX_POLL);
+        loop {
             // The last heartbeat is sent at the end, and finds a lock that became free without a
             // message.
             let is_last = self.is_last_attempt();
-            let outcome = self.send_heartbeat().await;
+            let outcome = self.send_heartbeat(&mut history).await;
             self.attempting = None;
-            let grant = match outcome {
-                Ok(HeartbeatOutcome::Replied(HeartbeatReply::Granted {
-                    fences,
-                    deadline,
-                    told,
-                })) => {
-                    if told && !has_received_grant && !self.waiter().has_grant() {
-                        core.backend.on_missed_grant();
-                    }
-                    if !has_waited {
-                        core.table.mark_uncontended(self.state());
-                    }
-                    match self.check_grant(fences, deadline) {
-                        Ok(granted) => break (granted, told),
-                        Err(fault) => {
-                            self.pause_after(fault).await?;
-                            continue;
-                        }
-                    }
-                }
-                Ok(HeartbeatOutcome::Replied(HeartbeatReply::Waiting(position))) => {
-                    core.table.mark_contended(self.state());
-                    self.on_reply();
-                    core.table.on_placed(self.waiter(), position.ttl);
-                    has_waited = true;
-                    has_received_grant = false;
-                    self.replace_claim_if_spent();
-                    if is_last {
-                        return Ok(None);
-                    }
+            let message = match outcome {
+                Outcome::Granted {
+                    granted,
+                    by_release,
+                } => return self.hold_after_wait(granted, by_release).await.map(Some),
+                Outcome::Waiting(_) if is_last => return Ok(None),
+                Outcome::Waiting(position) => {
                     let next = self.next_heartbeat_at(&position, &mut poll);
                     self.sleep_until_heartbeat(next, &position).await
                 }
-                Ok(HeartbeatOutcome::Granted(grant)) => Some(grant),
-                Err(fault) => {
-                    self.give_back_if_unconfirmed(&fault);
-                    let retry_at = self.next_try(fault)?;
-                    match self
-                        .sleep_unless_woken(retry_at, WakeReason::Prompted)
-                        .await
-                    {
-                        Some(Wakeup::Granted(grant)) => Some(grant),
-                        Some(Wakeup::Hint(_)) | None => None,
-                    }
+                Outcome::Message(grant) => Some(grant),
+                Outcome::Failed(fault) => self.sleep_until_retry(fault).await?,
+                Outcome::GrantedTooLate(fault) => {
+                    self.pause_after(fault).await?;
+                    None
                 }
             };
-            if let Some(grant) = grant {
-                has_received_grant = true;
-                if let Some(granted) = self.accept(&grant).await {
-                    break (granted, true);
-                }
+            let Some(grant) = message else { continue };
+            history.has_received_grant = true;
+            if let Some(granted) = self.accept(&grant).await {
+                return self.hold_after_wait(granted, true).await.map(Some);
             }
-        };
-        let lock = self.hold(granted).await?;
-        if is_handed_over {
-            report_handed_over(&lock, Through::Redis);
         }
-        Ok(Some(lock))
     }
 
-    /// Sends a heartbeat, unless a grant comes first.
-    async fn send_heartbeat(&mut self) -> Result<HeartbeatOutcome, Fault> {
-        let timeout = self.connect().await?;
+    /// Sends a heartbeat, and waits for its reply or for the message about a grant.
+    async fn send_heartbeat(&mut self, history: &mut History) -> Outcome {
+        let timeout = match self.connect().await {
+            Ok(timeout) => timeout,
+            Err(fault) => return Outcome::Failed(fault),
+        };
         let fences = Fences::floor(self.fences_wanted());
         self.waiter().clear_wake_reason();
         let backend = &self.core.backend;
         let heartbeat = self.send(|| backend.enqueue(&self.claim, fences, timeout));
-        tokio::select! {
+        let reply = tokio::select! {
             biased;
-            grant = self.wait_for_grant() => Ok(HeartbeatOutcome::Granted(grant)),
-            reply = heartbeat => reply.map(HeartbeatOutcome::Replied),
+            grant = self.wait_for_grant() => return Outcome::Message(grant),
+            reply = heartbeat => reply,
+        };
+        match reply {
+            Ok(reply) => self.on_heartbeat_reply(reply, history),
+            Err(fault) => Outcome::Failed(fault),
         }
+    }
+
+    /// Records what the reply to a heartbeat says about the key and the server.
+    fn on_heartbeat_reply(&mut self, reply: HeartbeatReply, history: &mut History) -> Outcome {
+        let core = self.core;
+        match reply {
+            HeartbeatReply::Granted {
+                fences,
+                deadline,
+                told,
+            } => {
+                if told && !history.has_received_grant && !self.waiter().has_grant() {
+                    core.backend.on_missed_grant();
+                }
+                if !history.has_waited {
+                    core.table.mark_uncontended(self.state());
+                }
+                let granted = self.check_grant(fences, deadline);
+                granted.map_or_else(Outcome::GrantedTooLate, |granted| Outcome::Granted {
+                    granted,
+                    by_release: told,
+                })
+            }
+            HeartbeatReply::Waiting(position) => {
+                core.table.mark_contended(self.state());
+                self.on_reply();
+                core.table.on_placed(self.waiter(), position.ttl);
+                history.has_waited = true;
+                history.has_received_grant = false;
+                self.replace_claim_if_spent();
+                Outcome::Waiting(position)
+            }
+        }
+    }
+
+    /// Holds the lock, and reports the hand-over if a release has granted the lock.
+    async fn hold_after_wait(
+        &mut self,
+        granted: GrantedClaim,
+        by_release: bool,
+    ) -> Result<HeldLock, Error> {
+        let lock = self.hold(granted).await?;
+        if by_release {
+            report_handed_over(&lock, Through::Redis);
+        }
+        Ok(lock)
+    }
+
+    /// Sleeps until a heartbeat that has failed is repeated, or gives up. Returns a grant that arrives
+    /// meanwhile.
+    async fn sleep_until_retry(&mut self, fault: Fault) -> Result<Option<Grant>, Error> {
+        self.give_back_if_unconfirmed(&fault);
+        let retry_at = self.next_try(fault)?;
+        let wakeup = self.sleep_unless_woken(retry_at, WakeReason::Prompted);
+        Ok(match wakeup.await {
+            Some(Wakeup::Granted(grant)) => Some(grant),
+            Some(Wakeup::Hint(_)) | None => None,
+        })
     }
 
     /// Sleeps until the next heartbeat is due at `next`, the caller's wait ends, or there is a reason
@@ -292,10 +345,4 @@ impl Contender<'_> {
         }
         self.granted(grant.fences, deadline)
     }
-}
-
-/// What came first after a heartbeat was sent.
-enum HeartbeatOutcome {
-    Replied(HeartbeatReply),
-    Granted(Grant),
 }
