@@ -1,5 +1,8 @@
-//! Waits in the queue in Redis: sends heartbeats, receives grants, and watches the holder if it is
-//! first.
+//! Waits for a lock in the queue that all processes share in Redis.
+//!
+//! A waiter keeps its place by repeating one request, the *heartbeat*. The holder's release gives the lock
+//! to the first waiter, and tells it so in a message, the *grant*. A *contender* is a waiter that asks Redis
+//! itself, and does not wait behind another task of its process.
 //!
 //! # Limitations
 //!
@@ -15,7 +18,7 @@
 //! # Protocol
 //!
 //! While there are waiters, there is beside the lock key a sorted set of the waiters' values by
-//! arrival and a hash of their records (`queue.lua`). All steps are scripts, so each is atomic.
+//! arrival and a hash of their records (`waiters.lua`). All steps are scripts, so each is atomic.
 //!
 //! 1. A contender whose attempt was refused sends `enqueue`, and sends it again every third of its
 //!    waiter TTL (the lock's TTL within 0.5 s and 3 s): the heartbeat. It carries a stamp, the

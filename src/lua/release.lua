@@ -1,4 +1,6 @@
 -- Releases the lock, or a share of it, if it is ours, and grants it to the next waiters.
+-- The plain compare-and-delete, which is all that runs if nobody waits, is in include/early_release.lua;
+-- for shared locks, in include/shared_early_release.lua.
 -- ARGV[1] value   ARGV[2] the channel of this connection; may be missing or empty: see grant.lua
 -- ARGV[3] the last fencing token in use, if more were reserved   ARGV[4] the last one reserved
 -- ARGV[5] the holder's weight, if more than 1; ARGV[2] to ARGV[4] are then empty if there are none

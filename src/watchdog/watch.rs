@@ -3,7 +3,7 @@
 //! | the holders are read | because |
 //! |---|---|
 //! | for a new watch | the last reading may be older than what the watch's caller knows |
-//! | after a push about the key | another client has written it |
+//! | when Redis reports a change of the key (a *push*) | another client has written it |
 //! | when pushes may have been missed | a server forgets what it was to report when the connection ends |
 //! | when this locker has acquired or released the lock | Redis does not report a connection's own writes |
 //! | when the first lease ends | Redis may notice an expiry much later |

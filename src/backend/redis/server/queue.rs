@@ -1,4 +1,4 @@
-//! Sends heartbeats to the queue in Redis, in which processes wait for a lock.
+//! Sends the request by which a waiter enters the queue in Redis, and then keeps its place: the heartbeat.
 
 use std::slice;
 use std::sync::Arc;
