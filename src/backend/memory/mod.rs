@@ -2,6 +2,7 @@
 
 mod faults;
 mod store;
+mod stored_key;
 #[cfg(test)]
 mod tests;
 
