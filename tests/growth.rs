@@ -1,13 +1,25 @@
-//! Keys that were locked once leave nothing behind but fencing counters that expire.
+//! Nothing costs more as its number grows: neither the keys that were locked once, nor the holders, waiters and
+//! releases of one key.
 //!
 //! `REDLEASE_KEYS` says how many keys; 20,000 unless told, and 100,000 in a release build.
 
+#![cfg(unix)]
+
 mod common;
 
-use redlease::Locker;
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use redlease::{Lock, LockGuard, Locker};
+use rustix::time::{ClockId, clock_gettime};
 use testkit::*;
+use tokio::sync::Mutex;
 
 use crate::common::waiters::*;
+use crate::common::watching::DAY;
+
+/// The tests measure the memory and the processor time of the whole process, so they take turns.
+static ALONE: Mutex<()> = Mutex::const_new(());
 
 const PARTS: usize = 5;
 
@@ -54,9 +66,9 @@ async fn lock_each(locker: &Locker, name: &str, count: usize) {
     }
 }
 
-// One test in this program, so that no other one uses memory meanwhile.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn distinct_keys_leave_only_expiring_counters_and_nothing_in_the_process() {
+    let _alone = ALONE.lock().await;
     let server = Server::start();
     let locker = connect(&server).await;
     let part = keys() / PARTS;
@@ -83,4 +95,121 @@ async fn distinct_keys_leave_only_expiring_counters_and_nothing_in_the_process()
         least_growth
     };
     assert!(grown < 48 * part as u64, "{grown} bytes for {part} keys");
+}
+
+type NewLock = fn(&Locker, &str) -> Lock;
+
+const MUTEX: NewLock = |locker, name| locker.mutex(name);
+const WRITER: NewLock = |locker, name| locker.writer(name);
+const READER: NewLock = |locker, name| locker.reader(name);
+const PERMIT: NewLock = |locker, name| locker.permit(name, 100_000);
+const ONE_OF_FEW_PERMITS: NewLock = |locker, name| locker.permit(name, 8);
+const TWO_KEYS: NewLock = |locker, name| locker.all([name, &format!("{name}:2")]);
+
+#[tokio::test]
+async fn dropping_many_holders_of_one_key_costs_each_the_same() {
+    for new_lock in [READER, PERMIT] {
+        assert_linear(2_000, async |locker, _, count| {
+            let guards = hold(&new_lock(locker, "key"), count).await;
+            processor_time(async {
+                drop(guards);
+                locker.close(10 * DEADLINE).await.unwrap();
+            })
+            .await
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+async fn taking_a_key_again_beside_many_holders_and_releases_costs_each_the_same() {
+    for new_lock in [READER, PERMIT] {
+        assert_linear(300, async |locker, _, count| {
+            let lock = new_lock(locker, "key");
+            let guards = hold(&lock, count).await.into_iter().enumerate();
+            let tasks = guards.map(|(number, guard)| {
+                let lock = lock.clone();
+                tokio::spawn(async move {
+                    drop(guard);
+                    match number % 2 {
+                        0 => lock.lock().await.unwrap(),
+                        _ => lock.try_lock().await.unwrap().expect("there is room"),
+                    }
+                })
+            });
+            processor_time(async { try_join_all(tasks).await.unwrap() }).await
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+async fn many_waiters_of_one_key_in_the_process_cost_each_the_same() {
+    for new_lock in [MUTEX, WRITER, ONE_OF_FEW_PERMITS, TWO_KEYS] {
+        assert_linear(200, async |locker, _, count| {
+            let lock = new_lock(locker, "key");
+            let tasks = (0..count).map(|_| {
+                let lock = lock.clone();
+                tokio::spawn(async move { drop(lock.lock().await.unwrap()) })
+            });
+            processor_time(async { try_join_all(tasks).await.unwrap() }).await
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+async fn granting_a_key_to_many_waiters_in_redis_costs_each_the_same() {
+    assert_linear(300, async |locker, server, count| {
+        let other = connect(server).await;
+        let writer = other.writer("key").ttl(DAY).lock().await.unwrap();
+        let lock = locker.reader("key");
+        let readers: Vec<_> = (0..count).map(|_| wait_for(&lock)).collect();
+        until_queued(server, "key", count as u64).await;
+        processor_time(async {
+            writer.unlock().await.unwrap();
+            try_join_all(readers).await.unwrap()
+        })
+        .await
+    })
+    .await;
+}
+
+async fn hold(lock: &Lock, count: usize) -> Vec<LockGuard> {
+    let holders = (0..count).map(|_| wait_for(lock));
+    try_join_all(holders).await.unwrap()
+}
+
+/// How long all threads of this process compute for some work. Unlike the time by the clock, that hardly
+/// depends on what else the machine does. The output of the work is dropped afterwards.
+async fn processor_time(work: impl Future) -> Duration {
+    let now = || Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap();
+    let began = now();
+    let _output = work.await;
+    now() - began
+}
+
+/// Panics if a load of `10 * count` costs more than twice as much for each as a load of `count`, three times in
+/// a row. A scan of the others would cost each ten times as much.
+async fn assert_linear(count: usize, load: impl AsyncFn(&Locker, &Server, usize) -> Duration) {
+    let _alone = ALONE.lock().await;
+    let cost_of_each = async |count| {
+        let server = Server::start();
+        let builder = Locker::builder().ttl(DAY).command_timeout(4 * DEADLINE);
+        let locker = builder.outage_limit(DAY).connect(server.url()).await;
+        let locker = locker.unwrap();
+        let cost = load(&locker, &server, count).await;
+        locker.close(10 * DEADLINE).await.unwrap();
+        cost / count as u32
+    };
+    let mut costs = Vec::new();
+    for _ in 0..3 {
+        let (few, many) = (cost_of_each(count).await, cost_of_each(10 * count).await);
+        println!("each of {count}: {few:?}; each of ten times as many: {many:?}");
+        if many <= 2 * few {
+            return;
+        }
+        costs.push((few, many));
+    }
+    panic!("{costs:?}");
 }

@@ -49,7 +49,7 @@ pub(crate) async fn acquire(
     wait: Wait,
 ) -> Result<Option<HeldLock>, Error> {
     let mut silent_since = wait_for_admission(core, key, options, wait).await?;
-    let mut ahead = ReleaseAhead::take(core, slice::from_ref(key), options.kind);
+    let mut ahead = ReleaseAhead::take(core, slice::from_ref(key), options);
     let mut is_repeated = false;
     loop {
         let turn = wait_for_turn(core, key, options, wait, silent_since.take());
@@ -59,11 +59,7 @@ pub(crate) async fn acquire(
             TurnOutcome::Taken => return Ok(None),
         };
         // The last attempt is repeated, once, if this process was releasing the lock meanwhile (A2).
-        let releasing = if (wait.is_over() || ahead.has_releases()) && !is_repeated {
-            local.waiter.key_state.releasing_users()
-        } else {
-            Vec::new()
-        };
+        let releases = local.waiter.key_state.releases_under_way();
         let waiter = [Arc::clone(&local.waiter)];
         let lock = {
             let mut contender = Contender::new(local, since, wait);
@@ -71,14 +67,13 @@ pub(crate) async fn acquire(
             let contend = pin!(with_polls_recorded(&waiter, contend));
             ahead.precede(contend).await?
         };
-        if lock.is_some() || releasing.is_empty() {
+        let Some(releases) = releases.filter(|_| lock.is_none() && !is_repeated) else {
             return Ok(lock);
-        }
+        };
         is_repeated = true;
-        let state = &waiter[0].key_state;
         let released = async {
             ahead.finish().await;
-            core.table.wait_for_releases(state, &releasing).await;
+            core.table.wait_for_releases(&releases).await;
         };
         let timeout = request_timeout(core, options, wait);
         let _ = Box::pin(tokio::time::timeout(timeout, released)).await;

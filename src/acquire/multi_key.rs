@@ -51,7 +51,7 @@ pub(crate) async fn acquire_all(
     wait: Wait,
 ) -> Result<Option<HeldKeys>, Error> {
     let mut silent_since = wait_for_admission(core, &keys[0], options, wait).await?;
-    let mut ahead = ReleaseAhead::take(core, keys, options.kind);
+    let mut ahead = ReleaseAhead::take(core, keys, options);
     let key_options = single_key_options(options);
     let mut budget = wait.retry_budget(options.outage_limit, Instant::now());
     loop {

@@ -74,11 +74,11 @@ const MAX_NAME_WARNINGS: usize = 10;
 /// and subscribe, they ask about every 50 ms. Without client tracking, the first waiter checks every 200 ms
 /// whether another library has freed the key.
 ///
-/// An acquire that follows the drop of a guard of the same lock sends that release itself, right before its own
-/// request. So it takes one round trip, as with a new name, and waiters of other processes still come first. If
-/// the watchdog was faster, or the reply takes longer than 20 ms, Redis gets the release twice. In a quorum, the
-/// acquire waits for the release instead, or it would overtake the waiters each time. It also waits while about
-/// 500 acquires of the locker are in flight, which saves memory.
+/// An acquire of a mutex or a writer that follows the drop of its last guard sends that release itself, right
+/// before its own request. So it takes one round trip, as with a new name, and waiters of other processes still
+/// come first. If the watchdog was faster, or the reply takes longer than 20 ms, Redis gets the release twice.
+/// The acquire waits for the release instead with [`handover_for(ZERO)`](Self::handover_for), in a quorum, and
+/// while 512 acquires of the locker are in flight, which saves memory.
 ///
 /// Each way to acquire, `try_lock` included, first waits while the locker has [too many releases
 /// queued](LockGuard#dropping). [The guide](crate::guide::primitives#waiting) has more about waiting.

@@ -4,7 +4,7 @@
 //! While a key's lock is held, only the locks of a waiter, a lease, a group, the schedule and the
 //! table are taken, and nothing is woken or dropped that could run foreign code.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};
 
 use tokio::time::Instant;
@@ -16,6 +16,7 @@ use crate::table::held_claims::HeldClaims;
 use crate::table::local_queue::LocalQueue;
 use crate::table::long_waits::Waits;
 use crate::table::shared_turns::SharedTurns;
+use crate::table::user_set::UserSet;
 use crate::table::wakes::Wakes;
 use crate::table::{HeldClaim, HeldLease, LocalUser, NextStep};
 use crate::types::key::Key;
@@ -79,9 +80,10 @@ pub(super) struct KeyRecord {
     pub(super) waiters: LocalQueue,
     /// The users that have a turn to contend for permits, or the readers that have one (K12).
     pub(super) shared_turns: SharedTurns,
-    /// Contenders that need no turn, or whose turn was taken from them (K6). A holder without a
-    /// turn is here while its lock is being released.
-    pub(super) without_turn: Vec<Arc<LocalUser>>,
+    /// Contenders that need no turn, or whose turn was taken from them (K6).
+    pub(super) without_turn: UserSet,
+    /// Former holders without a turn, while their locks are being released.
+    pub(super) releasing: UserSet,
     pub(super) held: HeldClaims,
     /// The last guard that was dropped, while its release has no reply and no acquire has taken it along.
     pub(super) dropped: Option<Dropped>,
@@ -104,6 +106,8 @@ pub(super) struct Remembered {
     pub(super) forget_at: Moment,
     /// Another process had the lock at the last attempt.
     pub(super) was_contended: bool,
+    /// The contenders that wait in Redis, by the values of their claims.
+    in_queue: BTreeMap<Arc<str>, Arc<LocalUser>>,
     /// The claims that no longer wait in Redis, the latest first. One of their heartbeats may yet run.
     left_queue: VecDeque<Arc<Claim>>,
     pub(super) waits: Waits,
@@ -137,7 +141,7 @@ impl KeyRecord {
 
     /// Whether `waiter` has a turn of any kind.
     pub(super) fn has_turn(&self, waiter: &Arc<LocalUser>) -> bool {
-        self.turns().any(|turn| Arc::ptr_eq(turn, waiter))
+        self.has_exclusive_turn(waiter) || self.shared_turns.contains(waiter)
     }
 
     /// Whether a new user with these options has to wait for a turn (K2, K12).
@@ -164,17 +168,16 @@ impl KeyRecord {
     /// Whether the user that has the turn is releasing the lock, and nobody waits for that release
     /// yet.
     pub(super) fn is_being_released(&self) -> bool {
-        let turn = self.turn.as_ref();
-        !self.has_waiters()
-            && self.shared_turns.is_empty()
-            && turn.is_some_and(|turn| self.is_releasing(turn))
+        !self.has_waiters() && self.shared_turns.is_empty() && self.releasing_turn().is_some()
     }
 
-    /// Whether this contender held the lock, and its release is under way.
-    pub(super) fn is_releasing(&self, contender: &Arc<LocalUser>) -> bool {
+    /// The user of a mutex, or the writer, that has the turn and is releasing the lock.
+    pub(super) fn releasing_turn(&self) -> Option<&Arc<LocalUser>> {
+        let turn = self.turn.as_ref().filter(|turn| turn.is_done())?;
+        // No other lease is held beside an exclusive one.
         let mut held = self.held.iter();
-        contender.is_done()
-            && !held.any(|held| Arc::ptr_eq(&held.holder, contender) && !held.is_keep_requested)
+        let holds = held.any(|held| Arc::ptr_eq(&held.holder, turn) && !held.is_keep_requested);
+        (!holds).then_some(turn)
     }
 
     /// Adds a contender. It gets a turn if it needs one, and no user of another kind of lock has
@@ -188,7 +191,7 @@ impl KeyRecord {
             Kind::Mutex | Kind::Writer if kind_of_turns.is_none() => {
                 self.turn = Some(Arc::clone(contender));
             }
-            _ => self.without_turn.push(Arc::clone(contender)),
+            _ => self.without_turn.insert(Arc::clone(contender)),
         }
     }
 
@@ -211,15 +214,15 @@ impl KeyRecord {
 
     /// All users that may be waiting in Redis, with or without a turn.
     pub(super) fn contenders(&self) -> impl Iterator<Item = &Arc<LocalUser>> {
-        self.turns().chain(&self.without_turn)
+        self.turns().chain(self.without_turn.iter())
     }
 
     /// Ends the turn of this waiter, if it has one, and gives it to the next.
     pub(super) fn end_turn(&mut self, waiter: &Arc<LocalUser>) -> Wakes {
         let turn = self.turn.take_if(|turn| Arc::ptr_eq(turn, waiter));
         if turn.is_none() && !self.shared_turns.remove(waiter) {
-            self.without_turn
-                .retain(|other| !Arc::ptr_eq(other, waiter));
+            self.without_turn.remove(waiter);
+            self.releasing.remove(waiter);
             return Wakes::default();
         }
         self.call_waiters()
@@ -272,12 +275,24 @@ impl KeyRecord {
         remembered
     }
 
+    /// Records that a contender waits in Redis with `claim`.
+    pub(super) fn set_queued(&mut self, waiter: &Arc<LocalUser>, claim: &Claim) {
+        let in_queue = &mut self.remembered.get_or_insert_default().in_queue;
+        in_queue.insert(Arc::clone(&claim.value), Arc::clone(waiter));
+    }
+
+    /// The contender that waits in Redis with this value.
+    pub(super) fn queued_with(&self, value: &str) -> Option<&Arc<LocalUser>> {
+        self.remembered.as_ref()?.in_queue.get(value)
+    }
+
     /// Remembers a claim that no longer waits in Redis, if there is one.
     pub(super) fn remember_claim(&mut self, claim: Option<Arc<Claim>>, clock: &Clock) {
         if let Some(claim) = claim {
-            let left_queue = &mut self.remember(clock).left_queue;
-            left_queue.truncate(MAX_REMEMBERED_CLAIMS - 1);
-            left_queue.push_front(claim);
+            let remembered = self.remember(clock);
+            remembered.in_queue.remove(&claim.value);
+            remembered.left_queue.truncate(MAX_REMEMBERED_CLAIMS - 1);
+            remembered.left_queue.push_front(claim);
         }
     }
 
@@ -324,7 +339,7 @@ impl KeyRecord {
         Some(remembered.forget_at)
     }
 
-    fn is_in_use(&self) -> bool {
-        self.contenders().next().is_some() || !self.held.is_empty()
+    pub(super) fn is_in_use(&self) -> bool {
+        self.contenders().next().is_some() || !self.held.is_empty() || !self.releasing.is_empty()
     }
 }

@@ -60,6 +60,7 @@ mod shared_turns;
 mod tests;
 mod unpolled;
 mod updates;
+mod user_set;
 mod waiter;
 mod wakes;
 mod watched;
@@ -287,6 +288,7 @@ impl LockTable {
     pub(crate) fn queue(&self, waiter: &Arc<LocalUser>, claim: &Arc<Claim>) {
         let mut record = waiter.key_state.lock();
         record.remember_claim(waiter.queue(claim), &self.clock);
+        record.set_queued(waiter, claim);
     }
 
     /// Records that a contender has a place in the queue in Redis, and calls the readers behind it

@@ -49,6 +49,16 @@ pub(crate) struct RemovedLease {
     pub(crate) is_downgraded: bool,
 }
 
+/// The releases of one key that were under way in this process at some moment.
+#[derive(Debug)]
+pub(crate) struct ReleasesUnderWay {
+    state: Arc<KeyState>,
+    /// The holder that was releasing while it had the turn.
+    with_turn: Option<Arc<LocalUser>>,
+    /// The number of the last holder that was releasing without a turn.
+    last_without_turn: Option<u64>,
+}
+
 impl LockTable {
     /// Releases a lease: hands its claim over, or returns what has to be sent to Redis.
     pub(crate) fn release(&self, held: &HeldLease) -> ReleaseStep {
@@ -120,12 +130,11 @@ impl LockTable {
         record.change_held(held, |claim| claim.unanswered_commits -= 1);
     }
 
-    /// Waits until none of these users is releasing the key any more.
-    pub(crate) async fn wait_for_releases(&self, state: &KeyState, users: &[Arc<LocalUser>]) {
+    /// Waits until these releases have ended. Later ones are not waited for.
+    pub(crate) async fn wait_for_releases(&self, releases: &ReleasesUnderWay) {
         loop {
             let somebody_left = self.somebody_left.notified();
-            let is_awaited = |contender| users.iter().any(|other| Arc::ptr_eq(other, contender));
-            if !state.lock().contenders().any(is_awaited) {
+            if releases.have_ended() {
                 return;
             }
             somebody_left.await;
@@ -143,7 +152,7 @@ impl LockTable {
             return RemovedLease::default();
         };
         if !record.has_exclusive_turn(&claim.holder) {
-            record.without_turn.push(Arc::clone(&claim.holder));
+            record.releasing.insert(Arc::clone(&claim.holder));
         }
         self.reschedule(&held.state, record);
         let is_lost = claim.lease.was_lost();
@@ -184,12 +193,27 @@ impl LockTable {
 }
 
 impl KeyState {
-    /// The users of the key whose release is under way.
-    pub(crate) fn releasing_users(&self) -> Vec<Arc<LocalUser>> {
+    /// The releases of the key that are under way now, if there are any.
+    pub(crate) fn releases_under_way(self: &Arc<Self>) -> Option<ReleasesUnderWay> {
         let record = self.lock();
-        let contenders = record.contenders();
-        let releasing = contenders.filter(|contender| record.is_releasing(contender));
-        releasing.cloned().collect()
+        let with_turn = record.releasing_turn().cloned();
+        let last_without_turn = record.releasing.last_number();
+        (with_turn.is_some() || last_without_turn.is_some()).then(|| ReleasesUnderWay {
+            state: Arc::clone(self),
+            with_turn,
+            last_without_turn,
+        })
+    }
+}
+
+impl ReleasesUnderWay {
+    fn have_ended(&self) -> bool {
+        let record = self.state.lock();
+        // The holder has lost its turn if an acquire has taken its release along.
+        let goes_on = |user| record.has_exclusive_turn(user) || record.releasing.contains(user);
+        let is_any_left = |last| record.releasing.has_any_up_to(last);
+        !self.with_turn.as_ref().is_some_and(goes_on)
+            && !self.last_without_turn.is_some_and(is_any_left)
     }
 }
 

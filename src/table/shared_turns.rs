@@ -6,13 +6,14 @@
 use std::sync::Arc;
 
 use crate::table::LocalUser;
+use crate::table::user_set::UserSet;
 use crate::types::kind::Kind;
 
 /// The turns that several users can have at once: only as many users as could hold the lock
 /// together. The others wait until one of these is granted the lock, or leaves (K2, K12).
 #[derive(Debug, Default)]
 pub(super) struct SharedTurns {
-    contenders: Vec<Arc<LocalUser>>,
+    contenders: UserSet,
     /// How many permits `contenders` want in total.
     wanted: u64,
 }
@@ -26,6 +27,10 @@ impl SharedTurns {
         self.contenders.iter()
     }
 
+    pub(super) fn contains(&self, waiter: &Arc<LocalUser>) -> bool {
+        self.contenders.contains(waiter)
+    }
+
     /// Whether a user of this kind could hold the lock together with all that have a turn.
     pub(super) fn has_room(&self, kind: Kind) -> bool {
         let demand = kind.demand().unwrap_or_default();
@@ -34,18 +39,16 @@ impl SharedTurns {
 
     pub(super) fn push(&mut self, contender: &Arc<LocalUser>) {
         self.wanted += weight(contender);
-        self.contenders.push(Arc::clone(contender));
+        self.contenders.insert(Arc::clone(contender));
     }
 
     /// Ends the turn of `waiter`. Returns whether it had one.
     pub(super) fn remove(&mut self, waiter: &Arc<LocalUser>) -> bool {
-        let mut contenders = self.contenders.iter();
-        let Some(index) = contenders.position(|other| Arc::ptr_eq(other, waiter)) else {
-            return false;
-        };
-        self.contenders.swap_remove(index);
-        self.wanted -= weight(waiter);
-        true
+        let had_turn = self.contenders.remove(waiter);
+        if had_turn {
+            self.wanted -= weight(waiter);
+        }
+        had_turn
     }
 }
 

@@ -15,12 +15,14 @@ impl LockTable {
         if !record.has_turn(waiter) {
             return None;
         }
-        match waiter.reclaim()? {
-            UserStage::Called(NextStep::Hold(held)) => return Some(held),
-            UserStage::Contending => record.without_turn.push(Arc::clone(waiter)),
-            _ => {}
+        let stage = waiter.reclaim()?;
+        if let UserStage::Called(NextStep::Hold(held)) = stage {
+            return Some(held);
         }
         let wakes = record.end_turn(waiter);
+        if matches!(stage, UserStage::Contending) {
+            record.without_turn.insert(Arc::clone(waiter));
+        }
         self.reschedule(&waiter.key_state, record);
         wakes.wake();
         None

@@ -195,11 +195,9 @@ impl PushListener for LockTable {
             return;
         };
         let record = state.lock();
-        let queued = record.contenders().find_map(|waiter| {
-            let claim = waiter.queued()?;
-            (*claim.value == *grant.value).then(|| (Arc::clone(waiter), claim))
-        });
-        if let Some((waiter, claim)) = queued {
+        if let Some(waiter) = record.queued_with(&grant.value)
+            && let Some(claim) = waiter.queued()
+        {
             let now = self.clock.now();
             let mut wakes = Wakes::default();
             wakes.add(match claim.lease_of(&grant, now) {
@@ -215,11 +213,10 @@ impl PushListener for LockTable {
         // that neither waits nor holds is not in use any more, and the lock is passed on at once. This
         // is done only for values of this process: any client may write to the channel, and name the
         // value of another process (P6).
-        let is_held = record
-            .held
-            .iter()
-            .any(|held| *held.claim.value == *grant.value);
-        if !is_held && let Some(claim) = record.remembered_claim(&grant.value) {
+        let is_its_holder = |held: &HeldClaim| *held.claim.value == *grant.value;
+        if let Some(claim) = record.remembered_claim(&grant.value)
+            && !record.held.iter().any(is_its_holder)
+        {
             drop(record);
             self.unwanted.lock().push(claim);
             self.schedule.due_earlier.notify_one();

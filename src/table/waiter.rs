@@ -4,6 +4,7 @@
 //! while a waiter's lock is held.
 
 use std::mem;
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -24,6 +25,8 @@ pub(crate) struct LocalUser {
     pub(crate) key_state: Arc<KeyState>,
     pub(crate) options: CheckedOptions,
     pub(crate) arrived: Instant,
+    /// Where a `UserSet` has this user. Accessed only under the key's lock.
+    pub(super) number_in_set: AtomicU64,
     state: Mutex<WaiterState>,
 }
 
@@ -108,6 +111,7 @@ impl LocalUser {
             key_state: Arc::clone(key_state),
             options: options.clone(),
             arrived: Instant::now(),
+            number_in_set: AtomicU64::new(0),
             state: Mutex::new(WaiterState {
                 stage,
                 ..WaiterState::default()

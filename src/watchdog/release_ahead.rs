@@ -4,6 +4,9 @@
 //! over the caller's connection, the release first, so locking the same name again takes one round trip. The
 //! release still grants the lock to the first waiter in Redis, who so comes before the caller (P11).
 //!
+//! Only a mutex or a writer does this, and not with `handover_for(ZERO)`, which asks for a moment in which a
+//! client that polls can find the lock free.
+//!
 //! # Invariants
 //!
 //! * **A1** The release stays in the release queue, so it does not depend on the caller (P9, P12). The
@@ -25,7 +28,7 @@ use crate::backend::Feature;
 use crate::backend::clean_up_plan::Event;
 use crate::table::Requester;
 use crate::types::key::Key;
-use crate::types::kind::Kind;
+use crate::types::options::CheckedOptions;
 use crate::watchdog::LockerCore;
 use crate::watchdog::release::Release;
 use crate::watchdog::release_queue::{Action, PendingRelease};
@@ -44,15 +47,21 @@ pub(crate) struct ReleaseAhead {
 impl ReleaseAhead {
     /// Takes along the releases that an acquisition of these keys would wait for. Their holders lose
     /// their turns.
-    pub(crate) fn take(core: &Arc<LockerCore>, keys: &[Arc<Key>], kind: Kind) -> Self {
+    pub(crate) fn take(
+        core: &Arc<LockerCore>,
+        keys: &[Arc<Key>],
+        options: &CheckedOptions,
+    ) -> Self {
         let mut pending = SmallVec::new();
         // A release that can be taken along counts as pending (A1). So most calls skip a lookup in the table.
         if !core.releases.is_empty()
+            && options.kind.is_exclusive()
+            && !options.handover_for.is_zero()
             && core.attempts.len() < MAX_ATTEMPTS
             && core.backend.supports(Feature::ReleaseAhead).is_ok()
         {
             let table = &core.table;
-            for dropped in keys.iter().filter_map(|key| table.take_dropped(key, kind)) {
+            for dropped in keys.iter().filter_map(|key| table.take_dropped(key)) {
                 core.follow_plan(&dropped.claim, Event::TakenAlong);
                 let release = PendingRelease::new(dropped.claim, Action::Release);
                 pending.push(release.ending_turn_of(Some(dropped.holder)));
@@ -69,10 +78,6 @@ impl ReleaseAhead {
             attempt,
             has_releases,
         }
-    }
-
-    pub(crate) fn has_releases(&self) -> bool {
-        self.has_releases
     }
 
     /// Runs an acquisition, whose requests follow those of the releases.

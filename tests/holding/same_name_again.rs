@@ -27,12 +27,11 @@ async fn connect(url: String) -> Locker {
     builder.connect(url).await.unwrap()
 }
 
-/// The locks that their own last guard keeps from being acquired.
-fn exclusive_locks(locker: &Locker) -> [Lock; 4] {
+/// The locks whose release is taken along.
+fn exclusive_locks(locker: &Locker) -> [Lock; 3] {
     [
         locker.mutex(unique_key()),
         locker.writer(unique_key()),
-        locker.permit(unique_key(), 1),
         locker.all([unique_key(), unique_key()]),
     ]
 }
@@ -209,6 +208,51 @@ async fn an_acquire_in_a_quorum_waits_for_the_release() {
     begin(&mut again);
     eventually("none has it", || servers.with_key(lock.key()) == 0).await;
     proxies.iter().for_each(Proxy::pass);
+    drop(within(DEADLINE, "the guard", again).await.unwrap());
+}
+
+/// A client that polls can get the lock only between the release and the next acquire.
+#[tokio::test]
+async fn without_handover_the_lock_is_free_until_the_release_has_its_reply() {
+    let server = Server::start();
+    let proxy = Proxy::before(server.port);
+    let locker = connect(proxy.url()).await;
+    for lock in exclusive_locks(&locker) {
+        let lock = lock.handover_for(Duration::ZERO);
+        let guard = hold(&lock).await;
+        proxy.set(Mode::Pass, Mode::Hold);
+        drop(guard);
+        let mut again = Box::pin(lock.lock());
+        begin(&mut again);
+        eventually("it is free", || !server.exists(lock.key())).await;
+        proxy.pass();
+        let guard = within(DEADLINE, "the guard", again).await.unwrap();
+        guard.unlock().await.unwrap();
+    }
+}
+
+/// Each release that is taken along costs kilobytes until its reply.
+#[tokio::test]
+async fn no_release_is_taken_along_while_512_acquires_are_in_flight() {
+    let server = Server::start();
+    let proxy = Proxy::before(server.port);
+    let locker = connect(proxy.url()).await;
+    let lock = locker.writer(unique_key());
+    let guard = hold(&lock).await;
+    proxy.set(Mode::Pass, Mode::Hold);
+    let others: Vec<_> = (0..512).map(|_| locker.writer(unique_key())).collect();
+    let _others: Vec<_> = others.iter().map(wait_for).collect();
+    let have_arrived = || others.iter().all(|other| server.exists(other.key()));
+    eventually("the others are in flight", have_arrived).await;
+    drop(guard);
+    let mut again = Box::pin(lock.lock());
+    begin(&mut again);
+    // A request of the same connection shows that no acquire was written before it.
+    let later = locker.writer(unique_key());
+    let _later = wait_for(&later);
+    eventually("it has arrived", || server.exists(later.key())).await;
+    eventually("the lock is free", || !server.exists(lock.key())).await;
+    proxy.pass();
     drop(within(DEADLINE, "the guard", again).await.unwrap());
 }
 

@@ -214,9 +214,7 @@ impl Fixture {
             if let Some(next) = record.waiters.first() {
                 assert!(!record.can_call(next.options.kind), "K2, K12");
             }
-            let is_used = record.contenders().next().is_some()
-                || !record.held.is_empty()
-                || record.remembered.is_some();
+            let is_used = record.is_in_use() || record.remembered.is_some();
             assert!(is_used && !record.is_retired, "K1");
         }
         let record = |(_, key): &(Moment, _)| states.iter().any(|state| Arc::ptr_eq(state, key));

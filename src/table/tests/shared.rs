@@ -155,22 +155,38 @@ fn a_release_counts_until_it_has_ended_and_a_holder_never() {
     let [stays, goes] = ["a", "b"].map(|value| readers.first().win_with(value, 1));
     let writer = writers.hold();
     let state = Arc::clone(&stays.state);
-    assert!(state.releasing_users().is_empty());
+    assert!(state.releases_under_way().is_none());
     for holder in [goes, writer] {
         let removed = is_released(holder.release());
         let holder = removed.holder.unwrap();
-        let releases = state.releasing_users();
-        assert!(releases.len() == 1 && Arc::ptr_eq(&releases[0], &holder));
+        let releases = state.releases_under_way().unwrap();
         f.assert_consistent();
-        let released = f.keys.wait_for_releases(&state, &releases);
+        let released = f.keys.wait_for_releases(&releases);
         let mut released = pin!(released);
         let mut context = Context::from_waker(Waker::noop());
         assert!(released.as_mut().poll(&mut context).is_pending());
         f.keys.end_turn(&holder);
         assert!(released.as_mut().poll(&mut context).is_ready());
-        assert!(state.releasing_users().is_empty());
+        assert!(state.releases_under_way().is_none());
     }
     drop(stays);
+    f.assert_nothing_left();
+}
+
+#[test]
+fn a_release_that_begins_later_is_not_waited_for() {
+    let f = Fixture::new().of(Kind::Reader);
+    let [first, later] = ["a", "b"].map(|value| f.first().win_with(value, 1));
+    let state = Arc::clone(&first.state);
+    let first = is_released(first.release()).holder.unwrap();
+    let releases = state.releases_under_way().unwrap();
+    let later = is_released(later.release()).holder.unwrap();
+    let mut released = pin!(f.keys.wait_for_releases(&releases));
+    let mut context = Context::from_waker(Waker::noop());
+    assert!(released.as_mut().poll(&mut context).is_pending());
+    f.keys.end_turn(&first);
+    assert!(released.as_mut().poll(&mut context).is_ready());
+    f.keys.end_turn(&later);
     f.assert_nothing_left();
 }
 
@@ -181,9 +197,8 @@ fn a_writer_whose_lease_is_handed_over_after_all_is_not_waited_for() {
     let mut heir = f.behind();
     let held = holder.held.clone();
     assert!(matches!(holder.release(), ReleaseStep::KeepOrPassOn { .. }));
-    let releases = held.state.releasing_users();
-    assert_eq!(releases.len(), 1);
-    let mut released = pin!(f.keys.wait_for_releases(&held.state, &releases));
+    let releases = held.state.releases_under_way().unwrap();
+    let mut released = pin!(f.keys.wait_for_releases(&releases));
     let mut context = Context::from_waker(Waker::noop());
     assert!(released.as_mut().poll(&mut context).is_pending());
     let deadline = held.claim.deadline(f.clock.now());
