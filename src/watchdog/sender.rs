@@ -149,9 +149,9 @@ impl LockerCore {
     /// Retries a release whose first attempt was made at `began`.
     async fn retry(self: &Arc<Self>, mut release: Release, began: Instant, fault: Fault) {
         let was_held = release.action() == Some(Action::Release);
-        let ttls = release.claims().map(|claim| claim.longest_ttl());
-        let ttl = ttls.max().unwrap_or_default();
-        let mut retry = RetryBudget::in_background(ttl.saturating_sub(began.elapsed()));
+        let expiries = release.claims().map(|claim| claim.expiry_after(began));
+        let expiry = expiries.max().unwrap_or(began);
+        let mut retry = RetryBudget::in_background(expiry.duration_since(Instant::now()));
         if was_held {
             retry = retry.despite_refusals();
         }

@@ -55,7 +55,7 @@ impl UnfinishedReleases {
         if let Some(release) = self.0.lock().get_mut(&claim.value) {
             release.failure.get_or_insert_with(|| Failure {
                 fault: fault.clone(),
-                expires: began + claim.longest_ttl(),
+                expires: claim.expiry_after(began),
             });
         }
     }

@@ -3,6 +3,9 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
 use crate::backend::claim::Claim;
 use crate::types::options::whole_millis;
 use crate::util::clock::Moment;
@@ -11,15 +14,15 @@ use crate::util::clock::Moment;
 pub(super) struct Extension {
     /// Until when the holder has asked for the lease to last, as nanoseconds of the clock, else 0.
     until: AtomicU64,
-    /// The longest time that the holder has extended the lease by, in milliseconds, else 0.
-    longest: AtomicU64,
+    /// The same end by the clock of tokio, which times the retries of a release.
+    end: Mutex<Option<Instant>>,
 }
 
 impl Extension {
     pub(super) fn copy_from(&self, other: &Self) {
-        for (own, former) in [(&self.until, &other.until), (&self.longest, &other.longest)] {
-            own.store(former.load(Ordering::Relaxed), Ordering::Relaxed);
-        }
+        let until = other.until.load(Ordering::Relaxed);
+        self.until.store(until, Ordering::Relaxed);
+        *self.end.lock() = *other.end.lock();
     }
 }
 
@@ -31,9 +34,8 @@ impl Claim {
             self.extension
                 .until
                 .fetch_max((now + time).nanos(), Ordering::Relaxed);
-            self.extension
-                .longest
-                .fetch_max(whole_millis(time), Ordering::Relaxed);
+            let mut end = self.extension.end.lock();
+            *end = (*end).max(Some(Instant::now() + time));
         }
     }
 
@@ -51,9 +53,9 @@ impl Claim {
         self.ttl.max(Duration::from_millis(whole_millis(rest)))
     }
 
-    /// For how long the key can outlive its last renewal.
-    pub(crate) fn longest_ttl(&self) -> Duration {
-        let extension = self.extension.longest.load(Ordering::Relaxed);
-        self.ttl.max(Duration::from_millis(extension))
+    /// When the key expires at the latest, if no renewal is sent after `released`.
+    pub(crate) fn expiry_after(&self, released: Instant) -> Instant {
+        let end_of_extension = self.extension.end.lock().unwrap_or(released);
+        end_of_extension.max(released + self.ttl)
     }
 }

@@ -59,7 +59,7 @@ impl Backlog {
         state.releases.push_back(OwedRelease {
             claim: Arc::clone(claim),
             member: self.member,
-            expires: Instant::now() + claim.longest_ttl(),
+            expires: claim.expiry_after(Instant::now()),
         });
         !mem::replace(&mut state.has_sender, true)
     }

@@ -28,6 +28,26 @@ async fn a_release_is_given_up_when_the_ttl_has_freed_the_key() {
     assert!(f.is_free("k"));
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_release_is_tried_for_what_is_left_of_an_extension() {
+    for left in [Duration::ZERO, 10 * TTL] {
+        let f = Fixture::new();
+        let lock = f.hold("k").await;
+        lock.claim().extend(f.core.clock.now(), 100 * TTL);
+        sleep(100 * TTL - left).await;
+        f.store.always(Some(Trouble::Fail));
+        let began = Instant::now();
+        drop(lock);
+        f.core.releases.wait_async().await;
+        let key_lives = left.max(TTL);
+        let tried_for = began.elapsed();
+        assert!(
+            (key_lives..key_lives + 2 * TTL).contains(&tried_for),
+            "{tried_for:?}"
+        );
+    }
+}
+
 /// The next waiter then finds out by its own request whether the store replies.
 #[tokio::test(start_paused = true)]
 async fn p11_the_turn_ends_with_the_first_reply_or_fault_of_a_release() {
