@@ -191,11 +191,11 @@ impl CleanUpPlan {
 
     /// Decides about the release of a held lock that has reached the front of the release queue.
     pub(crate) fn dispatch(&mut self) -> Dispatch {
-        match (self.head_start, self.stage) {
-            (HeadStart::NotAskedFor, _) => Dispatch::Send,
-            (_, Stage::LeftTaken | Stage::Freed) => Dispatch::Skip,
-            (HeadStart::Given, _) => Dispatch::Send,
-            (HeadStart::Due, _) => {
+        match self.head_start {
+            HeadStart::NotAskedFor => Dispatch::Send,
+            _ if self.has_reply() => Dispatch::Skip,
+            HeadStart::Given => Dispatch::Send,
+            HeadStart::Due => {
                 self.head_start = HeadStart::Given;
                 Dispatch::Defer
             }
@@ -210,6 +210,11 @@ impl CleanUpPlan {
     /// Whether the release of a held lock was given up, and no other has had a reply.
     pub(crate) fn is_given_up(&self) -> bool {
         self.stage == Stage::GivenUp
+    }
+
+    /// Whether a release has had its reply.
+    pub(crate) fn has_reply(&self) -> bool {
+        matches!(self.stage, Stage::LeftTaken | Stage::Freed)
     }
 
     fn on_reply(&mut self, left_taken_for: Option<Duration>) -> Next {

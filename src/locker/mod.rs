@@ -64,8 +64,8 @@ use crate::watchdog::{CoreHandle, Held};
 ///
 /// Dropping the last handle (a locker, [`Lock`] or guard) waits up to [`Builder::flush_timeout`] for
 /// pending releases. So a guard that is dropped at the end of `main` leaves no key behind. If a handle
-/// is left, as in a `static`, the exit of the process waits instead. Only [`close`](Self::close) releases
-/// a guard that is never dropped.
+/// is left, as in a `static`, [the exit of the process waits](crate::guide::shutting_down) instead. A wait
+/// in vain is reported as `release_unconfirmed`. Only [`close`](Self::close) releases a guard that is never dropped.
 ///
 /// # Examples
 ///

@@ -65,7 +65,9 @@ impl LockerCore {
             return;
         };
         if requester == Requester::Watchdog {
-            let pending = self.releases.enter();
+            let is_awaited = self.awaited.contains(claim);
+            let awaited = is_awaited.then(|| self.awaited.add(claim));
+            let pending = (self.releases.enter(), awaited);
             return self.spawn(async move {
                 remaining_replies.await;
                 drop(pending);

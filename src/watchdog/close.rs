@@ -97,7 +97,7 @@ impl LockerCore {
         }
     }
 
-    fn not_confirmed(&self) -> Fault {
+    pub(super) fn not_confirmed(&self) -> Fault {
         let server = self.backend.server();
         Fault::no_reply(&server, "releases were not confirmed in time")
     }

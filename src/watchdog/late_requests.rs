@@ -13,7 +13,7 @@ use crate::backend::clean_up_plan::Event;
 use crate::backend::redis::connection::error_class::is_error_reply;
 use crate::backend::{Claim, SentBehind};
 use crate::util::wait_group::WaitGuard;
-use crate::watchdog::LockerCore;
+use crate::watchdog::{Awaited, LockerCore};
 
 /// For how long a release that was sent behind a request in doubt counts as pending. A dead
 /// connection may take long to fail, and no caller should wait for that.
@@ -44,7 +44,7 @@ impl LockerCore {
             return false;
         };
         for release in releases {
-            let pending = self.releases.enter();
+            let pending = (self.releases.enter(), self.awaited.add(claim));
             self.spawn(Arc::clone(self).await_sent_behind(Arc::clone(claim), release, pending));
         }
         true
@@ -58,7 +58,7 @@ impl LockerCore {
         self: Arc<Self>,
         claim: Arc<Claim>,
         release: SentBehind,
-        pending: WaitGuard,
+        pending: (WaitGuard, Awaited),
     ) {
         let in_flight = &self.release_queue.in_flight;
         let mut release = pin!(in_flight.count(self.settings.command_timeout, release));

@@ -33,6 +33,7 @@ pub(super) enum ReleaseAttempt {
 impl LockerCore {
     /// Ends a lease whose deadline has passed. The lock table has given the claim up already.
     pub(super) fn expire(&self, held: &HeldClaim) {
+        self.note_loss(&held.lease);
         catch_panic(|| held.lease.expire());
         self.after_loss(held);
     }

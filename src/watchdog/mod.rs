@@ -16,6 +16,7 @@
 //! | the clean-up of a cancelled call | `late_requests.rs` |
 //! | a release that is repeated | `backend/clean_up_plan.rs`, then `clean_up.rs` |
 //! | `close` | `close.rs` |
+//! | the end of the program | `exit.rs` |
 //! | a future that is not polled | `unpolled.rs` |
 //! | the events about long waits | `long_waits.rs` |
 //! | the requests of a `Watch` | `watch.rs` |
@@ -34,9 +35,10 @@
 //!   together have a bounded number of requests in flight, and each thread has at most one blocking call
 //!   here.
 
+mod awaited_releases;
 mod clean_up;
 mod close;
-mod handle;
+mod exit;
 mod held;
 mod in_flight;
 mod late_requests;
@@ -76,11 +78,13 @@ use crate::types::options::CheckedOptions;
 use crate::util::clock::Clock;
 use crate::util::fork::Process;
 use crate::util::wait_group::WaitGroup;
+use crate::watchdog::awaited_releases::AwaitedReleases;
 use crate::watchdog::in_flight::InFlight;
 use crate::watchdog::release_queue::ReleaseQueue;
 use crate::watchdog::unfinished_releases::UnfinishedReleases;
 
-pub(crate) use crate::watchdog::handle::CoreHandle;
+pub(crate) use crate::watchdog::awaited_releases::Awaited;
+pub(crate) use crate::watchdog::exit::CoreHandle;
 pub(crate) use crate::watchdog::held::Held;
 pub(crate) use crate::watchdog::held::multi_key::HeldKeys;
 pub(crate) use crate::watchdog::held::single_key::HeldLock;
@@ -104,6 +108,9 @@ pub(crate) struct LockerCore {
     pub(crate) table: Arc<LockTable>,
     /// The releases in the background, and the renewals that a release may have to follow.
     pub(crate) releases: Arc<WaitGroup>,
+    pub(crate) awaited: Arc<AwaitedReleases>,
+    /// When a lease was last lost for want of replies.
+    cut_off_at: Mutex<Option<std::time::Instant>>,
     /// The calls that release a lock, or give it away.
     calls: Arc<WaitGroup>,
     /// The calls that Redis may have granted a lock.
@@ -140,6 +147,8 @@ impl LockerCore {
             settings,
             table,
             releases: WaitGroup::new(),
+            awaited: AwaitedReleases::new(),
+            cut_off_at: Mutex::default(),
             calls: WaitGroup::new(),
             attempts: WaitGroup::new(),
             release_queue: ReleaseQueue::new(),

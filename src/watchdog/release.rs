@@ -66,7 +66,9 @@ impl Release {
             // That request may have passed the lock on (K8).
             self.attempt = ReleaseAttempt::Repeated;
         }
-        let release = PendingRelease::new(Arc::clone(claim), Action::Release);
+        let mut release = PendingRelease::new(Arc::clone(claim), Action::Release);
+        // Without a holder, the lease was removed earlier: by its loss, or by `close`.
+        release.is_of_lost_lease = removed.is_lost || removed.holder.is_none();
         self.pending.push(release.ending_turn_of(removed.holder));
     }
 
@@ -86,6 +88,7 @@ impl Release {
 
     /// Reports the loss of a lease when this is dropped.
     pub(super) fn report_loss_at_end(&mut self, held: &HeldLease) {
+        self.core.note_loss(&held.lease);
         self.loss_to_report = Some(held.clone());
     }
 }

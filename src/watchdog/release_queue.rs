@@ -27,6 +27,7 @@ use crate::backend::{Claim, MAX_KEYS_PER_REQUEST};
 use crate::table::{LocalUser, LockTable};
 use crate::util::panic::catch_panic;
 use crate::util::wait_group::{WaitGroup, WaitGuard};
+use crate::watchdog::awaited_releases::{Awaited, AwaitedReleases};
 use crate::watchdog::in_flight::InFlight;
 
 /// How many releases the sender sends, and how many callers it admits, before other tasks run.
@@ -158,6 +159,9 @@ pub(super) struct PendingRelease {
     pub(super) action: Action,
     /// The holder whose turn ends with the release.
     pub(super) holder: Option<Arc<LocalUser>>,
+    pub(super) is_of_lost_lease: bool,
+    /// Set while the exit of the process would wait for this release.
+    awaited: Option<Awaited>,
     is_finished: bool,
 }
 
@@ -175,6 +179,8 @@ impl PendingRelease {
             claim,
             action,
             holder: None,
+            is_of_lost_lease: false,
+            awaited: None,
             is_finished: false,
         }
     }
@@ -183,9 +189,18 @@ impl PendingRelease {
         Self { holder, ..self }
     }
 
+    /// Has the exit of the process wait for this release, unless its lease was lost.
+    pub(super) fn awaited_in(mut self, releases: &Arc<AwaitedReleases>) -> Self {
+        if !self.is_of_lost_lease {
+            self.awaited = Some(releases.add(&self.claim));
+        }
+        self
+    }
+
     /// Records the reply, and ends the turn.
     pub(super) fn finish(&mut self, table: &LockTable) {
         self.is_finished = true;
+        self.awaited = None;
         match self.holder.take() {
             Some(holder) => table.end_turn(&holder),
             // The end of a turn does the same.

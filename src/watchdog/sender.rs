@@ -45,6 +45,8 @@ impl LockerCore {
         if self.is_forked() {
             return;
         }
+        let releases = releases.into_iter();
+        let releases = releases.map(|release| release.awaited_in(&self.awaited));
         let Some(sender) = self.release_queue.push(releases, &self.releases) else {
             return;
         };

@@ -19,6 +19,7 @@ mod connections;
 mod credentials;
 mod dropped_guards;
 mod exclusion;
+mod exit;
 mod hold_at_least;
 mod lazy_connect;
 mod lease_loss;

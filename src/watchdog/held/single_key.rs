@@ -123,8 +123,9 @@ impl HeldLock {
 impl HeldLock {
     fn spawn_keep_or_pass_on(&self, fences: u64) {
         let mut lock = Self::new(&self.core, self.held.clone());
-        let pending = self.core.releases.enter();
-        self.core.spawn(async move {
+        let core = &self.core;
+        let pending = (core.releases.enter(), core.awaited.add(self.claim()));
+        core.spawn(async move {
             lock.keep_or_pass_on(fences).await.continue_in_background();
             drop(pending);
         });

@@ -1,0 +1,79 @@
+//! `AwaitedReleases`: the claims whose releases the exit of the process waits for (`exit.rs`).
+//!
+//! `LockerCore::releases` cannot serve for that. It counts renewals and the releases of lost leases as well, and
+//! a number does not tell which releases were asked for before the exit began.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use crate::backend::Claim;
+use crate::util::fork::Process;
+
+/// The claims by their addresses, each with the number of its [`Awaited`].
+#[derive(Debug)]
+pub(crate) struct AwaitedReleases {
+    claims: Mutex<BTreeMap<usize, (Arc<Claim>, usize)>>,
+    process: Process,
+}
+
+/// One step of a release. Its claim is awaited until all such steps are dropped.
+#[derive(Debug)]
+#[must_use]
+pub(crate) struct Awaited {
+    releases: Arc<AwaitedReleases>,
+    address: usize,
+}
+
+impl AwaitedReleases {
+    pub(super) fn new() -> Arc<Self> {
+        Arc::new(Self {
+            claims: Mutex::default(),
+            process: Process::current(),
+        })
+    }
+
+    pub(crate) fn add(self: &Arc<Self>, claim: &Arc<Claim>) -> Awaited {
+        let address = address_of(claim);
+        let mut claims = self.claims.lock();
+        let entry = claims.entry(address);
+        let (_, steps) = entry.or_insert_with(|| (Arc::clone(claim), 0));
+        *steps += 1;
+        Awaited {
+            releases: Arc::clone(self),
+            address,
+        }
+    }
+
+    pub(super) fn contains(&self, claim: &Arc<Claim>) -> bool {
+        self.claims.lock().contains_key(&address_of(claim))
+    }
+
+    /// The claims that are awaited now.
+    pub(super) fn claims(&self) -> Vec<Arc<Claim>> {
+        let claims = self.claims.lock();
+        let claims = claims.values().map(|(claim, _)| Arc::clone(claim));
+        claims.collect()
+    }
+}
+
+impl Drop for Awaited {
+    fn drop(&mut self) {
+        // In a fork, the mutex may be locked for ever.
+        if self.releases.process.is_forked() {
+            return;
+        }
+        let mut claims = self.releases.claims.lock();
+        if let Some((_, steps)) = claims.get_mut(&self.address) {
+            *steps -= 1;
+            if *steps == 0 {
+                claims.remove(&self.address);
+            }
+        }
+    }
+}
+
+fn address_of(claim: &Arc<Claim>) -> usize {
+    Arc::as_ptr(claim).addr()
+}

@@ -1,0 +1,227 @@
+//! The two waits that let a guard which was dropped at the end of a program get its release out (P12).
+//!
+//! The last handle of a locker waits when it is dropped. A handle in a `static`, or in a thread that outlives
+//! `main`, is never dropped, so the exit of the process waits as well.
+//!
+//! Other threads run on while the exit waits, and `process::exit` is how a program stops them after a loss. So
+//! the exit waits only for the releases that were asked for before it began, and not at all after a lease was
+//! lost for want of replies.
+
+use std::collections::BTreeMap;
+use std::ops::Deref;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use once_cell::race::OnceBox;
+use parking_lot::Mutex;
+
+use crate::backend::Claim;
+use crate::error::LostReason;
+use crate::lease::Lease;
+use crate::telemetry::events::emit;
+use crate::util::fork::Process;
+use crate::util::panic::catch_panic;
+use crate::util::wait_group::WaitGroup;
+use crate::watchdog::LockerCore;
+
+/// For how long after a lease was lost for want of replies the exit does not wait. A program that exits
+/// because of the loss does so sooner.
+const NO_WAIT_AFTER_LOSS: Duration = Duration::from_secs(10);
+/// How often the exit looks at the releases and losses of all lockers.
+const LOOK_EVERY: Duration = Duration::from_millis(1);
+/// How long a subscriber of `tracing` may take for the warning that a wait was in vain.
+const MAX_WARNING_TIME: Duration = Duration::from_millis(100);
+
+/// A handle on a locker. Dropping the last handle waits up to `flush_timeout` for pending releases, then
+/// stops the watchdog. The watchdog itself has no handle, so its own work does not keep it alive.
+#[derive(Debug)]
+pub(crate) struct CoreHandle(pub(crate) Arc<LockerCore>);
+
+impl Deref for CoreHandle {
+    type Target = Arc<LockerCore>;
+
+    fn deref(&self) -> &Arc<LockerCore> {
+        &self.0
+    }
+}
+
+impl CoreHandle {
+    /// Makes the process wait for this locker's releases when `main` returns or `exit` is called.
+    pub(crate) fn flush_on_exit(&self) {
+        static HAS_HOOK: AtomicBool = AtomicBool::new(false);
+        if !HAS_HOOK.swap(true, Ordering::Relaxed) {
+            // If there is no room for the hook, the TTL frees the locks.
+            _ = shutdown_hooks::add_shutdown_hook(on_exit);
+        }
+        let mut lockers = Lockers::of_this_process().lock();
+        lockers.insert(self.address(), Arc::clone(&self.0));
+    }
+
+    fn address(&self) -> usize {
+        Arc::as_ptr(&self.0).addr()
+    }
+}
+
+impl Drop for CoreHandle {
+    fn drop(&mut self) {
+        if self.is_forked() {
+            return;
+        }
+        self.take_over_unfinished();
+        if self.may_wait() && !self.releases.wait(self.settings.flush_timeout) {
+            warn_of_keys_left(vec![Flush::of(self)]);
+        }
+        Lockers::of_this_process().lock().remove(&self.address());
+        self.stop.notify_one();
+    }
+}
+
+/// Runs as a handler of `atexit`, while the threads of the watchdogs go on.
+extern "C" fn on_exit() {
+    // A panic would abort the process, and change its exit status.
+    catch_panic(wait_at_exit);
+}
+
+/// Waits for all lockers at once, for each at most its `flush_timeout`.
+fn wait_at_exit() {
+    let began = Instant::now();
+    let lockers = Vec::from_iter(Lockers::of_this_process().lock().values().cloned());
+    let mut flushes = Vec::new();
+    for core in lockers.iter().filter(|core| core.may_wait()) {
+        core.take_over_unfinished();
+        flushes.push(Flush::of(core));
+    }
+    // Looked at in each round, because a lease can run out during the wait.
+    while !lockers.iter().any(|core| core.was_cut_off_lately()) {
+        flushes.iter_mut().for_each(Flush::forget_ended);
+        if flushes.iter().all(|flush| flush.is_over(began)) {
+            return warn_of_keys_left(flushes);
+        }
+        thread::sleep(LOOK_EVERY);
+    }
+}
+
+/// Reports the locks that were held, and whose releases have no reply.
+fn warn_of_keys_left(flushes: Vec<Flush>) {
+    let warnings = WaitGroup::new();
+    for Flush { core, mut claims } in flushes {
+        claims.retain(|claim| claim.was_held() && !claim.clean_up.lock().has_reply());
+        if claims.is_empty() {
+            continue;
+        }
+        let warning = warnings.enter();
+        // Not on this thread: at the exit, the thread-locals that a subscriber needs are destroyed.
+        Arc::clone(&core).spawn(async move {
+            let fault = core.not_confirmed();
+            for claim in &claims {
+                core.report_unconfirmed(claim, &fault);
+            }
+            // Events are emitted in order.
+            emit(move || drop(warning));
+        });
+    }
+    warnings.wait(MAX_WARNING_TIME);
+}
+
+/// The wait for the releases of one locker.
+struct Flush {
+    core: Arc<LockerCore>,
+    /// The releases that were asked for before the wait began, and have not ended.
+    claims: Vec<Arc<Claim>>,
+}
+
+impl Flush {
+    fn of(core: &Arc<LockerCore>) -> Self {
+        Self {
+            core: Arc::clone(core),
+            claims: core.awaited.claims(),
+        }
+    }
+
+    fn forget_ended(&mut self) {
+        let awaited = &self.core.awaited;
+        self.claims.retain(|claim| awaited.contains(claim));
+    }
+
+    fn is_over(&self, began: Instant) -> bool {
+        self.claims.is_empty() || began.elapsed() >= self.core.settings.flush_timeout
+    }
+}
+
+impl LockerCore {
+    /// Records that a lease is lost, in case that was for want of replies.
+    pub(super) fn note_loss(&self, lease: &Lease) {
+        if lease.lost_reason() == Some(LostReason::Expired) && lease.last_renewal_failed() {
+            *self.cut_off_at.lock() = Some(Instant::now());
+        }
+    }
+
+    fn was_cut_off_lately(&self) -> bool {
+        let cut_off_at = self.cut_off_at.lock();
+        cut_off_at.is_some_and(|at| at.elapsed() < NO_WAIT_AFTER_LOSS)
+    }
+
+    fn may_wait(&self) -> bool {
+        !self.settings.flush_timeout.is_zero() && self.check_may_block(None).is_ok()
+    }
+}
+
+/// The lockers of one process, by their addresses. Each stays until its last handle has waited, because the
+/// process may exit while another thread does that.
+struct Lockers {
+    process: Process,
+    by_address: Mutex<BTreeMap<usize, Arc<LockerCore>>>,
+    /// A fork has a list of its own, because the mutex of its parent may be locked for ever.
+    of_fork: OnceBox<Self>,
+}
+
+impl Lockers {
+    fn of_this_process() -> &'static Mutex<BTreeMap<usize, Arc<LockerCore>>> {
+        // Unlike a `OnceLock`, this never waits for a thread that a fork does not have.
+        static OF_FIRST_PROCESS: OnceBox<Lockers> = OnceBox::new();
+        let mut lockers = OF_FIRST_PROCESS.get_or_init(Self::new);
+        while lockers.process.is_forked() {
+            lockers = lockers.of_fork.get_or_init(Self::new);
+        }
+        &lockers.by_address
+    }
+
+    fn new() -> Box<Self> {
+        Box::new(Self {
+            process: Process::current(),
+            by_address: Mutex::default(),
+            of_fork: OnceBox::new(),
+        })
+    }
+}
+
+#[cfg(all(test, unix))]
+mod tests {
+    use fork::{Fork, fork, waitpid_nohang};
+    use rustix::process::{Pid, Signal, kill_process};
+
+    use super::*;
+
+    /// The child makes no locker: the other tests may hold the locks that starting a thread takes.
+    #[test]
+    fn a_fork_does_not_need_the_list_of_its_parent() {
+        let locked = Lockers::of_this_process().lock();
+        let Fork::Parent(child) = fork().unwrap() else {
+            let inherited = Lockers::of_this_process().lock().len();
+            std::process::exit(inherited as i32);
+        };
+        drop(locked);
+        let kill = scopeguard::guard(Pid::from_raw(child).unwrap(), |child| {
+            _ = kill_process(child, Signal::KILL);
+        });
+        let mut status = None;
+        testkit::eventually_blocking("the fork ends", || {
+            status = waitpid_nohang(child).unwrap();
+            status.is_some()
+        });
+        scopeguard::ScopeGuard::into_inner(kill);
+        assert_eq!(status, Some(0));
+    }
+}

@@ -1,0 +1,194 @@
+//! The exit of a process waits for the releases that were asked for before it, and for nothing else.
+//!
+//! This program runs itself again as such a process: see [`child`]. Where the exit must not wait, the
+//! `flush_timeout` is longer than the test allows the process to take.
+
+use std::io::{self, BufRead, BufReader, Read};
+use std::process::{self, Child, ChildStdout, Stdio};
+use std::thread;
+use std::time::Duration;
+
+use redlease::blocking::{Builder, Locker};
+use testkit::{DEADLINE, Mode, Proxy, Server, eventually_blocking, unique_key};
+
+use crate::common::child::child_process;
+use crate::common::watching::DAY;
+
+const URL: &str = "REDLEASE_TEST_URL";
+const PART: &str = "REDLEASE_TEST_PART";
+const SHORT_TTL: Duration = Duration::from_secs(2);
+
+#[test]
+fn the_exit_after_a_loss_for_want_of_replies_does_not_wait() {
+    let server = Server::start();
+    for part in ["lost", "over"] {
+        let link = Proxy::before(server.port);
+        let process = Process::start(&link, part);
+        link.hold();
+        process.finish();
+    }
+}
+
+#[test]
+fn the_exit_does_not_wait_for_a_renewal() {
+    let server = Server::start();
+    let link = Proxy::before(server.port);
+    let process = Process::start(&link, "renewing");
+    link.hold_connection(0);
+    eventually_blocking("a renewal is under way", || link.waiting() == 1);
+    process.finish();
+}
+
+#[test]
+fn the_exit_does_not_wait_for_guards_that_are_dropped_after_it_began() {
+    let server = Server::start();
+    let link = Proxy::before(server.port);
+    link.set(Mode::Delay(Duration::from_millis(50)), Mode::Pass);
+    Process::start(&link, "busy").finish();
+    assert!(!server.exists("dropped"));
+}
+
+#[test]
+fn all_lockers_share_one_wait_and_report_what_is_left() {
+    let server = Server::start();
+    let link = Proxy::before(server.port);
+    let process = Process::start(&link, "many lockers");
+    link.hold();
+    let said = process.finish();
+    assert_eq!(said.matches("release_unconfirmed").count(), 20, "{said}");
+}
+
+#[test]
+fn the_last_handle_reports_a_release_that_it_waited_for_in_vain() {
+    let server = Server::start();
+    let link = Proxy::before(server.port);
+    let process = Process::start(&link, "last handle");
+    link.hold();
+    let said = process.finish();
+    assert_eq!(said.matches("release_unconfirmed").count(), 1, "{said}");
+    assert!(said.contains("lock=dropped"), "{said}");
+}
+
+/// A process that runs [`child`].
+struct Process {
+    child: Child,
+    output: BufReader<ChildStdout>,
+}
+
+impl Process {
+    /// Returns when the process has its locks.
+    fn start(link: &Proxy, part: &str) -> Self {
+        let mut command = child_process(module_path!());
+        command.env(URL, link.url()).env(PART, part);
+        let command = command.stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut child = command.spawn().unwrap();
+        let mut output = BufReader::new(child.stdout.take().unwrap());
+        let mut lines = output.by_ref().lines();
+        assert!(lines.any(|line| line.unwrap() == "held"), "{part} ended");
+        Self { child, output }
+    }
+
+    /// Lets the process go on to its exit. Returns what it has printed.
+    fn finish(mut self) -> String {
+        drop(self.child.stdin.take());
+        let has_ended = || self.child.try_wait().unwrap().is_some();
+        eventually_blocking("the process ends", has_ended);
+        assert!(self.child.wait().unwrap().success());
+        let mut said = String::new();
+        self.output.read_to_string(&mut said).unwrap();
+        said
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+#[test]
+#[ignore = "the main of a child process"]
+fn child() {
+    let (Ok(url), Ok(part)) = (std::env::var(URL), std::env::var(PART)) else {
+        return;
+    };
+    let subscriber = tracing_subscriber::fmt().with_max_level(tracing::Level::WARN);
+    subscriber.with_ansi(false).init();
+    let builder = Locker::builder().ttl(DAY).command_timeout(4 * DEADLINE);
+    let builder = builder.flush_timeout(4 * DEADLINE);
+    let connect = |builder: &Builder| builder.clone().connect(&url).unwrap();
+    let impatient = builder.clone().flush_timeout(Duration::from_secs(2));
+    match &*part {
+        "lost" => exit_after_a_loss(&connect(&builder), &connect(&builder)),
+        "over" => exit_after_the_end_of_a_lease(&connect(&builder)),
+        "renewing" => exit_while_renewing(&connect(&builder)),
+        "busy" => exit_beside_busy_threads(&connect(&builder)),
+        "many lockers" => exit_after_drops(&[(); 20].map(|()| connect(&impatient))),
+        "last handle" => {
+            let _guard = connect(&impatient).mutex("dropped").lock().unwrap();
+            wait_for_the_test();
+        }
+        other => panic!("{other}"),
+    }
+}
+
+fn wait_for_the_test() {
+    println!("\nheld");
+    io::stdin().read_line(&mut String::new()).unwrap();
+}
+
+/// The other guards are not lost, but their releases cannot reach Redis either.
+fn exit_after_a_loss(locker: &Locker, other: &Locker) {
+    let others = [locker, other].map(|locker| locker.mutex(unique_key()).lock().unwrap());
+    let guard = locker.mutex(unique_key()).ttl(SHORT_TTL).lock().unwrap();
+    wait_for_the_test();
+    eventually_blocking("the loss", || guard.is_lost());
+    drop((guard, others));
+    process::exit(0);
+}
+
+fn exit_after_the_end_of_a_lease(locker: &Locker) {
+    let lock = locker.mutex(unique_key()).max_hold(SHORT_TTL);
+    let guard = lock.lock().unwrap();
+    wait_for_the_test();
+    eventually_blocking("the loss", || guard.is_lost());
+    drop(guard);
+    process::exit(0);
+}
+
+fn exit_while_renewing(locker: &Locker) {
+    let lock = locker.reader(unique_key());
+    let _guard = lock.renew_every(Duration::from_millis(50)).lock().unwrap();
+    wait_for_the_test();
+    process::exit(0);
+}
+
+fn exit_beside_busy_threads(locker: &Locker) {
+    let guard = locker.mutex("dropped").lock().unwrap();
+    let guards: Vec<_> = {
+        let runtime = tokio::runtime::Runtime::new().unwrap();
+        let locker = redlease::Locker::from(locker.clone());
+        let locks = (0..4_000).map(|_| locker.mutex(unique_key()));
+        let acquires = locks.map(async |lock| lock.lock().await.unwrap());
+        runtime.block_on(futures_util::future::join_all(acquires))
+    };
+    wait_for_the_test();
+    drop(guard);
+    // A release is always under way, for longer than the test waits.
+    thread::spawn(move || {
+        for guard in guards {
+            drop(guard);
+            thread::sleep(Duration::from_millis(10));
+        }
+    });
+    process::exit(0);
+}
+
+fn exit_after_drops(lockers: &[Locker]) {
+    let lock = |locker: &Locker| locker.mutex(unique_key()).lock().unwrap();
+    let guards: Vec<_> = lockers.iter().map(lock).collect();
+    wait_for_the_test();
+    drop(guards);
+    process::exit(0);
+}
