@@ -160,3 +160,32 @@ fn a_waker_may_drop_the_campaign() {
     eventually_blocking("the campaign is dropped", || owner.0.lock().is_none());
     assert!(lock.try_lock_for(DEADLINE).unwrap().is_some());
 }
+
+#[tokio::test]
+async fn a_commit_that_a_step_down_overtakes_says_that_the_lock_was_released() {
+    let server = Server::start();
+    let proxy = Proxy::before(server.port);
+    let builder = Locker::builder().command_timeout(4 * DEADLINE).ttl(DAY);
+    let locker = builder.connect(proxy.url()).await.unwrap();
+    let campaign = locker.mutex("leader").campaign();
+    let term = campaign.elected().await.unwrap();
+    let next = connect(&server).await.mutex("leader").campaign();
+    until_queued(&server, "leader", 1).await;
+
+    // The connection of this runtime; the watchdog releases over another.
+    proxy.hold_connection(0);
+    let mut write = redis::pipe();
+    write.set("data", 1);
+    let overtake = async {
+        eventually("the commit is under way", || proxy.waiting() == 1).await;
+        campaign.step_down();
+        next.elected().await.unwrap();
+        proxy.let_go(0);
+    };
+    let (committed, ()) = tokio::join!(term.commit::<()>(&write), overtake);
+    let Err(redlease::Error::Lost(lost)) = committed else {
+        panic!("{committed:?}");
+    };
+    assert_eq!(lost.reason(), redlease::LostReason::Released);
+    assert!(!server.exists("data"));
+}

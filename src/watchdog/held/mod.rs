@@ -178,6 +178,8 @@ impl Held {
             match committed {
                 Committed::Run(replies) => Ok(replies),
                 Committed::Unfit(problem) => Err(Error::invalid(Some(key), problem)),
+                // The campaign's own release has overtaken the commit.
+                Committed::NotOurs(..) if lease.was_released() => Err(lease.released().into()),
                 Committed::NotOurs(index, reason) => {
                     core.lose(&leases[index], reason, Requester::Holder);
                     lease.ensure_held()?;
