@@ -2,6 +2,7 @@
 
 use std::error::Error as _;
 use std::fmt;
+use std::future::pending;
 use std::mem;
 use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::Arc;
@@ -23,8 +24,10 @@ use crate::types::options::MAX_DURATION;
 use crate::util::backoff::jittered;
 use crate::util::owned_future::OwnedFuture;
 use crate::util::panic::catch_panic;
+use crate::watchdog::{Awaited, is_exiting};
 
-/// The shortest time from the start of one acquisition to that of the next, however soon terms end.
+/// The shortest time from the start of one acquisition to that of the next, however soon terms end. Also the
+/// pause after a step down, in which a program that exits is not elected again.
 const MIN_ROUND: Duration = Duration::from_millis(100);
 /// The pause after Redis has refused the lock, on average.
 const PAUSE_AFTER_REFUSAL: Duration = Duration::from_secs(1);
@@ -34,9 +37,9 @@ const REPORT_REFUSAL_EVERY: Duration = Duration::from_secs(60);
 /// A candidate for leader. Made by [`Lock::campaign`].
 ///
 /// The leader is whoever holds the lock. A campaign waits for the lock and holds it; after a loss it gets in
-/// line again. It outlasts any outage or refusal of Redis, and ends only by [`resign`](Self::resign), by its
-/// drop, or when the locker is [closed](crate::Locker::close). Candidates of different
-/// lockers are elected in the order of their arrival, with the exceptions of
+/// line again. It outlasts any outage, and [refusals](Self::elected) of Redis. It ends only by
+/// [`resign`](Self::resign), by its drop, or when the locker is [closed](crate::Locker::close). Candidates of
+/// different lockers are elected in the order of their arrival, with the exceptions of
 /// [P11](crate::guide::promises). A campaign for a [permit](crate::Locker::permit) makes as many leaders as there are permits.
 ///
 /// Give the lock the candidate's address as its [`owner`](Lock::owner), and followers learn it from a
@@ -55,11 +58,7 @@ const REPORT_REFUSAL_EVERY: Duration = Duration::from_secs(60);
 ///     let campaign = locker.mutex("lock:leader").owner("10.0.0.7:8080").campaign();
 ///     loop {
 ///         let term = match campaign.elected().await {
-///             Err(Error::Refused { .. }) => {
-///                 // The campaign has reported it, and goes on.
-///                 tokio::time::sleep(std::time::Duration::from_secs(1)).await;
-///                 continue;
-///             }
+///             Err(Error::Refused { .. }) => continue, // the next call tries again, after a pause
 ///             term => term?,
 ///         };
 ///         let ended = term.ended();
@@ -121,12 +120,22 @@ pub struct Term {
 
 enum Status {
     Following,
-    /// With the token of the guard's end. Once that has fired, the candidacy drops the guard.
-    Leading(LockGuard, CancellationToken),
-    /// Until the next attempt begins.
+    Leading(Leadership),
+    /// Until the next attempt begins. Nobody has been told, so the campaign goes on.
     Refused(Error),
+    /// `elected` has returned the refusal, and its caller may have given up. A leader that does no work would
+    /// keep all others from leading, so the next attempt waits for the next call.
+    Paused(Error),
     /// Final.
     Over(Error),
+}
+
+struct Leadership {
+    guard: LockGuard,
+    /// The token of the guard's end. Once that has fired, the candidacy drops the guard.
+    ended: CancellationToken,
+    /// After a step down, the exit of the process waits for the guard to be dropped and released.
+    awaited: Vec<Awaited>,
 }
 
 #[derive(Clone)]
@@ -192,12 +201,8 @@ impl Lock {
             acquisition.end(&self, &Span::none(), &outcome);
             match acquired(outcome) {
                 Ok(guard) => {
-                    // From here on, the guard's drop fires the end tokens of its lease, as `Term` needs.
-                    let ended = guard.ended();
-                    status.replace(Status::Leading(guard, ended.clone()));
-                    ended.cancelled().await;
-                    if let Some(guard) = status.replace(Status::Following) {
-                        self.release_for_others(guard);
+                    if self.lead(guard, &status).await {
+                        next_round = Instant::now() + MIN_ROUND;
                     }
                 }
                 Err(Error::Unavailable { .. }) => {}
@@ -213,19 +218,34 @@ impl Lock {
                 Err(error) => break error,
             }
             sleep_until(next_round).await;
-            status.replace(Status::Following);
+            status.follow_unless_paused().await;
+            if is_exiting() {
+                return pending().await;
+            }
         };
         self.end_campaign(&status, error);
     }
 
-    /// Drops the guard of a term. After a step down, the next round begins in the queue: in a quorum, a first
-    /// attempt could get its votes before the candidate whose turn it is.
-    fn release_for_others(&self, guard: LockGuard) {
-        if !guard.is_lost() {
-            for held in guard.lock.leases() {
-                self.handle.table.mark_contended(&held.state);
-            }
+    /// Holds a guard until its term ends. Returns whether the leader has stepped down.
+    async fn lead(&self, guard: LockGuard, status: &SharedStatus) -> bool {
+        // From here on, the guard's drop fires the end tokens of its lease, as `Term` needs.
+        let ended = guard.ended();
+        status.replace(Status::Leading(Leadership {
+            guard,
+            ended: ended.clone(),
+            awaited: Vec::new(),
+        }));
+        ended.cancelled().await;
+        let former = status.replace(Status::Following);
+        let Some(former) = former.filter(|former| !former.guard.is_lost()) else {
+            return false;
+        };
+        // The next round begins in the queue: in a quorum, a first attempt could get its votes before the
+        // candidate whose turn it is.
+        for held in former.guard.lock.leases() {
+            self.handle.table.mark_contended(&held.state);
         }
+        true
     }
 
     fn end_campaign(&self, status: &SharedStatus, error: Error) {
@@ -285,25 +305,26 @@ impl Campaign {
     ///
     /// # Cancel safety
     ///
-    /// Cancelling the call has no effect: the campaign goes on.
+    /// The campaign goes on after a cancelled call.
     ///
     /// # Errors
     ///
-    /// [`Error::Refused`] while Redis refuses the lock, for instance for a wrong password. The campaign tries
-    /// again about once a second, so a later call can succeed. Until then, calls return at once: pause between
-    /// them.
+    /// [`Error::Refused`] if Redis refuses the lock, for instance for a wrong password. The campaign then
+    /// pauses, so that a program which gives up on this error is never elected. The next call resumes it, and
+    /// waits for the next attempt, which comes about a second after the last. A campaign whose refusal no call
+    /// has returned goes on by itself.
     ///
     /// Any other error means that the campaign is over, and each further call returns it again:
     /// [`Error::Invalid`] for an invalid option or key, or in a fork, and [`Error::Closed`] if the locker is
     /// closed. An outage is no error; it is reported in `tracing`.
     pub async fn elected(&self) -> Result<Term, Error> {
         self.lock.handle.check_process(Some(self.lock.key.name()))?;
+        self.status.resume();
         let mut status = self.status.0.subscribe();
         loop {
-            let lease = match &*status.borrow_and_update() {
-                Status::Refused(error) | Status::Over(error) => return Err(error.clone()),
-                current => current.lease(),
-            };
+            status.mark_unchanged();
+            self.status.take_error()?;
+            let lease = status.borrow().lease();
             if let Some(lease) = lease {
                 return Ok(Term { lease, status });
             }
@@ -317,7 +338,7 @@ impl Campaign {
     ///
     /// When this returns, the term has ended; the lock is released in the background. Stop the leader's work
     /// first, because the next leader does not wait for it. If nobody else waits, this candidate is elected
-    /// again, for a new term. To leave for good, [`resign`](Self::resign).
+    /// again after 100 ms, for a new term. To leave for good, [`resign`](Self::resign).
     ///
     /// # Examples
     ///
@@ -336,7 +357,16 @@ impl Campaign {
         }
         // The candidacy drops the guard, before it asks again. If this thread did, the candidacy could be
         // waiting by then, and get the lock by handover, ahead of other processes.
-        let lease = self.status.0.borrow().lease();
+        let mut lease = None;
+        self.status.change(|status| {
+            lease = status.lease();
+            if let (Some(_), Status::Leading(leadership)) = (&lease, status) {
+                let leases = leadership.guard.lock.leases().iter();
+                let awaited = leases.map(|held| self.lock.handle.awaited.add(&held.claim));
+                leadership.awaited = awaited.collect();
+            }
+            false
+        });
         if let Some(lease) = lease {
             lease.fire_end();
         }
@@ -373,9 +403,9 @@ impl Campaign {
     fn stop(&mut self) -> Option<LockGuard> {
         let closed = Error::closed(self.lock.key.name());
         // First, so that the candidacy cannot put another guard there.
-        let guard = self.status.replace(Status::Over(closed));
+        let leadership = self.status.replace(Status::Over(closed));
         self.candidacy = None;
-        guard
+        leadership.map(|leadership| leadership.guard)
     }
 }
 
@@ -393,10 +423,10 @@ impl Drop for Campaign {
 impl Status {
     /// The guard of a term that has not ended.
     fn guard(&self) -> Option<&LockGuard> {
-        match self {
-            Self::Leading(guard, ended) if !guard.is_lost() && !ended.is_cancelled() => Some(guard),
-            _ => None,
-        }
+        let Self::Leading(Leadership { guard, ended, .. }) = self else {
+            return None;
+        };
+        (!guard.is_lost() && !ended.is_cancelled()).then_some(guard)
     }
 
     fn lease(&self) -> Option<Arc<Lease>> {
@@ -405,21 +435,63 @@ impl Status {
 }
 
 impl SharedStatus {
-    /// Sets the status, unless the campaign is over. Returns the guard that has no place any more, if there
-    /// is one, so that it is dropped outside of the channel's lock.
-    fn replace(&self, mut status: Status) -> Option<LockGuard> {
-        let swap = |current: &mut Status| {
+    /// Sets the status, unless the campaign is over. Returns the leadership that has no place any more, if
+    /// there is one, so that its guard is dropped outside of the channel's lock.
+    fn replace(&self, mut status: Status) -> Option<Leadership> {
+        self.change(|current| {
             let is_over = matches!(current, Status::Over(_));
             if !is_over {
                 mem::swap(current, &mut status);
             }
             !is_over
-        };
-        catch_panic(|| self.0.send_if_modified(swap));
+        });
         match status {
-            Status::Leading(guard, _) => Some(guard),
-            Status::Following | Status::Refused(_) | Status::Over(_) => None,
+            Status::Leading(leadership) => Some(leadership),
+            _ => None,
         }
+    }
+
+    /// Returns the error of a campaign that is refused or over. A refused one is paused by that.
+    fn take_error(&self) -> Result<(), Error> {
+        let mut outcome = Ok(());
+        self.change(|status| {
+            if let Status::Refused(error) = status {
+                *status = Status::Paused(error.clone());
+            }
+            if let Status::Paused(error) | Status::Over(error) = status {
+                outcome = Err(error.clone());
+            }
+            false
+        });
+        outcome
+    }
+
+    fn resume(&self) {
+        self.change(|status| {
+            let is_paused = matches!(status, Status::Paused(_));
+            if is_paused {
+                *status = Status::Following;
+            }
+            is_paused
+        });
+    }
+
+    /// Ends a refusal before the next attempt. If a caller has been told of it, waits for the next call.
+    async fn follow_unless_paused(&self) {
+        self.change(|status| {
+            if let Status::Refused(_) = status {
+                *status = Status::Following;
+            }
+            false
+        });
+        let is_resumed = |status: &Status| !matches!(status, Status::Paused(_));
+        // Cannot fail: `self` is a sender.
+        let _ = self.0.subscribe().wait_for(is_resumed).await;
+    }
+
+    /// Changes the status in one step. `change` returns whether to wake those that wait.
+    fn change(&self, change: impl FnOnce(&mut Status) -> bool) {
+        catch_panic(|| self.0.send_if_modified(change));
     }
 }
 

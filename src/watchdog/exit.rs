@@ -34,6 +34,13 @@ const LOOK_EVERY: Duration = Duration::from_millis(1);
 /// How long a subscriber of `tracing` may take for the warning that a wait was in vain.
 const MAX_WARNING_TIME: Duration = Duration::from_millis(100);
 
+static IS_EXITING: AtomicBool = AtomicBool::new(false);
+
+/// Whether the process has begun to exit. A lock that is acquired from now on stays taken for its TTL.
+pub(crate) fn is_exiting() -> bool {
+    IS_EXITING.load(Ordering::Relaxed)
+}
+
 /// A handle on a locker. Dropping the last handle waits up to `flush_timeout` for pending releases, then
 /// stops the watchdog. The watchdog itself has no handle, so its own work does not keep it alive.
 #[derive(Debug)]
@@ -86,6 +93,7 @@ extern "C" fn on_exit() {
 
 /// Waits for all lockers at once, for each at most its `flush_timeout`.
 fn wait_at_exit() {
+    IS_EXITING.store(true, Ordering::Relaxed);
     let began = Instant::now();
     let lockers = Vec::from_iter(Lockers::of_this_process().lock().values().cloned());
     let mut flushes = Vec::new();

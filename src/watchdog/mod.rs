@@ -84,7 +84,7 @@ use crate::watchdog::release_queue::ReleaseQueue;
 use crate::watchdog::unfinished_releases::UnfinishedReleases;
 
 pub(crate) use crate::watchdog::awaited_releases::Awaited;
-pub(crate) use crate::watchdog::exit::CoreHandle;
+pub(crate) use crate::watchdog::exit::{CoreHandle, is_exiting};
 pub(crate) use crate::watchdog::held::Held;
 pub(crate) use crate::watchdog::held::multi_key::HeldKeys;
 pub(crate) use crate::watchdog::held::single_key::HeldLock;

@@ -21,6 +21,13 @@ async fn leads_by_itself(campaign: &Campaign) -> Term {
     campaign.elected().await.unwrap()
 }
 
+/// Asks again after each refusal, as the example of `Campaign` does.
+async fn elected_after_refusals(campaign: &Campaign) {
+    let elected = async { while let Err(Error::Refused { .. }) = campaign.elected().await {} };
+    within(DEADLINE, "the election", elected).await;
+    assert!(campaign.is_leader());
+}
+
 #[tokio::test]
 async fn a_refused_campaign_tries_again_at_a_slow_pace_and_can_be_elected() {
     let server = Server::start();
@@ -28,22 +35,45 @@ async fn a_refused_campaign_tries_again_at_a_slow_pace_and_can_be_elected() {
     let campaign = connect(&server).await.mutex("leader").campaign();
     assert_refused(&campaign).await;
     let (began, before) = (std::time::Instant::now(), scripts(&server));
-    eventually("it asks again", || scripts(&server) > before).await;
-    sleep(Duration::from_millis(500)).await;
-    assert_refused(&campaign).await;
+    for _ in 0..2 {
+        assert_refused(&campaign).await;
+    }
     let requests = scripts(&server) - before;
-    let allowed = 6 * (began.elapsed().as_secs() + 1);
-    assert!(requests <= allowed, "{requests} in {:?}", began.elapsed());
+    let allowed = 2..=6 * (began.elapsed().as_secs() + 1);
+    assert!(allowed.contains(&requests), "{requests}, not {allowed:?}");
 
     // A follower waits again: the refusal is over, although it does not lead.
     let mut replace = redis::pipe();
     replace.atomic().del("leader").set("leader", "another");
     replace.exec(&mut server.client()).unwrap();
-    until_queued(&server, "leader", 1).await;
     let mut elected = Box::pin(campaign.elected());
     begin(&mut elected);
+    until_queued(&server, "leader", 1).await;
     server.command::<()>(&["DEL", "leader"]);
     within(DEADLINE, "the election", elected).await.unwrap();
+}
+
+/// The task of such a program has ended at `elected().await?`, and a readiness check keeps the campaign.
+#[tokio::test]
+async fn a_campaign_whose_refusal_was_returned_stands_only_when_it_is_asked_again() {
+    let server = Server::start();
+    server.command::<()>(&["RPUSH", "leader", "data"]);
+    let abandoned = connect(&server).await.mutex("leader").campaign();
+    assert_refused(&abandoned).await;
+    // Nobody has asked this one, so it goes on by itself.
+    let healthy = connect(&server).await.mutex("leader").campaign();
+    let before = scripts(&server);
+    eventually("it is refused", || scripts(&server) > before).await;
+    server.command::<()>(&["DEL", "leader"]);
+    eventually("one leads", || healthy.is_leader() || abandoned.is_leader()).await;
+    // Twice the longest pause after a refusal.
+    sleep(Duration::from_secs(3)).await;
+    assert!(!abandoned.is_leader());
+    assert_eq!(queued(&server, "leader"), 0);
+
+    healthy.resign().await.unwrap();
+    let elected = within(DEADLINE, "the election", abandoned.elected()).await;
+    elected.unwrap();
 }
 
 #[tokio::test]
@@ -61,7 +91,7 @@ async fn a_campaign_outlasts_a_restart_after_which_its_user_is_created_late() {
     assert_refused(&campaign).await;
 
     server.add_user("ann", &rights);
-    leads_by_itself(&campaign).await;
+    elected_after_refusals(&campaign).await;
 }
 
 #[tokio::test]
@@ -81,7 +111,7 @@ async fn a_campaign_outlasts_sentinels_that_do_not_know_the_master() {
     assert_refused(&campaign).await;
 
     sentinel.command::<()>(&["SENTINEL", "MONITOR", MASTER, "127.0.0.1", &port, "1"]);
-    leads_by_itself(&campaign).await;
+    elected_after_refusals(&campaign).await;
 }
 
 #[tokio::test]

@@ -69,6 +69,18 @@ fn the_last_handle_reports_a_release_that_it_waited_for_in_vain() {
     assert!(said.contains("lock=dropped"), "{said}");
 }
 
+#[test]
+fn p12_a_leader_that_steps_down_and_exits_leaves_no_key() {
+    let server = Server::start();
+    let link = Proxy::before(server.port);
+    // Longer than a candidate pauses before it stands again.
+    link.set(Mode::Pass, Mode::Delay(Duration::from_millis(200)));
+    for _ in 0..3 {
+        Process::start(&link, "step down").finish();
+        assert!(!server.exists("leader"));
+    }
+}
+
 /// A process that runs [`child`].
 struct Process {
     child: Child,
@@ -129,6 +141,7 @@ fn child() {
             let _guard = connect(&impatient).mutex("dropped").lock().unwrap();
             wait_for_the_test();
         }
+        "step down" => exit_after_stepping_down(&connect(&builder)),
         other => panic!("{other}"),
     }
 }
@@ -190,5 +203,13 @@ fn exit_after_drops(lockers: &[Locker]) {
     let guards: Vec<_> = lockers.iter().map(lock).collect();
     wait_for_the_test();
     drop(guards);
+    process::exit(0);
+}
+
+fn exit_after_stepping_down(locker: &Locker) {
+    let campaign = locker.mutex("leader").campaign();
+    campaign.elected().unwrap();
+    wait_for_the_test();
+    campaign.step_down();
     process::exit(0);
 }

@@ -49,11 +49,8 @@ async fn serve(locker: Locker, listener: TcpListener) -> Result<()> {
     let mut work = Box::pin(async {
         loop {
             let term = match campaign.elected().await {
-                // A wrong password, for instance. The campaign has reported it, and goes on.
-                Err(Error::Refused { .. }) => {
-                    sleep(Duration::from_secs(1)).await;
-                    continue;
-                }
+                // A wrong password, for instance. The next call tries again, after a pause.
+                Err(Error::Refused { .. }) => continue,
                 term => term?,
             };
             select! {
