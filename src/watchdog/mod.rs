@@ -9,15 +9,10 @@
 //! |---|---|
 //! | the loop of the watchdog | `task.rs` |
 //! | a renewal | `renew.rs` |
-//! | a release, by `unlock` or on drop | `held/`, then `release.rs` and `sender.rs` |
-//! | the same name again | `release_ahead.rs` |
+//! | a release, on drop or by `unlock` | `release/` |
 //! | a loss | `loss.rs` |
 //! | `into_lease` | `held/give_away.rs` |
-//! | the clean-up of a cancelled call | `late_requests.rs` |
-//! | a release that is repeated | `backend/clean_up_plan.rs`, then `clean_up.rs` |
 //! | `close` | `close.rs` |
-//! | the end of the program | `exit.rs` |
-//! | a future that is not polled | `unpolled.rs` |
 //! | the events about long waits | `long_waits.rs` |
 //! | the requests of a `Watch` | `watch.rs` |
 //!
@@ -31,28 +26,20 @@
 //! * **D3** No subscriber of `tracing` is called on the watchdog's thread. Nor is one called for a loss
 //!   before the lease is lost, its token has fired and its turn has ended (P4).
 //! * **D4** Callers cannot pile up work ahead of deadlines and renewals. Releases and clean-ups go
-//!   through a queue that sends a bounded number at a time (`release_queue.rs`). Watches and campaigns
+//!   through a queue that sends a bounded number at a time (`release/queue.rs`). Watches and campaigns
 //!   together have a bounded number of requests in flight, and each thread has at most one blocking call
 //!   here.
 
-mod awaited_releases;
-mod clean_up;
 mod close;
-mod exit;
 mod held;
 mod in_flight;
-mod late_requests;
 mod long_waits;
 mod loss;
 mod release;
-mod release_ahead;
-mod release_queue;
 mod renew;
 mod reports;
-mod sender;
 mod settings;
 mod task;
-mod unfinished_releases;
 mod unpolled;
 mod watch;
 
@@ -78,17 +65,17 @@ use crate::types::options::CheckedOptions;
 use crate::util::clock::Clock;
 use crate::util::fork::Process;
 use crate::util::wait_group::WaitGroup;
-use crate::watchdog::awaited_releases::AwaitedReleases;
 use crate::watchdog::in_flight::InFlight;
-use crate::watchdog::release_queue::ReleaseQueue;
-use crate::watchdog::unfinished_releases::UnfinishedReleases;
+use crate::watchdog::release::awaited::AwaitedReleases;
+use crate::watchdog::release::queue::ReleaseQueue;
+use crate::watchdog::release::unfinished::UnfinishedReleases;
 
-pub(crate) use crate::watchdog::awaited_releases::Awaited;
-pub(crate) use crate::watchdog::exit::{CoreHandle, is_exiting};
 pub(crate) use crate::watchdog::held::Held;
 pub(crate) use crate::watchdog::held::multi_key::HeldKeys;
 pub(crate) use crate::watchdog::held::single_key::HeldLock;
-pub(crate) use crate::watchdog::release_ahead::ReleaseAhead;
+pub(crate) use crate::watchdog::release::ahead::ReleaseAhead;
+pub(crate) use crate::watchdog::release::awaited::Awaited;
+pub(crate) use crate::watchdog::release::exit::{CoreHandle, is_exiting};
 pub(crate) use crate::watchdog::reports::{GuardLifetime, report_handed_over, report_outage};
 pub(crate) use crate::watchdog::settings::Settings;
 

@@ -46,7 +46,7 @@ impl LockerCore {
     }
 
     async fn renew(self: Arc<Self>, due: DueTogether) {
-        // A release may have to follow a renewal (`clean_up.rs`), so `close` waits for it.
+        // A release may have to follow a renewal (`release/clean_up.rs`), so `close` waits for it.
         let _pending = self.releases.enter();
         let began = Instant::now();
         let claims = claims_of(&due.leases);

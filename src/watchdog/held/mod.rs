@@ -1,4 +1,4 @@
-//! `Held`: what a guard owns, which is the lock of one key or of several. Dropping it starts the release.
+//! `Held`: what a guard owns, which is the lock of one key or of several. `release/` releases it.
 
 mod give_away;
 pub(crate) mod multi_key;

@@ -15,7 +15,7 @@ use crate::error::Fault;
 
 /// The claims by their values. This is locked while the plan of a claim is, and never the other way round.
 #[derive(Default)]
-pub(super) struct UnfinishedReleases(Mutex<HashMap<Arc<str>, Unfinished>>);
+pub(in crate::watchdog) struct UnfinishedReleases(Mutex<HashMap<Arc<str>, Unfinished>>);
 
 #[derive(Clone)]
 struct Unfinished {
@@ -61,12 +61,12 @@ impl UnfinishedReleases {
     }
 
     /// The claims whose keys may still exist.
-    pub(super) fn claims(&self) -> impl Iterator<Item = Arc<Claim>> + use<> {
+    pub(in crate::watchdog) fn claims(&self) -> impl Iterator<Item = Arc<Claim>> + use<> {
         self.with_keys().into_iter().map(|release| release.claim)
     }
 
     /// Fails with the fault of a release that was given up while its key may still exist.
-    pub(super) fn ensure_no_key_is_left(&self) -> Result<(), Fault> {
+    pub(in crate::watchdog) fn ensure_no_key_is_left(&self) -> Result<(), Fault> {
         for Unfinished { claim, failure } in self.with_keys() {
             if let Some(failure) = failure
                 && claim.clean_up.lock().is_given_up()

@@ -160,7 +160,7 @@ impl Flush {
 
 impl LockerCore {
     /// Records that a lease is lost, in case that was for want of replies.
-    pub(super) fn note_loss(&self, lease: &Lease) {
+    pub(in crate::watchdog) fn note_loss(&self, lease: &Lease) {
         if lease.lost_reason() == Some(LostReason::Expired) && lease.last_renewal_failed() {
             *self.cut_off_at.lock() = Some(Instant::now());
         }

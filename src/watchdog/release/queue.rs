@@ -1,6 +1,6 @@
 //! `ReleaseQueue`: the releases that wait to be sent, and the limits on sending them.
 //!
-//! `release.rs` fills the queue, and `sender.rs` empties it. While the queue is long, new
+//! `on_drop.rs` fills the queue, and `sender.rs` empties it. While the queue is long, new
 //! acquisitions wait in line (`acquire/admission.rs`), because they are what fills it.
 //!
 //! # Invariants
@@ -27,8 +27,8 @@ use crate::backend::{Claim, MAX_KEYS_PER_REQUEST};
 use crate::table::{LocalUser, LockTable};
 use crate::util::panic::catch_panic;
 use crate::util::wait_group::{WaitGroup, WaitGuard};
-use crate::watchdog::awaited_releases::{Awaited, AwaitedReleases};
 use crate::watchdog::in_flight::InFlight;
+use crate::watchdog::release::awaited::{Awaited, AwaitedReleases};
 
 /// How many releases the sender sends, and how many callers it admits, before other tasks run.
 const MAX_PER_ROUND: usize = MAX_KEYS_PER_REQUEST;
@@ -40,9 +40,9 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 const MAX_QUEUED: usize = 512;
 
 /// The releases that are not sent yet, and the callers that wait until there are fewer.
-pub(super) struct ReleaseQueue {
+pub(in crate::watchdog) struct ReleaseQueue {
     state: Mutex<State>,
-    pub(super) in_flight: InFlight,
+    pub(in crate::watchdog) in_flight: InFlight,
     /// A permit for each release that may be repeated in one [`RETRY_INTERVAL`].
     retries: Semaphore,
 }
@@ -56,7 +56,7 @@ struct State {
 
 // Releases.
 impl ReleaseQueue {
-    pub(super) fn new() -> Self {
+    pub(in crate::watchdog) fn new() -> Self {
         Self {
             state: Mutex::default(),
             in_flight: InFlight::new(MAX_IN_FLIGHT),
@@ -129,7 +129,7 @@ impl ReleaseQueue {
 impl ReleaseQueue {
     /// Puts a caller in line if releases are behind, or others are in line. The receiver completes
     /// when the caller may acquire; dropping the receiver leaves the line.
-    pub(super) fn line_up(&self) -> Option<oneshot::Receiver<()>> {
+    pub(in crate::watchdog) fn line_up(&self) -> Option<oneshot::Receiver<()>> {
         let mut state = self.state.lock();
         if state.releases.len() < MAX_QUEUED && state.callers.is_empty() {
             return None;
@@ -140,7 +140,7 @@ impl ReleaseQueue {
     }
 
     /// Admits all callers that are in line, so that they learn of a close at once.
-    pub(super) fn admit_all(&self) {
+    pub(in crate::watchdog) fn admit_all(&self) {
         let callers = mem::take(&mut self.state.lock().callers);
         admit(callers);
     }

@@ -21,7 +21,7 @@ use crate::error::Fault;
 use crate::table::Requester;
 use crate::watchdog::LockerCore;
 use crate::watchdog::release::Release;
-use crate::watchdog::release_queue::{Action, PendingRelease};
+use crate::watchdog::release::queue::{Action, PendingRelease};
 
 /// For how long the watchdog leaves a release to the acquire that has taken it along. A blocked runtime delays
 /// the release by this much (P9), and a reply that takes longer costs a second request.
@@ -30,7 +30,7 @@ const HEAD_START: Duration = Duration::from_millis(20);
 // Queueing.
 impl LockerCore {
     /// Queues the release of a claim that was held, and on which no turn depends.
-    pub(super) fn queue_release(self: &Arc<Self>, claim: Arc<Claim>) {
+    pub(in crate::watchdog) fn queue_release(self: &Arc<Self>, claim: Arc<Claim>) {
         self.enqueue([PendingRelease::new(claim, Action::Release)]);
     }
 
@@ -39,13 +39,17 @@ impl LockerCore {
         self.enqueue([PendingRelease::new(claim, Action::Leave)]);
     }
 
-    /// Appends releases to the queue, and starts the sender unless it runs (Q3). Does nothing in a
+    /// Appends the releases without a reply to the queue, and starts the sender unless it runs (Q3). Does nothing in a
     /// fork, whose locks belong to the parent.
     pub(super) fn enqueue(self: &Arc<Self>, releases: impl IntoIterator<Item = PendingRelease>) {
         if self.is_forked() {
             return;
         }
         let releases = releases.into_iter();
+        let mut releases = releases.filter(|release| !release.is_finished()).peekable();
+        if releases.peek().is_none() {
+            return;
+        }
         let releases = releases.map(|release| release.awaited_in(&self.awaited));
         let Some(sender) = self.release_queue.push(releases, &self.releases) else {
             return;

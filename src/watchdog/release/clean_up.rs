@@ -15,7 +15,7 @@ use crate::watchdog::LockerCore;
 // Events.
 impl LockerCore {
     /// Called when nobody waits for a renewal any more.
-    pub(super) fn after_renewal(self: &Arc<Self>, claim: &Arc<Claim>) {
+    pub(in crate::watchdog) fn after_renewal(self: &Arc<Self>, claim: &Arc<Claim>) {
         self.follow_plan(claim, Event::RenewalEnded);
     }
 
@@ -93,7 +93,7 @@ impl LockerCore {
 impl LockerCore {
     /// Records an event, and does what follows from it. Does nothing in a fork, where the plan may be locked
     /// for ever.
-    pub(super) fn follow_plan(self: &Arc<Self>, claim: &Arc<Claim>, event: Event) {
+    pub(in crate::watchdog) fn follow_plan(self: &Arc<Self>, claim: &Arc<Claim>, event: Event) {
         if self.is_forked() {
             return;
         }

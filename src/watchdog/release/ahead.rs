@@ -31,7 +31,7 @@ use crate::types::key::Key;
 use crate::types::options::CheckedOptions;
 use crate::watchdog::LockerCore;
 use crate::watchdog::release::Release;
-use crate::watchdog::release_queue::{Action, PendingRelease};
+use crate::watchdog::release::queue::{Action, PendingRelease};
 
 /// While this many acquires are in flight, no release is taken along. A release that is taken along costs
 /// kilobytes until its reply; in the rounds of the watchdog it costs less.
@@ -70,7 +70,7 @@ impl ReleaseAhead {
         let has_releases = !pending.is_empty();
         let attempt = has_releases.then(|| -> BoxFuture<'static, ()> {
             let release = Release::of(core, Requester::Holder, pending);
-            let mut release = scopeguard::guard(release, Release::continue_in_background);
+            let mut release = scopeguard::guard(release, Release::queue_for_watchdog);
             // A1: the watchdog retries, and reports a fault that lasts.
             Box::pin(async move { _ = release.send(|| ()).await })
         });

@@ -27,7 +27,7 @@ pub(crate) struct Awaited {
 }
 
 impl AwaitedReleases {
-    pub(super) fn new() -> Arc<Self> {
+    pub(in crate::watchdog) fn new() -> Arc<Self> {
         Arc::new(Self {
             claims: Mutex::default(),
             process: Process::current(),

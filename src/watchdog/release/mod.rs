@@ -1,13 +1,49 @@
-//! `Release`: the release of one or several claims, from its first request to the end of their turns.
+//! Releases locks: when a guard is dropped, by `unlock`, and after an acquire that was cancelled.
 //!
-//! | who carries it out | how | file |
+//! # The usual path: a guard is dropped
+//!
+//! | file | function | what it does |
 //! |---|---|---|
-//! | a holder that calls `unlock` | awaits it on its own task, and retries for a short time | this one |
-//! | the watchdog | takes it from the release queue, and retries until the TTL is over | `sender.rs` |
-//! | the next acquire of the key | makes one attempt, right before its own request | `release_ahead.rs` |
+//! | `on_drop.rs` | `HeldLock::drop` | takes the lease out of the lock table, so that it is no longer renewed |
+//! | | [`Release::queue_for_watchdog`] | passes the release to `enqueue`; then the drop returns |
+//! | `sender.rs` | [`LockerCore::enqueue`] | appends it to the release queue, and starts `send_queued` |
+//! | | `send_queued` | takes the queue in rounds, on the watchdog's thread |
+//! | | `carry_out` | sends a round, and retries until the TTL has freed the keys |
+//! | this one | [`Release::send`] | makes one attempt, by `Backend::release` |
+//! | `backend/redis/server/release.rs` | `release_one` | runs `release.lua`: deletes the key if it has our value |
 //!
-//! Dropping a `Release` puts its claims without a reply into the release queue. So a guard that is dropped, an
-//! `unlock` that is cancelled and one that fails all end in the same way, and none of them waits (P12).
+//! Several mutexes of one round go to Redis together, by `release_many` and `batch.lua`.
+//!
+//! # Who sends a release
+//!
+//! | who | how | file |
+//! |---|---|---|
+//! | the watchdog | as above. Also after an `unlock` that failed or was cancelled | `sender.rs` |
+//! | a holder that calls `unlock` | on its own task, and retries for a short time | `unlock.rs` |
+//! | the next acquire of the key | makes one attempt, right before its own request | `ahead.rs` |
+//! | a quorum, to one server that missed the release | from a queue for that server, until the TTL is over | `backend/quorum/backlog.rs` |
+//!
+//! # The other files
+//!
+//! | file | subject |
+//! |---|---|
+//! | `queue.rs` | the release queue, and the limits on sending it |
+//! | `keep_or_pass_on.rs` | a task of this process waits for the lock, and another process may wait as well |
+//! | `late_requests.rs` | a request without a reply may still set the key |
+//! | `clean_up.rs`, `unfinished.rs` | a release has to be repeated later, or was given up |
+//! | `exit.rs`, `awaited.rs` | the end of the program waits for releases |
+
+pub(super) mod ahead;
+pub(super) mod awaited;
+mod clean_up;
+pub(super) mod exit;
+mod keep_or_pass_on;
+mod late_requests;
+mod on_drop;
+pub(super) mod queue;
+mod sender;
+pub(super) mod unfinished;
+mod unlock;
 
 use std::sync::Arc;
 
@@ -15,15 +51,15 @@ use futures_util::StreamExt;
 use smallvec::SmallVec;
 
 use crate::backend::clean_up_plan::Event;
-use crate::backend::retry::RetryBudget;
 use crate::backend::{Claim, Freed};
-use crate::error::{Error, Fault};
-use crate::lease::Lease;
+use crate::error::Fault;
 use crate::table::{HeldLease, RemovedLease, Requester};
 use crate::watchdog::LockerCore;
 use crate::watchdog::loss::ReleaseAttempt;
-use crate::watchdog::release_queue::{Action, PendingRelease};
+use crate::watchdog::release::queue::{Action, PendingRelease};
 
+/// The release of one or several claims, from its first request until the next task of this process may ask
+/// for their keys.
 pub(super) struct Release {
     core: Arc<LockerCore>,
     /// Whose runtime sends the requests.
@@ -40,12 +76,12 @@ pub(super) struct Release {
 // Beginning.
 impl Release {
     /// Creates a release without claims, for their holder.
-    pub(super) fn new(core: &Arc<LockerCore>) -> Self {
+    fn new(core: &Arc<LockerCore>) -> Self {
         Self::of(core, Requester::Holder, SmallVec::new())
     }
 
     /// Creates the release of claims that have the same [`Action`].
-    pub(super) fn of(
+    fn of(
         core: &Arc<LockerCore>,
         requester: Requester,
         pending: SmallVec<[PendingRelease; 1]>,
@@ -61,7 +97,7 @@ impl Release {
     }
 
     /// Adds the claim of a lease that was removed from the lock table.
-    pub(super) fn add(&mut self, claim: &Arc<Claim>, removed: RemovedLease) {
+    fn add(&mut self, claim: &Arc<Claim>, removed: RemovedLease) {
         if removed.was_keep_requested {
             // That request may have passed the lock on (K8).
             self.attempt = ReleaseAttempt::Repeated;
@@ -73,7 +109,7 @@ impl Release {
     }
 
     /// Adds the claim of a removed lease whose key is somebody else's, or is released by `close`.
-    pub(super) fn add_lost(&mut self, claim: &Arc<Claim>, removed: RemovedLease) {
+    fn add_lost(&mut self, claim: &Arc<Claim>, removed: RemovedLease) {
         let release = PendingRelease::new(Arc::clone(claim), Action::Release);
         finish_without_request(&self.core, release.ending_turn_of(removed.holder));
         self.not_ours = Some((Arc::clone(claim), ReleaseAttempt::First));
@@ -87,7 +123,7 @@ impl Release {
     }
 
     /// Reports the loss of a lease when this is dropped.
-    pub(super) fn report_loss_at_end(&mut self, held: &HeldLease) {
+    fn report_loss_at_end(&mut self, held: &HeldLease) {
         self.core.note_loss(&held.lease);
         self.loss_to_report = Some(held.clone());
     }
@@ -95,39 +131,9 @@ impl Release {
 
 // Sending.
 impl Release {
-    /// Leaves the claims without a reply to the watchdog, and to the next acquire of their keys.
-    pub(super) fn continue_in_background(self) {
-        for release in &self.pending {
-            if let Some(holder) = &release.holder
-                && !self.core.is_forked()
-            {
-                self.core.table.set_dropped(holder, &release.claim);
-            }
-        }
-    }
-
-    /// Retries for as long as a holder waits. [`Error::Lost`] if one of the keys was no longer ours.
-    pub(super) async fn wait(mut self, lease: &Lease) -> Result<(), Error> {
-        if let Err(fault) = self.send(|| ()).await {
-            let ttl = self.pending[0].claim.ttl;
-            let retry = RetryBudget::for_caller(ttl.min(self.core.settings.command_timeout));
-            let retries = retry.repeat(fault, &mut self, |release| Box::pin(release.send(|| ())));
-            // The rare steps are boxed, so that they do not enlarge the future of every `unlock`.
-            if let Err(fault) = Box::pin(retries).await {
-                return Err(fault.into_error(Some(self.pending[0].claim.key.name())));
-            }
-        }
-        let Some((claim, attempt)) = self.not_ours.take() else {
-            return Ok(());
-        };
-        let core = Arc::clone(&self.core);
-        drop(self);
-        Box::pin(core.check_loss(lease, &claim, attempt)).await
-    }
-
     /// Makes one attempt at the claims without a reply, and keeps those that fail. Calls `on_reply` for each
     /// claim that is released.
-    pub(super) async fn send(&mut self, on_reply: impl Fn()) -> Result<(), Fault> {
+    async fn send(&mut self, on_reply: impl Fn()) -> Result<(), Fault> {
         let Some(action) = self.action() else {
             return Ok(());
         };
@@ -180,31 +186,29 @@ impl Release {
     }
 
     /// What the requests do; `None` if no claim is left.
-    pub(super) fn action(&self) -> Option<Action> {
+    fn action(&self) -> Option<Action> {
         self.pending.first().map(|release| release.action)
     }
 
     /// The claims that had no reply in the last attempt.
-    pub(super) fn claims(&self) -> impl ExactSizeIterator<Item = &Arc<Claim>> {
+    fn claims(&self) -> impl ExactSizeIterator<Item = &Arc<Claim>> {
         self.pending.iter().map(|release| &release.claim)
     }
 
     /// Leaves the remaining keys to their TTL. Their turns have ended with the first failure.
-    pub(super) fn give_up(mut self) {
+    fn give_up(mut self) {
         self.pending.clear();
     }
 }
 
+/// Leaves to the watchdog what an `unlock` or `into_lease` that failed or was cancelled has not released.
 impl Drop for Release {
     fn drop(&mut self) {
         // The locks belong to the parent.
         if self.core.is_forked() {
             return;
         }
-        self.pending.retain(|release| !release.is_finished());
-        if !self.pending.is_empty() {
-            self.core.enqueue(self.pending.drain(..));
-        }
+        self.core.enqueue(self.pending.drain(..));
         if let Some(held) = self.loss_to_report.take() {
             self.core.report_lease_lost(&held);
         }

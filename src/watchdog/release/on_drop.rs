@@ -1,0 +1,107 @@
+//! What the drop of a guard does. It never waits for Redis (P12): it hands the lock to a waiter of this process,
+//! or queues the release for the watchdog.
+
+use std::mem;
+use std::sync::Arc;
+
+use crate::error::LostReason;
+use crate::table::{HeldLease, ReleaseStep};
+use crate::watchdog::release::Release;
+use crate::watchdog::{HeldKeys, HeldLock, LockerCore};
+
+impl Drop for HeldLock {
+    fn drop(&mut self) {
+        if self.has_ended || self.core.is_forked() {
+            return;
+        }
+        // `close` does not find a lease that was removed, and has to wait until its release is queued.
+        let _call = self.core.calls.enter();
+        match self.core.table.release(&self.held) {
+            ReleaseStep::HandedOver => {}
+            ReleaseStep::KeepOrPassOn { fences } => self.spawn_keep_or_pass_on(fences),
+            step => self.begin_release(step).queue_for_watchdog(),
+        }
+    }
+}
+
+impl HeldLock {
+    /// Ends this lock, and returns what is left to do after the step that the lock table has taken.
+    pub(in crate::watchdog) fn begin_release(&mut self, step: ReleaseStep) -> Release {
+        self.has_ended = true;
+        let mut release = Release::new(&self.core);
+        if let ReleaseStep::Release(removed) | ReleaseStep::Nothing(removed) = &step
+            && removed.is_lost
+        {
+            release.report_loss_at_end(&self.held);
+        }
+        match step {
+            ReleaseStep::HandedOver => {}
+            ReleaseStep::Release(removed) => release.add(self.claim(), removed),
+            ReleaseStep::Nothing(removed) => release.add_lost(self.claim(), removed),
+            ReleaseStep::KeepOrPassOn { .. } => unreachable!("a handover window has just begun"),
+        }
+        release
+    }
+}
+
+impl Release {
+    /// Puts the claims without a reply into the release queue, from which `sender.rs` sends them.
+    pub(super) fn queue_for_watchdog(mut self) {
+        if self.core.is_forked() {
+            return;
+        }
+        for release in &self.pending {
+            if let Some(holder) = &release.holder {
+                // The next acquire of the key may send the release sooner (`ahead.rs`).
+                self.core.table.set_dropped(holder, &release.claim);
+            }
+        }
+        self.core.enqueue(self.pending.drain(..));
+    }
+}
+
+// The same for a guard of several keys, which are never handed over.
+impl Drop for HeldKeys {
+    fn drop(&mut self) {
+        if !self.leases.is_empty() && !self.core.is_forked() {
+            // `close` does not find leases that were removed, and has to wait until their releases
+            // are queued.
+            let _call = self.core.calls.enter();
+            self.begin_release().queue_for_watchdog();
+        }
+    }
+}
+
+impl HeldKeys {
+    /// Removes the leases from the lock table, and returns the release of their claims. The claims of
+    /// a lost lease are released as well, because some of the keys may still be ours.
+    pub(super) fn begin_release(&mut self) -> Release {
+        let leases = mem::take(&mut self.leases);
+        let common = if self.is_joined { leases.first() } else { None };
+        let lost_reason = common.and_then(|held| held.lease.finish_loss());
+        let mut release = Release::new(&self.core);
+        let mut is_lost = false;
+        for held in &leases {
+            let removed = self.core.table.remove_lease(held);
+            is_lost |= removed.is_lost;
+            match lost_reason {
+                Some(LostReason::Closed) => release.add_lost(&held.claim, removed),
+                _ => release.add(&held.claim, removed),
+            }
+        }
+        if let Some(held) = common
+            && is_lost
+            && self.group.mark_loss_reported()
+        {
+            release.report_loss_at_end(held);
+        }
+        release
+    }
+}
+
+impl LockerCore {
+    /// Releases a lease that no guard has taken, without waiting for Redis.
+    pub(crate) fn release_in_background(self: &Arc<Self>, held: &HeldLease) {
+        drop(HeldLock::new(self, held.clone()));
+    }
+}

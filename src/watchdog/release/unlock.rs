@@ -1,0 +1,69 @@
+//! What `unlock` does: the holder sends the release on its own task, and waits for the reply.
+
+use std::sync::Arc;
+
+use crate::backend::retry::RetryBudget;
+use crate::error::Error;
+use crate::lease::Lease;
+use crate::table::ReleaseStep;
+use crate::watchdog::release::Release;
+use crate::watchdog::{HeldKeys, HeldLock};
+
+impl HeldLock {
+    /// Releases the lock and waits for the reply. [`Error::Lost`] if it was no longer ours.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the release continues in the background.
+    pub(crate) async fn release(self) -> Result<(), Error> {
+        // Dropped after the lock and its release, which are queued if this is cancelled.
+        let _call = self.core.calls.enter();
+        let mut lock = self;
+        let release = match lock.core.table.release(&lock.held) {
+            ReleaseStep::HandedOver => {
+                lock.has_ended = true;
+                return Ok(());
+            }
+            // Boxed to keep the future small, because most releases do not need this.
+            ReleaseStep::KeepOrPassOn { fences } => Box::pin(lock.keep_or_pass_on(fences)).await,
+            step => lock.begin_release(step),
+        };
+        release.wait(lock.lease()).await
+    }
+}
+
+impl HeldKeys {
+    /// Releases all keys and waits for the replies. [`Error::Lost`] if one was no longer ours.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the release continues in the background.
+    pub(crate) async fn release(self) -> Result<(), Error> {
+        // Dropped after the keys, whose release continues in the background if this is cancelled.
+        let _call = self.core.calls.enter();
+        let mut keys = self;
+        let lease = Arc::clone(&keys.leases[0].lease);
+        keys.begin_release().wait(&lease).await
+    }
+}
+
+impl Release {
+    /// Retries for as long as a holder waits. [`Error::Lost`] if one of the keys was no longer ours.
+    async fn wait(mut self, lease: &Lease) -> Result<(), Error> {
+        if let Err(fault) = self.send(|| ()).await {
+            let ttl = self.pending[0].claim.ttl;
+            let retry = RetryBudget::for_caller(ttl.min(self.core.settings.command_timeout));
+            let retries = retry.repeat(fault, &mut self, |release| Box::pin(release.send(|| ())));
+            // The rare steps are boxed, so that they do not enlarge the future of every `unlock`.
+            if let Err(fault) = Box::pin(retries).await {
+                return Err(fault.into_error(Some(self.pending[0].claim.key.name())));
+            }
+        }
+        let Some((claim, attempt)) = self.not_ours.take() else {
+            return Ok(());
+        };
+        let core = Arc::clone(&self.core);
+        drop(self);
+        Box::pin(core.check_loss(lease, &claim, attempt)).await
+    }
+}
