@@ -1,9 +1,13 @@
 //! Acquires a lock: from the first attempt until it is held.
 //!
-//! A caller first waits in this process: while releases are behind, and until it has its turn (K2).
-//! Then it makes one attempt. If that is refused, it waits in the queue in Redis. If a call fails or is
-//! cancelled, its turn goes to the next waiter, and a request whose outcome is unknown is undone in the
-//! background (P10).
+//! 1. A caller waits while too many releases of its locker are queued (`admission.rs`).
+//! 2. It waits for its *turn*: of the tasks of one process that want a mutex, only one asks Redis at a time
+//!    (`wait_in_process.rs`).
+//! 3. It *contends*: it makes one attempt, and if that is refused, it waits in the queue in Redis
+//!    (`wait_in_redis.rs`).
+//!
+//! If a call fails or is cancelled, its turn goes to the next task, and a request whose outcome is unknown is
+//! undone in the background (P10).
 
 mod admission;
 pub(crate) mod adopt;
@@ -21,7 +25,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::acquire::admission::wait_for_admission;
 use crate::acquire::wait::Wait;
@@ -29,7 +33,7 @@ use crate::acquire::wait_in_process::{LocalWaiter, TurnOutcome, request_timeout,
 use crate::backend::retry::RetryBudget;
 use crate::backend::{Attempt, BackendFuture, Claim, Fences};
 use crate::error::{Error, Fault, LostReason};
-use crate::table::{GrantedClaim, KeyState, LocalUser};
+use crate::table::{GrantedClaim, KeyState, LocalUser, ReleasesUnderWay};
 use crate::types::key::Key;
 use crate::types::options::CheckedOptions;
 use crate::util::clock::Moment;
@@ -48,35 +52,79 @@ pub(crate) async fn acquire(
     options: &CheckedOptions,
     wait: Wait,
 ) -> Result<Option<HeldLock>, Error> {
-    let mut silent_since = wait_for_admission(core, key, options, wait).await?;
+    let silent_since = wait_for_admission(core, key, options, wait).await?;
+    // If a guard of this key was just dropped, its release goes out right before our request.
     let mut ahead = ReleaseAhead::take(core, slice::from_ref(key), options);
-    let mut is_repeated = false;
-    loop {
-        let turn = wait_for_turn(core, key, options, wait, silent_since.take());
-        let (local, since) = match ahead.precede(pin!(turn)).await? {
-            TurnOutcome::Contend(local, since) => (local, since),
-            TurnOutcome::Hold(lock) => return Ok(Some(lock)),
-            TurnOutcome::Taken => return Ok(None),
-        };
-        // The last attempt is repeated, once, if this process was releasing the lock meanwhile (A2).
-        let releases = local.waiter.key_state.releases_under_way();
-        let waiter = [Arc::clone(&local.waiter)];
-        let lock = {
-            let mut contender = Contender::new(local, since, wait);
-            let contend = pin!(contender.contend());
-            let contend = pin!(with_polls_recorded(&waiter, contend));
-            ahead.precede(contend).await?
-        };
-        let Some(releases) = releases.filter(|_| lock.is_none() && !is_repeated) else {
-            return Ok(lock);
-        };
-        is_repeated = true;
-        let released = async {
-            ahead.finish().await;
-            core.table.wait_for_releases(&releases).await;
-        };
-        let timeout = request_timeout(core, options, wait);
-        let _ = Box::pin(tokio::time::timeout(timeout, released)).await;
+    let outcome = {
+        let round = pin!(take_turn_and_contend(
+            core,
+            key,
+            options,
+            wait,
+            silent_since
+        ));
+        ahead.precede(round).await?
+    };
+    match outcome {
+        Outcome::Held(lock) => Ok(Some(lock)),
+        Outcome::Taken => Ok(None),
+        Outcome::TakenWhileReleasing(releases) => {
+            // Boxed, because most acquisitions end before this.
+            Box::pin(try_again_after(ahead, releases, core, key, options, wait)).await
+        }
+    }
+}
+
+/// How one round of an acquisition has ended.
+enum Outcome {
+    Held(HeldLock),
+    Taken,
+    /// The holder may have been a guard of this process whose release had not arrived yet.
+    TakenWhileReleasing(ReleasesUnderWay),
+}
+
+/// One round: waits behind the other tasks of this process, and then asks Redis for the lock.
+async fn take_turn_and_contend(
+    core: &Arc<LockerCore>,
+    key: &Arc<Key>,
+    options: &CheckedOptions,
+    wait: Wait,
+    silent_since: Option<Instant>,
+) -> Result<Outcome, Error> {
+    let (local, since) = match wait_for_turn(core, key, options, wait, silent_since).await? {
+        TurnOutcome::Contend(local, since) => (local, since),
+        TurnOutcome::Hold(lock) => return Ok(Outcome::Held(lock)),
+        TurnOutcome::Taken => return Ok(Outcome::Taken),
+    };
+    let releases = local.waiter.key_state.releases_under_way();
+    let waiter = [Arc::clone(&local.waiter)];
+    let mut contender = Contender::new(local, since, wait);
+    let lock = with_polls_recorded(&waiter, pin!(contender.contend())).await?;
+    Ok(match (lock, releases) {
+        (Some(lock), _) => Outcome::Held(lock),
+        (None, None) => Outcome::Taken,
+        (None, Some(releases)) => Outcome::TakenWhileReleasing(releases),
+    })
+}
+
+/// Waits for releases of this process, and then makes one more round. So a caller is not told that a lock is
+/// taken by a guard that it has dropped (P13).
+async fn try_again_after(
+    mut ahead: ReleaseAhead,
+    releases: ReleasesUnderWay,
+    core: &Arc<LockerCore>,
+    key: &Arc<Key>,
+    options: &CheckedOptions,
+    wait: Wait,
+) -> Result<Option<HeldLock>, Error> {
+    let released = async {
+        ahead.finish().await;
+        core.table.wait_for_releases(&releases).await;
+    };
+    let _ = timeout(request_timeout(core, options, wait), released).await;
+    match take_turn_and_contend(core, key, options, wait, None).await? {
+        Outcome::Held(lock) => Ok(Some(lock)),
+        Outcome::Taken | Outcome::TakenWhileReleasing(_) => Ok(None),
     }
 }
 

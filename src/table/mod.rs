@@ -93,7 +93,7 @@ pub(crate) use crate::table::group::Group;
 pub(crate) use crate::table::held_claim::{DueRequest, GrantedClaim, HeldClaim, HeldLease};
 pub(crate) use crate::table::key_record::KeyState;
 pub(crate) use crate::table::long_waits::{Awaited, LongWait};
-pub(crate) use crate::table::release::{ReleaseStep, RemovedLease};
+pub(crate) use crate::table::release::{ReleaseStep, ReleasesUnderWay, RemovedLease};
 pub(crate) use crate::table::renewal_plan::Requester;
 pub(crate) use crate::table::waiter::{LocalUser, NextStep, WakeReason, Wakeup};
 pub(crate) use crate::table::watched::{Reading, Subscription, WatchedKey};
