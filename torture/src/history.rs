@@ -100,16 +100,13 @@ impl Claim {
 #[derive(Clone, Debug)]
 pub struct Life {
     pub lane: usize,
-    pub from: u64,
     pub until: Option<u64>,
 }
 
 /// A request to the protected resource.
 #[derive(Clone, Debug)]
 pub struct Write {
-    pub at: u64,
     pub key: usize,
-    pub lane: usize,
     pub claim: (usize, usize, u64),
     pub token: u64,
     pub accepted: bool,
@@ -119,7 +116,6 @@ pub struct Write {
 #[derive(Clone, Debug)]
 pub struct Disturbance {
     pub name: &'static str,
-    pub detail: String,
     pub from: u64,
     pub until: u64,
     /// The lane that it was done to; `None`: all of them, or the server.

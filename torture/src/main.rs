@@ -21,7 +21,6 @@ mod minority;
 mod mutations;
 mod observer;
 mod peer;
-mod picture;
 mod plan;
 mod primitive;
 mod probe;
@@ -36,11 +35,9 @@ mod target;
 mod task;
 mod versions;
 mod worker;
-mod worker_main;
 mod workers;
 
 use std::error::Error;
-use std::path::PathBuf;
 
 use clap::{Parser, Subcommand};
 
@@ -97,10 +94,6 @@ struct Arguments {
     #[command(flatten)]
     protection: Protection,
 
-    /// Also draws the run, best one of ten seconds; the SVG is put beside it
-    #[arg(long, value_name = "FILE.html")]
-    page: Option<PathBuf>,
-
     /// Half of the workers use the crate as it was at this commit, or are this program
     #[arg(long, value_name = "VERSION")]
     beside: Option<String>,
@@ -151,7 +144,7 @@ fn parse_servers(text: &str) -> Result<usize, String> {
 fn main() -> Result<(), Box<dyn Error>> {
     let arguments = Arguments::parse();
     match arguments.role {
-        Some(Role::Worker(arguments)) => return worker_main::run(arguments),
+        Some(Role::Worker(arguments)) => return worker::run(arguments),
         Some(Role::Peer(arguments)) => return peer::run(&arguments),
         #[cfg(feature = "campaigns")]
         Some(Role::Day(arguments)) => return day::run(&arguments),
@@ -178,7 +171,6 @@ fn main() -> Result<(), Box<dyn Error>> {
     let plan = Plan {
         seconds: arguments.seconds,
         seed: arguments.seed,
-        page: arguments.page,
         beside: arguments
             .beside
             .as_deref()

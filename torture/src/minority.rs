@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 
-use crate::checker::Overlap;
 use crate::history::{MS, Record};
 use crate::target::Trouble;
 
@@ -25,7 +24,7 @@ pub struct Minority {
     pub violations: Vec<String>,
 }
 
-pub fn check(record: &Record, troubles: &[Trouble], overlaps: &[Overlap]) -> Minority {
+pub fn check(record: &Record, troubles: &[Trouble], overlaps: &[u64]) -> Minority {
     let mut seen = Minority::default();
     for (index, trouble) in troubles.iter().enumerate() {
         let (from, until) = (trouble.from, trouble.until);
@@ -50,7 +49,7 @@ pub fn check(record: &Record, troubles: &[Trouble], overlaps: &[Overlap]) -> Min
             .filter(|(_, guard)| during(guard.got))
             .count();
         seen.holds += holds;
-        seen.overlaps += overlaps.iter().filter(|o| during(o.from)).count();
+        seen.overlaps += overlaps.iter().filter(|&&from| during(from)).count();
         let length = until - from;
         if holds == 0 && length > LONG + paused(record, from, until) {
             let length = length / MS;

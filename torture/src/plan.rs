@@ -22,7 +22,6 @@ pub struct Plan {
     /// How many faults may be under way at once.
     pub at_once: u64,
     pub title: String,
-    pub page: Option<PathBuf>,
     /// What half of the workers are, if they are not all this program.
     pub beside: Option<PathBuf>,
 }
@@ -40,7 +39,6 @@ impl Plan {
             faults: named(title, engine)?,
             at_once: if title == "mix" { 2 } else { 1 },
             title: title.to_owned(),
-            page: None,
             beside: None,
         })
     }

@@ -270,7 +270,7 @@ pub fn is_left_over(key: &str, millis: i64) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::checker::{Leaders, Overlap};
+    use crate::checker::Leaders;
     use crate::engine::Engine;
     use crate::protection::Protection;
 
@@ -394,12 +394,7 @@ mod tests {
     fn an_unsafe_run_without_an_overlap_means_that_the_checker_is_blind() {
         let mut outcome = good();
         assert!(outcome.problems(&plan("unsafe"))[0].ends_with("the checker is blind"));
-        outcome.findings.overlaps.push(Overlap {
-            key: 0,
-            from: 0,
-            until: 1,
-            lanes: (0, 1),
-        });
+        outcome.findings.overlaps.push(0);
         assert!(outcome.problems(&plan("unsafe")).is_empty());
     }
 }

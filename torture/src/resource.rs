@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 
-use crate::history::{History, Write, now};
+use crate::history::{History, Write};
 use crate::primitive::TTLS;
 
 #[derive(Clone, Copy, Default)]
@@ -59,9 +59,7 @@ impl Resource {
                         let lane = *lane as usize;
                         history.with(|record| {
                             record.writes.push(Write {
-                                at: now(),
                                 key,
-                                lane,
                                 claim: (lane, *life as usize, *claim),
                                 token: *token,
                                 accepted: answer.is_some(),

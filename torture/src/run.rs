@@ -17,7 +17,6 @@ use crate::links::Links;
 use crate::majority;
 use crate::minority::{self, Minority};
 use crate::observer::{self, Observer};
-use crate::picture;
 use crate::plan::Plan;
 use crate::primitive::TTLS;
 use crate::probe;
@@ -105,9 +104,6 @@ pub async fn run(plan: &Plan) -> Result<Outcome, Box<dyn Error>> {
     };
     let (mut findings, minority) = check(plan, &target, &seen, end)?;
     findings.violations.extend(probed.into_iter().chain(rolled));
-    if let Some(page) = &plan.page {
-        history.with(|record| picture::draw(record, &findings, plan, (from, end), page))?;
-    }
     let shares = history.with(|record| versions::shares(record));
     let (lives, errors) =
         history.with(|record| (record.lives.len(), std::mem::take(&mut record.errors)));

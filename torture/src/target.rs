@@ -100,22 +100,6 @@ impl Target {
 
     async fn carry_out(&self, fault: Fault, mut random: fastrand::Rng, until: u64) -> Outcome {
         let scope = self.scope(fault, &mut random);
-        let mut details = Vec::new();
-        if self.nodes.len() > 1 {
-            let nodes = |lane| {
-                let links = scope.links.iter().filter(move |(l, _)| *l == lane);
-                links.map(|&(_, node)| node).collect::<Vec<_>>()
-            };
-            match (fault.kind(), scope.lanes.first()) {
-                (Kind::Servers, _) => details.push(format!("servers {:?}", scope.nodes)),
-                (Kind::Links, Some(&lane)) => details.push(format!("servers {:?} …", nodes(lane))),
-                _ => {}
-            }
-        }
-        match fault {
-            Fault::KillWorkers | Fault::Reset | Fault::ClientKill | Fault::ScriptFlush => {}
-            _ => details.push(format!("{} ms", scope.length.as_millis())),
-        }
         let deployment = self.deployment_for(fault).await;
         let from = now();
         if from > until {
@@ -145,7 +129,6 @@ impl Target {
             for lane in whom {
                 record.disturbances.push(Disturbance {
                     name: fault.name(),
-                    detail: details.join(", "),
                     from,
                     until,
                     lane,

@@ -2,6 +2,7 @@
 //! all the time whether it is lost, whatever the tasks' runtime is doing.
 
 use std::collections::HashMap;
+use std::error::Error;
 use std::io::Write as _;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,17 +12,19 @@ use std::time::Duration;
 use clap::Args;
 use redlease::{Builder, CancellationToken, LockGuard, Locker, LostReason};
 use testkit::{MASTER, Network};
-use tokio::runtime::Handle;
+use tokio::runtime::{self, Handle};
 
 use crate::engine::Engine;
 use crate::history::{MS, now};
 use crate::primitive::Primitive;
 use crate::protection::Protection;
+use crate::{pulse, task};
 
 const SAMPLE_EVERY: Duration = Duration::from_millis(2);
 /// How often a "no" of `is_lost` is written down; the last one before another answer always is.
 const NOTE_EVERY: u64 = 8 * MS;
-pub const THREADS: usize = 2;
+const THREADS: usize = 2;
+const TASKS: usize = 4;
 
 #[derive(Args, Debug)]
 pub struct Arguments {
@@ -62,6 +65,58 @@ impl Arguments {
         words.extend(self.protection.to_words());
         words
     }
+}
+
+/// The main function of a worker process: connects, and starts its tasks.
+pub fn run(arguments: Arguments) -> Result<(), Box<dyn Error>> {
+    let runtime = runtime::Builder::new_multi_thread()
+        .worker_threads(THREADS)
+        .enable_all()
+        .build()?;
+    let witness = runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()?;
+    let stop = CancellationToken::new();
+    let client = client_name(arguments.lane);
+    let owner = owner_label(arguments.lane, arguments.life);
+    let builder = || arguments.protection.apply(Locker::builder().owner(&owner));
+    let locker = runtime.block_on(connect(
+        arguments.engine,
+        &arguments.ports,
+        &client,
+        builder,
+    ));
+    let worker = Arc::new(Worker {
+        arguments,
+        locker,
+        stop,
+        slots: Mutex::default(),
+        numbers: AtomicU64::new(0),
+        linger_until: AtomicU64::new(0),
+        witness: witness.handle().clone(),
+    });
+    let listening = Arc::clone(&worker);
+    let blocked = runtime.handle().clone();
+    std::thread::spawn(move || listening.listen(&blocked));
+    let sampling = Arc::clone(&worker);
+    std::thread::spawn(move || sampling.sample());
+    let witnessing = worker.witness.clone();
+    std::thread::spawn(move || pulse::of_worker(&witnessing));
+    #[cfg(feature = "campaigns")]
+    crate::election::begin(Arc::clone(&worker))?;
+    runtime.block_on(async {
+        let tasks: Vec<_> = (0..TASKS)
+            .map(|index| tokio::spawn(task::run(Arc::clone(&worker), index)))
+            .collect();
+        for task in tasks {
+            task.await?;
+        }
+        let _ = worker.locker.close(Duration::from_secs(2)).await;
+        Ok::<_, tokio::task::JoinError>(())
+    })?;
+    // Guards that were forgotten, and threads that sample, end here.
+    std::process::exit(0)
 }
 
 /// A guard under observation. Whoever gives it up takes it out.

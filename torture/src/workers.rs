@@ -196,7 +196,6 @@ impl Workers {
                 let index = workers.history.with(|record| {
                     record.lives.push(Life {
                         lane: number,
-                        from: now(),
                         until: None,
                     });
                     record.lives.len() - 1

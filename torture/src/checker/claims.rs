@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use crate::checker::{Checker, Overlap};
+use crate::checker::Checker;
 use crate::faults::Class;
 use crate::history::{Claim, MS};
 use crate::primitive::Part;
@@ -35,23 +35,18 @@ impl Checker<'_> {
                     .filter(|&(_, left)| left <= limit)
                     .map(|(end, _)| end)
                     .next();
-                let overlap = Overlap {
-                    key,
-                    from,
-                    until: until.min(fits.unwrap_or(until)),
-                    lanes: (other.lane, claim.lane),
-                };
+                let overlap_end = until.min(fits.unwrap_or(until));
                 if self.must_exclude() {
                     self.violation(format!(
                         "P1: key {key} was held by workers {} and {} at once for {:.3} ms, at {}{}",
                         other.lane,
                         claim.lane,
-                        (overlap.until - from) as f64 / MS as f64,
+                        (overlap_end - from) as f64 / MS as f64,
                         from / MS,
                         beside(claim.part, other.part, used),
                     ));
                 }
-                self.findings.overlaps.push(overlap);
+                self.findings.overlaps.push(from);
             }
             present.push((until, weight, claim));
         }

@@ -12,7 +12,6 @@ mod kept;
 mod keys;
 mod leaders;
 mod order;
-mod progress;
 #[cfg(test)]
 mod story;
 
@@ -33,7 +32,8 @@ const SLACK: u64 = 400 * MS;
 #[derive(Debug, Default)]
 pub struct Findings {
     pub violations: Vec<String>,
-    pub overlaps: Vec<Overlap>,
+    /// The moments from which two claims were certain at once.
+    pub overlaps: Vec<u64>,
     pub holds: usize,
     /// How often a lock went from one worker process to another.
     pub handovers: usize,
@@ -69,15 +69,6 @@ pub struct Findings {
     /// How often each way to wait was taken and led to a guard, and each way to give one up.
     pub waits: BTreeMap<String, (usize, usize)>,
     pub ends: BTreeMap<String, usize>,
-}
-
-/// Two claims that were certain at once.
-#[derive(Clone, Debug)]
-pub struct Overlap {
-    pub key: usize,
-    pub from: u64,
-    pub until: u64,
-    pub lanes: (usize, usize),
 }
 
 pub fn check(record: &Record, runs: &[Vec<Run>], class: Class, end: u64) -> Findings {

@@ -111,7 +111,6 @@ impl Story {
         let mut record = Record::default();
         record.lives.extend((0..2).map(|lane| Life {
             lane,
-            from: 0,
             until: Some(END * MS),
         }));
         Self {
@@ -198,7 +197,6 @@ impl Story {
     pub(super) fn fault(mut self, name: &'static str, lane: Option<usize>, span: Span) -> Self {
         self.record.disturbances.push(Disturbance {
             name,
-            detail: String::new(),
             from: span.0 * MS,
             until: span.1 * MS,
             lane,
@@ -218,9 +216,7 @@ impl Story {
 
     pub(super) fn write(mut self, claim: u64, token: u64) -> Self {
         self.record.writes.push(Write {
-            at: 0,
             key: 0,
-            lane: 0,
             claim: (0, 0, claim),
             token,
             accepted: true,

@@ -2,7 +2,6 @@
 //! without proxies, at the addresses that the servers tell.
 
 mod cluster;
-mod partition;
 mod sentinels;
 mod steps;
 mod view;
@@ -20,7 +19,7 @@ use crate::plan::Plan;
 use crate::primitive::{Keys, TTLS};
 use crate::protection::REPLICAS;
 
-pub use partition::Side;
+pub use steps::Side;
 
 /// How long a master may be silent until another is appointed: longer than any safe fault on a
 /// busy machine; and in a run whose faults wait for that, about as long as a TTL.

@@ -2,8 +2,12 @@
 
 use std::time::Duration;
 
-use testkit::Server;
+use testkit::{Network, Server};
 use tokio::time::sleep;
+
+use crate::primitive::LONGEST_TTL;
+use crate::server::forget_data;
+use crate::worker::client_name;
 
 /// For how long a safe fault silences a master at most.
 pub const SILENCE: Duration = Duration::from_millis(1500);
@@ -13,6 +17,37 @@ const ABSENCE: Duration = Duration::from_millis(900);
 const LAG: Duration = Duration::from_millis(300);
 
 pub type Error = Box<dyn std::error::Error + Send + Sync>;
+
+/// Some workers, which can be cut off from all others.
+pub struct Side<'a> {
+    pub network: &'a Network,
+    pub lanes: &'a [usize],
+}
+
+impl Side<'_> {
+    /// Cuts the workers off silently, with these servers on their side.
+    pub(super) fn cut_off_with(&self, servers: &[&Server]) {
+        let names: Vec<_> = self.lanes.iter().copied().map(client_name).collect();
+        let names: Vec<_> = names.iter().map(String::as_str).collect();
+        self.network.partition(servers, &names);
+    }
+
+    /// A master comes back empty before it is missed, while the workers cannot hear of that.
+    pub(super) async fn restart_empty(
+        &self,
+        master: &mut Server,
+        length: Duration,
+    ) -> Result<(), Error> {
+        self.cut_off_with(&[]);
+        master.kill();
+        forget_data(master)?;
+        master.restart();
+        // A replica that has copied the empty master must not be promoted while leases last.
+        sleep(length.max(LONGEST_TTL)).await;
+        self.network.heal();
+        Ok(())
+    }
+}
 
 pub fn one_of(numbers: &[usize], random: &mut fastrand::Rng) -> usize {
     numbers[random.usize(..numbers.len())]
