@@ -4,7 +4,6 @@
 #![allow(unreachable_pub, reason = "the modules of a program")]
 
 mod blocking;
-mod chart;
 mod contender;
 mod counts;
 mod figure;
@@ -65,7 +64,7 @@ struct Arguments {
     #[arg(long, value_name = "BUILD", conflicts_with = "write")]
     beside: Option<String>,
 
-    /// Writes the table, the chart and the page of the guide into the checkout in this folder
+    /// Writes the table and the page of the guide into the checkout in this folder
     #[arg(long, value_name = "FOLDER", conflicts_with = "scenarios")]
     write: Option<PathBuf>,
 
@@ -148,7 +147,6 @@ fn main() -> Result<()> {
 fn write(checkout: &Path, setting: &Setting, rows: &[Row]) -> Result<()> {
     let files = [
         ("benches/compare/README.md", table::page(setting, rows)),
-        ("benches/compare/benchmarks.svg", chart::draw(setting, rows)),
         ("docs/benchmarks.md", summary::page(setting, rows)?),
     ];
     for (name, text) in files {

@@ -65,8 +65,6 @@ pub struct Figure {
     pub of: fn(&Sample) -> f64,
     /// Whom redlease is compared with.
     pub against: Option<Contender>,
-    /// Whether the chart shows it.
-    pub in_chart: bool,
 }
 
 /// A row or more of the table.
@@ -84,11 +82,6 @@ const CYCLES: Figure = Figure {
     name: CYCLES_PER_SECOND,
     of: Sample::cycles_per_second,
     against: Some(Rslock),
-    in_chart: true,
-};
-const CYCLES_IN_TABLE: Figure = Figure {
-    in_chart: false,
-    ..CYCLES
 };
 const SERVER: Figure = figure(
     "server µs a cycle",
@@ -112,12 +105,7 @@ const REQUESTS: Figure = figure(
 );
 
 const fn figure(name: &'static str, of: fn(&Sample) -> f64, against: Option<Contender>) -> Figure {
-    Figure {
-        name,
-        of,
-        against,
-        in_chart: false,
-    }
+    Figure { name, of, against }
 }
 
 /// Who is compared where nobody waits, and on a quorum.
@@ -183,7 +171,7 @@ impl Scenario {
                     .quorum(3, 1, timed(cycles(1, None)), &QUORUM);
                 case.frozen = true;
                 let wait = figure("median ms to acquire", Sample::median_wait_millis, None);
-                vec![entry("1 task", case, [CYCLES_IN_TABLE, wait])]
+                vec![entry("1 task", case, [CYCLES, wait])]
             }
             Self::Cluster => [1, 16, 128].map(|tasks| scale.cluster(tasks)).into(),
             Self::Replica => [(1, 0), (1, 1), (64, 0), (64, 1)]
@@ -203,8 +191,7 @@ impl Scenario {
                 let mut load = timed(cycles(4, Some("hand-off")));
                 (load.section, load.pause) = (SECTION, REST);
                 let case = scale.longer(2).one_server(4, load, &WAITING);
-                let mut gap = figure("mean hand-off, ms", Sample::hand_off_millis, Some(Rslock));
-                gap.in_chart = true;
+                let gap = figure("mean hand-off, ms", Sample::hand_off_millis, Some(Rslock));
                 vec![entry("4 processes × 4", case, [gap, FAIRNESS])]
             }
             Self::Requests => [2, 8, 24]
@@ -212,12 +199,10 @@ impl Scenario {
                     let mut load = timed(cycles(1, Some("requests")));
                     load.section = SECTION;
                     let case = scale.longer(2).fewer();
-                    let mut requests = REQUESTS;
-                    requests.in_chart = true;
                     Entry {
                         label: count(processes, "process"),
                         case: case.one_server(processes, load, &WAITING),
-                        figures: vec![requests, FAIRNESS],
+                        figures: vec![REQUESTS, FAIRNESS],
                     }
                 })
                 .into(),
@@ -228,7 +213,7 @@ impl Scenario {
                 vec![entry(
                     "10 processes",
                     case,
-                    [CYCLES_IN_TABLE, REQUESTS, p99, FAIRNESS],
+                    [CYCLES, REQUESTS, p99, FAIRNESS],
                 )]
             }
             Self::QuorumLinks => {
@@ -243,7 +228,7 @@ impl Scenario {
                 vec![entry(
                     "10 processes",
                     case,
-                    [CYCLES_IN_TABLE, REQUESTS, wait, longest, FAIRNESS],
+                    [CYCLES, REQUESTS, wait, longest, FAIRNESS],
                 )]
             }
             Self::Held => vec![scale.held()],

@@ -76,7 +76,7 @@ pub fn page(setting: &Setting, rows: &[Row]) -> Result<String> {
          ## What the figures mean\n\n\
          {NOTES}\n\n\
          {}; {}. The contenders take turns within each round. The range is that of the rounds, and \
-         \"even\" means that neither was faster in all of them. All figures, a chart and the method are \
+         \"even\" means that neither was faster in all of them. All figures and the method are \
          in `benches/compare/README.md` of the repository. To take them again:\n\n\
          ```sh\n{}\n```\n",
         text(setting.round_trip_millis),

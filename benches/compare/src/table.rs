@@ -25,7 +25,6 @@ pub struct Row {
     pub scenario: Scenario,
     pub label: String,
     pub figure: &'static str,
-    pub in_chart: bool,
     /// The medians of all rounds.
     pub medians: Vec<(Contender, f64)>,
     /// redlease's median over another one's, with the range of the ratios within a round.
@@ -58,7 +57,6 @@ impl Row {
             scenario,
             label: entry.label.clone(),
             figure: figure.name,
-            in_chart: figure.in_chart,
             medians,
             ratio,
         }
@@ -108,7 +106,6 @@ pub fn page(setting: &Setting, rows: &[Row]) -> String {
     format!(
         "# Benchmarks\n\n\
          {}; {}.\n\n\
-         ![Bar charts of the figures below](benchmarks.svg)\n\n\
          {}\n{}\n\n\
          {}\n\n\
          Written by `{}`, with the summary in `docs/benchmarks.md`.\n",
