@@ -1,18 +1,20 @@
-//! A store for the tests of this crate, which fails, delays or misreports the next requests as it
-//! is told.
+//! A store for the tests of this crate, which fails, delays or misreports requests as it is told. It
+//! stands in for one server, alone or in a quorum.
 //!
-//! It sends no notifications, and leaves requests in doubt. (For users' tests, the
-//! store in memory simulates faults.)
+//! It sends no notifications. Like a connection to Redis, it remembers which acquires had no reply. (For
+//! users' tests, the store in memory simulates faults.)
 
 use std::collections::{HashSet, VecDeque};
 use std::future::pending;
 use std::io;
+use std::mem;
 use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
+use tokio::sync::Notify;
 
 use crate::backend::memory::Memory;
 use crate::backend::{
@@ -43,19 +45,28 @@ pub(crate) enum Trouble {
     Lie,
     /// It is carried out and answered, but not at the first poll.
     Dawdle,
+    /// It is carried out and answered after this time.
+    Lag(Duration),
+    /// It waits until the trouble [changes](Faulty::always), or until it times out.
+    Freeze,
+    /// If it can set a key, it is never answered, and is carried out by [`Faulty::run_late`]. Other
+    /// requests have no trouble.
+    RunLate,
 }
 
 const REMOVED: LeaseStatus = LeaseStatus::Lost(LostReason::Removed);
 
 #[derive(Debug)]
 pub(crate) struct Faulty {
-    memory: Arc<Memory>,
+    /// The locks, for requests that bypass all trouble.
+    pub(crate) memory: Arc<Memory>,
     state: Mutex<FaultyState>,
+    trouble_changed: Notify,
 }
 
 #[derive(Debug, Default)]
 struct FaultyState {
-    /// For the next calls; then `always`.
+    /// For the next requests that are counted; then `always`.
     next: VecDeque<Trouble>,
     always: Option<Trouble>,
     acquires: u32,
@@ -64,6 +75,10 @@ struct FaultyState {
     releases: u32,
     /// Values of which some acquire was not answered.
     in_doubt: HashSet<Arc<str>>,
+    /// The requests that have yet to run late, and whether a release was sent behind each.
+    late: Vec<(Arc<Claim>, bool)>,
+    /// The names of the requests that have reached the store, in order.
+    log: Vec<&'static str>,
 }
 
 impl Faulty {
@@ -71,6 +86,7 @@ impl Faulty {
         Arc::new(Self {
             memory: Arc::new(Memory::new(clock)),
             state: Mutex::default(),
+            trouble_changed: Notify::new(),
         })
     }
 
@@ -80,13 +96,13 @@ impl Faulty {
 
     pub(crate) fn always(&self, trouble: Option<Trouble>) {
         self.state.lock().always = trouble;
+        self.trouble_changed.notify_waiters();
     }
 
     /// Ends all faults.
     pub(crate) fn clear(&self) {
-        let mut state = self.state.lock();
-        state.next.clear();
-        state.always = None;
+        self.state.lock().next.clear();
+        self.always(None);
     }
 
     pub(crate) fn acquires(&self) -> u32 {
@@ -110,6 +126,31 @@ impl Faulty {
         self.state.lock().in_doubt.len()
     }
 
+    /// The names of the requests that have reached the store, in order.
+    pub(crate) fn log(&self) -> Vec<&'static str> {
+        self.state.lock().log.clone()
+    }
+
+    /// How many requests of this name have reached the store.
+    pub(crate) fn calls(&self, name: &str) -> usize {
+        self.log().into_iter().filter(|call| *call == name).count()
+    }
+
+    /// Carries out the requests that [run late](Trouble::RunLate), and the releases behind them. Returns
+    /// how many such requests there were.
+    pub(crate) async fn run_late(&self) -> usize {
+        let late = mem::take(&mut self.state.lock().late);
+        for (claim, is_released) in &late {
+            let acquire = self.memory.acquire(claim, Fences::floor(1), Duration::ZERO);
+            acquire.await.unwrap();
+            if *is_released {
+                let release = self.memory.release(slice::from_ref(claim), Duration::ZERO);
+                release.only().await.unwrap();
+            }
+        }
+        late.len()
+    }
+
     fn trouble(&self, count: fn(&mut FaultyState) -> &mut u32) -> Option<Trouble> {
         let mut state = self.state.lock();
         *count(&mut state) += 1;
@@ -118,15 +159,21 @@ impl Faulty {
     }
 
     /// Sends a request that may be granted.
-    async fn request_grant<T>(
+    pub(crate) async fn request_grant<T>(
         &self,
-        claim: &Claim,
+        name: &'static str,
+        claim: &Arc<Claim>,
         timeout: Duration,
         call: impl Future<Output = Result<T, Fault>> + Send,
     ) -> Result<T, Fault> {
         let trouble = self.trouble(|state| &mut state.acquires);
         let was_in_doubt = !self.state.lock().in_doubt.insert(Arc::clone(&claim.value));
-        let reply = self.reply(trouble, timeout, None, Box::pin(call)).await;
+        if trouble == Some(Trouble::RunLate) {
+            self.state.lock().late.push((Arc::clone(claim), false));
+            return pending().await;
+        }
+        let reply = self.reply(name, trouble, timeout, None, Box::pin(call));
+        let reply = reply.await;
         if reply.is_ok() && !was_in_doubt {
             self.state.lock().in_doubt.remove(&claim.value);
         }
@@ -136,6 +183,7 @@ impl Faulty {
     /// Sends a request that is counted, and has a false reply.
     fn request<'a, T: Send + 'a>(
         &'a self,
+        name: &'static str,
         count: fn(&mut FaultyState) -> &mut u32,
         timeout: Duration,
         lie: T,
@@ -143,36 +191,65 @@ impl Faulty {
     ) -> BackendFuture<'a, T> {
         Box::pin(async move {
             let trouble = self.trouble(count);
-            let reply = self.reply(trouble, timeout, Some(lie), Box::pin(call));
+            let reply = self.reply(name, trouble, timeout, Some(lie), Box::pin(call));
+            reply.await
+        })
+    }
+
+    /// Sends a request that is not counted. It meets only the trouble that lasts [`always`](Self::always).
+    pub(crate) fn request_uncounted<'a, T: Send + 'a>(
+        &'a self,
+        name: &'static str,
+        timeout: Duration,
+        call: impl Future<Output = Result<T, Fault>> + Send + 'a,
+    ) -> BackendFuture<'a, T> {
+        Box::pin(async move {
+            let trouble = self.state.lock().always;
+            let reply = self.reply(name, trouble, timeout, None, Box::pin(call));
             reply.await
         })
     }
 
     async fn reply<T>(
         &self,
+        name: &'static str,
         trouble: Option<Trouble>,
         timeout: Duration,
         lie: Option<T>,
         call: BackendFuture<'_, T>,
     ) -> Result<T, Fault> {
+        let arrive = || {
+            self.state.lock().log.push(name);
+            call
+        };
         match trouble {
-            None => call.await,
+            None | Some(Trouble::RunLate) => arrive().await,
             Some(Trouble::Fail) => Err(temporary_fault()),
             Some(Trouble::Refuse) => Err(refusal()),
             Some(Trouble::LoseReply) => {
-                call.await?;
+                arrive().await?;
                 Err(temporary_fault())
             }
             Some(trouble @ (Trouble::Hang | Trouble::HangAfter)) => {
                 if trouble == Trouble::HangAfter {
-                    call.await?;
+                    arrive().await?;
                 }
                 let _ = tokio::time::timeout(timeout, pending::<()>()).await;
                 Err(temporary_fault())
             }
             Some(Trouble::Dawdle) => {
                 tokio::task::yield_now().await;
+                arrive().await
+            }
+            Some(Trouble::Lag(time)) => {
+                let call = arrive();
+                tokio::time::sleep(time).await;
                 call.await
+            }
+            Some(Trouble::Freeze) => {
+                let thawed = tokio::time::timeout(timeout, self.trouble_changed.notified());
+                thawed.await.map_err(|_| temporary_fault())?;
+                arrive().await
             }
             Some(Trouble::Lie) => lie.ok_or_else(temporary_fault),
         }
@@ -224,12 +301,16 @@ impl Backend for Faulty {
         timeout: Duration,
     ) -> BackendFuture<'a, Attempt> {
         let call = async move { self.memory.acquire(claim, fences, timeout).await };
-        Box::pin(self.request_grant(claim, timeout, call))
+        Box::pin(self.request_grant("acquire", claim, timeout, call))
     }
 
     fn disown(&self, claim: &Arc<Claim>) -> Option<Vec<SentBehind>> {
-        if !self.state.lock().in_doubt.remove(&claim.value) {
+        let mut state = self.state.lock();
+        if !state.in_doubt.remove(&claim.value) {
             return None;
+        }
+        for (late, is_released) in &mut state.late {
+            *is_released |= late.value == claim.value;
         }
         let (memory, claim) = (Arc::clone(&self.memory), Arc::clone(claim));
         let release = async move { memory.release(&[claim], Duration::ZERO).only().await };
@@ -243,13 +324,9 @@ impl Backend for Faulty {
         timeout: Duration,
     ) -> Replies<'a, LeaseStatus> {
         Replies::singly(claims, |claim| {
-            let call = async move {
-                self.memory
-                    .renew(slice::from_ref(claim), listen, timeout)
-                    .only()
-                    .await
-            };
-            self.request(|state| &mut state.renewals, timeout, REMOVED, call)
+            let claims = slice::from_ref(claim);
+            let call = async move { self.memory.renew(claims, listen, timeout).only().await };
+            self.request("renew", |state| &mut state.renewals, timeout, REMOVED, call)
         })
     }
 
@@ -259,25 +336,23 @@ impl Backend for Faulty {
         timeout: Duration,
     ) -> Replies<'a, LeaseStatus> {
         Replies::singly(claims, |claim| {
-            let call = async move {
-                self.memory
-                    .check(slice::from_ref(claim), timeout)
-                    .only()
-                    .await
-            };
-            self.request(|state| &mut state.checks, timeout, REMOVED, call)
+            let claims = slice::from_ref(claim);
+            let call = async move { self.memory.check(claims, timeout).only().await };
+            self.request("check", |state| &mut state.checks, timeout, REMOVED, call)
         })
     }
 
     fn release<'a>(&'a self, claims: &'a [Arc<Claim>], timeout: Duration) -> Replies<'a, Freed> {
         Replies::singly(claims, |claim| {
-            let call = async move {
-                self.memory
-                    .release(slice::from_ref(claim), timeout)
-                    .only()
-                    .await
-            };
-            self.request(|state| &mut state.releases, timeout, Freed::NotOurs, call)
+            let claims = slice::from_ref(claim);
+            let call = async move { self.memory.release(claims, timeout).only().await };
+            self.request(
+                "release",
+                |state| &mut state.releases,
+                timeout,
+                Freed::NotOurs,
+                call,
+            )
         })
     }
 
@@ -289,7 +364,7 @@ impl Backend for Faulty {
     ) -> BackendFuture<'a, KeepReply> {
         let call = async move { self.memory.keep(claim, fences, timeout).await };
         let lie = KeepReply::NotOurs;
-        self.request(|state| &mut state.renewals, timeout, lie, call)
+        self.request("keep", |state| &mut state.renewals, timeout, lie, call)
     }
 
     fn adopt<'a>(
@@ -299,7 +374,7 @@ impl Backend for Faulty {
         timeout: Duration,
     ) -> BackendFuture<'a, Adoption> {
         let call = async move { self.memory.adopt(claim, from, timeout).await };
-        Box::pin(self.request_grant(claim, timeout, call))
+        Box::pin(self.request_grant("adopt", claim, timeout, call))
     }
 
     fn forget(&self, claim: &Claim) {
@@ -312,7 +387,13 @@ impl Backend for Faulty {
         timeout: Duration,
     ) -> BackendFuture<'a, LeaseStatus> {
         let call = async move { self.memory.downgrade(claim, timeout).await };
-        self.request(|state| &mut state.renewals, timeout, REMOVED, call)
+        self.request(
+            "downgrade",
+            |state| &mut state.renewals,
+            timeout,
+            REMOVED,
+            call,
+        )
     }
 
     fn holders<'a>(
@@ -322,7 +403,8 @@ impl Backend for Faulty {
         max_waiters: usize,
         timeout: Duration,
     ) -> BackendFuture<'a, Holders> {
-        self.memory.holders(key, kind, max_waiters, timeout)
+        let call = async move { self.memory.holders(key, kind, max_waiters, timeout).await };
+        self.request_uncounted("holders", timeout, call)
     }
 
     fn unwatch<'a>(
@@ -340,7 +422,8 @@ impl Backend for Faulty {
         kind: Kind,
         timeout: Duration,
     ) -> BackendFuture<'a, bool> {
-        self.memory.force_release(key, kind, timeout)
+        let call = async move { self.memory.force_release(key, kind, timeout).await };
+        self.request_uncounted("force_release", timeout, call)
     }
 
     fn force_release_owner<'a>(
@@ -364,18 +447,24 @@ impl Backend for Faulty {
         timeout: Duration,
     ) -> BackendFuture<'a, HeartbeatReply> {
         let call = async move { self.memory.enqueue(claim, fences, timeout).await };
-        Box::pin(self.request_grant(claim, timeout, call))
+        Box::pin(self.request_grant("enqueue", claim, timeout, call))
+    }
+
+    fn on_missed_grant(&self) {
+        self.state.lock().log.push("missed grant");
     }
 
     fn leave<'a>(&'a self, claims: &'a [Arc<Claim>], timeout: Duration) -> Replies<'a, Freed> {
         Replies::singly(claims, |claim| {
-            let call = async move {
-                self.memory
-                    .leave(slice::from_ref(claim), timeout)
-                    .only()
-                    .await
-            };
-            self.request(|state| &mut state.releases, timeout, Freed::NotOurs, call)
+            let claims = slice::from_ref(claim);
+            let call = async move { self.memory.leave(claims, timeout).only().await };
+            self.request(
+                "leave",
+                |state| &mut state.releases,
+                timeout,
+                Freed::NotOurs,
+                call,
+            )
         })
     }
 }

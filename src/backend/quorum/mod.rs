@@ -48,8 +48,6 @@
 
 mod backlog;
 mod claim_state;
-#[cfg(test)]
-mod fake;
 mod fence;
 mod holder;
 mod list;

@@ -19,7 +19,9 @@ impl Wake for Panics {
 #[tokio::test(start_paused = true)]
 async fn p10_a_waker_that_panics_keeps_no_request_in_flight() {
     let f = Fixture::new(3);
-    f.fakes.iter().for_each(|fake| fake.delay());
+    f.stores
+        .iter()
+        .for_each(|store| store.always(Some(Trouble::RunLate)));
     let claim = f.claim("a");
     let mut acquire = Box::pin(f.acquire(&claim));
     let waker = Waker::from(Arc::new(Panics));
@@ -36,7 +38,7 @@ async fn p4_a_claim_can_end_while_a_subscriber_stalls() {
     // The first member refuses a mutex, which is reported.
     let key = Arc::clone(&f.key);
     let reader = Arc::new(Claim::new(key, "reader".into(), Kind::Reader, TTL));
-    let memory = &f.fakes[0].memory;
+    let memory = &f.stores[0].memory;
     let taken = memory.acquire(&reader, Fences::floor(1), TIMEOUT).await;
     taken.unwrap();
     let claim = f.claim("a");

@@ -30,10 +30,11 @@ async fn different_numbers_are_reported_only_if_the_servers_granted_them() {
     f.quorum.release_one(&claim, TIMEOUT).await.unwrap();
     settle().await;
     // From here on, the next number is another one at each member.
-    for (fake, count) in f.fakes.iter().zip([1, 2]) {
+    for (store, count) in f.stores.iter().zip([1, 2]) {
         let (other, fences) = (f.claim("other"), Fences { first: 0, count });
-        fake.memory.acquire(&other, fences, TIMEOUT).await.unwrap();
-        fake.memory
+        store.memory.acquire(&other, fences, TIMEOUT).await.unwrap();
+        store
+            .memory
             .release(slice::from_ref(&other), TIMEOUT)
             .only()
             .await

@@ -6,15 +6,15 @@ async fn p13_a_holder_that_a_silent_member_could_confirm_is_unknown() {
     let claim = f.granted("a").await;
     let holder = f.quorum.holder(&f.key, TIMEOUT).await.unwrap();
     assert_eq!(holder.unwrap().value, b"a");
-    f.fakes[1]
+    f.stores[1]
         .memory
         .release(slice::from_ref(&claim), TIMEOUT)
         .only()
         .await
         .unwrap();
-    f.fakes[2].fail(true);
+    f.stores[2].always(Some(Trouble::Fail));
     assert!(f.quorum.holder(&f.key, TIMEOUT).await.is_err());
-    f.fakes[0]
+    f.stores[0]
         .memory
         .release(slice::from_ref(&claim), TIMEOUT)
         .only()

@@ -1,16 +1,17 @@
-//! Tests the quorum with fake members, in memory and with a paused clock.
+//! Tests the quorum over stores in memory that fail as they are told, with a paused clock.
 
 mod claim_state;
 mod fence;
 mod holder;
+mod member;
 mod renew;
 mod turn;
 
 use std::slice;
 
-use super::fake::Fake;
 use super::majority::{majority_deadline, nth_smallest_ttl};
 use super::*;
+use crate::backend::faulty::{Faulty, Trouble};
 use crate::backend::{Grant, PushListener};
 use crate::error::LostReason;
 use crate::util::clock::{Clock, Moment};
@@ -29,7 +30,7 @@ impl PushListener for Nobody {
 }
 
 struct Fixture {
-    fakes: Vec<Arc<Fake>>,
+    stores: Vec<Arc<Faulty>>,
     quorum: Quorum,
     key: Arc<Key>,
 }
@@ -37,14 +38,16 @@ struct Fixture {
 impl Fixture {
     fn new(count: usize) -> Self {
         let clock = Clock::paused_or_system();
-        let fakes: Vec<_> = (0..count).map(|_| Fake::new(&clock)).collect();
-        let members = fakes.iter().map(|fake| Arc::clone(fake) as Arc<dyn Member>);
+        let stores: Vec<_> = (0..count).map(|_| Faulty::new(clock.clone())).collect();
+        let members = stores
+            .iter()
+            .map(|store| Arc::clone(store) as Arc<dyn Member>);
         Self {
             quorum: Quorum::new(
                 members.collect(),
                 &QuorumPushListener::new(Arc::new(Nobody)),
             ),
-            fakes,
+            stores,
             key: Arc::new(Key::new("", "k".to_owned())),
         }
     }
@@ -89,7 +92,7 @@ impl Fixture {
     /// Another claim takes the key at one member.
     async fn taken_at(&self, member: usize, value: &str) -> Arc<Claim> {
         let claim = self.claim(value);
-        let memory = &self.fakes[member].memory;
+        let memory = &self.stores[member].memory;
         let taken = memory.acquire(&claim, Fences::floor(1), TIMEOUT).await;
         assert!(matches!(taken, Ok(Attempt::Granted { .. })));
         claim
@@ -97,11 +100,11 @@ impl Fixture {
 
     /// One member loses the key.
     fn forget(&self, member: usize) {
-        assert!(self.fakes[member].memory.remove(&self.key));
+        assert!(self.stores[member].memory.remove(&self.key));
     }
 
     async fn value_at(&self, member: usize) -> Option<String> {
-        let holder = self.fakes[member]
+        let holder = self.stores[member]
             .memory
             .holders(&self.key, Kind::Mutex, 1000, TIMEOUT)
             .await;
@@ -120,7 +123,7 @@ async fn settle() {
 #[tokio::test(start_paused = true)]
 async fn a_silent_member_is_not_waited_for() {
     let f = Fixture::new(3);
-    f.fakes[0].hold();
+    f.stores[0].always(Some(Trouble::Freeze));
     let start = Instant::now();
     let claim = f.granted("a").await;
     let renewal = f
@@ -139,27 +142,27 @@ async fn a_silent_member_is_not_waited_for() {
 #[tokio::test(start_paused = true)]
 async fn p10_a_late_grant_is_kept_while_it_is_held_and_undone_when_it_is_not() {
     let f = Fixture::new(3);
-    f.fakes[0].hold();
+    f.stores[0].always(Some(Trouble::Freeze));
     let _kept = f.granted("a").await;
-    f.fakes[0].let_go();
+    f.stores[0].always(None);
     settle().await;
     assert_eq!(f.value_at(0).await.as_deref(), Some("a"));
 
     let f = Fixture::new(3);
-    f.fakes[0].hold();
+    f.stores[0].always(Some(Trouble::Freeze));
     let claim = f.granted("a").await;
     f.quorum.release_one(&claim, TIMEOUT).await.unwrap();
-    f.fakes[0].let_go();
+    f.stores[0].always(None);
     settle().await;
     assert_eq!(f.value_at(0).await, None);
-    assert!(f.fakes[0].calls("release") > 0);
+    assert!(f.stores[0].calls("release") > 0);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_split_vote_does_not_wait_for_a_silent_member() {
     let f = Fixture::new(3);
     f.taken_at(1, "other").await;
-    f.fakes[2].hold();
+    f.stores[2].always(Some(Trouble::Freeze));
     let start = Instant::now();
     let claim = f.claim("a");
     let attempt = f.acquire(&claim).await.unwrap();
@@ -168,7 +171,7 @@ async fn a_split_vote_does_not_wait_for_a_silent_member() {
     assert!(f.quorum.disown(&claim).is_some());
     f.quorum.release_one(&claim, TIMEOUT).await.unwrap();
     settle().await;
-    f.fakes[2].let_go();
+    f.stores[2].always(None);
     settle().await;
     for member in [0, 2] {
         assert_eq!(f.value_at(member).await, None);
@@ -181,7 +184,7 @@ async fn a_split_vote_does_not_wait_for_a_silent_member() {
 async fn a_distant_member_can_tip_the_balance() {
     let f = Fixture::new(3);
     f.taken_at(1, "other").await;
-    f.fakes[2].reply_after(Duration::from_millis(200));
+    f.stores[2].always(Some(Trouble::Lag(Duration::from_millis(200))));
     for attempt in 0..5 {
         let claim = f.claim(&format!("attempt {attempt}"));
         if let Attempt::Granted { .. } = f.acquire(&claim).await.unwrap() {
@@ -195,12 +198,12 @@ async fn a_distant_member_can_tip_the_balance() {
 #[tokio::test(start_paused = true)]
 async fn only_a_majority_that_does_not_reply_is_a_fault() {
     let f = Fixture::new(5);
-    f.fakes[0].fail(true);
-    f.fakes[1].fail(true);
+    f.stores[0].always(Some(Trouble::Fail));
+    f.stores[1].always(Some(Trouble::Fail));
     let first = f.granted("a").await;
     let attempt = f.acquire(&f.claim("b")).await.unwrap();
     assert!(matches!(attempt, Attempt::NotGranted { .. }));
-    f.fakes[2].fail(true);
+    f.stores[2].always(Some(Trouble::Fail));
     assert!(f.acquire(&f.claim("c")).await.is_err());
     assert!(
         f.quorum
@@ -239,7 +242,7 @@ async fn a_member_that_refused_gets_the_key_when_it_is_free() {
     let (claim, loser) = granted_by_a_bare_majority(&f).await;
     tokio::time::sleep(Duration::from_millis(20)).await;
     assert_eq!(f.value_at(0).await.as_deref(), Some("loser"));
-    f.fakes[0]
+    f.stores[0]
         .memory
         .release(slice::from_ref(&loser), TIMEOUT)
         .only()
@@ -259,14 +262,14 @@ async fn a_member_that_goes_on_to_refuse_is_left_alone_in_the_end() {
     let f = Fixture::new(3);
     let (claim, _loser) = granted_by_a_bare_majority(&f).await;
     tokio::time::sleep(TTL / 3).await;
-    let restores = f.fakes[0].calls("restore");
+    let restores = f.stores[0].calls("restore");
     assert!((2..30).contains(&restores), "{restores}");
     tokio::time::sleep(TTL / 3).await;
-    assert_eq!(f.fakes[0].calls("restore"), restores);
+    assert_eq!(f.stores[0].calls("restore"), restores);
     // S3: it does not have our key.
     f.quorum.release_one(&claim, TIMEOUT).await.unwrap();
     settle().await;
-    assert_eq!(f.fakes[0].calls("release"), 0);
+    assert_eq!(f.stores[0].calls("release"), 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -274,14 +277,14 @@ async fn p10_a_member_that_refused_does_not_get_the_key_after_the_release() {
     let f = Fixture::new(3);
     let (claim, loser) = granted_by_a_bare_majority(&f).await;
     f.quorum.release_one(&claim, TIMEOUT).await.unwrap();
-    f.fakes[0]
+    f.stores[0]
         .memory
         .release(slice::from_ref(&loser), TIMEOUT)
         .only()
         .await
         .unwrap();
     tokio::time::sleep(TTL / 2).await;
-    assert_eq!(f.fakes[0].calls("restore"), 0);
+    assert_eq!(f.stores[0].calls("restore"), 0);
     assert_eq!(f.value_at(0).await, None);
 }
 
@@ -295,7 +298,11 @@ async fn a_lost_race_is_undone_where_it_was_granted() {
     let attempt = f.acquire(&claim).await.unwrap();
     assert!(matches!(attempt, Attempt::NotGranted { .. }));
     assert_eq!(f.value_at(0).await, None);
-    let releases: Vec<_> = f.fakes.iter().map(|fake| fake.calls("release")).collect();
+    let releases: Vec<_> = f
+        .stores
+        .iter()
+        .map(|store| store.calls("release"))
+        .collect();
     assert_eq!(releases, [1, 0, 0], "S3");
     assert!(f.quorum.disown(&claim).is_none());
 }
@@ -303,11 +310,11 @@ async fn a_lost_race_is_undone_where_it_was_granted() {
 #[tokio::test(start_paused = true)]
 async fn p10_an_acquire_that_runs_after_the_release_finds_another_release_behind_it() {
     let f = Fixture::new(3);
-    f.fakes[0].delay();
+    f.stores[0].always(Some(Trouble::RunLate));
     let claim = f.granted("a").await;
     f.quorum.release_one(&claim, TIMEOUT).await.unwrap();
     settle().await;
-    assert_eq!(f.fakes[0].run_late().await, 1);
+    assert_eq!(f.stores[0].run_late().await, 1);
     assert_eq!(f.value_at(0).await, None);
 }
 
@@ -316,7 +323,7 @@ async fn p10_a_repair_that_runs_after_the_release_finds_another_release_behind_i
     let f = Fixture::new(3);
     let claim = f.granted("a").await;
     f.forget(0);
-    f.fakes[0].delay();
+    f.stores[0].always(Some(Trouble::RunLate));
     f.quorum
         .renew_one(&claim, Listen::Yes, TIMEOUT)
         .await
@@ -324,7 +331,7 @@ async fn p10_a_repair_that_runs_after_the_release_finds_another_release_behind_i
     settle().await;
     f.quorum.release_one(&claim, TIMEOUT).await.unwrap();
     settle().await;
-    assert_eq!(f.fakes[0].run_late().await, 1);
+    assert_eq!(f.stores[0].run_late().await, 1);
     assert_eq!(f.value_at(0).await, None);
 }
 
@@ -340,9 +347,9 @@ async fn p7_without_a_majority_nothing_is_repaired_and_the_rest_is_given_up() {
         .unwrap();
     assert!(matches!(renewal, LeaseStatus::Lost(LostReason::Removed)));
     settle().await;
-    for (member, fake) in f.fakes.iter().enumerate() {
+    for (member, store) in f.stores.iter().enumerate() {
         assert_eq!(f.value_at(member).await, None);
-        assert_eq!(fake.calls("restore"), 0);
+        assert_eq!(store.calls("restore"), 0);
     }
 }
 
@@ -352,16 +359,16 @@ async fn p10_no_repair_begins_after_the_release() {
     let claim = f.granted("a").await;
     f.forget(0);
     // The renewal at the first member is delayed until the others have renewed and released.
-    f.fakes[0].hold();
+    f.stores[0].always(Some(Trouble::Freeze));
     f.quorum
         .renew_one(&claim, Listen::Yes, TIMEOUT)
         .await
         .unwrap();
     f.quorum.release_one(&claim, TIMEOUT).await.unwrap();
-    f.fakes[0].let_go();
+    f.stores[0].always(None);
     settle().await;
-    assert!(f.fakes[0].calls("renew") > 0);
-    assert_eq!(f.fakes[0].calls("restore"), 0);
+    assert!(f.stores[0].calls("renew") > 0);
+    assert_eq!(f.stores[0].calls("restore"), 0);
     assert_eq!(f.value_at(0).await, None);
 }
 
@@ -375,13 +382,13 @@ async fn p10_a_repair_under_way_does_not_outlive_the_release() {
         .await
         .unwrap();
     // The repair was begun in the background, and its request is delayed.
-    f.fakes[0].hold();
+    f.stores[0].always(Some(Trouble::Freeze));
     settle().await;
     f.quorum.release_one(&claim, TIMEOUT).await.unwrap();
-    f.fakes[0].let_go();
+    f.stores[0].always(None);
     settle().await;
     assert_eq!(f.value_at(0).await, None);
-    let log = f.fakes[0].log.lock().clone();
+    let log = f.stores[0].log();
     let last = |name| log.iter().rposition(|call| *call == name);
     assert!(last("release") > last("restore"), "{log:?}");
 }
@@ -390,10 +397,10 @@ async fn p10_a_repair_under_way_does_not_outlive_the_release() {
 async fn a_release_that_is_tried_again_remembers_what_it_freed() {
     let f = Fixture::new(3);
     let claim = f.granted("a").await;
-    f.fakes[1].fail(true);
-    f.fakes[2].fail(true);
+    f.stores[1].always(Some(Trouble::Fail));
+    f.stores[2].always(Some(Trouble::Fail));
     assert!(f.quorum.release_one(&claim, TIMEOUT).await.is_err());
-    f.fakes[1].fail(false);
+    f.stores[1].always(None);
     assert_eq!(
         f.quorum.release_one(&claim, TIMEOUT).await.unwrap(),
         Freed::Freed
@@ -404,10 +411,10 @@ async fn a_release_that_is_tried_again_remembers_what_it_freed() {
 async fn a_release_reaches_a_member_that_failed_meanwhile() {
     let f = Fixture::new(3);
     let claim = f.granted("a").await;
-    f.fakes[2].fail(true);
+    f.stores[2].always(Some(Trouble::Fail));
     f.quorum.release_one(&claim, TIMEOUT).await.unwrap();
     settle().await;
-    f.fakes[2].fail(false);
+    f.stores[2].always(None);
     tokio::time::sleep(TIMEOUT).await;
     assert_eq!(f.value_at(2).await, None);
 }
@@ -438,7 +445,7 @@ async fn a_check_tells_what_the_majority_has_and_whether_a_renewal_has_something
         check().await,
         Ok(LeaseStatus::Ours { deadline: Some(_) })
     ));
-    f.fakes[0].hold();
+    f.stores[0].always(Some(Trouble::Freeze));
     let start = Instant::now();
     assert!(matches!(
         check().await,
@@ -446,7 +453,7 @@ async fn a_check_tells_what_the_majority_has_and_whether_a_renewal_has_something
     ));
     let waited = start.elapsed();
     assert!(waited < TIMEOUT / 10, "a silent one is not waited for");
-    f.fakes[0].let_go();
+    f.stores[0].always(None);
     f.forget(0);
     assert!(matches!(
         check().await,
@@ -457,5 +464,5 @@ async fn a_check_tells_what_the_majority_has_and_whether_a_renewal_has_something
     assert!(matches!(check, Ok(LeaseStatus::Lost(LostReason::Removed))));
     settle().await;
     assert_eq!(f.value_at(2).await, None, "the minority's key is undone");
-    assert_eq!(f.fakes[2].calls("renew"), 0);
+    assert_eq!(f.stores[2].calls("renew"), 0);
 }

@@ -21,7 +21,12 @@ async fn several_locks_are_renewed_by_one_request_to_each_member() {
         let mut renewals = renewals.iter().map(|(_, renewal)| renewal);
         assert!(renewals.all(|renewal| matches!(renewal, Ok(LeaseStatus::Ours { .. }))));
         settle().await;
-        let calls = |name| f.fakes.iter().map(|fake| fake.calls(name)).sum::<usize>();
+        let calls = |name| {
+            f.stores
+                .iter()
+                .map(|store| store.calls(name))
+                .sum::<usize>()
+        };
         [calls("renew_many"), calls("renew")]
     };
     assert_eq!(renew().await, [3, 0]);
@@ -41,11 +46,11 @@ async fn p2_locks_that_are_renewed_together_are_repaired_at_a_slow_member() {
     };
     let claims = [first, f.granted("b").await];
     f.forget(2);
-    f.fakes[2].reply_after(Duration::from_millis(200));
+    f.stores[2].always(Some(Trouble::Lag(Duration::from_millis(200))));
     f.quorum.renew(&claims, Listen::Yes, TIMEOUT).count().await;
     tokio::time::sleep(TIMEOUT).await;
     assert_eq!(f.value_at(2).await.as_deref(), Some("b"));
-    assert_eq!(f.fakes[2].calls("restore"), 1);
+    assert_eq!(f.stores[2].calls("restore"), 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -53,7 +58,7 @@ async fn p2_a_check_without_an_outcome_has_a_member_repaired() {
     let f = Fixture::new(3);
     let claim = f.granted("a").await;
     f.forget(2);
-    f.fakes[1].fail(true);
+    f.stores[1].always(Some(Trouble::Fail));
     assert!(f.quorum.check_one(&claim, TIMEOUT).await.is_err());
     settle().await;
     assert_eq!(f.value_at(2).await.as_deref(), Some("a"));
@@ -64,7 +69,7 @@ async fn p2_a_renewal_does_not_wait_for_a_silent_member_before_it_repairs_anothe
     let f = Fixture::new(3);
     let claim = f.granted("a").await;
     f.forget(2);
-    f.fakes[1].hold();
+    f.stores[1].always(Some(Trouble::Freeze));
     let renewal = f.quorum.renew_one(&claim, Listen::Yes, TIMEOUT);
     assert!(tokio::time::timeout(TIMEOUT / 2, renewal).await.is_err());
     assert_eq!(f.value_at(2).await.as_deref(), Some("a"));
@@ -75,7 +80,7 @@ async fn p2_a_renewal_does_not_wait_for_a_silent_member_before_it_repairs_anothe
 async fn p4_a_claim_that_one_member_has_revoked_repairs_no_other() {
     let f = Fixture::new(5);
     let claim = f.granted("a").await;
-    let forced = f.fakes[0].force_release(&f.key, Kind::Mutex, TIMEOUT);
+    let forced = f.stores[0].force_release(&f.key, Kind::Mutex, TIMEOUT);
     assert!(forced.await.unwrap());
     f.quorum
         .renew_one(&claim, Listen::Yes, TIMEOUT)

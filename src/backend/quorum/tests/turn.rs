@@ -4,9 +4,9 @@ use super::*;
 #[tokio::test(start_paused = true)]
 async fn a_queue_that_fails_many_at_once_rests_as_for_one() {
     let f = Fixture::new(3);
-    f.fakes[0].hold();
-    f.fakes[1].fail(true);
-    f.fakes[2].fail(true);
+    f.stores[0].always(Some(Trouble::Freeze));
+    f.stores[1].always(Some(Trouble::Fail));
+    f.stores[2].always(Some(Trouble::Fail));
     let (one, other) = (f.claim("a"), f.claim("b"));
     let (one, other) = tokio::join!(f.beat(&one), f.beat(&other));
     assert!(one.is_err() && other.is_err());
@@ -27,7 +27,7 @@ async fn p2_a_claim_is_not_used_again_after_its_queue_has_moved() {
         Ok(HeartbeatReply::Waiting(_))
     ));
     assert!(!f.quorum.is_spent(&claim));
-    f.fakes[0].hold();
+    f.stores[0].always(Some(Trouble::Freeze));
     assert!(matches!(
         f.beat(&claim).await,
         Ok(HeartbeatReply::Waiting(_))
@@ -39,19 +39,19 @@ async fn p2_a_claim_is_not_used_again_after_its_queue_has_moved() {
 async fn a_vote_that_arrives_late_counts_and_is_not_asked_for_again() {
     let f = Fixture::new(3);
     f.taken_at(1, "other").await;
-    f.fakes[2].hold();
+    f.stores[2].always(Some(Trouble::Freeze));
     let claim = f.claim("a");
     assert!(matches!(
         f.beat(&claim).await,
         Ok(HeartbeatReply::Waiting(_))
     ));
-    f.fakes[2].let_go();
+    f.stores[2].always(None);
     settle().await;
     assert!(matches!(
         f.beat(&claim).await,
         Ok(HeartbeatReply::Granted { .. })
     ));
-    assert_eq!(f.fakes[2].calls("acquire"), 1);
+    assert_eq!(f.stores[2].calls("acquire"), 1);
 }
 
 /// That release may run late, and would remove a later vote.
@@ -65,7 +65,7 @@ async fn p2_a_claim_is_not_used_again_after_the_release_of_a_vote_had_no_reply()
     let fail = async {
         // It has voted, and the others are being asked again.
         tokio::time::sleep(Duration::from_millis(1)).await;
-        f.fakes[1].fail(true);
+        f.stores[1].always(Some(Trouble::Fail));
     };
     let (beat, ()) = tokio::join!(f.beat(&claim), fail);
     assert!(matches!(beat, Ok(HeartbeatReply::Waiting(_))));
@@ -77,7 +77,7 @@ async fn p2_a_claim_is_not_used_again_after_the_release_of_a_vote_had_no_reply()
 async fn p13_waiting_for_a_silent_member_is_no_outage() {
     let f = Fixture::new(3);
     f.taken_at(0, "old").await;
-    f.fakes[2].hold();
+    f.stores[2].always(Some(Trouble::Freeze));
     let claim = f.claim("a");
     assert!(matches!(
         f.beat(&claim).await,
@@ -97,7 +97,7 @@ async fn p2_a_claim_is_not_granted_while_a_vote_of_it_is_being_released() {
     const LATE: Duration = Duration::from_millis(100);
     let f = Fixture::new(3);
     let (old, claim) = (f.taken_at(0, "old").await, f.claim("a"));
-    f.fakes[2].reply_after(LATE);
+    f.stores[2].always(Some(Trouble::Lag(LATE)));
     // The second time, it asks for votes, because it is the first of the queue and nobody holds.
     for _ in 0..2 {
         assert!(matches!(
@@ -108,8 +108,8 @@ async fn p2_a_claim_is_not_granted_while_a_vote_of_it_is_being_released() {
     tokio::time::sleep(2 * LATE).await;
     let cancelled = tokio::time::timeout(LATE / 2, f.beat(&claim)).await;
     assert!(cancelled.is_err());
-    assert_eq!(f.fakes[2].calls("release"), 1);
-    f.fakes[0]
+    assert_eq!(f.stores[2].calls("release"), 1);
+    f.stores[0]
         .memory
         .release(slice::from_ref(&old), TIMEOUT)
         .only()
@@ -130,7 +130,7 @@ async fn a_turn_that_is_announced_before_the_first_reply_is_not_reported_as_miss
         let f = Fixture::new(3);
         let holder = f.granted("other").await;
         let claim = f.claim("a");
-        f.fakes[0].reply_after(Duration::from_millis(10));
+        f.stores[0].always(Some(Trouble::Lag(Duration::from_millis(10))));
         let announce = async {
             tokio::time::sleep(Duration::from_millis(5)).await;
             for _ in 0..announcements {
@@ -145,7 +145,7 @@ async fn a_turn_that_is_announced_before_the_first_reply_is_not_reported_as_miss
             f.beat(&claim).await,
             Ok(HeartbeatReply::Granted { .. })
         ));
-        assert_eq!(f.fakes[0].calls("missed grant"), missed);
+        assert_eq!(f.stores[0].calls("missed grant"), missed);
     }
 }
 

@@ -1,0 +1,70 @@
+//! Makes [`Faulty`] a server of a quorum.
+
+use std::collections::BTreeMap;
+
+use futures_util::StreamExt;
+
+use super::*;
+use crate::backend::grouping::GroupReply;
+use crate::backend::quorum::member::Restoration;
+
+impl Member for Faulty {
+    fn ensure_not_replica(&self, _timeout: Duration) -> BackendFuture<'_, ()> {
+        Box::pin(async { Ok(()) })
+    }
+
+    fn raise<'a>(
+        &'a self,
+        _claim: &'a Arc<Claim>,
+        _fences: Fences,
+        timeout: Duration,
+    ) -> BackendFuture<'a, bool> {
+        self.request_uncounted("raise", timeout, async { Ok(true) })
+    }
+
+    fn restore<'a>(
+        &'a self,
+        claim: &'a Arc<Claim>,
+        fences: Fences,
+        timeout: Duration,
+    ) -> BackendFuture<'a, Restoration> {
+        let call = async move {
+            if self.calls("force_release") > 0 {
+                return Ok(Restoration::Revoked);
+            }
+            Ok(match self.memory.acquire(claim, fences, timeout).await? {
+                Attempt::Granted { .. } => Restoration::Restored,
+                Attempt::NotGranted { .. } => Restoration::Taken,
+            })
+        };
+        Box::pin(self.request_grant("restore", claim, timeout, call))
+    }
+
+    fn renew_many<'a>(
+        &'a self,
+        claims: &'a [Arc<Claim>],
+        timeout: Duration,
+    ) -> BoxFuture<'a, GroupReply<LeaseStatus>> {
+        let call = async move { only_ours(self.memory.renew(claims, Listen::Yes, timeout)).await };
+        self.request_uncounted("renew_many", timeout, call)
+    }
+
+    fn check_many<'a>(
+        &'a self,
+        claims: &'a [Arc<Claim>],
+        timeout: Duration,
+    ) -> BoxFuture<'a, GroupReply<LeaseStatus>> {
+        let call = async move { only_ours(self.memory.check(claims, timeout)).await };
+        self.request_uncounted("check_many", timeout, call)
+    }
+}
+
+/// Like a server, leaves the locks that are not ours to requests of their own.
+async fn only_ours(replies: Replies<'_, LeaseStatus>) -> GroupReply<LeaseStatus> {
+    let replies: BTreeMap<_, _> = replies.collect().await;
+    let if_ours = |status| matches!(status, LeaseStatus::Ours { .. }).then_some(status);
+    replies
+        .into_values()
+        .map(|reply| reply.map(if_ours))
+        .collect()
+}
