@@ -9,6 +9,11 @@
 //! carried out, at any later moment. An answer "no such key" starts a repair, and so does the
 //! refusal of the acquire, if the claim has not ended. A server that refused all it was sent is not
 //! released.
+//!
+//! Any release may fail, and is then repeated from the server's backlog (`src/backend/quorum/backlog.rs`)
+//! until it is carried out. The model assumes that a release fails with its connection, so that what was
+//! sent before it on that connection has been carried out, or never will be. It also assumes that the
+//! reply to a repeated release comes at once. Where either is not so, the TTL frees the key.
 
 use stateright::{Checker, Model, Property};
 
@@ -24,6 +29,10 @@ struct Rules {
     connections_are_told_apart: bool,
     /// S3: a refusal speaks for its own request alone.
     refusals_are_counted: bool,
+    /// The release that is sent at once goes into the backlog if it fails.
+    backlog_takes_the_release: bool,
+    /// So does a release behind a request.
+    backlog_takes_releases_behind: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -43,6 +52,8 @@ struct State {
     /// The one behind an acquire, on its connection.
     behind_acquire: Request,
     behind_repair: Request,
+    /// The backlog has a release. One that fails again stays there, which changes no state.
+    is_in_backlog: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -86,6 +97,10 @@ enum Action {
     Release,
     ReleaseBehindAcquire,
     ReleaseBehindRepair,
+    FailRelease,
+    FailBehindAcquire,
+    FailBehindRepair,
+    ReleaseFromBacklog,
     Vanish,
 }
 
@@ -152,6 +167,16 @@ impl Model for Rules {
             behind(state.repair, state.behind_repair),
             Action::ReleaseBehindRepair,
         );
+        can(state.release == Request::Sent, Action::FailRelease);
+        can(
+            state.behind_acquire == Request::Sent,
+            Action::FailBehindAcquire,
+        );
+        can(
+            state.behind_repair == Request::Sent,
+            Action::FailBehindRepair,
+        );
+        can(state.is_in_backlog, Action::ReleaseFromBacklog);
         can(state.ours, Action::Vanish);
     }
 
@@ -211,6 +236,28 @@ impl Model for Rules {
                 state.behind_repair = Request::Done;
                 state.ours = false;
             }
+            Action::FailRelease => {
+                state.release = Request::Done;
+                if state.behind.is_acquires() {
+                    state.acquire = Request::Done;
+                }
+                if state.behind.is_repairs() {
+                    state.repair = Request::Done;
+                }
+                state.is_in_backlog |= self.backlog_takes_the_release;
+            }
+            Action::FailBehindAcquire => {
+                (state.acquire, state.behind_acquire) = (Request::Done, Request::Done);
+                state.is_in_backlog |= self.backlog_takes_releases_behind;
+            }
+            Action::FailBehindRepair => {
+                (state.repair, state.behind_repair) = (Request::Done, Request::Done);
+                state.is_in_backlog |= self.backlog_takes_releases_behind;
+            }
+            Action::ReleaseFromBacklog => {
+                state.is_in_backlog = false;
+                state.ours = false;
+            }
             Action::Vanish => state.ours = false,
         }
         Some(state)
@@ -220,7 +267,8 @@ impl Model for Rules {
         vec![Property::always(RELEASED, |_, state: &State| {
             let waits = |release: Request| release == Request::Sent;
             let releases = [state.release, state.behind_acquire, state.behind_repair];
-            !(state.ended && state.ours && !releases.into_iter().any(waits))
+            let is_owed = state.is_in_backlog || releases.into_iter().any(waits);
+            !state.ended || !state.ours || is_owed
         })]
     }
 }
@@ -272,6 +320,8 @@ const ALL: Rules = Rules {
     release_again: true,
     connections_are_told_apart: true,
     refusals_are_counted: true,
+    backlog_takes_the_release: true,
+    backlog_takes_releases_behind: true,
 };
 
 fn is_broken(rules: Rules) -> bool {
@@ -312,6 +362,22 @@ fn p10_a_release_on_another_connection_that_is_taken_for_one_behind_a_request_is
 fn p10_a_refusal_that_is_taken_for_an_answer_to_all_is_found() {
     assert!(is_broken(Rules {
         refusals_are_counted: false,
+        ..ALL
+    }));
+}
+
+#[test]
+fn p9_a_failed_release_that_is_not_repeated_is_found() {
+    assert!(is_broken(Rules {
+        backlog_takes_the_release: false,
+        ..ALL
+    }));
+}
+
+#[test]
+fn p10_a_failed_release_behind_a_request_that_is_not_repeated_is_found() {
+    assert!(is_broken(Rules {
+        backlog_takes_releases_behind: false,
         ..ALL
     }));
 }

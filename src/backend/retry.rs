@@ -15,7 +15,8 @@ use crate::util::backoff::Backoff;
 const ACQUIRE_BACKOFF: Backoff =
     Backoff::new(Duration::from_millis(10), Duration::from_millis(500));
 const CALLER_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(100));
-const BACKGROUND_BACKOFF: Backoff =
+/// Also for the releases that have failed at one server of a quorum.
+pub(crate) const BACKGROUND_BACKOFF: Backoff =
     Backoff::new(Duration::from_millis(5), Duration::from_millis(500));
 /// The release of a lock that was held is repeated for this long although it is refused. The cause may be
 /// gone soon, as with an old password.

@@ -1,7 +1,10 @@
 //! `Backlog`: the releases that have failed at one server of a quorum.
 //!
-//! The caller's release returns when a majority has replied. A key that stays at another server is a
-//! vote that the next contender cannot get. If one more server fails, the free lock may look taken.
+//! The caller's release returns when a majority has replied. A key that stays at another server keeps
+//! that server from granting the lock to the next caller. If one more server fails, the free lock may look taken.
+//!
+//! The watchdog's queue of releases cannot repeat these: it is done with a release when a majority has
+//! replied. `models/src/quorum_release_model.rs` finds a key that stays without the backlog.
 
 use std::collections::VecDeque;
 use std::mem;

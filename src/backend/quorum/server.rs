@@ -1,4 +1,4 @@
-//! Tracks the health of one server of a quorum, and releases claims there.
+//! Tracks the health of one server of a quorum, and releases locks there.
 
 use std::slice;
 use std::sync::{Arc, OnceLock};
@@ -13,17 +13,14 @@ use crate::backend::quorum::backlog::{Backlog, OwedRelease};
 use crate::backend::quorum::claim_state::state_of;
 use crate::backend::quorum::member::Member;
 use crate::backend::redis::pool::distinct_servers::SecondName;
+use crate::backend::retry::BACKGROUND_BACKOFF;
 use crate::backend::{Claim, Freed, SentBehind};
 use crate::error::Fault;
 use crate::telemetry::events::{emit, event};
 use crate::telemetry::throttle::Throttle;
-use crate::util::backoff::Backoff;
 
 /// How many releases of the backlog are sent at a time while the server replies.
 const BACKLOG_ROUND: usize = 64;
-/// The pauses between the attempts at a backlog while the server does not reply.
-const FIRST_BACKLOG_PAUSE: Duration = Duration::from_millis(5);
-const MAX_BACKLOG_PAUSE: Duration = Duration::from_millis(500);
 /// The usual reply time is a moving average. The newest reply has a weight of one divided by this.
 const REPLY_TIME_SMOOTHING: u32 = 4;
 
@@ -227,7 +224,7 @@ impl QuorumServer {
     /// Sends the backlog until it is empty. While the server does not reply, only one release is sent
     /// at a time.
     async fn send_backlog(self: Arc<Self>, timeout: Duration) {
-        let mut pauses = Backoff::new(FIRST_BACKLOG_PAUSE, MAX_BACKLOG_PAUSE);
+        let mut pauses = BACKGROUND_BACKOFF;
         let mut count = 1;
         while let Some(releases) = self.backlog.take(count) {
             let send = async |release: OwedRelease| {
