@@ -1,4 +1,4 @@
-//! `Kind`: whether a claim is for a mutex, a reader, a writer or permits.
+//! `Kind`: whether a lock is a mutex, a reader, a writer or permits.
 
 /// The limit of a read-write lock: larger than any number of readers. A writer takes all of it.
 const MAX_WEIGHT: u64 = 1 << 40;

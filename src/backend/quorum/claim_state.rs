@@ -1,10 +1,11 @@
-//! Tracks the state of one claim at each server of a quorum.
+//! Tracks what one attempt to take a lock (a `Claim`: the key, and a value of its own) has left at each
+//! server of a quorum. A server that has set the key to that value has given the claim its *vote*.
 //!
 //! # Invariants
 //!
 //! * **S1** A request that can set the claim's key (an acquire, a repair) is begun only while the
 //!   claim has not ended. Once the claim has ended, no such request is in flight: each has a reply, or
-//!   was cancelled and is in doubt at its server.
+//!   was cancelled and is *in doubt*: its server may yet run it.
 //! * **S2** A server gets a release of the claim at once. On the connection of a cancelled request,
 //!   that release runs after the request, and ends the doubt. If a request stays in doubt, because it
 //!   used another connection or the release had no reply, another release is sent behind it.
@@ -16,8 +17,8 @@
 //! * **S5** If a server has replied that the claim has its vote under another name, no later reply
 //!   under this name counts for the claim.
 //!
-//! So no repair outlives a release: neither one that was about to start when the release began
-//! (S1), nor one in flight (S2). A release that is retried keeps the replies of earlier attempts.
+//! So no repair outlives a release: S1 stops one that was about to start when the release began, and
+//! S2 undoes one in flight. A release that is retried keeps the replies of earlier attempts.
 
 use std::pin::Pin;
 use std::sync::{Arc, Weak};

@@ -1,16 +1,17 @@
 //! Derives one fencing token from the tokens that a majority has granted.
 //!
-//! A server keeps the counter and the value of the claim that wrote it. A grant returns the next token,
-//! or the floor if that is larger. All servers get the same floor, so they usually return the same
-//! token. Then a majority has reserved the token, and nothing is left to do. (A server whose vote was
-//! kept may have reserved fewer tokens than the others: then the rest is written back, too.)
+//! A server keeps the counter and the value of the acquisition that wrote it. A grant returns the next
+//! token, or the smallest one that the client accepts, if that is larger. All servers are told the same
+//! smallest token, so they usually return the same token. Then a majority has reserved the token, and
+//! nothing is left to do. (A server whose grant was kept from an earlier attempt may have reserved fewer
+//! tokens than the others: then the rest is written back, too.)
 //!
-//! Why the order of P8 holds: a token is at a majority of the servers before the acquire returns. The
+//! Why tokens grow: a token is at a majority of the servers before the acquire returns. The
 //! majority of any later acquire includes one of these servers, which returns a larger token.
 //!
 //! Why tokens are unique: the majorities of two holders share a server as well. That server accepts a
-//! token only if it is above the counter, or if the same claim wrote the counter and the token is not
-//! below it. (A larger token of the same claim can come from a grant that ran late, after another claim
+//! token only if it is above the counter, or if the same acquisition wrote the counter and the token is not
+//! below it. (A larger token of the same acquisition can come from a grant that ran late, after another
 //! had the smaller token.) The model in `models/` searches for a counterexample, and finds one when any
 //! of these rules is removed.
 

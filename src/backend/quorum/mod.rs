@@ -1,5 +1,7 @@
 //! Implements locks over a majority of independent servers: Redlock, with fencing tokens.
 //!
+//! A caller that asks for a lock is a *contender*, and a server's grant is a *vote* for it.
+//!
 //! # Limitations
 //!
 //! * Locks exclude each other as long as a majority of the servers keeps the keys that were set
@@ -11,7 +13,7 @@
 //!   or removed server, and by no more.
 //! * A server under two names counts once. Connections under the second name are refused: see
 //!   [`distinct_servers`](crate::backend::redis::pool::distinct_servers). If the server does not tell
-//!   its `run_id`, its vote shows the second name, which then does not count for that claim (S5).
+//!   its `run_id`, its vote shows the second name, which then does not count for that lock.
 //! * Waiters are served in order while all of them use the queue of one server. Only the first
 //!   attempt of a new contender can overtake them. While contenders use the queues of different
 //!   servers, the order is random.
@@ -22,8 +24,8 @@
 //! 1. **Acquire**: all servers are asked at once, with the same value, TTL and smallest fencing
 //!    token. With a majority of grants, the lock is ours, and the lease lasts for as long as a majority
 //!    keeps the key. Otherwise, the votes are released, and the contender goes on with a new value,
-//!    which no release of the old value can affect. In its turn (6), a contender first asks a few more
-//!    times with the same value, and keeps its votes meanwhile.
+//!    which no release of the old value can affect. A contender that is first in the queue asks a few more
+//!    times with the same value before that, and keeps its votes meanwhile.
 //! 2. **Token**: the largest token that the majority granted. If each server of a majority granted
 //!    this token, nothing is left to do. If not, it is written to the others, and a majority must
 //!    accept it: see [`fence`].
@@ -31,7 +33,7 @@
 //!    majority, the lease is lost. In all other cases the outcome is unknown, and the renewal is
 //!    repeated.
 //! 4. **Repair**: while the lock is held, its key is also set at the other servers, if it is free
-//!    there: the one exception to P7. A repair begins when a server refuses what the majority
+//!    there: nothing else re-creates a key. A repair begins when a server refuses what the majority
 //!    grants (usually because another contender still has its key there for a moment), when a
 //!    server fails meanwhile, and when a renewal does not find the key at a server. It is retried
 //!    for a short while, on the watchdog's thread. No repair follows a release: see [`claim_state`].
@@ -42,7 +44,7 @@
 //!    [`turn`].
 //!
 //! Replies after the majority's are handled in the background, on the runtime of the request: a
-//! late grant is kept, or released if the claim has ended meanwhile. If that runtime ends before
+//! late grant is kept, or released if its contender no longer wants it. If that runtime ends before
 //! all servers have replied to a release, the watchdog repeats the release. All other clean-up begins
 //! on the watchdog's runtime.
 

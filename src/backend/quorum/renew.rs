@@ -1,4 +1,4 @@
-//! Renews a claim at a majority of the servers, or checks whether a majority has its key.
+//! Renews a lock at a majority of the servers, or checks whether a majority has its key.
 
 use std::slice;
 use std::sync::Arc;

@@ -1,6 +1,6 @@
 //! Gives the key of a held lock to servers that lack it.
 //!
-//! S1 and S2 of [`claim_state`](crate::backend::quorum::claim_state) apply to a repair, so no repair
+//! [`claim_state`](crate::backend::quorum::claim_state) treats a repair like an acquire, so no repair
 //! outlives a release. A repair runs on the watchdog's thread, and retries a server that fails.
 //!
 //! A repair also begins when it is unknown whether a majority has the key, because the server that lacks
@@ -8,7 +8,7 @@
 //! no lease. A lease is only extended by a majority that renews it before its deadline.
 //!
 //! `force_release` leaves a mark at each server where it finds a holder, and the server refuses that
-//! holder's repairs. The next contender overwrites the mark, so a claim that has seen one mark repairs no
+//! holder's repairs. The next acquire overwrites the mark, so a holder that has seen one mark repairs no
 //! server any more. `models/src/quorum_holding_model.rs` checks both rules.
 
 use std::sync::Arc;

@@ -1,16 +1,17 @@
-//! Makes contenders for a lock of a quorum wait in order of arrival.
+//! Makes those who ask a quorum for a lock, the *contenders*, wait in order of arrival.
 //!
-//! Contenders that ask at the same time would split the votes, so that none gets a majority. So
-//! contenders that were refused queue at *one* server: the first, by name, that replies. This queue
-//! works like a single server's (`acquire/wait_in_redis.rs`, `queue.lua`), with heartbeats, and with
-//! releases that grant the lock *there* to the first waiter. In a quorum, such a grant only announces
-//! whose turn it is.
+//! Each server has one *vote*: it grants its key to one contender. Contenders that ask at the same time
+//! would split the votes, so that none gets a majority. So contenders that were refused queue at *one*
+//! server: the first, by name, that replies. This queue works like a single server's
+//! (`acquire/wait_in_redis.rs`, `queue.lua`): waiters show by *heartbeats* that they live, and a release
+//! grants the lock *there* to the first waiter. In a quorum, such a grant only announces whose *turn* it
+//! is to ask all servers.
 //!
 //! # Protocol
 //!
 //! 1. A contender sends its heartbeats to the queue's server. If that server does not reply soon, the
 //!    next one takes over. The first server is tried again after a while, and then the queue moves back.
-//!    A contender that finds the queue moved continues with another claim.
+//!    A contender that finds the queue moved continues with a new value.
 //! 2. A release also goes to the queue's server, which passes its key on to the first waiter, and
 //!    notifies it. That waiter asks all servers for their votes. (The queue's server already has
 //!    the waiter's key, and votes for it at once.)
@@ -34,12 +35,12 @@
 //!
 //! * **T1 Only a majority grants a lock.** Neither the reply to a heartbeat nor the message about a
 //!   grant is a vote, or carries a fencing token that is used. A vote is the reply to an attempt,
-//!   and counts under S4. So P1, P2, P3 and P8 do not depend on the queue.
-//! * **T2 No contender waits forever** (P11). Each wait is bounded by a heartbeat or a poll. The
+//!   and counts as `claim_state.rs` says. So exclusion, deadlines and tokens do not depend on the queue.
+//! * **T2 No contender waits forever.** Each wait is bounded by a heartbeat or a poll. The
 //!   queue of a server that does not reply, or that others do not use, is abandoned. A waiter that
 //!   dies is skipped after its waiter TTL, and one that dies in its turn after the TTL.
-//! * **T3 Nothing is left** (P10). A claim that may be in the queue of a server leaves it by
-//!   `leave`, which removes it and passes on a lock that it was granted. A grant to a claim that
+//! * **T3 Nothing is left.** A contender that may be in the queue of a server leaves it by
+//!   `leave`, which removes it and passes on a lock that it was granted. A grant to one that
 //!   has left is passed on.
 //!
 //! `models/src/quorum_queue_model.rs` searches for a state from which no contender gets the lock.

@@ -1,4 +1,4 @@
-//! Asks the servers for their votes, and counts them.
+//! Asks each server of a quorum to grant a lock, and counts these *votes*.
 
 use std::slice;
 use std::sync::Arc;

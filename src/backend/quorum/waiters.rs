@@ -1,5 +1,5 @@
-//! Keeps track of the claims of this process that wait in a quorum's queue, and wakes a waiter when a
-//! server announces its turn.
+//! Keeps track of the callers of this process that wait in a quorum's queue, and wakes one when a server
+//! announces that it is the next.
 
 use std::collections::HashMap;
 use std::sync::Arc;

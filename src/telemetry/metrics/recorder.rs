@@ -1,4 +1,4 @@
-//! Passes each fact to the recorder, as metrics with the names that `docs/observing.md` lists.
+//! Passes what has happened (a `Fact`) to the user's recorder, as metrics with the names that `docs/observing.md` lists.
 
 use std::cell::RefCell;
 use std::sync::atomic::{AtomicI64, Ordering};
