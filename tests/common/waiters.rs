@@ -18,6 +18,15 @@ pub async fn connect(server: &Server) -> Locker {
     Locker::connect(server.url()).await.unwrap()
 }
 
+/// Three lockers, which act like three processes.
+pub async fn some(server: &Server) -> [Locker; 3] {
+    [
+        connect(server).await,
+        connect(server).await,
+        connect(server).await,
+    ]
+}
+
 /// A lock of each kind, each with keys of its own.
 pub fn each_kind(locker: &Locker) -> [Lock; 5] {
     [
@@ -33,6 +42,13 @@ pub fn each_kind(locker: &Locker) -> [Lock; 5] {
 pub fn wait_for(lock: &Lock) -> JoinHandle<LockGuard> {
     let lock = lock.clone();
     tokio::spawn(async move { lock.lock().await.unwrap() })
+}
+
+/// Like [`wait_for`], and returns when the waiter has this place in the queue in Redis.
+pub async fn queue(server: &Server, lock: &Lock, place: u64) -> JoinHandle<LockGuard> {
+    let waiter = wait_for(lock);
+    until_queued(server, lock.key(), place).await;
+    waiter
 }
 
 /// What a task ends with; panics when it does not end.

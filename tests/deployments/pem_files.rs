@@ -7,10 +7,12 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use certificates::Authority;
-use redlease::{Builder, Error, Locker};
+use redlease::Error;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use testkit::{DEADLINE, Identity, Server, Tls};
+use testkit::{Identity, Server, Tls};
+
+use crate::tls::patient;
 
 /// Changes the text of a file.
 type Saving = fn(&str) -> Vec<u8>;
@@ -22,10 +24,6 @@ fn fixture(name: &str) -> PathBuf {
 
 fn read(name: &str) -> Vec<u8> {
     fs::read(fixture(name)).unwrap()
-}
-
-fn patient() -> Builder {
-    Locker::builder().command_timeout(DEADLINE)
 }
 
 /// All that an error and its sources show.

@@ -18,9 +18,9 @@ use tokio::time::timeout;
 use crate::common::child::child_process;
 
 /// In which time a mistake is named.
-const SOON: Duration = Duration::from_secs(2);
+pub(crate) const SOON: Duration = Duration::from_secs(2);
 /// How often a busy machine may take longer.
-const ATTEMPTS: usize = 5;
+pub(crate) const ATTEMPTS: usize = 5;
 
 /// A server with TLS whose authority is known, or the end of the test where there is no TLS.
 macro_rules! server {
@@ -34,20 +34,20 @@ macro_rules! server {
 
 /// A builder that puts up with a slow machine: an unoptimised build takes long to read the system's
 /// authorities.
-fn patient() -> Builder {
+pub(crate) fn patient() -> Builder {
     Locker::builder().command_timeout(DEADLINE)
 }
 
-fn trusting(authority: &Authority) -> Builder {
+pub(crate) fn trusting(authority: &Authority) -> Builder {
     patient().root_certificates(authority.root())
 }
 
-fn with_client(builder: Builder, identity: &Identity) -> Builder {
+pub(crate) fn with_client(builder: Builder, identity: &Identity) -> Builder {
     builder.client_certificate(identity.certificate_pem(), identity.key_pem())
 }
 
 /// The error, and what stands behind it.
-fn text(error: &Error) -> String {
+pub(crate) fn text(error: &Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {

@@ -10,17 +10,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
 use certificates::Authority;
-use redlease::{Builder, Error, Locker};
+use redlease::{Error, Locker};
 use testkit::{Cluster, ClusterOptions, DEADLINE, Launch, Server, Tls, eventually, unique_key};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy};
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::common::child::child_process;
-
-fn trusting(authority: &Authority) -> Builder {
-    let builder = Locker::builder().command_timeout(DEADLINE);
-    builder.root_certificates(authority.root())
-}
+use crate::tls::trusting;
 
 fn kill_connections(server: &Server) {
     for kind in ["normal", "pubsub"] {

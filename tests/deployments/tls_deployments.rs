@@ -2,45 +2,15 @@
 
 #![cfg(any(feature = "tls", feature = "tls-aws-lc-rs"))]
 
-use std::error::Error as _;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use certificates::Authority;
-use redlease::{Builder, Error, Locker};
+use redlease::{Error, Locker};
 use testkit::{
-    Cluster, ClusterOptions, DEADLINE, Identity, Launch, MASTER, SentinelOptions, Sentinels,
-    Server, Tls, unique_key,
+    Cluster, ClusterOptions, Launch, MASTER, SentinelOptions, Sentinels, Server, Tls, unique_key,
 };
 
-/// In which time a mistake is named.
-const SOON: Duration = Duration::from_secs(2);
-/// How often a busy machine may take longer.
-const ATTEMPTS: usize = 5;
-
-/// A builder that puts up with a slow machine: an unoptimised build takes long to read the system's
-/// authorities.
-fn patient() -> Builder {
-    Locker::builder().command_timeout(DEADLINE)
-}
-
-fn trusting(authority: &Authority) -> Builder {
-    patient().root_certificates(authority.root())
-}
-
-fn with_client(builder: Builder, identity: &Identity) -> Builder {
-    builder.client_certificate(identity.certificate_pem(), identity.key_pem())
-}
-
-/// The error, and what stands behind it.
-fn text(error: &Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        text = format!("{text}: {error}");
-        cause = error.source();
-    }
-    text
-}
+use crate::tls::{ATTEMPTS, SOON, text, trusting, with_client};
 
 /// Connecting is refused at once, and the error says why.
 async fn is_refused(connect: impl AsyncFn() -> Result<Locker, Error>, why: &str) {

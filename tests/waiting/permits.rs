@@ -4,26 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use redlease::{Holds, LockGuard, Locker, LostReason};
+use redlease::{Holds, Locker, LostReason};
 use testkit::*;
-use tokio::task::JoinHandle;
 
 use crate::common::waiters::*;
-
-/// Waits for a lock, and has its place in the queue when this returns.
-async fn queue(server: &Server, lock: &redlease::Lock, place: u64) -> JoinHandle<LockGuard> {
-    let waiter = wait_for(lock);
-    until_queued(server, lock.key(), place).await;
-    waiter
-}
-
-async fn some(server: &Server) -> [Locker; 3] {
-    [
-        connect(server).await,
-        connect(server).await,
-        connect(server).await,
-    ]
-}
 
 #[tokio::test]
 async fn p1_no_more_permits_are_held_than_the_limit_says() {

@@ -4,26 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use redlease::{Error, Holds, LockGuard, Locker, LostReason};
+use redlease::{Error, Holds, LostReason};
 use testkit::*;
-use tokio::task::JoinHandle;
 
 use crate::common::waiters::*;
-
-/// Waits for a lock, and has its place in the queue when this returns.
-async fn queue(server: &Server, lock: &redlease::Lock, place: u64) -> JoinHandle<LockGuard> {
-    let waiter = wait_for(lock);
-    until_queued(server, lock.key(), place).await;
-    waiter
-}
-
-async fn some(server: &Server) -> [Locker; 3] {
-    [
-        connect(server).await,
-        connect(server).await,
-        connect(server).await,
-    ]
-}
 
 #[tokio::test]
 async fn readers_hold_beside_each_other_and_a_writer_alone() {
