@@ -30,7 +30,7 @@ fn almost_endless() -> impl Iterator<Item = Duration> {
 }
 
 #[tokio::test]
-async fn a_wait_of_any_length_is_one() {
+async fn a_limit_too_long_for_the_clock_still_waits_for_the_lock() {
     let server = Server::start();
     for locker in [connect(&server).await, Locker::in_memory()] {
         for limit in ENDLESS.into_iter().chain(almost_endless()) {
@@ -47,7 +47,7 @@ async fn a_wait_of_any_length_is_one() {
 }
 
 #[test]
-fn a_blocking_wait_of_any_length_is_one() {
+fn a_limit_too_long_for_the_clock_still_waits_in_the_blocking_api() {
     let locker = blocking::Locker::in_memory();
     for limit in ENDLESS.into_iter().chain(almost_endless()) {
         let lock = locker.mutex(unique_key());

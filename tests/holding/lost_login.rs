@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use redlease::redis::{Client, cmd};
 use redlease::{Credentials, Error, LockGuard, Locker};
 use testkit::*;
 use tokio::task::JoinHandle;
@@ -63,15 +64,20 @@ async fn p13_a_connection_that_was_logged_out_is_replaced() {
         return;
     };
     server.command::<()>(&["CONFIG", "SET", "requirepass", "pw"]);
+    let admin = Client::open(format!("redis://:pw@127.0.0.1:{}/", server.port));
+    let mut admin = admin.unwrap().get_connection().unwrap();
     for query in ["", "?protocol=2"] {
         let proxy = Proxy::before(server.port);
         let url = format!("redis://:pw@{}/{query}", proxy.server());
         let locker = Locker::connect(url).await.unwrap();
         let lock = locker.mutex(unique_key());
+        cmd("CONFIG").arg("RESETSTAT").exec(&mut admin).unwrap();
         // `force_release` begins with a `PING`, and is the call that meets the lost login.
         proxy.replace("PING", &["RESET"]);
         let _ = lock.force_release().await;
         proxy.replace("PING", &["PING"]);
+        let errors: String = cmd("INFO").arg("errorstats").query(&mut admin).unwrap();
+        assert!(errors.contains("NOAUTH"), "nobody was logged out: {errors}");
         let guard = lock.lock().await.expect("a new connection logs in");
         guard.unlock().await.unwrap();
     }

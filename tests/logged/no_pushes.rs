@@ -51,7 +51,7 @@ async fn take_turns(server: &Server, url: &str, name: &str) {
 }
 
 #[tokio::test]
-async fn a_server_that_speaks_resp2_only() {
+async fn waiters_get_their_turns_on_a_server_that_speaks_resp2_only() {
     said::listen();
     let server = Server::start();
     let proxy = Proxy::before(server.port);
@@ -66,7 +66,7 @@ async fn a_server_that_speaks_resp2_only() {
 }
 
 #[tokio::test]
-async fn something_on_the_way_swallows_every_push() {
+async fn waiters_get_their_turns_although_a_proxy_swallows_every_push() {
     said::listen();
     let server = Server::start();
     let proxy = Proxy::before(server.port);
@@ -105,7 +105,7 @@ async fn p11_pushes_that_stop_to_come_are_noticed() {
 }
 
 #[tokio::test]
-async fn users_without_the_rights_for_pushes() {
+async fn waiters_get_their_turns_without_the_rights_for_pushes() {
     said::listen();
     let Some(server) = Server::with_command("ACL") else {
         return;

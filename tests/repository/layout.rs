@@ -156,7 +156,7 @@ fn last_part(path: &str) -> &str {
 
 fn is_of_tests(file: &str) -> bool {
     let mut parts = file.trim_end_matches(".rs").split('/');
-    parts.any(|part| ["tests", "models", "fake", "faulty"].contains(&part))
+    parts.any(|part| ["tests", "models", "faulty"].contains(&part))
 }
 
 /// Every path into the crate that a text uses, by an import or inline. Comments are left out, and so
@@ -262,13 +262,18 @@ fn every_event_is_emitted() {
         }
         let calls = text.match_indices("tracing::");
         for (at, _) in calls.chain(text.match_indices("event!(")) {
-            let before = text[..at].trim_end_matches("lease_").trim_end();
-            if before.ends_with("\nuse") || before.ends_with(" use") {
+            let before = text[..at].trim_end_matches("lease_");
+            if before.split_whitespace().next_back() == Some("use") {
                 continue;
             }
-            let is_emitted = before.ends_with("emit(move || {")
-                || before.ends_with("emit_debug(move || {")
-                || before.ends_with("Span::open(|| {");
+            // Formatting decides about the white space, and about the braces of a closure.
+            let before: String = before.split_whitespace().collect();
+            let before = before.trim_end_matches('{');
+            let is_emitted = before.strip_suffix("||").is_some_and(|before| {
+                let call = before.trim_end_matches("move");
+                let mut names = ["emit(", "emit_debug(", "Span::open("].into_iter();
+                names.any(|name| call.ends_with(name))
+            });
             assert!(is_emitted, "{file} calls tracing in place");
             events += 1;
         }

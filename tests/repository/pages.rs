@@ -2,6 +2,9 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use redlease::Locker;
 
 /// Replaces the link definitions of the guide's pages in rustdoc.
 const RUSTDOC_LINKS: &str = "docs/rustdoc/links.md";
@@ -232,17 +235,34 @@ fn rows_under(file: &str, heading: &str) -> Vec<Vec<String>> {
         .collect()
 }
 
+/// The options of a lock in the table of a file, with their defaults.
+fn documented_defaults(file: &str) -> Vec<(String, String)> {
+    let rows = rows_under(file, "# Options").into_iter();
+    let name = |cell: &str| cell.split('`').nth(1).expect("a name").to_owned();
+    let mut options: Vec<_> = rows.map(|row| (name(&row[0]), row[1].clone())).collect();
+    // A lock has the owner of its locker, which depends on the host.
+    options.retain(|(name, _)| name != "owner");
+    options.sort();
+    options
+}
+
 #[test]
 fn the_guide_lists_the_options_of_a_lock_with_their_defaults() {
-    let options = |file| {
-        let rows = rows_under(file, "# Options").into_iter();
-        let name = |cell: &str| cell.split('`').nth(1).expect("a name").to_owned();
-        let mut options: Vec<_> = rows.map(|row| (name(&row[0]), row[1].clone())).collect();
-        // A lock has the owner of its locker, whose default the guide gives.
-        options.retain(|(name, _)| name != "owner");
-        options.sort();
-        options
-    };
-    assert!(options("docs/basics.md").len() > 5);
-    assert_eq!(options("docs/basics.md"), options("src/lock/mod.rs"));
+    let defaults = documented_defaults("docs/basics.md");
+    assert!(defaults.len() > 5);
+    assert_eq!(defaults, documented_defaults("src/lock/mod.rs"));
+
+    // A lock shows the interval that follows from its TTL, and a builder the options as they are set.
+    let ttl = Duration::from_secs(60);
+    let lock = format!("{:?}", Locker::in_memory().mutex("k").ttl(ttl));
+    let builder = format!("{:?}", Locker::builder());
+    for (name, default) in defaults {
+        let (shown, value) = match default.strip_prefix("ttl/") {
+            Some(part) => (&lock, format!("{:?}", ttl / part.parse().unwrap())),
+            None if default == "none" => (&builder, "None".to_owned()),
+            None => (&builder, default.replace([' ', '`'], "")),
+        };
+        let field = format!(" {name}: {value},");
+        assert!(shown.contains(&field), "{name} is not {default}: {shown}");
+    }
 }

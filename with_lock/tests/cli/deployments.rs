@@ -76,7 +76,7 @@ fn a_server_on_the_other_side_of_the_world_takes_less_than_three_seconds() {
 
 #[cfg(feature = "tls")]
 #[test]
-fn so_does_one_with_tls() {
+fn a_server_with_tls_on_the_other_side_of_the_world_takes_less_than_three_seconds() {
     let authority = certificates::Authority::new();
     let Some(server) = Server::with_tls(testkit::Tls::new(&authority, authority.server())) else {
         return;
