@@ -31,6 +31,7 @@ mod quorum_faults;
 mod quorum_fence;
 mod quorum_turns;
 mod refused_campaigns;
+mod replaced_cluster;
 mod replicas;
 mod restart_grace;
 mod sentinel;

@@ -8,9 +8,13 @@
 //!   connections, and the map is refreshed on the watchdog's thread ([`refresh`]).
 //! * **N3** A request that a server refused was not carried out there. A request without a reply
 //!   may yet be carried out, and is cleaned up on the same connection (P10).
+//! * **N4** A connection to an announced address is used only if its server knows one of the nodes of
+//!   the slot map ([`shard`]). Only the servers that the user named can lead to another cluster.
 
 mod map;
+mod members;
 mod refresh;
+mod shard;
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock, Weak};
@@ -24,14 +28,16 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::backend::fan_out::FanOut;
 use crate::backend::redis::cluster::map::{Address, SlotMap};
+use crate::backend::redis::cluster::members::Members;
+use crate::backend::redis::cluster::shard::Shard;
 use crate::backend::redis::connection::failure::Redirection;
 use crate::backend::redis::pool::Connections;
-use crate::backend::redis::pool::endpoint::{Endpoint, with_same_tls};
+use crate::backend::redis::pool::endpoint::{Endpoint, FixedEndpoint, with_same_tls};
 use crate::backend::redis::pool::settings::OpeningOptions;
 use crate::backend::redis::router::ClusterServers;
 use crate::backend::{BackendFuture, PushListener};
 use crate::error::Fault;
-use crate::types::key::{number_in, slot};
+use crate::types::key::slot;
 use crate::util::panic::catch_panic;
 
 /// How long connecting waits for the other servers once one has replied.
@@ -66,6 +72,8 @@ pub(crate) struct Cluster {
 /// The slot map, and the connections to the masters.
 struct Topology {
     slots: SlotMap,
+    /// The masters and replicas that were reported with the map.
+    members: Members,
     /// The connections to each master, in the order of the map.
     connections: Vec<Arc<Connections>>,
 }
@@ -92,6 +100,7 @@ impl Cluster {
             options,
             topology: RwLock::new(Topology {
                 slots: SlotMap::empty(),
+                members: Members::default(),
                 connections: Vec::new(),
             }),
             guests: Mutex::default(),
@@ -106,16 +115,14 @@ impl Cluster {
     fn seed_connections(&self) -> &[Arc<Connections>] {
         self.seed_connections.get_or_init(|| {
             let seeds = self.seeds.iter().cloned();
-            seeds.map(|seed| self.connections(seed)).collect()
+            seeds
+                .map(|seed| self.connections(seed, FixedEndpoint))
+                .collect()
         })
     }
 
     /// Creates connections to a server, without opening one.
-    fn connections(&self, info: ConnectionInfo) -> Arc<Connections> {
-        let endpoint = Shard {
-            cluster: Weak::clone(&self.this),
-            address: Address::of(info.addr()),
-        };
+    fn connections(&self, info: ConnectionInfo, endpoint: impl Endpoint) -> Arc<Connections> {
         let listener = Arc::clone(&self.listener);
         let options = self.options.clone();
         Arc::new(Connections::new(
@@ -128,13 +135,17 @@ impl Cluster {
 
     /// Creates connections to a server that the cluster has announced, without opening one.
     fn connections_to(&self, address: &Address) -> Arc<Connections> {
+        let endpoint = Shard {
+            cluster: Weak::clone(&self.this),
+            address: address.clone(),
+        };
         let info = self.seeds[0].clone();
         let address = with_same_tls(info.addr(), address.host.clone(), address.port);
-        self.connections(info.set_addr(address))
+        self.connections(info.set_addr(address), endpoint)
     }
 
     /// Replaces the slot map.
-    fn update(&self, slots: SlotMap) {
+    fn update(&self, slots: SlotMap, members: Members) {
         let mut topology = self.topology.write();
         let reused = |master: &Address| {
             // Connections to a master that had no slots have no channel in one of its slots, so they
@@ -148,12 +159,29 @@ impl Cluster {
             .iter()
             .map(|master| reused(master).unwrap_or_else(|| self.connections_to(master)));
         let connections = connections.collect();
-        let before = std::mem::replace(&mut *topology, Topology { slots, connections });
+        let before = std::mem::replace(
+            &mut *topology,
+            Topology {
+                slots,
+                members,
+                connections,
+            },
+        );
         drop(topology);
         // Dropping the old topology closes the unused connections, so the lock is released first.
         drop(before);
         let mut guests = self.guests.lock();
         guests.retain(|_, guest| guest.last_used.elapsed() < MAX_GUEST_IDLE);
+    }
+
+    /// Closes all connections. The next cluster may announce the same host names as the one that they lead to.
+    fn close_connections(&self) {
+        let masters = self.topology.read().connections.clone();
+        let guests = std::mem::take(&mut *self.guests.lock());
+        let guests = guests.into_values().map(|guest| guest.connections);
+        for connections in masters.into_iter().chain(guests) {
+            connections.close();
+        }
     }
 
     /// The connections to a server to which a single request was redirected.
@@ -317,33 +345,6 @@ impl Address {
 /// The host in the name of a connection's server.
 fn host_of(server: &str) -> &str {
     server.rsplit_once(':').map_or(server, |(host, _)| host)
-}
-
-/// One server of a cluster.
-struct Shard {
-    cluster: Weak<Cluster>,
-    address: Address,
-}
-
-impl Endpoint for Shard {
-    fn announced_by(&self) -> Option<Arc<str>> {
-        let cluster = self.cluster.upgrade()?;
-        let is_this = |seed: &ConnectionInfo| Address::of(seed.addr()) == self.address;
-        let is_seed = cluster.seeds.iter().any(is_this);
-        (!is_seed).then(|| Arc::clone(&cluster.name))
-    }
-
-    fn tag(&self) -> Option<String> {
-        let cluster = self.cluster.upgrade()?;
-        let slot = cluster.topology.read().slots.slot_of(&self.address)?;
-        Some(number_in(slot).to_string())
-    }
-
-    fn on_moved_tag(&self) {
-        if let Some(cluster) = self.cluster.upgrade() {
-            cluster.refresh();
-        }
-    }
 }
 
 #[cfg(test)]

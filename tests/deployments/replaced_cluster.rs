@@ -1,0 +1,214 @@
+//! The URL of a cluster comes to lead elsewhere, and the addresses of its masters go to other servers.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use redlease::{Builder, Error, Locker, LostReason};
+use testkit::{Cluster, ClusterOptions, DEADLINE, Proxy, Server, eventually, key_in};
+
+use crate::common::waiters::within;
+use crate::common::watching::DAY;
+
+fn builder() -> Builder {
+    Locker::builder().ttl(DAY).outage_limit(DEADLINE)
+}
+
+fn masters(masters: u16) -> Cluster {
+    Cluster::with(&ClusterOptions {
+        masters,
+        replicas: 0,
+        node_timeout: DEADLINE,
+        full_coverage: false,
+        ..ClusterOptions::default()
+    })
+}
+
+fn empty_node() -> Server {
+    Server::with(&["--cluster-enabled", "yes"])
+}
+
+/// A locker that reaches a cluster by a name, and each master by an address, all of which can move.
+struct Connected {
+    locker: Locker,
+    name: Proxy,
+    addresses: Vec<Proxy>,
+}
+
+impl Connected {
+    async fn to(cluster: &Cluster) -> Self {
+        Self::with_options(cluster, "").await
+    }
+
+    async fn with_options(cluster: &Cluster, url_options: &str) -> Self {
+        let name = Proxy::before(cluster.nodes[0].port);
+        let ports = || cluster.nodes.iter().map(|node| node.port);
+        let addresses: Vec<_> = ports().map(Proxy::before).collect();
+        let map: HashMap<_, _> = ports().zip(addresses.iter().map(Proxy::port)).collect();
+        let map = move |host: &str, port| (host.to_owned(), *map.get(&port).unwrap_or(&port));
+        let locker = builder()
+            .address_map(map)
+            .cluster([name.url() + url_options])
+            .await;
+        Self {
+            locker: locker.unwrap(),
+            name,
+            addresses,
+        }
+    }
+
+    /// Leads the name to another server, or to none.
+    fn move_name(&self, to: Option<&Server>) {
+        match to {
+            Some(server) => self.name.lead_to(server.port),
+            None => self.name.refuse(),
+        }
+    }
+
+    /// Gives the address of a master to another server.
+    fn reuse(&self, master: usize, server: &Server) {
+        self.addresses[master].lead_to(server.port);
+        self.addresses[master].cut();
+    }
+
+    /// Fails unless the locker finds that the lock in a slot is held at the cluster of the name.
+    async fn assert_excluded_in(&self, slot: u16) {
+        let key = key_in(slot);
+        let later = builder().cluster([self.name.url()]).await.unwrap();
+        let _guard = later.mutex(&key).lock().await.unwrap();
+        let second = self.locker.mutex(&key).try_lock().await.unwrap();
+        assert!(second.is_none(), "two holders");
+    }
+}
+
+#[tokio::test]
+async fn a_new_cluster_is_found_although_one_former_master_lives_on() {
+    for count in [2, 3] {
+        let (old, new) = (masters(count), masters(1));
+        let connected = Connected::to(&old).await;
+        let held = connected.locker.mutex(old.key_at(0)).lock().await.unwrap();
+        connected.name.lead_to(new.nodes[0].port);
+        connected.addresses[1..].iter().for_each(Proxy::refuse);
+        connected.assert_excluded_in(16_383).await;
+        connected.assert_excluded_in(0).await;
+        within(DEADLINE, "the loss", held.lost().cancelled()).await;
+        assert_eq!(held.lost_reason(), Some(LostReason::Removed));
+    }
+}
+
+#[tokio::test]
+async fn a_new_cluster_is_found_although_an_empty_node_has_a_former_address() {
+    let (old, new, empty) = (masters(1), masters(1), empty_node());
+    let connected = Connected::to(&old).await;
+    connected.name.refuse();
+    connected.reuse(0, &empty);
+    // The locker meets the empty node before the name leads anywhere.
+    let lock = connected.locker.mutex("k");
+    lock.try_lock_for(Duration::from_secs(1)).await.unwrap_err();
+    connected.name.lead_to(new.nodes[0].port);
+    connected.name.pass();
+    connected.assert_excluded_in(0).await;
+}
+
+#[tokio::test]
+async fn a_new_cluster_is_found_after_the_former_master_was_reset() {
+    let (old, new) = (masters(1), masters(1));
+    // A connection with RESP3 may end when the slot of its channel goes. This one stays open.
+    let connected = Connected::with_options(&old, "?protocol=resp2").await;
+    connected.name.lead_to(new.nodes[0].port);
+    old.nodes[0].command::<()>(&["CLUSTER", "RESET"]);
+    connected.assert_excluded_in(0).await;
+}
+
+#[tokio::test]
+async fn p1_a_stranger_at_the_address_of_a_master_gets_no_request() {
+    let (other_cluster, plain) = (masters(1), Server::start());
+    for stranger in [&other_cluster.nodes[0], &plain] {
+        let (old, new) = (masters(1), masters(1));
+        let connected = Connected::to(&old).await;
+        connected.name.refuse();
+        connected.reuse(0, stranger);
+        let lock = connected.locker.mutex("k");
+        let tried = lock.try_lock_for(Duration::from_secs(1)).await;
+        assert!(matches!(tried, Err(Error::Unavailable { .. })), "{tried:?}");
+        connected.name.lead_to(new.nodes[0].port);
+        connected.name.pass();
+        connected.assert_excluded_in(0).await;
+        assert_eq!(stranger.calls("evalsha"), 0);
+    }
+}
+
+#[tokio::test]
+async fn a_cluster_is_kept_while_most_masters_reply_wherever_its_name_leads() {
+    let (cluster, other, empty) = (masters(3), masters(1), empty_node());
+    for seed in [Some(&other.nodes[0]), Some(&empty), None] {
+        let connected = Connected::to(&cluster).await;
+        let lock = |master| connected.locker.mutex(cluster.key_at(master));
+        let held = lock(0).lock().await.unwrap();
+        connected.move_name(seed);
+        connected.addresses[2].refuse();
+        let tried = lock(2).try_lock_for(Duration::from_millis(500)).await;
+        assert!(matches!(tried, Err(Error::Unavailable { .. })), "{tried:?}");
+        connected.addresses[2].pass();
+        let guard = lock(2).lock().await.unwrap();
+        assert!(cluster.nodes[2].exists(guard.key()));
+        held.unlock().await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_cluster_is_kept_through_an_outage_of_all_masters_if_its_name_leads_to_no_other() {
+    let (cluster, empty) = (masters(2), empty_node());
+    for seed in [Some(&empty), None] {
+        let connected = Connected::to(&cluster).await;
+        let lock = connected.locker.mutex(cluster.key_at(0));
+        let held = lock.lock().await.unwrap();
+        let asked = connected.name.taken();
+        connected.move_name(seed);
+        connected.addresses.iter().for_each(Proxy::refuse);
+        let holder = tokio::spawn(async move { lock.holder().await });
+        eventually("the name is asked", || connected.name.taken() > asked).await;
+        connected.addresses.iter().for_each(Proxy::pass);
+        holder.abort();
+        let lock = connected.locker.mutex(cluster.key_at(1));
+        let _guard = lock.lock().await.unwrap();
+        held.unlock().await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_master_that_was_away_is_found_again_although_the_name_leads_to_a_stale_node() {
+    let (cluster, empty) = (masters(2), empty_node());
+    let connected = Connected::to(&cluster).await;
+    let [present, former] = [&cluster.nodes[1], &empty].map(|node| format!(":{}\r", node.port));
+    connected.name.reword(&present, &former);
+    let lock = |master| connected.locker.mutex(cluster.key_at(master));
+    let held = lock(0).lock().await.unwrap();
+    connected.addresses[1].refuse();
+    let tried = lock(1).try_lock_for(Duration::from_secs(1)).await;
+    assert!(matches!(tried, Err(Error::Unavailable { .. })), "{tried:?}");
+    connected.addresses[1].pass();
+    let _guard = lock(1).lock().await.unwrap();
+    held.unlock().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_cluster_whose_slots_have_all_gone_to_a_new_master_is_followed_without_its_name() {
+    let mut cluster = masters(1);
+    let connected = Connected::to(&cluster).await;
+    connected.name.refuse();
+    let added = cluster.add("", None);
+    let id: String = cluster.nodes[added].command(&["CLUSTER", "MYID"]);
+    cluster.nodes[added].command::<()>(&["CONFIG", "SET", "cluster-require-full-coverage", "no"]);
+    let mut assign = redis::pipe();
+    for slot in 0..16_384 {
+        let command = assign.cmd("CLUSTER").arg("SETSLOT").arg(slot);
+        command.arg("NODE").arg(&id).ignore();
+    }
+    // Otherwise the former master becomes a replica, and so stays in the map.
+    let former = &cluster.nodes[0];
+    former.command::<()>(&["CONFIG", "SET", "cluster-allow-replica-migration", "no"]);
+    assign.exec(&mut former.client()).unwrap();
+    assign.exec(&mut cluster.nodes[added].client()).unwrap();
+    let guard = connected.locker.mutex("k").lock().await.unwrap();
+    assert!(cluster.nodes[added].exists(guard.key()));
+}
