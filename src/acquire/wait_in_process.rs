@@ -186,5 +186,5 @@ async fn ensure_store_replies(
 /// process.
 pub(super) fn request_timeout(core: &LockerCore, options: &CheckedOptions, wait: Wait) -> Duration {
     let budget = wait.retry_budget(options.outage_limit, Instant::now());
-    budget.bound(core.settings.command_timeout)
+    budget.bound(core.settings.command_timeout + core.backend.held_back_for())
 }

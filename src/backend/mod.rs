@@ -78,6 +78,12 @@ pub(crate) trait Backend: Send + Sync + 'static {
     /// a feature are not called, and fail by default.
     fn supports(&self, feature: Feature) -> Result<(), &'static str>;
 
+    /// For how much longer at most a failover holds requests back. A release gets this time beyond its
+    /// timeout.
+    fn held_back_for(&self) -> Duration {
+        Duration::ZERO
+    }
+
     /// Makes sure that the store can be reached from the present runtime and from the watchdog's,
     /// and is usable.
     fn connect<'a>(&'a self, watchdog: &'a Handle, timeout: Duration) -> BackendFuture<'a, ()>;

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use redlease::{Builder, Error, Lock, LockGuard, Locker};
 use testkit::{DEADLINE, MASTER, SentinelOptions, Sentinels, Server, eventually};
+use tokio::time::sleep;
 
 use crate::common::waiters::{begin, each_kind, within};
 use crate::common::watching::DAY;
@@ -152,4 +153,63 @@ async fn p13_a_failover_that_comes_to_nothing_costs_no_lease_and_takes_no_lock_f
     for guard in guards {
         assert_eq!(guard.lost_reason(), None, "{}", guard.key());
     }
+}
+
+/// Waits until a locker has heard of the failover.
+async fn until_held_back(locker: &Locker) {
+    let time = Duration::from_millis(100);
+    let is_held_back = async {
+        while locker.mutex("free").try_lock_for(time).await.is_ok() {
+            tokio::task::yield_now().await;
+        }
+    };
+    within(DEADLINE, "requests are held back", is_held_back).await;
+}
+
+/// Requests are held back for twice the default `command_timeout` here.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn p13_no_call_fails_and_no_own_lock_is_taken_because_requests_are_held_back() {
+    let set = trusting_sentinels();
+    let connect = async |number: usize| {
+        // With and without the release that the next acquire takes along.
+        let window = Duration::from_millis(10) * u32::from(number.is_multiple_of(2));
+        let builder = builder().prefix(format!("{number}:")).handover_for(window);
+        builder.sentinel(set.urls(), MASTER).await.unwrap()
+    };
+    let lockers = join_all((0..4).map(connect)).await;
+    let mut held = Vec::new();
+    for locker in &lockers {
+        let others = ["committer", "pause", "given"].map(|key| locker.mutex(key));
+        held.push((hold(&each_kind(locker)).await, hold(&others).await));
+    }
+    until_listening(&set.sentinels[0], lockers.len()).await;
+    set.servers[1..].iter().for_each(Server::freeze);
+    begin_failover(&set).await;
+
+    let work = async |(locker, (dropped, others)): (&Locker, (_, Vec<LockGuard>))| {
+        until_held_back(locker).await;
+        drop(dropped);
+        let [committer, pause, given] = others.try_into().unwrap();
+        let (locks, mut write) = (each_kind(locker), redis::pipe());
+        let lock_again = async |(number, lock): (usize, &Lock)| {
+            // Some come at once, and the others when the release has waited for a `command_timeout`.
+            sleep(Duration::from_millis(1200) * u32::from(number.is_multiple_of(2))).await;
+            match lock.try_lock().await {
+                Ok(Some(_)) => None,
+                other => Some(format!("{}: {other:?}", lock.key())),
+            }
+        };
+        let (again, committed, paused, given) = tokio::join!(
+            join_all(locks.iter().enumerate().map(lock_again)),
+            committer.commit::<()>(write.incr("commits", 1).ignore()),
+            pause.unlock_after(DAY),
+            given.into_lease(),
+        );
+        let errors = [committed.err(), paused.err(), given.err()];
+        let errors = errors.map(|error| error.map(|error| error.to_string()));
+        Vec::from_iter(again.into_iter().chain(errors).flatten())
+    };
+    let failures = join_all(lockers.iter().zip(held).map(work)).await.concat();
+    assert!(failures.is_empty(), "{failures:#?}");
+    assert_eq!(set.servers[0].get("commits").as_deref(), Some("4"));
 }

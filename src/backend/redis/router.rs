@@ -208,10 +208,13 @@ impl Router {
         None
     }
 
-    /// Whether the master is about to be replaced. Always `false` for a cluster, whose masters pause
-    /// their clients themselves during a manual failover.
-    pub(in crate::backend) fn is_failing_over(&self) -> bool {
-        matches!(self, Self::One(connections) if connections.failover_ends_by().is_some())
+    /// How much longer a failover that is about to replace the master may take. Always `None` for a
+    /// cluster, whose masters pause their clients themselves during a manual failover.
+    pub(in crate::backend) fn failover_left(&self) -> Option<Duration> {
+        let Self::One(connections) = self else {
+            return None;
+        };
+        Some(connections.failover_ends_by()? - Instant::now())
     }
 
     /// Waits until a failover has replaced the master, or is overdue.

@@ -28,6 +28,10 @@ impl Backend for Server {
         Ok(())
     }
 
+    fn held_back_for(&self) -> Duration {
+        self.router.failover_left().unwrap_or_default()
+    }
+
     fn connect<'a>(&'a self, watchdog: &'a Handle, timeout: Duration) -> BackendFuture<'a, ()> {
         Box::pin(self.connect(watchdog, timeout))
     }

@@ -190,14 +190,17 @@ impl Server {
         mut connection: Arc<Connection>,
         choice: ConnectionChoice,
         call: ScriptCall<'_>,
-        deadline: Instant,
+        mut deadline: Instant,
         mut on_progress: impl FnMut(CallProgress<'_>) + Send,
     ) -> Result<Reply, Failure> {
         let mut route = Route::Direct;
         let mut redirections = 0;
         let mut has_logged_in_again = false;
+        let mut extra_time = Duration::ZERO;
         loop {
             if self.is_held_back(call.script) {
+                let time = self.time_for_failover(call.script);
+                (deadline, extra_time) = (deadline + time, extra_time + time);
                 Box::pin(self.router.wait_for_failover(deadline)).await?;
                 connection = self.router.get(call.keys[0], choice, deadline).await?;
             }
@@ -211,6 +214,7 @@ impl Server {
                     return Ok(Reply {
                         connection,
                         sent,
+                        extra_time,
                         value,
                     });
                 }
@@ -306,6 +310,7 @@ impl Server {
             Ok(value) => Ok(Some(Reply {
                 connection: Arc::clone(connection),
                 sent,
+                extra_time: Duration::ZERO,
                 value,
             })),
             Err(fault) if is_refusal(&fault) || (may_run_twice && is_error_reply(&fault)) => {

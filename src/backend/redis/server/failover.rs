@@ -4,6 +4,8 @@
 //! even if the replica that is left confirms it: a grant gives two holders, and a release leaves its lock
 //! taken for a TTL.
 
+use std::time::Duration;
+
 use crate::backend::redis::script::Script;
 use crate::backend::redis::server::Server;
 
@@ -18,7 +20,22 @@ impl Server {
             Script::Watch | Script::SharedWatch | Script::Unwatch => false,
             // Also a check: its reply tells a caller behind others of its process that the lock is
             // taken, and not that those others are held back (P13).
-            _ => self.router.is_failing_over(),
+            _ => self.router.failover_left().is_some(),
+        }
+    }
+
+    /// How much time a script that is held back gets beyond its timeout.
+    ///
+    /// A commit that timed out would be in doubt although it was never sent. A release would end its holder's
+    /// turn, and the next acquire of this process could overtake the release and find the lock taken (P13).
+    pub(super) fn time_for_failover(&self, script: Script) -> Duration {
+        match script {
+            // Their callers repeat them, and have time limits of their own.
+            Script::Acquire | Script::AcquireAll | Script::SharedAcquire => Duration::ZERO,
+            Script::Enqueue | Script::SharedEnqueue => Duration::ZERO,
+            Script::Raise | Script::RaiseAll => Duration::ZERO,
+            Script::Check | Script::CheckMany | Script::SharedCheck => Duration::ZERO,
+            _ => self.router.failover_left().unwrap_or_default(),
         }
     }
 }

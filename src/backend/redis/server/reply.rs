@@ -25,6 +25,8 @@ pub(in crate::backend) struct Reply {
     pub(super) connection: Arc<Connection>,
     /// When the request was sent: read before it was handed to the connection.
     pub(super) sent: Moment,
+    /// The time that the call got beyond its deadline, because a failover held it back.
+    pub(super) extra_time: Duration,
     pub(super) value: Value,
 }
 
@@ -52,6 +54,7 @@ impl Reply {
     /// failover may undo it.
     pub(super) async fn confirm(&self, deadline: Instant) -> Result<Confirmed, Fault> {
         if let Some(required) = self.connection.required_replicas {
+            let deadline = deadline + self.extra_time;
             // Boxed, so that it does not enlarge the future of every request.
             Box::pin(self.connection.wait_for_replicas(required, deadline)).await?;
         }
