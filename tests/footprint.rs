@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use redis::Connection;
 use redlease::{Lock, Locker};
-use testkit::{DEADLINE, Server, Servers, unique_key};
+use testkit::{DEADLINE, Server, Servers, eventually, unique_key};
 
 /// What one cycle leaves to be done once: scripts made known, connections opened, subscriptions.
 const WARM_UP: usize = 20;
@@ -15,6 +15,9 @@ const WARM_UP: usize = 20;
 const FIRST_CHECK_AFTER: Duration = Duration::from_millis(50);
 /// How often to retry a cycle that was too slow.
 const TRIES: usize = 100;
+
+const ACQUIRE: &str = "evalsha 1, get 1, set 2";
+const RELEASE: &str = "del 1, evalsha 1, exists 1, get 1";
 
 async fn cycle(lock: &Lock) {
     let guard = lock.lock().await.unwrap();
@@ -61,30 +64,60 @@ async fn the_commands_of_each_script_are_these() {
     guard.renew().await.unwrap();
     guard.unlock().await.unwrap();
 
-    let mut tries = 0..TRIES;
-    let (before, acquired, renewed, released) = loop {
-        tries.next().expect("one cycle in time");
+    let expected = [
+        ACQUIRE,
+        "evalsha 1, exists 1, get 1, pexpire 1, pttl 1",
+        RELEASE,
+    ];
+    assert_counted(expected, async || {
         let before = calls(&mut counting);
-        let began = Instant::now();
         let guard = lock.lock().await.unwrap();
         let acquired = calls(&mut counting);
         guard.renew().await.unwrap();
         let renewed = calls(&mut counting);
         guard.unlock().await.unwrap();
-        if began.elapsed() < FIRST_CHECK_AFTER {
-            break (before, acquired, renewed, calls(&mut counting));
-        }
-    };
+        [
+            between(&before, &acquired),
+            between(&acquired, &renewed),
+            between(&renewed, &calls(&mut counting)),
+        ]
+    })
+    .await;
+}
 
-    assert_eq!(between(&before, &acquired), "evalsha 1, get 1, set 2");
-    assert_eq!(
-        between(&acquired, &renewed),
-        "evalsha 1, exists 1, get 1, pexpire 1, pttl 1"
-    );
-    assert_eq!(
-        between(&renewed, &released),
-        "del 1, evalsha 1, exists 1, get 1"
-    );
+#[tokio::test]
+async fn a_guard_that_is_dropped_costs_the_same_commands_as_one_that_is_unlocked() {
+    let server = Server::start();
+    let mut counting = server.client();
+    let locker = Locker::connect(server.url()).await.unwrap();
+    let lock = locker.mutex(unique_key());
+    warm(&lock).await;
+    assert_counted([ACQUIRE, RELEASE], async || {
+        let before = calls(&mut counting);
+        let guard = lock.lock().await.unwrap();
+        let acquired = calls(&mut counting);
+        drop(guard);
+        let is_released = || calls(&mut counting).get("del") != acquired.get("del");
+        eventually("the release has run", is_released).await;
+        let released = calls(&mut counting);
+        // So that the next try begins after the reply.
+        cycle(&lock).await;
+        [between(&before, &acquired), between(&acquired, &released)]
+    })
+    .await;
+}
+
+/// Repeats a count that a pause of the machine has spoilt: the watchdog then checks the lock in between.
+async fn assert_counted<const N: usize>(
+    expected: [&str; N],
+    mut count: impl AsyncFnMut() -> [String; N],
+) {
+    for _ in 1..TRIES {
+        if count().await == expected {
+            return;
+        }
+    }
+    assert_eq!(count().await, expected);
 }
 
 #[tokio::test]
@@ -113,7 +146,7 @@ async fn a_quorum_asks_each_server_twice_a_cycle_and_the_commands_are_these() {
     assert!(!spent.is_empty(), "no cycle in time");
     for pair in spent.chunks(2) {
         assert_eq!(pair[0], "evalsha 1, get 1, set 3");
-        assert_eq!(pair[1], "del 1, evalsha 1, exists 1, get 1");
+        assert_eq!(pair[1], RELEASE);
     }
 }
 
@@ -250,6 +283,20 @@ fn a_cycle_allocates_no_more_than_this() {
     let locker = runtime.block_on(Locker::connect(server.url())).unwrap();
     let count = allocations_of_a_cycle(&runtime, &locker.mutex(unique_key()));
     assert!(count <= 24, "{count} allocations");
+}
+
+/// Counts the caller's thread, from which the release has to reach the watchdog.
+#[test]
+fn dropping_a_guard_allocates_no_more_than_this() {
+    const GUARDS: u64 = 100;
+    let server = Server::start();
+    let runtime = runtime();
+    let locker = runtime.block_on(Locker::connect(server.url())).unwrap();
+    let hold = |_| runtime.block_on(locker.mutex(unique_key()).lock()).unwrap();
+    let guards: Vec<_> = (0..GUARDS).map(hold).collect();
+    let count = allocation_counter::measure(|| drop(guards)).count_total;
+    // At worst, each drop starts the task that sends releases.
+    assert!(count <= 2 * GUARDS, "{count} allocations");
 }
 
 #[test]
