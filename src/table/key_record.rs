@@ -11,12 +11,11 @@ use tokio::time::Instant;
 
 use crate::backend::Claim;
 use crate::error::Fault;
-use crate::table::dropped::Dropped;
 use crate::table::held_claims::HeldClaims;
 use crate::table::local_queue::LocalQueue;
 use crate::table::long_waits::Waits;
-use crate::table::shared_turns::SharedTurns;
-use crate::table::user_set::UserSet;
+use crate::table::release::Dropped;
+use crate::table::user_set::{SharedTurns, UserSet};
 use crate::table::wakes::Wakes;
 use crate::table::{HeldClaim, HeldLease, LocalUser, NextStep};
 use crate::types::key::Key;
@@ -132,6 +131,13 @@ impl KeyRecord {
     /// All users that have a turn.
     pub(super) fn turns(&self) -> impl Iterator<Item = &Arc<LocalUser>> {
         self.turn.iter().chain(self.shared_turns.iter())
+    }
+
+    /// The users that have a turn, if others depend on them being polled (K6).
+    pub(super) fn to_be_polled(&self) -> impl Iterator<Item = &Arc<LocalUser>> {
+        let has_waiters = self.has_waiters();
+        let turns = self.turns();
+        turns.filter(move |waiter| has_waiters || waiter.is_called())
     }
 
     /// Whether `waiter` has the turn of a mutex or of a writer.

@@ -14,7 +14,7 @@
 //!   arrival. Users that want permits have a turn until they are granted, as many at a time as could
 //!   hold their permits together. Readers need no turn, because all of them can hold at the same time
 //!   (but see K12).
-//!   The turn of a dropped guard ends earlier if the next user takes its release along (`dropped.rs`).
+//!   The turn of a dropped guard ends earlier if the next user takes its release along (`release.rs`).
 //!   A turn is identified by its [`LocalUser`], so ending it twice, or late, does not end somebody else's.
 //!   A caller that asks for another kind of lock than those that have a turn contends at once, so that
 //!   Redis can refuse it. So does one that adopts a lease: those that have a turn may wait for that
@@ -27,7 +27,7 @@
 //! * **K5** When the store does not reply to a contender, the waiters behind it learn that. So each of
 //!   them fails when its own limit is reached, and none reports the lock as taken (P13).
 //! * **K6** No waiter depends on a future that is not polled. The watchdog visits each key that has
-//!   waiters (`watchdog/unpolled.rs`). A waiter that was called, and is not polled, is treated as if it
+//!   waiters (`watchdog/task.rs`). A waiter that was called, and is not polled, is treated as if it
 //!   had left; it queues again when it is polled. A contender that is not polled loses its turn without
 //!   being told: it and the next one then contend as two processes would (P1).
 //! * **K7** A lease is among the held ones from its grant until it is released, handed over or lost, and
@@ -43,7 +43,6 @@
 //!   nothing. It waits behind that writer, until the writer has the lock or a place in the queue in
 //!   Redis. Then the reader has a turn until it is granted, so that no later writer overtakes it (P11).
 
-mod dropped;
 mod group;
 mod held_claim;
 mod held_claims;
@@ -55,10 +54,8 @@ mod models;
 mod release;
 mod renewal_plan;
 mod schedule;
-mod shared_turns;
 #[cfg(test)]
 mod tests;
-mod unpolled;
 mod updates;
 mod user_set;
 mod waiter;
@@ -76,8 +73,8 @@ use tokio::time::Instant;
 
 use crate::backend::{Claim, InGrace};
 use crate::error::{Fault, LostReason};
-use crate::table::dropped::Dropped;
 use crate::table::key_record::{Locked, Outage};
+use crate::table::release::Dropped;
 use crate::table::schedule::Schedule;
 use crate::table::waiter::UserStage;
 use crate::table::wakes::Wakes;
@@ -209,6 +206,27 @@ impl LockTable {
         drop(waker);
         wakes.wake();
         lease
+    }
+
+    /// Takes the turn from a waiter that has not been polled since it was [probed](LocalUser::probe) (K6).
+    /// Returns the lease that the waiter was called to hold, if any.
+    #[must_use = "the lease has to be released"]
+    pub(crate) fn reclaim(&self, waiter: &Arc<LocalUser>) -> Option<HeldLease> {
+        let mut record = waiter.key_state.lock();
+        if !record.has_turn(waiter) {
+            return None;
+        }
+        let stage = waiter.reclaim()?;
+        if let UserStage::Called(NextStep::Hold(held)) = stage {
+            return Some(held);
+        }
+        let wakes = record.end_turn(waiter);
+        if matches!(stage, UserStage::Contending) {
+            record.without_turn.insert(Arc::clone(waiter));
+        }
+        self.reschedule(&waiter.key_state, record);
+        wakes.wake();
+        None
     }
 
     /// Ends the turn of a user that held the lock (K2).

@@ -11,12 +11,13 @@
 
 use std::sync::Arc;
 
-use crate::backend::Fences;
+use crate::backend::{Claim, Fences};
 use crate::error::LostReason;
 use crate::table::key_record::{KeyRecord, Locked};
 use crate::table::renewal_plan::Requester;
 use crate::table::wakes::Wakes;
 use crate::table::{HeldClaim, HeldLease, KeyState, LocalUser, LockTable, NextStep};
+use crate::types::key::Key;
 use crate::types::kind::Kind;
 use crate::util::clock::Moment;
 use crate::util::panic::catch_panic;
@@ -57,6 +58,13 @@ pub(crate) struct ReleasesUnderWay {
     with_turn: Option<Arc<LocalUser>>,
     /// The number of the last holder that was releasing without a turn.
     last_without_turn: Option<u64>,
+}
+
+/// A claim that is being released in the background, and the user that held it.
+#[derive(Debug)]
+pub(crate) struct Dropped {
+    pub(crate) holder: Arc<LocalUser>,
+    pub(crate) claim: Arc<Claim>,
 }
 
 impl LockTable {
@@ -189,6 +197,43 @@ impl LockTable {
         }
         wakes.wake();
         ReleaseStep::HandedOver
+    }
+}
+
+// The next user of a key need not wait for the release of the last guard that was dropped.
+impl LockTable {
+    /// Records that nobody waits for the reply to the release of a claim, so the next user may send that
+    /// release, too. The record ends with the holder's turn.
+    pub(crate) fn set_dropped(&self, holder: &Arc<LocalUser>, claim: &Arc<Claim>) {
+        // Readers and holders of permits have no turn to wait for, and a release within the minimum hold does
+        // not make the lock free.
+        if !claim.kind.is_exclusive() || claim.min_hold_left(self.clock.now()).is_some() {
+            return;
+        }
+        let mut record = holder.key_state.lock();
+        // Another sender of the same release may have had its reply, and nobody would remove the record.
+        if record.has_exclusive_turn(holder) || record.releasing.contains(holder) {
+            record.dropped = Some(Dropped {
+                holder: Arc::clone(holder),
+                claim: Arc::clone(claim),
+            });
+        }
+    }
+
+    /// Takes the release that a new user would wait for, unless others wait in this process.
+    /// The holder has no turn from now on, but counts as releasing until [`end_turn`](Self::end_turn).
+    pub(crate) fn take_dropped(&self, key: &Key) -> Option<Dropped> {
+        let state = self.get(key.name())?;
+        let mut record = state.lock();
+        if record.has_waiters() {
+            return None;
+        }
+        let dropped = record.dropped.take()?;
+        let is_holders = |turn: &mut Arc<LocalUser>| Arc::ptr_eq(turn, &dropped.holder);
+        if let Some(holder) = record.turn.take_if(is_holders) {
+            record.releasing.insert(holder);
+        }
+        Some(dropped)
     }
 }
 

@@ -40,7 +40,6 @@ mod renew;
 mod reports;
 mod settings;
 mod task;
-mod unpolled;
 mod watch;
 
 use std::cell::Cell;

@@ -7,12 +7,14 @@ use std::thread;
 use std::time::Duration;
 
 use tokio::runtime::{self, Handle, Runtime};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::backend::Backend;
-use crate::table::LockTable;
+use crate::table::{LocalUser, LockTable};
 use crate::telemetry::{events, metrics};
+use crate::types::timing::MAX_UNPOLLED_TIME;
 use crate::util::clock::Clock;
+use crate::util::panic::catch_panic;
 use crate::watchdog::{IS_WATCHDOG_THREAD, LockerCore, Settings};
 
 /// The longest sleep while a lease is held (D1).
@@ -87,6 +89,19 @@ impl LockerCore {
             }
         }
         let _ = timeout(MAX_LINGER, self.releases.wait_async()).await;
+    }
+
+    /// Wakes a user that others depend on. Takes its turn, or the lease that it was called to hold, if an
+    /// earlier probe has not led to a poll in time (K6).
+    fn probe(self: &Arc<Self>, waiter: &Arc<LocalUser>) {
+        // A waker is the user's code.
+        catch_panic(|| {
+            if waiter.probe(Instant::now()) >= MAX_UNPOLLED_TIME
+                && let Some(held) = self.table.reclaim(waiter)
+            {
+                self.release_in_background(&held);
+            }
+        });
     }
 }
 

@@ -1,4 +1,5 @@
-//! `ReleaseAhead`: the release of a dropped guard, which the next acquire of the same key takes along.
+//! Locking the same name again: the acquire *takes along* the release of the guard that was just dropped, which
+//! means that it sends that release itself.
 //!
 //! The acquire would otherwise wait for the watchdog's release, and then for its own request. Here both go
 //! over the caller's connection, the release first, so locking the same name again takes one round trip. The

@@ -1,4 +1,4 @@
-//! `AwaitedReleases`: the claims whose releases the exit of the process waits for (`exit.rs`).
+//! `AwaitedReleases`: the releases that the exit of the process waits for (`exit.rs`).
 //!
 //! `LockerCore::releases` cannot serve for that. It counts renewals and the releases of lost leases as well, and
 //! a number does not tell which releases were asked for before the exit began.

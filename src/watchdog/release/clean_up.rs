@@ -1,4 +1,5 @@
-//! Tells the `CleanUpPlan` of a claim what has happened, and does what the plan says.
+//! Repeats a release where one may not be enough. `CleanUpPlan` lists the cases, and decides: this file tells
+//! it what has happened to a lock, and does what it says.
 
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
-//! Undoes requests that may set a key after their claim was given up or released (P10).
+//! Undoes requests that may set a key after their caller has given up, or has released the lock (P10).
 //!
-//! A request without a reply is *in doubt*. A release is sent behind it, over the same connection, and so runs
-//! after it. If that connection breaks, the plan of the claim takes over (`clean_up.rs`).
+//! A request without a reply is *in doubt*: Redis may yet run it. So a release is *sent behind* it, over the
+//! same connection, and runs after it. If that connection breaks, the release is repeated later (`clean_up.rs`).
 
 use std::pin::pin;
 use std::sync::Arc;

@@ -1,8 +1,8 @@
 //! The *sender*: the task of the watchdog that empties the release queue.
 //!
-//! It takes the releases in rounds, and the store puts those of a round into as few requests as it can. The
-//! reply or the first failure ends the turn of a holder. A release that fails is retried until the TTL is
-//! over.
+//! It takes the releases in rounds, and the store puts those of a round into as few requests as it can. After
+//! the reply or the first failure, the next task of this process may ask for the key. A release that fails is
+//! retried until the TTL is over.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! `UnfinishedReleases`: the claims that may have a key which the watchdog is not releasing. `close` and the
-//! last handle find them here.
+//! `UnfinishedReleases`: the locks whose keys may still exist, although the watchdog is not releasing them.
+//! `close` and the last handle find them here.
 //!
 //! In an outage, a release is retried until the TTL has freed its key. So only a release that Redis refuses
 //! is given up while the key may still exist.

@@ -1,21 +1,15 @@
 //! Defines `Claim`, the request of one acquisition for a lock.
 
-mod extension;
-mod pushes;
-mod reserved;
-
 use std::any::Any;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
-use crate::backend::claim::extension::Extension;
-use crate::backend::claim::pushes::PushConnections;
-use crate::backend::claim::reserved::ReservedFences;
 use crate::backend::clean_up_plan::{CleanUpPlan, Event};
-use crate::backend::reply::Grant;
+use crate::backend::reply::{Fences, Grant};
 use crate::types::key::Key;
 use crate::types::kind::Kind;
 use crate::types::options::{lease_time, whole_millis};
@@ -180,5 +174,133 @@ impl Claim {
     pub(crate) fn min_hold_left(&self, now: Moment) -> Option<Duration> {
         let deadline = Moment::from_nanos(self.min_hold_until.load(Ordering::Relaxed));
         (deadline > now).then(|| deadline.since(now))
+    }
+}
+
+// The extension.
+impl Claim {
+    /// Makes all renewals from now on ask for `time` after `now` at least. So they restore an extension
+    /// that a server has missed or lost. A time within the TTL needs no record.
+    pub(crate) fn extend(&self, now: Moment, time: Duration) {
+        if time > self.ttl {
+            self.extension
+                .until
+                .fetch_max((now + time).nanos(), Ordering::Relaxed);
+            let mut end = self.extension.end.lock();
+            *end = (*end).max(Some(Instant::now() + time));
+        }
+    }
+
+    /// Whether the key may live for longer than a TTL. Such a claim is not handed over: the next holder has
+    /// not asked for that.
+    pub(crate) fn is_extended(&self) -> bool {
+        self.extension.until.load(Ordering::Relaxed) != 0
+    }
+
+    /// The time that a renewal asks for at `now`, in whole milliseconds: the TTL, or what is left of an
+    /// extension.
+    pub(crate) fn renewal_ttl(&self, now: Moment) -> Duration {
+        let end = Moment::from_nanos(self.extension.until.load(Ordering::Relaxed));
+        let rest = end.since(now) + Duration::from_nanos(999_999);
+        self.ttl.max(Duration::from_millis(whole_millis(rest)))
+    }
+
+    /// When the key expires at the latest, if no renewal is sent after `released`.
+    pub(crate) fn expiry_after(&self, released: Instant) -> Instant {
+        let end_of_extension = self.extension.end.lock().unwrap_or(released);
+        end_of_extension.max(released + self.ttl)
+    }
+}
+
+/// A holder's wish for a lease beyond the TTL.
+#[derive(Debug, Default)]
+struct Extension {
+    /// Until when the holder has asked for the lease to last, as nanoseconds of the clock, else 0.
+    until: AtomicU64,
+    /// The same end by the clock of tokio, which times the retries of a release.
+    end: Mutex<Option<Instant>>,
+}
+
+impl Extension {
+    fn copy_from(&self, other: &Self) {
+        let until = other.until.load(Ordering::Relaxed);
+        self.until.store(until, Ordering::Relaxed);
+        *self.end.lock() = *other.end.lock();
+    }
+}
+
+/// The connections on which pushes about a claim arrive. When one of them ends, pushes may have been missed.
+/// Connections are known by their numbers, and 0 stands for none.
+#[derive(Debug, Default)]
+pub(crate) struct PushConnections {
+    /// Where the last heartbeat had its reply. A grant is announced there.
+    heard_on: AtomicU64,
+    /// Where notifications of changes to the key were last requested.
+    tracked_on: AtomicU64,
+}
+
+impl PushConnections {
+    /// Sets on which connection a grant would arrive, and returns the previous one.
+    pub(crate) fn replace_heard_on(&self, connection: u64) -> u64 {
+        self.heard_on.swap(connection, Ordering::Relaxed)
+    }
+
+    /// Whether a grant may have been announced on this connection. Before the first reply, it may
+    /// have been announced on any.
+    pub(crate) fn may_be_heard_on(&self, connection: u64) -> bool {
+        let heard_on = self.heard_on.load(Ordering::Relaxed);
+        heard_on == 0 || heard_on == connection
+    }
+
+    /// Sets on which connection notifications of changes are about to be requested.
+    pub(crate) fn set_tracked_on(&self, connection: u64) {
+        self.tracked_on.store(connection, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_tracked_on(&self, connection: u64) -> bool {
+        self.tracked_on.load(Ordering::Relaxed) == connection
+    }
+
+    /// Whether a heartbeat has had its reply.
+    fn is_heard(&self) -> bool {
+        self.heard_on.load(Ordering::Relaxed) != 0
+    }
+}
+
+/// The fencing tokens that a claim has reserved for handovers. The release gives the unused ones back, so that
+/// the counter does not run ahead of the clock (P8).
+#[derive(Debug, Default)]
+pub(crate) struct ReservedFences {
+    /// The last token in use, if more were reserved, else 0.
+    last_used: AtomicU64,
+    last_reserved: AtomicU64,
+}
+
+impl ReservedFences {
+    /// Sets the tokens, of which the first is in use. If only one is reserved, there are none to give back.
+    pub(crate) fn set(&self, fences: Fences) {
+        if fences.count > 1 || self.last_used.load(Ordering::Relaxed) > 0 {
+            self.set_last_used(fences.first);
+            self.last_reserved.store(fences.last(), Ordering::Relaxed);
+        }
+    }
+
+    pub(crate) fn set_last_used(&self, fence: u64) {
+        self.last_used.store(fence, Ordering::Relaxed);
+    }
+
+    /// The last token in use and the last one reserved, if there are any to give back.
+    pub(crate) fn to_give_back(&self) -> Option<(u64, u64)> {
+        match self.last_used.load(Ordering::Relaxed) {
+            0 => None,
+            fence => Some((fence, self.last_reserved.load(Ordering::Relaxed))),
+        }
+    }
+
+    fn copy_from(&self, other: &Self) {
+        if let Some((used, reserved)) = other.to_give_back() {
+            self.set_last_used(used);
+            self.last_reserved.store(reserved, Ordering::Relaxed);
+        }
     }
 }
