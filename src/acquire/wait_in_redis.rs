@@ -44,9 +44,10 @@
 //!    them; a grant for another is left alone.
 //! 6. The first of the queue asks again when the holder's PTTL has passed, and when Redis reports a
 //!    change of the lock key. The others do neither. Changes of a shared lock are not reported: the
-//!    first of its queue asks again when the next lease ends. If a script makes a waiter the first, or
-//!    makes a lease end earlier, and that waiter would ask too late, the script publishes a grant of zero
-//!    length to it. The waiter replies with a heartbeat, or with another one if one is under way.
+//!    first of its queue asks again when the next lease ends. If a lock stays taken after its release, a
+//!    waiter leaves, or the queue of a shared lock moves, and the first waiter would ask too late, the script
+//!    publishes a grant of zero length to that waiter (`wake_first.lua`). The waiter replies with a
+//!    heartbeat, or with another one if one is under way.
 //!
 //! # Invariants
 //!

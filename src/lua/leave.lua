@@ -1,4 +1,4 @@
---#include places writable queue weight
+--#include places writable queue wake_first weight
 -- Leaves the queue, and releases the lock if it was granted meanwhile. Grants it to the next
 -- waiters in any case, because the one that left may have blocked those behind it.
 -- ARGV[1] value   ARGV[2] its weight, if more than 1
@@ -9,6 +9,11 @@ local was_lost = lacks_weight(KEYS[5], ARGV[1], ARGV[2])
 local was_holder, failure = take_out(ARGV[1])
 if not was_holder then
   ensure_authoritative(failure, ARGV[1])
+  if type(failure) == 'string' then
+    -- Another value has the mutex, and the next waiter may have become the first.
+    local now, rest = math.floor(server_time() / 1000), redis.call('PTTL', KEYS[1])
+    wake_first(now, rest >= 0 and now + rest or nil)
+  end
   if failure then
     return NOT_OURS
   end

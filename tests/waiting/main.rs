@@ -3,6 +3,7 @@
 #[path = "../common/mod.rs"]
 mod common;
 
+mod after_a_pause;
 mod all_many;
 mod cancelled_grants;
 mod hand_over;

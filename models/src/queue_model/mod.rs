@@ -32,8 +32,8 @@
 //! # What is not modelled
 //!
 //! * Clock rates: all clocks run alike, so the margin of P3 is zero.
-//! * Blocks of fencing numbers, the hand-over within a process that uses them, and pushes of client
-//!   tracking, which are hints.
+//! * Blocks of fencing numbers, the hand-over within a process that uses them, and the hints: pushes of
+//!   client tracking, and grants of zero length.
 //! * Order among those who do not wait in the queue: a try may take a mutex that expired or was
 //!   deleted before those who wait for it. (A release never leaves it free for that.)
 //! * More that are dead or over than one call takes out, memory that runs out, a server that

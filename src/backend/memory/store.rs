@@ -19,6 +19,7 @@ use crate::types::holder::Holders;
 use crate::types::key::Key;
 use crate::types::kind::Kind;
 use crate::types::options::lease_time;
+use crate::types::timing::HEARTBEATS_PER_WAITER_TTL;
 use crate::types::value::label_in;
 use crate::util::clock::Moment;
 
@@ -48,7 +49,7 @@ pub(super) struct KeyAccess<'a> {
 /// What lockers are to be notified of after a step.
 #[derive(Debug, Default)]
 pub(super) struct Notifications {
-    /// The waiters that were granted the lock.
+    /// The waiters that were granted the lock. A grant without a life only asks for a heartbeat.
     pub(super) grants: Vec<Grant>,
     /// Whether the key changed in a way that its holders and waiters have to check.
     pub(super) is_changed: bool,
@@ -82,7 +83,12 @@ impl Store {
             now,
             notifications: Notifications::default(),
         };
+        let former_first = access.entry.first_waiter();
         let result = step(&mut access);
+        let has_moved = former_first.is_some() && former_first != access.entry.first_waiter();
+        if has_moved || access.notifications.is_changed {
+            access.wake_first();
+        }
         let notifications = access.notifications;
         if entry.holders.is_empty() && entry.queue.is_empty() {
             let entry = self.keys.remove(key.name());
@@ -318,6 +324,26 @@ impl KeyAccess<'_> {
                 fences,
                 stamp: head.last_heartbeat,
                 life: self.now.since(head.last_heartbeat) + lease,
+            });
+        }
+    }
+
+    /// Asks the first waiter for a heartbeat if a lease ends before its next one. The waiter may not know of
+    /// that end, or that it has become the first.
+    fn wake_first(&mut self) {
+        let (Some(first), Some(rest)) =
+            (self.entry.queue.front(), self.entry.first_expiry(self.now))
+        else {
+            return;
+        };
+        let interval = first.claim.waiter_ttl() / HEARTBEATS_PER_WAITER_TTL;
+        if self.now + rest < first.last_heartbeat + interval {
+            self.notifications.grants.push(Grant {
+                key: first.claim.key.name().to_string(),
+                value: first.claim.value.to_string(),
+                fences: Fences::one(0),
+                stamp: first.last_heartbeat,
+                life: Duration::ZERO,
             });
         }
     }

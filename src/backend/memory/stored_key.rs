@@ -53,6 +53,12 @@ impl StoredKey {
         }
     }
 
+    /// The value of the first waiter.
+    pub(super) fn first_waiter(&self) -> Option<Arc<str>> {
+        let first = self.queue.front()?;
+        Some(Arc::clone(&first.claim.value))
+    }
+
     /// The kind of lock under the key, judged by its holders.
     pub(super) fn kind(&self) -> Option<Kind> {
         self.holders.first().map(|held| held.kind)

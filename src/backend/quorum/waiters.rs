@@ -9,6 +9,10 @@ use parking_lot::Mutex;
 
 use crate::backend::{Grant, PushListener};
 
+/// Stands before the value in a message that announces no turn, and only asks the first waiter for a
+/// heartbeat: see `lua/include/wake_first.lua`.
+const WAKE_PREFIX: &str = "first:";
+
 /// The waiting claims, by their values. A claim is *called* once its turn has been announced.
 #[derive(Debug, Default)]
 pub(crate) struct Waiters {
@@ -100,7 +104,13 @@ impl PushListener for QuorumPushListener {
     /// Passes the grant on as one that has already expired. The waiter then wakes, and sends its next
     /// heartbeat at once.
     fn granted(&self, grant: Grant) {
-        if self.waiters.call(&grant.value) {
+        if let Some(value) = grant.value.strip_prefix(WAKE_PREFIX) {
+            self.locker.granted(Grant {
+                value: value.to_owned(),
+                life: Duration::ZERO,
+                ..grant
+            });
+        } else if self.waiters.call(&grant.value) {
             self.locker.granted(Grant {
                 life: Duration::ZERO,
                 ..grant

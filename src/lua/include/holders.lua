@@ -1,4 +1,4 @@
---#include at_least
+--#include at_least wake_first
 -- Changes the lease of a mutex, for the scripts that include this file. For shared locks,
 -- shared_holders.lua has functions of the same names.
 
@@ -7,9 +7,11 @@ local function extend(_, _, ttl)
   redis.call('PEXPIRE', KEYS[1], at_least(KEYS[1], ttl))
 end
 
--- Keeps the lock taken for this long, although its holder has released it.
-local function leave_taken(_, _, rest)
+-- Keeps the lock taken for this long, although its holder has released it. The first waiter learns
+-- when that ends.
+local function leave_taken(_, now, rest)
   redis.call('PEXPIRE', KEYS[1], rest)
+  wake_first(now, now + rest)
 end
 
 -- Transfers the lease to another value.

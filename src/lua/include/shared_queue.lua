@@ -1,4 +1,4 @@
---#include places shared_holders fence grant
+--#include places shared_holders fence grant wake_first
 -- Grants a shared lock to waiters, for the scripts that include this file.
 -- KEYS as in waiters.lua and shared_holders.lua
 
@@ -26,21 +26,6 @@ local function fence_of(floor, count, value, is_holder)
     count = 1
   end
   return take_numbers(floor, count)
-end
-
--- Makes the first waiter send a heartbeat early if a lease ends before its next one: it may not
--- know when the lease ends, or that it is the first. The message is a grant with a life of 0.
---   caller   the waiter that called, which learns this from its reply; or nil
-local function wake_first(now, caller)
-  local first = held.ends and redis.pcall('ZRANGE', KEYS[3], '0', '0')[1]
-  if not first or first == caller then
-    return
-  end
-  local rest, beat, _, _, stamp, _, _, channel = living(redis.pcall('HGET', KEYS[4], first), now)
-  -- A heartbeat comes every third of a waiter's life.
-  if rest and held.ends < beat + (now - beat + rest) / 3 then
-    publish_grant(first, 0, 1, stamp, 0, channel)
-  end
 end
 
 -- Grants the lock to waiters from the head of the queue while there is room for the next one, and
@@ -98,7 +83,7 @@ local function let_in(micros, caller, own, has_moved)
     expire_with_last(now)
   end
   if has_moved then
-    wake_first(now, caller)
+    wake_first(now, held.ends, caller)
   end
   return number
 end
@@ -109,5 +94,5 @@ local function leave_taken(value, now, rest)
   redis.call('ZADD', KEYS[1], digits(now + rest), value)
   expire_with_last(now)
   survey(now)
-  wake_first(now)
+  wake_first(now, held.ends)
 end
