@@ -1,4 +1,4 @@
---#include writable queue
+--#include writable queue expire_earlier
 -- Takes the lock from all its holders, and grants it to waiters.
 -- KEYS[5] weights of a shared lock; in a quorum, the value of the claim that wrote the counter
 -- ARGV[1] 'quorum' on a server of one
@@ -6,6 +6,7 @@
 local _, found = holds('', 0)
 -- The first write. HDEL is allowed without free memory, and so are all later writes of the script.
 ensure_writable('')
+local former_ttl = not found and redis.pcall('PTTL', KEYS[1])
 -- A script cannot create a key while its slot moves. So the key of a mutex stays, for let_in to
 -- overwrite or delete.
 local held = type(found) == 'string' and 1 or redis.call('DEL', KEYS[1])
@@ -18,6 +19,7 @@ if ARGV[1] == 'quorum' then
   end
 elseif KEYS[5] then
   redis.call('DEL', KEYS[5])
+  expire_earlier(former_ttl)
 end
 -- If the key held a lock of another kind, its waiters find it free at their next heartbeats.
 if type(found) ~= 'table' then

@@ -4,6 +4,7 @@
 -- ARGV[1] value   ARGV[2] the channel of this connection; may be missing or empty: see grant.lua
 -- ARGV[3] the last fencing token in use, if more were reserved   ARGV[4] the last one reserved
 -- ARGV[5] the holder's weight, if more than 1; ARGV[2] to ARGV[4] are then empty if there are none
+-- Any ARGV[3], even an empty one, skips the plain case, which does not shorten the lives of the other keys.
 -- Returns RELEASED or NOT_OURS.
 local RELEASED, NOT_OURS = 1, 0
 --#include early_release queue weight

@@ -8,6 +8,7 @@ mod all_many;
 mod cancelled_grants;
 mod hand_over;
 mod kinds;
+mod long_shares;
 mod multi_key;
 mod multi_key_orders;
 mod order_in_process;

@@ -1,4 +1,4 @@
---#include counter digits shared_lease shared_family waiters
+--#include counter digits expire_earlier shared_lease shared_family waiters
 -- The holders of a shared lock and their weights, for the scripts that include this file.
 -- KEYS[1] holders: a sorted set of values by the end of their lease, ms of the server's clock
 -- KEYS[5] weights: a hash that exists only while a holder weighs more than 1. It has the excess
@@ -39,12 +39,22 @@ local function remove_weight(value)
 end
 
 -- Removes a holder. Returns whether it was one, and an error if the key holds something else.
-local function take_out(value)
+local function remove_holder(value)
   local out = redis.pcall('ZREM', KEYS[1], value)
   if out == 1 then
     remove_weight(value)
   end
   return out == 1, type(out) == 'table' and out or nil
+end
+
+-- Like remove_holder, for a lease that has not ended, and with which the keys may have been due to expire.
+local function take_out(value)
+  local former_ttl = redis.pcall('PTTL', KEYS[1])
+  local was_holder, failure = remove_holder(value)
+  if was_holder then
+    expire_earlier(former_ttl)
+  end
+  return was_holder, failure
 end
 
 -- Whether a value has a lease that has not ended. Also returns an error if the key holds something
@@ -73,7 +83,7 @@ local function survey(now)
     if not first[1] or not family(first[1]) or tonumber(first[2]) > now then
       break
     end
-    local _, failure = take_out(first[1])
+    local _, failure = remove_holder(first[1])
     if failure then
       return failure
     end

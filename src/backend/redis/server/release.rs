@@ -21,6 +21,8 @@ use crate::types::kind::Kind;
 
 /// The reply of the scripts that release, if the claim did not have the lock.
 const NOT_OURS: i64 = 0;
+/// By how much the keys of a shared lock may outlive its last lease, as in `expire_earlier.lua`.
+const MAX_SURPLUS: Duration = Duration::from_secs(60);
 
 impl Server {
     /// Releases a lock that is free from then on.
@@ -49,7 +51,7 @@ impl Server {
         // Each argument costs the server time, so the script gets no more than it needs.
         let arguments: &[_] = if claim.weight() > 1 {
             &[value, channel, used, reserved, weight]
-        } else if has_unused_tokens {
+        } else if has_unused_tokens || self.keeps_shared_keys_for_long(claim) {
             &[value, channel, used, reserved]
         } else if claim.has_waited() {
             // Others often wait, too. The script then needs the channel.
@@ -60,6 +62,11 @@ impl Server {
         let call = ScriptCall::new(family.release, keys, arguments);
         let called = self.call_over(connection, choice, call, deadline, |_| ());
         self.on_release_reply(claim, &called.await?)
+    }
+
+    /// Whether the keys of a shared lock may be due to expire with this lease, long after all others.
+    fn keeps_shared_keys_for_long(&self, claim: &Claim) -> bool {
+        claim.kind != Kind::Mutex && self.renewal_ttl(claim) > MAX_SURPLUS
     }
 
     /// Whether `batch.lua` does all that the release of a claim needs. The rule for all batches: for the claims
