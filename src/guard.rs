@@ -364,7 +364,9 @@ impl LockGuard {
     /// # Errors
     ///
     /// [`Error::Lost`] if the lease is over; [`Error::Unavailable`] or [`Error::Refused`] if Redis
-    /// returned no usable reply, in which case the lease runs on until its deadline.
+    /// returned no usable reply, in which case the lease runs on until its deadline. `Unavailable` follows
+    /// retries for [`outage_limit`](crate::Lock::outage_limit), or for half of [`remaining`](Self::remaining)
+    /// if that is less.
     ///
     /// # Panics
     ///
@@ -441,7 +443,8 @@ impl LockGuard {
     ///
     /// [`Error::Invalid`] if the guard was not acquired as a writer, [`Error::Lost`] if the lease
     /// is over; [`Error::Unavailable`] or [`Error::Refused`] if Redis returned no usable reply: it
-    /// is then unknown whether the guard is a reader, and the call can be repeated.
+    /// is then unknown whether the guard is a reader, and the call can be repeated. It retries as
+    /// [`renew`](Self::renew) does.
     ///
     /// # Panics
     ///

@@ -66,7 +66,7 @@ impl InMemory {
 
     /// Makes the next `count` requests fail, as if their connection broke.
     ///
-    /// Acquiring and releasing still succeed, by retrying.
+    /// Acquiring, renewing and releasing still succeed, by retrying.
     ///
     /// # Examples
     ///

@@ -354,8 +354,9 @@ impl<'a> GroupAcquisition<'a> {
             return Err(Setback::Lost { has_reply: true });
         }
         if self.may_have_short_leases && self.options.renew_every.is_none() {
-            // Without the watchdog, nothing else would extend the lease to its full TTL.
-            let _ = self.held.renew().await;
+            // Without the watchdog, nothing else would extend the lease to its full TTL. Retries could
+            // outlast the caller's wait.
+            let _ = core.renew_once(&self.held.leases).await;
         }
         match self.held.join(fence, self.options) {
             Some(held) => Ok(held),

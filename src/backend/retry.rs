@@ -1,7 +1,7 @@
 //! `RetryBudget`: when a request that has failed is repeated, and for how long.
 //!
-//! Two other limits are separate: how long one request may take (`timeout.rs`), and when a renewal is
-//! repeated, which depends on its lease (`table/renewal_plan.rs`).
+//! Two other limits are separate: how long one request may take (`timeout.rs`), and when the watchdog
+//! repeats a renewal, which depends on its lease (`table/renewal_plan.rs`).
 
 use std::ops::Range;
 use std::time::Duration;
@@ -61,7 +61,7 @@ impl RetryBudget {
         Self::new(limit, ACQUIRE_BACKOFF, silent_since)
     }
 
-    /// For a holder that waits for its release or transfer.
+    /// For a holder that waits for its renewal, release or transfer.
     pub(crate) fn for_caller(limit: Duration) -> Self {
         Self::new(limit, CALLER_BACKOFF, Instant::now())
     }

@@ -633,7 +633,8 @@ impl Lock {
     }
 
     /// Sets how long an acquire retries while Redis is unreachable or does not respond, before it
-    /// fails with [`Error::Unavailable`](crate::Error::Unavailable).
+    /// fails with [`Error::Unavailable`](crate::Error::Unavailable). It also limits the retries of
+    /// [`LockGuard::renew`](crate::LockGuard::renew), `extend` and `downgrade`.
     ///
     /// Counts from the first request without a reply. Time in which the call does not run, because it
     /// is not polled or its process is stopped, does not count. Each of several waiters in a process

@@ -116,6 +116,13 @@ impl LockTable {
         })
     }
 
+    /// The `outage_limit` of the holder of a lease; zero if the lease has ended.
+    pub(crate) fn outage_limit(&self, held: &HeldLease) -> Duration {
+        let record = held.state.lock();
+        let claim = record.claim_of(held);
+        claim.map_or(Duration::ZERO, |claim| claim.holder.options.outage_limit)
+    }
+
     /// The leases that this process holds on a key.
     pub(crate) fn leases_on(&self, key: &Key) -> Vec<HeldLease> {
         let Some(state) = self.get(key.name()) else {

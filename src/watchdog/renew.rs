@@ -6,16 +6,19 @@
 //! 3. The reply moves the deadline, or ends the lease (`loss.rs`). After a failure, the lock table
 //!    plans the next attempt.
 //!
-//! A holder can also renew its lease itself; that comes last in this file.
+//! A holder can also renew its lease itself, and then retries on its own task; that comes last in this file.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
+use tokio::time;
 
+use crate::backend::retry::RetryBudget;
 use crate::backend::{Claim, LeaseRequest, LeaseStatus, Listen};
 use crate::error::{Error, Fault, Lost};
 use crate::table::{DueRequest, HeldLease, Requester};
+use crate::types::options::MAX_DURATION;
 use crate::watchdog::LockerCore;
 use crate::watchdog::reports::{report_failed_renewal, report_renewed};
 
@@ -30,6 +33,13 @@ pub(super) struct DueTogether {
     pub(super) leases: Vec<HeldLease>,
     /// The timeout of the most urgent lease.
     pub(super) timeout: Duration,
+}
+
+/// Why an attempt of a holder has not extended its lease.
+pub(crate) enum HolderFailure {
+    Lost(Lost),
+    /// There is no usable reply about this key.
+    NoReply(Arc<str>, Fault),
 }
 
 // Sending.
@@ -102,8 +112,13 @@ impl LockerCore {
 impl LockerCore {
     /// Extends the lease of one key, or the common lease of several, to its full TTL.
     pub(super) async fn renew_now(&self, leases: &[HeldLease]) -> Result<(), Error> {
-        let lease = &leases[0].lease;
-        lease.ensure_held()?;
+        leases[0].lease.ensure_held()?;
+        self.retry_for_holder(&leases[0], || self.renew_once(leases))
+            .await
+    }
+
+    /// Makes one attempt at what [`renew_now`](Self::renew_now) does.
+    pub(crate) async fn renew_once(&self, leases: &[HeldLease]) -> Result<(), HolderFailure> {
         let claims = claims_of(leases);
         let timeout = self.holder_timeout(&leases[0]);
         // Keys that share a request listen in any case, and the other keys of the guard do the same.
@@ -115,11 +130,10 @@ impl LockerCore {
         let mut replies = self.backend.renew(&claims, listen, timeout);
         let mut outcome = Ok(());
         while let Some((index, reply)) = replies.next().await {
-            if let Err(error) = self.on_holder_reply(&leases[index], reply) {
-                outcome = Err(error);
+            if let Err(failure) = self.on_holder_reply(&leases[index], reply) {
+                outcome = Err(failure);
             }
         }
-        lease.ensure_held()?;
         outcome
     }
 
@@ -129,11 +143,63 @@ impl LockerCore {
         // Before the request: the lease may be a reader's from then on, and must not be handed to
         // another writer of this process.
         self.table.begin_downgrade(held);
-        let timeout = self.holder_timeout(held);
-        let reply = self.backend.downgrade(&held.claim, timeout).await;
-        let outcome = self.on_holder_reply(held, reply);
-        held.lease.ensure_held()?;
+        let attempt = || async {
+            let timeout = self.holder_timeout(held);
+            let reply = self.backend.downgrade(&held.claim, timeout).await;
+            self.on_holder_reply(held, reply)
+        };
+        self.retry_for_holder(held, attempt).await
+    }
+
+    /// Repeats an attempt while the store does not reply (P13). The loss of the lease ends the call at once.
+    async fn retry_for_holder<F>(
+        &self,
+        held: &HeldLease,
+        attempt: impl Fn() -> F,
+    ) -> Result<(), Error>
+    where
+        F: Future<Output = Result<(), HolderFailure>>,
+    {
+        let lease = &held.lease;
+        // A holder that is told of an outage needs the lock for some more time, to end its work.
+        let end = time::Instant::now() + lease.remaining() / 2;
+        let mut budget =
+            RetryBudget::for_caller(self.holder_outage_limit(held)).ending_by(Some(end));
+        let attempts = async {
+            loop {
+                let (key, fault) = match attempt().await {
+                    Ok(()) => return Ok(()),
+                    Err(HolderFailure::Lost(lost)) => return Err(lost.into()),
+                    Err(HolderFailure::NoReply(key, fault)) => (key, fault),
+                };
+                let Some(retry_at) = budget.next_try(&fault) else {
+                    return Err(fault.into_error(Some(&key)));
+                };
+                time::sleep_until(retry_at).await;
+                // A campaign can release its lock while a term renews it. The value may then be the next
+                // holder's (P6).
+                if lease.was_released() {
+                    return Err(lease.released().into());
+                }
+                lease.ensure_held()?;
+            }
+        };
+        let outcome = tokio::select! {
+            biased;
+            outcome = attempts => outcome,
+            // The next line returns the loss.
+            () = lease.token().cancelled_owned() => Ok(()),
+        };
+        lease.ensure_held()?;
         outcome
+    }
+
+    /// A campaign never gives up, but the caller of `Term::renew` has to get a reply.
+    fn holder_outage_limit(&self, held: &HeldLease) -> Duration {
+        match self.table.outage_limit(held) {
+            MAX_DURATION => self.settings.options.outage_limit,
+            limit => limit,
+        }
     }
 
     /// How long a holder waits for a renewal. A reply after the deadline would be of no use.
@@ -141,8 +207,8 @@ impl LockerCore {
         self.settings.command_timeout.min(held.lease.remaining())
     }
 
-    fn on_holder_reply(&self, held: &HeldLease, reply: LeaseReply) -> Result<(), Error> {
-        let name = held.claim.key.name();
+    fn on_holder_reply(&self, held: &HeldLease, reply: LeaseReply) -> Result<(), HolderFailure> {
+        let key = || Arc::clone(held.claim.key.name());
         match reply {
             Ok(LeaseStatus::Ours { deadline }) => {
                 if let Some(deadline) = deadline {
@@ -153,9 +219,9 @@ impl LockerCore {
             Ok(LeaseStatus::Lost(reason)) => {
                 self.lose(held, reason, Requester::Holder);
                 // The lease may not say so yet, if the watchdog is about to report the same loss.
-                Err(Lost::new(Arc::clone(name), reason, None).into())
+                Err(HolderFailure::Lost(Lost::new(key(), reason, None)))
             }
-            Err(fault) => Err(fault.into_error(Some(name))),
+            Err(fault) => Err(HolderFailure::NoReply(key(), fault)),
         }
     }
 }

@@ -108,14 +108,7 @@ async fn p13_a_renewal_that_is_asked_for_reaches_the_new_master() {
     let guard = failover.lock().lock().await.unwrap();
     let (guard, renewed) = failover
         .elsewhere(async move {
-            let mut renewed = guard.renew().await;
-            // The first may hear that the old one is no master.
-            for _ in 0..10 {
-                if renewed.is_ok() {
-                    break;
-                }
-                renewed = guard.renew().await;
-            }
+            let renewed = guard.renew().await;
             (guard, renewed)
         })
         .await;

@@ -72,6 +72,7 @@ async fn a_server_of_a_quorum_is_repaired_with_the_extension() {
 async fn p14_an_extension_counts_only_when_the_replicas_have_it() {
     let set = Replicated::start(1);
     let builder = Locker::builder().wait_for_replicas(1).ttl(TTL);
+    let builder = builder.outage_limit(Duration::from_secs(1));
     let locker = builder.connect(set.servers[0].url()).await.unwrap();
     let guard = locker.mutex("job").lock().await.unwrap();
     set.servers[1].freeze();

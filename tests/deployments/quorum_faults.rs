@@ -42,7 +42,13 @@ async fn every_pattern_of_dead_servers(count: usize) {
         let locker = connect_within(command_timeout, servers.urls()).await;
         let key = unique_key();
         let ttl = 6 * PATIENCE;
-        let held = locker.mutex(&key).ttl(ttl).lock().await.unwrap();
+        let lock = locker.mutex(&key).ttl(ttl);
+        let lock = if works {
+            lock
+        } else {
+            lock.outage_limit(GIVE_UP)
+        };
+        let held = lock.lock().await.unwrap();
         // All are connected then, so that the patterns alone decide.
         eventually("the key is everywhere", || servers.with_key(&key) == count).await;
         for (index, server) in servers.0.iter_mut().enumerate() {

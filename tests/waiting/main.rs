@@ -18,6 +18,7 @@ mod processes;
 mod pushes;
 mod queue;
 mod readers_writers;
+mod renewal_retries;
 mod shared_crashes;
 mod try_after_drop;
 mod unpolled_waiters;

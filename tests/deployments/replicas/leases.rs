@@ -113,15 +113,19 @@ async fn p14_an_unconfirmed_renewal_does_not_move_the_deadline() {
     let longer = (2 * DAY).as_millis().to_string();
     pair.master.command::<()>(&["PEXPIRE", "mutex", &longer]);
     pair.replica.freeze();
-    for guard in guards.iter().flatten() {
+    // Together, because each call retries for its `outage_limit`.
+    let renewals = guards.iter().flatten().map(async |guard| {
         let before = guard.remaining();
         assert_unconfirmed(guard.renew().await);
         assert!(guard.remaining() < before && !guard.is_lost(), "{guard:?}");
-    }
+    });
     let writer = guards[2].as_ref().unwrap();
-    let before = writer.remaining();
-    assert_unconfirmed(writer.downgrade().await);
-    assert!(writer.remaining() < before);
+    let downgrade = async {
+        let before = writer.remaining();
+        assert_unconfirmed(writer.downgrade().await);
+        assert!(writer.remaining() < before);
+    };
+    tokio::join!(join_all(renewals), downgrade);
 }
 
 #[tokio::test]

@@ -1,0 +1,162 @@
+//! A holder's own `renew`, `extend` and `downgrade` while the store does not reply.
+
+use std::time::Duration;
+
+use redlease::{Error, InMemory, LostReason, blocking};
+use testkit::*;
+use tokio::time::{Instant, sleep};
+
+use crate::common::waiters::*;
+
+const SECOND: Duration = Duration::from_secs(1);
+const HOUR: Duration = Duration::from_secs(60 * 60);
+const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+const OUTAGE: Duration = Duration::from_millis(300);
+
+/// Makes a call at the start of a short outage.
+async fn in_an_outage<T>(store: &InMemory, call: impl Future<Output = T>) -> T {
+    store.set_available(false);
+    let end = async {
+        sleep(OUTAGE).await;
+        store.set_available(true);
+    };
+    tokio::join!(call, end).0
+}
+
+#[tokio::test(start_paused = true)]
+async fn p13_renew_extend_and_downgrade_outlast_a_short_outage() {
+    let store = InMemory::new();
+    let locker = store.locker();
+    for lock in each_kind(&locker) {
+        let guard = lock.auto_renew(false).lock().await.unwrap();
+        sleep(SECOND).await;
+        let before = guard.remaining();
+        in_an_outage(&store, guard.renew()).await.unwrap();
+        assert!(guard.remaining() > before);
+        in_an_outage(&store, guard.extend(HOUR)).await.unwrap();
+        assert!(guard.remaining() > HOUR / 2);
+    }
+    let guard = locker.writer("downgraded").lock().await.unwrap();
+    in_an_outage(&store, guard.downgrade()).await.unwrap();
+    let reader = store.locker().reader("downgraded");
+    assert!(reader.try_lock().await.unwrap().is_some());
+
+    let campaign = locker.mutex("leader").campaign();
+    let term = campaign.elected().await.unwrap();
+    in_an_outage(&store, term.renew()).await.unwrap();
+}
+
+#[test]
+fn p13_a_blocking_extension_outlasts_a_server_that_refuses_writes() {
+    let server = Server::start();
+    let builder = blocking::Locker::builder().ttl(DAY).outage_limit(DEADLINE);
+    let locker = builder.connect(server.url()).unwrap();
+    let guard = locker.reader("k").lock().unwrap();
+    server.command::<()>(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
+    let before = scripts(&server);
+    std::thread::scope(|scope| {
+        let call = scope.spawn(|| guard.extend(2 * DAY));
+        let has_failed = || call.is_finished() || scripts(&server) > before + 3;
+        eventually_blocking("some requests have failed", has_failed);
+        server.command::<()>(&["CONFIG", "SET", "min-replicas-to-write", "0"]);
+        call.join().unwrap().unwrap();
+    });
+    assert!(guard.remaining() > DAY);
+}
+
+/// A program that winds its work down after `Unavailable` needs the lock for that.
+#[tokio::test(start_paused = true)]
+async fn a_long_outage_is_reported_within_the_outage_limit_and_with_half_of_the_lease_left() {
+    let default_limit = 10 * SECOND;
+    for (ttl, outage_limit, expected) in [
+        (10 * SECOND, default_limit, 5 * SECOND),
+        (DAY, default_limit, default_limit),
+        (DAY, SECOND, SECOND),
+        (DAY, Duration::ZERO, Duration::ZERO),
+    ] {
+        let store = InMemory::new();
+        let locker = store.locker();
+        for lock in [locker.mutex("one"), locker.all(["a", "b"])] {
+            store.set_available(true);
+            let lock = lock.ttl(ttl).outage_limit(outage_limit);
+            let guard = lock.lock().await.unwrap();
+            store.set_available(false);
+            let began = Instant::now();
+            let failed = guard.renew().await;
+            let took = began.elapsed();
+            assert!(
+                matches!(failed, Err(Error::Unavailable { .. })),
+                "{failed:?}"
+            );
+            assert!(took.abs_diff(expected) < SECOND / 10, "{ttl:?}: {took:?}");
+            assert!(guard.remaining() > ttl * 4 / 10);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_close_ends_the_call_at_once() {
+    let fail: fn(&InMemory, usize) = InMemory::fail_next;
+    for trouble in [fail, InMemory::hang_next] {
+        let store = InMemory::new();
+        let locker = store.locker();
+        let guard = locker.mutex("k").ttl(DAY).lock().await.unwrap();
+        sleep(SECOND).await;
+        trouble(&store, 1000);
+        let began = Instant::now();
+        let renewal = async { (guard.renew().await, began.elapsed()) };
+        let close = async {
+            sleep(OUTAGE).await;
+            locker.close(SECOND).await
+        };
+        let ((outcome, took), _) = tokio::join!(renewal, close);
+        assert!(matches!(outcome, Err(Error::Lost(_))), "{outcome:?}");
+        assert_eq!(guard.lost_reason(), Some(LostReason::Closed));
+        assert!(took < OUTAGE + SECOND / 100, "{took:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_key_that_is_gone_after_the_outage_is_a_loss() {
+    let store = InMemory::new();
+    let guard = store.locker().reader("k").ttl(DAY).lock().await.unwrap();
+    let began = Instant::now();
+    let renewal = async {
+        store.remove("k");
+        guard.renew().await
+    };
+    let outcome = in_an_outage(&store, renewal).await;
+    assert!(matches!(outcome, Err(Error::Lost(_))), "{outcome:?}");
+    assert!(began.elapsed() < 2 * OUTAGE, "{:?}", began.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn p6_a_term_that_has_ended_stops_renewing() {
+    let store = InMemory::new();
+    let campaign = store.locker().mutex("leader").ttl(DAY).campaign();
+    let term = campaign.elected().await.unwrap();
+    store.set_available(false);
+    let began = Instant::now();
+    let resign = async {
+        sleep(OUTAGE).await;
+        drop(campaign);
+    };
+    let (outcome, ()) = tokio::join!(term.renew(), resign);
+    assert!(matches!(outcome, Err(Error::Lost(_))), "{outcome:?}");
+    assert!(began.elapsed() < 2 * OUTAGE, "{:?}", began.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_term_of_a_day_reports_an_outage_after_the_outage_limit_of_its_locker() {
+    let store = InMemory::new();
+    let campaign = store.locker().mutex("leader").ttl(DAY).campaign();
+    let term = campaign.elected().await.unwrap();
+    store.set_available(false);
+    let began = Instant::now();
+    let failed = term.renew().await;
+    assert!(
+        matches!(failed, Err(Error::Unavailable { .. })),
+        "{failed:?}"
+    );
+    assert!(began.elapsed() < 11 * SECOND, "{:?}", began.elapsed());
+}
