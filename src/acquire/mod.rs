@@ -16,6 +16,7 @@ mod unconfirmed;
 pub(crate) mod wait;
 mod wait_in_process;
 mod wait_in_redis;
+mod wait_pace;
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};

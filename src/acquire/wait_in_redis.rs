@@ -79,27 +79,17 @@
 
 use std::future::poll_fn;
 use std::slice;
-use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
 
 use crate::acquire::Contender;
 use crate::acquire::wait::Wait;
-use crate::backend::{
-    Fences, Grant, HeartbeatReply, LeaseStatus, Listen, PushSupport, QueuePosition,
-};
+use crate::acquire::wait_pace::{MIN_POLL, Pace};
+use crate::backend::{Fences, Grant, HeartbeatReply, LeaseStatus, Listen, QueuePosition};
 use crate::error::{Error, Fault};
 use crate::table::{GrantedClaim, WakeReason, Wakeup};
 use crate::telemetry::metrics::fact::Through;
-use crate::types::timing::HEARTBEATS_PER_WAITER_TTL;
-use crate::util::backoff::{Backoff, jittered};
 use crate::watchdog::{HeldLock, report_handed_over};
-
-const MIN_POLL: Duration = Duration::from_millis(1);
-const MAX_POLL: Duration = Duration::from_millis(50);
-/// How often the first of the queue checks whether a program that does not use the queue has freed the
-/// key, if the server reports grants but no changes.
-const CHECK_EVERY: Duration = Duration::from_millis(200);
 
 /// What came of a heartbeat.
 enum Outcome {
@@ -135,7 +125,7 @@ impl Contender<'_> {
         self.listen();
         self.is_queued = true;
         let mut history = History::default();
-        let mut poll = Backoff::new(MIN_POLL, MAX_POLL);
+        let mut pace = Pace::new(self.claim.waiter_ttl());
         loop {
             // The last heartbeat is sent at the end, and finds a lock that became free without a
             // message.
@@ -149,7 +139,7 @@ impl Contender<'_> {
                 } => return self.hold_after_wait(granted, by_release).await.map(Some),
                 Outcome::Waiting(_) if is_last => return Ok(None),
                 Outcome::Waiting(position) => {
-                    let next = self.next_heartbeat_at(&position, &mut poll);
+                    let next = Instant::now() + pace.pause_after(&position);
                     self.sleep_until_heartbeat(next, &position).await
                 }
                 Outcome::Message(grant) => Some(grant),
@@ -293,29 +283,6 @@ impl Contender<'_> {
     /// A grant that was not returned is returned by the next call.
     async fn wait_for_grant(&self) -> Grant {
         poll_fn(|_| self.waiter().poll_grant()).await
-    }
-
-    /// When to send the next heartbeat. `poll` sets the pace if the server sends no pushes.
-    fn next_heartbeat_at(&self, position: &QueuePosition, poll: &mut Backoff) -> Instant {
-        let interval = self.claim.waiter_ttl() / HEARTBEATS_PER_WAITER_TTL;
-        // Never later than the interval, and a little earlier at random.
-        let regular = interval - jittered(interval / 20);
-        let mut wait = match position.tells {
-            // A program that does not use the queue frees the key without a message, so the first waiter
-            // checks for that. The others can only be granted the lock, and are notified of it.
-            PushSupport::Grants if position.first => {
-                regular.min(CHECK_EVERY - jittered(CHECK_EVERY / 20))
-            }
-            PushSupport::All | PushSupport::Grants => regular,
-            PushSupport::Nothing => poll.next(),
-        };
-        if position.first
-            && let Some(ttl) = position.ttl
-        {
-            // If the holder crashed, the key is free a moment after its TTL.
-            wait = wait.min(ttl + MIN_POLL);
-        }
-        Instant::now() + wait
     }
 
     /// Accepts a lock that a release granted, unless the lease is already over, or the message did not

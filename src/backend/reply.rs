@@ -102,6 +102,8 @@ pub(crate) enum HeartbeatReply {
 pub(crate) struct QueuePosition {
     /// Whether the waiter is the first of the queue.
     pub(crate) first: bool,
+    /// When the first waiter arrived, by any clock, or 0. It changes when the queue moves.
+    pub(crate) first_arrival: u64,
     /// How long the holder's key lives if it is not renewed. `None` if it has no TTL.
     pub(crate) ttl: Option<Duration>,
     pub(crate) tells: PushSupport,

@@ -72,7 +72,8 @@ const MAX_NAME_WARNINGS: usize = 10;
 ///
 /// Waiters poll in two cases, each of which causes a warning. Without RESP3, or without permission to publish
 /// and subscribe, they ask about every 50 ms. Without client tracking, the first waiter checks every 200 ms
-/// whether another library has freed the key.
+/// whether another library has freed the key. When the queue has not moved for a minute, both ask only once a
+/// second (more often with a TTL below 3 s), and can be that late for the next release.
 ///
 /// An acquire of a mutex or a writer that follows the drop of its last guard sends that release itself, right
 /// before its own request. So it takes one round trip, as with a new name, and waiters of other processes still

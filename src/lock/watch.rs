@@ -45,8 +45,9 @@ use crate::types::holder::Holders;
 /// [`command_timeout`](crate::Builder::command_timeout).
 ///
 /// Without pushes (RESP2, some proxies, no permission for `CLIENT TRACKING`), and for readers, writers and
-/// permits, the watch asks every 300 ms. If it does not find a guard of its own locker among the holders,
-/// that guard is checked at once, and so learns of its loss before its next renewal.
+/// permits, the watch asks every 300 ms, and once a second when nothing has changed for a minute. If it does not
+/// find a guard of its own locker among the holders, that guard is checked at once, and so learns of its loss
+/// before its next renewal.
 ///
 /// All watches of a key that come from one [`Locker`](crate::Locker) share these requests, and ask at most
 /// 100 times a second. Only a change takes a second request, which reads the waiters. The requests begin

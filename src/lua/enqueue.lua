@@ -6,7 +6,7 @@
 -- ARGV[6] its stamp   then, for a shared lock, its weight and its limit   then its channel
 -- Returns {GRANTED_NOW, first fencing token}, {GRANTED_EARLIER, first fencing token} (since the last
 -- heartbeat), {BAD_COUNTER, 0}, or {WAITING, whether it is the first of the queue, ms until the first
--- lease ends}. waiting.lua defines these names.
+-- lease ends, when the first waiter arrived (us)}. waiting.lua defines these names.
 -- A waiter for a mutex is notified when the lock key changes. The server tracks each of KEYS for it
 -- when the script reads the key, and stops when the script writes it. So KEYS[1]
 -- is read after its last write if the waiter has to go on waiting. The queue, which all waiters

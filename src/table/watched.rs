@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
 
 use crate::error::Fault;
 use crate::types::holder::Holders;
@@ -35,6 +36,7 @@ struct Published {
     reading: Reading,
     /// How many subscriptions had been made when the request began.
     subscriptions: u64,
+    at: Instant,
 }
 
 /// What one watch knows of one key.
@@ -88,6 +90,7 @@ impl WatchedKeys {
             published: watch::Sender::new(Published {
                 reading: Reading::Holders(Holders::default()),
                 subscriptions: 0,
+                at: Instant::now(),
             }),
             subscriptions: AtomicU64::new(0),
             hint: Notify::new(),
@@ -160,11 +163,17 @@ impl WatchedKey {
             && matches!(&published.reading, Reading::Holders(holders) if predicate(holders))
     }
 
+    /// The time since the watches were last told anything.
+    pub(crate) fn unchanged_for(&self) -> Duration {
+        self.published.borrow().at.elapsed()
+    }
+
     /// Records a reading for the first `subscriptions`, and wakes the watches.
     pub(crate) fn publish(&self, subscriptions: u64, reading: Reading) {
         let published = Published {
             reading,
             subscriptions,
+            at: Instant::now(),
         };
         catch_panic(|| self.published.send_replace(published));
     }

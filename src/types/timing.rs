@@ -10,13 +10,17 @@ pub(crate) const MAX_WAITER_TTL: Duration = Duration::from_secs(3);
 pub(crate) const MIN_WAITER_TTL: Duration = Duration::from_millis(500);
 /// A waiter can miss two heartbeats and still count as alive.
 pub(crate) const HEARTBEATS_PER_WAITER_TTL: u32 = 3;
-const MAX_HEARTBEAT_INTERVAL: Duration = divided(MAX_WAITER_TTL, HEARTBEATS_PER_WAITER_TTL);
+pub(crate) const MAX_HEARTBEAT_INTERVAL: Duration =
+    divided(MAX_WAITER_TTL, HEARTBEATS_PER_WAITER_TTL);
 /// A contender gets a reply with each heartbeat. After this long without one, the store may be down.
 pub(crate) const MAX_CONTENDER_SILENCE: Duration =
     divided(MAX_HEARTBEAT_INTERVAL, 2).saturating_mul(3);
 /// How long a contended key is remembered. For as long as a waiter that has left counts as alive, a grant
 /// for it may arrive (G6).
 pub(crate) const REMEMBER_FOR: Duration = MAX_WAITER_TTL;
+/// Waiters and watches that get no pushes ask often for this long after the last change that they have seen,
+/// and then at the pace of the heartbeats. Services bill each request.
+pub(crate) const POLL_OFTEN_FOR: Duration = Duration::from_secs(60);
 
 // Futures that are not polled. `docs/promises.md` states these times under P9.
 

@@ -8,6 +8,7 @@
 //! | when this locker has acquired or released the lock | Redis does not report a connection's own writes |
 //! | when the first lease ends | Redis may notice an expiry much later |
 //! | every [`POLL_INTERVAL`] | the store reports no changes of this key |
+//! | every [`MAX_HEARTBEAT_INTERVAL`] | the same, if the holders have not changed for [`POLL_OFTEN_FOR`] |
 //! | every [`CHECK_INTERVAL`] | pushes are only hints, and a link that went silent sends none |
 //!
 //! Most of these requests find the same holders: Redis reports a renewal like any other change. So they
@@ -25,6 +26,7 @@ use crate::table::{Reading, Subscription, WatchedKey};
 use crate::types::holder::Holders;
 use crate::types::key::Key;
 use crate::types::kind::Kind;
+use crate::types::timing::{MAX_HEARTBEAT_INTERVAL, POLL_OFTEN_FOR};
 use crate::util::backoff::Backoff;
 use crate::watchdog::LockerCore;
 use crate::watchdog::reports::report_outage;
@@ -114,17 +116,19 @@ impl LockerCore {
         // A guard gets no push about a shared lock, or over RESP2.
         self.table
             .check_leases_not_among(key, &reply.holders.holders);
-        Ok(pause_after(&reply))
+        Ok(pause_after(&reply, entry.unchanged_for()))
     }
 }
 
 /// How long to wait for a hint before the holders are read again.
-fn pause_after(reply: &WatchReply) -> Duration {
+fn pause_after(reply: &WatchReply, unchanged_for: Duration) -> Duration {
     let holders = &reply.holders;
     let interval = if reply.is_tracked && !is_about_to_be_granted(holders) {
         CHECK_INTERVAL
-    } else {
+    } else if unchanged_for < POLL_OFTEN_FOR {
         POLL_INTERVAL
+    } else {
+        MAX_HEARTBEAT_INTERVAL
     };
     let ttls = holders.holders.iter().filter_map(|holder| holder.ttl);
     // A key lives through the millisecond in which its TTL is zero.
@@ -136,4 +140,34 @@ fn pause_after(reply: &WatchReply) -> Duration {
 /// push.
 fn is_about_to_be_granted(holders: &Holders) -> bool {
     holders.holders.is_empty() && holders.waiting > 0
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+    use crate::table::LockTable;
+    use crate::util::clock::Clock;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    #[tokio::test(start_paused = true)]
+    async fn a_minute_after_the_last_change_a_watch_polls_no_more_often_than_the_heartbeats() {
+        let table = LockTable::new(Clock::paused_or_system());
+        let key = Arc::new(Key::new("", "k".to_owned()));
+        let (_watch, entry) = table.watched.subscribe(&key, Kind::Reader);
+        let entry = entry.unwrap();
+        let reply = WatchReply {
+            holders: Holders::default(),
+            is_tracked: false,
+        };
+        for _change in 0..2 {
+            entry.publish(1, Reading::Holders(Holders::default()));
+            advance(59 * SECOND).await;
+            assert_eq!(pause_after(&reply, entry.unchanged_for()), POLL_INTERVAL);
+            advance(SECOND).await;
+            assert_eq!(pause_after(&reply, entry.unchanged_for()), SECOND);
+        }
+    }
 }

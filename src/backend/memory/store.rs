@@ -150,6 +150,7 @@ impl KeyAccess<'_> {
             let head = self.entry.queue.front();
             return Ok(HeartbeatReply::Waiting(QueuePosition {
                 first: head.is_some_and(|head| head.claim.value == claim.value),
+                first_arrival: head.map_or(0, |head| head.arrived.nanos()),
                 ttl: self.entry.first_expiry(self.now),
                 tells: PushSupport::All,
             }));

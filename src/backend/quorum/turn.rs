@@ -363,6 +363,7 @@ fn to_heartbeat_reply(attempt: Attempt) -> HeartbeatReply {
 fn ask_again(ttl: Option<Duration>) -> HeartbeatReply {
     HeartbeatReply::Waiting(QueuePosition {
         first: true,
+        first_arrival: 0,
         ttl,
         tells: PushSupport::Nothing,
     })

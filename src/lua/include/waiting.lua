@@ -17,12 +17,12 @@ end
 -- The reply to a waiter that has to go on waiting.
 --   rest  the time until the first lease ends, ms
 local function wait(rest)
-  local first = first_waiter(now, value)
+  local first, arrived = first_waiter(now, value)
   redis.call('PEXPIRE', KEYS[3], QUEUE_TTL)
   redis.call('PEXPIRE', KEYS[4], QUEUE_TTL)
   if first == '' then
     -- More dead waiters may follow: the caller has to send another heartbeat at once.
-    return {WAITING, 1, 0}
+    return {WAITING, 1, 0, 0}
   end
-  return {WAITING, first == value and 1 or 0, rest}
+  return {WAITING, first == value and 1 or 0, rest, arrived or 0}
 end

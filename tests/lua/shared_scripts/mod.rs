@@ -238,7 +238,7 @@ fn p9_one_call_takes_out_so_many_and_no_more() {
         if answer[0] > 0 {
             break;
         }
-        assert_eq!(answer, [0, 1, 0]);
+        assert_eq!(answer[..3], [0, 1, 0]);
         assert!(calls < 20, "it is never let in");
     }
     assert!(calls >= 4, "{calls}");

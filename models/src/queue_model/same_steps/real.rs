@@ -314,7 +314,7 @@ impl<'a, 'b> Real<'a, 'b> {
                 is_first: false,
                 rest: whole_ticks(rest),
             },
-            (Step::Enqueue(_), &[0, first, rest]) => Answer::Waiting {
+            (Step::Enqueue(_), &[0, first, rest, _]) => Answer::Waiting {
                 is_first: first == 1,
                 rest: whole_ticks(rest),
             },

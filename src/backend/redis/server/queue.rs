@@ -66,13 +66,19 @@ impl Server {
                     told: was_published && is_same_connection,
                 })
             }
-            [Value::Int(WAITING), Value::Int(is_first), Value::Int(ttl)] => {
+            [
+                Value::Int(WAITING),
+                Value::Int(is_first),
+                Value::Int(ttl),
+                Value::Int(arrived),
+            ] => {
                 if claim.kind == Kind::Mutex {
                     self.ensure_not_a_counter(&claim.key, timeout).await?;
                 }
                 claim.pushes.replace_heard_on(connection.number());
                 Ok(HeartbeatReply::Waiting(QueuePosition {
                     first: *is_first == 1,
+                    first_arrival: arrived.unsigned_abs(),
                     ttl: remaining(*ttl),
                     tells: self.push_support(connection, claim.kind),
                 }))
