@@ -205,7 +205,8 @@ impl Lockers {
     }
 }
 
-#[cfg(all(test, unix))]
+#[cfg(unix)]
+#[cfg(test)]
 mod tests {
     use fork::{Fork, fork, waitpid_nohang};
     use rustix::process::{Pid, Signal, kill_process};
