@@ -2,20 +2,23 @@
 
 use std::collections::BTreeMap;
 
+use crate::day::commits::{Commit, Outcome};
+use crate::day::setup::TTL;
 use crate::day::work::{Call, Purpose, Record};
 use crate::history::MS;
 
-/// What a step may cost. None may make a call fail.
+/// What a step may cost. None may make a call fail, but each may leave commits in doubt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cost {
     /// Locks stand for up to 3 s.
     Pause,
     /// Locks stand for up to 4 s, because their master restarts.
     Restart,
-    /// A deposed master goes on for a moment. What it grants is lost and can have a second holder, and what it
-    /// releases stays taken for a TTL.
+    /// A deposed master goes on for a moment. What it grants is lost and can have a second holder, what it
+    /// commits is lost, and what it releases stays taken for a TTL.
     FreshLeases,
-    /// The server comes back empty: all leases are lost, and there are no new ones during its grace.
+    /// The server comes back empty: all leases and earlier commits are lost, and there are no new leases
+    /// during its grace.
     AllLeases,
 }
 
@@ -25,6 +28,8 @@ pub struct Step {
     pub from: u64,
     /// What had not recovered when the operator went on.
     pub stuck: Vec<String>,
+    /// What the commands of the recipe should have done, and have not.
+    pub missing_effects: Vec<&'static str>,
 }
 
 /// What happened from the beginning of a step to that of the next.
@@ -37,6 +42,7 @@ pub struct Figures {
     long_lost: usize,
     short_lost: usize,
     failures: Vec<String>,
+    commits: Vec<Commit>,
     /// The longest time in which somebody waited for a lock that nobody held, and its key.
     standstill: (u64, String),
     latest_timer: u64,
@@ -58,6 +64,11 @@ pub fn of(steps: Vec<Step>, record: &Record, end: u64) -> Vec<Figures> {
     for (at, text) in &record.failures {
         if let Some(figures) = day.at(*at) {
             figures.failures.push(text.clone());
+        }
+    }
+    for commit in &record.commits {
+        if let Some(figures) = day.at(commit.at) {
+            figures.commits.push(commit.clone());
         }
     }
     for &(at, late) in &record.late_timers {
@@ -127,9 +138,42 @@ impl Figures {
             long_lost: 0,
             short_lost: 0,
             failures: Vec::new(),
+            commits: Vec::new(),
             standstill: (0, String::new()),
             latest_timer: 0,
         }
+    }
+
+    fn commits_with(&self, outcome: Outcome) -> impl Iterator<Item = &Commit> {
+        self.commits
+            .iter()
+            .filter(move |one| one.outcome == outcome)
+    }
+
+    /// The commits that returned `Ok`, and are not there at the end of the day.
+    fn lost_commits(&self) -> impl Iterator<Item = &Commit> {
+        self.commits_with(Outcome::Written)
+            .filter(|one| !one.is_there)
+    }
+
+    fn commit_problems(&self) -> Vec<String> {
+        let may_be_lost = |commit: &&Commit| match self.step.cost {
+            Cost::Pause | Cost::Restart => false,
+            Cost::FreshLeases => true,
+            // The grace takes a TTL, so later commits were made after the restart.
+            Cost::AllLeases => commit.at < self.step.from + TTL.as_nanos() as u64,
+        };
+        let lost = self.lost_commits().filter(|one| !may_be_lost(one));
+        let refused = self.commits_with(Outcome::NotWritten);
+        let written = refused.filter(|one| one.is_there);
+        let counts = [
+            (lost.count(), "were lost"),
+            (written.count(), "were refused, and yet written"),
+        ];
+        let found = counts.into_iter().filter(|(count, _)| *count > 0);
+        found
+            .map(|(count, what)| format!("{count} commits {what}"))
+            .collect()
     }
 
     pub fn problems(&self) -> Vec<String> {
@@ -145,6 +189,10 @@ impl Figures {
         }
         if let Some(first) = self.failures.first() {
             problems.push(format!("{} calls failed: {first}", self.failures.len()));
+        }
+        problems.extend(self.commit_problems());
+        for effect in &self.step.missing_effects {
+            problems.push(format!("not so: {effect}"));
         }
         let (standstill, key) = &self.standstill;
         if *standstill > cost.longest_standstill() {
@@ -163,13 +211,14 @@ impl Figures {
 
 pub fn print(day: &[Figures]) {
     println!(
-        "{:44}  holds  overlaps (longest)  lost: long short  failed  standstill  latest timer",
+        "{:44}  holds  overlaps (longest)  lost: long short  failed  commits: ok in doubt lost  standstill  \
+         latest timer",
         "step"
     );
     for one in day {
         let longest = one.overlaps.iter().max().copied().map(seconds);
         println!(
-            "{:44} {:6} {:9} {:>9} {:11} {:5} {:7} {:>11} {:>13}",
+            "{:44} {:6} {:9} {:>9} {:11} {:5} {:7} {:12} {:8} {:4} {:>11} {:>13}",
             one.step.name,
             one.holds,
             one.overlaps.len(),
@@ -177,6 +226,9 @@ pub fn print(day: &[Figures]) {
             one.long_lost,
             one.short_lost,
             one.failures.len(),
+            one.commits_with(Outcome::Written).count(),
+            one.commits_with(Outcome::InDoubt).count(),
+            one.lost_commits().count(),
             seconds(one.standstill.0),
             seconds(one.latest_timer),
         );
@@ -210,6 +262,7 @@ mod tests {
             cost,
             from: 1000 * MS,
             stuck: Vec::new(),
+            missing_effects: Vec::new(),
         };
         of(vec![step], record, 20_000 * MS)[0].problems().join(", ")
     }
@@ -263,6 +316,36 @@ mod tests {
         assert!(loses(Purpose::Job, Cost::Pause) && loses(Purpose::Contended, Cost::Restart));
         assert!(loses(Purpose::Long, Cost::FreshLeases) && loses(Purpose::Leader, Cost::Pause));
         assert!(!loses(Purpose::Job, Cost::FreshLeases) && !loses(Purpose::Long, Cost::AllLeases));
+    }
+
+    #[test]
+    fn a_commit_is_there_or_not_as_its_caller_was_told() {
+        let is_fine = |outcome, is_there, at: u64, cost| {
+            let commit = Commit {
+                set: "s".to_owned(),
+                call: 0,
+                at: at * MS,
+                outcome,
+                is_there,
+            };
+            let record = Record {
+                calls: vec![call(Purpose::Job, 1000, Some((1000, 2000)))],
+                commits: vec![commit],
+                ..Record::default()
+            };
+            problems_in(&record, cost).is_empty()
+        };
+        for there in [false, true] {
+            assert_eq!(is_fine(Outcome::Written, there, 2000, Cost::Restart), there);
+            assert_eq!(
+                is_fine(Outcome::NotWritten, there, 2000, Cost::Pause),
+                !there
+            );
+            assert!(is_fine(Outcome::InDoubt, there, 2000, Cost::Pause));
+        }
+        assert!(is_fine(Outcome::Written, false, 2000, Cost::FreshLeases));
+        assert!(is_fine(Outcome::Written, false, 2000, Cost::AllLeases));
+        assert!(!is_fine(Outcome::Written, false, 12_000, Cost::AllLeases));
     }
 
     #[test]

@@ -4,6 +4,7 @@
 //! fault quickly. This one measures what users notice, so nothing is tuned: the lockers have the default TTL,
 //! and the servers the settings of the guide.
 
+mod commits;
 mod figures;
 mod operator;
 mod routines;
@@ -68,34 +69,38 @@ async fn carry_out(setup: Setup, absence: Duration) -> Result<Vec<Figures>, Box<
             let mut server = [start()?];
             let mut operator = begin("redis", hosts(&server), &server[0]).await?;
             routines::one_server(&mut operator, &mut server[0], setup).await;
-            operator.finish().await
+            operator.finish(|_| &server[0]).await
         }
         Setup::Quorum => {
             let mut servers = [start()?, start()?, start()?];
             let mut operator = begin("redis+quorum", hosts(&servers), &servers[0]).await?;
             routines::quorum(&mut operator, &mut servers).await;
-            operator.finish().await
+            operator
+                .finish(|_| unreachable!("a quorum has no commits"))
+                .await
         }
         Setup::Sentinel => {
             let mut set = Sentinels::plain(&configuration, setup.of_sentinels());
             let hosts = format!("{}/{}", hosts(&set.sentinels), testkit::MASTER);
             let mut operator = begin("redis+sentinel", hosts, &set.servers[0]).await?;
             routines::sentinel(&mut operator, &mut set).await;
-            operator.finish().await
+            operator.finish(|_| &set.servers[set.master()]).await
         }
         Setup::OneAddress => {
             let mut set = Sentinels::plain(&configuration, setup.of_sentinels());
             let address = Proxy::before(set.servers[0].port);
             let mut operator = begin("redis", address.server(), &set.servers[0]).await?;
             routines::one_address(&mut operator, &mut set, &address).await;
-            operator.finish().await
+            operator.finish(|_| &set.servers[set.master()]).await
         }
         Setup::Cluster => {
             let mut cluster = Cluster::plain(&configuration);
             let nodes = &cluster.nodes;
             let mut operator = begin("redis+cluster", hosts(&nodes[..3]), &nodes[0]).await?;
             routines::cluster(&mut operator, &mut cluster, &configuration).await;
-            operator.finish().await
+            operator
+                .finish(|key| &cluster.nodes[cluster.master_of(key)])
+                .await
         }
     })
 }

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use testkit::{DEADLINE, Server};
 use tokio::time::sleep;
 
+use crate::day::commits::read_back;
 use crate::day::figures::{self, Cost, Figures, Step};
 use crate::day::setup::TTL;
 use crate::day::work::Work;
@@ -40,13 +41,24 @@ impl Operator {
             cost,
             from: now(),
             stuck: Vec::new(),
+            missing_effects: Vec::new(),
         });
     }
 
-    pub async fn restart(&self, server: &mut Server) {
+    /// Notes it against the present step if a command of the recipe has not had its effect.
+    pub fn check(&mut self, effect: &'static str, is_there: bool) {
+        let step = self.steps.last_mut().expect("a step has begun");
+        step.missing_effects.extend((!is_there).then_some(effect));
+    }
+
+    pub async fn restart(&mut self, server: &mut Server) {
+        let run_id = |server: &Server| server.info(&["INFO", "server"], "run_id");
+        let before = run_id(server);
         server.shut_down();
         sleep(self.absence).await;
         server.restart();
+        let after = run_id(server);
+        self.check("a new process replies", after.is_some() && after != before);
     }
 
     /// The present step has turned out to be another.
@@ -57,9 +69,12 @@ impl Operator {
     }
 
     /// Ends the day a TTL after the last step, by when a lease that is no longer renewed has run out.
-    pub async fn finish(mut self) -> Vec<Figures> {
+    /// `master_of` finds the server that has a key then.
+    pub async fn finish<'a>(mut self, master_of: impl Fn(&str) -> &'a Server) -> Vec<Figures> {
         self.rest(TTL).await;
-        figures::of(self.steps, &self.work.end(), now())
+        let (mut record, end) = (self.work.end(), now());
+        read_back(&mut record.commits, master_of);
+        figures::of(self.steps, &record, end)
     }
 
     async fn rest(&mut self, time: Duration) {

@@ -1,4 +1,6 @@
 //! What the operator does to each set-up: the recipes of "Planned maintenance" in `docs/deployments.md`.
+//!
+//! The effect of each command is waited for, or checked: locks can do well although a command has done nothing.
 
 use std::time::Duration;
 
@@ -12,6 +14,11 @@ use crate::day::work::{FIRST_SLOTS, SLOTS_EACH};
 
 /// How long a master takes no writes before a failover, in milliseconds: until its replicas have left it.
 const WRITE_PAUSE: &str = "5000";
+/// A restart grace is up to 2 s longer than the TTL.
+const GRACE: Duration = Duration::from_secs(TTL.as_secs() + 2);
+const PAUSED: &str = "the former master takes no write until the lockers can have left it";
+/// The types of clients whose connections are closed at a former master. With RESP3, a locker is a subscriber.
+const KILLED: [&str; 2] = ["normal", "pubsub"];
 /// Sentinels try to reconnect once a second, so they can take an absence of one second for a failure.
 const REPLACED: &str = "restart the master, which is then replaced";
 
@@ -21,15 +28,29 @@ pub async fn one_server(operator: &mut Operator, server: &mut Server, setup: Set
         _ => Cost::Restart,
     };
     operator.begin("restart the server", cost).await;
+    server.command::<()>(&["SET", "marker", ""]);
     operator.restart(server).await;
+    until("the server has loaded", || {
+        server.query::<()>(&["PING"]).is_ok()
+    })
+    .await;
+    let has_data = server.exists("marker");
+    let effect = "the server keeps its data if it has persistence, and only then";
+    operator.check(effect, has_data == (setup == Setup::Persistent));
+    if setup == Setup::Volatile {
+        sleep(GRACE).await;
+    }
 }
 
 pub async fn quorum(operator: &mut Operator, servers: &mut [Server]) {
     for server in servers {
         operator.begin("restart a server", Cost::Pause).await;
         operator.restart(server).await;
-        // Its grace, which is up to 2 s longer than the TTL.
-        sleep(TTL + Duration::from_secs(2)).await;
+        sleep(GRACE).await;
+        until("the server votes again", || {
+            server.command::<u64>(&["DBSIZE"]) > 0
+        })
+        .await;
     }
 }
 
@@ -59,8 +80,9 @@ pub async fn sentinel(operator: &mut Operator, set: &mut Sentinels) {
         .begin("CLIENT PAUSE, SENTINEL FAILOVER", Cost::Pause)
         .await;
     let master = set.master();
-    pause_writes(&set.servers[master]);
+    let offset = pause_writes(&set.servers[master]);
     fail_over(set, master, &[]).await;
+    operator.check(PAUSED, set.servers[master].offset() == offset);
     until("the former master follows", || set.is_settled()).await;
 
     if !has_coordinated_failover(&set.sentinels[0]) {
@@ -79,7 +101,7 @@ pub async fn one_address(operator: &mut Operator, set: &mut Sentinels, address: 
     restart_replicas(operator, set, &set.replicas()).await;
     operator.begin("SENTINEL FAILOVER", Cost::FreshLeases).await;
     let next = fail_over(set, first, &[]).await;
-    address.lead_to(set.servers[next].port);
+    move_address(operator, address, &set.servers[next]);
     until("the former master follows", || set.is_settled()).await;
     restart_replicas(operator, set, &[first]).await;
     operator
@@ -100,9 +122,11 @@ pub async fn one_address(operator: &mut Operator, set: &mut Sentinels, address: 
         .begin("CLIENT PAUSE, SENTINEL FAILOVER, CLIENT KILL", Cost::Pause)
         .await;
     let master = &set.servers[next];
-    pause_writes(master);
-    address.lead_to(set.servers[fail_over(set, next, &[]).await].port);
-    master.command::<i64>(&["CLIENT", "KILL", "TYPE", "normal"]);
+    let offset = pause_writes(master);
+    let successor = fail_over(set, next, &[]).await;
+    move_address(operator, address, &set.servers[successor]);
+    close_connections(operator, master);
+    operator.check(PAUSED, master.offset() == offset);
     until("the former master follows", || set.is_settled()).await;
 }
 
@@ -117,7 +141,7 @@ pub async fn cluster(operator: &mut Operator, cluster: &mut Cluster, configurati
         operator.begin("CLUSTER FAILOVER", Cost::Pause).await;
         cluster.nodes[replicas[0]].command::<()>(&["CLUSTER", "FAILOVER"]);
         until("the replica takes over", || {
-            cluster.master_of_slot(slot) != master
+            cluster.master_of_slot(slot) == replicas[0]
         })
         .await;
         until("the former master follows", || cluster.is_settled()).await;
@@ -136,16 +160,20 @@ pub async fn cluster(operator: &mut Operator, cluster: &mut Cluster, configurati
     cluster.add(configuration, Some(added));
     cluster.add(configuration, Some(added));
     until("the new replicas follow", || cluster.is_settled()).await;
+    let replicas = cluster.replicas_of(added);
+    operator.check("the new master has two replicas", replicas.len() == 2);
     operator.begin("move slots to it", Cost::Pause).await;
     for slot in FIRST_SLOTS {
         let from = cluster.master_of_slot(slot);
         cluster.reshard(from, added, SLOTS_EACH).await;
         until("all know of the move", || cluster.is_settled()).await;
-        assert_eq!(cluster.master_of_slot(slot), added, "the locks have moved");
+        let has_moved = |slot| cluster.master_of_slot(slot) == added;
+        let mut slots = slot..slot + SLOTS_EACH;
+        operator.check("the slots of the locks have moved", slots.all(has_moved));
     }
 }
 
-async fn restart_node(operator: &Operator, cluster: &mut Cluster, node: usize) {
+async fn restart_node(operator: &mut Operator, cluster: &mut Cluster, node: usize) {
     operator.restart(&mut cluster.nodes[node]).await;
     until("the node is back", || cluster.is_settled()).await;
 }
@@ -158,8 +186,41 @@ async fn restart_replicas(operator: &mut Operator, set: &mut Sentinels, replicas
     }
 }
 
-fn pause_writes(master: &Server) {
-    master.command(&["CLIENT", "PAUSE", WRITE_PAUSE, "WRITE"])
+/// Returns how much the master has written until then.
+fn pause_writes(master: &Server) -> Option<u64> {
+    master.command::<()>(&["CLIENT", "PAUSE", WRITE_PAUSE, "WRITE"]);
+    master.offset()
+}
+
+fn move_address(operator: &mut Operator, address: &Proxy, master: &Server) {
+    address.lead_to(master.port);
+    let port = || -> redis::RedisResult<Option<u16>> {
+        let mut connection = redis::Client::open(address.url())?.get_connection()?;
+        let info: redis::InfoDict = redis::cmd("INFO").query(&mut connection)?;
+        Ok(info.get("tcp_port"))
+    };
+    let has_moved = port().is_ok_and(|port| port == Some(master.port));
+    operator.check("the address leads to the new master", has_moved);
+}
+
+fn close_connections(operator: &mut Operator, master: &Server) {
+    let before = connections_of_lockers(master);
+    operator.check("lockers are at the former master", before > 0);
+    for kind in KILLED {
+        master.command::<i64>(&["CLIENT", "KILL", "TYPE", kind]);
+    }
+    let left = connections_of_lockers(master);
+    operator.check("no locker is left at the former master", left == 0);
+}
+
+/// How many connections the lockers have. No other client has keys tracked.
+fn connections_of_lockers(server: &Server) -> usize {
+    let clients: String = server.command(&["CLIENT", "LIST"]);
+    let is_tracking = |field: &str| field.starts_with("flags=") && field.contains('t');
+    let lockers = clients
+        .lines()
+        .filter(|client| client.split(' ').any(is_tracking));
+    lockers.count()
 }
 
 /// Returns the new master, once all sentinels name it.
@@ -172,4 +233,18 @@ async fn fail_over(set: &Sentinels, from: usize, options: &[&str]) -> usize {
 fn has_coordinated_failover(sentinel: &Server) -> bool {
     let help: Vec<String> = sentinel.command(&["SENTINEL", "HELP"]);
     help.iter().any(|line| line.contains("COORDINATED"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_commands_for_clients_are_those_of_the_guide() {
+        let code = include_str!("../../../docs/deployments.md").split('`');
+        let in_guide: Vec<_> = code.filter(|code| code.starts_with("CLIENT ")).collect();
+        let mut sent = vec![format!("CLIENT PAUSE {WRITE_PAUSE} WRITE")];
+        sent.extend(KILLED.map(|kind| format!("CLIENT KILL TYPE {kind}")));
+        assert_eq!(in_guide, sent);
+    }
 }

@@ -53,6 +53,10 @@ impl Setup {
         }
     }
 
+    pub fn has_commits(self) -> bool {
+        self != Self::Quorum
+    }
+
     pub fn builder(self) -> Builder {
         match self {
             Self::Persistent => Locker::builder(),

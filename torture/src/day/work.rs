@@ -9,6 +9,7 @@ use testkit::key_in;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
+use crate::day::commits::{Commit, Outcome, set_for};
 use crate::day::setup::{Setup, TTL};
 use crate::history::now;
 
@@ -53,7 +54,9 @@ pub struct Call {
 #[derive(Clone, Default)]
 pub struct Record {
     pub calls: Vec<Call>,
-    /// The errors of `lock`, `elected` and `changed`, and the refusals of `unlock`, each with its time.
+    pub commits: Vec<Commit>,
+    /// The errors of `lock`, `elected` and `changed`, and the refusals of `commit` and `unlock`, each with its
+    /// time.
     pub failures: Vec<(u64, String)>,
     /// The owner label that the watch has reported last.
     pub watched_leader: Option<String>,
@@ -72,6 +75,7 @@ struct Log(Arc<Mutex<Record>>);
 /// One task of a locker.
 struct User {
     log: Log,
+    setup: Setup,
     locker: usize,
     purpose: Purpose,
 }
@@ -89,6 +93,7 @@ impl Work {
         let (log, mut tasks) = (Log::default(), JoinSet::new());
         let user = |locker, purpose| User {
             log: log.clone(),
+            setup,
             locker,
             purpose,
         };
@@ -174,10 +179,13 @@ impl User {
         }
     }
 
-    /// Holds a lock for some time. Every other round ends by `unlock`, and the rest by a drop.
+    /// Holds a lock for some time, and commits. Every other round ends by `unlock`, and the rest by a drop.
     async fn use_once(&self, lock: &Lock, time: Duration, round: u64) {
         let (call, guard) = self.acquire(lock).await;
         self.hold(call, time, || guard.is_lost()).await;
+        if self.setup.has_commits() {
+            self.commit(call, &guard).await;
+        }
         if round.is_multiple_of(2) {
             return;
         }
@@ -187,6 +195,27 @@ impl User {
             Err(Error::Lost(_)) => self.log.lose(call),
             Err(error) => self.log.fail(&error),
         }
+    }
+
+    async fn commit(&self, call: usize, guard: &LockGuard) {
+        let (set, mut write) = (set_for(guard.key()), redis::pipe());
+        let outcome = match guard.commit(write.sadd(&set, call).ignore()).await {
+            Ok(()) => Outcome::Written,
+            Err(Error::Unavailable { .. }) => Outcome::InDoubt,
+            Err(Error::Lost(_)) => {
+                self.log.lose(call);
+                Outcome::NotWritten
+            }
+            Err(error) => return self.log.fail(&error),
+        };
+        let commit = Commit {
+            set,
+            call,
+            at: now(),
+            outcome,
+            is_there: false,
+        };
+        self.log.with(|record| record.commits.push(commit));
     }
 
     async fn acquire(&self, lock: &Lock) -> (usize, LockGuard) {
