@@ -111,7 +111,7 @@ enum Phase {
 enum Action {
     Beat(u8),
     Ask(u8, u8),
-    /// Nothing came of it: all votes but that of the queue's server are given back.
+    /// Nothing came of it: all votes but that of the queue's server are released.
     GiveBack(u8),
     GiveUp(u8),
     AskAtRandom(u8),
@@ -253,7 +253,7 @@ impl State {
         }
     }
 
-    fn give_back(&mut self, c: u8, kept: u8, rules: Rules) {
+    fn release_votes(&mut self, c: u8, kept: u8, rules: Rules) {
         let votes = self.contenders[c as usize].votes & !kept;
         for server in (0..SERVERS as u8).filter(|s| votes & bit(*s) != 0) {
             self.release(c, server, rules);
@@ -360,16 +360,16 @@ impl Model for Setup {
             Action::Ask(c, s) => state.ask(c, s),
             Action::GiveBack(c) => {
                 let place = state.contenders[c as usize].place;
-                state.give_back(c, place.map_or(0, bit), rules);
+                state.release_votes(c, place.map_or(0, bit), rules);
             }
             Action::GiveUp(c) => {
-                state.give_back(c, 0, rules);
+                state.release_votes(c, 0, rules);
                 if let Some(place) = state.contenders[c as usize].place.take() {
                     state.release(c, place, rules);
                 }
                 state.contenders[c as usize].phase = Phase::Random;
             }
-            Action::AskAtRandom(c) => state.give_back(c, 0, rules),
+            Action::AskAtRandom(c) => state.release_votes(c, 0, rules),
             Action::Return(c) => state.contenders[c as usize].phase = Phase::Waiting,
             Action::Release(c) => {
                 let contender = &mut state.contenders[c as usize];

@@ -197,7 +197,7 @@ impl<'a> Contender<'a> {
                     Ok(Some(granted)) => return self.hold(granted).await.map(Some),
                     Ok(None) => break,
                     Err(fault) => {
-                        self.give_back_if_unconfirmed(&fault);
+                        self.release_if_unconfirmed(&fault);
                         Box::pin(self.pause_after(fault)).await?;
                     }
                 }

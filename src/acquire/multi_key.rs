@@ -423,7 +423,7 @@ async fn request_with_retries(
         }
         // Before giving up, because others of the process can wait behind each user (K5).
         for user in &mut *users {
-            user.give_back_if_unconfirmed(&fault);
+            user.release_if_unconfirmed(&fault);
             user.on_fault(&fault);
         }
         let first = &mut users[0];

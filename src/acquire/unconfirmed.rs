@@ -1,8 +1,8 @@
-//! Gives back a grant that too few replicas confirm (P14).
+//! Releases a grant that too few replicas confirm (P14).
 //!
 //! Each repeated request extends the key. So a contender that lacks replicas would keep the lock from others
 //! for as long as it tries, without ever holding it. It may do so for a waiter TTL, as a dead waiter does
-//! (G4), so that a short shortfall does not cost it its turn. Then it gives the key back, and asks for the
+//! (G4), so that a short shortfall does not cost it its turn. Then it releases the key, and asks for the
 //! lock again only when the replicas confirm.
 
 use std::time::Duration;
@@ -14,8 +14,8 @@ use crate::backend::redis::connection::replicas::TooFewReplicas;
 use crate::error::Fault;
 
 impl Contender<'_> {
-    /// Gives the key back if the fault is a lack of replicas, and that has lasted too long.
-    pub(super) fn give_back_if_unconfirmed(&mut self, fault: &Fault) {
+    /// Releases the key if the fault is a lack of replicas, and that has lasted too long.
+    pub(super) fn release_if_unconfirmed(&mut self, fault: &Fault) {
         if fault.cause.downcast_ref::<TooFewReplicas>().is_none() {
             return;
         }
@@ -28,7 +28,7 @@ impl Contender<'_> {
         }
     }
 
-    /// Whether the key was given back, and no request may take it before the replicas confirm.
+    /// Whether the key was released, and no request may take it before the replicas confirm.
     pub(super) fn must_wait_for_replicas(&self) -> bool {
         !self.may_have_key && self.is_unconfirmed_for_long()
     }

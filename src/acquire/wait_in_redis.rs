@@ -227,7 +227,7 @@ impl Contender<'_> {
     /// Sleeps until a heartbeat that has failed is repeated, or gives up. Returns a grant that arrives
     /// meanwhile.
     async fn sleep_until_retry(&mut self, fault: Fault) -> Result<Option<Grant>, Error> {
-        self.give_back_if_unconfirmed(&fault);
+        self.release_if_unconfirmed(&fault);
         let retry_at = self.next_try(fault)?;
         let wakeup = self.sleep_unless_woken(retry_at, WakeReason::Prompted);
         Ok(match wakeup.await {

@@ -276,7 +276,7 @@ impl Builder {
     ///
     /// * An acquisition is repeated for [`outage_limit`](crate::Lock::outage_limit). Then it returns
     ///   [`Error::Unavailable`], whose source says "only 1 of 2 replicas confirmed". Others find the lock
-    ///   taken for up to about 3 s. After that, the call gives the key back, and asks again when the replicas
+    ///   taken for up to about 3 s. After that, the call releases the key, and asks again when the replicas
     ///   confirm.
     /// * A renewal is repeated within the lease. The lock is lost if the lease ends first.
     /// * A `commit` returns [`Error::Unavailable`]. It has run, but a failover may undo it.

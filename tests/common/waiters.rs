@@ -18,8 +18,8 @@ pub async fn connect(server: &Server) -> Locker {
     Locker::connect(server.url()).await.unwrap()
 }
 
-/// Three lockers, which act like three processes.
-pub async fn some(server: &Server) -> [Locker; 3] {
+/// They act like three processes.
+pub async fn three_lockers(server: &Server) -> [Locker; 3] {
     [
         connect(server).await,
         connect(server).await,

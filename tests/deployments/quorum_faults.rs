@@ -370,7 +370,7 @@ async fn p10_a_cancelled_acquire_whose_connection_is_dead_leaves_no_key() {
     }
 }
 
-/// A loser of the race, who gives back what it took, leaves the winner with a bare majority.
+/// A loser of the race, who releases what it took, leaves the winner with a bare majority.
 #[tokio::test]
 async fn a_grant_by_a_bare_majority_is_completed_at_once() {
     let mut servers = Servers::start(3);

@@ -133,7 +133,7 @@ async fn a_candidate_that_lacks_replicas_leaves_the_lock_to_one_that_does_not() 
     ];
     let all_have = |is_there| keys.iter().all(|key| master.exists(key) == is_there);
     eventually("the keys are set", || all_have(true)).await;
-    eventually("the keys are given back", || all_have(false)).await;
+    eventually("the keys are released", || all_have(false)).await;
     // No key comes back, so no watch names a leader that does not lead.
     let before = master.calls("wait");
     eventually("the candidates try again", || {

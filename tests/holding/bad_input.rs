@@ -303,7 +303,7 @@ async fn what_others_put_beside_a_key_does_not_keep_its_holder_from_letting_go()
         for handover in [Duration::ZERO, Duration::from_nanos(1)] {
             let lock = locker.mutex(unique_key()).handover_for(handover);
             let guard = lock.lock().await.unwrap();
-            // Because somebody waits in this process, the end of the stretch asks who else does.
+            // Because somebody waits in this process, the end of the handover window asks who else does.
             let behind = lock.clone();
             let behind = tokio::spawn(async move { behind.lock().await.unwrap() });
             tokio::task::yield_now().await;

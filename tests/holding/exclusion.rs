@@ -293,7 +293,7 @@ fn ahead(server: &Server, key: &str) -> Duration {
 /// it may hand the lock over.
 #[tokio::test]
 async fn p8_numbers_that_were_reserved_and_not_used_are_given_back() {
-    const STRETCH: Duration = Duration::from_secs(1);
+    const WINDOW: Duration = Duration::from_secs(1);
     let server = Server::start();
     let locker = locker(&server).await;
     let mut too_far = Vec::new();
@@ -301,7 +301,7 @@ async fn p8_numbers_that_were_reserved_and_not_used_are_given_back() {
         for how in ["release", "release_after", "into_lease"] {
             let mut tasks = Vec::new();
             for _ in 0..3 {
-                let (locker, lock) = (locker.clone(), lock.clone().handover_for(STRETCH));
+                let (locker, lock) = (locker.clone(), lock.clone().handover_for(WINDOW));
                 tasks.push(tokio::spawn(async move {
                     for _ in 0..20 {
                         let guard = lock.lock().await.unwrap();
@@ -321,7 +321,7 @@ async fn p8_numbers_that_were_reserved_and_not_used_are_given_back() {
                 timeout(DEADLINE, task).await.expect("in time").unwrap();
             }
             let ahead = ahead(&server, lock.key());
-            if ahead > 2 * STRETCH {
+            if ahead > 2 * WINDOW {
                 too_far.push((lock.clone(), how, ahead));
             }
         }

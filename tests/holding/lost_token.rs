@@ -176,12 +176,12 @@ async fn p4_a_request_at_the_end_of_a_handover_window_that_takes_longer_than_the
     let server = Server::start();
     let locker = connect(&server).await;
     for (in_background, cut_short) in [(false, false), (false, true), (true, false)] {
-        let stretch = Duration::from_millis(1);
+        let window = Duration::from_millis(1);
         let lock = locker.mutex(unique_key()).ttl(LEASE);
-        let lock = lock.handover_for(stretch);
+        let lock = lock.handover_for(window);
         let guard = lock.lock().await.unwrap();
         let waiter = wait_for(&lock);
-        tokio::time::sleep(stretch * 2).await;
+        tokio::time::sleep(window * 2).await;
         let token = guard.lost();
         server.freeze();
         assert!(!guard.is_lost());

@@ -195,7 +195,7 @@ async fn a_lock_is_followed_from_process_to_process() {
 
     let waiter = wait_for(&two.mutex(&key));
     line(&["waiting for the lock", &lock, "owner=two holder=two"]).await;
-    // The hold was longer than a stretch: Redis is asked first who else waits.
+    // The hold was longer than a handover window: Redis is asked first who else waits.
     drop(guard);
     let guard = done(waiter).await;
     let third = format!("owner=two fence={} ", guard.fencing_token());

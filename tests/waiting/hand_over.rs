@@ -69,9 +69,9 @@ async fn p1_p8_one_is_inside_and_tokens_grow_on_several_threads() {
 async fn p8_tokens_grow_in_the_shortest_handover_windows() {
     let server = Server::start();
     let locker = connect(&server).await;
-    for stretch in [1, 1_000, 100_000] {
+    for window in [1, 1_000, 100_000] {
         let lock = locker.mutex(unique_key()).ttl(TTL);
-        take_turns(lock.handover_for(Duration::from_nanos(stretch)), 4, 50).await;
+        take_turns(lock.handover_for(Duration::from_nanos(window)), 4, 50).await;
     }
 }
 
@@ -128,7 +128,7 @@ async fn an_heir_that_is_cancelled_passes_the_lease_on() {
     heirs.iter_mut().for_each(begin);
     let mut last = Box::pin(lock.lock());
     begin(&mut last);
-    // The end of the first stretch: one number was reserved, because nobody waited then.
+    // The end of the first handover window: one number was reserved, because nobody waited then.
     first.unlock().await.unwrap();
     let second = heirs.remove(0).await.unwrap();
     // A server that echoes may have us look at what the release wrote, but nothing is written.
@@ -283,7 +283,7 @@ async fn p1_a_release_cut_short_is_not_followed_by_a_local_hand_over() {
     let proxy = Proxy::before(server.port);
     let locker = Locker::connect(proxy.url()).await.unwrap();
     let key = unique_key();
-    // A stretch that is over at once, so that each release asks whether to keep the lock.
+    // A handover window that is over at once, so that each release asks whether to keep the lock.
     let lock = locker.mutex(&key).handover_for(Duration::from_nanos(1));
     let guard = lock.lock().await.unwrap();
     let mut next = Box::pin(lock.lock());

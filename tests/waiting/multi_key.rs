@@ -179,7 +179,7 @@ async fn try_lock_takes_all_or_none() {
             let limit = Duration::from_millis(20);
             let outcome = answered(limit, || all.try_lock_for(limit)).await;
             assert!(outcome.unwrap().is_none());
-            eventually("what was taken is given back", || {
+            eventually("what was taken is released", || {
                 let others = (0..3).filter(|&at| at != taken);
                 others.into_iter().all(|at| !store.exists(&keys[at]))
             })
@@ -361,7 +361,7 @@ async fn what_is_held_is_renewed_while_the_rest_is_waited_for() {
             };
             within(DEADLINE, "it is renewed", renewed).await;
             waiting.abort();
-            eventually("it gives it back", || !store.exists(&keys[0])).await;
+            eventually("it releases the key", || !store.exists(&keys[0])).await;
         }
         last.unlock().await.unwrap();
     }
@@ -634,13 +634,13 @@ async fn keys_are_sorted_and_count_once() {
 }
 
 #[tokio::test]
-async fn in_memory_it_excludes_waits_and_gives_back() {
+async fn in_memory_it_excludes_waits_and_releases() {
     let locker = Locker::in_memory();
     let (all, one) = (locker.all(["a", "b", "c"]), locker.mutex("b"));
     let guard = one.lock().await.unwrap();
     assert!(all.try_lock().await.unwrap().is_none());
-    let given_back = locker.mutex("a").try_lock_for(DEADLINE).await.unwrap();
-    drop(given_back.expect("it is given back"));
+    let released = locker.mutex("a").try_lock_for(DEADLINE).await.unwrap();
+    drop(released.expect("it is released"));
     let waiting = wait_for(&all);
     eventually_taken(&locker, "a").await;
     let smaller = guard.fencing_token();

@@ -14,7 +14,7 @@ async fn p1_no_more_permits_are_held_than_the_limit_says() {
     const LIMIT: u64 = 8;
     const COUNTS: [u64; 4] = [1, 3, 2, 5];
     let server = Server::start();
-    let lockers = some(&server).await;
+    let lockers = three_lockers(&server).await;
     let key = unique_key();
     let held = Arc::new(AtomicU64::new(0));
     let most = Arc::new(AtomicU64::new(0));
@@ -46,7 +46,7 @@ async fn p1_no_more_permits_are_held_than_the_limit_says() {
 #[tokio::test]
 async fn a_large_request_is_not_passed_by_small_ones_that_came_later() {
     let server = Server::start();
-    let [a, b, c] = some(&server).await;
+    let [a, b, c] = three_lockers(&server).await;
     let key = unique_key();
     let one = |locker: &Locker| locker.permit(&key, 3).ttl(TTL);
     let first = one(&a).lock().await.unwrap();
@@ -73,7 +73,7 @@ async fn a_large_request_is_not_passed_by_small_ones_that_came_later() {
 #[tokio::test]
 async fn a_release_of_several_lets_in_as_many_as_fit() {
     let server = Server::start();
-    let [a, b, c] = some(&server).await;
+    let [a, b, c] = three_lockers(&server).await;
     let key = unique_key();
     let permits = |locker: &Locker, count| locker.permits(&key, count, 8).ttl(TTL);
     let five = permits(&a, 5).lock().await.unwrap();
@@ -96,7 +96,7 @@ async fn a_release_of_several_lets_in_as_many_as_fit() {
 #[tokio::test]
 async fn a_lower_limit_evicts_nobody_and_lets_in_nobody() {
     let server = Server::start();
-    let [a, b, _] = some(&server).await;
+    let [a, b, _] = three_lockers(&server).await;
     let key = unique_key();
     let mut held = Vec::new();
     for _ in 0..3 {
@@ -124,7 +124,7 @@ async fn a_lower_limit_evicts_nobody_and_lets_in_nobody() {
 #[tokio::test]
 async fn p8_each_holder_of_permits_has_a_larger_number() {
     let server = Server::start();
-    let [a, b, _] = some(&server).await;
+    let [a, b, _] = three_lockers(&server).await;
     let key = unique_key();
     let lock = a.permit(&key, 2).ttl(TTL);
     let first = lock.lock().await.unwrap();
@@ -146,7 +146,7 @@ async fn p8_each_holder_of_permits_has_a_larger_number() {
 #[tokio::test]
 async fn holders_tells_how_many_permits_each_has() {
     let server = Server::start();
-    let [a, b, c] = some(&server).await;
+    let [a, b, c] = three_lockers(&server).await;
     let key = unique_key();
     let three = a.permits(&key, 3, 4).ttl(TTL).lock().await.unwrap();
     let one = b.permit(&key, 4).ttl(TTL * 2).lock().await.unwrap();
@@ -168,7 +168,7 @@ async fn holders_tells_how_many_permits_each_has() {
 #[tokio::test]
 async fn a_force_release_frees_all_permits() {
     let server = Server::start();
-    let [a, b, c] = some(&server).await;
+    let [a, b, c] = three_lockers(&server).await;
     let key = unique_key();
     let five = a.permits(&key, 5, 8).ttl(TTL).lock().await.unwrap();
     let one = a.permit(&key, 8).ttl(TTL).lock().await.unwrap();
@@ -187,7 +187,7 @@ async fn a_force_release_frees_all_permits() {
 #[tokio::test]
 async fn p7_permits_that_were_taken_away_are_not_had_again_by_a_renewal() {
     let server = Server::start();
-    let [a, ..] = some(&server).await;
+    let [a, ..] = three_lockers(&server).await;
     let key = unique_key();
     let guard = a.permits(&key, 2, 4).ttl(TTL).lock().await.unwrap();
     server.command::<u64>(&["DEL", &key]);
@@ -204,7 +204,7 @@ async fn a_permit_that_is_held_for_at_least_a_time_goes_to_the_next_at_that_time
     const ROUNDS: u32 = 8;
     let least = Duration::from_millis(200);
     let server = Server::start();
-    let [a, b, _] = some(&server).await;
+    let [a, b, _] = three_lockers(&server).await;
     let key = unique_key();
     let began = std::time::Instant::now();
     let first = a.permit(&key, 1).ttl(TTL).hold_at_least(least);
@@ -237,7 +237,7 @@ async fn a_crashed_holders_permit_goes_to_one_that_is_the_first_since_a_moment_a
     // A heartbeat comes every second.
     const LIMIT: Duration = Duration::from_millis(600);
     let server = Server::start();
-    let [a, b, c] = some(&server).await;
+    let [a, b, c] = three_lockers(&server).await;
     let mut quickest = Duration::MAX;
     for _ in 0..5 {
         let key = unique_key();

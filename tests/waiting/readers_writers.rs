@@ -12,7 +12,7 @@ use crate::common::waiters::*;
 #[tokio::test]
 async fn readers_hold_beside_each_other_and_a_writer_alone() {
     let server = Server::start();
-    let [a, b, c] = some(&server).await;
+    let [a, b, c] = three_lockers(&server).await;
     let key = unique_key();
     let first = a.reader(&key).ttl(TTL).lock().await.unwrap();
     let second = b.reader(&key).ttl(TTL).lock().await.unwrap();
@@ -35,7 +35,7 @@ async fn readers_hold_beside_each_other_and_a_writer_alone() {
 #[tokio::test]
 async fn a_writer_waits_for_readers_and_later_readers_wait_for_it() {
     let server = Server::start();
-    let [a, b, c] = some(&server).await;
+    let [a, b, c] = three_lockers(&server).await;
     let key = unique_key();
     let readers = [&a, &b].map(|locker| locker.reader(&key).ttl(TTL));
     let first = readers[0].lock().await.unwrap();
@@ -67,7 +67,7 @@ async fn a_writer_waits_for_readers_and_later_readers_wait_for_it() {
 #[tokio::test]
 async fn p8_a_reader_has_the_number_of_the_last_writer_and_a_writer_a_new_one() {
     let server = Server::start();
-    let [a, b, _] = some(&server).await;
+    let [a, b, _] = three_lockers(&server).await;
     let key = unique_key();
     let mut last = 0;
     for _ in 0..5 {
@@ -90,7 +90,7 @@ async fn p8_a_reader_has_the_number_of_the_last_writer_and_a_writer_a_new_one() 
 #[tokio::test]
 async fn a_downgrade_lets_in_readers_and_no_writer() {
     let server = Server::start();
-    let [a, b, c] = some(&server).await;
+    let [a, b, c] = three_lockers(&server).await;
     let key = unique_key();
     let guard = a.writer(&key).ttl(TTL).lock().await.unwrap();
     let reader = queue(&server, &b.reader(&key).ttl(TTL), 1).await;
@@ -115,7 +115,7 @@ async fn a_downgrade_lets_in_readers_and_no_writer() {
 #[tokio::test]
 async fn p8_a_writer_after_a_downgrade_has_a_larger_number_than_the_readers() {
     let server = Server::start();
-    let [a, b, _] = some(&server).await;
+    let [a, b, _] = three_lockers(&server).await;
     let key = unique_key();
     // A local waiter has the writer reserve numbers for hand-overs.
     let holder = b.writer(&key).ttl(TTL).lock().await.unwrap();
@@ -140,7 +140,7 @@ async fn p8_a_writer_after_a_downgrade_has_a_larger_number_than_the_readers() {
 #[tokio::test]
 async fn writers_of_a_process_hand_over_without_asking_and_let_in_readers_of_others() {
     let server = Server::start();
-    let [a, b, _] = some(&server).await;
+    let [a, b, _] = three_lockers(&server).await;
     let key = unique_key();
     let lock = a.writer(&key).ttl(TTL).handover_for(TTL / 2);
     let first = lock.lock().await.unwrap();
@@ -168,7 +168,7 @@ async fn writers_of_a_process_hand_over_without_asking_and_let_in_readers_of_oth
 #[tokio::test]
 async fn a_force_release_takes_the_lock_from_all_readers_and_lets_in_a_writer() {
     let server = Server::start();
-    let [a, b, c] = some(&server).await;
+    let [a, b, c] = three_lockers(&server).await;
     let key = unique_key();
     let lock = a.reader(&key).ttl(TTL);
     let readers = [lock.lock().await.unwrap(), lock.lock().await.unwrap()];
@@ -191,7 +191,7 @@ async fn a_force_release_takes_the_lock_from_all_readers_and_lets_in_a_writer() 
 #[tokio::test]
 async fn a_waiter_that_leaves_lets_in_those_whom_it_held_up() {
     let server = Server::start();
-    let [a, b, c] = some(&server).await;
+    let [a, b, c] = three_lockers(&server).await;
     let key = unique_key();
     let held = a.reader(&key).ttl(TTL).lock().await.unwrap();
     let writer = queue(&server, &b.writer(&key).ttl(TTL), 1).await;
@@ -206,7 +206,7 @@ async fn a_waiter_that_leaves_lets_in_those_whom_it_held_up() {
 #[tokio::test]
 async fn a_waiter_that_gives_up_after_the_grant_lets_in_the_next() {
     let server = Server::start();
-    let [a, b, c] = some(&server).await;
+    let [a, b, c] = three_lockers(&server).await;
     let key = unique_key();
     let held = a.reader(&key).ttl(TTL).lock().await.unwrap();
     let leaver = b.writer(&key).ttl(TTL);
@@ -231,7 +231,7 @@ async fn a_waiter_that_gives_up_after_the_grant_lets_in_the_next() {
 #[tokio::test]
 async fn holders_tells_who_reads_who_writes_and_how_many_wait() {
     let server = Server::start();
-    let [a, b, c] = some(&server).await;
+    let [a, b, c] = three_lockers(&server).await;
     let key = unique_key();
     let lock = a.reader(&key).ttl(TTL);
     assert_eq!(lock.holders().await.unwrap().holders, []);
@@ -256,7 +256,7 @@ async fn holders_tells_who_reads_who_writes_and_how_many_wait() {
 #[tokio::test]
 async fn a_share_that_is_held_for_at_least_a_time_stays_taken_for_it_and_no_longer() {
     let server = Server::start();
-    let [a, b, _] = some(&server).await;
+    let [a, b, _] = three_lockers(&server).await;
     let key = unique_key();
     let least = Duration::from_millis(600);
     let lock = a.reader(&key).ttl(TTL).hold_at_least(least);
@@ -283,7 +283,7 @@ async fn a_writer_among_64_readers_that_come_without_a_pause_is_next() {
     const READERS: u64 = 64;
     const HOLD: Duration = Duration::from_millis(20);
     let server = Server::start();
-    let lockers = some(&server).await;
+    let lockers = three_lockers(&server).await;
     let key = unique_key();
     let entered = Arc::new(AtomicU64::new(0));
     let readers: Vec<_> = (0..READERS)

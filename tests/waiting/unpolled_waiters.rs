@@ -15,7 +15,7 @@ fn take(server: &Server, lock: &Lock) {
     server.command::<()>(&["SET", lock.key(), "foreign"]);
 }
 
-fn give_back(server: &Server, lock: &Lock) {
+fn free(server: &Server, lock: &Lock) {
     assert_eq!(server.command::<i64>(&["DEL", lock.key()]), 1);
 }
 
@@ -35,7 +35,7 @@ async fn p11_a_turn_that_is_not_taken_up_goes_to_the_next() {
     let next = wait_for(&lock);
     tokio::task::yield_now().await;
     contender.abort();
-    give_back(&server, &lock);
+    free(&server, &lock);
     drop(
         within(DEADLINE, "the next has the lock", next)
             .await
@@ -128,7 +128,7 @@ async fn p11_a_contender_on_a_blocked_runtime_keeps_no_other_from_a_free_lock() 
     block.send(()).unwrap();
     let next = wait_for(&lock);
     tokio::task::yield_now().await;
-    give_back(&server, &lock);
+    free(&server, &lock);
     let next = done(next).await;
     assert!(!next.is_lost());
     unblock.send(()).unwrap();

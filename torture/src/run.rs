@@ -187,7 +187,7 @@ async fn disturb(plan: &Plan, target: &Target, until: u64) -> Result<Vec<String>
     let probe = async {
         match &target.nodes[..] {
             [only] => probe::run(Arc::clone(&only.links.target), until).await,
-            // A key that is deleted on one server after another is given back by right, as long
+            // A key that is deleted on one server after another is repaired by right, as long
             // as a majority has it.
             _ => Vec::new(),
         }

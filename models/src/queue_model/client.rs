@@ -36,7 +36,7 @@ pub(crate) enum Phase {
     Waiting,
     /// Has a guard.
     Holding,
-    /// Asked whether it may go on for a further stretch; nobody has a guard meanwhile.
+    /// Asked whether it may go on for a further handover window; nobody has a guard meanwhile.
     Keeping,
     /// Let go, or gave up, or lost.
     Done,

@@ -15,7 +15,7 @@ async fn closing_ends_an_acquire_that_waits() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn p10_a_grant_that_comes_as_the_locker_closes_is_given_back() {
+async fn p10_a_grant_that_comes_as_the_locker_closes_is_released() {
     let f = Fixture::new();
     f.store.next([Trouble::Dawdle]);
     let acquire = f.acquire(Wait::Unbounded);
@@ -50,7 +50,7 @@ async fn end_the_thread(f: &Fixture) {
 }
 
 #[tokio::test]
-async fn p10_a_grant_that_comes_when_the_thread_has_ended_is_given_back() {
+async fn p10_a_grant_that_comes_when_the_thread_has_ended_is_released() {
     let f = Fixture::new();
     f.store.next([Trouble::Dawdle]);
     let acquire = f.acquire(Wait::Unbounded);
@@ -75,7 +75,7 @@ async fn who_waits_behind_a_holder_hears_that_the_thread_has_ended() {
 
 /// Even if the future is dropped while it waits.
 #[tokio::test(start_paused = true)]
-async fn p10_a_grant_that_came_after_the_close_is_given_back_by_the_watchdog() {
+async fn p10_a_grant_that_came_after_the_close_is_released_by_the_watchdog() {
     let f = Fixture::new();
     let turn = wait_for_turn(&f.core, &f.key, &f.options, Wait::TryOnce, None).await;
     let Ok(TurnOutcome::Contend(local, since)) = turn else {

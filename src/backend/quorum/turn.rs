@@ -166,7 +166,7 @@ impl Quorum {
         let state = state_of(claim);
         let server = &self.servers[vote.member].backend;
         // P15: a vote that had run out is not extended. The server may have voted for another claim
-        // since, restarted, and given the key back to this one from the queue of an old snapshot.
+        // since, restarted, and granted the key again to this one from the queue of an old snapshot.
         let latest_deadline = claim.deadline(vote.deadline);
         match server
             .renew(slice::from_ref(claim), Listen::No, timeout)

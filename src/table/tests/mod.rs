@@ -179,12 +179,12 @@ impl Fixture {
     pub(super) fn reclaim(&self, state: &Arc<KeyState>) {
         for waiter in state.to_be_polled() {
             waiter.probe(Instant::now());
-            self.give_back(self.keys.reclaim(&waiter));
+            self.release_untaken(self.keys.reclaim(&waiter));
         }
     }
 
     /// Releases a lease that was not taken, if there is one.
-    fn give_back(&self, untaken: Option<HeldLease>) {
+    fn release_untaken(&self, untaken: Option<HeldLease>) {
         drop(untaken.map(|held| Holder::new(self, held)));
     }
 
@@ -344,7 +344,7 @@ impl User {
 impl Drop for User {
     fn drop(&mut self) {
         if !self.is_done {
-            self.f.give_back(self.f.keys.leave(&self.waiter));
+            self.f.release_untaken(self.f.keys.leave(&self.waiter));
         }
     }
 }

@@ -96,7 +96,7 @@ fn a_turn_goes_on_with_the_lease_though_the_one_it_is_taken_from_leaves_first() 
         }
         drop(unpolled);
         assert!(next.poll().is_pending(), "K2: the lock is not released");
-        f.give_back(left);
+        f.release_untaken(left);
         drop(next.taken());
         f.assert_nothing_left();
     }

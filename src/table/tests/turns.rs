@@ -156,7 +156,7 @@ fn one_that_was_polled_since_it_was_asked_keeps_its_turn() {
     let (turn, mut next) = (f.first(), f.behind());
     assert_eq!(turn.waiter.probe(Instant::now()), Duration::ZERO);
     assert!(turn.on_poll());
-    f.give_back(f.keys.reclaim(&turn.waiter));
+    f.release_untaken(f.keys.reclaim(&turn.waiter));
     assert!(next.poll().is_pending(), "K6");
 }
 

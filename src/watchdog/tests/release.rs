@@ -113,7 +113,10 @@ async fn a_guard_that_is_dropped_after_its_handover_window_has_the_watchdog_ask(
     assert!(heir.poll().is_pending());
     f.core.releases.wait_async().await;
     let lock = heir.taken();
-    assert!(lock.lease().fence() > fence + 1, "P8: a new stretch");
+    assert!(
+        lock.lease().fence() > fence + 1,
+        "P8: a new handover window"
+    );
     assert_eq!(f.store.releases(), 0);
 }
 

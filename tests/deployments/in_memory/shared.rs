@@ -120,8 +120,8 @@ async fn a_guard_that_is_no_writers_is_not_downgraded() {
 #[tokio::test]
 async fn writers_of_a_process_hand_over_and_readers_get_in_after_a_handover_window() {
     let locker = Locker::in_memory();
-    let stretch = Duration::from_millis(20);
-    let (reader, writer) = (locker.reader(KEY), locker.writer(KEY).handover_for(stretch));
+    let window = Duration::from_millis(20);
+    let (reader, writer) = (locker.reader(KEY), locker.writer(KEY).handover_for(window));
     let first = writer.lock().await.unwrap();
     let value = first.value().to_owned();
     let second = wait_for(&writer);
@@ -139,14 +139,14 @@ async fn writers_of_a_process_hand_over_and_readers_get_in_after_a_handover_wind
             arrived().await;
             drop(held);
             tokio::task::yield_now().await;
-            held = match timeout(stretch, next).await {
+            held = match timeout(window, next).await {
                 Ok(next) => next.unwrap().unwrap(),
                 // The reader has it, and the writer waits.
                 Err(_) => break,
             };
         }
     };
-    done("a stretch ends", handed_on).await;
+    done("a handover window ends", handed_on).await;
     drop(guard(waiting).await);
 }
 
