@@ -38,7 +38,7 @@ pub use haproxy::HaProxy;
 pub use launch::Launch;
 pub use network::Network;
 pub use process::{freeze, thaw};
-pub use proxy::{Judge, Mode, Proxy, ShardingProxy, runtime};
+pub use proxy::{Judge, Messages, Mode, Proxy, ShardingProxy, runtime};
 pub use replicated::Replicated;
 pub use replication::Switch;
 pub use sentinels::{MASTER, SentinelOptions, Sentinels};

@@ -23,6 +23,7 @@ mod listing;
 mod moving_slots;
 mod one_address;
 mod one_url;
+mod out_of_step;
 mod pem_files;
 mod quorum;
 mod quorum_backlog;

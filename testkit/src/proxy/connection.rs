@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::resp::Frames;
-use super::{Mode, Rules, State};
+use super::{Messages, Mode, Rules, State};
 
 /// What [`Mode::Drip`] lets through at a time.
 const DROP: usize = 7;
@@ -126,13 +126,21 @@ impl Connection {
         mut to: OwnedWriteHalf,
     ) -> io::Result<()> {
         let mut rules = self.state.rules.subscribe();
-        while let Some(Some((arrived, reply))) = replies.recv().await {
+        while let Some(Some((arrived, mut reply))) = replies.recv().await {
             let is_push = reply[0] == b'>';
             if !is_push || has(&reply, "\nsubscribe") || has(&reply, "\nssubscribe") {
                 self.answered.send_modify(|answered| *answered += 1);
             }
             if self.is_silent() || is_push && self.state.rules.borrow().swallows_pushes {
                 continue;
+            }
+            if is_push && has(&reply, "message\r\n") {
+                let messages = self.state.rules.borrow().messages;
+                match messages {
+                    Messages::Pushed => {}
+                    Messages::Plain => reply[0] = b'*',
+                    Messages::Swallowed => continue,
+                }
             }
             let reply = self.reworded(reply);
             deliver(arrived, &reply, &mut to, &mut rules, |r| r.replies).await?;

@@ -70,6 +70,7 @@ struct Rules {
     /// The proxy has gone.
     is_closed: bool,
     swallows_pushes: bool,
+    messages: Messages,
     /// Commands that do not reach the server, and what is answered instead.
     answers: HashMap<String, String>,
     /// Commands in whose place the server gets another request.
@@ -84,6 +85,18 @@ struct Rules {
     last_words: Option<String>,
     /// Connections on which nothing passes any more, either way.
     silent: HashSet<usize>,
+}
+
+/// How the messages of a channel reach a client that speaks RESP3.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Messages {
+    /// As pushes.
+    #[default]
+    Pushed,
+    /// As plain arrays, which look like replies. Kvrocks sends them so.
+    Plain,
+    /// Not at all, although subscriptions are confirmed.
+    Swallowed,
 }
 
 /// Says with which error a request is refused, if it is.
@@ -180,6 +193,11 @@ impl Proxy {
         self.change(|rules| rules.swallows_pushes = true);
     }
 
+    /// From now on the messages of channels reach clients like this.
+    pub fn send_messages(&self, messages: Messages) {
+        self.change(|rules| rules.messages = messages);
+    }
+
     /// From now on it is as if the server were older than RESP3.
     pub fn refuse_hello(&self) {
         self.answer("HELLO", "ERR unknown command 'HELLO'");
@@ -222,6 +240,7 @@ impl Proxy {
     pub fn let_pass(&self, command: &str) {
         self.change(|rules| {
             rules.answers.remove(command);
+            rules.replaced.remove(command);
         });
     }
 

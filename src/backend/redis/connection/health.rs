@@ -34,8 +34,6 @@ const MAX_REPLY_GAP: Duration = Duration::from_millis(100);
 /// How long past its deadline a request waits behind a backlog.
 const MAX_BACKLOG_WAIT: Duration = Duration::from_secs(5);
 
-const OUT_OF_STEP: &str =
-    "it has given up slots, as in a failover, and the reply was lost with that";
 const ABANDONED: &str = "it is no longer the master";
 
 /// What is known about one connection. It is shared with the tasks that receive replies and pushes.
@@ -54,8 +52,10 @@ pub(crate) struct Health {
     is_close_reported: AtomicBool,
     /// Whether a ping is in flight to find out if the connection is alive.
     pub(super) is_probed: AtomicBool,
-    /// Whether replies may belong to other requests.
-    is_out_of_step: AtomicBool,
+    /// Set once replies may belong to other requests, to the reason.
+    out_of_step: OnceLock<&'static str>,
+    /// Set once a message of the connection's channel has arrived as a push.
+    pub(crate) first_message: SetOnce<()>,
     /// Whether the master was found without replicas. The replicas may follow a new master by now (C7).
     may_be_deposed: AtomicBool,
     /// Whether the user lacks a permission, and the provider of credentials may name another by now.
@@ -162,8 +162,8 @@ impl Health {
     /// Records that a request is given up without a reply, and returns its fault. `before` was taken
     /// when the request was sent.
     pub(super) fn give_up(&self, before: Snapshot) -> Fault {
-        if self.is_out_of_step.load(Ordering::Acquire) {
-            return self.no_reply(OUT_OF_STEP);
+        if let Some(why) = self.out_of_step.get() {
+            return self.no_reply(why);
         }
         if self.abandoned.initialized() {
             return self.no_reply(ABANDONED);
@@ -240,11 +240,11 @@ impl Health {
         let _ = self.abandoned.set(());
     }
 
-    /// Records that redis-rs has taken a push for the reply to the oldest request. From now on, each
-    /// request gets the reply to another.
-    pub(super) fn set_out_of_step(&self) {
-        self.is_out_of_step.store(true, Ordering::Release);
-        self.set_broken(OUT_OF_STEP);
+    /// Records that redis-rs has taken something else for the reply to a request. From now on, each
+    /// request may get the reply to another, so no reply counts.
+    pub(crate) fn set_out_of_step(&self, why: &'static str) {
+        let _ = self.out_of_step.set(why);
+        self.set_broken(why);
     }
 
     pub(crate) fn report_opened(&self) {
@@ -293,8 +293,8 @@ impl Health {
 
     /// Classifies what redis-rs returned for a request, and updates the health by it.
     fn classify(&self, reply: RedisResult<Value>, sent: Instant) -> Result<Value, Failure> {
-        if self.is_out_of_step.load(Ordering::Acquire) {
-            return Err(self.no_reply(OUT_OF_STEP).into());
+        if let Some(why) = self.out_of_step.get() {
+            return Err(self.no_reply(why).into());
         }
         match reply {
             Ok(Value::ServerError(error)) => Err(self.on_error(error.into(), sent)),

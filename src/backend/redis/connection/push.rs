@@ -31,9 +31,12 @@ impl AsyncPushSender for PushReceiver {
             PushKind::Invalidate => self.on_invalidation(push.data.first()),
             // We never unsubscribe: the server does so when the channel's slot moves away.
             PushKind::Unsubscribe | PushKind::PUnsubscribe | PushKind::SUnsubscribe => {
-                self.health.set_out_of_step();
+                let why =
+                    "it has given up slots, as in a failover, and the reply was lost with that";
+                self.health.set_out_of_step(why);
             }
             PushKind::Message | PushKind::SMessage => {
+                let _ = self.health.first_message.set(());
                 if let Some(grant) = push.data.get(1).and_then(parse_grant) {
                     self.listener.granted(grant);
                 }

@@ -89,7 +89,7 @@ pub(crate) struct Connector {
     hangs_after: Mutex<Option<Duration>>,
     /// Until when the server is known not to support RESP3.
     resp2_until: Mutex<Option<Instant>>,
-    /// Whether something between client and server drops pushes, even the confirmation of a subscription.
+    /// Whether the pushes of a subscription were dropped on the way, or came as plain replies.
     pub(super) drops_pushes: AtomicBool,
     pub(super) push_warnings: PushWarnings,
     /// For the warning that the server has no users.
@@ -125,8 +125,8 @@ impl From<Fault> for Resp3Error {
 pub(super) enum SubscribeOutcome {
     Confirmed,
     Refused,
-    /// The confirmation was dropped between server and client. The connection is unusable, because
-    /// redis-rs now assigns each reply to the wrong request.
+    /// The confirmation or a message did not arrive as a push. The connection is unusable, because
+    /// redis-rs may now assign each reply to the wrong request.
     Dropped,
 }
 

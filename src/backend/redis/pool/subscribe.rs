@@ -1,8 +1,10 @@
 //! Asks the server to send pushes over a new connection, about changed keys and about grants.
 
-use std::future::pending;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
+use futures_util::FutureExt;
+use futures_util::future::try_join3;
 use redis::Value;
 use tokio::time::Instant;
 
@@ -11,7 +13,12 @@ use crate::backend::redis::connection::error_class::{declines, is_out_of_memory}
 use crate::backend::redis::connection::failure::Failure;
 use crate::backend::redis::connection::push::MissingPush;
 use crate::backend::redis::pool::connector::{Connector, SubscribeOutcome, new_channel};
+use crate::backend::timeout::timeout_past_pauses;
 use crate::error::Fault;
+
+/// How long after the reply to `PUBLISH` its message may arrive. Some servers deliver messages on another
+/// thread.
+const MAX_MESSAGE_DELAY: Duration = Duration::from_millis(500);
 
 /// The channel on which grants reach a connection.
 struct GrantChannel {
@@ -36,7 +43,7 @@ impl Connector {
         let grants = grants?;
         if grants.subscription == SubscribeOutcome::Dropped {
             self.drops_pushes.store(true, Ordering::Relaxed);
-            let why = "something between client and server drops them";
+            let why = "they are dropped on the way, or sent as plain replies";
             self.push_warnings.warn(&self.server, MissingPush::All, why);
             return Ok(SubscribeOutcome::Dropped);
         }
@@ -72,11 +79,6 @@ impl Connector {
     }
 
     /// Subscribes to the channel on which grants are published to the connection.
-    ///
-    /// The confirmation is a push. If the push is dropped on the way, redis-rs takes the next reply for
-    /// the confirmation. So the subscription is made before the connection is used, and a `HELLO`
-    /// follows it: if the subscription gets the reply to `HELLO`, pushes are dropped. `HELLO` needs no
-    /// permissions, and has succeeded before.
     async fn subscribe(
         &self,
         connection: &Connection,
@@ -97,8 +99,13 @@ impl Connector {
             publish.arg(&grants.name).arg("");
             let published = connection.send(&publish, deadline).await;
             if self.unless_refused(published, &mut grants)?.is_some() {
-                self.try_to_subscribe("SSUBSCRIBE", &mut grants, connection, deadline)
-                    .await?;
+                self.try_to_subscribe(
+                    ["SSUBSCRIBE", "SPUBLISH"],
+                    &mut grants,
+                    connection,
+                    deadline,
+                )
+                .await?;
                 if grants.subscription != SubscribeOutcome::Refused {
                     return Ok(grants);
                 }
@@ -106,42 +113,59 @@ impl Connector {
             // Redis before version 7 has only channels of the whole cluster.
             grants.name = new_channel();
         }
-        self.try_to_subscribe("SUBSCRIBE", &mut grants, connection, deadline)
+        self.try_to_subscribe(["SUBSCRIBE", "PUBLISH"], &mut grants, connection, deadline)
             .await?;
         if grants.subscription == SubscribeOutcome::Refused {
-            let why = "the server refuses subscriptions";
+            let why = "the server refuses to subscribe or to publish";
             self.push_warnings
                 .warn(&self.server, MissingPush::Grants, why);
         }
         Ok(grants)
     }
 
-    /// Sends `SUBSCRIBE` or `SSUBSCRIBE`, and records the outcome in `grants`.
+    /// Subscribes, makes sure that the confirmation and a message both arrive as pushes, and records the
+    /// outcome in `grants`.
+    ///
+    /// redis-rs matches replies to requests by their order, so one too few or too many would give a caller
+    /// the grant of another (P1). That cannot be noticed in time later, and is therefore tried out before
+    /// the connection is used:
+    ///
+    /// * If the confirmation is dropped, the subscription gets the reply to the `HELLO` behind it. `HELLO`
+    ///   needs no permissions, and has succeeded before.
+    /// * If messages come as plain arrays, as from Kvrocks, the one that is published here is no push.
     async fn try_to_subscribe(
         &self,
-        command: &str,
+        [subscribe, publish]: [&str; 2],
         grants: &mut GrantChannel,
         connection: &Connection,
         deadline: Instant,
     ) -> Result<(), Fault> {
-        let mut command = redis::cmd(command);
-        command.arg(&grants.name);
-        let hello = async {
-            let _ = connection
-                .send(redis::cmd("HELLO").arg("3"), deadline)
-                .await;
-            pending().await
-        };
-        let reply = tokio::select! {
-            biased;
-            reply = connection.send(&command, deadline) => reply,
-            () = hello => unreachable!("it is pending"),
-        };
-        grants.subscription = match self.unless_refused(reply, grants)? {
-            Some(Value::Push { .. }) => SubscribeOutcome::Confirmed,
-            Some(_) => SubscribeOutcome::Dropped,
-            None => SubscribeOutcome::Refused,
-        };
+        let subscribe = redis::cmd(subscribe).arg(&grants.name).take();
+        let hello = redis::cmd("HELLO").arg("3").take();
+        let publish = redis::cmd(publish).arg(&grants.name).arg("").take();
+        let send = |command| connection.send(command, deadline);
+        let confirmed = send(&subscribe).map(|reply| match reply {
+            Ok(Value::Push { .. }) => Ok(()),
+            other => Err(other),
+        });
+        let published =
+            match try_join3(confirmed, send(&hello).map(Ok), send(&publish).map(Ok)).await {
+                Ok(((), _, published)) => self.unless_refused(published, grants)?,
+                Err(unconfirmed) => {
+                    if self.unless_refused(unconfirmed, grants)?.is_some() {
+                        grants.subscription = SubscribeOutcome::Dropped;
+                    }
+                    return Ok(());
+                }
+            };
+        match published {
+            Some(Value::Int(_)) if gets_message(connection).await => {
+                grants.subscription = SubscribeOutcome::Confirmed;
+            }
+            Some(_) => grants.subscription = SubscribeOutcome::Dropped,
+            // Other users may be allowed to publish, so they must not learn the name of the subscription.
+            None => grants.name = new_channel(),
+        }
         Ok(())
     }
 
@@ -171,4 +195,11 @@ impl Connector {
         }
         Ok(None)
     }
+}
+
+/// Whether the message that was just published to a connection arrives as a push.
+async fn gets_message(connection: &Connection) -> bool {
+    let message = connection.health.first_message.wait();
+    let deadline = Instant::now() + MAX_MESSAGE_DELAY;
+    timeout_past_pauses(deadline, message).await.is_some()
 }

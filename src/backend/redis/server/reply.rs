@@ -113,8 +113,11 @@ impl Reply {
         self.connection.refusal(text)
     }
 
-    /// The fault for a reply that the script never returns.
+    /// The fault for a reply that the script never returns. The reply may be that of another request, so
+    /// the connection is given up.
     pub(super) fn unexpected(&self) -> Fault {
+        let why = "it has sent a reply that fits no request";
+        self.connection.health.set_out_of_step(why);
         self.connection.unexpected(&self.value)
     }
 }

@@ -1,0 +1,84 @@
+//! A server that sends something besides its replies, so that later replies could reach the wrong callers.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use redlease::{Error, Lock, Locker};
+use testkit::*;
+use tokio::time::sleep;
+
+use crate::common::rules::why;
+use crate::common::waiters::*;
+
+/// Takes a lock a few times. `is_held` is shared by all who take it.
+async fn take_turns(lock: Lock, is_held: Arc<AtomicBool>) -> Result<(), Error> {
+    for _ in 0..5 {
+        let guard = lock.lock().await?;
+        assert!(!is_held.swap(true, Ordering::SeqCst), "two holders");
+        sleep(Duration::from_millis(2)).await;
+        is_held.store(false, Ordering::SeqCst);
+        guard.unlock().await?;
+    }
+    Ok(())
+}
+
+/// A locker for each URL contends for several locks at once, so that grants arrive among replies.
+async fn all_take_turns(urls: &[String]) {
+    let mut lockers = Vec::new();
+    for url in urls {
+        lockers.push(Locker::connect(url).await.unwrap());
+    }
+    let mut tasks = Vec::new();
+    for number in 0..12 {
+        let (key, is_held) = (unique_key(), Arc::default());
+        for locker in &lockers {
+            let lock = match number % 3 {
+                0 => locker.mutex(&key),
+                1 => locker.writer(&key),
+                _ => locker.permit(&key, 1),
+            };
+            tasks.push(take_turns(lock.ttl(TTL), Arc::clone(&is_held)));
+        }
+    }
+    for outcome in within(DEADLINE, "all turns", join_all(tasks)).await {
+        outcome.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn p1_locks_exclude_on_a_server_whose_messages_are_no_pushes() {
+    let server = Server::start();
+    for messages in [Messages::Plain, Messages::Swallowed] {
+        let proxy = Proxy::before(server.port);
+        proxy.send_messages(messages);
+        all_take_turns(&vec![proxy.url(); 3]).await;
+    }
+}
+
+/// Such a user cannot try out how messages arrive, but the others can send it some.
+#[tokio::test]
+async fn p1_a_user_who_may_not_publish_gets_no_message_among_its_replies() {
+    let server = Server::start();
+    server.add_user("ann", &["~*", "&*", "+@all", "-publish"]);
+    let proxy = Proxy::before(server.port);
+    proxy.send_messages(Messages::Plain);
+    let as_ann = proxy.url().replace("//", "//ann:pw@");
+    all_take_turns(&[as_ann, server.url(), server.url()]).await;
+}
+
+#[tokio::test]
+async fn a_connection_is_not_used_again_after_a_reply_that_fits_no_request() {
+    let server = Server::start();
+    let proxy = Proxy::before(server.port);
+    let locker = Locker::connect(proxy.url()).await.unwrap();
+    let lock = locker.mutex(unique_key());
+    let before = proxy.taken();
+    proxy.replace("EVALSHA", &["ECHO", "for somebody else"]);
+    let error = lock.try_lock().await.unwrap_err();
+    assert!(why(&error).contains("unexpected reply"), "{error:?}");
+    proxy.let_pass("EVALSHA");
+    lock.lock().await.unwrap().unlock().await.unwrap();
+    assert!(proxy.taken() > before, "the connection was kept");
+}
