@@ -690,10 +690,11 @@ impl LockGuard {
     /// The data must be on the server of the lock. With one server, and with Sentinel, it always
     /// is. In a cluster, each key needs the hash tag of the lock: `{lock:invoice:42}:state` for the lock
     /// `lock:invoice:42`, `{42}:state` for the lock `{42}:lock`. The prefix of the locker is part of the
-    /// lock's key. A pipeline with other keys is refused. The same applies behind a proxy that
-    /// spreads keys over several servers, where the lock must also be on a single key, and the proxy must have
-    /// hash tags turned on. If the prefix has a hash tag, redlease sees only one server behind such a proxy, and
-    /// cannot check the keys. A quorum and an in-memory locker do not support this call.
+    /// lock's key. A pipeline with other keys is refused. The same applies at a service with several shards
+    /// behind one address, such as Redis Software, and behind a proxy that spreads keys over several servers,
+    /// where the lock must also be on a single key, and the proxy must have hash tags turned on. If the prefix
+    /// has a hash tag, redlease sees only one server behind such an address, and cannot check the keys.
+    /// A quorum and an in-memory locker do not support this call.
     ///
     /// The result is the same as from `pipeline.query_async`, including `ignore()` and `ignore_errors()`. As
     /// with `atomic()`, which makes no difference here, **a command that fails does not undo or

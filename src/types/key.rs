@@ -183,7 +183,7 @@ fn hash_tag_range(key: &[u8]) -> Option<Range<usize>> {
 /// If the prefix has a hash tag, all three are in the slot of that tag.
 pub(crate) fn spread(prefix: &str) -> [String; 3] {
     let slots = [0, SLOTS / 2 - 1, SLOTS - 1];
-    slots.map(|slot| format!("{prefix}{{{}}}redlease-probe", number_in(slot)))
+    slots.map(|slot| format!("{prefix}redlease-probe:{{{}}}", number_in(slot)))
 }
 
 /// The first number, written in decimal, that a cluster hashes to a slot.

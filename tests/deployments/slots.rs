@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use redlease::{Error, LockGuard, Locker};
 use testkit::*;
 
-use crate::common::rules::why;
+use crate::common::rules::{additions, grant, rule, why};
 
 const TTL: Duration = Duration::from_secs(3);
 
@@ -170,4 +170,61 @@ async fn services_that_name_the_slot_in_other_words_are_understood() {
     all_works(&server, &locker, &keys).await;
     let refused = locker.mutex("a{b}c").try_lock().await;
     assert!(matches!(refused, Err(Error::Refused { .. })), "{refused:?}");
+}
+
+/// Refuses a script that declares keys of several slots.
+fn by_slots(words: &[&str]) -> Option<String> {
+    let ["EVAL" | "EVALSHA", _, count, rest @ ..] = words else {
+        return None;
+    };
+    let keys = &rest[..count.parse().expect("the number of keys")];
+    let are_apart = keys.iter().any(|key| slot_of(key) != slot_of(keys[0]));
+    are_apart.then(|| "CROSSSLOT Keys in request don't hash to the same slot".to_owned())
+}
+
+fn set(key: &str) -> redis::Pipeline {
+    redis::pipe().set(key, "written").ignore().clone()
+}
+
+/// Redis Software runs a script at the shard of its declared keys, and does not check the others.
+#[tokio::test]
+async fn a_commit_writes_to_no_wrong_shard_of_a_service_with_one_address() {
+    let servers = Servers::start(2);
+    let mut words = rule("One server");
+    words.extend(additions("Commits"));
+    words.extend(["~k*", "~{k*", "~state"].map(str::to_owned));
+    for server in &servers.0 {
+        grant(server, &words, "");
+    }
+    let ports = [servers.0[0].port, servers.0[1].port];
+    let service = ShardingProxy::with_judge(&ports, by_slots);
+    for url in [service.url(), service.url().replace("//", "//ann:pw@")] {
+        let locker = Locker::connect(&url).await.unwrap();
+        for lock in [locker.mutex("k"), locker.writer("k")] {
+            let guard = lock.lock().await.unwrap();
+            let refused = guard.commit::<()>(&set("state")).await.expect_err(&url);
+            assert!(matches!(refused, Error::Invalid { .. }), "{refused:?}");
+            assert!(refused.to_string().contains("hash tag"), "{refused}");
+            assert_eq!(servers.with_key("state"), 0);
+            guard.commit::<()>(&set("{k}:state")).await.unwrap();
+            guard.unlock().await.unwrap();
+        }
+        let guard = locker.all(["{k}1", "{k}2"]).lock().await.unwrap();
+        guard.commit::<()>(&set("{k}:state")).await.unwrap();
+        guard.unlock().await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_commit_takes_any_key_where_one_server_has_all_slots() {
+    let cluster = one_master();
+    let only_shard = Server::start();
+    let service = ShardingProxy::with_judge(&[only_shard.port], by_slots);
+    let master = &cluster.nodes[0];
+    for (url, server) in [(master.url(), master), (service.url(), &only_shard)] {
+        let locker = Locker::connect(&url).await.unwrap();
+        let guard = locker.mutex("k").lock().await.unwrap();
+        guard.commit::<()>(&set("state")).await.expect(&url);
+        assert!(server.exists("state"));
+    }
 }

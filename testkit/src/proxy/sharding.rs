@@ -7,7 +7,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinHandle, JoinSet};
 
 use crate::proxy::resp::Frames;
-use crate::proxy::runtime;
+use crate::proxy::{Judge, runtime};
 use crate::slots::slot_of;
 
 /// Sends each command to the server of its first key, by its hash tag. It refuses commands that ask
@@ -21,6 +21,11 @@ pub struct ShardingProxy {
 impl ShardingProxy {
     /// Stands in front of the servers at these loopback ports.
     pub fn before(servers: &[u16]) -> Self {
+        Self::with_judge(servers, |_| None)
+    }
+
+    /// Like [`before`](Self::before), but refuses requests as `judge` says.
+    pub fn with_judge(servers: &[u16], judge: Judge) -> Self {
         let listener = std::net::TcpListener::bind(("127.0.0.1", 0)).expect("a free port");
         listener.set_nonblocking(true).expect("a socket of our own");
         let port = listener.local_addr().expect("its address").port();
@@ -29,7 +34,7 @@ impl ShardingProxy {
             let listener = TcpListener::from_std(listener).expect("a runtime");
             let mut clients = JoinSet::new();
             while let Ok((client, _)) = listener.accept().await {
-                clients.spawn(serve(client, servers.clone()));
+                clients.spawn(serve(client, servers.clone(), judge));
             }
         });
         Self { port, task }
@@ -53,7 +58,7 @@ impl Drop for ShardingProxy {
 }
 
 /// Passes on the requests of one client, one after the other.
-async fn serve(mut client: TcpStream, ports: Vec<u16>) -> io::Result<()> {
+async fn serve(mut client: TcpStream, ports: Vec<u16>, judge: Judge) -> io::Result<()> {
     client.set_nodelay(true)?;
     let mut servers = Vec::new();
     for port in ports {
@@ -64,6 +69,11 @@ async fn serve(mut client: TcpStream, ports: Vec<u16>) -> io::Result<()> {
         for request in read(&mut client, &mut requests).await? {
             let parsed = redis::parse_redis_value(&request).map_err(io::Error::other)?;
             let words: Vec<String> = redis::from_redis_value(parsed).map_err(io::Error::other)?;
+            let words: Vec<&str> = words.iter().map(String::as_str).collect();
+            if let Some(error) = judge(&words) {
+                client.write_all(format!("-{error}\r\n").as_bytes()).await?;
+                continue;
+            }
             let mut reply = b"-ERR unsupported command\r\n".to_vec();
             for index in route(&words, servers.len()) {
                 let server = &mut servers[index];
@@ -76,10 +86,9 @@ async fn serve(mut client: TcpStream, ports: Vec<u16>) -> io::Result<()> {
 }
 
 /// Which of `count` servers get a command.
-fn route(words: &[String], count: usize) -> Vec<usize> {
+fn route(words: &[&str], count: usize) -> Vec<usize> {
     let of_key = |key: &str| vec![usize::from(slot_of(key)) % count];
-    let words: Vec<&str> = words.iter().map(String::as_str).collect();
-    match words[..] {
+    match *words {
         ["HELLO" | "PING", ..] => (0..count).collect(),
         ["CLIENT" | "INFO" | "SUBSCRIBE", ..] | ["EVAL" | "EVALSHA", _, "0", ..] => Vec::new(),
         ["EVAL" | "EVALSHA", _, _, key, ..] | [_, key, ..] => of_key(key),

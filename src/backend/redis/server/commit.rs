@@ -8,6 +8,7 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use redis::{Arg, Cmd, Pipeline, Value};
@@ -109,9 +110,10 @@ impl Server {
         pipeline: &Pipeline,
         timeout: Duration,
     ) -> Result<Reply, Fault> {
-        // In a cluster and behind a proxy, only keys with the hash tag of the lock are on its server.
-        let declares_keys =
-            matches!(self.router, Router::Cluster(_)) || self.sharding.get().is_some();
+        // Among several servers, only keys with the hash tag of the lock are on its server.
+        let declares_keys = matches!(self.router, Router::Cluster(_))
+            || self.spreads_slots.load(Ordering::Relaxed)
+            || self.sharding.get().is_some();
         let mut keys: Vec<&str> = claims.iter().map(|claim| &**claim.key.name()).collect();
         if weight > 1 {
             let [.., weights] = claims[0].key.shared();

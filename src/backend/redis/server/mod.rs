@@ -55,6 +55,8 @@ pub(crate) struct Server {
     is_checked: AtomicBool,
     /// A script may take only keys of one slot, as far as is known.
     has_slots: AtomicBool,
+    /// Set on connecting if those slots are on several servers behind one address.
+    spreads_slots: AtomicBool,
     /// Set on connecting if a proxy spreads the keys over several servers.
     sharding: OnceLock<Sharding>,
 }
@@ -88,6 +90,7 @@ impl Server {
             missing_pushes: MissingPushes::default(),
             in_doubt: InDoubtRequests::default(),
             is_checked: AtomicBool::new(false),
+            spreads_slots: AtomicBool::new(false),
             sharding: OnceLock::new(),
         }
     }

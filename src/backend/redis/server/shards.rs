@@ -7,6 +7,11 @@
 //! The check sends scripts with many different first keys. Each returns what tells its server from others.
 //! If all return the same, as usual, nothing is written. But one server can have several Lua interpreters,
 //! or replace its own. So a difference is confirmed by scripts that all count in the same second key.
+//!
+//! Services such as Redis Software refuse a script that declares keys of several slots, which keeps locks
+//! safe. But they do not check undeclared keys, so a commit has to know of their shards as well.
+
+use std::sync::atomic::Ordering;
 
 use futures_util::future::try_join_all;
 use redis::{Cmd, Value};
@@ -16,6 +21,7 @@ use uuid::Uuid;
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::error_class::is_error_reply;
 use crate::backend::redis::connection::failure::Failure;
+use crate::backend::redis::router::Router;
 use crate::backend::redis::script::{Argument, Script};
 use crate::backend::redis::server::{Server, Sharding};
 use crate::error::Fault;
@@ -32,7 +38,7 @@ impl Server {
         connection: &Connection,
         deadline: Instant,
     ) -> Result<bool, Fault> {
-        if self.has_slots() {
+        if let Router::Cluster(_) = self.router {
             return Ok(false);
         }
         let code = self.scripts.get(Script::Identity);
@@ -41,15 +47,18 @@ impl Server {
         Ok(identities.iter().any(|one| *one != identities[0]))
     }
 
-    /// Finds out whether a proxy spreads the keys, and how. Not needed if the server itself refuses
-    /// scripts with keys of several slots.
+    /// Finds out whether the keys are spread, and how.
     pub(super) async fn check_shards(
         &self,
         connection: &Connection,
         deadline: Instant,
     ) -> Result<(), Fault> {
         let any_key = || self.unused_key();
-        if self.has_slots() || self.share_a_server(connection, any_key, deadline).await? {
+        if self.share_a_server(connection, any_key, deadline).await? {
+            return Ok(());
+        }
+        if self.has_slots() {
+            self.spreads_slots.store(true, Ordering::Relaxed);
             return Ok(());
         }
         let lock = Key::new("", self.unused_key());
@@ -72,8 +81,14 @@ impl Server {
     ) -> Result<bool, Fault> {
         let code = self.scripts.get(Script::CountVisit);
         let count_key = new_key();
-        let arguments = [Argument::Number(VISITS.into())];
-        let count = || code.in_full(&[&new_key(), &count_key], &arguments, "");
+        let visits = Argument::Number(VISITS.into());
+        // Where keys have slots, the count is undeclared, as the keys of a commit would be.
+        let arguments = if self.has_slots() {
+            [visits, Argument::Text(&count_key)]
+        } else {
+            [Argument::Key(count_key.as_bytes()), visits]
+        };
+        let count = || code.in_full(&[&new_key()], &arguments, "");
         let counts = visit(connection, count, deadline).await?;
         Ok(counts.contains(&Value::Int(VISITS.into())))
     }
