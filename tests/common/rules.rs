@@ -90,7 +90,10 @@ pub fn refused_for_want_of(server: &Server, word: &str) -> bool {
                 && (object == rest || rest.split('|').next() == Some(object) && is_old(server))
         }
         "&" => kind == "channel" && object.starts_with(rest.trim_end_matches('*')),
-        _ => kind == "key" && object == rest,
+        _ => match rest.strip_suffix('*') {
+            Some(start) => kind == "key" && object.starts_with(start),
+            None => kind == "key" && object == rest,
+        },
     };
     refused(server).iter().any(matches)
 }

@@ -29,13 +29,17 @@ use Without::{Fallback, NoLock, NoLocker};
 /// For readers, writers and permits only.
 const WEIGHTS: &str = "~{lock:invoice:42}:lock-weights";
 
+/// For the checks on connecting. The rule of earlier releases lacks it.
+const PROBES: &str = "~redlease-probe:*";
+
 /// What each word of the rule for one server is good for.
-const ONE_SERVER: [(&str, Without); 30] = [
+const ONE_SERVER: [(&str, Without); 31] = [
     ("~lock:invoice:42", NoLock),
     ("~{lock:invoice:42}:fence", NoLock),
     ("~{lock:invoice:42}:lock-queue", NoLock),
     ("~{lock:invoice:42}:lock-waiters", NoLock),
     (WEIGHTS, NoLock),
+    (PROBES, Fallback),
     ("&redlease:*", Fallback),
     ("+evalsha", NoLocker),
     ("+eval", NoLocker),
@@ -708,6 +712,24 @@ async fn a_key_that_the_user_may_not_touch_is_named() {
     // Also by a user who only takes locks away.
     let error = locker.mutex(KEY).force_release().await.unwrap_err();
     assert!(rules::why(&error).contains("lock-queue"), "{error:?}");
+}
+
+/// ElastiCache Serverless is such a server.
+#[tokio::test]
+async fn a_server_that_refuses_scripts_without_keys_serves_with_and_without_the_probe_keys() {
+    let server = Server::start();
+    let proxy = Proxy::before(server.port);
+    proxy.judge(|words| {
+        let refusal = "ERR Lua scripts without any input keys are not supported";
+        matches!(words, ["EVAL" | "EVALSHA", _, "0", ..]).then(|| refusal.to_owned())
+    });
+    for missing in ["", PROBES] {
+        grant(&server, &rule("One server"), missing);
+        let url = proxy.url().replace("//", "//ann:pw@");
+        let locker = patient().connect(url).await.expect(missing);
+        let guard = locker.mutex(KEY).lock().await.unwrap();
+        guard.unlock().await.unwrap();
+    }
 }
 
 /// The commands of the rule for one server that connecting asks for.

@@ -81,6 +81,26 @@ async fn p1_locks_exclude_behind_a_proxy_with_resp3_whose_user_may_not_run_info(
     locks_exclude(&ShardingProxy::before(&ports).url()).await;
 }
 
+/// The proxy refuses scripts without keys, so no check on connecting can run.
+#[tokio::test]
+async fn p1_locks_exclude_behind_a_proxy_whose_user_may_not_access_the_probe_keys() {
+    let (servers, ports) = shards();
+    for server in &servers {
+        server.add_user("ann", &["~[^r]*", "&*", "+@all"]);
+    }
+    let proxy = ShardingProxy::before(&ports);
+    let url = proxy.url().replace("//", "//ann:pw@");
+    locks_exclude(&url).await;
+    let locker = Locker::connect(url).await.unwrap();
+    let guard = locker.mutex("k").lock().await.unwrap();
+    let pipeline = redis::pipe().set("{k}:state", 1).ignore().clone();
+    let refused = guard.commit::<()>(&pipeline).await.unwrap_err();
+    assert!(
+        refused.to_string().contains("~redlease-probe:*"),
+        "{refused}"
+    );
+}
+
 #[tokio::test]
 async fn p13_locks_that_come_due_together_are_renewed_each_at_its_server() {
     const SHORT: Duration = Duration::from_secs(4);

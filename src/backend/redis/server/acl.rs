@@ -5,13 +5,14 @@ use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::error_class::{
-    is_about_a_key, is_forbidden, is_login_refused,
+    declines, is_about_a_key, is_forbidden, is_login_refused,
 };
 use crate::backend::redis::connection::failure::Failure;
 use crate::backend::redis::connection::server_error::is_forbidden_in_script;
 use crate::backend::redis::pool::role::refuse_sentinel;
+use crate::backend::redis::router::Router;
 use crate::backend::redis::script::{Argument, Script, ServerMode};
-use crate::backend::redis::server::Server;
+use crate::backend::redis::server::{Server, Sharding};
 use crate::error::Fault;
 
 impl Server {
@@ -36,8 +37,8 @@ impl Server {
         // `EVAL` is needed after a `SCRIPT FLUSH` or a restart, and to clean up (P10).
         let in_full = |keys: &[&str]| code.in_full(keys, arguments, "");
         let (by_digest, in_full) = tokio::join!(
-            probe(connection, unused_key, by_digest, deadline),
-            probe(connection, unused_key, in_full, deadline),
+            self.probe(connection, unused_key, by_digest, deadline),
+            self.probe(connection, unused_key, in_full, deadline),
         );
         let outcome = by_digest.and(in_full);
         if outcome.as_ref().is_err_and(is_forbidden) {
@@ -45,41 +46,57 @@ impl Server {
         }
         outcome
     }
+
+    /// Runs `probe.lua`, and fails if it finds commands that cannot be run. `command` builds the call for
+    /// the given keys.
+    async fn probe(
+        &self,
+        connection: &Connection,
+        unused_key: &str,
+        command: impl Fn(&[&str]) -> Cmd + Send + Sync,
+        deadline: Instant,
+    ) -> Result<(), Fault> {
+        let mut outcome = connection.send(&command(&[unused_key]), deadline).await;
+        if let Err(Failure::Fault(_) | Failure::NotNow(_) | Failure::Redirected(..)) = outcome {
+            // Perhaps the user may not access this key, or it is on another server of a cluster.
+            let is_key_refused =
+                matches!(&outcome, Err(Failure::Fault(fault)) if is_about_a_key(fault));
+            outcome = connection.send(&command(&[]), deadline).await;
+            if is_key_refused && outcome.as_ref().is_err_and(may_need_keys) {
+                // Such a server chooses a shard by the keys, and the check for shards cannot run either.
+                if let Router::One(_) = self.router {
+                    self.sharding.get_or_init(|| Sharding::Unknown);
+                }
+                return Ok(());
+            }
+        }
+        let missing = match outcome {
+            Ok(reply) => missing_commands(&reply),
+            Err(Failure::NoScript(_)) => Vec::new(),
+            Err(Failure::Fault(fault)) if is_login_refused(&fault) => {
+                // No script has run yet, so the user never had the permission, and a retry cannot help.
+                return Err(Fault {
+                    permanent: true,
+                    ..fault
+                });
+            }
+            Err(failure) => return Err(Fault::from(failure)),
+        };
+        if missing.is_empty() {
+            return Ok(());
+        }
+        let text = format!(
+            "the user may not run, or the server does not have, commands that locks need: {}",
+            missing.join(", ")
+        );
+        Err(connection.refusal(text))
+    }
 }
 
-/// Runs `probe.lua`, and fails if it finds commands that cannot be run. `command` builds the call for
-/// the given keys.
-async fn probe(
-    connection: &Connection,
-    unused_key: &str,
-    command: impl Fn(&[&str]) -> Cmd + Send + Sync,
-    deadline: Instant,
-) -> Result<(), Fault> {
-    let mut outcome = connection.send(&command(&[unused_key]), deadline).await;
-    if let Err(Failure::Fault(_) | Failure::NotNow(_) | Failure::Redirected(..)) = outcome {
-        // Perhaps the user may not access this key, or it is on another server of a cluster.
-        outcome = connection.send(&command(&[]), deadline).await;
-    }
-    let missing = match outcome {
-        Ok(reply) => missing_commands(&reply),
-        Err(Failure::NoScript(_)) => Vec::new(),
-        Err(Failure::Fault(fault)) if is_login_refused(&fault) => {
-            // No script has run yet, so the user never had the permission, and a retry cannot help.
-            return Err(Fault {
-                permanent: true,
-                ..fault
-            });
-        }
-        Err(failure) => return Err(Fault::from(failure)),
-    };
-    if missing.is_empty() {
-        return Ok(());
-    }
-    let text = format!(
-        "the user may not run, or the server does not have, commands that locks need: {}",
-        missing.join(", ")
-    );
-    Err(connection.refusal(text))
+/// Whether a script without keys may have been refused because it has none. Each server has its own words
+/// for that.
+fn may_need_keys(failure: &Failure) -> bool {
+    matches!(failure, Failure::Fault(fault) if declines(fault) && !is_login_refused(fault))
 }
 
 /// The commands in the reply of `probe.lua` that the user may not run, or the server does not have.

@@ -100,6 +100,10 @@ impl Server {
                 "a proxy spreads the keys over several servers and ignores hash tags, so a commit \
                  cannot reach its keys: turn hash tags on in the proxy",
             ),
+            (Sharding::Unknown, _) => Some(
+                "a proxy may spread the keys over several servers, and the user may not find out how: \
+                 allow it the keys ~redlease-probe:*, after the prefix",
+            ),
         }
     }
 

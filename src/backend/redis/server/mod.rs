@@ -68,6 +68,8 @@ enum Sharding {
     ByHashTag,
     /// No two keys are known to be on the same server.
     ByWholeKey,
+    /// The user may not find out. The server refuses scripts without keys, as such proxies do.
+    Unknown,
 }
 
 impl Server {
