@@ -18,6 +18,7 @@ mod error_wording;
 mod extension;
 mod failover_by_hand;
 mod forks;
+mod idle_connections;
 mod in_memory;
 mod listing;
 mod moving_slots;

@@ -70,7 +70,7 @@ pub(in crate::backend) enum ConnectionChoice {
 
 impl ConnectionChoice {
     /// A connection that can be used at once.
-    fn ready(self, connections: &Connections) -> Option<Arc<Connection>> {
+    fn ready(self, connections: &Arc<Connections>) -> Option<Arc<Connection>> {
         match self {
             Self::Own => connections.ready(),
             Self::Any { .. } => connections.ready().filter(|own| !own.health.is_silent()),

@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
 use redis::{RedisError, RedisResult, Value};
@@ -33,8 +33,8 @@ const ABANDONED_TIMEOUT: Duration = Duration::from_millis(20);
 const MAX_REPLY_GAP: Duration = Duration::from_millis(100);
 /// How long past its deadline a request waits behind a backlog.
 const MAX_BACKLOG_WAIT: Duration = Duration::from_secs(5);
-
-const ABANDONED: &str = "it is no longer the master";
+/// A connection without a request for this long may have been dropped in silence (C8).
+pub(crate) const MAX_IDLE: Duration = Duration::from_secs(1);
 
 /// What is known about one connection. It is shared with the tasks that receive replies and pushes.
 #[derive(Default)]
@@ -61,8 +61,8 @@ pub(crate) struct Health {
     /// Whether the user lacks a permission, and the provider of credentials may name another by now.
     has_outdated_login: AtomicBool,
     outcomes: Mutex<Outcomes>,
-    /// Set once another server has replaced the one that the connection leads to (C5).
-    abandoned: SetOnce<()>,
+    /// Set once the requests in flight are given up, to the reason (C5, C8).
+    abandoned: SetOnce<&'static str>,
 }
 
 /// What became of the requests.
@@ -73,6 +73,11 @@ struct Outcomes {
     /// The number of timeouts since the last reply.
     timeouts_in_a_row: u64,
     last_reply: Option<Instant>,
+    /// When the last reply came, unless a request has followed. By the wall clock, which also counts the
+    /// time for which the machine was suspended.
+    idle_since: Option<SystemTime>,
+    /// Whether the first reply after an idle time is late (C8).
+    is_overdue: bool,
     /// How long the last reply took.
     round_trip: Duration,
     /// Until when a `WAIT` may block the connection, while one is in flight.
@@ -165,8 +170,8 @@ impl Health {
         if let Some(why) = self.out_of_step.get() {
             return self.no_reply(why);
         }
-        if self.abandoned.initialized() {
-            return self.no_reply(ABANDONED);
+        if let Some(why) = self.abandoned.get() {
+            return self.no_reply(why);
         }
         self.on_timeout(before);
         self.no_reply("no answer in time")
@@ -191,9 +196,32 @@ impl Health {
         self.outcomes.lock().timeouts_in_a_row > 0
     }
 
+    /// Ends the idle time of the connection, if that has lasted for [`MAX_IDLE`]. Returns whether it has.
+    pub(crate) fn end_long_idle_time(&self) -> bool {
+        let is_long = |since: &mut SystemTime| !since.elapsed().is_ok_and(|idle| idle < MAX_IDLE);
+        self.outcomes.lock().idle_since.take_if(is_long).is_some()
+    }
+
+    /// Marks the connection as overdue until its next reply, unless one has come after `sent`.
+    pub(crate) fn expect_reply_after(&self, sent: Instant) {
+        let mut outcomes = self.outcomes.lock();
+        outcomes.is_overdue = outcomes.last_reply.is_none_or(|last| last < sent);
+    }
+
+    pub(crate) fn is_overdue(&self) -> bool {
+        self.outcomes.lock().is_overdue
+    }
+
+    /// The shortest timeout of a request over this link.
+    pub(crate) fn min_timeout(&self) -> Duration {
+        self.outcomes.lock().min_timeout()
+    }
+
+    /// Records that a request is sent now.
     pub(super) fn snapshot(&self) -> Snapshot {
         let now = Instant::now();
-        let outcomes = self.outcomes.lock();
+        let mut outcomes = self.outcomes.lock();
+        outcomes.idle_since = None;
         let served_from = outcomes.blocked_until.map_or(now, |until| until.max(now));
         Snapshot {
             count: outcomes.count,
@@ -234,10 +262,10 @@ impl Health {
         self.may_be_deposed.store(may_be_deposed, Ordering::Relaxed);
     }
 
-    /// Records that the server was replaced, and ends the requests in flight (C5).
-    pub(crate) fn set_abandoned(&self) {
-        self.set_broken(ABANDONED);
-        let _ = self.abandoned.set(());
+    /// Marks the connection as unusable, and ends the requests in flight (C5, C8).
+    pub(crate) fn set_abandoned(&self, why: &'static str) {
+        self.set_broken(why);
+        let _ = self.abandoned.set(why);
     }
 
     /// Records that redis-rs has taken something else for the reply to a request. From now on, each
@@ -359,6 +387,8 @@ impl Health {
         outcomes.count += 1;
         outcomes.timeouts_in_a_row = 0;
         outcomes.last_reply = Some(now);
+        outcomes.idle_since = Some(SystemTime::now());
+        outcomes.is_overdue = false;
         outcomes.round_trip = now - sent;
     }
 

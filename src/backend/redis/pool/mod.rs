@@ -24,6 +24,10 @@
 //! * **C7** The replicas that a master lacks may follow a successor, to which the host name leads by
 //!   now. So while requests find none, a connection is opened each second. It replaces the present one
 //!   unless both are known to lead to the same server.
+//! * **C8** A connection may have been dropped in silence while it was idle. So if its first reply after
+//!   that is late, another one is opened. If the new one is open before the reply has come, it replaces the
+//!   present one, whose requests are abandoned as in C5. A slow link or a server that hangs delays the
+//!   opening as much as the reply, and so costs no request.
 
 mod auth;
 mod connector;
@@ -46,7 +50,7 @@ use redis::ConnectionInfo;
 use tokio::runtime::{self, Handle};
 use tokio::sync::watch;
 use tokio::task::yield_now;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use crate::backend::PushListener;
 use crate::backend::redis::connection::Connection;
@@ -64,6 +68,9 @@ const MAX_IDLE_ON_CONNECT: Duration = Duration::from_millis(100);
 /// The pauses between one replacement of all connections because of C6 and the next.
 const FIRST_CHECK_PAUSE: Duration = Duration::from_secs(1);
 const MAX_CHECK_PAUSE: Duration = Duration::from_secs(10 * 60);
+/// The first reply after an idle time is late after this long, or after a quarter of the timeout if that is
+/// less (C8). TCP repeats a lost packet after 200 ms.
+const FIRST_REPLY_DUE: Duration = Duration::from_millis(250);
 
 /// The connections to one server, one for each runtime.
 pub(crate) struct Connections {
@@ -128,9 +135,10 @@ impl Connections {
     }
 
     /// The current runtime's connection, unless it is broken or may have to be replaced by a better one.
-    pub(in crate::backend) fn ready(&self) -> Option<Arc<Connection>> {
+    pub(in crate::backend) fn ready(self: &Arc<Self>) -> Option<Arc<Connection>> {
         self.usable()
             .filter(|own| reopen_after(own, &self.connector).is_none())
+            .inspect(|own| self.check_after_idle_time(own))
     }
 
     /// The current runtime's connection, unless it is broken or its requests are timing out.
@@ -171,6 +179,7 @@ impl Connections {
         if let Ok(silent) = own {
             silent.probe(self.connector.options.command_timeout);
         }
+        self.check_after_idle_time(&lender);
         Ok(lender)
     }
 
@@ -195,7 +204,13 @@ impl Connections {
 
     async fn ensure_alive(self: &Arc<Self>, deadline: Instant) -> Result<(), Fault> {
         let connection = self.open(deadline).await?;
-        connection.ensure_alive(MAX_IDLE_ON_CONNECT, deadline).await
+        match connection.ensure_alive(MAX_IDLE_ON_CONNECT, deadline).await {
+            // It was closed or dropped while it was idle.
+            Err(fault) if !fault.permanent && connection.is_broken() => {
+                self.open(deadline).await.map(drop)
+            }
+            outcome => outcome,
+        }
     }
 
     /// Like [`try_open`](Self::try_open), but waits until an opening is allowed (C3).
@@ -231,7 +246,10 @@ impl Connections {
         loop {
             let mut opening = match own.find(&self.connector, timeout, || self.begin_opening(&own))
             {
-                Found::Connection(connection) => return Ok(connection),
+                Found::Connection(connection) => {
+                    self.check_after_idle_time(&connection);
+                    return Ok(connection);
+                }
                 Found::Opening(opening) => opening,
                 Found::TooEarly(next, fault) => return Err(NotOpened::TooEarly(next, fault)),
             };
@@ -245,6 +263,34 @@ impl Connections {
                 return outcome.map_err(NotOpened::Failed);
             }
         }
+    }
+
+    /// If a connection that is about to be used was idle, begins to open another when no reply comes (C8).
+    fn check_after_idle_time(self: &Arc<Self>, connection: &Connection) {
+        if !connection.health.end_long_idle_time() {
+            return;
+        }
+        let timeout = self.connector.options.command_timeout;
+        let due = FIRST_REPLY_DUE.min(timeout / 4);
+        let due = due.max(connection.health.min_timeout());
+        let (this, number, sent) = (Arc::downgrade(self), connection.number(), Instant::now());
+        connection.transport.runtime.spawn(async move {
+            // A pause of this process adds no time: a reply that waits unread is still ahead of the opening.
+            sleep_until(sent + due).await;
+            let Some(this) = this.upgrade() else {
+                return;
+            };
+            let Some(connection) = this.usable().filter(|own| own.number() == number) else {
+                return;
+            };
+            connection.health.expect_reply_after(sent);
+            if connection.health.is_overdue() {
+                // The caller may have sent nothing, or may no longer wait for its reply.
+                connection.probe(timeout);
+                let own = this.own();
+                own.find(&this.connector, timeout, || this.begin_opening(&own));
+            }
+        });
     }
 
     /// Opens the current runtime's connection in a task of its own (C1).
@@ -262,7 +308,7 @@ impl Connections {
             // The check of C6 below can outlive the locker, so this task must not keep a connection open.
             drop((own, connector, sender));
             match opened {
-                // The new connection led to the same server, so the former one was kept (C7).
+                // The new connection was no better, so the former one was kept (C7, C8).
                 Ok(kept) if Some(kept.number()) == former => {}
                 Ok(connection) => {
                     connection.health.report_opened();
@@ -338,7 +384,7 @@ impl Connections {
         for (_, runtime) in self.all() {
             if let Some(former) = runtime.take_former(&is_former) {
                 // Wakes the requests in flight, whose wakers may be the user's code.
-                catch_panic(|| former.health.set_abandoned());
+                catch_panic(|| former.health.set_abandoned("it is no longer the master"));
             }
         }
         catch_panic(|| self.moves.send_replace(()));

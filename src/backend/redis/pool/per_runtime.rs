@@ -13,19 +13,21 @@ use crate::backend::redis::pool::reconnect::{
     DisconnectCounter, ReconnectBackoff, report_disconnects,
 };
 use crate::error::Fault;
+use crate::util::panic::catch_panic;
 
 /// How long a provisional connection is used before the next attempt to open a better one.
 const PROVISIONAL_LIFETIME: Duration = Duration::from_secs(60);
-/// How often to open a connection that may lead to the successor of a master without replicas (C7), or log
-/// in with the permissions that the present one lacks.
+/// How often to open a connection that may lead to the successor of a master without replicas (C7), log
+/// in with the permissions that the present one lacks, or replace one that is overdue (C8).
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// For a connection that works, but may have to be replaced: the time from the last opening to the
 /// next. `None` if a new connection would be no better.
 pub(super) fn reopen_after(connection: &Connection, connector: &Connector) -> Option<Duration> {
     // Sentinels and clusters announce a successor under its own address.
-    let may_have_moved = connection.health.may_be_deposed() && !connector.is_announced();
-    if may_have_moved || connection.health.has_outdated_login() {
+    let health = &connection.health;
+    let may_have_moved = health.may_be_deposed() && !connector.is_announced();
+    if may_have_moved || health.has_outdated_login() || health.is_overdue() {
         Some(RECHECK_INTERVAL)
     } else {
         connection.is_provisional.then_some(PROVISIONAL_LIFETIME)
@@ -115,8 +117,8 @@ impl RuntimeConnection {
         usable.map_or(found, Found::Connection)
     }
 
-    /// Opens a connection and replaces the previous one, unless the new one is no better (C7). Starts
-    /// again if the server is replaced during the opening.
+    /// Opens a connection and replaces the previous one, unless the new one is no better (C7, C8).
+    /// Starts again if the server is replaced during the opening.
     pub(super) async fn open(
         &self,
         connector: &Connector,
@@ -135,28 +137,40 @@ impl RuntimeConnection {
             if connector.is_current(&connection) {
                 connection.health.set_opened();
                 let former = state.current.replace(Arc::clone(&connection));
-                let broken_by = former.and_then(|former| former.health.broken_by().cloned());
-                if let Some(fault) = broken_by
+                let broken_by = former.as_ref().and_then(|former| former.health.broken_by());
+                if let Some(fault) = broken_by.cloned()
                     && let Some(time) = state.disconnects.add(Instant::now())
                 {
                     tokio::spawn(async move { report_disconnects(time, fault) });
+                }
+                drop(state);
+                if let Some(former) = former
+                    && former.health.is_overdue()
+                    && !former.is_broken()
+                {
+                    // Wakes the requests in flight, whose wakers may be the user's code.
+                    let why = "no answer over a connection that was idle";
+                    catch_panic(|| former.health.set_abandoned(why));
                 }
                 return Ok(connection);
             }
         }
     }
 
-    /// Returns the current connection if its master has no replicas and the `new` one leads to the same
-    /// server. Switching would do harm: on the new connection, an acquire could overtake the release of
-    /// its last attempt, and find the lock taken (P13).
+    /// Returns the current connection if its late reply has come (C8), or if its master has no replicas and
+    /// the `new` one leads to the same server (C7). Switching would do harm: on the new connection, an
+    /// acquire could overtake the release of its last attempt, and find the lock taken (P13).
     async fn keep_beside(
         &self,
         new: &Connection,
         connector: &Connector,
     ) -> Option<Arc<Connection>> {
         let current = self.usable()?;
-        let is_second_best = current.is_provisional || current.health.has_outdated_login();
-        if !current.health.may_be_deposed() || is_second_best {
+        if reopen_after(&current, connector).is_none() {
+            return Some(current);
+        }
+        let health = &current.health;
+        if current.is_provisional || health.has_outdated_login() || health.is_overdue() {
             return None;
         }
         let deadline = Instant::now() + connector.options.command_timeout;

@@ -169,8 +169,9 @@ impl Server {
         loop {
             tries_left -= 1;
             let mut connection = self.router.get(call.keys[0], choice, deadline).await?;
-            for _ in 1..MAX_CONNECTIONS_TRIED {
-                let give_up_at = Instant::now() + timeout / (2 * MAX_CONNECTIONS_TRIED);
+            // The first ping outlasts a replacement by C8, and both leave half of the time.
+            for ping_timeout in [timeout / 3, timeout / 6] {
+                let give_up_at = Instant::now() + ping_timeout;
                 if connection.ensure_alive(max_idle, give_up_at).await.is_ok() {
                     break;
                 }

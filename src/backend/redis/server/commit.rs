@@ -14,6 +14,7 @@ use std::time::Duration;
 use redis::{Arg, Cmd, Pipeline, Value};
 use tokio::time::Instant;
 
+use crate::backend::redis::connection::health::MAX_IDLE;
 use crate::backend::redis::router::Router;
 use crate::backend::redis::script::{self, Argument};
 use crate::backend::redis::server::call::ScriptCall;
@@ -26,9 +27,6 @@ use crate::types::key::{Key, hashed_part};
 
 /// Lua takes a little less than 8000 values from a table at once.
 const MAX_WORDS: usize = 7900;
-/// A connection that had a reply this recently counts as working. The last request of
-/// the holder may have been hours ago.
-const MAX_IDLE_BEFORE_COMMIT: Duration = Duration::from_secs(1);
 /// From this number on, Lua rounds integers.
 const FIRST_ROUNDED: u64 = 1 << 53;
 
@@ -141,7 +139,7 @@ impl Server {
         }
         let script = script::family(claims[0].kind).commit;
         let call = ScriptCall::new(script, &keys, &arguments);
-        let called = self.call_at_most_once(call, MAX_IDLE_BEFORE_COMMIT, timeout);
+        let called = self.call_at_most_once(call, MAX_IDLE, timeout);
         Ok(called.await?)
     }
 }

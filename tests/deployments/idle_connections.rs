@@ -1,0 +1,185 @@
+//! Connections that were dropped in silence while they were idle, as by NAT, and those that only look so.
+
+use std::io::{BufRead, BufReader, stdin};
+use std::process::Stdio;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use redlease::{LockGuard, Locker, blocking};
+use testkit::*;
+use tokio::time::sleep;
+
+use crate::common::child::child_process;
+use crate::common::short_waits::in_one_of_three_runs;
+use crate::common::waiters::*;
+
+/// After this long, the connections count as idle, also the one that checks a new lease.
+const IDLE: Duration = Duration::from_millis(1500);
+/// Longer than an idle connection has for its reply before another one is opened.
+const PAUSE: Duration = Duration::from_millis(600);
+const SECOND: Duration = Duration::from_secs(1);
+/// No renewal comes due during a test.
+const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+const URL: &str = "REDLEASE_TEST_URL";
+
+/// Acquires a mutex, and returns when the connections of the locker are idle.
+async fn hold_idly(locker: &Locker) -> LockGuard {
+    let guard = locker.mutex(unique_key()).ttl(DAY).lock().await.unwrap();
+    sleep(IDLE).await;
+    guard
+}
+
+#[tokio::test]
+async fn p13_the_first_call_after_a_silent_drop_succeeds() {
+    let server = Server::start();
+    let calls = ["try_lock_for", "many", "holder", "unlock", "commit", "list"];
+    let first_call = async |call: &str, query: &str| {
+        let proxy = Proxy::before(server.port);
+        let locker = Locker::connect(proxy.url() + query).await?;
+        let guard = hold_idly(&locker).await;
+        proxy.forget_connections();
+        let try_for_a_second = async |lock: redlease::Lock| {
+            let guard = lock.try_lock_for(SECOND).await?;
+            guard.expect("it is free").unlock().await
+        };
+        match call {
+            "try_lock_for" => try_for_a_second(locker.writer(unique_key())).await,
+            "many" => {
+                let tries = (0..100).map(|_| try_for_a_second(locker.mutex(unique_key())));
+                join_all(tries).await.into_iter().collect()
+            }
+            "holder" => locker.mutex(guard.key()).holder().await.map(drop),
+            "unlock" => guard.unlock().await,
+            "commit" => guard.commit(redis::pipe().set("data", 1).ignore()).await,
+            _ => locker.list(guard.key()).await.map(drop),
+        }
+    };
+    let cases = calls.map(|call| (call, "")).into_iter();
+    let runs = cases
+        .chain([("unlock", "?protocol=resp2")])
+        .map(async |(call, query)| {
+            in_one_of_three_runs(async || {
+                let outcome = first_call(call, query).await;
+                outcome.inspect_err(|error| println!("{call}{query}: {error:?}"))
+            })
+            .await;
+        });
+    join_all(runs).await;
+}
+
+#[tokio::test]
+async fn p13_the_first_blocking_call_after_a_silent_drop_succeeds() {
+    let server = Server::start();
+    in_one_of_three_runs(async || {
+        let proxy = Proxy::before(server.port);
+        let locker = blocking::Locker::from(Locker::connect(proxy.url()).await?);
+        sleep(IDLE).await;
+        proxy.forget_connections();
+        let call = move || locker.mutex(unique_key()).try_lock_for(SECOND);
+        let guard = done(tokio::task::spawn_blocking(call)).await?;
+        assert!(guard.is_some(), "it is free");
+        Ok(())
+    })
+    .await;
+}
+
+/// Holds a lock with the default builder, and returns when its standard input ends.
+#[tokio::test]
+#[ignore = "the main of a child process"]
+async fn child() {
+    let Ok(url) = std::env::var(URL) else {
+        return;
+    };
+    let locker = Locker::connect(url).await.unwrap();
+    let guard = hold_idly(&locker).await;
+    println!("\nheld {}", guard.key());
+    stdin().read_line(&mut String::new()).unwrap();
+}
+
+#[test]
+fn p12_a_guard_that_is_dropped_at_the_end_of_main_is_released_after_a_silent_drop() {
+    let server = Server::start();
+    let proxy = Proxy::before(server.port);
+    let mut child = child_process(module_path!());
+    child.env(URL, proxy.url());
+    child.stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut child = child.spawn().expect("this program runs");
+    let mut said = BufReader::new(child.stdout.take().expect("a pipe")).lines();
+    let key = said.find_map(|line| Some(line.ok()?.strip_prefix("held ")?.to_owned()));
+    proxy.forget_connections();
+    assert!(child.wait().unwrap().success());
+    assert!(!server.exists(&key.expect("it held a lock")));
+}
+
+#[tokio::test]
+async fn p10_an_acquire_that_arrives_after_its_connection_was_replaced_is_undone() {
+    let server = Server::start();
+    let proxy = Proxy::before(server.port);
+    let builder = Locker::builder().command_timeout(2 * DEADLINE);
+    let locker = builder.connect(proxy.url()).await.unwrap();
+    let lock = locker.mutex(unique_key()).ttl(DAY);
+    sleep(IDLE).await;
+    let idle = 0..proxy.taken();
+    idle.clone().for_each(|idle| proxy.hold_connection(idle));
+    let guard = within(DEADLINE, "a new connection", lock.lock()).await;
+    guard.unwrap().unlock().await.unwrap();
+    let counter = format!("{{{}}}:fence", lock.key());
+    let before = server.get(&counter);
+    idle.for_each(|idle| proxy.let_go(idle));
+    eventually("the late acquire runs", || server.get(&counter) != before).await;
+    eventually("it is undone", || !server.exists(lock.key())).await;
+}
+
+/// A connection that was replaced would be closed, and the server would count it no longer.
+#[tokio::test]
+async fn p13_an_idle_connection_is_kept_if_the_server_is_late_for_all() {
+    let server = Server::start();
+    let proxy = Proxy::before(server.port);
+    let builder = Locker::builder().command_timeout(DEADLINE);
+    let locker = builder.connect(proxy.url()).await.unwrap();
+    let subscribers = || {
+        let channels: Vec<String> = server.command(&["PUBSUB", "CHANNELS"]);
+        std::collections::BTreeSet::from_iter(channels)
+    };
+    let before = subscribers();
+    let freeze = async || {
+        server.freeze();
+        sleep(PAUSE).await;
+        server.thaw();
+    };
+    let slow_down = async || proxy.set(Mode::Delay(PAUSE), Mode::Pass);
+    for is_frozen in [true, false] {
+        sleep(IDLE).await;
+        let lock = locker.mutex(unique_key());
+        let delay = async {
+            match is_frozen {
+                true => freeze().await,
+                false => slow_down().await,
+            }
+        };
+        let ((), holder) = tokio::join!(biased; delay, lock.holder());
+        holder.unwrap();
+        proxy.pass();
+        sleep(PAUSE).await;
+        eventually("only the first are left", || subscribers() == before).await;
+    }
+}
+
+/// Over RESP2, a new connection opens during the pause, while the commit waits on the old one.
+#[tokio::test]
+async fn p13_a_commit_after_an_idle_time_outlasts_a_pause_of_writes() {
+    let server = Server::start();
+    let builder = Locker::builder().command_timeout(DEADLINE);
+    let locker = builder.connect(server.url() + "?protocol=resp2").await;
+    let locker = locker.unwrap();
+    let guard = hold_idly(&locker).await;
+    server.command::<()>(&["CLIENT", "PAUSE", "2500", "WRITE"]);
+    let pipeline = redis::pipe().incr("count", 1).clone();
+    let later_call = async {
+        sleep(IDLE).await;
+        locker.mutex(guard.key()).holder().await
+    };
+    let (count, holder) = tokio::join!(guard.commit::<(u64,)>(&pipeline), later_call);
+    assert_eq!(count.unwrap(), (1,));
+    assert!(holder.unwrap().is_some());
+}
