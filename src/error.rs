@@ -148,7 +148,10 @@ impl fmt::Display for Error {
             Self::Invalid { problem, .. } => problem.clone(),
             Self::Lost(lost) => return fmt::Display::fmt(lost, f),
             Self::Pipeline { .. } => "the pipeline was run, but its result is an error".to_owned(),
-            Self::Refused { server, .. } => format!("redis at {server} refuses the request"),
+            Self::Refused { server, source, .. } => match source.reason {
+                Some(reason) => format!("redis at {server} refuses the request: {reason}"),
+                None => format!("redis at {server} refuses the request"),
+            },
             Self::Taken { limit, .. } if limit.is_zero() => "the lock is taken".to_owned(),
             Self::Taken { limit, .. } => format!("the lock is still taken after {limit:?}"),
             Self::Unavailable { server, .. } => format!("redis at {server} is unavailable"),
@@ -296,21 +299,30 @@ impl fmt::Display for LostReason {
 /// }
 /// ```
 #[derive(Clone)]
-pub struct Cause(Arc<dyn std::error::Error + Send + Sync>);
+pub struct Cause {
+    error: Arc<dyn std::error::Error + Send + Sync>,
+    reason: Option<RefusalReason>,
+}
 
 impl Cause {
     pub(crate) fn new(cause: impl std::error::Error + Send + Sync + 'static) -> Self {
-        Self(Arc::new(cause))
+        Self {
+            error: Arc::new(cause),
+            reason: None,
+        }
     }
 
     pub(crate) fn boxed(cause: Box<dyn std::error::Error + Send + Sync>) -> Self {
-        Self(Arc::from(cause))
+        Self {
+            error: Arc::from(cause),
+            reason: None,
+        }
     }
 
     /// Returns the cause without the errors around it that only repeat its text, as the errors of
     /// `redis` do.
     fn without_repeats(&self) -> &(dyn std::error::Error + 'static) {
-        let mut error: &(dyn std::error::Error + 'static) = &*self.0;
+        let mut error: &(dyn std::error::Error + 'static) = &*self.error;
         let text = error.to_string();
         while let Some(source) = error.source().filter(|source| source.to_string() == text) {
             // Some sources are wrapped in an `Arc`, where the user's downcast would not find them.
@@ -329,7 +341,7 @@ impl Deref for Cause {
     type Target = dyn std::error::Error + Send + Sync;
 
     fn deref(&self) -> &Self::Target {
-        &*self.0
+        &*self.error
     }
 }
 
@@ -339,13 +351,42 @@ impl RefUnwindSafe for Cause {}
 
 impl fmt::Debug for Cause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Debug::fmt(&self.0, f)
+        fmt::Debug::fmt(&self.error, f)
     }
 }
 
 impl fmt::Display for Cause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(&self.0, f)
+        fmt::Display::fmt(&self.error, f)
+    }
+}
+
+/// Why a server refuses, for the message of [`Error::Refused`]. Most programs log that message without its
+/// source. The words are ours, so they show no secret.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum RefusalReason {
+    NoPassword,
+    WrongPassword,
+    NoPermission,
+    MissingCommand,
+    ProtectedMode,
+    Tls,
+    WrongUrl,
+    WrongType,
+}
+
+impl fmt::Display for RefusalReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::NoPassword => "no password was given",
+            Self::WrongPassword => "the user or the password is wrong",
+            Self::NoPermission => "the user lacks a permission",
+            Self::MissingCommand => "a command is forbidden or missing",
+            Self::ProtectedMode => "it takes only local connections",
+            Self::Tls => "a certificate or a setting of TLS is rejected",
+            Self::WrongUrl => "the url does not fit the server",
+            Self::WrongType => "a key is in use for something else",
+        })
     }
 }
 
@@ -398,6 +439,23 @@ impl Fault {
     /// Makes the temporary fault of a server whose reply came too late, or was of no use.
     pub(crate) fn no_reply(server: &Arc<str>, message: &'static str) -> Self {
         Self::temporary(server, io::Error::new(io::ErrorKind::TimedOut, message))
+    }
+
+    /// Makes the fault for a key that holds other data than its lock expects. `with_lock` tells this from
+    /// other refusals by the kind of the I/O error.
+    pub(crate) fn wrong_type(server: &Arc<str>, text: String) -> Self {
+        let cause = io::Error::new(io::ErrorKind::InvalidInput, text);
+        Self::permanent(server, cause).because(RefusalReason::WrongType)
+    }
+
+    /// Sets the reason that the message of the error names, if the fault is permanent.
+    pub(crate) fn because(mut self, reason: impl Into<Option<RefusalReason>>) -> Self {
+        self.cause.reason = reason.into();
+        self
+    }
+
+    pub(crate) fn reason(&self) -> Option<RefusalReason> {
+        self.cause.reason
     }
 
     /// Converts the fault into the error for the caller. `key` is the key of the lock, if the call

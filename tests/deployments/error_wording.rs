@@ -1,9 +1,84 @@
-//! Servers and services whose error messages differ from those of redis-server.
+//! How errors are worded: by us, and by servers and services that differ from redis-server.
 
 use redlease::{Error, Locker};
 use testkit::*;
 
 use crate::common::rules::why;
+
+/// Asserts that the error's own message ends with `reason`, and shows neither its source nor a password.
+fn assert_names(error: &Error, reason: &str) {
+    let message = error.to_string();
+    let end = format!("refuses the request: {reason}");
+    assert!(message.ends_with(&end), "{message} ({error:?})");
+    assert!(!message.contains(&why(error)), "{message}");
+    assert!(!message.contains("hunter"), "{message}");
+}
+
+async fn refusal_at(url: String, key: &str) -> Error {
+    let locker = Locker::builder().connect_lazily(&url).unwrap();
+    locker.mutex(key).try_lock().await.expect_err(&url)
+}
+
+const WRONG_PASSWORD: &str = "the user or the password is wrong";
+const NO_PASSWORD: &str = "no password was given";
+const NO_PERMISSION: &str = "the user lacks a permission";
+const NO_COMMAND: &str = "a command is forbidden or missing";
+const WRONG_TYPE: &str = "a key is in use for something else";
+const WRONG_URL: &str = "the url does not fit the server";
+
+#[tokio::test]
+async fn the_message_of_a_refusal_names_its_cause() {
+    let server = Server::start();
+    server.add_user("nokeys", &["~other", "&*", "+@all"]);
+    server.add_user("noscripts", &["~*", "&*", "+@all", "-evalsha", "-eval"]);
+    server.add_user("nodel", &["~*", "&*", "+@all", "-del"]);
+    server.command::<()>(&["HSET", "hash", "field", "value"]);
+    server.command::<()>(&["SET", "{counted}:fence", "text"]);
+    server.command::<()>(&["CONFIG", "SET", "requirepass", "hunter2"]);
+    for (login, database, key, reason) in [
+        (":hunter3@", 0, "k", WRONG_PASSWORD),
+        ("nobody:hunter2@", 0, "k", WRONG_PASSWORD),
+        ("", 0, "k", NO_PASSWORD),
+        ("nokeys:pw@", 0, "k", NO_PERMISSION),
+        ("noscripts:pw@", 0, "k", NO_PERMISSION),
+        ("nodel:pw@", 0, "k", NO_COMMAND),
+        (":hunter2@", 0, "hash", WRONG_TYPE),
+        (":hunter2@", 0, "counted", WRONG_TYPE),
+        (":hunter2@", 99, "k", WRONG_URL),
+    ] {
+        for query in ["", "?protocol=resp2"] {
+            let url = format!("redis://{login}127.0.0.1:{}/{database}{query}", server.port);
+            assert_names(&refusal_at(url, key).await, reason);
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_message_of_a_refusal_names_its_cause_in_each_deployment() {
+    let servers = Servers::start(3);
+    for server in &servers.0 {
+        server.command::<()>(&["CONFIG", "SET", "requirepass", "hunter2"]);
+    }
+    let address = |server: &Server| format!("127.0.0.1:{}", server.port);
+    let hosts: Vec<_> = servers.0.iter().map(address).collect();
+    let hosts = hosts.join(",");
+    for (url, reason) in [
+        (format!("redis+quorum://:hunter3@{hosts}"), WRONG_PASSWORD),
+        (format!("redis+cluster://:hunter3@{hosts}"), WRONG_PASSWORD),
+        (format!("redis+cluster://:hunter2@{hosts}"), WRONG_URL),
+        (format!("redis+quorum://{hosts}"), NO_PASSWORD),
+        (
+            format!("redis+sentinel://{hosts}/master?sentinel_password=hunter3"),
+            WRONG_PASSWORD,
+        ),
+    ] {
+        assert_names(&refusal_at(url, "k").await, reason);
+    }
+    let in_memory = Locker::in_memory();
+    let _reader = in_memory.reader("k").lock().await.unwrap();
+    let error = in_memory.mutex("k").try_lock().await.unwrap_err();
+    assert_names(&error, WRONG_TYPE);
+}
 
 /// From version 8 on, Valkey has another name for it than Redis.
 #[tokio::test]

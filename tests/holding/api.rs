@@ -504,7 +504,10 @@ async fn errors_are_one_clause_that_names_the_key() {
     let closed = lock.lock().await.unwrap_err();
     let address = format!("127.0.0.1:{}", server.port);
     let texts = [
-        (refused, format!("redis at {address} refuses the request")),
+        (
+            refused,
+            format!("redis at {address} refuses the request: a key is in use for something else"),
+        ),
         (invalid, "ttl must be at least 10ms".to_owned()),
         (too_many, "9 permits do not fit into 8".to_owned()),
         (

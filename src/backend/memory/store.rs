@@ -4,7 +4,6 @@
 //! its [`Notifications`], and the caller sends them once it has unlocked the store.
 
 use std::collections::{HashMap, VecDeque};
-use std::io;
 use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
@@ -465,7 +464,6 @@ impl KeyAccess<'_> {
         let found = other.named();
         let wanted = kind.named();
         let problem = format!("the key holds {found}, not {wanted}");
-        let cause = io::Error::new(io::ErrorKind::InvalidInput, problem);
-        Err(Fault::permanent(&super::NAME.into(), cause))
+        Err(Fault::wrong_type(&super::NAME.into(), problem))
     }
 }

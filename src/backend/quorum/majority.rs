@@ -121,7 +121,9 @@ impl Quorum {
             needed: self.majority,
             reasons: faults.iter().map(reason).collect(),
         };
-        Fault::new(permanent > self.minority(), &self.name, cause)
+        let mut refusals = faults.iter().filter(|fault| fault.permanent);
+        let refusal_reason = refusals.find_map(Fault::reason);
+        Fault::new(permanent > self.minority(), &self.name, cause).because(refusal_reason)
     }
 
     /// If a majority is missing only until enough servers have ended their restart grace, returns when

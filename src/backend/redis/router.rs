@@ -11,7 +11,7 @@ use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::failure::Redirection;
 use crate::backend::redis::pool::Connections;
 use crate::backend::{BackendFuture, PushListener};
-use crate::error::Fault;
+use crate::error::{Fault, RefusalReason};
 
 /// The pause before the same server is tried again after a failure. The pause ends early if the server
 /// is replaced.
@@ -260,7 +260,9 @@ impl Router {
 pub(super) fn one_of_a_cluster(connection: &Connection) -> Fault {
     let text = "the server belongs to a Redis Cluster, where others have some of the keys: \
                 connect with `Locker::cluster` or a redis+cluster:// url";
-    connection.refusal(text.to_owned())
+    connection
+        .refusal(text.to_owned())
+        .because(RefusalReason::WrongUrl)
 }
 
 /// Opens a connection to the server of a cluster that has the key. Starts again if the key moves to

@@ -23,7 +23,7 @@ use crate::backend::redis::cluster::{Cluster, host_of};
 use crate::backend::redis::connection::error_class::server_error;
 use crate::backend::redis::connection::server_error::ServerError;
 use crate::backend::redis::pool::Connections;
-use crate::error::Fault;
+use crate::error::{Fault, RefusalReason};
 
 /// How long a refresh waits for replies, once there has been a slot map.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
@@ -160,7 +160,9 @@ async fn fetch_from(connections: Arc<Connections>, deadline: Instant) -> Result<
         Err(fault) if server_error(&fault) == ServerError::MissingCommand => {
             let text = "the server is not part of a Redis Cluster: connect with `Locker::connect` \
                         and a redis:// url";
-            return Err(connection.refusal(text.to_owned()));
+            return Err(connection
+                .refusal(text.to_owned())
+                .because(RefusalReason::WrongUrl));
         }
         reply => reply?,
     };

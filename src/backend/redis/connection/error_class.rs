@@ -11,9 +11,10 @@ use redis::{ErrorKind, RedisError, RetryMethod};
 
 use crate::backend::redis::connection::server_error::{
     Permission, ServerError, TemporaryState, contains_words, lacks_permission_in_script,
+    refusal_reason,
 };
 use crate::config::tls;
-use crate::error::{Fault, is_reply};
+use crate::error::{Fault, RefusalReason, is_reply};
 
 /// The error number of "operation not permitted".
 const EPERM: i32 = 1;
@@ -106,6 +107,17 @@ pub(crate) fn ends_opening(error: &RedisError) -> bool {
         ErrorKind::Parse | ErrorKind::UnexpectedReturnType
     );
     is_not_redis || tls::is_refusal(error) || ErrorClass::on_request(error) == ErrorClass::Permanent
+}
+
+/// The reason of a refusal by the server, or in the handshake of TLS.
+pub(crate) fn reason_of(error: &RedisError) -> Option<RefusalReason> {
+    refusal_reason(error).or_else(|| tls::is_refusal(error).then_some(RefusalReason::Tls))
+}
+
+/// Makes the fault for an error of the server or of redis-rs.
+pub(crate) fn fault_of(is_permanent: bool, server: &Arc<str>, error: RedisError) -> Fault {
+    let reason = reason_of(&error);
+    Fault::new(is_permanent, server, error).because(reason)
 }
 
 /// Whether the fault is an error reply of the server or of a proxy.

@@ -11,7 +11,7 @@ use tokio::sync::SetOnce;
 use tokio::time::Instant;
 
 use crate::backend::redis::connection::error_class::{
-    ErrorClass, is_login_refused, lacks_permission, lacks_replicas,
+    ErrorClass, fault_of, is_login_refused, lacks_permission, lacks_replicas,
 };
 use crate::backend::redis::connection::failure::Failure;
 use crate::backend::redis::connection::login::Login;
@@ -339,7 +339,7 @@ impl Health {
         let class = ErrorClass::on_request(&error);
         // With TLS 1.3, the server checks our certificate after the connection is open.
         let is_permanent = class == ErrorClass::Permanent || tls::is_refusal(&error);
-        let fault = Fault::new(is_permanent, &self.server, error);
+        let fault = fault_of(is_permanent, &self.server, error);
         if self.was_opened() && is_login_refused(&fault) {
             return Failure::Fault(self.on_lost_login(fault));
         }

@@ -2,6 +2,8 @@
 
 use redis::RedisError;
 
+use crate::error::RefusalReason;
+
 /// The server is no longer a master, or is a replica without one.
 const NO_MASTER: [&str; 2] = ["READONLY", "MASTERDOWN"];
 
@@ -25,24 +27,33 @@ const TEMPORARY: [&str; 13] = [
 ];
 
 /// Permanent errors with the general code `ERR` that have no variant of their own.
-const OTHER_REFUSALS: [&str; 12] = [
-    // Before Redis 6: a password for a server that has none.
-    "no password is set",
-    "without any password configured",
-    // Wrong credentials or missing permissions, inside the error of a script.
-    "NOPERM",
-    "permissions to",
-    "can't run this command",
-    "can't access at least one of the keys",
+const OTHER_REFUSALS: [(&str, Option<RefusalReason>); 12] = [
+    // A password for a server that has none.
+    ("no password is set", Some(RefusalReason::WrongPassword)),
+    (
+        "without any password configured",
+        Some(RefusalReason::WrongPassword),
+    ),
+    // Missing permissions, inside the error of a script.
+    ("NOPERM", Some(RefusalReason::NoPermission)),
+    ("permissions to", Some(RefusalReason::NoPermission)),
+    ("can't run this command", Some(RefusalReason::NoPermission)),
+    (
+        "can't access at least one of the keys",
+        Some(RefusalReason::NoPermission),
+    ),
     // The database of the URL.
-    "DB index is out of range",
-    "invalid DB index",
-    "SELECT is not allowed in cluster mode",
+    ("DB index is out of range", Some(RefusalReason::WrongUrl)),
+    ("invalid DB index", Some(RefusalReason::WrongUrl)),
+    (
+        "SELECT is not allowed in cluster mode",
+        Some(RefusalReason::WrongUrl),
+    ),
     // From a service that parses scripts itself, and rejects ours.
-    "bad lua script",
+    ("bad lua script", None),
     // An error in a script, which would occur again.
-    "Error running script",
-    "user_script",
+    ("Error running script", None),
+    ("user_script", None),
 ];
 
 /// How servers, proxies and services report a command that they do not have.
@@ -161,7 +172,10 @@ impl ServerError {
             Self::MissingCommand
         } else if mentions(error, "wrong number of arguments") {
             Self::WrongArgumentCount
-        } else if mentions_any(error, &OTHER_REFUSALS) {
+        } else if OTHER_REFUSALS
+            .iter()
+            .any(|(words, _)| mentions(error, words))
+        {
             Self::OtherRefusal
         } else {
             Self::Unknown
@@ -179,6 +193,29 @@ impl Permission {
         } else {
             Self::Other
         }
+    }
+}
+
+/// Why the server refuses, if its error is a refusal that has a common reason.
+pub(super) fn refusal_reason(error: &RedisError) -> Option<RefusalReason> {
+    match ServerError::parse(error) {
+        ServerError::NotLoggedIn => Some(RefusalReason::NoPassword),
+        ServerError::WrongCredentials | ServerError::InvalidPassword => {
+            Some(RefusalReason::WrongPassword)
+        }
+        ServerError::NoPermission(_) => Some(RefusalReason::NoPermission),
+        ServerError::ProtectedMode => Some(RefusalReason::ProtectedMode),
+        ServerError::WrongType => Some(RefusalReason::WrongType),
+        ServerError::MissingCommand => Some(RefusalReason::MissingCommand),
+        ServerError::OtherRefusal => {
+            let mut refusals = OTHER_REFUSALS.iter();
+            refusals.find(|(words, _)| mentions(error, words))?.1
+        }
+        ServerError::CrossSlot
+        | ServerError::WrongArgumentCount
+        | ServerError::NotMaster
+        | ServerError::Temporary(_)
+        | ServerError::Unknown => None,
     }
 }
 

@@ -6,9 +6,9 @@ use redis::{Cmd, RedisConnectionInfo, RedisError};
 use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::error_class::server_error;
+use crate::backend::redis::connection::error_class::{fault_of, server_error};
 use crate::backend::redis::connection::server_error::{ServerError, without_arguments};
-use crate::error::{Cause, Fault};
+use crate::error::Fault;
 use crate::telemetry::events::{emit, event};
 use crate::telemetry::throttle::Throttle;
 
@@ -60,9 +60,13 @@ fn report_no_users(server: Arc<str>) {
 }
 
 /// Removes the credentials from the fault of `AUTH`, if the server has quoted them.
-fn without_credentials(mut fault: Fault) -> Fault {
-    if let Some(error) = fault.cause.downcast_ref::<RedisError>() {
-        fault.cause = Cause::new(without_arguments(error.clone()));
-    }
-    fault
+fn without_credentials(fault: Fault) -> Fault {
+    let Some(error) = fault.cause.downcast_ref::<RedisError>() else {
+        return fault;
+    };
+    fault_of(
+        fault.permanent,
+        &fault.server,
+        without_arguments(error.clone()),
+    )
 }

@@ -38,7 +38,7 @@ use uuid::Uuid;
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::dial::connect;
 use crate::backend::redis::connection::error_class::{
-    Resp3Refusal, ends_opening, is_login_refused,
+    Resp3Refusal, ends_opening, fault_of, is_login_refused,
 };
 use crate::backend::redis::connection::health::Health;
 use crate::backend::redis::connection::login::{Login, LoginRefusals};
@@ -410,7 +410,7 @@ impl Connector {
             let text = format!("a password is needed, as in redis://:PASSWORD@HOST/ ({error})");
             error = redis::make_extension_error("NOAUTH".to_owned(), Some(text));
         }
-        Fault::new(is_permanent, &self.current_server(), error)
+        fault_of(is_permanent, &self.current_server(), error)
     }
 }
 

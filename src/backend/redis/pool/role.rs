@@ -5,7 +5,7 @@ use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::error_class::is_forbidden;
-use crate::error::Fault;
+use crate::error::{Fault, RefusalReason};
 
 /// Fails with a temporary fault if the server is not a master. A replica replies to reads, but its data
 /// can be out of date (P13).
@@ -33,7 +33,9 @@ pub(crate) async fn refuse_sentinel(
     }
     let text = "the server is a sentinel, which keeps no keys: connect with `Locker::sentinel` or \
                 a redis+sentinel:// url";
-    Err(connection.refusal(text.to_owned()))
+    Err(connection
+        .refusal(text.to_owned())
+        .because(RefusalReason::WrongUrl))
 }
 
 /// Whether a reply to `ROLE` names this role.
@@ -57,7 +59,9 @@ async fn is_master_by_info(connection: &Connection, deadline: Instant) -> Result
         Err(fault) if is_forbidden(&fault) => {
             let text = "the user may run neither ROLE nor INFO, so it is unknown whether the \
                         server is the master";
-            Err(connection.refusal(text.to_owned()))
+            Err(connection
+                .refusal(text.to_owned())
+                .because(RefusalReason::NoPermission))
         }
         Err(fault) => Err(fault),
     }

@@ -17,7 +17,7 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::backend::redis::connection::error_class::is_not_understood;
-use crate::error::Fault;
+use crate::error::{Fault, RefusalReason};
 
 /// The scheme is checked if an opening takes longer than this, or than half of its timeout.
 const SLOW_OPENING: Duration = Duration::from_millis(500);
@@ -102,5 +102,5 @@ async fn first_bytes_of_reply(host: &str, port: u16, request: &[u8]) -> io::Resu
 /// Makes the fault for a mistake in the URL. `symptom` is how the opening failed.
 fn refusal(server: &Arc<str>, mistake: &'static str, symptom: String) -> Fault {
     let error = RedisError::from((ErrorKind::InvalidClientConfig, mistake, symptom));
-    Fault::permanent(server, error)
+    Fault::permanent(server, error).because(RefusalReason::WrongUrl)
 }

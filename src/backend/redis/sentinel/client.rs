@@ -15,11 +15,11 @@ use tokio::time::Instant;
 
 use crate::backend::fan_out::FanOut;
 use crate::backend::redis::connection::dial;
-use crate::backend::redis::connection::error_class::ends_opening;
+use crate::backend::redis::connection::error_class::{ends_opening, fault_of, reason_of};
 use crate::backend::redis::connection::server_error::{ServerError, without_arguments};
 use crate::backend::redis::pool::scheme;
 use crate::config::tls::{Handshake, Tls};
-use crate::error::Fault;
+use crate::error::{Fault, RefusalReason};
 
 /// How many times a request is tried if a sentinel with TLS closes the connection.
 const MAX_TRIES: u32 = 3;
@@ -129,7 +129,7 @@ impl Sentinel {
     ) -> Result<NamedMaster, LookupError> {
         let request = async {
             let replies = self.request(master).await;
-            replies.map_err(|error| Fault::new(ends_opening(&error), &self.name, error))
+            replies.map_err(|error| fault_of(ends_opening(&error), &self.name, error))
         };
         let replies = if self.was_reached.load(Ordering::Relaxed) {
             request.await
@@ -235,6 +235,16 @@ impl LookupError {
             Self::Redis(error) => ends_opening(error),
             Self::NotReached(fault) => fault.permanent,
             Self::TimedOut => false,
+        }
+    }
+
+    pub(super) fn reason(&self) -> Option<RefusalReason> {
+        match self {
+            Self::UnknownMaster => Some(RefusalReason::WrongUrl),
+            Self::NotLoggedIn => Some(RefusalReason::NoPassword),
+            Self::Redis(error) => reason_of(error),
+            Self::NotReached(fault) => fault.reason(),
+            Self::TimedOut => None,
         }
     }
 }

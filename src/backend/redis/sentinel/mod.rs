@@ -333,7 +333,8 @@ impl Sentinels {
         let master = &self.master_name;
         let text = format!("no sentinel names a master {master:?}: {reasons}");
         let permanent = errors.iter().all(LookupError::is_permanent);
-        Fault::new(permanent, &self.name, io::Error::other(text))
+        let refusal_reason = errors.iter().find_map(LookupError::reason);
+        Fault::new(permanent, &self.name, io::Error::other(text)).because(refusal_reason)
     }
 }
 

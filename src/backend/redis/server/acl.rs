@@ -13,7 +13,7 @@ use crate::backend::redis::pool::role::refuse_sentinel;
 use crate::backend::redis::router::Router;
 use crate::backend::redis::script::{Argument, Script, ServerMode};
 use crate::backend::redis::server::{Server, Sharding};
-use crate::error::Fault;
+use crate::error::{Fault, RefusalReason};
 
 impl Server {
     /// Fails if the user may not run a command that locks need: otherwise a lock could be acquired, but
@@ -89,7 +89,9 @@ impl Server {
             "the user may not run, or the server does not have, commands that locks need: {}",
             missing.join(", ")
         );
-        Err(connection.refusal(text))
+        Err(connection
+            .refusal(text)
+            .because(RefusalReason::MissingCommand))
     }
 }
 
@@ -135,5 +137,9 @@ pub(super) async fn name_refused_keys(
         "the user may not read and write these keys, which the lock needs: {}",
         refused.join(", ")
     );
-    Failure::Fault(connection.refusal(text))
+    Failure::Fault(
+        connection
+            .refusal(text)
+            .because(RefusalReason::NoPermission),
+    )
 }

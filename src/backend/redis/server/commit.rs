@@ -22,7 +22,7 @@ use crate::backend::redis::server::reply::Reply;
 use crate::backend::redis::server::{Server, Sharding};
 use crate::backend::reply::Committed;
 use crate::backend::{Claim, LeaseStatus};
-use crate::error::{Fault, LostReason};
+use crate::error::{Fault, LostReason, RefusalReason};
 use crate::types::key::{Key, hashed_part};
 
 /// Lua takes a little less than 8000 values from a table at once.
@@ -229,7 +229,10 @@ fn parse_commit(
         }
         (FORBIDDEN, []) => {
             let text = format!("the user may not run {}, or not with these keys", command());
-            Err(reply.connection.refusal(text))
+            Err(reply
+                .connection
+                .refusal(text)
+                .because(RefusalReason::NoPermission))
         }
         (UNDECLARED_KEY, [Value::BulkString(key)]) => {
             let (key, tag) = (String::from_utf8_lossy(key), claims[0].key.tag());

@@ -13,7 +13,7 @@ use crate::backend::redis::connection::error_class::{
 };
 use crate::backend::redis::server::Server;
 use crate::backend::redis::server::suitability::Dangers;
-use crate::error::Fault;
+use crate::error::{Fault, RefusalReason};
 
 impl Server {
     /// Connects from the current runtime and from the watchdog's. Runs the checks unless they have
@@ -54,7 +54,9 @@ impl Server {
         }
         let refuse = |why: &str| {
             let text = format!("wait_for_replicas needs the command WAIT, but {why}");
-            Err(connection.refusal(text))
+            Err(connection
+                .refusal(text)
+                .because(RefusalReason::MissingCommand))
         };
         if self.sharding.get().is_some() {
             return refuse("a proxy spreads the keys over several servers");

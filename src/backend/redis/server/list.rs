@@ -18,7 +18,7 @@ use crate::backend::redis::server::Server;
 use crate::backend::redis::server::holders::parse_holders;
 use crate::backend::redis::server::masters::ConnectedMaster;
 use crate::backend::{Listing, MAX_KEYS_LISTED_AT_ONCE};
-use crate::error::Fault;
+use crate::error::{Fault, RefusalReason};
 use crate::types::holder::Holders;
 use crate::types::key::Key;
 use crate::types::kind::Kind;
@@ -202,7 +202,10 @@ impl Scan<'_> {
             Err(Failure::Fault(fault)) if is_forbidden(&fault) && !is_about_a_key(&fault) => {
                 let cause = fault.cause;
                 let text = format!("listing locks needs SCAN, TYPE and GETRANGE: {cause}");
-                return Err(connection.refusal(text).into());
+                return Err(connection
+                    .refusal(text)
+                    .because(RefusalReason::MissingCommand)
+                    .into());
             }
             reply => reply?,
         };

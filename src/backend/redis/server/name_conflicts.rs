@@ -50,7 +50,7 @@ impl Server {
                     wanted.description(),
                     conflict_hint(key)
                 );
-                return reply.connection.refusal(text);
+                return Fault::wrong_type(reply.connection.server(), text);
             }
         }
         // No lock key has the wrong type. So a companion key has, or the key was deleted meanwhile.
@@ -77,9 +77,12 @@ impl Server {
             return Ok(());
         };
         match parse_holders(&reply)?.holders.first() {
-            Some(holder) if is_token(&holder.value) => Err(reply.connection.refusal(format!(
-                "the key is the fencing counter of the lock {other:?}: rename one of the two locks"
-            ))),
+            Some(holder) if is_token(&holder.value) => Err(Fault::wrong_type(
+                reply.connection.server(),
+                format!(
+                    "the key is the fencing counter of the lock {other:?}: rename one of the two locks"
+                ),
+            )),
             _ => Ok(()),
         }
     }
@@ -101,11 +104,14 @@ impl Server {
                 found == Content::Hash
             };
             if !has_right_type {
-                return Some(reply.connection.refusal(format!(
-                    "the key {name:?}, which this lock needs for itself, holds {}: if that is \
+                return Some(Fault::wrong_type(
+                    reply.connection.server(),
+                    format!(
+                        "the key {name:?}, which this lock needs for itself, holds {}: if that is \
                      another lock, rename one of the two",
-                    found.description()
-                )));
+                        found.description()
+                    ),
+                ));
             }
         }
         None

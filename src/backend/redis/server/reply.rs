@@ -110,7 +110,7 @@ impl Reply {
             "the fencing counter {counter:?} holds no number, or one too close to 2^53: if another \
              lock has that name, rename one of the two"
         );
-        self.connection.refusal(text)
+        Fault::wrong_type(self.connection.server(), text)
     }
 
     /// The fault for a reply that the script never returns. The reply may be that of another request, so
