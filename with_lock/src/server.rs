@@ -76,18 +76,25 @@ impl Client {
     }
 
     pub(crate) fn explain(&self, error: Error) -> Failure {
-        let suspicion = self.suspicion.as_ref().filter(|_| is_login_refused(&error));
+        let suspicion = self
+            .suspicion
+            .as_ref()
+            .filter(|_| self.is_login_refused(&error));
         Failure::from(error).with_hint(suspicion)
     }
-}
 
-fn is_login_refused(error: &Error) -> bool {
-    let Error::Refused { source, .. } = error else {
-        return false;
-    };
-    source.downcast_ref::<RedisError>().is_some_and(|cause| {
-        cause.code() == Some("WRONGPASS") || cause.kind() == ErrorKind::AuthenticationFailed
-    })
+    fn is_login_refused(&self, error: &Error) -> bool {
+        let Error::Refused { source, .. } = error else {
+            return false;
+        };
+        match source.downcast_ref::<RedisError>() {
+            Some(cause) => {
+                cause.code() == Some("WRONGPASS") || cause.kind() == ErrorKind::AuthenticationFailed
+            }
+            // The error of a quorum quotes what each server said.
+            None => !self.quorum.is_empty() && source.to_string().contains("WRONGPASS"),
+        }
+    }
 }
 
 impl Server {

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use testkit::Server;
+use testkit::{Server, Servers};
 
 use crate::common::{End, ask, end_of, keys_left, run, with_lock, write_script};
 use crate::failures::check;
@@ -130,6 +130,38 @@ fn what_is_wrong_with_a_password_file_is_named() {
         let end = with_password_file(&server, content);
         check(&end, code, words);
         assert!(!end.stderr.contains("hunter2"), "{end:?}");
+    }
+}
+
+#[test]
+fn a_space_or_a_further_line_in_a_refused_password_file_is_named_in_each_deployment() {
+    let servers = Servers([(); 3].map(|()| server_with_password()).into());
+    let first = &servers.0[0];
+    let file = first.folder().join("password");
+    for (content, words) in [
+        (
+            "hunter2  \n",
+            "REDIS_PASSWORD_FILE begins or ends with a space",
+        ),
+        (
+            "hunter2\n# of March\n",
+            "REDIS_PASSWORD_FILE has a line break",
+        ),
+    ] {
+        fs::write(&file, content).unwrap();
+        for (line, urls) in [
+            ("job -- true", first.url()),
+            ("status job", first.url()),
+            ("--cluster job -- true", first.url()),
+            ("--quorum job -- true", servers.urls().join(" ")),
+            ("release --force --quorum job", servers.urls().join(" ")),
+        ] {
+            let mut command = with_lock(first, line);
+            command.env("REDIS_URL", urls);
+            let end = end_of(command.env("REDIS_PASSWORD_FILE", &file));
+            check(&end, 77, words);
+            assert!(!end.stderr.contains("hunter2"), "{end:?}");
+        }
     }
 }
 
