@@ -150,13 +150,15 @@ async fn holders_at_any(members: &[Locker], key: &str) -> Result<Holders, Error>
     Ok(all)
 }
 
-/// Whether a refusal may mean that the key holds other data, rather than that we lack a login or a right.
+/// Whether a refusal says that the key holds other data, in the words of the server or of the library.
 fn is_about_the_data(error: &Error) -> bool {
     let Error::Refused { source, .. } = error else {
         return false;
     };
     let answer = source.downcast_ref::<RedisError>();
-    answer.is_none_or(|answer| answer.code() == Some("WRONGTYPE"))
+    let explanation = source.downcast_ref::<io::Error>();
+    answer.is_some_and(|answer| answer.code() == Some("WRONGTYPE"))
+        || explanation.is_some_and(|explanation| explanation.kind() == io::ErrorKind::InvalidInput)
 }
 
 fn print(text: &str) -> Result<(), Failure> {

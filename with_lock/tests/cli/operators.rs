@@ -240,3 +240,15 @@ fn a_forced_release_needs_only_a_majority_of_a_quorum() {
     assert_eq!(end.stderr.matches("host/7").count(), 1, "{end:?}");
     assert_eq!(end.stdout, "released\n");
 }
+
+#[test]
+fn a_missing_permission_at_a_minority_of_a_quorum_is_not_taken_for_other_data() {
+    let servers = Servers::start(3);
+    for rights in ["resetkeys ~other", "~* -zpopmin"] {
+        take_at_all(&servers);
+        let _: () = ask(&servers.0[2], &format!("ACL SETUSER default {rights}"));
+        let end = over_quorum(&servers, "release --force --quorum job");
+        assert_eq!(end.stdout, "released\n", "{rights}: {end:?}");
+        let _: () = ask(&servers.0[2], "ACL SETUSER default ~* +@all");
+    }
+}
