@@ -6,7 +6,7 @@ use redis::{Client, ConnectionAddr, ConnectionInfo, ProtocolVersion};
 
 use crate::backend::quorum::{Member, Quorum, QuorumPushListener};
 use crate::backend::redis::cluster::Cluster;
-use crate::backend::redis::connection::required_replicas::RequiredReplicas;
+use crate::backend::redis::connection::replicas::RequiredReplicas;
 use crate::backend::redis::pool::Connections;
 use crate::backend::redis::pool::distinct_servers::DistinctServers;
 use crate::backend::redis::pool::endpoint::{Endpoint, FixedEndpoint};

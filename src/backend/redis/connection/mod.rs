@@ -13,7 +13,6 @@ pub(crate) mod health;
 pub(crate) mod login;
 pub(crate) mod push;
 pub(crate) mod replicas;
-pub(crate) mod required_replicas;
 pub(crate) mod server_error;
 pub(crate) mod transport;
 
@@ -33,7 +32,7 @@ use crate::backend::redis::connection::dial::Dialled;
 use crate::backend::redis::connection::error_class::is_forbidden;
 use crate::backend::redis::connection::failure::Failure;
 use crate::backend::redis::connection::health::Health;
-use crate::backend::redis::connection::required_replicas::RequiredReplicas;
+use crate::backend::redis::connection::replicas::RequiredReplicas;
 use crate::backend::redis::connection::transport::{Transport, reply_to};
 use crate::backend::redis::script::SentInFull;
 use crate::error::Fault;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use redis::{ConnectionInfo, RedisConnectionInfo};
 use tokio::time::{Instant, timeout_at};
 
-use crate::backend::redis::connection::required_replicas::RequiredReplicas;
+use crate::backend::redis::connection::replicas::RequiredReplicas;
 use crate::backend::redis::pool::endpoint::{AddressMap, Endpoint};
 use crate::backend::redis::pool::restart_grace::RestartGrace;
 use crate::config::credentials::Credentials;
