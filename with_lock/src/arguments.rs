@@ -1,13 +1,14 @@
 //! The command line.
 
 use std::ffi::OsString;
+use std::fmt;
+use std::ops::Deref;
 use std::time::Duration;
 
 use clap::error::ErrorKind;
 use clap::{Command, CommandFactory, Parser};
 
 use crate::exit::{Failure, say};
-use crate::key::Key;
 use crate::manual::Manual;
 use crate::server::Server;
 use crate::warnings::Warnings;
@@ -224,6 +225,40 @@ pub(crate) struct Release {
 
     #[command(flatten)]
     pub(crate) server: Server,
+}
+
+/// A key, given as a word or by `--key`.
+#[derive(clap::Args)]
+pub(crate) struct Key {
+    /// The lock: any text; it is the key in Redis
+    #[arg(value_name = "KEY", required_unless_present = "option")]
+    word: Option<String>,
+
+    /// The lock, in place of KEY: safe for any text, as scripts need it
+    #[arg(long = "key", value_name = "KEY", conflicts_with = "word")]
+    option: Option<String>,
+}
+
+impl Key {
+    /// The key, if it was given as a word.
+    fn word(&self) -> Option<&str> {
+        self.word.as_deref()
+    }
+}
+
+impl Deref for Key {
+    type Target = str;
+
+    fn deref(&self) -> &str {
+        // clap has seen to it that one of them is there.
+        self.word().or(self.option.as_deref()).unwrap_or_default()
+    }
+}
+
+impl fmt::Debug for Key {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(&**self, f)
+    }
 }
 
 /// The definitions of the subcommands, for the manual page and the completions.

@@ -16,7 +16,6 @@ mod deployment_url;
 mod duration;
 mod exit;
 mod job;
-mod key;
 mod launcher;
 mod manual;
 mod nested;
