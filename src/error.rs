@@ -458,6 +458,16 @@ impl Fault {
         self.cause.reason
     }
 
+    /// Whether the server or a proxy has replied, with an error.
+    pub(crate) fn is_error_reply(&self) -> bool {
+        self.cause.downcast_ref().is_some_and(is_reply)
+    }
+
+    /// Whether the request has run, but too few replicas have confirmed it (P14).
+    pub(crate) fn is_unconfirmed(&self) -> bool {
+        self.cause.is::<TooFewReplicas>()
+    }
+
     /// Converts the fault into the error for the caller. `key` is the key of the lock, if the call
     /// had one.
     pub(crate) fn into_error(self, key: Option<&Arc<str>>) -> Error {
@@ -476,6 +486,15 @@ impl Fault {
             }
         }
     }
+}
+
+/// The cause of a fault if too few replicas have confirmed a write.
+#[derive(Debug, thiserror::Error)]
+#[error("only {confirmed} of {required} replicas confirmed within {timeout:?}")]
+pub(crate) struct TooFewReplicas {
+    pub(crate) confirmed: i64,
+    pub(crate) required: u32,
+    pub(crate) timeout: Duration,
 }
 
 /// Whether the error is a reply of the server or a proxy.

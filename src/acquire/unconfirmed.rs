@@ -10,13 +10,12 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::acquire::Contender;
-use crate::backend::redis::connection::replicas::TooFewReplicas;
 use crate::error::Fault;
 
 impl Contender<'_> {
     /// Releases the key if the fault is a lack of replicas, and that has lasted too long.
     pub(super) fn release_if_unconfirmed(&mut self, fault: &Fault) {
-        if fault.cause.downcast_ref::<TooFewReplicas>().is_none() {
+        if !fault.is_unconfirmed() {
             return;
         }
         if self.unconfirmed_since.is_none() {

@@ -6,11 +6,8 @@ use std::collections::hash_map::Entry;
 use std::sync::Arc;
 use std::time::Duration;
 
-use redis::RedisError;
-
 use crate::backend::Claim;
-use crate::backend::redis::connection::replicas::TooFewReplicas;
-use crate::error::{Fault, is_reply};
+use crate::error::Fault;
 use crate::table::{HeldClaim, HeldLease};
 use crate::telemetry::events::{emit, emit_debug, event, lease_event};
 use crate::telemetry::is_debug;
@@ -170,7 +167,7 @@ pub(crate) fn report_outage(fault: &Fault, silent: Duration) {
         return;
     }
     let fault = fault.clone();
-    if fault.cause.downcast_ref::<TooFewReplicas>().is_some() {
+    if fault.is_unconfirmed() {
         return emit(move || {
             event!(
                 warn,
@@ -181,8 +178,7 @@ pub(crate) fn report_outage(fault: &Fault, silent: Duration) {
             );
         });
     }
-    let error = fault.cause.downcast_ref::<RedisError>();
-    if error.is_some_and(is_reply) {
+    if fault.is_error_reply() {
         return emit(move || {
             event!(
                 warn,

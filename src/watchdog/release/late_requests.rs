@@ -10,7 +10,6 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use crate::backend::clean_up_plan::Event;
-use crate::backend::redis::connection::error_class::is_error_reply;
 use crate::backend::{Claim, SentBehind};
 use crate::util::wait_group::WaitGuard;
 use crate::watchdog::{Awaited, LockerCore};
@@ -73,7 +72,7 @@ impl LockerCore {
         match reply {
             Ok(Ok(_)) => in_flight.note_reply(),
             // An error reply shows that the request ahead of the release has run.
-            Ok(Err(fault)) if is_error_reply(&fault) => self.queue_leave(claim),
+            Ok(Err(fault)) if fault.is_error_reply() => self.queue_leave(claim),
             Ok(Err(_)) | Err(_) => self.follow_plan(&claim, Event::ReleaseBehindLost),
         }
         drop(pending);

@@ -35,7 +35,6 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::backend::Claim;
-use crate::backend::redis::connection::error_class::is_error_reply;
 use crate::backend::redis::connection::failure::Failure;
 use crate::backend::redis::connection::health::Health;
 use crate::backend::redis::connection::transport::{Request, Transport, reply_to};
@@ -293,7 +292,7 @@ impl Drop for InFlightGuard {
 /// Whether an error reply shows that the batch did not run. Any other may come from a proxy that has
 /// passed the batch on, and lost the server's reply.
 pub(crate) fn is_refusal(fault: &Fault) -> bool {
-    is_error_reply(fault) && fault.permanent
+    fault.is_error_reply() && fault.permanent
 }
 
 /// How many of the callers in a batch acquire. They come first.

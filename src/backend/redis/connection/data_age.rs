@@ -11,7 +11,6 @@ use tokio::time::Instant;
 
 use crate::backend::Fences;
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::error_class::is_error_reply;
 use crate::backend::redis::connection::failure::Failure;
 
 const MICROS_PER_SECOND: u64 = 1_000_000;
@@ -46,7 +45,7 @@ impl Connection {
             // Callers do not wait for each other, because one of them may not be polled (P9).
             None => match Box::pin(self.fetch_restart_time(deadline)).await {
                 Ok(restarted) => *age.restarted.get_or_init(|| restarted),
-                Err(Failure::Fault(fault)) if is_error_reply(&fault) => {
+                Err(Failure::Fault(fault)) if fault.is_error_reply() => {
                     // After a temporary error, the next call asks again.
                     if fault.permanent {
                         *age.restarted.get_or_init(|| 0)

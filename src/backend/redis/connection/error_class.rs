@@ -120,11 +120,6 @@ pub(crate) fn fault_of(is_permanent: bool, server: &Arc<str>, error: RedisError)
     Fault::new(is_permanent, server, error).because(reason)
 }
 
-/// Whether the fault is an error reply of the server or of a proxy.
-pub(crate) fn is_error_reply(fault: &Fault) -> bool {
-    redis_error(fault).is_some_and(is_reply)
-}
-
 /// Whether the server replied with an error that names no temporary state. The request was then not
 /// carried out.
 pub(crate) fn declines(fault: &Fault) -> bool {
@@ -132,7 +127,7 @@ pub(crate) fn declines(fault: &Fault) -> bool {
         server_error(fault),
         ServerError::NotMaster | ServerError::Temporary(_)
     );
-    is_error_reply(fault) && !may_pass
+    fault.is_error_reply() && !may_pass
 }
 
 /// Whether the user may not send the command, or the server does not know it.
@@ -193,7 +188,7 @@ pub(crate) fn lacks_replicas(fault: &Fault) -> bool {
 
 /// Whether the server refused a write because it is not a master.
 pub(crate) fn is_from_no_master(fault: &Fault) -> bool {
-    is_error_reply(fault) && server_error(fault) == ServerError::NotMaster
+    fault.is_error_reply() && server_error(fault) == ServerError::NotMaster
 }
 
 /// Whether the server closed the connection or sent something unintelligible. Either can mean that it

@@ -19,7 +19,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
-use crate::error::Fault;
+use crate::error::{Fault, TooFewReplicas};
 use crate::telemetry::metrics::fact::Fact;
 use crate::telemetry::metrics::record;
 use crate::util::panic::catch_panic;
@@ -60,15 +60,6 @@ impl RequiredReplicas {
     fn max_block(self) -> Duration {
         self.timeout() + SERVER_DELAY
     }
-}
-
-/// The cause of a fault if too few replicas have confirmed a write.
-#[derive(Debug, thiserror::Error)]
-#[error("only {confirmed} of {required} replicas confirmed within {timeout:?}")]
-pub(crate) struct TooFewReplicas {
-    confirmed: i64,
-    required: u32,
-    timeout: Duration,
 }
 
 type Outcome = Result<(), Fault>;

@@ -16,7 +16,7 @@ use crate::backend::Claim;
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::batch::{BatchOp, Caller, is_refusal};
 use crate::backend::redis::connection::error_class::{
-    are_apart, is_about_a_key, is_about_slots, is_error_reply, is_from_no_master, is_login_refused,
+    are_apart, is_about_a_key, is_about_slots, is_from_no_master, is_login_refused,
 };
 use crate::backend::redis::connection::failure::{Failure, Redirection};
 use crate::backend::redis::router::ConnectionChoice;
@@ -314,7 +314,7 @@ impl Server {
                 extra_time: Duration::ZERO,
                 value,
             })),
-            Err(fault) if is_refusal(&fault) || (may_run_twice && is_error_reply(&fault)) => {
+            Err(fault) if is_refusal(&fault) || (may_run_twice && fault.is_error_reply()) => {
                 if is_about_slots(&fault) {
                     self.has_slots.store(true, Ordering::Relaxed);
                 }
@@ -322,7 +322,7 @@ impl Server {
             }
             Err(fault) => {
                 // A proxy may reject all scripts with so many keys, and the retry would be collected again.
-                if is_error_reply(&fault) {
+                if fault.is_error_reply() {
                     claim.set_failed_in_batch();
                 }
                 Err(fault)

@@ -8,7 +8,6 @@ use tokio::time::Instant;
 
 use crate::backend::grouping::GroupReply;
 use crate::backend::redis::connection::batch::by_kind;
-use crate::backend::redis::connection::error_class::is_error_reply;
 use crate::backend::redis::script::{Argument, Script};
 use crate::backend::redis::server::Server;
 use crate::backend::redis::server::call::ScriptCall;
@@ -93,7 +92,7 @@ impl Server {
         };
         let reply = match self.call_unrepeated(call, timeout).await {
             // A proxy may refuse so many keys with an error that looks temporary.
-            Err(fault) if is_error_reply(&fault) => return Ok(vec![None; claims.len()]),
+            Err(fault) if fault.is_error_reply() => return Ok(vec![None; claims.len()]),
             reply => reply?,
         };
         self.in_doubt.mark_replied(claims, &reply.connection);

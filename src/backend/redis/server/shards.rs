@@ -19,7 +19,6 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::error_class::is_error_reply;
 use crate::backend::redis::connection::failure::Failure;
 use crate::backend::redis::router::Router;
 use crate::backend::redis::script::{Argument, Script};
@@ -105,7 +104,7 @@ async fn visit(
     let replies = commands.iter().map(|command| async move {
         match connection.send(command, deadline).await {
             Ok(reply) => Ok(reply),
-            Err(Failure::Fault(fault)) if !is_error_reply(&fault) => Err(fault),
+            Err(Failure::Fault(fault)) if !fault.is_error_reply() => Err(fault),
             Err(_) => Ok(Value::Nil),
         }
     });
