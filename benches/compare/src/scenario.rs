@@ -77,17 +77,14 @@ pub struct Entry {
 use Contender::{AsyncRedisLock, Floor, OtherBuild, Redlease, Rslock, RslockEager};
 
 pub const CYCLES_PER_SECOND: &str = "cycles/s";
+pub const SERVER_MICROS: &str = "server µs a cycle";
 
 const CYCLES: Figure = Figure {
     name: CYCLES_PER_SECOND,
     of: Sample::cycles_per_second,
     against: Some(Rslock),
 };
-const SERVER: Figure = figure(
-    "server µs a cycle",
-    Sample::server_micros_per_cycle,
-    Some(Floor),
-);
+const SERVER: Figure = figure(SERVER_MICROS, Sample::server_micros_per_cycle, Some(Floor));
 const CLIENT: Figure = figure(
     "client µs a cycle",
     Sample::client_micros_per_cycle,

@@ -6,11 +6,11 @@ use anyhow::{Context, Result};
 
 use crate::contender::Contender;
 use crate::figure::{Spread, text};
-use crate::scenario::CYCLES_PER_SECOND;
 use crate::scenario::Scenario::{
     self, Blocking, BlockingLink, Cluster, FourProcesses, Quorum, QuorumContended, Replica, Scoped,
     ScopedLink, Uncontended,
 };
+use crate::scenario::{CYCLES_PER_SECOND, SERVER_MICROS};
 use crate::table::{Row, Setting};
 
 /// A row of the page: what it is called there, and its scenario and label in the full table. Each shows
@@ -74,7 +74,7 @@ pub fn page(setting: &Setting, rows: &[Row]) -> Result<String> {
          Here the processor is the limit. The first six rows are scoped guards, and the others await \
          their release.\n\n{}\n\
          ## What the figures mean\n\n\
-         {NOTES}\n\n\
+         {NOTES}\n{}\n\n\
          {}; {}. The contenders take turns within each round. The range is that of the rounds, and \
          \"even\" means that neither was faster in all of them. All figures and the method are \
          in `benches/compare/README.md` of the repository. To take them again:\n\n\
@@ -82,6 +82,7 @@ pub fn page(setting: &Setting, rows: &[Row]) -> Result<String> {
         text(setting.round_trip_millis),
         table(&OVER_A_LINK, rows)?,
         table(&ON_LOOPBACK, rows)?,
+        cost_of_fencing(rows).context("no figures of the server's time")?,
         setting.versions,
         setting.run,
         setting.command,
@@ -96,6 +97,18 @@ round trip. rslock and bare redis-rs wait for two.\n\
 - Where the tasks of one process want the same key, they hand the lock over without asking Redis.\n\
 - In a quorum, redlease serves waiters in turn. rslock lets whoever has just released take the lock \
 again, which is faster and lets the others wait for long.";
+
+fn cost_of_fencing(rows: &[Row]) -> Option<String> {
+    let wanted = (Uncontended, "256 tasks", SERVER_MICROS);
+    let mut rows = rows.iter();
+    let row = rows.find(|row| (row.scenario, &*row.label, row.figure) == wanted)?;
+    Some(format!(
+        "- A fencing token costs Redis two more commands, and a second key that expires. With 256 tasks, a \
+         cycle takes Redis {} µs, and {} µs with bare redis-rs.",
+        text(row.median(Contender::Redlease)?),
+        text(row.median(Contender::Floor)?),
+    ))
+}
 
 fn table(lines: &[Line], rows: &[Row]) -> Result<String> {
     let mut table =
