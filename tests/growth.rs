@@ -4,6 +4,10 @@
 //! `REDLEASE_KEYS` says how many keys; 20,000 unless told, and 100,000 in a release build.
 
 #![cfg(unix)]
+#![allow(
+    clippy::future_not_send,
+    reason = "the loads run on the thread of their test"
+)]
 
 mod common;
 

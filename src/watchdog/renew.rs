@@ -155,10 +155,10 @@ impl LockerCore {
     async fn retry_for_holder<F>(
         &self,
         held: &HeldLease,
-        attempt: impl Fn() -> F,
+        attempt: impl Fn() -> F + Send + Sync,
     ) -> Result<(), Error>
     where
-        F: Future<Output = Result<(), HolderFailure>>,
+        F: Future<Output = Result<(), HolderFailure>> + Send,
     {
         let lease = &held.lease;
         // A holder that is told of an outage needs the lock for some more time, to end its work.
