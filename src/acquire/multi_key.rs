@@ -356,7 +356,8 @@ impl<'a> GroupAcquisition<'a> {
         if self.may_have_short_leases && self.options.renew_every.is_none() {
             // Without the watchdog, nothing else would extend the lease to its full TTL. Retries could
             // outlast the caller's wait.
-            let _ = core.renew_once(&self.held.leases).await;
+            let timeout = core.holder_timeout(&self.held.leases[0]);
+            let _ = core.renew_once(&self.held.leases, timeout).await;
         }
         match self.held.join(fence, self.options) {
             Some(held) => Ok(held),

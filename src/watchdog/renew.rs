@@ -113,14 +113,17 @@ impl LockerCore {
     /// Extends the lease of one key, or the common lease of several, to its full TTL.
     pub(super) async fn renew_now(&self, leases: &[HeldLease]) -> Result<(), Error> {
         leases[0].lease.ensure_held()?;
-        self.retry_for_holder(&leases[0], || self.renew_once(leases))
+        self.retry_for_holder(&leases[0], |timeout| self.renew_once(leases, timeout))
             .await
     }
 
     /// Makes one attempt at what [`renew_now`](Self::renew_now) does.
-    pub(crate) async fn renew_once(&self, leases: &[HeldLease]) -> Result<(), HolderFailure> {
+    pub(crate) async fn renew_once(
+        &self,
+        leases: &[HeldLease],
+        timeout: Duration,
+    ) -> Result<(), HolderFailure> {
         let claims = claims_of(leases);
-        let timeout = self.holder_timeout(&leases[0]);
         // Keys that share a request listen in any case, and the other keys of the guard do the same.
         let listen = if claims.len() > 1 {
             Listen::Yes
@@ -143,8 +146,7 @@ impl LockerCore {
         // Before the request: the lease may be a reader's from then on, and must not be handed to
         // another writer of this process.
         self.table.begin_downgrade(held);
-        let attempt = || async {
-            let timeout = self.holder_timeout(held);
+        let attempt = |timeout| async move {
             let reply = self.backend.downgrade(&held.claim, timeout).await;
             self.on_holder_reply(held, reply)
         };
@@ -155,7 +157,7 @@ impl LockerCore {
     async fn retry_for_holder<F>(
         &self,
         held: &HeldLease,
-        attempt: impl Fn() -> F + Send + Sync,
+        attempt: impl Fn(Duration) -> F + Send + Sync,
     ) -> Result<(), Error>
     where
         F: Future<Output = Result<(), HolderFailure>> + Send,
@@ -166,8 +168,9 @@ impl LockerCore {
         let mut budget =
             RetryBudget::for_caller(self.holder_outage_limit(held)).ending_by(Some(end));
         let attempts = async {
+            let mut timeout = self.holder_timeout(held);
             loop {
-                let (key, fault) = match attempt().await {
+                let (key, fault) = match attempt(timeout).await {
                     Ok(()) => return Ok(()),
                     Err(HolderFailure::Lost(lost)) => return Err(lost.into()),
                     Err(HolderFailure::NoReply(key, fault)) => (key, fault),
@@ -182,6 +185,7 @@ impl LockerCore {
                     return Err(lease.released().into());
                 }
                 lease.ensure_held()?;
+                timeout = budget.bound(self.holder_timeout(held));
             }
         };
         let outcome = tokio::select! {
@@ -203,7 +207,7 @@ impl LockerCore {
     }
 
     /// How long a holder waits for a renewal. A reply after the deadline would be of no use.
-    fn holder_timeout(&self, held: &HeldLease) -> Duration {
+    pub(crate) fn holder_timeout(&self, held: &HeldLease) -> Duration {
         self.settings.command_timeout.min(held.lease.remaining())
     }
 

@@ -94,6 +94,21 @@ async fn a_long_outage_is_reported_within_the_outage_limit_and_with_half_of_the_
     }
 }
 
+/// The second attempt begins just before half of the lease is over.
+#[tokio::test(start_paused = true)]
+async fn an_attempt_that_hangs_does_not_use_up_the_other_half_of_the_lease() {
+    let store = InMemory::new();
+    let ttl = Duration::from_millis(2_200);
+    let guard = store.locker().mutex("k").ttl(ttl).lock().await.unwrap();
+    store.hang_next(1000);
+    let failed = guard.renew().await;
+    assert!(
+        matches!(failed, Err(Error::Unavailable { .. })),
+        "{failed:?}"
+    );
+    assert!(guard.remaining() > ttl * 4 / 10, "{:?}", guard.remaining());
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_close_ends_the_call_at_once() {
     let fail: fn(&InMemory, usize) = InMemory::fail_next;
