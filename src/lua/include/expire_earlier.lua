@@ -3,8 +3,8 @@
 -- this file. The keys expire with the last lease, which may have been one of theirs.
 -- KEYS as in shared_acquire.lua
 
--- By how much the keys may outlive the last lease, ms. So a lock with a usual TTL pays nothing for this.
-local MAX_SURPLUS = 60000
+-- By how much the keys may outlive the last lease, ms. So only a lease of more than an hour pays for this.
+local MAX_SURPLUS = 3600000
 
 -- No command here fails the release: a key may be out of reach while its slot moves.
 --   former_ttl  the reply to PTTL for the lock key, before the holders were removed

@@ -22,7 +22,7 @@ use crate::types::kind::Kind;
 /// The reply of the scripts that release, if the claim did not have the lock.
 const NOT_OURS: i64 = 0;
 /// By how much the keys of a shared lock may outlive its last lease, as in `expire_earlier.lua`.
-const MAX_SURPLUS: Duration = Duration::from_secs(60);
+const MAX_SURPLUS: Duration = Duration::from_secs(60 * 60);
 
 impl Server {
     /// Releases a lock that is free from then on.
