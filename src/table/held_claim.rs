@@ -69,7 +69,7 @@ impl HeldClaim {
         clock: &Clock,
         now: Moment,
     ) -> Self {
-        granted.claim.set_held();
+        granted.claim.set_held(now);
         let max_hold = holder.options.max_hold;
         let key = Arc::clone(&granted.claim.key);
         let lease = Lease::new(

@@ -61,7 +61,7 @@ use crate::table::LockTable;
 use crate::telemetry::metrics;
 use crate::types::key::Key;
 use crate::types::options::CheckedOptions;
-use crate::util::clock::Clock;
+use crate::util::clock::{Clock, Moment};
 use crate::util::fork::Process;
 use crate::util::wait_group::WaitGroup;
 use crate::watchdog::in_flight::InFlight;
@@ -96,7 +96,7 @@ pub(crate) struct LockerCore {
     pub(crate) releases: Arc<WaitGroup>,
     pub(crate) awaited: Arc<AwaitedReleases>,
     /// When a lease was last lost for want of replies.
-    cut_off_at: Mutex<Option<std::time::Instant>>,
+    cut_off_at: Mutex<Option<Moment>>,
     /// The calls that release a lock, or give it away.
     calls: Arc<WaitGroup>,
     /// The calls that Redis may have granted a lock.

@@ -8,7 +8,7 @@ use std::process::{self, Child, ChildStdout, Stdio};
 use std::thread;
 use std::time::Duration;
 
-use redlease::blocking::{Builder, Locker};
+use redlease::blocking::{Builder, LockGuard, Locker};
 use testkit::{DEADLINE, Mode, Proxy, Server, eventually_blocking, unique_key};
 
 use crate::common::child::child_process;
@@ -17,16 +17,40 @@ use crate::common::watching::DAY;
 const URL: &str = "REDLEASE_TEST_URL";
 const PART: &str = "REDLEASE_TEST_PART";
 const SHORT_TTL: Duration = Duration::from_secs(2);
+/// A process that does not wait ends before its release has passed.
+const SLOW: Mode = Mode::Delay(Duration::from_millis(50));
 
 #[test]
 fn the_exit_after_a_loss_for_want_of_replies_does_not_wait() {
     let server = Server::start();
-    for part in ["lost", "over"] {
+    for part in ["lost", "lost, last handle", "over"] {
         let link = Proxy::before(server.port);
         let process = Process::start(&link, part);
         link.hold();
         process.finish();
     }
+}
+
+#[test]
+fn p12_the_exit_waits_for_a_key_that_a_lost_guard_still_has() {
+    let server = Server::start();
+    let link = slow_link(&server);
+    for part in ["max hold", "one key gone"] {
+        Process::start(&link, part).finish();
+        assert!(!server.exists("dropped"), "{part}");
+    }
+}
+
+#[test]
+fn p12_the_exit_waits_for_a_lock_that_was_acquired_after_an_outage() {
+    let server = Server::start();
+    let link = Proxy::before(server.port);
+    let mut process = Process::start(&link, "healed");
+    link.hold();
+    process.go_on_until("lost");
+    link.set(SLOW, Mode::Pass);
+    process.finish();
+    assert!(!server.exists("dropped"));
 }
 
 #[test]
@@ -42,8 +66,7 @@ fn the_exit_does_not_wait_for_a_renewal() {
 #[test]
 fn the_exit_does_not_wait_for_guards_that_are_dropped_after_it_began() {
     let server = Server::start();
-    let link = Proxy::before(server.port);
-    link.set(Mode::Delay(Duration::from_millis(50)), Mode::Pass);
+    let link = slow_link(&server);
     Process::start(&link, "busy").finish();
     assert!(!server.exists("dropped"));
 }
@@ -81,6 +104,12 @@ fn p12_a_leader_that_steps_down_and_exits_leaves_no_key() {
     }
 }
 
+fn slow_link(server: &Server) -> Proxy {
+    let link = Proxy::before(server.port);
+    link.set(SLOW, Mode::Pass);
+    link
+}
+
 /// A process that runs [`child`].
 struct Process {
     child: Child,
@@ -94,10 +123,20 @@ impl Process {
         command.env(URL, link.url()).env(PART, part);
         let command = command.stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.spawn().unwrap();
-        let mut output = BufReader::new(child.stdout.take().unwrap());
-        let mut lines = output.by_ref().lines();
-        assert!(lines.any(|line| line.unwrap() == "held"), "{part} ended");
-        Self { child, output }
+        let output = BufReader::new(child.stdout.take().unwrap());
+        let mut process = Self { child, output };
+        process.read_until("held");
+        process
+    }
+
+    fn go_on_until(&mut self, words: &str) {
+        drop(self.child.stdin.take());
+        self.read_until(words);
+    }
+
+    fn read_until(&mut self, words: &str) {
+        let mut lines = self.output.by_ref().lines();
+        assert!(lines.any(|line| line.unwrap() == words), "never {words}");
     }
 
     /// Lets the process go on to its exit. Returns what it has printed.
@@ -133,6 +172,13 @@ fn child() {
     let impatient = builder.clone().flush_timeout(Duration::from_secs(2));
     match &*part {
         "lost" => exit_after_a_loss(&connect(&builder), &connect(&builder)),
+        "lost, last handle" => {
+            let lock = connect(&builder).mutex(unique_key()).ttl(SHORT_TTL);
+            lose(lock.lock().unwrap());
+        }
+        "healed" => exit_after_an_outage_that_is_over(&connect(&builder)),
+        "max hold" => exit_after_max_hold(&connect(&builder)),
+        "one key gone" => exit_after_losing_one_of_two_keys(&connect(&builder)),
         "over" => exit_after_the_end_of_a_lease(&connect(&builder)),
         "renewing" => exit_while_renewing(&connect(&builder)),
         "busy" => exit_beside_busy_threads(&connect(&builder)),
@@ -151,22 +197,45 @@ fn wait_for_the_test() {
     io::stdin().read_line(&mut String::new()).unwrap();
 }
 
+/// Drops a guard when it is lost.
+fn lose(guard: LockGuard) {
+    wait_for_the_test();
+    eventually_blocking("the loss", || guard.is_lost());
+    drop(guard);
+}
+
 /// The other guards are not lost, but their releases cannot reach Redis either.
 fn exit_after_a_loss(locker: &Locker, other: &Locker) {
     let others = [locker, other].map(|locker| locker.mutex(unique_key()).lock().unwrap());
     let guard = locker.mutex(unique_key()).ttl(SHORT_TTL).lock().unwrap();
-    wait_for_the_test();
-    eventually_blocking("the loss", || guard.is_lost());
-    drop((guard, others));
+    lose(guard);
+    drop(others);
     process::exit(0);
 }
 
 fn exit_after_the_end_of_a_lease(locker: &Locker) {
-    let lock = locker.mutex(unique_key()).max_hold(SHORT_TTL);
-    let guard = lock.lock().unwrap();
-    wait_for_the_test();
-    eventually_blocking("the loss", || guard.is_lost());
-    drop(guard);
+    let lock = locker.mutex(unique_key()).ttl(SHORT_TTL).auto_renew(false);
+    lose(lock.lock().unwrap());
+    process::exit(0);
+}
+
+fn exit_after_an_outage_that_is_over(locker: &Locker) {
+    lose(locker.mutex(unique_key()).ttl(SHORT_TTL).lock().unwrap());
+    println!("lost");
+    drop(locker.mutex("dropped").lock().unwrap());
+    process::exit(0);
+}
+
+fn exit_after_max_hold(locker: &Locker) {
+    let lock = locker.mutex("dropped").max_hold(SHORT_TTL / 2);
+    lose(lock.lock().unwrap());
+    process::exit(0);
+}
+
+fn exit_after_losing_one_of_two_keys(locker: &Locker) {
+    let guard = locker.all(["dropped", "gone"]).lock().unwrap();
+    locker.mutex("gone").force_release().unwrap();
+    lose(guard);
     process::exit(0);
 }
 

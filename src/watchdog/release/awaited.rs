@@ -1,6 +1,6 @@
 //! `AwaitedReleases`: the releases that the exit of the process waits for (`exit.rs`).
 //!
-//! `LockerCore::releases` cannot serve for that. It counts renewals and the releases of lost leases as well, and
+//! `LockerCore::releases` cannot serve for that. It counts renewals and the releases of expired leases as well, and
 //! a number does not tell which releases were asked for before the exit began.
 
 use std::collections::BTreeMap;

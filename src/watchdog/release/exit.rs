@@ -4,11 +4,12 @@
 //! `main`, is never dropped, so the exit of the process waits as well.
 //!
 //! Other threads run on while the exit waits, and `process::exit` is how a program stops them after a loss. So
-//! the exit waits only for the releases that were asked for before it began, and not at all after a lease was
-//! lost for want of replies.
+//! the exit waits only for the releases that were asked for before it began. After a lease was lost for want of
+//! replies, neither wait is for a lock that was acquired before that loss: its server may be out of reach.
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
+use std::slice;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -21,14 +22,15 @@ use crate::backend::Claim;
 use crate::error::LostReason;
 use crate::lease::Lease;
 use crate::telemetry::events::emit;
+use crate::util::clock::Moment;
 use crate::util::fork::Process;
 use crate::util::panic::catch_panic;
 use crate::util::wait_group::WaitGroup;
 use crate::watchdog::LockerCore;
 
-/// For how long after a lease was lost for want of replies the exit does not wait. A program that exits
-/// because of the loss does so sooner.
-const NO_WAIT_AFTER_LOSS: Duration = Duration::from_secs(10);
+/// For how long a loss for want of replies shortens the waits. A program that exits because of the loss does
+/// so sooner.
+const LOSS_COUNTS_FOR: Duration = Duration::from_secs(10);
 /// How often the exit looks at the releases and losses of all lockers.
 const LOOK_EVERY: Duration = Duration::from_millis(1);
 /// How long a subscriber of `tracing` may take for the warning that a wait was in vain.
@@ -77,7 +79,9 @@ impl Drop for CoreHandle {
             return;
         }
         self.take_over_unfinished();
-        if self.may_wait() && !self.releases.wait(self.settings.flush_timeout) {
+        if self.cut_off_lately().is_some() {
+            flush(slice::from_ref(self));
+        } else if self.may_wait() && !self.releases.wait(self.settings.flush_timeout) {
             warn_of_keys_left(vec![Flush::of(self)]);
         }
         Lockers::of_this_process().lock().remove(&self.address());
@@ -88,22 +92,32 @@ impl Drop for CoreHandle {
 /// Runs as a handler of `atexit`, while the threads of the watchdogs go on.
 extern "C" fn on_exit() {
     // A panic would abort the process, and change its exit status.
-    catch_panic(wait_at_exit);
+    catch_panic(|| {
+        IS_EXITING.store(true, Ordering::Relaxed);
+        let lockers = Vec::from_iter(Lockers::of_this_process().lock().values().cloned());
+        lockers.iter().for_each(LockerCore::take_over_unfinished);
+        flush(&lockers);
+    });
 }
 
-/// Waits for all lockers at once, for each at most its `flush_timeout`.
-fn wait_at_exit() {
-    IS_EXITING.store(true, Ordering::Relaxed);
+/// Waits for the releases that are awaited now: for all lockers at once, and for each at most its
+/// `flush_timeout`.
+fn flush(lockers: &[Arc<LockerCore>]) {
     let began = Instant::now();
-    let lockers = Vec::from_iter(Lockers::of_this_process().lock().values().cloned());
-    let mut flushes = Vec::new();
-    for core in lockers.iter().filter(|core| core.may_wait()) {
-        core.take_over_unfinished();
-        flushes.push(Flush::of(core));
-    }
-    // Looked at in each round, because a lease can run out during the wait.
-    while !lockers.iter().any(|core| core.was_cut_off_lately()) {
-        flushes.iter_mut().for_each(Flush::forget_ended);
+    let waiting = lockers.iter().filter(|core| core.may_wait());
+    let mut flushes: Vec<_> = waiting.map(Flush::of).collect();
+    loop {
+        // Looked at in each round, because a lease can run out during the wait.
+        let cut_off = lockers
+            .iter()
+            .filter_map(|core| core.cut_off_lately())
+            .max();
+        for flush in &mut flushes {
+            flush.forget_ended();
+            if let Some(cut_off) = cut_off {
+                flush.forget_acquired_before(cut_off);
+            }
+        }
         if flushes.iter().all(|flush| flush.is_over(began)) {
             return warn_of_keys_left(flushes);
         }
@@ -153,6 +167,12 @@ impl Flush {
         self.claims.retain(|claim| awaited.contains(claim));
     }
 
+    fn forget_acquired_before(&mut self, moment: Moment) {
+        let is_later = |since| since > moment;
+        self.claims
+            .retain(|claim| claim.held_since().is_some_and(is_later));
+    }
+
     fn is_over(&self, began: Instant) -> bool {
         self.claims.is_empty() || began.elapsed() >= self.core.settings.flush_timeout
     }
@@ -162,13 +182,14 @@ impl LockerCore {
     /// Records that a lease is lost, in case that was for want of replies.
     pub(in crate::watchdog) fn note_loss(&self, lease: &Lease) {
         if lease.lost_reason() == Some(LostReason::Expired) && lease.last_renewal_failed() {
-            *self.cut_off_at.lock() = Some(Instant::now());
+            *self.cut_off_at.lock() = Some(self.clock.now());
         }
     }
 
-    fn was_cut_off_lately(&self) -> bool {
-        let cut_off_at = self.cut_off_at.lock();
-        cut_off_at.is_some_and(|at| at.elapsed() < NO_WAIT_AFTER_LOSS)
+    /// When a lease was lost for want of replies, if that still counts.
+    fn cut_off_lately(&self) -> Option<Moment> {
+        let cut_off_at = *self.cut_off_at.lock();
+        cut_off_at.filter(|at| self.clock.now().since(*at) < LOSS_COUNTS_FOR)
     }
 
     fn may_wait(&self) -> bool {

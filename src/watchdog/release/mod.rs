@@ -52,7 +52,7 @@ use smallvec::SmallVec;
 
 use crate::backend::clean_up_plan::Event;
 use crate::backend::{Claim, Freed};
-use crate::error::Fault;
+use crate::error::{Fault, LostReason};
 use crate::table::{HeldLease, RemovedLease, Requester};
 use crate::watchdog::LockerCore;
 use crate::watchdog::loss::ReleaseAttempt;
@@ -97,14 +97,14 @@ impl Release {
     }
 
     /// Adds the claim of a lease that was removed from the lock table.
-    fn add(&mut self, claim: &Arc<Claim>, removed: RemovedLease) {
+    fn add(&mut self, held: &HeldLease, removed: RemovedLease) {
         if removed.was_keep_requested {
             // That request may have passed the lock on (K8).
             self.attempt = ReleaseAttempt::Repeated;
         }
-        let mut release = PendingRelease::new(Arc::clone(claim), Action::Release);
-        // Without a holder, the lease was removed earlier: by its loss, or by `close`.
-        release.is_of_lost_lease = removed.is_lost || removed.holder.is_none();
+        let mut release = PendingRelease::new(Arc::clone(&held.claim), Action::Release);
+        release.has_expired =
+            !held.lease.was_released() && held.lease.lost_reason() == Some(LostReason::Expired);
         self.pending.push(release.ending_turn_of(removed.holder));
     }
 

@@ -36,7 +36,7 @@ impl HeldLock {
         }
         match step {
             ReleaseStep::HandedOver => {}
-            ReleaseStep::Release(removed) => release.add(self.claim(), removed),
+            ReleaseStep::Release(removed) => release.add(&self.held, removed),
             ReleaseStep::Nothing(removed) => release.add_lost(self.claim(), removed),
             ReleaseStep::KeepOrPassOn { .. } => unreachable!("a handover window has just begun"),
         }
@@ -86,7 +86,7 @@ impl HeldKeys {
             is_lost |= removed.is_lost;
             match lost_reason {
                 Some(LostReason::Closed) => release.add_lost(&held.claim, removed),
-                _ => release.add(&held.claim, removed),
+                _ => release.add(held, removed),
             }
         }
         if let Some(held) = common

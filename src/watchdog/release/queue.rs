@@ -159,7 +159,8 @@ pub(super) struct PendingRelease {
     pub(super) action: Action,
     /// The holder whose turn ends with the release.
     pub(super) holder: Option<Arc<LocalUser>>,
-    pub(super) is_of_lost_lease: bool,
+    /// The lease has run out, so the key is gone or about to be. After any other loss, a key may stay for a TTL.
+    pub(super) has_expired: bool,
     /// Set while the exit of the process would wait for this release.
     awaited: Option<Awaited>,
     is_finished: bool,
@@ -179,7 +180,7 @@ impl PendingRelease {
             claim,
             action,
             holder: None,
-            is_of_lost_lease: false,
+            has_expired: false,
             awaited: None,
             is_finished: false,
         }
@@ -189,9 +190,9 @@ impl PendingRelease {
         Self { holder, ..self }
     }
 
-    /// Has the exit of the process wait for this release, unless its lease was lost.
+    /// Has the exit of the process wait for this release, unless its lease has run out.
     pub(super) fn awaited_in(mut self, releases: &Arc<AwaitedReleases>) -> Self {
-        if !self.is_of_lost_lease {
+        if !self.has_expired {
             self.awaited = Some(releases.add(&self.claim));
         }
         self
