@@ -165,6 +165,22 @@ async fn p13_an_idle_connection_is_kept_if_the_server_is_late_for_all() {
     }
 }
 
+#[tokio::test]
+async fn a_reply_that_is_as_slow_as_the_last_one_opens_no_connection() {
+    let server = Server::start();
+    let proxy = Proxy::before(server.port);
+    let builder = Locker::builder().command_timeout(DEADLINE);
+    let locker = builder.connect(proxy.url()).await.unwrap();
+    let lock = locker.mutex(unique_key());
+    lock.holder().await.unwrap();
+    proxy.set(Mode::Delay(SECOND), Mode::Pass);
+    lock.holder().await.unwrap();
+    sleep(IDLE).await;
+    let before = proxy.taken();
+    lock.holder().await.unwrap();
+    assert_eq!(proxy.taken(), before);
+}
+
 /// Over RESP2, a new connection opens during the pause, while the commit waits on the old one.
 #[tokio::test]
 async fn p13_a_commit_after_an_idle_time_outlasts_a_pause_of_writes() {

@@ -212,9 +212,9 @@ impl Health {
         self.outcomes.lock().is_overdue
     }
 
-    /// The shortest timeout of a request over this link.
-    pub(crate) fn min_timeout(&self) -> Duration {
-        self.outcomes.lock().min_timeout()
+    /// How long the last reply took.
+    pub(crate) fn round_trip(&self) -> Duration {
+        self.outcomes.lock().round_trip
     }
 
     /// Records that a request is sent now.

@@ -272,7 +272,7 @@ impl Connections {
         }
         let timeout = self.connector.options.command_timeout;
         let due = FIRST_REPLY_DUE.min(timeout / 4);
-        let due = due.max(connection.health.min_timeout());
+        let due = due.max(2 * connection.health.round_trip());
         let (this, number, sent) = (Arc::downgrade(self), connection.number(), Instant::now());
         connection.transport.runtime.spawn(async move {
             // A pause of this process adds no time: a reply that waits unread is still ahead of the opening.
