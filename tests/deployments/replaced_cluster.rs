@@ -6,7 +6,7 @@ use std::time::Duration;
 use redlease::{Builder, Error, Locker, LostReason};
 use testkit::{Cluster, ClusterOptions, DEADLINE, Proxy, Server, eventually, key_in};
 
-use crate::common::waiters::within;
+use crate::common::waiters::{done, wait_for, within};
 use crate::common::watching::DAY;
 
 fn builder() -> Builder {
@@ -211,4 +211,36 @@ async fn a_cluster_whose_slots_have_all_gone_to_a_new_master_is_followed_without
     assign.exec(&mut cluster.nodes[added].client()).unwrap();
     let guard = connected.locker.mutex("k").lock().await.unwrap();
     assert!(cluster.nodes[added].exists(guard.key()));
+}
+
+#[tokio::test]
+async fn p1_one_stale_seed_does_not_lead_away_from_a_cluster_that_still_replies() {
+    let (cluster, other) = (masters(3), masters(1));
+    let stale = Proxy::before(cluster.nodes[2].port);
+    let seeds = [cluster.nodes[0].url(), cluster.nodes[1].url(), stale.url()];
+    let locker = builder().cluster(seeds).await.unwrap();
+    stale.lead_to(other.nodes[0].port);
+    stale.cut();
+    let lock = locker.mutex(cluster.key_at(0));
+    let asked = stale.taken();
+    cluster.nodes[..2].iter().for_each(Server::freeze);
+    // A refresh of the slot map has ended when the next one begins.
+    let waiter = wait_for(&lock);
+    let has_refreshed = || waiter.is_finished() || stale.taken() > asked + 1;
+    eventually("the seeds were asked", has_refreshed).await;
+    cluster.nodes[..2].iter().for_each(Server::thaw);
+    let guard = done(waiter).await;
+    assert!(cluster.nodes[0].exists(guard.key()));
+    assert_eq!(other.nodes[0].calls("evalsha"), 0);
+}
+
+/// As it does during `CLUSTER FAILOVER`.
+#[tokio::test]
+async fn a_seed_that_pauses_writes_still_leads_to_the_other_masters() {
+    let cluster = masters(2);
+    let seed = &cluster.nodes[0];
+    seed.command::<()>(&["CLIENT", "PAUSE", "600000", "WRITE"]);
+    let locker = builder().cluster([seed.url()]).await.unwrap();
+    let guard = locker.mutex(cluster.key_at(1)).lock().await.unwrap();
+    guard.unlock().await.unwrap();
 }

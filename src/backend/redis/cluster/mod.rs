@@ -32,7 +32,7 @@ use crate::backend::redis::cluster::members::Members;
 use crate::backend::redis::cluster::shard::Shard;
 use crate::backend::redis::connection::failure::Redirection;
 use crate::backend::redis::pool::Connections;
-use crate::backend::redis::pool::endpoint::{Endpoint, FixedEndpoint, with_same_tls};
+use crate::backend::redis::pool::endpoint::{Endpoint, with_same_tls};
 use crate::backend::redis::pool::settings::OpeningOptions;
 use crate::backend::redis::router::ClusterServers;
 use crate::backend::{BackendFuture, PushListener};
@@ -84,6 +84,16 @@ struct Guest {
     last_used: Instant,
 }
 
+/// A server that the user named, which is only asked for the slot map.
+struct Seed;
+
+impl Endpoint for Seed {
+    /// Subscribing tries out a `PUBLISH`, which waits while the server pauses writes.
+    fn wants_pushes(&self) -> bool {
+        false
+    }
+}
+
 impl Cluster {
     pub(crate) fn new(
         seeds: Vec<ConnectionInfo>,
@@ -115,9 +125,7 @@ impl Cluster {
     fn seed_connections(&self) -> &[Arc<Connections>] {
         self.seed_connections.get_or_init(|| {
             let seeds = self.seeds.iter().cloned();
-            seeds
-                .map(|seed| self.connections(seed, FixedEndpoint))
-                .collect()
+            seeds.map(|seed| self.connections(seed, Seed)).collect()
         })
     }
 

@@ -6,7 +6,7 @@
 //! the most frequent one is used. A server that hangs is not waited for.
 //!
 //! A cluster works only while more than half of its masters do. With fewer, it may have been replaced, so
-//! the *seeds* count as well: the servers that the user named. If most of those that reply know none of
+//! the *seeds* count as well: the servers that the user named. If most of them know none of
 //! our nodes, their cluster takes the place of ours (N4).
 
 use std::collections::HashMap;
@@ -78,7 +78,7 @@ impl Cluster {
     fn apply(&self, reports: Reports) -> Result<(), Fault> {
         let mut counted = Vec::from_iter(&reports.of_masters);
         if !reports.has_majority {
-            if reports.of_strangers.len() > reports.of_seeds.len() {
+            if reports.show_another_cluster(self.seeds.len()) {
                 self.close_connections();
                 counted = Vec::from_iter(&reports.of_strangers);
             } else {
@@ -142,6 +142,17 @@ impl Cluster {
 }
 
 impl Reports {
+    /// Whether the seeds lead to a cluster that has replaced ours. While one of our masters replies, the seeds
+    /// that are silent count as ours: one address that was reused must not lead away from a cluster in trouble.
+    fn show_another_cluster(&self, seed_count: usize) -> bool {
+        let strangers = self.of_strangers.len();
+        if self.of_masters.is_empty() {
+            strangers > self.of_seeds.len()
+        } else {
+            2 * strangers > seed_count
+        }
+    }
+
     /// Whether there is a map of all slots, and our cluster is known not to have been replaced.
     fn are_enough(&self) -> bool {
         let mut ours = self.of_masters.iter().chain(&self.of_seeds);

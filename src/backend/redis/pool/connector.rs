@@ -337,7 +337,9 @@ impl Connector {
                 },
             };
             // If pushes are dropped, the next connection does not subscribe.
-            if self.enable_pushes(&mut connection, deadline).await? != SubscribeOutcome::Dropped {
+            if !self.endpoint.wants_pushes()
+                || self.enable_pushes(&mut connection, deadline).await? != SubscribeOutcome::Dropped
+            {
                 return Ok(connection);
             }
         }

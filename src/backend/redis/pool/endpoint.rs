@@ -30,6 +30,11 @@ pub(crate) trait Endpoint: Send + Sync + 'static {
         None
     }
 
+    /// Whether the connections carry locks, and so ask the server for pushes.
+    fn wants_pushes(&self) -> bool {
+        true
+    }
+
     /// Fails if a connection that was just opened must not be used.
     fn admit<'a>(
         &'a self,
