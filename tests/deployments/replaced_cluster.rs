@@ -82,8 +82,8 @@ impl Connected {
 
 #[tokio::test]
 async fn a_new_cluster_is_found_although_one_former_master_lives_on() {
-    for count in [2, 3] {
-        let (old, new) = (masters(count), masters(1));
+    let new = masters(1);
+    for old in [2, 3].into_iter().map(masters) {
         let connected = Connected::to(&old).await;
         let held = connected.locker.mutex(old.key_at(0)).lock().await.unwrap();
         connected.name.lead_to(new.nodes[0].port);
@@ -122,8 +122,8 @@ async fn a_new_cluster_is_found_after_the_former_master_was_reset() {
 #[tokio::test]
 async fn p1_a_stranger_at_the_address_of_a_master_gets_no_request() {
     let (other_cluster, plain) = (masters(1), Server::start());
+    let (old, new) = (masters(1), masters(1));
     for stranger in [&other_cluster.nodes[0], &plain] {
-        let (old, new) = (masters(1), masters(1));
         let connected = Connected::to(&old).await;
         connected.name.refuse();
         connected.reuse(0, stranger);
@@ -194,22 +194,23 @@ async fn a_master_that_was_away_is_found_again_although_the_name_leads_to_a_stal
 #[tokio::test]
 async fn a_cluster_whose_slots_have_all_gone_to_a_new_master_is_followed_without_its_name() {
     let mut cluster = masters(1);
+    // With one slot, all slots move quickly.
+    let others: Vec<u16> = (1..16_384).collect();
+    let delete = redis::cmd("CLUSTER").arg("DELSLOTS").arg(others).take();
+    delete.exec(&mut cluster.nodes[0].client()).unwrap();
+    // Otherwise the former master becomes a replica, and so stays in the slot map.
+    let stay_a_master = ["CONFIG", "SET", "cluster-allow-replica-migration", "no"];
+    cluster.nodes[0].command::<()>(&stay_a_master);
     let connected = Connected::to(&cluster).await;
     connected.name.refuse();
-    let added = cluster.add("", None);
+    let added = cluster.add("cluster-require-full-coverage no", None);
     let id: String = cluster.nodes[added].command(&["CLUSTER", "MYID"]);
-    cluster.nodes[added].command::<()>(&["CONFIG", "SET", "cluster-require-full-coverage", "no"]);
-    let mut assign = redis::pipe();
-    for slot in 0..16_384 {
-        let command = assign.cmd("CLUSTER").arg("SETSLOT").arg(slot);
-        command.arg("NODE").arg(&id).ignore();
+    // The former master is told first. If it heard of the move from the new one, it would become a replica.
+    for node in &cluster.nodes {
+        node.command::<()>(&["CLUSTER", "SETSLOT", "0", "NODE", &id]);
     }
-    // Otherwise the former master becomes a replica, and so stays in the map.
-    let former = &cluster.nodes[0];
-    former.command::<()>(&["CONFIG", "SET", "cluster-allow-replica-migration", "no"]);
-    assign.exec(&mut former.client()).unwrap();
-    assign.exec(&mut cluster.nodes[added].client()).unwrap();
-    let guard = connected.locker.mutex("k").lock().await.unwrap();
+    connected.addresses[0].cut();
+    let guard = connected.locker.mutex(key_in(0)).lock().await.unwrap();
     assert!(cluster.nodes[added].exists(guard.key()));
 }
 
