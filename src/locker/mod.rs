@@ -279,11 +279,12 @@ impl Locker {
     ///
     /// Sentinels announce a new master up to a second after its promotion, and what the former master writes
     /// meanwhile is lost. So from the moment that a sentinel begins a failover until the switch, for 2 s at
-    /// most, a locker sends only renewals and questions about holders; its other requests wait. That is a best
-    /// effort, because the sentinel's message can be missed: before a failover by hand, [pause the
-    /// writes](crate::guide::deployments#planned-maintenance). A call of `renew` or `extend` in that second can
-    /// be undone by the failover, which only the watchdog's own renewals repair. If a lease runs out while its
-    /// release waits, `unlock` reports a loss.
+    /// most, a locker sends only renewals and questions about holders; its other requests wait, a commit or a
+    /// release even beyond [`command_timeout`](Builder::command_timeout). That is a best effort, because the
+    /// sentinel's message can be missed: before a failover by hand, [pause the
+    /// writes](crate::guide::deployments#planned-maintenance). A call of `renew` or `extend` in that second can be
+    /// undone by the failover, which only the watchdog's own renewals repair. If a lease runs out while its release
+    /// waits, `unlock` reports a loss.
     ///
     /// # Missing permissions
     ///
