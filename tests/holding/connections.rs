@@ -102,7 +102,10 @@ async fn p13_a_future_that_nobody_polls_keeps_nobody_from_a_connection() {
 async fn p13_a_caller_that_gives_up_does_not_end_the_opening() {
     let server = Server::start();
     let proxy = Proxy::before(server.port);
-    let locker = locker_from_elsewhere(proxy.url());
+    // A request that times out on a slow machine would open a further connection.
+    let builder = Locker::builder().command_timeout(DEADLINE);
+    let url = proxy.url();
+    let locker = elsewhere(async move { builder.connect(url).await.expect("a locker") });
     let mut control = server.client();
     let before = taken(&mut control);
     let lock = locker.mutex(unique_key());
