@@ -196,16 +196,18 @@ impl Health {
         self.outcomes.lock().timeouts_in_a_row > 0
     }
 
-    /// Ends the idle time of the connection, if that has lasted for [`MAX_IDLE`]. Returns whether it has.
-    pub(crate) fn end_long_idle_time(&self) -> bool {
-        let is_long = |since: &mut SystemTime| !since.elapsed().is_ok_and(|idle| idle < MAX_IDLE);
-        self.outcomes.lock().idle_since.take_if(is_long).is_some()
+    /// Whether the connection has had no request for [`MAX_IDLE`].
+    pub(crate) fn is_idle_for_long(&self) -> bool {
+        let idle_since = self.outcomes.lock().idle_since;
+        idle_since.is_some_and(|since| !since.elapsed().is_ok_and(|idle| idle < MAX_IDLE))
     }
 
-    /// Marks the connection as overdue until its next reply, unless one has come after `sent`.
+    /// Marks the connection as overdue until its next reply, if it is no longer idle and no reply has come
+    /// after `sent`. A caller may have sent nothing, as in a restart grace.
     pub(crate) fn expect_reply_after(&self, sent: Instant) {
         let mut outcomes = self.outcomes.lock();
-        outcomes.is_overdue = outcomes.last_reply.is_none_or(|last| last < sent);
+        let has_no_reply = outcomes.last_reply.is_none_or(|last| last < sent);
+        outcomes.is_overdue = outcomes.idle_since.is_none() && has_no_reply;
     }
 
     pub(crate) fn is_overdue(&self) -> bool {

@@ -267,7 +267,7 @@ impl Connections {
 
     /// If a connection that is about to be used was idle, begins to open another when no reply comes (C8).
     fn check_after_idle_time(self: &Arc<Self>, connection: &Connection) {
-        if !connection.health.end_long_idle_time() {
+        if !connection.health.is_idle_for_long() {
             return;
         }
         let timeout = self.connector.options.command_timeout;
@@ -285,7 +285,7 @@ impl Connections {
             };
             connection.health.expect_reply_after(sent);
             if connection.health.is_overdue() {
-                // The caller may have sent nothing, or may no longer wait for its reply.
+                // The caller may no longer wait for its reply.
                 connection.probe(timeout);
                 let own = this.own();
                 own.find(&this.connector, timeout, || this.begin_opening(&own));
