@@ -54,18 +54,19 @@ impl Resource {
             let answer = match (words[0], numbers.as_deref()) {
                 (verb, Some([key, token, value, lane, life, claim])) => {
                     let key = *key as usize;
-                    let (answer, noted) = self.carry_out(verb, key, *token, *value);
-                    if noted {
-                        let lane = *lane as usize;
-                        history.with(|record| {
+                    // In one step, so that the history has the writes in the order of their effects.
+                    let answer = history.with(|record| {
+                        let (answer, noted) = self.carry_out(verb, key, *token, *value);
+                        if noted {
                             record.writes.push(Write {
                                 key,
-                                claim: (lane, *life as usize, *claim),
+                                claim: (*lane as usize, *life as usize, *claim),
                                 token: *token,
                                 accepted: answer.is_some(),
                             });
-                        });
-                    }
+                        }
+                        answer
+                    });
                     answer.map_or("refused".to_owned(), |value| value.to_string())
                 }
                 _ => "what?".to_owned(),
