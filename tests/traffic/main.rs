@@ -81,10 +81,11 @@ async fn an_uncontended_cycle_is_two_requests() {
     // Whatever a locker sends once is sent by now.
     for _ in 0..3 {
         lock.lock().await.unwrap().unlock().await.unwrap();
-        drop(lock.lock().await.unwrap());
     }
-    drop(lock.lock().await.unwrap());
-    eventually("the last drop", || !server.exists(lock.key())).await;
+    // Another key: the next acquire of the same one could take the release along, and so send it again.
+    let dropped = locker.mutex(unique_key());
+    drop(dropped.lock().await.unwrap());
+    eventually("the drop", || !server.exists(dropped.key())).await;
     let before = calls(&mut connection);
     for _ in 0..CYCLES {
         let guard = lock.lock().await.unwrap();
