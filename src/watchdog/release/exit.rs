@@ -243,15 +243,18 @@ mod tests {
             std::process::exit(inherited as i32);
         };
         drop(locked);
-        let kill = scopeguard::guard(Pid::from_raw(child).unwrap(), |child| {
-            _ = kill_process(child, Signal::KILL);
-        });
-        let mut status = None;
-        testkit::eventually_blocking("the fork ends", || {
-            status = waitpid_nohang(child).unwrap();
-            status.is_some()
-        });
-        scopeguard::ScopeGuard::into_inner(kill);
+        let deadline = Instant::now() + Duration::from_secs(30);
+        let status = loop {
+            let status = waitpid_nohang(child).unwrap();
+            if status.is_some() {
+                break status;
+            }
+            if Instant::now() > deadline {
+                kill_process(Pid::from_raw(child).unwrap(), Signal::KILL).unwrap();
+                panic!("the fork hangs");
+            }
+            thread::sleep(LOOK_EVERY);
+        };
         assert_eq!(status, Some(0));
     }
 }
