@@ -109,7 +109,12 @@ mod tests {
         for (row, setup) in rows.iter().zip(setups) {
             assert_eq!(row[0], setup.name());
             let settings = [setup.of_sentinels(), &setup.of_servers()].concat();
-            assert_eq!(code_in(row[1]), settings, "{setup:?}");
+            let mut documented = code_in(row[1]);
+            if row[1].starts_with("the same as for Sentinel") {
+                let sentinel = rows.iter().find(|row| row[0] == Setup::Sentinel.name());
+                documented.extend(code_in(sentinel.unwrap()[1]));
+            }
+            assert_eq!(documented, settings, "{setup:?}");
             let builder = match code_in(row[2])[..] {
                 [] => Locker::builder(),
                 [".restart_grace(ttl)"] => Locker::builder().restart_grace(TTL),
