@@ -1,4 +1,4 @@
-//! `Builder`: the settings of a locker. The methods that make the locker are in `mod.rs` and `start.rs`.
+//! `Builder` and its settings. The methods that create the locker are in `mod.rs` and `start.rs`.
 
 use std::time::Duration;
 
@@ -18,33 +18,34 @@ use crate::config::tls::ClientCertificate;
 const MAX_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 const MAX_RESTART_GRACE: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
-/// Builds a [`Locker`](crate::Locker).
+/// A builder for creating a [`Locker`](crate::Locker) with custom settings.
 ///
 /// # Defaults
 ///
 /// | setting | default | meaning |
 /// |---|---|---|
-/// | [`owner`](Self::owner) | `host/pid` | the label in the key, for people |
-/// | [`prefix`](Self::prefix) | none | put before every key |
-/// | [`command_timeout`](Self::command_timeout) | 1 s | how long one command to Redis may take |
-/// | [`flush_timeout`](Self::flush_timeout) | 1 s | how long the drop of the last handle waits for releases |
-/// | [`fencing_counter_ttl`](Self::fencing_counter_ttl) | 1 h | how long Redis remembers the last fencing token of a lock |
-/// | [`restart_grace`](Self::restart_grace) | none | how long a server that has restarted grants no locks |
-/// | [`wait_for_replicas`](Self::wait_for_replicas) | 0 | how many replicas must have a lock before it counts |
-/// | `root_certificates` | the system's | the authorities that servers are trusted by, with [TLS](crate::guide::deployments#tls) |
-/// | `client_certificate`, `client_certificate_from` | none | how this client identifies itself, with TLS |
-/// | `certificate_name` | the host | the name in the certificate of a server that is reached at an IP address, with TLS |
-/// | [`credentials`](Self::credentials) | none | a function that returns them; otherwise they are in the URL |
-/// | [`address_map`](Self::address_map) | none | at which addresses the servers are reached that a cluster or sentinels announce |
+/// | [`owner`](Self::owner) | `host/pid` | a human-readable label that is stored with each lock |
+/// | [`prefix`](Self::prefix) | none | a string that is prepended to every key |
+/// | [`command_timeout`](Self::command_timeout) | 1 s | the timeout for a single Redis command |
+/// | [`flush_timeout`](Self::flush_timeout) | 1 s | how long dropping the last handle waits for pending releases |
+/// | [`fencing_counter_ttl`](Self::fencing_counter_ttl) | 1 h | how long Redis remembers a lock's latest fencing token |
+/// | [`restart_grace`](Self::restart_grace) | none | how long to wait before acquiring locks on a restarted server |
+/// | [`wait_for_replicas`](Self::wait_for_replicas) | 0 | how many replicas must confirm a lock before it is considered held |
+/// | `root_certificates` | the system's | the certificate authorities to trust for [TLS](crate::guide::deployments#tls) |
+/// | `client_certificate`, `client_certificate_from` | none | the client certificate for mutual TLS |
+/// | `certificate_name` | the host | the name to expect in the TLS certificate when connecting to an IP address |
+/// | [`credentials`](Self::credentials) | none | a function that provides credentials, instead of taking them from the URL |
+/// | [`address_map`](Self::address_map) | none | a function that translates the addresses announced by a cluster or by sentinels |
 ///
-/// The other settings are the options of [`Lock`](crate::Lock#options), with the same names and the
-/// same defaults. A value that is set here applies to each lock of the locker that does not set its
-/// own. The values are checked when the locker is made.
+/// The remaining methods set defaults for the [`Lock` options](crate::Lock#options) of the same
+/// name, and have the same default values. A value set here applies to every lock created by the
+/// locker, unless the lock overrides it. All settings are validated when the locker is created.
 ///
 /// # Connecting
 ///
-/// `connect`, `connect_client`, `quorum`, `sentinel` and `cluster` wait until Redis can be used.
-/// Each has a `_lazily` form, which does no I/O and needs no runtime: the first acquire connects.
+/// The `connect`, `connect_client`, `quorum`, `sentinel` and `cluster` methods wait until Redis is
+/// ready to use. Each of them has a `_lazily` variant that performs no I/O and does not need a
+/// runtime. A lazy locker connects the first time you acquire a lock.
 ///
 /// # Examples
 ///
@@ -55,13 +56,13 @@ const MAX_RESTART_GRACE: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 /// let locker = redlease::Locker::builder()
 ///     .owner("billing")
 ///     .prefix("lock:")
-///     .ttl(Duration::from_secs(30)) // of each lock that sets no other
+///     .ttl(Duration::from_secs(30)) // the default for this locker's locks
 ///     .connect("redis://127.0.0.1/")
 ///     .await?;
 /// # Ok(()) }
 /// ```
 ///
-/// Lazily, for each kind of deployment:
+/// Creating a lazy locker for each kind of deployment:
 ///
 /// ```
 /// use redlease::{Locker, redis};
@@ -79,7 +80,7 @@ const MAX_RESTART_GRACE: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 #[derive(Clone, Debug)]
 #[must_use = "a builder does nothing until it connects"]
 pub struct Builder {
-    /// Checked when the locker is made.
+    /// Not validated until the locker is created.
     settings: Settings,
 }
 
@@ -101,16 +102,20 @@ impl Default for Builder {
 }
 
 impl Builder {
-    /// Sets the owner label, which `redis-cli GET key` and [`Lock::holder`](crate::Lock::holder)
-    /// show.
+    /// Sets the owner label, which tells operators who holds a lock.
     ///
-    /// 1 to 256 bytes without control characters. Defaults to `host/pid` of this process.
+    /// The label appears in the output of `redis-cli GET key` and is returned by
+    /// [`Lock::holder`](crate::Lock::holder). It must be 1 to 256 bytes long and must not contain
+    /// control characters.
+    ///
+    /// The default is `host/pid`, the host name and ID of the current process.
     ///
     /// # Examples
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
-    /// let lock = redlease::Locker::builder().owner("billing").in_memory()?.mutex("lock:invoice:42");
+    /// let locker = redlease::Locker::builder().owner("billing").in_memory()?;
+    /// let lock = locker.mutex("lock:invoice:42");
     /// let _guard = lock.lock().await?;
     /// let holder = lock.holder().await?.expect("it is held");
     /// assert_eq!(holder.owner.as_deref(), Some("billing"));
@@ -121,7 +126,10 @@ impl Builder {
         self
     }
 
-    /// Sets a prefix for every key, which keeps locks apart from your data. Defaults to none.
+    /// Sets a prefix that is prepended to every key.
+    ///
+    /// Use this to keep locks separate from your application's data. By default, there is no
+    /// prefix.
     ///
     /// # Examples
     ///
@@ -135,16 +143,17 @@ impl Builder {
         self
     }
 
-    /// Sets how long one command to Redis may take.
+    /// Sets the timeout for a single Redis command.
     ///
-    /// Opening a connection takes several round trips, so it may take 5 seconds even if this is
-    /// shorter.
+    /// A command that times out is retried when possible. Renewals are also limited to a third of
+    /// the time remaining on the lease.
     ///
-    /// A command also gets more time if the server is not the cause of the delay: after a pause of this
-    /// process, and behind other commands whose replies keep coming (up to 5 seconds more).
+    /// Opening a connection takes several round trips, so it is allowed 5 seconds even if this
+    /// timeout is shorter. A command is also given extra time when the delay is not the server's
+    /// fault. This happens after the process has been paused, and when the command is queued behind
+    /// other commands whose replies are still arriving, which adds up to 5 seconds.
     ///
-    /// A command that takes longer is retried if possible. A renewal may take at most a third of the
-    /// rest of the lease. From 1 ms to 24 hours; defaults to 1 second.
+    /// The timeout must be between 1 ms and 24 hours. The default is 1 second.
     ///
     /// # Examples
     ///
@@ -157,10 +166,12 @@ impl Builder {
         self
     }
 
-    /// Sets how long to wait for pending releases when a locker's last handle is dropped, or the process
-    /// exits before that.
+    /// Sets how long to wait for pending releases when the locker's last handle is dropped.
     ///
-    /// Zero disables the wait. At most 24 hours; defaults to 1 second.
+    /// The same timeout applies if the process exits while a handle still exists. A timeout of zero
+    /// disables the wait.
+    ///
+    /// The timeout must be at most 24 hours. The default is 1 second.
     ///
     /// # Examples
     ///
@@ -173,30 +184,39 @@ impl Builder {
         self
     }
 
-    /// Sets a function that provides the credentials whenever a connection is opened, in place of
-    /// those in the URL or the client: for passwords that change and for tokens that expire, such
-    /// as those of IAM.
+    /// Sets a function that provides the credentials for each new connection.
     ///
-    /// The function may take as long as opening a connection: see
-    /// [`command_timeout`](Self::command_timeout). If it fails, panics or takes longer, that counts as
-    /// an outage: it is called again after a short pause, leases are renewed over the open connections,
-    /// and if the outage lasts, acquires fail with [`Error::Unavailable`], whose source is the function's
-    /// error. If getting a token takes long, fetch it in advance.
+    /// Use this for passwords that are rotated and for tokens that expire, such as IAM tokens. The
+    /// credentials it returns replace any that are set in the URL or on the client, which are used
+    /// by default.
     ///
-    /// If the server rejects the user or password, acquires fail with [`Error::Refused`]. If that server
-    /// has accepted the locker before, the function first gets 3 seconds to return the next credentials.
-    /// A connection is replaced when it loses its login.
+    /// The returned future is polled on a separate thread, so it is allowed to block. It runs in
+    /// the context of the runtime that owns the connection. This is either the caller's runtime or
+    /// the watchdog's, which has I/O and time enabled.
     ///
-    /// The future is polled on a separate thread, so it may block. It runs within the runtime of the
-    /// connection: the caller's or the watchdog's, which has I/O and time enabled. An open connection
-    /// is not authenticated again: if the server closes it when its token expires, the next one is opened
-    /// with a new token, and no lease is lost. A connection whose user loses a permission that a lock needs is
-    /// replaced, too, at most once a second.
+    /// Open connections are not reauthenticated. If the server closes a connection when its token
+    /// expires, the locker reconnects with a new token, and no lease is lost. The locker also
+    /// replaces a connection that is no longer logged in. If the user loses a permission that locks
+    /// require, the connection is replaced at most once per second.
     ///
-    /// All servers of a quorum or a cluster get the same credentials. With sentinels, the function
-    /// provides the master's credentials; a sentinel's are in its URL.
+    /// All servers in a quorum or a cluster receive the same credentials. With Sentinel, the
+    /// function provides the credentials for the master, and each sentinel's credentials come from
+    /// its URL.
     ///
-    /// None by default: the credentials are in the URL or the client.
+    /// # Failures
+    ///
+    /// The function has the same time limit as opening a connection (see
+    /// [`command_timeout`](Self::command_timeout)), so if fetching a token is slow, fetch it in
+    /// advance.
+    ///
+    /// If the function returns an error, panics or times out, the locker treats this as an outage.
+    /// It calls the function again after a short delay, and keeps renewing leases over the
+    /// connections that are already open. If the problem persists, acquires fail with
+    /// [`Error::Unavailable`], with the function's error as the source.
+    ///
+    /// If the server rejects the user name or password, acquires fail with [`Error::Refused`]. If
+    /// that server has accepted this locker before, the function is first given 3 seconds to return
+    /// updated credentials.
     ///
     /// # Examples
     ///
@@ -215,7 +235,8 @@ impl Builder {
     /// # Ok(()) }
     /// ```
     ///
-    /// [Porting](crate::guide::porting#connecting) has an example with a fixed password.
+    /// The [porting guide](crate::guide::porting#connecting) has an example that uses a fixed
+    /// password.
     pub fn credentials<F, R, E>(mut self, provider: F) -> Self
     where
         F: Fn() -> R + Send + Sync + 'static,
@@ -226,20 +247,23 @@ impl Builder {
         self
     }
 
-    /// Sets a function that maps the addresses that a cluster or sentinels announce to those at
-    /// which this process reaches the servers: for clusters behind an address translation, in
-    /// containers, or with certificates that contain only a name.
+    /// Sets a function that translates the addresses announced by a cluster or by sentinels.
     ///
-    /// It gets the host and the port whenever a connection is opened, and must not block. Addresses
-    /// that are in the URLs are used as they are.
+    /// Use this when your process cannot use the announced addresses directly, for example because
+    /// the servers are behind NAT, run in containers, or have certificates that only contain a host
+    /// name.
     ///
-    /// None by default: servers are reached at the addresses that are announced.
+    /// The function is called with the announced host and port each time a connection is opened,
+    /// and returns the address to connect to. It must not block. It is not applied to the addresses
+    /// in the URLs that you provide.
+    ///
+    /// By default, the announced addresses are used unchanged.
     ///
     /// # Examples
     ///
     /// ```no_run
     /// # async fn example() -> Result<(), redlease::Error> {
-    /// // The servers share a name, and have a port each.
+    /// // All servers share one host name, and each has its own port.
     /// let locker = redlease::Locker::builder()
     ///     .address_map(|_host, port| ("redis.example".to_owned(), port))
     ///     .cluster(["redis://redis.example:10000/"])
@@ -254,41 +278,53 @@ impl Builder {
         self
     }
 
-    /// Makes locks survive a failover: a lock counts as acquired or renewed only when `count` replicas
-    /// of its master have confirmed that, by `WAIT`.
+    /// Waits for replicas to confirm each lock, so that locks survive a failover.
     ///
-    /// With `count` equal to the number of replicas of each master, no failover or partition gives a
-    /// lock to two holders. [Promise P14](crate::guide::promises) has the assumptions, and says what a
-    /// smaller count gives. Processes with and without this setting can share locks, but only the
-    /// locks of the former are protected.
+    /// With this setting, a lock is only considered acquired or renewed once `count` replicas of
+    /// its master have confirmed the write through `WAIT`. The default is 0, which does not wait
+    /// for any replicas. The setting has no effect on an in-memory locker.
     ///
-    /// The price of waiting for all replicas: no lock is granted or renewed while any server is down, nor after a
-    /// failover until the former master is a replica, which takes Sentinel about 10 s. So [the
-    /// guide](crate::guide::deployments#failovers-and-restarts) waits for one of two.
+    /// If `count` equals the number of replicas of each master, no failover or partition can give a
+    /// lock to two holders. See [promise P14](crate::guide::promises) for the assumptions behind
+    /// this, and for what a smaller count guarantees. Processes can share locks whether or not they
+    /// use this setting, but only the ones that use it are protected.
     ///
-    /// Waiting costs a second round trip, and one to the replicas, for each acquisition and renewal. The
-    /// same goes for `adopt`, `into_lease`, `downgrade`, `commit`, and a release that leaves the lock taken
-    /// (`unlock_after`, `hold_at_least`). A commit also counts as a change of the lock's key, which the
-    /// watchdog and watches then read again.
+    /// # Cost
     ///
-    /// Replicas have a quarter of [`command_timeout`](Self::command_timeout) to confirm, and at most
-    /// 1 s. While too few of them do, the master counts as unavailable:
+    /// Waiting for all replicas reduces availability. No lock can be acquired or renewed while any
+    /// server is down, or after a failover until the old master has rejoined as a replica, which
+    /// takes about 10 s with Sentinel. For this reason, [the
+    /// guide](crate::guide::deployments#failovers-and-restarts) recommends waiting for one of two
+    /// replicas.
     ///
-    /// * An acquisition is repeated for [`outage_limit`](crate::Lock::outage_limit). Then it returns
-    ///   [`Error::Unavailable`], whose source says "only 1 of 2 replicas confirmed". Others find the lock
-    ///   taken for up to about 3 s. After that, the call releases the key, and asks again when the replicas
-    ///   confirm.
-    /// * A renewal is repeated within the lease. The lock is lost if the lease ends first.
-    /// * A `commit` returns [`Error::Unavailable`]. It has run, but a failover may undo it.
-    /// * Each request can wait behind the unanswered `WAIT`s of others, and then for its own. So a call
-    ///   can exceed its time limit, by about 1 s with the default timeout.
+    /// Each acquire and renewal takes a second round trip to the master, plus a round trip from the
+    /// master to its replicas. The same applies to `adopt`, `into_lease`, `downgrade`, `commit`,
+    /// and releases that leave the lock taken (`unlock_after` and `hold_at_least`). A commit also
+    /// counts as a change to the lock's key, which causes the watchdog and any watches to read the
+    /// key again.
     ///
-    /// Defaults to 0, which waits for nothing. In memory, it has no effect.
+    /// # When replicas do not confirm
+    ///
+    /// Replicas must confirm within a quarter of [`command_timeout`](Self::command_timeout), capped
+    /// at 1 s. As long as too few of them do, the master is treated as unavailable:
+    ///
+    /// * An acquire is retried for up to [`outage_limit`](crate::Lock::outage_limit). It then fails
+    ///   with [`Error::Unavailable`], with a source such as "only 1 of 2 replicas confirmed". Other
+    ///   callers see the lock as taken for up to about 3 s. After that, the call releases the key
+    ///   and tries again once the replicas are confirming writes.
+    /// * A renewal is retried for as long as the lease lasts. If the lease expires first, the lock
+    ///   is lost.
+    /// * A `commit` fails with [`Error::Unavailable`]. Its commands have run, but a failover may
+    ///   undo them.
+    /// * A request may have to wait for the pending `WAIT`s of other requests before it waits for
+    ///   its own. This can make a call exceed its time limit, by about 1 s with the default
+    ///   timeout.
     ///
     /// # Errors
     ///
-    /// Connecting fails with [`Error::Refused`] if the user, the server or a proxy does not allow `WAIT`,
-    /// but not if there are too few replicas. Over a quorum, it fails with [`Error::Invalid`].
+    /// Connecting fails with [`Error::Refused`] if `WAIT` is not allowed by the user's ACL, the
+    /// server or a proxy. Having too few replicas does not make connecting fail. This setting
+    /// cannot be used with a quorum, where connecting fails with [`Error::Invalid`].
     ///
     /// # Examples
     ///
@@ -305,15 +341,17 @@ impl Builder {
         self
     }
 
-    /// Sets how long the counter of the fencing tokens of a lock stays in Redis after its last use.
+    /// Sets how long a lock's fencing counter is kept in Redis after it was last used.
     ///
-    /// It is a small key beside the lock's: [how much memory the counters
-    /// take](crate::guide::data#memory). When it has expired, the next token is taken from the clock
-    /// of the client. So two acquisitions that are further apart than this get their tokens in order
-    /// if the clocks of their clients differ by less than this.
+    /// The counter is a small key stored alongside the lock. The guide explains [how much memory
+    /// the counters use](crate::guide::data#memory).
     ///
-    /// From 5 minutes to 100 years; defaults to 1 hour. All processes that share locks should set the
-    /// same. In memory, it has no effect.
+    /// Once a counter has expired, the next token is derived from the client's clock. Tokens
+    /// therefore stay in order across a longer gap between two acquisitions, as long as the two
+    /// clients' clocks differ by less than this TTL.
+    ///
+    /// The TTL must be between 5 minutes and 100 years. The default is 1 hour. All processes that
+    /// share locks should use the same value. The setting has no effect on an in-memory locker.
     ///
     /// # Examples
     ///
@@ -326,38 +364,50 @@ impl Builder {
         self
     }
 
-    /// Takes no lock from a server until it has been up for `longest_ttl`, so that a restart that loses
-    /// data does not give a lock to two holders ([P15](crate::guide::promises)).
+    /// Avoids acquiring locks on a server until it has been running for `longest_ttl`.
     ///
-    /// `longest_ttl` is the longest [TTL](crate::Lock::ttl) of any process that shares the locks, and
-    /// each of these processes has to set it. A longer TTL of this locker, of one of its locks, or of a
-    /// lease that it adopts is [`Error::Invalid`]. The default TTL is 10 seconds.
+    /// This grace period prevents a restart that loses data from giving a lock to two holders (see
+    /// [promise P15](crate::guide::promises)). It is disabled by default.
     ///
-    /// The grace follows every start of a server: also the first, and one with all data. It lasts up to
-    /// 1 % and 2 seconds longer than `longest_ttl`, because Redis counts its uptime in whole seconds.
-    /// Meanwhile:
+    /// Set `longest_ttl` to the longest [TTL](crate::Lock::ttl) used by any process that shares the
+    /// locks, and enable the setting in all of those processes. The default TTL is 10 seconds.
+    /// Using a longer TTL than `longest_ttl` for this locker, for one of its locks, or in a lease
+    /// that it adopts fails with [`Error::Invalid`]. `longest_ttl` must be between 10 ms and 365
+    /// days. On an in-memory locker, the only effect of this setting is that TTLs are checked
+    /// against it.
     ///
-    /// * Connecting, renewing and releasing work as usual. A holder whose key has survived keeps its lock.
-    /// * [`lock`](crate::Lock::lock) waits, and that time does not count towards
-    ///   [`outage_limit`](crate::Lock::outage_limit). [`try_lock`](crate::Lock::try_lock) fails at once
-    ///   with [`Error::Unavailable`], whose source says how long the grace still lasts. A call with a time
-    ///   limit fails in the same way if the limit ends first.
-    /// * No lease moves to another process. [`into_lease`](crate::LockGuard::into_lease) waits if the
-    ///   grace ends before the lease does; otherwise it fails at once, and releases the lock.
-    ///   [`adopt`](crate::Locker::adopt) waits for the end of the grace. By then, a lease from before the
-    ///   restart has expired.
-    /// * The other masters of a cluster grant their locks, and the other servers of a quorum vote.
-    /// * A master of a cluster that is demoted can keep callers waiting until its grace ends.
+    /// The grace period only protects locks that have a guard. If a lock is kept taken by
+    /// [`hold_at_least`](crate::Lock::hold_at_least) or
+    /// [`unlock_after`](crate::LockGuard::unlock_after) and the restart loses its key, the lock
+    /// becomes free when the grace period ends.
     ///
-    /// The grace protects guards. A lock that stays taken without one, by
-    /// [`hold_at_least`](crate::Lock::hold_at_least) or [`unlock_after`](crate::LockGuard::unlock_after),
-    /// is free after the grace if the restart has lost its key.
+    /// # During the grace period
     ///
-    /// Each new connection sends one `INFO`. Connecting fails with [`Error::Refused`] if the user, the server
-    /// or a proxy does not allow that, if the reply has no uptime, or if a proxy spreads the keys over several
-    /// servers. In a quorum, such a server counts as down.
+    /// The grace period applies every time a server starts, including its first start and restarts
+    /// that preserve all data. Because Redis reports its uptime in whole seconds, the period can
+    /// last up to 1% plus 2 seconds longer than `longest_ttl`. During that time:
     ///
-    /// From 10 ms to 365 days; none by default. In memory, only the TTLs are checked.
+    /// * Connecting, renewing and releasing work as usual. A holder whose key survived the restart
+    ///   keeps its lock.
+    /// * [`lock`](crate::Lock::lock) waits, and the wait does not count towards
+    ///   [`outage_limit`](crate::Lock::outage_limit). [`try_lock`](crate::Lock::try_lock) fails
+    ///   immediately with [`Error::Unavailable`], whose source says how much of the grace period
+    ///   remains. A call with a timeout fails with the same error if the timeout expires first.
+    /// * Leases cannot be transferred to another process.
+    ///   [`into_lease`](crate::LockGuard::into_lease) waits if the lease will outlast the grace
+    ///   period. Otherwise, it fails immediately and releases the lock.
+    ///   [`adopt`](crate::Locker::adopt) waits until the grace period ends, by which time any lease
+    ///   from before the restart has expired.
+    /// * The other masters in a cluster keep granting their locks, and the other servers in a
+    ///   quorum keep voting.
+    /// * A cluster master that is demoted can keep callers waiting until its grace period ends.
+    ///
+    /// # Errors
+    ///
+    /// The locker sends one `INFO` command on each new connection to read the uptime. Connecting
+    /// fails with [`Error::Refused`] if `INFO` is not allowed by the user's ACL, the server or a
+    /// proxy, if the reply does not include the uptime, or if a proxy shards keys across several
+    /// servers. In a quorum, such a server is treated as down.
     ///
     /// # Examples
     ///
@@ -375,7 +425,9 @@ impl Builder {
         self
     }
 
-    /// Sets the TTL of each lock that does not set its own; see [`Lock::ttl`](crate::Lock::ttl).
+    /// Sets the default TTL for this locker's locks.
+    ///
+    /// See [`Lock::ttl`](crate::Lock::ttl) for details.
     ///
     /// # Examples
     ///
@@ -391,10 +443,10 @@ impl Builder {
         self
     }
 
-    /// Sets how often the watchdog renews the lease of each lock that does not set this itself; see
-    /// [`Lock::renew_every`](crate::Lock::renew_every).
+    /// Sets the default interval at which the watchdog renews leases.
     ///
-    /// The interval must fit the TTL of every lock, including those that set their own TTL.
+    /// The interval must be valid for the TTL of every lock, including locks that override the TTL.
+    /// See [`Lock::renew_every`](crate::Lock::renew_every) for details.
     ///
     /// # Examples
     ///
@@ -407,10 +459,10 @@ impl Builder {
         self
     }
 
-    /// Sets how long a guard can be held, for each lock that does not set this itself; see
-    /// [`Lock::max_hold`](crate::Lock::max_hold).
+    /// Sets the default limit on how long a guard can be held.
     ///
-    /// A lock can set another limit, such as 100 years, but cannot remove it.
+    /// An individual lock cannot remove this limit, but it can override it with another value, such
+    /// as 100 years. See [`Lock::max_hold`](crate::Lock::max_hold) for details.
     ///
     /// # Examples
     ///
@@ -423,8 +475,9 @@ impl Builder {
         self
     }
 
-    /// Sets whether the watchdog renews the lease of each lock that does not set this itself; see
-    /// [`Lock::auto_renew`](crate::Lock::auto_renew).
+    /// Sets whether the watchdog renews leases by default.
+    ///
+    /// See [`Lock::auto_renew`](crate::Lock::auto_renew) for details.
     ///
     /// # Examples
     ///
@@ -436,22 +489,25 @@ impl Builder {
         self
     }
 
-    /// Sets how long this process passes a lock on among its own waiters, for each lock that does
-    /// not set this itself; see [`Lock::handover_for`](crate::Lock::handover_for).
+    /// Sets the default for how long a lock can be handed directly between waiters in this process.
+    ///
+    /// See [`Lock::handover_for`](crate::Lock::handover_for) for details.
     ///
     /// # Examples
     ///
     /// ```
     /// # use std::time::Duration;
-    /// let builder = redlease::Locker::builder().handover_for(Duration::ZERO); // always ask Redis
+    /// // Always go through Redis.
+    /// let builder = redlease::Locker::builder().handover_for(Duration::ZERO);
     /// ```
     pub fn handover_for(mut self, window: Duration) -> Self {
         self.settings.options.handover_for = window;
         self
     }
 
-    /// Sets how long an acquire retries while Redis is unreachable, for each lock that does not set
-    /// this itself; see [`Lock::outage_limit`](crate::Lock::outage_limit).
+    /// Sets the default for how long an acquire keeps retrying while Redis is unreachable.
+    ///
+    /// See [`Lock::outage_limit`](crate::Lock::outage_limit) for details.
     ///
     /// # Examples
     ///
@@ -464,8 +520,9 @@ impl Builder {
         self
     }
 
-    /// Sets how long `lock` and `run` wait while others hold the lock, for each lock that does not set this
-    /// itself; see [`Lock::wait_limit`](crate::Lock::wait_limit).
+    /// Sets the default for how long `lock` and `run` wait for a lock that is taken.
+    ///
+    /// See [`Lock::wait_limit`](crate::Lock::wait_limit) for details.
     ///
     /// # Examples
     ///
@@ -479,8 +536,9 @@ impl Builder {
         self
     }
 
-    /// Sets how long a lock stays taken at least, for each lock that does not set this itself; see
-    /// [`Lock::hold_at_least`](crate::Lock::hold_at_least).
+    /// Sets the default minimum time for which a lock stays taken.
+    ///
+    /// See [`Lock::hold_at_least`](crate::Lock::hold_at_least) for details.
     ///
     /// # Examples
     ///
@@ -494,7 +552,7 @@ impl Builder {
         self
     }
 
-    /// Checks the settings, and returns them.
+    /// Validates the settings and returns them.
     pub(crate) fn check(self) -> Result<Settings, Error> {
         let settings = self.settings;
         let refuse = |problem: &str| Err(Error::invalid(None, problem));
@@ -523,20 +581,21 @@ impl Builder {
 
 #[cfg(any(feature = "tls", feature = "tls-aws-lc-rs"))]
 impl Builder {
-    /// Sets the certificate authorities (CAs) to trust, as PEM, instead of the system's. Needs a `rediss://`
-    /// URL, or a client with TLS.
+    /// Sets the certificate authorities (CAs) to trust, in PEM format.
     ///
-    /// The PEM can contain several certificates. By default, the system's authorities are trusted, or
-    /// Mozilla's with the feature `tls-webpki-roots`. With
-    /// [`connect_client`](Self::connect_client), this replaces the client's authorities, and its client
-    /// certificate as well.
+    /// The PEM data can contain several certificates. They replace the default CAs, which are the
+    /// system's, or Mozilla's if the `tls-webpki-roots` feature is enabled. When the system's CAs
+    /// are used, newly installed ones are picked up without a restart. If the data is not in PEM
+    /// format, the error explains how to convert it.
     ///
-    /// A server is trusted if its certificate is valid now, was issued by one of the authorities, and
-    /// contains the host of the URL. If the host is an IP address, the certificate must contain it as an
-    /// IP address. If a certificate is rejected later, a held lock is lost at its deadline, not earlier.
-    /// New authorities of the system are found without a restart.
+    /// This setting requires a `rediss://` URL or a client that uses TLS. With
+    /// [`connect_client`](Self::connect_client), it replaces both the client's CAs and its client
+    /// certificate.
     ///
-    /// For a file that is not PEM, the error says how to convert it.
+    /// A server is trusted if its certificate is currently valid, was issued by one of the CAs, and
+    /// matches the host in the URL. If the host is an IP address, the certificate must list it as
+    /// an IP address. If a certificate starts being rejected while you hold a lock, the lock is not
+    /// lost until its lease expires.
     ///
     /// # Examples
     ///
@@ -554,15 +613,17 @@ impl Builder {
         self
     }
 
-    /// Sets the certificate by which this client identifies itself, and its private key, as PEM.
-    /// Needs a `rediss://` URL, or a client with TLS.
+    /// Sets the client certificate and private key for mutual TLS, in PEM format.
     ///
-    /// The key must not be encrypted. Intermediate certificates may follow the client's own.
+    /// The key must not be encrypted. The client's certificate may be followed by intermediate
+    /// certificates.
     ///
-    /// None by default, which a server with `tls-auth-clients yes` rejects:
-    /// [`Error::Refused`](crate::Error::Refused). With
-    /// [`connect_client`](Self::connect_client), this replaces the client's certificate, and its
-    /// authorities as well.
+    /// This setting requires a `rediss://` URL or a client that uses TLS. With
+    /// [`connect_client`](Self::connect_client), it replaces both the client's certificate and its
+    /// CAs.
+    ///
+    /// By default, no client certificate is sent, so connecting to a server configured with
+    /// `tls-auth-clients yes` fails with [`Error::Refused`](crate::Error::Refused).
     ///
     /// # Examples
     ///
@@ -585,12 +646,13 @@ impl Builder {
         self
     }
 
-    /// Sets the name that the certificate of a server must contain if the server is reached at an
-    /// IP address: for servers of a cluster, and masters, that are announced by address while their
-    /// certificates contain a name.
+    /// Sets the name to expect in a server's certificate when connecting to an IP address.
     ///
-    /// A server that is reached by a name must still have that name in its certificate. By default,
-    /// the certificate must contain the IP address.
+    /// Use this when a cluster or sentinels announce servers by IP address, but the servers'
+    /// certificates contain a host name. By default, the certificate must contain the IP address.
+    ///
+    /// This setting does not affect servers that are reached by host name. Their certificates must
+    /// still contain that host name.
     ///
     /// # Examples
     ///
@@ -608,16 +670,19 @@ impl Builder {
         self
     }
 
-    /// Sets a function that provides the certificate by which this client identifies itself, and
-    /// its private key, whenever a connection is opened: for certificates that are renewed while
-    /// the program runs. Both are PEM, as for [`client_certificate`](Self::client_certificate).
+    /// Sets a function that provides the client certificate and private key for each new
+    /// connection.
     ///
-    /// As with [`credentials`](Self::credentials), the function is called on a separate thread, so
-    /// it may read files, and it may take as long as opening a connection. If it fails, or returns a
-    /// certificate and a key that do not belong together because only one of them is new, that counts as
-    /// an outage: it is called again after a short pause. An open connection keeps its certificate.
+    /// Use this for certificates that are rotated while your program is running. Both values must
+    /// be in PEM format, as described for [`client_certificate`](Self::client_certificate).
+    /// Connections that are already open keep their certificate. By default, no client certificate
+    /// is sent.
     ///
-    /// None by default.
+    /// As with [`credentials`](Self::credentials), the function runs on a separate thread, so it
+    /// can read files, and it has the same time limit as opening a connection. If it fails, the
+    /// locker treats this as an outage and calls it again after a short delay. The same happens if
+    /// the certificate and key do not match, for example because only one of the two files has been
+    /// updated so far.
     ///
     /// # Examples
     ///

@@ -1,4 +1,4 @@
-//! `Locker`: connects to Redis and makes locks.
+//! `Locker`, which connects to Redis and creates locks.
 
 pub(crate) mod builder;
 mod start;
@@ -23,49 +23,64 @@ use crate::types::kind::Kind;
 use crate::types::options::{Options, wait_of};
 use crate::watchdog::{CoreHandle, Held};
 
-/// Makes locks. One locker per process is enough; clones are cheap and share everything.
+/// A client for distributed locks, and the entry point of this crate.
 ///
-/// A locker has a *watchdog*: a background thread, `redlease`, which renews leases, watches their
-/// deadlines and releases dropped guards. The watchdog has its own connection to Redis, and each tokio
-/// runtime that acquires locks has another. While its connection cannot be opened or does not respond,
-/// the watchdog uses one of the others.
+/// A `Locker` manages the connections to Redis and creates [`Lock`] handles. You usually need only
+/// one per process. Cloning it is cheap, and all clones share the same connections and state.
+///
+/// Each locker runs a background thread named `redlease`, called the *watchdog*. The watchdog
+/// renews leases, tracks their deadlines and releases the locks of dropped guards. It has its own
+/// connection to Redis, and the locker opens one more for each tokio runtime that acquires locks.
+/// If the watchdog's connection cannot be opened or stops responding, the watchdog borrows one of
+/// the others in the meantime.
 ///
 /// # Forks and snapshots
 ///
-/// A fork does not copy the watchdog's thread, so a locker works only in the process that made it. In the
-/// child, every call fails, and an inherited guard is lost ([`Forked`](crate::LostReason::Forked)); dropping
-/// it releases nothing. The parent keeps its locks. A daemon or a preforking server must make its locker
-/// after the fork.
+/// A locker only works in the process that created it, because `fork` does not copy the watchdog
+/// thread. In the child process, every call fails, and inherited guards report that they are lost
+/// with the reason [`Forked`](crate::LostReason::Forked). Dropping such a guard does not release
+/// anything, so the parent keeps its locks. Daemons and preforking servers must create their locker
+/// after forking.
 ///
-/// Copies of a virtual machine that start from one memory snapshot exclude each other like separate
-/// processes. Take the snapshot while no lock is held or waited for: every copy would count it as its own.
+/// Virtual machines that are restored from the same memory snapshot exclude each other just like
+/// separate processes do. Take the snapshot while no lock is held or being waited for, otherwise
+/// every copy will believe that the lock is its own.
 ///
-/// # In a host that is not Rust
+/// # Embedding in other languages
 ///
-/// If redlease is in a library that a program in another language loads:
+/// If you use redlease in a library that is loaded by a program written in another language, keep
+/// the following in mind:
 ///
-/// * `SIGPIPE` must be ignored, as it is in a Rust program. Otherwise a broken connection can end the process.
-/// * If the host blocks signals in order to wait for them, it must do so before the locker is made. The
-///   watchdog's thread inherits the signal mask, and would get them otherwise.
-/// * The library must stay loaded. Nobody joins the watchdog's thread, so `dlclose` can crash the process, even
-///   after [`close`](Self::close).
+/// * The host must ignore `SIGPIPE`, as Rust programs do by default. Otherwise, a broken connection
+///   can terminate the process.
+/// * If the host blocks signals in order to wait for them, it must block them before the locker is
+///   created. The watchdog thread inherits the signal mask, and would otherwise receive those
+///   signals.
+/// * The library must stay loaded. The watchdog thread is never joined, so calling `dlclose` can
+///   crash the process, even after [`close`](Self::close).
 ///
 /// # Events and metrics
 ///
-/// At level DEBUG, a call that waits for longer than 50 ms sends one more request, to ask who has the lock. At
-/// level INFO, only the [events](crate::guide::observing) about long waits cost a request each.
+/// Logging can cause extra requests to Redis. At the `DEBUG` level, a call that waits for more than
+/// 50 ms sends one additional request to find out who holds the lock. At the `INFO` level, only the
+/// [events](crate::guide::observing) that report a long wait need such a request, one per event.
 ///
-/// The panics of a subscriber are caught. If a subscriber stalls, the call that reported the event stalls with
-/// it, but renewals, the tokens of [`lost`](LockGuard::lost) and the release of dropped guards continue. Up to
-/// 1,024 events of the watchdog are queued meanwhile, and the rest are dropped. If a recorder of metrics stalls
-/// for long, counts from the watchdog are lost.
+/// Panics in a `tracing` subscriber are caught. If a subscriber blocks, the call that emitted the
+/// event blocks with it, but leases are still renewed, [`lost`](LockGuard::lost) tokens are still
+/// cancelled, and dropped guards are still released. Up to 1,024 events from the watchdog are
+/// buffered while the subscriber is blocked, and any further events are discarded. Similarly, if a
+/// metrics recorder blocks for a long time, some of the watchdog's counts are lost.
 ///
 /// # Dropping
 ///
-/// Dropping the last handle (a locker, [`Lock`] or guard) waits up to [`Builder::flush_timeout`] for
-/// pending releases. So a guard that is dropped at the end of `main` leaves no key behind. If a handle
-/// is left, as in a `static`, [the exit of the process waits](crate::guide::shutting_down) instead. A wait
-/// in vain is reported as `release_unconfirmed`. Only [`close`](Self::close) releases a guard that is never dropped.
+/// Lockers, [`Lock`]s and guards are all handles to the same shared state. Dropping the last handle
+/// blocks for up to [`Builder::flush_timeout`] while pending releases complete, so a guard that is
+/// dropped at the end of `main` does not leave its key behind. If a handle is never dropped, for
+/// example because it is stored in a `static`, the wait happens [when the process
+/// exits](crate::guide::shutting_down) instead. If the wait times out, redlease logs a
+/// `release_unconfirmed` event.
+///
+/// A guard that is never dropped is only released by [`close`](Self::close).
 ///
 /// # Examples
 ///
@@ -82,81 +97,98 @@ pub struct Locker {
 }
 
 impl Locker {
-    /// Connects to the Redis server or the deployment of a URL, with the defaults of [`Builder`].
+    /// Connects to Redis using the default [`Builder`] settings.
     ///
-    /// The [URL](crate::guide::deployments#urls) is `redis://user:password@host:port/db`,
-    /// `rediss://…` for [TLS](crate::guide::deployments#tls), or `unix:///path/to/socket`. RESP3 is
-    /// tried first, unless the URL ends with `?protocol=resp2`. Redis 5 has no RESP3 and no users. Without
-    /// RESP3, waiters and watches poll, and a stolen lock is noticed at the next renewal.
+    /// The [URL](crate::guide::deployments#urls) has the form `redis://user:password@host:port/db`.
+    /// Use `rediss://…` for [TLS](crate::guide::deployments#tls), or `unix:///path/to/socket` for a
+    /// Unix socket.
     ///
-    /// With one of these URLs, the call behaves and fails like another method:
+    /// The locker tries RESP3 first, unless the URL ends with `?protocol=resp2`. Without RESP3,
+    /// waiters and watches fall back to polling, and a holder only notices that its lock was stolen
+    /// at the next renewal. Note that Redis 5 supports neither RESP3 nor user names.
     ///
-    /// | URL | method |
+    /// The URL can also describe a deployment of several servers. In that case, this method behaves
+    /// like the corresponding constructor and returns the same errors:
+    ///
+    /// | URL | equivalent to |
     /// |---|---|
-    /// | `redis+sentinel://user:password@a,b,c/mymaster/db` | [`sentinel`](Self::sentinel); the credentials are the master's |
+    /// | `redis+sentinel://user:password@a,b,c/mymaster/db` | [`sentinel`](Self::sentinel), with the credentials used for the master |
     /// | `redis+cluster://user:password@a,b` | [`cluster`](Self::cluster) |
     /// | `redis+quorum://user:password@a,b,c/db` | [`quorum`](Self::quorum) |
     ///
-    /// The call opens two connections and waits for both: one for the current runtime, and one for
-    /// the watchdog, which renews leases. [`Builder::connect_lazily`] waits for neither.
+    /// This method opens two connections, one for the current runtime and one for the watchdog that
+    /// renews leases, and waits until both are ready. If the server is slow to respond, it waits
+    /// for up to 5 seconds or [`Builder::command_timeout`], whichever is longer. If the connection
+    /// is refused, it fails immediately. To create a locker without waiting for Redis, use
+    /// [`Builder::connect_lazily`].
     ///
-    /// If the server is slow, the call waits for 5 seconds, or for [`Builder::command_timeout`] if
-    /// that is longer. A refused connection is an error at once.
+    /// The locker reconnects automatically when a connection breaks or stops responding, and when
+    /// the server has become a replica. TCP keepalive is enabled and set to 15 s. Proxies that
+    /// close the connection when they receive `PING` are not supported. If your password or access
+    /// token changes over time, see [`Builder::credentials`].
     ///
-    /// A connection is opened anew when it breaks or falls silent, and when its server has become a
-    /// replica. TCP keep-alive is on (15 s). A proxy that hangs up at `PING` cannot be used. For passwords
-    /// and tokens that change, see [`Builder::credentials`].
+    /// While connecting, the locker checks whether the address belongs to a [proxy in front of
+    /// several servers](crate::guide::deployments#proxies). It also logs a warning if the server
+    /// may evict locks, or if it is a replica that accepts writes. These warnings require RESP3 and
+    /// permission to run `INFO`.
     ///
-    /// `tracing` shows a warning about a server that may evict locks, and about a replica that accepts
-    /// writes, if the user may run `INFO` and the server supports RESP3. The call also finds out whether the
-    /// address is a [proxy with several servers](crate::guide::deployments#proxies).
+    /// # DNS-based failover
     ///
-    /// # A host name that moves
+    /// If the host name starts pointing to a different server, the locker switches over as soon as
+    /// one of its connections breaks, and then replaces its other connections too. With RESP2, or
+    /// without permission to publish, each connection stays on its current server until that
+    /// connection breaks.
     ///
-    /// If the name moves to another server, the locker follows when one of its connections breaks, and then
-    /// replaces the others as well. With RESP2, or without permission to publish, each connection stays with its
-    /// server until it breaks.
+    /// The old master may keep running after it has been replaced, in which case no connection
+    /// breaks. If you use [`Builder::wait_for_replicas`] or `min-replicas-to-write`, the locker
+    /// notices that the replicas are gone, and opens a new connection once per second to see where
+    /// the name points. If you use neither, or if the locker only reads, it stays on the old master
+    /// until that server is turned into a replica. `holder`, `watch` and `list` only accept replies
+    /// from a replica while its link to the master is up. It takes a replica `repl-timeout` to
+    /// detect that the link has stopped responding.
     ///
-    /// A master that was replaced can stay up, so that no connection breaks. With [`Builder::wait_for_replicas`]
-    /// or `min-replicas-to-write`, the locker notices that the replicas have left, and opens a new connection each
-    /// second to see where the name leads. A locker that has neither setting, or only reads, stays until that
-    /// server is made a replica. `holder`, `watch` and `list` accept the replies of a replica only while its link
-    /// to the master is up. A replica notices a silent link after `repl-timeout`.
+    /// **A manual failover can result in two holders** unless you [pause writes
+    /// first](crate::guide::deployments#planned-maintenance). Lockers keep using the old master for
+    /// one to two seconds, until its last replica has disconnected. Leases that began before this
+    /// window are not affected. A lock acquired during the window is lost, and another process can
+    /// hold it at the same time until the first holder reaches the new master, which takes one TTL
+    /// in the worst case. A lock released during the window stays taken for one TTL.
     ///
-    /// **A failover by hand can give two holders**, unless you [pause the writes
-    /// first](crate::guide::deployments#planned-maintenance). Lockers go on with the former master for one to two
-    /// seconds, until its last replica has left it. Older leases survive. A lock that is acquired in that time is
-    /// lost, and can have a second holder until the first one reaches the new master, at worst for a TTL. A lock
-    /// that is released in that time stays taken for a TTL.
+    /// # URLs from other clients
     ///
-    /// # URLs of other clients
+    /// The URL formats of fred and Lettuce are also accepted: `redis-cluster://a?node=b`,
+    /// `redis-sentinel://a,b/1#mymaster`, and the `sentinelServiceName` and `sentinelMasterId`
+    /// options. In these formats, write a password without a user name as `:password@`. The `addr`
+    /// option of go-redis works in cluster and Sentinel URLs. Celery's `sentinel://a;sentinel://b`
+    /// is rejected with [`Error::Invalid`], because it does not include the name of the master.
     ///
-    /// The forms of fred and Lettuce work too: `redis-cluster://a?node=b`, `redis-sentinel://a,b/1#mymaster`,
-    /// and the options `sentinelServiceName` and `sentinelMasterId`; in these, write a password alone as
-    /// `:password@`. So does the option `addr` of go-redis, in the URL of a cluster or of sentinels. Celery's
-    /// `sentinel://a;sentinel://b` does not name the master, and is [`Error::Invalid`].
+    /// If the URL has a user name but no password, the locker logs in with an empty password.
     ///
-    /// A user without a password logs in with an empty password.
+    /// Other options are ignored with a warning. The exception is an option whose name refers to a
+    /// server, a database, a user or TLS, and whose value contradicts the rest of the URL, such as
+    /// `?ssl=true` or `?defaultDatabase=2`. Such an option is rejected with [`Error::Invalid`].
     ///
-    /// Other options are ignored with a warning. But an option is [`Error::Invalid`] if its name speaks of a
-    /// server, a database, a user or TLS, and its value contradicts the URL, as in `?ssl=true` or
-    /// `?defaultDatabase=2`. Of a URL, errors and logs show only hosts, ports and the name of the master.
+    /// Errors and logs never include the full URL. They only show hosts, ports and the name of the
+    /// master.
     ///
     /// # Cancel safety
     ///
-    /// Cancelling the call has no effect.
+    /// This method is cancel safe. Cancelling it has no side effects.
     ///
     /// # Errors
     ///
-    /// [`Error::Invalid`] if the URL is malformed, or needs TLS without a Cargo feature for it;
-    /// [`Error::Unavailable`] if the server cannot be reached, or does not accept both connections;
-    /// [`Error::Refused`] if it is not a Redis server, is a sentinel or one of several masters of a
-    /// Redis Cluster, rejects the credentials, or denies the user a command that locks need, and also if
-    /// a certificate is rejected or only one side uses TLS.
+    /// * [`Error::Invalid`] if the URL is malformed, or if it requires TLS and none of the TLS
+    ///   Cargo features is enabled.
+    /// * [`Error::Unavailable`] if the server is unreachable or does not accept both connections.
+    /// * [`Error::Refused`] if the server is not a Redis server, is a sentinel, or is one of
+    ///   several masters in a Redis Cluster.
+    /// * [`Error::Refused`] if the server rejects the credentials, or does not allow the user to
+    ///   run a command that locks require.
+    /// * [`Error::Refused`] if a certificate is rejected, or if only one side uses TLS.
     ///
     /// # Panics
     ///
-    /// Outside of a tokio runtime with I/O and time enabled.
+    /// Panics if called outside of a tokio runtime with I/O and time enabled.
     ///
     /// # Examples
     ///
@@ -169,62 +201,73 @@ impl Locker {
         Self::builder().connect(url).await
     }
 
-    /// Connects to a quorum of independent Redis servers (Redlock), with the defaults of
-    /// [`Builder`]: a lock is held while a majority of them has its key.
+    /// Connects to a quorum of independent Redis servers (Redlock) using the default [`Builder`]
+    /// settings.
     ///
-    /// Locks work as usual while any minority of the servers is crashed, frozen or cut off, and tokens
-    /// grow whichever servers respond. If a server restarts empty, the keys of held locks are written to
-    /// it again. Each step costs a request to every server, and takes as long as the fastest majority.
-    /// Prefer one server if the work may stop when that fails, or if the lock only saves work.
+    /// A lock is held as long as a majority of the servers have its key. Locks keep working while
+    /// any minority of the servers is down, frozen or unreachable, and fencing tokens keep
+    /// increasing no matter which servers respond. If a server restarts without its data, the keys
+    /// of held locks are written back to it.
     ///
-    /// **Follow the [rules of the guide](crate::guide::deployments#quorum-redlock)** for listing and restarting
-    /// the servers, or there can be two holders.
+    /// Every operation sends a request to each server, and completes once a majority has replied. A
+    /// single server is the better choice if your work can pause while that server is down, or if
+    /// the lock only exists to avoid duplicate work.
+    ///
+    /// **Follow the [rules in the guide](crate::guide::deployments#quorum-redlock)** when you
+    /// configure and restart the servers. Otherwise, two processes can end up holding the same
+    /// lock.
     ///
     /// # Changing the servers
     ///
-    /// Add or remove **one** server in each rollout, so that each old majority shares a server with each new
-    /// one. Begin the next rollout only when no process with the old list runs any more.
+    /// Add or remove only **one** server per rollout. This guarantees that every majority of the
+    /// old list overlaps with every majority of the new one. Do not start the next rollout until
+    /// all processes that use the old list have stopped.
     ///
-    /// | change | the lists, one rollout each |
+    /// | change | server lists, one per rollout |
     /// |---|---|
-    /// | from three servers to five | `a b c`, `a b c d`, `a b c d e` |
-    /// | replace `c` by `d` | `a b c`, `a b c d`, `a b d` |
+    /// | grow from three servers to five | `a b c`, `a b c d`, `a b c d e` |
+    /// | replace `c` with `d` | `a b c`, `a b c d`, `a b d` |
     ///
-    /// Start a server before the rollout that adds it, and stop it after the one that removes it. A new server
-    /// has no fencing counters, so tokens keep their order only up to the error of the wall clocks.
+    /// Start a server before the rollout that adds it, and only stop a server after the rollout
+    /// that removes it. A new server has no fencing counters yet, so the order of fencing tokens is
+    /// then only as accurate as the wall clocks.
     ///
     /// # Limits
     ///
-    /// * Four servers tolerate no more failures than three, and a server under two names counts once.
-    ///   `tracing` shows a warning in both cases.
-    /// * A server under two names, and a replica, are detected only over RESP3; the former only with
-    ///   permission for `INFO`.
-    /// * A server that restarts without its data lacks the locks until their next renewal. If a second
-    ///   server also lacks one, there can be two holders. [`Builder::restart_grace`] prevents that.
-    ///   A failover to a replica can lose locks, too.
-    /// * If only a minority of the servers denies a permission, there is a warning and no error.
-    /// * Waiters queue at *one* server: the first by name of those that respond. When it fails, or
-    ///   when processes name the servers differently, the order is lost, and a handover can take some
-    ///   seconds longer. So give all processes the same URLs.
-    /// * `try_lock`, and the first attempt at a key that was free a moment ago, do not queue: two of
-    ///   them can each win some of the servers, and both fail. If one of these servers then stops
-    ///   responding, `try_lock` returns after [`Builder::command_timeout`].
+    /// * Four servers do not tolerate more failures than three, and a server that is listed under
+    ///   two names only counts once. The locker logs a warning in both cases.
+    /// * The locker needs RESP3 to detect that a server is a replica or is listed under two names.
+    ///   Detecting the latter also requires permission to run `INFO`.
+    /// * A server that restarts without its data is missing each lock until that lock is next
+    ///   renewed. If a second server is missing the same lock, there can be two holders. Use
+    ///   [`Builder::restart_grace`] to prevent this. Failing over to a replica can also lose locks.
+    /// * If only a minority of the servers deny a permission, the locker logs a warning instead of
+    ///   returning an error.
+    /// * Waiters queue on a *single* server, the first in name order that responds. If that server
+    ///   fails, or if processes use different names for the servers, the order of the waiters is
+    ///   lost and a handover can take a few seconds longer. For this reason, give all processes the
+    ///   same URLs.
+    /// * `try_lock` does not queue, and neither does the first attempt to lock a key that was
+    ///   recently free. Two such attempts can split the vote, so that both fail. If one of the
+    ///   servers involved then stops responding, `try_lock` returns after
+    ///   [`Builder::command_timeout`].
     ///
     /// # Cancel safety
     ///
-    /// Cancelling the call has no effect.
+    /// This method is cancel safe. Cancelling it has no side effects.
     ///
     /// # Errors
     ///
-    /// [`Error::Invalid`] for a malformed URL, fewer than three servers (for one, use
-    /// [`connect`](Self::connect)), or the same server twice;
-    /// [`Error::Unavailable`] if no majority accepts both connections (see
-    /// [`connect`](Self::connect)); [`Error::Refused`] if so many servers refuse permanently, or
-    /// are replicas, that no majority is left.
+    /// * [`Error::Invalid`] if a URL is malformed, a server is listed twice, or there are fewer
+    ///   than three servers. For a single server, use [`connect`](Self::connect).
+    /// * [`Error::Unavailable`] unless a majority of the servers accept both of the connections
+    ///   described in [`connect`](Self::connect).
+    /// * [`Error::Refused`] if a majority is impossible because too many servers are replicas or
+    ///   reject the locker with a permanent error.
     ///
     /// # Panics
     ///
-    /// Outside of a tokio runtime with I/O and time enabled.
+    /// Panics if called outside of a tokio runtime with I/O and time enabled.
     ///
     /// # Examples
     ///
@@ -239,80 +282,90 @@ impl Locker {
         Self::builder().quorum(urls).await
     }
 
-    /// Connects to the master that Redis Sentinel names, with the defaults of [`Builder`], and
-    /// follows it through failovers.
+    /// Connects to a master managed by Redis Sentinel using the default [`Builder`] settings.
     ///
-    /// `urls` are the URLs of the sentinels, usually of all of them; one that responds is enough. Each
-    /// URL has the credentials of its sentinel, if there are any, and begins with `rediss://` if the
-    /// sentinel uses TLS. The port defaults to 26379. `master` is the name that the sentinels give the
-    /// master. If the master needs credentials, a database, TLS or RESP2, pass a URL with that name in
-    /// place of the host: `rediss://user:password@mymaster/1?protocol=resp2`.
+    /// The locker asks the sentinels for the current master, and follows it across failovers.
     ///
-    /// Whenever a connection is opened, all sentinels are asked at once, and the reply with the
-    /// highest epoch counts; a stale sentinel does not lead a locker back to an earlier master. A server is
-    /// used only if it reports that it is a master.
+    /// `urls` lists the sentinels. You will usually list all of them, although only one needs to
+    /// respond. Each URL contains the credentials for that sentinel, if any, and starts with
+    /// `rediss://` if the sentinel uses TLS. The default port is 26379.
     ///
-    /// The watchdog listens for failovers at every sentinel. When one announces another master, the
-    /// connections to the old one are closed at once, whatever state it is in; waiters continue at the
-    /// new one, and each held lock is checked there. While no sentinel can be reached, the open
-    /// connections stay in use, and no others are opened.
+    /// `master` is the name under which the sentinels monitor the master. If the master needs
+    /// credentials, a database number, TLS or RESP2, pass a URL instead, with the name in place of
+    /// the host: `rediss://user:password@mymaster/1?protocol=resp2`.
     ///
-    /// Sentinels that were set up anew have low epochs. A running locker follows them only if more than
-    /// half of its sentinels agree, and its present master is unreachable or no longer a master.
+    /// Each time the locker opens a connection, it queries all sentinels concurrently and uses the
+    /// reply with the highest epoch, so a stale sentinel cannot send it back to an old master. It
+    /// only uses a server that confirms it is a master.
     ///
-    /// # What a failover costs
+    /// The watchdog subscribes to failover notifications on every sentinel. When a sentinel
+    /// announces a new master, the locker immediately closes its connections to the old one, even
+    /// if they still work. Waiters move to the new master, and every held lock is verified there.
+    /// If no sentinel is reachable, the locker keeps using its existing connections but does not
+    /// open new ones.
     ///
-    /// * A lock whose key reached the new master stays held, if the failover is as short as an [outage
-    ///   that a holder survives](crate::guide::choosing#choosing-a-ttl). That depends on the [settings of the
-    ///   sentinels](crate::guide::deployments#server-settings).
-    /// * Redis replicates after it has replied. So a key that was set just before the old master
-    ///   failed may be missing at the new one. Its guard is lost
-    ///   ([`Removed`](crate::LostReason::Removed) or `Stolen`) as soon as the new master is known, and until
-    ///   then there can be a second holder (P1). [Fencing tokens](crate::guide::fencing) keep
-    ///   growing.
-    /// * An old master that is cut off from its replicas and sentinels continues to grant locks to
-    ///   clients that cannot reach the sentinels either, until the partition ends. With
-    ///   `min-replicas-to-write 1` on all servers, it stops after `min-replicas-max-lag`.
+    /// Sentinels that have been reinstalled from scratch start again with low epochs. A running
+    /// locker only follows them if more than half of its sentinels agree, and its current master is
+    /// either unreachable or no longer a master.
     ///
-    /// [`Builder::wait_for_replicas`] prevents a second holder in both cases, under the assumptions that
-    /// it names.
+    /// # What happens during a failover
     ///
-    /// Sentinels announce a new master up to a second after its promotion, and what the former master writes
-    /// meanwhile is lost. So from the moment that a sentinel begins a failover until the switch, for 2 s at
-    /// most, a locker sends only renewals and questions about holders; its other requests wait, a commit or a
-    /// release even beyond [`command_timeout`](Builder::command_timeout). That is a best effort, because the
-    /// sentinel's message can be missed: before a failover by hand, [pause the
-    /// writes](crate::guide::deployments#planned-maintenance). A call of `renew` or `extend` in that second can be
-    /// undone by the failover, which only the watchdog's own renewals repair. If a lease runs out while its release
-    /// waits, `unlock` reports a loss.
+    /// * A lock whose key was replicated to the new master stays held, provided that the failover
+    ///   is no longer than the [outage a holder can
+    ///   survive](crate::guide::choosing#choosing-a-ttl). How long a failover takes depends on your
+    ///   [Sentinel settings](crate::guide::deployments#server-settings).
+    /// * Redis replication is asynchronous, so a key that was set just before the old master failed
+    ///   may be missing on the new master. The guard reports the loss, as
+    ///   [`Removed`](crate::LostReason::Removed) or `Stolen`, as soon as the locker learns about
+    ///   the new master. Until then, there can be a second holder (see [promise
+    ///   P1](crate::guide::promises)). [Fencing tokens](crate::guide::fencing) keep increasing.
+    /// * If a partition separates the old master from its replicas and the sentinels, it keeps
+    ///   granting locks to clients that cannot reach the sentinels either, until the partition
+    ///   heals. If you set `min-replicas-to-write 1` on all servers, it stops doing so after
+    ///   `min-replicas-max-lag`.
+    ///
+    /// [`Builder::wait_for_replicas`] prevents a second holder in the last two cases, under the
+    /// assumptions listed in its documentation.
+    ///
+    /// Sentinels announce a new master up to a second after promoting it, and anything written to
+    /// the old master in that time is lost. To avoid this, the locker holds back requests from the
+    /// moment a sentinel starts a failover until the switch is announced, for at most 2 s. Only
+    /// renewals and queries about holders are still sent. A commit or a release may be held back
+    /// for longer than [`command_timeout`](Builder::command_timeout), and if the lease expires
+    /// while its release is held back, `unlock` reports the lock as lost.
+    ///
+    /// This protection is best effort, because the locker can miss the sentinel's notification. You
+    /// should still [pause writes](crate::guide::deployments#planned-maintenance) before a manual
+    /// failover. The failover can also undo a `renew` or `extend` call made during that second, and
+    /// only the watchdog's automatic renewals repair this.
     ///
     /// # Missing permissions
     ///
-    /// The locker works without these parts of the [ACL rules](crate::guide::data#permissions):
+    /// The following parts of the [ACL rules](crate::guide::data#permissions) are optional:
     ///
-    /// | missing | effect |
+    /// | missing permission | effect |
     /// |---|---|
-    /// | `role` on the master | `info` is used; without either, connecting fails |
-    /// | `sentinel\|master` | the locker cannot tell which sentinel is up to date, and follows the majority |
-    /// | `subscribe` or `&+switch-master` on a sentinel | all sentinels are asked once a second |
-    /// | `&+promoted-slave` | a failover is noticed some 100 ms later |
-    /// | `&+try-failover` | `SENTINEL FAILOVER` loses the new leases and the releases of its first second |
+    /// | `role` on the master | The locker uses `info` instead. If both are missing, connecting fails. |
+    /// | `sentinel\|master` | The locker cannot tell which sentinel is up to date, so it follows the majority. |
+    /// | `subscribe` or `&+switch-master` on a sentinel | The locker polls all sentinels once per second. |
+    /// | `&+promoted-slave` | The locker notices a failover roughly 100 ms later. |
+    /// | `&+try-failover` | Leases acquired and releases sent in the first second of a `SENTINEL FAILOVER` are lost. |
     ///
     /// # Cancel safety
     ///
-    /// Cancelling the call has no effect.
+    /// This method is cancel safe. Cancelling it has no side effects.
     ///
     /// # Errors
     ///
-    /// * [`Error::Invalid`] for a malformed URL, no sentinel, the same one twice, or an invalid
-    ///   name of the master.
-    /// * [`Error::Unavailable`] if no sentinel names a master, or the master cannot be reached.
-    /// * [`Error::Refused`] if none of the sentinels knows the name or permits the request, and
-    ///   for the reasons that [`connect`](Self::connect) lists.
+    /// * [`Error::Invalid`] if a URL is malformed, `urls` is empty, a sentinel is listed twice, or
+    ///   the master name is invalid.
+    /// * [`Error::Unavailable`] if no sentinel reports a master, or the master is unreachable.
+    /// * [`Error::Refused`] if none of the sentinels knows the master name or allows the query, or
+    ///   for any of the reasons listed for [`connect`](Self::connect).
     ///
     /// # Panics
     ///
-    /// Outside of a tokio runtime with I/O and time enabled.
+    /// Panics if called outside of a tokio runtime with I/O and time enabled.
     ///
     /// # Examples
     ///
@@ -323,7 +376,7 @@ impl Locker {
     /// let guard = locker.mutex("lock:invoice:42").lock().await?;
     /// # drop(guard);
     ///
-    /// // The sentinels and the master each have credentials of their own.
+    /// The sentinels and the master can use different credentials.
     /// let sentinels = ["redis://:one@sentinel-a/", "redis://:one@sentinel-b/"];
     /// let master = "redis://locks:two@mymaster/";
     /// let locker = redlease::Locker::sentinel(sentinels, master).await?;
@@ -336,60 +389,67 @@ impl Locker {
         Self::builder().sentinel(urls, master).await
     }
 
-    /// Connects to a Redis Cluster, with the defaults of [`Builder`]. Each key is on the server
-    /// that has its slot.
+    /// Connects to a Redis Cluster using the default [`Builder`] settings.
     ///
-    /// One URL is enough; more of them help if that server is down when the locker starts. The
-    /// other servers are found through the first that responds. They are reached at the addresses
-    /// that the cluster announces, with the user, password and TLS settings of the first URL.
+    /// Each lock is stored on the master that owns the hash slot of its key.
+    ///
+    /// A single seed URL is enough, but listing more allows the locker to start while one of those
+    /// servers is down. The locker discovers the rest of the cluster through the first seed that
+    /// responds. It connects to the other servers at the addresses that the cluster announces,
+    /// using the user name, password and TLS settings from the first URL.
+    ///
+    /// List only servers that belong to the same cluster. If the seeds disagree, the locker follows
+    /// the majority of the seeds *that reply*, which may be just one.
     ///
     /// # Resharding
     ///
-    /// When a slot moves from one server to another, its locks move with it and stay held. While it moves
-    /// key by key (`CLUSTER SETSLOT`, `redis-cli --cluster reshard`), its locks cannot be acquired or
-    /// released, because that needs several keys at once. Acquiring is retried for
-    /// [`outage_limit`](crate::Lock::outage_limit), and a release continues in the background. Renewals
-    /// continue. Newer servers can move whole slots at once, which causes no long delay.
+    /// When a slot moves to another server, its locks move with it and stay held. While a slot is
+    /// being migrated key by key (with `CLUSTER SETSLOT` or `redis-cli --cluster reshard`), its
+    /// locks cannot be acquired or released, because these operations access several keys at the
+    /// same time. Acquires are retried for up to [`outage_limit`](crate::Lock::outage_limit),
+    /// releases are retried in the background, and renewals keep working. Newer servers can migrate
+    /// a whole slot atomically, which avoids the long delay.
     ///
     /// # Failover
     ///
-    /// When a master fails, a replica takes its place, without the writes that had not reached it
-    /// yet. So a failover can lose a lock, and another process may acquire it before the old holder
-    /// is notified ([`LostReason::Removed`](crate::LostReason::Removed) or `Stolen`). Fencing tokens
-    /// keep growing. A lock that was replicated survives if the election, which usually takes twice
-    /// `cluster-node-timeout`, is as short as an [outage that a holder
-    /// survives](crate::guide::choosing#choosing-a-ttl). A server that fails affects only its own
-    /// locks; with `cluster-require-full-coverage no`, the others keep working.
+    /// When a master fails, a replica is promoted, and any writes that had not been replicated yet
+    /// are lost. A failover can therefore lose a lock, and another process may acquire it before
+    /// the old holder is notified with [`LostReason::Removed`](crate::LostReason::Removed) or
+    /// `Stolen`. Fencing tokens keep increasing. [`Builder::wait_for_replicas`] prevents a second
+    /// holder, under the assumptions listed in its documentation.
     ///
-    /// [`Builder::wait_for_replicas`] prevents the second holder, under the assumptions that it names.
+    /// A lock that was replicated survives the failover, provided that the election is no longer
+    /// than the [outage a holder can survive](crate::guide::choosing#choosing-a-ttl). An election
+    /// usually takes twice `cluster-node-timeout`. A failed server only affects the locks stored on
+    /// it, and with `cluster-require-full-coverage no`, the other servers keep working.
     ///
     /// # Limits
     ///
-    /// Only one server's settings (`maxmemory-policy`) are checked on connecting. A cluster has
-    /// only database 0. Before version 7, a server sends a message about each handover to all
-    /// servers of the cluster; later versions send it only to the server of the key and its
-    /// replicas.
-    ///
-    /// Without permission for `SSUBSCRIBE` and `SPUBLISH`, the locker uses `SUBSCRIBE` and `PUBLISH`, which send
-    /// each grant to all servers. Without permission for `ASKING`, a lock in a slot that is being moved waits
-    /// until the move is over.
-    ///
-    /// With the "standard" hashing policy of Redis Software and Redis Cloud, a lock whose name or prefix
-    /// contains braces is [`Error::Refused`].
+    /// * When connecting, the locker checks the settings (`maxmemory-policy`) of only one server.
+    /// * Redis Cluster only supports database 0.
+    /// * Before Redis 7, each handover notification is broadcast to every server in the cluster.
+    ///   Later versions only send it to the master that owns the key and to its replicas.
+    /// * Without permission to run `SSUBSCRIBE` and `SPUBLISH`, the locker falls back to
+    ///   `SUBSCRIBE` and `PUBLISH`, which also broadcast each notification to every server.
+    /// * Without permission to run `ASKING`, a lock in a slot that is being migrated has to wait
+    ///   until the migration has finished.
+    /// * With the "standard" hashing policy of Redis Software and Redis Cloud, locks whose name or
+    ///   prefix contains braces fail with [`Error::Refused`].
     ///
     /// # Cancel safety
     ///
-    /// Cancelling the call has no effect.
+    /// This method is cancel safe. Cancelling it has no side effects.
     ///
     /// # Errors
     ///
-    /// Same as [`connect`](Self::connect); also [`Error::Invalid`] for a URL with a database or a
-    /// unix socket, and [`Error::Refused`] for a server that is not part of a cluster. One usable
-    /// server is enough; the others may be down.
+    /// Returns the same errors as [`connect`](Self::connect). In addition, it returns
+    /// [`Error::Invalid`] if a URL specifies a database or a Unix socket, and [`Error::Refused`] if
+    /// the server is not part of a cluster. Connecting succeeds as long as one server is usable,
+    /// even if the others are down.
     ///
     /// # Panics
     ///
-    /// Outside of a tokio runtime with I/O and time enabled.
+    /// Panics if called outside of a tokio runtime with I/O and time enabled.
     ///
     /// # Examples
     ///
@@ -404,15 +464,15 @@ impl Locker {
         Self::builder().cluster(urls).await
     }
 
-    /// Makes a locker that keeps its locks in the memory of this process, for unit tests and examples.
-    /// They behave like locks on Redis.
+    /// Creates a locker that keeps its locks in memory instead of in Redis.
     ///
-    /// Locks exclude each other within this locker and its clones only. To share locks between lockers,
-    /// as two processes do, and to simulate outages, see [`InMemory`].
+    /// This is intended for unit tests and examples. The locks behave like locks in Redis, but are
+    /// only shared between this locker and its clones. To share locks between several lockers, as
+    /// separate processes would, or to simulate outages, use [`InMemory`].
     ///
     /// # Panics
     ///
-    /// If the watchdog's thread cannot be spawned.
+    /// Panics if the watchdog thread cannot be spawned.
     ///
     /// # Examples
     ///
@@ -427,46 +487,60 @@ impl Locker {
         InMemory::new().locker()
     }
 
-    /// Returns a [builder](Builder), to change the default settings.
+    /// Returns a [`Builder`] for creating a locker with custom settings.
     pub fn builder() -> Builder {
         Builder::default()
     }
 
-    /// Returns a handle on the mutex of a key, a lock with one holder at a time. No I/O.
+    /// Returns a handle to the mutex stored at `key`.
     ///
-    /// The key in Redis is exactly this one, after [`Builder::prefix`]. It must not be empty.
+    /// A mutex has at most one holder at a time. This method does not contact Redis or acquire
+    /// anything. To acquire the mutex, call [`lock`](Lock::lock) on the returned handle.
     ///
-    /// Choose a key that holds no data of your program: such a lock would be taken forever.
-    /// Nor name it like a [companion key](crate::guide::data#keys) of another lock, such as
-    /// `{lock:invoice:42}:fence`: acquiring either lock can then be [`Error::Refused`].
+    /// The Redis key is `key` with [`Builder::prefix`] prepended, and is not modified in any other
+    /// way. `key` must not be empty.
     ///
-    /// If a name has a `}` but no hash tag, its companion keys begin with a number in braces. The key patterns
-    /// of an [ACL rule](crate::guide::data#permissions) have to allow those, too.
+    /// Do not use a key that holds your application's data, because the lock would appear to be
+    /// taken forever. Also avoid names that look like a [companion key](crate::guide::data#keys) of
+    /// another lock, such as `{lock:invoice:42}:fence`. Acquiring either lock could then fail with
+    /// [`Error::Refused`].
+    ///
+    /// If the name contains a `}` but no hash tag, its companion keys start with a number in
+    /// braces. Make sure that the key patterns in your [ACL rule](crate::guide::data#permissions)
+    /// allow those keys too.
     ///
     /// # Examples
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
     /// let locker = redlease::Locker::in_memory();
-    /// let _guard = locker.mutex("lock:invoice:42").lock().await?; // released at the end of the scope
+    /// let _guard = locker.mutex("lock:invoice:42").lock().await?;
+    /// // The lock is released when `_guard` goes out of scope.
     /// # Ok(()) }
     /// ```
     pub fn mutex(&self, key: impl Into<String>) -> Lock {
         Lock::new(&self.handle, key.into(), Kind::Mutex)
     }
 
-    /// Returns a handle on the read side of a read-write lock: any number of readers hold it at a
-    /// time, or one [`writer`](Self::writer). No I/O.
+    /// Returns a handle to the read side of the read-write lock stored at `key`.
     ///
-    /// First come, first served: a writer waits for earlier readers, and later readers wait for the
-    /// writer. So a task that holds a reader must not acquire another: if a writer arrived in
-    /// between, the task would wait for itself. Over a quorum, acquiring is [`Error::Invalid`]. More
-    /// in [`guide::primitives`](crate::guide::primitives).
+    /// The lock can be held by any number of readers or by a single [`writer`](Self::writer). This
+    /// method does not contact Redis.
     ///
-    /// Each waiting reader sends its own heartbeats, of roughly 0.1 ms of server time each. Ten thousand
-    /// can saturate a server, and a release that admits a thousand blocks Redis for tens of milliseconds.
-    /// To avoid that, let many tasks share one reader's guard in an `Arc`, and replace the guard from time
-    /// to time so that writers get their turn.
+    /// The lock is fair and serves waiters in FIFO order: a writer waits for the readers that came
+    /// before it, and readers that come later wait for the writer. For this reason, a task that
+    /// holds a read lock must not acquire a second one on the same key. If a writer arrived in
+    /// between, the task would deadlock.
+    ///
+    /// Read-write locks are not supported on a quorum, where acquiring one fails with
+    /// [`Error::Invalid`]. See [`guide::primitives`](crate::guide::primitives) for more details.
+    ///
+    /// # Performance
+    ///
+    /// Each waiting reader sends its own heartbeats, which take roughly 0.1 ms of server time each.
+    /// Ten thousand waiting readers can saturate a server, and a release that admits a thousand
+    /// readers blocks Redis for tens of milliseconds. To avoid this, share one read guard between
+    /// many tasks using an `Arc`, and replace the guard periodically so that writers do not starve.
     ///
     /// # Examples
     ///
@@ -484,11 +558,14 @@ impl Locker {
         Lock::new(&self.handle, key.into(), Kind::Reader)
     }
 
-    /// Returns a handle on the write side of a read-write lock: one writer holds it at a time, and
-    /// no [`reader`](Self::reader) beside it. No I/O.
+    /// Returns a handle to the write side of the read-write lock stored at `key`.
     ///
-    /// [`LockGuard::downgrade`](crate::LockGuard::downgrade) turns a writer into a reader without
-    /// letting another writer in. There is no upgrade: two readers that wanted it would deadlock.
+    /// A writer has exclusive access. While it holds the lock, no other writer or
+    /// [`reader`](Self::reader) can acquire it. This method does not contact Redis.
+    ///
+    /// Use [`LockGuard::downgrade`](crate::LockGuard::downgrade) to turn a write lock into a read
+    /// lock without letting another writer in. Upgrading is not supported, because two readers that
+    /// both tried to upgrade would deadlock.
     ///
     /// # Examples
     ///
@@ -504,12 +581,19 @@ impl Locker {
         Lock::new(&self.handle, key.into(), Kind::Writer)
     }
 
-    /// Returns a handle on one permit of a semaphore: at most `limit` are held at a time. No I/O.
+    /// Returns a handle to one permit of the semaphore stored at `key`.
     ///
-    /// The limit belongs to the handle: if handles on one key differ, each acquisition uses its own. A
-    /// lower limit takes no permits away from their holders. First come, first served, however many
-    /// permits are requested. The permits of a crashed holder are free after its own TTL. Over a
-    /// quorum, acquiring is [`Error::Invalid`].
+    /// At most `limit` permits can be held at the same time. This method does not contact Redis.
+    ///
+    /// The semaphore is fair: waiters are served in FIFO order, regardless of how many permits they
+    /// request. If a holder crashes, its permits become available again when its own TTL expires.
+    ///
+    /// The limit is a property of the handle, not of the key. If handles to the same key have
+    /// different limits, each acquire is checked against the limit of its own handle. Using a lower
+    /// limit never takes permits away from existing holders.
+    ///
+    /// Semaphores are not supported on a quorum, where acquiring a permit fails with
+    /// [`Error::Invalid`].
     ///
     /// # Examples
     ///
@@ -528,10 +612,13 @@ impl Locker {
         self.permits(key, 1, limit)
     }
 
-    /// Returns a handle on several permits of a semaphore, acquired together or not at all; see
-    /// [`permit`](Self::permit). No I/O.
+    /// Returns a handle to `count` permits of the semaphore stored at `key`.
     ///
-    /// `count` is from 1 to `limit`, and `limit` below 2^40; else acquiring is [`Error::Invalid`].
+    /// The permits are acquired all together or not at all. In every other respect, this works like
+    /// [`permit`](Self::permit). This method does not contact Redis.
+    ///
+    /// `count` must be between 1 and `limit`, and `limit` must be less than 2^40. Otherwise,
+    /// acquiring the permits fails with [`Error::Invalid`].
     ///
     /// # Examples
     ///
@@ -539,7 +626,8 @@ impl Locker {
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
     /// let locker = redlease::Locker::in_memory();
     /// let _guard = locker.permits("lock:reports", 6, 8).lock().await?;
-    /// assert!(locker.permits("lock:reports", 3, 8).try_lock().await?.is_none()); // only two are free
+    /// // Only two permits are left.
+    /// assert!(locker.permits("lock:reports", 3, 8).try_lock().await?.is_none());
     /// # Ok(()) }
     /// ```
     #[doc(alias = "semaphore")]
@@ -547,43 +635,56 @@ impl Locker {
         Lock::new(&self.handle, key.into(), Kind::Permits { count, limit })
     }
 
-    /// Returns a handle on the [mutexes](Self::mutex) of several keys, which are held together or
-    /// not at all. No I/O.
+    /// Returns a handle that locks the [mutexes](Self::mutex) of several keys together.
     ///
-    /// The guard has one lease: its deadline is the earliest of all keys, and it is lost when any
-    /// of them is. It has one [fencing token](crate::LockGuard::fencing_token), larger than all earlier
-    /// tokens of any of the keys. The lock excludes every other lock on any of its keys: mutexes, those
-    /// of other libraries, and other locks on several keys.
+    /// Acquiring it gives you either all of the keys or none of them. It excludes every other lock
+    /// on any of those keys, whether that is a plain mutex, another multi-key lock, or a lock taken
+    /// by another library. This method does not contact Redis.
     ///
-    /// The keys are acquired in the byte order of their names, whatever order you pass them in, so two
-    /// locks on some of the same keys never deadlock. A key that is passed twice counts once. Without
-    /// any key, acquiring returns [`Error::Invalid`](crate::Error::Invalid).
+    /// The guard has a single lease, whose deadline is the earliest deadline among the keys. If any
+    /// key is lost, the whole guard is lost. It also has a single [fencing
+    /// token](crate::LockGuard::fencing_token), which is greater than every earlier token for any
+    /// of the keys.
+    ///
+    /// Keys are always acquired in the byte order of their names, regardless of the order in which
+    /// you pass them, so two locks with overlapping keys cannot deadlock. Duplicate keys are
+    /// ignored. If `keys` is empty, acquiring the lock fails with
+    /// [`Error::Invalid`](crate::Error::Invalid).
     ///
     /// # Waiting
     ///
-    /// Each key has its own queue, first come, first served. While a call waits for one key, it holds
-    /// those that sort before it, and nobody else can have them. If it loses one of them in that time, it
-    /// releases all and starts again. A call that is neither polled nor dropped while it waits holds its
-    /// keys for at most 1.5 seconds and a TTL.
+    /// Each key has its own FIFO queue. While a call waits for one key, it holds all keys that sort
+    /// before it, which makes them unavailable to other callers. If it loses one of those keys
+    /// while waiting, it releases all of them and starts over. If you stop polling a waiting call
+    /// without dropping it, it keeps its keys for at most 1.5 seconds plus one TTL.
     ///
-    /// If [`try_lock`](Lock::try_lock) or a limited wait returns `None`, all keys are released. The keys
-    /// are not handed over within the process; [`handover_for`](Lock::handover_for) has no effect.
+    /// When [`try_lock`](Lock::try_lock) or a call with a timeout returns `None`, all keys are
+    /// released. Multi-key locks are never handed over directly between tasks in the same process,
+    /// so [`handover_for`](Lock::handover_for) has no effect on them.
     ///
     /// # Cost
     ///
-    /// On one server, and for keys in one slot of a cluster, up to 64 free keys are acquired by one
-    /// request, renewed together, and released by one. Over several slots, over a quorum, and behind a
-    /// proxy with several servers, they are acquired one after another.
+    /// On a single server, or when the keys are in the same cluster slot, up to 64 free keys are
+    /// acquired in one request, renewed together, and released in one request. The keys are
+    /// acquired one at a time if they span several slots, on a quorum, and behind a proxy with
+    /// several servers.
     ///
-    /// When the limit of [`try_lock_for`](Lock::try_lock_for) is over, the remaining keys are requested
-    /// 64 at a time, with 500 ms for each reply. So the call ends a few round trips after its limit, and
-    /// one more for each 64 keys. Two such last attempts that share several keys, but not the first, can
-    /// both return `None`.
+    /// When the timeout of [`try_lock_for`](Lock::try_lock_for) expires, the call makes a final
+    /// attempt to acquire the remaining keys. It requests them in batches of 64 and waits up to
+    /// 500 ms for each reply. As a result, the call returns a few round trips after its timeout,
+    /// plus one more round trip for every 64 keys. If two final attempts overlap on several keys
+    /// but start with different ones, both can return `None`.
     ///
     /// # Limits
     ///
-    /// The order does not prevent a [deadlock](crate::guide::primitives#deadlocks) of a task that holds one lock
-    /// and then acquires another, or one of its own keys again: pass all keys at once.
+    /// Sorting the keys only prevents deadlocks within a single call. A task can still
+    /// [deadlock](crate::guide::primitives#deadlocks) if it holds one lock while acquiring another,
+    /// or if it tries to acquire a key that it already holds. To avoid this, pass all the keys you
+    /// need in one call.
+    ///
+    /// On a cluster or a quorum, a `try_lock` that fails may briefly hold some of its keys. For
+    /// example, if `b` is taken, `all(["a", "b"]).try_lock()` can hold `a` for a moment, which can
+    /// make a concurrent `try_lock` on `a` return `None`.
     ///
     /// # Examples
     ///
@@ -600,44 +701,54 @@ impl Locker {
         Lock::all(&self.handle, keys.into_iter().map(Into::into))
     }
 
-    /// Takes over a lock with the string that [`into_lease`](LockGuard::into_lease) returned, on this
-    /// machine or another.
+    /// Takes over a lock using the string returned by [`into_lease`](LockGuard::into_lease).
     ///
-    /// The lock is never free in between, and waiters keep their places. The guard has a new
-    /// [fencing token](LockGuard::fencing_token), larger than that of the previous guard (a reader's may
-    /// be the same). Only the first call for a lease succeeds, so a job that is delivered twice runs
-    /// once.
+    /// The string can come from any process, on this machine or another. The lock stays taken
+    /// throughout the transfer, and waiters keep their places in the queue. The returned guard has
+    /// a new [fencing token](LockGuard::fencing_token) that is greater than the previous guard's,
+    /// except that a reader's token may stay the same.
     ///
-    /// This locker must use the same Redis. The string contains the key, with the prefix of the locker
-    /// that it comes from, and the TTL, which starts again. The lease is renewed every third of the TTL;
-    /// all other options are the defaults of this locker.
+    /// A lease can only be adopted once, so a job that is delivered twice does not run twice.
+    ///
+    /// This locker must be connected to the same Redis deployment as the original one. The string
+    /// contains the key, including the original locker's prefix, and the TTL. Adopting restarts the
+    /// TTL, and the lease is then renewed every third of the TTL. All other options come from this
+    /// locker's defaults.
     ///
     /// # Cancel safety
     ///
-    /// A cancelled call may have taken the lock over. Then it is released in the background; if not,
-    /// the lease can still be adopted.
+    /// If the call is cancelled after it has taken over the lock, the lock is released in the
+    /// background. If it is cancelled before that, the lease can still be adopted.
     ///
     /// # Errors
     ///
-    /// [`Error::Lost`] if the lease has ended or was already adopted. Its
-    /// [reason](crate::Lost::reason) is [`Stolen`](crate::LostReason::Stolen) if somebody else has the
-    /// mutex, perhaps by adopting the same lease, and [`Removed`](crate::LostReason::Removed) in all
-    /// other cases: the lease was not adopted within its TTL, or was adopted and released.
-    ///
-    /// [`Error::Invalid`] for a string that `into_lease` did not return, or that a newer version of this
-    /// crate wrote, and for a locker over a quorum. A string that was cut short is `Invalid`, too, and
-    /// leaves the lease as it is. A cut in the string's last part, the owner label, is found by comparing with
-    /// Redis, so such a string is `Lost` once the lease has ended.
-    ///
-    /// [`Error::Unavailable`] if Redis did not respond for [`outage_limit`](crate::Lock::outage_limit): as
-    /// with a cancelled call, the lock may have been taken over. [`Error::Refused`] if Redis refuses
-    /// permanently, [`Error::Closed`] if the locker is closed.
+    /// * [`Error::Lost`] if the lease has expired or was already adopted. The
+    ///   [reason](crate::Lost::reason) is [`Stolen`](crate::LostReason::Stolen) if the lock is a
+    ///   mutex and has another holder, who may have adopted this same lease. In all other cases it
+    ///   is [`Removed`](crate::LostReason::Removed), which means that the lease was not adopted
+    ///   within its TTL, or was adopted and then released.
+    /// * [`Error::Invalid`] if the string was not produced by `into_lease`, if it was produced by a
+    ///   newer version of this crate, or if this locker uses a quorum.
+    /// * [`Error::Invalid`] if the string was truncated. The lease itself is not affected.
+    ///   Truncation within the owner label at the end of the string can only be detected by
+    ///   comparing it with the value in Redis, so once the lease has ended, such a string returns
+    ///   `Lost` instead.
+    /// * [`Error::Unavailable`] if Redis does not respond within
+    ///   [`outage_limit`](crate::Lock::outage_limit). As with cancellation, the call may already
+    ///   have taken over the lock.
+    /// * [`Error::Refused`] if Redis rejects the request with a permanent error.
+    /// * [`Error::Closed`] if the locker has been closed.
     ///
     /// # Panics
     ///
-    /// Outside of a tokio runtime with I/O and time enabled.
+    /// Panics if called outside of a tokio runtime with I/O and time enabled.
     ///
     /// # Examples
+    ///
+    /// This worker skips a job whose lease cannot be adopted. Note that `Lost` does not mean the
+    /// job was completed. If a worker crashes after adopting the lease, the redelivered job also
+    /// gets `Lost`. If every job must finish, check whether it was done, and if not, acquire the
+    /// lock again.
     ///
     /// ```
     /// use redlease::Error;
@@ -673,40 +784,54 @@ impl Locker {
         adopted
     }
 
-    /// Returns the locks that are held and whose names begin with `prefix`, of any kind and any process,
-    /// sorted by name. For operators.
+    /// Lists the currently held locks whose names start with `prefix`, sorted by name.
     ///
-    /// `prefix` is plain text, not a pattern, and follows [`Builder::prefix`]. A lock on [several
-    /// keys](Self::all) has an entry for each key. Over a quorum, the list has what a majority has.
+    /// This is intended for operational tooling. The list includes locks of every kind, held by any
+    /// process. A [multi-key lock](Self::all) has one entry per key. On a quorum, a lock is listed
+    /// if a majority of the servers have it.
     ///
-    /// The call scans all keys of each master, a thousand at a time, so Redis goes on serving others.
-    /// [`command_timeout`](Builder::command_timeout) limits each step, not the whole. The list is no
-    /// snapshot: a lock that has the same holder throughout the call is in it, and any other may or may not
-    /// be. A key whose TTL somebody has removed is listed only while its fencing counter exists.
+    /// `prefix` is matched literally rather than as a pattern, and is appended to
+    /// [`Builder::prefix`].
     ///
-    /// Locks are recognized by their values, `<uuid>:<owner label>`. The locks of other libraries are left
-    /// out, and so are keys that the ACL user may not read. Of the application's data, only the first 300
-    /// bytes of a string and one member of a sorted set are read. That takes time, and counts as a use for
-    /// Redis's eviction, so pass a prefix that only locks have. A key of the application that has both a
-    /// TTL and a value of that very form cannot be told from a lock.
+    /// This method scans the entire keyspace of every master. It does so a thousand keys at a time,
+    /// so that Redis can keep serving other clients. [`command_timeout`](Builder::command_timeout)
+    /// applies to each step, not to the scan as a whole.
+    ///
+    /// The result is not a consistent snapshot. A lock that keeps the same holder for the duration
+    /// of the call is always included, but other locks may or may not be. If the TTL has been
+    /// removed from a lock's key, the lock is only listed while its fencing counter exists.
+    ///
+    /// Locks are recognized by their values, which have the form `<uuid>:<owner label>`. Locks from
+    /// other libraries are skipped, as are keys that the ACL user is not allowed to read. An
+    /// application key that has both a TTL and a value of exactly this form is indistinguishable
+    /// from a lock.
+    ///
+    /// To tell locks from your application's data, the scan reads at most the first 300 bytes of
+    /// each string and one member of each sorted set. This takes time and counts as an access for
+    /// the Redis eviction policy, so prefer a prefix that only matches locks.
     ///
     /// # Cancel safety
     ///
-    /// Cancelling the call has no effect.
+    /// This method is cancel safe. Cancelling it has no side effects.
     ///
     /// # Errors
     ///
-    /// The list is never cut short:
+    /// This method returns an error rather than a partial list:
     ///
-    /// * [`Error::Unavailable`] if a master fails or is replaced during the call, or a slot of a cluster is
-    ///   moving; over a quorum, if the servers that reply cannot decide who holds a lock. A cluster that
-    ///   changes during the call is scanned again, twice at most.
-    /// * [`Error::Refused`] if the user may not run `SCAN`, `TYPE`, `GETRANGE` or, in a cluster,
-    ///   `CLUSTER NODES`; if the user may read a lock, but lacks the permissions to use it; behind a proxy that
-    ///   spreads the keys over several servers; and if the locker's only server has become one of several
-    ///   masters of a cluster. Without permission for `CLUSTER NODES`, that is noticed only if the server has
-    ///   lost the first, the middle or the last slot.
-    /// * [`Error::Closed`] after [`close`](Self::close), and [`Error::Invalid`] in a fork of the process.
+    /// * [`Error::Unavailable`] if a master fails or is replaced during the call, or if a cluster
+    ///   slot is being migrated. If a cluster changes during the call, the scan is retried up to
+    ///   two times.
+    /// * [`Error::Unavailable`] on a quorum, if the servers that reply are not enough to determine
+    ///   who holds a lock.
+    /// * [`Error::Refused`] if the user is not allowed to run `SCAN`, `TYPE`, `GETRANGE` or, on a
+    ///   cluster, `CLUSTER NODES`, or if the user can read a lock but lacks the permissions to use
+    ///   it.
+    /// * [`Error::Refused`] if the locker is behind a proxy that shards keys across several
+    ///   servers, or if its only server has since become one of several masters in a cluster.
+    ///   Without permission to run `CLUSTER NODES`, the latter is only detected if the server no
+    ///   longer owns the first, middle or last slot.
+    /// * [`Error::Closed`] if the locker has been [closed](Self::close).
+    /// * [`Error::Invalid`] if called in a forked child process.
     ///
     /// # Examples
     ///
@@ -725,8 +850,8 @@ impl Locker {
         if self.handle.table.is_closed() {
             return Err(Error::Closed { key: None });
         }
-        // Only the checks on connecting show that an address has just a part of the keys, and a lazy
-        // locker may not have run them yet.
+        // The checks that run on connecting are the only way to detect that an address serves just
+        // part of the keyspace, and a lazy locker may not have run them yet.
         self.clone().connected().await?;
         let settings = &self.handle.settings;
         let prefix = format!("{}{prefix}", settings.prefix);
@@ -738,46 +863,52 @@ impl Locker {
         let listing = listing.map_err(|fault| fault.into_error(None))?;
         let locks = listing.into_iter().filter_map(|(key, holders)| {
             let name = key.strip_prefix(&*settings.prefix)?.to_owned();
-            // The prefix alone is the key of another locker's lock.
+            // A key that is exactly our prefix would have an empty name, so it belongs to another
+            // locker.
             (!name.is_empty()).then_some(LockInfo { name, holders })
         });
         Ok(locks.collect())
     }
 
-    /// Fails all waiters, releases every guard, and waits for the releases, for at most `timeout`.
+    /// Closes the locker, releases all of its locks, and waits up to `timeout` for the releases to
+    /// complete.
     ///
-    /// Also waits for calls of other tasks that acquire a lock, release one or
-    /// [give one away](crate::LockGuard::into_lease), for at most three times
-    /// [`Builder::command_timeout`]. If an acquiring call is not polled in that time, or in half of
-    /// `timeout`, whatever Redis has granted it is released. An `unlock` or `into_lease` that is not polled
-    /// can leave its key to the TTL.
+    /// All waiting calls fail, and no further locks can be acquired. Guards that still exist become
+    /// lost with the reason [`LostReason::Closed`](crate::LostReason::Closed). It is safe to call
+    /// this method more than once.
     ///
-    /// Guards that still exist are lost with [`LostReason::Closed`](crate::LostReason::Closed); no
-    /// lock can be acquired any more. Closing twice is harmless. Any `timeout` works:
-    /// [`Duration::MAX`] waits until the last release is confirmed or its TTL is over.
+    /// `timeout` can be any duration. With [`Duration::MAX`], the call waits until every release
+    /// has been confirmed or the key's TTL has expired. Note that a Sentinel failover can delay
+    /// releases by up to 2 s, which is longer than the default [`Builder::flush_timeout`].
     ///
-    /// A failover of Sentinel holds releases back for up to 2 s, which is longer than the default
-    /// [`Builder::flush_timeout`].
+    /// This method also waits for other tasks that are in the middle of acquiring, releasing or
+    /// [transferring](crate::LockGuard::into_lease) a lock, for at most three times
+    /// [`Builder::command_timeout`]. If a pending acquire is not polled within that time, or within
+    /// half of `timeout`, any lock that Redis has granted to it is released. A pending `unlock` or
+    /// `into_lease` that is not polled may leave its key in Redis until the TTL expires.
     ///
-    /// With a quorum, the call waits for every server that hangs, or that failed while it had the key of a lock.
-    /// So it can return [`Error::Unavailable`] although a majority has released all locks. While a locker lives,
-    /// it sends a server that comes back the releases that the server missed: those of all keys that it had
-    /// confirmed, and up to 4,096 others.
+    /// On a quorum, the call waits for every server that is unresponsive, or that failed while it
+    /// had a lock's key. It can therefore return [`Error::Unavailable`] even though a majority has
+    /// released every lock. If such a server comes back while the locker still exists, the locker
+    /// sends it the releases that it missed. This covers every key that the server had confirmed,
+    /// and up to 4,096 others.
     ///
     /// # Cancel safety
     ///
-    /// The locker is closed as soon as the call is polled; cancelling it ends only the wait.
+    /// The locker is closed as soon as the returned future is first polled. Cancelling the call
+    /// only stops waiting for the releases.
     ///
     /// # Errors
     ///
-    /// [`Error::Unavailable`] if releases were not confirmed in time. Retries go on until the TTL.
-    ///
-    /// [`Error::Refused`] if Redis refuses the release of a key that has not expired yet, also that of a
-    /// guard that was dropped earlier. Each call tries these releases again.
+    /// * [`Error::Unavailable`] if some releases were not confirmed in time. They are retried in
+    ///   the background until their TTLs expire.
+    /// * [`Error::Refused`] if Redis rejects the release of a key that has not expired yet. This
+    ///   includes the keys of guards that were dropped before the call. Each call to `close`
+    ///   retries these releases.
     ///
     /// # Panics
     ///
-    /// Outside of a tokio runtime with time enabled.
+    /// Panics if called outside of a tokio runtime with time enabled.
     ///
     /// # Examples
     ///
@@ -796,7 +927,7 @@ impl Locker {
         released.map_err(|fault| fault.into_error(None))
     }
 
-    /// Opens the locker's connections, and checks that the servers can keep locks.
+    /// Opens the locker's connections and checks that the servers are suitable for locking.
     pub(crate) async fn connected(self) -> Result<Self, Error> {
         let timeout = self.handle.settings.time_to_connect();
         match self.handle.connect(timeout).await {
@@ -805,8 +936,8 @@ impl Locker {
         }
     }
 
-    /// Whether `lease` is only the beginning of the text of a lease that still holds the lock. `false` if
-    /// Redis does not reply.
+    /// Returns `true` if `lease` is a truncated copy of a lease that still holds the lock. Returns
+    /// `false` if Redis does not reply.
     async fn was_cut_short(&self, key: &Arc<Key>, lease: &LeaseText) -> bool {
         let timeout = self.handle.settings.command_timeout;
         let all = self
@@ -819,28 +950,33 @@ impl Locker {
 }
 
 impl Builder {
-    /// Connects to the server or the deployment of a URL; see [`Locker::connect`].
+    /// Connects to the Redis server or deployment at `url`.
+    ///
+    /// See [`Locker::connect`] for details.
     ///
     /// # Errors
     ///
-    /// Errors and panics are those of [`Locker::connect`], and [`Error::Invalid`] for an invalid
-    /// setting.
+    /// Returns [`Error::Invalid`] if a setting is invalid. Otherwise, this method fails and panics
+    /// in the same cases as [`Locker::connect`].
     pub async fn connect(self, url: impl AsRef<str>) -> Result<Locker, Error> {
         self.connect_lazily(url)?.connected().await
     }
 
-    /// Connects to the server of a [`redis::Client`], for connection settings that a URL cannot
-    /// express. This crate re-exports [`redis`](crate::redis) in the version that it uses.
+    /// Connects using an existing [`redis::Client`].
     ///
-    /// RESP3 is tried first, whatever protocol version the client asks for. For RESP2 alone,
-    /// [`connect`](Self::connect) to a URL that ends with `?protocol=resp2`. `TCP_NODELAY` and keep-alive
-    /// are switched on. A client with TLS needs a Cargo feature for TLS, or is [`Error::Invalid`].
-    /// With the TLS settings of a client, TLS sessions are not resumed.
+    /// Use this for connection settings that cannot be expressed in a URL. This crate re-exports
+    /// the version of [`redis`](crate::redis) that it depends on.
+    ///
+    /// The locker always tries RESP3 first, regardless of the protocol configured on the client. To
+    /// use only RESP2, call [`connect`](Self::connect) with a URL that ends with `?protocol=resp2`.
+    /// `TCP_NODELAY` and TCP keepalive are always enabled. TLS sessions are not resumed when the
+    /// TLS settings come from the client.
     ///
     /// # Errors
     ///
-    /// Errors and panics are those of [`Locker::connect`], and [`Error::Invalid`] for an invalid
-    /// setting.
+    /// Returns [`Error::Invalid`] if a setting is invalid, or if the client uses TLS and none of
+    /// the TLS Cargo features is enabled. Otherwise, this method fails and panics in the same cases
+    /// as [`Locker::connect`].
     ///
     /// # Examples
     ///
@@ -854,12 +990,14 @@ impl Builder {
         self.connect_client_lazily(client)?.connected().await
     }
 
-    /// Connects to a quorum of independent servers by their URLs; see [`Locker::quorum`].
+    /// Connects to a quorum of independent Redis servers (Redlock).
+    ///
+    /// See [`Locker::quorum`] for details.
     ///
     /// # Errors
     ///
-    /// Errors and panics are those of [`Locker::quorum`], and [`Error::Invalid`] for an invalid
-    /// setting.
+    /// Returns [`Error::Invalid`] if a setting is invalid. Otherwise, this method fails and panics
+    /// in the same cases as [`Locker::quorum`].
     pub async fn quorum(
         self,
         urls: impl IntoIterator<Item = impl AsRef<str>>,
@@ -867,15 +1005,18 @@ impl Builder {
         self.quorum_lazily(urls)?.connected().await
     }
 
-    /// Connects to the master that Redis Sentinel names; see [`Locker::sentinel`].
+    /// Connects to a master managed by Redis Sentinel.
+    ///
+    /// See [`Locker::sentinel`] for details.
     ///
     /// # Errors
     ///
-    /// Same as [`Locker::sentinel`], and [`Error::Invalid`] for an invalid setting.
+    /// Returns [`Error::Invalid`] if a setting is invalid, and otherwise the same errors as
+    /// [`Locker::sentinel`].
     ///
     /// # Panics
     ///
-    /// Outside of a tokio runtime with I/O and time enabled.
+    /// Panics if called outside of a tokio runtime with I/O and time enabled.
     ///
     /// # Examples
     ///
@@ -895,15 +1036,18 @@ impl Builder {
         self.sentinel_lazily(urls, master)?.connected().await
     }
 
-    /// Connects to a Redis Cluster by the URLs of some of its servers; see [`Locker::cluster`].
+    /// Connects to a Redis Cluster, given the URLs of one or more of its servers.
+    ///
+    /// See [`Locker::cluster`] for details.
     ///
     /// # Errors
     ///
-    /// Same as [`Locker::cluster`], and [`Error::Invalid`] for an invalid setting.
+    /// Returns [`Error::Invalid`] if a setting is invalid, and otherwise the same errors as
+    /// [`Locker::cluster`].
     ///
     /// # Panics
     ///
-    /// Outside of a tokio runtime with I/O and time enabled.
+    /// Panics if called outside of a tokio runtime with I/O and time enabled.
     ///
     /// # Examples
     ///
@@ -922,11 +1066,13 @@ impl Builder {
         self.cluster_lazily(urls)?.connected().await
     }
 
-    /// Makes a locker without Redis, with its own store; see [`Locker::in_memory`].
+    /// Creates a locker that uses its own in-memory store instead of Redis.
+    ///
+    /// See [`Locker::in_memory`] for details.
     ///
     /// # Errors
     ///
-    /// Same as [`in_memory_on`](Self::in_memory_on).
+    /// Returns the same errors as [`in_memory_on`](Self::in_memory_on).
     ///
     /// # Examples
     ///
@@ -950,21 +1096,23 @@ impl fmt::Debug for Locker {
     }
 }
 
-// A panic in the user's code leaves our state consistent: we do not call that code in the middle of
-// a change, except for wakers and `tracing` subscribers, whose panics are caught.
+// A panic in user code cannot leave our state inconsistent. The only user code that runs in the
+// middle of an update is wakers and `tracing` subscribers, and we catch their panics.
 impl UnwindSafe for Locker {}
 impl RefUnwindSafe for Locker {}
 
 impl InMemory {
-    /// Makes a locker on this store, with the defaults of [`Builder`]. For other settings, see
-    /// [`Builder::in_memory_on`].
+    /// Creates a locker that uses this store, with the default [`Builder`] settings.
     ///
-    /// Each locker acts like a separate process: it shares its locks with the other lockers of the store,
-    /// and nothing else. For code without `async`, use `blocking::Locker::from(store.locker())`.
+    /// Each locker acts like a separate process. It shares locks with the other lockers on this
+    /// store, but nothing else.
+    ///
+    /// To customize the settings, use [`Builder::in_memory_on`]. To get a blocking locker, use
+    /// `blocking::Locker::from(store.locker())`.
     ///
     /// # Panics
     ///
-    /// If the watchdog's thread cannot be spawned.
+    /// Panics if the watchdog thread cannot be spawned.
     ///
     /// # Examples
     ///

@@ -1,4 +1,4 @@
-//! Puts a locker together and starts its watchdog: the methods of `Builder` that do so without I/O.
+//! The `Builder` methods that assemble a locker and start its watchdog without doing any I/O.
 
 use std::sync::Arc;
 
@@ -32,17 +32,20 @@ use crate::watchdog::{CoreHandle, LockerCore, Settings};
 const MIN_SERVERS: usize = 3;
 
 impl Builder {
-    /// Makes a locker for the server or the deployment of a URL, which need not be running yet. The
-    /// URLs are those of [`Locker::connect`].
+    /// Creates a locker for `url` without connecting to it.
     ///
-    /// Does no I/O, and needs no runtime. The first acquire connects, and makes all the checks of
-    /// [`connect`](Self::connect) before it can be granted a lock. An unreachable server is then
-    /// retried for [`outage_limit`](crate::Lock::outage_limit), as at any other time.
+    /// This method accepts the same URLs as [`Locker::connect`]. It performs no I/O and does not
+    /// need a runtime, so Redis does not have to be running yet.
+    ///
+    /// The locker connects the first time you acquire a lock, and runs all the checks of
+    /// [`connect`](Self::connect) before that lock can be granted. If the server is unreachable at
+    /// that point, the acquire retries for up to [`outage_limit`](crate::Lock::outage_limit) as
+    /// usual.
     ///
     /// # Errors
     ///
-    /// [`Error::Invalid`] for a malformed URL or an invalid setting, or if the watchdog's thread
-    /// cannot be spawned.
+    /// Returns [`Error::Invalid`] if the URL is malformed, a setting is invalid, or the watchdog
+    /// thread cannot be spawned.
     ///
     /// # Examples
     ///
@@ -68,12 +71,13 @@ impl Builder {
         parts.start_on_server(info)
     }
 
-    /// Makes a locker for the server of a `redis::Client` that need not be running yet; see
-    /// [`connect_lazily`](Self::connect_lazily).
+    /// Creates a locker from a `redis::Client` without connecting to the server.
+    ///
+    /// See [`connect_lazily`](Self::connect_lazily) for details.
     ///
     /// # Errors
     ///
-    /// Same as [`connect_lazily`](Self::connect_lazily).
+    /// Returns the same errors as [`connect_lazily`](Self::connect_lazily).
     pub fn connect_client_lazily(self, client: Client) -> Result<Locker, Error> {
         let parts = LockerParts::new(self, Clock::System)?;
         let info = client.get_connection_info().clone();
@@ -81,13 +85,15 @@ impl Builder {
         parts.start_on_server(info)
     }
 
-    /// Makes a locker for a quorum of servers that need not be running yet; the first acquire
-    /// connects to a majority. See [`connect_lazily`](Self::connect_lazily).
+    /// Creates a locker for a quorum of servers without connecting to them.
+    ///
+    /// The locker connects to a majority of the servers the first time you acquire a lock. See
+    /// [`connect_lazily`](Self::connect_lazily) for details.
     ///
     /// # Errors
     ///
-    /// Same as [`connect_lazily`](Self::connect_lazily), and [`Error::Invalid`] for fewer than
-    /// three servers or the same server twice.
+    /// Returns the same errors as [`connect_lazily`](Self::connect_lazily), and [`Error::Invalid`]
+    /// if there are fewer than three servers or a server is listed twice.
     ///
     /// # Examples
     ///
@@ -96,7 +102,7 @@ impl Builder {
     ///
     /// let locker = Locker::builder().quorum_lazily(["redis://a/", "redis://b/", "redis://c/"])?;
     ///
-    /// let error = Locker::builder().quorum_lazily(["redis://a/"]).expect_err("one is no quorum");
+    /// let error = Locker::builder().quorum_lazily(["redis://a/"]).expect_err("too few servers");
     /// assert!(error.to_string().contains("`Locker::connect`"));
     /// # Ok::<(), redlease::Error>(())
     /// ```
@@ -106,8 +112,8 @@ impl Builder {
     ) -> Result<Locker, Error> {
         let parts = LockerParts::new(self, Clock::System)?;
         if parts.settings.options.replicas > 0 {
-            let problem = "wait_for_replicas cannot be used over a quorum, whose servers take the \
-                           place of replicas";
+            let problem = "wait_for_replicas cannot be used with a quorum, which relies on \
+                           independent servers instead of replicas";
             return Err(Error::invalid(None, problem));
         }
         let listener = QuorumPushListener::new(parts.push_listener());
@@ -128,13 +134,15 @@ impl Builder {
         parts.start(Arc::new(Quorum::new(members, &listener)))
     }
 
-    /// Makes a locker for the master that Redis Sentinel names, where neither need be running yet:
-    /// [`sentinel`](Self::sentinel) without I/O. See [`connect_lazily`](Self::connect_lazily).
+    /// Creates a locker for a master managed by Redis Sentinel without connecting to it.
+    ///
+    /// This is the lazy version of [`sentinel`](Self::sentinel). Neither the master nor the
+    /// sentinels have to be running yet. See [`connect_lazily`](Self::connect_lazily) for details.
     ///
     /// # Errors
     ///
-    /// Same as [`connect_lazily`](Self::connect_lazily), and [`Error::Invalid`] if there is no
-    /// sentinel, the same one twice, or an invalid name of the master.
+    /// Returns the same errors as [`connect_lazily`](Self::connect_lazily), and [`Error::Invalid`]
+    /// if `urls` is empty, a sentinel is listed twice, or the master name is invalid.
     ///
     /// # Examples
     ///
@@ -152,8 +160,8 @@ impl Builder {
         let master = master.as_ref();
         let parts = LockerParts::new(self, Clock::System)?;
         let any_has_tls = url::has_tls(master) || urls.iter().any(|url| url::has_tls(url.as_ref()));
-        // The certificates are only for URLs with TLS. If there is no such URL, every URL gets
-        // them, and parsing fails because they need TLS.
+        // Certificates only apply to the URLs that use TLS. If none of them does, pass the
+        // certificates anyway, so that parsing fails instead of silently ignoring them.
         let parse = |url: &str| {
             if any_has_tls && !url::has_tls(url) {
                 url::parse(url, &Certificates::default())
@@ -169,13 +177,15 @@ impl Builder {
         Ok(locker)
     }
 
-    /// Makes a locker for a Redis Cluster that need not be running yet: [`cluster`](Self::cluster)
-    /// without I/O. See [`connect_lazily`](Self::connect_lazily).
+    /// Creates a locker for a Redis Cluster without connecting to it.
+    ///
+    /// This is the lazy version of [`cluster`](Self::cluster). See
+    /// [`connect_lazily`](Self::connect_lazily) for details.
     ///
     /// # Errors
     ///
-    /// Same as [`connect_lazily`](Self::connect_lazily), and [`Error::Invalid`] if there is no URL,
-    /// or one with a database or a unix socket.
+    /// Returns the same errors as [`connect_lazily`](Self::connect_lazily), and [`Error::Invalid`]
+    /// if `urls` is empty, or if a URL specifies a database or a Unix socket.
     ///
     /// # Examples
     ///
@@ -210,11 +220,13 @@ impl Builder {
         Ok(locker)
     }
 
-    /// Makes a locker on a store in memory; see [`InMemory::locker`].
+    /// Creates a locker that uses the given in-memory store.
+    ///
+    /// See [`InMemory::locker`] for details.
     ///
     /// # Errors
     ///
-    /// [`Error::Invalid`] for an invalid setting, or if the watchdog's thread cannot be spawned.
+    /// Returns [`Error::Invalid`] if a setting is invalid or the watchdog thread cannot be spawned.
     ///
     /// # Examples
     ///
@@ -233,14 +245,14 @@ impl Builder {
     /// ```
     pub fn in_memory_on(self, store: &InMemory) -> Result<Locker, Error> {
         let memory = &store.0;
-        // A store in memory has no failovers.
+        // An in-memory store never fails over, so there are no replicas to wait for.
         let parts = LockerParts::new(self.wait_for_replicas(0), memory.clock().clone())?;
         memory.add_locker(Arc::downgrade(&parts.push_listener()));
         parts.start(Arc::clone(memory) as _)
     }
 }
 
-/// What every locker needs, whatever its backend.
+/// The parts that every locker needs, regardless of its backend.
 struct LockerParts {
     settings: Settings,
     clock: Clock,
@@ -248,7 +260,7 @@ struct LockerParts {
 }
 
 impl LockerParts {
-    /// Checks the builder's settings, and makes an empty lock table.
+    /// Validates the builder's settings and creates an empty lock table.
     fn new(builder: Builder, clock: Clock) -> Result<Self, Error> {
         Ok(Self {
             settings: builder.check()?,
@@ -257,7 +269,7 @@ impl LockerParts {
         })
     }
 
-    /// The receiver of the backend's pushes: the lock table.
+    /// Returns the lock table as the listener for the backend's push notifications.
     fn push_listener(&self) -> Arc<dyn PushListener> {
         Arc::clone(&self.table) as _
     }
@@ -277,7 +289,7 @@ impl LockerParts {
         })
     }
 
-    /// Makes a router whose connections all lead to one server.
+    /// Creates a router that sends every request to the same server.
     fn router(
         &self,
         info: ConnectionInfo,
@@ -310,7 +322,7 @@ impl LockerParts {
         self.start(Arc::new(server))
     }
 
-    /// Starts the watchdog: on a thread of its own, unless a test has paused the clock.
+    /// Starts the watchdog. It gets its own thread, unless a test has paused the clock.
     fn start(self, backend: Arc<dyn Backend>) -> Result<Locker, Error> {
         let Self {
             settings,
@@ -336,7 +348,7 @@ impl LockerParts {
     }
 }
 
-/// Refuses a quorum with too few servers, and warns about an even number of them.
+/// Rejects a quorum with too few servers, and warns if the number of servers is even.
 fn check_quorum_size(servers: usize) -> Result<(), Error> {
     if servers < MIN_SERVERS {
         let mut problem = format!("a quorum needs at least {MIN_SERVERS} servers, not {servers}");
