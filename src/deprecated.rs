@@ -1,4 +1,4 @@
-//! Former names and forms of methods. They keep working, and are left out of the documentation.
+//! Deprecated methods. They still work, but are hidden from the documentation.
 
 use std::time::Duration;
 
@@ -47,13 +47,13 @@ impl blocking::Lock {
     }
 }
 
-/// What the deprecated `release` and `release_after` return.
+/// The result of the deprecated `release` and `release_after` methods.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Released {
-    /// The key was no longer ours when the release arrived: the lease had been lost before.
+    /// The lease had already been lost when the release reached Redis.
     AlreadyLost,
-    /// The key was ours until now.
+    /// The lock was still held, and has been released.
     Freed,
 }
 
@@ -70,8 +70,8 @@ impl LockGuard {
         self.release_keeping(time).await
     }
 
-    /// Releases the lock, and leaves it taken for `time`. Unlike `unlock`, this also waits for the release
-    /// of a lease that is known to be lost.
+    /// Releases the lock, leaving it taken for `time`. Unlike `unlock`, this waits for the release
+    /// even if the lease is known to be lost.
     async fn release_keeping(self, time: Duration) -> Result<Released, Error> {
         self.set_min_hold(time);
         self.handle.check_process(Some(self.lock.name()))?;

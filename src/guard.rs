@@ -1,4 +1,5 @@
-//! `LockGuard`: a lock that is held. The renewal, the release on drop and the loss are in `watchdog/`.
+//! `LockGuard`, the handle to a held lock. Renewal, release on drop and loss detection are
+//! implemented in `watchdog/`.
 
 use std::fmt;
 use std::mem;
@@ -17,12 +18,13 @@ use crate::lease::text::LeaseText;
 use crate::types::options::wait_of;
 use crate::watchdog::{CoreHandle, GuardLifetime, Held};
 
-/// A lock that is held. Dropping it releases the lock.
+/// An RAII guard for a held lock. The lock is released when the guard is dropped.
 ///
-/// While the guard lives, a watchdog on a background thread renews its lease. If the lease is lost
-/// all the same, the guard tells you the moment it is lost: [`is_lost`](Self::is_lost) by the clock
-/// alone, [`lost`](Self::lost) through a token. Tasks that work under the lock need
-/// [`ended`](Self::ended), which a release fires as well.
+/// For as long as the guard exists, a watchdog on a background thread renews its lease. The lease
+/// can still be lost, for example if Redis is unreachable for too long. Call
+/// [`is_lost`](Self::is_lost) to check for this, or use [`lost`](Self::lost) to get a cancellation
+/// token that you can wait on. If you spawn tasks that rely on the lock, give them the token from
+/// [`ended`](Self::ended) instead, which is also cancelled when the lock is released.
 ///
 /// # Examples
 ///
@@ -31,63 +33,73 @@ use crate::watchdog::{CoreHandle, GuardLifetime, Held};
 /// # let locker = redlease::Locker::in_memory();
 /// # async fn settle(token: u64) {}
 /// let guard = locker.mutex("lock:invoice:42").lock().await?;
-/// settle(guard.fencing_token()).await; // the lease is renewed meanwhile
-/// guard.ensure_held()?; // an error if it was lost all the same
-/// guard.unlock().await?; // an error, too, if the lease was lost
+/// settle(guard.fencing_token()).await; // the lease is renewed in the background
+/// guard.ensure_held()?; // fails if the lease has been lost
+/// guard.unlock().await?; // also fails if the lease has been lost
 /// # Ok(()) }
 /// ```
 ///
 /// # Dropping
 ///
-/// A drop leaves the release to the watchdog, and never panics. It works in a task, on a plain thread,
-/// after the runtime has ended, and while unwinding. To wait for the release, and to learn whether the
-/// lease was lost, call [`unlock`](Self::unlock).
+/// Dropping a guard asks the watchdog to release the lock, and never panics. You can drop a guard
+/// in a task, on a regular thread, after the runtime has shut down, or while unwinding from a
+/// panic. If you want to wait for the release and find out whether the lease was lost, call
+/// [`unlock`](Self::unlock) instead.
 ///
-/// A drop returns at once, unless the guard is the [last handle](crate::Locker#dropping) of its locker.
-/// That drop blocks its thread until the release is confirmed, for at most
+/// Dropping does not block, unless the guard is the [last handle](crate::Locker#dropping) to its
+/// locker. In that case, it blocks the current thread until Redis confirms the release, for at most
 /// [`Builder::flush_timeout`](crate::Builder::flush_timeout).
 ///
-/// A guard that is leaked with [`std::mem::forget`] is renewed for as long as the process lives.
+/// If you leak a guard with [`std::mem::forget`], its lease is renewed until the process exits.
 ///
-/// While about 500 releases of dropped guards are queued, all new acquisitions of that locker wait. If the
-/// caller's time limit ends first, the result is [`Error::Unavailable`]. So a slow link limits how many
-/// guards a locker can drop: 100,000 a second with a round trip of 10 ms. [`unlock`](Self::unlock) does not
-/// use this queue.
+/// Releases from dropped guards go through a queue, which applies backpressure: once it contains
+/// about 500 releases, all new attempts to acquire a lock through the same locker wait for it to
+/// shrink. A call that times out while waiting fails with [`Error::Unavailable`]. This means that
+/// network latency limits how fast a locker can drop guards, for example to 100,000 per second with
+/// a round trip of 10 ms. [`unlock`](Self::unlock) bypasses the queue.
 ///
 /// # How soon a loss is noticed
 ///
-/// A lease that was not renewed is lost exactly at its deadline. If the key of a mutex is deleted or
-/// overwritten, the holder is notified at once, but no sooner than 50 ms after acquiring. It learns of the loss
-/// only at its next renewal, or from a [watch](crate::Watch) of the key on the same locker, if:
+/// If a lease cannot be renewed, the guard reports the loss exactly at the lease's deadline.
 ///
-/// * the guard is a reader, a writer or holds permits;
-/// * the server has no client tracking, as on several managed services;
-/// * the key vanished through `SWAPDB`, which Redis does not report.
+/// If the key of a mutex is deleted or overwritten, Redis notifies the holder immediately. However,
+/// the guard only asks for these notifications once it has held the lock for about 50 ms, which
+/// saves a request for locks that are held briefly. If the key is deleted or overwritten earlier
+/// than that, the guard finds out when the 50 ms have elapsed. The same delay applies after you
+/// call [`renew`](Self::renew).
 ///
-/// With [`auto_renew(false)`](crate::Lock::auto_renew), only the guard's own requests find such a loss.
+/// There is no such notification in the following cases. The guard instead finds out at its next
+/// renewal, or through a [watch](crate::Watch) on the same key and locker.
+///
+/// * The guard is for a reader, a writer or semaphore permits.
+/// * The server does not support client tracking, which is true of several managed services.
+/// * The key disappeared because of `SWAPDB`, which Redis does not report.
+///
+/// With [`auto_renew(false)`](crate::Lock::auto_renew), a deleted or overwritten key is only
+/// detected when you call a method on the guard that contacts Redis.
 ///
 /// # Limits
 ///
-/// A lease does not stop anybody: a process that was paused after it called `is_lost` may continue when
-/// somebody else has the lock. If that could do damage, check the
-/// [`fencing_token`](Self::fencing_token) where the data is stored. For data in the same Redis,
-/// [`commit`](Self::commit) does that in one step.
+/// A lease cannot stop a running process. If yours is paused right after `is_lost` returns `false`,
+/// it may resume after another process has acquired the lock. If that could cause damage, have your
+/// database check the [`fencing_token`](Self::fencing_token). For data in the same Redis as the
+/// lock, [`commit`](Self::commit) performs the check and the write atomically.
 #[doc(alias = "lease")]
 #[must_use = "dropping the guard releases the lock: bind it to `_guard`, not to `_`"]
 #[clippy::has_significant_drop]
 pub struct LockGuard {
-    // Dropped before the lock. Empty until `ended` is called.
+    // Must be dropped before `lock`. Initialized by the first call to `ended`.
     end: OnceLock<FireEndOnDrop>,
-    // The guard has no `Drop` of its own: that of `HeldLock` or `HeldKeys` in this field releases the
-    // lock. Both are in `watchdog/release/on_drop.rs`.
+    // `LockGuard` does not implement `Drop` itself. The lock is released by the `Drop` impl of the
+    // `HeldLock` or `HeldKeys` in this field; see `watchdog/release/on_drop.rs`.
     pub(crate) lock: Held,
-    // Dropped after the lock, because it reports the release.
+    // Must be dropped after `lock`, because it reports the release.
     _lifetime: GuardLifetime,
-    // Dropped after the lock, so that the last handle waits for its release.
+    // Must be dropped after `lock`, so that if this is the last handle, it waits for the release.
     pub(crate) handle: Arc<CoreHandle>,
 }
 
-/// Fires the tokens of [`LockGuard::ended`] when it is dropped.
+/// Cancels the tokens returned by [`LockGuard::ended`] when dropped.
 struct FireEndOnDrop(Arc<Lease>);
 
 impl Drop for FireEndOnDrop {
@@ -106,8 +118,8 @@ impl LockGuard {
         }
     }
 
-    /// Returns the key of the lock, with the prefix of the locker. For a lock on [several
-    /// keys](crate::Locker::all), this is the first.
+    /// Returns the lock's key, including the locker's prefix. If the lock covers [several
+    /// keys](crate::Locker::all), this returns the first one.
     ///
     /// # Examples
     ///
@@ -123,7 +135,8 @@ impl LockGuard {
         self.lock.name()
     }
 
-    /// Returns all keys of the lock, with the prefix of the locker, in the order of their names.
+    /// Returns an iterator over all of the lock's keys, sorted by name and including the locker's
+    /// prefix.
     ///
     /// # Examples
     ///
@@ -138,12 +151,15 @@ impl LockGuard {
         leases.map(|held| &**held.claim.key.name())
     }
 
-    /// Returns the value that this acquisition has in Redis: `<uuid>:<owner label>`, after
-    /// `reader:`, `writer:` or `permit:` if the lock is not a mutex.
+    /// Returns the value that identifies this holder in Redis.
     ///
-    /// [`Holder::value`](crate::Holder::value) is the same. A writer keeps its value when it is
-    /// [downgraded](Self::downgrade). With several keys, each has a value of its own; this is the
-    /// value of the first key.
+    /// For a mutex, the value has the form `<uuid>:<owner label>`. Other kinds of lock prefix it
+    /// with `reader:`, `writer:` or `permit:`. This is the same value that other processes see in
+    /// [`Holder::value`](crate::Holder::value).
+    ///
+    /// A writer keeps its value when it is [downgraded](Self::downgrade). If the lock covers
+    /// several keys, each key has its own value, and this method returns the value of the first
+    /// key.
     ///
     /// # Examples
     ///
@@ -159,11 +175,17 @@ impl LockGuard {
         self.lock.value()
     }
 
-    /// Returns whether the lease is over.
+    /// Returns `true` if the lease has been lost.
     ///
-    /// Compares the clock with the lease's deadline, without I/O and without a lock: so it is `true` from
-    /// the deadline on, whatever state Redis, the network or the runtime is in. If somebody deletes the key
-    /// earlier, it is `true` as soon as Redis has reported that. Once `true`, it stays `true`.
+    /// This method is cheap: it compares the current time with the lease's deadline, without doing
+    /// any I/O or taking a lock. It returns `true` as soon as the deadline passes, regardless of
+    /// the state of Redis, the network or the runtime. Once it has returned `true`, it always will.
+    ///
+    /// If the key is deleted or overwritten before the deadline, this method returns `true` as soon
+    /// as the guard learns about it from Redis. **During the first 50 ms after the lock is
+    /// acquired, the guard is not notified of such changes**, so it can return `false` even though
+    /// the key is gone. See [How soon a loss is noticed](Self#how-soon-a-loss-is-noticed) for
+    /// details. To check with Redis directly, call [`renew`](Self::renew).
     ///
     /// # Examples
     ///
@@ -179,11 +201,15 @@ impl LockGuard {
         self.lock.lease().is_lost()
     }
 
-    /// Returns an error if the lease is over: [`is_lost`](Self::is_lost) for the `?` operator.
+    /// Returns an error if the lease has been lost.
+    ///
+    /// This performs the same check as [`is_lost`](Self::is_lost), but can be used with the `?`
+    /// operator.
     ///
     /// # Errors
     ///
-    /// [`Lost`], with the reason. It converts into [`Error`].
+    /// Returns [`Lost`], which says why the lease was lost. `Lost` converts into [`Error`]. To use
+    /// `?` in a function that returns your own error type, implement `From<Lost>` for that type.
     ///
     /// # Examples
     ///
@@ -192,7 +218,7 @@ impl LockGuard {
     /// # async fn next_page() -> Option<u32> { None }
     /// let guard = redlease::Locker::in_memory().mutex("lock:export").lock().await?;
     /// while let Some(page) = next_page().await {
-    ///     guard.ensure_held()?; // before each step
+    ///     guard.ensure_held()?; // check before each step
     ///     println!("page {page}");
     /// }
     /// # Ok(()) }
@@ -201,17 +227,20 @@ impl LockGuard {
         self.lock.lease().ensure_held()
     }
 
-    /// Returns a token that fires when the lease is lost, and never because of a release.
+    /// Returns a token that is cancelled when the lease is lost. Releasing the lock does not cancel
+    /// it.
     ///
-    /// **Give [`ended`](Self::ended) to the tasks that you spawn**, not this token: after a release, a
-    /// task that waits for `lost` would work on beside the next holder.
+    /// **If you spawn tasks that rely on the lock, give them [`ended`](Self::ended) instead.** A
+    /// task that only waits for `lost` keeps running after you release the lock, at the same time
+    /// as the next holder.
     ///
-    /// It fires at the deadline even if every thread of the caller's runtime is blocked, and at
-    /// once when Redis reports that the key is no longer ours. A task that waits for it is notified
-    /// of the loss even if the guard is dropped as soon as it is lost.
+    /// The token is cancelled at the lease's deadline, even if every thread of your runtime is
+    /// blocked. It is also cancelled [as soon as Redis reports](Self#how-soon-a-loss-is-noticed)
+    /// that the key was deleted or overwritten. Tasks that are waiting on the token are notified
+    /// even if the guard is dropped right after the loss.
     ///
-    /// Each call returns a separate token: cancelling it affects neither the lock nor any other
-    /// token. Clones of one token are the same token.
+    /// Each call returns an independent token, so cancelling it yourself has no effect on the lock
+    /// or on tokens from other calls. As usual, clones of a token share its state.
     ///
     /// # Examples
     ///
@@ -234,16 +263,18 @@ impl LockGuard {
         self.lock.lease().token()
     }
 
-    /// Returns a token that fires when the guard no longer protects anything: when the lease is lost, or
-    /// the guard is unlocked, dropped or [given away](Self::into_lease).
+    /// Returns a token that is cancelled when this guard stops protecting your work. That happens
+    /// when the lease is lost, or when the guard is unlocked, dropped or passed to
+    /// [`into_lease`](Self::into_lease).
     ///
-    /// If the holder gives the lock up, or closes the locker, the token fires before anybody else can get
-    /// the lock, in this process or another. After a loss, it fires with [`lost`](Self::lost). A
-    /// [downgrade](Self::downgrade) does not fire it.
+    /// If you release the lock or close the locker, the token is cancelled before any other task or
+    /// process can acquire the lock. If the lease is lost, it is cancelled together with
+    /// [`lost`](Self::lost). [Downgrading](Self::downgrade) does not cancel it.
     ///
-    /// The release does not wait for the tasks that have the token. If a task must have stopped before the
-    /// next holder begins, cancel its token and await the task before you unlock. Each call returns a
-    /// separate token: cancelling it affects neither the lock nor any other token.
+    /// Releasing the lock does not wait for your tasks to react to the token. If a task must have
+    /// stopped before the next holder starts, cancel its token and await the task before you
+    /// unlock. Each call returns an independent token, so cancelling it yourself has no effect on
+    /// the lock or on tokens from other calls.
     ///
     /// # Examples
     ///
@@ -255,7 +286,7 @@ impl LockGuard {
     /// let ended = guard.ended();
     /// let task = tokio::spawn(async move {
     ///     tokio::select! {
-    ///         biased; // the token first; `run_until_cancelled` would let the work take one more step
+    ///         biased; // poll the token first, which `run_until_cancelled` does not do
     ///         () = ended.cancelled() => {}
     ///         () = report_progress() => {}
     ///     }
@@ -271,14 +302,15 @@ impl LockGuard {
         lease.end_token()
     }
 
-    /// Fires the tokens of [`ended`](Self::ended). Call this before moving `lock` out of the guard.
+    /// Cancels the tokens returned by [`ended`](Self::ended). Call this before moving `lock` out of
+    /// the guard.
     pub(crate) fn fire_end(&self) {
         if let Some(end) = self.end.get() {
             end.0.fire_end();
         }
     }
 
-    /// Returns why the lease was lost, or `None` while it is held.
+    /// Returns the reason the lease was lost, or `None` if it is still held.
     ///
     /// # Examples
     ///
@@ -286,7 +318,7 @@ impl LockGuard {
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
     /// let lock = redlease::Locker::in_memory().mutex("lock:nightly");
     /// let guard = lock.lock().await?;
-    /// lock.force_release().await?; // by an operator
+    /// lock.force_release().await?; // for example, from an admin tool
     /// guard.lost().cancelled().await;
     /// assert_eq!(guard.lost_reason(), Some(redlease::LostReason::Removed));
     /// # Ok(()) }
@@ -296,10 +328,11 @@ impl LockGuard {
         self.lock.lease().lost_reason()
     }
 
-    /// Returns how long the lease lasts from now if it is not renewed; zero if it is lost.
+    /// Returns how much time is left on the lease if it is not renewed, or zero if it has been
+    /// lost.
     ///
-    /// This is the time until the local deadline, which is earlier than the key's expiry in Redis
-    /// by TTL/100 + 2 ms and the time that the request took.
+    /// This is the time until the local deadline. As a safety margin, that deadline is earlier than
+    /// the key's expiry in Redis, by 1% of the TTL plus 2 ms plus the time the request took.
     ///
     /// # Examples
     ///
@@ -315,27 +348,33 @@ impl LockGuard {
         self.lock.lease().remaining()
     }
 
-    /// Returns the fencing token: for a mutex or a writer, a number that is larger for every later
-    /// acquisition of the same key.
+    /// Returns the fencing token. For a mutex or a writer, this is a number that increases every
+    /// time the lock is acquired.
     ///
-    /// Send it with each write, and have the store refuse any token smaller than the largest it has
-    /// seen. It fits into an SQL `BIGINT`, and into a double without rounding. The
-    /// order holds in real time: if this acquisition ended before another began, its token is
-    /// smaller. It survives the loss of the server's data, up to the error of the clients' wall
-    /// clocks.
+    /// Send the token with every write, and have your database reject any token that is smaller
+    /// than the largest one it has seen. The token fits in an SQL `BIGINT`, and a double can
+    /// represent it exactly.
     ///
-    /// More than a million handovers a second within one process put the tokens ahead of the clock.
+    /// Tokens follow real-time order: if one acquisition completes before another starts, the first
+    /// has the smaller token. This remains true if Redis loses its data, to within the accuracy of
+    /// the clients' wall clocks. Note that tokens run ahead of the clock if a process hands the
+    /// lock between its own tasks more than a million times per second.
     ///
-    /// A reader's token is no smaller than that of any writer before it, smaller than that of every
-    /// writer after it, and may equal that of other readers. Permits are held by several at a time,
-    /// so a store must not refuse the smaller of their tokens.
+    /// # Shared locks
     ///
-    /// If Redis comes back with an old counter, after a restart from a snapshot or a failover, readers
-    /// raise the counter to the clock. Until the next writer, a reader can still get too small a token if:
+    /// A reader's token is at least as large as that of every earlier writer, and smaller than that
+    /// of every later writer. Different readers may get the same token. Semaphore permits have
+    /// several holders at the same time, so your database must not reject one holder because
+    /// another has a larger token.
     ///
-    /// * it joins readers whose leases came back with the old data, after a failover, over RESP2, or
-    ///   without permission for `INFO`;
-    /// * a proxy keeps its connection open while the server restarts.
+    /// Redis can come back with a stale fencing counter after a failover or a restart from a
+    /// snapshot. Readers correct this by advancing the counter to the current time. However, until
+    /// the next writer acquires the lock, a reader can still get a token that is too small in two
+    /// cases:
+    ///
+    /// * It joins readers whose leases were restored along with the stale data. This can happen
+    ///   after a failover, over RESP2, or if the Redis user is not allowed to run `INFO`.
+    /// * A proxy keeps the reader's connection open while the server restarts.
     ///
     /// # Examples
     ///
@@ -351,66 +390,78 @@ impl LockGuard {
         self.lock.lease().fence()
     }
 
-    /// Asks Redis now whether the lock is still ours, and extends the lease to its full TTL.
+    /// Checks with Redis that the lock is still held, and resets the lease to its full TTL.
     ///
-    /// The watchdog does this by itself every [`renew_every`](crate::Lock::renew_every); call it
-    /// where certainty is worth a round trip, or with
+    /// You do not normally need to call this, because the watchdog renews the lease automatically
+    /// at the interval set by [`renew_every`](crate::Lock::renew_every). It is useful when being
+    /// certain is worth a round trip, or when you have set
     /// [`auto_renew(false)`](crate::Lock::auto_renew).
     ///
     /// # Cancel safety
     ///
-    /// A cancelled call may or may not have extended the key; the guard assumes the shorter lease.
+    /// If the call is cancelled, the key may or may not have been extended. To be safe, the guard
+    /// assumes that it was not.
     ///
     /// # Errors
     ///
-    /// [`Error::Lost`] if the lease is over; [`Error::Unavailable`] or [`Error::Refused`] if Redis
-    /// returned no usable reply, in which case the lease runs on until its deadline. `Unavailable` follows
-    /// retries for [`outage_limit`](crate::Lock::outage_limit), or for half of [`remaining`](Self::remaining)
-    /// if that is less.
+    /// Returns [`Error::Lost`] if the lease has been lost.
+    ///
+    /// Returns [`Error::Unavailable`] or [`Error::Refused`] if Redis did not send a usable reply.
+    /// In that case, the lease remains valid until its current deadline. Before returning
+    /// `Unavailable`, this method retries for [`outage_limit`](crate::Lock::outage_limit) or half
+    /// of the [`remaining`](Self::remaining) time, whichever is shorter.
     ///
     /// # Panics
     ///
-    /// Outside of a tokio runtime with I/O and time enabled.
+    /// Panics if called outside of a tokio runtime, or if the runtime does not have I/O and time
+    /// enabled.
     ///
     /// # Examples
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
     /// let guard = redlease::Locker::in_memory().mutex("lock:invoice:42").lock().await?;
-    /// guard.renew().await?; // a full TTL for the step that follows
+    /// guard.renew().await?; // the next step starts with a full TTL
     /// # Ok(()) }
     /// ```
     pub async fn renew(&self) -> Result<(), Error> {
         self.lock.renew().await
     }
 
-    /// Makes the lease last at least `time` from now, also beyond its TTL.
+    /// Extends the lease so that it lasts for at least `time` from now, even if that is longer than
+    /// the TTL.
     ///
-    /// Use it before one long step with [`auto_renew(false)`](crate::Lock::auto_renew), or before a step
-    /// during which the process may be paused or Redis may be away. Otherwise the watchdog's renewals are
-    /// enough. The price: if the process crashes, the lock stays taken until `time` is over.
+    /// The watchdog's renewals are usually enough. This method is useful before a long step when
+    /// you have set [`auto_renew(false)`](crate::Lock::auto_renew), or before a step during which
+    /// the process might be paused or Redis might be unreachable. The downside is that if the
+    /// process crashes, the lock stays taken until `time` has elapsed.
     ///
-    /// As with the TTL, the lease ends `time`/100 + 2 ms earlier in this process. It never gets shorter: a
-    /// `time` within the TTL is the same as [`renew`](Self::renew), and later renewals keep the extension.
-    /// [`max_hold`](crate::Lock::max_hold) still ends the lease, a release still frees the lock, and the
-    /// next holder gets its own TTL.
+    /// As with the TTL, the local deadline is earlier than the expiry in Redis, by 1% of `time`
+    /// plus 2 ms. This method never shortens a lease. Passing a `time` that is no longer than the
+    /// TTL is equivalent to calling [`renew`](Self::renew), and later renewals preserve the
+    /// extension. [`max_hold`](crate::Lock::max_hold) still applies, releasing the lock still frees
+    /// it, and the next holder uses its own TTL.
     ///
-    /// If one of [several keys](crate::Locker::all) is gone, the call returns [`Error::Lost`], but has extended
-    /// the others. They stay taken until the guard is dropped, or `time` is over.
+    /// If the lock covers [several keys](crate::Locker::all) and one of them is gone, this method
+    /// returns [`Error::Lost`] but still extends the other keys. They stay taken until the guard is
+    /// dropped or `time` has elapsed.
     ///
     /// # Cancel safety
     ///
-    /// A call that is cancelled, or gets no usable reply, may or may not have extended the key. The guard
-    /// assumes the shorter lease, and its next renewal asks for the extension again.
+    /// If the call is cancelled or does not get a usable reply, the key may or may not have been
+    /// extended. The guard assumes that it was not, and requests the extension again with its next
+    /// renewal.
     ///
     /// # Errors
     ///
-    /// As for [`renew`](Self::renew), and [`Error::Invalid`] if `time` is longer than the
-    /// [`restart_grace`](crate::Builder::restart_grace) of the locker, or than 100 years.
+    /// Returns the same errors as [`renew`](Self::renew). It also returns [`Error::Invalid`] if
+    /// `time` is longer than the locker's [`restart_grace`](crate::Builder::restart_grace) or
+    /// longer than 100 years.
     ///
     /// # Panics
     ///
-    /// Outside of a tokio runtime with I/O and time enabled.
+    /// Panics if called outside of a tokio runtime, or if the runtime does not have I/O and time
+    /// enabled.
     ///
     /// # Examples
     ///
@@ -427,28 +478,32 @@ impl LockGuard {
         self.lock.extend(time).await
     }
 
-    /// Turns a writer into a reader without letting another writer in, and extends the lease to its
-    /// full TTL.
+    /// Atomically downgrades a write lock to a read lock, and resets the lease to its full TTL.
     ///
-    /// If the next waiters are readers, they get in at once. The fencing token and the
-    /// [value](Self::value) do not change; [`Lock::holders`](crate::Lock::holders) reports a
-    /// reader. There is no way back. Downgrading twice is harmless.
+    /// No other writer can acquire the lock in between. Any readers at the front of the queue
+    /// acquire it immediately. The guard keeps its fencing token and its [value](Self::value), but
+    /// [`Lock::holders`](crate::Lock::holders) now reports it as a reader. You cannot upgrade it to
+    /// a writer again. Downgrading more than once is harmless.
     ///
     /// # Cancel safety
     ///
-    /// A cancelled call may or may not have made the guard a reader, and can be repeated. In either
-    /// case, the lease is no longer passed on to another writer of this process.
+    /// If the call is cancelled, the guard may or may not have been downgraded, and it is safe to
+    /// call this method again. Either way, the lease will no longer be handed directly to another
+    /// writer in this process.
     ///
     /// # Errors
     ///
-    /// [`Error::Invalid`] if the guard was not acquired as a writer, [`Error::Lost`] if the lease
-    /// is over; [`Error::Unavailable`] or [`Error::Refused`] if Redis returned no usable reply: it
-    /// is then unknown whether the guard is a reader, and the call can be repeated. It retries as
-    /// [`renew`](Self::renew) does.
+    /// Returns [`Error::Invalid`] if the guard was not acquired as a writer, and [`Error::Lost`] if
+    /// the lease has been lost.
+    ///
+    /// Returns [`Error::Unavailable`] or [`Error::Refused`] if Redis did not send a usable reply.
+    /// In that case, the guard may or may not have been downgraded, and you can try again. This
+    /// method retries in the same way as [`renew`](Self::renew).
     ///
     /// # Panics
     ///
-    /// Outside of a tokio runtime with I/O and time enabled.
+    /// Panics if called outside of a tokio runtime, or if the runtime does not have I/O and time
+    /// enabled.
     ///
     /// # Examples
     ///
@@ -465,17 +520,19 @@ impl LockGuard {
         self.lock.downgrade().await
     }
 
-    /// Runs a future to completion, or drops it when the lease is lost.
+    /// Runs a future until it completes or the lease is lost, whichever happens first.
     ///
-    /// If the future completes at that same moment, its output is returned.
+    /// If the lease is lost, the future is dropped. If both happen at the same time, the future's
+    /// output is returned.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the call drops the future.
+    /// Cancelling this call drops `future`.
     ///
     /// # Errors
     ///
-    /// [`Lost`] if the lease was lost first, or before the call.
+    /// Returns [`Lost`] if the lease is lost before the future completes, or if it had already been
+    /// lost.
     ///
     /// # Examples
     ///
@@ -496,36 +553,37 @@ impl LockGuard {
             output = future => Ok(output),
             () = lost.cancelled() => {
                 self.ensure_held()?;
-                unreachable!("L4: the token fires on loss only")
+                unreachable!("the token is only cancelled when the lease is lost")
             }
         }
     }
 
-    /// Releases the lock, and returns an error if the lease was lost before.
+    /// Releases the lock, returning an error if the lease had already been lost.
     ///
-    /// Use it at the end of work that must not have run twice. Dropping the guard releases the lock as
-    /// well, but does not tell you of a loss.
+    /// Dropping the guard also releases the lock, but cannot tell you about a loss. Use this method
+    /// when you need to know whether another process could have done the same work concurrently.
     ///
-    /// The call can miss a loss in two cases: when it retries the release, and when it hands the lock to a task
-    /// of this process without asking Redis.
+    /// A loss can go undetected in two cases: when the release has to be retried, and when the lock
+    /// is handed directly to another task in this process without contacting Redis.
     ///
     /// # Cancel safety
     ///
-    /// A cancelled call leaves the release to the watchdog.
+    /// If the call is cancelled, the watchdog releases the lock in the background.
     ///
     /// # Errors
     ///
-    /// [`Error::Lost`] if the lease was lost before the release, even if nobody had noticed: another
-    /// process may have had the lock meanwhile. If the guard knows of the loss already, the call
-    /// returns at once.
+    /// Returns [`Error::Lost`] if the lease was lost before the release, even if the guard had not
+    /// noticed yet. This means that another process may have held the lock in the meantime. If the
+    /// guard already knows about the loss, this method returns immediately.
     ///
-    /// [`Error::Unavailable`] or [`Error::Refused`] if Redis returned no usable reply: it is unknown
-    /// whether the key is free. The watchdog keeps retrying; at the latest, the TTL frees the
-    /// key.
+    /// Returns [`Error::Unavailable`] or [`Error::Refused`] if Redis did not send a usable reply.
+    /// In that case, the lock may or may not have been released. The watchdog keeps retrying in the
+    /// background, and at worst the key expires after its TTL.
     ///
     /// # Panics
     ///
-    /// Outside of a tokio runtime with I/O and time enabled.
+    /// Panics if called outside of a tokio runtime, or if the runtime does not have I/O and time
+    /// enabled.
     ///
     /// # Examples
     ///
@@ -538,62 +596,72 @@ impl LockGuard {
     /// lock.lock().await?.unlock().await?;
     ///
     /// let guard = lock.lock().await?;
-    /// store.remove("lock:invoice:42"); // somebody deletes the key
+    /// store.remove("lock:invoice:42"); // simulate another client deleting the key
     /// assert!(matches!(guard.unlock().await, Err(Error::Lost(_))));
     /// # Ok(()) }
     /// ```
     pub async fn unlock(self) -> Result<(), Error> {
         self.handle.check_process(Some(self.lock.name()))?;
-        // The caller does not have to wait for the release of a lost lease: dropping the guard leaves
-        // that to the watchdog.
+        // If the lease is already lost, there is no point in making the caller wait for the
+        // release. Returning early drops the guard, which leaves the release to the watchdog.
         self.ensure_held()?;
         self.fire_end();
         self.lock.release().await
     }
 
-    /// Ends the guard without releasing the lock, and returns a string with which another process can
-    /// [adopt](crate::Locker::adopt) it.
+    /// Consumes the guard without releasing the lock, and returns a string that another process can
+    /// use to [adopt](crate::Locker::adopt) it.
     ///
-    /// Use it for work that continues elsewhere: in a child process, or in a worker that takes the next
-    /// step from a job queue. Nobody else gets the lock in between, and waiters keep their places.
+    /// This is useful when the work continues somewhere else, such as in a child process or in a
+    /// worker that picks up the next step from a job queue. The lock stays taken during the
+    /// transfer, and waiters keep their place in the queue.
     ///
     /// # Time limit
     ///
-    /// The lock must be adopted within one [TTL](crate::Lock::ttl) of this call: the lease is extended
-    /// one last time, and not renewed after that. If nobody has adopted it by then, the next waiter gets
-    /// the lock. So choose a TTL longer than the string may take to arrive, or [`extend`](Self::extend) the
-    /// lease first: an extension lasts until the lock is adopted.
+    /// This method renews the lease one last time, so the lock must be adopted within one
+    /// [TTL](crate::Lock::ttl) of the call. Otherwise, the lease expires and the next waiter gets
+    /// the lock. Choose a TTL that is longer than it could take to deliver the string, or call
+    /// [`extend`](Self::extend) first. An extension stays in effect until the lock is adopted.
     ///
-    /// # The string
+    /// # The lease string
     ///
-    /// It consists of ASCII letters, digits, `-`, `_`, `.` and `~`, so you can pass it in an environment
-    /// variable, a URL, or a job's payload. It contains the key, the kind of lock, the TTL, and a value
-    /// that is now in the key. Whoever has the string can take over the lock: protect it like a password
-    /// for Redis. It can be used once.
+    /// The string only contains ASCII letters, digits, `-`, `_`, `.` and `~`, so you can pass it in
+    /// an environment variable, a URL or a job payload. It encodes the key, the kind of lock, the
+    /// TTL and the value now stored in the key. It can only be used once.
     ///
-    /// # What becomes of this guard
+    /// Anyone who has the string can take over the lock, so protect it as you would a Redis
+    /// password.
     ///
-    /// It no longer affects the lock. Its [`ended`](Self::ended) tokens fire, its [`lost`](Self::lost)
-    /// tokens never do, and its fencing token is smaller than that of the guard that adopts the lock.
-    /// [`hold_at_least`](crate::Lock::hold_at_least) no longer applies, but the new guard can be released
-    /// with [`unlock_after`](Self::unlock_after). [Closing](crate::Locker::close) this locker, or ending
-    /// the process, does not release the lock.
+    /// # Effect on this guard
+    ///
+    /// This guard no longer has any effect on the lock. Its [`ended`](Self::ended) tokens are
+    /// cancelled, but its [`lost`](Self::lost) tokens never are. The guard that adopts the lock
+    /// gets a larger fencing token.
+    ///
+    /// [`hold_at_least`](crate::Lock::hold_at_least) no longer applies, although you can get a
+    /// similar effect by calling [`unlock_after`](Self::unlock_after) on the new guard. Neither
+    /// [closing](crate::Locker::close) this locker nor exiting the process releases the lock.
     ///
     /// # Cancel safety
     ///
-    /// A cancelled call releases the lock in the background.
+    /// If the call is cancelled, the lock is released in the background.
     ///
     /// # Errors
     ///
-    /// [`Error::Lost`] if the lease is over, [`Error::Unavailable`] if Redis did not respond for
-    /// [`outage_limit`](crate::Lock::outage_limit) or until the lease was over, [`Error::Refused`] if it
-    /// refuses permanently, [`Error::Invalid`] for a guard of [several keys](crate::Locker::all), or over
-    /// a quorum, [`Error::Closed`] if the locker is closed while Redis does not respond. After an error, the
-    /// lock is released in the background.
+    /// If this method fails, the lock is released in the background. It returns:
+    ///
+    /// * [`Error::Lost`] if the lease has been lost.
+    /// * [`Error::Unavailable`] if Redis did not respond within
+    ///   [`outage_limit`](crate::Lock::outage_limit), or before the lease expired.
+    /// * [`Error::Refused`] if Redis rejected the request with a permanent error.
+    /// * [`Error::Invalid`] if the lock covers [several keys](crate::Locker::all) or is held on a
+    ///   quorum.
+    /// * [`Error::Closed`] if the locker was closed while Redis was not responding.
     ///
     /// # Panics
     ///
-    /// Outside of a tokio runtime with I/O and time enabled.
+    /// Panics if called outside of a tokio runtime, or if the runtime does not have I/O and time
+    /// enabled.
     ///
     /// # Examples
     ///
@@ -622,33 +690,41 @@ impl LockGuard {
         Ok(lease.to_string())
     }
 
-    /// Releases the lock after `time`, without keeping the guard until then.
+    /// Consumes the guard, but leaves the lock taken until `time` has elapsed.
     ///
-    /// The lease is no longer renewed, and the process may end in the meantime. Use this for a pause
-    /// after the work: at most one mail a minute to a customer, whichever host sends it. The next
-    /// waiter gets the lock when the time is over, or up to a second later if one before it has given
-    /// up. [`force_release`](crate::Lock::force_release) frees it earlier.
+    /// This is useful for enforcing a cooldown after some work, such as sending a customer at most
+    /// one email per minute across all of your hosts. The lease is no longer renewed, and the
+    /// process does not have to keep running.
     ///
-    /// Any `time` works, even if it is shorter than the TTL. Zero is the same as
-    /// [`unlock`](Self::unlock). If the lock has a [`hold_at_least`](crate::Lock::hold_at_least)
-    /// that ends later, the lock stays taken until then. A renewal that was cancelled or not
-    /// answered can reach Redis after this call and extend the lock. The locker then frees the lock when
-    /// the time is over; if it was dropped before, the lock may stay taken for a TTL from that renewal,
-    /// or to the end of an [extension](Self::extend).
+    /// The next waiter gets the lock once `time` has elapsed, or up to a second later if a waiter
+    /// ahead of it has given up. [`force_release`](crate::Lock::force_release) frees the lock
+    /// early.
+    ///
+    /// `time` can be any duration, including one that is shorter than the TTL. Passing zero is
+    /// equivalent to calling [`unlock`](Self::unlock). If the lock's
+    /// [`hold_at_least`](crate::Lock::hold_at_least) period ends later, the lock stays taken until
+    /// then.
+    ///
+    /// A renewal that was cancelled or went unanswered can reach Redis after this call and extend
+    /// the lock. The locker corrects this by releasing the lock once `time` has elapsed. If the
+    /// locker has been dropped by then, the lock may stay taken for one TTL after that renewal, or
+    /// until the end of an [extension](Self::extend).
     ///
     /// # Cancel safety
     ///
-    /// A call that was polled and then cancelled leaves the rest to the watchdog. One that
-    /// was never polled releases the lock at once.
+    /// If the future is dropped after it has been polled, the watchdog completes the operation in
+    /// the background. If it is dropped without ever being polled, the lock is released
+    /// immediately.
     ///
     /// # Errors
     ///
-    /// As for [`unlock`](Self::unlock). The lock is then free after the TTL or after `time`,
-    /// whichever is longer, at the latest.
+    /// Returns the same errors as [`unlock`](Self::unlock). After an error, the lock stays taken
+    /// for at most the TTL or `time`, whichever is longer.
     ///
     /// # Panics
     ///
-    /// Outside of a tokio runtime with I/O and time enabled.
+    /// Panics if called outside of a tokio runtime, or if the runtime does not have I/O and time
+    /// enabled.
     ///
     /// # Examples
     ///
@@ -670,7 +746,7 @@ impl LockGuard {
         self.unlock().await
     }
 
-    /// Makes the release leave the lock taken until `time` from now.
+    /// Makes sure that the lock stays taken for `time` from now, even if it is released earlier.
     pub(crate) fn set_min_hold(&self, time: Duration) {
         if !time.is_zero() {
             let deadline = self.handle.clock.now() + wait_of(time);
@@ -680,70 +756,82 @@ impl LockGuard {
         }
     }
 
-    /// Runs a pipeline in Redis if the lock is still ours there; otherwise nothing is written.
+    /// Runs a Redis pipeline, but only if this guard still holds the lock.
     ///
-    /// One script on the server checks the lock and runs the commands, so nothing can come in
-    /// between. A holder that was paused past the end of its lease writes nothing, even if it has
-    /// not noticed. This takes one round trip, or two if this process has not heard from the server
-    /// for a second.
+    /// A single Lua script checks the lock and runs the commands, so the two steps are atomic. If
+    /// your process was paused until after its lease expired, nothing is written, even if the guard
+    /// has not noticed the loss yet. This takes one round trip, or two if the process has not heard
+    /// from the server in the last second.
     ///
-    /// The data must be on the server of the lock. With one server, and with Sentinel, it always
-    /// is. In a cluster, each key needs the hash tag of the lock: `{lock:invoice:42}:state` for the lock
-    /// `lock:invoice:42`, `{42}:state` for the lock `{42}:lock`. The prefix of the locker is part of the
-    /// lock's key. A pipeline with other keys is refused. The same applies at a service with several shards
-    /// behind one address, such as Redis Software, and behind a proxy that spreads keys over several servers,
-    /// where the lock must also be on a single key, and the proxy must have hash tags turned on. If the prefix
-    /// has a hash tag, redlease sees only one server behind such an address, and cannot check the keys.
-    /// A quorum and an in-memory locker do not support this call.
+    /// The return value is the same as for `pipeline.query_async`, and `ignore()` and
+    /// `ignore_errors()` work as usual. Calling `atomic()` makes no difference. As in a Redis
+    /// transaction, **a failing command does not roll back or stop the other commands**. Some
+    /// mistakes are caught before any command runs: unknown commands, the wrong number of arguments
+    /// and, on Redis 7 and later, missing permissions.
     ///
-    /// The result is the same as from `pipeline.query_async`, including `ignore()` and `ignore_errors()`. As
-    /// with `atomic()`, which makes no difference here, **a command that fails does not undo or
-    /// stop the others**. Some mistakes are found before the first command runs: unknown commands,
-    /// a wrong number of arguments and, from Redis 7 on, missing permissions.
+    /// # Where the data must be stored
     ///
-    /// # Compared with fencing tokens
+    /// The data must be on the same server as the lock. This is always the case with a single
+    /// server or with Sentinel. Quorum and in-memory lockers do not support this method.
     ///
-    /// This is fencing by Redis itself: the write of a former holder is refused where the data is.
-    /// For data in the Redis of the lock, it replaces the check of the [fencing
-    /// token](Self::fencing_token); data elsewhere still needs that check. A failover can lose both
-    /// the lock and the latest data; afterwards, the state of the new master counts.
+    /// On Redis Cluster, every key in the pipeline must use the lock's hash tag, or the pipeline is
+    /// rejected. For example, use `{lock:invoice:42}:state` with the lock `lock:invoice:42`, and
+    /// `{42}:state` with the lock `{42}:lock`. Remember that the locker's prefix is part of the
+    /// lock's key.
+    ///
+    /// The same rule applies to services that put several shards behind one address, such as Redis
+    /// Software, and to proxies that shard keys across several servers. Behind such a proxy, the
+    /// lock must also have only one key, and the proxy must have hash tags enabled. If the locker's
+    /// prefix contains a hash tag, redlease only sees one server behind the address, so it cannot
+    /// check the keys for you.
+    ///
+    /// # Comparison with fencing tokens
+    ///
+    /// With this method, Redis does the fencing for you by rejecting writes from a stale holder.
+    /// You do not need to check the [fencing token](Self::fencing_token) for data in the same Redis
+    /// as the lock, but you still do for data stored anywhere else. A failover can lose both the
+    /// lock and the most recent writes. After a failover, the check uses whatever state the new
+    /// master has.
     ///
     /// # Limits
     ///
-    /// * The server does nothing else while the pipeline runs: keep it short.
-    /// * The lock's key and its [companion keys](crate::guide::data) can only be read, by plain commands such
-    ///   as `GET` and `PTTL`. A pipeline that does more with them is [`Error::Invalid`], if the user may run
-    ///   `COMMAND GETKEYS`.
-    /// * A command has at most 7,900 arguments, including its name.
-    /// * An integer reply of 2^53 or more is not exact. It converts into a float; into an integer
-    ///   it is an error.
-    /// * Replies have the form of RESP2. That shows only in a `redis::Value`.
-    /// * Commands that scripts may not run, such as `SUBSCRIBE`, fail. `BLPOP` and similar commands
-    ///   do not block.
+    /// * The server is blocked while the pipeline runs, so keep it short.
+    /// * The pipeline may only read the lock's key and its [companion keys](crate::guide::data),
+    ///   using simple commands such as `GET` and `PTTL`. Any other use of these keys fails with
+    ///   [`Error::Invalid`], provided that the Redis user is allowed to run `COMMAND GETKEYS`.
+    /// * A command can have at most 7,900 arguments, including its name.
+    /// * Integer replies of 2^53 or more lose precision. You can convert them to a float, but
+    ///   converting them to an integer fails.
+    /// * Replies use the RESP2 format. You will only notice this if you ask for a `redis::Value`.
+    /// * Commands that are not allowed in scripts, such as `SUBSCRIBE`, fail. Blocking commands
+    ///   such as `BLPOP` return without blocking.
     ///
     /// # Cancel safety
     ///
-    /// A cancelled call may or may not have run the pipeline, or may still run it until the lock is
-    /// free.
+    /// If the call is cancelled, the pipeline may or may not have run. It may also still run later,
+    /// as long as the lock has not been freed.
     ///
     /// # Errors
     ///
-    /// * [`Error::Lost`]: the lock is no longer ours, and nothing was written. From then on the
-    ///   guard is lost. If it was lost before, Redis is not asked.
-    /// * [`Error::Unavailable`]: Redis did not reply within
-    ///   [`Builder::command_timeout`](crate::Builder::command_timeout), or cannot write for now.
-    ///   **It is unknown whether the pipeline was run**, and it may still run until the lock is
-    ///   free. It is not sent again. If you want to repeat it, write it so that running it twice
-    ///   does no harm (`SET`, not `INCR`). Replies of more than 32 MB (`client-output-buffer-limit
-    ///   pubsub`) cause this error, too.
-    /// * [`Error::Pipeline`]: it was run, but one of its commands failed, or the replies do not
-    ///   convert into `T`. The [`source()`](std::error::Error::source) is the `redis::RedisError`.
-    /// * [`Error::Invalid`]: it cannot be run here, and nothing was written.
-    /// * [`Error::Refused`]: the user lacks a permission, and nothing was written.
+    /// * [`Error::Lost`] if this guard no longer holds the lock. Nothing was written, and the guard
+    ///   now reports the lease as lost. If the guard already knew about the loss, Redis is not
+    ///   contacted.
+    /// * [`Error::Unavailable`] if Redis did not reply within
+    ///   [`Builder::command_timeout`](crate::Builder::command_timeout), or is temporarily unable to
+    ///   accept writes. **The pipeline may or may not have run**, and it may still run as long as
+    ///   the lock has not been freed. It is not retried automatically. If you want to retry it
+    ///   yourself, make it idempotent (for example, use `SET` rather than `INCR`). You also get
+    ///   this error if the replies exceed 32 MB (the `client-output-buffer-limit pubsub` setting).
+    /// * [`Error::Pipeline`] if the pipeline ran, but one of its commands failed or the replies
+    ///   could not be converted to `T`. The error's [`source()`](std::error::Error::source) is the
+    ///   `redis::RedisError`.
+    /// * [`Error::Invalid`] if the pipeline cannot be run with this lock. Nothing was written.
+    /// * [`Error::Refused`] if the Redis user is missing a permission. Nothing was written.
     ///
     /// # Panics
     ///
-    /// Outside of a tokio runtime with I/O and time enabled.
+    /// Panics if called outside of a tokio runtime, or if the runtime does not have I/O and time
+    /// enabled.
     ///
     /// # Examples
     ///
@@ -784,12 +872,12 @@ impl fmt::Debug for LockGuard {
     }
 }
 
-// A panic leaves the shared state consistent: see the same traits of `Locker`.
+// A panic cannot leave the shared state inconsistent. See the same impls for `Locker`.
 impl UnwindSafe for LockGuard {}
 impl RefUnwindSafe for LockGuard {}
 
-/// Converts the replies to a pipeline with `query_async`, because only redis-rs knows which ones are
-/// ignored.
+/// Converts a pipeline's replies to `T`. This goes through `query_async` because only redis-rs
+/// knows which replies the pipeline ignores.
 pub(crate) fn convert_replies<T: FromRedisValue>(
     key: &Arc<str>,
     pipeline: &Pipeline,
@@ -804,7 +892,7 @@ pub(crate) fn convert_replies<T: FromRedisValue>(
     })
 }
 
-/// A connection whose replies have already arrived.
+/// A fake connection that returns replies we have already received.
 struct Replies(Vec<Value>);
 
 impl ConnectionLike for Replies {
@@ -820,7 +908,7 @@ impl ConnectionLike for Replies {
     ) -> RedisFuture<'a, Vec<Value>> {
         let mut replies = mem::take(&mut self.0);
         if pipeline.is_transaction() {
-            // The reply to EXEC.
+            // In a transaction, redis-rs expects the replies to be nested in the reply to `EXEC`.
             replies = vec![Value::Array(replies)];
         }
         async { Ok(replies) }.boxed()

@@ -1,4 +1,4 @@
-//! `InMemory`: the store behind in-memory lockers, with faults for tests.
+//! `InMemory`, the store behind in-memory lockers, with fault injection for tests.
 
 use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::Arc;
@@ -7,29 +7,39 @@ use crate::backend::memory::{Memory, SimulatedFault};
 use crate::types::key::Key;
 use crate::util::clock::Clock;
 
-/// An in-memory store, to test code that uses locks.
+/// An in-memory stand-in for Redis, for testing code that uses locks.
 ///
-/// [`locker`](Self::locker) makes lockers on it, which exclude each other like two processes on one
-/// Redis. The other methods simulate faults of Redis and the network, which affect all lockers of
-/// the store. A clone is another handle on the same store.
+/// Call [`locker`](Self::locker) to create lockers on the store. They exclude each other just like
+/// separate processes that share a Redis server. The other methods simulate Redis and network
+/// failures, which affect every locker on the store. Cloning an `InMemory` returns another handle
+/// to the same store.
 ///
-/// A *request* is anything that would be sent to Redis. Acquiring a free mutex is one, and releasing it
-/// is another; the watchdog sends one for each renewal, and one for a mutex that is held for more than
-/// 50 ms; a waiter sends about one per second. With a `tracing` subscriber at level DEBUG, a call that
-/// waits for more than 50 ms sends one more. A request that fails is treated like one that failed on
-/// the network: an acquire retries for [`outage_limit`](crate::Lock::outage_limit), the watchdog until
-/// the deadline of the lease.
+/// See the [testing guide](crate::guide::testing) for more examples.
 ///
-/// [`guide::testing`](crate::guide::testing) has examples.
+/// # Counting requests
+///
+/// Some methods make a given number of requests fail. A *request* is anything that would have been
+/// sent to Redis:
+///
+/// * Acquiring a free mutex takes one request, and releasing it takes another.
+/// * The watchdog sends one request per renewal, plus one when a mutex has been held for 50 ms.
+/// * A waiter sends about one request per second.
+/// * If a `tracing` subscriber is enabled at the DEBUG level, a call that waits for more than 50 ms
+///   sends one extra request.
+///
+/// A failed request is handled like a real network failure. Acquiring a lock retries for up to
+/// [`outage_limit`](crate::Lock::outage_limit), and the watchdog retries until the lease's
+/// deadline.
 ///
 /// # Paused time
 ///
-/// A store that is created while the clock of the tokio runtime is paused, as in a
-/// `#[tokio::test(start_paused = true)]`, follows that clock, and so do the leases of its lockers.
-/// It stops working when the runtime ends, so create one in each test. On the test's thread, calls of the
-/// [blocking API](crate::blocking) return [`Error::Invalid`](crate::Error::Invalid).
+/// If you create a store while tokio's clock is paused, for example in a
+/// `#[tokio::test(start_paused = true)]`, the store and all leases on it use that clock. Such a
+/// store stops working when the runtime shuts down, so create a new one in each test. Calling the
+/// [blocking API](crate::blocking) from the test's thread returns
+/// [`Error::Invalid`](crate::Error::Invalid).
 ///
-/// Any other store follows the system's clock, even if the runtime's is paused later.
+/// Otherwise, the store uses the system clock, even if you pause tokio's clock later.
 ///
 /// # Examples
 ///
@@ -52,7 +62,7 @@ use crate::util::clock::Clock;
 pub struct InMemory(pub(crate) Arc<Memory>);
 
 impl InMemory {
-    /// Makes an empty store.
+    /// Creates an empty store.
     ///
     /// # Examples
     ///
@@ -64,9 +74,9 @@ impl InMemory {
         Self(Arc::new(Memory::new(Clock::paused_or_system())))
     }
 
-    /// Makes the next `count` requests fail, as if their connection broke.
+    /// Makes the next `count` requests fail as if the connection had been lost.
     ///
-    /// Acquiring, renewing and releasing still succeed, by retrying.
+    /// Acquiring, renewing and releasing a lock still succeed, because failed requests are retried.
     ///
     /// # Examples
     ///
@@ -75,15 +85,17 @@ impl InMemory {
     /// let store = redlease::InMemory::new();
     /// let locker = store.locker();
     /// store.fail_next(2);
-    /// let _guard = locker.mutex("a").lock().await?; // at the third attempt
+    /// let _guard = locker.mutex("a").lock().await?; // succeeds on the third attempt
     /// # Ok(()) }
     /// ```
     pub fn fail_next(&self, count: usize) {
         self.0.add_faults(SimulatedFault::Fail, count);
     }
 
-    /// Leaves the next `count` requests without a reply until they time out, after the
-    /// [`command_timeout`](crate::Builder::command_timeout), or earlier for a renewal.
+    /// Makes the next `count` requests hang until they time out.
+    ///
+    /// Requests time out after [`command_timeout`](crate::Builder::command_timeout). Renewals may
+    /// time out sooner.
     ///
     /// # Examples
     ///
@@ -95,18 +107,21 @@ impl InMemory {
     /// let builder = redlease::Locker::builder().command_timeout(Duration::from_millis(20));
     /// let locker = builder.in_memory_on(&store)?;
     /// store.hang_next(1);
-    /// let _guard = locker.mutex("a").lock().await?; // after the timeout
+    /// let _guard = locker.mutex("a").lock().await?; // succeeds after one timeout
     /// # Ok(()) }
     /// ```
     pub fn hang_next(&self, count: usize) {
         self.0.add_faults(SimulatedFault::Hang, count);
     }
 
-    /// Starts an outage with `false`, and ends it with `true`. All requests fail during an outage.
+    /// Simulates an outage, during which all requests fail. Pass `false` to start the outage and
+    /// `true` to end it.
     ///
-    /// Acquiring returns [`Error::Unavailable`](crate::Error::Unavailable) after
-    /// [`outage_limit`](crate::Lock::outage_limit). A guard that is held is lost at its deadline,
-    /// with [`LostReason::Expired`](crate::LostReason::Expired), unless the outage ends before.
+    /// During an outage, acquiring a lock fails with
+    /// [`Error::Unavailable`](crate::Error::Unavailable) once
+    /// [`outage_limit`](crate::Lock::outage_limit) has elapsed. If the outage lasts until a guard's
+    /// deadline, the guard loses its lease with
+    /// [`LostReason::Expired`](crate::LostReason::Expired).
     ///
     /// # Examples
     ///
@@ -125,12 +140,18 @@ impl InMemory {
         self.0.set_outage(!is_available);
     }
 
-    /// Removes a key, as `DEL` does, and returns whether it was held.
+    /// Removes a key, like the `DEL` command. Returns `true` if the lock was held.
     ///
-    /// A holder loses its lease with [`LostReason::Removed`](crate::LostReason::Removed). If
-    /// another locker waits for the key, it is granted the lock at once, and the holder of a mutex
-    /// is lost with [`LostReason::Stolen`](crate::LostReason::Stolen) instead. The key is the one
-    /// that [`Lock::key`](crate::Lock::key) returns, with the prefix.
+    /// `key` must include the locker's prefix, as returned by [`Lock::key`](crate::Lock::key).
+    ///
+    /// The holder loses its lease with [`LostReason::Removed`](crate::LostReason::Removed). If
+    /// another locker is waiting for the key, it acquires the lock immediately, and a mutex holder
+    /// sees [`LostReason::Stolen`](crate::LostReason::Stolen) instead.
+    ///
+    /// As with a real server, a guard [is not
+    /// notified](crate::LockGuard#how-soon-a-loss-is-noticed) until 50 ms after it was acquired. In
+    /// a test, wait for `guard.lost().cancelled()` before you expect `is_lost` or `ensure_held` to
+    /// report the loss.
     ///
     /// # Examples
     ///
@@ -146,19 +167,28 @@ impl InMemory {
         self.0.remove(&Key::new("", key.into()))
     }
 
-    /// Overwrites a key with another value, as `SET` does, and returns whether it was held.
+    /// Overwrites a key with a different value, like the `SET` command. Returns `true` if the lock
+    /// was held.
     ///
-    /// A holder loses its lease with [`LostReason::Stolen`](crate::LostReason::Stolen). The lock
-    /// stays taken until the key is [removed](Self::remove), because no locker renews or releases
-    /// it. The key then counts as a mutex, so acquiring a shared lock returns
+    /// The holder loses its lease with [`LostReason::Stolen`](crate::LostReason::Stolen). Since no
+    /// locker owns the new value, the lock stays taken until you [remove](Self::remove) the key.
+    /// Until then, the key is treated as a mutex, so acquiring it as a shared lock fails with
     /// [`Error::Refused`](crate::Error::Refused).
+    ///
+    /// As with a real server, a guard [is not
+    /// notified](crate::LockGuard#how-soon-a-loss-is-noticed) until 50 ms after it was acquired. In
+    /// a test, wait for `guard.lost().cancelled()` before you expect `is_lost` or `ensure_held` to
+    /// report the loss.
     ///
     /// # Examples
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
     /// let store = redlease::InMemory::new();
-    /// store.steal("a");
+    /// let guard = store.locker().mutex("a").lock().await?;
+    /// assert!(store.steal("a"));
+    /// guard.lost().cancelled().await; // takes about 50 ms
+    /// assert!(guard.is_lost());
     /// assert!(store.locker().mutex("a").try_lock().await?.is_none());
     /// # Ok(()) }
     /// ```
@@ -173,6 +203,6 @@ impl Default for InMemory {
     }
 }
 
-// The store is consistent after a panic: no code of the user runs while it is locked.
+// A panic cannot leave the store inconsistent, because no user code runs while it is locked.
 impl UnwindSafe for InMemory {}
 impl RefUnwindSafe for InMemory {}

@@ -1,5 +1,26 @@
-//! Distributed locks on Redis: a guard that renews its own lease, and tells you the moment it is
-//! lost.
+//! Distributed locks on Redis, with an RAII guard that renews its own lease and tells you if the
+//! lock is lost.
+//!
+//! ```no_run
+//! use redlease::blocking::Locker;
+//!
+//! # fn build_report() {}
+//! # fn commit_report() {}
+//! # fn main() -> Result<(), redlease::Error> {
+//! let locker = Locker::connect("redis://127.0.0.1/")?; // create one per process
+//! let lock = locker.mutex("lock:report"); // a Redis key that you don't use for data
+//!
+//! {
+//!     let guard = lock.lock()?; // blocks until the lock is free
+//!     build_report(); // may outlive the 10 s TTL: the lease is renewed in the background
+//!     if !guard.is_lost() {
+//!         commit_report();
+//!     }
+//! } // the guard is dropped here, which releases the lock
+//! # Ok(()) }
+//! ```
+//!
+//! The types at the root of the crate are the async version of the same API:
 //!
 //! ```no_run
 //! use redlease::Locker;
@@ -7,60 +28,68 @@
 //! # async fn settle(id: u32, token: u64) {}
 //! # async fn send_receipt(id: u32) {}
 //! # async fn example() -> Result<(), redlease::Error> {
-//! let locker = Locker::connect("redis://127.0.0.1/").await?; // one per process
-//! let lock = locker.mutex("lock:invoice:42"); // a key in Redis: one that no data has
+//! let locker = Locker::connect("redis://127.0.0.1/").await?;
 //!
-//! let guard = lock.lock().await?; // waits its turn
-//! settle(42, guard.fencing_token()).await; // may take far longer than the TTL
-//! guard.ensure_held()?; // an error if the lease is lost
+//! let guard = locker.mutex("lock:invoice:42").lock().await?;
+//! settle(42, guard.fencing_token()).await;
+//! guard.ensure_held()?; // like `is_lost`, but returns an error
 //! send_receipt(42).await;
-//! guard.unlock().await?; // an error if the lease was lost; drop(guard) also releases
+//! guard.unlock().await?; // like dropping the guard, but fails if the lease was lost
 //! # Ok(()) }
 //! ```
 //!
-//! While a [`LockGuard`] lives, a watchdog on a background thread renews its lease. Dropping the guard
-//! releases the lock. If the holder crashes, the TTL frees the lock. If the lease cannot be renewed, the
-//! guard is lost at its deadline, whatever state Redis, the network or the caller's runtime is in.
+//! Acquiring a mutex stores a random value in its key, with a time to live (TTL). This gives you a
+//! *lease*: the right to hold the lock for a limited time. For as long as the [`LockGuard`] exists,
+//! a watchdog on a background thread keeps renewing the lease, and dropping the guard releases the
+//! lock. Both are done by Lua scripts that only touch the key if it still contains your value.
 //!
-//! Besides [`mutex`](Locker::mutex) there are [`reader`](Locker::reader) and
-//! [`writer`](Locker::writer), [`permits`](Locker::permits) of a semaphore, and several keys as one
-//! lock ([`all`](Locker::all)), with the same options and the same guard.
+//! If the holder crashes, the key expires and the lock becomes free. If the lease cannot be
+//! renewed, the guard reports the lock as lost as soon as the lease's deadline passes, regardless
+//! of the state of Redis, the network or your runtime.
 //!
-//! The async API needs a tokio runtime. [`blocking`] has the same locks without `async`, and needs
-//! no runtime; the types of both convert into each other. Unit tests need no Redis:
-//! [`Locker::in_memory`] has the same locks, and lockers on one [`InMemory`] store exclude each other as
-//! processes do.
+//! In addition to the [`mutex`](Locker::mutex), there are read-write locks
+//! ([`reader`](Locker::reader) and [`writer`](Locker::writer)), semaphores
+//! ([`permits`](Locker::permits)) and locks that cover several keys ([`all`](Locker::all)). They
+//! all take the same options and return the same guard.
 //!
-//! **A lease does not prevent late writes.** A process that was paused can continue after its lease
-//! has ended, and a failover of Redis can lose a lock. If that could damage data, have the store check
-//! the [fencing token](guide::fencing). For data in the same Redis, [`commit`](LockGuard::commit)
-//! writes only while the lock is held.
+//! The async API requires a tokio runtime. The [`blocking`] module provides the same locks for
+//! synchronous code and does not need a runtime. You can convert between the async and blocking
+//! types.
+//!
+//! You do not need Redis for unit tests. [`Locker::in_memory`] supports the same locks, and lockers
+//! that share an [`InMemory`] store exclude each other just like separate processes do.
+//!
+//! **A lease does not prevent late writes.** A paused process can resume after its lease has
+//! expired, and Redis can lose a lock in a failover. If that could corrupt your data, have your
+//! database check the [fencing token](guide::fencing). If the data is in the same Redis as the
+//! lock, use [`commit`](LockGuard::commit), which only writes while the lock is held.
 //!
 #![doc = include_str!("../docs/rustdoc/links.md")]
 #![doc = include_str!("../docs/README.md")]
 //!
 //! # Cargo features
 //!
-//! None is on by default.
+//! No features are enabled by default.
 //!
-//! | feature | what it adds |
+//! | feature | description |
 //! |---|---|
-//! | `metrics` | counters, gauges and histograms for the `metrics` crate: see [observing](guide::observing) |
-//! | `tls` | [TLS](guide::deployments#tls) with rustls and ring, trusting the system's certificate authorities (CAs) |
-//! | `tls-webpki-roots` | `tls`, trusting Mozilla's certificate authorities instead |
-//! | `tls-aws-lc-rs` | TLS with rustls and aws-lc-rs, which takes longer to compile |
+//! | `metrics` | Records counters, gauges and histograms with the `metrics` crate. See [Observing](guide::observing). |
+//! | `tls` | Enables [TLS](guide::deployments#tls) with rustls and ring, using the system's certificate authorities (CAs). |
+//! | `tls-webpki-roots` | Like `tls`, but uses Mozilla's certificate authorities instead. |
+//! | `tls-aws-lc-rs` | Enables TLS with rustls and aws-lc-rs, which takes longer to compile. |
 //!
-//! A feature for TLS also affects your program's own use of rustls and of `redis`: see [which one to
-//! take](guide::deployments#tls).
+//! Enabling a TLS feature also affects how rustls and `redis` behave in the rest of your program.
+//! See the [TLS section of the guide](guide::deployments#tls) for help choosing one.
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 #![forbid(unsafe_code)]
 
-// Each chapter is a page under `docs`, where its links lead to the other pages. Here the links of
-// `docs/rustdoc/links.md` come before those: of several with one name, Markdown takes the first.
+// Each chapter is a Markdown page in `docs`, whose links point to the other pages. For rustdoc, we
+// override those links by including `docs/rustdoc/links.md` first: when a link is defined more than
+// once, Markdown uses the first definition.
 #[cfg(doc)]
 pub mod guide {
-    //! The chapters of the guide. [The front page](crate#the-guide) groups them by purpose.
+    //! The user guide. See the [crate documentation](crate#the-guide) for a table of contents.
 
     macro_rules! chapters {
         ($($name:ident)*) => {$(
@@ -104,16 +133,16 @@ pub use lock::campaign::{Campaign, Term};
 pub use lock::watch::Watch;
 pub use locker::Locker;
 pub use locker::builder::Builder;
-/// The version of the `redis` crate that this crate uses, for [`Builder::connect_client`],
-/// [`LockGuard::commit`] and the [`Cause`] of errors.
+/// A re-export of the `redis` crate, whose types are used by [`Builder::connect_client`],
+/// [`LockGuard::commit`] and [`Cause`].
 #[doc(no_inline)]
 pub use redis;
-/// What [`LockGuard::lost`] returns, from [`tokio_util`].
+/// A re-export of the [`tokio_util`] type that [`LockGuard::lost`] returns.
 #[doc(no_inline)]
 pub use tokio_util::sync::CancellationToken;
 pub use types::holder::{Holder, Holders, Holds, LockInfo, Waiter};
 
-/// The README's code, compiled.
+/// Compiles the examples in the README as doctests.
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]
 struct Readme;
