@@ -1,12 +1,13 @@
-//! `blocking::Builder`: the settings of a locker. The methods that make the locker are in `locker.rs`.
+//! `blocking::Builder` and its settings. The methods that create the locker are in `locker.rs`.
 
 use std::time::Duration;
 
 use crate::config::credentials::Credentials;
 use crate::locker::builder;
 
-/// Builds a [`Locker`](crate::blocking::Locker), with the same settings and defaults as the async
-/// [`Builder`](crate::Builder).
+/// A builder for creating a blocking [`Locker`](crate::blocking::Locker) with custom settings.
+///
+/// It has the same settings and defaults as the async [`Builder`](crate::Builder).
 ///
 /// # Examples
 ///
@@ -23,7 +24,9 @@ use crate::locker::builder;
 pub struct Builder(pub(super) builder::Builder);
 
 impl Builder {
-    /// Sets the owner label; see [`Builder::owner`](crate::Builder::owner).
+    /// Sets the owner label, which tells operators who holds a lock.
+    ///
+    /// See [`Builder::owner`](crate::Builder::owner) for details.
     ///
     /// ```
     /// let builder = redlease::blocking::Locker::builder().owner("billing");
@@ -32,7 +35,9 @@ impl Builder {
         Self(self.0.owner(label))
     }
 
-    /// Sets a prefix for every key; see [`Builder::prefix`](crate::Builder::prefix).
+    /// Sets a prefix that is prepended to every key.
+    ///
+    /// See [`Builder::prefix`](crate::Builder::prefix) for details.
     ///
     /// ```
     /// let builder = redlease::blocking::Locker::builder().prefix("app:");
@@ -41,8 +46,9 @@ impl Builder {
         Self(self.0.prefix(prefix))
     }
 
-    /// Sets how long one command to Redis may take; see
-    /// [`Builder::command_timeout`](crate::Builder::command_timeout).
+    /// Sets the timeout for a single Redis command.
+    ///
+    /// See [`Builder::command_timeout`](crate::Builder::command_timeout) for details.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -52,8 +58,9 @@ impl Builder {
         Self(self.0.command_timeout(timeout))
     }
 
-    /// Sets how long the drop of the last handle may wait; see
-    /// [`Builder::flush_timeout`](crate::Builder::flush_timeout).
+    /// Sets how long to wait for pending releases when the locker's last handle is dropped.
+    ///
+    /// See [`Builder::flush_timeout`](crate::Builder::flush_timeout) for details.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -63,8 +70,9 @@ impl Builder {
         Self(self.0.flush_timeout(timeout))
     }
 
-    /// Sets the authorities that servers are trusted by; see
-    /// [`Builder::root_certificates`](crate::Builder::root_certificates).
+    /// Sets the certificate authorities (CAs) to trust, in PEM format.
+    ///
+    /// See [`Builder::root_certificates`](crate::Builder::root_certificates) for details.
     ///
     /// ```no_run
     /// let pem = std::fs::read("ca.pem")?;
@@ -77,8 +85,9 @@ impl Builder {
         Self(self.0.root_certificates(pem))
     }
 
-    /// Sets the certificate by which this client identifies itself, and its key; see
-    /// [`Builder::client_certificate`](crate::Builder::client_certificate).
+    /// Sets the client certificate and private key for mutual TLS, in PEM format.
+    ///
+    /// See [`Builder::client_certificate`](crate::Builder::client_certificate) for details.
     ///
     /// ```no_run
     /// let (certificate, key) = (std::fs::read("client.pem")?, std::fs::read("client.key")?);
@@ -95,9 +104,11 @@ impl Builder {
         Self(self.0.client_certificate(certificate_pem, key_pem))
     }
 
-    /// Sets a function that provides the client's certificate and its key whenever a connection is opened;
-    /// see [`Builder::client_certificate_from`](crate::Builder::client_certificate_from). The
-    /// function may block.
+    /// Sets a function that provides the client certificate and private key for each new
+    /// connection.
+    ///
+    /// The function is allowed to block. See
+    /// [`Builder::client_certificate_from`](crate::Builder::client_certificate_from) for details.
     ///
     /// ```no_run
     /// # use std::fs::read;
@@ -116,8 +127,9 @@ impl Builder {
         Self(self.0.client_certificate_from(provider))
     }
 
-    /// Sets the name that the certificate of a server must contain if the server is reached at an
-    /// IP address; see [`Builder::certificate_name`](crate::Builder::certificate_name).
+    /// Sets the name to expect in a server's certificate when connecting to an IP address.
+    ///
+    /// See [`Builder::certificate_name`](crate::Builder::certificate_name) for details.
     ///
     /// ```
     /// let builder = redlease::blocking::Locker::builder().certificate_name("redis.example");
@@ -128,8 +140,9 @@ impl Builder {
         Self(self.0.certificate_name(name))
     }
 
-    /// Sets a function that maps the addresses that a cluster or sentinels announce; see
-    /// [`Builder::address_map`](crate::Builder::address_map).
+    /// Sets a function that translates the addresses announced by a cluster or by sentinels.
+    ///
+    /// See [`Builder::address_map`](crate::Builder::address_map) for details.
     ///
     /// ```
     /// let builder = redlease::blocking::Locker::builder()
@@ -142,8 +155,10 @@ impl Builder {
         Self(self.0.address_map(map))
     }
 
-    /// Sets a function that provides the credentials whenever a connection is opened; see
-    /// [`Builder::credentials`](crate::Builder::credentials). The function may block.
+    /// Sets a function that provides the credentials for each new connection.
+    ///
+    /// The function is allowed to block. See [`Builder::credentials`](crate::Builder::credentials)
+    /// for details.
     ///
     /// ```
     /// # fn new_token() -> Result<String, std::io::Error> { Ok(String::new()) }
@@ -159,8 +174,9 @@ impl Builder {
         Self(self.0.credentials(provider))
     }
 
-    /// Makes locks survive a failover; see
-    /// [`Builder::wait_for_replicas`](crate::Builder::wait_for_replicas).
+    /// Waits for replicas to confirm each lock, so that locks survive a failover.
+    ///
+    /// See [`Builder::wait_for_replicas`](crate::Builder::wait_for_replicas) for details.
     ///
     /// ```
     /// let builder = redlease::blocking::Locker::builder().wait_for_replicas(1);
@@ -169,8 +185,9 @@ impl Builder {
         Self(self.0.wait_for_replicas(count))
     }
 
-    /// Sets how long the counter of the fencing tokens of a lock stays in Redis; see
-    /// [`Builder::fencing_counter_ttl`](crate::Builder::fencing_counter_ttl).
+    /// Sets how long a lock's fencing counter is kept in Redis after it was last used.
+    ///
+    /// See [`Builder::fencing_counter_ttl`](crate::Builder::fencing_counter_ttl) for details.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -181,8 +198,9 @@ impl Builder {
         Self(self.0.fencing_counter_ttl(ttl))
     }
 
-    /// Takes no lock from a server until it has been up for `longest_ttl`; see
-    /// [`Builder::restart_grace`](crate::Builder::restart_grace).
+    /// Avoids acquiring locks on a server until it has been running for `longest_ttl`.
+    ///
+    /// See [`Builder::restart_grace`](crate::Builder::restart_grace) for details.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -192,8 +210,9 @@ impl Builder {
         Self(self.0.restart_grace(longest_ttl))
     }
 
-    /// Sets the TTL of each lock that does not set its own; see
-    /// [`Builder::ttl`](crate::Builder::ttl).
+    /// Sets the default TTL for this locker's locks.
+    ///
+    /// See [`Builder::ttl`](crate::Builder::ttl) for details.
     ///
     /// ```
     /// let builder = redlease::blocking::Locker::builder().ttl(std::time::Duration::from_secs(30));
@@ -202,8 +221,9 @@ impl Builder {
         Self(self.0.ttl(ttl))
     }
 
-    /// Sets how often the watchdog renews; see
-    /// [`Builder::renew_every`](crate::Builder::renew_every).
+    /// Sets the default interval at which the watchdog renews leases.
+    ///
+    /// See [`Builder::renew_every`](crate::Builder::renew_every) for details.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -213,7 +233,9 @@ impl Builder {
         Self(self.0.renew_every(interval))
     }
 
-    /// Sets how long a guard can be held; see [`Builder::max_hold`](crate::Builder::max_hold).
+    /// Sets the default limit on how long a guard can be held.
+    ///
+    /// See [`Builder::max_hold`](crate::Builder::max_hold) for details.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -223,7 +245,9 @@ impl Builder {
         Self(self.0.max_hold(limit))
     }
 
-    /// Sets whether the watchdog renews; see [`Builder::auto_renew`](crate::Builder::auto_renew).
+    /// Sets whether the watchdog renews leases by default.
+    ///
+    /// See [`Builder::auto_renew`](crate::Builder::auto_renew) for details.
     ///
     /// ```
     /// let builder = redlease::blocking::Locker::builder().auto_renew(false);
@@ -232,8 +256,9 @@ impl Builder {
         Self(self.0.auto_renew(renew))
     }
 
-    /// Sets how long a process passes a lock on among its own waiters; see
-    /// [`Builder::handover_for`](crate::Builder::handover_for).
+    /// Sets the default for how long a lock can be handed directly between waiters in this process.
+    ///
+    /// See [`Builder::handover_for`](crate::Builder::handover_for) for details.
     ///
     /// ```
     /// let builder = redlease::blocking::Locker::builder().handover_for(std::time::Duration::ZERO);
@@ -242,8 +267,9 @@ impl Builder {
         Self(self.0.handover_for(window))
     }
 
-    /// Sets how long an unreachable Redis is retried; see
-    /// [`Builder::outage_limit`](crate::Builder::outage_limit).
+    /// Sets the default for how long an acquire keeps retrying while Redis is unreachable.
+    ///
+    /// See [`Builder::outage_limit`](crate::Builder::outage_limit) for details.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -253,8 +279,9 @@ impl Builder {
         Self(self.0.outage_limit(limit))
     }
 
-    /// Sets how long `lock` and `run_checked` wait while others hold the lock; see
-    /// [`Builder::wait_limit`](crate::Builder::wait_limit).
+    /// Sets the default for how long `lock` and `run_checked` wait for a lock that is taken.
+    ///
+    /// See [`Builder::wait_limit`](crate::Builder::wait_limit) for details.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -264,8 +291,9 @@ impl Builder {
         Self(self.0.wait_limit(limit))
     }
 
-    /// Sets how long a lock stays taken at least; see
-    /// [`Builder::hold_at_least`](crate::Builder::hold_at_least).
+    /// Sets the default minimum time for which a lock stays taken.
+    ///
+    /// See [`Builder::hold_at_least`](crate::Builder::hold_at_least) for details.
     ///
     /// ```
     /// # use std::time::Duration;

@@ -1,4 +1,4 @@
-//! `blocking::Campaign` and `blocking::Term`: leader election.
+//! `blocking::Campaign` and `blocking::Term`, for leader election.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +12,10 @@ use crate::error::Error;
 use crate::guard::convert_replies;
 use crate::lock::campaign;
 
-/// A candidate for leader; see [`Campaign`](crate::Campaign) for its options and limits.
+/// A candidate in a leader election.
+///
+/// This is the blocking version of [`Campaign`](crate::Campaign), which documents the options and
+/// limits.
 ///
 /// ```no_run
 /// # use std::time::Duration;
@@ -30,114 +33,130 @@ use crate::lock::campaign;
 #[must_use = "dropping the campaign ends it: bind it to a name"]
 pub struct Campaign(pub(super) campaign::Campaign);
 
-/// One period in which a [`Campaign`] leads. Dropping this does not end it.
+/// A period during which a [`Campaign`] is the leader.
+///
+/// Dropping a `Term` does not end the term.
 #[derive(Clone)]
 pub struct Term(pub(super) campaign::Term);
 
 impl Lock {
-    /// Stands for leader, from now until the [`Campaign`] is dropped; see
-    /// [`Lock::campaign`](crate::Lock::campaign).
+    /// Starts campaigning for leadership.
+    ///
+    /// The campaign runs until the returned [`Campaign`] is dropped. See
+    /// [`Lock::campaign`](crate::Lock::campaign) for details.
     pub fn campaign(&self) -> Campaign {
         Campaign(self.0.campaign())
     }
 }
 
 impl Campaign {
-    /// Returns whether this candidate leads now; see [`Campaign::is_leader`](crate::Campaign::is_leader).
+    /// Returns `true` if this candidate is currently the leader.
+    ///
+    /// See [`Campaign::is_leader`](crate::Campaign::is_leader) for details.
     #[must_use]
     pub fn is_leader(&self) -> bool {
         self.0.is_leader()
     }
 
-    /// Waits until this candidate leads, and returns its term.
+    /// Blocks until this candidate is the leader, and returns its term.
     ///
     /// # Errors
     ///
-    /// Same as [`Campaign::elected`](crate::Campaign::elected).
+    /// Returns the same errors as [`Campaign::elected`](crate::Campaign::elected).
     pub fn elected(&self) -> Result<Term, Error> {
         self.0.lock.check_may_block()?;
         wait(self.0.elected()).map(Term)
     }
 
-    /// Like [`elected`](Self::elected), but returns `None` if the candidate does not lead within `limit`.
-    /// The campaign goes on.
+    /// Like [`elected`](Self::elected), but with a timeout.
+    ///
+    /// Returns `None` if this candidate is not elected within `limit`. The campaign keeps running
+    /// in that case.
     ///
     /// # Errors
     ///
-    /// Same as [`elected`](Self::elected).
+    /// Returns the same errors as [`elected`](Self::elected).
     pub fn elected_within(&self, limit: Duration) -> Result<Option<Term>, Error> {
         self.0.lock.check_may_block()?;
         Ok(wait_for(limit, self.0.elected()).transpose()?.map(Term))
     }
 
-    /// Ends the present term, and gets in line again; see
-    /// [`Campaign::step_down`](crate::Campaign::step_down).
+    /// Ends the current term and rejoins the queue of candidates.
+    ///
+    /// See [`Campaign::step_down`](crate::Campaign::step_down) for details.
     pub fn step_down(&self) {
         self.0.step_down();
     }
 
-    /// Ends the campaign, and releases the lock if the candidate leads.
+    /// Ends the campaign, releasing the lock if this candidate is the leader.
     ///
     /// # Errors
     ///
-    /// Same as [`Campaign::resign`](crate::Campaign::resign).
+    /// Returns the same errors as [`Campaign::resign`](crate::Campaign::resign).
     pub fn resign(self) -> Result<(), Error> {
-        // Outlives the campaign, so that the last handle is not dropped on the watchdog's thread.
+        // Keep a handle alive here, so that the last one is not dropped on the watchdog thread.
         let lock = self.0.lock.clone();
         lock.handle.block_on(Some(lock.key.name()), self.0.resign())
     }
 }
 
 impl Term {
-    /// Returns a number that is larger for each later term; see
-    /// [`Term::fencing_token`](crate::Term::fencing_token).
+    /// Returns this term's fencing token, which is greater than the token of any earlier term.
+    ///
+    /// See [`Term::fencing_token`](crate::Term::fencing_token) for details.
     #[must_use]
     pub fn fencing_token(&self) -> u64 {
         self.0.fencing_token()
     }
 
-    /// Returns a token that fires when the term ends; see [`Term::ended`](crate::Term::ended).
+    /// Returns a cancellation token that is cancelled when the term ends.
+    ///
+    /// See [`Term::ended`](crate::Term::ended) for details.
     #[must_use]
     pub fn ended(&self) -> CancellationToken {
         self.0.ended()
     }
 
-    /// Returns whether the term is over; see [`Term::has_ended`](crate::Term::has_ended).
+    /// Returns `true` if the term has ended.
+    ///
+    /// See [`Term::has_ended`](crate::Term::has_ended) for details.
     #[must_use]
     pub fn has_ended(&self) -> bool {
         self.0.has_ended()
     }
 
-    /// Sleeps until the term ends, for `limit` at most. Returns whether it has ended.
+    /// Blocks until the term ends or `limit` elapses, and returns `true` if the term has ended.
     #[must_use]
     pub fn ends_within(&self, limit: Duration) -> bool {
         wait_for(limit, self.ended().cancelled());
         self.has_ended()
     }
 
-    /// Asks Redis now whether this term lasts, and extends it to a full TTL; see
-    /// [`Term::renew`](crate::Term::renew).
+    /// Checks with Redis that the term is still valid, and renews its lease for a full TTL.
+    ///
+    /// See [`Term::renew`](crate::Term::renew) for details.
     ///
     /// # Errors
     ///
-    /// Same as [`Term::renew`](crate::Term::renew).
+    /// Returns the same errors as [`Term::renew`](crate::Term::renew).
     pub fn renew(&self) -> Result<(), Error> {
         let term = self.0.clone();
         self.block_on(async move { term.renew().await })
     }
 
-    /// Runs a pipeline in Redis if the lock of this term is still ours there; see
-    /// [`Term::commit`](crate::Term::commit).
+    /// Runs a pipeline in Redis, but only if this term still holds the lock.
+    ///
+    /// See [`Term::commit`](crate::Term::commit) for details.
     ///
     /// # Errors
     ///
-    /// Same as [`Term::commit`](crate::Term::commit).
+    /// Returns the same errors as [`Term::commit`](crate::Term::commit).
     pub fn commit<T: FromRedisValue>(&self, pipeline: &Pipeline) -> Result<T, Error> {
         let commit = self.0.with_guard(|guard| guard.lock.commit(pipeline))?;
         convert_replies(self.0.lease.key().name(), pipeline, self.block_on(commit)?)
     }
 
-    /// Runs a call on the watchdog's thread, unless the term has ended.
+    /// Runs `call` on the watchdog thread, or fails if the term has ended.
     fn block_on<T: Send + 'static>(
         &self,
         call: impl Future<Output = Result<T, Error>> + Send + 'static,

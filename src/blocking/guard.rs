@@ -1,4 +1,4 @@
-//! `blocking::LockGuard`: a lock that is held.
+//! `blocking::LockGuard`, the RAII guard for a held lock.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,12 +9,15 @@ use tokio_util::sync::CancellationToken;
 use crate::error::{Error, Lost, LostReason};
 use crate::guard;
 
-/// A lock that is held. Dropping it releases the lock; see [`LockGuard`](crate::LockGuard).
+/// An RAII guard for a held lock. The lock is released when the guard is dropped.
+///
+/// This is the blocking version of [`LockGuard`](crate::LockGuard), which has the full
+/// documentation.
 ///
 /// ```
 /// let guard = redlease::blocking::Locker::in_memory().mutex("lock:nightly").lock()?;
 /// println!("acquired, with fencing token {}", guard.fencing_token());
-/// drop(guard); // or `guard.unlock()?`, an error if the lease was lost
+/// drop(guard); // or call `guard.unlock()?` to find out whether the lease was lost
 /// # Ok::<(), redlease::Error>(())
 /// ```
 #[doc(alias = "lease")]
@@ -23,7 +26,7 @@ use crate::guard;
 pub struct LockGuard(pub(super) guard::LockGuard);
 
 impl LockGuard {
-    /// Returns the key of the lock, with the prefix of the locker.
+    /// Returns the lock's key, including the locker's prefix.
     ///
     /// ```
     /// let guard = redlease::blocking::Locker::in_memory().mutex("lock:nightly").lock()?;
@@ -35,7 +38,7 @@ impl LockGuard {
         self.0.key()
     }
 
-    /// Returns all keys of the lock, with the prefix of the locker, in the order of their names.
+    /// Returns all of the lock's keys in sorted order, including the locker's prefix.
     ///
     /// ```
     /// let guard = redlease::blocking::Locker::in_memory().mutex("lock:nightly").lock()?;
@@ -46,8 +49,9 @@ impl LockGuard {
         self.0.keys()
     }
 
-    /// Returns the value that this acquisition has in Redis; see
-    /// [`LockGuard::value`](crate::LockGuard::value).
+    /// Returns the value that identifies this acquisition in Redis.
+    ///
+    /// See [`LockGuard::value`](crate::LockGuard::value) for details.
     ///
     /// ```
     /// let guard = redlease::blocking::Locker::in_memory().mutex("lock:nightly").lock()?;
@@ -59,8 +63,10 @@ impl LockGuard {
         self.0.value()
     }
 
-    /// Returns whether the lease is over, by the clock alone; see
-    /// [`LockGuard::is_lost`](crate::LockGuard::is_lost).
+    /// Returns `true` if the lease has been lost.
+    ///
+    /// This is a local check that does not contact Redis. See
+    /// [`LockGuard::is_lost`](crate::LockGuard::is_lost) for details.
     ///
     /// ```
     /// let guard = redlease::blocking::Locker::in_memory().mutex("lock:nightly").lock()?;
@@ -72,23 +78,24 @@ impl LockGuard {
         self.0.is_lost()
     }
 
-    /// Returns an error if the lease is over.
+    /// Returns an error if the lease has been lost.
     ///
     /// ```
     /// let guard = redlease::blocking::Locker::in_memory().mutex("lock:nightly").lock()?;
-    /// guard.ensure_held()?; // before each step
+    /// guard.ensure_held()?; // call this before each step of your work
     /// # Ok::<(), redlease::Error>(())
     /// ```
     ///
     /// # Errors
     ///
-    /// [`Lost`], with the reason.
+    /// Returns [`Lost`], which contains the reason for the loss.
     pub fn ensure_held(&self) -> Result<(), Lost> {
         self.0.ensure_held()
     }
 
-    /// Returns a separate token that fires when the lease is lost; see
-    /// [`LockGuard::lost`](crate::LockGuard::lost).
+    /// Returns a new cancellation token that is cancelled when the lease is lost.
+    ///
+    /// See [`LockGuard::lost`](crate::LockGuard::lost) for details.
     ///
     /// ```
     /// let guard = redlease::blocking::Locker::in_memory().mutex("lock:nightly").lock()?;
@@ -100,8 +107,11 @@ impl LockGuard {
         self.0.lost()
     }
 
-    /// Returns a separate token that fires when the guard is lost, unlocked, dropped or given away: the
-    /// one for threads that work under the lock. See [`LockGuard::ended`](crate::LockGuard::ended).
+    /// Returns a new cancellation token that is cancelled when the guard ends for any reason.
+    ///
+    /// The token is cancelled when the guard is lost, unlocked, dropped or transferred. Pass it to
+    /// any threads that do work under the lock. See [`LockGuard::ended`](crate::LockGuard::ended)
+    /// for details.
     ///
     /// ```
     /// let guard = redlease::blocking::Locker::in_memory().mutex("lock:nightly").lock()?;
@@ -115,7 +125,7 @@ impl LockGuard {
         self.0.ended()
     }
 
-    /// Returns why the lease was lost, or `None` while it is held.
+    /// Returns the reason the lease was lost, or `None` if it is still held.
     ///
     /// ```
     /// let guard = redlease::blocking::Locker::in_memory().mutex("lock:nightly").lock()?;
@@ -127,7 +137,7 @@ impl LockGuard {
         self.0.lost_reason()
     }
 
-    /// Returns how long the lease lasts from now if it is not renewed; zero if it is lost.
+    /// Returns the time left until the lease expires unless it is renewed, or zero if it is lost.
     ///
     /// ```
     /// let guard = redlease::blocking::Locker::in_memory().mutex("lock:nightly").lock()?;
@@ -139,8 +149,9 @@ impl LockGuard {
         self.0.remaining()
     }
 
-    /// Returns the fencing token; see
-    /// [`LockGuard::fencing_token`](crate::LockGuard::fencing_token).
+    /// Returns the fencing token for this acquisition.
+    ///
+    /// See [`LockGuard::fencing_token`](crate::LockGuard::fencing_token) for details.
     ///
     /// ```
     /// let guard = redlease::blocking::Locker::in_memory().mutex("lock:nightly").lock()?;
@@ -152,24 +163,25 @@ impl LockGuard {
         self.0.fencing_token()
     }
 
-    /// Asks Redis now whether the lock is still ours, and extends the lease to its full TTL.
+    /// Checks with Redis that the lock is still held, and renews the lease for a full TTL.
     ///
     /// ```
     /// let guard = redlease::blocking::Locker::in_memory().mutex("lock:nightly").lock()?;
-    /// guard.renew()?; // a full TTL for the step that follows
+    /// guard.renew()?; // the next step starts with a full TTL
     /// # Ok::<(), redlease::Error>(())
     /// ```
     ///
     /// # Errors
     ///
-    /// Same as [`LockGuard::renew`](crate::LockGuard::renew).
+    /// Returns the same errors as [`LockGuard::renew`](crate::LockGuard::renew).
     pub fn renew(&self) -> Result<(), Error> {
         let lock = &self.0.lock;
         self.0.handle.block_on(Some(lock.name()), lock.renew())
     }
 
-    /// Makes the lease last at least `time` from now, also beyond its TTL; see
-    /// [`LockGuard::extend`](crate::LockGuard::extend).
+    /// Extends the lease so that it lasts at least `time` from now, even if that exceeds the TTL.
+    ///
+    /// See [`LockGuard::extend`](crate::LockGuard::extend) for details.
     ///
     /// ```
     /// let guard = redlease::blocking::Locker::in_memory().mutex("lock:nightly").lock()?;
@@ -179,14 +191,15 @@ impl LockGuard {
     ///
     /// # Errors
     ///
-    /// Same as [`LockGuard::extend`](crate::LockGuard::extend).
+    /// Returns the same errors as [`LockGuard::extend`](crate::LockGuard::extend).
     pub fn extend(&self, time: Duration) -> Result<(), Error> {
         let lock = &self.0.lock;
         self.0.handle.block_on(Some(lock.name()), lock.extend(time))
     }
 
-    /// Turns a writer into a reader without letting another writer in; see
-    /// [`LockGuard::downgrade`](crate::LockGuard::downgrade).
+    /// Downgrades a write lock to a read lock without letting another writer in.
+    ///
+    /// See [`LockGuard::downgrade`](crate::LockGuard::downgrade) for details.
     ///
     /// ```
     /// let guard = redlease::blocking::Locker::in_memory().writer("lock:catalogue").lock()?;
@@ -196,14 +209,16 @@ impl LockGuard {
     ///
     /// # Errors
     ///
-    /// Same as [`LockGuard::downgrade`](crate::LockGuard::downgrade).
+    /// Returns the same errors as [`LockGuard::downgrade`](crate::LockGuard::downgrade).
     pub fn downgrade(&self) -> Result<(), Error> {
         let lock = &self.0.lock;
         self.0.handle.block_on(Some(lock.name()), lock.downgrade())
     }
 
-    /// Runs a pipeline in Redis if the lock is still ours there; otherwise nothing is written. See
-    /// [`LockGuard::commit`](crate::LockGuard::commit).
+    /// Runs a pipeline in Redis, but only if this guard still holds the lock.
+    ///
+    /// If the lock has been lost, nothing is written. See
+    /// [`LockGuard::commit`](crate::LockGuard::commit) for details.
     ///
     /// ```no_run
     /// let locker = redlease::blocking::Locker::connect("redis://127.0.0.1/")?;
@@ -215,7 +230,7 @@ impl LockGuard {
     ///
     /// # Errors
     ///
-    /// Same as [`LockGuard::commit`](crate::LockGuard::commit).
+    /// Returns the same errors as [`LockGuard::commit`](crate::LockGuard::commit).
     pub fn commit<T: FromRedisValue>(&self, pipeline: &Pipeline) -> Result<T, Error> {
         let lock = &self.0.lock;
         let commit = lock.commit(pipeline);
@@ -223,7 +238,7 @@ impl LockGuard {
         guard::convert_replies(lock.name(), pipeline, replies)
     }
 
-    /// Releases the lock, and returns an error if the lease was lost before.
+    /// Releases the lock, returning an error if the lease had already been lost.
     ///
     /// ```
     /// let guard = redlease::blocking::Locker::in_memory().mutex("lock:nightly").lock()?;
@@ -233,17 +248,18 @@ impl LockGuard {
     ///
     /// # Errors
     ///
-    /// Same as [`LockGuard::unlock`](crate::LockGuard::unlock).
+    /// Returns the same errors as [`LockGuard::unlock`](crate::LockGuard::unlock).
     pub fn unlock(self) -> Result<(), Error> {
         self.end_on_watchdog(async |guard| guard.unlock().await)
     }
 
-    /// Releases the lock after `time`, without keeping the guard until then; see
-    /// [`LockGuard::unlock_after`](crate::LockGuard::unlock_after).
+    /// Consumes the guard, but keeps the lock taken until `time` has elapsed.
+    ///
+    /// See [`LockGuard::unlock_after`](crate::LockGuard::unlock_after) for details.
     ///
     /// # Errors
     ///
-    /// Same as [`LockGuard::unlock_after`](crate::LockGuard::unlock_after).
+    /// Returns the same errors as [`LockGuard::unlock_after`](crate::LockGuard::unlock_after).
     ///
     /// # Examples
     ///
@@ -263,25 +279,28 @@ impl LockGuard {
         self.end_on_watchdog(async move |guard| guard.unlock_after(time).await)
     }
 
-    /// Ends the guard without releasing the lock, and returns a string with which another process can
-    /// adopt it; see [`LockGuard::into_lease`](crate::LockGuard::into_lease).
+    /// Consumes the guard without releasing the lock, so that another process can take it over.
+    ///
+    /// Returns a string that the other process can pass to `adopt`. See
+    /// [`LockGuard::into_lease`](crate::LockGuard::into_lease) for details.
     ///
     /// ```
     /// let locker = redlease::blocking::Locker::in_memory();
     /// let lease = locker.mutex("lock:invoice:42").lock()?.into_lease()?;
-    /// assert!(locker.mutex("lock:invoice:42").try_lock()?.is_none()); // until it is adopted and released
+    /// // The lock stays taken until it is adopted and released, or its TTL expires.
+    /// assert!(locker.mutex("lock:invoice:42").try_lock()?.is_none());
     /// # Ok::<(), redlease::Error>(())
     /// ```
     ///
     /// # Errors
     ///
-    /// Same as [`LockGuard::into_lease`](crate::LockGuard::into_lease).
+    /// Returns the same errors as [`LockGuard::into_lease`](crate::LockGuard::into_lease).
     pub fn into_lease(self) -> Result<String, Error> {
         self.end_on_watchdog(async |guard| guard.into_lease().await)
     }
 
-    /// Runs `end`, an async method that consumes the guard, on the watchdog's thread, and blocks until it
-    /// returns.
+    /// Runs `end`, an async method that consumes the guard, on the watchdog thread and blocks until
+    /// it returns.
     pub(crate) fn end_on_watchdog<T, F, R>(self, end: F) -> Result<T, Error>
     where
         T: Send + 'static,
@@ -289,7 +308,7 @@ impl LockGuard {
         R: Future<Output = Result<T, Error>> + Send + 'static,
     {
         let key = Arc::clone(self.0.lock.name());
-        // Outlives the guard, so that the last handle is not dropped on the watchdog's thread.
+        // Keep a handle alive here, so that the last one is not dropped on the watchdog thread.
         let handle = Arc::clone(&self.0.handle);
         handle.block_on(Some(&key), end(self.0))
     }

@@ -1,4 +1,4 @@
-//! `blocking::Lock`: a key with its options, and the calls that acquire the lock.
+//! `blocking::Lock`, which holds a key and its options and has the methods that acquire it.
 
 use std::time::Duration;
 
@@ -12,7 +12,10 @@ use crate::telemetry::events::Span;
 use crate::types::holder::{Holder, Holders};
 use crate::types::options::wait_of;
 
-/// A handle on the lock of one key; see [`Lock`](crate::Lock) for the options and their defaults.
+/// A handle to a distributed lock.
+///
+/// This is the blocking version of [`Lock`](crate::Lock), which documents the options and their
+/// defaults.
 ///
 /// ```
 /// # use std::time::Duration;
@@ -25,8 +28,9 @@ use crate::types::options::wait_of;
 pub struct Lock(pub(super) lock::Lock);
 
 impl Lock {
-    /// Acquires the lock, and waits for as long as others hold it, or until the
-    /// [`wait_limit`](Self::wait_limit) is over.
+    /// Acquires the lock, blocking the current thread until it is available.
+    ///
+    /// If a [`wait_limit`](Self::wait_limit) is set, the call fails once that time has elapsed.
     ///
     /// ```
     /// let _guard = redlease::blocking::Locker::in_memory().mutex("lock:nightly").lock()?;
@@ -35,14 +39,17 @@ impl Lock {
     ///
     /// # Errors
     ///
-    /// Same as [`Lock::lock`](crate::Lock::lock).
+    /// Returns the same errors as [`Lock::lock`](crate::Lock::lock).
     pub fn lock(&self) -> Result<LockGuard, Error> {
         let guard = self.acquire_in_span(Method::Lock, self.0.wait())?;
         guard.ok_or_else(|| self.0.taken())
     }
 
-    /// Tries once to acquire the lock; returns `None` if it is held, or if others wait for a shared
-    /// one. **Check the result**: see [`Lock::try_lock`](crate::Lock::try_lock).
+    /// Attempts to acquire the lock without waiting for it to become available.
+    ///
+    /// Returns `None` if the lock is held, or if it is a shared lock that others are waiting for.
+    /// **Make sure to check the result.** See [`Lock::try_lock`](crate::Lock::try_lock) for
+    /// details.
     ///
     /// ```
     /// let lock = redlease::blocking::Locker::in_memory().mutex("lock:nightly");
@@ -53,13 +60,15 @@ impl Lock {
     ///
     /// # Errors
     ///
-    /// Same as [`Lock::try_lock`](crate::Lock::try_lock).
+    /// Returns the same errors as [`Lock::try_lock`](crate::Lock::try_lock).
     pub fn try_lock(&self) -> Result<Option<LockGuard>, Error> {
         self.acquire_in_span(Method::TryLock, Wait::TryOnce)
     }
 
-    /// Acquires the lock if it becomes free within `limit`; returns `None` otherwise. **Check the
-    /// result**, or use [`wait_limit`](Self::wait_limit), which makes a taken lock an error.
+    /// Attempts to acquire the lock, waiting up to `limit` for it to become available.
+    ///
+    /// Returns `None` if the lock is still taken when the timeout expires. **Make sure to check the
+    /// result**, or use [`wait_limit`](Self::wait_limit) to get an error instead.
     ///
     /// ```
     /// let lock = redlease::blocking::Locker::in_memory().mutex("lock:nightly");
@@ -69,22 +78,26 @@ impl Lock {
     ///
     /// # Errors
     ///
-    /// Same as [`Lock::try_lock_for`](crate::Lock::try_lock_for).
+    /// Returns the same errors as [`Lock::try_lock_for`](crate::Lock::try_lock_for).
     pub fn try_lock_for(&self, limit: Duration) -> Result<Option<LockGuard>, Error> {
         let end = Instant::now() + wait_of(limit);
         self.acquire_in_span(Method::TryLockFor, Wait::Until(end))
     }
 
-    /// Acquires the lock, runs `routine`, and releases the lock; see [`Lock::run`](crate::Lock::run).
+    /// Acquires the lock, runs `routine`, and then releases the lock.
     ///
-    /// The routine is not interrupted if the lease is lost: let it check [`LockGuard::is_lost`]
-    /// where that matters. If Redis does not answer the release, that is reported in `tracing`, and
-    /// the result of the routine is returned all the same.
+    /// This is the blocking counterpart of [`Lock::run`](crate::Lock::run). Unlike a future, the
+    /// routine cannot be interrupted when the lease is lost, so it should call
+    /// [`LockGuard::is_lost`] before any step that depends on the lock.
+    ///
+    /// If Redis does not respond to the release, the failure is logged through `tracing` and the
+    /// routine's result is still returned.
     ///
     /// # Errors
     ///
-    /// Same as [`lock`](Self::lock), and [`Error::Lost`] if the lease was lost before the routine
-    /// ended, even if only the release finds that. The result of the routine is then dropped.
+    /// Returns the same errors as [`lock`](Self::lock). It also returns [`Error::Lost`] if the
+    /// lease was lost before the routine finished, even if the loss is only discovered during the
+    /// release. In that case, the routine's result is dropped.
     ///
     /// # Examples
     ///
@@ -98,47 +111,55 @@ impl Lock {
     pub fn run_checked<T>(&self, routine: impl FnOnce(&LockGuard) -> T) -> Result<T, Error> {
         let (checked, unlocked) = self.run_and_unlock(|guard| {
             let output = routine(guard);
-            // The release cannot report a loss if the watchdog, which sends it, has ended.
+            // Check here as well, because the release cannot report a loss if the watchdog has
+            // stopped.
             guard.ensure_held().map(|()| output)
         })?;
         let output = checked?;
         match unlocked {
             Err(lost @ Error::Lost(_)) => Err(lost),
-            // The watchdog repeats a release that failed, and warns if it gives up.
+            // The watchdog retries a failed release, and logs a warning if it gives up.
             _ => Ok(output),
         }
     }
 
-    /// Returns who holds the lock; `None` if it is free. See [`Lock::holder`](crate::Lock::holder).
+    /// Returns the current holder of the lock, or `None` if the lock is free.
+    ///
+    /// See [`Lock::holder`](crate::Lock::holder) for details.
     ///
     /// ```
-    /// assert!(redlease::blocking::Locker::in_memory().mutex("lock:nightly").holder()?.is_none());
+    /// let lock = redlease::blocking::Locker::in_memory().mutex("lock:nightly");
+    /// assert!(lock.holder()?.is_none());
     /// # Ok::<(), redlease::Error>(())
     /// ```
     ///
     /// # Errors
     ///
-    /// Same as [`Lock::holder`](crate::Lock::holder).
+    /// Returns the same errors as [`Lock::holder`](crate::Lock::holder).
     pub fn holder(&self) -> Result<Option<Holder>, Error> {
         self.block_on(async |lock| lock.holder().await)
     }
 
-    /// Returns all holders of the lock, what each of them holds, and who waits; see
-    /// [`Lock::holders`](crate::Lock::holders).
+    /// Returns all holders of the lock, what each of them holds, and the number of waiters.
+    ///
+    /// See [`Lock::holders`](crate::Lock::holders) for details.
     ///
     /// ```
-    /// assert_eq!(redlease::blocking::Locker::in_memory().mutex("lock:nightly").holders()?.waiting, 0);
+    /// let lock = redlease::blocking::Locker::in_memory().mutex("lock:nightly");
+    /// assert_eq!(lock.holders()?.waiting, 0);
     /// # Ok::<(), redlease::Error>(())
     /// ```
     ///
     /// # Errors
     ///
-    /// Same as [`Lock::holders`](crate::Lock::holders).
+    /// Returns the same errors as [`Lock::holders`](crate::Lock::holders).
     pub fn holders(&self) -> Result<Holders, Error> {
         self.block_on(async |lock| lock.holders().await)
     }
 
-    /// Takes the lock from all its holders, and returns whether there were any. For operators.
+    /// Forcibly releases the lock, regardless of who holds it.
+    ///
+    /// This is intended for operators. Returns `true` if the lock had any holders.
     ///
     /// ```
     /// let lock = redlease::blocking::Locker::in_memory().mutex("lock:nightly");
@@ -148,13 +169,15 @@ impl Lock {
     ///
     /// # Errors
     ///
-    /// Same as [`Lock::force_release`](crate::Lock::force_release).
+    /// Returns the same errors as [`Lock::force_release`](crate::Lock::force_release).
     pub fn force_release(&self) -> Result<bool, Error> {
         self.block_on(async |lock| lock.force_release().await)
     }
 
-    /// Takes the lock from the holders with this owner label only, and returns whether there were any; see
-    /// [`Lock::force_release_owner`](crate::Lock::force_release_owner).
+    /// Forcibly releases the lock, but only for the holders with the given owner label.
+    ///
+    /// Returns `true` if there were any such holders. See
+    /// [`Lock::force_release_owner`](crate::Lock::force_release_owner) for details.
     ///
     /// ```
     /// let lock = redlease::blocking::Locker::in_memory().mutex("lock:nightly");
@@ -164,19 +187,19 @@ impl Lock {
     ///
     /// # Errors
     ///
-    /// Same as [`Lock::force_release_owner`](crate::Lock::force_release_owner).
+    /// Returns the same errors as [`Lock::force_release_owner`](crate::Lock::force_release_owner).
     pub fn force_release_owner(&self, owner: &str) -> Result<bool, Error> {
         let owner = owner.to_owned();
         self.block_on(async move |lock| lock.force_release_owner(&owner).await)
     }
 
-    /// Returns the key, with the prefix of the locker.
+    /// Returns the lock's key, including the locker's prefix.
     #[must_use]
     pub fn key(&self) -> &str {
         self.0.key()
     }
 
-    /// Returns all keys, with the prefix of the locker, in the order of their names.
+    /// Returns all of the lock's keys in sorted order, including the locker's prefix.
     ///
     /// ```
     /// let lock = redlease::blocking::Locker::in_memory().all(["b", "a"]);
@@ -186,63 +209,79 @@ impl Lock {
         self.0.keys()
     }
 
-    /// Sets the time to live of the key in Redis; see [`Lock::ttl`](crate::Lock::ttl).
+    /// Sets the time to live (TTL) of the lock's key in Redis.
+    ///
+    /// See [`Lock::ttl`](crate::Lock::ttl) for details.
     pub fn ttl(self, ttl: Duration) -> Self {
         Self(self.0.ttl(ttl))
     }
 
-    /// Sets how often the watchdog renews; see [`Lock::renew_every`](crate::Lock::renew_every).
+    /// Sets how often the watchdog renews the lease.
+    ///
+    /// See [`Lock::renew_every`](crate::Lock::renew_every) for details.
     pub fn renew_every(self, interval: Duration) -> Self {
         Self(self.0.renew_every(interval))
     }
 
-    /// Sets how long a guard can be held; see [`Lock::max_hold`](crate::Lock::max_hold).
+    /// Sets the maximum time for which a guard can be held.
+    ///
+    /// See [`Lock::max_hold`](crate::Lock::max_hold) for details.
     pub fn max_hold(self, limit: Duration) -> Self {
         Self(self.0.max_hold(limit))
     }
 
-    /// Sets whether the watchdog renews; see [`Lock::auto_renew`](crate::Lock::auto_renew).
+    /// Sets whether the watchdog renews the lease automatically.
+    ///
+    /// See [`Lock::auto_renew`](crate::Lock::auto_renew) for details.
     pub fn auto_renew(self, renew: bool) -> Self {
         Self(self.0.auto_renew(renew))
     }
 
-    /// Sets how long a process passes the lock on among its own waiters; see
-    /// [`Lock::handover_for`](crate::Lock::handover_for).
+    /// Sets how long the lock can be handed directly between waiters in this process.
+    ///
+    /// See [`Lock::handover_for`](crate::Lock::handover_for) for details.
     pub fn handover_for(self, window: Duration) -> Self {
         Self(self.0.handover_for(window))
     }
 
-    /// Sets how long [`lock`](Self::lock) and [`run_checked`](Self::run_checked) wait before they fail
-    /// with [`Error::Taken`]; see [`Lock::wait_limit`](crate::Lock::wait_limit).
+    /// Sets how long [`lock`](Self::lock) and [`run_checked`](Self::run_checked) wait before
+    /// failing with [`Error::Taken`].
+    ///
+    /// See [`Lock::wait_limit`](crate::Lock::wait_limit) for details.
     pub fn wait_limit(self, limit: Duration) -> Self {
         Self(self.0.wait_limit(limit))
     }
 
-    /// Sets how long an unreachable Redis is retried; see
-    /// [`Lock::outage_limit`](crate::Lock::outage_limit).
+    /// Sets how long an acquire keeps retrying while Redis is unreachable.
+    ///
+    /// See [`Lock::outage_limit`](crate::Lock::outage_limit) for details.
     pub fn outage_limit(self, limit: Duration) -> Self {
         Self(self.0.outage_limit(limit))
     }
 
-    /// Sets how long the lock stays taken at least; see
-    /// [`Lock::hold_at_least`](crate::Lock::hold_at_least).
+    /// Sets the minimum time for which the lock stays taken.
+    ///
+    /// See [`Lock::hold_at_least`](crate::Lock::hold_at_least) for details.
     pub fn hold_at_least(self, time: Duration) -> Self {
         Self(self.0.hold_at_least(time))
     }
 
-    /// Sets the owner label of this lock's holders; see [`Lock::owner`](crate::Lock::owner).
+    /// Sets the owner label to use when acquiring this lock.
+    ///
+    /// See [`Lock::owner`](crate::Lock::owner) for details.
     pub fn owner(self, label: impl Into<String>) -> Self {
         Self(self.0.owner(label))
     }
 
-    /// Acquires the lock, in a span with the name of the method. The span is entered on the caller's
-    /// thread, not on the watchdog's.
+    /// Acquires the lock inside a span named after `method`. The span is entered on the caller's
+    /// thread, not on the watchdog thread.
     fn acquire_in_span(&self, method: Method, wait: Wait) -> Result<Option<LockGuard>, Error> {
         let span = self.0.span(method);
         span.around(|| self.acquire_and_record(&span, wait))
     }
 
-    /// Acquires the lock, and records the outcome in metrics and in `span`, which the caller has entered.
+    /// Acquires the lock and records the outcome in the metrics and in `span`. The caller must have
+    /// entered `span`.
     fn acquire_and_record(&self, span: &Span, wait: Wait) -> Result<Option<LockGuard>, Error> {
         let acquisition = Acquisition::begin(self.0.kind);
         let outcome = if span.is_open() {
@@ -254,7 +293,7 @@ impl Lock {
         Ok(outcome?.map(LockGuard))
     }
 
-    /// Runs a call of the async API on the watchdog's thread, and blocks until it returns.
+    /// Runs an async call on the watchdog thread and blocks until it returns.
     fn block_on<T, F, R>(&self, call: F) -> Result<T, Error>
     where
         T: Send + 'static,
@@ -265,7 +304,8 @@ impl Lock {
         self.0.handle.block_on(key, call(self.0.clone()))
     }
 
-    /// Runs `routine` under the lock. Returns its result, and the result of the release.
+    /// Runs `routine` while holding the lock. Returns the routine's output and the result of the
+    /// release.
     pub(crate) fn run_and_unlock<T>(
         &self,
         routine: impl FnOnce(&LockGuard) -> T,

@@ -1,4 +1,4 @@
-//! `blocking::Locker`: connects, and makes locks.
+//! `blocking::Locker`, which connects to Redis and creates locks.
 
 use std::time::Duration;
 
@@ -11,7 +11,9 @@ use crate::locker;
 use crate::types::holder::LockInfo;
 use crate::types::options::wait_of;
 
-/// Makes locks; see [`Locker`](crate::Locker).
+/// A client for distributed locks with a blocking API.
+///
+/// This is the blocking version of [`Locker`](crate::Locker), which has the full documentation.
 ///
 /// ```no_run
 /// let locker = redlease::blocking::Locker::connect("redis://127.0.0.1/")?;
@@ -22,8 +24,9 @@ use crate::types::options::wait_of;
 pub struct Locker(pub(super) locker::Locker);
 
 impl Locker {
-    /// Connects to the server or the deployment of a URL; see
-    /// [`Locker::connect`](crate::Locker::connect).
+    /// Connects to the Redis server or deployment at `url`.
+    ///
+    /// See [`Locker::connect`](crate::Locker::connect) for details.
     ///
     /// ```no_run
     /// let locker = redlease::blocking::Locker::connect("redis://billing:secret@redis.internal/")?;
@@ -32,13 +35,14 @@ impl Locker {
     ///
     /// # Errors
     ///
-    /// Same as [`Locker::connect`](crate::Locker::connect).
+    /// Returns the same errors as [`Locker::connect`](crate::Locker::connect).
     pub fn connect(url: impl AsRef<str>) -> Result<Self, Error> {
         Self::builder().connect(url)
     }
 
-    /// Connects to a quorum of independent Redis servers; see
-    /// [`Locker::quorum`](crate::Locker::quorum).
+    /// Connects to a quorum of independent Redis servers (Redlock).
+    ///
+    /// See [`Locker::quorum`](crate::Locker::quorum) for details.
     ///
     /// ```no_run
     /// let servers = ["redis://redis-a/", "redis://redis-b/", "redis://redis-c/"];
@@ -48,14 +52,15 @@ impl Locker {
     ///
     /// # Errors
     ///
-    /// Same as [`Locker::quorum`](crate::Locker::quorum).
+    /// Returns the same errors as [`Locker::quorum`](crate::Locker::quorum).
     #[doc(alias = "redlock")]
     pub fn quorum(urls: impl IntoIterator<Item = impl AsRef<str>>) -> Result<Self, Error> {
         Self::builder().quorum(urls)
     }
 
-    /// Connects to the master that Redis Sentinel names; see
-    /// [`Locker::sentinel`](crate::Locker::sentinel).
+    /// Connects to a master managed by Redis Sentinel.
+    ///
+    /// See [`Locker::sentinel`](crate::Locker::sentinel) for details.
     ///
     /// ```no_run
     /// let sentinels = ["redis://sentinel-a/", "redis://sentinel-b/", "redis://sentinel-c/"];
@@ -65,7 +70,7 @@ impl Locker {
     ///
     /// # Errors
     ///
-    /// Same as [`Locker::sentinel`](crate::Locker::sentinel).
+    /// Returns the same errors as [`Locker::sentinel`](crate::Locker::sentinel).
     pub fn sentinel(
         urls: impl IntoIterator<Item = impl AsRef<str>>,
         master: impl AsRef<str>,
@@ -73,7 +78,9 @@ impl Locker {
         Self::builder().sentinel(urls, master)
     }
 
-    /// Connects to a Redis Cluster; see [`Locker::cluster`](crate::Locker::cluster).
+    /// Connects to a Redis Cluster.
+    ///
+    /// See [`Locker::cluster`](crate::Locker::cluster) for details.
     ///
     /// ```no_run
     /// let locker = redlease::blocking::Locker::cluster(["redis://redis-a/", "redis://redis-b/"])?;
@@ -82,12 +89,14 @@ impl Locker {
     ///
     /// # Errors
     ///
-    /// Same as [`Locker::cluster`](crate::Locker::cluster).
+    /// Returns the same errors as [`Locker::cluster`](crate::Locker::cluster).
     pub fn cluster(urls: impl IntoIterator<Item = impl AsRef<str>>) -> Result<Self, Error> {
         Self::builder().cluster(urls)
     }
 
-    /// Makes a locker without Redis; see [`Locker::in_memory`](crate::Locker::in_memory).
+    /// Creates a locker that keeps its locks in memory instead of in Redis.
+    ///
+    /// See [`Locker::in_memory`](crate::Locker::in_memory) for details.
     ///
     /// ```
     /// let locker = redlease::blocking::Locker::in_memory();
@@ -95,12 +104,12 @@ impl Locker {
     ///
     /// # Panics
     ///
-    /// If the watchdog's thread cannot be spawned.
+    /// Panics if the watchdog thread cannot be spawned.
     pub fn in_memory() -> Self {
         Self(locker::Locker::in_memory())
     }
 
-    /// Returns a builder, to change what [`connect`](Self::connect) leaves at its default.
+    /// Returns a [`Builder`] for creating a locker with custom settings.
     ///
     /// ```
     /// let locker = redlease::blocking::Locker::builder().prefix("app:").in_memory()?;
@@ -110,7 +119,9 @@ impl Locker {
         Builder::default()
     }
 
-    /// Returns a handle on the mutex of a key; see [`Locker::mutex`](crate::Locker::mutex).
+    /// Returns a handle to the mutex stored at `key`.
+    ///
+    /// See [`Locker::mutex`](crate::Locker::mutex) for details.
     ///
     /// ```
     /// let _guard = redlease::blocking::Locker::in_memory().mutex("lock:invoice:42").lock()?;
@@ -120,8 +131,9 @@ impl Locker {
         Lock(self.0.mutex(key))
     }
 
-    /// Returns a handle on the read side of a read-write lock; see
-    /// [`Locker::reader`](crate::Locker::reader).
+    /// Returns a handle to the read side of the read-write lock stored at `key`.
+    ///
+    /// See [`Locker::reader`](crate::Locker::reader) for details.
     ///
     /// ```
     /// let reader = redlease::blocking::Locker::in_memory().reader("lock:catalogue");
@@ -133,8 +145,9 @@ impl Locker {
         Lock(self.0.reader(key))
     }
 
-    /// Returns a handle on the write side of a read-write lock; see
-    /// [`Locker::writer`](crate::Locker::writer).
+    /// Returns a handle to the write side of the read-write lock stored at `key`.
+    ///
+    /// See [`Locker::writer`](crate::Locker::writer) for details.
     ///
     /// ```
     /// let _guard = redlease::blocking::Locker::in_memory().writer("lock:catalogue").lock()?;
@@ -145,8 +158,9 @@ impl Locker {
         Lock(self.0.writer(key))
     }
 
-    /// Returns a handle on one permit of a semaphore; see
-    /// [`Locker::permit`](crate::Locker::permit).
+    /// Returns a handle to one permit of the semaphore stored at `key`.
+    ///
+    /// See [`Locker::permit`](crate::Locker::permit) for details.
     ///
     /// ```
     /// let _guard = redlease::blocking::Locker::in_memory().permit("lock:mail-service", 2).lock()?;
@@ -157,8 +171,9 @@ impl Locker {
         Lock(self.0.permit(key, limit))
     }
 
-    /// Returns a handle on several permits of a semaphore; see
-    /// [`Locker::permits`](crate::Locker::permits).
+    /// Returns a handle to `count` permits of the semaphore stored at `key`.
+    ///
+    /// See [`Locker::permits`](crate::Locker::permits) for details.
     ///
     /// ```
     /// let _guard = redlease::blocking::Locker::in_memory().permits("lock:reports", 6, 8).lock()?;
@@ -169,8 +184,9 @@ impl Locker {
         Lock(self.0.permits(key, count, limit))
     }
 
-    /// Returns a handle on the mutexes of several keys, held together or not at all; see
-    /// [`Locker::all`](crate::Locker::all).
+    /// Returns a handle that locks the mutexes of several keys, either all together or not at all.
+    ///
+    /// See [`Locker::all`](crate::Locker::all) for details.
     ///
     /// ```
     /// let locker = redlease::blocking::Locker::in_memory();
@@ -182,12 +198,13 @@ impl Locker {
         Lock(self.0.all(keys))
     }
 
-    /// Takes over a lock with the string that [`into_lease`](LockGuard::into_lease) returned; see
-    /// [`Locker::adopt`](crate::Locker::adopt).
+    /// Takes over a lock using the string returned by [`into_lease`](LockGuard::into_lease).
+    ///
+    /// See [`Locker::adopt`](crate::Locker::adopt) for details.
     ///
     /// # Errors
     ///
-    /// Same as [`Locker::adopt`](crate::Locker::adopt).
+    /// Returns the same errors as [`Locker::adopt`](crate::Locker::adopt).
     ///
     /// # Examples
     ///
@@ -207,8 +224,9 @@ impl Locker {
         self.0.handle.block_on(None, adopt).map(LockGuard)
     }
 
-    /// Returns the locks that are held and whose names begin with `prefix`, sorted by name; see
-    /// [`Locker::list`](crate::Locker::list).
+    /// Lists the currently held locks whose names start with `prefix`, sorted by name.
+    ///
+    /// See [`Locker::list`](crate::Locker::list) for details.
     ///
     /// ```
     /// assert!(redlease::blocking::Locker::in_memory().list("lock:invoice:")?.is_empty());
@@ -217,15 +235,17 @@ impl Locker {
     ///
     /// # Errors
     ///
-    /// Same as [`Locker::list`](crate::Locker::list).
+    /// Returns the same errors as [`Locker::list`](crate::Locker::list).
     pub fn list(&self, prefix: &str) -> Result<Vec<LockInfo>, Error> {
         let (locker, prefix) = (self.0.clone(), prefix.to_owned());
         let list = async move { locker.list(&prefix).await };
         self.0.handle.block_on(None, list)
     }
 
-    /// Fails all waiters, releases every guard, and waits for the releases, for at most `timeout`;
-    /// see [`Locker::close`](crate::Locker::close).
+    /// Closes the locker, releases all of its locks, and waits up to `timeout` for the releases to
+    /// complete.
+    ///
+    /// All waiting calls fail. See [`Locker::close`](crate::Locker::close) for details.
     ///
     /// ```
     /// redlease::blocking::Locker::in_memory().close(std::time::Duration::from_secs(5))?;
@@ -234,7 +254,7 @@ impl Locker {
     ///
     /// # Errors
     ///
-    /// Same as [`Locker::close`](crate::Locker::close).
+    /// Returns the same errors as [`Locker::close`](crate::Locker::close).
     pub fn close(&self, timeout: Duration) -> Result<(), Error> {
         let handle = &self.0.handle;
         handle.check_may_block(None)?;
@@ -245,14 +265,14 @@ impl Locker {
 
     /// Blocks until the locker is connected.
     fn connected(self) -> Result<Self, Error> {
-        // Blocking calls run on the watchdog's thread, so only the watchdog's connection is opened.
+        // Blocking calls run on the watchdog thread, so its connection is the only one we need.
         let connected = self.0.clone().connected();
         self.0.handle.block_on(None, connected).map(Self)
     }
 }
 
 impl Builder {
-    /// Connects to the server or the deployment of a URL.
+    /// Connects to the Redis server or deployment at `url`.
     ///
     /// ```no_run
     /// let locker = redlease::blocking::Locker::builder().connect("redis://127.0.0.1/")?;
@@ -261,12 +281,12 @@ impl Builder {
     ///
     /// # Errors
     ///
-    /// Same as [`Builder::connect`](crate::Builder::connect).
+    /// Returns the same errors as [`Builder::connect`](crate::Builder::connect).
     pub fn connect(self, url: impl AsRef<str>) -> Result<Locker, Error> {
         self.connect_lazily(url)?.connected()
     }
 
-    /// Connects to the server of a `redis::Client`.
+    /// Connects using an existing `redis::Client`.
     ///
     /// ```no_run
     /// let client = redlease::redis::Client::open("redis://127.0.0.1/")?;
@@ -276,12 +296,12 @@ impl Builder {
     ///
     /// # Errors
     ///
-    /// Same as [`Builder::connect_client`](crate::Builder::connect_client).
+    /// Returns the same errors as [`Builder::connect_client`](crate::Builder::connect_client).
     pub fn connect_client(self, client: redis::Client) -> Result<Locker, Error> {
         self.connect_client_lazily(client)?.connected()
     }
 
-    /// Connects to a quorum of independent servers by their URLs.
+    /// Connects to a quorum of independent Redis servers (Redlock).
     ///
     /// ```no_run
     /// let servers = ["redis://redis-a/", "redis://redis-b/", "redis://redis-c/"];
@@ -291,12 +311,12 @@ impl Builder {
     ///
     /// # Errors
     ///
-    /// Same as [`Builder::quorum`](crate::Builder::quorum).
+    /// Returns the same errors as [`Builder::quorum`](crate::Builder::quorum).
     pub fn quorum(self, urls: impl IntoIterator<Item = impl AsRef<str>>) -> Result<Locker, Error> {
         self.quorum_lazily(urls)?.connected()
     }
 
-    /// Connects to the master that Redis Sentinel names.
+    /// Connects to a master managed by Redis Sentinel.
     ///
     /// ```no_run
     /// let sentinels = ["redis://sentinel-a/", "redis://sentinel-b/", "redis://sentinel-c/"];
@@ -306,7 +326,7 @@ impl Builder {
     ///
     /// # Errors
     ///
-    /// Same as [`Builder::sentinel`](crate::Builder::sentinel).
+    /// Returns the same errors as [`Builder::sentinel`](crate::Builder::sentinel).
     pub fn sentinel(
         self,
         urls: impl IntoIterator<Item = impl AsRef<str>>,
@@ -315,7 +335,7 @@ impl Builder {
         self.sentinel_lazily(urls, master)?.connected()
     }
 
-    /// Connects to a Redis Cluster by the URLs of some of its servers.
+    /// Connects to a Redis Cluster, given the URLs of one or more of its servers.
     ///
     /// ```no_run
     /// let locker = redlease::blocking::Locker::builder().cluster(["redis://redis-a/"])?;
@@ -324,12 +344,12 @@ impl Builder {
     ///
     /// # Errors
     ///
-    /// Same as [`Builder::cluster`](crate::Builder::cluster).
+    /// Returns the same errors as [`Builder::cluster`](crate::Builder::cluster).
     pub fn cluster(self, urls: impl IntoIterator<Item = impl AsRef<str>>) -> Result<Locker, Error> {
         self.cluster_lazily(urls)?.connected()
     }
 
-    /// Makes a locker for one Redis server that need not be running yet.
+    /// Creates a locker for `url` without connecting to it.
     ///
     /// ```
     /// let locker = redlease::blocking::Locker::builder().connect_lazily("redis://127.0.0.1/")?;
@@ -338,12 +358,12 @@ impl Builder {
     ///
     /// # Errors
     ///
-    /// Same as [`Builder::connect_lazily`](crate::Builder::connect_lazily).
+    /// Returns the same errors as [`Builder::connect_lazily`](crate::Builder::connect_lazily).
     pub fn connect_lazily(self, url: impl AsRef<str>) -> Result<Locker, Error> {
         self.0.connect_lazily(url).map(Locker)
     }
 
-    /// Makes a locker for the server of a `redis::Client` that need not be running yet.
+    /// Creates a locker from a `redis::Client` without connecting to the server.
     ///
     /// ```
     /// let client = redlease::redis::Client::open("redis://127.0.0.1/")?;
@@ -353,12 +373,13 @@ impl Builder {
     ///
     /// # Errors
     ///
-    /// Same as [`Builder::connect_client_lazily`](crate::Builder::connect_client_lazily).
+    /// Returns the same errors as
+    /// [`Builder::connect_client_lazily`](crate::Builder::connect_client_lazily).
     pub fn connect_client_lazily(self, client: redis::Client) -> Result<Locker, Error> {
         self.0.connect_client_lazily(client).map(Locker)
     }
 
-    /// Makes a locker for a quorum of independent servers that need not be running yet.
+    /// Creates a locker for a quorum of servers without connecting to them.
     ///
     /// ```
     /// let servers = ["redis://redis-a/", "redis://redis-b/", "redis://redis-c/"];
@@ -368,7 +389,7 @@ impl Builder {
     ///
     /// # Errors
     ///
-    /// Same as [`Builder::quorum_lazily`](crate::Builder::quorum_lazily).
+    /// Returns the same errors as [`Builder::quorum_lazily`](crate::Builder::quorum_lazily).
     pub fn quorum_lazily(
         self,
         urls: impl IntoIterator<Item = impl AsRef<str>>,
@@ -376,7 +397,7 @@ impl Builder {
         self.0.quorum_lazily(urls).map(Locker)
     }
 
-    /// Makes a locker for the master that Redis Sentinel names, where neither need be running yet.
+    /// Creates a locker for a master managed by Redis Sentinel without connecting to it.
     ///
     /// ```
     /// let sentinels = ["redis://sentinel-a/", "redis://sentinel-b/", "redis://sentinel-c/"];
@@ -386,7 +407,7 @@ impl Builder {
     ///
     /// # Errors
     ///
-    /// Same as [`Builder::sentinel_lazily`](crate::Builder::sentinel_lazily).
+    /// Returns the same errors as [`Builder::sentinel_lazily`](crate::Builder::sentinel_lazily).
     pub fn sentinel_lazily(
         self,
         urls: impl IntoIterator<Item = impl AsRef<str>>,
@@ -395,7 +416,7 @@ impl Builder {
         self.0.sentinel_lazily(urls, master).map(Locker)
     }
 
-    /// Makes a locker for a Redis Cluster that need not be running yet.
+    /// Creates a locker for a Redis Cluster without connecting to it.
     ///
     /// ```
     /// let locker = redlease::blocking::Locker::builder().cluster_lazily(["redis://redis-a/"])?;
@@ -404,7 +425,7 @@ impl Builder {
     ///
     /// # Errors
     ///
-    /// Same as [`Builder::cluster_lazily`](crate::Builder::cluster_lazily).
+    /// Returns the same errors as [`Builder::cluster_lazily`](crate::Builder::cluster_lazily).
     pub fn cluster_lazily(
         self,
         urls: impl IntoIterator<Item = impl AsRef<str>>,
@@ -412,7 +433,7 @@ impl Builder {
         self.0.cluster_lazily(urls).map(Locker)
     }
 
-    /// Makes a locker without Redis.
+    /// Creates a locker that uses its own in-memory store instead of Redis.
     ///
     /// ```
     /// let locker = redlease::blocking::Locker::builder().in_memory()?;
@@ -421,12 +442,12 @@ impl Builder {
     ///
     /// # Errors
     ///
-    /// Same as [`Builder::in_memory`](crate::Builder::in_memory).
+    /// Returns the same errors as [`Builder::in_memory`](crate::Builder::in_memory).
     pub fn in_memory(self) -> Result<Locker, Error> {
         self.0.in_memory().map(Locker)
     }
 
-    /// Makes a locker on a store in memory.
+    /// Creates a locker that uses the given in-memory store.
     ///
     /// ```
     /// let store = redlease::InMemory::new();
@@ -436,7 +457,7 @@ impl Builder {
     ///
     /// # Errors
     ///
-    /// Same as [`Builder::in_memory_on`](crate::Builder::in_memory_on).
+    /// Returns the same errors as [`Builder::in_memory_on`](crate::Builder::in_memory_on).
     pub fn in_memory_on(self, store: &InMemory) -> Result<Locker, Error> {
         self.0.in_memory_on(store).map(Locker)
     }

@@ -1,19 +1,29 @@
-//! The same locks without `async`: no runtime is needed.
+//! A blocking API for code that does not use `async`.
 //!
-//! The names are those of the asynchronous API, without `.await`. The calls block the current
-//! thread while the thread of the locker's watchdog does the work, so do not use them in asynchronous
-//! code: there they would block the runtime. On the watchdog's thread itself, where a
-//! [`Waker`](std::task::Waker) of your own may run, they fail with
-//! [`Error::Invalid`](crate::Error::Invalid); a guard that was to be released there is released in the
-//! background.
+//! The types in this module mirror the asynchronous API, with the same names but without `.await`.
+//! They do not need a tokio runtime. Each call blocks the current thread while the locker's
+//! watchdog thread does the work.
 //!
-//! [`run_until_lost`](crate::LockGuard::run_until_lost) has no counterpart, because a closure
-//! cannot be interrupted: check [`LockGuard::is_lost`] between steps. The counterpart of
-//! [`run`](crate::Lock::run) is [`Lock::run_checked`]. In place of `tokio::time::timeout`, there are
-//! [`Watch::changed_within`], [`Campaign::elected_within`] and [`Term::ends_within`].
+//! Each type can be converted to and from its asynchronous counterpart at no cost, so a single
+//! locker can serve both kinds of code.
 //!
-//! Each type converts from and into its asynchronous counterpart at no cost, so one locker serves
-//! both APIs.
+//! # Differences from the async API
+//!
+//! * Use [`Lock::run_checked`] instead of [`run`](crate::Lock::run).
+//! * There is no equivalent of [`run_until_lost`](crate::LockGuard::run_until_lost), because a
+//!   closure cannot be interrupted. Instead, check [`LockGuard::is_lost`] between the steps of your
+//!   work.
+//! * Where async code would use `tokio::time::timeout`, use [`Watch::changed_within`],
+//!   [`Campaign::elected_within`] or [`Term::ends_within`].
+//!
+//! # Calling from async code
+//!
+//! Do not use this API from asynchronous code, because it would block the runtime.
+//!
+//! Blocking calls are also not allowed on the watchdog thread itself, which can run your code
+//! through a custom [`Waker`](std::task::Waker). On that thread, they fail with
+//! [`Error::Invalid`](crate::Error::Invalid). If the failed call was meant to release a guard, the
+//! lock is released in the background instead.
 //!
 //! # Examples
 //!
@@ -26,9 +36,9 @@
 //! let locker = Locker::connect("redis://127.0.0.1/")?;
 //! # */
 //! let lock = locker.mutex("lock:nightly");
-//! let _guard = lock.lock()?; // released at the end of the scope
+//! let _guard = lock.lock()?; // released when `_guard` goes out of scope
 //!
-//! // The same locks, for asynchronous code.
+//! // Convert the locker to use the same locks from async code.
 //! let tasks = redlease::Locker::from(locker.clone());
 //! # drop(tasks);
 //! # Ok(()) }
@@ -51,7 +61,7 @@ pub use crate::blocking::lock::Lock;
 pub use crate::blocking::locker::Locker;
 pub use crate::blocking::watch::Watch;
 
-/// Implements the conversions between each type and its counterpart in the other API, and `Debug`.
+/// Implements `Debug` for each blocking type, and `From` to and from its async counterpart.
 macro_rules! counterparts {
     ($($blocking:ident = $asynchronous:path;)*) => {$(
         impl From<$asynchronous> for $blocking {

@@ -1,4 +1,4 @@
-//! Blocks the caller's thread on a future that only waits for the watchdog, and so needs no runtime.
+//! A minimal `block_on` for futures that only wait for the watchdog, and therefore need no runtime.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -18,17 +18,18 @@ impl Wake for Unpark {
     }
 }
 
-/// Returns the output of `future`.
+/// Blocks until `future` completes and returns its output.
 pub(super) fn wait<T>(future: impl Future<Output = T>) -> T {
     wait_for(Duration::MAX, future).expect("an unbounded wait does not end")
 }
 
-/// Returns the output of `future`, or `None` if it is still pending after `limit`.
+/// Blocks until `future` completes, or returns `None` if it is still pending after `limit`.
 pub(super) fn wait_for<T>(limit: Duration, future: impl Future<Output = T>) -> Option<T> {
     let deadline = Instant::now() + wait_of(limit);
     let waker = Waker::from(Arc::new(Unpark(thread::current())));
     let mut context = Context::from_waker(&waker);
-    // Inside a tokio task that has used up its budget, the future would wait for that task to yield.
+    // Opt out of tokio's cooperative scheduling. If the calling task had used up its budget, the
+    // future would stay pending until that task yields, which it cannot do while we block it.
     let mut future = pin!(unconstrained(future));
     loop {
         if let Poll::Ready(output) = future.as_mut().poll(&mut context) {

@@ -1,4 +1,4 @@
-//! `blocking::Watch`: follows who holds a lock.
+//! `blocking::Watch`, which tracks who holds a lock.
 
 use std::time::Duration;
 
@@ -8,7 +8,9 @@ use crate::error::Error;
 use crate::lock::watch;
 use crate::types::holder::Holders;
 
-/// Follows who holds a lock; see [`Watch`](crate::Watch) for its delay and cost.
+/// Watches a lock for changes to its holders.
+///
+/// This is the blocking version of [`Watch`](crate::Watch), which documents the latency and cost.
 ///
 /// ```
 /// # use std::time::Duration;
@@ -25,29 +27,35 @@ use crate::types::holder::Holders;
 pub struct Watch(pub(super) watch::Watch);
 
 impl Lock {
-    /// Returns a [`Watch`], which follows who holds the lock. Does no I/O.
+    /// Returns a [`Watch`] that tracks who holds this lock.
+    ///
+    /// This method does not contact Redis.
     pub fn watch(&self) -> Watch {
         Watch(self.0.watch())
     }
 }
 
 impl Watch {
-    /// Returns the holders of the lock: at once in the first call, and in each later one when they are
-    /// others than in the last. See [`Watch::changed`](crate::Watch::changed).
+    /// Blocks until the holders of the lock change, and returns the new holders.
+    ///
+    /// The first call returns the current holders immediately. Each later call waits until the
+    /// holders differ from those it last returned. See [`Watch::changed`](crate::Watch::changed)
+    /// for details.
     ///
     /// # Errors
     ///
-    /// Same as [`Watch::changed`](crate::Watch::changed).
+    /// Returns the same errors as [`Watch::changed`](crate::Watch::changed).
     pub fn changed(&mut self) -> Result<Holders, Error> {
         self.0.lock.check_may_block()?;
         wait(self.0.changed())
     }
 
-    /// Like [`changed`](Self::changed), but returns `None` if there is nothing to return within `limit`.
+    /// Like [`changed`](Self::changed), but returns `None` if no result is available within
+    /// `limit`.
     ///
     /// # Errors
     ///
-    /// Same as [`changed`](Self::changed).
+    /// Returns the same errors as [`changed`](Self::changed).
     pub fn changed_within(&mut self, limit: Duration) -> Result<Option<Holders>, Error> {
         self.0.lock.check_may_block()?;
         wait_for(limit, self.0.changed()).transpose()
