@@ -1,19 +1,21 @@
-//! `Lease`: for how long a holder has its lock, as far as this process knows. Pure: no I/O, no timer.
+//! `Lease`, this process's view of how long a holder still has its lock. This module does no I/O
+//! and has no timers.
 //!
 //! # Invariants
 //!
-//! * **L1** `deadline` alone says whether the lease is held. Its highest bit, [`LOST`], is set once, by
-//!   whoever first finds the lease over, and is never cleared (P5).
-//! * **L2** A thread that finds the clock at or past the deadline sets that bit before it returns
-//!   "lost". An extension is a compare-and-swap on the deadline that it has read. So no lease is
-//!   extended after a thread was told that it is lost, and no extended lease is reported lost at its
-//!   earlier deadline.
-//! * **L3** [`Lease::lose`] sets the bit and writes the reason while it holds the lock of `ending`. If a
-//!   thread has set the bit by L2, the reason is that the time was over.
-//! * **L4** Only [`Lease::lose`] fires the token of a loss, so a release never does. The token of the end
-//!   fires after it, or by [`Lease::fire_end`]. Neither fires while the lock of `ending` is held.
-//! * **L5** In a fork of its process, a lease is lost and its token has fired. No lock is taken to find
-//!   that out, because another thread may have held it when the process was forked.
+//! * **L1** `deadline` is the only source of truth for whether the lease is held. Its highest bit,
+//!   [`LOST`], is set by the first thread to detect the loss, and is never cleared (P5).
+//! * **L2** A thread that sees that the deadline has been reached sets the `LOST` bit before it
+//!   reports the loss. Extending the lease is a compare-and-swap on the deadline. As a result, a
+//!   lease cannot be extended after it has been reported lost, and an extended lease is never
+//!   reported lost at its old deadline.
+//! * **L3** [`Lease::lose`] sets the bit and stores the reason while holding the `ending` mutex. If
+//!   another thread has already set the bit as described in L2, the reason is that time ran out.
+//! * **L4** Only [`Lease::lose`] cancels the loss token, so releasing the lock never does. The end
+//!   token is cancelled right after the loss token, or by [`Lease::fire_end`]. Neither is cancelled
+//!   while the `ending` mutex is held.
+//! * **L5** In a forked child, every lease is lost and its token is cancelled. We detect this
+//!   without locking a mutex, because another thread may have held it when the process forked.
 
 #[cfg(all(test, redlease_loom))]
 mod models;
@@ -33,27 +35,28 @@ use crate::util::clock::{Clock, Moment};
 use crate::util::fork::Process;
 use crate::util::sync::{AtomicU64, Mutex};
 
-/// The bit of `Lease::deadline` that says that the lease is over (L1).
+/// The bit in `Lease::deadline` that marks the lease as lost (L1).
 const LOST: u64 = 1 << 63;
 
-/// One holder's time on a lock.
+/// The period during which one holder has a lock.
 #[derive(Debug)]
 pub(crate) struct Lease {
     key: Arc<Key>,
     /// The fencing token.
     fence: u64,
     clock: Clock,
-    /// The deadline in nanoseconds of the clock, with the bit [`LOST`].
+    /// The deadline in nanoseconds on `clock`, combined with the [`LOST`] bit.
     deadline: AtomicU64,
-    /// The end of `max_hold`. The deadline is never later.
+    /// When `max_hold` elapses. The deadline is never later than this.
     hold_until: Moment,
-    /// Whether the holder released the lease before it was over.
+    /// Whether the holder released the lease before it was lost.
     is_released: AtomicBool,
     process: Process,
     ending: Mutex<Ending>,
 }
 
-/// What a holder is told when its lease ends. Each signal is made when its first token is asked for.
+/// The state used to notify a holder when its lease ends. Each signal is created lazily, when its
+/// first token is requested.
 #[derive(Debug, Default)]
 struct Ending {
     reason: Option<LostReason>,
@@ -91,7 +94,7 @@ impl Lease {
         self.fence
     }
 
-    /// Whether the lease is over, by the clock (P3).
+    /// Returns `true` if the lease has been lost or its deadline has passed (P3).
     pub(crate) fn is_lost(&self) -> bool {
         if self.process.is_forked() {
             return true;
@@ -104,7 +107,7 @@ impl Lease {
             if self.clock.now().nanos() < seen {
                 return false;
             }
-            // L2: make the loss final before reporting it.
+            // Make the loss permanent before reporting it, so that no renewal can undo it (L2).
             match self.replace_deadline(seen, seen | LOST) {
                 Ok(_) => return true,
                 Err(newer) => seen = newer,
@@ -112,8 +115,8 @@ impl Lease {
         }
     }
 
-    /// Moves the deadline to a later moment, unless the lease is already over; returns whether it
-    /// is held.
+    /// Moves the deadline forward, unless the lease has already been lost. Returns `true` if it is
+    /// still held.
     pub(crate) fn extend(&self, deadline: Moment) -> bool {
         let deadline = deadline.min(self.hold_until).nanos();
         let mut seen = self.deadline.load(Ordering::Acquire);
@@ -126,7 +129,7 @@ impl Lease {
         !self.is_lost()
     }
 
-    /// Ends the lease and fires the tokens. A later call changes nothing (P5).
+    /// Marks the lease as lost and cancels its tokens. Calling this again has no effect (P5).
     pub(crate) fn lose(&self, reason: LostReason) {
         let mut ending = self.ending.lock();
         let before = self.deadline.fetch_or(LOST, Ordering::AcqRel);
@@ -141,12 +144,12 @@ impl Lease {
         }
     }
 
-    /// Ends the lease because its deadline has passed.
+    /// Marks the lease as lost because its deadline has passed.
     pub(crate) fn expire(&self) {
         self.lose(self.reason_by_time());
     }
 
-    /// Fires the token if the lease is over. Returns why it was lost, if it was.
+    /// If the lease has been lost, cancels its tokens and returns the reason.
     pub(crate) fn finish_loss(&self) -> Option<LostReason> {
         let reason = self.lost_reason()?;
         if reason != LostReason::Forked {
@@ -155,24 +158,25 @@ impl Lease {
         Some(reason)
     }
 
-    /// Records that the holder has released the lease in time.
+    /// Records that the holder released the lease before it was lost.
     pub(crate) fn set_released(&self) {
         self.is_released.store(true, Ordering::Relaxed);
     }
 
-    /// Whether the holder released the lease in time. [`is_lost`](Self::is_lost) does not say so: it
-    /// turns true at the deadline even after a release.
+    /// Returns `true` if the holder released the lease before it was lost. You cannot use
+    /// [`is_lost`](Self::is_lost) for this, because it returns `true` after the deadline even for a
+    /// released lease.
     pub(crate) fn was_released(&self) -> bool {
         self.is_released.load(Ordering::Relaxed)
     }
 
-    /// Whether the lease was over before its holder released it.
+    /// Returns `true` if the lease was lost before its holder released it.
     pub(crate) fn was_lost(&self) -> bool {
         self.is_lost() && !self.was_released()
     }
 
-    /// Records the error of the last renewal, or `None` if it succeeded. When the lease expires, [`Lost`]
-    /// has this as its source.
+    /// Records the error from the last renewal, or `None` if it succeeded. If the lease expires,
+    /// this becomes the source of the [`Lost`] error.
     pub(crate) fn set_last_error(&self, last_error: Option<Cause>) {
         let mut ending = self.ending.lock();
         if ending.reason.is_none() {
@@ -180,7 +184,7 @@ impl Lease {
         }
     }
 
-    /// Whether the last renewal failed.
+    /// Returns `true` if the last renewal failed.
     pub(crate) fn last_renewal_failed(&self) -> bool {
         self.ending.lock().last_error.is_some()
     }
@@ -208,7 +212,7 @@ impl Lease {
         Err(Lost::new(Arc::clone(self.key.name()), reason, last_error))
     }
 
-    /// The error for a call on a lease that its holder has given up.
+    /// Returns the error for an operation on a lease that has already been released.
     pub(crate) fn released(&self) -> Lost {
         Lost::new(Arc::clone(self.key.name()), LostReason::Released, None)
     }
@@ -224,23 +228,26 @@ impl Lease {
         self.deadline().since(self.clock.now())
     }
 
-    /// How much is left of `max_hold`.
+    /// Returns the time left until `max_hold` elapses.
     pub(crate) fn max_hold_left(&self) -> Duration {
         self.hold_until.since(self.clock.now())
     }
 
-    /// A token that fires when the lease is lost. Cancelling it has no effect on the lease.
+    /// Returns a token that is cancelled when the lease is lost. Cancelling it does not affect the
+    /// lease.
     pub(crate) fn token(&self) -> CancellationToken {
         self.token_of(|ending| &mut ending.on_loss)
     }
 
-    /// Like [`token`](Self::token), but [`fire_end`](Self::fire_end) fires it as well.
+    /// Like [`token`](Self::token), but the token is also cancelled by
+    /// [`fire_end`](Self::fire_end).
     pub(crate) fn end_token(&self) -> CancellationToken {
         self.token_of(|ending| &mut ending.on_end)
     }
 
-    /// Fires the end tokens that were asked for, because the holder is about to give the lock up. When
-    /// this returns they have fired, even if another thread was first to fire them.
+    /// Cancels all end tokens, because the holder is about to give up the lock. The tokens are
+    /// guaranteed to be cancelled when this returns, even if another thread started cancelling them
+    /// first.
     pub(crate) fn fire_end(&self) {
         if self.process.is_forked() {
             return;
@@ -256,8 +263,8 @@ impl Lease {
             return fired_token();
         }
         let mut ending = self.ending.lock();
-        // Only `lose` sets a reason. If just `is_lost` has found the lease over, the watchdog has yet to
-        // call `expire`, which will fire this token (L4).
+        // If the loss has only been detected by `is_lost` so far, no reason is set yet. The
+        // watchdog will still call `expire`, which cancels this token (L4).
         let is_lost = ending.reason.is_some();
         let signal = Arc::clone(signal(&mut ending).get_or_insert_default());
         drop(ending);
@@ -267,8 +274,8 @@ impl Lease {
         signal.token()
     }
 
-    /// Why a lease has ended by its deadline (L3). A lost lease keeps its deadline, so the reason never
-    /// changes.
+    /// Returns the reason for a lease that reached its deadline (L3). The result is stable, because
+    /// the deadline of a lost lease never changes.
     fn reason_by_time(&self) -> LostReason {
         if self.deadline() == self.hold_until {
             LostReason::MaxHold
@@ -277,7 +284,7 @@ impl Lease {
         }
     }
 
-    /// Replaces the deadline if it is still `seen`. Otherwise returns the present one.
+    /// Replaces the deadline if it still equals `seen`. Otherwise, returns the current value.
     fn replace_deadline(&self, seen: u64, new: u64) -> Result<u64, u64> {
         self.deadline
             .compare_exchange_weak(seen, new, Ordering::AcqRel, Ordering::Acquire)

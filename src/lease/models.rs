@@ -1,4 +1,5 @@
-//! Runs the watchdog, renewals, readers and losses of one lease in every possible order.
+//! Loom models that explore every interleaving of the watchdog, renewals, readers and losses on a
+//! single lease.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +20,7 @@ fn lease() -> (Clock, Arc<Lease>) {
     (clock, Arc::new(lease))
 }
 
-/// A lease whose deadline has passed, which nobody has noticed yet.
+/// Returns a lease whose deadline has passed without any thread noticing yet.
 fn overdue() -> (Clock, Arc<Lease>) {
     let (clock, lease) = lease();
     clock.advance(TTL);
@@ -44,8 +45,8 @@ fn name(reason: Option<LostReason>) -> &'static str {
     }
 }
 
-/// L2: after a reader was told "lost", no extension succeeds; and an extended lease does not end at its
-/// earlier deadline.
+/// Once a reader has seen the lease as lost, no extension can succeed. Conversely, an extended
+/// lease does not expire at its old deadline (L2).
 #[test]
 fn p5_a_renewal_that_meets_the_deadline_is_before_it_or_fails() {
     loom::model(|| {
@@ -91,7 +92,7 @@ fn p7_two_renewals_leave_the_later_deadline() {
     });
 }
 
-/// P4, P5: a loss that Redis reported is final, even if a renewal is under way.
+/// A loss reported by Redis is final, even if a renewal is in flight (P4, P5).
 #[test]
 fn p5_a_loss_beats_every_renewal() {
     loom::model(|| {
@@ -110,7 +111,7 @@ fn p5_a_loss_beats_every_renewal() {
     });
 }
 
-/// L3: every reader gets the same reason.
+/// Every reader sees the same reason for the loss (L3).
 #[test]
 fn p5_the_reason_that_anybody_was_told_stays() {
     loom::model(|| {
@@ -142,7 +143,7 @@ fn p5_a_theft_heard_of_at_the_deadline_has_one_reason() {
     });
 }
 
-/// L4: a token fires whether it was requested before the loss or after it.
+/// A token is cancelled whether it was created before or after the loss (L4).
 #[test]
 fn p4_a_token_asked_for_while_the_lease_is_lost_fires() {
     loom::model(|| {
@@ -157,7 +158,7 @@ fn p4_a_token_asked_for_while_the_lease_is_lost_fires() {
     });
 }
 
-/// L4: so does the token of the end.
+/// An end token is also cancelled, whether it was created before or after the loss (L4).
 #[test]
 fn an_end_token_asked_for_while_the_lease_is_lost_fires() {
     loom::model(|| {
@@ -194,7 +195,7 @@ fn p4_the_token_fires_although_a_reader_was_first_to_see_the_deadline_pass() {
     });
 }
 
-/// P4: when the token has fired, the lease is lost for every reader.
+/// Once the token is cancelled, every reader sees the lease as lost (P4).
 #[test]
 fn p5_who_sees_the_token_fall_finds_the_lease_lost() {
     loom::model(|| {

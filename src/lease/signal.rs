@@ -1,25 +1,27 @@
-//! `Signal`: fires the cancellation tokens of a lease, whatever the wakers of their users do.
+//! `Signal`, which cancels a lease's tokens safely, even if a user's waker panics or drops the
+//! guard.
 
 use parking_lot::ReentrantMutex;
 use tokio_util::sync::CancellationToken;
 
 use crate::util::panic::catch_panic;
 
-/// The parent of the tokens that users get.
+/// The parent of the cancellation tokens that we hand out to users.
 ///
-/// Firing runs the wakers of users. A waker may drop the guard, which fires the signal again on the same
-/// thread. A call on another thread has to wait until the tokens have fired, because it goes on to release
-/// the lock. Hence the re-entrant mutex.
+/// Cancelling the tokens runs users' wakers, and a waker may drop the guard, which fires the signal
+/// again on the same thread. A call from another thread must block until the tokens are cancelled,
+/// because its next step is to release the lock. A re-entrant mutex satisfies both requirements.
 #[derive(Debug, Default)]
 pub(super) struct Signal(ReentrantMutex<CancellationToken>);
 
 impl Signal {
-    /// Returns a token that fires with the signal. Cancelling it affects no other token.
+    /// Returns a token that is cancelled when the signal fires. Cancelling it does not affect other
+    /// tokens.
     pub(super) fn token(&self) -> CancellationToken {
         self.0.lock().child_token()
     }
 
-    /// Fires all tokens. Never panics.
+    /// Cancels all tokens. This never panics.
     pub(super) fn fire(&self) {
         let parent = self.0.lock();
         catch_panic(|| parent.cancel());

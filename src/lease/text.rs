@@ -1,4 +1,4 @@
-//! `LeaseText`: the text form of a lease that was given away, in one line.
+//! `LeaseText`, the single-line string produced by `into_lease` and consumed by `adopt`.
 
 use std::fmt;
 use std::time::Duration;
@@ -10,17 +10,18 @@ use crate::types::kind::Kind;
 use crate::types::options::whole_millis;
 use crate::types::value::label_in;
 
-/// The beginning of the text, before the number of the format.
+/// The prefix of every lease string. It is followed by the format version.
 const NAME: &str = "redlease";
 const FORMAT: u32 = 1;
-/// Letters, digits, `-` and `_` are not escaped, so that a UUID stays readable. The rest is written
-/// as `~3A`: a `%` would not survive decoding as part of a URL.
+/// Letters, digits, `-` and `_` are left as they are, so that the UUID stays readable. Other bytes
+/// are escaped like `~3A`. We use `~` because `%` escapes would be decoded if the string were
+/// passed in a URL.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_');
 
-/// A lease that was given away. Anyone who knows it can adopt it.
+/// A lease that is being transferred. Anyone who knows these fields can adopt it.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct LeaseText {
-    /// The key, with the prefix of the locker that gave the lease away.
+    /// The key, including the prefix of the locker that transferred the lease.
     pub(crate) key: String,
     pub(crate) value: String,
     pub(crate) kind: Kind,
@@ -42,14 +43,16 @@ impl LeaseText {
             _ => return refuse("this is not the text of a lease".to_owned()),
         }
         match Self::parse_fields(text) {
-            // Accept only the exact text: one that was cut or changed may name another key.
+            // Require an exact round trip. A truncated or modified string could refer to a
+            // different key.
             Some(lease) if lease.to_string() == text && lease.has_label() => Ok(lease),
             _ => Err(damaged()),
         }
     }
 
-    /// Whether the value is only the beginning of a holder's value. The text ends with the owner
-    /// label, which has no fixed length, so the text alone does not show a cut in the label.
+    /// Returns `true` if this lease's value is a truncated copy of `value`. The string ends with
+    /// the variable-length owner label, so we cannot detect a truncated label from the string
+    /// alone.
     pub(crate) fn is_cut_from(&self, value: &[u8]) -> bool {
         value.len() > self.value.len() && value.starts_with(self.value.as_bytes())
     }
@@ -85,7 +88,7 @@ impl fmt::Display for LeaseText {
     }
 }
 
-/// The error for a text that was cut short or changed.
+/// Returns the error for a lease string that was truncated or modified.
 pub(crate) fn damaged() -> Error {
     let problem = "the text of the lease is damaged: it was cut short or changed";
     Error::invalid(None, problem)
@@ -117,7 +120,7 @@ fn escape(text: &str) -> String {
         .replace('%', "~")
 }
 
-/// `None` if the text is damaged or empty.
+/// Returns `None` if the text is empty or not validly escaped.
 fn unescape(text: &str) -> Option<String> {
     let text = text.replace('~', "%");
     let text = percent_decode_str(&text).decode_utf8().ok()?;

@@ -1,4 +1,4 @@
-//! `Lock`: a handle on a key, with the options for acquiring it.
+//! `Lock`, a handle to a key together with the options used to acquire it.
 
 pub(crate) mod campaign;
 mod instrument;
@@ -31,62 +31,80 @@ use crate::watchdog::{CoreHandle, Held};
 
 pub(crate) use crate::lock::instrument::Acquisition;
 
-/// The most names to warn about for clashing with another lock's companion keys.
+/// The maximum number of lock names that we warn about for colliding with another lock's companion
+/// keys.
 const MAX_NAME_WARNINGS: usize = 10;
 
-/// A handle on the lock of one key, or of [several](crate::Locker::all). Making one does no I/O;
-/// clones are cheap.
+/// A handle to a distributed lock.
 ///
-/// Locks are **not re-entrant**, unlike Redisson's: a task that acquires a key that it already holds [waits for
-/// itself](crate::guide::primitives#deadlocks).
+/// A `Lock` names one key, or [several](crate::Locker::all), and stores the options used to acquire
+/// it. Creating one does not perform any I/O, and cloning it is cheap.
+///
+/// Unlike Redisson's locks, these locks are **not re-entrant**. A task that tries to acquire a lock
+/// it already holds will [deadlock](crate::guide::primitives#deadlocks).
 ///
 /// # Options
 ///
-/// Each option is a method that takes and returns the handle. The values are checked when the lock
-/// is acquired. [`Builder`](crate::Builder) has methods of the same names, which set the defaults
-/// of a locker.
+/// Options are set with builder-style methods, and are validated when you acquire the lock. To
+/// change the defaults for all locks of a locker, use the methods with the same names on
+/// [`Builder`](crate::Builder).
 ///
-/// | option | default | meaning |
+/// | option | default | description |
 /// |---|---|---|
-/// | [`ttl`](Self::ttl) | 10 s | how long the key outlives a holder that crashed |
+/// | [`ttl`](Self::ttl) | 10 s | how long the lock stays taken after its holder crashes |
 /// | [`renew_every`](Self::renew_every) | ttl/3 | how often the watchdog renews the lease |
-/// | [`max_hold`](Self::max_hold) | none | the longest time that a guard can be held |
-/// | [`auto_renew`](Self::auto_renew) | `true` | whether the watchdog renews the lease at all |
-/// | [`handover_for`](Self::handover_for) | 10 ms | how long a process passes the lock on to its own waiters before it asks Redis who else waits |
-/// | [`wait_limit`](Self::wait_limit) | none | how long `lock` and `run` wait while others hold the lock |
-/// | [`outage_limit`](Self::outage_limit) | 10 s | how long an unreachable Redis is retried |
-/// | [`hold_at_least`](Self::hold_at_least) | none | how long the lock stays taken, even if it is released earlier |
-/// | [`owner`](Self::owner) | that of the locker | the label by which others see who holds the lock |
+/// | [`max_hold`](Self::max_hold) | none | the maximum time a guard can hold the lock |
+/// | [`auto_renew`](Self::auto_renew) | `true` | whether the watchdog renews the lease |
+/// | [`handover_for`](Self::handover_for) | 10 ms | how long a process hands the lock between its own tasks before checking for waiters in other processes |
+/// | [`wait_limit`](Self::wait_limit) | none | how long `lock` and `run` wait for a lock that is taken |
+/// | [`outage_limit`](Self::outage_limit) | 10 s | how long to keep retrying while Redis is unreachable |
+/// | [`hold_at_least`](Self::hold_at_least) | none | the minimum time the lock stays taken, even if it is released earlier |
+/// | [`owner`](Self::owner) | the locker's label | the label that identifies the holder to other processes |
 ///
 /// # Waiting
 ///
-/// First come, first served, without polling. In a process, the waiters for a mutex or a writer
-/// form a queue, and a released lease passes to the next without a round trip (see
-/// [`handover_for`](Self::handover_for)). Between processes there is a queue in Redis. A release
-/// grants the lock directly to the next live waiter there, or to several that can hold it together. A
-/// waiter that cannot have the lock yet holds up those behind it. Programs that do not use the queue
-/// can take a mutex whenever it is free.
+/// Locks are fair. Waiters are served in FIFO order, and are notified when it is their turn rather
+/// than having to poll.
 ///
-/// A waiter counts as alive for up to 3 s after its last heartbeat. Behind several dead waiters, the next one can
-/// wait until 4 s after the last of them died.
+/// Within a process, tasks waiting for a mutex or a writer form a local queue, and a released lock
+/// is handed to the next task without a round trip to Redis (see
+/// [`handover_for`](Self::handover_for)). Different processes wait in a queue stored in Redis.
+/// Releasing the lock grants it directly to the first live waiter in that queue, or to several
+/// waiters if they can hold it together. A waiter that cannot acquire the lock yet blocks everyone
+/// behind it. Programs that do not use the queue can still take a mutex whenever it is free.
 ///
-/// Waiters poll in two cases, each of which causes a warning. Without RESP3, or without permission to publish
-/// and subscribe, they ask about every 50 ms. Without client tracking, the first waiter checks every 200 ms
-/// whether another library has freed the key. When the queue has not moved for a minute, both ask only once a
-/// second (more often with a TTL below 3 s), and can be that late for the next release.
+/// Waiters send heartbeats, and are considered alive for up to 3 s after their last one. If several
+/// waiters ahead of you crash, you may have to wait until 4 s after the last crash.
 ///
-/// An acquire of a mutex or a writer that follows the drop of its last guard sends that release itself, right
-/// before its own request. So it takes one round trip, as with a new name, and waiters of other processes still
-/// come first. If the watchdog was faster, or the reply takes longer than 20 ms, Redis gets the release twice.
-/// The acquire waits for the release instead with [`handover_for(ZERO)`](Self::handover_for), in a quorum, and
-/// while 512 acquires of the locker are in flight, which saves memory.
+/// There are two situations in which waiters fall back to polling, and both log a warning:
 ///
-/// Each way to acquire, `try_lock` included, first waits while the locker has [too many releases
-/// queued](LockGuard#dropping). [The guide](crate::guide::primitives#waiting) has more about waiting.
+/// * Without RESP3, or without permission to publish and subscribe, waiters poll about every 50 ms.
+/// * Without client tracking, the first waiter polls every 200 ms to check whether another library
+///   has released the key.
+///
+/// In both cases, polling slows down to once per second if the queue has not moved for a minute
+/// (more often if the TTL is below 3 s). The next release can then go unnoticed for up to that
+/// long.
+///
+/// All methods that acquire the lock, including `try_lock`, first wait if the locker has [too many
+/// queued releases](LockGuard#dropping). See [the guide](crate::guide::primitives#waiting) for more
+/// about waiting.
+///
+/// # Reacquiring a lock
+///
+/// If you drop the guard of a mutex or a writer and then acquire the same lock again, the release
+/// is pipelined with the new request. Reacquiring therefore takes a single round trip, the same as
+/// acquiring an unrelated lock, and waiters in other processes still go first. Redis may receive
+/// the release twice, if the watchdog has already sent it or the reply takes longer than 20 ms.
+///
+/// The release is not pipelined if you set [`handover_for(ZERO)`](Self::handover_for) or use a
+/// quorum. To limit memory use, it is also not pipelined while the locker has 512 acquire requests
+/// in flight. In these cases, the call waits for the release to complete first.
 ///
 /// # Names in other libraries
 ///
-/// For rslock and a hand-written `SET NX`, see [Porting](crate::guide::porting).
+/// If you are coming from rslock or a hand-written `SET NX` lock, see the [porting
+/// guide](crate::guide::porting).
 ///
 /// | redlease | async-redis-lock | redis-py | node-redlock 5 | Redisson | DistributedLock (.NET) |
 /// |---|---|---|---|---|---|
@@ -128,17 +146,17 @@ const MAX_NAME_WARNINGS: usize = 10;
 #[must_use = "a lock does nothing until it is acquired"]
 pub struct Lock {
     pub(crate) handle: Arc<CoreHandle>,
-    /// The only key, or the first of several.
+    /// The lock's key, or the first one if there are several.
     pub(crate) key: Arc<Key>,
-    /// All keys, in the order of their names; `None` if there is exactly one.
+    /// All keys, sorted by name, or `None` if there is exactly one.
     keys: Option<Arc<[Arc<Key>]>>,
     pub(crate) kind: Kind,
     options: Options,
-    /// `None` if the label is that of the locker.
+    /// `None` means that the locker's label is used.
     owner: Option<Arc<Owner>>,
 }
 
-/// The public methods that acquire a lock. The span of a call has the name of its method.
+/// The public methods that acquire a lock. Each call gets a span named after its method.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Method {
     Lock,
@@ -148,29 +166,35 @@ pub(crate) enum Method {
 }
 
 impl Lock {
-    /// Acquires the lock. Waits for as long as others hold it, or until the
-    /// [`wait_limit`](Self::wait_limit) is over.
+    /// Acquires the lock, waiting until it is available.
+    ///
+    /// By default, this method waits indefinitely. Use [`wait_limit`](Self::wait_limit) to set a
+    /// timeout.
     ///
     /// # Cancel safety
     ///
-    /// A cancelled call loses its place in the queue, and leaves no key behind: a request that was
-    /// already sent is undone in the background.
+    /// Cancelling this call makes you lose your place in the queue. It does not leave a key behind,
+    /// because any request that was already sent is undone in the background.
     ///
-    /// A call that is neither polled nor dropped delays other waiters for a limited time: for one TTL
-    /// if Redis had granted it the lock, otherwise for 1.5 s at most (for a reader or permits, 3 s).
-    /// Then the next waiter continues, and the call queues again when it is polled.
+    /// If you stop polling the future without dropping it, other waiters are only delayed for a
+    /// limited time. The delay is one TTL if Redis had already granted the lock to this call.
+    /// Otherwise, it is at most 1.5 s, or 3 s for a reader or permits. The next waiter then takes
+    /// over, and this call rejoins the queue the next time it is polled.
     ///
     /// # Errors
     ///
-    /// [`Error::Taken`] if the lock has a `wait_limit` and that is over,
-    /// [`Error::Invalid`] for an invalid option or key,
-    /// [`Error::Unavailable`] if Redis did not respond for [`outage_limit`](Self::outage_limit),
-    /// [`Error::Refused`] if it refuses permanently, for instance because the key is another kind
-    /// of lock, [`Error::Closed`] if the locker is closed.
+    /// * [`Error::Taken`] if the lock has a `wait_limit` and it has elapsed.
+    /// * [`Error::Invalid`] if the key or one of the options is invalid.
+    /// * [`Error::Unavailable`] if Redis did not respond within
+    ///   [`outage_limit`](Self::outage_limit).
+    /// * [`Error::Refused`] if Redis returned a permanent error, for example because the key is in
+    ///   use as a different kind of lock.
+    /// * [`Error::Closed`] if the locker has been closed.
     ///
     /// # Panics
     ///
-    /// Outside of a tokio runtime with I/O and time enabled.
+    /// Panics if called outside of a tokio runtime, or if the runtime does not have I/O and time
+    /// enabled.
     ///
     /// # Examples
     ///
@@ -178,7 +202,7 @@ impl Lock {
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
     /// let locker = redlease::Locker::in_memory();
     /// let guard = locker.mutex("lock:nightly").lock().await?;
-    /// // … as long as it takes; the lease is renewed meanwhile …
+    /// // … take as long as you need, the lease is renewed in the background …
     /// drop(guard);
     /// # Ok(()) }
     /// ```
@@ -187,28 +211,34 @@ impl Lock {
         guard.ok_or_else(|| self.taken())
     }
 
-    /// Tries once to acquire the lock; returns `None` if it is held, or if others wait for a shared
-    /// one.
+    /// Attempts to acquire the lock without waiting for it.
     ///
-    /// **Check the result**: `let _guard = lock.try_lock().await?;` goes on without the lock if it is taken,
-    /// and the compiler does not warn. Nor does it about `if lock.try_lock().await?.is_some() { … }`, which drops
-    /// the guard before the body. [`wait_limit`](Self::wait_limit) makes a taken lock an error.
+    /// Returns `None` if the lock is taken. For a shared lock, it also returns `None` if others are
+    /// already waiting.
     ///
-    /// `None` does not mean that somebody is doing the work, or will finish it. The holder may have crashed
-    /// less than a TTL ago, or may fail a moment later, and a waiter may give up. If the work must be done,
-    /// wait for the lock, and then check whether it is done.
+    /// **Make sure to check the result.** If the lock is taken,
+    /// `let _guard = lock.try_lock().await?;` continues without it. Similarly,
+    /// `if lock.try_lock().await?.is_some() { … }` drops the guard before the body runs. The
+    /// compiler does not warn about either mistake. If you would rather get an error when the lock
+    /// is taken, use [`wait_limit`](Self::wait_limit).
     ///
-    /// For a mutex and a writer, returns `None` without I/O if this process holds the lock or is asking for it,
-    /// even while Redis is down. Otherwise the call retries an outage for
-    /// [`outage_limit`](Self::outage_limit). A guard that this process has just dropped does not count as a
-    /// holder: its release goes first.
+    /// `None` does not guarantee that another process is doing the work, or that it will finish.
+    /// The holder may have crashed less than one TTL ago, it may be about to fail, or a waiter may
+    /// give up. If the work must get done, wait for the lock and then check whether it has been
+    /// done.
     ///
-    /// If it always returns `None`, ask [`holder`](Self::holder) who has the lock: another program may have
-    /// set the key without a TTL.
+    /// If this process already holds or is trying to acquire the same mutex or writer, this method
+    /// returns `None` without contacting Redis, even during an outage. Otherwise, it retries for up
+    /// to [`outage_limit`](Self::outage_limit) while Redis is unreachable. A guard that this
+    /// process has just dropped does not count as a holder, because its release is sent first.
+    ///
+    /// If you keep getting `None`, use [`holder`](Self::holder) to find out who has the lock.
+    /// Another program may have set the key without a TTL.
     ///
     /// # Errors
     ///
-    /// Errors, panics and cancel safety are those of [`lock`](Self::lock), except for [`Error::Taken`].
+    /// This method has the same errors, panics and cancel safety as [`lock`](Self::lock), except
+    /// that it never returns [`Error::Taken`].
     ///
     /// # Examples
     ///
@@ -223,24 +253,37 @@ impl Lock {
         self.acquire_in_span(Method::TryLock, Wait::TryOnce).await
     }
 
-    /// Acquires the lock if it becomes free within `limit`; returns `None` otherwise.
+    /// Attempts to acquire the lock, waiting for up to `limit`. Returns `None` if it is still taken
+    /// after that.
     ///
-    /// **Check the result**: `let _guard = lock.try_lock_for(limit).await?;` goes on without the lock if it
-    /// stays taken, and the compiler does not warn. `lock.wait_limit(limit).lock().await?` fails instead: see
+    /// **Make sure to check the result.** If the lock stays taken,
+    /// `let _guard = lock.try_lock_for(limit).await?;` continues without it, and the compiler does
+    /// not warn you. To get an error instead, use `lock.wait_limit(limit).lock().await?`. See
     /// [`wait_limit`](Self::wait_limit).
     ///
-    /// Tries one last time when `limit` is over, and waits up to 100 ms for the reply, or up to 500 ms
-    /// if the server is far away. The call returns later still if this process was paused meanwhile, or
-    /// if the request is behind many others: see [`command_timeout`](crate::Builder::command_timeout).
+    /// You can pass any duration, including [`Duration::MAX`] to wait forever. If the call times
+    /// out while a connection is still being opened, that connection is kept for the next call.
     ///
-    /// Any limit works: [`Duration::MAX`] waits forever. A connection that is still being opened when the
-    /// wait ends is there for the next call.
+    /// # Timing
+    ///
+    /// `limit` is not a hard deadline. When it elapses, this method makes one last attempt and
+    /// waits up to 100 ms for the reply, or up to 500 ms if the server has high latency. It can
+    /// take even longer if:
+    ///
+    /// * The process was paused during the call.
+    /// * The request is queued behind many others. See
+    ///   [`command_timeout`](crate::Builder::command_timeout).
+    /// * The lock is contended on a quorum whose servers have high latency. In that situation, a
+    ///   call with a limit of 200 ms has been observed to take 1 s.
+    ///
+    /// If you need a stricter limit, wrap the call in [`tokio::time::timeout`].
     ///
     /// # Errors
     ///
-    /// Errors, panics and cancel safety are those of [`try_lock`](Self::try_lock). If Redis does not
-    /// respond within `limit`, that is [`Error::Unavailable`], never `None`. So is a limit that ends while
-    /// the call still [waits for queued releases](Self#waiting).
+    /// This method has the same errors, panics and cancel safety as [`try_lock`](Self::try_lock).
+    /// If Redis does not respond within `limit`, it returns [`Error::Unavailable`] rather than
+    /// `None`. It also returns that error if `limit` elapses while the call is still [waiting for
+    /// queued releases](Self#waiting).
     ///
     /// # Examples
     ///
@@ -259,19 +302,21 @@ impl Lock {
             .await
     }
 
-    /// Acquires the lock, runs `routine` until it ends or the lease is lost, and releases the lock.
+    /// Acquires the lock, runs `routine` while holding it, and then releases it.
     ///
-    /// The release is awaited, except after a loss. If Redis does not answer it, that is reported in
-    /// `tracing`, and the result of `routine` is returned all the same.
+    /// If the lease is lost, `routine` is cancelled. Otherwise, this method waits for the release
+    /// to complete. If Redis does not respond to the release, the failure is logged with `tracing`,
+    /// and the output of `routine` is still returned.
     ///
     /// # Cancel safety
     ///
-    /// A cancelled call drops the routine, and releases the lock in the background.
+    /// Cancelling this call drops the routine and releases the lock in the background.
     ///
     /// # Errors
     ///
-    /// Errors and panics are those of [`lock`](Self::lock), and [`Error::Lost`] if the lease was
-    /// lost before the routine ended, even if only the release finds that.
+    /// This method has the same errors and panics as [`lock`](Self::lock). It also returns
+    /// [`Error::Lost`] if the lease was lost before the routine finished, even if the loss is only
+    /// discovered when releasing the lock.
     ///
     /// # Examples
     ///
@@ -284,10 +329,10 @@ impl Lock {
     /// # Ok(()) }
     /// ```
     ///
-    /// The routine is an async closure, `async |guard| …`, or the name of an `async fn` that takes a
-    /// `&LockGuard`. With a plain closure that returns a future, such as `|guard| work(guard)` or
-    /// `|guard| async move { … }`, the compiler says several times: "implementation of `AsyncFnOnce` is not
-    /// general enough".
+    /// The routine must be an async closure (`async |guard| …`) or the name of an `async fn` that
+    /// takes a `&LockGuard`. A regular closure that returns a future, such as `|guard| work(guard)`
+    /// or `|guard| async move { … }`, does not compile. You will get several errors saying
+    /// "implementation of `AsyncFnOnce` is not general enough".
     ///
     /// ```compile_fail
     /// # async fn work(guard: &redlease::LockGuard) {}
@@ -296,8 +341,8 @@ impl Lock {
     /// # Ok(()) }
     /// ```
     ///
-    /// A routine that can fail returns a `Result` of its own, so the call needs two `?`: the first for the
-    /// lock, the second for the routine. The lock is released in either case.
+    /// If the routine returns a `Result`, you need two `?` operators: the first for errors from the
+    /// lock, and the second for errors from the routine. The lock is released either way.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -322,27 +367,29 @@ impl Lock {
             let output = guard.run_until_lost(routine(&guard)).await?;
             match guard.unlock().await {
                 Err(lost @ Error::Lost(_)) => Err(lost),
-                // The watchdog repeats a release that failed, and warns if it gives up.
+                // If the release failed, the watchdog retries it and logs a warning if it gives up.
                 _ => Ok(output),
             }
         });
         span.within(run).await
     }
 
-    /// Returns who holds the lock, whichever program acquired it; `None` if it is free.
+    /// Returns the current holder of the lock, or `None` if it is free.
     ///
-    /// Of several holders, returns the one whose lease ends first. Over a quorum, returns the one
-    /// that has a majority of the servers, or [`Error::Unavailable`] if that depends on servers
-    /// that do not respond.
+    /// This also works if the lock was acquired by a program that does not use redlease. If there
+    /// are several holders, this method returns the one whose lease expires first.
+    ///
+    /// On a quorum, it returns the holder that has a majority of the servers. If the answer depends
+    /// on servers that are not responding, it fails with [`Error::Unavailable`].
     ///
     /// # Cancel safety
     ///
-    /// Cancelling the call has no effect.
+    /// This method is cancel safe.
     ///
     /// # Errors
     ///
-    /// Errors and panics are those of [`try_lock`](Self::try_lock), but the request is not retried for
-    /// [`outage_limit`](Self::outage_limit).
+    /// This method has the same errors and panics as [`try_lock`](Self::try_lock), but it does not
+    /// keep retrying for [`outage_limit`](Self::outage_limit).
     ///
     /// # Examples
     ///
@@ -356,16 +403,18 @@ impl Lock {
         Ok(self.holders().await?.holders.into_iter().next())
     }
 
-    /// Returns all holders of the lock, what each of them holds, and who waits. A mutex
-    /// has at most one holder. Over a quorum, the same applies as to [`holder`](Self::holder).
+    /// Returns all holders of the lock, along with what they hold and who is waiting.
+    ///
+    /// A mutex has at most one holder. On a quorum, the holder is determined in the same way as for
+    /// [`holder`](Self::holder).
     ///
     /// # Cancel safety
     ///
-    /// Cancelling the call has no effect.
+    /// This method is cancel safe.
     ///
     /// # Errors
     ///
-    /// Errors and panics are those of [`holder`](Self::holder).
+    /// This method has the same errors and panics as [`holder`](Self::holder).
     ///
     /// # Examples
     ///
@@ -383,25 +432,29 @@ impl Lock {
         self.query_holders().await
     }
 
-    /// Takes the lock from all its holders, and returns whether there were any. For operators.
+    /// Forcibly releases the lock, no matter who holds it. Returns `true` if it had any holders.
     ///
-    /// The holders' guards are lost with [`LostReason::Removed`](crate::LostReason::Removed), or with
-    /// `Stolen` if a waiter got the mutex. The guards of this locker are lost when the call returns. Other
-    /// lockers notice the loss of a shared lock only at their next renewal. Until then such a holder may go
-    /// on working; the fencing token tells its writes from the next holder's.
+    /// This method is intended for administrative tools.
     ///
-    /// Over a quorum, check with [`holder`](Self::holder) that the call has worked. The holder can restore its
-    /// key if another process tries for the lock before the call has reached all servers. If the call reaches
-    /// only a minority, the holder keeps the lock, but stops repairing missing copies of its key.
+    /// The holders lose their leases with [`LostReason::Removed`](crate::LostReason::Removed), or
+    /// with `Stolen` if a waiter acquired the mutex. Guards from this locker report the loss by the
+    /// time the call returns. Holders of a shared lock in other lockers only find out at their next
+    /// renewal, and may keep working until then. Use the fencing token to distinguish their writes
+    /// from the next holder's.
+    ///
+    /// On a quorum, call [`holder`](Self::holder) afterwards to confirm that the lock was released.
+    /// If another process tries to acquire the lock before this call has reached every server, the
+    /// holder may restore its key. If the call only reaches a minority of the servers, the holder
+    /// keeps the lock but stops repairing missing copies of its key.
     ///
     /// # Cancel safety
     ///
-    /// A cancelled call may or may not have taken the lock.
+    /// If the call is cancelled, the lock may or may not have been released.
     ///
     /// # Errors
     ///
-    /// Errors and panics are those of [`holder`](Self::holder), except that a key of any type is
-    /// removed.
+    /// This method has the same errors and panics as [`holder`](Self::holder), except that it
+    /// removes the key regardless of its type.
     ///
     /// # Examples
     ///
@@ -418,22 +471,26 @@ impl Lock {
         self.force_release_keys().await
     }
 
-    /// Takes the lock from the holders with this [owner label](Holder::owner) only, and returns whether
-    /// there were any. For operators.
+    /// Forcibly releases the lock, but only for holders with the given [owner
+    /// label](Holder::owner). Returns `true` if there were any.
     ///
-    /// Comparing the label and removing the holder are one step for each key, so a lock that has gone to
-    /// another owner meanwhile stays held. All shares of the owner are removed, and those of others stay.
-    /// Waiters keep their places, even those with this label. Otherwise this is like
-    /// [`force_release`](Self::force_release).
+    /// This method is intended for administrative tools.
+    ///
+    /// For each key, the label is checked and the holder removed atomically, so you cannot
+    /// accidentally release a lock that has just passed to a different owner. On a shared lock, all
+    /// of this owner's shares are removed, and other owners keep theirs. Waiters keep their place
+    /// in the queue, even if they have the same label. In all other respects, this method behaves
+    /// like [`force_release`](Self::force_release).
     ///
     /// # Cancel safety
     ///
-    /// A cancelled call may or may not have taken the lock.
+    /// If the call is cancelled, the lock may or may not have been released.
     ///
     /// # Errors
     ///
-    /// Errors and panics are those of [`holder`](Self::holder), except that readers, writers and permits
-    /// are not told apart. [`Error::Invalid`] if no owner can have this label.
+    /// This method has the same errors and panics as [`holder`](Self::holder), except that it does
+    /// not distinguish between readers, writers and permits. It also returns [`Error::Invalid`] if
+    /// `owner` is not a valid label.
     ///
     /// # Examples
     ///
@@ -454,14 +511,15 @@ impl Lock {
         self.was_any_held(join_all(requests).await)
     }
 
-    /// Returns the key, with the prefix of the locker. For a lock on [several
-    /// keys](crate::Locker::all), this is the first.
+    /// Returns the lock's key, including the locker's prefix. If the lock covers [several
+    /// keys](crate::Locker::all), this returns the first one.
     #[must_use]
     pub fn key(&self) -> &str {
         self.key.name()
     }
 
-    /// Returns all keys, with the prefix of the locker, in the order of their names.
+    /// Returns an iterator over all of the lock's keys, sorted by name and including the locker's
+    /// prefix.
     ///
     /// # Examples
     ///
@@ -473,12 +531,15 @@ impl Lock {
         self.all_keys().iter().map(|key| &**key.name())
     }
 
-    /// Sets the time to live of the key in Redis: how long the lock stays taken after its holder
-    /// crashed.
+    /// Sets the time to live (TTL) of the key in Redis. This determines how long the lock stays
+    /// taken if its holder crashes.
     ///
-    /// A guard can be held for much longer, because the watchdog renews the lease. A short TTL
-    /// frees a crashed holder's lock sooner, a long one survives a longer outage of Redis. In whole
-    /// milliseconds, from 10 ms to 100 years. Defaults to 10 seconds.
+    /// The TTL does not limit how long you can hold the lock, because the watchdog keeps renewing
+    /// the lease. A shorter TTL frees the lock sooner after a crash, while a longer one lets the
+    /// holder survive a longer Redis outage.
+    ///
+    /// The TTL is rounded down to whole milliseconds, and must be between 10 ms and 100 years. The
+    /// default is 10 seconds.
     ///
     /// # Examples
     ///
@@ -497,10 +558,11 @@ impl Lock {
         self
     }
 
-    /// Sets how often the watchdog renews the lease, counted from request to request.
+    /// Sets how often the watchdog renews the lease, measured from one request to the next.
     ///
-    /// At least 1 ms, and less than the lease lasts in this process (the TTL less TTL/100 + 2 ms).
-    /// Defaults to a third of the TTL, so that two renewals can fail before the lease is in danger.
+    /// The interval must be at least 1 ms, and shorter than the local lease, which lasts for the
+    /// TTL minus a safety margin of 1% plus 2 ms. The default is a third of the TTL, so that two
+    /// renewals can fail before the lease is at risk.
     ///
     /// # Examples
     ///
@@ -523,13 +585,15 @@ impl Lock {
         self
     }
 
-    /// Sets how long a guard can be held, even while Redis is available: a limit for jobs that
-    /// hang.
+    /// Sets the maximum time that a guard can hold the lock. Use this to keep a job that hangs from
+    /// holding the lock forever.
     ///
-    /// When it is reached, the lost token fires with
-    /// [`LostReason::MaxHold`](crate::LostReason::MaxHold) and renewal stops; the key stays until
-    /// its TTL or the guard's drop, so that the holder has time to stop. Applies to each guard
-    /// separately. Unlimited by default.
+    /// When the limit is reached, the watchdog stops renewing the lease even if Redis is available,
+    /// and the [`lost`](LockGuard::lost) token is cancelled with
+    /// [`LostReason::MaxHold`](crate::LostReason::MaxHold). To give the holder time to stop, the
+    /// key stays in Redis until its TTL expires or the guard is dropped.
+    ///
+    /// The limit applies to each guard separately. By default, there is no limit.
     ///
     /// # Examples
     ///
@@ -550,10 +614,10 @@ impl Lock {
         self
     }
 
-    /// Sets whether the watchdog renews the lease.
+    /// Sets whether the watchdog automatically renews the lease.
     ///
-    /// Without it the guard is lost at the end of its TTL, unless the holder calls
-    /// [`LockGuard::renew`](crate::LockGuard::renew). Defaults to `true`.
+    /// If this is `false`, the lease is lost when its TTL runs out, unless you call
+    /// [`LockGuard::renew`](crate::LockGuard::renew) yourself. The default is `true`.
     ///
     /// # Examples
     ///
@@ -572,15 +636,19 @@ impl Lock {
         self
     }
 
-    /// Sets how long this process passes the lock on among its own waiters before it asks Redis
-    /// whether another process waits.
+    /// Sets how long this process may hand the lock between its own tasks before checking whether
+    /// another process is waiting.
     ///
-    /// If none does, the process keeps the lock for another such period; otherwise the lock goes to
-    /// that process. A lease is passed on only to a waiter with the same TTL, `renew_every` and
-    /// [`owner`](Self::owner); each holder has its own lost token, `max_hold` and fencing token. Zero
-    /// switches this off; so does [`auto_renew(false)`](Self::auto_renew). Defaults to 10
-    /// milliseconds. Over a quorum, a period ends after a hundred holders at the latest, and the
-    /// lock is then released.
+    /// At the end of this window, the lock goes to the next waiting process. If there is none, this
+    /// process keeps the lock and starts a new window. On a quorum, a window also ends after 100
+    /// holders, and the lock is always released when a window ends.
+    ///
+    /// A lease is only handed to a task that uses the same TTL, `renew_every` and
+    /// [`owner`](Self::owner). Each holder still gets its own fencing token, `lost` token and
+    /// `max_hold` limit.
+    ///
+    /// The default is 10 milliseconds. Setting this to zero disables handovers, as does
+    /// [`auto_renew(false)`](Self::auto_renew).
     ///
     /// # Examples
     ///
@@ -589,7 +657,7 @@ impl Lock {
     ///
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
     /// # let locker = redlease::Locker::in_memory();
-    /// // Fairer to other processes, at fewer acquisitions per second.
+    /// // Fairer to other processes, at the cost of lower throughput.
     /// let lock = locker.mutex("lock:invoice:42").handover_for(Duration::ZERO);
     /// let guard = lock.lock().await?;
     /// # drop(guard);
@@ -600,15 +668,20 @@ impl Lock {
         self
     }
 
-    /// Sets how long [`lock`](Self::lock) and [`run`](Self::run) wait while others hold the lock, before
-    /// they fail with [`Error::Taken`].
+    /// Sets how long [`lock`](Self::lock) and [`run`](Self::run) wait for a lock that is taken
+    /// before failing with [`Error::Taken`].
     ///
-    /// The limit counts from each call, and ends as that of [`try_lock_for`](Self::try_lock_for) does: if
-    /// Redis does not respond within it, the error is [`Error::Unavailable`], never `Taken`. Zero means one
-    /// try, which waits for Redis for up to [`outage_limit`](Self::outage_limit). [`Duration::MAX`] waits
-    /// forever, which is the default. `try_lock`, `try_lock_for` and `campaign` ignore this option.
+    /// The limit is measured from the start of each call, and has the same timing as
+    /// [`try_lock_for`](Self::try_lock_for). If Redis does not respond within the limit, the call
+    /// fails with [`Error::Unavailable`] rather than `Taken`.
     ///
-    /// `Taken` does not mean that somebody is doing the work: see [`try_lock`](Self::try_lock).
+    /// A limit of zero makes a single attempt, which can still wait up to
+    /// [`outage_limit`](Self::outage_limit) for Redis to respond. The default is to wait forever,
+    /// which is the same as passing [`Duration::MAX`]. This option has no effect on `try_lock`,
+    /// `try_lock_for` or `campaign`.
+    ///
+    /// As with [`try_lock`](Self::try_lock), `Taken` does not guarantee that another process is
+    /// doing the work.
     ///
     /// # Examples
     ///
@@ -633,13 +706,16 @@ impl Lock {
         self
     }
 
-    /// Sets how long an acquire retries while Redis is unreachable or does not respond, before it
-    /// fails with [`Error::Unavailable`](crate::Error::Unavailable). It also limits the retries of
-    /// [`LockGuard::renew`](crate::LockGuard::renew), `extend` and `downgrade`.
+    /// Sets how long to keep retrying while Redis is unreachable or not responding, before an
+    /// attempt to acquire the lock fails with [`Error::Unavailable`](crate::Error::Unavailable).
     ///
-    /// Counts from the first request without a reply. Time in which the call does not run, because it
-    /// is not polled or its process is stopped, does not count. Each of several waiters in a process
-    /// fails when its own limit is reached. Defaults to 10 seconds.
+    /// This also limits how long [`LockGuard::renew`](crate::LockGuard::renew), `extend` and
+    /// `downgrade` retry.
+    ///
+    /// The limit is measured from the first request that goes unanswered. It does not include time
+    /// during which the future is not polled or the process is suspended. If several tasks in a
+    /// process are waiting for the same lock, each one fails when it reaches its own limit. The
+    /// default is 10 seconds.
     ///
     /// # Examples
     ///
@@ -660,19 +736,24 @@ impl Lock {
         self
     }
 
-    /// Sets the shortest time that the lock stays taken: if it is released earlier, the key stays
-    /// until then.
+    /// Sets the minimum time that the lock stays taken, even if it is released earlier.
     ///
-    /// With this, and a key for each run, a scheduled job runs once on several hosts whose clocks differ:
-    /// a late host finds the lock taken.
-    /// The time starts with the acquisition, and may be longer than the TTL. It applies whether
-    /// the guard ends by a release, a drop or [`close`](crate::Locker::close); a release then succeeds at
-    /// once. The next waiter gets the lock when the time is over; it is not handed over within the process.
-    /// [`force_release`](Self::force_release) frees it earlier. If the holder crashes, or hands the lock
-    /// over with [`into_lease`](crate::LockGuard::into_lease), only the TTL counts. None by default.
+    /// This is useful for running a scheduled job only once across hosts whose clocks differ. Use a
+    /// separate key for each run, and a host that starts late will find the lock still taken.
     ///
-    /// With [permits](crate::Locker::permit), this limits a rate: at most `limit` permits are acquired in any
-    /// such period. The next waiter can get a permit up to a second after it has become free.
+    /// The time is measured from when the lock is acquired, and may be longer than the TTL. It
+    /// applies whether you unlock the guard, drop it or [`close`](crate::Locker::close) the locker.
+    /// None of these wait for the time to elapse. The next waiter gets the lock once it has
+    /// elapsed, and the lock is never handed directly to another task in this process.
+    /// [`force_release`](Self::force_release) frees the lock early.
+    ///
+    /// If the holder crashes or transfers the lock with
+    /// [`into_lease`](crate::LockGuard::into_lease), this option has no effect and only the TTL
+    /// applies. By default, there is no minimum.
+    ///
+    /// When used with [permits](crate::Locker::permit), this option acts as a rate limiter: at most
+    /// `limit` permits can be acquired in any period of this length. It can take up to a second for
+    /// the next waiter to get a permit that has become free.
     ///
     /// # Examples
     ///
@@ -695,13 +776,16 @@ impl Lock {
         self
     }
 
-    /// Sets the owner label of this lock's holders, in place of [the locker's](crate::Builder::owner): a
-    /// leader's address, or the id of a job.
+    /// Sets the owner label for this lock, overriding [the locker's label](crate::Builder::owner).
     ///
-    /// 1 to 256 bytes without control characters. Others read it in [`Holder::owner`]; it has no effect on
-    /// who may hold or release the lock. Waiters of one process keep their order whatever their labels, but
-    /// the lock goes through Redis when the label changes: see [`handover_for`](Self::handover_for). A lease
-    /// that is [adopted](crate::Locker::adopt) gets the label of the adopting locker.
+    /// Other processes can read the label from [`Holder::owner`], so it is a good place for a
+    /// leader's address or a job ID. It has no effect on who can acquire or release the lock. The
+    /// label must be 1 to 256 bytes long and must not contain control characters.
+    ///
+    /// Tasks in one process keep their place in the queue regardless of their labels. However,
+    /// passing the lock to a task with a different label requires a round trip to Redis (see
+    /// [`handover_for`](Self::handover_for)). An [adopted](crate::Locker::adopt) lease takes the
+    /// label of the locker that adopts it.
     ///
     /// # Examples
     ///
@@ -731,11 +815,11 @@ impl Lock {
         }
     }
 
-    /// Makes a handle on the mutexes of several keys. With a single key, that is a plain mutex.
+    /// Creates a lock that covers several mutexes. With only one key, this is a regular mutex.
     pub(crate) fn all(handle: &Arc<CoreHandle>, names: impl Iterator<Item = String>) -> Self {
         let prefix = &handle.settings.prefix;
         let mut keys: Vec<_> = names.map(|name| Arc::new(Key::new(prefix, name))).collect();
-        // All processes use this order, so that no two locks wait for each other.
+        // Every process acquires keys in the same order, which prevents deadlocks.
         keys.sort_by(|one, other| one.name().cmp(other.name()));
         keys.dedup_by(|one, other| one.name() == other.name());
         let mut lock = Self::new(handle, String::new(), Kind::Mutex);
@@ -746,7 +830,7 @@ impl Lock {
         lock
     }
 
-    /// Returns how long a call of `lock` or `run` that begins now waits.
+    /// Returns how long a `lock` or `run` call that starts now should wait.
     pub(crate) fn wait(&self) -> Wait {
         match self.options.wait_limit {
             None => Wait::Unbounded,
@@ -755,7 +839,7 @@ impl Lock {
         }
     }
 
-    /// Returns the error of a call whose [`wait`](Self::wait) is over.
+    /// Returns the error for a call whose [`wait`](Self::wait) has timed out.
     pub(crate) fn taken(&self) -> Error {
         Error::Taken {
             key: Some(Arc::clone(self.key.name())),
@@ -763,7 +847,7 @@ impl Lock {
         }
     }
 
-    /// Acquires the lock; `None` if others held it for the whole wait.
+    /// Acquires the lock. Returns `None` if it was still taken when the wait ended.
     pub(crate) async fn acquire(&self, wait: Wait) -> Result<Option<LockGuard>, Error> {
         let options = self.checked_options()?;
         let held = match &self.keys {
@@ -772,7 +856,7 @@ impl Lock {
                 held.map(Held::One)
             }
             Some(keys) => {
-                // Boxed, so that it does not enlarge the future of a single key.
+                // Box this future so that it does not increase the size of the single-key case.
                 let held = Box::pin(acquire_all(&self.handle, keys, &options, wait)).await?;
                 held.map(|held| Held::Several(Box::new(held)))
             }
@@ -780,7 +864,7 @@ impl Lock {
         Ok(held.map(|held| LockGuard::new(held, &self.handle)))
     }
 
-    /// Asks the store for the holders of all keys, and for their waiters.
+    /// Fetches the holders and waiters of every key from the backend.
     async fn query_holders(&self) -> Result<Holders, Error> {
         let timeout = self.handle.settings.command_timeout;
         let backend = &self.handle.backend;
@@ -794,14 +878,14 @@ impl Lock {
         Ok(all)
     }
 
-    /// Takes all keys from their holders; returns whether any key had a holder.
+    /// Forcibly releases every key. Returns `true` if any of them had a holder.
     async fn force_release_keys(&self) -> Result<bool, Error> {
         let keys = self.all_keys().iter();
         let requests = keys.map(|key| self.handle.force_release(key, self.kind));
         self.was_any_held(join_all(requests).await)
     }
 
-    /// Combines the replies to a forced release, one for each key.
+    /// Combines the per-key replies to a forced release.
     fn was_any_held(&self, replies: Vec<Result<bool, Fault>>) -> Result<bool, Error> {
         let mut was_held = false;
         for (key, reply) in self.all_keys().iter().zip(replies) {
@@ -810,7 +894,7 @@ impl Lock {
         Ok(was_held)
     }
 
-    /// Checks that the lock can be used, and returns its options.
+    /// Checks that the lock is usable, and returns its validated options.
     fn checked_options(&self) -> Result<CheckedOptions, Error> {
         self.check_keys()?;
         let mut options = self.options.check(Some(self.key.name()), self.kind)?;
@@ -828,7 +912,7 @@ impl Lock {
         Ok(options)
     }
 
-    /// Refuses a blocking call where the watchdog could not end it.
+    /// Returns an error if blocking the current thread would stall a watchdog.
     pub(crate) fn check_may_block(&self) -> Result<(), Error> {
         self.handle.check_may_block(Some(self.key.name()))
     }
@@ -854,7 +938,7 @@ impl Lock {
     }
 }
 
-/// Returns the guard of a call that waited without a limit.
+/// Unwraps the guard from a call that waited indefinitely.
 pub(crate) fn acquired<G>(outcome: Result<Option<G>, Error>) -> Result<G, Error> {
     Ok(outcome?.expect("an unbounded wait does not end"))
 }
@@ -893,11 +977,12 @@ impl fmt::Debug for Lock {
     }
 }
 
-// A panic in the user's code leaves a lock consistent: see the same impls for `Locker`.
+// A panic in user code cannot leave a lock inconsistent. See the same impls for `Locker`.
 impl UnwindSafe for Lock {}
 impl RefUnwindSafe for Lock {}
 
-/// Warns that the lock `name` is named like a companion key of the lock `other`, once for each name.
+/// Warns that the lock `name` collides with a companion key of the lock `other`. Each name is only
+/// reported once.
 fn warn_of_name_clash(name: &Arc<str>, other: &str) {
     static WARNINGS: Throttle<Arc<str>> = Throttle::once().for_at_most(MAX_NAME_WARNINGS);
     if !WARNINGS.allows(Arc::clone(name)) {

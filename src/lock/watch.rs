@@ -1,4 +1,4 @@
-//! `Watch`: follows who holds a lock. The requests are sent by `watchdog/watch.rs`.
+//! `Watch`, which tracks the holders of a lock. Its requests are sent by `watchdog/watch.rs`.
 
 use std::fmt;
 use std::mem;
@@ -12,10 +12,13 @@ use crate::lock::Lock;
 use crate::table::{Reading, Subscription};
 use crate::types::holder::Holders;
 
-/// Follows who holds a lock, whichever program acquired it. Made by [`Lock::watch`].
+/// Watches a lock for changes to its holders.
 ///
-/// A watch tells followers where their leader is. It excludes nobody: the holders may be others by the
-/// time that you act on them.
+/// This type is created by [`Lock::watch`]. A typical use is to let followers discover the current
+/// leader. It also works for locks acquired by programs that do not use redlease.
+///
+/// A watch does not provide mutual exclusion. The lock may have changed hands by the time you act
+/// on the result.
 ///
 /// # Examples
 ///
@@ -27,10 +30,10 @@ use crate::types::holder::Holders;
 ///     loop {
 ///         match watch.changed().await {
 ///             Ok(now) => match now.holders.first() {
-///                 Some(leader) => println!("{:?} leads", leader.owner),
-///                 None => println!("nobody leads"),
+///                 Some(leader) => println!("the leader is {:?}", leader.owner),
+///                 None => println!("there is no leader"),
 ///             },
-///             Err(Error::Unavailable { .. } | Error::Refused { .. }) => println!("it is unknown who leads"),
+///             Err(Error::Unavailable { .. } | Error::Refused { .. }) => println!("leader unknown"),
 ///             Err(error) => return Err(error),
 ///         }
 ///     }
@@ -39,39 +42,44 @@ use crate::types::holder::Holders;
 ///
 /// # Delay and cost
 ///
-/// Where Redis sends pushes, it reports each change of a mutex, and the watch knows of it two round trips
-/// later. The watch also asks when a lease is due to end, after a reconnect or a failover, and every 3 s in
-/// case the link has gone silent. Such a link is replaced after two requests without a reply: see
-/// [`command_timeout`](crate::Builder::command_timeout).
+/// If the server supports push notifications, it reports every change to a mutex, and the watch
+/// sees the change two round trips later. The watch also queries the lock when a lease is about to
+/// expire, after a reconnect or a failover, and every 3 s in case the connection has silently died.
+/// A dead connection is replaced after two unanswered requests (see
+/// [`command_timeout`](crate::Builder::command_timeout)).
 ///
-/// Without pushes (RESP2, some proxies, no permission for `CLIENT TRACKING`), and for readers, writers and
-/// permits, the watch asks every 300 ms, and once a second when nothing has changed for a minute. If it does not
-/// find a guard of its own locker among the holders, that guard is checked at once, and so learns of its loss
-/// before its next renewal.
+/// Push notifications are not available with RESP2, behind some proxies, or without permission to
+/// run `CLIENT TRACKING`. In those cases, and always for readers, writers and permits, the watch
+/// polls every 300 ms. It slows down to once per second when nothing has changed for a minute. If
+/// the watch finds that a guard from its own locker is missing from the holders, that guard is
+/// checked immediately, so it detects the loss without waiting for its next renewal.
 ///
-/// All watches of a key that come from one [`Locker`](crate::Locker) share these requests, and ask at most
-/// 100 times a second. Only a change takes a second request, which reads the waiters. The requests begin
-/// with the first call of [`changed`](Self::changed), and end when the last watch is dropped. The locker's
-/// background thread sends them, so a watch works with any runtime, and outlives the one on which it was
-/// made. Like a [`Lock`], it keeps that thread alive.
+/// All watches on the same key and [`Locker`](crate::Locker) share their requests, and query the
+/// lock at most 100 times per second. A second request, which reads the waiters, is only sent when
+/// the holders have changed. Requests start with the first call to [`changed`](Self::changed) and
+/// stop when the last watch is dropped. They are sent from the locker's background thread, so a
+/// watch can be used from any runtime and can outlive the runtime that created it. Like a [`Lock`],
+/// a watch keeps that thread alive.
 ///
-/// Thousands of watches on one locker do not delay its renewals, but notice changes later: their requests
-/// are [paced](crate::Campaign#limits) together with those of campaigns.
+/// Having thousands of watches on one locker does not delay its renewals. The watches will be
+/// slower to see changes, though, because they share a [rate limit](crate::Campaign#limits) with
+/// campaigns.
 ///
-/// Redis remembers a watched mutex until its key changes. So if the lock is free when the last watch is
-/// dropped, one script sets the key and deletes it again, which only keyspace notifications show. If the
-/// locker ends first, the entry stays, within the server's `tracking-table-max-keys`.
+/// Redis keeps a watched mutex in its tracking table until the key changes. If the lock is free
+/// when the last watch is dropped, redlease clears that entry with a script that sets the key and
+/// immediately deletes it. This is only visible through keyspace notifications. If the locker shuts
+/// down first, the entry remains, subject to the server's `tracking-table-max-keys` limit.
 #[must_use = "a watch does nothing until `changed` is called"]
 pub struct Watch {
     pub(crate) lock: Lock,
-    /// One for each key of the lock; empty before the first call of `changed`.
+    /// One subscription per key. Empty until the first call to `changed`.
     subscriptions: Vec<Subscription>,
-    /// What `changed` has returned last.
+    /// The last value returned by `changed`.
     last: Option<Result<Holders, Error>>,
 }
 
 impl Lock {
-    /// Returns a [`Watch`], which follows who holds the lock. Does no I/O.
+    /// Creates a [`Watch`] that tracks the holders of this lock. This does not perform any I/O.
     ///
     /// # Examples
     ///
@@ -95,37 +103,46 @@ impl Lock {
 }
 
 impl Watch {
-    /// Returns the holders of the lock. The first call asks Redis for the present ones, and each later
-    /// call waits until they have changed.
+    /// Waits for the holders of the lock to change, and returns the new holders.
     ///
-    /// Changes are not queued: a caller that is slow gets the latest holders, and a holder that comes and
-    /// goes quickly may not be seen. A [downgrade](crate::LockGuard::downgrade) is a change. A renewal is
-    /// none, nor is a change among the waiters, nor a [handover](Lock::handover_for) inside a process,
-    /// which keeps the value and the owner. TTLs and waiters are read together with a change, and are
-    /// not kept up to date in between: for those, call [`Lock::holders`]. Of a longer queue in Redis,
-    /// only the first 100 waiters are named.
+    /// The first call does not wait for a change, and returns the current holders.
     ///
-    /// The keys of a lock on [several](crate::Locker::all) are followed one by one, so for a moment only
-    /// some of them may have a holder.
+    /// Changes are not buffered. If you call this method infrequently, you only get the latest
+    /// state, and you may miss a holder that released the lock quickly.
+    ///
+    /// A [downgrade](crate::LockGuard::downgrade) counts as a change. Renewals and changes to the
+    /// waiters do not. Neither does a [handover](Lock::handover_for) within a process, because the
+    /// value and the owner stay the same.
+    ///
+    /// The TTLs and waiters in the result are a snapshot from when the change was seen. Call
+    /// [`Lock::holders`] if you need current values. Only the first 100 waiters in the Redis queue
+    /// are listed.
+    ///
+    /// If the lock covers [several keys](crate::Locker::all), each key is watched separately, so
+    /// you may briefly see holders for only some of them.
     ///
     /// # Cancel safety
     ///
-    /// A cancelled call loses no change: the next call returns it.
+    /// This method is cancel safe. If the call is cancelled, the next call returns any change that
+    /// it would have returned.
     ///
     /// # Errors
     ///
-    /// [`Error::Unavailable`] if requests have failed for [`outage_limit`](Lock::outage_limit), and
-    /// [`Error::Refused`] as soon as Redis refuses them. Each is returned once, and the watch goes on: the
-    /// next call returns the holders when they are known again, even if they are the same as before.
+    /// Returns [`Error::Unavailable`] once requests have been failing for
+    /// [`outage_limit`](Lock::outage_limit), and [`Error::Refused`] as soon as Redis returns a
+    /// permanent error. Each of these is returned once, and the watch keeps running. The next call
+    /// returns the holders as soon as they are known again, even if they have not changed.
     ///
-    /// [`Error::Invalid`] for an invalid option or key, or in a fork, and [`Error::Closed`] if the locker is
-    /// closed. These are final: each further call returns them at once.
+    /// Returns [`Error::Invalid`] if the key or an option is invalid or the process has forked, and
+    /// [`Error::Closed`] if the locker has been closed. These errors are permanent, and every later
+    /// call returns them immediately.
     pub async fn changed(&mut self) -> Result<Holders, Error> {
         let outage_limit = self.lock.checked_options()?.outage_limit;
         self.subscribe();
         loop {
             let now = self.current(outage_limit);
-            // `current` consumes the wake-up by `close`, so a check before it could miss the close.
+            // Check this after calling `current`, which consumes the wake-up from `close`. Checking
+            // before could miss the close.
             if self.lock.handle.table.is_closed() {
                 break;
             }
@@ -142,7 +159,7 @@ impl Watch {
         Err(Error::closed(self.lock.key.name()))
     }
 
-    /// Subscribes to each key, on the first call.
+    /// Subscribes to every key, unless that has already been done.
     fn subscribe(&mut self) {
         if self.subscriptions.is_empty() {
             let lock = &self.lock;
@@ -151,7 +168,8 @@ impl Watch {
         }
     }
 
-    /// What is known of all keys now. `None` while there is neither a reply nor an error for one of them.
+    /// Returns the latest state of all keys, or `None` if we are still waiting for a reply or an
+    /// error for one of them.
     fn current(&mut self, outage_limit: Duration) -> Option<Result<Holders, Error>> {
         let mut all = Holders::default();
         let mut is_complete = true;
@@ -173,7 +191,7 @@ impl Watch {
         }
     }
 
-    /// Whether an outcome differs from the one that was returned last.
+    /// Returns `true` if `now` differs from the last value returned by `changed`.
     fn differs_from_last(&self, now: &Result<Holders, Error>) -> bool {
         match (&self.last, now) {
             (Some(Ok(last)), Ok(now)) => !last.has_same_holders(now),
@@ -185,7 +203,8 @@ impl Watch {
 
 impl Drop for Watch {
     fn drop(&mut self) {
-        // Dropping a receiver takes a lock, which another thread may have held at the fork.
+        // Dropping a receiver locks a mutex, which could deadlock if another thread held it when
+        // the process forked.
         if self.lock.handle.is_forked() {
             mem::forget(mem::take(&mut self.subscriptions));
         }
@@ -199,6 +218,6 @@ impl fmt::Debug for Watch {
     }
 }
 
-// A panic in the user's code leaves a watch consistent: see the same impls for `Locker`.
+// A panic in user code cannot leave a watch inconsistent. See the same impls for `Locker`.
 impl UnwindSafe for Watch {}
 impl RefUnwindSafe for Watch {}

@@ -1,4 +1,4 @@
-//! What the crate tells operators: events, spans and metrics.
+//! Events, spans and metrics.
 
 pub(crate) mod events;
 pub(crate) mod metrics;
@@ -7,14 +7,14 @@ pub(crate) mod throttle;
 
 use tracing::level_filters::LevelFilter;
 
-/// Whether a subscriber may want events of the level DEBUG. Check this before doing work for such an
-/// event.
+/// Returns `true` if a subscriber might be interested in DEBUG events. Check this before doing any
+/// work to prepare one.
 pub(crate) fn is_debug() -> bool {
-    // Reads a number that subscribers have set, and calls no subscriber.
+    // This only reads the global maximum level, and does not call into a subscriber.
     LevelFilter::current() >= LevelFilter::DEBUG
 }
 
-/// Like [`is_debug`], for the level INFO.
+/// Like [`is_debug`], but for the INFO level.
 pub(crate) fn is_info() -> bool {
     LevelFilter::current() >= LevelFilter::INFO
 }

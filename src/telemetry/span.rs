@@ -1,4 +1,4 @@
-//! `Span`: a span of `tracing` whose subscriber may panic.
+//! `Span`, a wrapper around a `tracing` span that tolerates a panicking subscriber.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -9,42 +9,42 @@ use tracing::Id;
 use crate::telemetry::is_debug;
 use crate::util::panic::catch_panic;
 
-/// A span that is opened only if a subscriber wants it. If the subscriber panics when the span is
-/// opened, entered, left or closed, only the span is lost: the code inside of it runs all the same.
+/// A span that is only opened if a subscriber is interested in it. If the subscriber panics while
+/// the span is being opened, entered, exited or closed, the span is lost but the code inside it
+/// still runs.
 pub(crate) struct Span(Option<tracing::Span>);
 
 impl Span {
-    /// Opens a span. `open` must call a macro of `tracing` for a span of the level DEBUG, and do
-    /// nothing else.
+    /// Opens a span. The closure must do nothing but create a DEBUG span with a `tracing` macro.
     pub(crate) fn open(open: impl FnOnce() -> tracing::Span) -> Self {
         let span = is_debug().then(|| catch_panic(open)).flatten();
         Self(span.filter(|span| !span.is_disabled()))
     }
 
-    /// Makes a span that is not open.
+    /// Creates a disabled span.
     pub(crate) fn none() -> Self {
         Self(None)
     }
 
-    /// Whether a subscriber wanted the span.
+    /// Returns `true` if a subscriber is interested in the span.
     pub(crate) fn is_open(&self) -> bool {
         self.0.is_some()
     }
 
-    /// Calls `record` to fill fields that were left empty, if the span is open.
+    /// If the span is open, calls `record` to fill in its empty fields.
     pub(crate) fn record(&self, record: impl FnOnce(&tracing::Span)) {
         if let Some(span) = &self.0 {
             catch_panic(|| record(span));
         }
     }
 
-    /// Runs a function inside of the span.
+    /// Runs a function inside the span.
     pub(crate) fn around<T>(&self, f: impl FnOnce() -> T) -> T {
         let _entered = self.0.as_ref().and_then(|span| catch_panic(|| enter(span)));
         f()
     }
 
-    /// Runs a future inside of the span.
+    /// Runs a future inside the span.
     pub(crate) async fn within<F: Future>(&self, mut future: Pin<&mut F>) -> F::Output {
         poll_fn(|context| self.around(|| future.as_mut().poll(context))).await
     }
@@ -61,14 +61,14 @@ thread_local! {
     static INNERMOST: RefCell<Option<InnermostSpan>> = const { RefCell::new(None) };
 }
 
-/// The innermost of our spans that the thread is in, and the span around it.
+/// The innermost redlease span that this thread has entered, and the span that encloses it.
 struct InnermostSpan {
     ours: Option<Id>,
     outside: Option<Id>,
 }
 
-/// The parent for our events: the current span or, if the current span is one of ours, the span around
-/// it. The subscriber may panic in this call.
+/// Returns the parent span for our events. This is the current span, unless that is one of ours, in
+/// which case it is the enclosing span. This calls into the subscriber, which may panic.
 pub(crate) fn event_parent() -> Option<Id> {
     let current = tracing::Span::current().id();
     INNERMOST.with_borrow(|innermost| match innermost {
@@ -77,7 +77,7 @@ pub(crate) fn event_parent() -> Option<Id> {
     })
 }
 
-/// Enters a span until the result is dropped.
+/// Enters a span, and exits it when the returned guard is dropped.
 fn enter(span: &tracing::Span) -> impl Drop {
     let outside = event_parent();
     let entered = span.enter();

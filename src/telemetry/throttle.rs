@@ -1,15 +1,15 @@
-//! `Throttle`: keeps an event from being repeated.
+//! `Throttle`, a rate limiter for repeated events.
 
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// Lets an event pass once for each subject, or once in each period.
+/// Allows one event per subject, either once only or once per period.
 #[derive(Debug)]
 pub(crate) struct Throttle<Subject = ()> {
     period: Duration,
     max_subjects: usize,
-    /// When an event about each subject has last passed.
+    /// When an event was last allowed for each subject.
     passed: Mutex<Vec<(Subject, Instant)>>,
 }
 
@@ -26,18 +26,20 @@ impl<Subject: PartialEq> Throttle<Subject> {
         }
     }
 
-    /// Lets events about no more than `count` subjects pass in a period, which bounds the memory.
+    /// Allows events for at most `count` different subjects per period, which bounds memory use.
     pub(crate) const fn for_at_most(mut self, count: usize) -> Self {
         self.max_subjects = count;
         self
     }
 
-    /// Returns whether to emit an event about a subject now. If so, its period begins.
+    /// Returns `true` if an event for `subject` should be emitted now, and if so, starts a new
+    /// period for it.
     pub(crate) fn allows(&self, subject: Subject) -> bool {
         self.allows_at(subject, Instant::now())
     }
 
-    /// Like [`allows`](Self::allows), for a caller whose clock a test may have paused.
+    /// Like [`allows`](Self::allows), but takes the current time, for callers whose clock may be
+    /// paused in tests.
     pub(crate) fn allows_at(&self, subject: Subject, now: Instant) -> bool {
         let mut passed = self.passed.lock();
         passed.retain(|(_, at)| now - *at < self.period);

@@ -1,4 +1,5 @@
-//! `Key`: the name of a lock in Redis, the names of its companion keys, and their slot in a cluster.
+//! `Key`, which holds a lock's Redis key and the names of its companion keys, and helpers for
+//! cluster hash slots.
 
 use std::ops::Range;
 use std::sync::{Arc, LazyLock};
@@ -8,10 +9,10 @@ use crc16::{CrcType, State, XMODEM};
 use crate::error::Error;
 use crate::types::kind::Kind;
 
-/// How many slots a cluster has.
+/// The number of hash slots in a cluster.
 pub(crate) const SLOTS: usize = 16_384;
 
-/// The last words of the names of the companion keys.
+/// The suffixes of the companion keys.
 const COMPANIONS: [&str; 5] = [
     "fence",
     "fence-owner",
@@ -22,32 +23,32 @@ const COMPANIONS: [&str; 5] = [
 
 /// A lock's key and its companion keys, which hash to the same cluster slot.
 ///
-/// The name of a companion key has one of three forms. They begin or end differently, so two locks
-/// never share a companion key.
+/// A companion key's name takes one of three forms, depending on the lock's key. The forms differ
+/// in how they start or end, so two locks can never share a companion key.
 ///
-/// | the lock's key | example | its fencing counter |
+/// | lock key | example | fencing counter |
 /// |---|---|---|
 /// | has a hash tag | `a{b}c` | `a{b}c:{fence}` |
 /// | has no `}`, so it can be a hash tag | `invoice:42` | `{invoice:42}:fence` |
-/// | has a `}` but no hash tag | `a}b` | `{20658}a}b:fence`, with the first number in its slot |
+/// | has a `}` but no hash tag | `a}b` | `{20658}a}b:fence`, where 20658 is the smallest number that hashes to the same slot |
 ///
-/// The names are the same whether or not the server belongs to a cluster: all clients of a key must
-/// agree on them, even if one of them treats a node of a cluster as a single server.
+/// We use the same names whether or not the server is part of a cluster. All clients must agree on
+/// them, even if one of them connects to a cluster node as if it were a standalone server.
 #[derive(Debug)]
 pub(crate) struct Key {
     name: Arc<str>,
     prefix_length: usize,
-    /// The names of the companion keys, in the order of [`COMPANIONS`]. They share one allocation,
-    /// because a `Lock` is often made for a single acquisition.
+    /// The names of the companion keys, concatenated in the order of [`COMPANIONS`]. We use a
+    /// single allocation because a `Lock` is often created just to be acquired once.
     companions: Box<str>,
-    /// Where each name in `companions` ends.
+    /// The end offset of each name in `companions`.
     companion_ends: [usize; COMPANIONS.len()],
 }
 
 impl Key {
     pub(crate) fn new(prefix: &str, key: String) -> Self {
         let name: Arc<str> = [prefix, &key].concat().into();
-        // Exact, unless the key has a stray brace.
+        // These lengths are exact, unless the key contains a stray brace.
         let lengths = COMPANIONS.map(|word| name.len() + "{}:".len() + word.len());
         let mut companions = String::with_capacity(lengths.iter().sum());
         let companion_ends = COMPANIONS.map(|word| {
@@ -62,7 +63,7 @@ impl Key {
         }
     }
 
-    /// Refuses a key that the user left empty, with or without a prefix.
+    /// Returns an error if the user's key is empty, even if there is a prefix.
     pub(crate) fn check(&self) -> Result<(), Error> {
         if self.name.len() == self.prefix_length {
             let problem = "the key must not be empty";
@@ -71,49 +72,49 @@ impl Key {
         Ok(())
     }
 
-    /// The lock key: the prefix and the user's key, verbatim.
+    /// Returns the lock's Redis key, which is the prefix followed by the user's key, unmodified.
     pub(crate) fn name(&self) -> &Arc<str> {
         &self.name
     }
 
-    /// The key of the fencing counter.
+    /// Returns the key of the fencing counter.
     pub(crate) fn fence(&self) -> &str {
         let [fence, ..] = self.companions();
         fence
     }
 
-    /// The hash tag that puts another key into the slot of this lock.
+    /// Returns a hash tag that other keys can use to land in the same slot as this lock.
     pub(crate) fn tag(&self) -> &str {
         hash_tag(self.fence()).unwrap_or(&self.name)
     }
 
-    /// The keys that the scripts of a mutex take.
+    /// Returns the `KEYS` for the mutex scripts.
     pub(crate) fn with_queue(&self) -> [&str; 4] {
         let [fence, _, queue, waiters, _] = self.companions();
         [&self.name, fence, queue, waiters]
     }
 
-    /// The keys that the scripts of a shared lock take.
+    /// Returns the `KEYS` for the shared lock scripts.
     pub(crate) fn shared(&self) -> [&str; 5] {
         let [fence, _, queue, waiters, weights] = self.companions();
         [&self.name, fence, queue, waiters, weights]
     }
 
-    /// The keys that the scripts of a quorum's servers take. The third holds the value of the claim
-    /// that wrote the fencing counter.
+    /// Returns the `KEYS` for the quorum scripts. The third key stores the value of the claim that
+    /// last wrote the fencing counter.
     pub(crate) fn quorum_keys(&self) -> [&str; 5] {
         let [fence, owner, queue, waiters, _] = self.companions();
         [&self.name, fence, owner, queue, waiters]
     }
 
-    /// If this key is named like a companion key of another lock, returns the name of that lock.
+    /// If this key collides with a companion key of another lock, returns that lock's name.
     pub(crate) fn other_lock(&self) -> Option<&str> {
         let (stem, end) = self.name.rsplit_once(':')?;
         let word = end.trim_start_matches('{').trim_end_matches('}');
         if !COMPANIONS.contains(&word) {
             return None;
         }
-        // Where the name of the lock stands in each of the three forms.
+        // Extract the lock's name according to each of the three forms.
         let in_braces = stem.strip_suffix('}').and_then(|stem| stem.get(1..));
         let after_number = stem.split_once('}').map(|(_, lock)| lock);
         let mut candidates = [Some(stem), in_braces, after_number].into_iter().flatten();
@@ -124,8 +125,9 @@ impl Key {
         })
     }
 
-    /// Whether this key is named like a companion key whose content looks like a lock of this kind: the
-    /// value that wrote the counter in a quorum, or the queue.
+    /// Returns `true` if this key has the name of a companion key whose contents could be mistaken
+    /// for a lock of this kind. The `fence-owner` key of a quorum looks like a mutex, and the queue
+    /// looks like a shared lock.
     pub(crate) fn may_be_companion_with_values(&self, kind: Kind) -> bool {
         self.other_lock().is_some_and(|other| {
             let other = Self::new("", other.to_owned());
@@ -134,7 +136,7 @@ impl Key {
         })
     }
 
-    /// The names of the companion keys, in the order of [`COMPANIONS`].
+    /// Returns the names of the companion keys, in the order of [`COMPANIONS`].
     fn companions(&self) -> [&str; COMPANIONS.len()] {
         let mut start = 0;
         self.companion_ends.map(|end| {
@@ -145,7 +147,7 @@ impl Key {
     }
 }
 
-/// Appends the name of a companion key of `lock`, in the form that the table of [`Key`] gives.
+/// Appends the name of one of `lock`'s companion keys. See [`Key`] for the format.
 fn append_companion(names: &mut String, lock: &str, word: &str) {
     if hash_tag(lock).is_some() {
         names.extend([lock, ":{", word, "}"]);
@@ -157,14 +159,15 @@ fn append_companion(names: &mut String, lock: &str, word: &str) {
     }
 }
 
-/// The slot of a key in a cluster.
+/// Returns the cluster hash slot of a key.
 pub(crate) fn slot(name: &str) -> usize {
     let crc = State::<XMODEM>::calculate(hashed_part(name.as_bytes()));
     usize::from(crc) % SLOTS
 }
 
-/// The part of a key that determines its slot: the hash tag, or the whole key if it has none. A hash
-/// tag is the text between the first `{` and the next `}`, unless that text is empty.
+/// Returns the part of a key that determines its slot: its hash tag if it has one, or else the
+/// whole key. The hash tag is the text between the first `{` and the next `}`, provided that it is
+/// not empty.
 pub(crate) fn hashed_part(key: &[u8]) -> &[u8] {
     hash_tag_range(key).map_or(key, |range| &key[range])
 }
@@ -179,25 +182,25 @@ fn hash_tag_range(key: &[u8]) -> Option<Range<usize>> {
     (length > 0).then_some(start..start + length)
 }
 
-/// Unused names with the prefix: one each in the first, the middle and the last slot of a cluster.
-/// If the prefix has a hash tag, all three are in the slot of that tag.
+/// Returns three unused key names that start with `prefix` and hash to the first, middle and last
+/// cluster slots. If the prefix contains a hash tag, all three hash to that tag's slot instead.
 pub(crate) fn spread(prefix: &str) -> [String; 3] {
     let slots = [0, SLOTS / 2 - 1, SLOTS - 1];
     slots.map(|slot| format!("{prefix}redlease-probe:{{{}}}", number_in(slot)))
 }
 
-/// The first number, written in decimal, that a cluster hashes to a slot.
+/// Returns the smallest number whose decimal representation hashes to `slot`.
 pub(crate) fn number_in(slot: usize) -> u32 {
     FIRST_NUMBERS[slot]
 }
 
-/// The result of [`number_in`] for each slot. The search takes about a millisecond, so it is done
-/// once per process and not once per key.
+/// A lookup table for [`number_in`]. The search takes about a millisecond, so we do it once per
+/// process rather than once per key.
 static FIRST_NUMBERS: LazyLock<Vec<u32>> = LazyLock::new(|| {
     let mut first_numbers = vec![None; SLOTS];
     let mut missing = SLOTS;
-    // The state of the CRC after the digits of each number so far. A longer number continues from the
-    // state of its leading digits, so no number has to be formatted.
+    // The CRC state after hashing each number so far. To avoid formatting every number, we resume
+    // from the state for its leading digits and only hash the last one.
     let mut states: Vec<u16> = Vec::new();
     while missing > 0 {
         let number = states.len();
@@ -265,7 +268,7 @@ mod tests {
         }
     }
 
-    /// Clients of all versions must agree on them.
+    /// These names must never change, because clients of all versions have to agree on them.
     #[test]
     fn the_neighbours_of_keys_with_a_stray_brace_stay_what_they_are() {
         for (name, companion) in [
@@ -299,7 +302,7 @@ mod tests {
     #[test]
     fn a_stray_brace_hardly_makes_a_key_dearer() {
         const KEYS: u32 = 100;
-        // The time that this thread runs, however busy the machine is.
+        // Measure CPU time, so that the result does not depend on how busy the machine is.
         let thread_time = || {
             let now = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
             Duration::try_from(now).expect("a time since the thread began")
@@ -315,7 +318,7 @@ mod tests {
         let best_of = |brace: &str| (0..5).map(|_| time_of(brace)).min().unwrap_or_default();
         time_of("}");
         let (plain, stray) = (best_of(""), best_of("}"));
-        // A search for each key would take a thousand times as long.
+        // Repeating the search for every key would be about a thousand times slower.
         assert!(stray < plain * 100, "{stray:?} against {plain:?}");
     }
 

@@ -1,9 +1,10 @@
-//! `Kind`: whether a lock is a mutex, a reader, a writer or permits.
+//! `Kind`, which says whether a lock is a mutex, a reader, a writer or semaphore permits.
 
-/// The limit of a read-write lock: larger than any number of readers. A writer takes all of it.
+/// The number of permits in a read-write lock, which is more than there can ever be readers. A
+/// writer takes all of them.
 const MAX_WEIGHT: u64 = 1 << 40;
 
-/// What a claim takes of its key.
+/// The kind of access that a claim requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     /// Stored as a plain string, like the locks of other libraries.
@@ -16,7 +17,7 @@ pub(crate) enum Kind {
     },
 }
 
-/// What a claim on a shared lock asks for: `weight` permits out of `limit`.
+/// The share of a shared lock that a claim requests: `weight` permits out of `limit`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Demand {
     pub(crate) weight: u64,
@@ -24,7 +25,7 @@ pub(crate) struct Demand {
 }
 
 impl Kind {
-    /// Returns the share of a shared lock that this kind asks for; `None` for a mutex.
+    /// Returns the share that this kind of lock requests, or `None` for a mutex.
     pub(crate) fn demand(self) -> Option<Demand> {
         let (weight, limit) = match self {
             Self::Mutex => return None,
@@ -35,8 +36,8 @@ impl Kind {
         Some(Demand { weight, limit })
     }
 
-    /// Whether locks of this kind have at most one holder at a time, so that a holder can hand its
-    /// claim over to the next waiter of its process.
+    /// Returns `true` if this kind of lock has at most one holder at a time. Only such locks can be
+    /// handed over to the next waiter in the same process.
     pub(crate) fn is_exclusive(self) -> bool {
         matches!(self, Self::Mutex | Self::Writer)
     }
@@ -45,7 +46,7 @@ impl Kind {
         matches!(self, Self::Permits { .. })
     }
 
-    /// Whether locks of both kinds can use the same key at the same time.
+    /// Returns `true` if both kinds of lock can be used on the same key at the same time.
     pub(crate) fn is_compatible_with(self, other: Self) -> bool {
         matches!(
             (self, other),
@@ -55,13 +56,14 @@ impl Kind {
         )
     }
 
-    /// Whether a holder gets a fencing token of its own. A reader gets the last writer's token,
-    /// because the data does not change while it reads.
+    /// Returns `true` if each holder gets a new fencing token. Readers reuse the last writer's
+    /// token, because the data cannot change while they hold the lock.
     pub(crate) fn takes_number(self) -> bool {
         self != Self::Reader
     }
 
-    /// The prefix of a claim's value, which shows scripts and people what kind of lock it is.
+    /// Returns the prefix for a claim's value, which tells scripts and operators what kind of lock
+    /// it is.
     pub(crate) fn word(self) -> &'static str {
         match self {
             Self::Mutex => "",
@@ -71,7 +73,7 @@ impl Kind {
         }
     }
 
-    /// The name of this kind of lock in error messages.
+    /// Returns the name to use for this kind of lock in error messages.
     pub(crate) fn named(self) -> &'static str {
         match self {
             Self::Mutex => "a mutex",
@@ -80,7 +82,7 @@ impl Kind {
         }
     }
 
-    /// Returns why a request for these permits could never be granted, if that is so.
+    /// Returns an error message if this is a request for permits that could never be granted.
     pub(crate) fn problem(self) -> Option<String> {
         let Self::Permits { count, limit } = self else {
             return None;
@@ -88,11 +90,11 @@ impl Kind {
         if count == 0 {
             Some("at least one permit must be requested".to_owned())
         } else if limit == 0 {
-            Some("the limit of permits must be at least 1".to_owned())
+            Some("the permit limit must be at least 1".to_owned())
         } else if count > limit {
-            Some(format!("{count} permits do not fit into {limit}"))
+            Some(format!("{count} permits exceed the limit of {limit}"))
         } else if limit >= MAX_WEIGHT {
-            Some(format!("the limit of permits must be below {MAX_WEIGHT}"))
+            Some(format!("the permit limit must be below {MAX_WEIGHT}"))
         } else {
             None
         }

@@ -1,4 +1,5 @@
-//! Plain values: the key of a lock, its kind, its value, its options and its holders; and related times.
+//! Plain data types for a lock's key, kind, value, options and holders, plus shared timing
+//! constants.
 
 pub(crate) mod holder;
 pub(crate) mod key;

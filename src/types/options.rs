@@ -1,4 +1,4 @@
-//! The options of a lock, and the limits that they are checked against.
+//! Lock options and their validation.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,33 +9,35 @@ use crate::types::value::Owner;
 
 pub(crate) const MIN_TTL: Duration = Duration::from_millis(10);
 const MIN_RENEWAL: Duration = Duration::from_millis(1);
-/// The longest time that any option accepts, 100 years: less than the largest TTL of Redis, and far
-/// from an overflow of clock arithmetic.
+/// The largest duration that any option accepts. 100 years is below the maximum TTL in Redis, and
+/// far too small to overflow our clock arithmetic.
 pub(crate) const MAX_DURATION: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
 
-/// How long a fencing counter outlives its last use by default.
+/// The default time for which a fencing counter is kept after its last use.
 pub(crate) const COUNTER_TTL: Duration = Duration::from_secs(60 * 60);
-/// The shortest TTL of a fencing counter. It has to cover two clients whose clocks are each wrong by
-/// [`CLOCK_TOLERANCE`], and reserved tokens that run some seconds ahead of the clock.
+/// The minimum TTL of a fencing counter. It must allow for two clients whose clocks are each off by
+/// [`CLOCK_TOLERANCE`], plus reserved tokens that are a few seconds ahead of the clock.
 pub(crate) const MIN_COUNTER_TTL: Duration = Duration::from_secs(5 * 60);
-/// How much the clock of a client may differ from that of the server without a warning.
+/// How far a client's clock can differ from the server's before we log a warning.
 pub(crate) const CLOCK_TOLERANCE: Duration = Duration::from_secs(60);
 
-/// The most fencing tokens that one handover window reserves: as many as a second has microseconds.
+/// The maximum number of fencing tokens that a handover window reserves. At one token per
+/// microsecond, this is one second's worth.
 const MAX_BLOCK: u64 = 1_000_000;
 
-/// How much earlier a lease ends in this process than in Redis (P3): clock rates may differ by 1 %, and the
-/// server's clock has a resolution of a millisecond.
+/// Returns the safety margin by which a lease expires locally before it expires in Redis (P3). It
+/// allows for a 1% difference in clock rates, and for the millisecond resolution of the server's
+/// clock.
 pub(crate) fn margin(ttl: Duration) -> Duration {
     ttl / 100 + Duration::from_millis(2)
 }
 
-/// How long a lease lasts in this process, from when the request for it was sent.
+/// Returns how long a lease is valid locally, measured from when its request was sent.
 pub(crate) fn lease_time(ttl: Duration) -> Duration {
     ttl - margin(ttl)
 }
 
-/// The options of a lock, as given; also the defaults of a locker.
+/// Lock options that have not been validated yet. Also used for a locker's defaults.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Options {
     pub(crate) ttl: Duration,
@@ -45,11 +47,11 @@ pub(crate) struct Options {
     pub(crate) handover_for: Duration,
     pub(crate) outage_limit: Duration,
     pub(crate) hold_at_least: Option<Duration>,
-    /// Any value is valid, because [`wait_of`] limits it.
+    /// Any value is valid, because [`wait_of`] clamps it.
     pub(crate) wait_limit: Option<Duration>,
-    /// The longest TTL that a lock may have (P15). Only a locker sets it.
+    /// The maximum TTL that a lock may use (P15). This can only be set on the locker.
     pub(crate) restart_grace: Option<Duration>,
-    /// How many replicas have to confirm a lease (P14). Only a locker sets it.
+    /// The number of replicas that must confirm a lease (P14). This can only be set on the locker.
     pub(crate) replicas: u32,
 }
 
@@ -70,15 +72,15 @@ impl Default for Options {
     }
 }
 
-/// Options that have been checked.
+/// Lock options that have been validated.
 #[derive(Clone, Debug)]
 pub(crate) struct CheckedOptions {
     pub(crate) kind: Kind,
-    /// `None`: the owner of the locker.
+    /// `None` means that the locker's label is used.
     pub(crate) owner: Option<Arc<Owner>>,
-    /// In whole milliseconds.
+    /// Rounded down to whole milliseconds.
     pub(crate) ttl: Duration,
-    /// `None`: the watchdog does not renew.
+    /// `None` if automatic renewal is disabled.
     pub(crate) renew_every: Option<Duration>,
     pub(crate) max_hold: Option<Duration>,
     pub(crate) handover_for: Duration,
@@ -87,7 +89,7 @@ pub(crate) struct CheckedOptions {
 }
 
 impl Options {
-    /// Checks the options of the lock on `key`, or the defaults of a locker.
+    /// Validates the options for the lock `key`, or a locker's defaults if `key` is `None`.
     pub(crate) fn check(
         &self,
         key: Option<&Arc<str>>,
@@ -145,7 +147,7 @@ impl Options {
         })
     }
 
-    /// Checks the time by which a holder wants to extend its lease on `key`.
+    /// Validates a request to extend the lease on `key` by `time`.
     pub(crate) fn check_extension(&self, key: &Arc<str>, time: Duration) -> Result<(), Error> {
         let problem = match self.restart_grace {
             Some(grace) if time > grace => format!(
@@ -159,12 +161,13 @@ impl Options {
 }
 
 impl CheckedOptions {
-    /// Whether a lease with these options can pass unchanged to a holder with `other` options.
+    /// Returns `true` if a lease with these options can be handed over, unchanged, to a holder that
+    /// uses `other`.
     pub(crate) fn shares_lease_with(&self, other: &Self) -> bool {
         self.kind == other.kind
             && self.ttl == other.ttl
             && self.renew_every == other.renew_every
-            // The label is part of the value in Redis, which a handover keeps.
+            // The label is part of the value in Redis, and a handover does not change the value.
             && self.label() == other.label()
             && self.hands_over()
             && other.hands_over()
@@ -174,8 +177,9 @@ impl CheckedOptions {
         self.owner.as_deref().map(Owner::label)
     }
 
-    /// Whether a lease with these options is ever handed over within the process. A lease without
-    /// renewal never is: its next holder would get less than the TTL that it asked for.
+    /// Returns `true` if leases with these options can be handed over within the process. This
+    /// requires automatic renewal, because otherwise the next holder would get less than the TTL it
+    /// asked for.
     pub(crate) fn hands_over(&self) -> bool {
         self.renew_every.is_some()
             && !self.handover_for.is_zero()
@@ -183,17 +187,17 @@ impl CheckedOptions {
             && self.hold_at_least.is_none()
     }
 
-    /// How many fencing tokens a handover window reserves: one per microsecond, so that the
-    /// counter does not run ahead of the clock (P8).
+    /// Returns the number of fencing tokens to reserve for a handover window. We reserve one per
+    /// microsecond, so that the counter does not run ahead of the clock (P8).
     pub(crate) fn fences_per_handover_window(&self) -> u64 {
         let micros = u64::try_from(self.handover_for.as_micros()).unwrap_or(u64::MAX);
-        // At least one token for this holder, and one for the next.
+        // We need at least one token for this holder and one for the next.
         micros.clamp(2, MAX_BLOCK)
     }
 }
 
-/// Limits the time that a caller is willing to wait to what clock arithmetic can handle: 100 years is
-/// as good as forever.
+/// Clamps a timeout to 100 years, which is effectively forever but cannot overflow clock
+/// arithmetic.
 pub(crate) fn wait_of(limit: Duration) -> Duration {
     limit.min(MAX_DURATION)
 }

@@ -1,13 +1,13 @@
-//! `Backoff`: how long to wait before the next attempt.
+//! `Backoff`, which computes the delay between retries.
 
 use std::time::Duration;
 
-/// Exponential backoff: pauses that double up to a maximum. Each pause has jitter, so that contenders
-/// that failed together do not come back together.
+/// Exponential backoff. The delay doubles up to a maximum, with jitter so that clients that failed
+/// at the same time do not all retry at the same time.
 #[derive(Clone, Debug)]
 pub(crate) struct Backoff {
     first: Duration,
-    /// The next pause, before jitter.
+    /// The next delay, before jitter is applied.
     next: Duration,
     max: Duration,
 }
@@ -21,12 +21,12 @@ impl Backoff {
         }
     }
 
-    /// Begins again with the first pause.
+    /// Resets the backoff to its initial delay.
     pub(crate) fn reset(&mut self) {
         self.next = self.first;
     }
 
-    /// Returns the next pause.
+    /// Returns the next delay.
     pub(crate) fn next(&mut self) -> Duration {
         let pause = self.next;
         self.next = (pause * 2).min(self.max);
@@ -34,7 +34,7 @@ impl Backoff {
     }
 }
 
-/// Between one half and three halves of `duration`, at random.
+/// Returns a random duration between 0.5 and 1.5 times `duration`.
 pub(crate) fn jittered(duration: Duration) -> Duration {
     duration.mul_f64(0.5 + fastrand::f64())
 }

@@ -1,9 +1,9 @@
-//! A clock that counts the time that the machine sleeps.
+//! A monotonic clock that keeps running while the machine is suspended.
 //!
-//! A Redis server goes on counting a key's TTL while the holder's machine is suspended. `Instant`
-//! on Linux does not, so a lease measured by it would look alive after waking up. This clock is
-//! `CLOCK_BOOTTIME` there; elsewhere the system's monotonic clock, which on macOS and Windows
-//! counts sleep already.
+//! Redis keeps counting down a key's TTL while the holder's machine is suspended. On Linux,
+//! `Instant` does not advance during that time, so an expired lease would still look valid after a
+//! resume. We therefore use `CLOCK_BOOTTIME` on Linux. On other platforms we use the system's
+//! monotonic clock, which already includes suspended time on macOS and Windows.
 
 use std::ops::Add;
 use std::sync::Arc;
@@ -15,19 +15,20 @@ use tokio::time::Instant;
 
 use crate::util::sync::AtomicU64;
 
-/// The first reading of a clock that does not begin at the boot. It is not zero, because zero stands for
-/// "before every reading".
+/// The initial reading for clocks that do not start at boot. It is nonzero because we use zero to
+/// mean "earlier than any reading".
 const FIRST_READING: u64 = 1_000_000_000;
 
 /// A reading of the [`Clock`], in nanoseconds.
 ///
-/// A duration cannot be subtracted from a moment: the clock begins when the machine boots, so there
-/// may be no moment "a TTL ago". Add the duration on the other side of the comparison.
+/// There is deliberately no way to subtract a duration from a `Moment`. The clock starts at boot,
+/// so "one TTL ago" may not be representable. Add the duration to the other side of the comparison
+/// instead.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Moment(u64);
 
 impl Moment {
-    /// Later than every reading.
+    /// A moment that is later than any reading.
     pub(crate) const NEVER: Self = Self(u64::MAX >> 1);
 
     pub(crate) const fn from_nanos(nanos: u64) -> Self {
@@ -38,7 +39,7 @@ impl Moment {
         self.0
     }
 
-    /// How long from `earlier` until `self`; zero if `earlier` is the later moment.
+    /// Returns the time elapsed from `earlier` to `self`, or zero if `earlier` is later.
     pub(crate) fn since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
@@ -56,12 +57,12 @@ fn nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// The clock by which leases are measured.
+/// The clock used to measure leases.
 #[derive(Clone, Debug, Default)]
 pub(crate) enum Clock {
     #[default]
     System,
-    /// Follows the paused clock of a test's runtime.
+    /// Uses the paused clock of a test's tokio runtime.
     Runtime(Arc<RuntimeClock>),
     #[cfg(test)]
     Manual(Arc<AtomicU64>),
@@ -72,18 +73,18 @@ pub(crate) enum Clock {
 pub(crate) struct RuntimeClock {
     runtime: Handle,
     start: Instant,
-    /// The latest moment that was read.
+    /// The most recent reading.
     last: AtomicU64,
 }
 
 impl Clock {
-    /// A clock that stands still until it is advanced.
+    /// Creates a clock that only moves when `advance` is called.
     #[cfg(test)]
     pub(crate) fn manual() -> Self {
         Self::Manual(Arc::new(AtomicU64::new(FIRST_READING)))
     }
 
-    /// The clock of the current tokio runtime, if a test has paused it; otherwise the system's.
+    /// Returns the current tokio runtime's clock if it is paused, or the system clock otherwise.
     pub(crate) fn paused_or_system() -> Self {
         match Handle::try_current() {
             Ok(runtime) if is_paused() => Self::Runtime(Arc::new(RuntimeClock {
@@ -95,7 +96,7 @@ impl Clock {
         }
     }
 
-    /// The runtime that this clock follows, if there is one.
+    /// Returns the runtime whose clock this is, if any.
     pub(crate) fn runtime(&self) -> Option<&Handle> {
         match self {
             Self::Runtime(clock) => Some(&clock.runtime),
@@ -123,11 +124,12 @@ impl Clock {
 
 impl RuntimeClock {
     fn now(&self) -> Moment {
-        // P12: at its very end a thread cannot enter a runtime any more.
+        // A thread cannot enter a runtime once its thread-locals are destroyed, and dropping a
+        // guard at that point must not panic (P12).
         if Handle::try_current().is_err_and(|error| error.is_thread_local_destroyed()) {
             return Moment(self.last.load(Ordering::Relaxed));
         }
-        // A thread outside of the runtime would otherwise read the system's clock.
+        // Enter the runtime, or threads outside of it would read the system clock.
         let _inside = self.runtime.enter();
         let now = FIRST_READING + nanos(self.start.elapsed());
         let latest = self.last.fetch_max(now, Ordering::Relaxed);
@@ -135,8 +137,8 @@ impl RuntimeClock {
     }
 }
 
-/// Whether the clock of the current runtime is paused. tokio does not say, so this waits for one tick of
-/// the system's clock, and checks whether tokio's clock has moved.
+/// Returns `true` if the current runtime's clock is paused. tokio has no API for this, so we spin
+/// until the system clock ticks and then check whether tokio's clock has moved.
 fn is_paused() -> bool {
     let before = Instant::now();
     let start = std::time::Instant::now();

@@ -1,16 +1,17 @@
-//! Looks up the addresses of a host.
+//! Host name resolution.
 
 use std::io;
 use std::net::SocketAddr;
 
 use tokio::net::lookup_host;
 
-/// Returns the addresses of a host, of which there is at least one.
+/// Resolves a host name. On success, the list is never empty.
 pub(crate) async fn addresses_of(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     at_least_one(lookup_host((host, port)).await?.collect())
 }
 
-/// A name server can know a host but no address of it, as while a service has no server.
+/// Fails if `addresses` is empty. A name can exist without any addresses, for example while a
+/// service has no running instances.
 pub(crate) fn at_least_one(addresses: Vec<SocketAddr>) -> io::Result<Vec<SocketAddr>> {
     if addresses.is_empty() {
         return Err(io::Error::new(

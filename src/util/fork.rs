@@ -1,11 +1,11 @@
-//! Detects that the process was forked.
+//! Fork detection.
 //!
-//! A fork copies the memory of a process, but only one of its threads. So the child has no watchdog, and
-//! nobody renews its leases. The lockers and guards that the child inherits belong to the parent: the
-//! child must neither use nor release them. Nor may it lock a mutex inside of them, because a mutex that
-//! another thread of the parent held at the fork stays locked.
+//! `fork` copies a process's memory but only the calling thread, so the child has no watchdog to
+//! renew its leases. Any lockers and guards that the child inherits still belong to the parent, and
+//! the child must not use or release them. It must not lock their internal mutexes either: if
+//! another thread held one at the time of the fork, it stays locked forever.
 
-/// The process in which a value was made.
+/// Identifies the process in which a value was created.
 #[derive(Clone, Debug)]
 pub(crate) struct Process(forkguard::Guard);
 
@@ -14,7 +14,8 @@ impl Process {
         Self(forkguard::new())
     }
 
-    /// Whether the caller runs in a fork of this process. Costs no system call.
+    /// Returns `true` if the caller is running in a fork of that process. This does not make a
+    /// system call.
     pub(crate) fn is_forked(&self) -> bool {
         self.0.clone().detected_fork()
     }

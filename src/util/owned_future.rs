@@ -1,4 +1,4 @@
-//! `OwnedFuture`: a future that a task runs, and that its owner drops.
+//! `OwnedFuture`, a spawned future that its owner can drop synchronously.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -9,17 +9,20 @@ use futures_util::future::BoxFuture;
 use parking_lot::ReentrantMutex;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-/// Owns a future that runs in a task. Dropping this drops the future, on the same thread and before the
-/// drop returns; that waits for a poll that is under way. An aborted task, in contrast, drops its future
-/// on its runtime, some time later.
+/// Owns a future that is polled by a spawned task.
+///
+/// Dropping this handle drops the future immediately, on the current thread, after waiting for any
+/// poll in progress to finish. This differs from aborting a task, which drops the future on its
+/// runtime at some later point.
 pub(crate) struct OwnedFuture {
-    /// Re-entrant, because the future may call a waker that drops the owner.
+    /// The mutex is re-entrant because the future may call a waker that drops this handle.
     future: Arc<ReentrantMutex<RefCell<Option<BoxFuture<'static, ()>>>>>,
     _end_task: DropGuard,
 }
 
 impl OwnedFuture {
-    /// Returns the owner, and the task that has to be spawned. The task ends with the future or the owner.
+    /// Returns the handle and a task that the caller must spawn. The task exits when the future
+    /// completes or the handle is dropped.
     pub(crate) fn new(
         future: impl Future<Output = ()> + Send + 'static,
     ) -> (Self, impl Future<Output = ()> + Send + 'static) {
@@ -44,9 +47,10 @@ impl OwnedFuture {
 impl Drop for OwnedFuture {
     fn drop(&mut self) {
         let locked = self.future.lock();
-        // The future is borrowed only if it drops its own owner. The task then drops the future.
+        // The borrow only fails if the future is dropping its own handle. In that case, the task
+        // drops the future instead.
         let future = locked.try_borrow_mut().map(|mut future| future.take());
-        // The task's thread does not have to wait for the drop of the future.
+        // Unlock first, so that the task's thread is not blocked while the future is dropped.
         drop(locked);
         drop(future);
     }

@@ -1,11 +1,11 @@
-//! Catches panics of the user's code, so that the steps after that code still run.
+//! Catches panics in user code, so that our own code can continue afterwards.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-/// Runs `f`, which may call the user's code (a waker, a subscriber), and returns `None` if it panics.
+/// Runs `f`, which may call user code such as a waker or a subscriber. Returns `None` if it panics.
 ///
-/// Other locks are then unaffected: their losses are still reported, their waiters are woken, and no drop
-/// panics (P4, P12).
+/// This keeps the panic from affecting other locks: their losses are still reported, their waiters
+/// are still woken, and dropping a guard does not panic (P4, P12).
 pub(crate) fn catch_panic<T>(f: impl FnOnce() -> T) -> Option<T> {
     catch_unwind(AssertUnwindSafe(f)).ok()
 }

@@ -1,8 +1,8 @@
-//! The mutex and the atomics for code that the concurrency models cover: `loom`'s types in the models,
-//! and the usual types everywhere else.
+//! Synchronization primitives for code that is covered by the loom models. These are loom's types
+//! when running the models, and the regular types otherwise.
 //!
-//! `RUSTFLAGS="--cfg redlease_loom" cargo test --lib models` runs the models. They try every order in
-//! which their threads can run, and every value that an atomic may return.
+//! Run the models with `RUSTFLAGS="--cfg redlease_loom" cargo test --lib models`. They explore
+//! every possible interleaving of their threads, and every value that an atomic load may return.
 
 #[cfg(not(all(test, redlease_loom)))]
 pub(crate) use parking_lot::{Mutex, MutexGuard};
@@ -20,7 +20,7 @@ pub(crate) use loom::sync::atomic::AtomicU64;
 mod modelled {
     use loom::sync::MutexGuard;
 
-    /// The mutex of `loom`, with the interface of `parking_lot`.
+    /// Wraps loom's mutex in the `parking_lot` API.
     #[derive(Debug, Default)]
     pub(crate) struct Mutex<T>(loom::sync::Mutex<T>);
 

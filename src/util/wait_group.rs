@@ -1,5 +1,7 @@
-//! `WaitGroup`: counts work in progress, so that threads and tasks can wait until none is left. The
-//! `TaskTracker` of tokio-util has no blocking wait, which `Drop` needs, and takes a mutex in a fork.
+//! `WaitGroup`, which lets threads and tasks wait for outstanding work to finish.
+//!
+//! We cannot use tokio-util's `TaskTracker`, because `Drop` needs a blocking wait and because
+//! `TaskTracker` would lock a mutex in a forked child.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -10,11 +12,12 @@ use tokio::sync::Notify;
 
 use crate::util::fork::Process;
 
-/// Counts the [`WaitGuard`]s that exist.
+/// Counts the live [`WaitGuard`]s.
 #[derive(Debug)]
 pub(crate) struct WaitGroup {
     count: AtomicUsize,
-    /// Held by a thread from reading the count until it sleeps, so that it misses no notification.
+    /// A waiting thread holds this from when it reads the count until it goes to sleep, which
+    /// prevents lost wake-ups.
     falling_asleep: Mutex<()>,
     none_left: Condvar,
     none_left_async: Notify,
@@ -32,13 +35,14 @@ impl WaitGroup {
         })
     }
 
-    /// Counts one piece of work, until the guard is dropped.
+    /// Registers a unit of work, which is finished when the returned guard is dropped.
     pub(crate) fn enter(self: &Arc<Self>) -> WaitGuard {
         self.count.fetch_add(1, Ordering::SeqCst);
         WaitGuard(Arc::clone(self))
     }
 
-    /// Blocks until no work is left, for at most `timeout`. Returns whether none is left.
+    /// Blocks until all work has finished or `timeout` elapses. Returns `true` if all work has
+    /// finished.
     pub(crate) fn wait(&self, timeout: Duration) -> bool {
         let deadline = Instant::now() + timeout;
         let mut awake = self.falling_asleep.lock();
@@ -46,7 +50,7 @@ impl WaitGroup {
         self.is_empty()
     }
 
-    /// Waits until no work is left.
+    /// Waits until all work has finished.
     pub(crate) async fn wait_async(&self) {
         loop {
             let notified = self.none_left_async.notified();
@@ -66,7 +70,7 @@ impl WaitGroup {
     }
 }
 
-/// One piece of work in a [`WaitGroup`].
+/// A unit of outstanding work in a [`WaitGroup`].
 #[derive(Debug)]
 #[must_use]
 pub(crate) struct WaitGuard(Arc<WaitGroup>);
@@ -74,7 +78,7 @@ pub(crate) struct WaitGuard(Arc<WaitGroup>);
 impl Drop for WaitGuard {
     fn drop(&mut self) {
         let group = &self.0;
-        // In a fork, the mutex may be locked for ever.
+        // In a forked child, the mutex may be locked forever.
         if group.process.is_forked() {
             return;
         }

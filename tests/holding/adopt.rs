@@ -215,7 +215,7 @@ async fn what_is_no_lease_is_refused_in_words() {
         (&lease[..lease.len() - 60], "damaged"),
         (&lease.replace("redlease1", "redlease2"), "newer version"),
         (&lease.replace(".10000.", ".1."), "ttl must be at least"),
-        (&lease.replace("mutex", "permits-3-2"), "do not fit"),
+        (&lease.replace("mutex", "permits-3-2"), "exceed the limit"),
     ] {
         let said = problem(locker.adopt(text).await);
         assert!(said.contains(words), "{text}: {said}");

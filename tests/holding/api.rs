@@ -509,7 +509,7 @@ async fn errors_are_one_clause_that_names_the_key() {
             format!("redis at {address} refuses the request: a key is in use for something else"),
         ),
         (invalid, "ttl must be at least 10ms".to_owned()),
-        (too_many, "9 permits do not fit into 8".to_owned()),
+        (too_many, "9 permits exceed the limit of 8".to_owned()),
         (
             lost,
             "the lease was lost: the key was removed from redis".to_owned(),

@@ -1,60 +1,60 @@
-//! What the metrics count and measure.
+//! The occurrences that we record metrics for.
 
 use std::time::Duration;
 
 use crate::error::LostReason;
 use crate::types::kind::Kind;
 
-/// What is counted or measured.
+/// An occurrence that is recorded in the metrics.
 #[derive(Clone, Copy, Debug)]
 #[cfg_attr(
     not(feature = "metrics"),
     expect(dead_code, reason = "no metrics are recorded")
 )]
 pub(crate) enum Fact {
-    /// A call has begun to acquire a lock.
+    /// A call started acquiring a lock.
     CallBegan(Kind),
-    /// A call has ended, with or without the lock.
+    /// A call finished, whether or not it acquired the lock.
     CallEnded(Kind),
-    /// A call has got the lock.
+    /// A call acquired the lock.
     Acquired {
         kind: Kind,
         waited: Duration,
     },
-    /// Others had the lock for as long as the call was willing to wait.
+    /// A call gave up because the lock was still taken.
     Refused(Kind),
-    /// A call has ended without the lock for another reason.
+    /// A call failed to acquire the lock for any other reason.
     Failed(Kind),
     /// A guard was created.
     Held(Kind),
-    /// A guard has ended.
+    /// A guard was unlocked or dropped.
     Released {
         kind: Kind,
         held: Duration,
     },
     HandedOver(Through),
-    /// A renewal by the watchdog has had a reply.
+    /// The watchdog received a reply to a renewal.
     Renewed {
         took: Duration,
     },
-    /// A renewal by the watchdog has had no reply, and is sent again.
+    /// The watchdog did not receive a reply to a renewal, and will retry it.
     NotRenewed,
     Lost(LostReason),
-    /// A `WAIT` has ended with fewer replicas than are required.
+    /// A `WAIT` command returned fewer replicas than required.
     TooFewReplicas,
 }
 
-/// How a lock goes from one holder to the next without being free in between.
+/// How a lock was passed directly from one holder to the next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Through {
     /// Within the process.
     Process,
-    /// By the queue in Redis.
+    /// Through the queue in Redis.
     Redis,
 }
 
 impl Through {
-    /// The value of the field and of the label `through`.
+    /// Returns the value of the `through` event field and metric label.
     pub(crate) fn in_words(self) -> &'static str {
         match self {
             Self::Process => "process",

@@ -1,8 +1,8 @@
-//! Records metrics for the facade `metrics`.
+//! Records metrics through the `metrics` facade.
 //!
-//! A recorder is the user's code, like a subscriber of `tracing`, and the rules of `events.rs` apply: the
-//! recorder is called in place, after the recorded work is done, and its panics are caught. The watchdog's
-//! metrics are forwarded to a thread of their own, so that a slow subscriber does not delay them.
+//! Like a `tracing` subscriber, a recorder is user code, so the rules in `events.rs` apply: we call
+//! it directly once the work is done, and catch its panics. Metrics from the watchdog are forwarded
+//! to their own thread, separate from events, so that a slow subscriber cannot delay them.
 
 pub(crate) mod fact;
 #[cfg(feature = "metrics")]
@@ -10,10 +10,10 @@ mod recorder;
 
 use crate::telemetry::metrics::fact::Fact;
 
-/// Whether metrics are recorded at all. Check this before doing work for a metric.
+/// Whether metrics are enabled. Check this before doing any work to prepare a metric.
 pub(crate) const ARE_ON: bool = cfg!(feature = "metrics");
 
-/// Records what happened.
+/// Records a fact in the metrics.
 pub(crate) fn record(fact: Fact) {
     #[cfg(feature = "metrics")]
     recorder::record(fact);
@@ -21,13 +21,13 @@ pub(crate) fn record(fact: Fact) {
     let _ = fact;
 }
 
-/// From now on, forwards the facts of the current thread to a thread of their own.
+/// Starts forwarding the current thread's metrics to a dedicated thread.
 pub(crate) fn forward() {
     #[cfg(feature = "metrics")]
     recorder::forward();
 }
 
-/// Describes each metric to the recorder.
+/// Registers the description of each metric with the recorder.
 pub(crate) fn describe() {
     #[cfg(feature = "metrics")]
     recorder::describe();

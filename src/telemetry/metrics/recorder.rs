@@ -1,4 +1,5 @@
-//! Passes what has happened (a `Fact`) to the user's recorder, as metrics with the names that `docs/observing.md` lists.
+//! Translates each `Fact` into calls to the user's recorder. The metric names are listed in
+//! `docs/observing.md`.
 
 use std::cell::RefCell;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -36,7 +37,7 @@ pub(super) fn forward() {
 }
 
 pub(super) fn record(fact: Fact) {
-    // The gauges are counted here, because a fact that is forwarded to another thread may be dropped.
+    // Update the gauge values before forwarding, because a forwarded fact may be dropped.
     match fact {
         Fact::CallBegan(kind) => CALLS.add(kind, 1),
         Fact::CallEnded(kind) => CALLS.add(kind, -1),
@@ -56,33 +57,27 @@ pub(super) fn describe() {
         counter(ACQUIRED, "Locks acquired, by kind of lock");
         counter(
             REFUSED,
-            "Calls that ended without the lock because others had it, by kind of lock",
+            "Attempts that gave up because the lock was taken, by kind of lock",
         );
         counter(
             FAILED,
-            "Calls that ended without the lock for another reason, by kind of lock",
+            "Attempts that failed for any other reason, by kind of lock",
         );
         gauge(
             WAITING,
-            "Calls that are acquiring a lock now, by kind of lock",
+            "Calls currently trying to acquire a lock, by kind of lock",
         );
-        histogram(WAIT, "Time from the call to the lock, by kind of lock");
-        gauge(HELD, "Guards that are alive now, by kind of lock");
-        histogram(
-            HOLD,
-            "Time from the lock to the end of its guard, by kind of lock",
-        );
+        histogram(WAIT, "Time taken to acquire a lock, by kind of lock");
+        gauge(HELD, "Guards that currently exist, by kind of lock");
+        histogram(HOLD, "Time for which a guard was held, by kind of lock");
         counter(
             HANDOVERS,
-            "Locks that went from one holder to the next, within the process or through Redis",
+            "Locks handed directly to the next holder, within the process or through Redis",
         );
         counter(RENEWALS, "Renewals by the background thread, by outcome");
-        histogram(RENEWAL, "Time from a renewal to its answer");
+        histogram(RENEWAL, "Round-trip time of renewals");
         counter(LOST, "Leases lost, by reason");
-        counter(
-            SHORTFALLS,
-            "Waits for replicas that too few of them confirmed",
-        );
+        counter(SHORTFALLS, "Writes confirmed by too few replicas");
     });
 }
 
@@ -114,12 +109,12 @@ fn emit(fact: Fact) {
     }
 }
 
-/// The values of a gauge: one number for each kind of lock.
+/// The current values of a gauge, one per kind of lock.
 struct KindCounts([AtomicI64; 4]);
 
-/// The calls that are acquiring a lock.
+/// The number of calls that are currently acquiring a lock.
 static CALLS: KindCounts = KindCounts::new();
-/// The guards that are alive.
+/// The number of guards that currently exist.
 static GUARDS: KindCounts = KindCounts::new();
 
 impl KindCounts {
@@ -131,8 +126,8 @@ impl KindCounts {
         self.0[index_of(kind)].fetch_add(number, Ordering::SeqCst);
     }
 
-    /// Sets the gauge. If several threads do so at the same time, an older number may be set last. So
-    /// each thread checks afterwards whether the number has changed, and sets the gauge again.
+    /// Sets the gauge to the current count. If several threads race, a stale count could be written
+    /// last, so each thread rereads the count afterwards and retries if it has changed.
     fn record(&self, name: &'static str, kind: Kind) {
         let number = &self.0[index_of(kind)];
         let gauge = gauge!(name, kind_label(kind));
@@ -148,7 +143,7 @@ impl KindCounts {
     }
 }
 
-/// The label that names a kind of lock. It is static, so that nothing is allocated.
+/// Returns the `kind` label. The labels are static to avoid allocating.
 fn kind_label(kind: Kind) -> LabelSet {
     match kind {
         Kind::Mutex => labels!("kind" => "mutex"),
@@ -158,7 +153,7 @@ fn kind_label(kind: Kind) -> LabelSet {
     }
 }
 
-/// The label that names why a lease was lost.
+/// Returns the `reason` label for a lost lease.
 fn reason_label(reason: LostReason) -> LabelSet {
     match reason {
         LostReason::Closed => labels!("reason" => "closed"),
@@ -171,7 +166,7 @@ fn reason_label(reason: LostReason) -> LabelSet {
     }
 }
 
-/// The index of a kind of lock in [`KindCounts`].
+/// Returns the index for `kind` in [`KindCounts`].
 fn index_of(kind: Kind) -> usize {
     match kind {
         Kind::Mutex => 0,
