@@ -12,20 +12,46 @@ permissions:
   contents: read
 
 jobs:
-  gates:
+  # Lists the commands to run: `.ci/run` for every change, and each step of `.ci/full` weekly or on request.
+  plan:
     runs-on: ubuntu-24.04
-    timeout-minutes: 180
+    timeout-minutes: 5
+    outputs:
+      commands: ${{ steps.list.outputs.commands }}
     steps:
       - uses: actions/checkout@v4
         with:
-          # `.ci/full` builds the earlier releases from their commits.
+          persist-credentials: false
+      - id: list
+        shell: bash
+        env:
+          FULL: ${{ github.event_name == 'schedule' || github.event_name == 'workflow_dispatch' }}
+        run: |
+          steps=
+          if [ "$FULL" = true ]; then steps=$(.ci/full --list); fi
+          commands=$(jq -cn --arg steps "$steps" '[".ci/run", ".ci/full " + ($steps | split("\n")[])]')
+          echo "commands=$commands" >>"$GITHUB_OUTPUT"
+
+  check:
+    name: ${{ matrix.command }}
+    needs: plan
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        command: ${{ fromJSON(needs.plan.outputs.commands) }}
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          # `.ci/full` builds earlier releases from their commits.
           fetch-depth: 0
           persist-credentials: false
-      # A newer toolchain has new lints, which would fail a change that did not cause them.
+      # The toolchain is pinned so that new lints do not fail unrelated changes.
       - run: rustup toolchain install 1.95.0 --component clippy,rustfmt && rustup default 1.95.0
       - uses: mamba-org/setup-micromamba@v2
-      - run: .ci/run
-      - if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
-        run: .ci/full
+        with:
+          micromamba-version: 2.9.0-0
+      - run: ${{ matrix.command }}
         env:
           REDLEASE_ADVISORIES: "1"
