@@ -1,20 +1,22 @@
-//! `Credentials`: the user and the password of a connection.
+//! `Credentials`, the user name and password for a connection.
 
 use std::fmt;
 
-/// A password or token, and the user that it belongs to. This is what the function given to
-/// [`Builder::credentials`](crate::Builder::credentials) returns.
+/// The credentials used to authenticate with Redis.
 ///
-/// `Debug` omits the password.
+/// Credentials consist of a password or token, and optionally a user name. Return them from the
+/// function that you pass to [`Builder::credentials`](crate::Builder::credentials).
+///
+/// The `Debug` output does not include the password.
 ///
 /// # Examples
 ///
 /// ```
 /// use redlease::Credentials;
 ///
-/// let of_a_user = Credentials::new("a token").user("billing");
-/// let of_the_default_user = Credentials::new("secret");
-/// # drop((of_a_user, of_the_default_user));
+/// let named_user = Credentials::new("a token").user("billing");
+/// let default_user = Credentials::new("secret");
+/// # drop((named_user, default_user));
 /// ```
 #[derive(Clone, PartialEq, Eq)]
 pub struct Credentials {
@@ -23,7 +25,7 @@ pub struct Credentials {
 }
 
 impl Credentials {
-    /// Makes the credentials of the default user, with a password or a token that serves as one.
+    /// Creates credentials for the default user from a password or an access token.
     ///
     /// # Examples
     ///
@@ -38,7 +40,7 @@ impl Credentials {
         }
     }
 
-    /// Sets the name of the user.
+    /// Sets the user name.
     ///
     /// # Examples
     ///

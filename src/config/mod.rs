@@ -1,4 +1,4 @@
-//! How to reach a server: URLs, credentials and TLS.
+//! Connection settings: URLs, credentials and TLS.
 
 pub(crate) mod credentials;
 pub(crate) mod deployment_url;

@@ -1,4 +1,5 @@
-//! `Provider`: a function of the user that returns the current credentials or client certificate.
+//! `Provider`, which wraps a user callback that returns the current credentials or client
+//! certificate.
 
 use std::convert::Infallible;
 use std::fmt;
@@ -12,17 +13,17 @@ use tokio::task::spawn_blocking;
 
 use crate::error::Cause;
 
-/// The limit of concurrent calls, so that a provider that blocks forever does not occupy all
-/// threads of a runtime.
+/// The maximum number of concurrent calls. This keeps a provider that blocks forever from using up
+/// all of a runtime's blocking threads.
 const MAX_CONCURRENT_CALLS: usize = 16;
 
 type ProviderFuture<T> = Pin<Box<dyn Future<Output = Result<T, Cause>> + Send>>;
 
-/// The user's function that returns the current `T`.
+/// A user callback that returns the current `T`.
 #[derive(Clone)]
 pub(crate) struct Provider<T> {
     provider: Arc<dyn Fn() -> ProviderFuture<T> + Send + Sync>,
-    /// One permit for each thread that calls may occupy, held for as long as a call runs.
+    /// Limits the number of threads that calls can occupy. Each call holds a permit while it runs.
     permits: Arc<Semaphore>,
 }
 
@@ -43,10 +44,11 @@ impl<T: Send + 'static> Provider<T> {
         }
     }
 
-    /// Asks for the current value. A panic of the provider is an error like any other.
+    /// Calls the provider and returns the current value. A panic in the provider is returned as an
+    /// error.
     ///
-    /// A provider may block, and blocking the watchdog's thread would stop renewals and tokens (P4). So
-    /// the provider is polled on a separate thread.
+    /// The provider is polled on a separate thread because it may block. Blocking the watchdog
+    /// thread would stop renewals and delay the cancellation of `lost` tokens (P4).
     pub(crate) async fn get(&self) -> Result<T, Cause> {
         let permit = Arc::clone(&self.permits).acquire_owned().await;
         let permit = permit.map_err(Cause::new)?;
@@ -74,6 +76,6 @@ impl<T> fmt::Debug for Provider<T> {
     }
 }
 
-// Panics of the function are caught, and it cannot reach our state.
+// Panics in the callback are caught, and it has no access to our state.
 impl<T> UnwindSafe for Provider<T> {}
 impl<T> RefUnwindSafe for Provider<T> {}

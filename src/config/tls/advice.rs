@@ -1,22 +1,22 @@
-//! Adds advice to the errors with which rustls rejects a certificate, where its own message does not help.
+//! Adds advice to the rustls certificate errors that are hard to act on by themselves.
 
 use std::sync::Arc;
 use std::{fmt, io};
 
 use rustls::{CertificateError, OtherError};
 
-/// A mistake that OpenSSL makes by default.
+/// A certificate problem caused by OpenSSL's default settings.
 #[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Mistake {
-    /// `openssl req -x509` makes the certificate of an authority.
+    /// `openssl req -x509` creates a CA certificate.
     #[error(
-        "the server shows the certificate of an authority. Issue one for the server with it; or, if \
-         it is self-signed, make it again with `-addext basicConstraints=critical,CA:FALSE`"
+        "the server presented a CA certificate. Use that CA to issue a server certificate or, if \
+         it is self-signed, recreate it with `-addext basicConstraints=critical,CA:FALSE`"
     )]
     Authority,
-    /// `openssl x509 -req` makes a certificate of version 1, before OpenSSL 3.2.
+    /// Before OpenSSL 3.2, `openssl x509 -req` creates a version 1 certificate.
     #[error(
-        "the certificate is of X.509 version 1, and version 3 is needed. Issue it again with an \
+        "the certificate is X.509 version 1, but version 3 is required. Reissue it with an \
          extension: add `-extfile FILE` to `openssl x509 -req`, with a line such as \
          `subjectAltName=DNS:HOST` in the file"
     )]
@@ -24,13 +24,13 @@ pub(super) enum Mistake {
 }
 
 impl Mistake {
-    /// The mistake that caused an error of rustls, if it is a known one.
+    /// Returns the mistake that caused a rustls error, if we recognize it.
     pub(super) fn behind(error: &rustls::Error) -> Option<Self> {
         let rustls::Error::InvalidCertificate(CertificateError::Other(OtherError(cause))) = error
         else {
             return None;
         };
-        // rustls does not export the type of the cause, so the cause is recognized by its `Debug` name.
+        // rustls does not export the type of the cause, so we match on its `Debug` output.
         let name = format!("{cause:?}");
         let mut known = [Self::Authority, Self::Version1].into_iter();
         known.find(|mistake| mistake.name_in_rustls() == name)
@@ -44,14 +44,14 @@ impl Mistake {
     }
 }
 
-// rustls prints the cause with `Debug`, so the advice has to be in that form.
+// rustls formats the cause with `Debug`, so that is where the advice has to go.
 impl fmt::Debug for Mistake {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {self}", self.name_in_rustls())
     }
 }
 
-/// Adds the advice to the error of a handshake, if there is any.
+/// Adds advice to a handshake error, if we have any.
 pub(super) fn with_advice(error: io::Error) -> io::Error {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref());
     let Some(mistake) = inner.and_then(Mistake::behind) else {

@@ -1,8 +1,9 @@
-//! Opens connections with TLS over rustls.
+//! Opens TLS connections using rustls.
 //!
-//! All connections of a locker share one rustls configuration, so that they can resume sessions. On
-//! both sides, that takes a fraction of the processor time of a full handshake. redis-rs would create a
-//! configuration for each connection, and read the system's certificate authorities each time.
+//! All connections of a locker share one rustls configuration, which lets them resume sessions.
+//! Resuming takes a fraction of the CPU time of a full handshake, on both the client and the
+//! server. If we left this to redis-rs, it would build a new configuration and reload the system's
+//! CA certificates for every connection.
 
 use std::io;
 use std::net::SocketAddr;
@@ -33,30 +34,31 @@ use crate::config::tls::with_rustls::{
 use crate::error::{Cause, Error};
 use crate::util::dns::addresses_of;
 
-/// Many lockers may reconnect at the same time, so they share the system's authorities for this long.
+/// How long to cache the system's CA certificates, since many lockers may reconnect at the same
+/// time.
 const ROOTS_CACHE_TIME: Duration = Duration::from_secs(1);
 
 pub(crate) type Stream = TlsStream<TcpStream>;
 
 /// The TLS settings of a locker.
 pub(crate) struct Tls {
-    /// The certificate authorities to trust. `None`: the system's.
+    /// The CAs to trust, or `None` to use the system's.
     roots: Option<Arc<RootCertStore>>,
     client: Option<ClientCertificate>,
-    /// The name in the certificate of a server that is reached at an IP address.
+    /// The name to expect in the certificate when connecting to an IP address.
     server_name: Option<ServerName<'static>>,
-    /// The client certificate of the last connection, and the rustls configuration with it.
-    /// Forgotten when the certificate of a server is rejected: the next connection reads the
-    /// authorities again, because there may be new ones.
+    /// The most recently used client certificate and the rustls configuration built for it. This is
+    /// cleared when we reject a server's certificate, so that the next connection picks up any
+    /// newly installed CAs.
     cached: Mutex<Option<(Option<Identity>, Arc<ClientConfig>)>>,
 }
 
-/// The settings for the handshake of one connection. Holds `None` if redis-rs opens the connection.
+/// The handshake settings for one connection, or `None` if redis-rs opens the connection.
 #[derive(Default)]
 pub(crate) struct Handshake(Option<(Arc<Tls>, Arc<ClientConfig>)>);
 
 impl Tls {
-    /// Parses and checks the certificates of a builder.
+    /// Parses and validates the certificates set on a builder.
     pub(crate) fn new(certificates: &Certificates) -> Result<Self, Error> {
         let roots = certificates.roots.as_deref().map(parse_roots).transpose()?;
         if let Some(ClientCertificate::Fixed(client)) = &certificates.client {
@@ -71,14 +73,15 @@ impl Tls {
         })
     }
 
-    /// Prepares the handshake of a connection. Returns the settings to open it with.
+    /// Prepares the handshake for a connection, and returns the settings to open it with.
     ///
-    /// redis-rs opens the connection itself in these cases:
+    /// We let redis-rs open the connection in the following cases:
     ///
-    /// * The connection has no TLS.
-    /// * The user's client has TLS settings of its own, which cannot be read.
-    /// * Certificates are not checked: a program has to enable a feature of redis-rs for that.
-    /// * The system has no certificate authorities: redis-rs may have some compiled in.
+    /// * The connection does not use TLS.
+    /// * The user's client has its own TLS settings, which we cannot read.
+    /// * Certificate verification is disabled, which requires the program to enable a redis-rs
+    ///   feature.
+    /// * The system has no CA certificates. redis-rs may have some compiled in.
     pub(crate) async fn prepare(
         self: &Arc<Self>,
         info: ConnectionInfo,
@@ -105,7 +108,8 @@ impl Tls {
         Ok((with_identity(info, &identity)?, Handshake::default()))
     }
 
-    /// The configuration for a client certificate. `None` if the system has no authorities.
+    /// Returns the rustls configuration for a client certificate, or `None` if the system has no CA
+    /// certificates.
     async fn config(&self, client: Option<&Identity>) -> Result<Option<Arc<ClientConfig>>, Cause> {
         if let Some((known, config)) = &*self.cached.lock()
             && known.as_ref() == client
@@ -124,7 +128,7 @@ impl Tls {
         Ok(Some(config))
     }
 
-    /// Opens a stream to one address of a host.
+    /// Opens a TLS stream to one of a host's addresses.
     async fn dial(
         &self,
         config: &Arc<ClientConfig>,
@@ -133,9 +137,9 @@ impl Tls {
         settings: &TcpSettings,
     ) -> RedisResult<Stream> {
         let mut stream = open(Arc::clone(config), address, name.clone(), settings).await;
-        // The alert may be about the session that was offered, and rustls would offer that session
-        // again each time. So the second handshake offers none. Redis sends such an alert with TLS 1.2,
-        // client certificates and `tls-session-caching no`.
+        // The server may be objecting to the session we offered, and rustls would keep offering the
+        // same one, so retry without resumption. Redis sends such an alert when TLS 1.2, client
+        // certificates and `tls-session-caching no` are combined.
         if stream.as_ref().is_err_and(is_alert) {
             let mut without_sessions = ClientConfig::clone(config);
             without_sessions.resumption = Resumption::disabled();
@@ -151,8 +155,8 @@ impl Tls {
 }
 
 impl Handshake {
-    /// Opens the stream of a connection. Returns `None` if redis-rs has to do so. Tries all
-    /// addresses of a host at the same time, like redis-rs.
+    /// Opens the stream for a connection, or returns `None` if redis-rs has to open it. Like
+    /// redis-rs, this tries all of the host's addresses concurrently.
     pub(crate) async fn dial(&self, info: &ConnectionInfo) -> RedisResult<Option<Stream>> {
         let (Some((tls, config)), ConnectionAddr::TcpTls { host, port, .. }) =
             (&self.0, info.addr())
@@ -173,7 +177,7 @@ impl Handshake {
     }
 }
 
-/// Adds a client certificate to the settings of a connection that redis-rs opens.
+/// Adds a client certificate to the settings for a connection that redis-rs will open.
 fn with_identity(info: ConnectionInfo, identity: &Identity) -> Result<ConnectionInfo, Cause> {
     check_identity(identity).map_err(Cause::new)?;
     let (certificate, key) = identity;
@@ -184,14 +188,14 @@ fn with_identity(info: ConnectionInfo, identity: &Identity) -> Result<Connection
         }),
         root_cert: None,
     };
-    // The error of redis-rs may quote the key, so a fixed text replaces it.
+    // The redis-rs error may include the private key, so replace it with a fixed message.
     let refused = "the crate `redis` does not accept the client certificate or its key";
     let client = Client::build_with_tls(info, certificates);
     let client = client.map_err(|_| Cause::new(io::Error::other(refused)))?;
     Ok(client.get_connection_info().clone())
 }
 
-/// Connects to an address, and makes one handshake.
+/// Connects to `address` and performs a single TLS handshake.
 async fn open(
     config: Arc<ClientConfig>,
     address: SocketAddr,
@@ -208,7 +212,7 @@ async fn open(
     TlsConnector::from(config).connect(name, socket).await
 }
 
-/// The certificate authorities that are trusted if the user sets none. `None` if there are none.
+/// Returns the CAs to trust if the user has not set any, or `None` if there are none.
 fn default_roots() -> Option<Arc<RootCertStore>> {
     static CACHE: Mutex<Option<(Instant, Arc<RootCertStore>)>> = Mutex::new(None);
     let mut cache = CACHE.lock();

@@ -1,8 +1,8 @@
-//! Opens connections with TLS, and classifies TLS errors, if TLS is compiled in.
+//! Opens TLS connections and classifies TLS errors, if a TLS feature is enabled.
 //!
-//! redis-rs panics if rustls has no default crypto provider, and cannot choose one itself. So every
-//! client with TLS, including one that a user passes in, goes through [`Certificates::apply`], which
-//! installs a default.
+//! redis-rs panics if rustls has no default crypto provider and cannot pick one on its own. To
+//! prevent this, every TLS client, including one passed in by the user, goes through
+//! [`Certificates::apply`], which installs a default provider.
 
 #[cfg(any(feature = "tls", feature = "tls-aws-lc-rs"))]
 mod advice;
@@ -31,7 +31,7 @@ pub(crate) use self::imp::{
 };
 
 impl Certificates {
-    /// Prepares the settings of a connection for these certificates.
+    /// Applies these certificates to a connection's settings.
     pub(crate) fn apply(&self, info: ConnectionInfo) -> Result<ConnectionInfo, Error> {
         if matches!(info.addr(), ConnectionAddr::TcpTls { .. }) {
             self.prepare(info)

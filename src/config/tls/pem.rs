@@ -1,7 +1,7 @@
-//! Reads certificates and private keys from PEM, as editors and shells save it.
+//! Reads PEM certificates and private keys, tolerating the changes that editors and shells make.
 //!
-//! The errors of the PEM parser quote their input, and any file may contain a private key. So these
-//! errors are not passed on: a [`Problem`] has a fixed text, and no source.
+//! Errors from the PEM parser quote their input, and any file may contain a private key. We
+//! therefore never pass these errors on. A [`Problem`] has a fixed message and no source.
 
 use rustls::pki_types::pem::{Error as ParseError, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -9,7 +9,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 const BEGIN: &str = "-----BEGIN ";
 const END: &str = "-----END ";
 
-/// Why a file cannot be used, and what to do about it.
+/// The reason a file cannot be used, along with how to fix it.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Problem {
     #[error(
@@ -51,7 +51,7 @@ pub(super) enum Problem {
     CertificateForKey,
 }
 
-/// The certificates of a file, in their order. There is at least one.
+/// Returns the certificates in a file, in order. Fails if there are none.
 pub(super) fn certificates(file: &[u8]) -> Result<Vec<CertificateDer<'static>>, Problem> {
     let text = tidy(file);
     check_line_breaks(&text)?;
@@ -65,7 +65,7 @@ pub(super) fn certificates(file: &[u8]) -> Result<Vec<CertificateDer<'static>>, 
     }
 }
 
-/// The first private key of a file.
+/// Returns the first private key in a file.
 pub(super) fn private_key(file: &[u8]) -> Result<PrivateKeyDer<'static>, Problem> {
     let text = tidy(file);
     check_line_breaks(&text)?;
@@ -79,20 +79,20 @@ pub(super) fn private_key(file: &[u8]) -> Result<PrivateKeyDer<'static>, Problem
     }
 }
 
-/// Removes what editors and shells put before a `BEGIN` marker. The parser silently skips a section
-/// whose marker does not begin a line.
+/// Removes anything that an editor or a shell may have put in front of a `BEGIN` marker. The parser
+/// silently skips a section if its marker is not at the start of a line.
 pub(super) fn tidy(file: &[u8]) -> String {
-    // PEM is ASCII. Leaving out all else removes byte order marks and turns UTF-16 into ASCII, also
-    // in a bundle of files with different encodings.
+    // PEM is pure ASCII. Dropping all other bytes removes byte order marks and converts UTF-16 to
+    // ASCII, even in a bundle of files with different encodings.
     let ascii = file.iter().filter(|&&byte| byte.is_ascii() && byte != 0);
     let text: String = ascii.map(|&byte| char::from(byte)).collect();
-    // Joining two files puts two markers on one line if the first file has no final line break.
+    // Concatenating two files puts two markers on one line if the first has no trailing newline.
     let text = text.replace("----------BEGIN ", "-----\n-----BEGIN ");
     let lines: Vec<_> = text.split(['\r', '\n']).map(str::trim).collect();
     lines.join("\n")
 }
 
-/// Refuses a section on one line. In a bundle, the parser may skip it without an error.
+/// Rejects a section that is all on one line, which the parser may silently skip in a bundle.
 fn check_line_breaks(text: &str) -> Result<(), Problem> {
     let mut lines = text.lines().map(|line| line.trim_matches(['"', '\'']));
     if lines.any(|line| line.starts_with(BEGIN) && line.contains(END)) {
@@ -101,7 +101,8 @@ fn check_line_breaks(text: &str) -> Result<(), Problem> {
     Ok(())
 }
 
-/// Whether a file begins like an ASN.1 sequence: a long one, or a short one with a version number.
+/// Returns `true` if the file starts like an ASN.1 sequence, either a long one or a short one that
+/// begins with a version number.
 fn is_der(file: &[u8]) -> bool {
     matches!(file, [0x30, 0x80..=0x84, ..] | [0x30, _, 0x02, ..])
 }

@@ -1,4 +1,4 @@
-//! Parses the certificates of a builder, and classifies the errors of rustls.
+//! Parses the certificates set on a builder, and classifies rustls errors.
 
 use std::error::Error as StdError;
 use std::fmt;
@@ -28,8 +28,8 @@ const WRONG_ORDER: &str = "the certificates are in the wrong order: put the clie
 const OTHER_KEY: &str =
     "the key does not belong to the certificate: pass the certificate that was issued for this key";
 
-/// The alerts that a server would send again. The others mean a transmission error, or a fault that
-/// may be temporary.
+/// The alerts that a server would send again if we retried. Any other alert indicates a
+/// transmission error or a problem that may be temporary.
 const PERMANENT_ALERTS: [AlertDescription; 15] = [
     AlertDescription::AccessDenied,
     AlertDescription::BadCertificate,
@@ -37,7 +37,7 @@ const PERMANENT_ALERTS: [AlertDescription; 15] = [
     AlertDescription::CertificateRequired,
     AlertDescription::CertificateRevoked,
     AlertDescription::CertificateUnknown,
-    // The signature of a certificate is wrong.
+    // Sent when a certificate has an invalid signature.
     AlertDescription::DecryptError,
     // With TLS 1.2, this alert also means that a client certificate is required.
     AlertDescription::HandshakeFailure,
@@ -50,24 +50,24 @@ const PERMANENT_ALERTS: [AlertDescription; 15] = [
     AlertDescription::UnsupportedCertificate,
 ];
 
-/// The certificates of a builder.
+/// The certificate settings of a builder.
 #[derive(Clone, Default)]
 pub(crate) struct Certificates {
-    /// The certificate authorities to trust instead of the system's.
+    /// The CAs to trust instead of the system's.
     pub(crate) roots: Option<Vec<u8>>,
     pub(crate) client: Option<ClientCertificate>,
-    /// The name in the certificate of a server that is reached at an IP address.
+    /// The name to expect in the certificate when connecting to an IP address.
     pub(crate) server_name: Option<String>,
 }
 
-/// A certificate and its private key, as PEM.
+/// A certificate and its private key, in PEM format.
 pub(crate) type Identity = (Vec<u8>, Vec<u8>);
 
-/// How this client identifies itself.
+/// The source of the client certificate.
 #[derive(Clone)]
 pub(crate) enum ClientCertificate {
     Fixed(Identity),
-    /// Asked for whenever a connection is opened.
+    /// Called each time a connection is opened.
     Provided(Provider<Identity>),
 }
 
@@ -76,8 +76,8 @@ impl Certificates {
         self.roots.is_some() || self.client.is_some() || self.server_name.is_some()
     }
 
-    /// Installs a crypto provider. If the builder has certificates, they replace those of the user's
-    /// client.
+    /// Installs a crypto provider. Any certificates set on the builder replace the ones in the
+    /// user's client.
     pub(super) fn prepare(&self, info: ConnectionInfo) -> Result<ConnectionInfo, Error> {
         install_provider();
         let mut address = info.addr().clone();
@@ -96,8 +96,8 @@ impl Certificates {
     }
 }
 
-/// The error for a TLS setting that cannot be used. It has no source, because the error of a parser
-/// may quote a private key.
+/// An error for an unusable TLS setting. It has no source, because parser errors may include a
+/// private key.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(super) struct Unusable(String);
@@ -114,7 +114,7 @@ impl From<Unusable> for Error {
     }
 }
 
-// Omits the private key, which is secret, and the certificates, which are long.
+// Leaves out the private key because it is secret, and the certificates because they are long.
 impl fmt::Debug for Certificates {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Certificates")
@@ -125,14 +125,14 @@ impl fmt::Debug for Certificates {
     }
 }
 
-/// Succeeds, because TLS is compiled in.
+/// Always succeeds, because TLS is compiled in.
 pub(crate) fn ensure_compiled_in() -> Result<(), Error> {
     Ok(())
 }
 
 fn install_provider() {
     if CryptoProvider::get_default().is_none() {
-        // Another thread may have installed one in the meantime, which will do as well.
+        // Another thread may have installed a provider in the meantime, which is fine.
         let _ = our_provider().install_default();
     }
 }
@@ -148,16 +148,16 @@ fn our_provider() -> CryptoProvider {
     return rustls::crypto::aws_lc_rs::default_provider();
 }
 
-/// Parses the name of a host, which must not be an IP address.
+/// Parses a host name. IP addresses are rejected.
 pub(super) fn parse_name(name: &str) -> Result<ServerName<'static>, Unusable> {
-    // The message does not quote the name: a URL with a password may have been given for it.
-    let why = "write the name of a host, without a scheme or a port, and not an IP address";
+    // Do not include the name in the error, in case the user passed a URL with a password.
+    let why = "it must be a host name without a scheme or a port, and not an IP address";
     let name = DnsName::try_from(name);
     let name = name.map_err(|_| Unusable::new("certificate_name is not usable", why))?;
     Ok(ServerName::DnsName(name.to_owned()))
 }
 
-/// Parses the certificate authorities in a PEM file.
+/// Parses the CA certificates in a PEM file.
 pub(super) fn parse_roots(file: &[u8]) -> Result<RootCertStore, Unusable> {
     let mut store = RootCertStore::empty();
     for root in pem::certificates(file).map_err(|why| Unusable::new(BAD_ROOTS, why))? {
@@ -173,7 +173,7 @@ pub(super) fn check_identity(identity: &Identity) -> Result<(), Unusable> {
     config(Arc::new(RootCertStore::empty()), Some(identity)).map(drop)
 }
 
-/// The rustls configuration for these certificates.
+/// Builds the rustls configuration for these certificates.
 pub(super) fn config(
     roots: Arc<RootCertStore>,
     client: Option<&Identity>,
@@ -182,7 +182,7 @@ pub(super) fn config(
     let provider = provider.unwrap_or_else(|| Arc::new(our_provider()));
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()
-        .map_err(|why| Unusable::new("the provider of cryptography is not usable", why))?
+        .map_err(|why| Unusable::new("the crypto provider is not usable", why))?
         .with_root_certificates(roots);
     let Some((certificate, key)) = client else {
         return Ok(builder.with_no_client_auth());
@@ -209,8 +209,8 @@ pub(super) fn config(
     })
 }
 
-/// Whether one side rejects the other's certificate, or they have no TLS version or cipher in common. A
-/// new connection would fail for the same reason.
+/// Returns `true` if one side rejected the other's certificate, or if they have no TLS version or
+/// cipher in common. Reconnecting would fail in the same way.
 pub(crate) fn is_refusal(error: &RedisError) -> bool {
     match rustls_error(error) {
         Some(
@@ -224,12 +224,12 @@ pub(crate) fn is_refusal(error: &RedisError) -> bool {
     }
 }
 
-/// Whether what the server sent is not TLS.
+/// Returns `true` if the server sent something that is not TLS.
 pub(crate) fn is_not_tls(error: &RedisError) -> bool {
     matches!(rustls_error(error), Some(rustls::Error::InvalidMessage(_)))
 }
 
-/// Whether we reject the certificate of the server.
+/// Returns `true` if we rejected the server's certificate.
 pub(super) fn is_about_a_certificate(error: &io::Error) -> bool {
     matches!(
         rustls_error_in_stream(error),
@@ -237,7 +237,7 @@ pub(super) fn is_about_a_certificate(error: &io::Error) -> bool {
     )
 }
 
-/// Whether the server ended the handshake with an alert.
+/// Returns `true` if the server aborted the handshake with an alert.
 pub(super) fn is_alert(error: &io::Error) -> bool {
     matches!(
         rustls_error_in_stream(error),
@@ -245,14 +245,14 @@ pub(super) fn is_alert(error: &io::Error) -> bool {
     )
 }
 
-/// The error of rustls behind an error of redis-rs.
+/// Extracts the underlying rustls error from a redis-rs error.
 fn rustls_error(error: &RedisError) -> Option<&rustls::Error> {
     let shared = error.source()?;
     let shared = shared.downcast_ref::<Arc<dyn StdError + Send + Sync>>()?;
     rustls_error_in_stream(shared.downcast_ref::<io::Error>()?)
 }
 
-/// The error of rustls that a stream failed with.
+/// Extracts the underlying rustls error from an I/O error.
 fn rustls_error_in_stream(error: &io::Error) -> Option<&rustls::Error> {
     error.get_ref()?.downcast_ref()
 }

@@ -1,4 +1,4 @@
-//! Replaces the TLS modules if TLS is not compiled in.
+//! Stubs that replace the TLS modules when no TLS feature is enabled.
 
 use redis::{ConnectionInfo, RedisError, RedisResult};
 use tokio::net::TcpStream;
@@ -48,7 +48,8 @@ impl Handshake {
     }
 }
 
-/// Fails, because TLS is not compiled in. redis-rs would fail only later, with a less helpful message.
+/// Always fails, because TLS is not compiled in. redis-rs would also fail, but later and with a
+/// less helpful message.
 pub(crate) fn ensure_compiled_in() -> Result<(), Error> {
     Err(Error::invalid(
         None,

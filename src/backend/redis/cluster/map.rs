@@ -1,4 +1,4 @@
-//! Maps the slots of a cluster to the servers that have them.
+//! The slot map, which records the master that owns each hash slot of a cluster.
 
 use std::mem;
 
@@ -6,22 +6,22 @@ use redis::Value;
 
 use crate::types::key::SLOTS;
 
-/// A server of a cluster, as clients reach it.
+/// The address at which clients reach a cluster node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Address {
     pub(super) host: String,
     pub(super) port: u16,
 }
 
-/// The masters of a cluster and their slots, as one server sees them.
+/// The masters of a cluster and their slots, as reported by one server.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct SlotMap {
     pub(super) masters: Vec<Address>,
-    /// The index of each slot's master.
+    /// For each slot, the index of its master in `masters`.
     owners: Vec<u16>,
 }
 
-/// In place of an index, for a slot without a master.
+/// The value in `owners` for a slot that has no master.
 const NO_OWNER: u16 = u16::MAX;
 
 impl SlotMap {
@@ -32,11 +32,11 @@ impl SlotMap {
         }
     }
 
-    /// Parses the reply to `CLUSTER SLOTS` of the server at `asked_host`. Returns `None` if the reply
+    /// Parses a `CLUSTER SLOTS` reply from the server at `asked_host`. Returns `None` if the reply
     /// is malformed.
     ///
-    /// A master whose host is unknown (a question mark) gets no slots. Neither do its replicas,
-    /// which follow it in the reply, because replicas do not serve slots.
+    /// If a master's host is unknown (reported as `?`), its slots are left unassigned. We do not
+    /// fall back to the replicas listed after it, because replicas do not serve slots.
     pub(super) fn parse(reply: &Value, asked_host: &str) -> Option<Self> {
         let Value::Array(ranges) = reply else {
             return None;
@@ -61,7 +61,8 @@ impl SlotMap {
             }
             parsed.push((slots, parse_address(master, asked_host)?));
         }
-        // Servers may list the same ranges in different orders. Sorting makes their maps equal.
+        // Servers may list the same ranges in different orders. Sort them so that the maps compare
+        // equal.
         parsed.sort_by_key(|(slots, _)| *slots.start());
         let mut map = Self::empty();
         for (slots, master) in parsed {
@@ -73,7 +74,7 @@ impl SlotMap {
         Some(map)
     }
 
-    /// How many slots have a master.
+    /// Returns the number of slots that have a master.
     pub(super) fn covered(&self) -> usize {
         self.owners
             .iter()
@@ -85,19 +86,20 @@ impl SlotMap {
         self.covered() == SLOTS
     }
 
-    /// The index of a slot's master.
+    /// Returns the index of the master that owns `slot`.
     pub(super) fn owner(&self, slot: usize) -> Option<usize> {
         let owner = self.owners[slot];
         (owner != NO_OWNER).then_some(usize::from(owner))
     }
 
-    /// The index of a master.
+    /// Returns the index of `master`.
     pub(super) fn position(&self, master: &Address) -> Option<usize> {
         self.masters.iter().position(|known| known == master)
     }
 
-    /// The slot for the channel of a master's grants: the master's last one. A connection ends when the
-    /// slot of its channel moves, and resharding tools move the first slots first.
+    /// Returns the slot to use for a master's grant channel, which is the last slot it owns. We
+    /// have to drop a connection when its channel's slot moves, and resharding tools move the
+    /// lowest slots first.
     pub(super) fn slot_of(&self, master: &Address) -> Option<usize> {
         let index = self.position(master)?;
         self.owners
@@ -105,13 +107,13 @@ impl SlotMap {
             .rposition(|owner| usize::from(*owner) == index)
     }
 
-    /// Assigns a slot to a master. Returns `false` if that master already had the slot.
+    /// Assigns `slot` to `master`. Returns `false` if that master already owned it.
     pub(super) fn assign(&mut self, slot: usize, master: Address) -> bool {
         let index = self.index_of(master);
         index.is_none_or(|index| mem::replace(&mut self.owners[slot], index) != index)
     }
 
-    /// The index of a master, which is added if it is new.
+    /// Returns the index of `master`, adding it to the map if it is new.
     fn index_of(&mut self, master: Address) -> Option<u16> {
         let index = self.position(&master).unwrap_or_else(|| {
             self.masters.push(master);
@@ -121,7 +123,8 @@ impl SlotMap {
     }
 }
 
-/// Parses the address of a master. A master without a host is on `asked_host`.
+/// Parses the address of a master. An empty host means that the master is on `asked_host`.
+///
 /// Returns `Some(None)` if the host is unknown, and `None` if the entry is malformed.
 fn parse_address(entry: &[Value], asked_host: &str) -> Option<Option<Address>> {
     let [host, Value::Int(port), ..] = entry else {

@@ -1,18 +1,18 @@
-//! Tells the servers of a cluster from strangers, by the IDs of their nodes.
+//! Uses node IDs to check whether a server belongs to our cluster.
 //!
-//! An address proves nothing: that of a master which is gone can be given to a server of another cluster,
-//! which would grant each lock a second time.
+//! The address alone is not enough. After a master is removed, its address may be reused by a
+//! server in a different cluster, which would grant locks that are already held in ours.
 
 use std::collections::HashSet;
 
 use redis::Value;
 
-/// The IDs of some nodes of one cluster.
+/// The IDs of some of the nodes in a cluster.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Members(HashSet<String>);
 
 impl Members {
-    /// The masters and replicas in a reply to `CLUSTER SLOTS`.
+    /// Collects the IDs of the masters and replicas in a `CLUSTER SLOTS` reply.
     pub(super) fn with_slots(reply: &Value) -> Self {
         let ranges = reply.as_sequence().unwrap_or_default().iter();
         let nodes = ranges.filter_map(Value::as_sequence).flatten();
@@ -21,19 +21,20 @@ impl Members {
         Self(ids.collect())
     }
 
-    /// All nodes in a reply to `CLUSTER NODES`, including masters without slots.
+    /// Collects the IDs of all nodes in a `CLUSTER NODES` reply, including masters without slots.
     pub(super) fn all(reply: &Value) -> Self {
         let nodes: String = redis::from_redis_value_ref(reply).unwrap_or_default();
         let ids = nodes.lines().filter_map(|line| line.split(' ').next());
         Self(ids.map(str::to_owned).collect())
     }
 
-    /// Whether no ID is known: there has been no slot map yet, or the servers name no IDs.
+    /// Returns `true` if no IDs are known, either because we have no slot map yet or because the
+    /// servers do not report IDs.
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Whether `others` may be nodes of the same cluster.
+    /// Returns `true` if `others` could belong to the same cluster as these nodes.
     pub(super) fn may_be_with(&self, others: &Self) -> bool {
         self.is_empty() || !self.0.is_disjoint(&others.0)
     }

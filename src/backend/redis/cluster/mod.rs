@@ -1,15 +1,16 @@
-//! Sends requests to the masters of a Redis Cluster, each of which has some of the slots.
+//! Routes each request to the Redis Cluster master that owns the key's slot.
 //!
 //! # Invariants
 //!
-//! * **N1** The slot map may be out of date. A server that does not have a slot redirects to the
-//!   one that has it, and the map is updated at once.
-//! * **N2** A slow or silent server does not delay requests to others. Each has its own
-//!   connections, and the map is refreshed on the watchdog's thread ([`refresh`]).
-//! * **N3** A request that a server refused was not carried out there. A request without a reply
-//!   may yet be carried out, and is cleaned up on the same connection (P10).
-//! * **N4** A connection to an announced address is used only if its server knows one of the nodes of
-//!   the slot map ([`shard`]). Only the servers that the user named can lead to another cluster.
+//! * **N1** The slot map may be stale. A server that does not own a slot redirects us to the one
+//!   that does, and we update the map immediately.
+//! * **N2** A slow or unresponsive server does not delay requests to other servers. Each server has
+//!   its own connections, and the map is refreshed on the watchdog thread (see [`refresh`]).
+//! * **N3** If a server rejects a request, it has not executed it. A request that gets no reply may
+//!   still be executed, so its cleanup is sent on the same connection (P10).
+//! * **N4** We only use a connection to an announced address if the server knows at least one node
+//!   from our slot map (see [`shard`]). Only the seeds provided by the user can move us to a
+//!   different cluster.
 
 mod map;
 mod members;
@@ -40,55 +41,56 @@ use crate::error::Fault;
 use crate::types::key::slot;
 use crate::util::panic::catch_panic;
 
-/// How long connecting waits for the other servers once one has replied.
+/// When connecting, how long to wait for the remaining servers after the first one has replied.
 const WAIT_FOR_OTHER_SERVERS: Duration = Duration::from_millis(250);
 
-/// How long the connections to a server without slots are kept after their last request. While slots
-/// move to that server, more requests usually follow.
+/// How long to keep idle connections to a server that owns no slots. While slots are being migrated
+/// to that server, more requests are likely to follow.
 const MAX_GUEST_IDLE: Duration = Duration::from_secs(10);
 
-/// The slot map of a cluster, and the connections to its servers.
+/// A cluster's slot map and the connections to its servers.
 pub(crate) struct Cluster {
-    /// The name of the cluster in messages.
+    /// How the cluster is named in errors and logs.
     name: Arc<str>,
-    /// The servers that the user named. All connections use the settings of the first seed.
+    /// The servers provided by the user. All connections use the settings of the first seed.
     seeds: Vec<ConnectionInfo>,
-    /// The connections to the seeds. They remember when they were last opened (C3), so they are reused.
+    /// The connections to the seeds. We keep them between refreshes because they track when they
+    /// were last opened, which limits how often we reconnect (C3).
     seed_connections: OnceLock<Vec<Arc<Connections>>>,
     listener: Arc<dyn PushListener>,
     options: OpeningOptions,
     topology: RwLock<Topology>,
-    /// Servers without slots, to which others redirected single requests.
+    /// Servers that own no slots, but to which individual requests have been redirected.
     guests: Mutex<HashMap<Address, Guest>>,
-    /// Notifies that the slot map has changed, or that a refresh has ended.
+    /// Signaled when the slot map changes or a refresh finishes.
     changes: watch::Sender<()>,
-    /// Why the last refresh failed, if it did.
+    /// The error from the last refresh, if it failed.
     fault: Mutex<Option<Fault>>,
     /// Wakes the task that refreshes the slot map.
     refresh_needed: Notify,
     this: Weak<Self>,
 }
 
-/// The slot map, and the connections to the masters.
+/// The slot map and the connections to its masters.
 struct Topology {
     slots: SlotMap,
-    /// The masters and replicas that were reported with the map.
+    /// The masters and replicas that were reported along with the map.
     members: Members,
-    /// The connections to each master, in the order of the map.
+    /// The connections to each master, in the same order as `slots.masters`.
     connections: Vec<Arc<Connections>>,
 }
 
-/// A server without slots, to which single requests were redirected.
+/// A server that owns no slots, but to which individual requests have been redirected.
 struct Guest {
     connections: Arc<Connections>,
     last_used: Instant,
 }
 
-/// A server that the user named, which is only asked for the slot map.
+/// The endpoint for a seed, which we only use to fetch the slot map.
 struct Seed;
 
 impl Endpoint for Seed {
-    /// Subscribing tries out a `PUBLISH`, which waits while the server pauses writes.
+    /// Subscribing sends a test `PUBLISH`, which would block while the server has paused writes.
     fn wants_pushes(&self) -> bool {
         false
     }
@@ -121,7 +123,7 @@ impl Cluster {
         })
     }
 
-    /// The connections to the servers that the user named.
+    /// Returns the connections to the seeds.
     fn seed_connections(&self) -> &[Arc<Connections>] {
         self.seed_connections.get_or_init(|| {
             let seeds = self.seeds.iter().cloned();
@@ -129,7 +131,7 @@ impl Cluster {
         })
     }
 
-    /// Creates connections to a server, without opening one.
+    /// Creates the connection pool for a server. No connection is opened yet.
     fn connections(&self, info: ConnectionInfo, endpoint: impl Endpoint) -> Arc<Connections> {
         let listener = Arc::clone(&self.listener);
         let options = self.options.clone();
@@ -141,7 +143,8 @@ impl Cluster {
         ))
     }
 
-    /// Creates connections to a server that the cluster has announced, without opening one.
+    /// Creates the connection pool for a server announced by the cluster. No connection is opened
+    /// yet.
     fn connections_to(&self, address: &Address) -> Arc<Connections> {
         let endpoint = Shard {
             cluster: Weak::clone(&self.this),
@@ -156,8 +159,8 @@ impl Cluster {
     fn update(&self, slots: SlotMap, members: Members) {
         let mut topology = self.topology.write();
         let reused = |master: &Address| {
-            // Connections to a master that had no slots have no channel in one of its slots, so they
-            // are not reused.
+            // If the master had no slots before, its connections are not subscribed to a channel in
+            // one of its slots, so we cannot reuse them.
             topology.slots.slot_of(master)?;
             let index = topology.slots.position(master)?;
             Some(Arc::clone(&topology.connections[index]))
@@ -176,13 +179,14 @@ impl Cluster {
             },
         );
         drop(topology);
-        // Dropping the old topology closes the unused connections, so the lock is released first.
+        // Dropping the old topology closes unused connections, so do that after releasing the lock.
         drop(before);
         let mut guests = self.guests.lock();
         guests.retain(|_, guest| guest.last_used.elapsed() < MAX_GUEST_IDLE);
     }
 
-    /// Closes all connections. The next cluster may announce the same host names as the one that they lead to.
+    /// Closes all connections when we switch to another cluster. The new cluster may announce the
+    /// same host names, while the open connections still lead to the old one.
     fn close_connections(&self) {
         let masters = self.topology.read().connections.clone();
         let guests = std::mem::take(&mut *self.guests.lock());
@@ -192,7 +196,7 @@ impl Cluster {
         }
     }
 
-    /// The connections to a server to which a single request was redirected.
+    /// Returns the connections to a server that a request has been redirected to.
     fn guest(&self, address: Address) -> Arc<Connections> {
         let topology = self.topology.read();
         if let Some(index) = topology.slots.position(&address) {
@@ -208,7 +212,7 @@ impl Cluster {
         Arc::clone(&guest.connections)
     }
 
-    /// Assigns a slot to a master. Returns `false` if that master already had the slot.
+    /// Assigns `slot` to `master`. Returns `false` if that master already owned it.
     fn assign(&self, slot: usize, master: &Address) -> bool {
         let mut topology = self.topology.write();
         let is_new = topology.slots.assign(slot, master.clone());
@@ -218,18 +222,18 @@ impl Cluster {
         is_new
     }
 
-    /// Notifies the requests that wait for a change of the slot map.
+    /// Wakes the requests that are waiting for the slot map to change.
     fn notify_of_change(&self) {
-        // A waker may be the user's code. Its panic must not reach the request that found the change,
-        // which may be renewing somebody else's lock.
+        // Wakers can run user code. A panic there must not propagate into the request that detected
+        // the change, because that request may be renewing an unrelated lock.
         catch_panic(|| self.changes.send_replace(()));
     }
 
-    /// Waits until the slots are known. Returns the connections to their masters.
+    /// Waits until we have a slot map, and returns the connections to its masters.
     async fn wait_for_topology(&self, deadline: Instant) -> Result<Vec<Arc<Connections>>, Fault> {
         let mut changes = self.changes.subscribe();
-        // A slow server is waited for until the deadline. Servers that cannot be reached are retried
-        // only for the timeout of one command.
+        // We wait for a slow server until the deadline, but only retry unreachable servers for one
+        // command timeout.
         let retry_until = deadline.min(Instant::now() + self.options.command_timeout);
         self.refresh();
         loop {
@@ -242,7 +246,8 @@ impl Cluster {
             {
                 return Err(self.no_map_fault());
             }
-            // A server may accept now what it refused earlier, so the fault is read only after a refresh.
+            // Only check the fault after a refresh, because a server that rejected us earlier may
+            // accept us now.
             if let Some(fault) = self.fault.lock().take_if(|fault| fault.permanent) {
                 return Err(fault);
             }
@@ -250,13 +255,14 @@ impl Cluster {
         }
     }
 
-    /// The fault of a request while there is no slot map.
+    /// Returns the fault to report for a request while there is no slot map.
     fn no_map_fault(&self) -> Fault {
         let fault = self.fault.lock().clone();
         fault.unwrap_or_else(|| Fault::no_reply(&self.name, "the cluster has not replied"))
     }
 
-    /// Connects to all masters. Succeeds if one can be reached, and none refuses permanently.
+    /// Connects to all masters. Succeeds if at least one is reachable and none of them fails with a
+    /// permanent error.
     async fn connect(&self, watchdog: &Handle, mut deadline: Instant) -> Result<(), Fault> {
         let servers = self.wait_for_topology(deadline).await?;
         let mut opened = FanOut::new();
@@ -350,7 +356,7 @@ impl Address {
     }
 }
 
-/// The host in the name of a connection's server.
+/// Extracts the host from a server name of the form `host:port`.
 fn host_of(server: &str) -> &str {
     server.rsplit_once(':').map_or(server, |(host, _)| host)
 }
@@ -377,7 +383,7 @@ mod tests {
         fn granted(&self, _grant: Grant) {}
     }
 
-    /// A waker of the user's own.
+    /// A user-provided waker that panics.
     struct Panicking;
 
     impl Wake for Panicking {

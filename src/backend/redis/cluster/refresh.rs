@@ -1,13 +1,14 @@
-//! Refreshes the slot map by asking the servers of a cluster.
+//! Refreshes the slot map by querying the servers of the cluster.
 //!
-//! All masters are asked at once, including those to which no connection is open: they may be the
-//! only ones that know of a change. Servers learn of a change at different times, and one that the others
-//! consider dead keeps reporting the old state. So of the replies that arrive soon after the first,
-//! the most frequent one is used. A server that hangs is not waited for.
+//! We query all masters concurrently, including those we have no open connection to, because they
+//! may be the only ones that know about a change. Servers learn about changes at different times,
+//! and a server that the others consider dead keeps reporting stale state. We therefore collect the
+//! replies that arrive shortly after the first one and use the most common map. We do not wait for
+//! unresponsive servers.
 //!
-//! A cluster works only while more than half of its masters do. With fewer, it may have been replaced, so
-//! the *seeds* count as well: the servers that the user named. If most of them know none of
-//! our nodes, their cluster takes the place of ours (N4).
+//! A cluster only works while a majority of its masters are up. If fewer than that reply, the
+//! cluster may have been replaced, so we also consult the *seeds*, which are the servers provided
+//! by the user. If most of the seeds know none of our nodes, we switch to their cluster (N4).
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -25,13 +26,13 @@ use crate::backend::redis::connection::server_error::ServerError;
 use crate::backend::redis::pool::Connections;
 use crate::error::{Fault, RefusalReason};
 
-/// How long a refresh waits for replies, once there has been a slot map.
+/// How long a refresh waits for replies when we already have a slot map.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long the other servers are waited for once one has reported all slots.
+/// How long to wait for the remaining servers after one has reported a complete map.
 const WAIT_FOR_OTHER_MAPS: Duration = Duration::from_millis(30);
-/// The shortest pause between two refreshes.
+/// The minimum delay between two refreshes.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(50);
-/// The pause after a panic.
+/// How long to wait before restarting the refresh task after a panic.
 const PAUSE_AFTER_PANIC: Duration = Duration::from_secs(1);
 
 /// What one server reports about its cluster.
@@ -40,22 +41,22 @@ struct Report {
     members: Members,
 }
 
-/// The reports of one refresh. Each has at least one slot.
+/// The reports collected in one refresh. Reports that cover no slots are left out.
 #[derive(Default)]
 struct Reports {
     of_masters: Vec<Report>,
     of_seeds: Vec<Report>,
-    /// Those of seeds that know none of our nodes.
+    /// Reports from seeds that know none of our nodes.
     of_strangers: Vec<Report>,
     /// Whether more than half of the masters have reported.
     has_majority: bool,
-    /// Why a server has not reported.
+    /// The error from a server that failed to report, if any.
     fault: Option<Fault>,
 }
 
 impl Cluster {
-    /// Refreshes the map whenever it may be out of date, for as long as the current runtime lives.
-    /// Runs on the watchdog, which user code does not block (N2). Starts again after a panic.
+    /// Refreshes the map whenever it may be stale, until the current runtime shuts down. This runs
+    /// on the watchdog, where user code cannot block it (N2), and restarts after a panic.
     pub(crate) async fn run(self: Arc<Self>) {
         loop {
             let _ = tokio::spawn(Arc::clone(&self).refresh_on_demand()).await;
@@ -74,7 +75,7 @@ impl Cluster {
         }
     }
 
-    /// Replaces the slot map by the one that most of the servers that count have reported.
+    /// Replaces the slot map with the one reported by the most servers that have a vote.
     fn apply(&self, reports: Reports) -> Result<(), Fault> {
         let mut counted = Vec::from_iter(&reports.of_masters);
         if !reports.has_majority {
@@ -82,7 +83,8 @@ impl Cluster {
                 self.close_connections();
                 counted = Vec::from_iter(&reports.of_strangers);
             } else {
-                // Either side may be stale, so the seeds together have the vote of one master.
+                // Either the masters or the seeds may be stale, so all seeds together get a single
+                // vote, the same as one master.
                 counted.extend(most_agreed(&reports.of_seeds));
             }
         }
@@ -93,7 +95,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Asks the servers for their slot maps.
+    /// Queries the servers for their slot maps.
     async fn ask_servers(&self) -> Reports {
         let masters = self.topology.read().connections.clone();
         let members = self.topology.read().members.clone();
@@ -123,7 +125,7 @@ impl Cluster {
                 Ok(report) if number < master_count => reports.of_masters.push(report),
                 Ok(report) if members.may_be_with(&report.members) => reports.of_seeds.push(report),
                 Ok(report) => reports.of_strangers.push(report),
-                // A permanent refusal is reported rather than a missing reply.
+                // A permanent error is more useful to report than a timeout.
                 Err(fault) if fault.permanent => reports.fault = Some(fault),
                 Err(fault) => {
                     reports.fault.get_or_insert(fault);
@@ -134,16 +136,19 @@ impl Cluster {
                 deadline = deadline.min(Instant::now() + WAIT_FOR_OTHER_MAPS);
             }
         }
-        // The remaining requests run until they time out. Otherwise a silent connection would never be
-        // noticed and replaced.
+        // Let the remaining requests run until they time out. Otherwise, we would never detect and
+        // replace an unresponsive connection.
         requests.finish_in_background();
         reports
     }
 }
 
 impl Reports {
-    /// Whether the seeds lead to a cluster that has replaced ours. While one of our masters replies, the seeds
-    /// that are silent count as ours: one address that was reused must not lead away from a cluster in trouble.
+    /// Returns `true` if the seeds point to a different cluster that has replaced ours.
+    ///
+    /// As long as one of our masters replies, seeds that do not reply are counted as belonging to
+    /// our cluster. This keeps a single reused address from pulling us away from a cluster that is
+    /// only degraded.
     fn show_another_cluster(&self, seed_count: usize) -> bool {
         let strangers = self.of_strangers.len();
         if self.of_masters.is_empty() {
@@ -153,7 +158,7 @@ impl Reports {
         }
     }
 
-    /// Whether there is a map of all slots, and our cluster is known not to have been replaced.
+    /// Returns `true` if we have a complete map and know that our cluster has not been replaced.
     fn are_enough(&self) -> bool {
         let mut ours = self.of_masters.iter().chain(&self.of_seeds);
         (self.has_majority || !self.of_seeds.is_empty())
@@ -161,13 +166,13 @@ impl Reports {
     }
 }
 
-/// The slot map according to one server.
+/// Fetches the slot map from one server.
 async fn fetch_from(connections: Arc<Connections>, deadline: Instant) -> Result<Report, Fault> {
     let connection = connections.open(deadline).await?;
     let mut command = redis::cmd("CLUSTER");
     command.arg("SLOTS");
     let reply = match connection.request(&command, deadline).await {
-        // A server that replies "cluster support disabled" ends up here, too.
+        // This also matches a server that replies "cluster support disabled".
         Err(fault) if server_error(&fault) == ServerError::MissingCommand => {
             let text = "the server is not part of a Redis Cluster: connect with `Locker::connect` \
                         and a redis:// url";
@@ -184,8 +189,8 @@ async fn fetch_from(connections: Arc<Connections>, deadline: Instant) -> Result<
     })
 }
 
-/// The slot map according to a master. One that knows of no slots has left the cluster, so its connections are
-/// closed: they would count as those of a working master.
+/// Fetches the slot map from a master. A master that knows of no slots has left the cluster, so we
+/// close its connections to stop counting it as a live master.
 async fn fetch_from_master(master: Arc<Connections>, deadline: Instant) -> Result<Report, Fault> {
     let report = fetch_from(Arc::clone(&master), deadline).await?;
     if report.slots.covered() == 0 && report.members.is_empty() {
@@ -194,16 +199,16 @@ async fn fetch_from_master(master: Arc<Connections>, deadline: Instant) -> Resul
     Ok(report)
 }
 
-/// The slot map according to a seed. These connections carry no other requests, so they are closed
-/// afterwards.
+/// Fetches the slot map from a seed. Seed connections are not used for anything else, so we close
+/// them afterwards.
 async fn fetch_from_seed(seed: Arc<Connections>, deadline: Instant) -> Result<Report, Fault> {
     let reply = fetch_from(Arc::clone(&seed), deadline).await;
     seed.close();
     reply
 }
 
-/// A report with the slot map that most servers report. A map of all slots is preferred. Chance
-/// decides a tie, so that a stale map does not win each refresh.
+/// Returns a report with the most commonly reported slot map, preferring maps that cover all slots.
+/// Ties are broken randomly, so that a stale map cannot win every refresh.
 fn most_agreed<'a>(reports: impl IntoIterator<Item = &'a Report>) -> Option<&'a Report> {
     let mut votes: HashMap<&SlotMap, (usize, &Report)> = HashMap::new();
     for report in reports {

@@ -1,4 +1,4 @@
-//! `Shard`: the endpoint of the connections to one server that a cluster has announced.
+//! `Shard`, the connection endpoint for a server announced by a cluster.
 
 use std::sync::{Arc, Weak};
 
@@ -16,7 +16,7 @@ use crate::backend::redis::pool::endpoint::Endpoint;
 use crate::error::Fault;
 use crate::types::key::number_in;
 
-/// One server of a cluster.
+/// A single server in a cluster.
 pub(super) struct Shard {
     pub(super) cluster: Weak<Cluster>,
     pub(super) address: Address,
@@ -27,11 +27,12 @@ impl Shard {
         Address::of(seed.addr()) == self.address
     }
 
-    /// The nodes of which the server has to know one (N4). `None` if any server will do.
+    /// Returns the nodes that identify our cluster. The server must know at least one of them
+    /// before we use it (N4). Returns `None` if any server is acceptable.
     fn expected_members(&self) -> Option<Members> {
         let cluster = self.cluster.upgrade()?;
-        // The only server that the user named is no stranger. It may be a service whose proxies each have
-        // an ID of their own.
+        // If this is the only server the user provided, trust it. It may be a managed service
+        // behind several proxies that each report a different ID.
         if cluster.seeds.iter().all(|seed| self.is_at(seed)) {
             return None;
         }
@@ -72,7 +73,7 @@ impl Endpoint for Shard {
     }
 }
 
-/// Whether a server is in a cluster with one of these nodes.
+/// Returns `true` if the server is in the same cluster as at least one of `members`.
 async fn knows_one_of(
     members: &Members,
     connection: &Connection,
@@ -84,21 +85,21 @@ async fn knows_one_of(
     };
     match ask("SLOTS").await {
         Ok(slots) if members.may_be_with(&Members::with_slots(&slots)) => return Ok(true),
-        // A node that was reset can keep its ID.
+        // A node that has been reset has no slots, but may have kept its ID.
         Ok(Value::Array(ranges)) if ranges.is_empty() => return Ok(false),
         Ok(_) => {}
         Err(fault) => {
             return match server_error(&fault) {
-                // Also the reply of a server that is in no cluster.
+                // Servers that do not have cluster mode enabled also reply this way.
                 ServerError::MissingCommand => Ok(false),
-                // Locks do not need the permission once there is a slot map.
+                // Once we have a slot map, locking works without this permission.
                 ServerError::NoPermission(_) => Ok(true),
                 _ => Err(fault),
             };
         }
     }
-    // All slots may have moved to new masters. This command is asked second, since users need not have
-    // the permission.
+    // All slots may have moved to new masters, so check the full node list. We only use
+    // `CLUSTER NODES` as a fallback because the user may not be allowed to run it.
     match ask("NODES").await {
         Ok(nodes) => Ok(members.may_be_with(&Members::all(&nodes))),
         Err(fault) if declines(&fault) => Ok(false),

@@ -1,4 +1,4 @@
-//! Talks to one sentinel, and picks the best of the replies of several.
+//! Queries individual sentinels, and picks the best reply when there are several.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -21,9 +21,9 @@ use crate::backend::redis::pool::scheme;
 use crate::config::tls::{Handshake, Tls};
 use crate::error::{Fault, RefusalReason};
 
-/// How many times a request is tried if a sentinel with TLS closes the connection.
+/// How many times to try a request if a TLS sentinel closes the connection.
 const MAX_TRIES: u32 = 3;
-/// The steps of a failover in which its sentinel still names the former master.
+/// The failover states in which the sentinel still reports the old master.
 const STEPS_BEFORE_SWITCH: [&str; 4] = [
     "wait_start",
     "select_slave",
@@ -31,39 +31,40 @@ const STEPS_BEFORE_SWITCH: [&str; 4] = [
     "wait_promotion",
 ];
 
-/// One sentinel.
+/// A client for a single sentinel.
 pub(super) struct Sentinel {
     info: ConnectionInfo,
     tls: Arc<Tls>,
     pub(super) name: Arc<str>,
-    /// Whether the sentinel missed the end of a round. If so, the next round does not wait for it.
+    /// Whether the sentinel failed to reply before a round ended. If so, the next round does not
+    /// wait for it.
     is_silent: AtomicBool,
-    /// Whether the sentinel has ever replied, which proves that the scheme of its URL is right.
+    /// Whether the sentinel has ever replied, which proves that its URL has the right scheme.
     was_reached: AtomicBool,
 }
 
-/// The address of the master, according to one sentinel.
+/// The address of the master, as reported by one sentinel.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct MasterAddress {
     pub(super) host: String,
     pub(super) port: u16,
-    /// The epoch of the configuration. `None` if the user may not ask for it.
+    /// The configuration epoch, or `None` if the user is not allowed to query it.
     pub(super) epoch: Option<u64>,
 }
 
-/// The master that one sentinel names, or that a round has found.
+/// The master reported by one sentinel, or chosen by a round.
 pub(crate) struct NamedMaster {
     pub(super) address: MasterAddress,
     /// How many sentinels gave this reply.
     pub(super) votes: usize,
-    /// Whether one of those sentinels has begun to replace this master.
+    /// Whether any of those sentinels has started a failover of this master.
     pub(super) is_failing_over: bool,
 }
 
-/// The replies that had not arrived at the end of a round.
+/// The requests that were still pending when a round ended.
 pub(super) type OutstandingReplies = FanOut<Result<NamedMaster, LookupError>>;
 
-/// Why a sentinel named no master.
+/// The reason a sentinel did not report a master.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LookupError {
     #[error("it knows no master of that name")]
@@ -73,7 +74,7 @@ pub(crate) enum LookupError {
          redis+sentinel:// url"
     )]
     NotLoggedIn,
-    /// The error reply of the sentinel.
+    /// The sentinel replied with an error.
     #[error(transparent)]
     Redis(#[from] RedisError),
     /// The connection failed.
@@ -106,7 +107,7 @@ impl Sentinel {
         self.is_silent.store(false, Ordering::Relaxed);
     }
 
-    /// Opens a connection for subscriptions.
+    /// Opens a pub/sub connection.
     pub(super) async fn listen(&self) -> RedisResult<PubSub> {
         let (info, handshake) = self.prepare(self.info.clone()).await?;
         dial::listen(info, &handshake).await
@@ -121,7 +122,7 @@ impl Sentinel {
         matches!(self.info.addr(), ConnectionAddr::TcpTls { .. })
     }
 
-    /// Asks the sentinel for the address of the master of this name.
+    /// Queries the sentinel for the address of the master named `master`.
     pub(super) async fn query_master(
         &self,
         master: &str,
@@ -144,8 +145,8 @@ impl Sentinel {
     async fn request(&self, master: &str) -> RedisResult<Vec<Value>> {
         for _ in 1..MAX_TRIES {
             match self.request_once(master).await {
-                // The connection may have closed before the alert about a certificate was read. Another
-                // try may get the alert.
+                // The connection may have closed before we read the TLS alert that rejects a
+                // certificate. Retrying gives us another chance to see the alert.
                 Err(error) if self.has_tls() && error.is_connection_dropped() => {}
                 replies => return replies,
             }
@@ -157,10 +158,11 @@ impl Sentinel {
         let config = AsyncConnectionConfig::new()
             .set_connection_timeout(None)
             .set_response_timeout(None);
-        // redis-rs hides the reply to `AUTH`, so it gets no credentials, and `AUTH` is sent below.
+        // redis-rs hides the reply to `AUTH`, so connect without credentials and send `AUTH`
+        // ourselves below.
         let mut without_credentials = RedisConnectionInfo::default();
-        // A certificate can be rejected after the handshake. redis-rs reports the rejection only if one
-        // of its own requests is in flight, so with TLS it is left to send `CLIENT SETINFO`.
+        // A certificate can be rejected after the handshake, and redis-rs only reports this if one
+        // of its own requests is in flight. With TLS, we therefore let it send `CLIENT SETINFO`.
         if !self.has_tls() {
             without_credentials = without_credentials.set_skip_set_lib_name();
         }
@@ -198,7 +200,7 @@ impl Sentinel {
         };
         let address: Option<(String, u16)> = address.map_err(RedisError::from)?;
         let (host, port) = address.ok_or(LookupError::UnknownMaster)?;
-        // Empty if the user may not send `SENTINEL MASTER`.
+        // This is empty if the user is not allowed to run `SENTINEL MASTER`.
         let state: HashMap<String, String> =
             redis::from_redis_value(next_reply()).unwrap_or_default();
         let epoch = state
@@ -213,7 +215,8 @@ impl Sentinel {
     }
 }
 
-/// Picks the reply with the highest epoch. If several have that epoch, the most frequent one wins.
+/// Picks the reply with the highest epoch. If several replies have that epoch, the most common one
+/// wins.
 pub(super) fn best(named: Vec<(usize, NamedMaster)>) -> Option<NamedMaster> {
     let replies = || named.iter().map(|(_, reply)| reply);
     let votes =

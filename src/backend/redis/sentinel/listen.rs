@@ -1,4 +1,4 @@
-//! Listens for failovers at all sentinels, on the watchdog.
+//! Listens for failover notifications from all sentinels. This runs on the watchdog.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,25 +13,25 @@ use crate::backend::redis::sentinel::Sentinels;
 use crate::backend::redis::sentinel::client::Sentinel;
 use crate::util::backoff::Backoff;
 
-/// The message that each sentinel publishes when it adopts another master.
+/// Published by each sentinel when it switches to a new master.
 const SWITCH: &str = "+switch-master";
-/// The message of the sentinel that promotes another master. From then on that sentinel names the
-/// new master, about 100 ms before the others. Not all users may subscribe to it.
+/// Published by the sentinel that promotes a replica. From then on, that sentinel reports the new
+/// master, about 100 ms before the others do. The user may not be allowed to subscribe to it.
 const PROMOTION: &str = "+promoted-slave";
-/// The message of a sentinel that begins a failover, about 200 ms before it promotes a replica. Not all
-/// users may subscribe to it.
+/// Published by a sentinel that starts a failover, about 200 ms before it promotes a replica. The
+/// user may not be allowed to subscribe to it.
 const ATTEMPT: &str = "+try-failover";
-/// A sentinel that has been silent for this long gets a `PING`.
+/// How long a subscription can be idle before we send a `PING`.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
-/// The pauses between the attempts to listen to a sentinel.
+/// The backoff between attempts to subscribe to a sentinel.
 const FIRST_LISTEN_PAUSE: Duration = Duration::from_millis(50);
 const MAX_LISTEN_PAUSE: Duration = Duration::from_secs(1);
-/// The pause after a panic.
+/// How long to wait before restarting the listener after a panic.
 const PAUSE_AFTER_PANIC: Duration = Duration::from_secs(1);
 
 impl Sentinels {
-    /// Listens to the sentinels for as long as the current runtime lives. A waker of the user can
-    /// panic, so listening starts again after a panic.
+    /// Listens to the sentinels until the current runtime shuts down. A user-provided waker can
+    /// panic, so the listener is restarted after a panic.
     pub(crate) async fn run(self: Arc<Self>) {
         loop {
             let _ = tokio::spawn(listen(Arc::clone(&self))).await;
@@ -40,8 +40,8 @@ impl Sentinels {
     }
 }
 
-/// Waits for the first request to the sentinels, then listens to each of them, and asks all of them
-/// after each hint. Never ends.
+/// Waits for the first round to start, then subscribes to every sentinel and runs a new round after
+/// each hint. Never returns.
 async fn listen(sentinels: Arc<Sentinels>) {
     sentinels.has_begun.wait().await;
     let listeners = sentinels.all.iter();
@@ -49,7 +49,7 @@ async fn listen(sentinels: Arc<Sentinels>) {
     let query_at_hints = async {
         loop {
             sentinels.hint.notified().await;
-            // If there is no reply, the next opening of a connection asks again.
+            // Errors can be ignored, because the next connection attempt runs another round.
             let _ = sentinels
                 .query_master(Instant::now() + sentinels.command_timeout)
                 .await;
@@ -58,7 +58,7 @@ async fn listen(sentinels: Arc<Sentinels>) {
     tokio::join!(join_all(listeners), query_at_hints);
 }
 
-/// Listens to one sentinel, and reconnects when the connection fails. Never ends.
+/// Listens to one sentinel, reconnecting whenever the connection fails. Never returns.
 async fn listen_to(sentinels: &Sentinels, sentinel: &Sentinel) {
     let mut pauses = Backoff::new(FIRST_LISTEN_PAUSE, MAX_LISTEN_PAUSE);
     loop {
@@ -69,14 +69,15 @@ async fn listen_to(sentinels: &Sentinels, sentinel: &Sentinel) {
     }
 }
 
-/// Listens over one connection until it fails. Returns whether the sentinel sent anything after the
-/// subscription.
+/// Listens on one connection until it fails. Returns `true` if the sentinel sent anything after we
+/// subscribed.
 async fn listen_once(sentinels: &Sentinels, sentinel: &Sentinel) -> bool {
     let subscribe = async {
         let mut connection = sentinel.listen().await?;
         let subscribed = connection.subscribe(SWITCH).await;
         if subscribed.as_ref().is_err_and(is_refusal) {
-            // The user may not subscribe, so each failed attempt asks for the master instead.
+            // The user is not allowed to subscribe. Fall back to polling by running a round after
+            // each failed attempt.
             sentinels.hint.notify_one();
         }
         subscribed?;
@@ -89,7 +90,7 @@ async fn listen_once(sentinels: &Sentinels, sentinel: &Sentinel) -> bool {
     else {
         return false;
     };
-    // A failover may have been announced before the subscription, so the sentinels are asked now.
+    // A failover may have been announced before we subscribed, so run a round now.
     sentinels.hint.notify_one();
     let mut has_heard = false;
     loop {
@@ -102,7 +103,7 @@ async fn listen_once(sentinels: &Sentinels, sentinel: &Sentinel) -> bool {
             () = sleep(PING_INTERVAL) => {
                 match timeout(sentinels.command_timeout, sink.ping::<Value>()).await {
                     Ok(Ok(_)) => true,
-                    // A refusal also shows that the sentinel replies.
+                    // A permission error still proves that the sentinel is responding.
                     Ok(Err(error)) => is_refusal(&error),
                     Err(_) => false,
                 }
@@ -123,12 +124,13 @@ fn on_message(sentinels: &Sentinels, message: &Msg) {
     let master = sentinels.master_name.as_bytes();
     let mut words = message.get_payload_bytes().split(|byte| *byte == b' ');
     if message.get_channel_name() == ATTEMPT {
-        // The message is `master NAME HOST PORT`.
+        // The payload is `master NAME HOST PORT`.
         if words.nth(1) == Some(master) {
             sentinels.on_failover_begun();
         }
     } else if words.any(|word| word == master) {
-        // Another master's message can contain the name by chance. That costs only one needless round.
+        // A message about a different master could contain our name by coincidence, but that only
+        // costs one unnecessary round.
         sentinels.hint.notify_one();
     }
 }

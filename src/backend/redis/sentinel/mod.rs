@@ -1,26 +1,29 @@
-//! Connects to the master that the sentinels name, and follows failovers.
+//! Finds the current master through Redis Sentinel, and follows it across failovers.
 //!
 //! # Protocol
 //!
-//! 1. Each opening of a connection asks all sentinels at once for the address of the master and the
-//!    epoch of that configuration: a *round*. Of the replies of one round, the one with the
-//!    highest epoch is used: while sentinels disagree, both servers report that they are a master.
-//!    A reply that arrives too late for the opening corrects it. A lower epoch than the known one comes
-//!    from a stale sentinel, or from sentinels that were set up anew: see [`Known::keep`].
-//! 2. After a connection is opened, the server must report that it is a master.
-//! 3. The watchdog listens to `+switch-master` at *every* sentinel ([`listen`]), and asks
-//!    all of them again after each message and each (re)connection. Messages are only hints: any
-//!    may be missing, and their content is not trusted.
-//! 4. When another server is named, the connections to the previous one are closed at once, with
-//!    all requests in flight, and the new one is asked about the leases ([C5]).
-//! 5. From `+try-failover` until then, for [`MAX_FAILOVER`] at most, requests are held back: see
-//!    `server/failover.rs`. A locker that connects meanwhile learns of the failover in its first round.
+//! 1. Before opening a connection, we query all sentinels concurrently for the master's address and
+//!    its configuration epoch. This is called a *round*. We use the reply with the highest epoch,
+//!    because while the sentinels disagree, both servers claim to be the master. A reply that
+//!    arrives after the round has ended can still correct the result. An epoch lower than the one
+//!    we already know comes from a stale sentinel, or from sentinels that were reinstalled (see
+//!    [`Known::keep`]).
+//! 2. Once the connection is open, the server must confirm that it is a master.
+//! 3. The watchdog subscribes to `+switch-master` on *every* sentinel (see [`listen`]), and starts
+//!    a new round after each message and each time it connects or reconnects. Messages are only
+//!    hints. Any of them can be lost, and we do not trust their content.
+//! 4. When the sentinels report a different master, we immediately close the connections to the old
+//!    one, abandoning any requests in flight, and verify our leases on the new one ([C5]).
+//! 5. Between `+try-failover` and that switch, requests are held back for at most [`MAX_FAILOVER`]
+//!    (see `server/failover.rs`). A locker that connects during this time learns about the failover
+//!    from its first round.
 //!
 //! # Limitations
 //!
-//! Redis replicates asynchronously, so the new master may lack a key that the old one had set: then
-//! its guard is lost. A client that is cut off together with the old master and its sentinels keeps
-//! using that master until the partition ends; only `min-replicas-to-write` limits that.
+//! Replication is asynchronous, so the new master may be missing a key that was set on the old one.
+//! In that case, the guard is lost. A client that is partitioned together with the old master and
+//! its sentinels keeps using that master until the partition heals. Only `min-replicas-to-write`
+//! can limit this.
 //!
 //! [C5]: crate::backend::redis::pool
 
@@ -51,55 +54,56 @@ use crate::telemetry::throttle::Throttle;
 
 pub(crate) use crate::backend::redis::sentinel::urls::Deployment;
 
-/// The outcome of a round is reused for this long. Usually several runtimes open their connections
-/// at the same time.
+/// How long the result of a round is reused, since several runtimes often open their connections at
+/// the same time.
 const ROUND_REUSE_WINDOW: Duration = Duration::from_millis(100);
-/// For how long after the end of a round late replies still count.
+/// How long we keep accepting late replies after a round has ended.
 const LATE_REPLY_WINDOW: Duration = Duration::from_secs(1);
-/// How long the other sentinels are waited for after the first reply that names a master.
+/// How long to wait for the remaining sentinels after the first one has reported a master.
 const WAIT_FOR_OTHER_SENTINELS: Duration = Duration::from_millis(50);
-/// A sentinel sees a promotion by its next `INFO`, within a second. So a failover that has announced no
-/// new master after this time has probably failed.
+/// How long a failover is expected to take at most. A sentinel sees a promotion in its next `INFO`,
+/// which is within a second, so a failover that has not announced a new master by this time has
+/// probably failed.
 const MAX_FAILOVER: Duration = Duration::from_secs(2);
 
-/// The sentinels, and the master that they named last.
+/// The sentinels and the master they most recently reported.
 pub(crate) struct Sentinels {
     all: Vec<Arc<Sentinel>>,
-    /// The name by which the sentinels know the master.
+    /// The name under which the sentinels monitor the master.
     master_name: Arc<str>,
-    /// The name of the master in messages while its address is unknown.
+    /// How the master is named in errors and logs until its address is known.
     name: Arc<str>,
-    /// The names of the sentinels in messages.
+    /// How the sentinels are named in errors and logs.
     announcers: Arc<str>,
-    /// An address from which the master's address takes its TLS settings.
+    /// Provides the TLS settings for the master's address.
     template: ConnectionAddr,
     command_timeout: Duration,
     known: Mutex<Option<Known>>,
     connections: OnceLock<Weak<Connections>>,
-    /// Set when the first round begins.
+    /// Set when the first round starts.
     has_begun: SetOnce<()>,
-    /// Notified when another server may have become the master.
+    /// Notified when the master may have changed.
     hint: Notify,
 }
 
-/// A master, and the epoch of the configuration in which it is the master.
+/// A master and the configuration epoch in which it was reported.
 struct Master {
     server: FoundServer,
     epoch: Option<u64>,
 }
 
-/// The master that is in use.
+/// The master we are currently using.
 struct Known {
     master: Master,
-    /// When the round began in which the master was named.
+    /// The start of the round that reported this master.
     round_began: Instant,
     /// When the last round ended.
     asked_at: Instant,
-    /// A master with a lower epoch, if a majority of the sentinels named it in the last round.
+    /// A master with a lower epoch that a majority of the sentinels reported in the last round.
     fallback: Option<Master>,
-    /// For the warning that sentinels name another master, of a lower epoch.
+    /// Throttles the warning that sentinels report a different master with a lower epoch.
     stale_warning: Throttle,
-    /// When a sentinel last began to replace this master.
+    /// When a sentinel last started a failover of this master.
     failover_began: Option<Instant>,
 }
 
@@ -115,10 +119,11 @@ impl Known {
         }
     }
 
-    /// Keeps the master, although a round has named one of a lower epoch.
+    /// Keeps the current master even though a round reported one with a lower epoch.
     ///
-    /// A deposed master may still grant locks, so a lower epoch never replaces a master that works. The
-    /// `fallback` takes over only if a later opening fails, because an earlier outage may be over.
+    /// A demoted master may still grant locks, so a lower epoch never replaces a working master. We
+    /// only switch to `fallback` if a later connection attempt fails. Earlier failures do not
+    /// count, because that outage may already be over.
     fn keep(&mut self, fallback: Option<Master>) -> FoundServer {
         self.asked_at = Instant::now();
         self.fallback = fallback;
@@ -127,7 +132,7 @@ impl Known {
 }
 
 impl Sentinels {
-    /// Returns the sentinels, and the connections to the current master.
+    /// Returns the sentinels and the connection pool for the current master.
     pub(crate) fn new(
         deployment: Deployment,
         listener: Arc<dyn PushListener>,
@@ -158,7 +163,7 @@ impl Sentinels {
         (this, connections)
     }
 
-    /// The master, if the sentinels named it a moment ago.
+    /// Returns the master if a round finished within the last [`ROUND_REUSE_WINDOW`].
     fn recently_named(&self) -> Option<FoundServer> {
         let known = self.known.lock();
         let fresh = known
@@ -167,7 +172,7 @@ impl Sentinels {
         fresh.map(|known| known.master.server.clone())
     }
 
-    /// Asks the sentinels for the master, and returns the server to use.
+    /// Queries the sentinels for the master and returns the server to use.
     async fn query_master(self: &Arc<Self>, deadline: Instant) -> Result<FoundServer, Fault> {
         let began = Instant::now();
         let _ = self.has_begun.set(());
@@ -184,8 +189,8 @@ impl Sentinels {
         Ok(server)
     }
 
-    /// Waits for the sentinels that had not replied at the end of a round. One of them may be the
-    /// only one that knows of a failover.
+    /// Waits for the sentinels that had not replied when the round ended. One of them may be the
+    /// only one that knows about a failover.
     async fn read_late_replies(
         self: Arc<Self>,
         began: Instant,
@@ -203,14 +208,14 @@ impl Sentinels {
         }
     }
 
-    /// Applies the outcome of a round, unless a later round has already ended, or the outcome is
-    /// stale. Returns the server to use.
+    /// Applies the result of a round, unless the result is stale or a later round has already
+    /// finished. Returns the server to use.
     fn update(&self, round_began: Instant, named: &NamedMaster) -> FoundServer {
         let master = self.master_at(&named.address);
         let server = master.server.clone();
         let mut known = self.known.lock();
-        // Only the first round can report a failover. A sentinel that is stuck would report one in
-        // every round, and hold requests back forever.
+        // Only trust the first round to report a failover in progress. A stuck sentinel would
+        // report one in every round, which would hold back requests forever.
         let mut failover_began = named.is_failing_over.then(Instant::now);
         if let Some(current) = known.as_mut() {
             if current.round_began > round_began {
@@ -218,7 +223,7 @@ impl Sentinels {
             }
             let is_majority = named.votes > self.all.len() / 2;
             let is_same_server = server.name == current.master.server.name;
-            // Sentinels that were set up anew name the same master with a lower epoch.
+            // Reinstalled sentinels report the same master with a lower epoch.
             if master.epoch < current.master.epoch && !(is_majority && is_same_server) {
                 let kept = current.keep(is_majority.then_some(master));
                 if !is_same_server && current.stale_warning.allows(()) {
@@ -254,8 +259,8 @@ impl Sentinels {
         }
     }
 
-    /// Replaces what is known. If the master is another server now, closes the connections to the
-    /// previous one.
+    /// Records `next` as the current master. If it is a different server, closes the connections to
+    /// the old one.
     fn replace(&self, mut known: MutexGuard<'_, Option<Known>>, next: Known) {
         let to = Arc::clone(&next.master.server.name);
         let previous = known.replace(next);
@@ -272,12 +277,12 @@ impl Sentinels {
         });
     }
 
-    /// Asks all sentinels for the master. Returns the reply with the highest epoch, and the outstanding
-    /// replies.
+    /// Queries all sentinels for the master. Returns the reply with the highest epoch, along with
+    /// the requests that are still pending.
     ///
-    /// A reply with a lower epoch than `known_epoch` may come from a sentinel that is cut off from the
-    /// others. While all replies are such, the round waits for a better one until half of its time is
-    /// over.
+    /// A reply with an epoch lower than `known_epoch` may come from a sentinel that is partitioned
+    /// from the others. If those are the only replies so far, we wait for a better one until half
+    /// of the time before `deadline` has passed.
     async fn run_round(
         &self,
         known_epoch: Option<u64>,
@@ -325,7 +330,8 @@ impl Sentinels {
         }
     }
 
-    /// The fault of a round in which no sentinel named a master. It lists the error of each sentinel.
+    /// Builds the fault for a round in which no sentinel reported a master, listing each sentinel's
+    /// error.
     fn no_master(&self, errors: &[LookupError]) -> Fault {
         let reasons = self.all.iter().zip(errors);
         let reasons = reasons.map(|(sentinel, error)| format!("{}: {error}", sentinel.name));
@@ -350,9 +356,9 @@ fn report_stale_master(server: Arc<str>, named: Arc<str>) {
     });
 }
 
-/// Leads to the current master.
+/// An endpoint that always resolves to the current master.
 impl Endpoint for Arc<Sentinels> {
-    /// Asks the sentinels, unless a round ended a moment ago.
+    /// Queries the sentinels, unless a round has just finished.
     fn find(&self, deadline: Instant) -> BackendFuture<'_, Option<FoundServer>> {
         Box::pin(async move {
             match self.recently_named() {
@@ -401,7 +407,7 @@ mod tests {
     use crate::backend::Grant;
     use crate::config::tls::{Certificates, Tls};
 
-    /// Counts how often the leases are to be checked at another server.
+    /// Counts how many times the leases have to be verified on a new server.
     #[derive(Debug, Default)]
     struct Moves(AtomicU64);
 

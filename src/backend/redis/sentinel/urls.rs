@@ -1,4 +1,4 @@
-//! Parses the URLs of the sentinels and the name or URL of the master.
+//! Parses the sentinel URLs and the master's name or URL.
 
 use std::sync::Arc;
 
@@ -8,22 +8,23 @@ use redis::{ConnectionAddr, ConnectionInfo, ProtocolVersion};
 use crate::config::url::has_port;
 use crate::error::Error;
 
-/// The port of a sentinel whose URL has none.
+/// The default port for a sentinel.
 const SENTINEL_PORT: u16 = 26379;
 
-/// The sentinels, and the master that they are asked for.
+/// The sentinels and the master to query them for.
 pub(crate) struct Deployment {
     pub(super) sentinels: Vec<ConnectionInfo>,
     pub(super) master: Arc<str>,
-    /// The settings for connections to the master. The sentinels provide the address.
+    /// The settings for connecting to the master, except for the address, which the sentinels
+    /// provide.
     pub(super) template: ConnectionInfo,
 }
 
 impl Deployment {
-    /// Checks the URLs of the sentinels, and the name or URL of the master.
+    /// Validates the sentinel URLs and the master's name or URL.
     ///
-    /// `parse` returns how to connect to the server of a URL. If `master` is only a name,
-    /// connections to it use no credentials and no TLS.
+    /// `parse` converts a URL into connection settings. If `master` is a plain name, connections to
+    /// the master use neither credentials nor TLS.
     pub(crate) fn new(
         urls: impl IntoIterator<Item = impl AsRef<str>>,
         master: &str,
@@ -46,7 +47,7 @@ impl Deployment {
         let (master, template) = if master.contains("://") {
             parse_master_url(master, parse)?
         } else if master.contains(['@', '/']) {
-            // The text may contain a password, so the message does not quote it.
+            // Do not include the text in the error, because it may contain a password.
             return refuse(
                 "a master with credentials or a database must be given as a url, such as \
                  redis://user:password@mymaster/1",
@@ -56,7 +57,7 @@ impl Deployment {
         };
         let is_forbidden = |c: char| c == '@' || c.is_whitespace() || c.is_control();
         if master.is_empty() || master.contains(is_forbidden) {
-            // The text may be a secret in the wrong place, so the message does not quote it.
+            // Do not include the text in the error, because it may be a misplaced secret.
             return refuse(
                 "that is not the name of a master: it is empty, or has an @, spaces or control \
                  characters",
@@ -70,12 +71,12 @@ impl Deployment {
     }
 }
 
-/// The name of the master, and how to connect to it.
+/// Returns the master's name and the settings for connecting to it.
 fn parse_master_url(
     url: &str,
     parse: impl Fn(&str) -> Result<ConnectionInfo, Error>,
 ) -> Result<(String, ConnectionInfo), Error> {
-    // A name can be percent-encoded, unlike the host of a server.
+    // Unlike a real host, a master name can be percent-encoded.
     if let Some(mut parsed) = redis::parse_redis_url(url)
         && let Some(name) = parsed.host_str().filter(|host| host.contains('%'))
         && let Ok(name) = percent_decode_str(name).decode_utf8().map(String::from)
@@ -88,26 +89,27 @@ fn parse_master_url(
     Ok((master_name_in(url, &template)?, template))
 }
 
-/// The name of the master, which its URL has in place of a host.
+/// Extracts the master's name, which takes the place of the host in its URL.
 fn master_name_in(url: &str, info: &ConnectionInfo) -> Result<String, Error> {
     match info.addr() {
         _ if has_port(url) => refuse(
-            "the url of a master has its name in place of the host, and no port: the sentinels \
-             know its address",
+            "the master's url must have the master's name in place of the host, and no port: the \
+             sentinels provide its address",
         ),
         ConnectionAddr::Tcp(name, _) | ConnectionAddr::TcpTls { host: name, .. } => {
             Ok(name.clone())
         }
-        _ => refuse("the url of a master has its name in place of the host"),
+        _ => refuse("the master's url must have the master's name in place of the host"),
     }
 }
 
-/// The settings for connections to a sentinel. They use RESP2: a sentinel may not support RESP3, and
-/// nothing here needs it.
+/// Returns the settings for connecting to a sentinel. We always use RESP2, because a sentinel may
+/// not support RESP3 and we do not need it here.
 fn sentinel_settings(url: &str, mut info: ConnectionInfo) -> Result<ConnectionInfo, Error> {
     if info.redis_settings().db() != 0 {
         let name = info.addr();
-        let problem = format!("the sentinel {name} has no databases: set it in the master's url");
+        let problem =
+            format!("the sentinel {name} has no databases: set the database in the master's url");
         return refuse(problem);
     }
     if !has_port(url) {
