@@ -1,10 +1,10 @@
-//! The quickstart without async: plain threads, no runtime.
+//! The quickstart with the blocking API, using plain threads and no async runtime.
 //!
 //! ```sh
 //! cargo run --example blocking
 //! ```
 //!
-//! It uses the same Redis as `quickstart.rs`.
+//! It finds a Redis server in the same way as `quickstart.rs`.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -28,15 +28,15 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("\n2. A job that outlives its TTL: the lease is renewed");
     outlive_the_ttl(&locker.mutex("lock:nightly").ttl(TTL))?;
 
-    println!("\n3. The key is taken away: the guard says so");
+    println!("\n3. The key is taken away: the guard reports the loss");
     let invoice = locker.mutex("lock:invoice:42").ttl(TTL);
     let stale = be_robbed(&invoice, &redis)?;
 
-    println!("\n4. A holder that does not notice: the fencing token stops it");
+    println!("\n4. A stale holder tries to write: the fencing token stops it");
     let store = Store::default();
     let guard = invoice.lock()?;
-    store.write("the present holder", guard.fencing_token());
-    store.write("the former holder", stale);
+    store.write("the current holder", guard.fencing_token());
+    store.write("the old holder", stale);
 
     println!("\nDone.");
     Ok(())
@@ -48,7 +48,7 @@ fn take_turns(lock: &Lock) -> Result<(), Error> {
         let work = |number| {
             let _g = lock.lock()?; // released at the end of the scope
             println!(
-                "  thread {number} has it after {:3} ms, fencing token {}",
+                "  thread {number} gets the lock after {:3} ms, fencing token {}",
                 start.elapsed().as_millis(),
                 _g.fencing_token()
             );
@@ -79,14 +79,17 @@ fn outlive_the_ttl(lock: &Lock) -> Result<(), Error> {
         before = left;
     }
     guard.ensure_held()?;
-    println!("  the job is done, and the lock was held all along");
+    println!("  the job is done, and the lock was held the whole time");
     Ok(())
 }
 
-/// Returns the fencing token of the guard that was lost.
+/// Acquires the lock and has it taken away. Returns the lost guard's fencing token.
 fn be_robbed(lock: &Lock, redis: &Redis) -> Result<u64, Box<dyn std::error::Error>> {
     let guard = lock.lock()?;
-    println!("  we have it, fencing token {}", guard.fencing_token());
+    println!(
+        "  we hold the lock, fencing token {}",
+        guard.fencing_token()
+    );
     match redis.single_server_url() {
         Some(url) => {
             support::overwrite(&url, lock.key())?;
@@ -94,11 +97,11 @@ fn be_robbed(lock: &Lock, redis: &Redis) -> Result<u64, Box<dyn std::error::Erro
         }
         None => {
             lock.force_release()?;
-            println!("  an operator takes the lock away: force_release");
+            println!("  an operator takes the lock away with force_release");
         }
     }
     let robbed = Instant::now();
-    // A job asks this between its steps; it costs a look at the clock.
+    // A real job would check this between steps. The check is cheap, because it does no I/O.
     while !guard.is_lost() {
         thread::sleep(Duration::from_millis(1));
     }

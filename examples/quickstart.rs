@@ -1,12 +1,12 @@
-//! What a lock does, in four scenes: waiting, renewal, loss, and fencing.
+//! A tour of redlease in four parts: waiting, renewal, losing a lock, and fencing.
 //!
 //! ```sh
 //! cargo run --example quickstart
 //! ```
 //!
-//! Uses the Redis server in `REDIS_URL`, or else a redis-server of its own, if one is on the
-//! PATH; else in memory. On a Redis that is not its own, its keys begin with `redlease-example:`,
-//! and a few counters stay there for an hour.
+//! The example uses the Redis server in `REDIS_URL` if that is set. Otherwise it starts a private
+//! `redis-server`, or runs in memory if there is none on the PATH. On your own server, its keys
+//! start with `redlease-example:`, and it leaves a few counters behind that expire after an hour.
 
 use std::time::{Duration, Instant};
 
@@ -19,7 +19,7 @@ const TTL: Duration = Duration::from_secs(1);
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let redis = Redis::find();
-    // Two lockers are to each other what two processes are.
+    // Two lockers behave like two separate processes.
     let (alice, bob) = match redis.url() {
         Some(url) => (
             connect(&url, "alice", &redis).await?,
@@ -31,24 +31,24 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         }
     };
 
-    println!("\n1. Two want the same lock: one waits");
+    println!("\n1. Alice and Bob want the same lock: one of them waits");
     wait_for_each_other(&alice.mutex("lock:stock:7"), &bob.mutex("lock:stock:7")).await?;
 
     println!("\n2. A job that outlives its TTL: the lease is renewed");
     outlive_the_ttl(&alice.mutex("lock:nightly").ttl(TTL)).await?;
 
-    println!("\n3. The key is taken away: the guard says so");
+    println!("\n3. The key is taken away: the guard reports the loss");
     let invoice = alice.mutex("lock:invoice:42").ttl(TTL);
     let stale = be_robbed(&invoice, &redis).await?;
 
-    println!("\n4. A holder that does not notice: the fencing token stops it");
+    println!("\n4. A stale holder tries to write: the fencing token stops it");
     let store = Store::default();
     let guard = bob.mutex("lock:invoice:42").lock().await?;
-    store.write("bob, who has the lock now,", guard.fencing_token());
-    store.write("alice, who lost it,", stale);
+    store.write("Bob, who now holds the lock,", guard.fencing_token());
+    store.write("Alice, who lost it,", stale);
     guard.unlock().await?;
 
-    println!("\nDone. The same without async: cargo run --example blocking");
+    println!("\nDone. For the same tour without async: cargo run --example blocking");
     Ok(())
 }
 
@@ -59,11 +59,14 @@ async fn connect(url: &str, owner: &str, redis: &Redis) -> Result<Locker, Error>
 
 async fn wait_for_each_other(alice: &Lock, bob: &Lock) -> Result<(), Error> {
     let first = alice.lock().await?;
-    println!("  alice has it, fencing token {}", first.fencing_token());
+    println!(
+        "  Alice holds the lock, fencing token {}",
+        first.fencing_token()
+    );
     if bob.try_lock().await?.is_none() {
-        println!("  bob tries once: taken, by {}", holder(bob).await?);
+        println!("  Bob tries once, but it is held by {}", holder(bob).await?);
     }
-    println!("  bob waits; alice goes on for half a second");
+    println!("  Bob waits while Alice works for another half second");
     let asked = Instant::now();
     let alice_works = async {
         sleep(Duration::from_millis(500)).await;
@@ -72,12 +75,15 @@ async fn wait_for_each_other(alice: &Lock, bob: &Lock) -> Result<(), Error> {
     let (released, second) = tokio::join!(alice_works, bob.lock());
     released?;
     let second = second?;
-    println!("  bob has it after {} ms", asked.elapsed().as_millis());
     println!(
-        "  bob's fencing token is larger: {}",
+        "  Bob gets the lock after {} ms",
+        asked.elapsed().as_millis()
+    );
+    println!(
+        "  Bob's fencing token is larger: {}",
         second.fencing_token()
     );
-    // A dropped guard releases its lock in the background.
+    // Dropping a guard releases the lock in the background.
     drop(second);
     Ok(())
 }
@@ -94,15 +100,18 @@ async fn outlive_the_ttl(lock: &Lock) -> Result<(), Error> {
         before = left;
     }
     guard.ensure_held()?;
-    println!("  the job is done, and the lock was held all along");
+    println!("  the job is done, and the lock was held the whole time");
     guard.unlock().await?;
     Ok(())
 }
 
-/// Returns the fencing token of the guard that was lost.
+/// Acquires the lock and has it taken away. Returns the lost guard's fencing token.
 async fn be_robbed(lock: &Lock, redis: &Redis) -> Result<u64, Box<dyn std::error::Error>> {
     let guard = lock.lock().await?;
-    println!("  alice has it, fencing token {}", guard.fencing_token());
+    println!(
+        "  Alice holds the lock, fencing token {}",
+        guard.fencing_token()
+    );
     match redis.single_server_url() {
         Some(url) => {
             support::overwrite(&url, lock.key())?;
@@ -110,14 +119,14 @@ async fn be_robbed(lock: &Lock, redis: &Redis) -> Result<u64, Box<dyn std::error
         }
         None => {
             lock.force_release().await?;
-            println!("  an operator takes the lock away: force_release");
+            println!("  an operator takes the lock away with force_release");
         }
     }
     let robbed = Instant::now();
-    // Where a job has a loop, it would watch this token in a select!, or ask is_lost().
+    // A real job would wait for this token in a `select!`, or check `is_lost()` between steps.
     guard.lost().cancelled().await;
     println!(
-        "  the token of lost() fires {} ms later",
+        "  the lost() token is cancelled {} ms later",
         robbed.elapsed().as_millis()
     );
     let token = guard.fencing_token();
@@ -130,5 +139,5 @@ async fn be_robbed(lock: &Lock, redis: &Redis) -> Result<u64, Box<dyn std::error
 async fn holder(lock: &Lock) -> Result<String, Error> {
     let holder = lock.holder().await?;
     let label = holder.and_then(|holder| holder.owner);
-    Ok(label.unwrap_or_else(|| "somebody".to_owned()))
+    Ok(label.unwrap_or_else(|| "another process".to_owned()))
 }

@@ -1,12 +1,12 @@
-//! A service that takes eight calls at a time, and 32 workers of four processes that call it.
+//! Limits 32 workers in four processes to eight concurrent calls to a service.
 //!
 //! ```sh
 //! cargo run --example rate_limit
 //! ```
 //!
-//! Each worker takes a permit for the length of a call. The service, which runs here, counts the
-//! calls that it has at the same time; the program fails if they were ever more than eight, or
-//! never as many. It uses `REDIS_URL` if that is set, else a private redis-server from the PATH.
+//! Each worker holds a permit for the duration of a call. The service runs in the main process and
+//! counts concurrent calls. The example fails if that count ever exceeds eight, or never reaches
+//! eight. It uses `REDIS_URL` if that is set, and starts a private `redis-server` otherwise.
 
 use std::env;
 use std::process::Stdio;
@@ -25,9 +25,9 @@ const AT_A_TIME: u64 = 8;
 const PROCESSES: u64 = 4;
 const WORKERS: u64 = 8;
 const CALLS: u64 = 8;
-/// How long a call takes the service.
+/// How long the service takes to handle a call.
 const CALL: Duration = Duration::from_millis(40);
-/// Four processes start at the same time, maybe on a slow machine.
+/// A generous timeout, because four processes start at the same time, possibly on a slow machine.
 const CONNECT_WITHIN: Duration = Duration::from_secs(20);
 
 type Failure = Box<dyn std::error::Error + Send + Sync>;
@@ -40,7 +40,7 @@ async fn main() -> Result<(), Failure> {
     }
     let redis = Redis::find();
     let Some(url) = redis.url() else {
-        println!("Processes share no permits in memory: set REDIS_URL, or install redis-server.");
+        println!("This example needs a Redis server: set REDIS_URL, or install redis-server.");
         return Ok(());
     };
     let listener = TcpListener::bind("127.0.0.1:0").await?;
@@ -66,13 +66,13 @@ async fn main() -> Result<(), Failure> {
     let most = service.most.load(Ordering::Relaxed);
     println!("the service took {calls} calls, at most {most} of them at a time");
     if calls != PROCESSES * WORKERS * CALLS || most != AT_A_TIME {
-        return Err(format!("it should have been {AT_A_TIME} at a time").into());
+        return Err(format!("expected a peak of {AT_A_TIME} concurrent calls").into());
     }
     println!("Done.");
     Ok(())
 }
 
-/// One of the processes.
+/// Runs the workers of one child process.
 async fn work(url: &str, key: &str, service: &str) -> Result<(), Failure> {
     let builder = Locker::builder().command_timeout(CONNECT_WITHIN);
     let permit = builder.connect(url).await?.permit(key, AT_A_TIME);
@@ -87,8 +87,8 @@ async fn work(url: &str, key: &str, service: &str) -> Result<(), Failure> {
 
 async fn call_often(permit: Lock, service: String) -> Result<(), Failure> {
     for _ in 0..CALLS {
-        // Acquires the permit, and releases it when the call has ended, however it ended. If the
-        // permit is lost, the call is dropped: somebody else may be calling in its place.
+        // `run` acquires a permit and releases it after the call, whether or not the call succeeds.
+        // If the permit is lost, it cancels the call, because another worker may now hold it.
         permit.run(async |_| call(&service).await).await??;
     }
     Ok(())
@@ -100,7 +100,7 @@ async fn call(service: &str) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Stands for somebody else's service, which takes so many calls at a time and no more.
+/// Stands in for a third-party service that only allows a limited number of concurrent calls.
 #[derive(Default)]
 struct Service {
     calls: AtomicU64,
@@ -121,7 +121,7 @@ impl Service {
         let present = self.present.fetch_add(1, Ordering::Relaxed) + 1;
         self.most.fetch_max(present, Ordering::Relaxed);
         sleep(CALL).await;
-        // Before the answer: the caller's permit is free a moment after it.
+        // Decrement before replying, because the caller releases its permit right after the reply.
         self.present.fetch_sub(1, Ordering::Relaxed);
         connection.write_all(&[0]).await
     }

@@ -1,13 +1,13 @@
-//! A catalogue that is reloaded while it is read: many readers or one writer.
+//! Uses a read-write lock to protect a catalogue that is reloaded while it is being read.
 //!
 //! ```sh
 //! cargo run --example readers_writers
 //! ```
 //!
-//! Eight readers read a file without a pause, two writers replace it in place. The program fails if
-//! a reader sees a half-written catalogue, if the readers keep a writer out, or if somebody else
-//! writes between a writer's downgrade and its release. It uses the same Redis as
-//! `quickstart.rs`.
+//! Eight readers read a file continuously, while two writers overwrite it in place. The example
+//! fails if a reader sees a half-written catalogue, if the readers starve a writer, or if the other
+//! writer gets in between a writer's downgrade and its release. It finds a Redis server in the same
+//! way as `quickstart.rs`.
 
 use std::fmt::Write;
 use std::io;
@@ -26,7 +26,7 @@ const LOCKERS: usize = 4;
 const READERS: usize = 8;
 const WRITERS: usize = 2;
 const RELOADS: usize = 3;
-/// A writer whose turn does not come in this time has been kept out.
+/// A writer that has to wait longer than this is considered starved.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 type Failure = Box<dyn std::error::Error + Send + Sync>;
@@ -34,14 +34,14 @@ type Failure = Box<dyn std::error::Error + Send + Sync>;
 #[tokio::main]
 async fn main() -> Result<(), Failure> {
     let redis = Redis::find();
-    // Lockers are to each other what processes are.
+    // Each locker behaves like a separate process.
     let lockers = lockers(&redis).await?;
     let folder = tempfile::tempdir()?;
     let catalogue = Catalogue::create(folder.path().join("catalogue")).await?;
     let is_final = Arc::new(AtomicBool::new(false));
 
     println!(
-        "\n{READERS} readers read without a pause, {WRITERS} writers reload {RELOADS} times each"
+        "\n{READERS} readers read continuously, {WRITERS} writers reload {RELOADS} times each"
     );
     let readers: Vec<_> = (0..READERS)
         .map(|number| {
@@ -87,7 +87,7 @@ async fn lockers(redis: &Redis) -> Result<Vec<Locker>, redlease::Error> {
     Ok(lockers)
 }
 
-/// Reads until the catalogue is final; returns how often, and the version that was read last.
+/// Reads until the writers are done. Returns the number of reads and the last version seen.
 async fn read_on(
     lock: Lock,
     catalogue: Catalogue,
@@ -96,8 +96,8 @@ async fn read_on(
     let (mut count, mut newest) = (0, 0);
     loop {
         let is_last = is_final.load(Ordering::Relaxed);
-        // Holds the lock for the read alone. A task that reads must not acquire it a second time
-        // before it has released: a writer in between would make it wait for itself.
+        // Hold the lock only during the read. A task must not acquire a read lock that it already
+        // holds: if a writer joined the queue in between, the task would deadlock.
         let version = lock.run(async |_| catalogue.read().await).await??;
         if version < newest {
             return Err(format!("version {version} came after {newest}").into());
@@ -109,26 +109,26 @@ async fn read_on(
     }
 }
 
-/// Replaces the catalogue; returns the last version that it wrote.
+/// Rewrites the catalogue several times, and returns the last version that it wrote.
 async fn reload(number: usize, lock: Lock, catalogue: Catalogue) -> Result<u64, Failure> {
     let mut version = 0;
     for _ in 0..RELOADS {
         let asked = Instant::now();
         let guard = lock.lock().await?;
         println!(
-            "  writer {number} has it after {:3} ms",
+            "  writer {number} gets the lock after {:3} ms",
             asked.elapsed().as_millis()
         );
-        // A fencing token is larger than all before it, so it serves as the version.
+        // Fencing tokens always increase, so the token can double as the version number.
         version = guard.fencing_token();
-        // Stops at the next `.await` if the lease is lost: then somebody else may be reading.
+        // If the lease is lost, stop at the next `.await`, because a reader may now hold the lock.
         guard.run_until_lost(catalogue.write(version)).await??;
-        // The readers that wait get in now. The other writer does not before this one has released,
-        // so what is read here is what was written.
+        // Downgrading lets the waiting readers in. The other writer still has to wait for the
+        // release, so this task reads back exactly what it wrote.
         guard.downgrade().await?;
         let read = guard.run_until_lost(catalogue.read()).await??;
         if read != version {
-            return Err(format!("version {read} took the place of {version}").into());
+            return Err(format!("version {version} was overwritten by {read}").into());
         }
         guard.unlock().await?;
         sleep(Duration::from_millis(50)).await;
@@ -136,7 +136,7 @@ async fn reload(number: usize, lock: Lock, catalogue: Catalogue) -> Result<u64, 
     Ok(version)
 }
 
-/// A file that cannot be replaced at once: nothing but the lock keeps a reader from a part of it.
+/// A file that is not written atomically, so only the lock keeps readers from seeing partial data.
 #[derive(Clone)]
 struct Catalogue {
     path: PathBuf,
@@ -161,10 +161,10 @@ impl Catalogue {
         Ok(())
     }
 
-    /// Returns the version, if all pages are there and are of the same.
+    /// Returns the version, or an error if pages are missing or have different versions.
     async fn read(&self) -> Result<u64, Failure> {
         let text = fs::read_to_string(&self.path).await?;
-        // A catalogue takes a while to read.
+        // Simulate a slow read.
         sleep(Duration::from_millis(5)).await;
         let pages: Vec<&str> = text.lines().collect();
         match pages[..] {

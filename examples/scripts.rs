@@ -1,12 +1,14 @@
-//! Prints the Lua scripts as Redis gets them: put together from the files in `src/lua`, without comments.
+//! Prints the Lua scripts exactly as they are sent to Redis: assembled from the files in `src/lua`,
+//! with the comments removed.
 //!
 //! ```sh
-//! cargo run --example scripts                   # all of them
-//! cargo run --example scripts -- shared_release # only the text of one
+//! cargo run --example scripts                   # print all scripts
+//! cargo run --example scripts -- shared_release # print one script
 //! ```
 //!
-//! The line numbers in an error of Redis count in these texts, and `SLOWLOG` shows their digests. The first
-//! line has the default of `Builder::fencing_counter_ttl`; with another setting, the digests differ.
+//! Use the output to look up a line number from a Redis error, or a digest from `SLOWLOG`. The
+//! first line of a script contains the default value of `Builder::fencing_counter_ttl`, so the
+//! digests are different if you change that setting.
 
 #[path = "../src/backend/redis/script/names.rs"]
 #[expect(dead_code, reason = "only the names are needed")]
@@ -26,18 +28,18 @@ fn main() -> ExitCode {
         None => all_scripts(),
         Some(name) if NAMES.contains(&&*name) => text::text(&name, COUNTER_TTL_MILLIS),
         Some(name) => {
-            eprintln!("no script {name:?}; there are: {}", NAMES.join(" "));
+            eprintln!("unknown script {name:?}; choose from: {}", NAMES.join(" "));
             return ExitCode::FAILURE;
         }
     };
-    // Not `print!`, which panics if the reader is `head`.
+    // `print!` would panic on a closed pipe, for example when the output is piped to `head`.
     match io::stdout().write_all(output.as_bytes()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(_) => ExitCode::FAILURE,
     }
 }
 
-/// Each script, under a comment with its name and its digest.
+/// Returns all scripts, each preceded by a comment with its name and digest.
 fn all_scripts() -> String {
     let scripts = NAMES.iter().map(|name| {
         let text = text::text(name, COUNTER_TTL_MILLIS);

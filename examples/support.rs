@@ -1,27 +1,27 @@
-//! What the examples share: a Redis to run on, and a store that checks fencing tokens.
+//! Helpers for the examples: finding a Redis server, and a store that checks fencing tokens.
 
 #![allow(
     clippy::exhaustive_enums,
     clippy::missing_errors_doc,
-    reason = "nobody outside the examples uses it"
+    reason = "only the examples use this crate"
 )]
 
 use std::sync::Mutex;
 use std::time::Duration;
 
-/// The Redis that an example runs on, if there is one.
+/// The Redis server that an example runs on, if there is one.
 pub enum Redis {
     /// The server in `REDIS_URL`.
     Given(String),
-    /// A `redis-server` from the PATH, for the length of the run.
+    /// A `redis-server` from the PATH, which runs until the example exits.
     #[cfg(unix)]
     Private(Box<testkit::Server>),
-    /// None: the example runs on the in-memory backend.
+    /// No server was found, so the example runs on the in-memory backend.
     Absent,
 }
 
 impl Redis {
-    /// Looks for a Redis, and says in one line what it found.
+    /// Finds or starts a Redis server, and prints which one is used.
     pub fn find() -> Self {
         if let Ok(url) = std::env::var("REDIS_URL")
             && !url.is_empty()
@@ -45,7 +45,7 @@ impl Redis {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
                 Err("there is no redis-server on the PATH".to_owned())
             }
-            Err(error) => Err(format!("the redis-server on the PATH fails: {error}")),
+            Err(error) => Err(format!("the redis-server on the PATH failed: {error}")),
         }
     }
 
@@ -55,7 +55,7 @@ impl Redis {
         Err("REDIS_URL is not set".to_owned())
     }
 
-    /// Where it is, if there is one.
+    /// Returns the server's URL, or `None` if there is no server.
     pub fn url(&self) -> Option<String> {
         match self {
             Self::Given(url) => Some(url.clone()),
@@ -65,13 +65,13 @@ impl Redis {
         }
     }
 
-    /// Its URL if it is a single server, which a plain client of redis-rs can reach as well.
+    /// Returns the URL if it points to a single server, which a plain redis-rs client can also use.
     pub fn single_server_url(&self) -> Option<String> {
         let is_single = |url: &String| redis::parse_redis_url(url).is_some();
         self.url().filter(is_single)
     }
 
-    /// What keeps the example's keys apart from all others on a server that is not its own.
+    /// Returns a prefix that keeps the example's keys separate from other data on a shared server.
     pub fn prefix(&self) -> String {
         match self {
             Self::Given(_) => format!("redlease-example:{}:", std::process::id()),
@@ -80,8 +80,8 @@ impl Redis {
     }
 }
 
-/// Overwrites a key for half a second, as a program with a bug would, over a connection of its
-/// own.
+/// Simulates a buggy program by overwriting a key from a separate connection. The new value expires
+/// after half a second.
 pub fn overwrite(url: &str, key: &str) -> redis::RedisResult<()> {
     let mut connection = redis::Client::open(url)?.get_connection()?;
     let mut set = redis::cmd("SET");
@@ -89,14 +89,14 @@ pub fn overwrite(url: &str, key: &str) -> redis::RedisResult<()> {
     set.exec(&mut connection)
 }
 
-/// A store that refuses a write whose fencing token is older than one that it has seen.
+/// A store that refuses a write if it has already seen a newer fencing token.
 #[derive(Default)]
 pub struct Store {
     newest: Mutex<u64>,
 }
 
 impl Store {
-    /// Says what becomes of a write.
+    /// Attempts a write, and prints whether it was accepted.
     pub fn write(&self, who: &str, token: u64) {
         let Ok(mut newest) = self.newest.lock() else {
             return;
@@ -110,14 +110,14 @@ impl Store {
     }
 }
 
-/// Prints how long a key still lives, `step` quarters of a second into a job.
+/// Prints a key's remaining TTL as a bar. `step` is the elapsed time in quarters of a second.
 pub fn print_lifetime(step: u32, left: Duration, before: Duration, of: Duration) {
     const WIDTH: f64 = 30.0;
     let filled = (left.as_secs_f64() / of.as_secs_f64() * WIDTH).round();
     let bar = "#".repeat(filled.clamp(0.0, WIDTH) as usize);
     let note = if left > before { " < renewed" } else { "" };
     println!(
-        "  {:4} ms: the key lives for {:4} ms  {bar}{note}",
+        "  {:4} ms: the key expires in {:4} ms  {bar}{note}",
         step * 250,
         left.as_millis()
     );

@@ -1,12 +1,12 @@
-//! Two accounts as one lock: transfers in both directions never wait for each other in a circle,
-//! and no money is lost.
+//! Locks two accounts together, so that transfers in opposite directions cannot deadlock and no
+//! money is lost.
 //!
 //! ```sh
 //! cargo run --example transfer
 //! ```
 //!
-//! Each account has its own lock, so transfers between other accounts are not delayed. It uses the same
-//! Redis as `quickstart.rs`.
+//! Each account has its own lock, so a transfer does not delay transfers between other accounts.
+//! The example finds a Redis server in the same way as `quickstart.rs`.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -20,20 +20,20 @@ const ACCOUNTS: [&str; 3] = ["account:ada", "account:bob", "account:cid"];
 const BALANCE: i64 = 1_000;
 const TRANSFERS: i64 = 50;
 
-/// A bank without transactions: a balance is read and written by two requests.
+/// A bank without transactions, where reading and writing a balance are separate requests.
 #[derive(Default)]
 struct Bank(Mutex<BTreeMap<String, i64>>);
 
 impl Bank {
     async fn read(&self, account: &str) -> i64 {
         tokio::task::yield_now().await;
-        let accounts = self.0.lock().expect("nobody panics");
+        let accounts = self.0.lock().expect("not poisoned");
         accounts.get(account).copied().unwrap_or(BALANCE)
     }
 
     async fn write(&self, account: &str, balance: i64) {
         tokio::task::yield_now().await;
-        let mut accounts = self.0.lock().expect("nobody panics");
+        let mut accounts = self.0.lock().expect("not poisoned");
         accounts.insert(account.to_owned(), balance);
     }
 }
@@ -44,7 +44,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let bank = Arc::new(Bank::default());
     let started = Instant::now();
     let mut tellers = Vec::new();
-    // Each locker knows nothing of the others, as in a process of its own. In memory there is one.
+    // With Redis, each teller gets its own locker, as if it were a separate process. In memory,
+    // they all share this one.
     let mut locker = Locker::in_memory();
     let circle = [(0, 1), (1, 0), (1, 2), (2, 1), (2, 0), (0, 2)];
     for (from, to) in circle.map(|(from, to)| (ACCOUNTS[from], ACCOUNTS[to])) {
@@ -55,7 +56,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         let (locker, bank) = (locker.clone(), Arc::clone(&bank));
         tellers.push(tokio::spawn(async move {
             for _ in 0..TRANSFERS {
-                // The keys are acquired in sorted order, so a transfer the other way cannot deadlock.
+                // `all` sorts the keys, so this cannot deadlock with a transfer the other way.
                 let keys = [from, to].map(|account| format!("lock:{account}"));
                 let guard = locker.all(keys).lock().await?;
                 let (paid, received) = (bank.read(from).await, bank.read(to).await);

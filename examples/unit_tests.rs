@@ -1,16 +1,19 @@
-//! A module that locks, and its unit tests, which need no Redis.
+//! A module that uses locks, with unit tests that run without Redis.
 //!
-//! `cargo run --example unit_tests` shows what the module does, `cargo test --example unit_tests`
-//! runs its tests. The file is a whole program: to try it in a new project beside the checkout, make
-//! it the `main.rs` after `cargo add --path ../redlease` and
-//! `cargo add tokio --features full,test-util`.
+//! Run `cargo run --example unit_tests` to see what the module does, and
+//! `cargo test --example unit_tests` to run its tests.
+//!
+//! This file is a complete program. To try it in a new project next to the checkout, run
+//! `cargo add --path ../redlease` and `cargo add tokio --features full,test-util`, and then copy it
+//! to `src/main.rs`.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
 use redlease::{Error, InMemory, Locker};
 
-/// The invoices that are settled, by number, and who settled them. Stands for a table of a database.
+/// Stands in for a database table. It maps the number of each settled invoice to the fencing token
+/// of the holder that settled it.
 #[derive(Default)]
 struct Ledger(Mutex<BTreeMap<u32, u64>>);
 
@@ -24,10 +27,10 @@ impl Ledger {
     }
 }
 
-/// Pays an invoice, unless that was done before. Says whether it did.
+/// Pays an invoice unless it is already settled. Returns `true` if this call paid it.
 ///
-/// It takes the locker, so that a test can pass one in memory, and the payment, so that a test can
-/// do something in the middle of it.
+/// The locker is a parameter so that tests can pass an in-memory one. The payment is a parameter so
+/// that tests can inject a fault while it is in progress.
 async fn settle(
     locker: &Locker,
     ledger: &Ledger,
@@ -57,13 +60,16 @@ async fn main() -> Result<(), Error> {
         settle(&here, &ledger, 1, async || println!("invoice 1 is paid")),
         settle(&there, &ledger, 1, async || println!("invoice 1 is paid")),
     );
-    println!("two processes settle it: {}, {}", one?, other?);
+    println!("two processes try to settle it: {}, {}", one?, other?);
 
     let lost = settle(&here, &ledger, 2, async || {
         store.remove("lock:invoice:2");
         std::future::pending().await
     });
-    println!("the key is deleted meanwhile: {}", lost.await.unwrap_err());
+    println!(
+        "the key is deleted during the payment: {}",
+        lost.await.unwrap_err()
+    );
 
     store.fail_next(3);
     let settled = settle(&here, &ledger, 2, async || println!("invoice 2 is paid"));
@@ -71,7 +77,7 @@ async fn main() -> Result<(), Error> {
     Ok(())
 }
 
-/// Time is paused: it passes at once when all tasks wait for it.
+/// These tests pause the clock, so it skips ahead whenever all tasks are waiting for a timer.
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
@@ -110,7 +116,7 @@ mod tests {
         let lost = settle(&store.locker(), &ledger, 1, async || {
             assert!(store.remove("lock:invoice:1"));
             sleep(MINUTE).await;
-            panic!("it went on");
+            panic!("the payment was not cancelled");
         })
         .await;
         match lost {
@@ -120,7 +126,7 @@ mod tests {
         assert!(!ledger.is_settled(1));
     }
 
-    /// By a debugger, a full swap or a sleeping laptop.
+    /// A process can be stopped by a debugger, by heavy swapping, or by a laptop going to sleep.
     #[tokio::test(start_paused = true)]
     async fn a_process_that_was_stopped_enters_nothing() {
         let (locker, ledger) = (Locker::in_memory(), Ledger::default());

@@ -1,4 +1,4 @@
-//! How soon a change of the key is known here: to one who waits, and to one who holds.
+//! Measures how quickly a waiter or a holder notices a change to the lock's key.
 
 #![allow(unreachable_pub, reason = "a module of a program")]
 
@@ -10,12 +10,12 @@ use redlease::Locker;
 
 const TRIES: usize = 50;
 const TTL: Duration = Duration::from_secs(10);
-/// A crashed holder's key lives this long: past the first heartbeats.
+/// The TTL of a crashed holder's key, which is long enough to outlast the first heartbeats.
 const LIFE: Duration = Duration::from_millis(100);
-/// Long enough for a waiter or a holder to have asked Redis for notifications.
+/// Long enough for a waiter or a holder to subscribe to notifications.
 const A_MOMENT: Duration = Duration::from_millis(20);
 
-/// Measures, and prints the medians.
+/// Runs the measurements, and prints the median and the worst case for each.
 pub fn print(url: &str, prefix: &str) -> Result<(), Box<dyn Error>> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
@@ -31,10 +31,10 @@ pub fn print(url: &str, prefix: &str) -> Result<(), Box<dyn Error>> {
             expired.push(expiry(&locker, &mut foreign, &key).await?);
             stolen.push(theft(&locker, &mut foreign, &key).await?);
         }
-        println!("median and worst of {TRIES} tries, ms:");
-        row("a foreign DEL until a waiter has the lock", freed);
-        row("a crashed holder's expiry until a waiter has it", expired);
-        row("a theft until the holder's token fires", stolen);
+        println!("latency in ms, median and worst of {TRIES} tries:");
+        row("DEL by another client -> waiter has the lock", freed);
+        row("dead holder's key expires -> waiter has the lock", expired);
+        row("key is overwritten -> holder is notified", stolen);
         Ok(())
     })
 }
@@ -49,7 +49,7 @@ fn row(name: &str, mut times: Vec<Duration>) {
     );
 }
 
-/// From the end of `event` until a waiter has the lock.
+/// Measures how long a waiter takes to acquire the lock, from the `Instant` returned by `event`.
 async fn until_locked(
     locker: &Locker,
     key: &str,
@@ -87,7 +87,7 @@ async fn expiry(
     key: &str,
 ) -> Result<Duration, Box<dyn Error>> {
     let () = foreign.pset_ex(key, "foreign", LIFE.as_millis() as u64)?;
-    // The server counts from no later than this.
+    // The server has already started the TTL, so the key expires no later than this.
     let expires = Instant::now() + LIFE;
     until_locked(locker, key, async || Ok(expires)).await
 }

@@ -1,7 +1,8 @@
-//! How a lock behaves when many want it, on your own Redis.
+//! Measures how a lock performs under contention on your own Redis server.
 //!
-//! `cargo run --release --example contention` starts processes that contend for one key, and
-//! prints a table. It uses `REDIS_URL` if that is set, else a private redis-server from the PATH.
+//! `cargo run --release --example contention` starts several processes that compete for one key,
+//! and prints a table of results. It uses `REDIS_URL` if that is set, and starts a private
+//! `redis-server` otherwise.
 
 mod latency;
 mod worker;
@@ -25,7 +26,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     };
     let redis = Redis::find();
     let Some(url) = redis.single_server_url() else {
-        println!("This measures one server: set REDIS_URL to one, or install redis-server.");
+        println!("This example needs a single server: set REDIS_URL, or install redis-server.");
         return Ok(());
     };
     println!();
@@ -38,19 +39,17 @@ fn main() -> Result<(), Box<dyn Error>> {
         println!("{:34} {row}", case.name);
     }
     println!();
-    println!("mean, p99: from one holder's release to the next one's lock, ms");
-    println!("local:     the median of those within a process");
-    println!("foreign:   the median of those from one process to another; a bare request and its");
+    println!("mean, p99: handover time in ms, from one holder's release until the next acquires");
+    println!("local:     median handover time within a process");
+    println!("foreign:   median handover time between processes; for comparison, a plain round");
     println!(
-        "           answer (PING, idle connection) take {:.3} ms here",
+        "           trip (PING on an idle connection) takes {:.3} ms here",
         bare_request(&url)?.as_secs_f64() * 1e3
     );
-    println!("Jain:      fairness over all tasks; 1 is fair, 1/tasks is one task taking all");
-    println!(
-        "requests:  scripts that Redis ran for each lock that was acquired, from 20 % to 80 %"
-    );
-    println!("           of the time");
-    println!("held:      share of the time in which somebody had the lock");
+    println!("Jain:      fairness index; 1 is perfectly fair, 1/tasks means one task always wins");
+    println!("requests:  scripts that Redis ran per acquisition, measured between 20 % and 80 %");
+    println!("           of the run");
+    println!("held:      percentage of the time that the lock was held");
     println!();
     latency::print(&url, &redis.prefix())
 }
@@ -99,7 +98,7 @@ fn cases() -> Vec<Case> {
             none,
             millis(10),
         ),
-        case("the same without hand-over", 1, 64, none, none, none),
+        case("the same without handover", 1, 64, none, none, none),
         four_by_four(),
         awaited,
         case(
@@ -129,7 +128,7 @@ fn cases() -> Vec<Case> {
     ]
 }
 
-/// Runs the processes of a case, and returns its row of the table.
+/// Runs the worker processes for one case, and returns its row in the table.
 fn measure(
     url: &str,
     prefix: &str,
@@ -146,7 +145,7 @@ fn measure(
     for worker in &mut workers {
         worker.go()?;
     }
-    // The steady state: without the first, who finds nobody, and the last.
+    // Measure only the steady state, because there is less contention at the start and the end.
     std::thread::sleep(length / 5);
     let (from, before) = (worker::now(), scripts_run(url)?);
     std::thread::sleep(length * 3 / 5);
@@ -157,7 +156,7 @@ fn measure(
         worker.collect(process, &mut counts, &mut holds)?;
     }
     let acquired = if holds.is_empty() {
-        // Empty sections are counted only, and are all alike.
+        // Empty sections are counted but not timed, so assume that they are spread evenly.
         counts.iter().sum::<u64>() as f64 * (until - from) as f64 / length.as_nanos() as f64
     } else {
         let within = |hold: &&Hold| (from..until).contains(&hold.from);
@@ -208,7 +207,7 @@ fn row(counts: &[u64], mut holds: Vec<Hold>, requests: f64, length: Duration) ->
     )
 }
 
-/// So many per cent of the figures are smaller than this.
+/// Formats the given percentile of `figures`.
 fn quantile(figures: &mut [f64], percent: usize) -> String {
     figures.sort_by(f64::total_cmp);
     match figures.get(figures.len() * percent / 100) {
@@ -217,8 +216,8 @@ fn quantile(figures: &mut [f64], percent: usize) -> String {
     }
 }
 
-/// The median of what a request and its answer take on an idle machine: the least that a hand-off
-/// between processes can take.
+/// Returns the median round-trip time on an idle machine, which is a lower bound for a handover
+/// between processes.
 fn bare_request(url: &str) -> Result<Duration, Box<dyn Error>> {
     const TRIES: usize = 101;
     let mut connection = redis::Client::open(url)?.get_connection()?;
@@ -240,7 +239,7 @@ fn jain(counts: &[u64]) -> f64 {
     sum * sum / (counts.len() as f64 * squares)
 }
 
-/// How many scripts the server has run so far.
+/// Returns how many scripts the server has run so far.
 fn scripts_run(url: &str) -> Result<u64, Box<dyn Error>> {
     let mut connection = redis::Client::open(url)?.get_connection()?;
     let mut info = redis::cmd("INFO");
@@ -253,7 +252,7 @@ fn scripts_run(url: &str) -> Result<u64, Box<dyn Error>> {
     Ok(stats.lines().filter_map(calls).sum())
 }
 
-/// A process of this program that contends; ended with the value.
+/// A child process that competes for the lock. It is killed when this value is dropped.
 struct Worker {
     child: Child,
     output: BufReader<std::process::ChildStdout>,
@@ -282,7 +281,7 @@ impl Worker {
         if line.trim() == word {
             Ok(())
         } else {
-            Err(format!("a worker said {line:?} instead of {word:?}").into())
+            Err(format!("a worker printed {line:?} instead of {word:?}").into())
         }
     }
 
@@ -303,7 +302,7 @@ impl Worker {
             let line = line?;
             match line.split_once(' ') {
                 Some(("count", count)) => counts.push(count.parse()?),
-                _ => holds.push(Hold::parse(process, &line).ok_or("a worker is not understood")?),
+                _ => holds.push(Hold::parse(process, &line).ok_or("invalid worker output")?),
             }
         }
         let status = self.child.wait()?;

@@ -1,4 +1,4 @@
-//! One process that contends.
+//! A worker process that competes for the lock.
 
 #![allow(unreachable_pub, reason = "a module of a program")]
 
@@ -11,15 +11,15 @@ use redlease::{Lock, Locker};
 
 const CONNECT_WITHIN: Duration = Duration::from_secs(20);
 
-/// What each process does.
+/// The workload that each process runs.
 pub struct Load {
     pub tasks: usize,
     /// How long a task holds the lock.
     pub section: Duration,
-    /// How long it rests before it wants the lock again.
+    /// How long a task sleeps before it acquires the lock again.
     pub pause: Duration,
     pub handover: Duration,
-    /// Whether it waits for its release, instead of dropping the guard.
+    /// Whether a task awaits `unlock()` instead of dropping the guard.
     pub waits: bool,
 }
 
@@ -35,7 +35,7 @@ impl Load {
     }
 }
 
-/// When the lock was held, in nanoseconds of the clock that all processes share.
+/// An interval during which the lock was held, in nanoseconds on a clock shared by all processes.
 pub struct Hold {
     pub process: usize,
     pub from: u64,
@@ -43,7 +43,7 @@ pub struct Hold {
 }
 
 impl Hold {
-    /// Reads what a worker wrote.
+    /// Parses a line of a worker's output.
     pub fn parse(process: usize, line: &str) -> Option<Self> {
         let (from, until) = line.split_once(' ')?;
         Some(Self {
@@ -85,7 +85,7 @@ async fn contend(
     load: Arc<Load>,
     length: Duration,
 ) -> Result<(), Box<dyn Error>> {
-    // Many processes start at the same time.
+    // Use a generous timeout, because many processes start at the same time.
     let builder = Locker::builder().command_timeout(CONNECT_WITHIN);
     let locker = builder.connect(url).await?;
     let lock = locker.mutex(key).handover_for(load.handover);
@@ -118,7 +118,7 @@ async fn task(
         let guard = lock.lock().await?;
         count += 1;
         if load.section.is_zero() {
-            // Millions of these: they are counted, not recorded.
+            // There are millions of empty sections, so only count them.
             drop(guard);
             continue;
         }
@@ -142,7 +142,7 @@ pub fn now() -> u64 {
     time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
 }
 
-/// The wall clock, where the standard library has no other that all processes share.
+/// Falls back to the wall clock, the only clock in the standard library that all processes share.
 #[cfg(not(unix))]
 pub fn now() -> u64 {
     let time = std::time::UNIX_EPOCH.elapsed();
