@@ -101,6 +101,46 @@ impl Route {
     }
 }
 
+/// The state that a call carries from one attempt to the next.
+struct CallState<'a> {
+    call: ScriptCall<'a>,
+    choice: ConnectionChoice,
+    /// The connection for the next attempt.
+    connection: Arc<Connection>,
+    route: Route,
+    deadline: Instant,
+    /// How far failovers have extended the deadline.
+    extra_time: Duration,
+    /// The number of redirections since the last pause.
+    redirections: u32,
+    has_logged_in_again: bool,
+}
+
+impl<'a> CallState<'a> {
+    fn new(
+        call: ScriptCall<'a>,
+        choice: ConnectionChoice,
+        connection: Arc<Connection>,
+        deadline: Instant,
+    ) -> Self {
+        Self {
+            call,
+            choice,
+            connection,
+            route: Route::Direct,
+            deadline,
+            extra_time: Duration::ZERO,
+            redirections: 0,
+            has_logged_in_again: false,
+        }
+    }
+
+    /// The key that decides which server receives the call.
+    fn key(&self) -> &'a str {
+        self.call.keys[0]
+    }
+}
+
 impl Server {
     /// Calls a script that may run twice. If the connection turns out to be broken, as after the server
     /// has closed it for being idle, the call is repeated over another one (P13).
@@ -185,98 +225,153 @@ impl Server {
         }
     }
 
-    /// Calls a script over a connection, or over another if the server does not have the keys.
+    /// Calls a script on `connection`, or on another connection if the server does not run it and
+    /// there is a way to recover.
     pub(super) async fn call_over(
         &self,
-        mut connection: Arc<Connection>,
+        connection: Arc<Connection>,
         choice: ConnectionChoice,
         call: ScriptCall<'_>,
-        mut deadline: Instant,
+        deadline: Instant,
         mut on_progress: impl FnMut(CallProgress<'_>) + Send,
     ) -> Result<Reply, Failure> {
-        let mut route = Route::Direct;
-        let mut redirections = 0;
-        let mut has_logged_in_again = false;
-        let mut extra_time = Duration::ZERO;
+        let mut state = CallState::new(call, choice, connection, deadline);
+        // Rare steps are boxed, so that they do not enlarge the future of every request.
         loop {
-            if self.is_held_back(call.script) {
-                let time = self.time_for_failover(call.script);
-                (deadline, extra_time) = (deadline + time, extra_time + time);
-                Box::pin(self.router.wait_for_failover(deadline)).await?;
-                connection = self.router.get(call.keys[0], choice, deadline).await?;
+            if self.is_held_back(state.call.script) {
+                Box::pin(self.wait_for_new_master(&mut state)).await?;
             }
-            self.ensure_may_send(call.script, &connection)?;
-            on_progress(CallProgress::Sending(&connection));
+            let connection = &state.connection;
+            self.ensure_may_send(state.call.script, connection)?;
+            on_progress(CallProgress::Sending(connection));
             // P3: the lease counts from here, before the connection has the request.
             let sent = self.clock.now();
-            let failure = match self.send(&connection, call, sent, route, deadline).await {
+            let sending = self.send(connection, state.call, sent, state.route, state.deadline);
+            let failure = match sending.await {
                 Ok(value) => {
                     on_progress(CallProgress::Replied);
                     return Ok(Reply {
-                        connection,
+                        connection: state.connection,
                         sent,
-                        extra_time,
+                        extra_time: state.extra_time,
                         value,
                     });
                 }
                 Err(failure) => failure,
             };
-            if let Failure::Fault(fault) = &failure
-                && !has_logged_in_again
-                && connection.health.set_outdated_by(fault)
-            {
-                has_logged_in_again = true;
-                let key = call.keys[0];
-                let rest = deadline.saturating_duration_since(Instant::now());
-                let limit = deadline - TIME_AFTER_LOGIN.min(rest / 2);
-                let next = self.router.replacement_of(&connection, key, choice, limit);
-                match Box::pin(next).await {
-                    // The server checks the keys before it runs a script, so any call can be repeated.
-                    Some(next) if is_about_a_key(fault) => {
-                        on_progress(CallProgress::Refused);
-                        (connection, route) = (next, Route::Direct);
-                        continue;
-                    }
-                    // The script has run in part. A caller that may repeat it does so after a break.
-                    Some(_) => connection.health.set_broken("its user lacks a permission"),
-                    None => {}
-                }
-            }
-            // Rare steps are boxed, so that they do not enlarge the future of every request.
-            match failure {
-                // Retries would fail until the slot has moved.
-                Failure::NotNow(fault) if call.has_substitute && are_apart(&fault) => {
-                    return Err(Failure::Fault(Fault {
-                        permanent: true,
-                        ..fault
-                    }));
-                }
-                Failure::Redirected(ref to, _) if redirections < MAX_REDIRECTIONS => {
-                    on_progress(CallProgress::Refused);
-                    redirections += 1;
-                    route = Route::after(to);
-                    let key = call.keys[0];
-                    let next = self.router.follow(key, to, &connection, choice, deadline);
-                    connection = Box::pin(next).await?;
-                }
-                Failure::Redirected(..) | Failure::NotNow(_) => {
-                    on_progress(CallProgress::Refused);
-                    if !Box::pin(self.router.wait_to_retry(deadline)).await {
-                        return Err(failure);
-                    }
-                    redirections = 0;
-                    route = Route::Direct;
-                    connection = self.router.get(call.keys[0], choice, deadline).await?;
-                }
-                _ => {
-                    if let Failure::Fault(fault) = &failure {
-                        self.learn_of_slots(&connection, call.keys, fault)?;
-                    }
-                    let explained = name_refused_keys(&connection, call.keys, failure, deadline);
-                    return Err(Box::pin(explained).await);
-                }
-            }
+            let on_refused = || on_progress(CallProgress::Refused);
+            Box::pin(self.recover(&mut state, failure, on_refused)).await?;
         }
+    }
+
+    /// Waits for the current failover to finish, and switches to a connection to the master.
+    async fn wait_for_new_master(&self, state: &mut CallState<'_>) -> Result<(), Fault> {
+        let time = self.time_for_failover(state.call.script);
+        state.deadline += time;
+        state.extra_time += time;
+        self.router.wait_for_failover(state.deadline).await?;
+        let next = self.router.get(state.key(), state.choice, state.deadline);
+        state.connection = next.await?;
+        Ok(())
+    }
+
+    /// Prepares `state` for another attempt, or returns the error that the call fails with. Calls
+    /// `on_refused` first if it is going to retry, because the script is then known not to have run.
+    async fn recover(
+        &self,
+        state: &mut CallState<'_>,
+        failure: Failure,
+        on_refused: impl FnOnce() + Send,
+    ) -> Result<(), Failure> {
+        if let Failure::Fault(fault) = &failure
+            && let Some(next) = self.log_in_again(state, fault).await
+        {
+            on_refused();
+            (state.connection, state.route) = (next, Route::Direct);
+            return Ok(());
+        }
+        match failure {
+            // Retries would fail until the slot has moved.
+            Failure::NotNow(fault) if state.call.has_substitute && are_apart(&fault) => {
+                Err(Failure::Fault(Fault {
+                    permanent: true,
+                    ..fault
+                }))
+            }
+            Failure::Redirected(to, _) if state.redirections < MAX_REDIRECTIONS => {
+                on_refused();
+                self.follow_redirection(state, &to).await
+            }
+            Failure::Redirected(..) | Failure::NotNow(_) => {
+                on_refused();
+                self.back_off(state, failure).await
+            }
+            _ => Err(self.explain(state, failure).await),
+        }
+    }
+
+    /// Waits for a connection with fresh credentials if `fault` is a missing permission, at most
+    /// once per call. Returns that connection if the script can safely be sent again.
+    async fn log_in_again(
+        &self,
+        state: &mut CallState<'_>,
+        fault: &Fault,
+    ) -> Option<Arc<Connection>> {
+        if state.has_logged_in_again || !state.connection.health.set_outdated_by(fault) {
+            return None;
+        }
+        state.has_logged_in_again = true;
+        let time_left = state.deadline.saturating_duration_since(Instant::now());
+        let limit = state.deadline - TIME_AFTER_LOGIN.min(time_left / 2);
+        let (old, key) = (&state.connection, state.key());
+        let next = self.router.replacement_of(old, key, state.choice, limit);
+        let next = next.await?;
+        // The server checks the keys before it runs a script, so any call can be repeated.
+        if is_about_a_key(fault) {
+            return Some(next);
+        }
+        // Part of the script has run. Callers that may repeat it do so if the connection is broken.
+        old.health.set_broken("its user lacks a permission");
+        None
+    }
+
+    /// Switches to the cluster node named in a `MOVED` or `ASK` reply.
+    async fn follow_redirection(
+        &self,
+        state: &mut CallState<'_>,
+        to: &Redirection,
+    ) -> Result<(), Failure> {
+        state.redirections += 1;
+        state.route = Route::after(to);
+        let (key, from) = (state.key(), &state.connection);
+        let (choice, deadline) = (state.choice, state.deadline);
+        state.connection = self.router.follow(key, to, from, choice, deadline).await?;
+        Ok(())
+    }
+
+    /// Pauses while a cluster cannot serve the keys, then looks up their node again. Returns
+    /// `failure` if there is no time left for a retry.
+    async fn back_off(&self, state: &mut CallState<'_>, failure: Failure) -> Result<(), Failure> {
+        if !self.router.wait_to_retry(state.deadline).await {
+            return Err(failure);
+        }
+        state.redirections = 0;
+        state.route = Route::Direct;
+        let next = self.router.get(state.key(), state.choice, state.deadline);
+        state.connection = next.await?;
+        Ok(())
+    }
+
+    /// Adds the likely cause to a failure that is not retried, and records whether it shows that
+    /// the server assigns keys to slots.
+    async fn explain(&self, state: &CallState<'_>, failure: Failure) -> Failure {
+        let (connection, keys) = (&state.connection, state.call.keys);
+        if let Failure::Fault(fault) = &failure
+            && let Err(refusal) = self.learn_of_slots(connection, keys, fault)
+        {
+            return refusal.into();
+        }
+        name_refused_keys(connection, keys, failure, state.deadline).await
     }
 
     /// Acquires or releases a mutex in a batch. Returns `None` if nothing was done, and the caller has to
