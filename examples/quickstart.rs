@@ -22,8 +22,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     // Two lockers behave like two separate processes.
     let (alice, bob) = match redis.url() {
         Some(url) => (
-            connect(&url, "alice", &redis).await?,
-            connect(&url, "bob", &redis).await?,
+            connect(&url, "Alice", &redis).await?,
+            connect(&url, "Bob", &redis).await?,
         ),
         None => {
             let locker = Locker::in_memory();
