@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use redis::{ErrorKind, RedisError};
 
+use crate::util::escape::{Escaped, needs_escaping};
+
 /// Why a lock operation failed.
 ///
 /// ```
@@ -115,7 +117,7 @@ impl Error {
     pub(crate) fn invalid(key: Option<&Arc<str>>, problem: impl Into<String>) -> Self {
         Self::Invalid {
             key: key.cloned(),
-            problem: problem.into(),
+            problem: Escaped(problem.into()).to_string(),
             source: None,
         }
     }
@@ -156,6 +158,7 @@ impl fmt::Display for Error {
             Self::Taken { limit, .. } => format!("the lock is still taken after {limit:?}"),
             Self::Unavailable { server, .. } => format!("redis at {server} is unavailable"),
         };
+        let message = Escaped(message);
         match self.key() {
             Some(key) => write!(f, "lock {key:?}: {message}"),
             None => write!(f, "locker: {message}"),
@@ -285,6 +288,11 @@ impl fmt::Display for LostReason {
 /// It dereferences to the error itself, which can be downcast, for instance to
 /// [`redis::RedisError`](crate::redis::RedisError).
 ///
+/// If the message of that error contains control characters, for example from a lock name, the `Cause`
+/// prints them escaped, and [`source()`](std::error::Error::source) returns an error with the escaped
+/// message in place of the original. Errors returned by your own functions, such as a
+/// [credentials provider](crate::Builder::credentials), are passed on unchanged.
+///
 /// # Examples
 ///
 /// ```
@@ -306,12 +314,19 @@ pub struct Cause {
 
 impl Cause {
     pub(crate) fn new(cause: impl std::error::Error + Send + Sync + 'static) -> Self {
+        let error: Arc<dyn std::error::Error + Send + Sync> =
+            if cause.to_string().contains(needs_escaping) {
+                Arc::new(EscapedError(Box::new(cause)))
+            } else {
+                Arc::new(cause)
+            };
         Self {
-            error: Arc::new(cause),
+            error,
             reason: None,
         }
     }
 
+    /// Wraps an error of the user's code. It is not escaped, so that the user can downcast `source()`.
     pub(crate) fn boxed(cause: Box<dyn std::error::Error + Send + Sync>) -> Self {
         Self {
             error: Arc::from(cause),
@@ -341,7 +356,10 @@ impl Deref for Cause {
     type Target = dyn std::error::Error + Send + Sync;
 
     fn deref(&self) -> &Self::Target {
-        &*self.error
+        match self.error.downcast_ref() {
+            Some(EscapedError(original)) => &**original,
+            None => &*self.error,
+        }
     }
 }
 
@@ -358,6 +376,19 @@ impl fmt::Debug for Cause {
 impl fmt::Display for Cause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(&self.error, f)
+    }
+}
+
+/// Stands in for an error whose message contains control characters. It has no source, because the
+/// sources of the original would print the same text unescaped.
+#[derive(thiserror::Error)]
+#[error("{}", Escaped(.0))]
+struct EscapedError(Box<dyn std::error::Error + Send + Sync>);
+
+// The `Debug` output of a `RedisError` is its unescaped message.
+impl fmt::Debug for EscapedError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", Escaped(format_args!("{:?}", self.0)))
     }
 }
 

@@ -252,8 +252,6 @@ impl Lock {
         // A program that only asks `is_leader` would never see the error.
         if !matches!(error, Error::Closed { .. }) {
             let (name, owner) = self.names();
-            // The label may be what is invalid.
-            let owner = owner.escape_debug().to_string();
             let cause = cause_of(&error);
             emit(move || {
                 event!(

@@ -18,6 +18,7 @@ use crate::telemetry::is_debug;
 use crate::telemetry::metrics::fact::Fact;
 use crate::telemetry::metrics::{self, record};
 use crate::types::kind::Kind;
+use crate::util::escape::Escaped;
 
 /// A call that takes longer than this reports who has the lock, unless another call of this process
 /// that waits for the same key is doing so.
@@ -30,8 +31,8 @@ macro_rules! open {
             tracing::debug_span!(
                 target: TARGET,
                 $name,
-                lock = %$lock.key.name(),
-                owner = %$lock.label(),
+                lock = %Escaped($lock.key.name()),
+                owner = %Escaped($lock.label()),
                 fence = Empty,
                 waited = Empty,
             )

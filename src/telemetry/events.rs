@@ -33,8 +33,28 @@ const MAX_QUEUED: usize = 1024;
 
 /// Calls the macro of `tracing` for an event of this level and name. Users match on the name, so it
 /// never changes. `docs/observing.md` lists each event.
+///
+/// Subscribers print a `%` field as it is, so this macro escapes its control characters. Strings and `?`
+/// fields are escaped by the subscriber's own formatting.
 macro_rules! event {
     ($level:ident, $name:literal, $($event:tt)+) => {
+        $crate::telemetry::events::event! { @escape $level $name [] $($event)+ }
+    };
+    // The `@escape` rules move the input into the brackets, wrapping each `%` field on the way.
+    (@escape $level:ident $name:literal [$($done:tt)*] $field:ident = %$value:expr, $($rest:tt)+) => {
+        $crate::telemetry::events::event! {
+            @escape $level $name [$($done)* $field = %$crate::util::escape::Escaped(&$value),] $($rest)+
+        }
+    };
+    (@escape $level:ident $name:literal [$($done:tt)*] %$field:ident, $($rest:tt)+) => {
+        $crate::telemetry::events::event! {
+            @escape $level $name [$($done)*] $field = %$field, $($rest)+
+        }
+    };
+    (@escape $level:ident $name:literal [$($done:tt)*] $next:tt $($rest:tt)*) => {
+        $crate::telemetry::events::event! { @escape $level $name [$($done)* $next] $($rest)* }
+    };
+    (@escape $level:ident $name:literal [$($event:tt)+]) => {
         tracing::$level!(
             name: $name,
             target: $crate::telemetry::events::TARGET,

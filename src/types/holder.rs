@@ -111,8 +111,7 @@ impl Holder {
     /// Describes the holder for a log: by its owner label, or by an excerpt of another program's value.
     pub(crate) fn in_words(&self) -> String {
         if let Some(owner) = &self.owner {
-            // Anybody can write a value of our form, so the label may contain control characters.
-            return owner.replace(char::is_control, "\u{fffd}");
+            return owner.clone();
         }
         match (self.excerpt(), self.value.len()) {
             ("", length) => format!("{length} bytes"),
@@ -280,7 +279,6 @@ mod tests {
         let uuid = "550e8400-e29b-41d4-a716-446655440000";
         for (value, words) in [
             (format!("{uuid}:billing/7").as_str(), "billing/7"),
-            (&format!("{uuid}:a\nb"), "a\u{fffd}b"),
             (
                 &format!("{uuid}:{}", "x".repeat(963)),
                 "\"550e\"… of 1000 bytes",

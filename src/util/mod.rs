@@ -3,6 +3,7 @@
 pub(crate) mod backoff;
 pub(crate) mod clock;
 pub(crate) mod dns;
+pub(crate) mod escape;
 pub(crate) mod fork;
 pub(crate) mod owned_future;
 pub(crate) mod panic;

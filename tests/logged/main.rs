@@ -3,6 +3,7 @@
 #[path = "../common/mod.rs"]
 mod common;
 
+mod control_characters;
 mod event_limits;
 mod fencing_counter;
 mod no_pushes;
