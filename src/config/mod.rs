@@ -7,3 +7,4 @@ pub(crate) mod tls;
 pub(crate) mod url;
 mod url_options;
 mod url_parts;
+pub(crate) mod url_typos;

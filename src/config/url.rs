@@ -13,12 +13,17 @@ use crate::config::deployment_url::{FORMS, advice_on_several_servers};
 use crate::config::tls::{self, Certificates};
 use crate::config::url_options::problem_of;
 use crate::config::url_parts::ends_credentials;
+use crate::config::url_typos::is_mistyped;
 use crate::error::Error;
 use crate::telemetry::events::{emit, event};
 
 const FORM: &str = "the redis url is not usable: write redis://USER:PASSWORD@HOST:PORT/DATABASE, \
                     rediss://… for TLS, or unix:///PATH; in the user and the password, write / as \
                     %2F, ? as %3F, # as %23, @ as %40 and % as %25";
+
+const MISTYPED: &str = "the redis url has an option or a password in its host or path: write \
+                        redis://USER:PASSWORD@HOST:PORT/DATABASE or \
+                        unix:///PATH?user=USER&pass=PASSWORD";
 
 /// Parses a URL into the settings of a connection to its server.
 pub(crate) fn parse(url: &str, certificates: &Certificates) -> Result<ConnectionInfo, Error> {
@@ -51,10 +56,11 @@ pub(crate) fn parse(url: &str, certificates: &Certificates) -> Result<Connection
             return refuse(&problem);
         }
     }
+    let info = complete(info, protocol, certificates)?;
     if !ignored.is_empty() {
         report_ignored_options(info.addr().to_string());
     }
-    complete(info, protocol, certificates)
+    Ok(info)
 }
 
 /// The advice for a text that redis-rs does not accept as a URL.
@@ -70,12 +76,15 @@ fn advice_on_malformed(url: &str) -> String {
 }
 
 /// Completes the settings of a connection: sets its protocol, its certificates, and the password of
-/// a user who has none.
+/// a user who has none. Fails if a typo has moved a secret into the address.
 pub(crate) fn complete(
     info: ConnectionInfo,
     protocol: ProtocolVersion,
     certificates: &Certificates,
 ) -> Result<ConnectionInfo, Error> {
+    if is_mistyped(info.addr()) {
+        return refuse(MISTYPED);
+    }
     let info = certificates.apply(info)?;
     let mut settings = info.redis_settings().clone().set_protocol(protocol);
     let user = settings.username().unwrap_or_default();

@@ -11,5 +11,6 @@ mod observing;
 mod proxies;
 mod restart_grace;
 mod suitability;
+mod url_typos;
 mod urls;
 mod waiting_for_oneself;

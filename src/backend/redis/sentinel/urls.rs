@@ -6,6 +6,7 @@ use percent_encoding::percent_decode_str;
 use redis::{ConnectionAddr, ConnectionInfo, ProtocolVersion};
 
 use crate::config::url::has_port;
+use crate::config::url_typos::contains_option;
 use crate::error::Error;
 
 /// The default port for a sentinel.
@@ -61,6 +62,12 @@ impl Deployment {
             return refuse(
                 "that is not the name of a master: it is empty, or has an @, spaces or control \
                  characters",
+            );
+        }
+        if contains_option(&master) {
+            return refuse(
+                "the name of the master has an option in it: options follow a ? in a url, as in \
+                 redis+sentinel://:PASSWORD@HOST/MASTER?sentinel_password=PASSWORD",
             );
         }
         Ok(Self {

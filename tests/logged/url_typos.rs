@@ -1,0 +1,157 @@
+//! A typo in a URL must not turn a password into part of an address or of a master's name, because
+//! errors and events print those.
+
+#![cfg(unix)]
+
+use std::error::Error as _;
+use std::os::unix::fs::symlink;
+
+use redlease::redis::Client;
+use redlease::{Error, Locker};
+use testkit::Server;
+
+use crate::common::said;
+
+const SECRET: &str = "Tq58Fox";
+
+/// What may have been typed in place of the `?` before an option.
+const SEPARATORS: [&str; 15] = [
+    "", "&", ";", "#", "/", ",", ":", " ", "\n", "%3F", "&amp;", "/&", "&db=0&", "?db=0;", "??",
+];
+
+const OPTIONS: [&str; 8] = [
+    "pass=",
+    "password=",
+    "PASSWORD=",
+    "pwd=",
+    "auth=",
+    "user=ann&pass=",
+    "sentinel_password=",
+    "pass%3D",
+];
+
+/// Everything that a locker or the failure to create it prints. No address is connected to: one with a
+/// secret in its host would be sent to a name server.
+fn printed(outcome: &Result<Locker, Error>) -> String {
+    let mut text = format!("{outcome:?}");
+    if let Err(error) = outcome {
+        text += &format!(" {error} {:?}", error.source());
+    }
+    text
+}
+
+fn mistyped_options() -> impl Iterator<Item = String> {
+    let others = [
+        "&pas=",
+        ";secret=",
+        "&pass:",
+        "&pass",
+        ";password ",
+        "%3Fx=",
+    ];
+    let options = SEPARATORS
+        .into_iter()
+        .flat_map(|separator| OPTIONS.map(|option| [separator, option].concat()));
+    let options = options.chain(others.map(str::to_owned));
+    options.map(|option| format!("{option}{SECRET}"))
+}
+
+#[test]
+fn no_typo_before_an_option_reveals_its_value() {
+    said::listen();
+    let server = Server::start();
+    let (socket, port) = (server.socket().display().to_string(), server.port);
+    let host = format!("127.0.0.1:{port}");
+    let mut leaks = Vec::new();
+    let mut check = |url: &str, outcome: Result<Locker, Error>| {
+        if printed(&outcome).contains(SECRET) {
+            leaks.push(url.to_owned());
+        }
+    };
+    let builder = Locker::builder;
+    for option in mistyped_options() {
+        for server in [
+            format!("unix://{socket}"),
+            format!("redis+unix://{socket}"),
+            format!("redis://{host}"),
+            format!("redis://{host}/0"),
+            "redis://localhost".to_owned(),
+            "redis://ann@localhost".to_owned(),
+        ] {
+            let url = format!("{server}{option}");
+            check(&url, builder().connect_lazily(&url));
+            check(&url, builder().cluster_lazily([&url]));
+            check(&url, builder().quorum_lazily([&url, &url, &url]));
+            check(&url, builder().sentinel_lazily([&url, &url], "m"));
+            check(
+                &url,
+                builder().sentinel_lazily([format!("redis://{host}")], &url),
+            );
+            if let Ok(client) = Client::open(&*url) {
+                check(&url, builder().connect_client_lazily(client));
+            }
+        }
+        for deployment in [
+            format!("redis+sentinel://{host}/m"),
+            format!("redis+sentinel://{host}/m/1"),
+            format!("redis+sentinel://{host}"),
+            format!("redis-sentinel://{host}/1#m"),
+            format!("redis-sentinel://{host}?sentinelMasterId=m"),
+            format!("redis+cluster://{host},localhost"),
+            format!("redis-cluster://{host}?node=localhost"),
+            format!("redis+quorum://{host},127.0.0.1:1,localhost"),
+        ] {
+            let url = format!("{deployment}{option}");
+            check(&url, builder().connect_lazily(&url));
+        }
+        let master = format!("m{option}");
+        let sentinels = [format!("redis://{host}")];
+        check(&master, builder().sentinel_lazily(sentinels, &master));
+    }
+    leaks.dedup();
+    assert!(leaks.is_empty(), "{} leak: {leaks:?}", leaks.len());
+    assert_eq!(said::lines(&[SECRET]), [""; 0]);
+}
+
+#[tokio::test]
+async fn credentials_in_the_path_of_a_socket_are_invalid() {
+    let server = Server::start();
+    let socket = server.socket().display().to_string();
+    for url in [
+        format!("unix://{socket}&pass={SECRET}"),
+        format!("unix://{socket}&pass={SECRET}/x+y=="),
+        format!("unix:///:{SECRET}@{socket}"),
+        format!("unix:/ann:{SECRET}@{}", &socket[1..]),
+        format!("unix:///{SECRET}@{socket}"),
+    ] {
+        let outcome = Locker::connect(&url).await;
+        let text = printed(&outcome);
+        assert!(!text.contains(SECRET), "{url}: {text}");
+        assert!(matches!(outcome, Err(Error::Invalid { .. })), "{text}");
+        assert!(text.contains("unix:///PATH?"), "{text}");
+    }
+}
+
+#[tokio::test]
+async fn unusual_paths_and_master_names_still_work() {
+    let server = Server::start();
+    let folder = server.folder().display();
+    // These need not exist yet.
+    for path in [
+        "redis@6379.sock",
+        "jdk=8,os=linux/s",
+        "R&D/env=prod/s",
+        "passwords/a:b",
+    ] {
+        let locker = Locker::builder().connect_lazily(format!("unix://{folder}/{path}"));
+        assert!(printed(&locker).contains(path), "{locker:?}");
+    }
+    for name in ["env=prod", "R&D", "passport", "a;b"] {
+        let locker = Locker::builder().sentinel_lazily([server.url()], name);
+        assert!(printed(&locker).contains(name), "{locker:?}");
+    }
+    // A path that exists is not a typo.
+    symlink(server.socket(), server.folder().join("a&pass=b")).unwrap();
+    let url = format!("unix://{folder}/a&pass=b");
+    Locker::connect(url).await.expect("the socket exists");
+}
