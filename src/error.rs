@@ -1,4 +1,5 @@
-//! The public errors, `Error` and `Lost`, with their `Cause`; and `Fault`, the error of a backend.
+//! The public error types (`Error`, `Lost` and `Cause`), and `Fault`, the error type that backends
+//! use internally.
 
 use std::fmt;
 use std::io;
@@ -11,7 +12,7 @@ use redis::{ErrorKind, RedisError};
 
 use crate::util::escape::{Escaped, needs_escaping};
 
-/// Why a lock operation failed.
+/// An error returned by a lock operation.
 ///
 /// ```
 /// use redlease::{Error, Locker};
@@ -26,89 +27,105 @@ use crate::util::escape::{Escaped, needs_escaping};
 /// # }
 /// ```
 ///
-/// Each variant calls for a different reaction. A taken lock is an error only if it has a
-/// [`wait_limit`](crate::Lock::wait_limit).
+/// The variants are organized by what you should do about them. Finding a lock taken is only an
+/// error if you have set a [`wait_limit`](crate::Lock::wait_limit).
 ///
-/// [`source()`](std::error::Error::source) returns the cause, without errors that only repeat it. If a
-/// connection failed, that is the [`std::io::Error`]. The [`redis::RedisError`](crate::redis::RedisError)
-/// around it is in the field `source`: see [`Cause`].
+/// [`source()`](std::error::Error::source) returns the underlying cause, skipping any wrapper
+/// errors that have the same message. For a failed connection, this is the [`std::io::Error`]. If
+/// you need the [`redis::RedisError`](crate::redis::RedisError) that wraps it, use the variant's
+/// `source` field. See [`Cause`] for an example.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Error {
-    /// The [`Locker`](crate::Locker) was closed, or its watchdog has ended: make a new one.
+    /// The [`Locker`](crate::Locker) has been closed, or its watchdog has stopped. Create a new
+    /// locker to continue.
     #[non_exhaustive]
     Closed {
-        /// The key of the lock, where the operation had one.
+        /// The lock's key, if the operation involved one.
         key: Option<Arc<str>>,
     },
 
-    /// An option, a key, a URL, a PEM or the text of a lease is not usable, this kind of Redis does not
-    /// offer the call, a blocking call was made on the watchdog's thread, or the locker was made before
-    /// the process was forked: correct the call. Nothing was changed in Redis, except that `into_lease`
-    /// releases its lock.
+    /// The call is invalid, and needs to be fixed in your code or configuration.
+    ///
+    /// This is returned when:
+    ///
+    /// * An option, key, URL, PEM file or lease string is invalid.
+    /// * The operation is not supported on this kind of Redis deployment.
+    /// * A blocking method was called on the watchdog's thread.
+    /// * The process has forked, and the locker was created in the parent.
+    ///
+    /// Nothing was changed in Redis, except that a failed `into_lease` releases its lock.
     #[non_exhaustive]
     Invalid {
-        /// The key of the lock, where the operation had one.
+        /// The lock's key, if the operation involved one.
         key: Option<Arc<str>>,
-        /// Which value is wrong, and why.
+        /// A description of what is wrong.
         problem: String,
-        /// The cause, if the system reported the problem. The errors of parsers are left out, because they
-        /// may quote a secret.
+        /// The underlying error, if the problem was reported by the system. Parse errors are
+        /// omitted because they could contain a secret.
         source: Option<Cause>,
     },
 
-    /// The lease was lost: stop, and do not commit.
+    /// The lease was lost. Stop the work, and do not commit its results.
     Lost(Lost),
 
-    /// The pipeline of a [commit](crate::LockGuard::commit) was run, but a command failed, or the
-    /// replies do not convert into the requested type: correct the pipeline or the data. The other
-    /// commands took effect.
+    /// The pipeline passed to [`commit`](crate::LockGuard::commit) ran, but one of its commands
+    /// failed or the replies could not be converted to the requested type.
+    ///
+    /// The other commands in the pipeline did take effect. Fix the pipeline or the data that it
+    /// uses.
     #[non_exhaustive]
     Pipeline {
-        /// The key of the lock.
+        /// The lock's key.
         key: Option<Arc<str>>,
-        /// Which commands failed and why, or what does not convert: a `redis::RedisError`.
+        /// A `redis::RedisError` that describes the failed commands or the failed conversion.
         source: Cause,
     },
 
-    /// The server refuses permanently (authentication, permissions, the type of a key), or a certificate
-    /// is rejected: a retry fails until somebody changes the server, the credentials or the
-    /// URL.
+    /// The server returned a permanent error, or a TLS certificate was rejected.
     ///
-    /// Acquiring is also refused if the lock's fencing counter is not a number, or is too close to 2^53. The
-    /// error names the counter. Delete it; the tokens then continue from the clock.
+    /// Typical causes are failed authentication, missing permissions and a key of the wrong type.
+    /// Retrying will not help until the server, the credentials or the URL are changed.
+    ///
+    /// Acquiring a lock also fails with this error if its fencing counter is not a number or is too
+    /// close to 2^53. The error includes the name of the counter. Delete that key, and fencing
+    /// tokens will continue from the current time.
     #[non_exhaustive]
     Refused {
-        /// The key of the lock, where the operation had one.
+        /// The lock's key, if the operation involved one.
         key: Option<Arc<str>>,
         /// The server's address, without credentials.
         server: Arc<str>,
-        /// What the server said.
+        /// The error that the server returned.
         source: Cause,
     },
 
-    /// Others had the lock, or were ahead in its queue, until the [`wait_limit`](crate::Lock::wait_limit)
-    /// was over: skip the work, or try again later.
+    /// The [`wait_limit`](crate::Lock::wait_limit) elapsed while the lock was still held, or while
+    /// other waiters were still ahead in the queue. Skip the work, or try again later.
     #[non_exhaustive]
     Taken {
-        /// The key of the lock; the first one for a lock on several keys, whichever of them was taken.
+        /// The lock's key. If the lock covers several keys, this is always the first one,
+        /// regardless of which was taken.
         key: Option<Arc<str>>,
-        /// The wait limit of the lock.
+        /// The lock's wait limit.
         limit: Duration,
     },
 
-    /// The server could not be reached, or did not answer in time: try again later.
+    /// The server was unreachable or did not respond in time. Try again later.
     ///
-    /// The request may have been carried out all the same; a key that it set is cleaned up in the
-    /// background, or by its TTL. Right after a link has become slower, a call whose time limit is
-    /// shorter than the new round trip can fail in this way, until one reply has been measured.
+    /// The server may still have executed the request. If that set a key, the key is removed in the
+    /// background or expires after its TTL.
+    ///
+    /// You can also get this error right after a sudden increase in network latency, if the call's
+    /// time limit is shorter than the new round-trip time. This stops once the locker has measured
+    /// a reply at the new latency.
     #[non_exhaustive]
     Unavailable {
-        /// The key of the lock, where the operation had one.
+        /// The lock's key, if the operation involved one.
         key: Option<Arc<str>>,
         /// The server's address, without credentials.
         server: Arc<str>,
-        /// The last error.
+        /// The error from the last attempt.
         source: Cause,
     },
 }
@@ -128,7 +145,7 @@ impl Error {
         }
     }
 
-    /// Returns the key of the lock that the error is about, if it is about one.
+    /// Returns the key of the lock that this error relates to, if any.
     #[must_use]
     pub fn key(&self) -> Option<&str> {
         match self {
@@ -149,7 +166,7 @@ impl fmt::Display for Error {
             Self::Closed { .. } => "the locker is closed".to_owned(),
             Self::Invalid { problem, .. } => problem.clone(),
             Self::Lost(lost) => return fmt::Display::fmt(lost, f),
-            Self::Pipeline { .. } => "the pipeline was run, but its result is an error".to_owned(),
+            Self::Pipeline { .. } => "the pipeline ran, but returned an error".to_owned(),
             Self::Refused { server, source, .. } => match source.reason {
                 Some(reason) => format!("redis at {server} refuses the request: {reason}"),
                 None => format!("redis at {server} refuses the request"),
@@ -185,13 +202,13 @@ impl From<Lost> for Error {
     }
 }
 
-/// The error for a lost lease: the caller no longer has the lock.
+/// An error indicating that a lease was lost, so the caller no longer holds the lock.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
 /// let lock = redlease::Locker::in_memory().mutex("lock:nightly");
 /// let guard = lock.lock().await?;
-/// lock.force_release().await?; // by an operator
+/// lock.force_release().await?; // for example, from an admin tool
 /// guard.lost().cancelled().await;
 /// let lost = guard.ensure_held().expect_err("the key was removed");
 /// assert_eq!(lost.key(), "lock:nightly");
@@ -199,8 +216,8 @@ impl From<Lost> for Error {
 /// # Ok(()) }
 /// ```
 ///
-/// If the lease expired because renewals failed, [`source()`](std::error::Error::source) returns the
-/// error of the last one.
+/// If the lease expired because it could not be renewed, [`source()`](std::error::Error::source)
+/// returns the error from the last renewal attempt.
 #[derive(Clone, Debug)]
 pub struct Lost {
     key: Arc<str>,
@@ -217,13 +234,13 @@ impl Lost {
         }
     }
 
-    /// Returns the key of the lock.
+    /// Returns the lock's key.
     #[must_use]
     pub fn key(&self) -> &str {
         &self.key
     }
 
-    /// Returns why the lease was lost.
+    /// Returns the reason the lease was lost.
     #[must_use]
     pub fn reason(&self) -> LostReason {
         self.reason
@@ -243,29 +260,33 @@ impl std::error::Error for Lost {
     }
 }
 
-/// Why a lease was lost.
+/// The reason a lease was lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum LostReason {
-    /// The [`Locker`](crate::Locker) was closed, or its watchdog ended, while the guard
-    /// was alive.
+    /// The [`Locker`](crate::Locker) was closed, or its watchdog stopped, while the guard still
+    /// existed.
     Closed,
-    /// This process is a fork of the one that acquired the lock, which still has it.
+    /// This process was forked from the one that acquired the lock. The parent process still holds
+    /// it.
     Forked,
-    /// The lease was not renewed in time, and its local deadline passed. If the last renewal
-    /// failed, its error is the [`source()`](std::error::Error::source) of [`Lost`].
+    /// The lease reached its local deadline without being renewed. If the last renewal attempt
+    /// failed, its error is available as the [`source()`](std::error::Error::source) of [`Lost`].
     Expired,
-    /// The guard was held for as long as [`Lock::max_hold`](crate::Lock::max_hold) allows. The key
-    /// stays in Redis until the guard is dropped or its TTL is over, so that the holder has time to stop.
+    /// The guard reached the time limit set by [`Lock::max_hold`](crate::Lock::max_hold). To give
+    /// the holder time to stop, the key stays in Redis until the guard is dropped or the TTL
+    /// expires.
     MaxHold,
-    /// The key is gone from Redis: deleted, flushed, evicted, or lost in a failover. For a writer or
-    /// several permits, it may be the key of their weights that is gone. Such a holder notices at its next
-    /// request; until then, readers or other holders of permits can get in beside it.
+    /// The key no longer exists in Redis. It was deleted, flushed, evicted or lost in a failover.
+    ///
+    /// For a writer or a holder of several permits, this can also mean that the companion key that
+    /// records each holder's share is gone. The holder notices this at its next request. Until
+    /// then, readers or other permit holders can acquire the lock alongside it.
     Removed,
-    /// The key holds another value: another holder has the lock.
+    /// The key contains a different value, which means that the lock has another holder.
     Stolen,
-    /// The campaign of a [`Term`](crate::Term) has stepped down, resigned, or was dropped. A guard is never
-    /// lost for this reason.
+    /// The [`Term`](crate::Term) ended because its campaign stepped down, resigned or was dropped.
+    /// A guard is never lost for this reason.
     Released,
 }
 
@@ -274,19 +295,19 @@ impl fmt::Display for LostReason {
         f.write_str(match self {
             Self::Closed => "the locker was closed",
             Self::Expired => "it was not renewed in time",
-            Self::Forked => "it belongs to the process that this one was forked from",
-            Self::MaxHold => "it was held for the longest time allowed",
-            Self::Released => "its campaign has given it up",
+            Self::Forked => "it belongs to the parent of this forked process",
+            Self::MaxHold => "the max_hold limit was reached",
+            Self::Released => "the campaign released it",
             Self::Removed => "the key was removed from redis",
-            Self::Stolen => "another holder's value is in the key",
+            Self::Stolen => "the key now belongs to another holder",
         })
     }
 }
 
-/// The cause of an [`Error`](crate::Error) or of a lost lease. Clones share it.
+/// The underlying cause of an [`Error`](crate::Error) or a lost lease.
 ///
-/// It dereferences to the error itself, which can be downcast, for instance to
-/// [`redis::RedisError`](crate::redis::RedisError).
+/// This type dereferences to the underlying error, which you can downcast to a concrete type such
+/// as [`redis::RedisError`](crate::redis::RedisError). Clones share the same error.
 ///
 /// If the message of that error contains control characters, for example from a lock name, the `Cause`
 /// prints them escaped, and [`source()`](std::error::Error::source) returns an error with the escaped
@@ -334,13 +355,13 @@ impl Cause {
         }
     }
 
-    /// Returns the cause without the errors around it that only repeat its text, as the errors of
-    /// `redis` do.
+    /// Returns the underlying error, skipping wrappers that have the same message as their source.
+    /// Errors from the `redis` crate often do.
     fn without_repeats(&self) -> &(dyn std::error::Error + 'static) {
         let mut error: &(dyn std::error::Error + 'static) = &*self.error;
         let text = error.to_string();
         while let Some(source) = error.source().filter(|source| source.to_string() == text) {
-            // Some sources are wrapped in an `Arc`, where the user's downcast would not find them.
+            // Unwrap sources that are inside an `Arc`, or the user's downcast would fail.
             error = match source.downcast_ref::<Arc<dyn std::error::Error + Send + Sync>>() {
                 Some(shared) => &**shared,
                 None => source,
@@ -350,8 +371,8 @@ impl Cause {
     }
 }
 
-// `Cause` does not implement `Error`: `source()` must return the error inside, so that a downcast finds
-// its type.
+// `Cause` deliberately does not implement `Error`. `source()` has to return the inner error so that
+// users can downcast it.
 impl Deref for Cause {
     type Target = dyn std::error::Error + Send + Sync;
 
@@ -363,7 +384,7 @@ impl Deref for Cause {
     }
 }
 
-// A cause is never changed, so a panic cannot leave it half-written.
+// A `Cause` is immutable, so a panic cannot leave it in an inconsistent state.
 impl UnwindSafe for Cause {}
 impl RefUnwindSafe for Cause {}
 
@@ -392,8 +413,9 @@ impl fmt::Debug for EscapedError {
     }
 }
 
-/// Why a server refuses, for the message of [`Error::Refused`]. Most programs log that message without its
-/// source. The words are ours, so they show no secret.
+/// A short explanation to include in the message of [`Error::Refused`], since most programs log the
+/// message without its source. We use fixed strings rather than the server's reply so that the
+/// message cannot leak a secret.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum RefusalReason {
     NoPassword,
@@ -413,18 +435,19 @@ impl fmt::Display for RefusalReason {
             Self::WrongPassword => "the user or the password is wrong",
             Self::NoPermission => "the user lacks a permission",
             Self::MissingCommand => "a command is forbidden or missing",
-            Self::ProtectedMode => "it takes only local connections",
-            Self::Tls => "a certificate or a setting of TLS is rejected",
-            Self::WrongUrl => "the url does not fit the server",
+            Self::ProtectedMode => "it only accepts local connections",
+            Self::Tls => "a certificate or TLS setting was rejected",
+            Self::WrongUrl => "the url does not match the server's configuration",
             Self::WrongType => "a key is in use for something else",
         })
     }
 }
 
-/// What a backend returns when it has no usable reply. The request may have been carried out.
+/// The error that a backend returns when it did not get a usable reply. The server may still have
+/// executed the request.
 #[derive(Clone, Debug)]
 pub(crate) struct Fault {
-    /// A retry cannot help.
+    /// `true` if retrying will not help.
     pub(crate) permanent: bool,
     /// The server's address, without credentials.
     pub(crate) server: Arc<str>,
@@ -432,7 +455,7 @@ pub(crate) struct Fault {
 }
 
 impl Fault {
-    /// Makes a fault that a retry cannot cure.
+    /// Creates a fault that should not be retried.
     pub(crate) fn permanent(
         server: &Arc<str>,
         cause: impl std::error::Error + Send + Sync + 'static,
@@ -443,7 +466,7 @@ impl Fault {
         }
     }
 
-    /// Makes a fault after which the request is worth repeating.
+    /// Creates a fault that is worth retrying.
     pub(crate) fn temporary(
         server: &Arc<str>,
         cause: impl std::error::Error + Send + Sync + 'static,
@@ -455,7 +478,7 @@ impl Fault {
         }
     }
 
-    /// Makes a fault of either class, for a caller that has classified the cause at run time.
+    /// Creates a permanent or temporary fault, for callers that decide which at run time.
     pub(crate) fn new(
         is_permanent: bool,
         server: &Arc<str>,
@@ -467,19 +490,19 @@ impl Fault {
         }
     }
 
-    /// Makes the temporary fault of a server whose reply came too late, or was of no use.
+    /// Creates a temporary fault for a reply that was late or unusable.
     pub(crate) fn no_reply(server: &Arc<str>, message: &'static str) -> Self {
         Self::temporary(server, io::Error::new(io::ErrorKind::TimedOut, message))
     }
 
-    /// Makes the fault for a key that holds other data than its lock expects. `with_lock` tells this from
-    /// other refusals by the kind of the I/O error.
+    /// Creates a fault for a key that holds a different type of data than the lock expects.
+    /// `with_lock` relies on the I/O error kind to distinguish this from other permanent errors.
     pub(crate) fn wrong_type(server: &Arc<str>, text: String) -> Self {
         let cause = io::Error::new(io::ErrorKind::InvalidInput, text);
         Self::permanent(server, cause).because(RefusalReason::WrongType)
     }
 
-    /// Sets the reason that the message of the error names, if the fault is permanent.
+    /// Sets the reason to show in the error message. It is only shown for permanent faults.
     pub(crate) fn because(mut self, reason: impl Into<Option<RefusalReason>>) -> Self {
         self.cause.reason = reason.into();
         self
@@ -489,18 +512,17 @@ impl Fault {
         self.cause.reason
     }
 
-    /// Whether the server or a proxy has replied, with an error.
+    /// Returns `true` if the fault is an error reply from the server or a proxy.
     pub(crate) fn is_error_reply(&self) -> bool {
         self.cause.downcast_ref().is_some_and(is_reply)
     }
 
-    /// Whether the request has run, but too few replicas have confirmed it (P14).
+    /// Returns `true` if the request ran, but too few replicas confirmed it (P14).
     pub(crate) fn is_unconfirmed(&self) -> bool {
         self.cause.is::<TooFewReplicas>()
     }
 
-    /// Converts the fault into the error for the caller. `key` is the key of the lock, if the call
-    /// had one.
+    /// Converts the fault into a public error. `key` is the lock's key, if the call involved one.
     pub(crate) fn into_error(self, key: Option<&Arc<str>>) -> Error {
         let key = key.cloned();
         if self.permanent {
@@ -519,7 +541,7 @@ impl Fault {
     }
 }
 
-/// The cause of a fault if too few replicas have confirmed a write.
+/// The error for a write that too few replicas confirmed.
 #[derive(Debug, thiserror::Error)]
 #[error("only {confirmed} of {required} replicas confirmed within {timeout:?}")]
 pub(crate) struct TooFewReplicas {
@@ -528,7 +550,7 @@ pub(crate) struct TooFewReplicas {
     pub(crate) timeout: Duration,
 }
 
-/// Whether the error is a reply of the server or a proxy.
+/// Returns `true` if the error is a reply from the server or a proxy.
 pub(crate) fn is_reply(error: &RedisError) -> bool {
     matches!(error.kind(), ErrorKind::Server(_) | ErrorKind::Extension)
 }
@@ -540,7 +562,7 @@ mod tests {
 
     use super::*;
 
-    /// The text of each error, as programs print them.
+    /// Returns the message of each error in the source chain.
     fn chain(error: &(dyn std::error::Error + 'static)) -> Vec<String> {
         let mut said = vec![error.to_string()];
         let mut error = error.source();

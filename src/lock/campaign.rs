@@ -1,4 +1,5 @@
-//! `Campaign` and `Term`: leader election, as a task of the watchdog that acquires a lock again and again.
+//! Leader election. A `Campaign` is a task on the watchdog's thread that acquires a lock in a loop,
+//! and each time it holds the lock is a `Term`.
 
 use std::error::Error as _;
 use std::fmt;
@@ -26,27 +27,32 @@ use crate::util::owned_future::OwnedFuture;
 use crate::util::panic::catch_panic;
 use crate::watchdog::{Awaited, is_exiting};
 
-/// The shortest time from the start of one acquisition to that of the next, however soon terms end. Also the
-/// pause after a step down, in which a program that exits is not elected again.
+/// The minimum time between the starts of two attempts, no matter how quickly terms end. This is
+/// also the delay after stepping down, which keeps a program that is about to exit from being
+/// re-elected.
 const MIN_ROUND: Duration = Duration::from_millis(100);
-/// The pause after Redis has refused the lock, on average.
+/// The average delay before retrying after Redis returns a permanent error.
 const PAUSE_AFTER_REFUSAL: Duration = Duration::from_secs(1);
-/// How often a campaign reports that it is refused.
+/// How often a campaign logs that Redis is refusing its requests.
 const REPORT_REFUSAL_EVERY: Duration = Duration::from_secs(60);
 
-/// A candidate for leader. Made by [`Lock::campaign`].
+/// A candidate in a leader election.
 ///
-/// The leader is whoever holds the lock. A campaign waits for the lock and holds it; after a loss it gets in
-/// line again. It outlasts any outage, and [refusals](Self::elected) of Redis. It ends only by
-/// [`resign`](Self::resign), by its drop, or when the locker is [closed](crate::Locker::close). Candidates of
-/// different lockers are elected in the order of their arrival, with the exceptions of
-/// [P11](crate::guide::promises). A campaign for a [permit](crate::Locker::permit) makes as many leaders as there are permits.
+/// This type is created by [`Lock::campaign`]. The leader is the candidate that holds the lock. A
+/// campaign waits for the lock, holds it for as long as it can, and rejoins the queue if it loses
+/// it. It survives Redis outages of any length, as well as [permanent errors](Self::elected). It
+/// only ends when you call [`resign`](Self::resign), drop it, or [close](crate::Locker::close) the
+/// locker.
 ///
-/// Give the lock the candidate's address as its [`owner`](Lock::owner), and followers learn it from a
-/// [`Watch`](crate::Watch).
+/// Candidates from different lockers are elected in FIFO order, with the exceptions listed under
+/// [promise P11](crate::guide::promises). If you campaign for a semaphore
+/// [permit](crate::Locker::permit), there can be as many leaders as there are permits.
 ///
-/// The campaign runs on the locker's background thread: it needs no runtime, and goes on whether or not
-/// anybody waits for it. Like a [`Lock`], it keeps that thread alive.
+/// To let followers find the leader, set the lock's [`owner`](Lock::owner) label to the candidate's
+/// address. Followers can then read it with a [`Watch`](crate::Watch).
+///
+/// A campaign runs on the locker's background thread. It does not need a runtime, and it keeps
+/// running even if no task is waiting on it. Like a [`Lock`], it keeps that thread alive.
 ///
 /// # Examples
 ///
@@ -58,12 +64,12 @@ const REPORT_REFUSAL_EVERY: Duration = Duration::from_secs(60);
 ///     let campaign = locker.mutex("lock:leader").owner("10.0.0.7:8080").campaign();
 ///     loop {
 ///         let term = match campaign.elected().await {
-///             Err(Error::Refused { .. }) => continue, // the next call tries again, after a pause
+///             Err(Error::Refused { .. }) => continue, // the next call retries after a delay
 ///             term => term?,
 ///         };
 ///         let ended = term.ended();
 ///         tokio::select! {
-///             biased; // the token first, so that the work takes no step after the term
+///             biased; // poll the token first, so that no work is done after the term ends
 ///             () = ended.cancelled() => {}
 ///             () = lead(term.fencing_token()) => return campaign.resign().await,
 ///         }
@@ -73,68 +79,75 @@ const REPORT_REFUSAL_EVERY: Duration = Duration::from_secs(60);
 ///
 /// # Options
 ///
-/// | option of the lock | in a campaign |
+/// The lock's options have the following effects on a campaign:
+///
+/// | option | effect |
 /// |---|---|
-/// | [`ttl`](Lock::ttl) | how long there is no leader after a crash. It also sets the [outage that a term survives](crate::guide::choosing#choosing-a-ttl) |
-/// | [`max_hold`](Lock::max_hold) | the longest term. The lock is then released at once, and the candidate gets in line again |
-/// | [`auto_renew(false)`](Lock::auto_renew) | a term ends one TTL after its start, or after the last [`Term::renew`] |
-/// | [`hold_at_least`](Lock::hold_at_least) | the shortest time from one election to the next. If a term ends earlier, nobody leads until then, although a watch still shows the last leader |
-/// | [`wait_limit`](Lock::wait_limit), [`outage_limit`](Lock::outage_limit) | no effect |
+/// | [`ttl`](Lock::ttl) | How long there is no leader after the leader crashes. It also determines [how long an outage a term can survive](crate::guide::choosing#choosing-a-ttl). |
+/// | [`max_hold`](Lock::max_hold) | The maximum length of a term. When it is reached, the lock is released immediately and the candidate rejoins the queue. |
+/// | [`auto_renew(false)`](Lock::auto_renew) | A term ends one TTL after it started, or one TTL after the last call to [`Term::renew`]. |
+/// | [`hold_at_least`](Lock::hold_at_least) | The minimum time between two elections. If a term ends sooner, there is no leader for the rest of that time, although a watch still shows the previous one. |
+/// | [`wait_limit`](Lock::wait_limit), [`outage_limit`](Lock::outage_limit) | No effect. |
 ///
 /// # Dropping
 ///
-/// Dropping a campaign ends its term, and then releases the lock as [a dropped
-/// guard](LockGuard#dropping) does; a follower leaves the queue. Stop the leader's work first, because the
-/// next leader does not wait for it.
+/// If the candidate is the leader, dropping the campaign ends its term and then releases the lock,
+/// in the same way as [dropping a guard](LockGuard#dropping). Stop the leader's work first, because
+/// the next leader will not wait for it. If the candidate is a follower, it leaves the queue.
 ///
 /// # Limits
 ///
-/// Those of [a guard](LockGuard#limits): a leader that was paused may continue after another was elected,
-/// and a failover of Redis can lose the lock. If that could do damage, check the
-/// [`fencing_token`](Term::fencing_token) where the data is stored. In a fork, a campaign of the parent
-/// never leads.
+/// A campaign has the same [limits as a guard](LockGuard#limits). A paused leader may resume after
+/// another one has been elected, and Redis can lose the lock in a failover. If that could cause
+/// damage, have your database check the [`fencing_token`](Term::fencing_token). A campaign that is
+/// inherited by a forked child process never becomes the leader there.
 ///
-/// A locker can have thousands of campaigns. So that they do not delay its renewals, at most 64 requests of
-/// campaigns and watches are under way at a time. Each follower sends a heartbeat a second: if the locker
-/// cannot keep up with that, followers lose their places in the queue, and are elected later.
+/// A locker can run thousands of campaigns. To keep them from delaying renewals, campaigns and
+/// watches are limited to a total of 64 requests in flight. Each follower sends one heartbeat per
+/// second. If the locker cannot keep up with that, followers lose their place in the queue and take
+/// longer to be elected.
 ///
-/// A custom waker must not drop the campaign from within `wake`: while the locker closes, that can deadlock.
-/// The wakers of tokio never do.
+/// If you implement your own waker, do not drop the campaign from inside `wake`, because that can
+/// deadlock while the locker is closing. Tokio's wakers never do this.
 #[doc(alias = "election", alias = "leader")]
 #[must_use = "dropping the campaign ends it: bind it to a name"]
 pub struct Campaign {
     status: SharedStatus,
-    /// `None` once the campaign was stopped, or if it could not begin.
+    /// `None` if the campaign has been stopped or failed to start.
     candidacy: Option<OwnedFuture>,
-    // Dropped last, so that the last handle of a locker waits for the release.
+    // Must be dropped last, so that if this is the locker's last handle, it waits for the release.
     pub(crate) lock: Lock,
 }
 
-/// One period in which a [`Campaign`] leads. Dropping this does not end it.
+/// A period during which a [`Campaign`] is the leader.
+///
+/// This type is returned by [`Campaign::elected`]. Dropping it does not end the term.
 #[derive(Clone)]
 pub struct Term {
     pub(crate) lease: Arc<Lease>,
-    /// Leads to the guard while the term lasts. A term keeps neither the lock nor the locker.
+    /// Provides access to the guard during the term. A `Term` does not keep the lock or the locker
+    /// alive.
     status: watch::Receiver<Status>,
 }
 
 enum Status {
     Following,
     Leading(Leadership),
-    /// Until the next attempt begins. Nobody has been told, so the campaign goes on.
+    /// Redis refused the last attempt. No caller has seen the error yet, so the campaign will
+    /// retry.
     Refused(Error),
-    /// `elected` has returned the refusal, and its caller may have given up. A leader that does no work would
-    /// keep all others from leading, so the next attempt waits for the next call.
+    /// `elected` has returned the error, so its caller may have given up. An idle leader would
+    /// block every other candidate, so we don't retry until `elected` is called again.
     Paused(Error),
-    /// Final.
+    /// The campaign has ended. This state is permanent.
     Over(Error),
 }
 
 struct Leadership {
     guard: LockGuard,
-    /// The token of the guard's end. Once that has fired, the candidacy drops the guard.
+    /// The guard's `ended` token. Once it is cancelled, the candidacy drops the guard.
     ended: CancellationToken,
-    /// After a step down, the exit of the process waits for the guard to be dropped and released.
+    /// After a step down, these make process exit wait until the guard is dropped and released.
     awaited: Vec<Awaited>,
 }
 
@@ -142,10 +155,10 @@ struct Leadership {
 struct SharedStatus(watch::Sender<Status>);
 
 impl Lock {
-    /// Stands for leader, from now until the [`Campaign`] is dropped.
+    /// Starts a campaign to become the leader. It runs until the returned [`Campaign`] is dropped.
     ///
-    /// Returns at once. Errors, such as an invalid option, are returned by [`Campaign::elected`], and reported
-    /// in `tracing`.
+    /// This method returns immediately. Any errors, such as an invalid option, are logged with
+    /// `tracing` and returned by [`Campaign::elected`].
     ///
     /// # Examples
     ///
@@ -175,12 +188,16 @@ impl Lock {
         }
     }
 
-    /// The candidacy has a handle of the locker. The campaign owns the future so that this handle is never
-    /// the last: on the watchdog's thread, its drop could not wait for the release.
+    /// Spawns the task that runs the campaign.
+    ///
+    /// The future holds a handle to the locker. It must never be the last handle, because dropping
+    /// that on the watchdog's thread could not wait for the release. To ensure this, the `Campaign`
+    /// owns the future.
     fn spawn_candidacy(&self, status: &SharedStatus) -> OwnedFuture {
         let lock = self.clone().outage_limit(MAX_DURATION);
         let (candidacy, task) = OwnedFuture::new(lock.stand(status.clone()));
-        // The task is dropped when the watchdog ends, and nobody must wait for it then (D2).
+        // The task is dropped when the watchdog stops. Mark the campaign as over then, so that
+        // callers of `elected` don't wait forever (D2).
         let closed = Status::Over(Error::closed(self.key.name()));
         let on_end = scopeguard::guard(status.clone(), |status| drop(status.replace(closed)));
         self.handle.spawn(async move {
@@ -190,14 +207,14 @@ impl Lock {
         candidacy
     }
 
-    /// Acquires the lock, and again after each loss, until there is an error that does not pass.
+    /// Acquires the lock, and reacquires it after each term, until a fatal error occurs.
     async fn stand(self, status: SharedStatus) {
         let refusal_warning = Throttle::every(REPORT_REFUSAL_EVERY);
         let error = loop {
             let mut next_round = Instant::now() + MIN_ROUND;
             let acquisition = Acquisition::begin(self.kind);
             let outcome = self.acquire(Wait::Campaign).await;
-            // A span would call the subscriber on the watchdog's thread (D3).
+            // Don't use a span, because it would call the subscriber on the watchdog's thread (D3).
             acquisition.end(&self, &Span::none(), &outcome);
             match acquired(outcome) {
                 Ok(guard) => {
@@ -206,7 +223,8 @@ impl Lock {
                     }
                 }
                 Err(Error::Unavailable { .. }) => {}
-                // An operator can end a refusal: a user or a sentinel's master is often set up late.
+                // Keep going, because an operator can fix this. Redis users and Sentinel masters
+                // are often configured after the application has started.
                 Err(error @ Error::Refused { .. }) => {
                     let now = Instant::now();
                     if refusal_warning.allows_at((), now.into_std()) {
@@ -226,9 +244,10 @@ impl Lock {
         self.end_campaign(&status, error);
     }
 
-    /// Holds a guard until its term ends. Returns whether the leader has stepped down.
+    /// Holds the guard until the term ends. Returns `true` if the leader stepped down.
     async fn lead(&self, guard: LockGuard, status: &SharedStatus) -> bool {
-        // From here on, the guard's drop fires the end tokens of its lease, as `Term` needs.
+        // Calling `ended` makes the guard cancel its lease's end tokens on drop, which `Term`
+        // relies on.
         let ended = guard.ended();
         status.replace(Status::Leading(Leadership {
             guard,
@@ -240,8 +259,8 @@ impl Lock {
         let Some(former) = former.filter(|former| !former.guard.is_lost()) else {
             return false;
         };
-        // The next round begins in the queue: in a quorum, a first attempt could get its votes before the
-        // candidate whose turn it is.
+        // Start the next round in the queue. On a quorum, trying to acquire directly could win the
+        // votes ahead of the candidate whose turn it is.
         for held in former.guard.lock.leases() {
             self.handle.table.mark_contended(&held.state);
         }
@@ -249,7 +268,7 @@ impl Lock {
     }
 
     fn end_campaign(&self, status: &SharedStatus, error: Error) {
-        // A program that only asks `is_leader` would never see the error.
+        // Log the error, because a program that only calls `is_leader` would never see it.
         if !matches!(error, Error::Closed { .. }) {
             let (name, owner) = self.names();
             let cause = cause_of(&error);
@@ -260,7 +279,7 @@ impl Lock {
                     lock = %name,
                     %owner,
                     %cause,
-                    "a campaign has ended by an error"
+                    "a campaign ended with an error"
                 );
             });
         }
@@ -288,33 +307,42 @@ fn cause_of(error: &Error) -> String {
 }
 
 impl Campaign {
-    /// Returns whether this candidate leads now: a readiness flag.
+    /// Returns `true` if this candidate is currently the leader. This is suitable for a readiness
+    /// check.
     ///
-    /// Like [`LockGuard::is_lost`], it compares the clock with the lease's deadline, without I/O. So it is
-    /// `false` from the deadline on, even if the runtime is blocked or the process was suspended.
+    /// Like [`LockGuard::is_lost`], this compares the current time with the lease's deadline and
+    /// does no I/O. It returns `false` as soon as the deadline passes, even if the runtime is
+    /// blocked or the process was suspended.
     #[must_use]
     pub fn is_leader(&self) -> bool {
         !self.lock.handle.is_forked() && self.status.0.borrow().guard().is_some()
     }
 
-    /// Waits until this candidate leads, and returns its term. Returns at once if it leads already.
+    /// Waits until this candidate is the leader, and returns its current term.
     ///
-    /// Any number of callers may wait; all get the same term. A term that has ended is never returned.
+    /// If it is already the leader, this method returns immediately. Any number of tasks can wait
+    /// at the same time, and they all get the same term. It never returns a term that has already
+    /// ended.
     ///
     /// # Cancel safety
     ///
-    /// The campaign goes on after a cancelled call.
+    /// This method is cancel safe. Cancelling it does not stop the campaign.
     ///
     /// # Errors
     ///
-    /// [`Error::Refused`] if Redis refuses the lock, for instance for a wrong password. The campaign then
-    /// pauses, so that a program which gives up on this error is never elected. The next call resumes it, and
-    /// waits for the next attempt, which comes about a second after the last. A campaign whose refusal no call
-    /// has returned goes on by itself.
+    /// Returns [`Error::Refused`] if Redis returns a permanent error, for example because the
+    /// password is wrong. Returning this error pauses the campaign, so that a program that gives up
+    /// at this point is never elected. Calling this method again resumes the campaign and waits for
+    /// its next attempt, which happens about a second after the previous one. If the error is never
+    /// returned to a caller, the campaign keeps retrying on its own.
     ///
-    /// Any other error means that the campaign is over, and each further call returns it again:
-    /// [`Error::Invalid`] for an invalid option or key, or in a fork, and [`Error::Closed`] if the locker is
-    /// closed. An outage is no error; it is reported in `tracing`.
+    /// Any other error means that the campaign has ended, and every later call returns the same
+    /// error:
+    ///
+    /// * [`Error::Invalid`] if the key or an option is invalid, or if the process has forked.
+    /// * [`Error::Closed`] if the locker has been closed.
+    ///
+    /// A Redis outage does not cause an error. It is only logged with `tracing`.
     pub async fn elected(&self) -> Result<Term, Error> {
         self.lock.handle.check_process(Some(self.lock.key.name()))?;
         self.status.resume();
@@ -326,17 +354,19 @@ impl Campaign {
             if let Some(lease) = lease {
                 return Ok(Term { lease, status });
             }
-            // Cannot fail: `self` has a sender.
+            // This cannot fail, because `self` holds a sender.
             let _ = status.changed().await;
         }
     }
 
-    /// Ends the present term, and gets in line again behind the candidates that wait. Does nothing for a
-    /// follower.
+    /// Ends the current term and rejoins the queue behind any waiting candidates. This has no
+    /// effect if the candidate is not the leader.
     ///
-    /// When this returns, the term has ended; the lock is released in the background. Stop the leader's work
-    /// first, because the next leader does not wait for it. If nobody else waits, this candidate is elected
-    /// again after 100 ms, for a new term. To leave for good, [`resign`](Self::resign).
+    /// The term has ended by the time this method returns, and the lock is released in the
+    /// background. Stop the leader's work first, because the next leader will not wait for it.
+    ///
+    /// If no other candidate is waiting, this one is elected for a new term after 100 ms. To leave
+    /// the election permanently, call [`resign`](Self::resign).
     ///
     /// # Examples
     ///
@@ -353,8 +383,9 @@ impl Campaign {
         if self.lock.handle.is_forked() {
             return;
         }
-        // The candidacy drops the guard, before it asks again. If this thread did, the candidacy could be
-        // waiting by then, and get the lock by handover, ahead of other processes.
+        // Let the candidacy drop the guard before its next attempt. If we dropped it here, the
+        // candidacy might already be waiting, and would get the lock by handover ahead of other
+        // processes.
         let mut lease = None;
         self.status.change(|status| {
             lease = status.lease();
@@ -370,22 +401,29 @@ impl Campaign {
         }
     }
 
-    /// Ends the campaign. A leader's term ends first; then the call releases the lock and waits for the
-    /// reply, so that the next candidate leads at once. A follower leaves the queue in the background.
+    /// Ends the campaign.
+    ///
+    /// If the candidate is the leader, this ends its term, releases the lock and waits for Redis to
+    /// confirm, so that the next candidate can take over immediately. If it is a follower, it
+    /// leaves the queue in the background.
     ///
     /// # Cancel safety
     ///
-    /// A cancelled call does the same as dropping the campaign.
+    /// Cancelling this call is equivalent to dropping the campaign.
     ///
     /// # Errors
     ///
-    /// [`Error::Unavailable`] or [`Error::Refused`] if Redis returned no usable reply to the release. The
-    /// campaign is over all the same, and the watchdog keeps retrying; at the latest, the TTL frees the
-    /// lock. [`Error::Invalid`] in a fork. A term that was lost before is no error.
+    /// Returns [`Error::Unavailable`] or [`Error::Refused`] if Redis did not send a usable reply to
+    /// the release. The campaign still ends. The watchdog keeps retrying the release, and at worst
+    /// the key expires after its TTL.
+    ///
+    /// Returns [`Error::Invalid`] if the process has forked. It is not an error if the term had
+    /// already been lost.
     ///
     /// # Panics
     ///
-    /// Outside of a tokio runtime with I/O and time enabled.
+    /// Panics if called outside of a tokio runtime, or if the runtime does not have I/O and time
+    /// enabled.
     pub async fn resign(mut self) -> Result<(), Error> {
         self.lock.handle.check_process(Some(self.lock.key.name()))?;
         let Some(guard) = self.stop() else {
@@ -397,10 +435,10 @@ impl Campaign {
         }
     }
 
-    /// Stops standing. Returns the guard if the candidate leads.
+    /// Stops the campaign. Returns the guard if the candidate is the leader.
     fn stop(&mut self) -> Option<LockGuard> {
         let closed = Error::closed(self.lock.key.name());
-        // First, so that the candidacy cannot put another guard there.
+        // Set the status first, so that the candidacy cannot store another guard.
         let leadership = self.status.replace(Status::Over(closed));
         self.candidacy = None;
         leadership.map(|leadership| leadership.guard)
@@ -410,7 +448,7 @@ impl Campaign {
 impl Drop for Campaign {
     fn drop(&mut self) {
         if self.lock.handle.is_forked() {
-            // Stopping takes locks, which another thread may have held at the fork.
+            // Stopping locks mutexes, which another thread may have held when the process forked.
             mem::forget(self.candidacy.take());
         } else {
             self.stop();
@@ -419,7 +457,7 @@ impl Drop for Campaign {
 }
 
 impl Status {
-    /// The guard of a term that has not ended.
+    /// Returns the guard of the current term, unless that term has ended.
     fn guard(&self) -> Option<&LockGuard> {
         let Self::Leading(Leadership { guard, ended, .. }) = self else {
             return None;
@@ -433,8 +471,8 @@ impl Status {
 }
 
 impl SharedStatus {
-    /// Sets the status, unless the campaign is over. Returns the leadership that has no place any more, if
-    /// there is one, so that its guard is dropped outside of the channel's lock.
+    /// Sets the status, unless the campaign is over. If that leaves a `Leadership` unused, it is
+    /// returned so that its guard is dropped outside of the channel's lock.
     fn replace(&self, mut status: Status) -> Option<Leadership> {
         self.change(|current| {
             let is_over = matches!(current, Status::Over(_));
@@ -449,7 +487,8 @@ impl SharedStatus {
         }
     }
 
-    /// Returns the error of a campaign that is refused or over. A refused one is paused by that.
+    /// Returns the error if the campaign was refused or is over. Taking the error of a refused
+    /// campaign pauses it.
     fn take_error(&self) -> Result<(), Error> {
         let mut outcome = Ok(());
         self.change(|status| {
@@ -474,7 +513,8 @@ impl SharedStatus {
         });
     }
 
-    /// Ends a refusal before the next attempt. If a caller has been told of it, waits for the next call.
+    /// Clears a refusal before the next attempt. If the error has been returned to a caller, this
+    /// waits until `elected` is called again.
     async fn follow_unless_paused(&self) {
         self.change(|status| {
             if let Status::Refused(_) = status {
@@ -483,89 +523,97 @@ impl SharedStatus {
             false
         });
         let is_resumed = |status: &Status| !matches!(status, Status::Paused(_));
-        // Cannot fail: `self` is a sender.
+        // This cannot fail, because `self` is a sender.
         let _ = self.0.subscribe().wait_for(is_resumed).await;
     }
 
-    /// Changes the status in one step. `change` returns whether to wake those that wait.
+    /// Updates the status atomically. `change` returns whether to wake the waiting tasks.
     fn change(&self, change: impl FnOnce(&mut Status) -> bool) {
         catch_panic(|| self.0.send_if_modified(change));
     }
 }
 
 impl Term {
-    /// Returns a number that is larger for each later term, of whichever candidate: see
-    /// [`LockGuard::fencing_token`].
+    /// Returns this term's fencing token, which increases with every term, regardless of which
+    /// candidate is elected. See [`LockGuard::fencing_token`].
     #[must_use]
     pub fn fencing_token(&self) -> u64 {
         self.lease.fence()
     }
 
-    /// Returns a token that fires when the term ends, for whatever reason: give it to the leader's tasks.
+    /// Returns a token that is cancelled when the term ends for any reason. Pass it to the tasks
+    /// that do the leader's work.
     ///
-    /// Like [`LockGuard::ended`], it fires before the next leader is elected, unless the process is paused
-    /// or somebody removes the key. Cancelling it affects neither the term nor any other token.
+    /// As with [`LockGuard::ended`], the token is cancelled before the next leader is elected,
+    /// unless the process is paused or another client removes the key. Cancelling it yourself has
+    /// no effect on the term or on tokens from other calls.
     #[must_use]
     pub fn ended(&self) -> CancellationToken {
         self.lease.end_token()
     }
 
-    /// Returns whether the term is over, by the clock: see [`Campaign::is_leader`]. Once `true`, it stays
-    /// `true`, even if the candidate is elected again.
+    /// Returns `true` if the term has ended.
+    ///
+    /// Like [`Campaign::is_leader`], this checks the clock and does no I/O. Once it has returned
+    /// `true`, it always will, even if the candidate is elected again.
     #[must_use]
     pub fn has_ended(&self) -> bool {
         self.lease.is_lost() || self.ended().is_cancelled()
     }
 
-    /// Asks Redis now whether this term lasts, and extends it to a full TTL: see [`LockGuard::renew`].
+    /// Checks with Redis that this term is still valid, and resets its lease to the full TTL. See
+    /// [`LockGuard::renew`].
     ///
-    /// With [`auto_renew(false)`](Lock::auto_renew), call it after each step of the work. A leader whose
-    /// work hangs then loses its term after one TTL.
+    /// If you set [`auto_renew(false)`](Lock::auto_renew) and call this after each step of your
+    /// work, a leader that hangs will lose its term after one TTL.
     ///
     /// # Cancel safety
     ///
-    /// As for [`LockGuard::renew`].
+    /// This method has the same cancel safety as [`LockGuard::renew`].
     ///
     /// # Errors
     ///
-    /// [`Error::Lost`] if the term has ended, even if the candidate leads again. Otherwise as for
-    /// [`LockGuard::renew`].
+    /// Returns [`Error::Lost`] if this term has ended, even if the candidate has since been
+    /// re-elected. Otherwise, the errors are the same as for [`LockGuard::renew`].
     ///
     /// # Panics
     ///
-    /// Outside of a tokio runtime with I/O and time enabled.
+    /// Panics if called outside of a tokio runtime, or if the runtime does not have I/O and time
+    /// enabled.
     pub async fn renew(&self) -> Result<(), Error> {
         let outcome = self.with_guard(|guard| guard.lock.renew())?.await;
         self.with_guard(|_| outcome)?
     }
 
-    /// Runs a pipeline in Redis if the lock of this term is still ours there; otherwise nothing is written.
-    /// [`LockGuard::commit`] has the details and limits.
+    /// Runs a Redis pipeline, but only if this term still holds the lock. See [`LockGuard::commit`]
+    /// for details and limits.
     ///
-    /// A call that is under way when the term ends may still write, but never after the next leader was
-    /// elected.
+    /// A call that is in progress when the term ends may still write, but never after the next
+    /// leader has been elected.
     ///
     /// # Cancel safety
     ///
-    /// As for [`LockGuard::commit`].
+    /// This method has the same cancel safety as [`LockGuard::commit`].
     ///
     /// # Errors
     ///
-    /// [`Error::Lost`] if the term has ended, even if the candidate leads again. Otherwise as for
-    /// [`LockGuard::commit`].
+    /// Returns [`Error::Lost`] if this term has ended, even if the candidate has since been
+    /// re-elected. Otherwise, the errors are the same as for [`LockGuard::commit`].
     ///
     /// # Panics
     ///
-    /// Outside of a tokio runtime with I/O and time enabled.
+    /// Panics if called outside of a tokio runtime, or if the runtime does not have I/O and time
+    /// enabled.
     pub async fn commit<T: FromRedisValue>(&self, pipeline: &Pipeline) -> Result<T, Error> {
         let commit = self.with_guard(|guard| guard.lock.commit(pipeline))?;
         convert_replies(self.lease.key().name(), pipeline, commit.await?)
     }
 
-    /// Calls `begin` with the guard of this term, unless the term has ended. The campaign cannot drop the
-    /// guard meanwhile, so `begin` must not wait.
+    /// Calls `begin` with this term's guard, unless the term has ended. `begin` must not block,
+    /// because the campaign cannot drop the guard until it returns.
     pub(crate) fn with_guard<T>(&self, begin: impl FnOnce(&LockGuard) -> T) -> Result<T, Lost> {
-        // In a fork the lease is lost, and the status must not be locked.
+        // Check the lease first. In a forked child it is always lost, which keeps us from locking
+        // the status.
         if !self.lease.is_lost()
             && let Some(guard) = self.status.borrow().guard()
             && Arc::ptr_eq(guard.lock.lease(), &self.lease)
@@ -597,7 +645,7 @@ impl fmt::Debug for Term {
     }
 }
 
-// A panic in the user's code leaves both consistent: see the same impls for `Locker`.
+// A panic in user code cannot leave either type inconsistent. See the same impls for `Locker`.
 impl UnwindSafe for Campaign {}
 impl RefUnwindSafe for Campaign {}
 impl UnwindSafe for Term {}

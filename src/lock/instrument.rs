@@ -1,4 +1,4 @@
-//! Reports each acquisition: opens its span, and emits its events and metrics.
+//! Instrumentation for acquiring a lock: spans, events and metrics.
 
 use std::future::pending;
 use std::pin::pin;
@@ -20,11 +20,11 @@ use crate::telemetry::metrics::{self, record};
 use crate::types::kind::Kind;
 use crate::util::escape::Escaped;
 
-/// A call that takes longer than this reports who has the lock, unless another call of this process
-/// that waits for the same key is doing so.
+/// A call that waits longer than this logs who holds the lock, unless another call in this process
+/// is already doing that for the same key.
 const REPORT_WAIT_AFTER: Duration = Duration::from_millis(50);
 
-/// Opens a span. Its fields `fence` and `waited` are filled in when the lock is acquired.
+/// Opens a span. The `fence` and `waited` fields are recorded once the lock is acquired.
 macro_rules! open {
     ($name:literal, $lock:ident) => {
         Span::open(|| {
@@ -40,10 +40,10 @@ macro_rules! open {
     };
 }
 
-/// A call that is acquiring a lock, for events and metrics.
+/// Tracks a call that is acquiring a lock, for events and metrics.
 pub(crate) struct Acquisition {
     kind: Kind,
-    /// `None` if neither events nor metrics are on.
+    /// `None` if both events and metrics are disabled.
     began: Option<Instant>,
 }
 
@@ -56,7 +56,8 @@ impl Acquisition {
         }
     }
 
-    /// Reports the outcome of the call, in its span. An error causes no event, because the caller gets it.
+    /// Reports the outcome of the call in its span. Errors are not logged, since they are returned
+    /// to the caller.
     pub(crate) fn end(self, lock: &Lock, span: &Span, outcome: &Result<Option<LockGuard>, Error>) {
         let Some(waited) = self.record(outcome.as_ref().map(Option::as_ref)) else {
             return;
@@ -88,14 +89,14 @@ impl Acquisition {
                     lock = %name,
                     %owner,
                     ?waited,
-                    "the lock was not acquired: others have it"
+                    "the lock was not acquired because it is taken"
                 );
             }),
             Err(_) => {}
         }
     }
 
-    /// Reports the outcome of the adoption of a lease.
+    /// Reports the outcome of adopting a lease.
     pub(crate) fn end_adoption(self, outcome: &Result<LockGuard, Error>) {
         self.record(outcome.as_ref().map(Some));
         let Ok(guard) = outcome else { return };
@@ -105,13 +106,14 @@ impl Acquisition {
         });
     }
 
-    /// Records how the call ended. Returns how long it took, if events or metrics are on.
+    /// Records the outcome in the metrics. Returns how long the call took, if events or metrics are
+    /// enabled.
     fn record(&self, outcome: Result<Option<&LockGuard>, &Error>) -> Option<Duration> {
         let kind = self.kind;
         let waited = self.began?.elapsed();
         record(match outcome {
             Ok(Some(_)) => Fact::Acquired { kind, waited },
-            // A lease that was lost could not be adopted: others have the lock, or had it.
+            // Adopting a lost lease counts as refused: the lock has, or had, another holder.
             Ok(None) | Err(Error::Lost(_)) => Fact::Refused(kind),
             Err(_) => Fact::Failed(kind),
         });
@@ -126,7 +128,7 @@ impl Drop for Acquisition {
 }
 
 impl Lock {
-    /// Opens the span of a call.
+    /// Opens the span for a call to `method`.
     pub(crate) fn span(&self, method: Method) -> Span {
         match method {
             Method::Lock => open!("lock", self),
@@ -136,7 +138,7 @@ impl Lock {
         }
     }
 
-    /// Acquires the lock, in a span with the name of the method.
+    /// Acquires the lock inside a span named after `method`.
     pub(super) async fn acquire_in_span(
         &self,
         method: Method,
@@ -147,7 +149,8 @@ impl Lock {
         span.within(acquisition).await
     }
 
-    /// Acquires the lock, and records the outcome in metrics and in `span`, which the caller has entered.
+    /// Acquires the lock, and records the outcome in the metrics and in `span`. The caller must
+    /// have entered the span.
     pub(super) async fn acquire_and_record(
         &self,
         span: &Span,
@@ -163,8 +166,8 @@ impl Lock {
         outcome
     }
 
-    /// Acquires the lock, and reports who has it if the call has to wait. That takes a request, so this
-    /// is only for calls whose span is open.
+    /// Acquires the lock, and logs who holds it if the call has to wait. This costs an extra
+    /// request, so only use it when the call's span is enabled.
     pub(crate) async fn acquire_reporting_wait(
         &self,
         wait: Wait,
@@ -172,11 +175,11 @@ impl Lock {
         if matches!(wait, Wait::TryOnce | Wait::TryOnceChecked) {
             return self.acquire(wait).await;
         }
-        // Boxed, so that it does not enlarge the future of a call that reports nothing.
+        // Box this future so that it does not increase the size of calls that log nothing.
         let report = Box::pin(async {
             sleep(REPORT_WAIT_AFTER).await;
             let state = self.handle.table.get(self.key.name());
-            // Kept while the call waits, so that a call that began a moment later does not ask again.
+            // Keep `query` alive while we wait, so that later calls do not repeat the request.
             let query = state.and_then(|state| state.begin_holder_query());
             if query.is_some() {
                 self.report_waiting().await;
@@ -184,15 +187,15 @@ impl Lock {
             pending::<()>().await;
         });
         let acquisition = Box::pin(self.acquire(wait));
-        // Not `tokio::select!`, which polls nothing if the task has used up its budget: the first poll
-        // takes the caller's place in the queue (P11).
+        // Don't use `tokio::select!` here, because it polls nothing once the task has exhausted its
+        // coop budget. The first poll is what reserves the caller's place in the queue (P11).
         match select(acquisition, report).await {
             Either::Left((outcome, _)) => outcome,
             Either::Right(_) => unreachable!("the report does not end"),
         }
     }
 
-    /// Asks who has the lock, and emits the event that says so.
+    /// Looks up who holds the lock and emits the `waiting` event.
     async fn report_waiting(&self) {
         let holders = self.query_holders().await.unwrap_or_default();
         let Some(first) = holders.holders.first() else {
@@ -214,12 +217,12 @@ impl Lock {
         });
     }
 
-    /// Returns the key and the owner label, which each event names.
+    /// Returns the key and the owner label, which are included in every event.
     pub(super) fn names(&self) -> (Arc<str>, Arc<str>) {
         (Arc::clone(self.key.name()), Arc::clone(self.label()))
     }
 
-    /// Returns the owner label of this lock's holders.
+    /// Returns the owner label used by this lock.
     fn label(&self) -> &Arc<str> {
         let owner = self.owner.as_deref();
         owner.unwrap_or(&self.handle.settings.owner).label()

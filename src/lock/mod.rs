@@ -996,7 +996,7 @@ fn warn_of_name_clash(name: &Arc<str>, other: &str) {
             "key_collision",
             %lock,
             other,
-            "a lock has the name of a key that another lock needs for itself: rename one of them"
+            "a lock's name collides with a companion key of another lock: rename one of the locks"
         );
     });
 }

@@ -1,20 +1,20 @@
-//! Emits events for `tracing`.
+//! Emits `tracing` events.
 //!
-//! A subscriber is the user's code: it may be slow, and it may panic. So no lock depends on a
-//! subscriber:
+//! A subscriber is user code, so it may be slow or panic. These rules keep it from affecting any
+//! lock:
 //!
-//! * On the watchdog's thread, events are forwarded to a separate thread, which calls the subscriber in
-//!   order. If [`MAX_QUEUED`] events are waiting, or that thread cannot be spawned, further events are
-//!   dropped.
-//! * On any other thread the subscriber is called in place. Callers emit an event after everything that
-//!   it reports is done, and hold no lock.
-//! * If the subscriber panics, only the event is lost.
-//! * A [`Span`] is opened, entered and left on the caller's thread only, and only if a subscriber wants
-//!   it.
+//! * Events from the watchdog's thread are forwarded to a dedicated thread, which passes them to
+//!   the subscriber in order. Events are dropped if [`MAX_QUEUED`] are already waiting, or if that
+//!   thread cannot be spawned.
+//! * On all other threads, the subscriber is called directly. Callers must finish the work that an
+//!   event reports before emitting it, and must not hold a mutex.
+//! * If the subscriber panics, only that event is lost.
+//! * A [`Span`] is only opened, entered and exited on the caller's thread, and only if a subscriber
+//!   is interested in it.
 //!
-//! An event repeats the fields of our span, for subscribers that show no spans, or none of the span's
-//! level. The event's parent is the span around ours, so that other subscribers do not show the fields
-//! twice.
+//! Events repeat the fields of our span, because some subscribers do not print spans or filter ours
+//! out by level. To keep other subscribers from printing those fields twice, an event's parent is
+//! the span that encloses ours.
 
 use std::cell::RefCell;
 use std::sync::mpsc::{SyncSender, sync_channel};
@@ -25,14 +25,14 @@ use crate::util::panic::catch_panic;
 
 pub(crate) use crate::telemetry::span::{Span, event_parent};
 
-/// The target of all events and spans, which users filter by.
+/// The target of all our events and spans. Users filter on it.
 pub(crate) const TARGET: &str = "redlease";
 
-/// How many forwarded calls may wait for their thread.
+/// The maximum number of calls that can be queued for a forwarding thread.
 const MAX_QUEUED: usize = 1024;
 
-/// Calls the macro of `tracing` for an event of this level and name. Users match on the name, so it
-/// never changes. `docs/observing.md` lists each event.
+/// Emits a `tracing` event with the given level and name. Users match on event names, so they must
+/// never change. Every event is listed in `docs/observing.md`.
 ///
 /// Subscribers print a `%` field as it is, so this macro escapes its control characters. Strings and `?`
 /// fields are escaped by the subscriber's own formatting.
@@ -59,7 +59,7 @@ macro_rules! event {
             name: $name,
             target: $crate::telemetry::events::TARGET,
             parent: $crate::telemetry::events::event_parent(),
-            // The usual subscribers do not print the name.
+            // Repeat the name as a field, because common subscribers do not print it.
             event = $name,
             $($event)+
         )
@@ -67,8 +67,8 @@ macro_rules! event {
 }
 pub(crate) use event;
 
-/// Like [`event!`], for an event about a lease. The third argument is the `HeldLease`, whose lock, owner
-/// and fencing token become fields.
+/// Like [`event!`], but for events about a lease. The third argument is a `HeldLease`, which
+/// provides the `lock`, `owner` and `fence` fields.
 macro_rules! lease_event {
     ($level:ident, $name:literal, $held:ident, $($event:tt)+) => {
         $crate::telemetry::events::event! {
@@ -84,31 +84,31 @@ macro_rules! lease_event {
 pub(crate) use lease_event;
 
 thread_local! {
-    /// Set on a thread whose events are forwarded.
+    /// Set on threads whose events are forwarded.
     static FORWARDER: RefCell<Option<Forwarder>> = const { RefCell::new(None) };
 }
 
-/// From now on, forwards the events of the current thread to a thread of their own.
+/// Starts forwarding the current thread's events to a dedicated thread.
 pub(crate) fn forward() {
     FORWARDER.set(Some(Forwarder::new("redlease-events")));
 }
 
-/// Emits an event, in place or on the thread that events are forwarded to. `event` must call [`event!`]
-/// and do nothing else, because it may be dropped.
+/// Emits an event, either directly or on the forwarding thread. The closure may be dropped without
+/// running, so it must do nothing but call [`event!`].
 pub(crate) fn emit(event: impl FnOnce() + Send + 'static) {
     run_or_forward(&FORWARDER, event);
 }
 
-/// Like [`emit`], for an event of the level DEBUG. If no subscriber wants that level, no thread is
-/// started.
+/// Like [`emit`], but for DEBUG events. This avoids starting the forwarding thread when that level
+/// is disabled.
 pub(crate) fn emit_debug(event: impl FnOnce() + Send + 'static) {
     if is_debug() {
         emit(event);
     }
 }
 
-/// Runs a call into a subscriber or recorder, and catches its panic. If the current thread has a
-/// `forwarder`, the call runs on the forwarder's thread, and otherwise in place.
+/// Runs a call into a subscriber or recorder, catching any panic. If the current thread has a
+/// `forwarder`, the call runs on the forwarder's thread. Otherwise, it runs directly.
 pub(crate) fn run_or_forward(
     forwarder: &'static LocalKey<RefCell<Option<Forwarder>>>,
     call: impl FnOnce() + Send + 'static,
@@ -120,7 +120,7 @@ pub(crate) fn run_or_forward(
         }
         None => Some(call),
     });
-    // If the thread is ending, its forwarder cannot be read any more, and the call is dropped.
+    // If the thread is exiting, the thread-local is no longer accessible and the call is dropped.
     if let Ok(Some(call)) = not_forwarded {
         catch_panic(call);
     }
@@ -130,9 +130,9 @@ type Call = Box<dyn FnOnce() + Send>;
 
 /// Forwards calls to another thread, which runs them in order.
 pub(crate) struct Forwarder {
-    /// The name of the other thread.
+    /// The name of the forwarding thread.
     name: &'static str,
-    /// `None` until the first call has started the other thread.
+    /// `None` until the first call spawns the thread.
     sender: Option<SyncSender<Call>>,
 }
 
@@ -141,7 +141,7 @@ impl Forwarder {
         Self { name, sender: None }
     }
 
-    /// Forwards a call, or drops it if too many are waiting.
+    /// Forwards a call, or drops it if the queue is full.
     fn send(&mut self, call: Call) {
         if self.sender.is_none() {
             self.sender = self.start_thread();
@@ -151,7 +151,7 @@ impl Forwarder {
         }
     }
 
-    /// Starts the other thread, which ends when the sender is dropped.
+    /// Spawns the forwarding thread, which exits when the sender is dropped.
     fn start_thread(&self) -> Option<SyncSender<Call>> {
         let (sender, calls) = sync_channel::<Call>(MAX_QUEUED);
         let run = move || {
@@ -202,7 +202,7 @@ mod tests {
             for _ in 0..2 * MAX_QUEUED {
                 emit(|| {});
             }
-            // Events are dropped while one stalls, and emitted again when it goes on.
+            // Events are dropped while the subscriber is stalled, and resume once it continues.
             drop(go_on);
             loop {
                 if let Ok(thread) = emitted_on().recv_timeout(DEADLINE) {

@@ -1,16 +1,20 @@
-//! What users are shown of who holds a lock, and who waits for it.
+//! Public types that describe who holds a lock and who is waiting for it.
 
 use std::collections::HashSet;
 use std::time::{Duration, SystemTime};
 
 use crate::types::value::label_in;
 
-/// Values by which people mark a key as taken. These are shown in full; any other value may be a secret.
+/// Placeholder values that are commonly used to mark a key as locked. These are safe to show in
+/// full, while any other value could be a secret.
 const MARKS: [&str; 8] = ["0", "1", "lock", "locked", "ok", "taken", "true", "yes"];
-/// The most characters of any other value that are shown.
+/// The maximum number of characters to show of any other value.
 const MAX_EXCERPT: usize = 4;
 
-/// One holder of a lock, as read from Redis; see [`Lock::holders`](crate::Lock::holders).
+/// A holder of a lock, as recorded in Redis.
+///
+/// This type is returned by [`Lock::holder`](crate::Lock::holder) and
+/// [`Lock::holders`](crate::Lock::holders).
 ///
 /// # Examples
 ///
@@ -26,39 +30,47 @@ const MAX_EXCERPT: usize = 4;
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct Holder {
-    /// The owner label (`host/pid` by default), if the value has the form that this crate writes.
+    /// The holder's owner label, which defaults to `host/pid`. This is `None` if the value is not
+    /// in redlease's format.
     pub owner: Option<String>,
-    /// The raw value in the key, whichever program wrote it. For a redlease guard, it is
-    /// [`LockGuard::value`](crate::LockGuard::value).
+    /// The raw value stored in the key, which may have been written by another program. For a
+    /// redlease guard, this equals [`LockGuard::value`](crate::LockGuard::value).
     pub value: Vec<u8>,
-    /// How long the lease lasts if nobody extends it; `None` for a key without a TTL.
+    /// The time left until the lease expires if it is not renewed, or `None` if the key has no TTL.
     pub ttl: Option<Duration>,
-    /// Whether the holder has the whole lock, or which share of it.
+    /// Whether the holder has the whole lock or a share of it.
     pub holds: Holds,
-    /// When Redis granted the mutex to this holder, by the server's clock; at worst two seconds off.
+    /// The time at which Redis granted the mutex to this holder, according to the server's clock.
+    /// This is accurate to within two seconds.
     ///
-    /// Redis does not store this time. It follows from the fencing counter, and is `None` where the
-    /// counter does not tell:
+    /// Redis does not store this time, so it is derived from the fencing counter. It is `None` when
+    /// that is not possible:
     ///
-    /// * for readers, writers, permits, and the locks of other programs;
-    /// * once the lock has been held for longer than
-    ///   [`fencing_counter_ttl`](crate::Builder::fencing_counter_ttl), an hour by default, or if the
-    ///   holder's locker has another such setting than this one;
-    /// * if the counter and the server's clock disagree, as when a client's clock is ahead;
-    /// * over a quorum, if a server that replied got the key later, by a repair.
+    /// * The holder is a reader, a writer, a permit holder or a program that does not use redlease.
+    /// * The lock has been held for longer than
+    ///   [`fencing_counter_ttl`](crate::Builder::fencing_counter_ttl) (one hour by default), or the
+    ///   holder's locker uses a different `fencing_counter_ttl` than yours.
+    /// * The counter is inconsistent with the server's clock, for example because a client's clock
+    ///   is ahead.
+    /// * The lock is on a quorum, and one of the servers that replied only got the key later, when
+    ///   it was repaired.
     ///
-    /// Giving a lease away and adopting it count as grants. So does the start of each
-    /// [handover window](crate::Lock::handover_for), within which the guards of a process follow each
-    /// other unknown to Redis. Two readings of the same grant may differ by a millisecond or so.
+    /// This time is reset when a lease is transferred with `into_lease` and when it is adopted. It
+    /// is also reset at the start of each [handover window](crate::Lock::handover_for), but not by
+    /// handovers within a window, which Redis does not see. Reading it twice for the same grant can
+    /// give results that differ by about a millisecond.
     pub since: Option<SystemTime>,
 }
 
 impl Holder {
-    /// The part of the [`value`](Self::value) that is safe to show or log.
+    /// Returns a prefix of the [`value`](Self::value) that is safe to display or log.
     ///
-    /// A key that another program wrote may hold a secret. So this is at most the first four characters,
-    /// and at most a quarter of them all; nothing if the value is not UTF-8. A mere mark, such as `1` or
-    /// `locked`, is returned whole. The text can contain control characters.
+    /// A key written by another program could contain a secret, so this returns at most four
+    /// characters, and never more than a quarter of the value. It returns an empty string if the
+    /// value is not valid UTF-8. Common placeholder values, such as `1` or `locked`, are returned
+    /// in full.
+    ///
+    /// Note that the result may contain control characters.
     ///
     /// # Examples
     ///
@@ -81,7 +93,7 @@ impl Holder {
         &text[..end]
     }
 
-    /// Makes the holder of a mutex.
+    /// Creates the holder of a mutex.
     pub(crate) fn new(value: Vec<u8>, ttl: Option<Duration>) -> Self {
         Self {
             owner: label_in(&value).map(str::to_owned),
@@ -92,7 +104,7 @@ impl Holder {
         }
     }
 
-    /// Makes a holder of a shared lock. `weight` is the number of permits that it holds.
+    /// Creates a holder of a shared lock. `weight` is the number of permits it holds.
     pub(crate) fn shared(value: Vec<u8>, weight: u64, ttl: Duration) -> Self {
         let holds = if value.starts_with(b"permit:") {
             Holds::Permits(weight)
@@ -108,7 +120,8 @@ impl Holder {
         }
     }
 
-    /// Describes the holder for a log: by its owner label, or by an excerpt of another program's value.
+    /// Describes the holder for log messages, using its owner label or, if another program wrote
+    /// the value, an excerpt of it.
     pub(crate) fn in_words(&self) -> String {
         if let Some(owner) = &self.owner {
             return owner.clone();
@@ -121,7 +134,7 @@ impl Holder {
     }
 }
 
-/// What a holder holds: a whole lock, or a share of it.
+/// The kind of access that a [`Holder`] has to a lock.
 ///
 /// # Examples
 ///
@@ -136,18 +149,20 @@ impl Holder {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Holds {
-    /// All of a mutex.
+    /// Exclusive access to a mutex.
     Mutex,
-    /// A reader's share of a read-write lock; also held by a writer that was
+    /// Shared access to a read-write lock. This includes writers that have been
     /// [downgraded](crate::LockGuard::downgrade).
     Reader,
-    /// All of a read-write lock.
+    /// Exclusive access to a read-write lock.
     Writer,
-    /// This many permits of a semaphore.
+    /// The given number of permits from a semaphore.
     Permits(u64),
 }
 
-/// All holders of a lock, and its waiters; see [`Lock::holders`](crate::Lock::holders).
+/// The holders and waiters of a lock.
+///
+/// This type is returned by [`Lock::holders`](crate::Lock::holders).
 ///
 /// # Examples
 ///
@@ -162,22 +177,25 @@ pub enum Holds {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct Holders {
-    /// The holders, in the order in which their leases end. A holder whose lease is over does not
-    /// count.
+    /// The current holders, sorted by when their leases expire. Holders whose leases have already
+    /// expired are not included.
     pub holders: Vec<Holder>,
-    /// The number of live waiters in the queue in Redis; over a quorum, at the server that keeps the queue.
-    /// If that server is slower to reply than a majority, the waiters are missing.
+    /// The number of live waiters in the Redis queue.
     ///
-    /// Waiters that still queue inside their process do not count. A process has one waiter in Redis for a
-    /// mutex or a writer, and for permits no more than could hold them at the same time. A reader counts
-    /// unless it is behind a writer that does not.
+    /// This does not include tasks that are still queued inside their own process. For a mutex or a
+    /// writer, each process has at most one waiter in Redis. For permits, it has at most as many as
+    /// could hold their permits at the same time. Readers are always counted, unless they are
+    /// behind a writer that is still queued inside their process.
+    ///
+    /// On a quorum, the count comes from the server that stores the queue. If a majority of the
+    /// servers reply before that one does, no waiters are reported.
     pub waiting: u64,
-    /// The waiters that [`waiting`](Self::waiting) counts, in the order of the queue. Of a longer queue in
-    /// Redis, only the first 1,000 are named, or 100 by a [`Watch`](crate::Watch).
+    /// The waiters counted by [`waiting`](Self::waiting), in queue order. Only the first 1,000 are
+    /// listed, or the first 100 if this value came from a [`Watch`](crate::Watch).
     pub waiters: Vec<Waiter>,
 }
 
-/// One waiter in the queue of a lock; see [`Holders::waiters`].
+/// A waiter in a lock's queue. See [`Holders::waiters`].
 ///
 /// # Examples
 ///
@@ -192,10 +210,11 @@ pub struct Holders {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct Waiter {
-    /// The owner label, as in [`Holder::owner`].
+    /// The waiter's owner label. See [`Holder::owner`].
     pub owner: Option<String>,
-    /// When the waiter entered the queue, by the server's clock. It may have waited inside its process
-    /// before. `None` if another program has put something else than a time there.
+    /// The time at which the waiter joined the Redis queue, according to the server's clock. It may
+    /// have been waiting inside its own process before that. This is `None` if another program has
+    /// stored something other than a timestamp in the queue.
     pub since: Option<SystemTime>,
 }
 
@@ -206,7 +225,9 @@ impl Waiter {
     }
 }
 
-/// A lock that is held; see [`Locker::list`](crate::Locker::list).
+/// Information about a lock that is currently held.
+///
+/// This type is returned by [`Locker::list`](crate::Locker::list).
 ///
 /// # Examples
 ///
@@ -220,24 +241,24 @@ impl Waiter {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct LockInfo {
-    /// The key without [`Builder::prefix`](crate::Builder::prefix), as [`mutex`](crate::Locker::mutex) and
-    /// the other kinds take it.
+    /// The lock's key without the locker's [prefix](crate::Builder::prefix). You can pass this name
+    /// to [`mutex`](crate::Locker::mutex) or any of the other methods that create a lock.
     pub name: String,
-    /// Who holds the lock, and who waits for it. There is at least one holder, whose
-    /// [`holds`](Holder::holds) shows the kind of lock.
+    /// The lock's holders and waiters. There is always at least one holder, and its
+    /// [`holds`](Holder::holds) field tells you what kind of lock this is.
     pub holders: Holders,
 }
 
 impl Holders {
-    /// Adds the holders and waiters of another key of the same lock.
+    /// Adds the holders and waiters of another key that belongs to the same lock.
     pub(crate) fn append(&mut self, of_key: Self) {
         self.holders.extend(of_key.holders);
         self.waiting += of_key.waiting;
         self.waiters.extend(of_key.waiters);
     }
 
-    /// Whether both have the same holders, whatever their TTLs, order and waiters. The share of a value
-    /// changes only by a downgrade, so permits are not counted.
+    /// Returns `true` if both have the same holders, ignoring TTLs, order and waiters. There is no
+    /// need to compare permit counts, because a holder's share can only change through a downgrade.
     pub(crate) fn has_same_holders(&self, other: &Self) -> bool {
         self.holders.len() == other.holders.len() && self.shares() == other.shares()
     }

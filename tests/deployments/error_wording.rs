@@ -24,7 +24,7 @@ const NO_PASSWORD: &str = "no password was given";
 const NO_PERMISSION: &str = "the user lacks a permission";
 const NO_COMMAND: &str = "a command is forbidden or missing";
 const WRONG_TYPE: &str = "a key is in use for something else";
-const WRONG_URL: &str = "the url does not fit the server";
+const WRONG_URL: &str = "the url does not match the server's configuration";
 
 #[tokio::test]
 async fn the_message_of_a_refusal_names_its_cause() {
