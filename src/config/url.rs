@@ -1,11 +1,12 @@
-//! Parses the URLs of servers.
+//! Parses the URL of a single server.
 //!
-//! redis-rs ignores the options of a URL that it does not know. Here they are an error if
-//! [`problem_of`] finds one, and otherwise cause a warning.
+//! redis-rs silently ignores URL options that it does not know. We reject such an option if
+//! [`problem_of`] finds a problem with it, and log a warning otherwise.
 //!
-//! A `/`, `?` or `#` in a password ends the part of the URL that redis-rs takes credentials from. The
-//! beginning of the password is then parsed as the port, and its end as an option. So a message quotes
-//! the host of a URL only after a check that it contains no misread credentials, and never an option.
+//! An unescaped `/`, `?` or `#` in a password ends the part of the URL that redis-rs reads
+//! credentials from. The start of the password is then parsed as the port, and the rest as an
+//! option. To avoid leaking passwords, messages never include options, and only include the host
+//! after checking that the credentials were not misread.
 
 use redis::{ConnectionInfo, IntoConnectionInfo, ProtocolVersion};
 
@@ -25,7 +26,7 @@ const MISTYPED: &str = "the redis url has an option or a password in its host or
                         redis://USER:PASSWORD@HOST:PORT/DATABASE or \
                         unix:///PATH?user=USER&pass=PASSWORD";
 
-/// Parses a URL into the settings of a connection to its server.
+/// Parses a URL into connection settings.
 pub(crate) fn parse(url: &str, certificates: &Certificates) -> Result<ConnectionInfo, Error> {
     if let Some(advice) = advice_on_several_servers(url) {
         return refuse(&advice);
@@ -39,14 +40,14 @@ pub(crate) fn parse(url: &str, certificates: &Certificates) -> Result<Connection
     if has_misread_credentials(url) {
         return refuse(FORM);
     }
-    // If there are several, the last one counts, as in redis-rs.
+    // If the option is repeated, the last one wins, as in redis-rs.
     let protocols = parsed.query_pairs().filter(|(name, _)| name == "protocol");
     let protocol = match protocols.last().as_ref().map(|(_, version)| &**version) {
         None | Some("3" | "resp3") => ProtocolVersion::RESP3,
         Some("2" | "resp2") => ProtocolVersion::RESP2,
-        Some(_) => return refuse("the protocol in a redis url is resp2 or resp3"),
+        Some(_) => return refuse("the protocol in a redis url must be resp2 or resp3"),
     };
-    // The error of redis-rs is not passed on: it may quote a part of the URL.
+    // Discard the redis-rs error, because it may include part of the URL.
     let Ok(info) = url.into_connection_info() else {
         return refuse(FORM);
     };
@@ -63,20 +64,22 @@ pub(crate) fn parse(url: &str, certificates: &Certificates) -> Result<Connection
     Ok(info)
 }
 
-/// The advice for a text that redis-rs does not accept as a URL.
+/// Returns the error message for a string that redis-rs does not accept as a URL.
 fn advice_on_malformed(url: &str) -> String {
     let scheme = url.split(':').next().unwrap_or_default();
     if redis::parse_redis_url(&format!("{scheme}://host")).is_some() {
         return FORM.to_owned();
     }
     format!(
-        "a redis url begins with redis://, rediss:// (for TLS) or unix://; that of several servers \
-         is {FORMS}"
+        "a redis url begins with redis://, rediss:// (for TLS) or unix://; for several servers, \
+         use {FORMS}"
     )
 }
 
-/// Completes the settings of a connection: sets its protocol, its certificates, and the password of
-/// a user who has none. Fails if a typo has moved a secret into the address.
+/// Completes the connection settings by applying the protocol and the certificates, and by setting
+/// an empty password if there is a user name without one.
+///
+/// Fails if a typo has moved a secret into the address.
 pub(crate) fn complete(
     info: ConnectionInfo,
     protocol: ProtocolVersion,
@@ -95,17 +98,18 @@ pub(crate) fn complete(
     Ok(info.set_redis_settings(settings))
 }
 
-/// Whether a URL asks for TLS.
+/// Returns `true` if the URL's scheme uses TLS.
 pub(crate) fn has_tls(url: &str) -> bool {
     redis::parse_redis_url(url).is_some_and(|url| matches!(url.scheme(), "rediss" | "valkeys"))
 }
 
-/// Whether a URL names a port.
+/// Returns `true` if the URL has an explicit port.
 pub(crate) fn has_port(url: &str) -> bool {
     redis::parse_redis_url(url).is_some_and(|url| url.port().is_some())
 }
 
-/// Whether a `/`, `?` or `#` in the credentials has moved a part of them elsewhere in the URL.
+/// Returns `true` if an unescaped `/`, `?` or `#` has caused some of the credentials to be parsed
+/// as another part of the URL.
 fn has_misread_credentials(url: &str) -> bool {
     let Some(url) = redis::parse_redis_url(url) else {
         return false;
@@ -113,7 +117,7 @@ fn has_misread_credentials(url: &str) -> bool {
     let query = url.query().unwrap_or_default();
     let fragment = url.fragment().unwrap_or_default();
     if url.scheme().ends_with("unix") {
-        // For a socket, the user and the password are options.
+        // In a Unix socket URL, the user name and password are passed as options.
         let has_credentials = !url.username().is_empty() || url.password().is_some();
         return has_credentials || (query.contains("pass=") && !fragment.is_empty());
     }
@@ -123,7 +127,8 @@ fn has_misread_credentials(url: &str) -> bool {
         || query.split('&').any(ends_credentials)
 }
 
-/// The names and values of the options that redis-rs ignores. The fragment counts as an option.
+/// Returns the names and values of the options that redis-rs ignores. The fragment is treated as an
+/// option.
 fn ignored_options(url: &str) -> Vec<(String, String)> {
     let Some(parsed) = redis::parse_redis_url(url) else {
         return Vec::new();

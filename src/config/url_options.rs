@@ -1,8 +1,8 @@
-//! Judges the options of a URL that redis-rs ignores.
+//! Checks the URL options that redis-rs ignores.
 //!
-//! Other clients have options for the server, the database, the credentials and TLS. If such an option
-//! were ignored, we would lock in another place, as another user or without TLS. So these options have
-//! to agree with the rest of the URL.
+//! Other clients use options to set the server, the database, the credentials and TLS. If we
+//! ignored one of these, we could end up locking in the wrong place, as the wrong user, or without
+//! TLS. Such options must therefore agree with the rest of the URL.
 
 use redis::{ConnectionAddr, ConnectionInfo};
 
@@ -10,7 +10,7 @@ use crate::config::deployment_url::FORMS;
 use crate::config::tls::Certificates;
 use crate::config::url_parts::normalize;
 
-/// What an option is about, judging by its name.
+/// What an option configures, as guessed from its name.
 #[derive(Clone, Copy)]
 enum Subject {
     Server,
@@ -21,8 +21,8 @@ enum Subject {
     Other,
 }
 
-/// The first of these words that a name speaks of decides its subject. So `ssl_check_hostname` is about
-/// TLS, and `node_timeout` is not about a server.
+/// The keywords that determine an option's subject. The first match wins, so `ssl_check_hostname`
+/// is about TLS, and `node_timeout` is not about a server.
 const WORDS: [(&str, Subject); 17] = [
     ("addr", Subject::Server),
     ("ssl", Subject::Tls),
@@ -43,8 +43,8 @@ const WORDS: [(&str, Subject); 17] = [
     ("unix", Subject::Server),
 ];
 
-/// How names begin that other clients read in any letter case, so that nothing may show where their
-/// words begin. Each speaks of the [`WORDS`] that it contains.
+/// Prefixes of option names that other clients match case-insensitively, so the name may have no
+/// visible word boundaries. Each prefix matches all of the [`WORDS`] that it contains.
 const SPELLINGS: [&str; 17] = [
     "clusternodes",
     "dbindex",
@@ -65,7 +65,7 @@ const SPELLINGS: [&str; 17] = [
     "usetls",
 ];
 
-/// Values of a TLS option that permit connections without TLS.
+/// Values of a TLS option that allow plaintext connections.
 const PLAIN_TEXT: [&str; 10] = [
     "0",
     "allow",
@@ -79,7 +79,7 @@ const PLAIN_TEXT: [&str; 10] = [
     "prefer",
 ];
 
-/// Where systems keep the certificate authorities that are trusted by default.
+/// Common locations of the system's default CA certificates.
 const SYSTEM_ROOTS: [&str; 7] = [
     "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem",
     "/etc/pki/tls/certs",
@@ -90,16 +90,17 @@ const SYSTEM_ROOTS: [&str; 7] = [
     "/etc/ssl/certs/ca-certificates.crt",
 ];
 
-const CREDENTIALS: &str = "the user and the password in a redis url are written \
-                           redis://USER:PASSWORD@HOST:PORT/ or unix:///PATH?user=USER&pass=PASSWORD";
+const CREDENTIALS: &str = "to set the user and the password in a redis url, write \
+                           redis://USER:PASSWORD@HOST:PORT/ or \
+                           unix:///PATH?user=USER&pass=PASSWORD";
 
-const DATABASE: &str = "the database in a redis url is written redis://HOST:PORT/DATABASE, \
+const DATABASE: &str = "to set the database in a redis url, write redis://HOST:PORT/DATABASE, \
                         redis+sentinel://HOST/MASTER/DATABASE or unix:///PATH?db=DATABASE";
 
-const TLS: &str = "TLS in a redis url is written in its scheme: rediss://, rediss+sentinel://, \
+const TLS: &str = "to enable TLS in a redis url, use the scheme rediss://, rediss+sentinel://, \
                    rediss+cluster:// or rediss+quorum://";
 
-/// What is wrong with an option, if it contradicts the settings of the connection.
+/// Returns an error message if the option contradicts the connection settings.
 pub(super) fn problem_of(
     name: &str,
     value: &str,
@@ -109,14 +110,14 @@ pub(super) fn problem_of(
     let subject = subject_of(name);
     let name = normalize(name);
     let settings = info.redis_settings();
-    // A switch, such as `standby=true`, names no server and no database.
+    // A boolean flag such as `standby=true` does not identify a server or a database.
     let is_switch = matches!(&*value.to_ascii_lowercase(), "true" | "false");
     let (agrees, problem) = match subject {
         Subject::Server => (
             is_switch || is_part_of(info.addr(), value),
             format!(
-                "the server in a redis url is written redis://HOST:PORT/ or unix:///PATH; several \
-                 are written {FORMS}"
+                "to set the server in a redis url, write redis://HOST:PORT/ or unix:///PATH; for \
+                 several servers, write {FORMS}"
             ),
         ),
         Subject::Database => (
@@ -141,17 +142,18 @@ fn subject_of(written: &str) -> Subject {
     let words = words_of(written);
     let spelling = SPELLINGS.iter().find(|start| name.starts_with(**start));
     let speaks_of = |(word, subject): &&(&str, Subject)| match subject {
-        // These only excuse a name, so they count anywhere in it, as in `nodetimeout`.
+        // These keywords only mark a name as harmless, so they can match anywhere in it, as in
+        // `nodetimeout`.
         Subject::Other => name.contains(word),
-        // Letters inside a word say nothing: `sandbox` is not about a `db`.
+        // Do not match in the middle of a word: `sandbox` has nothing to do with `db`.
         _ => {
             name == *word
                 || words.iter().any(|own| own.starts_with(word))
                 || spelling.is_some_and(|spelling| spelling.contains(word))
         }
     };
-    // These words also occur in harmless names, such as `socket_read_size` and `user_agent`. So they
-    // count only as whole names.
+    // These words also appear in harmless names such as `socket_read_size` and `user_agent`, so
+    // they have to match the whole name.
     match name.as_str() {
         "socket" => Subject::Server,
         "user" | "username" => Subject::User,
@@ -163,7 +165,8 @@ fn subject_of(written: &str) -> Subject {
     }
 }
 
-/// The words of a name, in small letters. `tcp_port`, `tcpPort` and `TCPPort` have the same two.
+/// Splits a name into lowercase words. `tcp_port`, `tcpPort` and `TCPPort` all give the same
+/// result.
 fn words_of(written: &str) -> Vec<String> {
     let letters: Vec<char> = written.chars().collect();
     let mut spaced = String::new();
@@ -179,7 +182,7 @@ fn words_of(written: &str) -> Vec<String> {
     words.map(str::to_owned).collect()
 }
 
-/// Whether `value` is the address, its host or its port.
+/// Returns `true` if `value` equals the whole address, its host or its port.
 fn is_part_of(address: &ConnectionAddr, value: &str) -> bool {
     let is_host_or_port = match address {
         ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. } => {
@@ -190,7 +193,7 @@ fn is_part_of(address: &ConnectionAddr, value: &str) -> bool {
     is_host_or_port || value == address.to_string()
 }
 
-/// Like [`problem_of`], for the options about TLS. `name` is normalized.
+/// Like [`problem_of`], but for TLS options. `name` must already be normalized.
 fn problem_of_tls(
     name: &str,
     value: &str,
@@ -199,8 +202,8 @@ fn problem_of_tls(
 ) -> Option<&'static str> {
     let (_, setting) = name.split_once("ssl").or_else(|| name.split_once("tls"))?;
     let permits_plain_text = PLAIN_TEXT.contains(&&*value.to_ascii_lowercase());
-    // `ssl_cert_reqs` names no file. It says whether to check the server's certificate, and cannot turn
-    // that check off here.
+    // `ssl_cert_reqs` is not a file name. It controls whether the server's certificate is verified,
+    // which this option cannot turn off here.
     let names_a_file = setting != "certreqs"
         && !value.is_empty()
         && !SYSTEM_ROOTS.contains(&value)

@@ -1,7 +1,10 @@
-//! Splits a URL into its parts. The parser of redis-rs cannot do that for a URL with several hosts.
+//! Splits a URL into its parts. We need this because redis-rs cannot parse a URL with several
+//! hosts.
 
-/// The parts of `scheme://credentials@hosts/path?query#fragment`, without the characters between them,
-/// and still percent-encoded. A missing part is empty. There is no `Debug`: any part can be a secret.
+/// The parts of `scheme://credentials@hosts/path?query#fragment`, without the delimiters and still
+/// percent-encoded. Missing parts are empty.
+///
+/// This type does not implement `Debug`, because any part may contain a secret.
 pub(super) struct UrlParts<'a> {
     pub(super) scheme: &'a str,
     pub(super) credentials: &'a str,
@@ -12,7 +15,7 @@ pub(super) struct UrlParts<'a> {
 }
 
 impl<'a> UrlParts<'a> {
-    /// Returns `None` if the text has no `://`. White space around the URL is dropped.
+    /// Splits `url`, ignoring surrounding whitespace. Returns `None` if it does not contain `://`.
     pub(super) fn split(url: &'a str) -> Option<Self> {
         let (scheme, rest) = url.trim().split_once("://")?;
         let (rest, fragment) = rest.split_once('#').unwrap_or((rest, ""));
@@ -29,7 +32,8 @@ impl<'a> UrlParts<'a> {
         })
     }
 
-    /// Whether an `@` stands after the hosts, as it does if the credentials contain a `/`, `?` or `#`.
+    /// Returns `true` if there is an `@` after the hosts, which happens when the credentials
+    /// contain an unescaped `/`, `?` or `#`.
     pub(super) fn has_misplaced_at_sign(&self) -> bool {
         self.path.contains('@')
             || self.fragment.contains('@')
@@ -37,14 +41,16 @@ impl<'a> UrlParts<'a> {
     }
 }
 
-/// Whether an option is the end of misread credentials, followed by `@` and the host. The only
-/// option that can contain an `@` is the name of the client: `client_name=job@host`.
+/// Returns `true` if `option` looks like the tail of misread credentials, followed by `@` and the
+/// host. The only real option that may contain an `@` is the client name, as in
+/// `client_name=job@host`.
 pub(super) fn ends_credentials(option: &str) -> bool {
     let name = option.split('=').next().unwrap_or_default();
     option.contains('@') && !matches!(&*normalize(name), "name" | "clientname")
 }
 
-/// The name of an option in a common form: clients write `clientName` or `client_name`.
+/// Normalizes an option name, so that spellings such as `clientName` and `client_name` compare
+/// equal.
 pub(super) fn normalize(name: &str) -> String {
     let name = name.chars().filter(char::is_ascii_alphanumeric);
     name.collect::<String>().to_ascii_lowercase()

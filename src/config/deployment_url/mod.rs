@@ -1,17 +1,18 @@
-//! Turns the one URL of a whole deployment into a URL for each of its servers, which `url.rs` then
-//! parses like any other.
+//! Expands a deployment URL into one URL per server, which `url.rs` then parses as usual.
 //!
-//! Besides our own forms, those of other clients are read where they have only one meaning:
+//! In addition to our own formats, we accept the formats of other clients where they are
+//! unambiguous:
 //!
 //! | client | form |
 //! |---|---|
 //! | fred | `redis-cluster://a?node=b`, `redis-sentinel://a/DB?node=b&sentinelServiceName=MASTER` |
-//! | go-redis | the option `addr`, which is like `node` |
+//! | go-redis | the `addr` option, which works like `node` |
 //! | Lettuce | `redis-sentinel://a,b/DB#MASTER`, `redis-sentinel://a,b/DB?sentinelMasterId=MASTER` |
 //!
-//! Celery's `sentinel://a;sentinel://b` does not name the master, and is refused.
+//! Celery's `sentinel://a;sentinel://b` is rejected because it does not include the master's name.
 //!
-//! No message quotes any part of the URL: if the URL is malformed, any part can be a password.
+//! Error messages never include any part of the URL, because in a malformed URL any part could be a
+//! password.
 
 #[cfg(test)]
 mod tests;
@@ -22,15 +23,15 @@ use redis::IntoConnectionInfo;
 use crate::config::url_parts::{UrlParts, normalize};
 use crate::error::Error;
 
-/// The characters to percent-encode: all that may have a meaning in some part of a URL.
+/// The characters to percent-encode, which are all those that can be special somewhere in a URL.
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
 
-/// The forms of all deployments, for messages.
+/// The URL formats of all deployment kinds, for use in error messages.
 pub(super) const FORMS: &str = "redis+sentinel://HOST,HOST/MASTER, redis+cluster://HOST,HOST or \
                                 redis+quorum://HOST,HOST,HOST";
 
-/// The servers of a deployment, as the arguments of the `Builder`'s method for that deployment. There
-/// is no `Debug`, because the URLs contain passwords.
+/// The servers of a deployment, in the form that the matching `Builder` method takes. This type
+/// does not implement `Debug`, because the URLs contain passwords.
 pub(crate) enum ServerUrls {
     Sentinel {
         sentinels: Vec<String>,
@@ -40,7 +41,7 @@ pub(crate) enum ServerUrls {
     Quorum(Vec<String>),
 }
 
-/// Parses the URL of a deployment. Returns `None` if the scheme is not that of a deployment.
+/// Parses a deployment URL. Returns `None` if the scheme is not a deployment scheme.
 pub(crate) fn parse(url: &str) -> Result<Option<ServerUrls>, Error> {
     let Some(parts) = UrlParts::split(url) else {
         return Ok(None);
@@ -55,21 +56,23 @@ pub(crate) fn parse(url: &str) -> Result<Option<ServerUrls>, Error> {
     })
 }
 
-/// The advice for a URL that names several servers where one is expected. `None` for any other URL.
+/// Returns an error message if `url` lists several servers where a single one is expected.
 pub(super) fn advice_on_several_servers(url: &str) -> Option<String> {
     let parts = UrlParts::split(url)?;
     if Scheme::parse(parts.scheme).is_some() {
-        let advice = "the url of a whole deployment cannot stand for one of its servers: pass it to \
-                      `Locker::connect`";
+        let advice = "expected the url of a single server, but got the url of a whole deployment: \
+                      pass it to `Locker::connect`";
         return Some(advice.to_owned());
     }
-    // In `redis://a,redis://b`, the second URL is read as the path.
+    // In `redis://a,redis://b`, the second URL is parsed as the path.
     let is_password = parts.has_misplaced_at_sign() && !parts.path.starts_with('/');
     let is_list = parts.hosts.contains([',', ';']) && !is_password;
-    is_list.then(|| format!("the url of several servers says what they are: write {FORMS}"))
+    is_list.then(|| {
+        format!("a url with several servers must name the kind of deployment: write {FORMS}")
+    })
 }
 
-/// What is wrong with a URL.
+/// A description of what is wrong with a URL.
 type Problem = &'static str;
 
 #[derive(Clone, Copy)]
@@ -94,7 +97,7 @@ struct Scheme {
     /// The scheme of each server, such as `rediss`.
     server: String,
     kind: Kind,
-    /// Whether the scheme has a `-`, as in other clients, in place of the `+`.
+    /// Whether the scheme uses `-` instead of `+`, as other clients do.
     is_foreign: bool,
 }
 
@@ -115,17 +118,17 @@ impl Scheme {
         })
     }
 
-    /// Puts the URL of one server together. `rest` begins with the path.
+    /// Builds the URL for one server. `rest` starts with the path.
     fn url(&self, credentials: &str, host: &str, rest: &str) -> String {
         format!("{}://{credentials}@{host}/{rest}", self.server)
     }
 }
 
-/// The options of a URL that were not read yet, each as `name=value`.
+/// The URL options that have not been consumed yet, each as `name=value`.
 struct Query<'a>(Vec<&'a str>);
 
 impl<'a> Query<'a> {
-    /// Removes the options that have one of these normalized names, and returns their values.
+    /// Removes the options whose normalized name is in `names`, and returns their values.
     fn take(&mut self, names: &[&str]) -> Vec<&'a str> {
         let mut values = Vec::new();
         self.0.retain(|option| {
@@ -139,7 +142,7 @@ impl<'a> Query<'a> {
         values
     }
 
-    /// Formats the end of a server's URL: the path, the options that are left, and the fragment.
+    /// Formats the tail of a server's URL: the path, the remaining options and the fragment.
     fn after(&self, path: &str, fragment: &str) -> String {
         format!("{path}?{}{}", self.0.join("&"), with_number_sign(fragment))
     }
@@ -160,42 +163,46 @@ fn server_urls(scheme: &Scheme, parts: &UrlParts<'_>) -> Result<ServerUrls, Prob
     match scheme.kind {
         Kind::Sentinel => sentinel_urls(scheme, parts, &hosts, query),
         Kind::Cluster => each_server().map(ServerUrls::Cluster),
-        // Processes that disagree about the servers of a quorum do not exclude each other. So there
-        // is one way to list them.
+        // Processes that disagree about which servers form the quorum do not exclude each other, so
+        // we only allow one way to list them.
         Kind::Quorum if !nodes.is_empty() => Err("a quorum has no option `node` or `addr`"),
         Kind::Quorum => each_server().map(ServerUrls::Quorum),
     }
 }
 
-/// Refuses credentials that can be read in more than one way.
+/// Rejects ambiguous credentials.
 fn check_credentials(scheme: &Scheme, parts: &UrlParts<'_>) -> Result<(), Problem> {
     let credentials = parts.credentials;
     if parts.hosts.ends_with(':') && parts.path.starts_with('/') {
-        return Err("the scheme stands once, before all hosts");
+        return Err("the scheme must appear only once, before all hosts");
     }
     if parts.has_misplaced_at_sign() {
-        return Err("in a user or a password, / is %2F, ? is %3F, # is %23, @ is %40 and % is %25");
+        return Err(
+            "in a user or a password, write / as %2F, ? as %3F, # as %23, @ as %40 and % as %25",
+        );
     }
-    // `a@one,b@two` can be a password and one host, or two hosts with a password each.
+    // `a@one,b@two` could be one password and one host, or two hosts with a password each.
     let after_first_at_sign = credentials.split_once('@').unwrap_or_default().1;
     let user = credentials.split(':').next().unwrap_or_default();
     if after_first_at_sign.contains(',') || user.contains(',') {
-        return Err("the credentials stand once, before all hosts, with @ as %40 and , as %2C");
+        return Err(
+            "the credentials must appear only once, before all hosts, with @ as %40 and , as %2C",
+        );
     }
-    // Lettuce takes a single word for the password, and fred for the user.
+    // Lettuce treats a single word as the password, while fred treats it as the user name.
     if scheme.is_foreign && !credentials.is_empty() && !credentials.contains(':') {
-        return Err("a password without a user follows a colon, as in :PASSWORD@HOST");
+        return Err("a password without a user must follow a colon, as in :PASSWORD@HOST");
     }
     Ok(())
 }
 
-/// Collects the hosts from the comma-separated `list` and from the options `node` and `addr`. Each host
-/// keeps its port, if it has one.
+/// Collects the hosts from the comma-separated `list` and from the `node` and `addr` options,
+/// keeping their ports.
 fn hosts(list: &str, nodes: &[&str]) -> Result<Vec<String>, Problem> {
     let mut hosts: Vec<_> = list.split(',').map(|host| host.trim().to_owned()).collect();
     for node in nodes {
         let node = percent_decode_str(node).decode_utf8_lossy().into_owned();
-        // URLs for fred usually list all nodes, so the URL's host may appear again.
+        // fred URLs usually list every node, which can repeat the URL's own host.
         if !hosts.contains(&node) {
             hosts.push(node);
         }
@@ -225,8 +232,8 @@ fn is_number(text: &str) -> bool {
     text.parse::<u32>().is_ok()
 }
 
-/// Makes the URLs of the sentinels and of the master. The credentials, the database and the options
-/// belong to the master. The sentinels share only its TLS setting.
+/// Builds the URLs for the sentinels and the master. The credentials, database and options apply to
+/// the master. Only the TLS setting also applies to the sentinels.
 fn sentinel_urls(
     scheme: &Scheme,
     parts: &UrlParts<'_>,
@@ -238,9 +245,9 @@ fn sentinel_urls(
     let mut names = query.take(&["sentinelservicename", "sentinelmasterid"]);
     let fragment = match parts.fragment {
         "" | "insecure" => parts.fragment,
-        // The fragment may be the end of that password. Errors show the master's name, so the fragment
-        // must not be taken for the name.
-        _ if password.is_some() => return Err("in the password of the sentinels, # is %23"),
+        // The fragment may be the tail of the sentinel password. We must not treat it as the
+        // master's name, because that name appears in errors.
+        _ if password.is_some() => return Err("in the sentinels' password, write # as %23"),
         name => {
             names.push(name);
             ""
@@ -257,7 +264,8 @@ fn sentinel_urls(
     })
 }
 
-/// Finds the master's name and the database. `names` are those that the URL has outside of its path.
+/// Finds the master's name and the database. `names` contains any master names given outside of the
+/// path.
 fn master_and_database<'a>(
     path: &'a str,
     names: &[&'a str],
@@ -265,7 +273,8 @@ fn master_and_database<'a>(
     const NO_NAME: Problem = "the name of the master is missing";
     let path = path.trim_end_matches('/');
     let (name, database) = match names {
-        // A number alone is a database. A master with such a name needs a database after it.
+        // A number on its own is a database. A master with a numeric name must be followed by a
+        // database.
         [] if is_number(path) => return Err(NO_NAME),
         [] => path.split_once('/').unwrap_or((path, "")),
         [name] if path.is_empty() || is_number(path) => (*name, path),
@@ -278,13 +287,14 @@ fn master_and_database<'a>(
     Ok((name, database))
 }
 
-/// Encodes a part of a URL so that it means the same in any other part. A `+` is not a space.
+/// Encodes a URL component so that it means the same in any other part of a URL. `+` is not treated
+/// as a space.
 fn encode_fully(text: &str) -> String {
     let bytes: Vec<u8> = percent_decode_str(text).collect();
     percent_encode(&bytes, RESERVED).to_string()
 }
 
-/// A fragment with its `#`. With TLS, redis-rs refuses a `#` that nothing follows.
+/// Prepends `#` to a non-empty fragment. With TLS, redis-rs rejects a URL that ends in a bare `#`.
 fn with_number_sign(fragment: &str) -> String {
     match fragment {
         "" => String::new(),

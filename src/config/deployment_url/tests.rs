@@ -1,4 +1,4 @@
-//! What each URL means. Nothing is connected to.
+//! Tests for how deployment URLs are parsed. They do not connect to anything.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -7,7 +7,8 @@ use proptest::test_runner::{RngAlgorithm, TestRng, TestRunner};
 
 use super::*;
 
-/// The URLs of the servers, without their empty parts; with sentinels, the master's comes last.
+/// Returns the server URLs with their empty parts removed. With Sentinel, the master's URL comes
+/// last.
 fn servers(url: &str) -> String {
     let (kind, urls) = match parse(url) {
         Ok(Some(ServerUrls::Sentinel { sentinels, master })) => {
@@ -27,7 +28,7 @@ fn servers(url: &str) -> String {
     format!("{kind} {}", urls.join(" "))
 }
 
-/// Each line is a URL, and what it stands for.
+/// Each line has a URL and the server URLs it expands to.
 const MEANINGS: &str = "
 redis+cluster://a => cluster redis://a
 redis+cluster://a:1,b:2/ => cluster redis://a:1 redis://b:2
@@ -59,7 +60,7 @@ redis-sentinel://a/1?node=b&sentinelServiceName=m => sentinel redis://a redis://
 rediss-sentinel://a?sentinelServiceName=m&sentinelPassword=s => sentinel rediss://:s@a rediss://m
 ";
 
-/// Each line is a URL, and words of its error.
+/// Each line has a URL and a substring of the expected error.
 const MISTAKES: &str = "
 redis+cluster:// => a host is missing
 redis+cluster://a,,b => a host is missing
@@ -71,13 +72,13 @@ redis+cluster://a:65536 => a host is not
 redis+cluster://::1 => [IPV6]:PORT
 redis+cluster://u%3Ap%40a => a host is not
 redis+cluster://a?node=b%2F1 => a host is not
-redis+cluster://a,redis://b => the scheme stands once
+redis+cluster://a,redis://b => the scheme must appear only once
 redis+cluster://a/b,c => not a number
-redis+cluster://u:1,p/q@a => / is %2F
-redis+cluster://u:1?p@a => ? is %3F
-redis+cluster://u:1#p@a => # is %23
-redis+quorum://:p@a,:q@b,:r@c => the credentials stand once
-redis+quorum://a,:q@b,c,d => the credentials stand once
+redis+cluster://u:1,p/q@a => / as %2F
+redis+cluster://u:1?p@a => ? as %3F
+redis+cluster://u:1#p@a => # as %23
+redis+quorum://:p@a,:q@b,:r@c => the credentials must appear only once
+redis+quorum://a,:q@b,c,d => the credentials must appear only once
 redis+quorum://a,b,c?node=d => no option `node`
 redis+quorum://a,b,c?addr=d => or `addr`
 redis+sentinel://a => the name of the master is missing
@@ -91,8 +92,8 @@ redis+sentinel://a/m#2 => named twice
 redis+sentinel://a/m?sentinelServiceName=n => named twice
 redis-sentinel://a?sentinelMasterId=m#n => named twice
 redis-sentinel://p@a#m => :PASSWORD@HOST
-redis-sentinel://a?sentinelPassword=p#q => # is %23
-redis+sentinel://a/m?sentinel_password=p@q => @ is %40
+redis-sentinel://a?sentinelPassword=p#q => # as %23
+redis+sentinel://a/m?sentinel_password=p@q => @ as %40
 ";
 
 fn rows(table: &str) -> impl Iterator<Item = (&str, &str)> {
@@ -130,8 +131,8 @@ fn other_schemes_are_left_to_the_parser_for_one_server() {
     }
 }
 
-/// Errors and logs show the hosts, the ports and the master's name. So these must not depend on
-/// the password, even if nobody has encoded it.
+/// Errors and logs include the hosts, the ports and the master's name, so no part of a password may
+/// end up in them, even if the password was not percent-encoded.
 #[test]
 fn no_part_of_a_password_becomes_a_host_or_a_name_or_is_in_an_error() {
     let pieces = [
