@@ -11,6 +11,7 @@ use std::time::Duration;
 use redis::{ErrorKind, RedisError};
 
 use crate::util::escape::{Escaped, needs_escaping};
+use crate::util::thread::NoThread;
 
 /// An error returned by a lock operation.
 ///
@@ -119,6 +120,9 @@ pub enum Error {
     /// You can also get this error right after a sudden increase in network latency, if the call's
     /// time limit is shorter than the new round-trip time. This stops once the locker has measured
     /// a reply at the new latency.
+    ///
+    /// This error is also returned if the process cannot start a thread that it needs in order to
+    /// connect, for example to resolve a host name. The error's source says so.
     #[non_exhaustive]
     Unavailable {
         /// The lock's key, if the operation involved one.
@@ -173,6 +177,9 @@ impl fmt::Display for Error {
             },
             Self::Taken { limit, .. } if limit.is_zero() => "the lock is taken".to_owned(),
             Self::Taken { limit, .. } => format!("the lock is still taken after {limit:?}"),
+            Self::Unavailable { server, source, .. } if source.is_no_thread() => {
+                format!("cannot connect to redis at {server}: this process cannot start a thread")
+            }
             Self::Unavailable { server, .. } => format!("redis at {server} is unavailable"),
         };
         let message = Escaped(message);
@@ -353,6 +360,13 @@ impl Cause {
             error: Arc::from(cause),
             reason: None,
         }
+    }
+
+    /// Whether this process failed to start a thread, in which case Redis is not to blame.
+    fn is_no_thread(&self) -> bool {
+        let error = self.without_repeats().downcast_ref::<io::Error>();
+        let inner = error.and_then(io::Error::get_ref);
+        inner.is_some_and(|inner| inner.is::<NoThread>())
     }
 
     /// Returns the underlying error, skipping wrappers that have the same message as their source.

@@ -9,12 +9,12 @@ use std::sync::Arc;
 
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot};
-use tokio::task::spawn_blocking;
 
 use crate::error::Cause;
+use crate::util::thread::run_on_thread;
 
-/// The maximum number of concurrent calls. This keeps a provider that blocks forever from using up
-/// all of a runtime's blocking threads.
+/// The maximum number of concurrent calls. This keeps a provider that blocks forever from piling up
+/// threads.
 const MAX_CONCURRENT_CALLS: usize = 16;
 
 type ProviderFuture<T> = Pin<Box<dyn Future<Output = Result<T, Cause>> + Send>>;
@@ -55,7 +55,7 @@ impl<T: Send + 'static> Provider<T> {
         let provider = Arc::clone(&self.provider);
         let runtime = Handle::current();
         let (_cancel_on_drop, cancelled) = oneshot::channel::<Infallible>();
-        let outcome = spawn_blocking(move || {
+        let outcome = run_on_thread("fetch the credentials or the certificate", move || {
             let _permit = permit;
             runtime.block_on(async move {
                 tokio::select! {

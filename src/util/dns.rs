@@ -1,13 +1,28 @@
 //! Host name resolution.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 
-use tokio::net::lookup_host;
+use tokio::sync::Semaphore;
+
+use crate::util::thread::run_on_thread;
+
+/// A lookup cannot be cancelled, so retries would pile up threads while the resolver hangs. The limit is
+/// the default size of tokio's blocking pool.
+static LOOKUPS: Semaphore = Semaphore::const_new(512);
 
 /// Resolves a host name. On success, the list is never empty.
 pub(crate) async fn addresses_of(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
-    at_least_one(lookup_host((host, port)).await?.collect())
+    if let Ok(ip) = host.parse::<IpAddr>() {
+        return Ok(vec![SocketAddr::new(ip, port)]);
+    }
+    let permit = LOOKUPS.acquire().await.map_err(io::Error::other)?;
+    let host = host.to_owned();
+    let lookup = run_on_thread("resolve the host name", move || {
+        let _permit = permit;
+        (host, port).to_socket_addrs()
+    });
+    at_least_one(lookup.await??.collect())
 }
 
 /// Fails if `addresses` is empty. A name can exist without any addresses, for example while a

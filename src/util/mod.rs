@@ -8,4 +8,5 @@ pub(crate) mod fork;
 pub(crate) mod owned_future;
 pub(crate) mod panic;
 pub(crate) mod sync;
+pub(crate) mod thread;
 pub(crate) mod wait_group;

@@ -41,6 +41,7 @@ mod sentinel_faults;
 mod sharding_proxies;
 mod slots;
 mod stale_sentinels;
+mod thread_limit;
 mod tls;
 mod tls_connections;
 mod tls_deployments;

@@ -21,7 +21,6 @@ use rustls::client::Resumption;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, RootCertStore};
 use tokio::net::TcpStream;
-use tokio::task::spawn_blocking;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
@@ -33,6 +32,7 @@ use crate::config::tls::with_rustls::{
 };
 use crate::error::{Cause, Error};
 use crate::util::dns::addresses_of;
+use crate::util::thread::run_on_thread;
 
 /// How long to cache the system's CA certificates, since many lockers may reconnect at the same
 /// time.
@@ -118,9 +118,10 @@ impl Tls {
         }
         let roots = match &self.roots {
             Some(roots) => Arc::clone(roots),
-            None => match spawn_blocking(default_roots).await {
+            None => match run_on_thread("load the root certificates", default_roots).await {
                 Ok(Some(roots)) => roots,
-                Ok(None) | Err(_) => return Ok(None),
+                Ok(None) => return Ok(None),
+                Err(error) => return Err(Cause::new(error)),
             },
         };
         let config = Arc::new(config(roots, client).map_err(Cause::new)?);

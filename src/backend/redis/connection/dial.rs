@@ -2,9 +2,12 @@
 
 use std::net::SocketAddr;
 
+use futures_util::future::select_ok;
 use redis::aio::{MultiplexedConnection, PubSub};
 use redis::io::AsyncDNSResolver;
-use redis::{AsyncConnectionConfig, Client, ConnectionInfo, RedisFuture, RedisResult};
+use redis::{
+    AsyncConnectionConfig, Client, ConnectionAddr, ConnectionInfo, RedisFuture, RedisResult,
+};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::backend::redis::connection::server_error::without_arguments;
@@ -46,8 +49,29 @@ pub(crate) async fn connect(
 pub(crate) async fn listen(info: ConnectionInfo, handshake: &Handshake) -> RedisResult<PubSub> {
     match handshake.dial(&info).await? {
         Some(stream) => PubSub::new(info.redis_settings(), stream).await,
-        None => Client::open(info)?.get_async_pubsub().await,
+        None => listen_through_client(info).await,
     }
+}
+
+/// For subscriptions, redis-rs takes no resolver, and its own panics if it cannot start a thread. So the
+/// host is resolved here first.
+async fn listen_through_client(info: ConnectionInfo) -> RedisResult<PubSub> {
+    let open = |info| Box::pin(async { Client::open(info)?.get_async_pubsub().await });
+    match info.addr() {
+        ConnectionAddr::Tcp(host, port) => {
+            let addresses = addresses_of(host, *port).await?.into_iter();
+            let attempts = addresses.map(|address| {
+                let address = ConnectionAddr::Tcp(address.ip().to_string(), *port);
+                open(info.clone().set_addr(address))
+            });
+            let (connection, _) = select_ok(attempts).await?;
+            return Ok(connection);
+        }
+        // The handshake needs the name, so this lookup only checks that a thread can be started.
+        ConnectionAddr::TcpTls { host, port, .. } => drop(addresses_of(host, *port).await?),
+        _ => {}
+    }
+    open(info).await
 }
 
 /// The resolver of redis-rs reports a host without an address as invalid settings, which are never retried.

@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::backend::redis::connection::error_class::is_not_understood;
 use crate::error::{Fault, RefusalReason};
+use crate::util::dns::addresses_of;
 
 /// The scheme is checked if an opening takes longer than this, or than half of its timeout.
 const SLOW_OPENING: Duration = Duration::from_millis(500);
@@ -92,7 +93,7 @@ fn bad_handshake() -> Vec<u8> {
 
 /// Sends a request over a new connection, and returns the first two bytes of the reply.
 async fn first_bytes_of_reply(host: &str, port: u16, request: &[u8]) -> io::Result<[u8; 2]> {
-    let mut stream = TcpStream::connect((host, port)).await?;
+    let mut stream = TcpStream::connect(&*addresses_of(host, port).await?).await?;
     stream.write_all(request).await?;
     let mut reply = [0; 2];
     stream.read_exact(&mut reply).await?;

@@ -1,0 +1,104 @@
+//! A process that cannot start another thread gets an error that says so, and nothing panics.
+
+#![cfg(target_os = "linux")]
+
+use std::convert::Infallible;
+use std::error::Error as _;
+use std::time::Duration;
+use std::{env, fs, thread};
+
+use redlease::{Credentials, Error, Locker};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use testkit::{DEADLINE, Sentinels, Server};
+
+use crate::common::child::child_process;
+
+/// The stack size of the child's threads. `RLIMIT_NPROC` does not apply to root, so the child instead
+/// limits its address space until there is no room for another stack.
+const STACK: u64 = 1 << 30;
+
+#[test]
+fn resolving_a_host_name_without_a_thread_is_an_error() {
+    let server = Server::start();
+    run_child(&format!("redis://localhost:{}", server.port), "");
+}
+
+#[test]
+fn resolving_a_sentinel_without_a_thread_is_an_error() {
+    let sentinels = Sentinels::start();
+    let url = sentinels.urls()[0].replace("redis://127.0.0.1", "redis+sentinel://localhost");
+    run_child(&format!("{}/mymaster", url.trim_end_matches('/')), "");
+}
+
+#[test]
+fn calling_a_provider_without_a_thread_is_an_error() {
+    let server = Server::with(&["--requirepass", "word"]);
+    run_child(&server.url(), "word");
+}
+
+#[cfg(feature = "tls")]
+#[test]
+fn loading_root_certificates_without_a_thread_is_an_error() {
+    let server = Server::start();
+    run_child(&server.url().replace("redis:", "rediss:"), "");
+}
+
+fn run_child(url: &str, password: &str) {
+    let mut child = child_process(module_path!());
+    child.env("URL", url).env("PASSWORD", password);
+    child.env("RUST_MIN_STACK", STACK.to_string());
+    let output = child.env("RUST_BACKTRACE", "0").output().unwrap();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let panics = stderr.matches("panicked at").count();
+    assert!(output.status.success() && panics == 0, "{panics}: {stderr}");
+}
+
+#[tokio::test]
+#[ignore = "the main function of a child process"]
+async fn child() {
+    let (url, password) = (env::var("URL").unwrap(), env::var("PASSWORD").unwrap());
+    let mut builder = Locker::builder();
+    if !password.is_empty() {
+        let credentials = Credentials::new(password);
+        let provide = move || std::future::ready(Ok::<_, Infallible>(credentials.clone()));
+        builder = builder.credentials(provide);
+    }
+    let unlimited = getrlimit(Resource::As);
+    // Leaves room for one thread, the watchdog.
+    let current = Some(address_space_in_use() + STACK + STACK * 3 / 4);
+    setrlimit(
+        Resource::As,
+        Rlimit {
+            current,
+            ..unlimited
+        },
+    )
+    .unwrap();
+    let lock = builder.connect_lazily(&url).unwrap().mutex("k");
+    assert!(thread::Builder::new().spawn(|| ()).is_err());
+
+    let impatient = lock.clone().outage_limit(Duration::from_secs(1));
+    let error = impatient.lock().await.expect_err("there is no thread");
+    assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
+    let source = error.source().expect("a source").to_string();
+    assert!(source.contains("cannot start a thread"), "{source}");
+    // The source of an error about sentinels lists a cause for each of them.
+    if !url.contains("sentinel") {
+        let message = error.to_string();
+        assert!(message.contains("cannot start a thread"), "{message}");
+    }
+
+    // The server of the TLS test has no TLS, so it cannot show the recovery.
+    if !url.starts_with("rediss") {
+        setrlimit(Resource::As, unlimited).unwrap();
+        let guard = lock.outage_limit(DEADLINE).lock().await.unwrap();
+        guard.unlock().await.unwrap();
+    }
+}
+
+fn address_space_in_use() -> u64 {
+    let status = fs::read_to_string("/proc/self/status").unwrap();
+    let size = status.lines().find_map(|line| line.strip_prefix("VmSize:"));
+    let kibibytes = size.unwrap().trim_end_matches("kB").trim();
+    kibibytes.parse::<u64>().unwrap() * 1024
+}
