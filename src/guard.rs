@@ -527,7 +527,8 @@ impl LockGuard {
     ///
     /// # Cancel safety
     ///
-    /// Cancelling this call drops `future`.
+    /// Cancelling this call drops `future`, but does not stop
+    /// [work that outlives it](crate::guide::basics#work-that-outlives-its-future).
     ///
     /// # Errors
     ///

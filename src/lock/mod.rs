@@ -312,6 +312,11 @@ impl Lock {
     ///
     /// Cancelling this call drops the routine and releases the lock in the background.
     ///
+    /// **Work that the routine has already started can continue after the release**, such as a
+    /// database commit or a `spawn_blocking` closure. If the caller can be cancelled, as a web
+    /// handler is when its client disconnects, call `run` inside `tokio::spawn`. See
+    /// [Work that outlives its future](crate::guide::basics#work-that-outlives-its-future).
+    ///
     /// # Errors
     ///
     /// This method has the same errors and panics as [`lock`](Self::lock). It also returns
