@@ -1001,7 +1001,7 @@ fn warn_of_name_clash(name: &Arc<str>, other: &str) {
             "key_collision",
             %lock,
             other,
-            "a lock's name collides with a companion key of another lock: rename one of the locks"
+            "a lock's name collides with a companion key of another lock: rename one of them"
         );
     });
 }

@@ -1,4 +1,4 @@
-//! Small tools that know nothing of locks.
+//! General-purpose utilities that are not specific to locks.
 
 pub(crate) mod backoff;
 pub(crate) mod clock;
