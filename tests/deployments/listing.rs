@@ -9,6 +9,7 @@ use testkit::*;
 
 use crate::common::rules;
 use crate::common::waiters::*;
+use crate::common::watching::DAY;
 
 const UUID: &str = "1b4e28ba-2fa1-41d2-883f-0016d3cca427";
 const MINUTE: &str = "60000";
@@ -36,7 +37,8 @@ fn sent_bytes(server: &Server) -> u64 {
 async fn the_data_of_the_application_is_neither_shown_nor_read_whole() {
     let server = Server::start();
     let locker = connect(&server).await;
-    let _guard = hold(&locker, "lock").await;
+    // With a short TTL, a check that is answered late triggers a renewal, which is one more `GET`.
+    let _guard = locker.mutex("lock").ttl(DAY).lock().await.unwrap();
     let (value, reader) = (format!("{UUID}:x"), format!("reader:{UUID}:x"));
     let many = "for i = 1, 20000 do redis.call('ZADD', 'scores', 9e12 + i, 'reader:' .. i) end";
     for command in [
