@@ -8,6 +8,8 @@ use testkit::{DEADLINE, Servers, eventually, unique_key};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
+use crate::common::waiters::begin;
+
 /// So long that nothing expires while a test looks.
 const TTL: Duration = Duration::from_secs(600);
 /// For a waiter that dies or is forgotten: it lives as long as the lock, within half a second and
@@ -386,11 +388,14 @@ async fn p8_numbers_for_others_of_the_process_are_reserved_where_a_vote_was_kept
         let lock = waiters.mutex(&key).ttl(TTL);
         let lock = lock.handover_for(Duration::from_secs(60));
         let sender = sender.clone();
-        tokio::spawn(async move {
+        let mut call = Box::pin(async move {
             let guard = lock.lock().await.unwrap();
             sender.send(guard.fencing_token()).unwrap();
             guard.unlock().await.unwrap();
-        })
+        });
+        // The first poll puts the call into the local queue.
+        begin(&mut call);
+        tokio::spawn(call)
     };
     let turn = wait();
     let writer = format!("{counter}-owner");
@@ -406,7 +411,6 @@ async fn p8_numbers_for_others_of_the_process_are_reserved_where_a_vote_was_kept
     })
     .await;
     let behind = wait();
-    tokio::time::sleep(Duration::from_millis(20)).await;
     let () = servers.0[other].command(&["DEL", &key]);
     turn.await.unwrap();
     behind.await.unwrap();

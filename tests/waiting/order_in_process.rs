@@ -38,6 +38,15 @@ impl Order {
     }
 }
 
+/// Lets a caller that wrongly skips the local queue get as far as the queue in Redis. That takes up
+/// to two requests, and a connection answers requests in order.
+async fn until_requests_are_answered(locker: &Locker) {
+    for _ in 0..2 {
+        yield_now().await;
+        locker.reader(KEY).holders().await.unwrap();
+    }
+}
+
 /// A writer holds the lock, and writers and readers of its process arrive in turns.
 async fn writers_and_readers_keep_their_order(locker: &Locker) {
     for handover_for in [Duration::ZERO, Duration::from_millis(10), TTL] {
@@ -50,8 +59,11 @@ async fn writers_and_readers_keep_their_order(locker: &Locker) {
                 _ => locker.reader(KEY),
             };
             calls.push(order.call(number, lock));
-            // Time to join the queue in Redis, for one that would overtake the others there.
-            sleep(Duration::from_millis(10)).await;
+            until_requests_are_answered(locker).await;
+        }
+        if handover_for < TTL {
+            // This case is about a handover window that has expired.
+            sleep(handover_for).await;
         }
         drop(holder);
         let order = order.after(calls).await;
@@ -104,7 +116,8 @@ async fn readers_join_the_queue_in_redis_when_the_writer_before_them_has_joined_
     let store = InMemory::new();
     let (here, there) = (store.locker(), store.locker());
     let waiting = async || {
-        sleep(Duration::from_millis(100)).await;
+        // The clock is paused, so it only advances once every other task is idle.
+        sleep(Duration::from_millis(1)).await;
         there.reader(KEY).holders().await.unwrap().waiting
     };
     let holder = here.writer(KEY).lock().await.unwrap();

@@ -148,9 +148,12 @@ async fn writers_of_a_process_hand_over_without_asking_and_let_in_readers_of_oth
     let first = lock.lock().await.unwrap();
     let mut others = Vec::new();
     for _ in 0..5 {
-        others.push(wait_for(&lock));
+        let lock = lock.clone();
+        let mut call = Box::pin(async move { lock.lock().await.unwrap() });
+        // The first poll puts the call into the local queue.
+        begin(&mut call);
+        others.push(tokio::spawn(call));
     }
-    tokio::time::sleep(Duration::from_millis(20)).await;
     first.unlock().await.unwrap();
     let mut before = 0;
     for other in others {

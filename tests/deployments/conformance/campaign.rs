@@ -6,6 +6,7 @@ use futures_util::FutureExt;
 use futures_util::future::join_all;
 use redlease::{Campaign, Error, Lock, LostReason, Term};
 use testkit::{DEADLINE, eventually, unique_key};
+use tokio::time::timeout;
 
 use crate::common::waiters::*;
 use crate::common::watching::*;
@@ -115,9 +116,10 @@ pub async fn a_leader_that_steps_down_gets_in_line_behind_the_others(b: Backend)
     let second = lock(&b.other).campaign();
     until_one_waits(&lock(&b.one)).await;
     second.step_down();
-    // So that the first asks again without a pause.
-    tokio::time::sleep(Duration::from_millis(100)).await;
-    assert!(!term.has_ended());
+    // A campaign makes at most one attempt per 100 ms. The term has to last longer than that, or
+    // this limit alone would keep the leader from overtaking.
+    let ended = timeout(Duration::from_millis(100), term.ended().cancelled_owned());
+    assert!(ended.await.is_err() && !term.has_ended());
 
     first.step_down();
     assert!(term.has_ended() && term.ended().is_cancelled() && !first.is_leader());
