@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use redlease::{Builder, Error, LockGuard, Locker};
 use testkit::*;
 use tokio::task::JoinHandle;
@@ -631,8 +632,8 @@ async fn a_master_behind_sentinels_needs_role_or_info() {
 /// So that the tests above find a word too many in the docs.
 #[tokio::test]
 async fn a_word_that_nothing_needs_is_found() {
-    let one = One(Server::start());
-    for word in ["+ttl", "~other", "&other:*"] {
+    let cases = ["+ttl", "~other", "&other:*"].map(|word| (word, One(Server::start())));
+    let check = async |(word, one): (&str, One)| {
         for without in [NoLocker, NoLock, Fallback] {
             let mut rule = one.rule();
             rule.push(word.to_owned());
@@ -640,7 +641,8 @@ async fn a_word_that_nothing_needs_is_found() {
             let checked = check_missing(&one, &rule, word, without).await;
             checked.expect_err(word);
         }
-    }
+    };
+    join_all(cases.map(check)).await;
 }
 
 #[tokio::test]

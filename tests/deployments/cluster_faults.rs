@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use redlease::{Error, LockGuard, Locker, LostReason};
 use testkit::{Cluster, ClusterOptions, DEADLINE, eventually, key_in, slot_of};
 use tokio::task::{JoinHandle, JoinSet};
@@ -219,8 +220,8 @@ async fn no_guard_is_lost_by_a_failover_by_hand() {
 /// for that. Guards outlast the election.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_master_that_is_killed_takes_no_guard_along_whose_ttl_is_longer_than_the_election() {
-    for full_coverage in [true, false] {
-        let mut cluster = with_replicas(full_coverage);
+    let cases = [true, false].map(|full_coverage| (full_coverage, with_replicas(full_coverage)));
+    let check = async |(full_coverage, mut cluster): (bool, Cluster)| {
         let locker = locker(&cluster).await;
         let ttl = Duration::from_secs(20);
         let mut guards = Vec::new();
@@ -250,7 +251,8 @@ async fn a_master_that_is_killed_takes_no_guard_along_whose_ttl_is_longer_than_t
         for guard in guards {
             guard.unlock().await.unwrap();
         }
-    }
+    };
+    join_all(cases.map(check)).await;
 }
 
 /// What delayed everybody with another client: one server hangs, and a slot moves elsewhere.

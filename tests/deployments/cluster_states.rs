@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use redlease::{Error, Locker};
 use testkit::*;
 
@@ -90,8 +91,9 @@ async fn a_cluster_whose_last_slots_have_no_master_keeps_the_locks_of_the_others
 /// Where it allows reads meanwhile, a script runs up to its first write.
 #[tokio::test]
 async fn a_cluster_that_is_down_for_a_moment_is_waited_for_and_releases_arrive() {
-    for reads in ["no", "yes"] {
-        let cluster = masters(3, &["--cluster-allow-reads-when-down", reads], true);
+    let start = |reads| masters(3, &["--cluster-allow-reads-when-down", reads], true);
+    let cases = ["no", "yes"].map(|reads| (reads, start(reads)));
+    let check = async |(reads, cluster): (&str, Cluster)| {
         let master = &cluster.nodes[0];
         let is_up = |server: &Server| {
             let info: String = server.command(&["CLUSTER", "INFO"]);
@@ -130,5 +132,6 @@ async fn a_cluster_that_is_down_for_a_moment_is_waited_for_and_releases_arrive()
                 .all(|key| !master.exists(key))
         })
         .await;
-    }
+    };
+    join_all(cases.map(check)).await;
 }

@@ -105,27 +105,36 @@ impl Demoted {
             reader,
         }
     }
+
+    /// Returns each kind of lock that has a single key, on its own pair of servers.
+    async fn for_each_kind(url_options: &str) -> Vec<(Lock, Self)> {
+        let mut cases = Vec::new();
+        for kind in 0..4 {
+            let demoted = Self::start(url_options).await;
+            cases.push((each_kind(&demoted.reader)[kind].clone(), demoted));
+        }
+        cases
+    }
 }
 
 #[tokio::test]
 async fn p13_holder_leaves_a_demoted_master() {
     for options in ["", "?protocol=resp2"] {
-        for kind in 0..4 {
-            let demoted = Demoted::start(options).await;
-            let lock = &each_kind(&demoted.reader)[kind];
+        let check = async |(lock, _demoted): (Lock, Demoted)| {
             assert!(lock.holder().await.unwrap().is_some(), "{lock:?}");
-        }
+        };
+        join_all(Demoted::for_each_kind(options).await.into_iter().map(check)).await;
     }
 }
 
 #[tokio::test]
 async fn p13_a_watch_leaves_a_demoted_master() {
-    for kind in 0..4 {
-        let demoted = Demoted::start("").await;
-        let mut watch = each_kind(&demoted.reader)[kind].watch();
+    let check = async |(lock, _demoted): (Lock, Demoted)| {
+        let mut watch = lock.watch();
         let first = within(DEADLINE, "the holders", watch.changed()).await;
         assert_eq!(first.unwrap().holders.len(), 1);
-    }
+    };
+    join_all(Demoted::for_each_kind("").await.into_iter().map(check)).await;
 }
 
 #[tokio::test]

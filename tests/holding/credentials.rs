@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use parking_lot::Mutex;
 use redlease::{Builder, Credentials, Error, Locker, blocking};
 use testkit::*;
@@ -111,11 +112,10 @@ fn cause(error: &Error) -> &(dyn std::error::Error + 'static) {
 
 #[tokio::test]
 async fn p13_a_token_that_changes_while_the_locker_lives_costs_no_guard() {
-    let Some(server) = server_with("first") else {
+    let (Some(resp3), Some(resp2)) = (server_with("first"), server_with("first")) else {
         return;
     };
-    for query in ["", "?protocol=2"] {
-        set_token(&server, "first");
+    let check = async |server: Server, query: &str| {
         let service = Service::issuing("first");
         let url = format!("redis://127.0.0.1:{}/{query}", server.port);
         let locker = service.builder().connect(&url).await.unwrap();
@@ -147,7 +147,8 @@ async fn p13_a_token_that_changes_while_the_locker_lives_costs_no_guard() {
         for guard in [guard, granted] {
             guard.unlock().await.unwrap();
         }
-    }
+    };
+    tokio::join!(check(resp3, ""), check(resp2, "?protocol=2"));
 }
 
 #[tokio::test]
@@ -198,11 +199,12 @@ async fn p13_a_provider_without_a_reply_is_an_outage() {
     let Some(server) = server_with("token") else {
         return;
     };
-    for (behaviour, says) in [
+    let cases = [
         (Behaviour::Fail, "the service has no token"),
         (Behaviour::Panic, "on purpose"),
         (Behaviour::Hang, "in time"),
-    ] {
+    ];
+    let check = async |(behaviour, says): (Behaviour, &str)| {
         let service = Service::issuing("token");
         service.becomes(behaviour);
         let builder = || service.builder().command_timeout(SHORT);
@@ -220,7 +222,8 @@ async fn p13_a_provider_without_a_reply_is_an_outage() {
         eventually("it is asked again", || service.asked() > before + 1).await;
         service.becomes(Behaviour::Issue("token".to_owned()));
         done(waiter).await.unlock().await.unwrap();
-    }
+    };
+    join_all(cases.map(check)).await;
 }
 
 #[tokio::test]

@@ -216,11 +216,12 @@ fn poll_once<F: Future>(future: &mut Pin<Box<F>>) -> Poll<F::Output> {
 
 /// Among two processes, and within one.
 async fn all_cases(one: &Locker, other: &Locker) {
-    for other in [one, other] {
+    let check = async |other: &Locker| {
         the_next_is_in_at_that_time(one, other).await;
         one_that_waited_keeps_it(one, other).await;
         one_that_is_cancelled_leaves_nothing(one, other).await;
-    }
+    };
+    tokio::join!(check(one), check(other));
 }
 
 #[tokio::test]

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use redlease::{Error, Locker};
 use testkit::*;
 use tokio::time::sleep;
@@ -66,8 +67,8 @@ async fn p13_a_proxy_that_closes_idle_connections_costs_no_lease_and_no_turn() {
 
 #[tokio::test]
 async fn p13_a_firewall_that_forgets_connections_costs_no_lease_and_no_turn() {
-    let server = Server::start();
-    for query in ["", "?protocol=2"] {
+    let check = async |query: &str| {
+        let server = Server::start();
         let proxy = Proxy::before(server.port);
         let url = format!("{}{query}", proxy.url());
         let (a, b) = (Locker::connect(&url).await, Locker::connect(&url).await);
@@ -97,13 +98,14 @@ async fn p13_a_firewall_that_forgets_connections_costs_no_lease_and_no_turn() {
         assert!(next.unlock().await.is_ok(), "{query}");
         drop((a, b));
         until_only_fences_are_left(&server).await;
-    }
+    };
+    tokio::join!(check(""), check("?protocol=2"));
 }
 
 #[tokio::test]
 async fn p13_a_proxy_that_refuses_hello_in_its_own_words_is_waited_and_held_behind() {
     let server = Server::start();
-    for words in ["ERR hello? who is there", "BADCMD", ""] {
+    let check = async |words: &'static str| {
         let proxy = Proxy::before(server.port);
         proxy.answer("HELLO", words);
         let connect = || Locker::connect(proxy.url());
@@ -119,7 +121,8 @@ async fn p13_a_proxy_that_refuses_hello_in_its_own_words_is_waited_and_held_behi
         assert!(guard.unlock().await.is_ok(), "{words:?}");
         let next = within(LEASE, "its turn", waiter).await.unwrap();
         assert!(next.unlock().await.is_ok(), "{words:?}");
-    }
+    };
+    join_all(["ERR hello? who is there", "BADCMD", ""].map(check)).await;
 }
 
 #[tokio::test]

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use redlease::{Error, Holds, Lock, Locker};
 use testkit::{DEADLINE, unique_key};
 use tokio::time::timeout;
@@ -83,7 +84,7 @@ pub async fn a_downgraded_writer_goes_on_as_a_reader(b: Backend) {
 pub async fn a_lock_that_is_released_later_is_taken_until_then(b: Backend) {
     // So long that a slow machine has not used it up at the first look.
     const LATER: Duration = Duration::from_secs(2);
-    for lock in locks(&b.one) {
+    let check = async |lock: Lock| {
         let guard = lock.lock().await.unwrap();
         let begin = Instant::now();
         guard.unlock_after(LATER).await.unwrap();
@@ -101,5 +102,6 @@ pub async fn a_lock_that_is_released_later_is_taken_until_then(b: Backend) {
         assert!(begin.elapsed() >= LATER, "too early");
         assert!(begin.elapsed() < TTL / 2, "{:?}", begin.elapsed());
         guard.unwrap().unlock().await.unwrap();
-    }
+    };
+    join_all(locks(&b.one).map(check)).await;
 }

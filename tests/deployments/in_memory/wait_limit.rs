@@ -15,11 +15,12 @@ async fn a_wait_limit_counts_from_each_call() {
     let (here, there) = (store.locker(), store.locker());
     for (lock, other) in each_alone(&here).into_iter().zip(each_alone(&there)) {
         let _held = lock.clone().ttl(DAY).lock().await.unwrap();
-        // A waiter in Redis sends a heartbeat each second, so a day would take too long there.
-        let long = if lock.key() == "mutex" { DAY } else { SECOND };
-        for (lock, limit) in [(lock, long), (other, 30 * SECOND)] {
+        // Every simulated second costs CPU time, so only one call waits for a whole day.
+        let for_a_day = (lock.key() == "mutex").then(|| (lock.clone(), DAY, 1));
+        let cases = [(lock, SECOND, 2), (other, 30 * SECOND, 2)];
+        for (lock, limit, calls) in cases.into_iter().chain(for_a_day) {
             let lock = lock.wait_limit(limit);
-            for _ in 0..2 {
+            for _ in 0..calls {
                 let began = Instant::now();
                 let error = lock.lock().await.unwrap_err();
                 assert!(matches!(error, Error::Taken { .. }), "{error:?}");

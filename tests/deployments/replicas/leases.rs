@@ -57,19 +57,21 @@ async fn p13_the_next_attempt_does_not_find_the_lock_taken_by_the_unconfirmed_on
 /// From Redis 7.2 on, `WAIT` returns at once on a connection that has written nothing.
 #[tokio::test]
 async fn p14_an_acquire_that_finds_its_own_value_on_a_new_connection_is_not_confirmed() {
-    let pair = Pair::start();
-    let proxy = Proxy::before(pair.master.port);
-    let builder = builder().outage_limit(Duration::from_secs(2));
-    let locker = builder.connect(proxy.url()).await.unwrap();
-    pair.replica.freeze();
-    // One after the other, because the write of one would cover the others.
-    for lock in each_kind(&locker) {
+    // Each kind of lock has its own master, because one lock's write would cover the others.
+    let pairs = [(); 5].map(|()| Pair::start());
+    let check = async |(kind, pair): (usize, &Pair)| {
+        let proxy = Proxy::before(pair.master.port);
+        let builder = builder().outage_limit(Duration::from_secs(2));
+        let locker = builder.connect(proxy.url()).await.unwrap();
+        pair.replica.freeze();
+        let lock = each_kind(&locker)[kind].clone();
         let key = lock.key().to_owned();
         let acquire = tokio::spawn(async move { lock.lock().await });
         eventually("the key is set", || pair.master.exists(&key)).await;
         proxy.cut();
         assert_unconfirmed(done(acquire).await);
-    }
+    };
+    join_all(pairs.iter().enumerate().map(check)).await;
 }
 
 #[tokio::test]
