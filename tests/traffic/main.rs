@@ -2,6 +2,7 @@
 
 #[path = "../common/mod.rs"]
 mod common;
+mod cost_of_watches;
 mod looks_together;
 mod renewals_together;
 
