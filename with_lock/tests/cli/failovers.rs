@@ -93,7 +93,7 @@ fn values_that_cannot_work_are_refused_by_the_name_of_the_option() {
         ("--replicas 4294967296", "--replicas"),
         (
             "--replicas 1 --quorum",
-            "--replicas cannot be used over a quorum",
+            "--replicas cannot be used with a quorum",
         ),
         ("--restart-grace soon", "--restart-grace"),
         ("--restart-grace 0", "--restart-grace must be from"),
