@@ -1,9 +1,14 @@
 //! The slots of a cluster, and keys in them.
 
+use std::sync::LazyLock;
+
 use crate::wait::unique_key;
 
 /// How many slots a cluster has.
 pub(crate) const SLOTS: u16 = 16_384;
+
+/// The number of digits at the end of a key from [`key_in`]. Five would not reach every slot.
+const SUFFIX_LENGTH: usize = 6;
 
 /// The slot of a key.
 pub fn slot_of(key: &str) -> u16 {
@@ -12,10 +17,31 @@ pub fn slot_of(key: &str) -> u16 {
 
 /// A key in a slot that no other test has. Without braces, so that it can be a tag, too.
 pub fn key_in(slot: u16) -> String {
-    let key = unique_key();
-    let mut keys = (0_u32..).map(|number| format!("{key}:{number}"));
-    let key = keys.find(|key| slot_of(key) == slot);
-    key.expect("a key for each slot")
+    static SUFFIXES: LazyLock<Vec<String>> = LazyLock::new(suffix_for_each_slot);
+
+    // Searching for each key would be slow. The CRC is linear, so the slot of a key is the XOR of
+    // the slot of its suffix and the slot of the key with that suffix zeroed.
+    let prefix = unique_key();
+    let zeroed = slot_of(&format!("{prefix}:{}", "\0".repeat(SUFFIX_LENGTH)));
+    let key = format!("{prefix}:{}", SUFFIXES[usize::from(slot ^ zeroed)]);
+    assert_eq!(slot_of(&key), slot);
+    key
+}
+
+/// Returns a string of [`SUFFIX_LENGTH`] digits for each slot, indexed by slot.
+fn suffix_for_each_slot() -> Vec<String> {
+    let mut suffixes = vec![String::new(); SLOTS.into()];
+    let (mut number, mut missing) = (0_u32, SLOTS);
+    while missing > 0 {
+        let suffix = format!("{number:0SUFFIX_LENGTH$}");
+        let entry = &mut suffixes[usize::from(slot_of(&suffix))];
+        if entry.is_empty() {
+            *entry = suffix;
+            missing -= 1;
+        }
+        number += 1;
+    }
+    suffixes
 }
 
 /// What decides on the slot of a key: what is between the first `{` and the next `}`, if anything.
