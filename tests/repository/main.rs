@@ -5,3 +5,4 @@ mod fencing_sql;
 mod layout;
 mod pages;
 mod pictures;
+mod quick_alias;
