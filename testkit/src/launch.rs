@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use rustix::fs::{FlockOperation, flock};
 use tempfile::TempDir;
 
+use crate::kvrocks;
 use crate::network::Network;
 use crate::process::end;
 use crate::tls::Tls;
@@ -128,14 +129,19 @@ impl Launch {
     }
 
     pub(crate) fn spawn(&self, port: u16, folder: &Path) -> io::Result<Child> {
-        let mut command = Command::new("redis-server");
+        let is_kvrocks = kvrocks::is_selected() && !self.is_sentinel();
+        let mut command = if is_kvrocks {
+            kvrocks::command()
+        } else {
+            Command::new("redis-server")
+        };
         if self.configuration.is_some() {
-            command.arg(CONFIGURATION);
+            command.args(is_kvrocks.then_some("-c")).arg(CONFIGURATION);
         }
         command
             .args(["--port", &port.to_string(), "--bind", "127.0.0.1"])
             .args(["--unixsocket", SOCKET]);
-        if !self.is_plain {
+        if !self.is_plain && !is_kvrocks {
             command.args(["--save", "", "--appendonly", "no"]);
         }
         if let Some(tls) = &self.tls {
@@ -157,6 +163,9 @@ impl Launch {
             .stderr(Stdio::null())
             .spawn()
             .map_err(|error| match error.kind() {
+                kind @ io::ErrorKind::NotFound if is_kvrocks => {
+                    io::Error::new(kind, "kvrocks is not on the PATH; conda-forge has it")
+                }
                 kind @ io::ErrorKind::NotFound => io::Error::new(
                     kind,
                     "redis-server is not on the PATH; install it: apt-get install -y redis-server",
@@ -165,10 +174,14 @@ impl Launch {
             })
     }
 
+    fn is_sentinel(&self) -> bool {
+        self.arguments.iter().any(|word| word == "--sentinel")
+    }
+
     /// The arguments by which the server tells others that it is at this port.
     fn announcing(&self, port: u16) -> Vec<String> {
         let bus = port + BUS;
-        let arguments = if self.arguments.iter().any(|word| word == "--sentinel") {
+        let arguments = if self.is_sentinel() {
             format!("--sentinel announce-port {port}")
         } else {
             format!(

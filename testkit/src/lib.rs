@@ -17,6 +17,7 @@ mod abilities;
 mod cluster;
 mod commit;
 mod haproxy;
+mod kvrocks;
 mod launch;
 mod network;
 mod process;

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
+use crate::kvrocks;
 use crate::launch::Launch;
 use crate::replication::{Switch, replicated};
 use crate::server::Server;
@@ -300,6 +301,12 @@ impl Sentinels {
 
 /// Starts a master, and replicas that follow it.
 fn start_servers(options: &SentinelOptions) -> Vec<Server> {
+    if kvrocks::is_selected() {
+        let launch = options.launch.clone().configuration("");
+        let servers = Launch::start_all(vec![launch; options.replicas + 1]);
+        follow_the_first(&servers);
+        return servers;
+    }
     let launch = options.launch.clone().configuration("").and(&[
         "--replica-read-only",
         "no",

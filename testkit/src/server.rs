@@ -149,13 +149,13 @@ impl Server {
     /// If it does not tell, because it wants a password for instance.
     pub fn version(&self) -> redis::RedisResult<String> {
         let info: String = self.query(&["INFO", "server"])?;
-        // Valkey has a redis_version, too: of the Redis that it is compatible with.
+        // Valkey and Kvrocks also report the version of Redis that they are compatible with.
         let version = |name: &str| {
             let mut lines = info.lines();
             let version = lines.find_map(|line| line.strip_prefix(&format!("{name}_version:")))?;
             Some(format!("{name} {version}"))
         };
-        let version = version("valkey").or_else(|| version("redis"));
+        let version = ["valkey", "kvrocks", "redis"].into_iter().find_map(version);
         Ok(version.expect("INFO names a version"))
     }
 

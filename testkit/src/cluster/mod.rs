@@ -4,8 +4,10 @@ mod moving;
 mod view;
 
 use std::collections::HashSet;
+use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
+use crate::kvrocks;
 use crate::launch::Launch;
 use crate::replication::{Switch, replicated};
 use crate::server::Server;
@@ -64,7 +66,18 @@ impl Cluster {
 
     /// The same, of other sizes.
     pub fn with(options: &ClusterOptions) -> Self {
+        if kvrocks::is_selected() {
+            return Self::of_kvrocks(options);
+        }
         Self::of(start_nodes(options), options.masters.into())
+    }
+
+    fn of_kvrocks(options: &ClusterOptions) -> Self {
+        assert_eq!(options.replicas, 0, "nothing would promote a replica");
+        let launch = options.launch.clone().and(&["--cluster-enabled", "yes"]);
+        let nodes = Launch::start_all(vec![launch; options.masters.into()]);
+        let ids = kvrocks::form_cluster(&nodes, equal_shares(nodes.len()));
+        Self { nodes, ids }
     }
 
     /// Starts 3 masters with 2 replicas each, all [plain](Launch::plain) and with this configuration.
@@ -226,11 +239,8 @@ impl Cluster {
     /// Makes a cluster of nodes that do not know each other. By hand: redis-cli takes longer.
     fn found(&self, masters: usize) {
         let (lowest, replicas) = self.nodes.split_at(masters);
-        let share = usize::from(SLOTS).div_ceil(masters);
-        for (number, node) in lowest.iter().enumerate() {
-            let end = usize::from(SLOTS).min((number + 1) * share);
-            let slot = |slot: usize| u16::try_from(slot).expect("a slot");
-            node.own_slots(slot(number * share)..=slot(end - 1));
+        for (node, slots) in lowest.iter().zip(equal_shares(masters)) {
+            node.own_slots(slots);
         }
         for (number, node) in self.nodes.iter().enumerate() {
             let epoch = (number + 1).to_string();
@@ -256,6 +266,16 @@ impl Cluster {
             views.all(|view| view.len() == self.nodes.len() && view.iter().all(Line::is_met))
         });
     }
+}
+
+/// Divides the slots among this many masters.
+fn equal_shares(masters: usize) -> impl Iterator<Item = RangeInclusive<u16>> {
+    let share = usize::from(SLOTS).div_ceil(masters);
+    (0..masters).map(move |number| {
+        let end = usize::from(SLOTS).min((number + 1) * share);
+        let slot = |slot: usize| u16::try_from(slot).expect("a slot");
+        slot(number * share)..=slot(end - 1)
+    })
 }
 
 fn plain_node(configuration: &str) -> Launch {
