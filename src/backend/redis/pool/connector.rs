@@ -12,6 +12,8 @@
 //!    and the next opening tries RESP3 again.
 //! 4. With RESP2, only the commands that the URL requires (`AUTH`, `SELECT`) and `PING` are sent,
 //!    because proxies close the connection when they get a command that they do not know.
+//! 5. A connection that is closed while it asks for pushes counts as a refusal with an unknown message.
+//!    The second attempt subscribes step by step: see [`Publish`].
 //!
 //! # Time
 //!
@@ -38,7 +40,7 @@ use uuid::Uuid;
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::dial::connect;
 use crate::backend::redis::connection::error_class::{
-    Resp3Refusal, ends_opening, fault_of, is_login_refused,
+    Resp3Refusal, ends_opening, fault_of, is_login_refused, is_not_understood,
 };
 use crate::backend::redis::connection::health::Health;
 use crate::backend::redis::connection::login::{Login, LoginRefusals};
@@ -47,6 +49,7 @@ use crate::backend::redis::connection::server_error::ServerError;
 use crate::backend::redis::pool::auth::log_in;
 use crate::backend::redis::pool::endpoint::{self, Endpoint};
 use crate::backend::redis::pool::settings::{OpeningOptions, await_provider};
+use crate::backend::redis::pool::subscribe::Publish;
 use crate::backend::redis::pool::{role, scheme};
 use crate::backend::{MIN_FIRST_CONNECT_TIMEOUT, PushListener};
 use crate::config::tls::Handshake;
@@ -298,7 +301,7 @@ impl Connector {
         if !self.may_speak_resp3() {
             return self.open_resp2(target, deadline).await;
         }
-        let mut refusal = match self.open_resp3(target, deadline).await {
+        let mut refusal = match self.open_resp3(target, Publish::Pipelined, deadline).await {
             Ok(connection) => return Ok(connection),
             Err(Resp3Error::Refused(refusal)) => refusal,
             Err(Resp3Error::Fault(fault)) => return Err(fault),
@@ -308,7 +311,10 @@ impl Connector {
             // The server replies over RESP2. The first refusal may still have been a temporary fault,
             // so `HELLO` is tried once more.
             fallback.is_provisional = true;
-            refusal = match self.open_resp3(target, deadline).await {
+            refusal = match self
+                .open_resp3(target, Publish::IfConfirmed, deadline)
+                .await
+            {
                 Ok(connection) => return Ok(connection),
                 Err(Resp3Error::Refused(refusal)) => refusal,
                 Err(Resp3Error::Fault(_)) => return Ok(fallback),
@@ -317,7 +323,7 @@ impl Connector {
         if refusal == Resp3Refusal::Known {
             *self.resp2_until.lock() = Some(Instant::now() + RESP3_RETRY_AFTER);
         }
-        let why = "the server does not speak RESP3";
+        let why = "the server does not speak RESP3, or hangs up when it is asked for pushes";
         self.push_warnings.warn(&self.server, MissingPush::All, why);
         Ok(fallback)
     }
@@ -325,6 +331,7 @@ impl Connector {
     async fn open_resp3(
         &self,
         target: &Target,
+        publish: Publish,
         deadline: Instant,
     ) -> Result<Connection, Resp3Error> {
         loop {
@@ -336,11 +343,17 @@ impl Connector {
                     None => return Err(self.fault(error).into()),
                 },
             };
-            // If pushes are dropped, the next connection does not subscribe.
-            if !self.endpoint.wants_pushes()
-                || self.enable_pushes(&mut connection, deadline).await? != SubscribeOutcome::Dropped
-            {
+            if !self.endpoint.wants_pushes() {
                 return Ok(connection);
+            }
+            match self.enable_pushes(&mut connection, publish, deadline).await {
+                // The next connection does not subscribe.
+                Ok(SubscribeOutcome::Dropped) => {}
+                Ok(_) => return Ok(connection),
+                Err(fault) if is_not_understood(&fault) => {
+                    return Err(Resp3Error::Refused(Resp3Refusal::Other));
+                }
+                Err(fault) => return Err(fault.into()),
             }
         }
     }

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::try_join3;
+use futures_util::future::try_join;
 use redis::Value;
 use tokio::time::Instant;
 
@@ -19,6 +19,18 @@ use crate::error::Fault;
 /// How long after the reply to `PUBLISH` its message may arrive. Some servers deliver messages on another
 /// thread.
 const MAX_MESSAGE_DELAY: Duration = Duration::from_millis(500);
+
+/// When a connection publishes the test message to its own channel.
+#[derive(Clone, Copy)]
+pub(super) enum Publish {
+    /// In the same round trip as the subscription.
+    Pipelined,
+    /// Only after the subscription was confirmed by a push.
+    ///
+    /// Garnet before 2.1 closes a connection that publishes to its own channel, and discards the pending
+    /// replies. Its confirmation is not a push, so this way it gets no `PUBLISH`.
+    IfConfirmed,
+}
 
 /// The channel on which grants reach a connection.
 struct GrantChannel {
@@ -35,10 +47,11 @@ impl Connector {
     pub(super) async fn enable_pushes(
         &self,
         connection: &mut Connection,
+        when: Publish,
         deadline: Instant,
     ) -> Result<SubscribeOutcome, Fault> {
         let tracking = self.track(connection, deadline);
-        let subscribing = self.subscribe(connection, deadline);
+        let subscribing = self.subscribe(connection, when, deadline);
         let (tracks, grants) = tokio::join!(tracking, subscribing);
         let grants = grants?;
         if grants.subscription == SubscribeOutcome::Dropped {
@@ -82,6 +95,7 @@ impl Connector {
     async fn subscribe(
         &self,
         connection: &Connection,
+        when: Publish,
         deadline: Instant,
     ) -> Result<GrantChannel, Fault> {
         let mut grants = GrantChannel {
@@ -99,13 +113,9 @@ impl Connector {
             publish.arg(&grants.name).arg("");
             let published = connection.send(&publish, deadline).await;
             if self.unless_refused(published, &mut grants)?.is_some() {
-                self.try_to_subscribe(
-                    ["SSUBSCRIBE", "SPUBLISH"],
-                    &mut grants,
-                    connection,
-                    deadline,
-                )
-                .await?;
+                let commands = ["SSUBSCRIBE", "SPUBLISH"];
+                self.try_to_subscribe(commands, when, &mut grants, connection, deadline)
+                    .await?;
                 if grants.subscription != SubscribeOutcome::Refused {
                     return Ok(grants);
                 }
@@ -113,7 +123,8 @@ impl Connector {
             // Redis before version 7 has only channels of the whole cluster.
             grants.name = new_channel();
         }
-        self.try_to_subscribe(["SUBSCRIBE", "PUBLISH"], &mut grants, connection, deadline)
+        let commands = ["SUBSCRIBE", "PUBLISH"];
+        self.try_to_subscribe(commands, when, &mut grants, connection, deadline)
             .await?;
         if grants.subscription == SubscribeOutcome::Refused {
             let why = "the server refuses to subscribe or to publish";
@@ -136,6 +147,7 @@ impl Connector {
     async fn try_to_subscribe(
         &self,
         [subscribe, publish]: [&str; 2],
+        when: Publish,
         grants: &mut GrantChannel,
         connection: &Connection,
         deadline: Instant,
@@ -148,16 +160,25 @@ impl Connector {
             Ok(Value::Push { .. }) => Ok(()),
             other => Err(other),
         });
-        let published =
-            match try_join3(confirmed, send(&hello).map(Ok), send(&publish).map(Ok)).await {
-                Ok(((), _, published)) => self.unless_refused(published, grants)?,
-                Err(unconfirmed) => {
-                    if self.unless_refused(unconfirmed, grants)?.is_some() {
-                        grants.subscription = SubscribeOutcome::Dropped;
-                    }
-                    return Ok(());
+        let subscribed = try_join(confirmed, send(&hello).map(Ok));
+        let published = match when {
+            Publish::Pipelined => try_join(subscribed, send(&publish).map(Ok))
+                .await
+                .map(|(_, published)| published),
+            Publish::IfConfirmed => match subscribed.await {
+                Ok(_) => Ok(send(&publish).await),
+                Err(unconfirmed) => Err(unconfirmed),
+            },
+        };
+        let published = match published {
+            Ok(published) => self.unless_refused(published, grants)?,
+            Err(unconfirmed) => {
+                if self.unless_refused(unconfirmed, grants)?.is_some() {
+                    grants.subscription = SubscribeOutcome::Dropped;
                 }
-            };
+                return Ok(());
+            }
+        };
         match published {
             Some(Value::Int(_)) if gets_message(connection).await => {
                 grants.subscription = SubscribeOutcome::Confirmed;
