@@ -5,7 +5,8 @@
 //! 1. RESP3 is tried first, by a `HELLO`, unless the URL asks for RESP2.
 //! 2. If a server replies to `HELLO` with an error, or closes the connection, it is assumed not to
 //!    support RESP3, unless the error is about the user or a temporary state. Then RESP2 is tried
-//!    on a new connection. If that fails as well, the protocol was not the cause.
+//!    on a new connection. If that fails as well, the protocol was not the cause. `NOAUTH` is about the
+//!    user only if the `HELLO` had no password.
 //! 3. Servers and proxies refuse an unknown `HELLO` with many different messages. If the message is a
 //!    known one, the refusal is remembered for [`RESP3_RETRY_AFTER`]. Otherwise it may have been a temporary
 //!    fault, so RESP3 is tried once more. If it is refused again, the RESP2 connection is provisional,
@@ -336,8 +337,16 @@ impl Connector {
     ) -> Result<Connection, Resp3Error> {
         loop {
             let settings = target.info.redis_settings().clone();
+            let has_password = settings.password().is_some();
             let mut connection = match self.connect(target, settings, deadline).await? {
                 Ok(connection) => connection,
+                // The password in `HELLO` was ignored. Older versions of Envoy accept nothing but
+                // `AUTH` before the login.
+                Err(error)
+                    if has_password && ServerError::parse(&error) == ServerError::NotLoggedIn =>
+                {
+                    return Err(Resp3Error::Refused(Resp3Refusal::Known));
+                }
                 Err(error) => match Resp3Refusal::of(&error) {
                     Some(refusal) => return Err(Resp3Error::Refused(refusal)),
                     None => return Err(self.fault(error).into()),
