@@ -17,7 +17,17 @@ const FIRST_CHECK_AFTER: Duration = Duration::from_millis(50);
 const TRIES: usize = 100;
 
 const ACQUIRE: &str = "evalsha 1, get 1, set 2";
+const QUORUM_ACQUIRE: &str = "evalsha 1, get 1, set 3";
 const RELEASE: &str = "del 1, evalsha 1, exists 1, get 1";
+
+/// The commands of an acquire on this server. Before Redis 7, a script reads each key that it sets.
+fn on(server: &Server, acquire: &'static str) -> &'static str {
+    match (server.version().unwrap().starts_with("redis 6."), acquire) {
+        (true, ACQUIRE) => "evalsha 1, get 2, set 2",
+        (true, QUORUM_ACQUIRE) => "evalsha 1, get 3, set 3",
+        _ => acquire,
+    }
+}
 
 async fn cycle(lock: &Lock) {
     let guard = lock.lock().await.unwrap();
@@ -65,7 +75,7 @@ async fn the_commands_of_each_script_are_these() {
     guard.unlock().await.unwrap();
 
     let expected = [
-        ACQUIRE,
+        on(&server, ACQUIRE),
         "evalsha 1, exists 1, get 1, pexpire 1, pttl 1",
         RELEASE,
     ];
@@ -92,7 +102,7 @@ async fn a_guard_that_is_dropped_costs_the_same_commands_as_one_that_is_unlocked
     let locker = Locker::connect(server.url()).await.unwrap();
     let lock = locker.mutex(unique_key());
     warm(&lock).await;
-    assert_counted([ACQUIRE, RELEASE], async || {
+    assert_counted([on(&server, ACQUIRE), RELEASE], async || {
         let before = calls(&mut counting);
         let guard = lock.lock().await.unwrap();
         let acquired = calls(&mut counting);
@@ -145,7 +155,7 @@ async fn a_quorum_asks_each_server_twice_a_cycle_and_the_commands_are_these() {
     }
     assert!(!spent.is_empty(), "no cycle in time");
     for pair in spent.chunks(2) {
-        assert_eq!(pair[0], "evalsha 1, get 1, set 3");
+        assert_eq!(pair[0], on(&servers.0[0], QUORUM_ACQUIRE));
         assert_eq!(pair[1], RELEASE);
     }
 }

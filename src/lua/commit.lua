@@ -27,11 +27,11 @@ for n = 1, locks do
   end
 end
 
--- All commands are run or none. The key exists, so this changes nothing. But a server that
--- refuses writes or has no memory left returns an error before it looks at the key.
-local refusal = redis.pcall('SET', KEYS[1], '', 'NX')
-if refusal then
-  error(refusal.err, 0)
+-- All commands are run or none. A server that refuses writes or has no memory left returns an error
+-- even for a write that changes nothing.
+--#include dry_write
+if type(written) == 'table' and written.err then
+  error(written.err, 0)
 end
 
 local is_declared = {}

@@ -1,4 +1,4 @@
---#include writable queue owned
+--#include no_field writable queue owned
 -- Takes the lock, or their shares of it, from the holders with one owner label, and grants it to waiters.
 -- KEYS as in force_release.lua
 -- ARGV[1] 'quorum' on a server of one, otherwise empty   ARGV[2] the owner label
@@ -10,7 +10,7 @@ local function label_in(value)
   return uuid and #uuid == 36 and label
 end
 
-ensure_writable('')
+ensure_writable(NO_FIELD)
 local micros = server_time()
 local values = holder_values(math.floor(micros / 1000))
 if values.err then
@@ -23,7 +23,8 @@ for _, value in ipairs(values) do
     take_out(value)
     if ARGV[1] == 'quorum' then
       -- As in force_release.lua.
-      redis.pcall('SET', KEYS[5], 'revoked:' .. value, 'PX', COUNTER_TTL)
+--#include fence_owner
+      set_fence_owner(KEYS[5], 'revoked:' .. value)
     end
   end
 end

@@ -1,4 +1,4 @@
---#include writable fence
+--#include writable fence fence_owner
 -- Writes the fencing tokens of a quorum's grant to one of its servers, if the lock is ours there
 -- and nobody else can have reserved as high a token.
 -- KEYS as in acquire_member.lua
@@ -20,6 +20,9 @@ if free > tonumber(ARGV[2]) then
     return NOT_RAISED
   end
 end
+local failure = set_fence_owner(KEYS[3], ARGV[1])
+if failure then
+  return failure
+end
 redis.call('SET', KEYS[2], ARGV[3], 'PX', COUNTER_TTL)
-redis.call('SET', KEYS[3], ARGV[1], 'PX', COUNTER_TTL)
 return RAISED

@@ -119,16 +119,15 @@ fn p13_no_script_answers_anything_on_a_master_that_lost_its_replicas() {
 }
 
 #[test]
-fn who_wrote_the_counter_may_be_garbage() {
+fn p10_nothing_is_granted_if_the_owner_of_the_counter_cannot_be_recorded() {
     let server = Server::start();
     let mut connection = server.client();
     let [_, counter, owner, ..] = MEMBER_KEYS;
     let arguments = ["v", "9000", FLOOR];
     server.command::<i64>(&["HSET", owner, "a", "b"]);
     let answer = call(&mut connection, "acquire_member", &MEMBER_KEYS, &arguments);
-    assert_eq!(answer.unwrap(), Value::Int(1));
-    assert_eq!(server.command::<String>(&["GET", owner]), "v");
-    assert_eq!(server.command::<String>(&["GET", counter]), FLOOR);
+    assert_eq!(answer.unwrap_err().code(), Some("WRONGTYPE"));
+    assert!(!server.exists("k") && !server.exists(counter));
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::backend::redis::connection::failure::Failure;
-use crate::backend::redis::script::Script;
+use crate::backend::redis::script::{Script, ServerMode};
 use crate::backend::redis::server::Server;
 use crate::backend::redis::server::holders::parse_holders;
 use crate::backend::redis::server::reply::Reply;
@@ -91,7 +91,12 @@ impl Server {
     /// does.
     async fn explain_companion_keys(&self, key: &Key, timeout: Duration) -> Option<Fault> {
         let [_, _, queue, waiters, weights] = key.shared();
-        for name in [queue, waiters, weights] {
+        let [_, _, owner, ..] = key.quorum_keys();
+        let last = match self.mode {
+            ServerMode::Standalone => weights,
+            ServerMode::Quorum => owner,
+        };
+        for name in [queue, waiters, last] {
             let keys = [name];
             let reply = Box::pin(self.call(Script::Kind, &keys, &[], timeout));
             let reply = reply.await.ok()?;
@@ -100,6 +105,8 @@ impl Server {
             };
             let has_right_type = if name == queue {
                 found.is_sorted_set()
+            } else if name == owner {
+                found == Content::Mutex
             } else {
                 found == Content::Hash
             };
