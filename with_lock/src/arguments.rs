@@ -33,33 +33,38 @@ const RUN_USAGE: &str = "with_lock [OPTIONS] KEY -- COMMAND [ARGUMENT]...
        with_lock --man-page | --completions SHELL";
 
 const AFTER_HELP: &str = "\
-Durations: 250ms, 30s, 5min, 1.5h, 1h30m, 2d; a number alone is in seconds.
-As in flock(1), --nonblock and --nb mean --no-wait, and --timeout means --wait.
+Durations: 250ms, 30s, 5min, 1.5h, 1h30m, 2d. A number without a unit means seconds.
 
-Exit status: that of COMMAND, 128+n if signal n ended it, or
-  64   the command line is wrong
+Aliases: As in flock(1), --nonblock and --nb mean --no-wait, and --timeout means --wait.
+
+Kinds of lock:
+  Every run that uses a key must use the same kind of lock: plain, -s and -x, or --permits.
+  If some runs use -s, the others need -x. Mixing kinds fails with 77, but only when runs overlap.
+
+Exit status: COMMAND's own status, 128+n if it was killed by signal n, or one of these:
+  64   the command line is invalid
   69   Redis is unavailable
-  70   internal error
-  74   the lock was lost while COMMAND ran, or --max-hold has passed
-  75   the lock was not acquired in time (or what -E says)
-  77   Redis refuses: credentials, permissions, a key of another kind
-  126  COMMAND cannot be run
+  70   an internal error occurred
+  74   the lock was lost while COMMAND was running, or --max-hold elapsed
+  75   the lock was not acquired in time (change this status with -E)
+  77   Redis refused: wrong credentials, a missing permission, or KEY holds something else
+  126  COMMAND could not be run
   127  COMMAND was not found
 
 Environment:
-  REDIS_URL                        the servers, if there is no --url
-  REDIS_USERNAME, REDIS_PASSWORD   credentials that `ps` does not show
-  REDIS_PASSWORD_FILE              a file with the password
-COMMAND gets REDLEASE_FENCING_TOKEN, REDLEASE_KEY and REDLEASE_HELD.
+  REDIS_URL                        the server or deployment, if --url is not given
+  REDIS_USERNAME, REDIS_PASSWORD   credentials, which `ps` does not show if you pass them here
+  REDIS_PASSWORD_FILE              a file that contains the password
+COMMAND receives REDLEASE_FENCING_TOKEN, REDLEASE_KEY and REDLEASE_HELD.
 
 Examples:
   with_lock lock:backup -- ./backup.sh            wait for the lock, then run
-  with_lock -n lock:backup -- ./backup.sh         do nothing if it is taken
-  with_lock --permits 3 lock:mail -c './a | ./b'  three at a time, here or elsewhere
-  with_lock status lock:backup                    who has it, and who waits
-  with_lock status --key=\"$KEY\"                   the same in a script, for any key";
+  with_lock -n lock:backup -- ./backup.sh         do nothing if the lock is taken
+  with_lock --permits 3 lock:mail -c './a | ./b'  run at most three at a time, across all hosts
+  with_lock status lock:backup                    show the holder and the waiters
+  with_lock status --key=\"$KEY\"                   the same, but safe for any key in a script";
 
-/// Runs a command while it holds a distributed lock on Redis.
+/// Runs a command while holding a distributed lock on Redis.
 #[derive(Debug, Parser)]
 #[command(
     name = "with_lock",
@@ -72,11 +77,11 @@ pub(crate) struct Run {
     #[command(flatten)]
     pub(crate) key: Key,
 
-    /// The command, which is run without a shell
+    /// The command to run, and its arguments. No shell is involved
     #[arg(last = true, value_name = "COMMAND", required_unless_present = "line")]
     pub(crate) command: Vec<OsString>,
 
-    /// Run a line of shell (/bin/sh -c) instead of COMMAND
+    /// Run a shell command line (/bin/sh -c) instead of COMMAND
     #[arg(
         short = 'c',
         long = "command",
@@ -85,11 +90,11 @@ pub(crate) struct Run {
     )]
     pub(crate) line: Option<OsString>,
 
-    /// Do not wait: exit with 75 if the lock is taken
+    /// Exit with 75 instead of waiting if the lock is taken
     #[arg(short, long, aliases = ["nonblock", "nonblocking", "nb"], conflicts_with = "wait")]
     pub(crate) no_wait: bool,
 
-    /// Wait this long at most [default: no limit]
+    /// Wait at most this long for the lock [default: no limit]
     #[arg(short, long, alias = "timeout", value_name = "DURATION", value_parser = duration::parse)]
     pub(crate) wait: Option<Duration>,
 
@@ -97,15 +102,15 @@ pub(crate) struct Run {
     #[arg(short = 'E', long, value_name = "NUMBER")]
     pub(crate) conflict_exit_code: Option<u8>,
 
-    /// Hold the lock together with others that say --shared
+    /// Take the read side of a read-write lock, alongside other --shared runs
     #[arg(short, long, group = "kind")]
     pub(crate) shared: bool,
 
-    /// Hold it alone, where others say --shared
+    /// Take the write side of a lock that other runs take with --shared
     #[arg(short = 'x', long, group = "kind")]
     pub(crate) exclusive: bool,
 
-    /// Hold it together with others, at most LIMIT at a time
+    /// Use the lock as a semaphore that at most LIMIT runs can hold at a time
     #[arg(long, value_name = "LIMIT", group = "kind")]
     pub(crate) permits: Option<u64>,
 
@@ -113,31 +118,33 @@ pub(crate) struct Run {
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = duration::parse)]
     pub(crate) ttl: Duration,
 
-    /// Keep the lock taken this long, also if COMMAND ends before
+    /// Keep the lock for at least this long, even if COMMAND finishes sooner
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     pub(crate) hold_at_least: Option<Duration>,
 
-    /// Stop COMMAND after this long, and exit with 74 [default: no limit]
+    /// Terminate COMMAND after this long and exit with 74 [default: no limit]
     #[arg(long, value_name = "DURATION", value_parser = duration::parse_limit)]
     pub(crate) max_hold: Option<Duration>,
 
-    /// Time between SIGTERM and SIGKILL when COMMAND has to be stopped
+    /// How long to wait between SIGTERM and SIGKILL when terminating COMMAND
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = duration::parse)]
     pub(crate) grace: Duration,
 
-    /// Count the lock as held only when COUNT replicas have it, so that it survives a failover
+    /// Only treat the lock as held once COUNT replicas have it, so that it survives a failover
     #[arg(long, value_name = "COUNT")]
     pub(crate) replicas: Option<u32>,
 
-    /// Take no lock from a server that has been up for less than this: the longest --ttl in use
+    /// Do not lock on a server that has been up for less than this. Set it to the longest --ttl in
+    /// use
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     pub(crate) restart_grace: Option<Duration>,
 
-    /// The name of this holder, which `status` shows [default: HOST/PID]
+    /// The name that `status` shows for this holder [default: HOST/PID]
     #[arg(long, value_name = "LABEL")]
     pub(crate) owner: Option<String>,
 
-    /// Say on stderr who has the lock, when it is acquired and released, and all warnings
+    /// Report on stderr who holds the lock and when it is acquired and released, and show all
+    /// warnings
     #[arg(short, long)]
     pub(crate) verbose: bool,
 
@@ -145,7 +152,7 @@ pub(crate) struct Run {
     pub(crate) server: Server,
 }
 
-/// Tells who has a lock, since when, and who waits for it.
+/// Shows who holds a lock, since when, and who is waiting for it.
 #[derive(Debug, Parser)]
 #[command(
     name = "with_lock status",
@@ -168,7 +175,7 @@ pub(crate) struct Status {
     pub(crate) server: Server,
 }
 
-/// Lists the locks that are held, with their holders.
+/// Lists the locks that are currently held, and their holders.
 #[derive(Debug, Parser)]
 #[command(
     name = "with_lock list",
@@ -176,11 +183,11 @@ pub(crate) struct Status {
     max_term_width = 100
 )]
 pub(crate) struct List {
-    /// Only the locks whose keys begin with this text, which is no pattern
+    /// Only list locks whose keys start with this text (a literal prefix, not a pattern)
     #[arg(value_name = "PREFIX")]
     word: Option<String>,
 
-    /// In place of PREFIX: safe for any text, as scripts need it
+    /// An alternative to the PREFIX argument that is safe for any value. Use it in scripts
     #[arg(long, conflicts_with = "word")]
     prefix: Option<String>,
 
@@ -196,7 +203,7 @@ pub(crate) struct List {
     pub(crate) server: Server,
 }
 
-/// Takes a lock from all who have it, or from one; the next in the queue gets it.
+/// Takes a lock away from one or all of its holders, so that the next waiter gets it.
 #[derive(Debug, Parser)]
 #[command(
     name = "with_lock release",
@@ -207,15 +214,16 @@ pub(crate) struct Release {
     #[command(flatten)]
     pub(crate) key: Key,
 
-    /// Needed: the holder may still be at work
+    /// Required, because the holder may still be working
     #[arg(long, required = true)]
     pub(crate) force: bool,
 
-    /// Also delete a string that redlease did not write: the lock of another library
+    /// Delete the key even if it is a string that redlease did not write, such as another library's
+    /// lock
     #[arg(long)]
     pub(crate) foreign: bool,
 
-    /// Take it only from the holder with this owner label, as status --json shows it
+    /// Only take the lock from the holder with this owner label, as shown by status --json
     #[arg(long, value_name = "OWNER", conflicts_with = "foreign")]
     pub(crate) holder: Option<String>,
 
@@ -230,11 +238,12 @@ pub(crate) struct Release {
 /// A key, given as a word or by `--key`.
 #[derive(clap::Args)]
 pub(crate) struct Key {
-    /// The lock: any text; it is the key in Redis
+    /// The name of the lock. It is used as a Redis key, so it must not be a key that holds your
+    /// data
     #[arg(value_name = "KEY", required_unless_present = "option")]
     word: Option<String>,
 
-    /// The lock, in place of KEY: safe for any text, as scripts need it
+    /// An alternative to the KEY argument that is safe for any value. Use it in scripts
     #[arg(long = "key", value_name = "KEY", conflicts_with = "word")]
     option: Option<String>,
 }
@@ -324,14 +333,15 @@ impl Task {
             && let Some(form) = usage::safe_form(word)
         {
             say(format_args!(
-                "warning: what follows -- is run as a command, under the lock {word:?}. If that is \
-                 meant, write --key={word}; for the subcommand, write {form}"
+                "warning: what follows -- is run as a command, under the lock {word:?}. If you \
+                 intended that, write --key={word}; for the subcommand, write {form}"
             ));
         }
         if stray::has_invisible(key) {
             say(format_args!(
-                "warning: the key {key:?} has a control character or a byte order mark, perhaps from a \
-                 file with CRLF: it is another lock than the key without it"
+                "warning: the key {key:?} has a control character or a byte order mark, perhaps \
+                 from a file with CRLF line endings. Without that character, it would name a \
+                 different lock"
             ));
         }
     }

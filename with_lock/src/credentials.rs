@@ -83,7 +83,7 @@ impl Login {
 fn read_password(path: &Path) -> Result<String, Failure> {
     // The path is not shown: it may be the password, put into the wrong variable.
     let refuse = |problem: &str| {
-        let message = format!("the file that REDIS_PASSWORD_FILE names {problem}");
+        let message = format!("the file named by REDIS_PASSWORD_FILE {problem}");
         Failure::new(USAGE, message)
     };
     let mut bytes = Vec::new();
@@ -94,7 +94,7 @@ fn read_password(path: &Path) -> Result<String, Failure> {
         return Err(refuse("is too long for a password"));
     }
     let Some(text) = decode(&bytes).filter(|text| !text.contains('\0')) else {
-        return Err(refuse("is not UTF-8: save it so"));
+        return Err(refuse("is not UTF-8 text: save it as UTF-8"));
     };
     match text.trim_end_matches(['\r', '\n']) {
         "" => Err(refuse("is empty")),

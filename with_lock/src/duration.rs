@@ -14,7 +14,7 @@ const UNITS: [(&[&str], f64); 5] = [
 /// Reads `30s`, `1.5m`, `5 min` or `1h30m`; a number alone is in seconds.
 pub(crate) fn parse(text: &str) -> Result<Duration, String> {
     let duration = seconds_in(text.trim()).and_then(|sum| Duration::try_from_secs_f64(sum).ok());
-    let help = "each number needs ms, s, m, h or d behind it, as in 30s or 1h30m";
+    let help = "each number needs a unit (ms, s, m, h or d), as in 30s or 1h30m";
     duration.ok_or_else(|| help.to_owned())
 }
 

@@ -92,7 +92,10 @@ impl From<redlease::Error> for Failure {
 
 /// An error and what stands behind it. A cause that only repeats the one before is left out.
 pub(crate) fn with_causes(error: &redlease::Error) -> String {
-    let mut texts = vec![error.to_string()];
+    // The library starts an error that has no key with "locker", which means nothing in a shell.
+    let message = error.to_string();
+    let message = message.strip_prefix("locker: ").unwrap_or(&message);
+    let mut texts = vec![message.to_owned()];
     let mut source = error.source();
     while let Some(cause) = source {
         texts.push(cause.to_string());

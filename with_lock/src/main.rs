@@ -71,7 +71,7 @@ fn block_on(work: impl Future<Output = Result<Ended, Failure>>) -> Result<Ended,
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .map_err(|error| Failure::new(INTERNAL, format!("cannot begin: {error}")))?;
+        .map_err(|error| Failure::new(INTERNAL, format!("cannot start the runtime: {error}")))?;
     let ended = runtime.block_on(work);
     // A name server may still be waited for, on a thread that cannot be ended.
     runtime.shutdown_background();

@@ -12,42 +12,52 @@ use clap_mangen::roff::{Roff, roman};
 use crate::exit::{Failure, check_output};
 
 const DESCRIPTION: [&str; 3] = [
-    "with_lock acquires the lock KEY on Redis, runs COMMAND, releases the lock when COMMAND ends, \
-     and exits with the status of COMMAND. Another with_lock with the same key, on any host that \
-     uses the same Redis, waits until then. Waiters are served in order of arrival.",
-    "The lock is renewed for as long as COMMAND runs. If the lock is lost anyway, COMMAND and all \
-     processes that it has started get SIGTERM, and SIGKILL after --grace.",
-    "--man-page prints this page, and --completions a script for a shell.",
+    "with_lock acquires the lock KEY on Redis, runs COMMAND, releases the lock when COMMAND \
+     exits, and then exits with COMMAND's status. In the meantime, other runs that use the same \
+     key and the same Redis wait for the lock, whichever host they are on. They get it in the \
+     order in which they arrived.",
+    "The lock is renewed for as long as COMMAND runs. If the lock is lost anyway, COMMAND and \
+     every process that it started receive SIGTERM, followed by SIGKILL after --grace.",
+    "--man-page prints this page, and --completions prints a completion script for a shell.",
 ];
 
 const SIGNALS: [&str; 4] = [
-    "While with_lock waits for the lock, a signal ends it, and it leaves the queue.",
-    "Once COMMAND runs, it and all processes that it has started (the job) get SIGTERM, SIGHUP, \
-     SIGINT, SIGQUIT and the other signals that end a process, and the lock is held until all of them \
-     have ended. SIGUSR1, SIGUSR2 and SIGWINCH are passed on to COMMAND.",
-    "SIGTSTP (Ctrl-Z), SIGTTIN and SIGTTOU stop the job and then with_lock. SIGCONT resumes both.",
-    "A second process, redlease-watcher, acts before the lease ends if with_lock cannot: after \
-     SIGSTOP it stops the job, and after SIGKILL or a crash it ends the job.",
+    "If a signal arrives while with_lock is waiting for the lock, it leaves the queue and \
+     terminates.",
+    "Once COMMAND is running, SIGTERM, SIGHUP, SIGINT, SIGQUIT and the other signals that \
+     terminate a process are forwarded to the job, which means COMMAND and every process that it \
+     started. The lock is held until all of them have exited. SIGUSR1, SIGUSR2 and SIGWINCH are \
+     forwarded to COMMAND.",
+    "SIGTSTP (Ctrl-Z), SIGTTIN and SIGTTOU suspend the job first, and then with_lock. SIGCONT \
+     resumes both.",
+    "If with_lock itself cannot act, a second process named redlease-watcher does so before the \
+     lease expires. It suspends the job if with_lock receives SIGSTOP, and terminates the job if \
+     with_lock receives SIGKILL or crashes.",
 ];
 
 const LIMITS: [&str; 5] = [
-    "The lock can be lost while COMMAND runs: if Redis is unavailable for two thirds of --ttl, if the \
-     key is deleted or evicted, or in a failover or a restart (see --replicas and --restart-grace). \
-     Until the job has ended, somebody else may have the lock. If that could do damage, check \
-     REDLEASE_FENCING_TOKEN where the data is stored.",
-    "The lock is not renewed while with_lock is stopped, or while the machine sleeps.",
-    "with_lock cannot stop a process of another user, so put sudo in front of with_lock. Nor can it \
-     stop work that another service does for the job, as with ssh or docker run.",
-    "KEY is a key in Redis like any other. Give it a name that no data has, such as lock:backup.",
-    "A lock is not re-entrant.",
+    "The lock can be lost while COMMAND is running. This happens if Redis is unavailable for two \
+     thirds of --ttl, or if the key is deleted or evicted. It can also happen in a failover or a \
+     restart (see --replicas and --restart-grace). Another run may then get the lock before the \
+     job has exited. If that could cause damage, check REDLEASE_FENCING_TOKEN where the data is \
+     stored.",
+    "The lock is not renewed while with_lock is suspended or while the machine is asleep.",
+    "with_lock cannot signal another user's processes, so put sudo in front of with_lock rather \
+     than in COMMAND. It also cannot stop work that the job hands off to another service, for \
+     example with ssh or docker run.",
+    "KEY is an ordinary Redis key, so it must not be a key that you use for data. Pick a name \
+     such as lock:backup.",
+    "Locks are not re-entrant.",
 ];
 
 const DIFFERENCES_FROM_FLOCK: [&str; 4] = [
-    "COMMAND follows --. A lock that is not acquired gives the status 75, not 1.",
-    "-x is not the default: a plain lock and one with -s or -x are different kinds, and fail with 77 \
-     when they meet. Where some runs say -s, the others say -x.",
-    "-u means --url. There is no -e, -o, -F or --unlock, and no form with a file descriptor.",
-    "After a normal exit, processes that COMMAND leaves in the background do not keep the lock.",
+    "COMMAND must come after --. If the lock is not acquired, the exit status is 75 rather than \
+     1.",
+    "-x is not the default. It selects a different kind of lock than a plain run does, so if some \
+     runs use -s, the others must use -x.",
+    "-u means --url. The options -e, -o, -F and --unlock do not exist, and you cannot lock a file \
+     descriptor.",
+    "After a normal exit, the lock is released even if background processes are still running.",
 ];
 
 const SEE_ALSO: &str =
@@ -61,7 +71,7 @@ pub(crate) struct Manual {
     #[arg(long, conflicts_with = "completions")]
     man_page: bool,
 
-    /// Print the script that completes command lines in SHELL
+    /// Print a completion script for SHELL
     #[arg(long, value_name = "SHELL")]
     completions: Option<Shell>,
 }
@@ -129,7 +139,7 @@ fn operator_section(operator: Command) -> io::Result<String> {
     let heading = format!("WITH_LOCK {}", operator.get_name().to_uppercase());
     let about = operator.get_about().map(ToString::to_string);
     let about = format!(
-        "{}. It also takes the options under REDIS.",
+        "{}. It also accepts the options listed under REDIS.",
         about.unwrap_or_default()
     );
     let own_options = operator.disable_help_flag(true).mut_args(|arg| {

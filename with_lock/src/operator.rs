@@ -102,10 +102,10 @@ impl Release {
         let held = match foreign.holds {
             Holds::Mutex if self.foreign => return Ok(()),
             Holds::Mutex => format!(
-                "{}, which redlease did not write; if that is the lock of another library, add --foreign",
+                "{}, which redlease did not write; if that is another library's lock, add --foreign",
                 shortened(foreign)
             ),
-            _ => "a sorted set that is no lock".to_owned(),
+            _ => "a sorted set that is not a lock".to_owned(),
         };
         let message = format!(
             "lock {:?}: nothing was deleted: the key holds {held}",
@@ -151,7 +151,7 @@ async fn holders_at_any(members: &[Locker], key: &str) -> Result<Holders, Error>
 }
 
 /// Whether a refusal says that the key holds other data, in the words of the server or of the library.
-fn is_about_the_data(error: &Error) -> bool {
+pub(crate) fn is_about_the_data(error: &Error) -> bool {
     let Error::Refused { source, .. } = error else {
         return false;
     };

@@ -92,12 +92,12 @@ pub(crate) fn suspicion(holders: &Holders) -> Option<&'static str> {
         (Some(_), Some(_)) => None,
         (Some(_), None) => Some("the key has no TTL, so it stays taken if its holder has died"),
         (None, Some(_)) => Some(
-            "the key holds a value that redlease did not write; unless that is the lock of another \
-             library, choose another key",
+            "the key holds a value that redlease did not write; unless that is another library's \
+             lock, choose another key",
         ),
         (None, None) => Some(
-            "the key holds a value that redlease did not write, and has no TTL, so it may never be \
-             free; if that is data, choose another key",
+            "the key holds a value that redlease did not write, and has no TTL, so the lock may \
+             never become free; if the key holds your data, choose another key",
         ),
     })
 }

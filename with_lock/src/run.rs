@@ -20,13 +20,17 @@ use crate::server::Client;
 use crate::signals::{self, STOPPING, Signals};
 use crate::supervisor::{Interruption, Supervisor};
 use crate::watcher::Watcher;
-use crate::{nested, report, script};
+use crate::{nested, operator, report, script};
 
 /// How long Redis may take to say who has a lock that was not acquired.
 const ANSWER: Duration = Duration::from_secs(1);
 /// How long a run waits before it asks who has the lock, unless it is verbose. So a free lock costs no
 /// such request.
 const LONG_WAIT: Duration = Duration::from_secs(1);
+
+/// What to do if the key holds another kind of lock, or data.
+const KIND_HINT: &str = "choose another key, or use the same kind of lock in every run (if some runs \
+                         use --shared, the others need --exclusive)";
 
 /// How with_lock is to end.
 pub(crate) enum Ended {
@@ -121,7 +125,10 @@ impl Run {
             }
         };
         let guard = self.acquire_and_tell(lock, acquiring).await;
-        let guard = guard.map_err(|error| client.explain(error))?;
+        let guard = guard.map_err(|error| {
+            let hint = operator::is_about_the_data(&error).then_some(KIND_HINT);
+            client.explain(error).with_hint(hint)
+        })?;
         if guard.is_none() && is_nested {
             return Err(self.nested_failure());
         }
@@ -132,7 +139,7 @@ impl Run {
                 start.elapsed(),
                 guard.fencing_token()
             ),
-            None => format!("lock {:?}: others have it", self.key),
+            None => format!("lock {:?}: not acquired, because it is taken", self.key),
         });
         Ok(guard)
     }
@@ -146,7 +153,7 @@ impl Run {
             USAGE
         };
         let message = format!(
-            "lock {:?}: the with_lock that runs this command holds it, and a lock is not re-entrant",
+            "lock {:?}: an enclosing with_lock already holds it, and locks are not re-entrant",
             self.key
         );
         Failure::new(status, message)

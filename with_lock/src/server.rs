@@ -14,21 +14,21 @@ use crate::{credentials, stray};
 #[derive(Args, Debug)]
 #[command(next_help_heading = "Redis")]
 pub(crate) struct Server {
-    /// A server: redis://HOST:PORT/DB, rediss://… for TLS, or unix://PATH; can be repeated. Or all
-    /// servers: redis+sentinel://HOST,HOST/MASTER, redis+cluster://HOST,HOST or
-    /// redis+quorum://HOST,HOST,HOST
+    /// The server to use: redis://HOST:PORT/DB, rediss://… for TLS, or unix://PATH. Can be
+    /// repeated. A single URL can also name a whole deployment: redis+sentinel://HOST,HOST/MASTER,
+    /// redis+cluster://HOST,HOST or redis+quorum://HOST,HOST,HOST
     #[arg(short, long = "url", value_name = "URL")]
     urls: Vec<String>,
 
-    /// The URLs are those of sentinels, which know the server as MASTER
+    /// Treat the URLs as sentinels, and connect to the master named MASTER
     #[arg(long, value_name = "MASTER", group = "deployment", value_parser = parse_master)]
     sentinel: Option<String>,
 
-    /// The URLs are those of servers of a Redis Cluster
+    /// Treat the URLs as nodes of a Redis Cluster
     #[arg(long, group = "deployment")]
     cluster: bool,
 
-    /// The URLs are those of independent servers, of which a majority decides (Redlock)
+    /// Treat the URLs as independent servers, and lock on a majority of them (Redlock)
     #[arg(long, group = "deployment")]
     quorum: bool,
 
@@ -37,12 +37,12 @@ pub(crate) struct Server {
     #[arg(long, value_name = "FILE")]
     tls_ca: Option<std::path::PathBuf>,
 
-    /// Show the server the certificate in FILE (PEM)
+    /// Present the client certificate in FILE (PEM) to the server
     #[cfg(feature = "tls")]
     #[arg(long, value_name = "FILE", requires = "tls_key")]
     tls_cert: Option<std::path::PathBuf>,
 
-    /// The private key of that certificate (PEM)
+    /// The private key for --tls-cert (PEM)
     #[cfg(feature = "tls")]
     #[arg(long, value_name = "FILE", requires = "tls_cert")]
     tls_key: Option<std::path::PathBuf>,
@@ -52,7 +52,7 @@ pub(crate) struct Server {
 fn parse_master(text: &str) -> Result<String, &'static str> {
     let is_url = text.contains("://");
     if !is_url && text.contains(|c: char| c.is_whitespace() || c.is_control()) {
-        return Err("the name of a master has no spaces or line breaks");
+        return Err("the name of a master cannot contain spaces or line breaks");
     }
     Ok(text.to_owned())
 }
@@ -207,7 +207,7 @@ impl Server {
         // The path is not shown: it may be the private key itself.
         let read = |option: &str, file: &std::path::Path| {
             std::fs::read(file).map_err(|error| {
-                let message = format!("the file that {option} names cannot be read: {error}");
+                let message = format!("the file given to {option} cannot be read: {error}");
                 Failure::new(USAGE, message).with_hint(crate::usage::pem_hint(file.as_os_str()))
             })
         };

@@ -139,7 +139,7 @@ impl<'a> Supervisor<'a> {
         {
             self.has_named_leftover = true;
             say(format_args!(
-                "lock {:?}: the command has ended; the lock is held for the rest of its job, such as process {pid}",
+                "lock {:?}: the command has exited, but the lock is held until the processes it started have exited too, such as process {pid}",
                 self.guard.key()
             ));
         }

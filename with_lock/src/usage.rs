@@ -33,7 +33,7 @@ pub(crate) fn safe_form(word: &str) -> Option<&'static str> {
 fn subcommand_hint(given: &[OsString]) -> Option<String> {
     let form = safe_form(given.get(1)?.to_str()?)?;
     let has_dashes = given.iter().any(|word| word == "--");
-    has_dashes.then(|| format!("a subcommand takes no --: write {form}"))
+    has_dashes.then(|| format!("do not use -- with a subcommand: write {form}"))
 }
 
 /// What to write instead, if `word` is the content of a PEM file.

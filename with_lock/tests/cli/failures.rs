@@ -91,6 +91,24 @@ fn what_redis_refuses_is_told_apart() {
 }
 
 #[test]
+fn mixing_kinds_of_lock_names_the_remedy() {
+    for (first, second) in [("-s ", ""), ("", "-x "), ("--permits 2 ", "-s ")] {
+        let server = Server::start();
+        let line = format!("{first}--hold-at-least 1h job -- true");
+        assert_eq!(end_of(&mut with_lock(&server, &line)).code, Some(0));
+        let end = end_of(&mut with_lock(&server, &format!("{second}job -- true")));
+        check(&end, 77, "the others need --exclusive");
+    }
+}
+
+#[test]
+fn an_error_about_the_url_does_not_mention_the_locker() {
+    let end = end_of(&mut with_lock(&Server::start(), "--url junk job -- true"));
+    check(&end, 64, "url");
+    assert!(!end.stderr.contains("locker"), "{end:?}");
+}
+
+#[test]
 fn a_password_comes_from_the_environment() {
     let server = Server::start();
     let _: () = ask(&server, "ACL SETUSER locks on >secret ~* &* +@all");

@@ -47,7 +47,7 @@ fn a_password_comes_from_a_file_with_or_without_a_final_line_break() {
     check(
         &end_of(&mut command),
         64,
-        "REDIS_PASSWORD_FILE names cannot be read",
+        "named by REDIS_PASSWORD_FILE cannot be read",
     );
     assert_eq!(
         end_of(command.env("REDIS_PASSWORD", "hunter2")).code,
