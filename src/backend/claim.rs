@@ -32,8 +32,8 @@ pub(crate) struct Claim {
     extension: Extension,
     /// Until when a release leaves the lock taken, as nanoseconds of the clock, else 0.
     min_hold_until: AtomicU64,
-    /// When the claim's first lease began. From then on, the claim will not ask for the lock again.
-    held_since: OnceLock<Moment>,
+    /// The claim has had a lease, so it will not ask for the lock again.
+    was_held: AtomicBool,
     /// A request that makes the writer a reader may have been sent.
     is_downgraded: AtomicBool,
     /// The claim was released although it still waits, so it must not ask again with its value.
@@ -57,7 +57,7 @@ impl Claim {
             pushes: PushConnections::default(),
             extension: Extension::default(),
             min_hold_until: AtomicU64::new(0),
-            held_since: OnceLock::new(),
+            was_held: AtomicBool::new(false),
             is_downgraded: AtomicBool::new(false),
             is_spent: AtomicBool::new(false),
             has_failed_in_batch: AtomicBool::new(false),
@@ -76,16 +76,12 @@ impl Claim {
     }
 
     /// Records that a lease begins on the claim.
-    pub(crate) fn set_held(&self, now: Moment) {
-        self.held_since.get_or_init(|| now);
-    }
-
-    pub(crate) fn held_since(&self) -> Option<Moment> {
-        self.held_since.get().copied()
+    pub(crate) fn set_held(&self) {
+        self.was_held.store(true, Ordering::Relaxed);
     }
 
     pub(crate) fn was_held(&self) -> bool {
-        self.held_since().is_some()
+        self.was_held.load(Ordering::Relaxed)
     }
 
     /// The weight that the store must have for the claim while it holds its lock.

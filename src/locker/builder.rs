@@ -169,7 +169,8 @@ impl Builder {
     /// Sets how long to wait for pending releases when the locker's last handle is dropped.
     ///
     /// The same timeout applies if the process exits while a handle still exists. A timeout of zero
-    /// disables the wait.
+    /// disables the wait. The wait is [shorter](crate::guide::shutting_down) if an outage has just
+    /// cost a lease.
     ///
     /// The timeout must be at most 24 hours. The default is 1 second.
     ///

@@ -69,7 +69,7 @@ impl HeldClaim {
         clock: &Clock,
         now: Moment,
     ) -> Self {
-        granted.claim.set_held(now);
+        granted.claim.set_held();
         let max_hold = holder.options.max_hold;
         let key = Arc::clone(&granted.claim.key);
         let lease = Lease::new(

@@ -5,8 +5,9 @@
 
 use std::io::{self, BufRead, BufReader, Read};
 use std::process::{self, Child, ChildStdout, Stdio};
+use std::sync::OnceLock;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use redlease::blocking::{Builder, LockGuard, Locker};
 use testkit::{DEADLINE, Mode, Proxy, Server, eventually_blocking, unique_key};
@@ -15,20 +16,82 @@ use crate::common::child::child_process;
 use crate::common::watching::DAY;
 
 const URL: &str = "REDLEASE_TEST_URL";
+const OTHER_URL: &str = "REDLEASE_TEST_OTHER_URL";
 const PART: &str = "REDLEASE_TEST_PART";
 const SHORT_TTL: Duration = Duration::from_secs(2);
 /// A process that does not wait ends before its release has passed.
 const SLOW: Mode = Mode::Delay(Duration::from_millis(50));
+/// By how much a lease with the default TTL ends before its key expires.
+const DEFAULT_MARGIN: Duration = Duration::from_millis(102);
+
+/// When the child process noticed its loss.
+static LOST_AT: OnceLock<Instant> = OnceLock::new();
 
 #[test]
-fn the_exit_after_a_loss_for_want_of_replies_does_not_wait() {
+fn the_exit_does_not_wait_for_an_expired_lease() {
     let server = Server::start();
-    for part in ["lost", "lost, last handle", "over"] {
+    for part in ["lost, last handle", "over"] {
         let link = Proxy::before(server.port);
         let process = Process::start(&link, part);
         link.hold();
         process.finish();
     }
+}
+
+#[test]
+fn an_exit_right_after_a_loss_ends_before_the_next_holder_starts() {
+    let server = Server::start();
+    for part in ["lost", "lost, stalled subscriber", "two locks, last handle"] {
+        assert_in_one_of_three_runs(&server, part, |output| {
+            reported(output, "since the loss") < DEFAULT_MARGIN
+        });
+    }
+}
+
+#[test]
+fn an_exit_right_after_a_loss_warns_about_the_keys_that_remain() {
+    let server = Server::start();
+    for (part, lockers) in [("lost", 2), ("two locks, last handle", 1)] {
+        assert_in_one_of_three_runs(&server, part, |output| {
+            output.matches("release_unconfirmed").count() == lockers
+        });
+    }
+}
+
+#[test]
+fn p12_an_exit_soon_after_an_outage_releases_a_lock_that_survived_it() {
+    for part in ["survivor", "survivor, last handle"] {
+        let server = Server::start();
+        let link = Proxy::before(server.port);
+        let mut process = Process::start(&link, part);
+        link.hold();
+        process.go_on_until("lost");
+        link.set(SLOW, Mode::Pass);
+        process.finish();
+        assert!(!server.exists("dropped"), "{part}");
+    }
+}
+
+#[test]
+fn p12_a_loss_on_one_server_leaves_no_key_on_another() {
+    let (server, other) = (Server::start(), Server::start());
+    let (link, other_link) = (Proxy::before(server.port), slow_link(&other));
+    let process = Process::with_two_links(&link, &other_link, "survivor, other locker");
+    link.hold();
+    process.finish();
+    assert!(!other.exists("dropped"));
+}
+
+/// Processor time hardly depends on what else the machine does, unlike the number of keys that remain.
+#[cfg(unix)]
+#[test]
+fn the_exit_leaves_the_processor_to_the_releases() {
+    let server = Server::start();
+    let link = Proxy::before(server.port);
+    let process = Process::start(&link, "many guards");
+    link.hold();
+    let spent = reported(&process.finish(), "processor time");
+    assert!(spent < Duration::from_millis(250), "{spent:?}");
 }
 
 #[test]
@@ -104,6 +167,29 @@ fn p12_a_leader_that_steps_down_and_exits_leaves_no_key() {
     }
 }
 
+/// Runs a process whose link goes silent, and checks its output. A loaded machine can miss a deadline of
+/// milliseconds once.
+fn assert_in_one_of_three_runs(server: &Server, part: &str, is_expected: impl Fn(&str) -> bool) {
+    let mut outputs = Vec::new();
+    for _ in 0..3 {
+        let link = Proxy::before(server.port);
+        let process = Process::start(&link, part);
+        link.hold();
+        let output = process.finish();
+        if is_expected(&output) {
+            return;
+        }
+        outputs.push(output);
+    }
+    panic!("{part}: {outputs:#?}");
+}
+
+/// Reads a time that the child process has printed with [`report`].
+fn reported(output: &str, name: &str) -> Duration {
+    let micros = output.lines().find_map(|line| line.strip_prefix(name));
+    Duration::from_micros(micros.expect(output).trim().parse().unwrap())
+}
+
 fn slow_link(server: &Server) -> Proxy {
     let link = Proxy::before(server.port);
     link.set(SLOW, Mode::Pass);
@@ -119,7 +205,12 @@ struct Process {
 impl Process {
     /// Returns when the process has its locks.
     fn start(link: &Proxy, part: &str) -> Self {
+        Self::with_two_links(link, link, part)
+    }
+
+    fn with_two_links(link: &Proxy, other_link: &Proxy, part: &str) -> Self {
         let mut command = child_process(module_path!());
+        command.env(OTHER_URL, other_link.url());
         command.env(URL, link.url()).env(PART, part);
         let command = command.stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.spawn().unwrap();
@@ -165,13 +256,54 @@ fn child() {
         return;
     };
     let subscriber = tracing_subscriber::fmt().with_max_level(tracing::Level::WARN);
+    let stalls = part == "lost, stalled subscriber";
+    let this_thread = thread::current().id();
+    let subscriber = subscriber.with_writer(move || {
+        if stalls && thread::current().id() != this_thread {
+            thread::sleep(DAY);
+        }
+        io::stdout()
+    });
     subscriber.with_ansi(false).init();
+    // Hooks run in reverse order, so this one runs after the lockers have waited.
+    assert!(shutdown_hooks::add_shutdown_hook(report_times));
     let builder = Locker::builder().ttl(DAY).command_timeout(4 * DEADLINE);
     let builder = builder.flush_timeout(4 * DEADLINE);
     let connect = |builder: &Builder| builder.clone().connect(&url).unwrap();
     let impatient = builder.clone().flush_timeout(Duration::from_secs(2));
     match &*part {
-        "lost" => exit_after_a_loss(&connect(&builder), &connect(&builder)),
+        "lost" | "lost, stalled subscriber" => {
+            exit_after_a_loss(&connect(&builder), &connect(&builder));
+        }
+        "two locks, last handle" => {
+            let locker = connect(&builder);
+            let _guard = locker.mutex(unique_key()).lock().unwrap();
+            lose(locker.mutex(unique_key()).ttl(SHORT_TTL).lock().unwrap());
+        }
+        "survivor" => {
+            let locker = connect(&builder);
+            outlive_a_loss(&locker, &locker);
+            process::exit(0);
+        }
+        "survivor, last handle" => {
+            let locker = connect(&builder);
+            outlive_a_loss(&locker, &locker);
+        }
+        "survivor, other locker" => {
+            let other = builder.clone().connect(std::env::var(OTHER_URL).unwrap());
+            let (locker, other) = (connect(&builder), other.unwrap());
+            outlive_a_loss(&locker, &other);
+            process::exit(0);
+        }
+        "many guards" => {
+            let locker = connect(&impatient);
+            let guards = hold_many(&locker, 20_000);
+            wait_for_the_test();
+            drop(guards);
+            #[cfg(unix)]
+            TIME_BEFORE_EXIT.set(processor_time_of_thread()).unwrap();
+            process::exit(0);
+        }
         "lost, last handle" => {
             let lock = connect(&builder).mutex(unique_key()).ttl(SHORT_TTL);
             lose(lock.lock().unwrap());
@@ -192,6 +324,29 @@ fn child() {
     }
 }
 
+#[cfg(unix)]
+static TIME_BEFORE_EXIT: OnceLock<Duration> = OnceLock::new();
+
+#[cfg(unix)]
+fn processor_time_of_thread() -> Duration {
+    use rustix::time::{ClockId, clock_gettime};
+    Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap()
+}
+
+extern "C" fn report_times() {
+    if let Some(lost_at) = LOST_AT.get() {
+        report("since the loss", lost_at.elapsed());
+    }
+    #[cfg(unix)]
+    if let Some(before) = TIME_BEFORE_EXIT.get() {
+        report("processor time", processor_time_of_thread() - *before);
+    }
+}
+
+fn report(name: &str, time: Duration) {
+    println!("\n{name} {}", time.as_micros());
+}
+
 fn wait_for_the_test() {
     println!("\nheld");
     io::stdin().read_line(&mut String::new()).unwrap();
@@ -201,7 +356,24 @@ fn wait_for_the_test() {
 fn lose(guard: LockGuard) {
     wait_for_the_test();
     eventually_blocking("the loss", || guard.is_lost());
+    LOST_AT.set(Instant::now()).unwrap();
     drop(guard);
+}
+
+/// Holds a lock for a day with `other`, loses a short one with `locker`, and finishes its job.
+fn outlive_a_loss(locker: &Locker, other: &Locker) {
+    let _guard = other.mutex("dropped").lock().unwrap();
+    lose(locker.mutex(unique_key()).ttl(SHORT_TTL).lock().unwrap());
+    println!("lost");
+    thread::sleep(Duration::from_secs(2));
+}
+
+fn hold_many(locker: &Locker, count: usize) -> Vec<redlease::LockGuard> {
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let locker = redlease::Locker::from(locker.clone());
+    let locks = (0..count).map(|_| locker.mutex(unique_key()));
+    let acquires = locks.map(async |lock| lock.lock().await.unwrap());
+    runtime.block_on(futures_util::future::join_all(acquires))
 }
 
 /// The other guards are not lost, but their releases cannot reach Redis either.
@@ -248,13 +420,7 @@ fn exit_while_renewing(locker: &Locker) {
 
 fn exit_beside_busy_threads(locker: &Locker) {
     let guard = locker.mutex("dropped").lock().unwrap();
-    let guards: Vec<_> = {
-        let runtime = tokio::runtime::Runtime::new().unwrap();
-        let locker = redlease::Locker::from(locker.clone());
-        let locks = (0..4_000).map(|_| locker.mutex(unique_key()));
-        let acquires = locks.map(async |lock| lock.lock().await.unwrap());
-        runtime.block_on(futures_util::future::join_all(acquires))
-    };
+    let guards = hold_many(locker, 4_000);
     wait_for_the_test();
     drop(guard);
     // A release is always under way, for longer than the test waits.

@@ -3,9 +3,9 @@
 //! The last handle of a locker waits when it is dropped. A handle in a `static`, or in a thread that outlives
 //! `main`, is never dropped, so the exit of the process waits as well.
 //!
-//! Other threads run on while the exit waits, and `process::exit` is how a program stops them after a loss. So
-//! the exit waits only for the releases that were asked for before it began. After a lease was lost for want of
-//! replies, neither wait is for a lock that was acquired before that loss: its server may be out of reach.
+//! Other threads keep running during the wait, and `process::exit` is how a program stops them after a loss. The
+//! exit therefore waits only for the releases that were requested before it began, and both waits are shortened
+//! after an outage has cost a lease: see [`LockerCore::wait_after_loss`].
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
@@ -22,19 +22,22 @@ use crate::backend::Claim;
 use crate::error::LostReason;
 use crate::lease::Lease;
 use crate::telemetry::events::emit;
-use crate::util::clock::Moment;
 use crate::util::fork::Process;
 use crate::util::panic::catch_panic;
 use crate::util::wait_group::WaitGroup;
 use crate::watchdog::LockerCore;
 
-/// For how long a loss for want of replies shortens the waits. A program that exits because of the loss does
-/// so sooner.
+/// For how long a lease that was lost in an outage shortens the waits. A program that exits because of the loss
+/// does so sooner.
 const LOSS_COUNTS_FOR: Duration = Duration::from_secs(10);
+/// The wait right after such a loss. With the default TTL, the key expires 102 ms after the loss, and the process
+/// has to be gone by then, so this and [`MAX_WARNING_TIME_AFTER_LOSS`] must add up to less.
+const MIN_WAIT_AFTER_LOSS: Duration = Duration::from_millis(50);
 /// How often the exit looks at the releases and losses of all lockers.
 const LOOK_EVERY: Duration = Duration::from_millis(1);
-/// How long a subscriber of `tracing` may take for the warning that a wait was in vain.
+/// How long a subscriber of `tracing` may take for the warning that a wait timed out.
 const MAX_WARNING_TIME: Duration = Duration::from_millis(100);
+const MAX_WARNING_TIME_AFTER_LOSS: Duration = Duration::from_millis(25);
 
 static IS_EXITING: AtomicBool = AtomicBool::new(false);
 
@@ -79,10 +82,10 @@ impl Drop for CoreHandle {
             return;
         }
         self.take_over_unfinished();
-        if self.cut_off_lately().is_some() {
+        if self.wait_after_loss().is_some() {
             flush(slice::from_ref(self));
         } else if self.may_wait() && !self.releases.wait(self.settings.flush_timeout) {
-            warn_of_keys_left(vec![Flush::of(self)]);
+            warn_of_keys_left(vec![Flush::of(self)], MAX_WARNING_TIME);
         }
         Lockers::of_this_process().lock().remove(&self.address());
         self.stop.notify_one();
@@ -106,29 +109,29 @@ fn flush(lockers: &[Arc<LockerCore>]) {
     let began = Instant::now();
     let waiting = lockers.iter().filter(|core| core.may_wait());
     let mut flushes: Vec<_> = waiting.map(Flush::of).collect();
+    let mut end_after_loss = None;
     loop {
-        // Looked at in each round, because a lease can run out during the wait.
-        let cut_off = lockers
-            .iter()
-            .filter_map(|core| core.cut_off_lately())
-            .max();
-        for flush in &mut flushes {
-            flush.forget_ended();
-            if let Some(cut_off) = cut_off {
-                flush.forget_acquired_before(cut_off);
-            }
-        }
-        if flushes.iter().all(|flush| flush.is_over(began)) {
-            return warn_of_keys_left(flushes);
+        // Checked in each round, because a lease can expire during the wait. A later loss does not extend it.
+        let now = Instant::now();
+        let waits = lockers.iter().filter_map(|core| core.wait_after_loss());
+        end_after_loss = waits.map(|wait| now + wait).chain(end_after_loss).min();
+        flushes.iter_mut().for_each(Flush::forget_ended);
+        if end_after_loss.is_some_and(|end| end <= now)
+            || flushes.iter().all(|flush| flush.is_over(began))
+        {
+            break;
         }
         thread::sleep(LOOK_EVERY);
     }
+    let warning_time = end_after_loss.map_or(MAX_WARNING_TIME, |_| MAX_WARNING_TIME_AFTER_LOSS);
+    warn_of_keys_left(flushes, warning_time);
 }
 
-/// Reports the locks that were held, and whose releases have no reply.
-fn warn_of_keys_left(flushes: Vec<Flush>) {
+/// Reports the locks that were held, and whose releases have no reply. Waits up to `timeout` for the subscriber.
+fn warn_of_keys_left(flushes: Vec<Flush>, timeout: Duration) {
     let warnings = WaitGroup::new();
     for Flush { core, mut claims } in flushes {
+        claims.retain(|claim| core.awaited.contains(claim));
         claims.retain(|claim| claim.was_held() && !claim.clean_up.lock().has_reply());
         if claims.is_empty() {
             continue;
@@ -144,13 +147,13 @@ fn warn_of_keys_left(flushes: Vec<Flush>) {
             emit(move || drop(warning));
         });
     }
-    warnings.wait(MAX_WARNING_TIME);
+    warnings.wait(timeout);
 }
 
 /// The wait for the releases of one locker.
 struct Flush {
     core: Arc<LockerCore>,
-    /// The releases that were asked for before the wait began, and have not ended.
+    /// The releases that were requested before the wait began. Some may have ended.
     claims: Vec<Arc<Claim>>,
 }
 
@@ -162,15 +165,11 @@ impl Flush {
         }
     }
 
+    /// Stops at the first release that is still pending. Checking all of them in each round would take the
+    /// processor and the mutex that the watchdog needs to send them.
     fn forget_ended(&mut self) {
-        let awaited = &self.core.awaited;
-        self.claims.retain(|claim| awaited.contains(claim));
-    }
-
-    fn forget_acquired_before(&mut self, moment: Moment) {
-        let is_later = |since| since > moment;
-        self.claims
-            .retain(|claim| claim.held_since().is_some_and(is_later));
+        let has_ended = |claim: &mut Arc<Claim>| !self.core.awaited.contains(claim);
+        while self.claims.pop_if(has_ended).is_some() {}
     }
 
     fn is_over(&self, began: Instant) -> bool {
@@ -186,10 +185,14 @@ impl LockerCore {
         }
     }
 
-    /// When a lease was lost for want of replies, if that still counts.
-    fn cut_off_lately(&self) -> Option<Moment> {
-        let cut_off_at = *self.cut_off_at.lock();
-        cut_off_at.filter(|at| self.clock.now().since(*at) < LOSS_COUNTS_FOR)
+    /// How much longer a wait may last, if an outage has recently cost this locker a lease.
+    ///
+    /// A program that exits immediately can still stop before the next holder starts, so it waits only briefly.
+    /// One that has kept running waits for as long again, which gives its other locks time to be released.
+    fn wait_after_loss(&self) -> Option<Duration> {
+        let cut_off_at = (*self.cut_off_at.lock())?;
+        let elapsed = self.clock.now().since(cut_off_at);
+        (elapsed < LOSS_COUNTS_FOR).then(|| elapsed.max(MIN_WAIT_AFTER_LOSS))
     }
 
     fn may_wait(&self) -> bool {
