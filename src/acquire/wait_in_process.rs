@@ -1,13 +1,16 @@
 //! Waits behind other users of the same key in this process.
 
 use std::future::poll_fn;
+use std::pin::pin;
 use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 use crate::acquire::wait::Wait;
+use crate::acquire::with_polls_recorded;
 use crate::backend::timeout::timeout_past_pauses;
 use crate::error::{Error, Fault};
 use crate::table::{Arrival, Entry, GrantedClaim, HeldLease, LocalUser, NextStep};
@@ -96,12 +99,14 @@ pub(super) async fn wait_for_turn<'a>(
         Wait::TryOnce | Wait::TryOnceChecked => Entry::Try,
         Wait::Until(_) | Wait::Unbounded | Wait::Campaign => Entry::Wait,
     };
-    loop {
+    // Releases that begin after the caller's arrival do not delay it.
+    let follow = || core.table.follow_dropped_permits(key);
+    let earlier_releases = options.kind.is_of_permits().then(follow).flatten();
+    let (local, since) = loop {
         let mut local = match core.table.enter(key, options, entry) {
             Arrival::Turn(waiter) => {
                 let since = silent_since.unwrap_or(waiter.arrived);
-                let local = LocalWaiter::new(core, waiter);
-                return Ok(TurnOutcome::Contend(local, since));
+                break (LocalWaiter::new(core, waiter), since);
             }
             // While the store does not reply, it is unknown whether the lock is held (P13).
             Arrival::Taken(Some(fault)) => return Err(fault.into_error(Some(key.name()))),
@@ -143,8 +148,7 @@ pub(super) async fn wait_for_turn<'a>(
         match next_step {
             NextStep::GiveUp(fault) => return Err(fault.into_error(Some(key.name()))),
             NextStep::Contend { silent_since } => {
-                let since = silent_since.unwrap_or_else(Instant::now);
-                return Ok(TurnOutcome::Contend(local, since));
+                break (local, silent_since.unwrap_or_else(Instant::now));
             }
             NextStep::Hold(held) => {
                 let lock = local.take(held);
@@ -156,7 +160,28 @@ pub(super) async fn wait_for_turn<'a>(
                 }
             }
         }
+    };
+    // After the turn, so that the caller keeps its place in the local queue.
+    if let Some(released) = earlier_releases {
+        // Boxed, because most acquisitions do not wait here.
+        Box::pin(wait_for_dropped_permits(&local, released, wait)).await?;
     }
+    Ok(TurnOutcome::Contend(local, since))
+}
+
+/// Waits for the releases of permits that were dropped before the caller arrived, so that its request does not
+/// overtake them. A timeout is not an error: if the watchdog's connection is stuck, the caller's may still work.
+async fn wait_for_dropped_permits(
+    local: &LocalWaiter<'_>,
+    released: oneshot::Receiver<()>,
+    wait: Wait,
+) -> Result<(), Error> {
+    let deadline = Instant::now() + request_timeout(local.core, &local.waiter.options, wait);
+    let released = pin!(async {
+        timeout_past_pauses(deadline, released).await;
+        Ok(())
+    });
+    with_polls_recorded(slice::from_ref(&local.waiter), released).await
 }
 
 /// Fails unless the store replies to a check. While it does not reply to the other users of this

@@ -92,14 +92,22 @@ const MAX_NAME_WARNINGS: usize = 10;
 ///
 /// # Reacquiring a lock
 ///
-/// If you drop the guard of a mutex or a writer and then acquire the same lock again, the release
-/// is pipelined with the new request. Reacquiring therefore takes a single round trip, the same as
-/// acquiring an unrelated lock, and waiters in other processes still go first. Redis may receive
-/// the release twice, if the watchdog has already sent it or the reply takes longer than 20 ms.
+/// If you drop the guard of a mutex, a writer or permits and then acquire the same lock again, the
+/// release is pipelined with the new request. Reacquiring therefore takes a single round trip, the
+/// same as acquiring an unrelated lock, and waiters in other processes still go first. Redis may
+/// receive the release twice, if the watchdog has already sent it or the reply takes longer than
+/// 20 ms.
 ///
 /// The release is not pipelined if you set [`handover_for(ZERO)`](Self::handover_for) or use a
-/// quorum. To limit memory use, it is also not pipelined while the locker has 512 acquire requests
-/// in flight. In these cases, the call waits for the release to complete first.
+/// quorum. It is also not pipelined while the locker has 128 acquire requests in flight, because
+/// batching is faster under that load. In these cases, the call waits for the release to complete
+/// first.
+///
+/// A call for permits pipelines one release of the same number of permits, except the first time
+/// that it reacquires the key. It waits for any other permits of that key that its locker has
+/// dropped, so that a worker does not count twice against the limit. A worker can still count twice
+/// for a moment if its lease was lost, or if the release fails or has to be sent again, for example
+/// after `SCRIPT FLUSH`.
 ///
 /// # Names in other libraries
 ///

@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use crate::backend::Claim;
 use crate::error::Fault;
+use crate::table::dropped_permits::DroppedPermits;
 use crate::table::held_claims::HeldClaims;
 use crate::table::local_queue::LocalQueue;
 use crate::table::long_waits::Waits;
@@ -84,8 +85,10 @@ pub(super) struct KeyRecord {
     /// Former holders without a turn, while their locks are being released.
     pub(super) releasing: UserSet,
     pub(super) held: HeldClaims,
-    /// The last guard that was dropped, while its release has no reply and no acquire has taken it along.
+    /// The last mutex or writer that was dropped, while its release has no reply and no acquire has taken it.
     pub(super) dropped: Option<Dropped>,
+    /// Boxed, because most keys have no permits.
+    pub(super) dropped_permits: Option<Box<DroppedPermits>>,
     pub(super) outage: Option<Box<Outage>>,
     /// Boxed, because most keys are never contended.
     pub(super) remembered: Option<Box<Remembered>>,

@@ -43,6 +43,7 @@
 //!   nothing. It waits behind that writer, until the writer has the lock or a place in the queue in
 //!   Redis. Then the reader has a turn until it is granted, so that no later writer overtakes it (P11).
 
+mod dropped_permits;
 mod group;
 mod held_claim;
 mod held_claims;
@@ -74,7 +75,6 @@ use tokio::time::Instant;
 use crate::backend::{Claim, InGrace};
 use crate::error::{Fault, LostReason};
 use crate::table::key_record::{Locked, Outage};
-use crate::table::release::Dropped;
 use crate::table::schedule::Schedule;
 use crate::table::waiter::UserStage;
 use crate::table::wakes::Wakes;
@@ -234,13 +234,15 @@ impl LockTable {
         let mut record = holder.key_state.lock();
         // A caller that wants a mutex is woken by its turn, so only the others need this notification.
         let must_notify = !record.has_exclusive_turn(holder) || holder.options.kind != Kind::Mutex;
-        let is_holders = |dropped: &mut Dropped| Arc::ptr_eq(&dropped.holder, holder);
-        record.dropped.take_if(is_holders);
+        let followers = record.forget_dropped(holder);
         let wakes = record.end_turn(holder);
         self.reschedule(&holder.key_state, record);
         self.watched.refresh(holder.key_state.key.name());
         if must_notify {
             catch_panic(|| self.somebody_left.notify_waiters());
+        }
+        for follower in followers {
+            catch_panic(|| follower.send(()));
         }
         wakes.wake();
     }

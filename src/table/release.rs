@@ -11,6 +11,9 @@
 
 use std::sync::Arc;
 
+use smallvec::SmallVec;
+use tokio::sync::oneshot;
+
 use crate::backend::{Claim, Fences};
 use crate::error::LostReason;
 use crate::table::key_record::{KeyRecord, Locked};
@@ -205,28 +208,37 @@ impl LockTable {
     /// Records that nobody waits for the reply to the release of a claim, so the next user may send that
     /// release, too. The record ends with the holder's turn.
     pub(crate) fn set_dropped(&self, holder: &Arc<LocalUser>, claim: &Arc<Claim>) {
-        // Readers and holders of permits have no turn to wait for, and a release within the minimum hold does
-        // not make the lock free.
-        if !claim.kind.is_exclusive() || claim.min_hold_left(self.clock.now()).is_some() {
+        // A reader that counts twice blocks nothing more, and a release within the minimum hold does not free
+        // the lock.
+        if claim.kind == Kind::Reader || claim.min_hold_left(self.clock.now()).is_some() {
             return;
         }
         let mut record = holder.key_state.lock();
         // Another sender of the same release may have had its reply, and nobody would remove the record.
         if record.has_exclusive_turn(holder) || record.releasing.contains(holder) {
-            record.dropped = Some(Dropped {
+            let dropped = Dropped {
                 holder: Arc::clone(holder),
                 claim: Arc::clone(claim),
-            });
+            };
+            if claim.kind.is_of_permits() {
+                let permits = record.dropped_permits.get_or_insert_default();
+                permits.insert(dropped);
+            } else {
+                record.dropped = Some(dropped);
+            }
         }
     }
 
     /// Takes the release that a new user would wait for, unless others wait in this process.
     /// The holder has no turn from now on, but counts as releasing until [`end_turn`](Self::end_turn).
-    pub(crate) fn take_dropped(&self, key: &Key) -> Option<Dropped> {
+    pub(crate) fn take_dropped(&self, key: &Key, kind: Kind) -> Option<Dropped> {
         let state = self.get(key.name())?;
         let mut record = state.lock();
         if record.has_waiters() {
             return None;
+        }
+        if kind.is_of_permits() {
+            return record.dropped_permits.as_mut()?.take(kind);
         }
         let dropped = record.dropped.take()?;
         let is_holders = |turn: &mut Arc<LocalUser>| Arc::ptr_eq(turn, &dropped.holder);
@@ -234,6 +246,14 @@ impl LockTable {
             record.releasing.insert(holder);
         }
         Some(dropped)
+    }
+
+    /// Returns a receiver that completes when the permits that were dropped so far are released, if any are
+    /// pending.
+    pub(crate) fn follow_dropped_permits(&self, key: &Key) -> Option<oneshot::Receiver<()>> {
+        let state = self.get(key.name())?;
+        let mut record = state.lock();
+        record.dropped_permits.as_mut()?.follow()
     }
 }
 
@@ -263,6 +283,21 @@ impl ReleasesUnderWay {
 }
 
 impl KeyRecord {
+    /// Undoes [`LockTable::set_dropped`] before the holder's turn ends. Returns the acquires of permits that
+    /// may continue.
+    pub(super) fn forget_dropped(
+        &mut self,
+        holder: &Arc<LocalUser>,
+    ) -> SmallVec<[oneshot::Sender<()>; 1]> {
+        let is_holders = |dropped: &mut Dropped| Arc::ptr_eq(&dropped.holder, holder);
+        self.dropped.take_if(is_holders);
+        match &mut self.dropped_permits {
+            // The number of a holder that is not in this set may be another holder's.
+            Some(permits) if self.releasing.contains(holder) => permits.end(holder),
+            _ => SmallVec::new(),
+        }
+    }
+
     /// The first waiter, if it can take the claim over unchanged (K4).
     fn heir(&mut self, held: &HeldLease) -> Option<Arc<LocalUser>> {
         // Readers and holders of permits hand nothing over.

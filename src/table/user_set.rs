@@ -52,7 +52,8 @@ impl UserSet {
     }
 }
 
-fn number_of(user: &LocalUser) -> u64 {
+/// The number of a user in the set that it was last added to.
+pub(super) fn number_of(user: &LocalUser) -> u64 {
     user.number_in_set.load(Ordering::Relaxed)
 }
 

@@ -42,6 +42,12 @@ async fn hold(lock: &Lock) -> LockGuard {
     lock.lock().await.unwrap()
 }
 
+/// Drops a guard, and acquires its lock again. From then on, the releases of a permit are pipelined.
+async fn relock(lock: &Lock, guard: LockGuard) -> LockGuard {
+    drop(guard);
+    lock.lock().await.unwrap()
+}
+
 /// The values that hold the first key of a lock.
 fn holders(server: &Server, lock: &Lock) -> Vec<String> {
     let script = "local kind = redis.call('TYPE', KEYS[1]).ok
@@ -56,8 +62,10 @@ async fn the_same_name_again_takes_one_round_trip() {
     let server = Server::start();
     let proxy = Proxy::before(server.port);
     let locker = connect(proxy.url()).await;
-    for lock in exclusive_locks(&locker) {
+    let permit = locker.permit(unique_key(), 2);
+    for lock in exclusive_locks(&locker).into_iter().chain([permit]) {
         let mut guard = hold(&lock).await;
+        guard = relock(&lock, guard).await;
         for round in 0..ROUNDS {
             let (before, token) = (holders(&server, &lock), guard.fencing_token());
             proxy.set(Mode::Pass, Mode::Hold);
@@ -233,14 +241,14 @@ async fn without_handover_the_lock_is_free_until_the_release_has_its_reply() {
 
 /// Each release that is taken along costs kilobytes until its reply.
 #[tokio::test]
-async fn no_release_is_taken_along_while_512_acquires_are_in_flight() {
+async fn no_release_is_pipelined_while_128_acquires_are_in_flight() {
     let server = Server::start();
     let proxy = Proxy::before(server.port);
     let locker = connect(proxy.url()).await;
     let lock = locker.writer(unique_key());
     let guard = hold(&lock).await;
     proxy.set(Mode::Pass, Mode::Hold);
-    let others: Vec<_> = (0..512).map(|_| locker.writer(unique_key())).collect();
+    let others: Vec<_> = (0..128).map(|_| locker.writer(unique_key())).collect();
     let _others: Vec<_> = others.iter().map(wait_for).collect();
     let have_arrived = || others.iter().all(|other| server.exists(other.key()));
     eventually("the others are in flight", have_arrived).await;
@@ -254,6 +262,97 @@ async fn no_release_is_taken_along_while_512_acquires_are_in_flight() {
     eventually("the lock is free", || !server.exists(lock.key())).await;
     proxy.pass();
     drop(within(DEADLINE, "the guard", again).await.unwrap());
+}
+
+/// The reasons for which an acquire of permits does not get behind a release by pipelining it.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Obstacle {
+    NoHandover,
+    OtherCount,
+    ManyAcquires,
+    /// The server has never run the script that releases.
+    NewServer,
+}
+
+/// The watchdog's requests do not arrive, so an acquire that does not wait for them gets there first.
+#[tokio::test]
+async fn an_acquire_of_permits_waits_for_a_release_that_it_does_not_pipeline() {
+    use Obstacle::*;
+    for obstacle in [NoHandover, OtherCount, ManyAcquires, NewServer] {
+        let server = Server::start();
+        let proxy = Proxy::before(server.port);
+        let locker = connect(proxy.url()).await;
+        let lock = locker.permit(unique_key(), 4);
+        let mut guard = lock.lock().await.unwrap();
+        if obstacle != NewServer {
+            guard = relock(&lock, guard).await;
+        }
+        let next = match obstacle {
+            NoHandover => lock.clone().handover_for(Duration::ZERO),
+            OtherCount => locker.permits(lock.key(), 2, 4),
+            ManyAcquires | NewServer => lock.clone(),
+        };
+        proxy.hold_connection(WATCHDOG);
+        proxy.set(Mode::Pass, Mode::Hold);
+        let count = if obstacle == ManyAcquires { 128 } else { 0 };
+        let others: Vec<_> = (0..count).map(|_| locker.permit(unique_key(), 1)).collect();
+        let _others: Vec<_> = others.iter().map(wait_for).collect();
+        let have_arrived = || others.iter().all(|other| server.exists(other.key()));
+        eventually("the others are in flight", have_arrived).await;
+
+        let before = holders(&server, &lock);
+        drop(guard);
+        let mut again = Box::pin(next.try_lock());
+        begin(&mut again);
+        // A request of the same connection shows that no acquire was written before it.
+        let later = locker.permit(unique_key(), 1);
+        let _later = wait_for(&later);
+        eventually("it has arrived", || server.exists(later.key())).await;
+        assert_eq!(holders(&server, &lock), before, "{obstacle:?}");
+
+        proxy.pass();
+        proxy.let_go(WATCHDOG);
+        let guard = within(DEADLINE, "the guard", again).await.unwrap().unwrap();
+        assert_eq!(holders(&server, &lock), [guard.value()], "{obstacle:?}");
+    }
+}
+
+#[tokio::test]
+async fn an_acquire_of_permits_follows_the_release_of_a_cancelled_unlock() {
+    let server = Server::start();
+    let proxy = Proxy::before(server.port);
+    let locker = connect(proxy.url()).await;
+    let lock = locker.permit(unique_key(), 2);
+    let guard = relock(&lock, hold(&lock).await).await;
+    proxy.hold_connection(WATCHDOG);
+    // Another runtime, which has no connection yet, so the release is not written.
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            let mut runtime = tokio::runtime::Builder::new_current_thread();
+            let runtime = runtime.enable_all().build().unwrap();
+            let _entered = runtime.enter();
+            begin(&mut Box::pin(guard.unlock()));
+        });
+    });
+    let guard = within(DEADLINE, "the guard", lock.lock()).await.unwrap();
+    assert_eq!(holders(&server, &lock), [guard.value()]);
+    proxy.let_go(WATCHDOG);
+}
+
+#[tokio::test]
+async fn p13_an_acquire_of_permits_does_not_wait_forever_for_the_watchdog() {
+    let server = Server::start();
+    let proxy = Proxy::before(server.port);
+    let locker = connect(proxy.url()).await;
+    let lock = locker.permit(unique_key(), 2);
+    let guard = lock.lock().await.unwrap();
+    proxy.hold_connection(WATCHDOG);
+    drop(guard);
+    let again = lock.try_lock_for(Duration::from_millis(200));
+    let again = within(DEADLINE, "the attempt", again).await;
+    // The limit is over by then, and the last request may be too short for a loaded machine.
+    assert!(!matches!(again, Ok(None)), "a permit is free");
+    proxy.let_go(WATCHDOG);
 }
 
 /// Returns a guard, and a waiter of another process for its lock.

@@ -5,8 +5,9 @@
 //! over the caller's connection, the release first, so locking the same name again takes one round trip. The
 //! release still grants the lock to the first waiter in Redis, who so comes before the caller (P11).
 //!
-//! Only a mutex or a writer does this, and not with `handover_for(ZERO)`, which asks for a moment in which a
-//! client that polls can find the lock free.
+//! Readers have no reason to do this. Nor is it done with `handover_for(ZERO)`, which asks for a moment in which
+//! a polling client can find the lock free. An acquire that does not send the release waits for it instead: a
+//! mutex or a writer needs the turn, and permits are tracked in `table/dropped_permits.rs`.
 //!
 //! # Invariants
 //!
@@ -29,14 +30,15 @@ use crate::backend::Feature;
 use crate::backend::clean_up_plan::Event;
 use crate::table::Requester;
 use crate::types::key::Key;
+use crate::types::kind::Kind;
 use crate::types::options::CheckedOptions;
 use crate::watchdog::LockerCore;
 use crate::watchdog::release::Release;
 use crate::watchdog::release::queue::{Action, PendingRelease};
 
-/// While this many acquires are in flight, no release is taken along. A release that is taken along costs
-/// kilobytes until its reply; in the rounds of the watchdog it costs less.
-const MAX_ATTEMPTS: usize = 512;
+/// While this many acquires are in flight, no release is pipelined. Under that load the processor is the limit
+/// rather than the round trip, and a release costs less time and memory in the watchdog's batches.
+const MAX_ATTEMPTS: usize = 128;
 
 /// The releases that one acquisition has taken along, if any.
 pub(crate) struct ReleaseAhead {
@@ -56,13 +58,13 @@ impl ReleaseAhead {
         let mut pending = SmallVec::new();
         // A release that can be taken along counts as pending (A1). So most calls skip a lookup in the table.
         if !core.releases.is_empty()
-            && options.kind.is_exclusive()
+            && options.kind != Kind::Reader
             && !options.handover_for.is_zero()
             && core.attempts.len() < MAX_ATTEMPTS
             && core.backend.supports(Feature::ReleaseAhead).is_ok()
         {
-            let table = &core.table;
-            for dropped in keys.iter().filter_map(|key| table.take_dropped(key)) {
+            let take = |key: &Arc<Key>| core.table.take_dropped(key, options.kind);
+            for dropped in keys.iter().filter_map(take) {
                 core.follow_plan(&dropped.claim, Event::TakenAlong);
                 let release = PendingRelease::new(dropped.claim, Action::Release);
                 pending.push(release.ending_turn_of(Some(dropped.holder)));

@@ -208,7 +208,7 @@ impl Drop for Release {
         if self.core.is_forked() {
             return;
         }
-        self.core.enqueue(self.pending.drain(..));
+        self.queue_pending();
         if let Some(held) = self.loss_to_report.take() {
             self.core.report_lease_lost(&held);
         }

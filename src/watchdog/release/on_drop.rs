@@ -47,12 +47,15 @@ impl HeldLock {
 impl Release {
     /// Puts the claims without a reply into the release queue, from which `sender.rs` sends them.
     pub(super) fn queue_for_watchdog(mut self) {
-        if self.core.is_forked() {
-            return;
+        if !self.core.is_forked() {
+            self.queue_pending();
         }
+    }
+
+    pub(super) fn queue_pending(&mut self) {
         for release in &self.pending {
             if let Some(holder) = &release.holder {
-                // The next acquire of the key may send the release sooner (`ahead.rs`).
+                // The next acquire of the key sends the release itself, or waits for it (`ahead.rs`).
                 self.core.table.set_dropped(holder, &release.claim);
             }
         }
