@@ -296,7 +296,7 @@ impl Lock {
                 lock = %name,
                 %owner,
                 %cause,
-                "redis refuses a campaign, which tries again"
+                "redis refuses a campaign; it retries, but if elected() returns this error, it pauses until the next call"
             );
         });
     }

@@ -402,6 +402,19 @@ async fn a_campaign_that_is_refused_says_so_although_nobody_awaits_it() {
 }
 
 #[tokio::test]
+async fn the_warning_of_a_refused_campaign_says_that_it_pauses() {
+    let server = Server::start();
+    let locker = locker(&server.url(), "candidate").await;
+    let key = unique_key();
+    server.command::<()>(&["RPUSH", &key, "data"]);
+    let campaign = locker.mutex(&key).campaign();
+    let outcome = campaign.elected().await;
+    assert!(matches!(outcome, Err(redlease::Error::Refused { .. })));
+    let warning = line(&["WARN", "campaign_refused", &key]).await;
+    assert!(warning.contains("pauses until the next call"), "{warning}");
+}
+
+#[tokio::test]
 async fn a_campaign_with_an_invalid_option_says_so_although_nobody_awaits_it() {
     said::listen();
     let key = unique_key();
