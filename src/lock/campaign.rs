@@ -296,7 +296,8 @@ impl Lock {
                 lock = %name,
                 %owner,
                 %cause,
-                "redis refuses a campaign; it retries, but if elected() returns this error, it pauses until the next call"
+                "redis refuses a campaign; it retries, but if elected() returns this error, it \
+                 pauses until the next call"
             );
         });
     }
