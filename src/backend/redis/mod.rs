@@ -1,8 +1,8 @@
-//! Locks on Redis: on one server, behind Sentinel, or in a cluster.
+//! Locks on Redis, whether it is a single server, managed by Sentinel, or a cluster.
 //!
-//! `server` implements `Backend`. It calls the scripts of `script` on a `connection`, which `router`
-//! takes from the `pool` of the server that has the key. `cluster` and `sentinel` only say which
-//! server that is.
+//! `server` implements `Backend` by calling the scripts in `script` over a `connection`. `router`
+//! gets that connection from the `pool` for the server that owns the key. `cluster` and `sentinel`
+//! only determine which server that is.
 
 pub(crate) mod cluster;
 pub(crate) mod connection;

@@ -1,4 +1,4 @@
-//! Finds a connection to the server that has a key.
+//! Routes a key to a connection to the server that owns it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,48 +13,49 @@ use crate::backend::redis::pool::Connections;
 use crate::backend::{BackendFuture, PushListener};
 use crate::error::{Fault, RefusalReason};
 
-/// The pause before the same server is tried again after a failure. The pause ends early if the server
-/// is replaced.
+/// The delay before retrying the same server after a failure. It is cut short if the server is
+/// replaced.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
-/// How often to refresh the slot map while the known server of a key cannot be reached.
+/// How often to refresh the slot map while a key's last known owner is unreachable.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The shortest pause before a request is sent again after a cluster has refused it.
+/// The minimum delay before resending a request that a cluster refused.
 const MIN_RETRY_PAUSE: Duration = Duration::from_millis(10);
 
-/// Knows which server has a key.
+/// Maps keys to servers.
 pub(crate) enum Router {
-    /// One server has all keys.
+    /// A single server owns all keys.
     One(Arc<Connections>),
-    /// Each key is on the server that has its slot.
+    /// Each key belongs to the server that owns its slot.
     Cluster(Arc<dyn ClusterServers>),
 }
 
-/// The servers of a cluster, as far as they are known.
+/// The known servers of a cluster.
 pub(crate) trait ClusterServers: Send + Sync + 'static {
-    /// The name of the cluster in messages.
+    /// Returns the cluster's name, for messages.
     fn name(&self) -> &Arc<str>;
 
     fn signals(&self) -> &Arc<dyn PushListener>;
 
-    /// Makes sure that the servers can be reached from the current runtime and from the watchdog.
+    /// Ensures that the servers are reachable from both the current runtime and the watchdog.
     fn connect<'a>(&'a self, watchdog: &'a Handle, deadline: Instant) -> BackendFuture<'a, ()>;
 
-    /// The connections to the server that has the key, as far as is known.
+    /// Returns the connections to the key's last known owner.
     fn owner_of(&self, key: &str) -> Result<Arc<Connections>, Fault>;
 
-    /// The connections to any server that replies to the current runtime. The server that has the key
-    /// is preferred.
+    /// Returns the connections to any server that is responding on the current runtime, preferring
+    /// the key's owner.
     fn any(&self, key: &str) -> Option<Arc<Connections>>;
 
-    /// Notifies when [`owner_of`](Self::owner_of) may return another server than before.
+    /// Returns a receiver that is notified when the result of [`owner_of`](Self::owner_of) may have
+    /// changed.
     fn changes(&self) -> watch::Receiver<()>;
 
-    /// Refreshes the slot map in the background, because it may be out of date.
+    /// Refreshes the slot map in the background. Call this when it may be stale.
     fn refresh(&self);
 
-    /// Records that the server named `by` has redirected a request for the key. Returns the connections
-    /// to the target.
+    /// Records that the server named `by` redirected a request for the key, and returns the
+    /// connections to the target.
     fn redirected(&self, key: &str, to: &Redirection, by: &str) -> Arc<Connections>;
 }
 
@@ -63,13 +64,13 @@ pub(crate) trait ClusterServers: Send + Sync + 'static {
 pub(in crate::backend) enum ConnectionChoice {
     /// The current runtime's connection.
     Own,
-    /// Any runtime's connection, for a request that must reach the server. `timeout` is the whole
-    /// timeout of the request.
+    /// Any runtime's connection, for a request that must reach the server. `timeout` is the
+    /// request's total timeout.
     Any { timeout: Duration },
 }
 
 impl ConnectionChoice {
-    /// A connection that can be used at once.
+    /// Returns a connection that can be used immediately, if there is one.
     fn ready(self, connections: &Arc<Connections>) -> Option<Arc<Connection>> {
         match self {
             Self::Own => connections.ready(),
@@ -77,8 +78,8 @@ impl ConnectionChoice {
         }
     }
 
-    /// Opens a connection if there is none to use. If another server can replace the current one,
-    /// retries until the deadline.
+    /// Returns a connection, opening one if necessary. If the server can be replaced by another,
+    /// this retries until the deadline.
     async fn open(
         self,
         connections: &Arc<Connections>,
@@ -105,7 +106,7 @@ impl ConnectionChoice {
 }
 
 impl Router {
-    /// The name, in messages, of the server that is used now, or of the cluster.
+    /// Returns the name of the current server or of the cluster, for messages.
     pub(crate) fn current_server(&self) -> Arc<str> {
         match self {
             Self::One(connections) => connections.current_server(),
@@ -127,14 +128,14 @@ impl Router {
         }
     }
 
-    /// A connection to the server that has the key.
+    /// Returns a connection to the server that owns the key.
     pub(in crate::backend) async fn get(
         &self,
         key: &str,
         choice: ConnectionChoice,
         deadline: Instant,
     ) -> Result<Arc<Connection>, Fault> {
-        // Boxed, so that rarely needed state does not enlarge the future of every request.
+        // Box the slow paths, so that they don't bloat the future of every request.
         match self {
             Self::One(connections) => match choice.ready(connections) {
                 Some(ready) => Ok(ready),
@@ -153,7 +154,7 @@ impl Router {
         }
     }
 
-    /// A connection to any server that can be reached. The server that has the key is preferred.
+    /// Returns a connection to any reachable server, preferring the key's owner.
     pub(in crate::backend) async fn any(
         &self,
         key: &str,
@@ -167,7 +168,7 @@ impl Router {
         self.get(key, ConnectionChoice::Own, deadline).await
     }
 
-    /// A connection to the server that a request was redirected to.
+    /// Returns a connection to the target of a redirection.
     pub(in crate::backend) async fn follow(
         &self,
         key: &str,
@@ -183,13 +184,13 @@ impl Router {
         match choice.ready(&named) {
             Some(ready) => Ok(ready),
             None if to.is_ask => choice.open(&named, deadline).await,
-            // The slot may move on to yet another server before this one can be reached.
+            // The slot may move again before this server can be reached.
             None => find_in_cluster(&**cluster, key, choice, deadline).await,
         }
     }
 
-    /// Waits for the connection that replaces one that still works. Returns `None` if there is none by the
-    /// deadline.
+    /// Waits for a working connection to be replaced, and returns the new one. Returns `None` if
+    /// that does not happen by the deadline.
     pub(in crate::backend) async fn replacement_of(
         &self,
         former: &Connection,
@@ -198,7 +199,7 @@ impl Router {
         deadline: Instant,
     ) -> Option<Arc<Connection>> {
         while Instant::now() < deadline {
-            // The first call begins the opening.
+            // The first call starts opening the replacement.
             let current = self.get(key, choice, deadline).await.ok()?;
             if current.number() != former.number() {
                 return Some(current);
@@ -208,8 +209,8 @@ impl Router {
         None
     }
 
-    /// How much longer a failover that is about to replace the master may take. Always `None` for a
-    /// cluster, whose masters pause their clients themselves during a manual failover.
+    /// Returns how much longer the current failover may take, if there is one. This is always
+    /// `None` for a cluster, where the master pauses its own clients during a manual failover.
     pub(in crate::backend) fn failover_left(&self) -> Option<Duration> {
         let Self::One(connections) = self else {
             return None;
@@ -217,7 +218,7 @@ impl Router {
         Some(connections.failover_ends_by()? - Instant::now())
     }
 
-    /// Waits until a failover has replaced the master, or is overdue.
+    /// Waits until the current failover has replaced the master or is overdue.
     pub(in crate::backend) async fn wait_for_failover(
         &self,
         deadline: Instant,
@@ -236,8 +237,8 @@ impl Router {
         Ok(())
     }
 
-    /// After a cluster could not serve a key, waits until the slot map changes or a pause is over.
-    /// Returns whether there is time for a retry.
+    /// Backs off after a cluster was unable to serve a key, until the slot map changes or a short
+    /// delay has elapsed. Returns `false` if there is no time left to retry.
     pub(in crate::backend) async fn wait_to_retry(&self, deadline: Instant) -> bool {
         let Self::Cluster(cluster) = self else {
             return false;
@@ -248,15 +249,15 @@ impl Router {
         }
         let mut changes = cluster.changes();
         cluster.refresh();
-        // Servers that redirect to each other change the slot map with each reply, which ends the wait
-        // below at once. Without this sleep, the request would spin.
+        // Servers that redirect to each other change the slot map with every reply, which ends the
+        // wait below immediately. Without this sleep, the request would spin.
         sleep(MIN_RETRY_PAUSE).await;
         let _ = timeout_at(retry_at, changes.changed()).await;
         true
     }
 }
 
-/// The fault for a locker that expects a single server, but is connected to one of a cluster's masters.
+/// Creates the fault for a single-server locker that is connected to one of a cluster's masters.
 pub(super) fn one_of_a_cluster(connection: &Connection) -> Fault {
     let text = "the server belongs to a Redis Cluster, where others have some of the keys: \
                 connect with `Locker::cluster` or a redis+cluster:// url";
@@ -265,8 +266,8 @@ pub(super) fn one_of_a_cluster(connection: &Connection) -> Fault {
         .because(RefusalReason::WrongUrl)
 }
 
-/// Opens a connection to the server of a cluster that has the key. Starts again if the key moves to
-/// another server during the opening.
+/// Opens a connection to the cluster node that owns the key. Starts over if the key moves to
+/// another node while connecting.
 async fn find_in_cluster(
     cluster: &dyn ClusterServers,
     key: &str,
@@ -298,8 +299,8 @@ async fn find_in_cluster(
     }
 }
 
-/// Waits until the key has another owner than `known`, and keeps refreshing the slot map meanwhile.
-/// Without a known owner, any change of the map ends the wait.
+/// Keeps refreshing the slot map until the key's owner is no longer `known`. If no owner is known,
+/// returns on any change to the map.
 async fn owner_changed(
     cluster: &dyn ClusterServers,
     key: &str,
@@ -307,7 +308,7 @@ async fn owner_changed(
     changes: &mut watch::Receiver<()>,
 ) {
     loop {
-        // `changed` cannot fail: the cluster is borrowed, and its sender with it.
+        // `changed` cannot fail, because the borrowed cluster keeps the sender alive.
         while timeout(REFRESH_INTERVAL, changes.changed()).await.is_err() {
             cluster.refresh();
         }

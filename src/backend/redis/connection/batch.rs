@@ -1,23 +1,26 @@
-//! Sends the acquires and releases of several tasks to a server as one script.
+//! Combines the acquires and releases of several tasks into a single script call.
 //!
-//! Most of what an uncontended acquire or release costs Redis is the call of a script. So while
-//! several requests are in flight on a connection, new ones are collected until all tasks that are
-//! ready have run, and then sent as a *batch*.
+//! For an uncontended acquire or release, most of the cost on the server is the overhead of calling
+//! a script. When a connection is busy, we therefore collect new requests until all ready tasks
+//! have run, and send them together as a *batch*.
 //!
 //! # Invariants
 //!
-//! * **R1** A request is sent at once unless [`BUSY_THRESHOLD`] others are in flight. Otherwise it waits
-//!   until the tasks that are ready have run, and no longer.
-//! * **R2** No request overtakes an earlier one that it depends on: a release the acquire that it undoes (P10),
-//!   or an acquire the release of the same lock. So the collected requests are sent before any single one but a
-//!   clean-up, and of the collected ones the releases run first.
-//! * **R3** A caller that gives up before the batch is sent is left out of it. An acquire is given up before its
-//!   claim is released, so the two are never collected together.
-//! * **R4** For each caller, a batch does what the caller's own script would have done, or nothing.
-//!   If it did nothing, the caller sends its own script. So an error about one lock does not affect
-//!   others. After an error that a proxy may have sent although the batch ran, a release fails
-//!   instead: its caller has to know that the key may be gone by its own request.
-//! * **R5** Each caller has its own deadline, and none depends on another caller being polled.
+//! - **R1** A request is sent immediately unless at least [`BUSY_THRESHOLD`] others are in flight.
+//!   In that case it is delayed only until the ready tasks have run.
+//! - **R2** A request never overtakes an earlier one that it depends on. A release must not
+//!   overtake the acquire it undoes, or the key would leak (P10), and an acquire must not overtake
+//!   a release of the same lock. To ensure this, collected requests are flushed before any
+//!   individual request other than a clean-up, and collected releases run before collected
+//!   acquires.
+//! - **R3** A caller that is cancelled before the batch is sent is left out of it. An acquire is
+//!   always cancelled before its claim is released, so the two never share a batch.
+//! - **R4** For each caller, a batch either does what the caller's own script would have done, or
+//!   does nothing. If it did nothing, the caller falls back to its own script, so an error on one
+//!   lock does not affect the others. The exception is an error that a proxy may have returned even
+//!   though the batch ran. A release then fails, because its caller needs to know that its own
+//!   request may have deleted the key.
+//! - **R5** Each caller has its own deadline, and no caller depends on another being polled.
 
 use std::future::{Future, poll_fn};
 use std::iter;
@@ -45,32 +48,33 @@ use crate::util::panic::catch_panic;
 
 /// Requests are collected while at least this many others are in flight.
 const BUSY_THRESHOLD: usize = 2;
-/// The most callers in a batch. The server does nothing else while it runs one.
+/// The maximum number of callers in a batch. The server is blocked while it runs one.
 const MAX_CALLERS: usize = 32;
-/// None of the callers has waited for its lock, so probably nobody else waits. A batch therefore names
-/// no channel.
+/// Batches do not pass a grant channel. None of their callers had to wait for its lock, so there
+/// are probably no waiters to notify.
 const NO_CHANNEL: &str = "";
-/// The reply of `batch.lua` if all locks were taken and released. Each caller gets it as its own.
+/// The reply of `batch.lua` when every operation succeeded. Each caller receives a copy.
 const ALL_DONE: i64 = 1;
 
 /// Collects requests on one connection, and sends them in batches.
 pub(crate) struct Batches {
     transport: Transport,
     health: Arc<Health>,
-    /// How many acquires and releases have begun and not ended.
+    /// The number of acquires and releases in progress.
     in_flight: AtomicUsize,
-    /// The callers of the next batches.
+    /// The callers waiting for the next batch to be sent.
     collected: Mutex<Vec<Caller>>,
-    /// Held while requests are submitted, so that no later one overtakes them (R2). More callers can
-    /// be collected meanwhile.
+    /// Held while submitting requests, so that a later request cannot overtake them (R2). New
+    /// callers can still be collected while it is held.
     sending: Mutex<()>,
-    /// How many callers are collected, or are being submitted. Most requests find none, and take neither lock.
+    /// The number of callers that are collected or being submitted. It is usually zero, which lets
+    /// most requests skip both locks.
     unsent: AtomicUsize,
-    /// Whether the server did not know the script. Then the next batch is sent with the text of the script.
+    /// Set after a `NOSCRIPT` error, so that the next batch includes the script's source.
     is_script_unknown: AtomicBool,
 }
 
-/// A task that waits for its reply from a batch.
+/// A task that is waiting for its reply from a batch.
 pub(crate) struct Caller {
     pub(crate) claim: Arc<Claim>,
     pub(crate) op: BatchOp,
@@ -82,29 +86,29 @@ pub(crate) struct Caller {
 }
 
 impl Caller {
-    /// `None` if the caller releases its lock.
+    /// Returns the TTL to acquire the lock with, or `None` for a release.
     fn ttl_to_acquire(&self) -> Option<Duration> {
         (self.op != BatchOp::Release).then_some(self.claim.ttl)
     }
 }
 
-/// What a batch does for one caller.
+/// The operation that a batch performs for one caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BatchOp {
-    /// Takes the lock, with a fencing token of at least `floor`.
+    /// Acquires the lock with a fencing token of at least `floor`.
     Acquire {
         floor: u64,
     },
     Release,
 }
 
-/// The caller's part of the reply to a batch. `Value::Nil` if the batch did nothing for the caller.
+/// One caller's part of a batch reply. `Value::Nil` means the batch did nothing for that caller.
 type CallerReply = Result<Value, Fault>;
 
 /// Counts an acquire or a release as in flight until it is dropped.
 pub(crate) struct InFlightGuard {
     batches: Arc<Batches>,
-    /// Whether the request is to be collected (R1).
+    /// Whether the connection is busy enough for the request to be batched (R1).
     pub(crate) is_busy: bool,
 }
 
@@ -129,7 +133,8 @@ impl Batches {
         }
     }
 
-    /// Puts a caller into the next batch, and waits for its reply. `reply` receives from `caller.reply`.
+    /// Adds a caller to the next batch and waits for its reply. `reply` must be the receiving half
+    /// of `caller.reply`.
     pub(crate) async fn call(
         self: &Arc<Self>,
         mut caller: Caller,
@@ -149,7 +154,7 @@ impl Batches {
         }
     }
 
-    /// Adds a caller to the collected ones. The first starts the task that sends them.
+    /// Queues a caller for the next batch. The first caller spawns the task that sends the batch.
     fn collect(self: &Arc<Self>, caller: Caller) {
         self.unsent.fetch_add(1, Ordering::Relaxed);
         let mut collected = self.collected.lock();
@@ -157,8 +162,8 @@ impl Batches {
         collected.push(caller);
         drop(collected);
         if is_first {
-            // If the runtime has ended, the task is dropped. The guard then sends the requests, so that
-            // their callers get an error.
+            // If the runtime has shut down, the task is dropped without running. The guard then
+            // sends the requests, so that their callers get an error.
             let batches = scopeguard::guard(Arc::clone(self), |batches| batches.send_collected());
             self.transport.spawn_for_any_worker(async move {
                 let_others_run().await;
@@ -168,14 +173,15 @@ impl Batches {
         }
     }
 
-    /// Sends the collected requests. Called before any request is sent singly (R2).
+    /// Flushes the collected requests. This must be called before sending an individual request,
+    /// which would otherwise overtake them (R2).
     pub(super) fn send_collected(self: &Arc<Self>) {
         if self.unsent.load(Ordering::Acquire) == 0 {
             return;
         }
         let deliveries = self.send_batches();
-        // Not under the lock: a runtime that has ended drops a task immediately, which wakes callers, and
-        // their wakers may be the user's code.
+        // Spawn outside the lock. A runtime that has shut down drops the task immediately, which
+        // wakes the callers, and their wakers may run user code.
         if !deliveries.is_empty() {
             self.transport.spawn_for_any_worker(async move {
                 join_all(deliveries).await;
@@ -183,20 +189,20 @@ impl Batches {
         }
     }
 
-    /// Submits the collected requests to redis-rs. Returns a future for each batch, which delivers the
-    /// reply to its callers.
+    /// Submits the collected requests to redis-rs. Returns one future per batch, which delivers the
+    /// reply to that batch's callers.
     fn send_batches(self: &Arc<Self>) -> Vec<impl Future<Output = ()> + use<>> {
         let _sending = self.sending.lock();
         let mut callers = mem::take(&mut *self.collected.lock());
         let count = callers.len();
-        // R3
+        // Skip callers that have been cancelled (R3).
         callers.retain(|caller| !caller.reply.is_closed());
-        // R2
+        // Put releases first, so that an acquire cannot overtake a release of the same lock (R2).
         callers.sort_by_key(Caller::ttl_to_acquire);
         let mut callers = callers.into_iter().peekable();
         let mut deliveries = Vec::new();
         while callers.peek().is_some() {
-            // All that is acquired in a batch has the same TTL.
+            // All acquires in a batch must have the same TTL.
             let mut common_ttl = None;
             let mut fits = |next: &Caller| {
                 let ttl = next.ttl_to_acquire();
@@ -204,7 +210,7 @@ impl Batches {
             };
             let batch = iter::from_fn(|| callers.next_if(&mut fits));
             let mut batch: Vec<_> = batch.take(MAX_CALLERS).collect();
-            // The order of the script's arguments, in which it also replies.
+            // The script takes its arguments, and returns its results, with the acquires first.
             batch.sort_by_key(|caller| caller.op == BatchOp::Release);
             let request = self.send(&batch);
             deliveries.push(Arc::clone(self).deliver(request, batch));
@@ -226,14 +232,15 @@ impl Batches {
         self.transport.submit(command)
     }
 
-    /// Submits the release that undoes a request whose caller has given up. That request was
-    /// submitted before, or never will be (R3). The collected ones stay, since their callers may give up next.
+    /// Submits the release that undoes a cancelled request. That request has either been submitted
+    /// already or never will be (R3). The collected requests are not flushed, because their callers
+    /// may be about to cancel too.
     pub(super) fn submit_clean_up(&self, command: Cmd) -> Request {
         let _sending = self.sending.lock();
         self.transport.submit(command)
     }
 
-    /// Passes the reply to a batch on to its callers.
+    /// Delivers the reply to a batch's callers, resending releases as needed.
     async fn deliver(self: Arc<Self>, mut request: Request, mut callers: Vec<Caller>) {
         loop {
             callers = self.deliver_once(request, callers).await;
@@ -244,10 +251,11 @@ impl Batches {
         }
     }
 
-    /// Passes one reply on. Returns the callers whose releases have to be sent again.
+    /// Delivers one reply, and returns the callers whose releases need to be resent.
     ///
-    /// Callers that acquire send their own scripts if the batch did not run. But a caller that releases
-    /// a lock may not be polled again for long (P9).
+    /// If the batch did not run, acquiring callers fall back to their own scripts. Releases are
+    /// resent here instead, because the lock must be freed even if the caller is not polled again
+    /// for a long time (P9).
     async fn deliver_once(&self, request: Request, mut callers: Vec<Caller>) -> Vec<Caller> {
         let deadlines = callers.iter().map(|caller| caller.deadline);
         let deadline = deadlines.max().unwrap_or_else(Instant::now);
@@ -258,16 +266,16 @@ impl Batches {
             Ok(Value::Int(ALL_DONE)) => vec![Ok(Value::Int(ALL_DONE)); callers.len()],
             Ok(_) => Vec::new(),
             Err(Failure::NoScript(_)) => {
-                // Another batch may have brought the text of the script by now. Sending the text twice
-                // does no harm.
+                // Another batch may have loaded the script by now, but sending it twice is
+                // harmless.
                 self.is_script_unknown.store(true, Ordering::Relaxed);
                 releases = callers.split_off(count_acquires(&callers));
                 Vec::new()
             }
             Err(failure) => {
                 let fault = Fault::from(failure);
-                // The refusal may concern only one of the acquires, so the releases are sent again
-                // without them.
+                // The refusal may have been caused by just one of the acquires, so resend the
+                // releases on their own.
                 if is_refusal(&fault) && count_acquires(&callers) > 0 {
                     releases = callers.split_off(count_acquires(&callers));
                 }
@@ -276,7 +284,7 @@ impl Batches {
         };
         let replies = replies.into_iter().chain(iter::repeat(Ok(Value::Nil)));
         for (caller, reply) in callers.into_iter().zip(replies) {
-            // The waker may be the user's code.
+            // The waker may run user code, which can panic.
             catch_panic(|| caller.reply.send(reply));
         }
         releases
@@ -289,13 +297,13 @@ impl Drop for InFlightGuard {
     }
 }
 
-/// Whether an error reply shows that the batch did not run. Any other may come from a proxy that has
-/// passed the batch on, and lost the server's reply.
+/// Returns `true` if the error proves that the batch did not run. Any other error could come from a
+/// proxy that forwarded the batch and then lost the server's reply.
 pub(crate) fn is_refusal(fault: &Fault) -> bool {
     fault.is_error_reply() && fault.permanent
 }
 
-/// How many of the callers in a batch acquire. They come first.
+/// Returns the number of acquires in a batch. Acquires are sorted before releases.
 fn count_acquires(callers: &[Caller]) -> usize {
     callers.partition_point(|caller| caller.op != BatchOp::Release)
 }
@@ -304,7 +312,7 @@ fn claims(callers: &[Caller]) -> impl Iterator<Item = &Arc<Claim>> {
     callers.iter().map(|caller| &caller.claim)
 }
 
-/// The keys of `batch.lua`.
+/// Builds the `KEYS` for `batch.lua`.
 fn batch_keys(callers: &[Caller]) -> Vec<&str> {
     let (acquires, releases) = callers.split_at(count_acquires(callers));
     let mut keys = match callers[0].mode {
@@ -315,7 +323,7 @@ fn batch_keys(callers: &[Caller]) -> Vec<&str> {
     keys
 }
 
-/// The arguments of `batch.lua`.
+/// Builds the `ARGV` for `batch.lua`.
 fn batch_arguments(callers: &[Caller]) -> Vec<Argument<'_>> {
     let mut arguments = Vec::with_capacity(3 + 2 * callers.len());
     arguments.extend([
@@ -332,8 +340,10 @@ fn batch_arguments(callers: &[Caller]) -> Vec<Argument<'_>> {
     arguments
 }
 
-/// Waits until the tasks that are ready have run. After tokio's `yield_now`, only the current thread
-/// could continue the task, and that thread may be blocked.
+/// Yields until the other ready tasks have run.
+///
+/// We avoid tokio's `yield_now`, because only the current thread could resume the task afterwards,
+/// and that thread may be blocked.
 async fn let_others_run() {
     let mut has_waited = false;
     poll_fn(|context| {
@@ -346,8 +356,9 @@ async fn let_others_run() {
     .await;
 }
 
-/// The keys of several locks as `batch.lua` and `acquire_all.lua` take them: all lock keys, then all
-/// fencing counters, and so on. So a script can pass all of a kind to one command.
+/// Orders the keys of several locks the way `batch.lua` and `acquire_all.lua` expect: all lock
+/// keys, then all fencing counters, and so on. This lets a script pass all keys of one kind to a
+/// single command.
 pub(crate) fn by_kind<'a, const KINDS: usize>(
     claims: impl Iterator<Item = &'a Arc<Claim>>,
     keys: fn(&'a Key) -> [&'a str; KINDS],
@@ -375,7 +386,7 @@ mod tests {
 
     const LIMIT: Duration = Duration::from_secs(20);
 
-    /// A connection, and what is written to it.
+    /// Returns a connection, and a stream for reading what it writes.
     async fn connection() -> (Connection, tokio::io::DuplexStream) {
         let (ours, theirs) = tokio::io::duplex(64 * 1024);
         let settings = RedisConnectionInfo::default()
@@ -399,7 +410,7 @@ mod tests {
         let deadline = Instant::now() + LIMIT;
         let mut calls = Vec::new();
         let acquire = BatchOp::Acquire { floor: 1 };
-        // A full batch: within one, the order is up to the script.
+        // Fill a whole batch, because the order within a batch is up to the script.
         let releases = iter::repeat_n(("released", BatchOp::Release), MAX_CALLERS);
         for (value, op) in iter::once(("acquired", acquire)).chain(releases) {
             let key = Arc::new(Key::new("", "a".to_owned()));

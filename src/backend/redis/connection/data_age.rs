@@ -1,8 +1,9 @@
-//! Finds the last time at which a server may have lost writes.
+//! Determines the latest time at which a server may have lost writes.
 //!
-//! A reader gets the fencing token of the last writer. After a restart from a snapshot, or a failover, the
-//! counter can hold an earlier writer's token. Tokens follow the wall clock, so `shared_catch_up.lua`
-//! recognizes such a counter by its value, and raises the counter (P8).
+//! A reader gets the fencing token of the last writer. After a failover or a restart from a
+//! snapshot, the counter may hold the stale token of an earlier writer. Because tokens are derived
+//! from the wall clock, `shared_catch_up.lua` can recognize a stale counter by its value and raise
+//! it, which keeps tokens in order (P8).
 
 use std::sync::OnceLock;
 
@@ -15,13 +16,14 @@ use crate::backend::redis::connection::failure::Failure;
 
 const MICROS_PER_SECOND: u64 = 1_000_000;
 
-/// What one connection knows of the age of its server's data. Times are of the wall clock, in
+/// What a connection knows about the age of its server's data. All times are wall-clock times in
 /// microseconds.
 pub(super) struct DataAge {
-    /// When the connection was opened. A connection does not outlive its server, so no restart was later.
+    /// When the connection was opened. A restart closes the connection, so the server cannot have
+    /// restarted since.
     connected: u64,
-    /// The latest time at which the server may have started with saved data. 0 if the server is known
-    /// to have started empty, or does not report its uptime.
+    /// The latest time at which the server may have started from persisted data. This is 0 if the
+    /// server is known to have started empty, or if it does not report its uptime.
     restarted: OnceLock<u64>,
 }
 
@@ -35,18 +37,20 @@ impl DataAge {
 }
 
 impl Connection {
-    /// The arguments `connected` and `restarted` of `shared_catch_up.lua`. The first call asks the server.
+    /// Returns the `connected` and `restarted` arguments for `shared_catch_up.lua`. The first call
+    /// queries the server.
     pub(crate) async fn data_age(&self, deadline: Instant) -> Result<[u64; 2], Failure> {
         let age = &self.data_age;
         let restarted = match age.restarted.get() {
             Some(restarted) => *restarted,
-            // Over RESP2, a proxy may close the connection when it gets an unknown command.
+            // A RESP2 server may be a proxy that closes the connection on an unknown command.
             None if !self.speaks_resp3 => 0,
-            // Callers do not wait for each other, because one of them may not be polled (P9).
+            // Concurrent callers each send their own query. Sharing one would block them all if the
+            // first caller stopped being polled.
             None => match Box::pin(self.fetch_restart_time(deadline)).await {
                 Ok(restarted) => *age.restarted.get_or_init(|| restarted),
                 Err(Failure::Fault(fault)) if fault.is_error_reply() => {
-                    // After a temporary error, the next call asks again.
+                    // Don't cache a temporary error, so that the next call tries again.
                     if fault.permanent {
                         *age.restarted.get_or_init(|| 0)
                     } else {
@@ -76,7 +80,7 @@ fn restart_time(server: &InfoDict, persistence: &InfoDict, now: u64) -> u64 {
     let is_zero = |field: &&str| persistence.get(field) == Some(0);
     match server.get::<u64>("uptime_in_seconds") {
         Some(uptime) if !evidence_of_data.iter().all(is_zero) => {
-            // The uptime can be up to a second too long.
+            // The reported uptime can be up to one second too high.
             let uptime = uptime.saturating_sub(1).saturating_mul(MICROS_PER_SECOND);
             now.saturating_sub(uptime)
         }
@@ -84,7 +88,7 @@ fn restart_time(server: &InfoDict, persistence: &InfoDict, now: u64) -> u64 {
     }
 }
 
-/// The time in microseconds, as fencing tokens count it.
+/// Returns the current time in microseconds, on the same scale as fencing tokens.
 fn wall_clock() -> u64 {
     Fences::floor(1).first
 }

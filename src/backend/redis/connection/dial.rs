@@ -1,4 +1,4 @@
-//! Opens the stream of a connection, over which redis-rs sends its requests.
+//! Opens the underlying stream that redis-rs sends requests over.
 
 use std::net::SocketAddr;
 
@@ -14,11 +14,11 @@ use crate::backend::redis::connection::server_error::without_arguments;
 use crate::config::tls::Handshake;
 use crate::util::dns::addresses_of;
 
-/// An open connection of redis-rs.
+/// An open redis-rs connection.
 pub(crate) struct Dialled {
     pub(crate) stream: MultiplexedConnection,
-    /// The task that drives the connection, unless redis-rs has started one. The connection ends with
-    /// the task.
+    /// The task that drives the connection, or `None` if redis-rs spawned its own. The connection
+    /// closes when the task ends.
     pub(crate) driver: Option<AbortOnDropHandle<()>>,
 }
 
@@ -53,8 +53,10 @@ pub(crate) async fn listen(info: ConnectionInfo, handshake: &Handshake) -> Redis
     }
 }
 
-/// For subscriptions, redis-rs takes no resolver, and its own panics if it cannot start a thread. So the
-/// host is resolved here first.
+/// Opens a pub/sub connection through a redis-rs `Client`.
+///
+/// redis-rs does not accept a custom resolver for pub/sub, and its built-in one panics if it cannot
+/// spawn a thread, so we resolve the host first.
 async fn listen_through_client(info: ConnectionInfo) -> RedisResult<PubSub> {
     let open = |info| Box::pin(async { Client::open(info)?.get_async_pubsub().await });
     match info.addr() {
@@ -67,15 +69,16 @@ async fn listen_through_client(info: ConnectionInfo) -> RedisResult<PubSub> {
             let (connection, _) = select_ok(attempts).await?;
             return Ok(connection);
         }
-        // The handshake needs the name, so this lookup only checks that a thread can be started.
+        // The TLS handshake needs the host name, so the result is unused. The lookup only checks
+        // that a thread can be spawned.
         ConnectionAddr::TcpTls { host, port, .. } => drop(addresses_of(host, *port).await?),
         _ => {}
     }
     open(info).await
 }
 
-/// The resolver of redis-rs reports a host without an address as invalid settings, which are never retried.
-/// This one reports an I/O error (P13).
+/// A resolver that reports a host with no addresses as an I/O error, so that it is retried (P13).
+/// The redis-rs resolver reports it as a configuration error, which is never retried.
 struct Resolver;
 
 impl AsyncDNSResolver for Resolver {

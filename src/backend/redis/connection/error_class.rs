@@ -1,7 +1,7 @@
-//! Classifies errors: whether to retry the request, and whether to replace the connection.
+//! Classifies errors to decide whether to retry the request and whether to reconnect.
 //!
-//! Servers and proxies name their errors by text. Only [`server_error`](super::server_error) reads that
-//! text, and the rules here decide by the [`ServerError`] that it finds.
+//! Servers and proxies identify their errors only by text. All parsing of that text is in
+//! [`server_error`](super::server_error), and this module works with the resulting [`ServerError`].
 
 use std::error::Error as StdError;
 use std::io;
@@ -16,32 +16,32 @@ use crate::backend::redis::connection::server_error::{
 use crate::config::tls;
 use crate::error::{Fault, RefusalReason, is_reply};
 
-/// The error number of "operation not permitted".
+/// The `errno` value for "operation not permitted".
 const EPERM: i32 = 1;
 
 /// What an error means for the request and for the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ErrorClass {
-    /// No retry can help.
+    /// Retrying will not help.
     Permanent,
-    /// The connection is no longer usable; a new one may be.
+    /// The connection is no longer usable, but a new one may work.
     Reopen,
-    /// The same connection may serve later.
+    /// The request may succeed later on the same connection.
     Retry,
 }
 
 impl ErrorClass {
-    /// Classifies the error of a request.
+    /// Classifies an error returned by a request.
     pub(crate) fn on_request(error: &RedisError) -> Self {
         match error.kind() {
-            // The process may not use the socket, or the address is of an unknown kind.
+            // The process is not allowed to use the socket, or the address type is unsupported.
             ErrorKind::Io
                 if matches!(error.retry_method(), RetryMethod::NoRetry) && !is_no_route(error) =>
             {
                 Self::Permanent
             }
             ErrorKind::Io | ErrorKind::Parse => Self::Reopen,
-            // redis-rs itself rejects the settings.
+            // redis-rs itself rejected the configuration.
             ErrorKind::InvalidClientConfig | ErrorKind::Client => Self::Permanent,
             _ => match ServerError::parse(error) {
                 ServerError::NotMaster => Self::Reopen,
@@ -61,17 +61,17 @@ impl ErrorClass {
     }
 }
 
-/// A reply to `HELLO` that suggests that the server does not support RESP3.
+/// A response to `HELLO` that suggests the server does not support RESP3.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Resp3Refusal {
     /// A message that is known to mean that RESP3 is not supported.
     Known,
-    /// Another message, or a closed connection, which may have another reason.
+    /// Any other message, or a closed connection. The cause may be unrelated to RESP3.
     Other,
 }
 
 impl Resp3Refusal {
-    /// Classifies the error of `HELLO`. Returns `None` if the error is not about the protocol.
+    /// Classifies an error from `HELLO`. Returns `None` if it is unrelated to the protocol.
     pub(crate) fn of(error: &RedisError) -> Option<Self> {
         if error.kind() == ErrorKind::RESP3NotSupported || error.code() == Some("NOPROTO") {
             return Some(Self::Known);
@@ -97,7 +97,7 @@ impl Resp3Refusal {
     }
 }
 
-/// Whether an opening that failed with this error would fail again.
+/// Returns `true` if a connection attempt that failed with this error would fail again.
 pub(crate) fn ends_opening(error: &RedisError) -> bool {
     if was_cut_off(error) {
         return false;
@@ -109,19 +109,19 @@ pub(crate) fn ends_opening(error: &RedisError) -> bool {
     is_not_redis || tls::is_refusal(error) || ErrorClass::on_request(error) == ErrorClass::Permanent
 }
 
-/// The reason of a refusal by the server, or in the handshake of TLS.
+/// Returns the reason why the server or the TLS handshake refused the request, if known.
 pub(crate) fn reason_of(error: &RedisError) -> Option<RefusalReason> {
     refusal_reason(error).or_else(|| tls::is_refusal(error).then_some(RefusalReason::Tls))
 }
 
-/// Makes the fault for an error of the server or of redis-rs.
+/// Converts a server or redis-rs error into a `Fault`.
 pub(crate) fn fault_of(is_permanent: bool, server: &Arc<str>, error: RedisError) -> Fault {
     let reason = reason_of(&error);
     Fault::new(is_permanent, server, error).because(reason)
 }
 
-/// Whether the server replied with an error that names no temporary state. The request was then not
-/// carried out.
+/// Returns `true` if the server replied with an error that does not indicate a temporary state. In
+/// that case, the request was not executed.
 pub(crate) fn declines(fault: &Fault) -> bool {
     let may_pass = matches!(
         server_error(fault),
@@ -130,7 +130,7 @@ pub(crate) fn declines(fault: &Fault) -> bool {
     fault.is_error_reply() && !may_pass
 }
 
-/// Whether the user may not send the command, or the server does not know it.
+/// Returns `true` if the user is not allowed to run the command, or the server does not have it.
 pub(crate) fn is_forbidden(fault: &Fault) -> bool {
     matches!(
         server_error(fault),
@@ -138,8 +138,8 @@ pub(crate) fn is_forbidden(fault: &Fault) -> bool {
     )
 }
 
-/// Whether the server does not accept the login, or its user may not run scripts at all. A connection
-/// gets such errors after a `RESET`, or after its user was switched off.
+/// Returns `true` if the server rejects the login, or does not let the user run scripts at all. An
+/// open connection gets these errors after a `RESET`, or after its user has been disabled.
 pub(crate) fn is_login_refused(fault: &Fault) -> bool {
     matches!(
         server_error(fault),
@@ -150,66 +150,69 @@ pub(crate) fn is_login_refused(fault: &Fault) -> bool {
     )
 }
 
-/// Whether the user may not access a key of a script, or run one of its commands.
+/// Returns `true` if the user lacks permission for one of a script's keys or commands.
 pub(crate) fn lacks_permission(fault: &Fault) -> bool {
     matches!(server_error(fault), ServerError::NoPermission(_))
         || redis_error(fault).is_some_and(lacks_permission_in_script)
 }
 
-/// Whether the user may run the command, but not access one of its keys.
+/// Returns `true` if the user can run the command but cannot access one of its keys.
 pub(crate) fn is_about_a_key(fault: &Fault) -> bool {
     server_error(fault) == ServerError::NoPermission(Permission::Key)
 }
 
-/// Whether the server refused a request because its keys are in several slots.
+/// Returns `true` if the server refused a request because its keys span several slots.
 pub(crate) fn is_about_slots(fault: &Fault) -> bool {
     server_error(fault) == ServerError::CrossSlot
 }
 
-/// Whether the keys of a request are on two servers of a cluster, because their slot is moving.
+/// Returns `true` if a request's keys are split between two cluster nodes because their slot is
+/// being migrated.
 pub(crate) fn are_apart(fault: &Fault) -> bool {
     server_error(fault) == ServerError::Temporary(TemporaryState::SlotMoving)
 }
 
-/// Whether the server refused a command that needs memory.
+/// Returns `true` if the server refused a command because it is out of memory.
 pub(crate) fn is_out_of_memory(fault: &Fault) -> bool {
     server_error(fault) == ServerError::Temporary(TemporaryState::OutOfMemory)
 }
 
-/// Whether the server refused `WAIT` because it is a replica.
+/// Returns `true` if the server refused `WAIT` because it is a replica.
 pub(crate) fn is_wait_on_a_replica(fault: &Fault) -> bool {
     server_error(fault) == ServerError::Temporary(TemporaryState::Replica)
 }
 
-/// Whether the server refused a write because it has too few replicas.
+/// Returns `true` if the server refused a write because it has too few replicas.
 pub(crate) fn lacks_replicas(fault: &Fault) -> bool {
     server_error(fault) == ServerError::Temporary(TemporaryState::NoReplicas)
 }
 
-/// Whether the server refused a write because it is not a master.
+/// Returns `true` if the server refused a write because it is not a master.
 pub(crate) fn is_from_no_master(fault: &Fault) -> bool {
     fault.is_error_reply() && server_error(fault) == ServerError::NotMaster
 }
 
-/// Whether the server closed the connection or sent something unintelligible. Either can mean that it
-/// speaks another protocol.
+/// Returns `true` if the server closed the connection or sent data that could not be parsed. Either
+/// can mean that it speaks a different protocol.
 pub(crate) fn is_not_understood(fault: &Fault) -> bool {
     redis_error(fault).is_some_and(|error| {
         was_cut_off(error) || error.kind() == ErrorKind::Parse || tls::is_not_tls(error)
     })
 }
 
-/// What the server said. [`ServerError::Unknown`] if the cause of the fault is not an error of Redis.
+/// Parses the server's error. Returns [`ServerError::Unknown`] if the fault was not caused by a
+/// Redis error.
 pub(crate) fn server_error(fault: &Fault) -> ServerError {
     redis_error(fault).map_or(ServerError::Unknown, ServerError::parse)
 }
 
-/// The error of the server or of redis-rs, if that is the cause of the fault.
+/// Returns the server or redis-rs error that caused the fault, if any.
 fn redis_error(fault: &Fault) -> Option<&RedisError> {
     fault.cause.downcast_ref()
 }
 
-/// Whether the network refused a connection with `EPERM`, as some do while a service has no server.
+/// Returns `true` if connecting failed with `EPERM`. Some networks return this while a service has
+/// no running server.
 fn is_no_route(error: &RedisError) -> bool {
     let shared = error.source().and_then(|source| source.downcast_ref());
     let code = shared.and_then(|shared: &Arc<dyn StdError + Send + Sync>| {
@@ -218,8 +221,10 @@ fn is_no_route(error: &RedisError) -> bool {
     code == Some(EPERM)
 }
 
-/// Whether the connection ended before the reply was complete. In the middle of a reply, redis-rs says so
-/// only in the text of its parser's error. A test below fails if that text changes.
+/// Returns `true` if the connection closed before the reply was complete.
+///
+/// If that happens in the middle of a reply, redis-rs reports it only in the text of a parse error.
+/// A test below fails if that text changes.
 fn was_cut_off(error: &RedisError) -> bool {
     match error.kind() {
         ErrorKind::Parse => contains_words(error.detail().unwrap_or_default(), "end of input"),
@@ -411,7 +416,7 @@ mod tests {
         assert_eq!(ErrorClass::on_request(&error), ErrorClass::Reopen);
     }
 
-    /// The error of redis-rs for a server that replies with `bytes` and then hangs up.
+    /// Returns the redis-rs error for a server that sends `bytes` and then disconnects.
     async fn error_after(bytes: &[u8]) -> RedisError {
         let (ours, mut theirs) = tokio::io::duplex(1024);
         let settings = RedisConnectionInfo::default().set_skip_set_lib_name();

@@ -1,26 +1,27 @@
-//! `Failure`: why a command has no usable reply, including the redirections (`MOVED`, `ASK`) of a cluster.
+//! Defines `Failure`, the ways a command can fail, including cluster redirections (`MOVED` and
+//! `ASK`).
 
 use redis::{ErrorKind, RedisError, ServerErrorKind};
 
 use crate::backend::redis::connection::server_error::{ServerError, TemporaryState};
 use crate::error::Fault;
 
-/// Why a command has no usable reply.
+/// The reason a command did not produce a usable reply.
 pub(crate) enum Failure {
-    /// Any failure that the caller has no special remedy for.
+    /// Any failure that needs no special handling.
     Fault(Fault),
-    /// The server does not know the script by its digest.
+    /// The script is not in the server's script cache.
     NoScript(Fault),
-    /// The server redirected the request to another one of its cluster.
+    /// The server redirected the request to another cluster node.
     Redirected(Redirection, Fault),
-    /// The cluster cannot serve the keys for now, and has not carried out any part of the request.
+    /// The cluster is temporarily unable to serve the keys. No part of the request was executed.
     NotNow(Fault),
-    /// The key holds something that is not a string.
+    /// A key holds a value of the wrong type.
     WrongType(Fault),
 }
 
 impl Failure {
-    /// Wraps a fault in the variant that its cause calls for.
+    /// Wraps a fault in the variant that matches its cause.
     pub(super) fn classify(fault: Fault) -> Self {
         let Some(error) = fault.cause.downcast_ref::<RedisError>() else {
             return Self::Fault(fault);
@@ -59,13 +60,14 @@ impl From<Failure> for Fault {
     }
 }
 
-/// The server that another one redirects to.
+/// The target of a cluster redirection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Redirection {
     /// Empty if the target is on the same host as the server that sent the redirection.
     pub(crate) host: String,
     pub(crate) port: u16,
-    /// Whether this is an `ASK`: the slot is still moving, so only this request goes to the target.
+    /// Whether this is an `ASK`. The slot is then still being migrated, and only this one request
+    /// should go to the target.
     pub(crate) is_ask: bool,
 }
 

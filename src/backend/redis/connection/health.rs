@@ -1,4 +1,4 @@
-//! Awaits the replies over a connection, and tracks whether the connection is still usable.
+//! Waits for replies on a connection, and tracks whether the connection is still usable.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,52 +20,53 @@ use crate::config::tls;
 use crate::error::Fault;
 use crate::telemetry::events::{emit_debug, event};
 
-/// How many requests may time out in a row, without any reply in between, before the connection is
-/// considered dead.
+/// The number of consecutive timeouts after which a connection is considered dead.
 const MAX_TIMEOUTS_IN_A_ROW: u64 = 2;
-/// The minimum timeout of a request follows the round trip, up to this limit.
+/// The minimum request timeout grows with the round-trip time, up to this limit.
 const MIN_TIMEOUT_CAP: Duration = Duration::from_millis(500);
-/// How long a request over an abandoned connection may take: long enough to send a clean-up, the
-/// only request that is still allowed there (C5).
+/// The timeout for requests on an abandoned connection. It is just long enough to send a clean-up,
+/// which is the only request still allowed there (C5).
 const ABANDONED_TIMEOUT: Duration = Duration::from_millis(20);
-/// A server counts as working through a backlog while its replies are no further apart than this, or
-/// than the minimum timeout of the connection.
+/// The server is assumed to be working through a backlog as long as the gap between its replies
+/// stays within this duration or the connection's minimum timeout, whichever is longer.
 const MAX_REPLY_GAP: Duration = Duration::from_millis(100);
-/// How long past its deadline a request waits behind a backlog.
+/// How long a request that is stuck behind a backlog may wait past its deadline.
 const MAX_BACKLOG_WAIT: Duration = Duration::from_secs(5);
-/// A connection without a request for this long may have been dropped in silence (C8).
+/// A connection that has been idle for this long may have been silently dropped (C8).
 pub(crate) const MAX_IDLE: Duration = Duration::from_secs(1);
 
-/// What is known about one connection. It is shared with the tasks that receive replies and pushes.
+/// The state of one connection, shared with the tasks that receive its replies and pushes.
 #[derive(Default)]
 pub(crate) struct Health {
-    /// The name of the server in messages.
+    /// The server's name, for error and log messages.
     pub(crate) server: Arc<str>,
-    /// The number of the connection.
+    /// The connection's ID, which is unique within the process.
     pub(super) number: u64,
     pub(crate) login: Login,
     /// The first fault that broke the connection.
     broken_by: OnceLock<Fault>,
-    /// Whether the opening was completed.
+    /// Whether connection setup has completed.
     is_opened: AtomicBool,
-    /// Whether the end of the connection was reported.
+    /// Whether the `connection_closed` event has been emitted.
     is_close_reported: AtomicBool,
-    /// Whether a ping is in flight to find out if the connection is alive.
+    /// Whether a ping is in flight to check that the connection is alive.
     pub(super) is_probed: AtomicBool,
-    /// Set once replies may belong to other requests, to the reason.
+    /// Set once replies may be matched to the wrong requests. Holds the reason.
     out_of_step: OnceLock<&'static str>,
-    /// Set once a message of the connection's channel has arrived as a push.
+    /// Set once a message on the connection's channel has arrived as a push.
     pub(crate) first_message: SetOnce<()>,
-    /// Whether the master was found without replicas. The replicas may follow a new master by now (C7).
+    /// Whether the master was found to have no replicas, in which case they may have switched to a
+    /// new master (C7).
     may_be_deposed: AtomicBool,
-    /// Whether the user lacks a permission, and the provider of credentials may name another by now.
+    /// Whether the user lacks a permission and the credentials provider may now return a different
+    /// user.
     has_outdated_login: AtomicBool,
     outcomes: Mutex<Outcomes>,
-    /// Set once the requests in flight are given up, to the reason (C5, C8).
+    /// Set once the requests in flight have been abandoned (C5, C8). Holds the reason.
     abandoned: SetOnce<&'static str>,
 }
 
-/// What became of the requests.
+/// Statistics about the connection's recent replies and timeouts.
 #[derive(Clone, Copy, Default)]
 struct Outcomes {
     /// The number of replies and counted timeouts.
@@ -73,25 +74,25 @@ struct Outcomes {
     /// The number of timeouts since the last reply.
     timeouts_in_a_row: u64,
     last_reply: Option<Instant>,
-    /// When the last reply came, unless a request has followed. By the wall clock, which also counts the
-    /// time for which the machine was suspended.
+    /// When the last reply arrived, or `None` if a request has been sent since. This uses the wall
+    /// clock so that it includes time during which the machine was suspended.
     idle_since: Option<SystemTime>,
-    /// Whether the first reply after an idle time is late (C8).
+    /// Whether the first reply after an idle period is late (C8).
     is_overdue: bool,
-    /// How long the last reply took.
+    /// The round-trip time of the last request.
     round_trip: Duration,
-    /// Until when a `WAIT` may block the connection, while one is in flight.
+    /// While a `WAIT` is in flight, the latest time until which it can block the connection.
     blocked_until: Option<Instant>,
 }
 
 impl Outcomes {
-    /// The shortest timeout of a request: twice the last round trip.
+    /// Returns the minimum request timeout, which is twice the last round trip, up to a cap.
     fn min_timeout(&self) -> Duration {
         (2 * self.round_trip).min(MIN_TIMEOUT_CAP)
     }
 }
 
-/// What was known of the connection when a request was sent.
+/// The state of the connection at the time a request was sent.
 #[derive(Clone, Copy)]
 pub(super) struct Snapshot {
     /// [`Outcomes::count`] at that time.
@@ -100,15 +101,15 @@ pub(super) struct Snapshot {
 }
 
 impl Snapshot {
-    /// Postpones a deadline that is too close for the link. Otherwise no request with a short timeout
-    /// would succeed over a slow link, and the connection would count as dead.
+    /// Extends a deadline that is too short for the link. Otherwise, requests with short timeouts
+    /// could never succeed on a slow link, and the connection would be considered dead.
     pub(super) fn extend_deadline(self, deadline: Instant) -> Instant {
         deadline.max(self.earliest_deadline)
     }
 }
 
 impl Health {
-    /// The health of a new connection.
+    /// Creates the state for a new connection.
     pub(crate) fn new(server: Arc<str>, number: u64, login: Login) -> Self {
         Self {
             server,
@@ -118,8 +119,8 @@ impl Health {
         }
     }
 
-    /// Awaits the reply to a request until its deadline, or until the connection is abandoned (C5).
-    /// `before` was taken when the request was sent.
+    /// Waits for a reply until the deadline passes or the connection is abandoned (C5). `before` is
+    /// the snapshot taken when the request was sent.
     pub(super) async fn reply(
         &self,
         request: impl Future<Output = RedisResult<Value>>,
@@ -143,11 +144,11 @@ impl Health {
         outcome
     }
 
-    /// Waits until a request with this deadline has timed out through no fault of this process (P13).
+    /// Waits until a request has timed out, not counting delays caused by this process (P13).
     ///
-    /// Replies come in the order of the requests. While replies keep coming, the server is well, and
-    /// the request only waits behind others of ours. This happens when thousands of callers make their
-    /// last attempt at once.
+    /// Replies arrive in request order. As long as they keep arriving, the server is healthy and
+    /// the request is merely queued behind our other requests. This happens when thousands of
+    /// callers make their final attempt at the same time.
     pub(super) async fn timed_out(&self, sent: Instant, deadline: Instant) {
         let mut wake_at = deadline;
         loop {
@@ -164,8 +165,8 @@ impl Health {
         }
     }
 
-    /// Records that a request is given up without a reply, and returns its fault. `before` was taken
-    /// when the request was sent.
+    /// Records that a request ended without a reply, and returns the fault to report. `before` is
+    /// the snapshot taken when the request was sent.
     pub(super) fn give_up(&self, before: Snapshot) -> Fault {
         if let Some(why) = self.out_of_step.get() {
             return self.no_reply(why);
@@ -177,7 +178,7 @@ impl Health {
         self.no_reply("no answer in time")
     }
 
-    /// The fault of a request without a usable reply.
+    /// Creates the fault for a request that got no usable reply.
     pub(super) fn no_reply(&self, why: &'static str) -> Fault {
         Fault::no_reply(&self.server, why)
     }
@@ -191,19 +192,22 @@ impl Health {
         self.broken_by.get()
     }
 
-    /// Whether the last requests timed out.
+    /// Returns `true` if a request has timed out since the last reply.
     pub(crate) fn is_silent(&self) -> bool {
         self.outcomes.lock().timeouts_in_a_row > 0
     }
 
-    /// Whether the connection has had no request for [`MAX_IDLE`].
+    /// Returns `true` if the connection has been idle for at least [`MAX_IDLE`].
     pub(crate) fn is_idle_for_long(&self) -> bool {
         let idle_since = self.outcomes.lock().idle_since;
         idle_since.is_some_and(|since| !since.elapsed().is_ok_and(|idle| idle < MAX_IDLE))
     }
 
-    /// Marks the connection as overdue until its next reply, if it is no longer idle and no reply has come
-    /// after `sent`. A caller may have sent nothing, as in a restart grace.
+    /// Marks the connection as overdue if a request has been sent and no reply has arrived since
+    /// `sent`. The next reply clears the mark.
+    ///
+    /// A connection that is still idle is not overdue. Its caller may not have sent anything, for
+    /// example during a restart grace period.
     pub(crate) fn expect_reply_after(&self, sent: Instant) {
         let mut outcomes = self.outcomes.lock();
         let has_no_reply = outcomes.last_reply.is_none_or(|last| last < sent);
@@ -214,12 +218,12 @@ impl Health {
         self.outcomes.lock().is_overdue
     }
 
-    /// How long the last reply took.
+    /// Returns the round-trip time of the last request.
     pub(crate) fn round_trip(&self) -> Duration {
         self.outcomes.lock().round_trip
     }
 
-    /// Records that a request is sent now.
+    /// Records that a request is being sent, and returns the current state.
     pub(super) fn snapshot(&self) -> Snapshot {
         let now = Instant::now();
         let mut outcomes = self.outcomes.lock();
@@ -235,8 +239,8 @@ impl Health {
         self.outcomes.lock().last_reply
     }
 
-    /// Records that the server may not serve further requests before `until`, or before the returned
-    /// guard is dropped.
+    /// Records that the server may not process further requests until `until`, or until the
+    /// returned guard is dropped.
     pub(super) fn block_until(&self, until: Instant) -> impl Drop + Send {
         self.outcomes.lock().blocked_until = Some(until);
         scopeguard::guard(self, |health| health.outcomes.lock().blocked_until = None)
@@ -250,7 +254,7 @@ impl Health {
         self.is_opened.store(true, Ordering::Release);
     }
 
-    /// Marks the connection as unusable, so that the next request opens another.
+    /// Marks the connection as unusable, so that the next request reconnects.
     pub(crate) fn set_broken(&self, why: &'static str) {
         let cause = io::Error::new(io::ErrorKind::ConnectionAborted, why);
         self.set_broken_by(Fault::temporary(&self.server, cause));
@@ -264,14 +268,14 @@ impl Health {
         self.may_be_deposed.store(may_be_deposed, Ordering::Relaxed);
     }
 
-    /// Marks the connection as unusable, and ends the requests in flight (C5, C8).
+    /// Marks the connection as unusable, and fails all requests in flight (C5, C8).
     pub(crate) fn set_abandoned(&self, why: &'static str) {
         self.set_broken(why);
         let _ = self.abandoned.set(why);
     }
 
-    /// Records that redis-rs has taken something else for the reply to a request. From now on, each
-    /// request may get the reply to another, so no reply counts.
+    /// Records that redis-rs mistook something else for a reply. From now on any request could
+    /// receive another request's reply, so all replies are discarded.
     pub(crate) fn set_out_of_step(&self, why: &'static str) {
         let _ = self.out_of_step.set(why);
         self.set_broken(why);
@@ -291,20 +295,20 @@ impl Health {
         });
     }
 
-    /// Reports the end of the connection, unless it was never opened or its end was reported before.
+    /// Emits `connection_closed` at most once, and only if connection setup had completed.
     pub(super) fn report_closed(&self) {
         drop(self.report_closed_on_drop());
     }
 
-    /// Like [`report_closed`](Self::report_closed), but only when the returned guard is dropped. Returns
-    /// `None` if there is nothing to report.
+    /// Like [`report_closed`](Self::report_closed), but defers the event until the returned guard
+    /// is dropped. Returns `None` if there is nothing to report.
     pub(super) fn report_closed_on_drop(&self) -> Option<impl Drop + Send + use<>> {
         if !self.was_opened() || self.is_close_reported.swap(true, Ordering::AcqRel) {
             return None;
         }
         let server = Arc::clone(&self.server);
         let connection = self.number;
-        // `None` if the connection is merely no longer needed.
+        // There is no cause if the connection was closed because it is no longer needed.
         let cause = self.broken_by().map(|fault| fault.cause.clone());
         Some(scopeguard::guard(cause, move |cause| {
             let cause = cause.as_deref().map(ToString::to_string);
@@ -321,7 +325,7 @@ impl Health {
         }))
     }
 
-    /// Classifies what redis-rs returned for a request, and updates the health by it.
+    /// Classifies the result of a request, and updates the connection's state accordingly.
     fn classify(&self, reply: RedisResult<Value>, sent: Instant) -> Result<Value, Failure> {
         if let Some(why) = self.out_of_step.get() {
             return Err(self.no_reply(why).into());
@@ -336,10 +340,10 @@ impl Health {
         }
     }
 
-    /// Classifies an error, and updates the health by it.
+    /// Classifies an error, and updates the connection's state accordingly.
     fn on_error(&self, error: RedisError, sent: Instant) -> Failure {
         let class = ErrorClass::on_request(&error);
-        // With TLS 1.3, the server checks our certificate after the connection is open.
+        // With TLS 1.3, the server rejects our certificate only after the connection is open.
         let is_permanent = class == ErrorClass::Permanent || tls::is_refusal(&error);
         let fault = fault_of(is_permanent, &self.server, error);
         if self.was_opened() && is_login_refused(&fault) {
@@ -355,9 +359,10 @@ impl Health {
         Failure::classify(fault)
     }
 
-    /// Asks for another connection if the fault is a missing permission, which the provider's next
-    /// credentials may have. Returns whether it does. This connection serves until there is another,
-    /// because the provider may be down.
+    /// Requests a new connection if the fault is a missing permission that fresh credentials from
+    /// the provider might have. Returns `true` if it did.
+    ///
+    /// This connection stays in use until it is replaced, because the provider may be down.
     pub(crate) fn set_outdated_by(&self, fault: &Fault) -> bool {
         let is_outdated = lacks_permission(fault) && self.login.may_be_outdated();
         self.has_outdated_login
@@ -369,10 +374,11 @@ impl Health {
         self.has_outdated_login.load(Ordering::Relaxed)
     }
 
-    /// Marks the connection as broken, because only a new connection asks for the credentials again.
-    /// Returns the fault of the request.
+    /// Marks the connection as broken, because credentials are only fetched again on reconnect.
+    /// Returns the fault to report for the request.
     fn on_lost_login(&self, fault: Fault) -> Fault {
-        // Not permanent, so that the next request waits for the next opening (C3).
+        // Store the fault as temporary, so that the next request waits out the reconnect backoff
+        // instead of failing (C3).
         self.set_broken_by(Fault {
             permanent: false,
             ..fault.clone()
@@ -394,11 +400,11 @@ impl Health {
         outcomes.round_trip = now - sent;
     }
 
-    /// Counts a timeout. `before` was taken when the request was sent.
+    /// Counts a timeout. `before` is the snapshot taken when the request was sent.
     fn on_timeout(&self, before: Snapshot) {
         let mut outcomes = self.outcomes.lock();
-        // If the server has replied to any request since, it is slow, but reachable. And of several
-        // requests that were sent together, only the first counts.
+        // If the server has replied to any request since then, it is slow but reachable. This check
+        // also counts several requests that were sent together as a single timeout.
         if outcomes.count != before.count {
             return;
         }
@@ -414,7 +420,7 @@ impl Health {
     }
 }
 
-/// Reports that a connection could not be opened.
+/// Emits the event for a failed connection attempt.
 pub(crate) fn report_not_opened(fault: Fault) {
     emit_debug(move || {
         event!(
@@ -477,7 +483,8 @@ mod tests {
 
     const TIMEOUT: Duration = Duration::from_millis(100);
 
-    /// How long a request without a reply takes while other replies keep coming for `backlog`.
+    /// Measures how long an unanswered request takes to fail while other replies keep arriving for
+    /// `backlog`.
     async fn time_to_fail_behind(backlog: Duration) -> Duration {
         let health = Health::default();
         let sent = Instant::now();

@@ -1,4 +1,4 @@
-//! Decides whether a refused login is final, or a new connection may be accepted.
+//! Decides whether a rejected login is final, or whether reconnecting might succeed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,26 +7,26 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// How long a provider of credentials may lag behind the server.
+/// How long a credentials provider may take to catch up with a change on the server.
 const MAX_PROVIDER_LAG: Duration = Duration::from_secs(3);
-/// A login that lacks a permission is not repeated before it is this old.
+/// The minimum age of a login before a missing permission causes us to log in again.
 const MIN_LOGIN_AGE: Duration = Duration::from_secs(1);
 
-/// Tracks when a server began to refuse the logins that it used to accept.
+/// Tracks when a server started rejecting logins that it used to accept.
 ///
-/// A connection can lose its login while it is open, and a new one may be accepted. So a refusal is
-/// final only for a login that was made after the refusals began, and after a provider has had time to
-/// learn the next credentials.
+/// An open connection can lose its authentication even though a new connection would be accepted. A
+/// rejection is therefore final only if the login was made after the rejections started, and after
+/// the credentials provider has had time to catch up.
 #[derive(Default)]
 pub(crate) struct LoginRefusals {
     has_provider: bool,
-    /// When the refusals began. `None` while logins are accepted.
+    /// When the rejections started, or `None` while logins are being accepted.
     since: Mutex<Option<Instant>>,
 }
 
 impl LoginRefusals {
-    /// Allows a provider time to learn the next credentials. Credentials in a URL never change, so the
-    /// default allows no time.
+    /// Creates a tracker that gives the credentials provider time to catch up. The default tracker
+    /// allows no extra time, because credentials in a URL never change.
     pub(crate) fn with_provider() -> Self {
         Self {
             has_provider: true,
@@ -34,7 +34,7 @@ impl LoginRefusals {
         }
     }
 
-    /// Records that the login made at `logged_in` was refused. Returns whether the refusal is final.
+    /// Records that the login made at `logged_in` was rejected. Returns `true` if that is final.
     fn on_refusal(&self, logged_in: Instant) -> bool {
         let since = *self.since.lock().get_or_insert_with(Instant::now);
         if self.has_provider {
@@ -48,7 +48,7 @@ impl LoginRefusals {
 /// The login of one connection.
 pub(crate) struct Login {
     refusals: Arc<LoginRefusals>,
-    /// When the credentials were asked for.
+    /// When the credentials were requested.
     made_at: Instant,
     has_run_script: AtomicBool,
 }
@@ -62,19 +62,20 @@ impl Login {
         }
     }
 
-    /// Records that the server refused this login. Returns whether the refusal is final.
+    /// Records that the server rejected this login. Returns `true` if that is final.
     pub(crate) fn on_refusal(&self) -> bool {
         self.refusals.on_refusal(self.made_at)
     }
 
-    /// Whether the provider may name another user by now, who has a permission that this login lacks. A
-    /// permission can be missing for good, so a recent login does not count as outdated.
+    /// Returns `true` if the provider might now return a different user with more permissions. A
+    /// permission may be missing permanently, so a recent login is never considered outdated.
     pub(crate) fn may_be_outdated(&self) -> bool {
         self.refusals.has_provider && self.made_at.elapsed() >= MIN_LOGIN_AGE
     }
 
-    /// Records that the server ran a script, which ends the refusals. Only the first script counts: an
-    /// old connection can go on working while all new ones are refused.
+    /// Records that the server ran a script, which shows that logins are accepted again. Only a
+    /// connection's first script counts, because an old connection can keep working while all new
+    /// ones are rejected.
     pub(crate) fn on_script_run(&self) {
         if !self.has_run_script.swap(true, Ordering::Relaxed) {
             *self.refusals.since.lock() = None;

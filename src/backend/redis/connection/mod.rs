@@ -1,8 +1,9 @@
-//! Sends requests over one connection to a server.
+//! Sends requests over a single connection to a server.
 //!
-//! [`dial`] opens the stream, and [`transport`] passes commands to it. [`health`] awaits each reply, and
-//! notices when the connection has to be replaced. [`batch`] combines the requests of several tasks,
-//! [`push`] receives notifications, and [`replicas`] waits until writes are replicated.
+//! [`dial`] opens the stream, and [`transport`] writes commands to it. [`health`] waits for each
+//! reply and detects when the connection needs to be replaced. [`batch`] combines requests from
+//! several tasks, [`push`] receives notifications, and [`replicas`] waits for writes to be
+//! replicated.
 
 pub(crate) mod batch;
 mod data_age;
@@ -44,30 +45,30 @@ pub(crate) struct Connection {
     /// The task that drives the connection, unless redis-rs owns that task. Aborted on drop.
     _driver: Option<AbortOnDropHandle<()>>,
     pub(super) health: Arc<Health>,
-    /// The channel on which grants reach this connection.
+    /// The pub/sub channel on which this connection receives grants.
     pub(super) channel: String,
     pub(super) speaks_resp3: bool,
-    /// Whether the server sends the notifications of changes that it is asked for.
+    /// Whether client tracking works, so that the server can notify us when a key changes.
     pub(super) tracks: bool,
     /// Whether the server sends grants over this connection.
     pub(super) gets_grants: bool,
-    /// Whether a later opening may get a better connection: the refusal of RESP3 may have been a
-    /// temporary fault, the slot of the channel has moved, or the server had no memory left for a
-    /// subscription.
+    /// Whether reconnecting later might give a more capable connection. This is the case if the
+    /// refusal of RESP3 may have been temporary, if the channel's slot has moved, or if the server
+    /// was too low on memory to subscribe.
     pub(super) is_provisional: bool,
     pub(super) sent_in_full: SentInFull,
     data_age: DataAge,
-    /// When the server may begin to grant locks (P15). `None` without `restart_grace`.
+    /// When the server may start granting locks (P15), or `None` if `restart_grace` is not set.
     pub(super) grace_end: Option<Instant>,
-    /// The replicas that have to confirm a lease (P14).
+    /// The replicas that must confirm a lease before it counts (P14).
     pub(super) required_replicas: Option<RequiredReplicas>,
-    /// The channel to the task that sends `WAIT`, which the first caller starts. Each caller passes the
-    /// sender for its own result.
+    /// The channel to the task that sends `WAIT`. The first caller spawns the task, and each caller
+    /// passes it a sender for the result.
     replica_callers: OnceLock<mpsc::UnboundedSender<oneshot::Sender<Result<(), Fault>>>>,
 }
 
 impl Connection {
-    /// Wraps a stream that the current runtime drives. The server was not asked for pushes yet.
+    /// Wraps a stream that is driven by the current runtime. Pushes are not enabled yet.
     pub(super) fn new(
         dialled: Dialled,
         health: Arc<Health>,
@@ -93,12 +94,12 @@ impl Connection {
         }
     }
 
-    /// The name of the server in messages.
+    /// Returns the server's name, for error and log messages.
     pub(crate) fn server(&self) -> &Arc<str> {
         &self.health.server
     }
 
-    /// The number of the connection: unique in this process, and never 0.
+    /// Returns the connection's ID, which is unique within this process and never 0.
     pub(crate) fn number(&self) -> u64 {
         self.health.number
     }
@@ -115,8 +116,7 @@ impl Connection {
 
     /// Sends `cmd`, preceded by `prefix` if there is one, and waits for the reply to `cmd`.
     ///
-    /// A prefix, such as `ASKING`, changes how the server treats the next command. So both go in one
-    /// write.
+    /// A prefix such as `ASKING` applies only to the next command, so both are sent in one write.
     pub(super) async fn send_after(
         &self,
         prefix: Option<Cmd>,
@@ -124,16 +124,16 @@ impl Connection {
         deadline: Instant,
     ) -> Result<Value, Failure> {
         self.batches.send_collected();
-        // The future of redis-rs takes more than a kilobyte. Boxed, it does not enlarge the futures of
-        // callers whose requests go in a batch.
+        // The redis-rs future is over a kilobyte in size. Box it so that it doesn't bloat the
+        // futures of callers whose requests are batched.
         let request = Box::pin(self.transport.send(prefix, cmd));
         let before = self.health.snapshot();
         let deadline = before.extend_deadline(deadline);
         self.health.reply(request, before, deadline).await
     }
 
-    /// Sends a release behind a request whose caller has given up. The release is queued on the connection
-    /// before this function returns, so its order does not depend on when the future is polled.
+    /// Sends a release to undo a cancelled request. The release is queued on the connection before
+    /// this function returns, so its position does not depend on when the future is polled.
     pub(crate) fn send_clean_up(
         self: &Arc<Self>,
         cmd: Cmd,
@@ -148,12 +148,12 @@ impl Connection {
         }
     }
 
-    /// Like [`send`](Self::send), for callers that treat all kinds of failures alike.
+    /// Like [`send`](Self::send), for callers that handle all failures the same way.
     pub(crate) async fn request(&self, cmd: &Cmd, deadline: Instant) -> Result<Value, Fault> {
         Ok(self.send(cmd, deadline).await?)
     }
 
-    /// Makes sure that the server replies. An error because the user may not run `PING` counts as a reply.
+    /// Checks that the server responds. A permission error for `PING` counts as a response.
     pub(crate) async fn ping(&self, deadline: Instant) -> Result<(), Fault> {
         match self.request(&redis::cmd("PING"), deadline).await {
             Err(fault) if !is_forbidden(&fault) => Err(fault),
@@ -161,7 +161,7 @@ impl Connection {
         }
     }
 
-    /// Pings the server, unless a reply has come over this connection in the last `max_idle`.
+    /// Pings the server, unless this connection has received a reply within `max_idle`.
     pub(super) async fn ensure_alive(
         &self,
         max_idle: Duration,
@@ -174,8 +174,8 @@ impl Connection {
         self.ping(deadline).await
     }
 
-    /// Whether this connection leads to the same server as `other`, which must be subscribed to its own
-    /// channel. `None` if `PUBLISH` fails.
+    /// Checks whether this connection goes to the same server as `other`, which must be subscribed
+    /// to its own channel. Returns `None` if `PUBLISH` fails.
     pub(super) async fn shares_server_with(&self, other: &Self, deadline: Instant) -> Option<bool> {
         let mut publish = redis::cmd("PUBLISH");
         publish.arg(&other.channel).arg("");
@@ -185,8 +185,8 @@ impl Connection {
         }
     }
 
-    /// Pings a silent connection in the background. If the connection is dead, the timeout of the ping
-    /// counts towards replacing it.
+    /// Pings an unresponsive connection in the background. If the connection is dead, the ping's
+    /// timeout counts towards replacing it.
     pub(super) fn probe(self: &Arc<Self>, timeout: Duration) {
         if !self.health.is_probed.swap(true, Ordering::AcqRel) {
             let connection = Arc::clone(self);
@@ -197,12 +197,12 @@ impl Connection {
         }
     }
 
-    /// The fault for a reply that our scripts never return.
+    /// Creates the fault for a reply that our scripts never return.
     pub(crate) fn unexpected(&self, reply: &Value) -> Fault {
         self.refusal(format!("unexpected reply {reply:?}"))
     }
 
-    /// Makes a permanent fault about this server.
+    /// Creates a permanent fault for this server.
     pub(crate) fn refusal(&self, text: String) -> Fault {
         let cause = io::Error::new(io::ErrorKind::InvalidData, text);
         Fault::permanent(self.server(), cause)
@@ -211,7 +211,7 @@ impl Connection {
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        // The last handle may be dropped under a lock, so a task emits the event.
+        // The last handle may be dropped while a lock is held, so emit the event from a task.
         if let Some(report) = self.health.report_closed_on_drop() {
             self.transport.runtime.spawn(async move { drop(report) });
         }

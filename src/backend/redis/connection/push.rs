@@ -1,4 +1,4 @@
-//! Handles the pushes of a server over a RESP3 connection.
+//! Handles the push messages that a server sends over a RESP3 connection.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,10 +14,10 @@ use crate::telemetry::events::{emit, event};
 use crate::telemetry::throttle::Throttle;
 use crate::util::clock::Moment;
 
-/// After a push was missed, waiters do not rely on pushes for this long.
+/// How long waiters stop relying on pushes after one has been missed.
 const DISTRUST_PERIOD: Duration = Duration::from_secs(10);
 
-/// Receives the pushes of one connection. redis-rs drops it together with the task that drives the
+/// Receives the pushes for one connection. redis-rs drops it along with the task that drives the
 /// connection.
 pub(crate) struct PushReceiver {
     pub(crate) health: Arc<Health>,
@@ -29,7 +29,8 @@ impl AsyncPushSender for PushReceiver {
         match push.kind {
             PushKind::Disconnection => self.health.set_broken("it was closed at the other end"),
             PushKind::Invalidate => self.on_invalidation(push.data.first()),
-            // We never unsubscribe: the server does so when the channel's slot moves away.
+            // We never unsubscribe ourselves. The server does it when the channel's slot moves to
+            // another node.
             PushKind::Unsubscribe | PushKind::PUnsubscribe | PushKind::SUnsubscribe => {
                 let why =
                     "it has given up slots, as in a failover, and the reply was lost with that";
@@ -52,7 +53,7 @@ impl PushReceiver {
         match keys {
             Some(Value::Array(keys)) => {
                 for key in keys {
-                    // A key that is not UTF-8 is not one of ours.
+                    // Our keys are always valid UTF-8, so any other key can be ignored.
                     if let Value::BulkString(key) = key
                         && let Ok(key) = std::str::from_utf8(key)
                     {
@@ -60,7 +61,7 @@ impl PushReceiver {
                     }
                 }
             }
-            // After a FLUSHALL, or if the tracking table was full.
+            // There is no key list after a `FLUSHALL`, or if the tracking table was full.
             _ => self.listener.pushes_missed(Some(self.health.number)),
         }
     }
@@ -69,7 +70,7 @@ impl PushReceiver {
 impl Drop for PushReceiver {
     fn drop(&mut self) {
         self.health.set_broken("its runtime has ended");
-        // No keys were tracked over a connection that was never completely opened.
+        // If connection setup never completed, no keys were being tracked.
         if self.health.was_opened() {
             self.listener.pushes_missed(Some(self.health.number));
         }
@@ -77,8 +78,8 @@ impl Drop for PushReceiver {
     }
 }
 
-/// Remembers that the push about a grant did not arrive, although the server sends such pushes. The
-/// push may have been lost with a connection, or never have been sent.
+/// Remembers that a grant notification did not arrive, even though the server supports them. It may
+/// have been lost along with a connection, or never sent at all.
 #[derive(Default)]
 pub(crate) struct MissingPushes {
     unreliable_until: Mutex<Option<Instant>>,
@@ -92,14 +93,14 @@ impl MissingPushes {
         self.warnings.warn(server, MissingPush::Grants, why);
     }
 
-    /// Whether waiters cannot rely on pushes for now.
+    /// Returns `true` if waiters should not currently rely on pushes.
     pub(crate) fn are_unreliable(&self) -> bool {
         let until = *self.unreliable_until.lock();
         until.is_some_and(|until| until > Instant::now())
     }
 }
 
-/// The notifications that a server does not send.
+/// The kind of notification that a server fails to send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MissingPush {
     All,
@@ -110,7 +111,7 @@ pub(crate) enum MissingPush {
 }
 
 impl MissingPush {
-    /// The effect on locks, for the warning.
+    /// Describes the effect on locks, for use in the warning.
     fn effect(self) -> &'static str {
         match self {
             Self::All => {
@@ -143,8 +144,10 @@ impl PushWarnings {
     }
 }
 
-/// Parses the message that `grant.lua` publishes: the first fencing token, how many are reserved, the
-/// stamp, the life, the value and the key, one on each line. The key may contain line breaks.
+/// Parses a message published by `grant.lua`.
+///
+/// The message has one field per line: the first fencing token, the number of reserved tokens, the
+/// timestamp, the lifetime, the value and the key. The key may itself contain newlines.
 fn parse_grant(message: &Value) -> Option<Grant> {
     let Value::BulkString(message) = message else {
         return None;

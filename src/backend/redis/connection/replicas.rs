@@ -1,15 +1,16 @@
-//! Asks a master, by `WAIT`, whether its replicas have what was written over a connection.
+//! Uses `WAIT` to check that a master's replicas have received a connection's writes.
 //!
-//! `WAIT` blocks its connection until the replicas have confirmed, or until its own timeout. So the
-//! callers of a connection share one `WAIT` at a time, and a task sends it for them.
+//! `WAIT` blocks its connection until the replicas acknowledge or it times out. For that reason,
+//! each connection has at most one `WAIT` in flight, which a background task sends on behalf of all
+//! callers.
 //!
 //! # Invariants
 //!
-//! * **W1** A caller gets the result of a `WAIT` that was sent after the caller asked, over the same
-//!   connection.
-//! * **W2** No caller depends on another caller being polled (P9).
-//! * **W3** Other requests wait behind at most one `WAIT`, and that time does not count towards their
-//!   timeouts. So missing replicas do not make a connection look dead (P13).
+//! - **W1** A caller gets the result of a `WAIT` that was sent on the same connection after the
+//!   caller asked for it.
+//! - **W2** No caller depends on another caller being polled (P9).
+//! - **W3** Other requests are delayed by at most one `WAIT`, and that delay does not count towards
+//!   their timeouts. Missing replicas therefore do not make a connection look dead (P13).
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -24,17 +25,18 @@ use crate::telemetry::metrics::fact::Fact;
 use crate::telemetry::metrics::record;
 use crate::util::panic::catch_panic;
 
-/// The timeout of `WAIT` is the timeout of a command divided by this.
+/// The timeout for `WAIT` is the command timeout divided by this number.
 const WAITS_PER_COMMAND_TIMEOUT: u32 = 4;
-/// `WAIT` counts in milliseconds, and 0 would mean no timeout.
+/// `WAIT` takes its timeout in milliseconds, and treats 0 as no timeout.
 const MIN_WAIT: Duration = Duration::from_millis(1);
-/// Releases and heartbeats are held up behind a `WAIT`, so it stays short even if `command_timeout` is
-/// long.
+/// `WAIT` delays the releases and heartbeats behind it, so it is kept short even if
+/// `command_timeout` is long.
 const MAX_WAIT: Duration = Duration::from_secs(1);
-/// An idle server checks timeouts only ten times a second, so a `WAIT` can end this much too late.
+/// How far a `WAIT` can overrun its timeout. An idle server only checks timeouts ten times per
+/// second.
 const SERVER_DELAY: Duration = Duration::from_millis(150);
 
-/// How many replicas have to confirm a write, and how soon.
+/// How many replicas must confirm a write, and how quickly.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RequiredReplicas {
     count: u32,
@@ -50,13 +52,13 @@ impl RequiredReplicas {
         })
     }
 
-    /// The timeout that `WAIT` is sent with.
+    /// Returns the timeout to pass to `WAIT`.
     fn timeout(self) -> Duration {
         let timeout = self.command_timeout / WAITS_PER_COMMAND_TIMEOUT;
         Duration::from_millis(timeout.clamp(MIN_WAIT, MAX_WAIT).as_millis() as u64)
     }
 
-    /// How long a `WAIT` can block its connection.
+    /// Returns the longest time for which a `WAIT` can block its connection.
     fn max_block(self) -> Duration {
         self.timeout() + SERVER_DELAY
     }
@@ -65,10 +67,10 @@ impl RequiredReplicas {
 type Outcome = Result<(), Fault>;
 
 impl Connection {
-    /// Waits until enough replicas have every write that has had its reply over this connection.
+    /// Waits until enough replicas have received every write that has completed on this connection.
     ///
-    /// Waits past the deadline for as long as the `WAIT` may take, so that a caller with little time
-    /// still learns how many replicas are missing.
+    /// This may wait past the deadline, for as long as the `WAIT` can take, so that even a caller
+    /// with little time left finds out how many replicas are missing.
     pub(crate) async fn wait_for_replicas(
         self: &Arc<Self>,
         required: RequiredReplicas,
@@ -84,7 +86,7 @@ impl Connection {
             sender
         });
         let (caller, outcome) = oneshot::channel();
-        // If the task has ended, `caller` is dropped, which `outcome` reports.
+        // If the task has exited, this drops `caller`, and `outcome` returns an error.
         let _ = callers.send(caller);
         tokio::select! {
             biased;
@@ -101,8 +103,8 @@ impl Connection {
         let mut wait = redis::cmd("WAIT");
         wait.arg(required.count).arg(timeout.as_millis() as u64);
         let now = Instant::now();
-        // The server serves nothing else on this connection meanwhile, so other requests get more time
-        // (W3).
+        // The server processes nothing else on this connection during the `WAIT`, so give other
+        // requests extra time (W3).
         let _blocked = self.health.block_until(now + required.max_block());
         match self.request(&wait, now + required.command_timeout).await? {
             Value::Int(confirmed) if confirmed >= required.count.into() => Ok(()),
@@ -121,8 +123,8 @@ impl Connection {
     }
 }
 
-/// Sends one `WAIT` after the other, each for the callers that have asked by then (W1). Ends with the
-/// connection.
+/// Sends one `WAIT` at a time, each on behalf of all callers that have asked so far (W1). Exits
+/// when the connection is dropped.
 async fn serve_callers(
     connection: Weak<Connection>,
     required: RequiredReplicas,
@@ -139,7 +141,7 @@ async fn serve_callers(
         };
         let outcome = connection.send_wait(required).await;
         for caller in callers.drain(..) {
-            // The waker may be the user's code.
+            // The waker may run user code, which can panic.
             catch_panic(|| caller.send(outcome.clone()));
         }
     }

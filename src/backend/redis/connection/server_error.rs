@@ -1,14 +1,17 @@
-//! Reads the error replies of servers and proxies, which name their errors only by a code and a text.
+//! Parses error replies from servers and proxies, which identify errors only by a code and a
+//! message.
 
 use redis::RedisError;
 
 use crate::error::RefusalReason;
 
-/// The server is no longer a master, or is a replica without one.
+/// Errors from a server that is no longer a master, or from a replica that has lost its master.
 const NO_MASTER: [&str; 2] = ["READONLY", "MASTERDOWN"];
 
-/// Temporary states, some of which an operator has to end. An error that is in no list is retried as well.
-/// But these also occur inside the errors of scripts, and must not be taken for a refusal of RESP3.
+/// Errors that indicate a temporary state, although some need an operator to resolve them.
+///
+/// Unrecognized errors are retried too. These are listed because they also appear inside script
+/// errors, and because they must not be mistaken for a refusal of RESP3.
 const TEMPORARY: [&str; 13] = [
     "OOM",
     "BUSY",
@@ -26,15 +29,15 @@ const TEMPORARY: [&str; 13] = [
     "UNBLOCKED",
 ];
 
-/// Permanent errors with the general code `ERR` that have no variant of their own.
+/// Permanent errors that use the generic `ERR` code and have no variant of their own.
 const OTHER_REFUSALS: [(&str, Option<RefusalReason>); 12] = [
-    // A password for a server that has none.
+    // A password was sent to a server that does not use one.
     ("no password is set", Some(RefusalReason::WrongPassword)),
     (
         "without any password configured",
         Some(RefusalReason::WrongPassword),
     ),
-    // Missing permissions, inside the error of a script.
+    // Missing permissions, reported inside a script error.
     ("NOPERM", Some(RefusalReason::NoPermission)),
     ("permissions to", Some(RefusalReason::NoPermission)),
     ("can't run this command", Some(RefusalReason::NoPermission)),
@@ -42,7 +45,7 @@ const OTHER_REFUSALS: [(&str, Option<RefusalReason>); 12] = [
         "can't access at least one of the keys",
         Some(RefusalReason::NoPermission),
     ),
-    // The database of the URL.
+    // The database number in the URL is not usable.
     ("DB index is out of range", Some(RefusalReason::WrongUrl)),
     ("invalid DB index", Some(RefusalReason::WrongUrl)),
     (
@@ -51,74 +54,77 @@ const OTHER_REFUSALS: [(&str, Option<RefusalReason>); 12] = [
     ),
     // From a service that parses scripts itself, and rejects ours.
     ("bad lua script", None),
-    // An error in a script, which would occur again.
+    // An error in a script, which would recur on a retry.
     ("Error running script", None),
     ("user_script", None),
 ];
 
-/// How servers, proxies and services report a command that they do not have.
+/// The phrases that servers, proxies and hosted services use for an unsupported command.
 const MISSING_COMMAND: [&str; 8] = [
     "unknown command",
     "unsupported command",
     "not support",
     "not supported",
     "disabled",
-    // Inside a script: Valkey from version 8 on; Redis; both, for a command that scripts may not use.
+    // These appear inside script errors. The first is from Valkey 8 and later, and the second from
+    // Redis. Both use the third for a command that scripts may not call.
     "Unknown command",
     "Unknown Redis command",
     "not allowed from script",
 ];
 
-/// How servers report inside a script that the user may not run a command.
+/// The phrases in a script error that mean the user is not allowed to run a command.
 const MISSING_PERMISSION: [&str; 2] = ["permissions to run", "can't run this command"];
 
-/// What an error reply says.
+/// The meaning of an error reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ServerError {
-    /// `NOAUTH`: the connection has to log in.
+    /// `NOAUTH`: the connection must authenticate first.
     NotLoggedIn,
-    /// `WRONGPASS`: the user or the password is wrong, or the user is switched off.
+    /// `WRONGPASS`: the user name or password is wrong, or the user is disabled.
     WrongCredentials,
-    /// A wrong password, before Redis 6.
+    /// The password is wrong (before Redis 6).
     InvalidPassword,
     /// `NOPERM`: the user lacks a permission.
     NoPermission(Permission),
-    /// `DENIED`: the server accepts connections from its own machine only.
+    /// `DENIED`: the server only accepts local connections.
     ProtectedMode,
-    /// The keys are in several slots. The keys of one lock are in one, unless a proxy ignores hash tags.
+    /// The keys span several slots. The keys of a single lock always share a slot, unless a proxy
+    /// ignores hash tags.
     CrossSlot,
-    /// A key holds a value of another type.
+    /// A key holds a value of the wrong type.
     WrongType,
-    /// The command does not take so many arguments, such as `AUTH` with a user name before Redis 6.
+    /// The command has the wrong number of arguments, such as `AUTH` with a user name before Redis
+    /// 6.
     WrongArgumentCount,
     /// The server does not have the command, or has disabled it.
     MissingCommand,
-    /// Another error that would occur again.
+    /// Any other error that would recur on a retry.
     OtherRefusal,
-    /// The server is no longer a master, or is a replica without one.
+    /// The server is no longer a master, or is a replica that has lost its master.
     NotMaster,
-    /// The server is in a state that will pass.
+    /// The server is in a temporary state.
     Temporary(TemporaryState),
-    /// Anything else, such as the messages of proxies that cannot reach the server.
+    /// Anything else, such as an error from a proxy that cannot reach the server.
     Unknown,
 }
 
 /// The permission that a user lacks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Permission {
-    /// To run scripts at all.
+    /// Permission to run scripts at all.
     Scripts,
-    /// To access one of the keys of the command.
+    /// Permission to access one of the command's keys.
     Key,
-    /// To run another command, or to use a channel.
+    /// Permission to run some other command, or to use a channel.
     Other,
 }
 
-/// Why a server cannot serve a request for now.
+/// The reason a server is temporarily unable to serve a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TemporaryState {
     OutOfMemory,
-    /// The keys are on two servers of a cluster, because their slot is moving.
+    /// The keys are split between two cluster nodes because their slot is being migrated.
     SlotMoving,
     ClusterDown,
     /// The server is a replica, which cannot `WAIT` until it is promoted.
@@ -129,8 +135,8 @@ pub(crate) enum TemporaryState {
 }
 
 impl ServerError {
-    /// Parses an error. The code is read first, because the text can mislead: "user is disabled" is not
-    /// about a disabled command.
+    /// Parses an error. The code takes precedence, because the message can be misleading. For
+    /// example, "user is disabled" does not refer to a disabled command.
     pub(crate) fn parse(error: &RedisError) -> Self {
         match error.code() {
             Some("NOAUTH") => Self::NotLoggedIn,
@@ -146,11 +152,11 @@ impl ServerError {
         }
     }
 
-    /// Parses an error by its words. Servers before version 7 report the error of a command in a script
-    /// as text only, and services have words of their own.
+    /// Parses an error from its message. Before Redis 7, an error from a command inside a script is
+    /// only reported as text, and hosted services use their own wording.
     ///
-    /// Temporary states are checked first: "commands are disabled" after a failed save to disk is not
-    /// about a missing command.
+    /// Temporary states are checked first, because "commands are disabled" after a failed save to
+    /// disk does not mean that a command is missing.
     fn parse_text(error: &RedisError) -> Self {
         if mentions_any(error, &NO_MASTER) {
             Self::NotMaster
@@ -188,7 +194,7 @@ impl Permission {
         if mentions_any(error, &["'evalsha'", "'eval'"]) {
             Self::Scripts
         } else if mentions_any(error, &["access a key", "one of the keys"]) {
-            // The first wording is that of Redis 7.2 and later.
+            // Redis 7.2 and later use the first wording.
             Self::Key
         } else {
             Self::Other
@@ -196,7 +202,7 @@ impl Permission {
     }
 }
 
-/// Why the server refuses, if its error is a refusal that has a common reason.
+/// Returns the reason for a refusal, if it is one of the common ones.
 pub(super) fn refusal_reason(error: &RedisError) -> Option<RefusalReason> {
     match ServerError::parse(error) {
         ServerError::NotLoggedIn => Some(RefusalReason::NoPassword),
@@ -219,20 +225,20 @@ pub(super) fn refusal_reason(error: &RedisError) -> Option<RefusalReason> {
     }
 }
 
-/// Whether a script has failed because the user may not run one of its commands.
+/// Returns `true` if a script failed because the user is not allowed to run one of its commands.
 pub(crate) fn lacks_permission_in_script(error: &RedisError) -> bool {
     mentions_any(error, &MISSING_PERMISSION)
 }
 
-/// Whether the error of a command inside a script says that the user may not run the command, or that
-/// the server does not have it.
+/// Returns `true` if an error from a command inside a script means that the user is not allowed to
+/// run the command, or that the server does not have it.
 pub(crate) fn is_forbidden_in_script(error: &str) -> bool {
     let says_any = |phrases: &[&str]| phrases.iter().any(|words| contains_words(error, words));
     (says_any(&MISSING_PERMISSION) || says_any(&MISSING_COMMAND)) && !says_any(&TEMPORARY)
 }
 
-/// Removes the arguments from the error of `AUTH` or `HELLO`. A server that does not know the command
-/// quotes them, credentials included.
+/// Strips the arguments from an `AUTH` or `HELLO` error. A server that does not know the command
+/// echoes its arguments, including the credentials.
 pub(crate) fn without_arguments(error: RedisError) -> RedisError {
     let detail = error.detail().unwrap_or_default();
     let Some((message, _arguments)) = detail.split_once(", with args beginning with") else {
@@ -244,8 +250,8 @@ pub(crate) fn without_arguments(error: RedisError) -> RedisError {
     }
 }
 
-/// Whether a text contains these words as whole words. An error can quote a key, and a key named `TASK`
-/// must not be taken for `ASK`.
+/// Returns `true` if `text` contains `words` as whole words. Errors can quote a key, and a key
+/// named `TASK` must not be mistaken for `ASK`.
 pub(super) fn contains_words(text: &str, words: &str) -> bool {
     text.match_indices(words).any(|(start, _)| {
         let before = text[..start].chars().next_back();
@@ -258,7 +264,7 @@ fn mentions_any(error: &RedisError, phrases: &[&str]) -> bool {
     phrases.iter().any(|words| mentions(error, words))
 }
 
-/// Whether the error has this code, or these words in its message.
+/// Returns `true` if `words` is the error's code or appears in its message.
 fn mentions(error: &RedisError, words: &str) -> bool {
     error.code() == Some(words) || contains_words(error.detail().unwrap_or_default(), words)
 }

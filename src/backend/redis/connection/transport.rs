@@ -9,7 +9,7 @@ use redis::{Cmd, Pipeline, RedisResult, Value};
 use tokio::runtime::Handle;
 use tokio::task::unconstrained;
 
-/// The stream of a connection, and its runtime. Clones share both.
+/// A connection's stream and the runtime that drives it. Clones share both.
 #[derive(Clone)]
 pub(crate) struct Transport {
     stream: MultiplexedConnection,
@@ -17,18 +17,18 @@ pub(crate) struct Transport {
     pub(crate) runtime: Handle,
 }
 
-/// A request that was submitted to redis-rs.
+/// A request that has been submitted to redis-rs.
 pub(super) type Request = MaybeDone<Pin<Box<dyn Future<Output = RedisResult<Value>> + Send>>>;
 
 impl Transport {
-    /// Wraps a stream that the current runtime drives.
+    /// Wraps a stream that is driven by the current runtime.
     pub(super) fn new(stream: MultiplexedConnection) -> Self {
         let runtime = Handle::current();
         Self { stream, runtime }
     }
 
-    /// Sends `cmd`, in one write with `prefix` if there is one, and waits for the reply to `cmd`. Unlike
-    /// [`submit`](Self::submit), does nothing until it is polled.
+    /// Sends `cmd` and waits for its reply. If there is a `prefix`, both are sent in one write.
+    /// Unlike [`submit`](Self::submit), this does nothing until it is polled.
     pub(super) async fn send(&self, prefix: Option<Cmd>, cmd: Cmd) -> RedisResult<Value> {
         let mut stream = self.stream.clone();
         let Some(prefix) = prefix else {
@@ -40,21 +40,21 @@ impl Transport {
         replies.map(|mut replies| replies.pop().unwrap_or(Value::Nil))
     }
 
-    /// Submits a command to redis-rs, which writes it before all that it gets later.
+    /// Submits a command to redis-rs immediately, so that it is written before any later command.
     pub(super) fn submit(&self, command: Cmd) -> Request {
         let mut stream = self.stream.clone();
         let reply = async move { stream.send_packed_command(&command).await };
         let mut request: Request = maybe_done(Box::pin(reply));
-        // redis-rs accepts nothing from a task that has used up its budget in tokio.
+        // redis-rs won't accept a command from a task that has used up its tokio coop budget.
         let mut poll = unconstrained(&mut request);
         let _ = Pin::new(&mut poll).poll(&mut Context::from_waker(Waker::noop()));
         request
     }
 
-    /// Spawns a task that other callers depend on, although the current caller may block its thread next.
+    /// Spawns a task that will run even if the current caller blocks its thread next.
     ///
-    /// tokio keeps the task that a worker has spawned last in that worker's LIFO slot, from which no
-    /// other worker can steal it. A second, empty task takes its place there.
+    /// tokio puts a worker's most recently spawned task in that worker's LIFO slot, where other
+    /// workers cannot steal it. Spawning a second, empty task pushes ours out of the slot.
     pub(super) fn spawn_for_any_worker(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.runtime.spawn(task);
         self.runtime.spawn(async {});

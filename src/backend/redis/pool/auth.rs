@@ -1,4 +1,4 @@
-//! Logs in with `AUTH`, over RESP2. With RESP3, redis-rs logs in with `HELLO`.
+//! Authenticates with `AUTH` over RESP2. With RESP3, redis-rs authenticates as part of `HELLO`.
 
 use std::sync::Arc;
 
@@ -12,9 +12,10 @@ use crate::error::Fault;
 use crate::telemetry::events::{emit, event};
 use crate::telemetry::throttle::Throttle;
 
-/// Sends the credentials, if there are any. This is not left to redis-rs, which hides the reply to `AUTH`.
+/// Sends the credentials, if there are any. We do this ourselves because redis-rs hides the reply
+/// to `AUTH`.
 ///
-/// Warns if the server has no users, as far as `warning` allows.
+/// If the server does not support user names, this logs a warning, throttled by `warning`.
 pub(super) async fn log_in(
     connection: &Connection,
     settings: &RedisConnectionInfo,
@@ -59,7 +60,7 @@ fn report_no_users(server: Arc<str>) {
     });
 }
 
-/// Removes the credentials from the fault of `AUTH`, if the server has quoted them.
+/// Strips the credentials from an `AUTH` error, in case the server echoed them.
 fn without_credentials(fault: Fault) -> Fault {
     let Some(error) = fault.cause.downcast_ref::<RedisError>() else {
         return fault;

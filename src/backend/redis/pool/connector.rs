@@ -57,64 +57,67 @@ use crate::config::tls::Handshake;
 use crate::error::Fault;
 use crate::telemetry::throttle::Throttle;
 
-/// The size of the queue in redis-rs in which requests wait until they are written. It never fills up,
-/// because a request that has to wait for room can be overtaken by the release that undoes it (P10).
-/// The queue takes memory only for the requests in it.
+/// The capacity of the redis-rs queue of requests waiting to be written.
+///
+/// The queue must never fill up. A request that had to wait for room could be overtaken by the
+/// release that undoes it, which would leak the key (P10). Unused capacity takes no memory.
 const MAX_QUEUED_REQUESTS: usize = Semaphore::MAX_PERMITS;
-/// Requests that are sent at the same time go in one write, up to about this many bytes.
+/// Concurrent requests are coalesced into writes of up to about this many bytes.
 const MAX_WRITE_BYTES: usize = 64 * 1024;
 const KEEP_ALIVE: Duration = Duration::from_secs(15);
-/// How long a refusal of RESP3 is remembered. The server may have been upgraded by then.
+/// How long to wait before trying RESP3 again on a server that refused it, in case the server has
+/// been upgraded.
 const RESP3_RETRY_AFTER: Duration = Duration::from_secs(60 * 60);
 
-/// The shortest time after which an attempt counts as hanging.
+/// The minimum time before a connection attempt is considered to be hanging.
 const MIN_HANG_TIME: Duration = Duration::from_millis(250);
-/// The pauses between attempts double up to this. They are longer if an opening usually takes
-/// longer, or if all attempts have been hanging for several times as long.
+/// The delay between attempts doubles up to this limit. It can be longer if connecting usually
+/// takes longer, or if all attempts have been hanging for several times this long.
 const MAX_ATTEMPT_PAUSE: Duration = Duration::from_secs(1);
 
-/// The shortest time between two additional attempts in the whole process.
+/// The minimum interval between extra connection attempts, across the whole process.
 const EXTRA_ATTEMPT_INTERVAL: Duration = Duration::from_millis(125);
 
-/// The number of the last connection. Numbers are unique in the process, because claims refer to
-/// connections by them.
+/// The most recently assigned connection ID. IDs are unique within the process, because claims use
+/// them to refer to connections.
 static LAST_NUMBER: AtomicU64 = AtomicU64::new(0);
 
 /// Opens connections to one server.
 pub(crate) struct Connector {
-    /// How to connect. The endpoint may know another address.
+    /// The connection settings. The endpoint may override the address.
     info: ConnectionInfo,
     pub(super) endpoint: Box<dyn Endpoint>,
-    /// The name in messages: the first one, if the server can change.
+    /// The server's name, for messages. If the server can change, this is the initial name.
     pub(super) server: Arc<str>,
     pub(crate) listener: Arc<dyn PushListener>,
     pub(super) options: OpeningOptions,
-    /// An attempt that takes longer than this probably hangs. `None` until the server was reached.
+    /// An attempt that takes longer than this is probably hanging. This is `None` until the first
+    /// successful connection.
     hangs_after: Mutex<Option<Duration>>,
-    /// Until when the server is known not to support RESP3.
+    /// Until this time, the server is assumed not to support RESP3.
     resp2_until: Mutex<Option<Instant>>,
-    /// Whether the pushes of a subscription were dropped on the way, or came as plain replies.
+    /// Whether pub/sub pushes were dropped in transit, or arrived as ordinary replies.
     pub(super) drops_pushes: AtomicBool,
     pub(super) push_warnings: PushWarnings,
-    /// For the warning that the server has no users.
+    /// Throttles the warning that the server does not support user names.
     user_warning: Throttle,
     login_refusals: Arc<LoginRefusals>,
 }
 
-/// Where one connection leads.
+/// The address, credentials and TLS settings for one connection attempt.
 struct Target {
     server: Arc<str>,
     info: ConnectionInfo,
     handshake: Handshake,
-    /// When the credentials were asked for.
+    /// When the credentials were requested.
     asked_at: Instant,
 }
 
-/// Why no connection with RESP3 was opened.
+/// The reason a RESP3 connection could not be opened.
 enum Resp3Error {
     /// The server may not support RESP3.
     Refused(Resp3Refusal),
-    /// The protocol was not the cause.
+    /// The failure was unrelated to the protocol.
     Fault(Fault),
 }
 
@@ -124,13 +127,13 @@ impl From<Fault> for Resp3Error {
     }
 }
 
-/// What came of subscribing to the channel of a connection.
+/// The result of subscribing to a connection's channel.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum SubscribeOutcome {
     Confirmed,
     Refused,
-    /// The confirmation or a message did not arrive as a push. The connection is unusable, because
-    /// redis-rs may now assign each reply to the wrong request.
+    /// The confirmation or the test message did not arrive as a push. The connection is unusable,
+    /// because redis-rs may now match replies to the wrong requests.
     Dropped,
 }
 
@@ -166,23 +169,24 @@ impl Connector {
         }
     }
 
-    /// The name, in messages, of the server that is used now.
+    /// Returns the name of the server currently in use, for messages.
     pub(super) fn current_server(&self) -> Arc<str> {
         let current = self.endpoint.current_server();
         current.unwrap_or_else(|| Arc::clone(&self.server))
     }
 
-    /// Whether another server can replace the one that is used now. Such a server must be a master.
+    /// Returns `true` if the current server can be replaced by another. In that case, we only
+    /// accept a server that is a master.
     pub(crate) fn may_move(&self) -> bool {
         self.endpoint.current_server().is_some()
     }
 
-    /// Whether the address comes from sentinels or a cluster, and not from the user.
+    /// Returns `true` if the address came from Sentinel or a cluster, rather than from the user.
     pub(super) fn is_announced(&self) -> bool {
         self.endpoint.announced_by().is_some()
     }
 
-    /// Whether a connection leads to the server that is to be used now.
+    /// Returns `true` if the connection goes to the server that should currently be used.
     pub(super) fn is_current(&self, connection: &Connection) -> bool {
         let current = self.endpoint.current_server();
         current.is_none_or(|current| current == *connection.server())
@@ -206,8 +210,8 @@ impl Connector {
             }
             attempts.push(self.attempt(deadline));
             pause = pause.max(MAX_ATTEMPT_PAUSE.min(2 * pause));
-            // Each attempt that hangs keeps a socket, and `command_timeout` can be long. So the pause
-            // also grows with the time spent.
+            // Each hanging attempt holds a socket, and `command_timeout` can be long, so the delay
+            // also grows with the elapsed time.
             pause = pause.max(began.elapsed() / 4);
             wait = pause;
         }
@@ -234,7 +238,7 @@ impl Connector {
         if !fault.permanent {
             self.endpoint.on_unavailable(&target.server);
         }
-        // The provider may lag behind the server, so a refused login is not final at once.
+        // The provider may lag behind the server, so a rejected login is not immediately final.
         if was_reached && self.options.credentials.is_some() && is_login_refused(&fault) {
             fault.permanent = self.login(&target).on_refusal();
         }
@@ -243,7 +247,7 @@ impl Connector {
         Err(fault)
     }
 
-    /// Opens a connection, and makes sure that its server may be used.
+    /// Opens a connection, and checks that its server is acceptable.
     async fn open_and_admit(
         &self,
         target: &Target,
@@ -265,7 +269,7 @@ impl Connector {
         Login::new(&self.login_refusals, target.asked_at)
     }
 
-    /// Finds out where to connect to, and with which credentials and certificates.
+    /// Determines the address, credentials and certificates to connect with.
     async fn target(&self, deadline: Instant) -> Result<Target, Fault> {
         let asked_at = Instant::now();
         let given = self.info.redis_settings();
@@ -309,8 +313,8 @@ impl Connector {
         };
         let mut fallback = self.open_resp2(target, deadline).await?;
         if refusal == Resp3Refusal::Other {
-            // The server replies over RESP2. The first refusal may still have been a temporary fault,
-            // so `HELLO` is tried once more.
+            // RESP2 works, but the first refusal may still have been temporary, so try `HELLO` once
+            // more.
             fallback.is_provisional = true;
             refusal = match self
                 .open_resp3(target, Publish::IfConfirmed, deadline)
@@ -391,8 +395,8 @@ impl Connector {
         Ok(connection)
     }
 
-    /// Opens a stream with these settings. The inner error comes from redis-rs, and may mean that
-    /// another protocol has to be tried.
+    /// Opens a stream with the given settings. The inner error comes from redis-rs, and may mean
+    /// that we need to try a different protocol.
     async fn connect(
         &self,
         target: &Target,
@@ -427,7 +431,7 @@ impl Connector {
         }
     }
 
-    /// Makes the fault for an error of redis-rs during an opening.
+    /// Converts a redis-rs error during connection setup into a `Fault`.
     fn fault(&self, mut error: RedisError) -> Fault {
         let is_permanent = ends_opening(&error);
         if ServerError::parse(&error) == ServerError::NotLoggedIn {
@@ -438,10 +442,12 @@ impl Connector {
     }
 }
 
-/// Whether an additional attempt may begin now. The rate is limited, and not the number of attempts at
-/// a time: a blocked runtime could use up that number, and keep the others from opening connections.
+/// Returns `true` if an extra connection attempt may start now.
+///
+/// We limit the rate rather than the number of concurrent attempts, because a blocked runtime could
+/// hold all the available attempts and prevent other runtimes from connecting.
 fn may_begin_extra_attempt() -> bool {
-    // Not tokio's clock, which a test can pause.
+    // Use the system clock, because tests can pause tokio's.
     static LAST: Mutex<Option<std::time::Instant>> = Mutex::new(None);
     let mut last = LAST.lock();
     let is_allowed = last.is_none_or(|last| last.elapsed() >= EXTRA_ATTEMPT_INTERVAL);
@@ -451,12 +457,12 @@ fn may_begin_extra_attempt() -> bool {
     is_allowed
 }
 
-/// Makes a unique name for a channel.
+/// Generates a unique channel name.
 pub(super) fn new_channel() -> String {
     format!("redlease:{}", Uuid::new_v4())
 }
 
-/// Makes a unique name for a channel in the slot of a hash tag.
+/// Generates a unique channel name in the same slot as the hash tag.
 fn new_channel_in_slot_of(tag: &str) -> String {
     format!("redlease:{{{tag}}}:{}", Uuid::new_v4())
 }

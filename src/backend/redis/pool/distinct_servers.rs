@@ -1,7 +1,8 @@
-//! Keeps a server from being in a quorum under two names, where it would count twice.
+//! Prevents a server from joining a quorum under two names, which would give it two votes.
 //!
-//! A name can come to lead to another server at any time, so each new connection asks its server for its
-//! `run_id`. The connection is refused while another member has a working connection to that server.
+//! A host name can start pointing to a different server at any time, so every new connection asks
+//! its server for its `run_id`. The connection is rejected if another member of the quorum has a
+//! working connection to the same server.
 
 use std::sync::{Arc, Weak};
 
@@ -18,7 +19,7 @@ use crate::error::Fault;
 
 const RUN_ID_LENGTH: usize = 40;
 
-/// The cause of the fault when a member leads to the same server as another member.
+/// The error for a quorum member that turns out to be the same server as another member.
 #[derive(Debug, thiserror::Error)]
 #[error("it is already in this quorum, under another name")]
 pub(crate) struct SecondName;
@@ -29,20 +30,21 @@ impl SecondName {
     }
 }
 
-/// The endpoint that the members of one quorum share: all clones see the same list of connections.
+/// The endpoint shared by the members of a quorum. All clones see the same list of connections.
 #[derive(Clone, Default)]
 pub(crate) struct DistinctServers {
     connections: Arc<Mutex<Vec<Admitted>>>,
 }
 
-/// A connection whose replies count.
+/// A connection that has been accepted into the quorum.
 struct Admitted {
     run_id: String,
     health: Weak<Health>,
 }
 
 impl Admitted {
-    /// The name under which the connection was opened, if it still works.
+    /// Returns the server name that the connection was opened with, or `None` if the connection no
+    /// longer works.
     fn name(&self) -> Option<Arc<str>> {
         let health = self.health.upgrade().filter(|health| !health.is_broken())?;
         Some(Arc::clone(&health.server))
@@ -69,9 +71,9 @@ impl Endpoint for DistinctServers {
     }
 }
 
-/// The random number that the server chose when it started. `None` if the server does not report one.
+/// Fetches the random ID that the server generated at startup, or `None` if it does not report one.
 async fn run_id(connection: &Connection, deadline: Instant) -> Result<Option<String>, Fault> {
-    // Over RESP2, a proxy may close the connection when it gets an unknown command.
+    // A RESP2 server may be a proxy that closes the connection on an unknown command.
     if !connection.speaks_resp3 {
         return Ok(None);
     }
@@ -82,6 +84,6 @@ async fn run_id(connection: &Connection, deadline: Instant) -> Result<Option<Str
     };
     let info: Option<InfoDict> = redis::from_redis_value(reply).ok();
     let run_id: Option<String> = info.and_then(|info| info.get("run_id"));
-    // A placeholder would be the same for different servers, and make them look like one.
+    // Ignore placeholder IDs, which would make different servers look the same.
     Ok(run_id.filter(|id| id.len() == RUN_ID_LENGTH && id.bytes().any(|digit| digit != b'0')))
 }

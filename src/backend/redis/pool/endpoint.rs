@@ -1,5 +1,5 @@
-//! `Endpoint`: decides to which server the connections of one [`Connections`](super::Connections) lead.
-//! `AddressMap` translates the addresses that a cluster or sentinels announce.
+//! Defines `Endpoint`, which chooses the server that a [`Connections`](super::Connections) pool
+//! connects to, and `AddressMap`, which translates addresses announced by a cluster or by Sentinel.
 
 use std::fmt;
 use std::future::ready;
@@ -13,29 +13,29 @@ use crate::backend::BackendFuture;
 use crate::backend::redis::connection::Connection;
 use crate::util::panic::catch_panic;
 
-/// Where connections lead. The server can change, as after a failover.
+/// Chooses the server to connect to. The server can change, for example after a failover.
 ///
-/// By default, the server is always the one whose address is in the settings of the connections.
+/// The default methods always use the address in the connection settings.
 pub(crate) trait Endpoint: Send + Sync + 'static {
-    /// The server to connect to now. `None` if the server never changes.
+    /// Returns the server to connect to now, or `None` if the server never changes.
     fn find(&self, _deadline: Instant) -> BackendFuture<'_, Option<FoundServer>> {
         Box::pin(ready(Ok(None)))
     }
 
-    /// Called when the server of this name could not be reached, or is not a master.
+    /// Called when the named server is unreachable or is not a master.
     fn on_unavailable(&self, _server: &str) {}
 
-    /// When the failover in progress is expected to have replaced the server. `None` if there is none.
+    /// Returns when the current failover is expected to finish, or `None` if none is in progress.
     fn failover_ends_by(&self) -> Option<Instant> {
         None
     }
 
-    /// Whether the connections carry locks, and so ask the server for pushes.
+    /// Returns `true` if the connections are used for locks, and therefore need pushes.
     fn wants_pushes(&self) -> bool {
         true
     }
 
-    /// Fails if a connection that was just opened must not be used.
+    /// Checks a newly opened connection, and returns an error if it must not be used.
     fn admit<'a>(
         &'a self,
         _connection: &'a Connection,
@@ -44,41 +44,42 @@ pub(crate) trait Endpoint: Send + Sync + 'static {
         Box::pin(ready(Ok(())))
     }
 
-    /// The name of the current server in messages. While no server is known, this is the name of the
-    /// endpoint. `None` if the server never changes.
+    /// Returns the current server's name for messages, or the endpoint's own name while no server
+    /// is known. Returns `None` if the server never changes.
     fn current_server(&self) -> Option<Arc<str>> {
         None
     }
 
-    /// The cluster or the sentinels that announced the address. `None` if the user gave the address.
+    /// Returns the name of the cluster or sentinels that announced the address, or `None` if the
+    /// user supplied it.
     fn announced_by(&self) -> Option<Arc<str>> {
         None
     }
 
-    /// In a cluster, a hash tag in one of the server's slots. A message to a channel with this tag goes
-    /// only to this server.
+    /// In a cluster, returns a hash tag that maps to one of this server's slots. Messages on a
+    /// channel with this tag go only to this server.
     fn tag(&self) -> Option<String> {
         None
     }
 
-    /// Called when the slot of the [tag](Self::tag) is no longer on the server.
+    /// Called when the slot of the [tag](Self::tag) has moved to another server.
     fn on_moved_tag(&self) {}
 }
 
-/// A server that an endpoint leads to now.
+/// The server that an endpoint currently points to.
 #[derive(Clone)]
 pub(crate) struct FoundServer {
     pub(crate) address: ConnectionAddr,
-    /// The name of the server in messages.
+    /// The server's name, for messages.
     pub(crate) name: Arc<str>,
 }
 
-/// An endpoint that always leads to the same server.
+/// An endpoint that always points to the same server.
 pub(crate) struct FixedEndpoint;
 
 impl Endpoint for FixedEndpoint {}
 
-/// Makes an address with the TLS settings of `model`.
+/// Creates an address with the same TLS settings as `model`.
 pub(crate) fn with_same_tls(model: &ConnectionAddr, host: String, port: u16) -> ConnectionAddr {
     match model {
         ConnectionAddr::TcpTls {
@@ -97,7 +98,7 @@ pub(crate) fn with_same_tls(model: &ConnectionAddr, host: String, port: u16) -> 
 
 type Map = dyn Fn(&str, u16) -> (String, u16) + Send + Sync;
 
-/// The user's function that translates an announced address into one that this process can reach.
+/// A user-supplied function that translates an announced address into one this process can reach.
 #[derive(Clone)]
 pub(crate) struct AddressMap(Arc<Map>);
 
@@ -118,7 +119,7 @@ impl AddressMap {
     }
 }
 
-// Panics of the function are caught.
+// `apply` catches any panic in the user's function.
 impl UnwindSafe for AddressMap {}
 impl RefUnwindSafe for AddressMap {}
 
@@ -128,8 +129,8 @@ impl fmt::Debug for AddressMap {
     }
 }
 
-/// Names an unreachable server for messages. If the address was announced, the name also says by whom,
-/// and what the address map made of the address.
+/// Describes an unreachable server for error messages. For an announced address, the description
+/// includes who announced it and what the address map translated it to.
 pub(super) fn describe_server(
     endpoint: &dyn Endpoint,
     server: &str,
@@ -138,7 +139,8 @@ pub(super) fn describe_server(
     let reached = reached.to_string();
     match endpoint.announced_by() {
         None => server.into(),
-        // The name of a master begins with the name that the sentinels know.
+        // A Sentinel master's name has its Sentinel name in front of the address, so compare only
+        // the end.
         Some(by) if server.ends_with(&reached) => format!("{server} (announced by {by})").into(),
         Some(by) => format!("{reached} (announced by {by} as {server})").into(),
     }

@@ -1,33 +1,34 @@
-//! Keeps the connections to one server, one for each runtime, and replaces them.
+//! Maintains one connection per runtime to a server, and reconnects when necessary.
 //!
-//! A multiplexed connection is driven by a task on the runtime that opened it, so every runtime
-//! gets one of its own: the caller's, and the watchdog's. A connection is replaced when it
-//! breaks, when it loses its login, when the server reports that it is no longer a master, and when
+//! A multiplexed connection is driven by a task on the runtime that opened it, so the caller's
+//! runtime and the watchdog's runtime each get their own. A connection is replaced when it breaks,
+//! when it loses its authentication, when the server reports that it is no longer a master, or when
 //! requests keep timing out. Requests in flight on the old connection may still get their replies.
 //!
 //! # Invariants
 //!
-//! * **C1** A connection is opened by a task of its runtime, never inside a caller's future: a
-//!   future that is not polled delays no other caller, and a caller that gives up does not end an
-//!   opening.
-//! * **C2** Each runtime opens at most one connection at a time. The opening has a timeout of its
-//!   own, even if its callers have less time: see [`Connector::open`].
-//! * **C3** Openings that follow each other closely are spaced out, whatever ends the connections:
-//!   see [`reconnect`]. The first opening after a quiet time is never delayed.
-//! * **C4** A task of each runtime owns its connection, so the connection is dropped when the
-//!   runtime ends. The runtime's entry is removed when another runtime gets one.
-//! * **C5** Once another server is known to have replaced the one that the connections led to, the
-//!   old one gets no more requests, except to clean up what may yet run there (P10). Requests in
-//!   flight there are abandoned: a deposed server may hang, or continue as if nothing had happened.
-//! * **C6** All connections lead to one server. A host name can move while a connection to the
-//!   former server stays open: see [`Connections::check_same_server`].
-//! * **C7** The replicas that a master lacks may follow a successor, to which the host name leads by
-//!   now. So while requests find none, a connection is opened each second. It replaces the present one
-//!   unless both are known to lead to the same server.
-//! * **C8** A connection may have been dropped in silence while it was idle. So if its first reply after
-//!   that is late, another one is opened. If the new one is open before the reply has come, it replaces the
-//!   present one, whose requests are abandoned as in C5. A slow link or a server that hangs delays the
-//!   opening as much as the reply, and so costs no request.
+//! - **C1** A connection is opened by a spawned task on its runtime, never inside a caller's
+//!   future. A future that is not being polled therefore cannot delay other callers, and cancelling
+//!   a caller does not abort the attempt.
+//! - **C2** Each runtime opens at most one connection at a time. Opening has its own timeout, even
+//!   if the callers have less time. See [`Connector::open`].
+//! - **C3** Reconnects in quick succession back off, regardless of why the connections ended. The
+//!   first reconnect after a quiet period is never delayed. See [`reconnect`].
+//! - **C4** Each connection is owned by a task on its runtime, so it is dropped when the runtime
+//!   shuts down. The runtime's entry is removed the next time another runtime adds one.
+//! - **C5** Once we know that the server has been replaced, the old server gets no more requests,
+//!   except for releases that undo requests it might still execute (P10). Requests in flight to it
+//!   are abandoned, because an old master may hang, or may carry on as if nothing had happened.
+//! - **C6** All connections go to the same server. This needs checking, because a host name can
+//!   move to a new server while a connection to the old one stays open. See
+//!   [`Connections::check_same_server`].
+//! - **C7** If a master has no replicas, they may have switched to a new master that the host name
+//!   now points to. While requests find no replicas, we therefore open a new connection every
+//!   second. It replaces the current one unless both are known to go to the same server.
+//! - **C8** An idle connection may have been silently dropped, so if the first reply after an idle
+//!   period is late, we open another connection. If the new one is ready before the reply arrives,
+//!   it replaces the current one, whose requests are abandoned. A slow link or a hung server delays
+//!   the new connection as much as the reply, so neither causes requests to be abandoned.
 
 mod auth;
 mod connector;
@@ -63,31 +64,33 @@ use crate::backend::timeout::timeout_past_pauses;
 use crate::error::Fault;
 use crate::util::panic::catch_panic;
 
-/// A connection that had a reply this recently counts as working, without a ping.
+/// A connection that received a reply this recently is assumed to work, and is not pinged.
 const MAX_IDLE_ON_CONNECT: Duration = Duration::from_millis(100);
-/// The pauses between one replacement of all connections because of C6 and the next.
+/// The backoff range for checking that all connections go to the same server (C6). It applies once
+/// a check has replaced the connections.
 const FIRST_CHECK_PAUSE: Duration = Duration::from_secs(1);
 const MAX_CHECK_PAUSE: Duration = Duration::from_secs(10 * 60);
-/// The first reply after an idle time is late after this long, or after a quarter of the timeout if that is
-/// less (C8). TCP repeats a lost packet after 200 ms.
+/// The first reply after an idle period is considered late after this long, or after a quarter of
+/// the timeout if that is shorter (C8). TCP retransmits a lost packet after 200 ms.
 const FIRST_REPLY_DUE: Duration = Duration::from_millis(250);
 
 /// The connections to one server, one for each runtime.
 pub(crate) struct Connections {
     pub(super) connector: Arc<Connector>,
     by_runtime: Mutex<HashMap<runtime::Id, Weak<RuntimeConnection>>>,
-    /// Notifies that another server has replaced the one that the connections led to. Openings then
-    /// start again.
+    /// Signals that the server has been replaced, which restarts any connection attempts.
     pub(super) moves: watch::Sender<()>,
-    /// The pause before the next check of C6. It grows while the checks keep replacing the connections.
+    /// The delay before the next check that all connections go to the same server (C6). It grows as
+    /// long as the checks keep replacing connections.
     check_pause: Mutex<Duration>,
 }
 
-/// Why the current runtime has no connection.
+/// The reason the current runtime has no connection.
 enum NotOpened {
-    /// The opening failed, or took too long.
+    /// Connecting failed or timed out.
     Failed(Fault),
-    /// No connection may be opened before this instant (C3). The fault ended the last one.
+    /// The reconnect backoff lasts until this instant (C3). The fault is what ended the last
+    /// connection.
     TooEarly(Instant, Fault),
 }
 
@@ -106,47 +109,48 @@ impl Connections {
         }
     }
 
-    /// The name of the server in messages: the first one, if the server can change.
+    /// Returns the server's name, for messages. If the server can change, this is the initial name.
     pub(super) fn server(&self) -> &Arc<str> {
         &self.connector.server
     }
 
-    /// The name of the server that the connections lead to now.
+    /// Returns the name of the server currently in use.
     pub(crate) fn current_server(&self) -> Arc<str> {
         self.connector.current_server()
     }
 
-    /// Abandons the connections to a server that the endpoint has replaced, even if that server still
-    /// replies (C5).
+    /// Abandons connections to a server that the endpoint has replaced, even if that server is
+    /// still responding (C5).
     pub(crate) fn abandon_former_server(&self) {
         self.abandon(|connection| !self.connector.is_current(connection));
     }
 
-    /// When the failover in progress is expected to have replaced the server. `None` if there is none.
+    /// Returns when the current failover is expected to finish, or `None` if none is in progress.
     pub(crate) fn failover_ends_by(&self) -> Option<Instant> {
         self.connector.endpoint.failover_ends_by()
     }
 
-    /// Closes the connections as soon as their last requests have ended.
+    /// Closes each connection as soon as its outstanding requests have finished.
     pub(crate) fn close(&self) {
         for (_, runtime) in self.all() {
             drop(runtime.take());
         }
     }
 
-    /// The current runtime's connection, unless it is broken or may have to be replaced by a better one.
+    /// Returns the current runtime's connection, unless it is broken or may need to be replaced.
     pub(in crate::backend) fn ready(self: &Arc<Self>) -> Option<Arc<Connection>> {
         self.usable()
             .filter(|own| reopen_after(own, &self.connector).is_none())
             .inspect(|own| self.check_after_idle_time(own))
     }
 
-    /// The current runtime's connection, unless it is broken or its requests are timing out.
+    /// Returns the current runtime's connection, unless it is broken or its requests are timing
+    /// out.
     pub(in crate::backend) fn replying(&self) -> Option<Arc<Connection>> {
         self.usable().filter(|own| !own.health.is_silent())
     }
 
-    /// The current runtime's connection, opened if there is none that works.
+    /// Returns the current runtime's connection, opening a new one if necessary.
     pub(in crate::backend) async fn open(
         self: &Arc<Self>,
         deadline: Instant,
@@ -155,9 +159,10 @@ impl Connections {
         self.open_after_backoff(deadline, timeout).await
     }
 
-    /// Like `open`, but borrows the connection of another runtime if the current runtime's cannot be
-    /// opened or is timing out. This is for requests that must reach the server. `timeout` is the whole
-    /// timeout of the request.
+    /// Like `open`, but borrows another runtime's connection if the current runtime's cannot be
+    /// opened or is timing out. Use this for requests that must reach the server.
+    ///
+    /// `timeout` is the request's total timeout.
     pub(in crate::backend) async fn open_or_borrow(
         self: &Arc<Self>,
         deadline: Instant,
@@ -183,8 +188,8 @@ impl Connections {
         Ok(lender)
     }
 
-    /// Makes sure that the current runtime has a connection, that the watchdog's runtime has one, and
-    /// that the server replies over both.
+    /// Ensures that both the current runtime and the watchdog's runtime have a connection on which
+    /// the server responds.
     pub(crate) async fn connect(
         self: Arc<Self>,
         watchdog: &Handle,
@@ -192,10 +197,10 @@ impl Connections {
     ) -> Result<(), Fault> {
         let connections = Arc::clone(&self);
         let on_watchdog = async {
-            // The caller's opening begins first, so that its connection has the lower number.
+            // Let the caller start connecting first, so that its connection gets the lower ID.
             yield_now().await;
             let task = watchdog.spawn(async move { connections.ensure_alive(deadline).await });
-            // The watchdog's thread cannot end before the locker does.
+            // The watchdog thread cannot exit while the locker is alive.
             let joined = task.await;
             joined.unwrap_or_else(|_| Err(Fault::no_reply(self.server(), "no background thread")))
         };
@@ -205,7 +210,7 @@ impl Connections {
     async fn ensure_alive(self: &Arc<Self>, deadline: Instant) -> Result<(), Fault> {
         let connection = self.open(deadline).await?;
         match connection.ensure_alive(MAX_IDLE_ON_CONNECT, deadline).await {
-            // It was closed or dropped while it was idle.
+            // The connection was closed or dropped while it was idle.
             Err(fault) if !fault.permanent && connection.is_broken() => {
                 self.open(deadline).await.map(drop)
             }
@@ -213,7 +218,7 @@ impl Connections {
         }
     }
 
-    /// Like [`try_open`](Self::try_open), but waits until an opening is allowed (C3).
+    /// Like [`try_open`](Self::try_open), but waits out the reconnect backoff (C3).
     async fn open_after_backoff(
         self: &Arc<Self>,
         deadline: Instant,
@@ -233,10 +238,11 @@ impl Connections {
         }
     }
 
-    /// Returns the current runtime's connection, and opens one if that is needed and allowed now.
+    /// Returns the current runtime's connection, opening one if necessary and if the backoff
+    /// allows.
     ///
-    /// `timeout` is the whole timeout of the request, not what remains of it: a request does not
-    /// become more urgent by waiting (C3).
+    /// `timeout` is the request's total timeout rather than the time remaining. Short timeouts
+    /// shorten the backoff (C3), and a request should not become more urgent just by waiting.
     async fn try_open(
         self: &Arc<Self>,
         deadline: Instant,
@@ -258,14 +264,15 @@ impl Connections {
                 let fault = Fault::no_reply(self.server(), "no connection in time");
                 return Err(NotOpened::Failed(fault));
             };
-            // The sender is dropped without an outcome if the runtime of the opening is about to end.
+            // The sender is dropped without a result if its runtime is shutting down.
             if let Some(outcome) = opened.ok().and_then(|opened| opened.clone()) {
                 return outcome.map_err(NotOpened::Failed);
             }
         }
     }
 
-    /// If a connection that is about to be used was idle, begins to open another when no reply comes (C8).
+    /// Called before a connection is used. If it has been idle, this spawns a task that opens a
+    /// replacement unless a reply arrives in time (C8).
     fn check_after_idle_time(self: &Arc<Self>, connection: &Connection) {
         if !connection.health.is_idle_for_long() {
             return;
@@ -275,7 +282,8 @@ impl Connections {
         let due = due.max(2 * connection.health.round_trip());
         let (this, number, sent) = (Arc::downgrade(self), connection.number(), Instant::now());
         connection.transport.runtime.spawn(async move {
-            // A pause of this process adds no time: a reply that waits unread is still ahead of the opening.
+            // There is no need to allow for a pause of this process. A reply that is waiting in the
+            // socket will still be read before a new connection is ready.
             sleep_until(sent + due).await;
             let Some(this) = this.upgrade() else {
                 return;
@@ -285,7 +293,7 @@ impl Connections {
             };
             connection.health.expect_reply_after(sent);
             if connection.health.is_overdue() {
-                // The caller may no longer wait for its reply.
+                // The caller may have stopped waiting for its reply, so send a request of our own.
                 connection.probe(timeout);
                 let own = this.own();
                 own.find(&this.connector, timeout, || this.begin_opening(&own));
@@ -293,7 +301,8 @@ impl Connections {
         });
     }
 
-    /// Opens the current runtime's connection in a task of its own (C1).
+    /// Spawns a task to open the current runtime's connection, so that connecting does not depend
+    /// on any caller being polled (C1).
     fn begin_opening(self: &Arc<Self>, own: &Arc<RuntimeConnection>) -> Opening {
         let (sender, opening) = watch::channel(None);
         let own = Arc::clone(own);
@@ -303,12 +312,12 @@ impl Connections {
         tokio::spawn(async move {
             let former = own.usable().map(|former| former.number());
             let opened = own.open(&connector, moves).await;
-            // C6 is checked even if a waker panics: the wakers of callers may be the user's code.
+            // Wakers may run user code. The same-server check below must run even if one panics.
             catch_panic(|| sender.send(Some(opened.clone())));
-            // The check of C6 below can outlive the locker, so this task must not keep a connection open.
+            // The check below can outlive the locker, so this task must not keep a connection open.
             drop((own, connector, sender));
             match opened {
-                // The new connection was no better, so the former one was kept (C7, C8).
+                // The new connection was no better, so the old one was kept (C7, C8).
                 Ok(kept) if Some(kept.number()) == former => {}
                 Ok(connection) => {
                     connection.health.report_opened();
@@ -322,7 +331,7 @@ impl Connections {
         opening
     }
 
-    /// The current runtime's connection, unless it is broken.
+    /// Returns the current runtime's connection, unless it is broken.
     fn usable(&self) -> Option<Arc<Connection>> {
         let runtimes = self.by_runtime.lock();
         let own = runtimes.get(&Handle::current().id())?.upgrade()?;
@@ -330,14 +339,14 @@ impl Connections {
         own.usable()
     }
 
-    /// The current runtime's entry, created if there is none.
+    /// Returns the current runtime's entry, creating it if necessary.
     fn own(&self) -> Arc<RuntimeConnection> {
         let id = Handle::current().id();
         let mut runtimes = self.by_runtime.lock();
         if let Some(own) = runtimes.get(&id).and_then(Weak::upgrade) {
             return own;
         }
-        // C4
+        // Remove the entries of runtimes that have shut down (C4).
         runtimes.retain(|_, other| other.strong_count() > 0);
         let own = Arc::<RuntimeConnection>::default();
         runtimes.insert(id, Arc::downgrade(&own));
@@ -352,8 +361,10 @@ impl Connections {
         own
     }
 
-    /// Copies the entries of all runtimes out of the lock. If a runtime ends meanwhile, the caller
-    /// drops the last handle of that runtime's connection, and the drop emits an event.
+    /// Returns the entries of all runtimes, for use outside the lock.
+    ///
+    /// If a runtime shuts down in the meantime, the caller ends up dropping the last handle to its
+    /// connection. That emits an event, which must not happen while the lock is held.
     fn all(&self) -> Vec<(runtime::Id, Arc<RuntimeConnection>)> {
         let runtimes = self.by_runtime.lock();
         runtimes
@@ -362,13 +373,13 @@ impl Connections {
             .collect()
     }
 
-    /// The most recently active connection of another runtime, unless it is timing out.
+    /// Returns the most recently active connection of another runtime that is not timing out.
     fn lender(&self) -> Option<Arc<Connection>> {
         self.latest_other(|connection| !connection.health.is_silent())
     }
 
-    /// The most recently active connection of another runtime that `matches`. Connections that are
-    /// timing out come last.
+    /// Returns the most recently active connection of another runtime that satisfies `matches`.
+    /// Connections that are timing out are chosen last.
     fn latest_other(&self, matches: impl Fn(&Arc<Connection>) -> bool) -> Option<Arc<Connection>> {
         let here = Handle::current().id();
         let all = self.all().into_iter();
@@ -379,23 +390,24 @@ impl Connections {
             .max_by_key(|other| (!other.health.is_silent(), other.health.last_reply()))
     }
 
-    /// Abandons the connections that lead to a former server, even if that server still replies (C5).
+    /// Abandons the connections to an old server, even if that server is still responding (C5).
     fn abandon(&self, is_former: impl Fn(&Connection) -> bool) {
         for (_, runtime) in self.all() {
             if let Some(former) = runtime.take_former(&is_former) {
-                // Wakes the requests in flight, whose wakers may be the user's code.
+                // This wakes the requests in flight, and their wakers may run user code.
                 catch_panic(|| former.health.set_abandoned("it is no longer the master"));
             }
         }
         catch_panic(|| self.moves.send_replace(()));
-        // The new server may not have the keys of leases that were granted by the former one.
+        // The new server may be missing the keys of leases that the old one granted.
         self.connector.listener.pushes_missed(None);
     }
 
-    /// Abandons the other connections if a new one leads to another server (C6).
+    /// Abandons the other connections if the newest one goes to a different server (C6).
     ///
-    /// The result can be wrong for a long time: a service may count its subscribers differently from
-    /// Redis, and name servers may contradict each other. So the pauses between such replacements grow.
+    /// The check can keep giving the wrong answer, because a hosted service may count subscribers
+    /// differently from Redis, and DNS servers may disagree with each other. We therefore back off
+    /// between replacements.
     async fn check_same_server(this: Weak<Self>, newest: Weak<Connection>) {
         let Some(pause) = this.upgrade().map(|this| *this.check_pause.lock()) else {
             return;
@@ -416,14 +428,13 @@ impl Connections {
         }
     }
 
-    /// Finds out whether a new connection leads to the server of another runtime's connection.
+    /// Checks whether a new connection goes to the same server as another runtime's connection.
     ///
-    /// The new connection publishes a message to the other connection's channel, and the server replies
-    /// whether a client received the message. Nothing is sent over the other connection, because it may
-    /// lead to a former server that hangs.
+    /// The new connection publishes to the other connection's channel, and the server reports
+    /// whether any client received the message. Nothing is sent on the other connection, because it
+    /// may go to an old server that has hung.
     async fn compare_servers(&self, newest: &Connection) -> Comparison {
-        // A cluster's connections are not compared: its servers redirect, and the slot of a channel can
-        // move.
+        // Skip cluster connections. Cluster nodes redirect requests, and a channel's slot can move.
         let is_comparable =
             |other: &Arc<Connection>| other.gets_grants && !other.channel.contains('{');
         let Some(other) = self.latest_other(is_comparable) else {
@@ -435,13 +446,14 @@ impl Connections {
             Some(false) => {}
             None => return Comparison::Unknown,
         }
-        // Some services do not count subscribers as Redis does. So "no receiver" proves nothing unless
-        // the new connection is counted on its own channel.
+        // Some services count subscribers differently from Redis, so "no receivers" proves nothing
+        // unless the new connection is counted on its own channel.
         if newest.shares_server_with(newest, deadline).await != Some(true) {
             return Comparison::Unknown;
         }
-        // A host name can also lead to replicas, or still to a former master. If the user may not ask
-        // for the role, the fault is permanent, and the new server counts as a master.
+        // A host name can also point to a replica, or still point to an old master. If the user is
+        // not allowed to query the role, the fault is permanent, and we assume that the new server
+        // is a master.
         match role::ensure_master(newest, deadline).await {
             Err(fault) if !fault.permanent => Comparison::Unknown,
             _ => Comparison::AnotherMaster,
@@ -449,7 +461,7 @@ impl Connections {
     }
 }
 
-/// Where a new connection leads, compared with the others (C6).
+/// How a new connection's server compares with the server of the other connections (C6).
 enum Comparison {
     SameServer,
     AnotherMaster,

@@ -1,4 +1,4 @@
-//! Opens one runtime's connection, and replaces it.
+//! Opens and replaces the connection of a single runtime.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,16 +15,17 @@ use crate::backend::redis::pool::reconnect::{
 use crate::error::Fault;
 use crate::util::panic::catch_panic;
 
-/// How long a provisional connection is used before the next attempt to open a better one.
+/// How long a provisional connection is used before we try to open a better one.
 const PROVISIONAL_LIFETIME: Duration = Duration::from_secs(60);
-/// How often to open a connection that may lead to the successor of a master without replicas (C7), log
-/// in with the permissions that the present one lacks, or replace one that is overdue (C8).
+/// How often to reconnect while the current connection is suspect. That is the case if its master
+/// has no replicas and may have been replaced (C7), if its login lacks a permission, or if a reply
+/// is overdue (C8).
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// For a connection that works, but may have to be replaced: the time from the last opening to the
-/// next. `None` if a new connection would be no better.
+/// Returns the interval at which to try replacing a working connection, or `None` if a new
+/// connection would be no better.
 pub(super) fn reopen_after(connection: &Connection, connector: &Connector) -> Option<Duration> {
-    // Sentinels and clusters announce a successor under its own address.
+    // Sentinel and Cluster announce the new master's address, so there is no need to poll for it.
     let health = &connection.health;
     let may_have_moved = health.may_be_deposed() && !connector.is_announced();
     if may_have_moved || health.has_outdated_login() || health.is_overdue() {
@@ -43,37 +44,38 @@ pub(super) struct RuntimeConnection {
 #[derive(Default)]
 struct State {
     current: Option<Arc<Connection>>,
-    /// The outcome of the last opening, or of the one in progress.
+    /// The result of the current or most recent connection attempt.
     opening: Option<Opening>,
     backoff: ReconnectBackoff,
     disconnects: DisconnectCounter,
 }
 
-/// Receives the outcome of an opening, which is `None` while the opening is under way.
+/// Receives the result of a connection attempt. The value is `None` while it is in progress.
 pub(super) type Opening = watch::Receiver<Option<Result<Arc<Connection>, Fault>>>;
 
-/// What a caller that needs a connection gets.
+/// The result of asking for a connection.
 pub(super) enum Found {
     Connection(Arc<Connection>),
     /// A connection is being opened.
     Opening(Opening),
-    /// No connection may be opened before this instant (C3); the fault says why one is needed.
+    /// The reconnect backoff lasts until this instant (C3). The fault explains why there is no
+    /// connection.
     TooEarly(Instant, Fault),
 }
 
 impl RuntimeConnection {
-    /// The connection, unless it is broken.
+    /// Returns the connection, unless it is broken.
     pub(super) fn usable(&self) -> Option<Arc<Connection>> {
         self.state.lock().usable()
     }
 
-    /// Removes the connection. It closes when its last request has ended.
+    /// Removes the connection. It closes once its outstanding requests have finished.
     pub(super) fn take(&self) -> Option<Arc<Connection>> {
         self.state.lock().take_if(|_| true)
     }
 
-    /// Removes the connection if it leads to a former server: its requests have to be abandoned (C5).
-    /// The next opening is not delayed.
+    /// Removes the connection if it goes to an old server, and resets the reconnect backoff. The
+    /// caller must abandon the requests on the returned connection (C5).
     pub(super) fn take_former(
         &self,
         is_former: impl FnOnce(&Connection) -> bool,
@@ -83,8 +85,8 @@ impl RuntimeConnection {
         state.take_if(is_former)
     }
 
-    /// Returns the connection, or what a caller that needs one has to wait for. Calls `begin_opening`
-    /// if a connection is needed and may be opened now (C2, C3).
+    /// Returns the connection, or what the caller has to wait for. Calls `begin_opening` if a new
+    /// connection is needed, none is being opened, and the backoff has elapsed (C2, C3).
     pub(super) fn find(
         &self,
         connector: &Connector,
@@ -113,12 +115,12 @@ impl RuntimeConnection {
             state.opening = Some(opening.clone());
             Found::Opening(opening)
         };
-        // A connection that is due for replacement is used until the new one is open.
+        // Keep using a connection that is due for replacement until the new one is open.
         usable.map_or(found, Found::Connection)
     }
 
     /// Opens a connection and replaces the previous one, unless the new one is no better (C7, C8).
-    /// Starts again if the server is replaced during the opening.
+    /// Starts over if the server is replaced while connecting.
     pub(super) async fn open(
         &self,
         connector: &Connector,
@@ -148,7 +150,7 @@ impl RuntimeConnection {
                     && former.health.is_overdue()
                     && !former.is_broken()
                 {
-                    // Wakes the requests in flight, whose wakers may be the user's code.
+                    // This wakes the requests in flight, and their wakers may run user code.
                     let why = "no answer over a connection that was idle";
                     catch_panic(|| former.health.set_abandoned(why));
                 }
@@ -157,9 +159,12 @@ impl RuntimeConnection {
         }
     }
 
-    /// Returns the current connection if its late reply has come (C8), or if its master has no replicas and
-    /// the `new` one leads to the same server (C7). Switching would do harm: on the new connection, an
-    /// acquire could overtake the release of its last attempt, and find the lock taken (P13).
+    /// Returns the current connection if it should be kept instead of `new`. That is the case if
+    /// its overdue reply has arrived (C8), or if its master has no replicas and `new` goes to the
+    /// same server (C7).
+    ///
+    /// Switching needlessly would be harmful. An acquire on the new connection could overtake the
+    /// release of its previous attempt, and wrongly find the lock taken (P13).
     async fn keep_beside(
         &self,
         new: &Connection,
@@ -190,12 +195,12 @@ impl State {
 
     fn take_if(&mut self, predicate: impl FnOnce(&Connection) -> bool) -> Option<Arc<Connection>> {
         let taken = self.current.take_if(|own| predicate(own))?;
-        // The outcome of the last opening holds the connection too, and would keep it open.
+        // The result of the last attempt also holds the connection, and would keep it open.
         self.opening.take_if(|opening| !is_under_way(opening));
         Some(taken)
     }
 
-    /// Why there is no connection.
+    /// Returns the fault that explains why there is no connection.
     fn last_fault(&self, server: &Arc<str>) -> Fault {
         if let Some(opening) = &self.opening
             && let Some(Err(fault)) = &*opening.borrow()
@@ -209,6 +214,6 @@ impl State {
 }
 
 fn is_under_way(opening: &Opening) -> bool {
-    // The sender is dropped if the task of the opening has ended without an outcome.
+    // The sender is dropped if the connecting task ended without a result.
     opening.borrow().is_none() && opening.has_changed().is_ok()
 }

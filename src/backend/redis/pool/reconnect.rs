@@ -1,4 +1,4 @@
-//! Limits how quickly connections are opened one after another, and warns if they keep breaking.
+//! Applies backoff to reconnects, and warns if connections keep breaking.
 
 use std::time::Duration;
 
@@ -10,35 +10,35 @@ use crate::util::backoff::Backoff;
 
 const FIRST_RECONNECT_PAUSE: Duration = Duration::from_millis(10);
 const MAX_RECONNECT_PAUSE: Duration = Duration::from_millis(500);
-/// A caller pauses for at most half of its timeout, so that a lease that ends soon can still be
-/// renewed. This is the lower bound of that limit.
+/// A caller backs off for at most half of its timeout, so that a lease that is about to expire can
+/// still be renewed. That cap is never lower than this.
 const URGENT_PAUSE: Duration = Duration::from_millis(50);
-/// After this long without an opening, the next one is not delayed.
+/// The backoff resets after this long without a connection attempt.
 const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(1);
 
-/// How many disconnects in a row cause a warning.
+/// The number of consecutive disconnects that triggers a warning.
 const DISCONNECTS_TO_WARN: u32 = 5;
-/// Disconnects this far apart are unrelated.
+/// Disconnects that are this far apart are considered unrelated.
 const DISCONNECT_RESET_AFTER: Duration = Duration::from_secs(60);
 
-/// Spaces out the openings of connections (C3).
+/// Spaces out connection attempts (C3).
 ///
-/// Connections can end in many ways: the server closes them, refuses requests as a replica, or
-/// drops them under load. In each case, the next opening follows soon. So pauses are counted from
-/// one opening to the next, and grow while the openings are closer than [`BACKOFF_RESET_AFTER`],
-/// whatever happened to the connections in between.
+/// A connection can end in many ways: the server may close it, reject its requests after becoming a
+/// replica, or drop it under load. All of these lead to a quick reconnect. The delay is therefore
+/// measured from one attempt to the next, and it keeps growing while attempts are less than
+/// [`BACKOFF_RESET_AFTER`] apart, no matter what happened to the connections in between.
 #[derive(Default)]
 pub(super) struct ReconnectBackoff {
     pauses: Option<Backoff>,
-    /// When the last opening began.
+    /// When the last attempt started.
     last: Option<Instant>,
-    /// The pause from the last opening to the next.
+    /// The delay between the last attempt and the next.
     pause: Duration,
 }
 
 impl ReconnectBackoff {
-    /// Returns the end of the pause, or `None` if a connection may be opened now. A short `timeout` of
-    /// the caller's request shortens the pause.
+    /// Returns when the backoff ends, or `None` if a connection may be opened now. The delay is
+    /// shortened if the caller's request has a short `timeout`.
     pub(super) fn paused_until(&self, now: Instant, timeout: Duration) -> Option<Instant> {
         let pause = self.pause.min(URGENT_PAUSE.max(timeout / 2));
         let end = self.last? + pause;
@@ -49,7 +49,7 @@ impl ReconnectBackoff {
         self.last.is_none_or(|last| now >= last + time)
     }
 
-    /// Records that an opening begins.
+    /// Records the start of a connection attempt.
     pub(super) fn begin(&mut self, now: Instant) {
         if self.had_no_opening_for(now, BACKOFF_RESET_AFTER) {
             self.pauses = None;
@@ -62,7 +62,7 @@ impl ReconnectBackoff {
     }
 }
 
-/// Counts the connections of a runtime that were lost in close succession.
+/// Counts how many of a runtime's connections were lost in quick succession.
 #[derive(Default)]
 pub(super) struct DisconnectCounter {
     first: Option<Instant>,
@@ -71,8 +71,8 @@ pub(super) struct DisconnectCounter {
 }
 
 impl DisconnectCounter {
-    /// Counts a disconnect. On the fifth in a row ([`DISCONNECTS_TO_WARN`]), returns the time since the
-    /// first.
+    /// Counts a disconnect. When the count reaches [`DISCONNECTS_TO_WARN`], returns the time since
+    /// the first one.
     pub(super) fn add(&mut self, now: Instant) -> Option<Duration> {
         if self
             .last
@@ -87,7 +87,8 @@ impl DisconnectCounter {
     }
 }
 
-/// Warns that [`DISCONNECTS_TO_WARN`] connections were lost within `time`. `fault` broke the last one.
+/// Warns that [`DISCONNECTS_TO_WARN`] connections were lost within `time`. `fault` is what broke
+/// the last one.
 pub(super) fn report_disconnects(time: Duration, fault: Fault) {
     emit(move || {
         event!(
@@ -108,7 +109,7 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    /// How many openings a caller gets in `time` that asks again and again.
+    /// Counts the connection attempts allowed within `time` for a caller that retries constantly.
     fn openings(pace: &mut ReconnectBackoff, time: Duration, timeout: Duration) -> usize {
         let begin = Instant::now();
         let step = Duration::from_millis(1);

@@ -1,12 +1,14 @@
-//! Finds out, for each new connection, when its server may begin to grant locks (P15).
+//! Determines, for each new connection, when its server may start granting locks (P15).
 //!
-//! A server that has restarted may have lost keys whose holders still count their leases. Each of these
-//! leases ends within a TTL of the end of the former process, so the server is safe once it has been up
-//! for the longest TTL. A connection does not outlive its server, so one `INFO` is enough.
+//! A restarted server may have lost keys whose holders still consider their leases valid. All of
+//! those leases expire within one TTL of the old process exiting, so the server is safe to use once
+//! it has been up for the longest TTL. A restart closes the connection, so one `INFO` per
+//! connection is enough.
 //!
-//! `Server::ensure_may_send` holds the requests back. No grant is published to a waiter meanwhile, even
-//! if the queue came back with a snapshot: a grant goes to the channel of the connection that brought the
-//! heartbeat, and the new connections have brought none.
+//! `Server::ensure_may_send` blocks requests during the grace period. Waiters cannot receive grants
+//! during that time either, even if the queue was restored from a snapshot. A grant is published to
+//! the channel of the connection that sent the heartbeat, and the new connections have not sent
+//! any.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -23,15 +25,15 @@ use crate::error::Fault;
 use crate::telemetry::events::{emit, event};
 use crate::types::options::margin;
 
-/// Redis subtracts two readings of its clock in whole seconds, so the uptime can be this much too long.
+/// Redis computes its uptime from two timestamps in whole seconds, so it can be this much too high.
 const UPTIME_RESOLUTION: Duration = Duration::from_secs(1);
 
-/// The setting `restart_grace` of a locker.
+/// A locker's `restart_grace` setting.
 pub(crate) struct RestartGrace {
     longest_ttl: Duration,
     /// Whether any server has reported its uptime.
     has_read_uptime: AtomicBool,
-    /// For each server, the `run_id` of the last process whose grace was logged.
+    /// For each server, the `run_id` of the last process whose grace period was logged.
     reported: Mutex<HashMap<Arc<str>, Option<String>>>,
 }
 
@@ -44,7 +46,7 @@ impl RestartGrace {
         })
     }
 
-    /// Returns when the grace of the connection's server ends: now, if it is over.
+    /// Returns when the server's grace period ends, or the current time if it has already ended.
     pub(super) async fn fetch_end(
         &self,
         connection: &Connection,
@@ -57,7 +59,7 @@ impl RestartGrace {
         };
         self.has_read_uptime.store(true, Ordering::Relaxed);
         let remaining = remaining_grace(self.longest_ttl, uptime);
-        // Counted from the reply, because the server read its clock before that.
+        // Count from the reply, because the server read its clock at some point before that.
         let end = Instant::now() + remaining;
         if !remaining.is_zero() {
             self.report(connection.server(), info.get("run_id"), remaining);
@@ -70,9 +72,9 @@ impl RestartGrace {
         connection: &Connection,
         deadline: Instant,
     ) -> Result<InfoDict, Fault> {
-        // Some proxies close the connection on a command that they do not know. A server that crashes,
-        // or a proxy whose server is down, looks the same. But then either an uptime was read before,
-        // or this ping fails too.
+        // Some proxies close the connection on an unknown command. That looks the same as a server
+        // that crashed, or a proxy whose server is down. In those cases, however, either we have
+        // read an uptime before or this ping fails too.
         let may_lack_info =
             !connection.speaks_resp3 && !self.has_read_uptime.load(Ordering::Relaxed);
         if may_lack_info {
@@ -94,7 +96,7 @@ impl RestartGrace {
         }
     }
 
-    /// Logs the grace of a server, once for each of its restarts.
+    /// Logs a server's grace period, once per restart.
     fn report(&self, server: &Arc<str>, run_id: Option<String>, remaining: Duration) {
         let server = Arc::clone(server);
         let last = self
@@ -115,8 +117,8 @@ impl RestartGrace {
     }
 }
 
-/// The remaining grace of a server with this uptime, in seconds. The uptime is negative if the server's
-/// clock was set back.
+/// Returns the remaining grace period for a server that has been up for `uptime` seconds. The
+/// uptime can be negative if the server's clock was set back.
 fn remaining_grace(longest_ttl: Duration, uptime: i64) -> Duration {
     let uptime = Duration::from_secs(u64::try_from(uptime).unwrap_or(0));
     let shortest_uptime = uptime.saturating_sub(UPTIME_RESOLUTION);

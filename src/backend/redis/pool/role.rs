@@ -1,4 +1,4 @@
-//! Finds out whether a server is a master, or a sentinel.
+//! Checks whether a server is a master or a sentinel.
 
 use redis::{InfoDict, Value};
 use tokio::time::Instant;
@@ -7,8 +7,8 @@ use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::error_class::is_forbidden;
 use crate::error::{Fault, RefusalReason};
 
-/// Fails with a temporary fault if the server is not a master. A replica replies to reads, but its data
-/// can be out of date (P13).
+/// Returns a temporary fault if the server is not a master. A replica would answer reads, but its
+/// stale data could make a held lock look lost (P13).
 pub(super) async fn ensure_master(connection: &Connection, deadline: Instant) -> Result<(), Fault> {
     let is_master = match connection.request(&redis::cmd("ROLE"), deadline).await {
         Ok(reply) => names_role(&reply, "master"),
@@ -21,8 +21,8 @@ pub(super) async fn ensure_master(connection: &Connection, deadline: Instant) ->
     Ok(())
 }
 
-/// Fails if the server is a sentinel. A sentinel lacks most commands, and "unknown command" would not
-/// tell the user why.
+/// Fails if the server is a sentinel. Sentinels lack most commands, and an "unknown command" error
+/// would not tell the user what is wrong.
 pub(crate) async fn refuse_sentinel(
     connection: &Connection,
     deadline: Instant,
@@ -38,7 +38,7 @@ pub(crate) async fn refuse_sentinel(
         .because(RefusalReason::WrongUrl))
 }
 
-/// Whether a reply to `ROLE` names this role.
+/// Returns `true` if a `ROLE` reply reports the given role.
 fn names_role(reply: &Value, role: &str) -> bool {
     let Value::Array(fields) = reply else {
         return false;
@@ -46,7 +46,7 @@ fn names_role(reply: &Value, role: &str) -> bool {
     matches!(fields.first(), Some(Value::BulkString(name)) if name == role.as_bytes())
 }
 
-/// Finds out by `INFO` whether the server is a master, for a user who may not run `ROLE`.
+/// Uses `INFO` to check whether the server is a master, for users that cannot run `ROLE`.
 async fn is_master_by_info(connection: &Connection, deadline: Instant) -> Result<bool, Fault> {
     let mut info = redis::cmd("INFO");
     info.arg("replication");

@@ -1,10 +1,12 @@
-//! Finds out whether the scheme of a URL is wrong: TLS for a server without it, or the reverse.
+//! Detects a URL with the wrong scheme: TLS for a plaintext server, or vice versa.
 //!
-//! A server with TLS closes the connection when it gets plain text. One without TLS takes the handshake
-//! for the beginning of a line, and waits for the rest. Both look like an outage, and no retry
-//! helps. So a server that was never reached is also tried with the other protocol, over a separate
-//! connection. Only a reply counts as proof, and a server that was reached before is not tried,
-//! because then the scheme is right (P13).
+//! A TLS server closes the connection when it receives plaintext. A plaintext server treats a TLS
+//! handshake as the start of a line, and waits for the rest. Both look like an outage, but retrying
+//! will never help.
+//!
+//! If we have never reached a server, we therefore also probe it with the other protocol on a
+//! separate connection. Only a reply counts as proof of a wrong scheme. A server that we have
+//! reached before is not probed, because its scheme is known to be right (P13).
 
 use std::future::pending;
 use std::io;
@@ -20,11 +22,12 @@ use crate::backend::redis::connection::error_class::is_not_understood;
 use crate::error::{Fault, RefusalReason};
 use crate::util::dns::addresses_of;
 
-/// The scheme is checked if an opening takes longer than this, or than half of its timeout.
+/// The scheme is checked if connecting takes longer than this or half the timeout, whichever is
+/// shorter.
 const SLOW_OPENING: Duration = Duration::from_millis(500);
-/// The header of a TLS record of 257 bytes, and that of a `ClientHello` of 16 MB.
+/// The header of a 257-byte TLS record, followed by the header of a 16 MB `ClientHello`.
 const OVERSIZED_HELLO: [u8; 9] = [0x16, 3, 1, 1, 1, 1, 0xff, 0xff, 0xff];
-/// The bytes that complete that record.
+/// The number of bytes needed to complete that record.
 const PADDING: usize = 253;
 /// The first byte of a TLS alert.
 const ALERT: u8 = 0x15;
@@ -35,8 +38,8 @@ const SPEAKS_PLAIN_TEXT: &str = "the server answers in plain text, without TLS: 
                                  begin with redis:// rather than rediss://?";
 const NOT_REDIS: &str = "the server does not answer as Redis does: is it the right port?";
 
-/// Awaits an opening to a server that was never reached. If the opening fails or hangs because the
-/// scheme is wrong, returns a fault that names the right scheme.
+/// Waits for a connection attempt to a server that has never been reached. If the attempt fails or
+/// hangs because the scheme is wrong, returns a fault that suggests the right one.
 pub(crate) async fn check<T>(
     server: &Arc<str>,
     address: &ConnectionAddr,
@@ -66,7 +69,8 @@ pub(crate) async fn check<T>(
     }
 }
 
-/// Tries the other protocol. Returns what is wrong with the URL, if the server's reply proves a mistake.
+/// Probes with the other protocol. If the reply proves that the URL is wrong, returns a description
+/// of the mistake.
 async fn find_mistake(address: &ConnectionAddr) -> Option<&'static str> {
     match address {
         ConnectionAddr::Tcp(host, port) => {
@@ -77,16 +81,17 @@ async fn find_mistake(address: &ConnectionAddr) -> Option<&'static str> {
         }
         ConnectionAddr::TcpTls { host, port, .. } => {
             let reply = first_bytes_of_reply(host, *port, b"PING\r\n").await.ok()?;
-            // A pong, or an error: the server may require a password, or have too many clients.
+            // Accept an error as well as `PONG`, since the server may require a password or have
+            // too many clients.
             matches!(&reply, b"+P" | b"-N" | b"-D" | b"-E").then_some(SPEAKS_PLAIN_TEXT)
         }
         _ => None,
     }
 }
 
-/// A request that both kinds of server refuse at once: a server with TLS sends an alert, and one
-/// without TLS reports an unknown command. Redis finds no end of a line behind a zero byte, so the
-/// request contains none.
+/// Builds a request that both kinds of server reject immediately. A TLS server sends an alert, and
+/// a plaintext server reports an unknown command. The request contains no zero bytes, because Redis
+/// would not see a line ending after one.
 fn bad_handshake() -> Vec<u8> {
     [&OVERSIZED_HELLO[..], &[b' '; PADDING - 2], b"\r\n"].concat()
 }
@@ -100,7 +105,7 @@ async fn first_bytes_of_reply(host: &str, port: u16, request: &[u8]) -> io::Resu
     Ok(reply)
 }
 
-/// Makes the fault for a mistake in the URL. `symptom` is how the opening failed.
+/// Creates the fault for a mistake in the URL. `symptom` describes how connecting failed.
 fn refusal(server: &Arc<str>, mistake: &'static str, symptom: String) -> Fault {
     let error = RedisError::from((ErrorKind::InvalidClientConfig, mistake, symptom));
     Fault::permanent(server, error).because(RefusalReason::WrongUrl)

@@ -1,4 +1,4 @@
-//! Provides the settings that connections are opened with.
+//! The settings used to open connections.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,22 +14,22 @@ use crate::config::provider::Provider;
 use crate::config::tls::Tls;
 use crate::error::{Cause, Fault};
 
-/// The settings that all connections of a locker share.
+/// The settings shared by all of a locker's connections.
 #[derive(Clone)]
 pub(crate) struct OpeningOptions {
-    /// The timeout of a command. Opening a connection may take longer.
+    /// The timeout for a command. Opening a connection may take longer.
     pub(crate) command_timeout: Duration,
     /// Provides the credentials. If set, the credentials in the URL are not used.
     pub(crate) credentials: Option<Provider<Credentials>>,
     pub(crate) tls: Arc<Tls>,
-    /// Applied to the addresses that a cluster or sentinels announce.
+    /// Applied to addresses announced by a cluster or by Sentinel.
     pub(crate) address_map: Option<AddressMap>,
     pub(crate) restart_grace: Option<Arc<RestartGrace>>,
     pub(crate) required_replicas: Option<RequiredReplicas>,
 }
 
 impl OpeningOptions {
-    /// Returns the given settings with the current credentials.
+    /// Returns a copy of the given settings with the current credentials.
     pub(super) async fn with_credentials(
         &self,
         given: &RedisConnectionInfo,
@@ -43,7 +43,7 @@ impl OpeningOptions {
             await_provider(provider.get(), server, deadline, "no credentials in time");
         let credentials = credentials.await?;
         let settings = given.clone().set_password(&credentials.password);
-        // redis-rs can replace a user name, but not remove it. `default` means the same as no name.
+        // redis-rs can replace a user name but not remove it. `default` is equivalent to no name.
         let default = given.username().map(|_| "default");
         Ok(match credentials.user.as_deref().or(default) {
             Some(name) => settings.set_username(name),
@@ -67,8 +67,8 @@ impl OpeningOptions {
     }
 }
 
-/// Awaits what a provider of the user returns, such as credentials. `timeout_message` is the cause of
-/// the fault if the deadline passes first.
+/// Waits for a user-supplied provider, such as the credentials provider. If the deadline passes
+/// first, fails with `timeout_message`.
 pub(super) async fn await_provider<T>(
     provided: impl Future<Output = Result<T, Cause>>,
     server: &Arc<str>,

@@ -1,4 +1,4 @@
-//! Asks the server to send pushes over a new connection, about changed keys and about grants.
+//! Enables pushes on a new connection, for key changes and for grants.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -16,8 +16,8 @@ use crate::backend::redis::pool::connector::{Connector, SubscribeOutcome, new_ch
 use crate::backend::timeout::timeout_past_pauses;
 use crate::error::Fault;
 
-/// How long after the reply to `PUBLISH` its message may arrive. Some servers deliver messages on another
-/// thread.
+/// How long a message may arrive after the reply to its `PUBLISH`. Some servers deliver messages on
+/// a separate thread.
 const MAX_MESSAGE_DELAY: Duration = Duration::from_millis(500);
 
 /// When a connection publishes the test message to its own channel.
@@ -32,18 +32,20 @@ pub(super) enum Publish {
     IfConfirmed,
 }
 
-/// The channel on which grants reach a connection.
+/// The channel on which a connection receives grants.
 struct GrantChannel {
     name: String,
     subscription: SubscribeOutcome,
-    /// Whether a later opening may get a better channel, because this channel's slot has left the
-    /// server, or because the server was out of memory.
+    /// Whether reconnecting later might give a better channel, because this channel's slot has
+    /// moved to another server, or because the server was out of memory.
     is_provisional: bool,
 }
 
 impl Connector {
-    /// Asks for notifications of changes and of grants, in one round trip if possible. After
-    /// [`SubscribeOutcome::Dropped`] the connection is unusable, and later ones do not subscribe.
+    /// Enables notifications for key changes and grants, in a single round trip if possible.
+    ///
+    /// If this returns [`SubscribeOutcome::Dropped`], the connection is unusable, and later
+    /// connections will not subscribe.
     pub(super) async fn enable_pushes(
         &self,
         connection: &mut Connection,
@@ -67,9 +69,9 @@ impl Connector {
         Ok(grants.subscription)
     }
 
-    /// Asks the server for a notification when a key changes that was read over the connection after a
-    /// `CLIENT CACHING YES`. Also tries that command once, because the user may not be allowed to
-    /// run it. Returns whether the server will send such notifications.
+    /// Enables client tracking for keys that are read after `CLIENT CACHING YES`. This also sends
+    /// that command once, to check that the user is allowed to run it. Returns `true` if the server
+    /// will send invalidations.
     async fn track(&self, connection: &Connection, deadline: Instant) -> Result<bool, Fault> {
         let send_client = async |words: &[&str]| {
             let mut command = redis::cmd("CLIENT");
@@ -107,8 +109,8 @@ impl Connector {
             return Ok(grants);
         }
         if grants.name.contains('{') {
-            // The channel is useless if the clients that release locks may not publish to it. They
-            // usually have the same permissions as this user, so this user tries.
+            // The channel is useless if the clients that release locks cannot publish to it. They
+            // usually have the same permissions as we do, so try publishing ourselves.
             let mut publish = redis::cmd("SPUBLISH");
             publish.arg(&grants.name).arg("");
             let published = connection.send(&publish, deadline).await;
@@ -120,7 +122,7 @@ impl Connector {
                     return Ok(grants);
                 }
             }
-            // Redis before version 7 has only channels of the whole cluster.
+            // Fall back to a cluster-wide channel, which is the only kind before Redis 7.
             grants.name = new_channel();
         }
         let commands = ["SUBSCRIBE", "PUBLISH"];
@@ -134,16 +136,18 @@ impl Connector {
         Ok(grants)
     }
 
-    /// Subscribes, makes sure that the confirmation and a message both arrive as pushes, and records the
-    /// outcome in `grants`.
+    /// Subscribes, checks that both the confirmation and a test message arrive as pushes, and
+    /// records the outcome in `grants`.
     ///
-    /// redis-rs matches replies to requests by their order, so one too few or too many would give a caller
-    /// the grant of another (P1). That cannot be noticed in time later, and is therefore tried out before
-    /// the connection is used:
+    /// redis-rs matches replies to requests by order, so one missing or extra reply could hand a
+    /// caller another caller's grant and break mutual exclusion (P1). We could not detect that in
+    /// time later on, so we test for it before the connection is used:
     ///
-    /// * If the confirmation is dropped, the subscription gets the reply to the `HELLO` behind it. `HELLO`
-    ///   needs no permissions, and has succeeded before.
-    /// * If messages come as plain arrays, as from Kvrocks, the one that is published here is no push.
+    /// - If the confirmation is dropped, the subscribe command receives the reply to the `HELLO`
+    ///   that follows it. We use `HELLO` because it needs no permissions and has already succeeded
+    ///   once.
+    /// - If messages arrive as plain arrays, as they do from Kvrocks, the test message never shows
+    ///   up as a push.
     async fn try_to_subscribe(
         &self,
         [subscribe, publish]: [&str; 2],
@@ -184,17 +188,17 @@ impl Connector {
                 grants.subscription = SubscribeOutcome::Confirmed;
             }
             Some(_) => grants.subscription = SubscribeOutcome::Dropped,
-            // Other users may be allowed to publish, so they must not learn the name of the subscription.
+            // Other users may be allowed to publish, so don't reveal the name we subscribed to.
             None => grants.name = new_channel(),
         }
         Ok(())
     }
 
-    /// The reply to a command about the channel. `None` if the server refuses the command.
+    /// Returns the reply to a pub/sub command, or `None` if the server refused it.
     ///
-    /// A refusal can mean that the slot of the channel is no longer on this server: then a later opening
-    /// chooses another channel. This opening must not fail: the new slot map may have to be read over
-    /// its connection.
+    /// A refusal can mean that the channel's slot has moved to another server, in which case a
+    /// later connection will choose a different channel. The current connection must still open
+    /// successfully, because it may be needed to fetch the new slot map.
     fn unless_refused(
         &self,
         reply: Result<Value, Failure>,
@@ -202,8 +206,8 @@ impl Connector {
     ) -> Result<Option<Value>, Fault> {
         match reply {
             Ok(reply) => return Ok(Some(reply)),
-            // From 8.8 on, Redis refuses this when it is out of memory. It still renews and releases
-            // locks, so the opening goes on.
+            // Redis 8.8 and later refuse this when out of memory. The server can still renew and
+            // release locks, so keep the connection.
             Err(Failure::Fault(fault)) if is_out_of_memory(&fault) => {
                 grants.is_provisional = true;
             }
@@ -218,7 +222,7 @@ impl Connector {
     }
 }
 
-/// Whether the message that was just published to a connection arrives as a push.
+/// Returns `true` if the message just published to the connection's channel arrives as a push.
 async fn gets_message(connection: &Connection) -> bool {
     let message = connection.health.first_message.wait();
     let deadline = Instant::now() + MAX_MESSAGE_DELAY;
