@@ -42,6 +42,8 @@ pub struct Launch {
     pub(crate) arguments: Vec<String>,
     environment: Vec<(OsString, OsString)>,
     configuration: Option<String>,
+    /// The names and contents of files to create in the server's folder before its first start.
+    files: Vec<(&'static str, String)>,
     /// The configuration alone decides what the server keeps on disk.
     is_plain: bool,
     tls: Option<Tls>,
@@ -90,6 +92,12 @@ impl Launch {
         self
     }
 
+    /// Creates a file in the server's folder before its first start.
+    pub(crate) fn file(mut self, name: &'static str, contents: String) -> Self {
+        self.files.push((name, contents));
+        self
+    }
+
     /// Lets the server listen with TLS, too, on [`Server::tls_port`](crate::Server::tls_port); it reaches other servers
     /// (its master, a cluster's other nodes) with TLS then.
     #[must_use]
@@ -122,6 +130,9 @@ impl Launch {
     }
 
     pub(crate) fn configure(&self, folder: &Path) -> io::Result<()> {
+        for (name, contents) in &self.files {
+            fs::write(folder.join(name), contents)?;
+        }
         let Some(text) = &self.configuration else {
             return Ok(());
         };

@@ -1,6 +1,7 @@
 //! A Redis Cluster.
 
 mod moving;
+mod quick_start;
 mod view;
 
 use std::collections::HashSet;
@@ -69,7 +70,16 @@ impl Cluster {
         if kvrocks::is_selected() {
             return Self::of_kvrocks(options);
         }
-        Self::of(start_nodes(options), options.masters.into())
+        let (nodes, masters) = (start_nodes(options), usize::from(options.masters));
+        for (node, slots) in nodes.iter().zip(equal_shares(masters)) {
+            quick_start::promote(node, slots);
+        }
+        let cluster = Self::of(nodes, masters);
+        if options.full_coverage {
+            let masters = cluster.nodes[..masters].iter();
+            masters.for_each(quick_start::require_full_coverage);
+        }
+        cluster
     }
 
     fn of_kvrocks(options: &ClusterOptions) -> Self {
@@ -82,7 +92,11 @@ impl Cluster {
 
     /// Starts 3 masters with 2 replicas each, all [plain](Launch::plain) and with this configuration.
     pub fn plain(configuration: &str) -> Self {
-        Self::of(Launch::start_all(vec![plain_node(configuration); 9]), 3)
+        let nodes = Launch::start_all(vec![plain_node(configuration); 9]);
+        for (node, slots) in nodes.iter().zip(equal_shares(3)) {
+            node.own_slots(slots);
+        }
+        Self::of(nodes, 3)
     }
 
     fn of(nodes: Vec<Server>, masters: usize) -> Self {
@@ -236,20 +250,24 @@ impl Cluster {
         views.len() == 1 && views.iter().all(is_whole) && running.iter().all(is_in_order)
     }
 
-    /// Makes a cluster of nodes that do not know each other. By hand: redis-cli takes longer.
+    /// Joins separate nodes into a cluster, faster than redis-cli would. The first `masters` nodes
+    /// must already have their slots.
     fn found(&self, masters: usize) {
-        let (lowest, replicas) = self.nodes.split_at(masters);
-        for (node, slots) in lowest.iter().zip(equal_shares(masters)) {
-            node.own_slots(slots);
-        }
         for (number, node) in self.nodes.iter().enumerate() {
             let epoch = (number + 1).to_string();
             node.command::<()>(&["CLUSTER", "SET-CONFIG-EPOCH", &epoch]);
         }
         self.meet(0);
-        for (number, replica) in replicas.iter().enumerate() {
+        for (number, replica) in self.nodes[masters..].iter().enumerate() {
             let master = &self.ids[number % masters];
             replica.command::<()>(&["CLUSTER", "REPLICATE", master]);
+        }
+        // Nodes only learn each other's slots and roles from the next ping, which can take half of
+        // the node timeout. Meeting again makes them exchange a ping now.
+        for node in &self.nodes {
+            for other in self.nodes.iter().filter(|other| other.port != node.port) {
+                introduce(node, other);
+            }
         }
     }
 
@@ -257,8 +275,7 @@ impl Cluster {
     fn meet(&self, first: usize) {
         for (number, node) in self.nodes.iter().enumerate().skip(first) {
             for other in &self.nodes[..number] {
-                let port = other.known_port().to_string();
-                node.command::<()>(&["CLUSTER", "MEET", "127.0.0.1", &port]);
+                introduce(node, other);
             }
         }
         eventually_blocking("the nodes know each other", || {
@@ -276,6 +293,11 @@ fn equal_shares(masters: usize) -> impl Iterator<Item = RangeInclusive<u16>> {
         let slot = |slot: usize| u16::try_from(slot).expect("a slot");
         slot(number * share)..=slot(end - 1)
     })
+}
+
+fn introduce(node: &Server, other: &Server) {
+    let port = other.known_port().to_string();
+    node.command(&["CLUSTER", "MEET", "127.0.0.1", &port])
 }
 
 fn plain_node(configuration: &str) -> Launch {
@@ -300,5 +322,7 @@ fn start_nodes(options: &ClusterOptions) -> Vec<Server> {
         "0",
     ]);
     let count = options.masters * (1 + options.replicas);
-    Launch::start_all(vec![launch; usize::from(count)])
+    let mut launches = vec![quick_start::future_master(launch.clone()); options.masters.into()];
+    launches.resize(count.into(), launch);
+    Launch::start_all(launches)
 }
