@@ -1,4 +1,4 @@
-//! Simulates faults: requests fail or hang, and are not carried out.
+//! Simulates faults, in which requests fail or hang without being executed.
 
 use std::collections::VecDeque;
 use std::io;
@@ -9,22 +9,22 @@ use tokio::time::sleep;
 
 use crate::error::Fault;
 
-/// The name of the server in messages.
+/// The server name used in messages.
 pub(super) const NAME: &str = "memory";
 
 /// How a request fails.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum SimulatedFault {
-    /// At once, like a request over a broken connection.
+    /// The request fails immediately, as if the connection were broken.
     Fail,
-    /// After the timeout, like a request without a reply.
+    /// The request times out, as if the server never replied.
     Hang,
 }
 
-/// The faults that a test has asked for.
+/// The faults that a test has injected.
 #[derive(Debug, Default)]
 pub(super) struct Faults {
-    /// The faults of the next requests, in order, each with its count.
+    /// The faults for upcoming requests, in order, each with the number of requests it applies to.
     next: VecDeque<(SimulatedFault, usize)>,
     pub(super) is_outage: bool,
 }
@@ -36,7 +36,7 @@ impl Faults {
         }
     }
 
-    /// Takes the fault for the next request. `None` if that request is to succeed.
+    /// Takes the fault for the next request, or returns `None` if that request should succeed.
     pub(super) fn next(&mut self) -> Option<SimulatedFault> {
         if self.is_outage {
             return Some(SimulatedFault::Fail);
@@ -52,7 +52,7 @@ impl Faults {
 }
 
 impl SimulatedFault {
-    /// Fails like a request to a real server, with the same cause.
+    /// Fails with the same error that a request to a real server would produce.
     pub(super) async fn fail<T>(self, timeout: Duration) -> Result<T, Fault> {
         if let Self::Hang = self {
             sleep(timeout).await;

@@ -1,4 +1,4 @@
-//! Implements locks in the memory of this process, with the semantics of Redis.
+//! An in-memory backend with the same semantics as Redis.
 
 mod faults;
 mod store;
@@ -28,7 +28,7 @@ use crate::util::clock::Clock;
 
 pub(crate) use crate::backend::memory::faults::SimulatedFault;
 
-/// One store, for any number of lockers.
+/// An in-memory store that any number of lockers can share.
 #[derive(Debug)]
 pub(crate) struct Memory {
     clock: Clock,
@@ -39,9 +39,11 @@ pub(crate) struct Memory {
 struct MemoryState {
     store: Store,
     faults: Faults,
-    /// Each locker receives all notifications, and ignores the ones about unknown keys and claims.
+    /// Every locker receives all notifications, and ignores those for keys and claims it doesn't
+    /// know.
     lockers: Vec<Weak<dyn PushListener>>,
-    /// Whether any key was ever watched. Until then, acquires and releases cost no notification.
+    /// Whether any key has ever been watched. Until then, acquires and releases skip notifying
+    /// watchers.
     is_watched: bool,
 }
 
@@ -57,35 +59,35 @@ impl Memory {
         &self.clock
     }
 
-    /// Sends notifications to a locker from now on.
+    /// Registers a locker to receive notifications.
     pub(crate) fn add_locker(&self, locker: Weak<dyn PushListener>) {
         let mut state = self.state.lock();
         state.lockers.retain(|locker| locker.strong_count() > 0);
         state.lockers.push(locker);
     }
 
-    /// Makes the next `count` requests fail. They are not carried out.
+    /// Makes the next `count` requests fail without being executed.
     pub(crate) fn add_faults(&self, fault: SimulatedFault, count: usize) {
         self.state.lock().faults.add(fault, count);
     }
 
-    /// Begins or ends an outage. During an outage, all requests fail, and no locker is notified.
+    /// Starts or ends an outage. During an outage, all requests fail and no notifications are sent.
     pub(crate) fn set_outage(&self, is_outage: bool) {
         self.state.lock().faults.is_outage = is_outage;
         self.notify(|locker| locker.pushes_missed(None));
     }
 
-    /// Removes a key, as `DEL` does. Returns whether the key was held.
+    /// Removes a key, like `DEL`. Returns `true` if the lock was held.
     pub(crate) fn remove(&self, key: &Key) -> bool {
         self.with_key(self.state.lock(), key, |key| key.remove())
     }
 
-    /// Overwrites a key with a foreign value, as `SET` does. Returns whether the key was held.
+    /// Overwrites a key with a foreign value, like `SET`. Returns `true` if the lock was held.
     pub(crate) fn steal(&self, key: &Key) -> bool {
         self.with_key(self.state.lock(), key, |key| key.steal())
     }
 
-    /// Runs `step` on a key at once, unless a simulated fault is due for this request.
+    /// Runs `step` on a key immediately, unless this request is due to hit a simulated fault.
     fn request<'a, T: Send + 'a>(
         &self,
         key: &Key,
@@ -99,7 +101,7 @@ impl Memory {
         }
     }
 
-    /// Runs a step on a key, unlocks the `state`, and notifies the lockers of what the step changed.
+    /// Runs `step` on a key, unlocks `state`, and then notifies the lockers of any changes.
     fn with_key<T>(
         &self,
         mut state: MutexGuard<'_, MemoryState>,
@@ -120,7 +122,7 @@ impl Memory {
         result
     }
 
-    /// Sends a notification to each locker, except during an outage.
+    /// Sends a notification to every locker, unless there is an outage.
     fn notify(&self, notification: impl Fn(&dyn PushListener)) {
         let state = self.state.lock();
         if state.faults.is_outage {
@@ -162,7 +164,8 @@ impl Backend for Memory {
         self.request(&claim.key, timeout, |key| key.acquire(claim, fences.count))
     }
 
-    /// All keys share one counter, which has already reached every token that was granted.
+    /// There is nothing to raise. All keys share one counter, which is already at least as high as
+    /// every granted token.
     fn raise_all<'a>(
         &'a self,
         claims: &'a [Arc<Claim>],
@@ -172,7 +175,7 @@ impl Backend for Memory {
         Replies::singly(claims, |_| Box::pin(ready(Ok(true))))
     }
 
-    /// A request is carried out at once or never, so none is in doubt.
+    /// Requests are executed either immediately or not at all, so none is ever in doubt.
     fn disown(&self, _claim: &Arc<Claim>) -> Option<Vec<SentBehind>> {
         None
     }
@@ -210,8 +213,8 @@ impl Backend for Memory {
         fences: Fences,
         timeout: Duration,
     ) -> BackendFuture<'a, HeartbeatReply> {
-        // The heartbeat runs only when it is polled: the caller drops the future if the lock was
-        // granted meanwhile.
+        // Don't run the heartbeat until it is polled, because the caller drops the future if the
+        // lock has been granted in the meantime.
         Box::pin(async move {
             let heartbeat =
                 self.request(&claim.key, timeout, |key| key.enqueue(claim, fences.count));

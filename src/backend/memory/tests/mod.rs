@@ -33,7 +33,7 @@ struct Fixture {
     count: Mutex<u32>,
 }
 
-/// Polls a request once. The store in memory replies at the first poll.
+/// Polls a request once. The in-memory store always replies on the first poll.
 fn now<T>(reply: impl Future<Output = T>) -> T {
     let mut context = Context::from_waker(Waker::noop());
     match pin!(reply).poll(&mut context) {
@@ -80,7 +80,7 @@ impl Fixture {
         matches!(self.attempt(claim), Ok(Attempt::Granted { .. }))
     }
 
-    /// Acquires the lock, and returns the claim and its fencing number.
+    /// Acquires the lock, and returns the claim and its fencing token.
     fn held(&self, kind: Kind) -> (Arc<Claim>, u64) {
         let claim = self.claim(kind);
         match self.attempt(&claim) {
@@ -127,7 +127,7 @@ impl Fixture {
         now(self.memory.holders(&self.key, kind, 1000, NOW)).unwrap()
     }
 
-    /// The values of the holders.
+    /// Returns the values of the holders, sorted.
     fn values(&self, kind: Kind) -> Vec<String> {
         let holders = self.holders(kind).holders.into_iter();
         let mut values: Vec<_> = holders
@@ -143,7 +143,7 @@ impl Fixture {
         self.values(claims[0].kind) == values
     }
 
-    /// The values that were granted the lock since the last call, in order.
+    /// Returns the values that were granted the lock since the last call, in order.
     fn told(&self) -> Vec<String> {
         let told = std::mem::take(&mut *self.told.0.lock());
         told.into_iter().map(|grant| grant.value).collect()
@@ -200,7 +200,7 @@ fn a_reader_gets_the_number_of_the_last_writer() {
     let (reader, first) = f.held(Kind::Reader);
     f.release(&reader);
     let writer = f.claim(Kind::Writer);
-    // The writer reserves numbers for other holders of its process, and uses two of them.
+    // The writer reserves tokens for other holders in its process, and uses two of them.
     let many = Fences {
         first: 0,
         count: 100,
@@ -231,7 +231,7 @@ fn p8_a_number_is_given_back_once() {
     };
     writer.reserved.set(fences);
     now(f.memory.downgrade(&writer, NOW)).unwrap();
-    // Another key reserves the numbers that were given back.
+    // Another key reserves the tokens that were given back.
     let other = Fixture {
         key: Arc::new(Key::new("", "other".to_owned())),
         ..f
@@ -372,7 +372,7 @@ fn a_waiter_of_another_kind_is_not_let_in_beside_holders() {
     let reader = f.waiter(Kind::Reader);
     f.clock
         .advance(reader.waiter_ttl() - Duration::from_millis(1));
-    // The reader is granted the lock, and the grant expires. Then the key is that of a semaphore.
+    // The reader is granted the lock, the grant expires, and the key becomes a semaphore.
     now(f.memory.force_release(&f.key, Kind::Writer, NOW)).unwrap();
     f.assert_told(&[&reader]);
     assert_eq!(f.release(&writer), Freed::NotOurs);

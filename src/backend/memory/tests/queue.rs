@@ -25,7 +25,7 @@ fn permits_weigh_what_was_asked_for_and_each_is_judged_by_its_own_limit() {
     let three = f.holder(permits(3, 8));
     assert!(!f.is_granted(&f.claim(permits(1, 8))), "P1");
     assert!(f.is_granted(&f.claim(permits(1, 9))));
-    // A lower limit does not end the leases of the others.
+    // A lower limit does not end the existing leases.
     assert!(!f.is_granted(&f.claim(permits(1, 2))));
     let weights =
         |holders: Holders| -> Vec<_> { holders.holders.iter().map(|h| h.holds).collect() };
@@ -106,7 +106,7 @@ fn a_holder_whose_lease_is_over_does_not_count() {
     f.clock.advance(TTL / 4);
     assert!(matches!(f.renew(&live), LeaseStatus::Ours { .. }));
     f.clock.advance(TTL / 4);
-    // The renewal of one holder does not extend the lease of another.
+    // Renewing one holder's lease does not extend another's.
     assert!(f.is_held_by(&[&live]));
     let renewal = f.renew(&dead);
     assert!(
@@ -166,7 +166,7 @@ fn a_grant_lasts_for_the_rest_of_its_waiters_life_from_the_last_heartbeat() {
     };
     let check = || deadline(now(f.memory.check(slice::from_ref(&waiter), NOW).only()).unwrap());
     assert_eq!(check(), end);
-    // G2: the lease ends before the key expires.
+    // The waiter's lease must end before the key expires (G2).
     assert!(waiter.lease_of(&grant, f.clock.now()).unwrap() < end);
     // The waiter received the grant, and renews it for the full TTL.
     assert!(matches!(f.renew(&waiter), LeaseStatus::Ours { .. }));

@@ -18,7 +18,7 @@ use crate::util::clock::Moment;
 
 pub(crate) use crate::backend::redis::script::names::Script;
 
-/// The scripts that are called in the same way for mutexes and for shared locks.
+/// A set of scripts that have the same calling convention for mutexes and for shared locks.
 pub(crate) struct Family {
     /// How many of the keys in `Key::shared` the scripts take.
     pub(crate) keys: usize,
@@ -34,7 +34,7 @@ pub(crate) struct Family {
     pub(crate) retire: Script,
 }
 
-/// The scripts for a kind of lock.
+/// Returns the scripts for a kind of lock.
 pub(crate) fn family(kind: Kind) -> &'static Family {
     match kind {
         Kind::Mutex => &Family {
@@ -66,19 +66,20 @@ pub(crate) fn family(kind: Kind) -> &'static Family {
     }
 }
 
-/// Whether a server keeps locks by itself or as a member of a quorum. This decides which script
-/// acquires a lock.
+/// Whether a server manages locks on its own or as a member of a quorum. This determines which
+/// acquire script is used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ServerMode {
-    /// The server decides the fencing token.
+    /// The server chooses the fencing token.
     Standalone,
-    /// The server remembers which claim wrote the counter, so that the members can agree on the token.
+    /// The server records which claim wrote the counter, so that the members can agree on a token.
     Quorum,
 }
 
-/// The scripts with the settings of one locker. Each is assembled when it is first used.
+/// The scripts, specialized for one locker's settings. Each is assembled on first use.
 pub(crate) struct Scripts {
-    /// Part of the text, because an argument would cost the server time in each call.
+    /// Embedded in the source, because passing it as an argument would cost server time on every
+    /// call.
     counter_ttl: Duration,
     code: [OnceLock<Code>; NAMES.len()],
 }
@@ -101,32 +102,33 @@ impl Scripts {
     }
 }
 
-/// The text of a script, and the digest by which it can be called once the server knows it.
+/// A script's source, and the SHA-1 digest used to call it once the server has cached it.
 pub(crate) struct Code {
     text: String,
     digest: String,
 }
 
 impl Code {
-    /// The usual call, by digest.
+    /// Builds an `EVALSHA` command, which is the usual way to call a script.
     pub(crate) fn by_digest(&self, keys: &[&str], arguments: &[Argument], channel: &str) -> Cmd {
         call("EVALSHA", &self.digest, keys, arguments, channel)
     }
 
-    /// The call for a server that does not know the digest, as after a restart or a `SCRIPT FLUSH`. It
-    /// sends the text, so the server knows the script from then on.
+    /// Builds an `EVAL` command, for a server that has not cached the script, for example after a
+    /// restart or a `SCRIPT FLUSH`. This also adds the script to the server's cache.
     pub(crate) fn in_full(&self, keys: &[&str], arguments: &[Argument], channel: &str) -> Cmd {
         call("EVAL", &self.text, keys, arguments, channel)
     }
 }
 
-/// An argument of a call.
+/// An argument to a script.
 #[derive(Clone, Copy)]
 pub(crate) enum Argument<'a> {
     Bytes(&'a [u8]),
-    /// A key besides the keys of the lock. Keys must be the first arguments.
+    /// A key in addition to the lock's own keys. Keys must come before all other arguments.
     Key(&'a [u8]),
-    /// The channel of the connection over which the call is sent. A retry can use another connection.
+    /// A placeholder for the channel of the connection that sends the call. It is filled in for
+    /// each attempt, because a retry may use a different connection.
     Channel,
     Number(u64),
     Text(&'a str),
@@ -151,13 +153,13 @@ fn call(command: &str, script: &str, keys: &[&str], arguments: &[Argument], chan
     cmd
 }
 
-/// When scripts were last sent in full over a connection, because the server did not know them.
+/// Records when each script's source was last sent on a connection after a `NOSCRIPT` error.
 #[derive(Default)]
 pub(crate) struct SentInFull(Mutex<HashMap<Script, Moment>>);
 
 impl SentInFull {
-    /// Returns whether to send a script in full, which the server did not know at `called`. That is
-    /// not needed if another caller has sent it since.
+    /// Returns `true` if the caller should send the source of a script that was not cached at time
+    /// `called`. Returns `false` if another caller has sent it since.
     pub(crate) fn begin(&self, script: Script, called: Moment, now: Moment) -> bool {
         let mut sent = self.0.lock();
         let is_first = sent.get(&script).is_none_or(|last| *last < called);

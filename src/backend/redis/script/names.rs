@@ -1,14 +1,14 @@
-//! The list of all scripts. `examples/scripts.rs` uses this file, too.
+//! The list of all scripts. This file is also used by `examples/scripts.rs`.
 
 macro_rules! scripts {
     ($($script:ident = $name:literal,)*) => {
-        /// A script of `src/lua`.
+        /// A script in `src/lua`.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
         pub(crate) enum Script {
             $($script,)*
         }
 
-        /// The name that `text` takes for each [`Script`], in the same order.
+        /// The name to pass to `text` for each [`Script`], in declaration order.
         pub(super) const NAMES: &[&str] = &[$($name,)*];
     };
 }

@@ -1,9 +1,12 @@
-//! Puts the scripts together from the files in `src/lua`.
+//! Assembles the scripts from the files in `src/lua`.
 //!
-//! A line `--#include NAME …` is replaced by the files of these names; each file is included once,
-//! where it is first named. A script for shared locks, `shared_NAME`, includes `shared_X` instead
-//! of `X` if both exist. So mutexes and shared locks can have the same script over different
-//! functions. Tests and `examples/scripts.rs` use this file, too.
+//! A line of the form `--#include NAME …` is replaced by the named files. Each file is included
+//! only once, where it is first named.
+//!
+//! A script for shared locks, `shared_NAME`, includes `shared_X` instead of `X` if both exist. This
+//! lets mutexes and shared locks use the same script with different helper functions.
+//!
+//! This file is also used by the tests and by `examples/scripts.rs`.
 
 macro_rules! files {
     ($($folder:literal: $($name:ident)*;)*) => {
@@ -30,8 +33,8 @@ const FILES: &[(&str, &str)] = &files! {
 
 const SHARED: &str = "shared_";
 
-/// The text of a script, whose first line defines the TTL of the fencing counter. Comments are removed,
-/// because the text is sent to each server.
+/// Returns the source of a script, with a first line that defines the fencing counter's TTL.
+/// Comments are stripped, because the source is sent to every server.
 pub(crate) fn text(name: &str, counter_ttl_millis: u64) -> String {
     let (family, name) = match name.strip_prefix(SHARED) {
         Some(name) => (SHARED, name),
@@ -42,7 +45,7 @@ pub(crate) fn text(name: &str, counter_ttl_millis: u64) -> String {
     text
 }
 
-/// Appends a file and the files that it includes to `text`, unless it is among the `included` ones.
+/// Appends a file and everything it includes to `text`, unless it is already in `included`.
 fn include(family: &str, name: &str, included: &mut Vec<&str>, text: &mut String) {
     let of_family = format!("{family}{name}");
     let find = |name: &str| FILES.iter().find(|(known, _)| *known == name);

@@ -1,4 +1,4 @@
-//! Checks whether the user may run the commands that the scripts need, and access their keys.
+//! Checks that the user is allowed to run the commands and access the keys that the scripts need.
 
 use redis::{Cmd, Value};
 use tokio::time::Instant;
@@ -16,25 +16,26 @@ use crate::backend::redis::server::{Server, Sharding};
 use crate::error::{Fault, RefusalReason};
 
 impl Server {
-    /// Fails if the user may not run a command that locks need: otherwise a lock could be acquired, but
-    /// not released.
+    /// Fails if the user cannot run a command that locks need. Without this check, it might be
+    /// possible to acquire a lock but not to release it.
     ///
-    /// Permissions for keys are not checked: they depend on the lock, and the acquire checks them by naming
-    /// all keys of the lock.
+    /// Key permissions are not checked here, because they depend on the lock. Each acquire checks
+    /// them by declaring all of the lock's keys.
     pub(super) async fn check_permissions(
         &self,
         connection: &Connection,
         unused_key: &str,
         deadline: Instant,
     ) -> Result<(), Fault> {
-        // Shared locks need more commands than mutexes, and a quorum does not support them.
+        // Shared locks need extra commands, but quorums don't support shared locks.
         let arguments: &[_] = match self.mode {
             ServerMode::Standalone => &[unused_key, "ZCARD", "ZSCORE"].map(Argument::Text),
             ServerMode::Quorum => &[Argument::Text(unused_key)],
         };
         let code = self.scripts.get(Script::Probe);
         let by_digest = |keys: &[&str]| code.by_digest(keys, arguments, "");
-        // `EVAL` is needed after a `SCRIPT FLUSH` or a restart, and to clean up (P10).
+        // Check `EVAL` too. We need it after a `SCRIPT FLUSH` or a restart, and to undo a cancelled
+        // acquire (P10).
         let in_full = |keys: &[&str]| code.in_full(keys, arguments, "");
         let (by_digest, in_full) = tokio::join!(
             self.probe(connection, unused_key, by_digest, deadline),
@@ -47,8 +48,8 @@ impl Server {
         outcome
     }
 
-    /// Runs `probe.lua`, and fails if it finds commands that cannot be run. `command` builds the call for
-    /// the given keys.
+    /// Runs `probe.lua`, and fails if it finds any command that cannot be run. `command` builds the
+    /// script call for the given keys.
     async fn probe(
         &self,
         connection: &Connection,
@@ -58,12 +59,14 @@ impl Server {
     ) -> Result<(), Fault> {
         let mut outcome = connection.send(&command(&[unused_key]), deadline).await;
         if let Err(Failure::Fault(_) | Failure::NotNow(_) | Failure::Redirected(..)) = outcome {
-            // Perhaps the user may not access this key, or it is on another server of a cluster.
+            // The user may not have access to this key, or it may be on another cluster node, so
+            // try again without it.
             let is_key_refused =
                 matches!(&outcome, Err(Failure::Fault(fault)) if is_about_a_key(fault));
             outcome = connection.send(&command(&[]), deadline).await;
             if is_key_refused && outcome.as_ref().is_err_and(may_need_keys) {
-                // Such a server chooses a shard by the keys, and the check for shards cannot run either.
+                // A server that requires keys uses them to pick a shard. The sharding check needs
+                // the same keys, so it cannot run either.
                 if let Router::One(_) = self.router {
                     self.sharding.get_or_init(|| Sharding::Unknown);
                 }
@@ -74,7 +77,8 @@ impl Server {
             Ok(reply) => missing_commands(&reply),
             Err(Failure::NoScript(_)) => Vec::new(),
             Err(Failure::Fault(fault)) if is_login_refused(&fault) => {
-                // No script has run yet, so the user never had the permission, and a retry cannot help.
+                // No script has run yet, so the user never had this permission and retrying won't
+                // help.
                 return Err(Fault {
                     permanent: true,
                     ..fault
@@ -95,21 +99,21 @@ impl Server {
     }
 }
 
-/// Whether a script without keys may have been refused because it has none. Each server has its own words
-/// for that.
+/// Returns `true` if a script may have been refused because it declares no keys. We cannot match on
+/// the message, because every server words it differently.
 fn may_need_keys(failure: &Failure) -> bool {
     matches!(failure, Failure::Fault(fault) if declines(fault) && !is_login_refused(fault))
 }
 
-/// The commands in the reply of `probe.lua` that the user may not run, or the server does not have.
+/// Extracts the forbidden or unsupported commands from the reply of `probe.lua`.
 fn missing_commands(reply: &Value) -> Vec<String> {
     let mut failed: Vec<(String, String)> = redis::from_redis_value_ref(reply).unwrap_or_default();
     failed.retain(|(_, error)| is_forbidden_in_script(error));
     failed.into_iter().map(|(command, _)| command).collect()
 }
 
-/// If a call failed because the user may not access a key, finds out which: the server's error does not
-/// name it. Returns any other failure as it is.
+/// If a call failed because the user cannot access a key, finds out which keys are affected, since
+/// the server's error does not say. Any other failure is returned unchanged.
 pub(super) async fn name_refused_keys(
     connection: &Connection,
     keys: &[&str],
@@ -121,7 +125,7 @@ pub(super) async fn name_refused_keys(
     }
     let mut refused = Vec::new();
     for &key in keys {
-        // `EVAL` needs the same permissions as our scripts: to read and write each key.
+        // This `EVAL` needs the same key permissions as our scripts: read and write.
         let mut command = redis::cmd("EVAL");
         command.arg("return 1").arg(1).arg(key);
         if let Err(Failure::Fault(fault)) = connection.send(&command, deadline).await

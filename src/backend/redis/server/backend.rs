@@ -1,5 +1,8 @@
-//! Implements `Backend` for one Redis: each method leads to the file of its operation, and to a method of
-//! the same name there.
+//! Implements `Backend` for [`Server`].
+//!
+//! The methods here only dispatch. They choose an implementation based on the kind of lock, group
+//! the claims that can share a request, and call into the module for that operation. For example,
+//! `acquire` calls `acquire_mutex` or `acquire_shared` in `acquire.rs`.
 
 use std::slice;
 use std::sync::Arc;
@@ -118,7 +121,8 @@ impl Backend for Server {
         Replies::in_groups(
             claims,
             MAX_LEASES_PER_REQUEST,
-            // The server reports no changes of shared locks, so they are hardly ever checked.
+            // Don't group shared locks. We get no change notifications for them, so they are rarely
+            // checked.
             |claim| self.slot(&claim.key).filter(|_| claim.kind == Kind::Mutex),
             |group| async move { self.check_mutexes(&group, timeout).await },
             move |claim| match claim.kind {

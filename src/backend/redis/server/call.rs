@@ -1,8 +1,8 @@
-//! Calls scripts on the server that has their keys.
+//! Calls scripts on the server that owns their keys.
 //!
-//! The ways to call differ in what happens when there is no reply: [`Server::call`] tries again,
-//! [`Server::call_unrepeated`] leaves that to its caller, and [`Server::call_at_most_once`] also makes
-//! sure beforehand that the connection works.
+//! The methods differ in how they handle a missing reply. [`Server::call`] retries, and
+//! [`Server::call_unrepeated`] leaves retrying to its caller. [`Server::call_at_most_once`] does
+//! not retry either, and checks that the connection works before it sends the script.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -27,34 +27,35 @@ use crate::backend::redis::server::reply::Reply;
 use crate::error::Fault;
 use crate::util::clock::Moment;
 
-/// How many connections are tried: this runtime's, another runtime's, and a new one.
+/// The number of connections to try: this runtime's, another runtime's, and a new one.
 pub(super) const MAX_CONNECTIONS_TRIED: u32 = 3;
-/// How many redirections are followed in a row. Servers that learn of a change at different times
+/// The maximum number of consecutive redirections. Nodes that learn of a change at different times
 /// can redirect to each other.
 const MAX_REDIRECTIONS: u32 = 4;
-/// The time that a wait for a new login leaves to the requests that follow. If those time out, they break the
-/// connection, which cannot be opened again while the provider of credentials is down.
+/// How much time to reserve for subsequent requests when waiting for a new login. If those requests
+/// timed out, they would break the connection, which cannot be reopened while the credentials
+/// provider is down.
 const TIME_AFTER_LOGIN: Duration = Duration::from_millis(100);
 
-/// A call of a script.
+/// The parameters of a script call.
 #[derive(Clone, Copy)]
 pub(in crate::backend) struct ScriptCall<'a> {
     pub(super) script: Script,
-    /// The first is the lock key; all are on the same server.
+    /// The script's keys, starting with the lock key. They are all on the same server.
     pub(super) keys: &'a [&'a str],
     pub(super) arguments: &'a [Argument<'a>],
-    /// Whether the server is asked to notify us of changes of the keys.
+    /// Whether to ask the server to notify us when the keys change.
     pub(super) listens: bool,
-    /// Whether the caller can replace the call by others with fewer keys. That is needed while a slot
-    /// moves: a cluster refuses scripts with several keys then, unless one server has all of them.
+    /// Whether the caller can fall back to calls with fewer keys. This is needed during a slot
+    /// migration, when a cluster refuses a multi-key script unless one node has all of the keys.
     pub(super) has_substitute: bool,
-    /// Whether the script takes the age of the server's data, after the other arguments. The age depends
-    /// on the connection.
+    /// Whether to append the age of the server's data to the arguments. The caller cannot do that
+    /// itself, because the age depends on the connection.
     pub(super) takes_data_age: bool,
 }
 
 impl<'a> ScriptCall<'a> {
-    /// A call without a substitute, and without notifications of changes.
+    /// Creates a call with no fallback and no change notifications.
     pub(in crate::backend) fn new(
         script: Script,
         keys: &'a [&'a str],
@@ -71,7 +72,7 @@ impl<'a> ScriptCall<'a> {
     }
 }
 
-/// What has happened to one attempt of a call. If nothing follows `Sending`, the script may yet run.
+/// The progress of one attempt at a call. If no event follows `Sending`, the script may still run.
 #[derive(Clone, Copy)]
 pub(super) enum CallProgress<'a> {
     /// The script is about to be sent over this connection.
@@ -82,12 +83,12 @@ pub(super) enum CallProgress<'a> {
     Replied,
 }
 
-/// How a cluster has led a call to its server.
+/// How a call was routed to its cluster node.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Route {
-    /// The server has the slot of the keys, as far as is known.
+    /// As far as we know, the node owns the keys' slot.
     Direct,
-    /// The slot is moving to the server, which takes the call only after `ASKING`.
+    /// The slot is being migrated to the node, which only accepts the call after `ASKING`.
     Asking,
 }
 
@@ -142,8 +143,9 @@ impl<'a> CallState<'a> {
 }
 
 impl Server {
-    /// Calls a script that may run twice. If the connection turns out to be broken, as after the server
-    /// has closed it for being idle, the call is repeated over another one (P13).
+    /// Calls a script that is safe to run twice. If the connection turns out to be broken, for
+    /// example because the server closed it while it was idle, the call is retried on another
+    /// connection (P13).
     pub(in crate::backend) async fn call(
         &self,
         script: Script,
@@ -155,7 +157,7 @@ impl Server {
         self.call_with(call, timeout, |_| ()).await
     }
 
-    /// Like [`call`](Self::call), but takes all options of a call, and reports its progress.
+    /// Like [`call`](Self::call), but takes a full [`ScriptCall`] and reports its progress.
     pub(super) async fn call_with(
         &self,
         call: ScriptCall<'_>,
@@ -177,8 +179,8 @@ impl Server {
         }
     }
 
-    /// Calls a script that is not called again if there is no reply: the reply to the second call would
-    /// not say what the first one did.
+    /// Calls a script without retrying if the reply is lost. Use this when the reply to a retry
+    /// would not reveal what the first attempt did.
     pub(super) async fn call_unrepeated(
         &self,
         call: ScriptCall<'_>,
@@ -191,11 +193,11 @@ impl Server {
         Ok(called.await?)
     }
 
-    /// Calls a script that must not run twice. It is called again only if the server replied that it
-    /// did not run.
+    /// Calls a script that must not run twice. The call is retried only if the server reports that
+    /// it did not run the script.
     ///
-    /// First makes sure that the connection works, unless it had a reply within `max_idle`: if it broke
-    /// before the reply, it would be unknown whether the script ran.
+    /// Unless the connection has received a reply within `max_idle`, it is pinged first. If it
+    /// broke during the call, we could not tell whether the script had run.
     pub(in crate::backend) async fn call_at_most_once(
         &self,
         call: ScriptCall<'_>,
@@ -209,7 +211,8 @@ impl Server {
         loop {
             tries_left -= 1;
             let mut connection = self.router.get(call.keys[0], choice, deadline).await?;
-            // The first ping outlasts a replacement by C8, and both leave half of the time.
+            // The first ping waits long enough for a dead idle connection to be replaced (C8).
+            // Together, the two pings leave half of the timeout for the call itself.
             for ping_timeout in [timeout / 3, timeout / 6] {
                 let give_up_at = Instant::now() + ping_timeout;
                 if connection.ensure_alive(max_idle, give_up_at).await.is_ok() {
@@ -225,8 +228,8 @@ impl Server {
         }
     }
 
-    /// Calls a script on `connection`, or on another connection if the server does not run it and
-    /// there is a way to recover.
+    /// Calls a script on `connection`. If the server does not run it and the error is recoverable,
+    /// retries on another connection.
     pub(super) async fn call_over(
         &self,
         connection: Arc<Connection>,
@@ -236,7 +239,7 @@ impl Server {
         mut on_progress: impl FnMut(CallProgress<'_>) + Send,
     ) -> Result<Reply, Failure> {
         let mut state = CallState::new(call, choice, connection, deadline);
-        // Rare steps are boxed, so that they do not enlarge the future of every request.
+        // Box the slow paths, so that they don't bloat the future of every request.
         loop {
             if self.is_held_back(state.call.script) {
                 Box::pin(self.wait_for_new_master(&mut state)).await?;
@@ -244,7 +247,8 @@ impl Server {
             let connection = &state.connection;
             self.ensure_may_send(state.call.script, connection)?;
             on_progress(CallProgress::Sending(connection));
-            // P3: the lease counts from here, before the connection has the request.
+            // Count the lease from before the request is sent, so that it expires here before it
+            // expires in Redis (P3).
             let sent = self.clock.now();
             let sending = self.send(connection, state.call, sent, state.route, state.deadline);
             let failure = match sending.await {
@@ -291,7 +295,7 @@ impl Server {
             return Ok(());
         }
         match failure {
-            // Retries would fail until the slot has moved.
+            // Retries would keep failing until the migration is complete.
             Failure::NotNow(fault) if state.call.has_substitute && are_apart(&fault) => {
                 Err(Failure::Fault(Fault {
                     permanent: true,
@@ -330,7 +334,8 @@ impl Server {
         if is_about_a_key(fault) {
             return Some(next);
         }
-        // Part of the script has run. Callers that may repeat it do so if the connection is broken.
+        // Part of the script has already run, so it can't be resent here. Marking the connection as
+        // broken makes the callers that can safely retry do so.
         old.health.set_broken("its user lacks a permission");
         None
     }
@@ -374,8 +379,8 @@ impl Server {
         name_refused_keys(connection, keys, failure, state.deadline).await
     }
 
-    /// Acquires or releases a mutex in a batch. Returns `None` if nothing was done, and the caller has to
-    /// send its own script (R4).
+    /// Acquires or releases a mutex as part of a batch. Returns `None` if the caller has to fall
+    /// back to its own script (R4).
     pub(super) async fn run_in_batch(
         &self,
         connection: &Arc<Connection>,
@@ -383,12 +388,12 @@ impl Server {
         op: BatchOp,
         deadline: Instant,
     ) -> Result<Option<Reply>, Fault> {
-        // A server without RESP3 is probably a proxy, which may spread keys although the check on
-        // connecting could not find that out.
+        // A server without RESP3 is probably a proxy, which may shard keys even if the check at
+        // connect time didn't detect it.
         if self.has_slots() || !connection.speaks_resp3 || self.is_held_back(Script::Batch) {
             return Ok(None);
         }
-        // P3: the lease counts from here.
+        // Count the lease from before the request is sent (P3).
         let sent = self.clock.now();
         let (sender, reply) = oneshot::channel();
         let caller = Caller {
@@ -399,7 +404,7 @@ impl Server {
             deadline,
             reply: sender,
         };
-        // An acquire may run twice, so it is also sent again if the batch may have run (R4).
+        // An acquire is safe to run twice, so it can be resent even if the batch may have run (R4).
         let may_run_twice = op != BatchOp::Release;
         match connection.batches.call(caller, reply).await {
             Ok(Value::Nil) => Ok(None),
@@ -416,7 +421,8 @@ impl Server {
                 Ok(None)
             }
             Err(fault) => {
-                // A proxy may reject all scripts with so many keys, and the retry would be collected again.
+                // A proxy may reject every script with this many keys, so keep the retry out of the
+                // next batch.
                 if fault.is_error_reply() {
                     claim.set_failed_in_batch();
                 }
@@ -425,8 +431,8 @@ impl Server {
         }
     }
 
-    /// Sends a call by its digest, and with its text if the server does not know the digest. `sent` is
-    /// the present moment.
+    /// Sends a call with `EVALSHA`, falling back to `EVAL` if the script is not cached. `sent` is
+    /// the current time.
     async fn send(
         &self,
         connection: &Connection,
@@ -442,8 +448,8 @@ impl Server {
         let send = async |mut command: Cmd| {
             command.arg(data_age.as_ref());
             let prefix = if route == Route::Asking {
-                // The server cannot be asked for a notification as well: that command, too, has to come
-                // right before the call.
+                // `CLIENT CACHING` must also come directly before the call, so we can't request a
+                // change notification at the same time.
                 Some(redis::cmd("ASKING"))
             } else if call.listens && connection.tracks {
                 Some(redis::cmd("CLIENT").arg("CACHING").arg("YES").take())
@@ -460,7 +466,7 @@ impl Server {
             let now = self.clock.now();
             let is_first = connection.sent_in_full.begin(call.script, sent, now);
             if !is_first {
-                // Another caller has sent the text meanwhile.
+                // Another caller has loaded the script in the meantime.
                 outcome = send(by_digest()).await;
             }
         }

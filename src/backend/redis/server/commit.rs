@@ -1,10 +1,11 @@
-//! Runs a user's commands on the server only if locks are still ours.
+//! Runs a user's commands on the server, but only if we still hold the locks.
 //!
-//! A script checks the locks and runs the commands, so nothing can happen in between. `WATCH` and
-//! `MULTI` would not be enough: the lease of a reader ends by the clock, without a write that
-//! `WATCH` could notice. They would also need a connection of their own, and another round trip.
-//! The price is the limits of Lua: it rounds large integers, and cannot call a command
-//! with thousands of arguments.
+//! A single script checks the locks and runs the commands, so the two are atomic. `WATCH` and
+//! `MULTI` would not be enough, because a reader's lease expires by time alone, without a write for
+//! `WATCH` to detect. They would also need a dedicated connection and an extra round trip.
+//!
+//! The trade-off is that Lua's limits apply: it rounds large integers, and it cannot call a command
+//! with many thousands of arguments.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -25,12 +26,12 @@ use crate::backend::{Claim, LeaseStatus};
 use crate::error::{Fault, LostReason, RefusalReason};
 use crate::types::key::{Key, hashed_part};
 
-/// Lua takes a little less than 8000 values from a table at once.
+/// Lua can unpack slightly fewer than 8000 values from a table at once.
 const MAX_WORDS: usize = 7900;
-/// From this number on, Lua rounds integers.
+/// Lua may round integers of this size or larger.
 const FIRST_ROUNDED: u64 = 1 << 53;
 
-// The replies of `commit.lua`.
+// Reply codes of `commit.lua`.
 const RUN: i64 = 1;
 const STOLEN: i64 = 0;
 const REMOVED: i64 = -1;
@@ -40,7 +41,7 @@ const UNDECLARED_KEY: i64 = 4;
 const OWN_KEY: i64 = 5;
 
 impl Server {
-    /// Runs the commands of a pipeline if all locks are ours.
+    /// Runs the commands in a pipeline if we still hold all of the locks.
     pub(super) async fn commit(
         &self,
         claims: &[Arc<Claim>],
@@ -65,7 +66,8 @@ impl Server {
             let sent = self.send_commit(claims, weight, pipeline, timeout);
             let reply = sent.await?;
             if has_run(&reply) {
-                // Never permanent: that would tell the caller that nothing was written.
+                // The fault must not be permanent, because that would tell the caller that nothing
+                // was written.
                 let in_doubt = |fault| Fault {
                     permanent: false,
                     ..fault
@@ -75,7 +77,8 @@ impl Server {
             let connection = Arc::clone(&reply.connection);
             let outcome = parse_commit(reply, claims, pipeline)?;
             if let Committed::NotOurs(_, reason) = outcome {
-                // A downgrade may have overtaken the request, which ran nothing: see `weights.rs`.
+                // A downgrade may have overtaken this request (see `weights.rs`). None of the
+                // commands ran, so retry with the new weight.
                 if claims[0].weight() != weight {
                     continue;
                 }
@@ -85,7 +88,8 @@ impl Server {
         }
     }
 
-    /// Returns the reason to refuse a commit, if a proxy could run it on a server that lacks its keys.
+    /// Returns a reason to refuse the commit if a proxy could route it to a server that does not
+    /// have its keys.
     fn proxy_problem(&self, claims: &[Arc<Claim>]) -> Option<&'static str> {
         let has_its_tag = |key: &Key| hashed_part(key.name().as_bytes()) == key.tag().as_bytes();
         match (self.sharding.get()?, claims) {
@@ -112,7 +116,8 @@ impl Server {
         pipeline: &Pipeline,
         timeout: Duration,
     ) -> Result<Reply, Fault> {
-        // Among several servers, only keys with the hash tag of the lock are on its server.
+        // With several servers, only keys that share the lock's hash tag are sure to be on the
+        // lock's server.
         let declares_keys = matches!(self.router, Router::Cluster(_))
             || self.spreads_slots.load(Ordering::Relaxed)
             || self.sharding.get().is_some();
@@ -144,8 +149,8 @@ impl Server {
     }
 }
 
-/// Returns the reason if Lua cannot run the pipeline. The script would notice that only after it has run
-/// some of the commands, so it is checked here.
+/// Returns the reason why Lua cannot run the pipeline, if there is one. We check this up front,
+/// because the script would only notice after it had run some of the commands.
 fn pipeline_problem(pipeline: &Pipeline) -> Option<String> {
     let mut commands = pipeline.cmd_iter().enumerate();
     commands.find_map(|(index, command)| match command.args_iter().len() {
@@ -161,13 +166,15 @@ fn pipeline_problem(pipeline: &Pipeline) -> Option<String> {
 fn words(command: &Cmd) -> impl Iterator<Item = &[u8]> {
     command.args_iter().map(|word| match word {
         Arg::Simple(word) => word,
-        // The cursor of a scan, which begins at 0.
+        // A scan cursor, which starts at 0.
         _ => b"0",
     })
 }
 
-/// The words that are names of the locks' keys or companion keys. Only the server knows whether such a word
-/// is a key or a value. A write to such a key could leave the lock taken for ever, or set its counter back.
+/// Returns the arguments in the pipeline that match a lock key or one of its companion keys. Only
+/// the server knows whether such an argument is used as a key or as a value.
+///
+/// Writing to one of these keys could leave the lock held forever, or set its fencing counter back.
 fn own_keys_in<'a>(pipeline: &'a Pipeline, claims: &[Arc<Claim>]) -> Vec<&'a [u8]> {
     let names = claims.iter().flat_map(|claim| claim.key.shared());
     let mut names: HashSet<_> = names.map(str::as_bytes).collect();
@@ -175,13 +182,14 @@ fn own_keys_in<'a>(pipeline: &'a Pipeline, claims: &[Arc<Claim>]) -> Vec<&'a [u8
     words.filter(|word| names.remove(*word)).collect()
 }
 
-/// All words that may be keys in the slot of the lock. In a cluster, the keys of a script have to be
-/// declared, and only the server knows which words are keys. The script refuses a pipeline with
-/// other keys.
+/// Returns every argument in the pipeline that could be a key in the lock's slot.
 ///
-/// The companion keys of the lock come first. Usually some of them do not exist, so while the slot is
-/// moving, the server refuses the whole script. Otherwise it could refuse a command in the middle,
-/// after an earlier one has deleted the key.
+/// In a cluster, a script has to declare its keys, but only the server knows which arguments are
+/// keys. The script rejects a pipeline that uses any other key.
+///
+/// The lock's companion keys are declared first. Some of them usually don't exist, which makes the
+/// server reject the whole script during a slot migration. Otherwise, it could reject a command
+/// partway through, after an earlier command had deleted the key.
 fn keys_of_slot<'a>(pipeline: &'a Pipeline, lock: &'a Key) -> Vec<Argument<'a>> {
     let tag = lock.tag().as_bytes();
     let mut seen = HashSet::new();
@@ -197,7 +205,7 @@ fn keys_of_slot<'a>(pipeline: &'a Pipeline, lock: &'a Key) -> Vec<Argument<'a>> 
         .collect()
 }
 
-/// Whether the reply of `commit.lua` says that the commands were run.
+/// Returns `true` if the reply of `commit.lua` says that the commands ran.
 fn has_run(reply: &Reply) -> bool {
     matches!(reply.items().first(), Some(Value::Int(RUN)))
 }
@@ -216,7 +224,7 @@ fn parse_commit(
     let [Value::Int(outcome), Value::Int(position), more @ ..] = reply.items() else {
         return Err(reply.unexpected());
     };
-    // Lua counts from 1.
+    // Lua indices start at 1.
     let index = usize::try_from(position - 1).map_err(|_| reply.unexpected())?;
     let command = || command_name(pipeline, index);
     match (*outcome, more) {
@@ -256,7 +264,7 @@ fn parse_commit(
     }
 }
 
-/// The name, in messages, of a command of the pipeline.
+/// Describes one of the pipeline's commands for an error message.
 fn command_name(pipeline: &Pipeline, index: usize) -> String {
     let command = pipeline.cmd_iter().nth(index);
     let name = command.and_then(|command| words(command).next());
@@ -264,8 +272,8 @@ fn command_name(pipeline: &Pipeline, index: usize) -> String {
     format!("command {} of the pipeline ({name})", index + 1)
 }
 
-/// Returns a number that Lua may have rounded as the text of a float. The text cannot be converted into
-/// an integer, which would look exact.
+/// Converts any integer that Lua may have rounded into a floating-point string. The string cannot
+/// be parsed as an integer, so the caller won't mistake it for an exact value.
 fn mark_rounded(value: Value) -> Value {
     match value {
         Value::Int(number) if number.unsigned_abs() >= FIRST_ROUNDED => {

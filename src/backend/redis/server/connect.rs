@@ -1,4 +1,4 @@
-//! Connects, and checks once whether the server can keep locks.
+//! Connects to the server, and checks once that it is suitable for locks.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -16,8 +16,8 @@ use crate::backend::redis::server::suitability::Dangers;
 use crate::error::{Fault, RefusalReason};
 
 impl Server {
-    /// Connects from the current runtime and from the watchdog's. Runs the checks unless they have
-    /// succeeded before.
+    /// Connects from both the current runtime and the watchdog's runtime, and runs the checks
+    /// unless they have already passed.
     pub(super) async fn connect(&self, watchdog: &Handle, timeout: Duration) -> Result<(), Fault> {
         let deadline = Instant::now() + timeout;
         self.router.connect(watchdog, deadline).await?;
@@ -38,7 +38,7 @@ impl Server {
             self.check_shards(&connection, deadline).await?;
         }
         self.check_uptime(&connection)?;
-        // Last, because a proxy may close the connection.
+        // Check this last, because a proxy may respond by closing the connection.
         self.check_wait(&connection, deadline).await?;
         if !self.is_checked.swap(true, Ordering::Relaxed) {
             dangers.warn(connection.server());
@@ -46,8 +46,8 @@ impl Server {
         Ok(())
     }
 
-    /// Fails if replicas are required, and the server cannot be asked about them. It may have too few
-    /// for now.
+    /// Fails if replicas are required and the server does not support `WAIT`. It is not an error if
+    /// the server currently has too few replicas.
     async fn check_wait(&self, connection: &Connection, deadline: Instant) -> Result<(), Fault> {
         if connection.required_replicas.is_none() {
             return Ok(());
@@ -61,7 +61,7 @@ impl Server {
         if self.sharding.get().is_some() {
             return refuse("a proxy spreads the keys over several servers");
         }
-        // Waits for no replica, and so returns at once.
+        // Waiting for zero replicas returns immediately.
         let wait = redis::cmd("WAIT").arg(0).arg(1).take();
         let Err(fault) = connection.request(&wait, deadline).await else {
             return Ok(());
@@ -78,7 +78,7 @@ impl Server {
         }
     }
 
-    /// The name of a key that no lock has, for the checks on connecting.
+    /// Generates a key name that no lock uses, for the checks at connect time.
     pub(super) fn unused_key(&self) -> String {
         format!("{}redlease-probe:{}", self.prefix, Uuid::new_v4())
     }

@@ -1,8 +1,8 @@
-//! Holds requests back while a failover replaces a master that still takes writes.
+//! Holds back requests during a failover in which the old master still accepts writes.
 //!
-//! Sentinel announces a promotion up to a second late. What the former master writes meanwhile is lost,
-//! even if the replica that is left confirms it: a grant gives two holders, and a release leaves its lock
-//! taken for a TTL.
+//! Sentinel announces a promotion up to a second after it happens. Anything written to the old
+//! master in the meantime is lost, even if a remaining replica confirms it. A lost grant results in
+//! two holders, and a lost release leaves the lock taken until its TTL expires.
 
 use std::time::Duration;
 
@@ -10,27 +10,30 @@ use crate::backend::redis::script::Script;
 use crate::backend::redis::server::Server;
 
 impl Server {
-    /// Whether a script has to wait for the next master.
+    /// Returns `true` if the script has to wait for the new master.
     pub(super) fn is_held_back(&self, script: Script) -> bool {
         match script {
-            // The failover may come to nothing, or take longer than a short lease has left. If a renewal
-            // is lost, the check at the next master finds the key too short: see `RenewalPlan::checked`.
+            // Renewals can't wait, because the failover may be aborted or may outlast a short
+            // lease. If a renewal is lost, the check on the new master finds that the key's TTL is
+            // too short. See `RenewalPlan::checked`.
             Script::Renew | Script::RenewMany | Script::SharedRenew => false,
             Script::Holder | Script::SharedHolder | Script::Kind => false,
             Script::Watch | Script::SharedWatch | Script::Unwatch => false,
-            // Also a check: its reply tells a caller behind others of its process that the lock is
-            // taken, and not that those others are held back (P13).
+            // This includes checks. A successful check would tell a caller queued behind other
+            // tasks in this process that the lock is taken, when those tasks are really just being
+            // held back (P13).
             _ => self.router.failover_left().is_some(),
         }
     }
 
-    /// How much time a script that is held back gets beyond its timeout.
+    /// Returns how much time to add to the timeout of a script that is held back.
     ///
-    /// A commit that timed out would be in doubt although it was never sent. A release would end its holder's
-    /// turn, and the next acquire of this process could overtake the release and find the lock taken (P13).
+    /// Without extra time, a commit that timed out would be in doubt even though it was never sent.
+    /// A release that timed out would end its holder's turn, so the next acquire in this process
+    /// could overtake it and wrongly find the lock taken (P13).
     pub(super) fn time_for_failover(&self, script: Script) -> Duration {
         match script {
-            // Their callers repeat them, and have time limits of their own.
+            // The callers of these scripts retry them, and have their own time limits.
             Script::Acquire | Script::AcquireAll | Script::SharedAcquire => Duration::ZERO,
             Script::Enqueue | Script::SharedEnqueue => Duration::ZERO,
             Script::Raise | Script::RaiseAll => Duration::ZERO,

@@ -1,4 +1,4 @@
-//! Lists the holders of a lock, and takes the lock from them.
+//! Lists the holders of a lock, and releases a lock by force.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -24,7 +24,7 @@ impl Server {
     ) -> Result<Holders, Fault> {
         let family = script::family(kind);
         let keys = &key.shared()[..family.keys];
-        // The script for mutexes ignores the first argument.
+        // The mutex script ignores the first argument.
         let arguments = [
             Argument::Text(kind.word()),
             Argument::Number(max_waiters as u64),
@@ -37,7 +37,7 @@ impl Server {
         Err(self.explain_wrong_type(&keys, kind, failure, timeout).await)
     }
 
-    /// Takes the lock from all its holders. Returns whether there were any.
+    /// Releases the lock by force, no matter who holds it. Returns `true` if it had any holders.
     pub(super) async fn force_release(
         &self,
         key: &Key,
@@ -54,7 +54,8 @@ impl Server {
         Ok(deleted_keys > 0)
     }
 
-    /// Takes the lock from the holders with an owner label. Returns whether there were any.
+    /// Releases the lock by force from the holders with the given owner label. Returns `true` if
+    /// there were any.
     pub(super) async fn force_release_owner(
         &self,
         key: &Arc<Key>,
@@ -75,8 +76,9 @@ impl Server {
         }
     }
 
-    /// The keys of the scripts that take a lock by force, and their argument for a member of a quorum.
-    /// With that argument they leave a mark, so that the holder cannot restore its key there.
+    /// Returns the keys for the force-release scripts, plus an extra argument for a quorum member.
+    /// That argument makes the script leave a marker, which stops the holder from restoring its
+    /// key.
     fn keys_to_force<'a>(&self, key: &'a Key, kind: Kind) -> (Vec<&'a str>, Option<&'static str>) {
         match self.mode {
             ServerMode::Standalone => (key.shared()[..script::family(kind).keys].to_vec(), None),
@@ -116,7 +118,8 @@ fn parse_holder(fields: &[Value]) -> Option<Holder> {
             Value::BulkString(since),
         ] => {
             let mut holder = Holder::new(value.clone(), remaining(*ttl));
-            // Another program does not write the counter, which is then that of an earlier holder.
+            // Other programs don't update the counter, so for a foreign value it would describe an
+            // earlier holder.
             if holder.owner.is_some() {
                 holder.since = parse_time(since);
             }
@@ -141,7 +144,7 @@ fn parse_waiter(fields: &[Value]) -> Option<Waiter> {
     Some(Waiter::new(value, parse_time(since)))
 }
 
-/// Parses microseconds since 1970. Redis may write the score of a sorted set with an exponent.
+/// Parses a Unix time in microseconds. Redis may format a sorted set score with an exponent.
 fn parse_time(micros: &[u8]) -> Option<SystemTime> {
     let micros: f64 = str::from_utf8(micros).ok()?.parse().ok()?;
     let since_epoch = Duration::try_from_secs_f64(micros / 1e6).ok()?;

@@ -1,4 +1,5 @@
-//! Keeps track of requests in doubt: they have no reply, and may still set a lock key.
+//! Tracks requests that are *in doubt*: we have not seen their reply, so they may still set a lock
+//! key.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -8,12 +9,14 @@ use parking_lot::Mutex;
 use crate::backend::Claim;
 use crate::backend::redis::connection::Connection;
 
-/// The connections over which requests in doubt were sent, by the value of their claim (P10).
+/// Maps a claim's value to the connections on which it has requests in doubt. A release must be
+/// sent on each of them, so that no key is left behind (P10).
 #[derive(Default)]
 pub(super) struct InDoubtRequests(Mutex<HashMap<Arc<str>, Vec<Arc<Connection>>>>);
 
 impl InDoubtRequests {
-    /// Creates a request that was not sent yet. Once sent, it is in doubt until its reply has been parsed.
+    /// Starts tracking a request that has not been sent yet. Once it is sent, it is in doubt until
+    /// its reply has been parsed.
     pub(super) fn begin<'a>(&'a self, claims: &'a [Arc<Claim>]) -> InDoubtRequest<'a> {
         InDoubtRequest {
             all: self,
@@ -22,19 +25,18 @@ impl InDoubtRequests {
         }
     }
 
-    /// Removes the requests of a claim. Returns the connections over which they were sent, if there are
-    /// any.
+    /// Stops tracking a claim's requests, and returns the connections they were sent on, if any.
     pub(super) fn take(&self, claim: &Claim) -> Option<Vec<Arc<Connection>>> {
         let mut by_value = self.0.lock();
-        // Usually there are none, and hashing the value would take longer than all the rest.
+        // The map is usually empty, and hashing the value would dominate the cost of this call.
         if by_value.is_empty() {
             return None;
         }
         by_value.remove(&claim.value)
     }
 
-    /// Records that a request of the claims had its reply over a connection, so all earlier ones on that
-    /// connection have run. Requests over other connections stay in doubt.
+    /// Records that a request for these claims was answered on `connection`, which means that all
+    /// earlier requests on that connection have run. Requests on other connections stay in doubt.
     pub(super) fn mark_replied(&self, claims: &[Arc<Claim>], connection: &Arc<Connection>) {
         let mut by_value = self.0.lock();
         for claim in claims {
@@ -59,12 +61,12 @@ impl InDoubtRequests {
     }
 }
 
-/// A request that may set the keys of its claims. If it is dropped before it has its reply, it stays in
-/// doubt.
+/// A request that may set the keys of its claims. If it is dropped before the reply arrives, it is
+/// recorded as in doubt.
 pub(in crate::backend) struct InDoubtRequest<'a> {
     all: &'a InDoubtRequests,
     pub(super) claims: &'a [Arc<Claim>],
-    /// The connection over which the request may yet run.
+    /// The connection on which the request may still run.
     connection: Option<Arc<Connection>>,
 }
 
@@ -74,7 +76,8 @@ impl InDoubtRequest<'_> {
         self.connection = Some(Arc::clone(connection));
     }
 
-    /// Records that the server did not run the request. Earlier ones of the claims may still be in doubt.
+    /// Records that the server did not run the request. Earlier requests for the same claims may
+    /// still be in doubt.
     pub(super) fn on_refusal(&mut self) {
         self.connection = None;
     }

@@ -1,7 +1,8 @@
-//! Finds the locks among the keys of a server, with `SCAN`.
+//! Finds the locks on a server by scanning its keys.
 //!
-//! Most keys may belong to the application, and be of any size. So a key is read in full only after its
-//! type and its first bytes, or one of its members, have shown a value that this crate writes.
+//! Most keys may belong to the application, and they can be arbitrarily large. We therefore read a
+//! key in full only if its type and a small sample (its first bytes, or one member) look like
+//! something this crate wrote.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,18 +25,19 @@ use crate::types::key::Key;
 use crate::types::kind::Kind;
 use crate::types::value::{MAX_VALUE, kind_of_value};
 
-/// How many keys the server looks at for one `SCAN`, which takes it about a millisecond.
+/// The number of keys that the server examines per `SCAN`. This takes about a millisecond.
 const SCAN_COUNT: usize = 1000;
-/// How often a cluster is scanned, if its masters or their slots change each time.
+/// The maximum number of attempts to scan a cluster whose masters or slots keep changing.
 const MAX_SCANS_OF_CLUSTER: u32 = 3;
-/// The cursor with which a scan begins and ends.
+/// The cursor that starts a scan, and that the server returns when the scan is complete.
 const FIRST_CURSOR: &str = "0";
 
 impl Server {
-    /// Returns the locks whose keys begin with `prefix`. `timeout` is that of each request.
+    /// Returns the locks whose keys start with `prefix`. `timeout` applies to each request.
     pub(super) async fn list(&self, prefix: &str, timeout: Duration) -> Result<Listing, Fault> {
         self.ensure_up_to_date(prefix, timeout).await?;
-        // In a cluster, a failover or the move of a slot is routine, and over by the next scan.
+        // In a cluster, failovers and slot migrations are routine and should have finished by the
+        // next scan.
         let mut scans_left = match self.router {
             Router::Cluster(_) => MAX_SCANS_OF_CLUSTER,
             Router::One(_) => 1,
@@ -50,7 +52,7 @@ impl Server {
         }
     }
 
-    /// Scans each master. Fails if their keys may have moved meanwhile.
+    /// Scans each master. Fails if keys may have moved between servers during the scan.
     async fn scan_masters(
         &self,
         masters: &[ConnectedMaster],
@@ -77,23 +79,23 @@ impl Server {
         Ok(listing)
     }
 
-    /// Leaves a server that was demoted and has lost its master. `SCAN` would not notice that, but the
-    /// script that reads holders does, and is then repeated over a new connection.
+    /// Reconnects if the server has been demoted and has lost its master. `SCAN` would not detect
+    /// that, but the script that reads holders does, and it is then retried on a new connection.
     async fn ensure_up_to_date(&self, prefix: &str, timeout: Duration) -> Result<(), Fault> {
-        // The replicas of a cluster redirect.
+        // Cluster replicas redirect requests, so they don't need this check.
         if let Router::Cluster(_) = self.router {
             return Ok(());
         }
         let key = Arc::new(Key::new(prefix, "redlease-probe:".to_owned()));
         match self.holders(&key, Kind::Mutex, 1, timeout).await {
             Err(fault) if !fault.permanent => Err(fault),
-            // The user may lack the permission for this key.
+            // Ignore permanent errors, since the user may not have access to this key.
             _ => Ok(()),
         }
     }
 }
 
-/// The scan of one master.
+/// A scan of a single master.
 struct Scan<'a> {
     server: &'a Server,
     master: &'a ConnectedMaster,
@@ -111,11 +113,11 @@ impl Scan<'_> {
             command.arg("COUNT").arg(SCAN_COUNT);
             let (next, names): (String, Vec<Vec<u8>>) = self.query(&command).await?;
             for names in names.chunks(MAX_KEYS_LISTED_AT_ONCE) {
-                // The name of a lock is text.
+                // Lock names are always valid UTF-8.
                 let names = names.iter().filter_map(|name| str::from_utf8(name).ok());
                 let names = names.filter(|name| self.master.serves(name));
                 let requests: Vec<_> = names.map(|name| self.lock_named(name)).collect();
-                // `SCAN` may return a key twice, which is one entry of the map.
+                // `SCAN` may return a key twice, but the map removes duplicates.
                 listing.extend(try_join_all(requests).await?.into_iter().flatten());
             }
             if next == FIRST_CURSOR {
@@ -125,9 +127,9 @@ impl Scan<'_> {
         }
     }
 
-    /// Returns the name and the holders of a key, if it is a lock that is held.
+    /// Returns the key's name and holders if it is a lock that is currently held.
     async fn lock_named(&self, name: &str) -> Result<Option<(String, Holders)>, Fault> {
-        // Boxed, because few keys get so far, and the futures of many keys exist at a time.
+        // Box this future. Few keys get this far, and we have futures for many keys at once.
         let holders = match self.kind_of(name).await {
             Ok(Some(kind)) => Box::pin(self.holders_of(name, kind)).await,
             Ok(None) => Ok(None),
@@ -135,21 +137,22 @@ impl Scan<'_> {
         };
         match holders {
             Ok(holders) => Ok(holders.map(|holders| (name.to_owned(), holders))),
-            // The key has been replaced meanwhile, or is a sorted set with other members, too.
+            // The key has been replaced since, or is a sorted set that also has other members.
             Err(Failure::WrongType(_)) => Ok(None),
-            // `SCAN` also returns the keys that the user may not access.
+            // `SCAN` also returns keys that the user is not allowed to access.
             Err(Failure::Fault(fault)) if is_about_a_key(&fault) => Ok(None),
             Err(failure) => Err(failure.into()),
         }
     }
 
-    /// The kind of lock that a key seems to hold, by a small part of it.
+    /// Guesses which kind of lock a key holds, if any, by reading a small part of it.
     async fn kind_of(&self, name: &str) -> Result<Option<Kind>, Failure> {
-        // The type is asked for, because each `WRONGTYPE` would count as an error of the server.
+        // Ask for the type first, because every `WRONGTYPE` would count as an error in the server's
+        // statistics.
         let key_type: String = self.query(redis::cmd("TYPE").arg(name)).await?;
         match key_type.as_str() {
             "string" => {
-                // One byte more than the longest value.
+                // Read one byte more than the longest possible lock value.
                 let command = redis::cmd("GETRANGE")
                     .arg(name)
                     .arg(0)
@@ -159,7 +162,7 @@ impl Scan<'_> {
                 Ok(kind_of_value(&start).filter(|kind| *kind == Kind::Mutex))
             }
             "zset" => {
-                // The last member has the lease that ends last.
+                // The last member is the holder whose lease expires last.
                 let command = redis::cmd("ZRANGE").arg(name).arg(-1).arg(-1).take();
                 let last: Vec<Vec<u8>> = self.query(&command).await?;
                 let kind = last.first().and_then(|value| kind_of_value(value));
@@ -169,11 +172,13 @@ impl Scan<'_> {
         }
     }
 
-    /// The holders of a key that seems to be a lock; `None` if it is free by now, or no lock after all.
+    /// Returns the holders of a key that looks like a lock. Returns `None` if it has been released
+    /// since, or turns out not to be a lock.
     async fn holders_of(&self, name: &str, kind: Kind) -> Result<Option<Holders>, Failure> {
         let key = Key::new("", name.to_owned());
-        // A companion key or the application's data can have values of our form, but has no counter.
-        // Most locks have one, but it expires during a long hold.
+        // A companion key or application data can contain values in our format, but it won't have a
+        // fencing counter. We only check that in doubtful cases, because a real lock's counter can
+        // expire during a long hold.
         let is_doubtful = key.may_be_companion_with_values(kind)
             || self.query::<i64>(redis::cmd("PTTL").arg(name)).await? < 0;
         if is_doubtful
@@ -209,13 +214,13 @@ impl Scan<'_> {
             }
             reply => reply?,
         };
-        // The message does not show the reply, which may be the application's data.
+        // Keep the reply out of the message, since it may contain application data.
         let unexpected = |_| connection.refusal("unexpected reply during a scan".to_owned());
         Ok(redis::from_redis_value(reply).map_err(unexpected)?)
     }
 }
 
-/// The pattern of `SCAN` that matches the keys that begin with a text.
+/// Builds a `SCAN` pattern that matches all keys starting with `prefix`.
 fn pattern_for(prefix: &str) -> String {
     let mut pattern = String::new();
     for letter in prefix.chars() {

@@ -1,8 +1,8 @@
-//! Finds the servers that have all keys between them, and notices if that changes.
+//! Finds the set of masters that together hold all keys, and detects changes to it.
 //!
-//! A scan sees each key that stays on its server. A key that moves meanwhile can be missed: it may leave
-//! a server that is yet to be scanned for one that is done. `CLUSTER SLOTS` does not show that the keys of
-//! a slot are moving, so each master is asked for its own line of `CLUSTER NODES`.
+//! A scan sees every key that stays on its server. It can miss a key that moves during the scan,
+//! from a server that has not been scanned yet to one that has. `CLUSTER SLOTS` does not show
+//! migrations in progress, so we read each master's own line of `CLUSTER NODES` instead.
 
 use std::io;
 use std::ops::RangeInclusive;
@@ -20,35 +20,36 @@ use crate::backend::redis::server::call::MAX_CONNECTIONS_TRIED;
 use crate::error::Fault;
 use crate::types::key::{SLOTS, number_in, slot};
 
-/// A server that has keys. A scan stays on one connection, because its cursor means nothing to a server
-/// that has restarted, or to another one.
+/// A master to scan. A scan has to stay on one connection, because its cursor is not valid on
+/// another server or after a restart.
 pub(super) struct ConnectedMaster {
     pub(super) connection: Arc<Connection>,
-    /// `None` outside of a cluster, or if the only server does not name its slots.
+    /// `None` outside a cluster, or if the only server does not report its slots.
     share: Option<Share>,
 }
 
 impl ConnectedMaster {
-    /// Whether the master serves a key. A move of a slot that was given up can leave keys at a master that
-    /// does not, where no client can use them.
+    /// Returns `true` if this master serves the key. An aborted slot migration can leave keys on a
+    /// master that does not serve them, where no client can use them.
     pub(super) fn serves(&self, key: &str) -> bool {
         let share = self.share.as_ref();
         share.is_none_or(|share| share.has(slot(key)))
     }
 }
 
-/// What a master of a cluster says about its own slots.
+/// What a cluster master reports about its own slots.
 #[derive(Debug, PartialEq, Eq)]
 struct Share {
-    /// Usually grows when the master gets a slot, so it shows a slot that has left and come back.
+    /// The config epoch. It usually increases when the master gains a slot, which lets us detect a
+    /// slot that moved away and came back.
     epoch: String,
     slots: Vec<RangeInclusive<usize>>,
-    /// A slot whose keys are moving to or from the master, if there is one.
+    /// A slot that is being migrated to or from this master, if any.
     open_slot: Option<usize>,
 }
 
 impl Server {
-    /// Returns the masters. Fails if a slot has none that replies, or is moving.
+    /// Returns the masters. Fails if any slot is being migrated or has no responsive master.
     pub(super) async fn masters(&self, timeout: Duration) -> Result<Vec<ConnectedMaster>, Fault> {
         if let Router::One(_) = self.router {
             let connection = self.live_connection("", timeout).await?;
@@ -64,7 +65,7 @@ impl Server {
         }
     }
 
-    /// Fails unless a master still has the keys that it had when it was found.
+    /// Checks that a master still owns the same keys as when it was found.
     pub(super) async fn ensure_unchanged(
         &self,
         master: &ConnectedMaster,
@@ -84,8 +85,8 @@ impl Server {
         }
     }
 
-    /// The slots of the server of a locker that knows no other. Fails if that server is one of several
-    /// masters: it may have been the only one when the locker connected.
+    /// Returns the slots of a single-server locker's server. Fails if that server is one of several
+    /// masters, which can happen if the cluster has grown since the locker connected.
     async fn share_of_only_server(
         &self,
         connection: &Connection,
@@ -95,7 +96,8 @@ impl Server {
             return Ok(None);
         }
         let share = match Share::fetch(connection, timeout).await {
-            // The user lacks the permission, or the server has slots without being part of a cluster.
+            // Either the user lacks permission, or the server has slots but is not part of a
+            // cluster.
             Err(fault) if fault.permanent || declines(&fault) => {
                 self.check_slots(connection, Instant::now() + timeout)
                     .await?;
@@ -131,7 +133,8 @@ impl Server {
         Ok(masters)
     }
 
-    /// A connection to the server of a key, which the server has not closed for being idle.
+    /// Returns a connection to the key's server, after checking that the server has not closed it
+    /// while it was idle.
     async fn live_connection(
         &self,
         key: &str,
@@ -165,7 +168,7 @@ impl Share {
         self.slots.iter().any(|slots| slots.contains(&slot))
     }
 
-    /// Fails if keys are moving to or from the master.
+    /// Fails if a slot is being migrated to or from this master.
     fn ensure_stable(&self, connection: &Connection) -> Result<(), Fault> {
         let Some(slot) = self.open_slot else {
             return Ok(());
@@ -177,7 +180,8 @@ impl Share {
         Err(Fault::temporary(connection.server(), cause))
     }
 
-    /// Parses a line of `CLUSTER NODES`. `None` if it is about another server, or malformed.
+    /// Parses a line of `CLUSTER NODES`. Returns `None` if the line is malformed or describes
+    /// another node.
     fn parse(line: &str) -> Option<Self> {
         let fields: Vec<&str> = line.split_whitespace().collect();
         let [
@@ -195,7 +199,7 @@ impl Share {
             return None;
         };
         flags.split(',').find(|flag| *flag == "myself")?;
-        // A slot that is moving is also named in brackets: `[77->-id]` or `[77-<-id]`.
+        // A migrating slot has an extra entry in brackets: `[77->-id]` or `[77-<-id]`.
         let (moving, owned): (Vec<&str>, _) = slots.iter().partition(|text| text.starts_with('['));
         let open_slot = match moving.first() {
             Some(text) => Some(text[1..].split_once('-')?.0.parse().ok()?),

@@ -1,7 +1,7 @@
-//! Defines `Server`, which keeps locks on one Redis server or on the masters of a cluster.
+//! Defines `Server`, which stores locks on a single Redis server or on the masters of a cluster.
 //!
-//! `backend.rs` leads from each method of `Backend` to the file of its operation. That file builds the
-//! arguments of a script, sends it through `call.rs`, and gives the reply a meaning.
+//! `backend.rs` dispatches each `Backend` method to the module for that operation. That module
+//! builds the script's arguments, sends the script through `call.rs`, and interprets the reply.
 
 mod acl;
 mod acquire;
@@ -40,35 +40,36 @@ use crate::backend::redis::script::{Argument, Scripts, ServerMode};
 use crate::backend::redis::server::in_doubt::InDoubtRequests;
 use crate::util::clock::Clock;
 
-/// The backend for one Redis.
+/// The backend for one Redis deployment.
 pub(crate) struct Server {
     pub(super) router: Router,
     pub(super) prefix: String,
     clock: Clock,
     mode: ServerMode,
-    /// The count of `wait_for_replicas`.
+    /// The number of replicas set by `wait_for_replicas`.
     required_replicas: u32,
     scripts: Arc<Scripts>,
     missing_pushes: MissingPushes,
     in_doubt: InDoubtRequests,
-    /// Whether the checks on connecting have succeeded.
+    /// Whether the checks at connect time have passed.
     is_checked: AtomicBool,
-    /// A script may take only keys of one slot, as far as is known.
+    /// Whether the server is known to require that all of a script's keys are in the same slot.
     has_slots: AtomicBool,
-    /// Set on connecting if those slots are on several servers behind one address.
+    /// Set at connect time if the slots are spread over several servers behind a single address.
     spreads_slots: AtomicBool,
-    /// Set on connecting if a proxy spreads the keys over several servers.
+    /// Set at connect time if a proxy shards the keys across several servers.
     sharding: OnceLock<Sharding>,
 }
 
-/// How a proxy spreads keys over the servers behind it.
+/// How a proxy distributes keys among the servers behind it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Sharding {
     /// Keys with the same hash tag are on the same server.
     ByHashTag,
-    /// No two keys are known to be on the same server.
+    /// Hash tags are ignored, so no two keys are guaranteed to be on the same server.
     ByWholeKey,
-    /// The user may not find out. The server refuses scripts without keys, as such proxies do.
+    /// The user lacks the permissions needed to find out. The server refuses scripts without keys,
+    /// which is typical of sharding proxies.
     Unknown,
 }
 
@@ -97,14 +98,15 @@ impl Server {
         }
     }
 
-    /// The first arguments of the scripts by which a holder may pass a lock on.
+    /// Returns the leading arguments for the scripts that may pass a lock on to a waiter.
     fn holder_arguments<'a>(&self, claim: &'a Claim) -> [Argument<'a>; 4] {
         let [used, reserved] = self.give_back_arguments(claim);
         let value = Argument::Text(&claim.value);
         [value, Argument::Channel, used, reserved]
     }
 
-    /// The result of [`to_give_back`](Self::to_give_back) as arguments, which are empty for `None`.
+    /// Converts the result of [`to_give_back`](Self::to_give_back) into script arguments. `None`
+    /// becomes two empty strings.
     fn give_back_arguments(&self, claim: &Claim) -> [Argument<'static>; 2] {
         match self.to_give_back(claim) {
             Some((used, reserved)) => [Argument::Number(used), Argument::Number(reserved)],
@@ -112,11 +114,12 @@ impl Server {
         }
     }
 
-    /// The last fencing token in use and the last reserved one, if there are tokens to give back.
+    /// If the claim has unused fencing tokens to give back, returns the last token it used and the
+    /// last one it reserved.
     fn to_give_back(&self, claim: &Claim) -> Option<(u64, u64)> {
         match self.mode {
             ServerMode::Standalone => claim.reserved.to_give_back(),
-            // The other members have reserved the tokens as well.
+            // The other quorum members have reserved the same tokens, so they can't be given back.
             ServerMode::Quorum => None,
         }
     }

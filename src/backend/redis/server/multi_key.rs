@@ -1,4 +1,4 @@
-//! Sends the requests that are about several locks at once.
+//! Sends requests that operate on several locks at once.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,14 +18,17 @@ use crate::backend::{Claim, Freed, IfTaken};
 use crate::error::Fault;
 use crate::types::key::{Key, slot};
 
-/// The reply of `acquire_all.lua` in place of a count.
+/// Returned by `acquire_all.lua` instead of a count if a fencing counter is invalid.
 const BAD_COUNTER: i64 = -1;
-/// The reply of `raise_all.lua` if all locks are ours.
+/// Returned by `raise_all.lua` if we still hold all of the locks.
 const RAISED: i64 = 1;
 
 impl Server {
-    /// A number that is the same for all keys that can be in one request: in a cluster, their slot.
-    /// `None` behind a proxy that spreads keys, where keys of one slot can be on several servers.
+    /// Returns a number that is equal for all keys that can share a request. In a cluster, this is
+    /// the key's slot.
+    ///
+    /// Returns `None` behind a sharding proxy, where keys in the same slot can be on different
+    /// servers.
     pub(in crate::backend) fn slot(&self, key: &Key) -> Option<usize> {
         match self.sharding.get() {
             Some(_) => None,
@@ -75,15 +78,16 @@ impl Server {
         taken
     }
 
-    /// Releases several mutexes. Returns `None` for each that was not freed: some proxies send a script
-    /// to the server of its first key, which does not have the others.
+    /// Releases several mutexes. The result is `None` for each one that was not freed, which then
+    /// needs its own request, because some proxies route a script by its first key to a server that
+    /// does not have the others.
     pub(super) async fn release_many(
         &self,
         claims: &[Arc<Claim>],
         timeout: Duration,
     ) -> GroupReply<Freed> {
         let keys = by_kind(claims.iter(), Key::with_queue);
-        // A batch that takes no lock, and so has no TTL.
+        // This batch has no acquires, and therefore no TTL.
         let first_arguments = [Argument::Number(0), Argument::Number(0), Argument::Channel];
         let arguments = with_values(&first_arguments, claims);
         let call = ScriptCall {
@@ -91,13 +95,13 @@ impl Server {
             ..ScriptCall::new(Script::Batch, &keys, &arguments)
         };
         let reply = match self.call_unrepeated(call, timeout).await {
-            // A proxy may refuse so many keys with an error that looks temporary.
+            // A proxy may reject this many keys with an error that looks temporary.
             Err(fault) if fault.is_error_reply() => return Ok(vec![None; claims.len()]),
             reply => reply?,
         };
         self.in_doubt.mark_replied(claims, &reply.connection);
         let numbers = match reply.value {
-            // One reply for all locks.
+            // A single number applies to all of the locks.
             Value::Int(number) => vec![number; claims.len()],
             _ => reply.numbers(claims.len())?,
         };
@@ -106,8 +110,8 @@ impl Server {
         Ok(outcomes.map(if_freed).collect())
     }
 
-    /// Raises the counters of several locks to their common fencing token. Returns false if one of the
-    /// locks is no longer ours.
+    /// Raises the counters of several locks to their common fencing token. Returns `false` if we no
+    /// longer hold one of the locks.
     pub(super) async fn raise_many(
         &self,
         claims: &[Arc<Claim>],
@@ -130,13 +134,13 @@ impl Server {
     }
 }
 
-/// The fault about the counter of the lock at a position, which Lua counts from 1.
+/// Creates the fault for an invalid fencing counter. `position` is the lock's 1-based Lua index.
 fn bad_counter_at(reply: &Reply, claims: &[Arc<Claim>], position: i64) -> Fault {
     let index = usize::try_from(position - 1).unwrap_or(0);
     reply.bad_counter(claims.get(index).unwrap_or(&claims[0]))
 }
 
-/// Some arguments, followed by the value of each claim.
+/// Returns `first`, followed by the value of each claim.
 fn with_values<'a>(first: &[Argument<'a>], claims: &'a [Arc<Claim>]) -> Vec<Argument<'a>> {
     let values = claims.iter().map(|claim| Argument::Text(&claim.value));
     first.iter().copied().chain(values).collect()

@@ -1,7 +1,7 @@
-//! Explains errors about keys that hold something other than expected.
+//! Explains errors caused by keys that hold unexpected data.
 //!
-//! Locks can clash: a lock can have the same name as a companion key of another lock, such as its fencing
-//! counter. The error then names both.
+//! Lock names can conflict: one lock can have the same name as a companion key of another, such as
+//! its fencing counter. In that case, the error mentions both.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,12 +15,13 @@ use crate::error::Fault;
 use crate::types::key::Key;
 use crate::types::kind::Kind;
 
-/// How many digits a fencing token has.
+/// The number of digits in a fencing token.
 const TOKEN_DIGITS: usize = 16;
 
 impl Server {
-    /// The fault of a failed request about one lock, or several of a kind. If a lock key holds something
-    /// other than such a lock, the message says what: the server's own message does not.
+    /// Converts the failure of a request for one or more locks of the same kind into a fault. If a
+    /// lock key holds the wrong type, the message says what it holds, which the server's error does
+    /// not.
     pub(super) async fn explain_wrong_type(
         &self,
         keys: &[&Arc<Key>],
@@ -53,7 +54,8 @@ impl Server {
                 return Fault::wrong_type(reply.connection.server(), text);
             }
         }
-        // No lock key has the wrong type. So a companion key has, or the key was deleted meanwhile.
+        // All lock keys have the right type, so either a companion key is at fault or the key has
+        // been deleted since.
         if let [key] = keys
             && let Some(explained) = self.explain_companion_keys(key, timeout).await
         {
@@ -62,8 +64,8 @@ impl Server {
         fault
     }
 
-    /// Fails if a mutex is taken because its key is the fencing counter of another lock, which is never
-    /// released.
+    /// Fails if a mutex only appears to be taken because its key is another lock's fencing counter,
+    /// which would never be released.
     pub(super) async fn ensure_not_a_counter(
         &self,
         key: &Key,
@@ -87,8 +89,7 @@ impl Server {
         }
     }
 
-    /// Returns a fault that names the companion key of a lock that holds data of the wrong type, if one
-    /// does.
+    /// If one of the lock's companion keys holds the wrong type, returns a fault that names it.
     async fn explain_companion_keys(&self, key: &Key, timeout: Duration) -> Option<Fault> {
         let [_, _, queue, waiters, weights] = key.shared();
         let [_, _, owner, ..] = key.quorum_keys();
@@ -138,7 +139,7 @@ enum Content {
 }
 
 impl Content {
-    /// Parses the reply of `kind.lua`. `None` if there is no such key.
+    /// Parses the reply of `kind.lua`. Returns `None` if the key does not exist.
     fn parse(reply: &Reply) -> Option<Self> {
         match reply.text()? {
             "nothing" => None,
@@ -178,8 +179,8 @@ impl Content {
     }
 }
 
-/// The end of a message about a key that does not hold its lock: names the lock that the key probably
-/// belongs to, judging by its name.
+/// Returns a hint to append to a wrong-type error. It names the lock that the key probably belongs
+/// to, judging by the key's name.
 fn conflict_hint(key: &Key) -> String {
     match key.other_lock() {
         Some(other) => format!(": the lock {other:?} needs it for itself, rename one of the two"),

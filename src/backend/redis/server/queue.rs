@@ -1,4 +1,4 @@
-//! Sends the request by which a waiter enters the queue in Redis, and then keeps its place: the heartbeat.
+//! Sends heartbeats, the requests that add a waiter to the queue in Redis and keep its place there.
 
 use std::slice;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use crate::error::Fault;
 use crate::types::kind::{Demand, Kind};
 use crate::types::options::whole_millis;
 
-// The replies of `enqueue.lua` and `shared_enqueue.lua`.
+// Reply codes of `enqueue.lua` and `shared_enqueue.lua`.
 const WAITING: i64 = 0;
 const GRANTED_NOW: i64 = 1;
 const GRANTED_EARLIER: i64 = 2;
@@ -26,7 +26,7 @@ const BAD_COUNTER: i64 = 3;
 const WEIGHT_LOST: i64 = 4;
 
 impl Server {
-    /// Enters the queue, or keeps the claim's position there.
+    /// Adds the claim to the queue, or keeps its place if it is already there.
     pub(super) async fn enqueue(
         &self,
         claim: &Arc<Claim>,
@@ -40,7 +40,7 @@ impl Server {
         let connection = self.router.get(keys[0], choice, deadline).await?;
         let arguments = self.heartbeat_arguments(claim, fences);
         let call = ScriptCall {
-            // Waiters for a shared lock do not need notifications of changes.
+            // Waiters for a shared lock don't need change notifications.
             listens: claim.kind == Kind::Mutex,
             takes_data_age: matches!(claim.kind, Kind::Reader | Kind::Writer),
             ..ScriptCall::new(family.enqueue, keys, &arguments)
@@ -56,8 +56,8 @@ impl Server {
                 Value::Int(first),
             ] => {
                 let confirmed = reply.confirm(deadline).await?;
-                // On the connection that the grant was published to, its message comes before
-                // this reply.
+                // If the grant was published to this same connection, its message should have
+                // arrived before this reply.
                 let is_same_connection = claim.pushes.replace_heard_on(0) == connection.number();
                 let was_published = *granted == GRANTED_EARLIER && connection.gets_grants;
                 Ok(HeartbeatReply::Granted {
@@ -101,7 +101,8 @@ impl Server {
             Argument::Number(whole_millis(claim.waiter_ttl())),
             Argument::Number(claim.ttl_millis()),
             Argument::Number(fences.count),
-            // Read before the request is sent, and so before the server handles the heartbeat.
+            // This timestamp is taken before sending, so it is earlier than the time at which the
+            // server handles the heartbeat.
             Argument::Number(self.clock.now().nanos()),
         ];
         if let Some(Demand { weight, limit }) = claim.kind.demand() {
@@ -111,14 +112,16 @@ impl Server {
         arguments
     }
 
-    /// What a waiter is notified of, whose last heartbeat went over this connection.
+    /// Returns the notifications that a waiter can rely on if its last heartbeat used this
+    /// connection.
     fn push_support(&self, connection: &Connection, kind: Kind) -> PushSupport {
-        // P11: the end of the connection may have been reported before the claim knew its number.
+        // The disconnect may have been reported before the claim recorded this connection's ID, in
+        // which case the waiter missed it and must not rely on pushes (P11).
         let is_broken = connection.is_broken();
         if is_broken || !connection.gets_grants || self.missing_pushes.are_unreliable() {
             return PushSupport::Nothing;
         }
-        // For a shared lock, there are no notifications but grants.
+        // Grants are the only notifications that shared locks use.
         if connection.tracks || kind != Kind::Mutex {
             PushSupport::All
         } else {

@@ -1,5 +1,6 @@
-//! Releases locks, and leaves the queue. A lock can stay taken for a while after its release: see
-//! [`Claim::set_min_hold`].
+//! Releases locks and removes waiters from the queue.
+//!
+//! A lock can stay taken for a while after it is released. See [`Claim::set_min_hold`].
 
 use std::slice;
 use std::sync::Arc;
@@ -19,13 +20,14 @@ use crate::backend::{Claim, Freed, SentBehind};
 use crate::error::Fault;
 use crate::types::kind::Kind;
 
-/// The reply of the scripts that release, if the claim did not have the lock.
+/// Returned by the release scripts if the claim did not hold the lock.
 const NOT_OURS: i64 = 0;
-/// By how much the keys of a shared lock may outlive its last lease, as in `expire_earlier.lua`.
+/// How long the keys of a shared lock may outlive its last lease. This must match
+/// `expire_earlier.lua`.
 const MAX_SURPLUS: Duration = Duration::from_secs(60 * 60);
 
 impl Server {
-    /// Releases a lock that is free from then on.
+    /// Releases a lock, making it available immediately.
     pub(super) async fn release_one(
         &self,
         claim: &Arc<Claim>,
@@ -48,13 +50,14 @@ impl Server {
 
         let [value, channel, used, reserved] = self.holder_arguments(claim);
         let weight = Argument::Number(claim.weight());
-        // Each argument costs the server time, so the script gets no more than it needs.
+        // Every argument costs server time, so pass only the ones that the script needs.
         let arguments: &[_] = if claim.weight() > 1 {
             &[value, channel, used, reserved, weight]
         } else if has_unused_tokens || self.keeps_shared_keys_for_long(claim) {
             &[value, channel, used, reserved]
         } else if claim.has_waited() {
-            // Others often wait, too. The script then needs the channel.
+            // If we had to wait, others are probably waiting too, and the script then needs the
+            // channel.
             &[value, channel]
         } else {
             &[value]
@@ -64,13 +67,14 @@ impl Server {
         self.on_release_reply(claim, &called.await?)
     }
 
-    /// Whether the keys of a shared lock may be due to expire with this lease, long after all others.
+    /// Returns `true` if this lease may be keeping a shared lock's keys alive long after all other
+    /// leases have expired.
     fn keeps_shared_keys_for_long(&self, claim: &Claim) -> bool {
         claim.kind != Kind::Mutex && self.renewal_ttl(claim) > MAX_SURPLUS
     }
 
-    /// Whether `batch.lua` does all that the release of a claim needs. The rule for all batches: for the claims
-    /// of one call, and for those that a connection collects from several.
+    /// Returns `true` if `batch.lua` can fully release this claim. The same rule applies to claims
+    /// that are released in one call and to those that a connection collects from several calls.
     pub(super) fn fits_in_batch(&self, claim: &Claim) -> bool {
         claim.kind == Kind::Mutex
             && !claim.has_waited()
@@ -79,7 +83,8 @@ impl Server {
             && self.min_hold_millis(claim).is_none()
     }
 
-    /// Releases a lock that stays taken for `min_hold_millis`, and leaves the queue.
+    /// Releases a lock but keeps it taken for another `min_hold_millis`. Also removes the claim
+    /// from the queue.
     pub(super) async fn retire(
         &self,
         claim: &Arc<Claim>,
@@ -98,23 +103,23 @@ impl Server {
             Argument::Number(claim.weight()),
         ];
         let call = ScriptCall::new(family.retire, keys, &arguments);
-        // The caller repeats the request, and so knows that the first attempt may have freed the key.
+        // Leave retries to the caller, so that it knows an earlier attempt may have freed the key.
         let reply = self.call_unrepeated(call, timeout).await;
         if claim.kind == Kind::Mutex {
-            // The first waiter has to ask for the new expiry, and the server does not notify us of
-            // our own writes.
+            // The first waiter needs to fetch the new expiry. Notify it ourselves, because the
+            // server does not report our own writes.
             self.router.signals().changed(claim.key.name());
         }
         let reply = reply?;
         let freed = self.on_release_reply(claim, &reply)?;
         if freed == Freed::Freed {
-            // The lock may now stay taken for longer than its lease would have lasted.
+            // The lock may now outlive its original lease, so the replicas need this write.
             reply.confirm(deadline).await?;
         }
         Ok(freed)
     }
 
-    /// Leaves the queue, and frees the lock if the claim has it.
+    /// Removes the claim from the queue, and releases the lock if the claim holds it.
     pub(super) async fn leave_one(
         &self,
         claim: &Arc<Claim>,
@@ -127,13 +132,15 @@ impl Server {
             Argument::Number(claim.weight()),
         ];
         let call = ScriptCall::new(family.leave, keys, &arguments);
-        // The caller repeats the request, and so knows that the first attempt may have freed the key.
+        // Leave retries to the caller, so that it knows an earlier attempt may have freed the key.
         let reply = self.call_unrepeated(call, timeout).await?;
         self.on_release_reply(claim, &reply)
     }
 
-    /// Undoes a request in doubt (P10), in the background. The release goes over the connection of that
-    /// request, and so runs after it. Reserved fencing tokens are not given back.
+    /// Undoes a request in doubt in the background, so that it leaves no key behind (P10).
+    ///
+    /// The release is sent on the same connection as that request, so it is guaranteed to run after
+    /// it. Reserved fencing tokens are not given back.
     pub(super) fn release_behind(
         &self,
         connection: Arc<Connection>,
@@ -152,7 +159,7 @@ impl Server {
         send_behind(connection, code.in_full(keys, &arguments, ""), claim.ttl)
     }
 
-    /// Like [`release_behind`](Self::release_behind), but the lock is always free at once.
+    /// Like [`release_behind`](Self::release_behind), but ignores any minimum hold time.
     pub(super) fn leave_behind(&self, connection: Arc<Connection>, claim: &Claim) -> SentBehind {
         let family = script::family(claim.kind);
         let keys = &claim.key.shared()[..family.keys];
@@ -161,15 +168,16 @@ impl Server {
         send_behind(connection, code.in_full(keys, &arguments, ""), claim.ttl)
     }
 
-    /// For how many milliseconds a lock that is released now stays taken. `None` if it is free at
-    /// once, as always if it was never held (P10).
+    /// Returns how many milliseconds the lock has to stay taken if it is released now. Returns
+    /// `None` if it can be freed immediately, which is always the case if it was never held (P10).
     pub(super) fn min_hold_millis(&self, claim: &Claim) -> Option<u64> {
         let rest = claim.min_hold_left(self.clock.now())?;
-        // Rounded up, so that the lock is not free too early.
+        // Round up, so that the lock is not freed too early.
         u64::try_from(rest.as_nanos().div_ceil(1_000_000)).ok()
     }
 
-    /// Parses the reply to a release, which has undone the claim's earlier requests on its connection.
+    /// Parses the reply to a release. The release has undone the claim's earlier requests on the
+    /// same connection, so they are no longer in doubt.
     fn on_release_reply(&self, claim: &Arc<Claim>, reply: &Reply) -> Result<Freed, Fault> {
         self.in_doubt
             .mark_replied(slice::from_ref(claim), &reply.connection);
@@ -177,7 +185,7 @@ impl Server {
     }
 }
 
-/// What one number in the reply to a release means.
+/// Interprets a reply code from a release script.
 pub(super) fn release_outcome(number: i64) -> Freed {
     match number {
         NOT_OURS => Freed::NotOurs,
@@ -185,16 +193,17 @@ pub(super) fn release_outcome(number: i64) -> Freed {
     }
 }
 
-/// Sends a release at once, so that the caller's next attempt does not find the lock taken by its last
-/// one (P13). The command has the text of its script, so that no second request is needed if the server
-/// does not know the script.
+/// Sends a release immediately, so that the caller's next attempt does not find the lock taken by
+/// its previous one (P13). The command includes the script's source, so it cannot fail with
+/// `NOSCRIPT` and need a second request.
 fn send_behind(connection: Arc<Connection>, command: Cmd, ttl: Duration) -> SentBehind {
-    // A server that hangs may run the acquire when it recovers, and the key would then live for a TTL.
+    // Wait for up to a TTL. A hung server may still run the acquire when it recovers, and the key
+    // would then live that long.
     let reply = connection.send_clean_up(command, ttl);
     let runtime = connection.transport.runtime.clone();
     runtime.spawn(async move {
-        // If the slot has moved, this fails, and the watchdog releases the claim on the new server, as
-        // after every failure.
+        // This fails if the slot has moved. As with any failure, the watchdog then retries the
+        // release, which goes to the new server.
         match reply.await? {
             Value::Int(number) => Ok(release_outcome(number)),
             other => Err(connection.unexpected(&other)),

@@ -1,4 +1,4 @@
-//! Renews locks that are held, and checks whether they still are.
+//! Renews held locks, and checks whether they are still held.
 
 use std::slice;
 use std::sync::Arc;
@@ -17,16 +17,16 @@ use crate::backend::{Claim, LeaseStatus, Listen};
 use crate::error::{Fault, LostReason};
 use crate::types::options::whole_millis;
 
-// The replies of the scripts that renew.
+// Reply codes of the renewal scripts.
 const EXTENDED: i64 = 1;
 const RENEW_STOLEN: i64 = 0;
-// The replies of the scripts that check, besides a TTL.
+// Reply codes of the check scripts, which otherwise return a TTL.
 const CHECK_REMOVED: i64 = -2;
 const CHECK_STOLEN: i64 = -3;
 const UNREADABLE: i64 = -4;
 
 impl Server {
-    /// Extends the key of a mutex if it still holds the claim's value.
+    /// Extends the TTL of a mutex's key if it still holds the claim's value.
     pub(super) async fn renew_mutex(
         &self,
         claim: &Arc<Claim>,
@@ -52,8 +52,8 @@ impl Server {
         renewal_status(&reply, ttl, deadline).await
     }
 
-    /// Renews several mutexes. Returns `None` for each that was not extended: the script does not find
-    /// out why.
+    /// Renews several mutexes. The result is `None` for each one that was not extended, because the
+    /// script does not determine why.
     pub(in crate::backend) async fn renew_mutexes(
         &self,
         claims: &[Arc<Claim>],
@@ -93,7 +93,8 @@ impl Server {
         Ok(status)
     }
 
-    /// Renews several leases on shared locks. Returns `None` for each that needs a request of its own.
+    /// Renews several leases on shared locks. The result is `None` for each one that needs its own
+    /// request.
     pub(super) async fn renew_shared(
         &self,
         claims: &[Arc<Claim>],
@@ -111,7 +112,8 @@ impl Server {
         Ok(statuses)
     }
 
-    /// Asks for no notifications of changes, because each renewal would notify all other holders.
+    /// Sends a renewal for shared locks. It does not request change notifications, because every
+    /// renewal would then notify all of the other holders.
     async fn send_shared_renewal(
         &self,
         claims: &[Arc<Claim>],
@@ -124,8 +126,10 @@ impl Server {
             .await
     }
 
-    /// The time that a renewal asks for now. It changes, and the deadline has to follow from the time that
-    /// was sent (P3), so each request reads it once.
+    /// Returns the TTL that a renewal should request now.
+    ///
+    /// The value changes over time, and the lease's deadline must be computed from the TTL that was
+    /// actually sent (P3), so call this only once per request.
     pub(in crate::backend) fn renewal_ttl(&self, claim: &Claim) -> Duration {
         claim.renewal_ttl(self.clock.now())
     }
@@ -134,7 +138,7 @@ impl Server {
         claims.iter().map(|claim| self.renewal_ttl(claim)).collect()
     }
 
-    /// Checks whether the key of a mutex still holds the claim's value, and for how long.
+    /// Checks whether a mutex's key still holds the claim's value, and for how much longer.
     pub(super) async fn check_mutex(
         &self,
         claim: &Arc<Claim>,
@@ -152,7 +156,7 @@ impl Server {
         Ok(check_status(&reply, reply.number()?))
     }
 
-    /// Checks several mutexes. Returns `None` for each whose key could not be read.
+    /// Checks several mutexes. The result is `None` for each one whose key could not be read.
     pub(in crate::backend) async fn check_mutexes(
         &self,
         claims: &[Arc<Claim>],
@@ -176,7 +180,7 @@ impl Server {
         Ok(statuses.collect())
     }
 
-    /// Checks whether a claim is still a holder of its shared lock, and for how long.
+    /// Checks whether a claim still holds its shared lock, and for how much longer.
     pub(super) async fn check_shared(
         &self,
         claim: &Arc<Claim>,
@@ -193,7 +197,7 @@ impl Server {
     }
 }
 
-/// What the reply to the renewal of one lease for `ttl` means.
+/// Interprets the reply to a request that renewed one lease for `ttl`.
 pub(super) async fn renewal_status(
     reply: &Reply,
     ttl: Duration,
@@ -206,8 +210,10 @@ pub(super) async fn renewal_status(
     }
 }
 
-/// What the reply to the renewal of several leases means. The report of a loss does not wait for the
-/// replicas (P4). If the other leases would have to, they are `None`.
+/// Interprets the reply to a request that renewed several leases.
+///
+/// A loss must be reported promptly (P4), so we don't wait for replicas if any lease was lost. The
+/// result is then `None` for the leases that still need confirmation.
 async fn renewal_statuses(
     reply: &Reply,
     ttls: &[Duration],
@@ -232,7 +238,7 @@ fn extended(confirmed: Confirmed, ttl: Duration) -> LeaseStatus {
     }
 }
 
-/// What a number other than [`EXTENDED`] in the reply to a renewal means.
+/// Interprets a renewal reply code other than [`EXTENDED`].
 fn not_extended(number: i64) -> LeaseStatus {
     match number {
         RENEW_STOLEN => LeaseStatus::Lost(LostReason::Stolen),
@@ -240,7 +246,7 @@ fn not_extended(number: i64) -> LeaseStatus {
     }
 }
 
-/// What one number in the reply to a check means.
+/// Interprets a reply code or TTL from a check script.
 fn check_status(reply: &Reply, number: i64) -> LeaseStatus {
     match number {
         CHECK_STOLEN => LeaseStatus::Lost(LostReason::Stolen),
@@ -251,7 +257,7 @@ fn check_status(reply: &Reply, number: i64) -> LeaseStatus {
     }
 }
 
-/// Counts the renewals of each claim that may yet run.
+/// Updates each claim's count of renewals that may still run.
 pub(super) fn count_renewal(claims: &[Arc<Claim>], progress: CallProgress<'_>) {
     for claim in claims {
         match progress {
@@ -261,7 +267,7 @@ pub(super) fn count_renewal(claims: &[Arc<Claim>], progress: CallProgress<'_>) {
     }
 }
 
-/// Records on which connection the server is asked to report changes of the lock keys.
+/// Records which connection is tracking changes to the lock keys.
 fn record_tracking(claims: &[Arc<Claim>], progress: CallProgress<'_>) {
     if let CallProgress::Sending(connection) = progress {
         for claim in claims {

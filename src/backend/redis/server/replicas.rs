@@ -1,4 +1,4 @@
-//! Finds out whether replicas confirm again, without taking a lock.
+//! Checks whether replicas are confirming writes again, without acquiring a lock.
 
 use std::time::Duration;
 
@@ -10,8 +10,10 @@ use crate::backend::redis::server::Server;
 use crate::error::Fault;
 
 impl Server {
-    /// A check of the lock comes first, whatever it finds. `WAIT` alone would not notice that the server is
-    /// no longer the master of the key.
+    /// Waits for the required replicas.
+    ///
+    /// This checks the lock first and ignores the result, because `WAIT` alone would not detect
+    /// that the server is no longer the key's master.
     pub(super) async fn wait_for_replicas(
         &self,
         claim: &Claim,

@@ -1,11 +1,14 @@
-//! Defines `Reply`, the reply of a script. The file of each operation knows what its numbers mean.
+//! Defines `Reply`, the reply from a script. Each operation's module interprets its own reply
+//! codes.
 //!
-//! A lease gets its deadline from a [`Confirmed`], and only [`Reply::confirm`] makes one: with
-//! `wait_for_replicas`, once the replicas have what the script wrote (P14).
+//! A lease gets its deadline from a [`Confirmed`], which only [`Reply::confirm`] can create. With
+//! `wait_for_replicas`, this ensures that a lease starts only after the replicas have received the
+//! script's writes (P14).
 //!
-//! From Redis 7.2 on, `WAIT` waits only for the last write of its own connection. So a script whose reply
-//! is confirmed has to write, even if it finds its work done by an earlier attempt or by another client.
-//! Replicas get writes in order, so they then have the earlier ones as well.
+//! Since Redis 7.2, `WAIT` only waits for the last write made on its own connection. A script whose
+//! reply will be confirmed must therefore always write something, even if an earlier attempt or
+//! another client has already done its work. Replicas apply writes in order, so confirming that
+//! write confirms the earlier ones too.
 
 use std::slice;
 use std::sync::Arc;
@@ -20,42 +23,42 @@ use crate::error::Fault;
 use crate::types::options::lease_time;
 use crate::util::clock::Moment;
 
-/// The reply of a script, and where and when the script was sent.
+/// A script's reply, along with where and when the script was sent.
 pub(in crate::backend) struct Reply {
     pub(super) connection: Arc<Connection>,
-    /// When the request was sent: read before it was handed to the connection.
+    /// When the request was sent, measured before it was handed to the connection.
     pub(super) sent: Moment,
-    /// The time that the call got beyond its deadline, because a failover held it back.
+    /// How much the call's deadline was extended because a failover held it back.
     pub(super) extra_time: Duration,
     pub(super) value: Value,
 }
 
-/// Proof that the required replicas have what the script wrote (P14). A lease can only be counted from
-/// this.
+/// Proof that the required replicas have received the script's writes (P14). This is the only way
+/// to compute the deadline of a new or extended lease.
 #[derive(Clone, Copy)]
 pub(super) struct Confirmed {
     sent: Moment,
 }
 
 impl Confirmed {
-    /// Until when the lease lasts that the reply began or extended (P3).
+    /// Returns the deadline of the lease that this reply started or extended (P3).
     pub(super) fn lease_deadline(self, claim: &Claim) -> Moment {
         claim.deadline(self.sent)
     }
 
-    /// The same for a renewal that has asked for `ttl`.
+    /// Returns the deadline after a renewal that requested `ttl`.
     pub(super) fn renewal_deadline(self, ttl: Duration) -> Moment {
         self.sent + lease_time(ttl)
     }
 }
 
 impl Reply {
-    /// Waits for the required replicas, if there are any. After a fault the script has run, but a
+    /// Waits for the required replicas, if any. If this fails, the script has still run, but a
     /// failover may undo it.
     pub(super) async fn confirm(&self, deadline: Instant) -> Result<Confirmed, Fault> {
         if let Some(required) = self.connection.required_replicas {
             let deadline = deadline + self.extra_time;
-            // Boxed, so that it does not enlarge the future of every request.
+            // Box this future, so that it doesn't bloat the future of every request.
             Box::pin(self.connection.wait_for_replicas(required, deadline)).await?;
         }
         Ok(Confirmed { sent: self.sent })
@@ -75,7 +78,7 @@ impl Reply {
         }
     }
 
-    /// A number for each of `count` locks.
+    /// Parses the reply as one number for each of `count` locks.
     pub(super) fn numbers(&self, count: usize) -> Result<Vec<i64>, Fault> {
         let items = self.items();
         if items.len() != count {
@@ -88,7 +91,7 @@ impl Reply {
         numbers.collect()
     }
 
-    /// The items of an array. Any other reply counts as the only item.
+    /// Returns the items of an array reply. Any other reply is treated as a single item.
     pub(super) fn items(&self) -> &[Value] {
         match &self.value {
             Value::Array(items) => items,
@@ -103,7 +106,7 @@ impl Reply {
         }
     }
 
-    /// The fault if the fencing counter holds no number, or has no room for more tokens (P8).
+    /// Creates the fault for a fencing counter that is not a number or has run out of tokens (P8).
     pub(in crate::backend) fn bad_counter(&self, claim: &Claim) -> Fault {
         let counter = claim.key.fence();
         let text = format!(
@@ -113,8 +116,8 @@ impl Reply {
         Fault::wrong_type(self.connection.server(), text)
     }
 
-    /// The fault for a reply that the script never returns. The reply may be that of another request, so
-    /// the connection is given up.
+    /// Creates the fault for a reply that the script never returns. The reply may belong to another
+    /// request, so this also marks the connection as unusable.
     pub(super) fn unexpected(&self) -> Fault {
         let why = "it has sent a reply that fits no request";
         self.connection.health.set_out_of_step(why);
@@ -122,7 +125,7 @@ impl Reply {
     }
 }
 
-/// The result of `PTTL`. `None` if it is negative: the key does not expire.
+/// Converts a `PTTL` result. Returns `None` if it is negative, meaning that the key has no expiry.
 pub(super) fn remaining(pttl: i64) -> Option<Duration> {
     u64::try_from(pttl).ok().map(Duration::from_millis)
 }

@@ -1,7 +1,7 @@
-//! Holds back the requests that can grant a lock, while their server is in its `restart_grace` (P15).
+//! Blocks requests that could grant a lock while the server is in its `restart_grace` period (P15).
 //!
-//! Renewals, checks, releases, and the repairs of a quorum pass. They serve only those who held their
-//! lock before the restart, or got it from other servers.
+//! Renewals, checks, releases and quorum repairs are still allowed. They only affect holders that
+//! acquired their lock before the restart, or from other servers.
 
 use tokio::time::Instant;
 
@@ -12,7 +12,8 @@ use crate::backend::redis::server::Server;
 use crate::error::Fault;
 
 impl Server {
-    /// Fails if the script can grant a lock, and the server of this connection may not do so yet.
+    /// Fails if the script could grant a lock and this connection's server is still in its grace
+    /// period.
     pub(super) fn ensure_may_send(
         &self,
         script: Script,
@@ -21,7 +22,7 @@ impl Server {
         let Some(end) = connection.grace_end.filter(|_| self.can_grant(script)) else {
             return Ok(());
         };
-        // A quorum also uses a server that failed the checks on connecting, so this one is repeated here.
+        // A quorum also uses servers that failed the checks at connect time, so check again here.
         self.check_uptime(connection)?;
         if Instant::now() < end {
             let cause = InGrace::until_at_most(end);
@@ -30,7 +31,8 @@ impl Server {
         Ok(())
     }
 
-    /// Fails if there is a grace, and a proxy spreads the keys: the uptime is not that of each server.
+    /// Fails if `restart_grace` is used behind a sharding proxy, where one uptime cannot cover all
+    /// of the servers.
     pub(super) fn check_uptime(&self, connection: &Connection) -> Result<(), Fault> {
         if connection.grace_end.is_some() && self.sharding.get().is_some() {
             let text = "restart_grace needs the uptime of each server, but a proxy spreads the keys \
@@ -40,7 +42,7 @@ impl Server {
         Ok(())
     }
 
-    /// Whether the reply to a script can make its caller a holder, or be a vote for that.
+    /// Returns `true` if the script can make its caller a holder, or give it a vote in a quorum.
     fn can_grant(&self, script: Script) -> bool {
         match script {
             Script::Acquire
@@ -49,8 +51,8 @@ impl Server {
             | Script::Adopt
             | Script::SharedAcquire
             | Script::SharedAdopt => true,
-            // The queue of a quorum only says whose turn it is (T1). It stays at its server, where the
-            // other processes expect it.
+            // In a quorum, the queue only decides whose turn it is (T1). It has to stay on the same
+            // server, because that is where other processes expect it.
             Script::Enqueue | Script::SharedEnqueue => self.mode == ServerMode::Standalone,
             _ => false,
         }

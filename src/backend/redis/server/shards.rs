@@ -1,15 +1,19 @@
-//! Finds out on connecting whether one address is several servers.
+//! Detects, at connect time, whether there are several servers behind one address.
 //!
-//! Proxies such as twemproxy and Envoy run a script at the server of its first key, whatever its other
-//! keys are. A script about one lock begins with the lock key, so all keys of the lock end up on one
-//! server. A script about several locks would put them where nobody else looks for them.
+//! Proxies such as twemproxy and Envoy route a script by its first key and ignore its other keys. A
+//! script for a single lock passes the lock key first, so all of that lock's keys end up on one
+//! server. A script for several locks would put some of them on a server where no other client
+//! looks for them.
 //!
-//! The check sends scripts with many different first keys. Each returns what tells its server from others.
-//! If all return the same, as usual, nothing is written. But one server can have several Lua interpreters,
-//! or replace its own. So a difference is confirmed by scripts that all count in the same second key.
+//! To detect this, we send scripts with many different first keys, each of which returns an
+//! identifier for its server. Usually they all return the same one, and nothing is written.
+//! Different identifiers are not proof, however, because a single server can have several Lua
+//! interpreters or replace its interpreter. We confirm a difference by sending scripts that all
+//! increment the same second key.
 //!
-//! Services such as Redis Software refuse a script that declares keys of several slots, which keeps locks
-//! safe. But they do not check undeclared keys, so a commit has to know of their shards as well.
+//! Services such as Redis Software reject a script that declares keys in several slots, which keeps
+//! locks safe. They do not check undeclared keys, though, so commits still need to know whether
+//! such a service is sharded.
 
 use std::sync::atomic::Ordering;
 
@@ -26,12 +30,14 @@ use crate::backend::redis::server::{Server, Sharding};
 use crate::error::Fault;
 use crate::types::key::Key;
 
-/// How many scripts are sent. Two servers with equal shares look like one in one of 2^31 checks.
+/// The number of scripts to send. With two equally weighted servers, the chance that they all go to
+/// the same one is 1 in 2^31.
 const VISITS: u8 = 32;
 
 impl Server {
-    /// Whether scripts may run on several servers, as far as can be seen without writing. False if no
-    /// script can run, as for a user who may not access their keys.
+    /// Returns `true` if scripts may be running on several servers, as far as we can tell without
+    /// writing. Returns `false` if none of the scripts can run, for example because the user cannot
+    /// access their keys.
     pub(super) async fn may_have_shards(
         &self,
         connection: &Connection,
@@ -46,7 +52,7 @@ impl Server {
         Ok(identities.iter().any(|one| *one != identities[0]))
     }
 
-    /// Finds out whether the keys are spread, and how.
+    /// Determines whether the keys are sharded, and how.
     pub(super) async fn check_shards(
         &self,
         connection: &Connection,
@@ -71,7 +77,7 @@ impl Server {
         Ok(())
     }
 
-    /// Whether scripts whose first keys come from `new_key` are seen to run on one server.
+    /// Returns `true` if scripts whose first keys come from `new_key` all run on the same server.
     async fn share_a_server(
         &self,
         connection: &Connection,
@@ -81,7 +87,7 @@ impl Server {
         let code = self.scripts.get(Script::CountVisit);
         let count_key = new_key();
         let visits = Argument::Number(VISITS.into());
-        // Where keys have slots, the count is undeclared, as the keys of a commit would be.
+        // If the server has slots, leave the counter key undeclared, like the keys of a commit.
         let arguments = if self.has_slots() {
             [visits, Argument::Text(&count_key)]
         } else {
@@ -93,8 +99,8 @@ impl Server {
     }
 }
 
-/// Sends [`VISITS`] commands at once. An error reply becomes `Nil`: behind a proxy, it can mean that one
-/// of the servers is down.
+/// Sends [`VISITS`] commands concurrently. Error replies are mapped to `Nil`, because behind a
+/// proxy they may only mean that one of the servers is down.
 async fn visit(
     connection: &Connection,
     command: impl Fn() -> Cmd + Send + Sync,

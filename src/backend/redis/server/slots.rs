@@ -1,8 +1,8 @@
-//! Finds out whether a script may take any keys, or only keys of one slot.
+//! Detects whether the server requires all of a script's keys to be in the same slot.
 //!
-//! A server of a cluster refuses keys of several slots in one script, even if it has all of them. So do
-//! many services that look like a single server. This is checked on connecting, and again whenever a
-//! script is refused for that reason.
+//! A cluster node rejects a script whose keys span several slots, even if it owns all of them. Many
+//! services that look like a single server do the same. We check for this at connect time, and
+//! again whenever a script is rejected for this reason.
 
 use std::sync::atomic::Ordering;
 
@@ -17,14 +17,16 @@ use crate::error::Fault;
 use crate::types::key::{slot, spread};
 
 impl Server {
-    /// Whether a script may not take just any keys: only keys of one slot, or behind a proxy that
-    /// spreads keys, only the keys of one lock.
+    /// Returns `true` if the keys of a script are restricted, either to one slot or, behind a
+    /// sharding proxy, to one lock.
     pub(crate) fn has_slots(&self) -> bool {
         self.has_slots.load(Ordering::Relaxed) || self.sharding.get().is_some()
     }
 
-    /// Fails if a locker for one server was connected to one of several masters of a cluster, of which
-    /// each has some of the keys. Finds out whether a script may take keys of several slots.
+    /// Determines whether a script can use keys in several slots.
+    ///
+    /// Fails if a single-server locker is connected to one of several cluster masters, which owns
+    /// only some of the keys.
     pub(super) async fn check_slots(
         &self,
         connection: &Connection,
@@ -40,12 +42,12 @@ impl Server {
                 .await;
             match outcome {
                 Err(Failure::Redirected(to, _)) if !to.is_ask => Err(one_of_a_cluster(connection)),
-                // Any other error is reported by the check of the permissions, or by an acquire.
+                // Any other error will be reported by the permission check or by an acquire.
                 _ => Ok(()),
             }
         };
         let try_two_slots = async {
-            // By a script, because services may accept keys of several slots in other commands.
+            // Test with a script, because some services allow cross-slot keys in other commands.
             let mut script = redis::cmd("EVAL");
             script.arg("return 1").arg(2).arg(first).arg(last);
             match connection.send(&script, deadline).await {
@@ -64,9 +66,11 @@ impl Server {
         .map(drop)
     }
 
-    /// Remembers that keys have slots, if that is why the server refused a script with these keys.
-    /// Fails if the keys are in one slot by the rules of Redis Cluster: then the server hashes them
-    /// differently.
+    /// If the server rejected a script because its keys span several slots, remembers that the
+    /// server has slots.
+    ///
+    /// Fails if Redis Cluster would put all of these keys in one slot, which means that the server
+    /// hashes keys differently.
     pub(super) fn learn_of_slots(
         &self,
         connection: &Connection,

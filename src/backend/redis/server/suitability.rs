@@ -1,4 +1,4 @@
-//! Warns on connecting if locks are not safe on a server because of its settings or its clock.
+//! Warns at connect time if a server's settings or clock make locks unsafe.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -13,22 +13,22 @@ use crate::error::Fault;
 use crate::telemetry::events::{emit, event};
 use crate::types::options::CLOCK_TOLERANCE;
 
-/// What endangers the locks on a server, as far as the user may see it.
+/// The risks to locks on a server, as far as the user has permission to see them.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Dangers {
     /// The `maxmemory-policy`, if the server may evict locks.
     eviction: Option<String>,
     is_writable_replica: bool,
-    /// Whether the clock of this machine is ahead of the server's or behind it, and by how much. `None`
-    /// if that is little.
+    /// Whether this machine's clock is ahead of or behind the server's, and by how much. `None` if
+    /// the difference is small.
     clock: Option<(&'static str, Duration)>,
 }
 
 impl Dangers {
-    /// Asks the server for its settings and its clock. A setting that the server does not reveal causes
-    /// no warning.
+    /// Queries the server's settings and clock. Settings that the server does not reveal are
+    /// assumed to be safe.
     pub(super) async fn of(connection: &Connection, deadline: Instant) -> Self {
-        // Over RESP2, a proxy may close the connection when it gets an unknown command.
+        // A RESP2 server may be a proxy that closes the connection on an unknown command.
         if !connection.speaks_resp3 {
             return Self::default();
         }
@@ -109,8 +109,8 @@ impl Dangers {
     }
 }
 
-/// Whether this machine's clock is ahead or behind, and by how much, if that is more than the tolerance.
-/// `there` is the server's clock, read between `sent` and `replied`.
+/// If this machine's clock differs from the server's by more than the tolerance, returns the
+/// direction and the amount. `there` is the server's time, read between `sent` and `replied`.
 fn clock_error(
     there: SystemTime,
     sent: SystemTime,
@@ -124,7 +124,8 @@ fn clock_error(
 }
 
 impl Server {
-    /// Whether the server says that it is a replica. It is asked by `HELLO`, which needs no permission.
+    /// Returns `true` if the server reports that it is a replica. This uses `HELLO`, which needs no
+    /// permissions.
     pub(crate) async fn is_replica(&self, deadline: Instant) -> Result<bool, Fault> {
         let connection = self.router.any(&self.prefix, deadline).await?;
         if !connection.speaks_resp3 {

@@ -1,5 +1,5 @@
-//! Moves a lock from one holder to another without freeing it: at the end of a handover window, and by
-//! adoption.
+//! Transfers a lock from one holder to another without freeing it. This happens at the end of a
+//! handover window, and when a lease is adopted.
 
 use std::slice;
 use std::sync::Arc;
@@ -14,17 +14,18 @@ use crate::backend::{Adoption, Claim, Fences, KeepReply};
 use crate::error::{Fault, LostReason};
 use crate::types::options::whole_millis;
 
-// The replies of `keep.lua`.
+// Reply codes of `keep.lua`.
 const KEPT: i64 = 1;
 const PASSED_ON: i64 = 0;
-// The replies of `adopt.lua`.
+// Reply codes of `adopt.lua`.
 const ADOPTED: i64 = 1;
 const STOLEN: i64 = 0;
-// A reply of both.
+// Returned by both scripts.
 const BAD_COUNTER: i64 = 3;
 
 impl Server {
-    /// Passes the lock on if another process waits for it. Otherwise extends it, and reserves `fences`.
+    /// Passes the lock on if another process is waiting for it. Otherwise, extends the lease and
+    /// reserves `fences`.
     pub(super) async fn keep(
         &self,
         claim: &Claim,
@@ -54,7 +55,7 @@ impl Server {
         }
     }
 
-    /// Transfers the lock from the value `from` to a claim.
+    /// Transfers the lock from the holder whose value is `from` to `claim`.
     pub(super) async fn adopt(
         &self,
         claim: &Arc<Claim>,

@@ -1,4 +1,4 @@
-//! Reads the holders of a lock that is watched, and asks the server to report their next change.
+//! Reads the holders of a watched lock, and asks the server to notify us when they change.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -29,10 +29,11 @@ impl Server {
                 listens: true,
                 ..ScriptCall::new(Script::Watch, &keys[..1], &[])
             },
-            // With pushes, each renewal of any holder would make the guards here check their leases.
+            // Don't track shared locks. Every renewal by any holder would make the guards in this
+            // process check their leases.
             _ => ScriptCall::new(Script::SharedWatch, &keys, &[]),
         };
-        // A request that follows a moving slot cannot ask for a notification.
+        // A request that is redirected during a slot migration cannot ask for a notification.
         let was_redirected = AtomicBool::new(false);
         let on_progress = |progress: CallProgress<'_>| {
             was_redirected.fetch_or(matches!(progress, CallProgress::Refused), Ordering::Relaxed);

@@ -1,11 +1,12 @@
-//! Finds out whether a writer, or a holder of several permits, still has its weight.
+//! Checks that a writer, or a holder of several permits, still has its weight.
 //!
-//! The weights have a key of their own, which Redis can evict while the holders stay. Others then get in
-//! beside such a holder. So each request about its lease names its weight, and the scripts treat a holder
-//! without that weight as lost (P1).
+//! Weights are stored in a separate key, which Redis can evict while keeping the holders. Other
+//! clients could then acquire the lock alongside such a holder. To preserve exclusion (P1), every
+//! request for a lease includes the expected weight, and the scripts treat a holder without that
+//! weight as lost.
 //!
-//! A downgrade removes the weight on purpose, and can overtake a request that was made before it. Such a
-//! request is repeated with the new weight.
+//! A downgrade removes the weight deliberately, and can overtake an earlier request. That request
+//! is then retried with the new weight.
 
 use std::slice;
 use std::sync::Arc;
@@ -25,8 +26,8 @@ use crate::backend::{Claim, LeaseStatus};
 use crate::error::{Fault, LostReason};
 
 impl Server {
-    /// Calls a script about leases on shared locks. It gets the keys of each lock, and after `arguments`
-    /// the weight of each claim.
+    /// Calls a script that operates on leases of shared locks. The script receives the keys of each
+    /// lock, then `arguments`, then the weight of each claim.
     pub(super) async fn call_with_weights(
         &self,
         script: Script,
@@ -54,15 +55,17 @@ impl Server {
                 }
                 reply => reply?,
             };
-            // If the weight has changed, a downgrade may have overtaken the request, so it is repeated.
+            // If the weight has changed, a downgrade may have overtaken the request, so retry it.
             if total_weight() == weight_when_sent {
                 return Ok(reply);
             }
         }
     }
 
-    /// Makes a writer a reader. The weight is checked by a request of its own: a downgrade that is
-    /// repeated cannot tell whether the weight was lost or the first attempt has removed it.
+    /// Downgrades a writer to a reader.
+    ///
+    /// The weight is checked in a separate request first. A retried downgrade could not tell
+    /// whether the weight was lost or was removed by its own first attempt.
     pub(super) async fn downgrade(
         &self,
         claim: &Arc<Claim>,
@@ -87,11 +90,13 @@ impl Server {
         renewal_status(&reply, claim.ttl, deadline).await
     }
 
-    /// Removes a lost claim from the holders in the background, if it had a weight. Only the weight may
-    /// be gone, and a lost guard releases nothing. If this fails, the lease ends by its TTL.
+    /// Removes a lost claim from the holders in the background, if it had a weight.
     ///
-    /// A claim that still waits is left alone: it asks again with the same value, and the removal could
-    /// run after its next grant (P1).
+    /// The claim may have lost only its weight and still be listed as a holder, and a lost guard
+    /// does not release anything. If the removal fails, the lease expires with its TTL.
+    ///
+    /// A claim that is still waiting is left alone. It will retry with the same value, and the
+    /// removal could run after its next grant, which would break exclusion (P1).
     pub(super) fn remove_if_lost(
         &self,
         connection: &Arc<Connection>,
@@ -104,9 +109,11 @@ impl Server {
         }
     }
 
-    /// Releases a claim that lost its weight before it learned of its grant. Returns a temporary fault,
-    /// so that the caller asks again. It does so with a new claim, because the release can time out and
-    /// run after the next grant (P1).
+    /// Releases a claim that lost its weight before it found out about its grant, and returns a
+    /// temporary fault so that the caller retries.
+    ///
+    /// The retry has to use a new claim, because this release could time out and then run after the
+    /// next grant, which would break exclusion (P1).
     pub(super) async fn refuse_grant_without_weight(
         &self,
         connection: &Connection,
@@ -122,8 +129,9 @@ impl Server {
     }
 }
 
-/// The keys for a renewal or a check while the slot of the lock moves, when all of them have to exist.
-/// The lock key takes the place of the others. The fencing counter is then not extended, which can wait.
+/// Returns the keys for a renewal or a check during a slot migration, when every declared key has
+/// to exist. The lock key is substituted for the optional keys. As a result, the fencing counter is
+/// not extended, but that can wait.
 fn keys_while_slot_moves(claim: &Claim) -> [&str; 5] {
     let [lock, _, _, _, weights] = claim.key.shared();
     let last = if claim.weight() > 1 { weights } else { lock };
