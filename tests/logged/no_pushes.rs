@@ -185,7 +185,7 @@ async fn without_tracking_a_lock_is_handed_over_at_once_and_waiters_ask_seldom()
     let warnings = said::said(&name, "no pushes");
     assert_eq!(warnings.len(), 4, "once a locker: {warnings:?}");
     for warning in warnings {
-        let words = "thefts are noticed at the next renewal";
+        let words = "a stolen lock is only detected at the next renewal";
         assert!(warning.contains(words), "{warning}");
         assert!(!warning.contains("every 50 ms"), "{warning}");
     }

@@ -71,7 +71,7 @@ async fn what_is_no_lock_is_named_and_left_as_it_was() {
         (&["RPUSH", "x", "a"], "a value of another type"),
         (
             &["ZADD", "x", "1", "a", "2", "b"],
-            "a sorted set that is no lock",
+            "a sorted set that is not a lock",
         ),
     ] {
         let key = unique_key();

@@ -145,8 +145,8 @@ impl Backend for Memory {
         match feature {
             Feature::Kind(_) | Feature::GiveAway | Feature::Adopt | Feature::ReleaseAhead => Ok(()),
             Feature::Commit => Err(
-                "locks in memory have no data beside them to commit to: connect the test to a \
-                 redis-server, or have it replace the code that commits",
+                "locks in memory do not support commits, because there is no Redis to run the \
+                 commands: test against a real redis-server, or stub out the code that commits",
             ),
         }
     }

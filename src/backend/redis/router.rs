@@ -259,8 +259,8 @@ impl Router {
 
 /// Creates the fault for a single-server locker that is connected to one of a cluster's masters.
 pub(super) fn one_of_a_cluster(connection: &Connection) -> Fault {
-    let text = "the server belongs to a Redis Cluster, where others have some of the keys: \
-                connect with `Locker::cluster` or a redis+cluster:// url";
+    let text = "the server is part of a Redis Cluster and has only some of the keys: connect with \
+                `Locker::cluster` or a redis+cluster:// url";
     connection
         .refusal(text.to_owned())
         .because(RefusalReason::WrongUrl)

@@ -148,7 +148,8 @@ impl Batches {
         tokio::select! {
             biased;
             reply = reply => {
-                reply.unwrap_or_else(|_| Err(self.health.no_reply("its runtime has ended")))
+                let why = "the connection's tokio runtime has shut down";
+                reply.unwrap_or_else(|_| Err(self.health.no_reply(why)))
             }
             () = self.health.timed_out(collected, deadline) => Err(self.health.give_up(before)),
         }

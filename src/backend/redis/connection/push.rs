@@ -27,13 +27,15 @@ pub(crate) struct PushReceiver {
 impl AsyncPushSender for PushReceiver {
     fn send(&self, push: PushInfo) -> Result<(), SendError> {
         match push.kind {
-            PushKind::Disconnection => self.health.set_broken("it was closed at the other end"),
+            PushKind::Disconnection => self
+                .health
+                .set_broken("the connection was closed by the remote end"),
             PushKind::Invalidate => self.on_invalidation(push.data.first()),
             // We never unsubscribe ourselves. The server does it when the channel's slot moves to
             // another node.
             PushKind::Unsubscribe | PushKind::PUnsubscribe | PushKind::SUnsubscribe => {
-                let why =
-                    "it has given up slots, as in a failover, and the reply was lost with that";
+                let why = "the reply was lost because the server gave up cluster slots, for \
+                           example in a failover";
                 self.health.set_out_of_step(why);
             }
             PushKind::Message | PushKind::SMessage => {
@@ -69,7 +71,8 @@ impl PushReceiver {
 
 impl Drop for PushReceiver {
     fn drop(&mut self) {
-        self.health.set_broken("its runtime has ended");
+        self.health
+            .set_broken("the connection's tokio runtime has shut down");
         // If connection setup never completed, no keys were being tracked.
         if self.health.was_opened() {
             self.listener.pushes_missed(Some(self.health.number));
@@ -89,7 +92,7 @@ pub(crate) struct MissingPushes {
 impl MissingPushes {
     pub(crate) fn on_missed_grant(&self, server: &Arc<str>) {
         *self.unreliable_until.lock() = Some(Instant::now() + DISTRUST_PERIOD);
-        let why = "a grant was not delivered";
+        let why = "a waiter was not notified that it had been granted a lock";
         self.warnings.warn(server, MissingPush::Grants, why);
     }
 
@@ -115,10 +118,11 @@ impl MissingPush {
     fn effect(self) -> &'static str {
         match self {
             Self::All => {
-                "waiters ask about every 50 ms, and thefts are noticed at the next renewal"
+                "waiters poll about every 50 ms, and a stolen lock is only detected at the next \
+                 renewal"
             }
-            Self::Changes => "thefts are noticed at the next renewal",
-            Self::Grants => "waiters ask about every 50 ms",
+            Self::Changes => "a stolen lock is only detected at the next renewal",
+            Self::Grants => "waiters poll about every 50 ms",
         }
     }
 }

@@ -91,7 +91,8 @@ impl Connection {
         tokio::select! {
             biased;
             outcome = outcome => {
-                outcome.unwrap_or_else(|_| Err(self.health.no_reply("its runtime has ended")))
+                let why = "the connection's tokio runtime has shut down";
+                outcome.unwrap_or_else(|_| Err(self.health.no_reply(why)))
             }
             () = self.health.timed_out(asked, deadline) => Err(self.health.give_up(before)),
         }

@@ -328,7 +328,8 @@ impl Connector {
         if refusal == Resp3Refusal::Known {
             *self.resp2_until.lock() = Some(Instant::now() + RESP3_RETRY_AFTER);
         }
-        let why = "the server does not speak RESP3, or hangs up when it is asked for pushes";
+        let why = "the server does not support RESP3, or closes the connection when push messages \
+                   are enabled";
         self.push_warnings.warn(&self.server, MissingPush::All, why);
         Ok(fallback)
     }

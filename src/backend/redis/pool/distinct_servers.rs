@@ -21,7 +21,7 @@ const RUN_ID_LENGTH: usize = 40;
 
 /// The error for a quorum member that turns out to be the same server as another member.
 #[derive(Debug, thiserror::Error)]
-#[error("it is already in this quorum, under another name")]
+#[error("the server is already in this quorum under another name")]
 pub(crate) struct SecondName;
 
 impl SecondName {

@@ -395,7 +395,11 @@ impl Connections {
         for (_, runtime) in self.all() {
             if let Some(former) = runtime.take_former(&is_former) {
                 // This wakes the requests in flight, and their wakers may run user code.
-                catch_panic(|| former.health.set_abandoned("it is no longer the master"));
+                catch_panic(|| {
+                    former
+                        .health
+                        .set_abandoned("the server is no longer the master")
+                });
             }
         }
         catch_panic(|| self.moves.send_replace(()));

@@ -151,7 +151,8 @@ impl RuntimeConnection {
                     && !former.is_broken()
                 {
                     // This wakes the requests in flight, and their wakers may run user code.
-                    let why = "no answer over a connection that was idle";
+                    let why = "no answer on a connection that had been idle; it may have been \
+                               silently dropped";
                     catch_panic(|| former.health.set_abandoned(why));
                 }
                 return Ok(connection);

@@ -54,7 +54,8 @@ impl RestartGrace {
     ) -> Result<Instant, Fault> {
         let info = self.fetch_server_info(connection, deadline).await?;
         let Some(uptime) = info.get("uptime_in_seconds") else {
-            let text = "restart_grace needs uptime_in_seconds, which the server's INFO lacks";
+            let text =
+                "restart_grace needs uptime_in_seconds, but the server's INFO does not report it";
             return Err(connection.refusal(text.to_owned()));
         };
         self.has_read_uptime.store(true, Ordering::Relaxed);
@@ -86,11 +87,11 @@ impl RestartGrace {
         match connection.request(&command, deadline).await {
             Ok(reply) => Ok(redis::from_redis_value(reply).unwrap_or_else(|_| InfoDict::new(""))),
             Err(fault) if is_forbidden(&fault) => refuse(&format!(
-                "which the user may not run, or the server does not have: {}",
+                "but the server does not support it or does not allow this user to run it: {}",
                 fault.cause
             )),
             Err(fault) if may_lack_info && is_not_understood(&fault) => {
-                refuse("but the connection was closed when it was sent, as some proxies do")
+                refuse("but sending it closed the connection, which happens with some proxies")
             }
             Err(fault) => Err(fault),
         }

@@ -16,7 +16,10 @@ pub(super) async fn ensure_master(connection: &Connection, deadline: Instant) ->
         Err(fault) => return Err(fault),
     };
     if !is_master {
-        return Err(Fault::no_reply(connection.server(), "it is not a master"));
+        return Err(Fault::no_reply(
+            connection.server(),
+            "the server is not a master",
+        ));
     }
     Ok(())
 }
@@ -57,8 +60,8 @@ async fn is_master_by_info(connection: &Connection, deadline: Instant) -> Result
             Ok(role.as_deref() == Some("master"))
         }
         Err(fault) if is_forbidden(&fault) => {
-            let text = "the user may run neither ROLE nor INFO, so it is unknown whether the \
-                        server is the master";
+            let text = "cannot tell whether the server is the master, because the user is allowed \
+                        to run neither ROLE nor INFO";
             Err(connection
                 .refusal(text.to_owned())
                 .because(RefusalReason::NoPermission))

@@ -58,7 +58,7 @@ impl Connector {
         let grants = grants?;
         if grants.subscription == SubscribeOutcome::Dropped {
             self.drops_pushes.store(true, Ordering::Relaxed);
-            let why = "they are dropped on the way, or sent as plain replies";
+            let why = "push messages are dropped in transit, or arrive as ordinary replies";
             self.push_warnings.warn(&self.server, MissingPush::All, why);
             return Ok(SubscribeOutcome::Dropped);
         }
@@ -85,7 +85,7 @@ impl Connector {
             Ok(_) => Ok(true),
             Err(Failure::Fault(fault)) if !declines(&fault) => Err(fault),
             Err(_) => {
-                let why = "the server does not track keys for clients";
+                let why = "the server refuses CLIENT TRACKING or CLIENT CACHING";
                 self.push_warnings
                     .warn(&self.server, MissingPush::Changes, why);
                 Ok(false)

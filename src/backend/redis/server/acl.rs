@@ -90,7 +90,8 @@ impl Server {
             return Ok(());
         }
         let text = format!(
-            "the user may not run, or the server does not have, commands that locks need: {}",
+            "locks need commands that the server does not support or does not allow this user to \
+             run: {}",
             missing.join(", ")
         );
         Err(connection
@@ -138,7 +139,7 @@ pub(super) async fn name_refused_keys(
         return failure;
     }
     let text = format!(
-        "the user may not read and write these keys, which the lock needs: {}",
+        "the user needs read and write access to these keys of the lock: {}",
         refused.join(", ")
     );
     Failure::Fault(

@@ -336,7 +336,8 @@ impl Server {
         }
         // Part of the script has already run, so it can't be resent here. Marking the connection as
         // broken makes the callers that can safely retry do so.
-        old.health.set_broken("its user lacks a permission");
+        old.health
+            .set_broken("the connection's user lacks a required permission");
         None
     }
 

@@ -56,8 +56,8 @@ impl Server {
         }
         let slot = self.slot(&claims[0].key);
         if claims.iter().any(|claim| self.slot(&claim.key) != slot) {
-            let problem = "the keys of the lock are in several slots of the cluster, and a commit \
-                           takes one: give them a common hash tag";
+            let problem = "the lock's keys are in several slots of the cluster, but a commit \
+                           needs them in one: give them a common hash tag";
             return Ok(Committed::Unfit(problem.to_owned()));
         }
         loop {
@@ -95,16 +95,17 @@ impl Server {
         match (self.sharding.get()?, claims) {
             (Sharding::ByHashTag, [claim]) if has_its_tag(&claim.key) => None,
             (Sharding::ByHashTag, _) => Some(
-                "a proxy spreads the keys over several servers, so a commit takes a lock on one key, \
-                 with no brace in its name but those of a hash tag",
+                "a proxy spreads the keys over several servers, so a commit needs a lock on a \
+                 single key whose name contains no braces other than a hash tag",
             ),
             (Sharding::ByWholeKey, _) => Some(
                 "a proxy spreads the keys over several servers and ignores hash tags, so a commit \
                  cannot reach its keys: turn hash tags on in the proxy",
             ),
             (Sharding::Unknown, _) => Some(
-                "a proxy may spread the keys over several servers, and the user may not find out how: \
-                 allow it the keys ~redlease-probe:*, after the prefix",
+                "a proxy may be spreading the keys over several servers, but the user lacks the \
+                 permission to check: grant it access to the keys ~redlease-probe:* (with your \
+                 key prefix in front)",
             ),
         }
     }
@@ -156,7 +157,8 @@ fn pipeline_problem(pipeline: &Pipeline) -> Option<String> {
     commands.find_map(|(index, command)| match command.args_iter().len() {
         0 => Some(format!("{} is empty", command_name(pipeline, index))),
         count if count > MAX_WORDS => Some(format!(
-            "{} has {count} words, and a commit takes {MAX_WORDS} at most: split it",
+            "{} has {count} words (its name and arguments), but a commit allows at most \
+             {MAX_WORDS}: split it into several commands",
             command_name(pipeline, index)
         )),
         _ => None,
@@ -236,7 +238,10 @@ fn parse_commit(
             Ok(Committed::Unfit(problem))
         }
         (FORBIDDEN, []) => {
-            let text = format!("the user may not run {}, or not with these keys", command());
+            let text = format!(
+                "the user is not allowed to run {}, or to access its keys",
+                command()
+            );
             Err(reply
                 .connection
                 .refusal(text)
@@ -253,8 +258,8 @@ fn parse_commit(
         }
         (OWN_KEY, [Value::BulkString(key)]) => {
             let problem = format!(
-                "{} has the key {:?}, which belongs to the lock itself and can only be read: give the \
-                 lock a name that no data has",
+                "{} uses the key {:?}, which belongs to the lock itself and can only be read: \
+                 give the lock a name that is different from your data keys",
                 command(),
                 String::from_utf8_lossy(key)
             );

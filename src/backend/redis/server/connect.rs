@@ -69,7 +69,7 @@ impl Server {
         if declines(&fault) && fault.permanent {
             refuse(&format!("it is refused: {}", fault.cause))
         } else if !connection.speaks_resp3 && is_not_understood(&fault) {
-            refuse("the connection was closed when it was sent, as some proxies do")
+            refuse("sending it closed the connection, which happens with some proxies")
         } else if is_wait_on_a_replica(&fault) {
             // The replica may be promoted later.
             Ok(())

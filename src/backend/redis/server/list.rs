@@ -62,8 +62,8 @@ impl Server {
         let mut listing = Listing::new();
         for master in masters {
             if self.sharding.get().is_some() {
-                let text = "a proxy spreads the keys over several servers, which cannot be scanned \
-                            through it: list the locks at each server";
+                let text = "cannot list locks through a proxy that spreads the keys over several \
+                            servers: connect to each server and list its locks";
                 return Err(master.connection.refusal(text.to_owned()));
             }
             let scan = Scan {

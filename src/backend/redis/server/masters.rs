@@ -174,8 +174,8 @@ impl Share {
             return Ok(());
         };
         let cause = io::Error::other(format!(
-            "slot {slot} is moving, so the list could lack locks: try again when the move is over, or, \
-             if it was interrupted, run `redis-cli --cluster fix`"
+            "slot {slot} is moving, so the list could be incomplete: try again when the migration \
+             has finished, or run `redis-cli --cluster fix` if it was interrupted"
         ));
         Err(Fault::temporary(connection.server(), cause))
     }
@@ -221,6 +221,6 @@ fn parse_slots(text: &str) -> Option<RangeInclusive<usize>> {
 }
 
 fn incomplete(connection: &Connection, why: &str) -> Fault {
-    let cause = io::Error::other(format!("{why}, so the list could lack locks"));
+    let cause = io::Error::other(format!("{why}, so the list could be incomplete"));
     Fault::temporary(connection.server(), cause)
 }

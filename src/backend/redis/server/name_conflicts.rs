@@ -115,8 +115,8 @@ impl Server {
                 return Some(Fault::wrong_type(
                     reply.connection.server(),
                     format!(
-                        "the key {name:?}, which this lock needs for itself, holds {}: if that is \
-                     another lock, rename one of the two",
+                        "this lock uses the key {name:?} internally, but that key holds {}: if it \
+                         is another lock, rename one of the two",
                         found.description()
                     ),
                 ));
@@ -172,7 +172,7 @@ impl Content {
             Self::Mutex => "a mutex",
             Self::ReadWriteLock => "a read-write lock",
             Self::Semaphore => "a semaphore",
-            Self::OtherSortedSet => "a sorted set that is no lock",
+            Self::OtherSortedSet => "a sorted set that is not a lock",
             Self::Hash => "a hash",
             Self::Other => "a value of another type",
         }
@@ -183,7 +183,9 @@ impl Content {
 /// to, judging by the key's name.
 fn conflict_hint(key: &Key) -> String {
     match key.other_lock() {
-        Some(other) => format!(": the lock {other:?} needs it for itself, rename one of the two"),
+        Some(other) => {
+            format!(": the lock {other:?} uses this key internally, so rename one of the two")
+        }
         None => String::new(),
     }
 }

@@ -119,7 +119,7 @@ impl Reply {
     /// Creates the fault for a reply that the script never returns. The reply may belong to another
     /// request, so this also marks the connection as unusable.
     pub(super) fn unexpected(&self) -> Fault {
-        let why = "it has sent a reply that fits no request";
+        let why = "the server sent a reply that does not match the request";
         self.connection.health.set_out_of_step(why);
         self.connection.unexpected(&self.value)
     }

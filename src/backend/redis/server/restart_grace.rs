@@ -35,8 +35,8 @@ impl Server {
     /// of the servers.
     pub(super) fn check_uptime(&self, connection: &Connection) -> Result<(), Fault> {
         if connection.grace_end.is_some() && self.sharding.get().is_some() {
-            let text = "restart_grace needs the uptime of each server, but a proxy spreads the keys \
-                        over several";
+            let text = "restart_grace needs the uptime of each server, which is not available \
+                        through a proxy that spreads the keys over several servers";
             return Err(connection.refusal(text.to_owned()));
         }
         Ok(())

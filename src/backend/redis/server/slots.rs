@@ -85,9 +85,9 @@ impl Server {
             return Ok(());
         }
         let text = format!(
-            "the server has another hashing policy than Redis Cluster, such as \"standard\" in Redis \
-             Software and Redis Cloud: it puts {} into several slots. Use locks and prefixes without \
-             braces in their names",
+            "the server's hashing policy differs from Redis Cluster's (for example, \"standard\" \
+             in Redis Software and Redis Cloud), and puts {} into several slots. Use lock names \
+             and prefixes without braces",
             keys.join(" and ")
         );
         Err(connection.refusal(text))

@@ -101,8 +101,8 @@ impl Dangers {
                     %server,
                     clock,
                     ?by,
-                    "the clock of this machine and that of redis differ by more than a minute: set \
-                     them, or fencing tokens can come in the wrong order"
+                    "the clocks of this machine and redis differ by more than a minute: \
+                     synchronize them, or fencing tokens may be issued out of order"
                 );
             });
         }

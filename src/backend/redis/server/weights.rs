@@ -121,7 +121,7 @@ impl Server {
         timeout: Duration,
     ) -> Fault {
         claim.set_spent();
-        let text = "it has lost the weight of a lock that it had granted";
+        let text = "the server granted the lock, but then lost its entry in the lock-weights key";
         match Box::pin(self.leave_one(claim, timeout)).await {
             Ok(_) => Fault::no_reply(connection.server(), text),
             Err(fault) => fault,
