@@ -1,29 +1,31 @@
-//! Opens connections to a server: chooses the protocol, and authenticates.
+//! Opens connections to a server, negotiates the protocol, and authenticates.
 //!
-//! # Protocol
+//! # Protocol negotiation
 //!
-//! 1. RESP3 is tried first, by a `HELLO`, unless the URL asks for RESP2.
-//! 2. If a server replies to `HELLO` with an error, or closes the connection, it is assumed not to
-//!    support RESP3, unless the error is about the user or a temporary state. Then RESP2 is tried
-//!    on a new connection. If that fails as well, the protocol was not the cause. `NOAUTH` is about the
-//!    user only if the `HELLO` had no password.
-//! 3. Servers and proxies refuse an unknown `HELLO` with many different messages. If the message is a
-//!    known one, the refusal is remembered for [`RESP3_RETRY_AFTER`]. Otherwise it may have been a temporary
-//!    fault, so RESP3 is tried once more. If it is refused again, the RESP2 connection is provisional,
-//!    and the next opening tries RESP3 again.
-//! 4. With RESP2, only the commands that the URL requires (`AUTH`, `SELECT`) and `PING` are sent,
-//!    because proxies close the connection when they get a command that they do not know.
-//! 5. A connection that is closed while it asks for pushes counts as a refusal with an unknown message.
-//!    The second attempt subscribes step by step: see [`Publish`].
+//! 1. Unless the URL asks for RESP2, we first try RESP3 by sending `HELLO`.
+//! 2. If the server returns an error or closes the connection, we assume that it does not support
+//!    RESP3, unless the error is about the user or a temporary state. We then try RESP2 on a new
+//!    connection. If that also fails, the protocol was not the problem. `NOAUTH` counts as an error
+//!    about the user only if `HELLO` did not include a password.
+//! 3. Servers and proxies reject `HELLO` with many different messages. If we recognize the message,
+//!    we remember the refusal for [`RESP3_RETRY_AFTER`]. Otherwise the failure may have been
+//!    temporary, so we try RESP3 once more. If that is refused too, the RESP2 connection is marked
+//!    as provisional, and the next connection tries RESP3 again.
+//! 4. With RESP2, setup only sends `PING` and the commands that the URL requires (`AUTH` and
+//!    `SELECT`), because proxies close the connection on an unknown command.
+//! 5. If the server closes the connection while we are enabling pushes, we treat that like an
+//!    unrecognized refusal. The second attempt subscribes one step at a time. See [`Publish`].
 //!
-//! # Time
+//! # Timeouts
 //!
-//! An opening takes three to five round trips. Its timeout is at least [`MIN_FIRST_CONNECT_TIMEOUT`], even if its
-//! callers have less time. An attempt may hang, for instance because its first packet was lost, or
-//! because the provider of credentials blocks. So if it takes much longer than the last one that
-//! succeeded, another attempt begins at the same time, and the first to end decides. The number of
-//! such attempts per second is limited in each process: when many connections break at once, the
-//! server may just be busy with their handshakes.
+//! Opening a connection takes three to five round trips. It is given at least
+//! [`MIN_FIRST_CONNECT_TIMEOUT`], even if its callers have less time.
+//!
+//! An attempt can hang, for example because its first packet was lost or the credentials provider
+//! is blocking. If an attempt takes much longer than the last successful one, we start another
+//! concurrently and use the result of whichever finishes first. These extra attempts are
+//! rate-limited per process, because when many connections break at once, the server may simply be
+//! busy with all the handshakes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -345,8 +347,8 @@ impl Connector {
             let has_password = settings.password().is_some();
             let mut connection = match self.connect(target, settings, deadline).await? {
                 Ok(connection) => connection,
-                // The password in `HELLO` was ignored. Older versions of Envoy accept nothing but
-                // `AUTH` before the login.
+                // The server ignored the password in `HELLO`. Older versions of Envoy only accept
+                // `AUTH` until the client has logged in.
                 Err(error)
                     if has_password && ServerError::parse(&error) == ServerError::NotLoggedIn =>
                 {
@@ -361,7 +363,7 @@ impl Connector {
                 return Ok(connection);
             }
             match self.enable_pushes(&mut connection, publish, deadline).await {
-                // The next connection does not subscribe.
+                // Reconnect, this time without subscribing.
                 Ok(SubscribeOutcome::Dropped) => {}
                 Ok(_) => return Ok(connection),
                 Err(fault) if is_not_understood(&fault) => {

@@ -25,10 +25,10 @@ const MAX_MESSAGE_DELAY: Duration = Duration::from_millis(500);
 pub(super) enum Publish {
     /// In the same round trip as the subscription.
     Pipelined,
-    /// Only after the subscription was confirmed by a push.
+    /// Only after a push has confirmed the subscription.
     ///
-    /// Garnet before 2.1 closes a connection that publishes to its own channel, and discards the pending
-    /// replies. Its confirmation is not a push, so this way it gets no `PUBLISH`.
+    /// Garnet before 2.1 closes a connection that publishes to its own channel, and discards any
+    /// pending replies. Its confirmation is not a push, so in this mode we never send it `PUBLISH`.
     IfConfirmed,
 }
 
