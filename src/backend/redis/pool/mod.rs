@@ -354,7 +354,8 @@ impl Connections {
         let owned = Arc::clone(&own);
         let mut moves = self.moves.subscribe();
         tokio::spawn(async move {
-            // `changed` fails when `Connections` is dropped. Until then, this task keeps the entry alive.
+            // `changed` fails when `Connections` is dropped. Until then, this task keeps the entry
+            // alive.
             while moves.changed().await.is_ok() {}
             drop(owned);
         });

@@ -280,7 +280,8 @@ impl Server {
     }
 
     /// Prepares `state` for another attempt, or returns the error that the call fails with. Calls
-    /// `on_refused` first if it is going to retry, because the script is then known not to have run.
+    /// `on_refused` first if it is going to retry, because the script is then known not to have
+    /// run.
     async fn recover(
         &self,
         state: &mut CallState<'_>,
