@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use redlease::Locker;
-use testkit::{DEADLINE, Servers, eventually, unique_key};
+use testkit::{DEADLINE, Proxy, Server, Servers, eventually, unique_key};
 use tokio::sync::Barrier;
 use tokio::task::JoinSet;
 
@@ -42,6 +42,56 @@ async fn p1_three_racers_on_three_servers_have_one_holder_at_a_time_and_none_sta
     for racer in racers {
         racer.await.unwrap();
     }
+}
+
+/// While a release has reached only one of the two responding servers, they name different holders. The
+/// first waiter must not wait for the third server to break the tie.
+async fn assert_no_handover_waits_for_a_silent_server(url_options: &str) {
+    let mut servers = Servers::start(3);
+    // The first server by name keeps the queue.
+    servers.0.sort_by_key(Server::url);
+    let [queue, other, silent] = &servers.0[..] else {
+        unreachable!()
+    };
+    let builder = Locker::builder().flush_timeout(Duration::ZERO);
+    let key = unique_key();
+    let link = Proxy::before(queue.known_port());
+    let urls = [link.url(), other.url(), silent.url()];
+    let holder = builder.clone().quorum(urls).await.unwrap();
+    let guard = holder.mutex(&key).ttl(TTL).lock().await.unwrap();
+    eventually("each server has the key", || servers.with_key(&key) == 3).await;
+
+    let urls = servers.urls().into_iter().map(|url| url + url_options);
+    let builder = builder.command_timeout(2 * DEADLINE);
+    let locker = builder.quorum(urls).await.unwrap();
+    let lock = locker.mutex(&key).ttl(TTL).outage_limit(2 * DEADLINE);
+    silent.freeze();
+    let waiter = tokio::spawn(async move { lock.lock().await });
+    let queue_key = format!("{{{key}}}:lock-queue");
+    eventually("the waiter is queued", || queue.exists(&queue_key)).await;
+
+    link.hold();
+    drop(guard);
+    eventually("one server is free", || !other.exists(&key)).await;
+    // Only the question about the holder reads the queue at this server.
+    let questions = other.calls("zrange");
+    eventually("the waiter asks for the holder", || {
+        other.calls("zrange") > questions
+    })
+    .await;
+    link.pass();
+    let guard = tokio::time::timeout(DEADLINE / 2, waiter).await;
+    drop(guard.expect("the handover has stalled").unwrap().unwrap());
+}
+
+#[tokio::test]
+async fn p11_a_silent_server_does_not_stall_handovers() {
+    assert_no_handover_waits_for_a_silent_server("").await;
+}
+
+#[tokio::test]
+async fn p11_a_silent_server_does_not_stall_handovers_without_pushes() {
+    assert_no_handover_waits_for_a_silent_server("?protocol=resp2").await;
 }
 
 /// The free server is there for each waiter to take: it is the one at which they queue. Their turns

@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use crate::backend::fan_out::FanOut;
 use crate::backend::quorum::Quorum;
-use crate::backend::quorum::majority::nth_smallest_ttl;
+use crate::backend::quorum::majority::{Stragglers, nth_smallest_ttl};
 use crate::backend::reply::WatchReply;
 use crate::error::Fault;
 use crate::types::holder::{Holder, Holders};
@@ -35,14 +35,25 @@ impl Verdict {
 }
 
 impl Quorum {
-    /// The holder that a majority agrees on.
+    /// Returns the holder that a majority agrees on, for a waiter that will ask again.
+    ///
+    /// This does not wait long for a silent server. Replies differ whenever the lock changes hands
+    /// between them, which is just when the next waiter has to act.
     pub(super) async fn holder(
         &self,
         key: &Arc<Key>,
         timeout: Duration,
     ) -> Result<Option<Holder>, Fault> {
-        let found = self.mutex_holders(key, 1, timeout).await?;
-        Ok(found.holders.into_iter().next())
+        let requests = self.send_to_all(|server| {
+            let key = Arc::clone(key);
+            async move {
+                // Timed, so that a server that has become slower gets more time at the next request.
+                let request = server.backend.holders(&key, Kind::Mutex, 1, timeout);
+                server.timed(request).await
+            }
+        });
+        let verdict = self.agree_on_holders(requests, Stragglers::Skip).await?;
+        Ok(verdict.into_holders()?.holders.into_iter().next())
     }
 
     /// Asks each server for the holder and the waiters: see [`agree_on_holders`](Self::agree_on_holders).
@@ -74,7 +85,7 @@ impl Quorum {
                     .await
             }
         });
-        self.agree_on_holders(requests).await
+        self.agree_on_holders(requests, Stragglers::Await).await
     }
 
     /// Like [`mutex_holders`](Self::mutex_holders), but also asks for a push when the key changes. The
@@ -93,8 +104,9 @@ impl Quorum {
                 Ok(reply.holders)
             }
         });
+        let verdict = self.agree_on_holders(requests, Stragglers::Await).await?;
         Ok(WatchReply {
-            holders: self.agree_on_holders(requests).await?.into_holders()?,
+            holders: verdict.into_holders()?,
             is_tracked: do_all_track.load(Ordering::Relaxed),
         })
     }
@@ -104,12 +116,20 @@ impl Quorum {
     async fn agree_on_holders(
         &self,
         mut requests: FanOut<Result<Holders, Fault>>,
+        stragglers: Stragglers,
     ) -> Result<Verdict, Fault> {
         let mut found = Holders::default();
         // One entry for each server that has replied; `None` if the key is free there.
         let mut named: Vec<Option<Holder>> = Vec::new();
         let mut faults = Vec::new();
-        while let Some((_, reply)) = requests.next().await {
+        let start = Instant::now();
+        let mut deadline = None;
+        loop {
+            let next = match deadline {
+                Some(deadline) => timeout_at(deadline, requests.next()).await.ok().flatten(),
+                None => requests.next().await,
+            };
+            let Some((_, reply)) = next else { break };
             let reply = match reply {
                 Ok(reply) => reply,
                 Err(fault) => {
@@ -142,7 +162,16 @@ impl Quorum {
                 }));
                 return Ok(Verdict::Agreed(found));
             }
+            if stragglers == Stragglers::Skip && named.len() == self.majority {
+                deadline = Some(self.straggler_deadline(start, &requests));
+            }
         }
+        let silent = requests
+            .servers()
+            .map(|member| self.servers[member].backend.server());
+        faults
+            .extend(silent.map(|server| Fault::no_reply(&server, "it is slower than the others")));
+        requests.finish_in_background();
         if named.len() < self.majority {
             return Err(self.no_majority(&faults));
         }

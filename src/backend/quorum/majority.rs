@@ -19,6 +19,15 @@ const MIN_STRAGGLER_WAIT: Duration = Duration::from_millis(2);
 /// A server that is always slow gets this many times its usual reply time, if that is longer.
 const USUAL_REPLY_TIME_FACTOR: u32 = 2;
 
+/// What to do about the outstanding replies once a majority has replied, if they could change the outcome.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Stragglers {
+    /// Wait until their requests time out.
+    Await,
+    /// Count them as failed after the [`straggler_deadline`](Quorum::straggler_deadline).
+    Skip,
+}
+
 impl Quorum {
     /// Sends a request to each server.
     pub(super) fn send_to_all<T, Request>(

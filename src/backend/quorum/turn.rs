@@ -45,8 +45,10 @@
 //!
 //! `models/src/quorum_queue_model.rs` searches for a state from which no contender gets the lock.
 
+use std::future::poll_fn;
 use std::slice;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
@@ -66,7 +68,7 @@ use crate::util::backoff::Backoff;
 /// How often a waiter asks the servers that refuse, before it releases its votes.
 const MAX_ROUNDS: u32 = 4;
 /// The pauses between these rounds.
-const FIRST_ROUND_PAUSE: Duration = Duration::from_micros(500);
+pub(super) const FIRST_ROUND_PAUSE: Duration = Duration::from_micros(500);
 const MAX_ROUND_PAUSE: Duration = Duration::from_millis(4);
 /// A waiter that has had its turn for longer than this leaves the queue. By then, every release
 /// should have arrived.
@@ -148,7 +150,17 @@ impl Quorum {
         if !must_ask_for_holder || state.has_ended() {
             return Ok(QueueStep::KeepWaiting(reply));
         }
-        match self.holder(&claim.key, timeout).await {
+        // The announcement of the turn wakes this task, and makes the question pointless.
+        let called = poll_fn(|_| match state.with_entry(WaiterEntry::is_called) {
+            Some(true) => Poll::Ready(()),
+            _ => Poll::Pending,
+        });
+        let holder = tokio::select! {
+            biased;
+            () = called => return Ok(QueueStep::OurTurn),
+            holder = self.holder(&claim.key, timeout) => holder,
+        };
+        match holder {
             Ok(None) if is_first => Ok(QueueStep::NobodyHoldsIt),
             Err(fault) if self.is_majority_silent() => Err(fault),
             _ => Ok(QueueStep::KeepWaiting(reply)),
@@ -354,7 +366,7 @@ fn to_heartbeat_reply(attempt: Attempt) -> HeartbeatReply {
             deadline,
             told: false,
         },
-        Attempt::NotGranted { ttl } => ask_again(ttl),
+        Attempt::NotGranted { ttl, .. } => ask_again(ttl),
     }
 }
 

@@ -83,11 +83,28 @@ async fn p13_waiting_for_a_silent_member_is_no_outage() {
         f.beat(&claim).await,
         Ok(HeartbeatReply::Waiting(_))
     ));
-    // It is waited for as long as waiters go without a reply of a majority, and longer.
-    let (start, timeout) = (Instant::now(), 2 * TIMEOUT);
-    let beat = f.quorum.enqueue(&claim, Fences::floor(1), timeout).await;
+    // Longer than waiters go without a reply from a majority.
+    tokio::time::advance(2 * TIMEOUT).await;
+    let start = Instant::now();
+    let beat = f.beat(&claim).await;
     assert!(matches!(beat, Ok(HeartbeatReply::Waiting(_))));
-    assert!(start.elapsed() >= timeout);
+    assert!(start.elapsed() < TIMEOUT / 10, "it waited for the member");
+}
+
+#[tokio::test(start_paused = true)]
+async fn p11_a_waiter_learns_to_wait_for_a_member_that_has_become_slow() {
+    const LAG: Duration = Duration::from_millis(200);
+    let f = Fixture::new(3);
+    f.taken_at(0, "old").await;
+    f.stores[2].always(Some(Trouble::Lag(LAG)));
+    let claim = f.claim("a");
+    for _ in 0..10 {
+        if let HeartbeatReply::Granted { .. } = f.beat(&claim).await.unwrap() {
+            return;
+        }
+        tokio::time::sleep(2 * LAG).await;
+    }
+    panic!("two of three servers are free");
 }
 
 /// The heartbeat that releases the vote is cancelled. The release may run late, and would remove a
@@ -98,8 +115,9 @@ async fn p2_a_claim_is_not_granted_while_a_vote_of_it_is_being_released() {
     let f = Fixture::new(3);
     let (old, claim) = (f.taken_at(0, "old").await, f.claim("a"));
     f.stores[2].always(Some(Trouble::Lag(LATE)));
-    // The second time, it asks for votes, because it is the first of the queue and nobody holds.
-    for _ in 0..2 {
+    // The second time, it asks for votes, because its turn was announced.
+    for is_called in [false, true] {
+        assert!(!is_called || f.quorum.waiters.call(&claim.value));
         assert!(matches!(
             f.beat(&claim).await,
             Ok(HeartbeatReply::Waiting(_))
