@@ -10,3 +10,4 @@ mod quorum_holding_model;
 mod quorum_model;
 mod quorum_queue_model;
 mod quorum_release_model;
+mod split_vote_model;

@@ -4,7 +4,7 @@
 //! 2. It waits for its *turn*: of the tasks of one process that want a mutex, only one asks Redis at a time
 //!    (`wait_in_process.rs`).
 //! 3. It *contends*: it makes one attempt, and if that is refused, it waits in the queue in Redis
-//!    (`wait_in_redis.rs`).
+//!    (`wait_in_redis.rs`). If the wait times out after a split vote on a quorum, it makes one more attempt.
 //!
 //! If a call fails or is cancelled, its turn goes to the next task, and a request whose outcome is unknown is
 //! undone in the background (P10).
@@ -45,6 +45,9 @@ pub(crate) use crate::acquire::adopt::adopt;
 pub(crate) use crate::acquire::multi_key::acquire_all;
 
 const TOO_LATE: &str = "the answer took longer than the lease lasts";
+/// How long a quorum may take to reply to the attempt that follows a split vote, after the caller's time
+/// limit has expired.
+const FINAL_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Acquires a lock; `None` if others held it for the whole wait.
 pub(crate) async fn acquire(
@@ -156,6 +159,8 @@ struct Contender<'a> {
     is_queued: bool,
     /// The claim may have its key, although the last reply did not say so.
     may_have_key: bool,
+    /// A claim that has since been replaced [had a split vote](Self::had_split_vote).
+    had_earlier_split_vote: bool,
     /// Since when too few replicas confirm the grant, if the store has not replied otherwise since.
     unconfirmed_since: Option<Instant>,
     wait: Wait,
@@ -180,6 +185,7 @@ impl<'a> Contender<'a> {
             claim,
             is_queued: false,
             may_have_key: false,
+            had_earlier_split_vote: false,
             unconfirmed_since: None,
             wait,
             retry_budget: wait.retry_budget(options.outage_limit, since),
@@ -192,24 +198,53 @@ impl<'a> Contender<'a> {
     async fn contend(&mut self) -> Result<Option<HeldLock>, Error> {
         // An attempt at a key that was contended a moment ago would probably be refused.
         if self.is_last_attempt() || !self.core.table.was_contended(self.state()) {
-            loop {
-                match self.attempt().await {
-                    Ok(Some(granted)) => return self.hold(granted).await.map(Some),
-                    Ok(None) => break,
-                    Err(fault) => {
-                        self.release_if_unconfirmed(&fault);
-                        Box::pin(self.pause_after(fault)).await?;
-                    }
-                }
+            if let Some(lock) = self.attempt_with_retries().await? {
+                return Ok(Some(lock));
             }
-            self.replace_claim_if_spent();
-            self.on_reply();
             if self.is_last_attempt() {
-                return Ok(None);
+                return self.give_up().await;
             }
         }
         // Boxed, because most acquisitions end before this.
-        Box::pin(self.wait_in_queue()).await
+        match Box::pin(self.wait_in_queue()).await? {
+            Some(lock) => Ok(Some(lock)),
+            None => self.give_up().await,
+        }
+    }
+
+    /// Makes attempts until the server replies. Returns `None` if others have the lock.
+    async fn attempt_with_retries(&mut self) -> Result<Option<HeldLock>, Error> {
+        loop {
+            match self.attempt().await {
+                Ok(Some(granted)) => return self.hold(granted).await.map(Some),
+                Ok(None) => break,
+                Err(fault) => {
+                    self.release_if_unconfirmed(&fault);
+                    Box::pin(self.pause_after(fault)).await?;
+                }
+            }
+        }
+        self.replace_claim_if_spent();
+        self.on_reply();
+        Ok(None)
+    }
+
+    /// Ends a call whose wait has expired. After a split vote, the lock may be free and the other
+    /// contenders may be giving up too, so this makes a final attempt that one of them wins (P13).
+    async fn give_up(&mut self) -> Result<Option<HeldLock>, Error> {
+        if !self.had_split_vote() {
+            return Ok(None);
+        }
+        if self.is_queued {
+            self.replace_claim();
+        }
+        self.retry_budget = RetryBudget::for_acquire(FINAL_ATTEMPT_TIMEOUT, Instant::now());
+        Box::pin(self.attempt_with_retries()).await
+    }
+
+    /// Whether a quorum has refused one of this call's claims although the lock may have been free.
+    fn had_split_vote(&self) -> bool {
+        self.had_earlier_split_vote || self.core.backend.had_split_vote(&self.claim)
     }
 
     /// Whether the caller's wait is over, so that the call ends if others hold the lock.
@@ -254,9 +289,10 @@ impl<'a> Contender<'a> {
 
     /// Undoes the requests of the claim, and continues with a new claim.
     fn replace_claim(&mut self) {
+        self.had_earlier_split_vote = self.had_split_vote();
         self.clean_up();
         let options = &self.waiter().options;
-        self.claim = self.core.fresh_claim(&self.claim.key, options);
+        self.claim = self.core.next_claim(&self.claim, options);
         self.waiter().set_claim(&self.claim);
         self.may_have_key = false;
         if self.is_queued {
@@ -269,10 +305,11 @@ impl<'a> Contender<'a> {
         let timeout = self.connect().await?;
         let fences = Fences::floor(self.fences_wanted());
         let backend = &self.core.backend;
-        match self
-            .send(|| backend.acquire(&self.claim, fences, timeout))
-            .await?
-        {
+        let request = || match self.is_last_attempt() {
+            true => backend.try_acquire(&self.claim, fences, timeout),
+            false => backend.acquire(&self.claim, fences, timeout),
+        };
+        match self.send(request).await? {
             Attempt::Granted { fences, deadline } => self.check_grant(fences, deadline).map(Some),
             Attempt::NotGranted { .. } => Ok(None),
         }

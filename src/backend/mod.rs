@@ -32,6 +32,7 @@ use crate::error::Fault;
 use crate::types::holder::Holders;
 use crate::types::key::Key;
 use crate::types::kind::Kind;
+use crate::types::value::Rank;
 
 pub(crate) use crate::backend::claim::Claim;
 pub(crate) use crate::backend::grouping::{BackendFuture, Replies};
@@ -96,6 +97,28 @@ pub(crate) trait Backend: Send + Sync + 'static {
         fences: Fences,
         timeout: Duration,
     ) -> BackendFuture<'a, Attempt>;
+
+    /// Like [`acquire`](Self::acquire), for a caller that gives up if it is refused. If several such
+    /// callers ask for a free lock at the same time, one of them gets it (P13).
+    fn try_acquire<'a>(
+        &'a self,
+        claim: &'a Arc<Claim>,
+        fences: Fences,
+        timeout: Duration,
+    ) -> BackendFuture<'a, Attempt> {
+        self.acquire(claim, fences, timeout)
+    }
+
+    /// Returns the rank for the values of a new call, if [`try_acquire`](Self::try_acquire) needs one.
+    fn new_rank(&self) -> Option<Rank> {
+        None
+    }
+
+    /// Whether [`acquire`](Self::acquire) or [`enqueue`](Self::enqueue) refused the claim without finding
+    /// a holder, because a quorum's votes were split.
+    fn had_split_vote(&self, _claim: &Claim) -> bool {
+        false
+    }
 
     /// Whether one call of [`acquire_all`](Self::acquire_all) can take both keys, as far as is known by
     /// now. In a cluster, they have to be in the same slot.

@@ -7,6 +7,7 @@ use redis::Value;
 use crate::error::LostReason;
 use crate::types::holder::Holders;
 use crate::types::options::margin;
+use crate::types::value::Rank;
 use crate::util::clock::Moment;
 
 /// The holders of a lock that is watched.
@@ -71,6 +72,8 @@ pub(crate) enum Attempt {
     /// lives if it is not renewed, and `None` if it has no TTL.
     NotGranted {
         ttl: Option<Duration>,
+        /// The rank of the value in the key, if it has one. Only the servers of a quorum report it.
+        rank: Option<Rank>,
     },
 }
 

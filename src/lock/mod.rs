@@ -283,6 +283,8 @@ impl Lock {
     ///   [`command_timeout`](crate::Builder::command_timeout).
     /// * The lock is contended on a quorum whose servers have high latency. In that situation, a
     ///   call with a limit of 200 ms has been observed to take 1 s.
+    /// * The call is part of a split vote on a [quorum](crate::Locker::quorum), which takes a few
+    ///   more round trips to resolve.
     ///
     /// If you need a stricter limit, wrap the call in [`tokio::time::timeout`].
     ///

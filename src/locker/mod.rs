@@ -248,9 +248,13 @@ impl Locker {
     ///   lost and a handover can take a few seconds longer. For this reason, give all processes the
     ///   same URLs.
     /// * `try_lock` does not queue, and neither does the first attempt to lock a key that was
-    ///   recently free. Two such attempts can split the vote, so that both fail. If one of the
-    ///   servers involved then stops responding, `try_lock` returns after
-    ///   [`Builder::command_timeout`].
+    ///   recently free. If simultaneous attempts split the vote, one caller gets the lock a few
+    ///   round trips later. That caller waits up to 2 seconds for the others to release their
+    ///   votes, or up to [`Builder::command_timeout`] for a server that stops responding in the
+    ///   meantime. All callers can still fail if one of them crashes, is cancelled, or runs a
+    ///   version before 0.3.2.
+    /// * While stale keys and unreachable servers together leave no majority, the lock is reported
+    ///   as taken, because such a key cannot be told apart from a holder's.
     ///
     /// # Cancel safety
     ///

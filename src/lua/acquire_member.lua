@@ -7,10 +7,11 @@
 -- quorum does not ask a server again for a value that it has granted. So this server is in the quorum
 -- under two names, and must not count twice. A value that got the key from the queue has not written
 -- the counter.
+-- TAKEN has a third item, the UUID at the start of the holder's value, which resolves a split vote.
 local TAKEN, SECOND_NAME = 0, 2
 if holder then
   if holder ~= ARGV[1] then
-    return {TAKEN, redis.call('PTTL', KEYS[1])}
+    return {TAKEN, redis.call('PTTL', KEYS[1]), string.sub(holder, 1, 36)}
   end
   if redis.pcall('GET', KEYS[3]) == ARGV[1] then
     return {SECOND_NAME, 0}

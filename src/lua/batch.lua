@@ -56,7 +56,7 @@ for i = 1, to_take do
       holder = not holder.ok and holder
     end
     if type(holder) == 'string' and holder ~= value then
-      replies[i] = {TAKEN, call('PTTL', key)}
+      replies[i] = {TAKEN, call('PTTL', key), has_writer_keys and string.sub(holder, 1, 36) or nil}
     elseif not holder then
       if call('SET', counter, floor, 'PX', COUNTER_TTL).ok and (not has_writer_keys
           or call('SET', KEYS[2 * to_take + i], value, 'PX', COUNTER_TTL).ok) then

@@ -2,14 +2,17 @@
 
 use std::io::Write;
 use std::sync::{Arc, OnceLock};
+use std::time::{SystemTime, UNIX_EPOCH};
 
-use uuid::{Builder, Uuid};
+use uuid::{Builder, Uuid, Version};
 
 use crate::error::Error;
 use crate::types::kind::Kind;
 
 const MAX_LABEL: usize = 256;
 const UUID_LENGTH: usize = 36;
+/// How many bytes of a UUID make up its [`Rank`].
+const RANK_LENGTH: usize = 10;
 pub(crate) const MAX_VALUE: usize = "reader:".len() + UUID_LENGTH + ":".len() + MAX_LABEL;
 
 /// The owner label: what a person reads in the key, after the UUID.
@@ -52,14 +55,18 @@ impl Owner {
     }
 
     /// Returns a value that no other acquisition ever had or will have (P6).
-    ///
-    /// The random bits of each value come from the system. A generator in this process, however it was
-    /// seeded, would repeat itself in every clone of a snapshot of the machine. `Uuid::new_v4` uses such
-    /// a generator if any crate of the program asks for its feature `fast-rng`.
     pub(crate) fn fresh_value(&self, kind: Kind) -> Arc<str> {
-        let mut random = [0; 16];
-        getrandom::fill(&mut random).expect("the system provides random bits");
-        let uuid = Builder::from_random_bytes(random).into_uuid();
+        self.value(kind, Builder::from_random_bytes(random()).into_uuid())
+    }
+
+    /// Like [`fresh_value`](Self::fresh_value), but the UUID starts with `rank`.
+    pub(crate) fn ranked_value(&self, kind: Kind, rank: Rank) -> Arc<str> {
+        let mut bytes = random();
+        bytes[..RANK_LENGTH].copy_from_slice(&rank.0);
+        self.value(kind, Uuid::from_bytes(bytes))
+    }
+
+    fn value(&self, kind: Kind, uuid: Uuid) -> Arc<str> {
         // On the stack, so that nothing but the value is allocated.
         let mut buffer = [0_u8; MAX_VALUE];
         let mut rest = &mut buffer[..];
@@ -68,6 +75,44 @@ impl Owner {
         let value = std::str::from_utf8(&buffer[..length]);
         value.expect("a label is UTF-8").into()
     }
+}
+
+/// Orders the calls that compete for a lock on a quorum. The call that started first has the smaller rank.
+///
+/// A rank is the start of a version 7 UUID: the wall clock in milliseconds, followed by 26 random bits
+/// that break ties. All values of one call share it, and their other 48 bits are random.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Rank([u8; RANK_LENGTH]);
+
+impl Rank {
+    /// Returns the rank of a call that starts now.
+    pub(crate) fn now() -> Self {
+        let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH);
+        let millis = since_epoch.map_or(0, |elapsed| elapsed.as_millis() as u64);
+        Self::of_uuid(Builder::from_unix_timestamp_millis(millis, &random()).into_uuid())
+    }
+
+    /// Returns the rank in the value of a mutex. The values of other libraries and of versions before
+    /// 0.3.2 have none.
+    pub(crate) fn of(value: &[u8]) -> Option<Self> {
+        let uuid = Uuid::try_parse_ascii(value.get(..UUID_LENGTH)?).ok()?;
+        (uuid.get_version() == Some(Version::SortRand)).then(|| Self::of_uuid(uuid))
+    }
+
+    fn of_uuid(uuid: Uuid) -> Self {
+        Self(std::array::from_fn(|index| uuid.as_bytes()[index]))
+    }
+}
+
+/// Returns random bytes from the operating system.
+///
+/// A generator in this process, however it was seeded, would repeat itself in every clone of a machine
+/// snapshot. `Uuid::new_v4` uses such a generator if any crate in the program enables its `fast-rng`
+/// feature.
+fn random<const N: usize>() -> [u8; N] {
+    let mut bytes = [0; N];
+    getrandom::fill(&mut bytes).expect("the system provides random bits");
+    bytes
 }
 
 /// The owner label in a value, if the value has the form that this crate writes.
@@ -197,6 +242,23 @@ mod tests {
                 waitpid(id).unwrap();
                 (id, value)
             }
+        }
+    }
+
+    #[test]
+    fn p6_values_of_one_rank_differ_and_keep_their_label() {
+        let (owner, rank) = (Owner::new("worker".to_owned()), Rank::now());
+        let [one, other] = [(); 2].map(|()| owner.ranked_value(Kind::Mutex, rank));
+        assert_ne!(one, other);
+        assert_eq!(Rank::of(one.as_bytes()), Some(rank));
+        assert_eq!(label_in(one.as_bytes()), Some("worker"));
+    }
+
+    #[test]
+    fn other_values_have_no_rank() {
+        let random = Owner::new("worker".to_owned()).fresh_value(Kind::Mutex);
+        for value in [random.as_bytes(), b"", b"redis-py-token", &[0xff; 40]] {
+            assert_eq!(Rank::of(value), None);
         }
     }
 

@@ -61,6 +61,7 @@ use crate::table::LockTable;
 use crate::telemetry::metrics;
 use crate::types::key::Key;
 use crate::types::options::CheckedOptions;
+use crate::types::value::Rank;
 use crate::util::clock::{Clock, Moment};
 use crate::util::fork::Process;
 use crate::util::wait_group::WaitGroup;
@@ -164,8 +165,25 @@ impl LockerCore {
 
     /// Creates a claim, with a value that no other claim has (P6).
     pub(crate) fn fresh_claim(&self, key: &Arc<Key>, options: &CheckedOptions) -> Arc<Claim> {
+        self.new_claim(key, options, self.backend.new_rank())
+    }
+
+    /// Creates the claim that replaces `previous` within one call. It has a new value and the same rank.
+    pub(crate) fn next_claim(&self, previous: &Claim, options: &CheckedOptions) -> Arc<Claim> {
+        self.new_claim(&previous.key, options, Rank::of(previous.value.as_bytes()))
+    }
+
+    fn new_claim(
+        &self,
+        key: &Arc<Key>,
+        options: &CheckedOptions,
+        rank: Option<Rank>,
+    ) -> Arc<Claim> {
         let owner = options.owner.as_deref().unwrap_or(&self.settings.owner);
-        let value = owner.fresh_value(options.kind);
+        let value = match rank {
+            Some(rank) => owner.ranked_value(options.kind, rank),
+            None => owner.fresh_value(options.kind),
+        };
         Arc::new(Claim::new(
             Arc::clone(key),
             value,

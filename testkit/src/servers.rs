@@ -1,5 +1,8 @@
 //! Several servers, as a quorum has them.
 
+use std::time::Duration;
+
+use crate::proxy::{Mode, Proxy};
 use crate::server::Server;
 
 /// Independent servers.
@@ -15,6 +18,19 @@ impl Servers {
     /// Their URLs over TCP.
     pub fn urls(&self) -> Vec<String> {
         self.0.iter().map(Server::url).collect()
+    }
+
+    /// Returns a link to each server, for a host that is next to the server at index `near`. The other
+    /// links delay each direction by `one_way`.
+    pub fn links_from(&self, near: usize, one_way: Duration) -> Vec<Proxy> {
+        let link = |(index, server): (usize, &Server)| {
+            let link = Proxy::before(server.known_port());
+            if index != near {
+                link.set(Mode::Delay(one_way), Mode::Delay(one_way));
+            }
+            link
+        };
+        self.0.iter().enumerate().map(link).collect()
     }
 
     /// How many servers have the key.

@@ -40,6 +40,7 @@ mod sentinel;
 mod sentinel_faults;
 mod sharding_proxies;
 mod slots;
+mod split_votes;
 mod stale_sentinels;
 mod thread_limit;
 mod tls;

@@ -135,8 +135,10 @@ fn compare(alone: Call<'_>, together: Call<'_>, ours: &[&str], which: usize) {
 /// An answer, but for the exact time that a key has left.
 fn shown(answer: &Value) -> String {
     match answer {
-        Value::Array(items) => match items[..] {
-            [Value::Int(0), Value::Int(left)] if left > 0 => "held for a while".to_owned(),
+        Value::Array(items) => match &items[..] {
+            [Value::Int(0), Value::Int(left), holder @ ..] if *left > 0 => {
+                format!("held for a while by {holder:?}")
+            }
             _ => format!("{items:?}"),
         },
         _ => format!("{answer:?}"),

@@ -19,6 +19,7 @@ use crate::types::key::Key;
 use crate::types::kind::Kind;
 use crate::types::options::lease_time;
 use crate::types::timing::HEARTBEATS_PER_WAITER_TTL;
+use crate::types::value::Rank;
 use crate::types::value::label_in;
 use crate::util::clock::Moment;
 
@@ -118,8 +119,10 @@ impl KeyAccess<'_> {
         self.ensure_compatible(claim.kind)?;
         if !self.extend(claim) {
             if !self.entry.queue.is_empty() || !self.entry.fits(claim.kind) {
+                let holder = self.entry.holders.first();
                 return Ok(Attempt::NotGranted {
                     ttl: self.entry.first_expiry(self.now),
+                    rank: holder.and_then(|holder| Rank::of(holder.value.as_bytes())),
                 });
             }
             self.hold(claim, claim.ttl);

@@ -71,6 +71,8 @@ struct Inner {
     /// The fencing tokens of the grant; `None` before there is a grant.
     fences: Option<Fences>,
     queued: Option<QueuedClaim>,
+    /// A round of votes has ended in which no value had a majority.
+    had_split_vote: bool,
     /// A release has begun.
     is_released: bool,
     /// A server has replied that the lock was taken from the claim by force.
@@ -207,6 +209,14 @@ impl ClaimState {
         let mut state = self.state.lock();
         let take = |at: &mut MemberState| at.vote.take_if(|vote| Some(vote.member) != queue_member);
         state.members.iter_mut().filter_map(take).collect()
+    }
+
+    pub(super) fn set_split_vote(&self) {
+        self.state.lock().had_split_vote = true;
+    }
+
+    pub(super) fn had_split_vote(&self) -> bool {
+        self.state.lock().had_split_vote
     }
 
     pub(super) fn has_ended(&self) -> bool {

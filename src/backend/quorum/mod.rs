@@ -25,7 +25,8 @@
 //!    token. With a majority of grants, the lock is ours, and the lease lasts for as long as a majority
 //!    keeps the key. Otherwise, the votes are released, and the contender goes on with a new value,
 //!    which no release of the old value can affect. A contender that is first in the queue asks a few more
-//!    times with the same value before that, and keeps its votes meanwhile.
+//!    times with the same value before that, and keeps its votes meanwhile. So does a contender that
+//!    will not wait, if it started before the others that have votes: see [`split_vote`].
 //! 2. **Token**: the largest token that the majority granted. If each server of a majority granted
 //!    this token, nothing is left to do. If not, it is written to the others, and a majority must
 //!    accept it: see [`fence`].
@@ -59,6 +60,7 @@ mod release;
 mod renew;
 mod repair;
 mod server;
+mod split_vote;
 mod turn;
 mod votes;
 mod waiters;
@@ -83,6 +85,7 @@ use crate::error::Fault;
 use crate::types::holder::Holders;
 use crate::types::key::Key;
 use crate::types::kind::Kind;
+use crate::types::value::Rank;
 
 pub(crate) use crate::backend::quorum::member::Member;
 pub(crate) use crate::backend::quorum::waiters::QuorumPushListener;
@@ -216,6 +219,23 @@ impl Backend for Quorum {
             }
             Ok(attempt)
         })
+    }
+
+    fn try_acquire<'a>(
+        &'a self,
+        claim: &'a Arc<Claim>,
+        fences: Fences,
+        timeout: Duration,
+    ) -> BackendFuture<'a, Attempt> {
+        Box::pin(self.ask_until_decided(claim, fences, timeout))
+    }
+
+    fn new_rank(&self) -> Option<Rank> {
+        Some(Rank::now())
+    }
+
+    fn had_split_vote(&self, claim: &Claim) -> bool {
+        state_of(claim).had_split_vote()
     }
 
     /// Ends the claim, and sends a release behind each request that this cancels (S2).

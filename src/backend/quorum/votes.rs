@@ -10,23 +10,38 @@ use tokio::time::Instant;
 use crate::backend::fan_out::FanOut;
 use crate::backend::quorum::Quorum;
 use crate::backend::quorum::claim_state::{ClaimState, Vote, state_of};
-use crate::backend::quorum::majority::nth_smallest_ttl;
+use crate::backend::quorum::majority::{Stragglers, nth_smallest_ttl};
 use crate::backend::quorum::repair::FIRST_REPAIR_PAUSE;
 use crate::backend::redis::pool::distinct_servers::SecondName;
 use crate::backend::timeout::timeout_past_pauses;
 use crate::backend::{Attempt, Claim, Fences, InGrace};
 use crate::error::Fault;
+use crate::types::value::Rank;
 
 /// A server's reply to an attempt. `None` if the claim ended before the reply came.
 type VoteReply = Option<Result<Attempt, Fault>>;
 
+/// The key of another claim, because of which a server has refused its vote.
+struct Refusal {
+    ttl: Option<Duration>,
+    rank: Option<Rank>,
+}
+
 /// The outcome of one round of asking the servers for their votes.
+pub(super) struct Round {
+    pub(super) attempt: Attempt,
+    /// No value has a majority, as far as the replies show.
+    pub(super) is_split: bool,
+    /// The claim will have a majority once the contenders that yield to it have released their votes.
+    pub(super) can_win: bool,
+}
+
+/// The replies of one round.
 #[derive(Default)]
 struct Ballot {
     /// All votes that the claim has, also from earlier rounds.
     votes: Vec<Vote>,
-    /// One entry for each server that refused: the TTL of the other claim's key there.
-    refusals: Vec<Option<Duration>>,
+    refusals: Vec<Refusal>,
     faults: Vec<Fault>,
     /// The servers to repair if the claim gets a majority.
     without_key: Vec<usize>,
@@ -39,7 +54,9 @@ impl Ballot {
             self.without_key.push(member);
         }
         match reply {
-            Some(Ok(Attempt::NotGranted { ttl })) => self.refusals.push(ttl),
+            Some(Ok(Attempt::NotGranted { ttl, rank })) => {
+                self.refusals.push(Refusal { ttl, rank })
+            }
             Some(Err(fault)) => self.faults.push(fault),
             Some(Ok(Attempt::Granted { .. })) | None => {}
         }
@@ -48,6 +65,22 @@ impl Ballot {
     /// How many servers have voted or refused.
     fn replies(&self) -> usize {
         self.votes.len() + self.refusals.len()
+    }
+
+    /// Whether one other call has a majority. All values without a rank count as one call.
+    fn shows_holder(&self, majority: usize) -> bool {
+        let ranks = || self.refusals.iter().map(|refusal| refusal.rank);
+        ranks().any(|rank| ranks().filter(|other| *other == rank).count() >= majority)
+    }
+
+    /// How many votes the claim has, or will get from the contenders that yield to it. A contender with a
+    /// majority holds the lock, and yields nothing.
+    fn expected_votes(&self, majority: usize, yields: impl Fn(Rank) -> bool) -> usize {
+        if self.shows_holder(majority) {
+            return self.votes.len();
+        }
+        let ranks = self.refusals.iter().filter_map(|refusal| refusal.rank);
+        self.votes.len() + ranks.filter(|rank| yields(*rank)).count()
     }
 
     /// How many servers are up, but in their restart grace.
@@ -66,9 +99,30 @@ impl Quorum {
         fences: Fences,
         timeout: Duration,
     ) -> Result<Attempt, Fault> {
+        let round = self
+            .run_round(claim, fences, |_| false, Stragglers::Skip, timeout)
+            .await?;
+        if round.is_split {
+            state_of(claim).set_split_vote();
+        }
+        Ok(round.attempt)
+    }
+
+    /// Like [`ask_for_votes`](Self::ask_for_votes), for a claim that may ask again. `yields` returns
+    /// whether the contender with a given rank is expected to release its votes in favour of the claim.
+    pub(super) async fn run_round(
+        &self,
+        claim: &Arc<Claim>,
+        fences: Fences,
+        yields: impl Fn(Rank) -> bool + Copy,
+        stragglers: Stragglers,
+        timeout: Duration,
+    ) -> Result<Round, Fault> {
         let state = state_of(claim);
         let mut requests = self.begin_attempts(claim, fences, timeout);
-        let ballot = self.count_votes(state, &mut requests, timeout).await;
+        let ballot = self
+            .count_votes(state, &mut requests, yields, stragglers, timeout)
+            .await;
         if ballot.replies() < self.majority {
             state.end();
             return Err(self.no_majority(&ballot.faults));
@@ -78,8 +132,13 @@ impl Quorum {
             requests.finish_in_background();
             // The claim can get a majority once this many more keys have expired.
             let missing = self.majority - ballot.votes.len();
-            let ttl = nth_smallest_ttl(ballot.refusals, missing);
-            return Ok(Attempt::NotGranted { ttl });
+            let ttls = ballot.refusals.iter().map(|refusal| refusal.ttl);
+            let ttl = nth_smallest_ttl(ttls.collect(), missing);
+            return Ok(Round {
+                attempt: Attempt::NotGranted { ttl, rank: None },
+                is_split: !ballot.shows_holder(self.majority),
+                can_win: ballot.expected_votes(self.majority, yields) >= self.majority,
+            });
         }
         let attempt = self
             .agree_on_token(claim, &ballot.votes, fences, timeout)
@@ -96,7 +155,11 @@ impl Quorum {
         } else {
             state.end();
         }
-        attempt
+        Ok(Round {
+            attempt: attempt?,
+            is_split: false,
+            can_win: false,
+        })
     }
 
     /// Releases the claim's votes, because other contenders wait for them. Only the vote of the server
@@ -173,6 +236,8 @@ impl Quorum {
         &self,
         state: &ClaimState,
         requests: &mut FanOut<VoteReply>,
+        yields: impl Fn(Rank) -> bool + Copy,
+        stragglers: Stragglers,
         timeout: Duration,
     ) -> Ballot {
         let mut ballot = Ballot {
@@ -191,7 +256,8 @@ impl Quorum {
             ballot.votes = state.votes();
 
             let outstanding = requests.outstanding();
-            let can_win = ballot.votes.len() + outstanding >= self.majority;
+            let can_win =
+                ballot.expected_votes(self.majority, yields) + outstanding >= self.majority;
             let majority_has_replied = ballot.replies() >= self.majority;
             let majority_may_be_up =
                 ballot.replies() + ballot.in_grace() + outstanding >= self.majority;
@@ -200,7 +266,7 @@ impl Quorum {
             if !can_win && (majority_has_replied || !majority_may_be_up) {
                 break;
             }
-            if majority_has_replied {
+            if majority_has_replied && stragglers == Stragglers::Skip {
                 deadline = deadline.min(self.straggler_deadline(start, requests));
             }
         }

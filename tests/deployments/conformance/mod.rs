@@ -42,6 +42,7 @@ macro_rules! one_holder {
             $stores
             {
                 one_holder::a_guard_excludes_others_until_its_release
+                one_holder::p13_one_of_several_simultaneous_tries_gets_a_free_lock
                 one_holder::a_dropped_guard_frees_the_key
                 one_holder::a_waiter_gets_the_lock
                 one_holder::waiters_exclude_each_other

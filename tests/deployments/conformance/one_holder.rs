@@ -33,6 +33,16 @@ pub async fn a_guard_excludes_others_until_its_release(b: Backend) {
     assert!(b.try_after_release(&other).await.is_some());
 }
 
+pub async fn p13_one_of_several_simultaneous_tries_gets_a_free_lock(b: Backend) {
+    for round in 0..20 {
+        let key = unique_key();
+        let (lock, other) = (b.lock(&b.one, &key), b.lock(&b.other, &key));
+        let (one, other, third) = tokio::join!(lock.try_lock(), other.try_lock(), lock.try_lock());
+        let guards = [one, other, third].map(Result::unwrap);
+        assert_eq!(guards.iter().flatten().count(), 1, "round {round}");
+    }
+}
+
 pub async fn a_dropped_guard_frees_the_key(b: Backend) {
     let lock = b.lock(&b.one, &unique_key());
     drop(lock.lock().await.unwrap());

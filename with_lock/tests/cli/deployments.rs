@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use testkit::{Cluster, Mode, Proxy, Sentinels, Server, Servers};
 
-use crate::common::{End, end_of, with_lock};
+use crate::common::{End, Running, end_of, with_lock};
 
 /// Runs with these URLs in the environment.
 fn run(urls: &[String], line: &str) -> End {
@@ -22,6 +22,26 @@ fn p2_a_quorum_holds_the_lock_while_a_minority_is_down() {
     assert_eq!((end.code, &*end.stdout), (Some(0), "in\n"), "{end:?}");
     // Without a word on what they are, several servers are a mistake.
     assert_eq!(run(&urls, "job -- true").code, Some(64));
+}
+
+/// Each host is next to one server and 10 ms from the others, so the hosts split the vote.
+#[test]
+fn p13_the_cron_line_runs_the_job_on_exactly_one_host_of_a_quorum() {
+    let rounds = std::env::var("REDLEASE_CRON_ROUNDS").map_or(10, |text| text.parse().unwrap());
+    let servers = Servers::start(3);
+    let hosts = [0, 1, 2].map(|near| servers.links_from(near, Duration::from_millis(10)));
+    for round in 0..rounds {
+        let line = format!("--quorum --no-wait --hold-at-least 5m lock:job:{round} -- echo ran");
+        let runs = hosts.each_ref().map(|links| {
+            let urls: Vec<_> = links.iter().map(Proxy::url).collect();
+            Running::start(with_lock(&servers.0[0], &line).env("REDIS_URL", urls.join(" ")))
+        });
+        let mut ends = runs.map(Running::end);
+        ends.sort_by_key(|end| end.code);
+        let results = ends.each_ref().map(|end| (end.code, &*end.stdout));
+        let expected = [(Some(0), "ran\n"), (Some(75), ""), (Some(75), "")];
+        assert_eq!(results, expected, "round {round}: {ends:?}");
+    }
 }
 
 #[test]

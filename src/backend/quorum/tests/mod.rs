@@ -5,6 +5,7 @@ mod fence;
 mod holder;
 mod member;
 mod renew;
+mod split_vote;
 mod turn;
 
 use std::slice;
@@ -166,7 +167,7 @@ async fn a_split_vote_does_not_wait_for_a_silent_member() {
     let start = Instant::now();
     let claim = f.claim("a");
     let attempt = f.acquire(&claim).await.unwrap();
-    assert!(matches!(attempt, Attempt::NotGranted { ttl: Some(_) }));
+    assert!(matches!(attempt, Attempt::NotGranted { ttl: Some(_), .. }));
     assert!(start.elapsed() < TIMEOUT / 10);
     assert!(f.quorum.disown(&claim).is_some());
     f.quorum.release_one(&claim, TIMEOUT).await.unwrap();

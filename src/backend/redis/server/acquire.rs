@@ -19,6 +19,7 @@ use crate::backend::redis::server::reply::{Reply, remaining};
 use crate::backend::{Attempt, Claim, Fences};
 use crate::error::Fault;
 use crate::types::kind::{Demand, Kind};
+use crate::types::value::Rank;
 
 // The replies of `acquire.lua`, `acquire_member.lua` and `shared_acquire.lua`.
 const TAKEN: i64 = 0;
@@ -189,8 +190,12 @@ fn granted_fences(reply: &Reply, wanted: Fences) -> Option<Fences> {
 /// Parses the reply to an attempt that was not granted.
 fn parse_refusal(reply: &Reply, claim: &Claim) -> Result<Attempt, Fault> {
     match reply.items() {
-        [Value::Int(TAKEN), Value::Int(ttl)] => Ok(Attempt::NotGranted {
+        [Value::Int(TAKEN), Value::Int(ttl), holder @ ..] => Ok(Attempt::NotGranted {
             ttl: remaining(*ttl),
+            rank: match holder {
+                [Value::BulkString(value)] => Rank::of(value),
+                _ => None,
+            },
         }),
         [Value::Int(SECOND_NAME), _] => Err(SecondName::fault(reply.connection.server())),
         [Value::Int(BAD_COUNTER), _] => Err(reply.bad_counter(claim)),

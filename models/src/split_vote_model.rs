@@ -1,0 +1,270 @@
+//! Checks that exactly one of several simultaneous `try_lock` calls gets a free lock on a quorum
+//! (`src/backend/quorum/split_vote.rs`).
+//!
+//! # The model
+//!
+//! * A call's number is its rank. Calls start in any order, so the result holds for any clock skew.
+//! * Each request to a server is one step, so the votes and releases of the calls interleave in every way.
+//!   A round can end before all requests have run; the remaining ones still run later.
+//! * A minority of the servers may be down or have a stale key. All calls reach the same servers.
+//! * The winner keeps the lock. There is no time, so no call gives up because the others are slow.
+
+use stateright::{Checker, Model, Property};
+
+use crate::progress;
+
+const AT_MOST_ONE: &str = "at most one call wins";
+const AT_LEAST_ONE: &str = "not all calls are refused";
+/// The rank of a stale key, which is older than every call.
+const STALE: Rank = 0;
+
+type Rank = u8;
+
+#[derive(Clone, Copy, Debug)]
+struct Setup {
+    servers: usize,
+    calls: u8,
+    /// How many servers are down.
+    down: usize,
+    /// How many other servers have a stale key.
+    stale: usize,
+    /// The calls have a short time limit: they release the votes of their first round, and only then
+    /// resolve the split.
+    has_short_limit: bool,
+    yields: Yields,
+}
+
+/// Whose votes a call expects to get. All but the first are wrong on purpose.
+#[derive(Clone, Copy, Debug)]
+enum Yields {
+    LaterCalls,
+    Nobody,
+    Everybody,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct State {
+    /// The key at each server that is up.
+    keys: Vec<Option<Rank>>,
+    calls: Vec<Call>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct Call {
+    phase: Phase,
+    /// What each server has replied in this round: the call's own rank for a vote, or the rank that the
+    /// refusal reported. `None` while the request has not run.
+    replies: Vec<Option<Rank>>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Phase {
+    /// The first round of a call whose time limit has not expired yet.
+    FirstRound,
+    Asking,
+    Releasing {
+        asks_again: bool,
+    },
+    Won,
+    Refused,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Action {
+    Ask(Rank, usize),
+    EndRound(Rank),
+    Release(Rank, usize),
+    EndRelease(Rank),
+}
+
+impl Setup {
+    fn majority(&self) -> usize {
+        self.servers / 2 + 1
+    }
+
+    fn shows_holder(&self, call: &Call) -> bool {
+        let ranks = || call.replies.iter().flatten();
+        ranks().any(|rank| ranks().filter(|other| *other == rank).count() >= self.majority())
+    }
+
+    /// The call's votes, and those that it expects other calls to release.
+    fn expected_votes(&self, ours: Rank, call: &Call) -> usize {
+        let may_ask_again = call.phase == Phase::Asking && !self.shows_holder(call);
+        let yields = |rank: Rank| match self.yields {
+            Yields::LaterCalls => ours < rank,
+            Yields::Nobody => false,
+            Yields::Everybody => true,
+        };
+        let ranks = call.replies.iter().flatten();
+        let expected = ranks.filter(|rank| **rank == ours || (may_ask_again && yields(**rank)));
+        expected.count()
+    }
+
+    /// Whether the replies so far end the round. Servers that are down have failed from the start.
+    fn can_end_round(&self, ours: Rank, call: &Call) -> bool {
+        let replies = call.replies.iter().flatten().count();
+        let outstanding = call.replies.len() - replies;
+        let can_win = self.expected_votes(ours, call) + outstanding >= self.majority();
+        outstanding == 0 || (replies >= self.majority() && !can_win)
+    }
+
+    fn end_round(&self, ours: Rank, call: &mut Call) {
+        if self.expected_votes(ours, call) >= self.majority() {
+            for reply in &mut call.replies {
+                reply.take_if(|rank| *rank != ours);
+            }
+        } else {
+            let asks_again = call.phase == Phase::FirstRound && !self.shows_holder(call);
+            call.phase = Phase::Releasing { asks_again };
+        }
+    }
+
+    fn ask(&self, ours: Rank, call: &mut Call, key: &mut Option<Rank>, server: usize) {
+        call.replies[server] = Some(*key.get_or_insert(ours));
+        let votes = call.replies.iter().filter(|rank| **rank == Some(ours));
+        let is_asking = matches!(call.phase, Phase::FirstRound | Phase::Asking);
+        if is_asking && votes.count() >= self.majority() {
+            call.phase = Phase::Won;
+        }
+    }
+}
+
+impl Model for Setup {
+    type State = State;
+    type Action = Action;
+
+    fn init_states(&self) -> Vec<State> {
+        let mut keys = vec![None; self.servers - self.down];
+        keys[..self.stale].fill(Some(STALE));
+        let call = Call {
+            phase: match self.has_short_limit {
+                true => Phase::FirstRound,
+                false => Phase::Asking,
+            },
+            replies: vec![None; keys.len()],
+        };
+        let calls = vec![call; self.calls.into()];
+        vec![State { keys, calls }]
+    }
+
+    fn actions(&self, state: &State, actions: &mut Vec<Action>) {
+        for (rank, call) in (1..).zip(&state.calls) {
+            let servers = || 0..state.keys.len();
+            let unasked = servers().filter(|server| call.replies[*server].is_none());
+            let asks = unasked.map(|server| Action::Ask(rank, server));
+            match call.phase {
+                Phase::FirstRound | Phase::Asking => {
+                    actions.extend(asks);
+                    if self.can_end_round(rank, call) {
+                        actions.push(Action::EndRound(rank));
+                    }
+                }
+                Phase::Releasing { .. } => {
+                    let before = actions.len();
+                    let votes = servers().filter(|server| state.keys[*server] == Some(rank));
+                    actions.extend(asks.chain(votes.map(|server| Action::Release(rank, server))));
+                    if actions.len() == before {
+                        actions.push(Action::EndRelease(rank));
+                    }
+                }
+                Phase::Won => actions.extend(asks),
+                Phase::Refused => {}
+            }
+        }
+    }
+
+    fn next_state(&self, last: &State, action: Action) -> Option<State> {
+        let mut state = last.clone();
+        let (Action::Ask(rank, _)
+        | Action::EndRound(rank)
+        | Action::Release(rank, _)
+        | Action::EndRelease(rank)) = action;
+        let call = &mut state.calls[usize::from(rank) - 1];
+        match action {
+            Action::Ask(_, server) => self.ask(rank, call, &mut state.keys[server], server),
+            Action::EndRound(_) => self.end_round(rank, call),
+            Action::Release(_, server) => state.keys[server] = None,
+            Action::EndRelease(_) => {
+                call.replies.fill(None);
+                call.phase = match call.phase {
+                    Phase::Releasing { asks_again: true } => Phase::Asking,
+                    _ => Phase::Refused,
+                };
+            }
+        }
+        Some(state)
+    }
+
+    fn properties(&self) -> Vec<Property<Self>> {
+        vec![
+            Property::always(AT_MOST_ONE, |_, state: &State| {
+                let winners = state.calls.iter().filter(|call| call.phase == Phase::Won);
+                winners.count() <= 1
+            }),
+            Property::always(AT_LEAST_ONE, |_, state: &State| {
+                state.calls.iter().any(|call| call.phase != Phase::Refused)
+            }),
+        ]
+    }
+}
+
+/// Returns a state from which some call can never return, if there is one.
+fn stuck(setup: &Setup) -> Option<State> {
+    let has_returned = |call: &Call| matches!(call.phase, Phase::Won | Phase::Refused);
+    let is_over = |state: &State| state.calls.iter().all(has_returned);
+    progress::stuck(setup, |_, _| true, is_over)
+}
+
+const THREE: Setup = Setup {
+    servers: 3,
+    calls: 3,
+    down: 0,
+    stale: 0,
+    has_short_limit: false,
+    yields: Yields::LaterCalls,
+};
+
+#[test]
+fn p13_exactly_one_call_wins() {
+    let sizes = [
+        (3, 0, 0),
+        (3, 1, 0),
+        (3, 0, 1),
+        (5, 1, 0),
+        (5, 1, 1),
+        (5, 2, 0),
+    ];
+    for (servers, down, stale) in sizes {
+        for has_short_limit in [false, true] {
+            let setup = Setup {
+                servers,
+                down,
+                stale,
+                has_short_limit,
+                ..THREE
+            };
+            println!("{setup:?}");
+            setup.checker().spawn_bfs().join().assert_properties();
+            assert_eq!(stuck(&setup), None, "{setup:?}");
+        }
+    }
+}
+
+#[test]
+fn p13_calls_that_all_give_up_after_one_round_are_found() {
+    let setup = Setup {
+        yields: Yields::Nobody,
+        ..THREE
+    };
+    let checker = setup.checker().spawn_bfs().join();
+    assert!(checker.discovery(AT_LEAST_ONE).is_some());
+}
+
+#[test]
+fn p13_calls_that_all_keep_their_votes_are_found() {
+    let setup = Setup {
+        yields: Yields::Everybody,
+        ..THREE
+    };
+    assert!(stuck(&setup).is_some());
+}

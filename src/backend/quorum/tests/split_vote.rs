@@ -1,0 +1,81 @@
+use super::*;
+use crate::types::value::{Owner, Rank};
+
+/// Returns the values of several calls, in the order of their ranks.
+fn ranked_values<const N: usize>() -> [Arc<str>; N] {
+    let owner = Owner::new("host".to_owned());
+    let mut values = [(); N].map(|()| owner.ranked_value(Kind::Mutex, Rank::now()));
+    values.sort();
+    values
+}
+
+async fn is_granted(f: &Fixture, value: &str) -> bool {
+    let claim = f.claim(value);
+    let attempt = f.quorum.try_acquire(&claim, Fences::floor(1), TIMEOUT);
+    matches!(attempt.await.unwrap(), Attempt::Granted { .. })
+}
+
+#[tokio::test(start_paused = true)]
+async fn p13_the_earlier_call_keeps_its_vote_until_the_later_one_yields() {
+    let f = Fixture::new(3);
+    let [ours, later] = ranked_values();
+    let later = f.taken_at(1, &later).await;
+    f.stores[2].always(Some(Trouble::Freeze));
+    let release = async {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        assert_eq!(f.value_at(0).await.as_deref(), Some(&*ours));
+        let memory = &f.stores[1].memory;
+        let release = memory.release(slice::from_ref(&later), TIMEOUT);
+        release.only().await.unwrap();
+    };
+    assert!(tokio::join!(is_granted(&f, &ours), release).0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_later_call_releases_its_vote_after_one_round() {
+    let [earlier, ours] = ranked_values();
+    for rival in [&*earlier, "a value without a rank"] {
+        let f = Fixture::new(3);
+        f.taken_at(1, rival).await;
+        f.stores[2].always(Some(Trouble::Fail));
+        assert!(!is_granted(&f, &ours).await);
+        assert_eq!(f.stores[1].calls("acquire"), 1);
+        assert_eq!(f.value_at(0).await, None);
+    }
+}
+
+/// The holder's rank is later than ours, as it is when its clock is ahead.
+#[tokio::test(start_paused = true)]
+async fn a_holder_with_a_bare_majority_is_reported_after_one_round() {
+    let f = Fixture::new(3);
+    let [ours, holder] = ranked_values();
+    for member in 1..3 {
+        f.taken_at(member, &holder).await;
+    }
+    assert!(!is_granted(&f, &ours).await);
+    assert!(f.stores.iter().all(|store| store.calls("acquire") == 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_later_call_that_has_crashed_is_not_waited_for_long() {
+    let f = Fixture::new(3);
+    let [ours, crashed] = ranked_values();
+    f.taken_at(1, &crashed).await;
+    f.stores[2].always(Some(Trouble::Fail));
+    let start = Instant::now();
+    assert!(!is_granted(&f, &ours).await);
+    assert!(start.elapsed() < TTL / 4);
+    assert_eq!(f.value_at(0).await, None);
+}
+
+/// The slow member's vote arrives after the round has ended, while the other vote is being released.
+#[tokio::test(start_paused = true)]
+async fn p13_a_call_that_yields_asks_again_after_a_late_vote() {
+    let f = Fixture::new(3);
+    let [earlier, ours] = ranked_values();
+    f.taken_at(1, &earlier).await;
+    f.stores[0].always(Some(Trouble::Lag(Duration::from_millis(10))));
+    f.stores[2].always(Some(Trouble::Lag(Duration::from_millis(57))));
+    assert!(is_granted(&f, &ours).await);
+    assert_eq!(f.stores[0].calls("release"), 1);
+}

@@ -1,0 +1,164 @@
+//! Hosts that ask a quorum for a free lock at the same time, and so split its votes (P13).
+
+use std::time::Duration;
+
+use redlease::{Error, Lock, LockGuard, Locker};
+use testkit::{Proxy, Servers, eventually, unique_key};
+use tokio::task::JoinSet;
+
+const ROUNDS: usize = 10;
+const ONE_WAY: Duration = Duration::from_millis(10);
+const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// A host that is next to one server, and [`ONE_WAY`] from the others.
+struct Host {
+    locker: Locker,
+    _links: Vec<Proxy>,
+}
+
+/// One host next to each of the servers.
+async fn hosts(servers: &Servers) -> Vec<Host> {
+    let mut hosts = Vec::new();
+    for near in 0..servers.0.len() {
+        let links = servers.links_from(near, ONE_WAY);
+        let builder = Locker::builder().flush_timeout(Duration::ZERO);
+        hosts.push(Host {
+            locker: builder.quorum(links.iter().map(Proxy::url)).await.unwrap(),
+            _links: links,
+        });
+    }
+    hosts
+}
+
+/// Lets all hosts call `acquire` at the same time, and returns the guards that they get.
+async fn race<F>(hosts: &[Host], key: &str, acquire: impl Fn(Lock) -> F) -> Vec<LockGuard>
+where
+    F: Future<Output = Option<LockGuard>> + Send + 'static,
+{
+    let mut calls = JoinSet::new();
+    for host in hosts {
+        calls.spawn(acquire(host.locker.mutex(key).ttl(DAY)));
+    }
+    calls.join_all().await.into_iter().flatten().collect()
+}
+
+async fn try_lock(lock: Lock) -> Option<LockGuard> {
+    lock.try_lock().await.unwrap()
+}
+
+async fn assert_one_winner(hosts: &[Host]) {
+    for round in 0..ROUNDS {
+        let guards = race(hosts, &unique_key(), try_lock).await;
+        assert_eq!(guards.len(), 1, "round {round}");
+    }
+}
+
+#[tokio::test]
+async fn p13_one_try_wins_on_three_servers() {
+    let servers = Servers::start(3);
+    assert_one_winner(&hosts(&servers).await).await;
+}
+
+#[tokio::test]
+async fn p13_one_try_wins_on_five_servers() {
+    let servers = Servers::start(5);
+    assert_one_winner(&hosts(&servers).await).await;
+}
+
+#[tokio::test]
+async fn p13_one_try_wins_while_a_server_is_down() {
+    for count in [3, 5] {
+        let mut servers = Servers::start(count);
+        let hosts = hosts(&servers).await;
+        servers.0[0].kill();
+        assert_one_winner(&hosts).await;
+    }
+}
+
+#[tokio::test]
+async fn p13_one_try_wins_while_a_server_is_silent() {
+    let servers = Servers::start(3);
+    let hosts = hosts(&servers).await;
+    servers.0[0].freeze();
+    assert_one_winner(&hosts).await;
+}
+
+#[tokio::test]
+async fn p13_one_try_wins_while_a_server_has_a_stale_key() {
+    let servers = Servers::start(3);
+    let hosts = hosts(&servers).await;
+    let earlier = hosts[0].locker.mutex(unique_key()).lock().await.unwrap();
+    for value in [earlier.value(), "the value of another library"] {
+        for round in 0..ROUNDS {
+            let key = unique_key();
+            let () = servers.0[0].command(&["SET", &key, value, "EX", "86400"]);
+            assert_eq!(race(&hosts, &key, try_lock).await.len(), 1, "round {round}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn p13_one_caller_wins_with_a_wait_limit_of_zero() {
+    let servers = Servers::start(3);
+    let hosts = hosts(&servers).await;
+    let acquire = async |lock: Lock| match lock.wait_limit(Duration::ZERO).lock().await {
+        Err(Error::Taken { .. }) => None,
+        outcome => Some(outcome.unwrap()),
+    };
+    for round in 0..ROUNDS {
+        let guards = race(&hosts, &unique_key(), acquire).await;
+        assert_eq!(guards.len(), 1, "round {round}");
+    }
+}
+
+/// The limits expire during the first attempt, while its votes are released, and in the queue.
+#[tokio::test]
+async fn p13_one_caller_wins_with_a_short_limit() {
+    let mut servers = Servers::start(3);
+    let hosts = hosts(&servers).await;
+    for is_one_down in [false, true] {
+        if is_one_down {
+            servers.0[0].kill();
+        }
+        for millis in [1, 10, 19, 21, 23, 25, 30, 45, 60] {
+            let limit = Duration::from_millis(millis);
+            // A request gets little time after the limit, so a busy machine can cause an error.
+            let mut calls = JoinSet::new();
+            let key = unique_key();
+            for host in &hosts {
+                let lock = host.locker.mutex(&key).ttl(DAY);
+                calls.spawn(async move { lock.try_lock_for(limit).await });
+            }
+            let outcomes = calls.join_all().await;
+            let is_taken = |outcome: &Result<_, _>| matches!(outcome, Ok(None));
+            assert!(!outcomes.iter().all(is_taken), "all refused: {limit:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn p10_the_losers_of_a_split_vote_leave_no_key() {
+    let servers = Servers::start(3);
+    let hosts = hosts(&servers).await;
+    let key = unique_key();
+    for guard in race(&hosts, &key, try_lock).await {
+        guard.unlock().await.unwrap();
+    }
+    eventually("no server has the key", || servers.with_key(&key) == 0).await;
+}
+
+#[tokio::test]
+async fn a_held_lock_is_refused_with_one_request_to_each_server() {
+    let servers = Servers::start(3);
+    let hosts = hosts(&servers).await;
+    let key = unique_key();
+    let holder = hosts[0].locker.mutex(&key).ttl(DAY);
+    let _guard = holder.lock().await.unwrap();
+    eventually("each server has the key", || servers.with_key(&key) == 3).await;
+    let attempts = || servers.0.iter().map(|server| server.calls("set"));
+    let before: Vec<_> = attempts().collect();
+    assert!(race(&hosts[1..2], &key, try_lock).await.is_empty());
+    for (before, after) in before.into_iter().zip(attempts()) {
+        assert!(after - before <= 1, "{} attempts", after - before);
+    }
+}
