@@ -1,7 +1,8 @@
-//! Keeps the holders and waiters of each key, and decides who gets a lock. Pure: no I/O, no timer.
+//! Stores the holders and waiters of each key, and decides who gets a lock. This module does no I/O
+//! and uses no timers.
 //!
-//! The same rules apply to all kinds of locks: a mutex is a semaphore of one permit. A step returns
-//! its [`Notifications`], and the caller sends them once it has unlocked the store.
+//! All kinds of locks follow the same rules, with a mutex treated as a semaphore with one permit.
+//! Each step returns its [`Notifications`], which the caller sends after unlocking the store.
 
 use std::collections::{HashMap, VecDeque};
 use std::mem;
@@ -27,17 +28,18 @@ use crate::util::clock::Moment;
 #[derive(Debug, Default)]
 pub(super) struct Store {
     keys: HashMap<Arc<str>, StoredKey>,
-    /// The empty list of a removed key, reused for the next key: most keys exist only for a moment.
+    /// The empty `Vec` from the last removed key. Most keys are short-lived, so we reuse its
+    /// allocation for the next one.
     spare_holders: Vec<StoredHolder>,
-    /// The last fencing token that was reserved. All keys share this counter, so that no state is
-    /// kept for keys that are not in use.
+    /// The most recently reserved fencing token. All keys share this counter, so that unused keys
+    /// need no state.
     last_fence: u64,
-    /// The largest token that a reader got. The counter is not set back below this token, which may
-    /// have been reserved at another key.
+    /// The largest token given to any reader. The counter is never set back below this token, which
+    /// may have been reserved for a different key.
     last_reader_fence: u64,
 }
 
-/// Gives a step access to one key, at one moment.
+/// Gives a step access to a single key at a fixed point in time.
 pub(super) struct KeyAccess<'a> {
     entry: &'a mut StoredKey,
     last_fence: &'a mut u64,
@@ -46,19 +48,20 @@ pub(super) struct KeyAccess<'a> {
     notifications: Notifications,
 }
 
-/// What lockers are to be notified of after a step.
+/// The notifications to send to lockers after a step.
 #[derive(Debug, Default)]
 pub(super) struct Notifications {
-    /// The waiters that were granted the lock. A grant without a life only asks for a heartbeat.
+    /// The waiters that were granted the lock. A grant whose `life` is zero only asks the waiter to
+    /// send a heartbeat.
     pub(super) grants: Vec<Grant>,
-    /// Whether the key changed in a way that its holders and waiters have to check.
+    /// Whether the key changed in a way that its holders and waiters need to check.
     pub(super) is_changed: bool,
-    /// A holder was added, removed, replaced or downgraded.
+    /// Whether a holder was added, removed, replaced or downgraded.
     pub(super) has_other_holders: bool,
 }
 
 impl Store {
-    /// Runs a step on a key, after removing expired holders and waiters.
+    /// Removes a key's expired holders and waiters, and then runs `step` on it.
     pub(super) fn with_key<T>(
         &mut self,
         key: &Key,
@@ -97,7 +100,7 @@ impl Store {
         (result, notifications)
     }
 
-    /// The locks whose keys begin with `prefix`. A key that holds another program's value is left out.
+    /// Returns the locks whose keys start with `prefix`, skipping keys that hold a foreign value.
     pub(super) fn list(&self, prefix: &str, now: Moment) -> Listing {
         let keys = self
             .keys
@@ -133,7 +136,7 @@ impl KeyAccess<'_> {
         })
     }
 
-    /// Handles the heartbeat of a waiter.
+    /// Handles a waiter's heartbeat.
     pub(super) fn enqueue(
         &mut self,
         claim: &Arc<Claim>,
@@ -190,7 +193,7 @@ impl KeyAccess<'_> {
         self.give_back(claim);
         if let Some(rest) = claim.min_hold_left(self.now) {
             self.entry.holders[index].expires = self.now + rest;
-            // The lease now ends at another time than the waiters expect.
+            // The lease now expires at a different time than the waiters expect.
             self.notifications.is_changed = true;
         } else {
             self.release_at(index);
@@ -198,17 +201,18 @@ impl KeyAccess<'_> {
         Freed::Freed
     }
 
-    /// Leaves the queue, and releases a lock that was granted there meanwhile.
+    /// Removes the claim from the queue, and releases the lock if it was granted in the meantime.
     pub(super) fn leave(&mut self, claim: &Claim) -> Freed {
         let queue = &mut self.entry.queue;
         queue.retain(|other| other.claim.value != claim.value);
         let freed = self.release(claim);
-        // The next waiter may fit where this one did not.
+        // There may be room for the next waiter even though there was none for this one.
         self.pass_on();
         freed
     }
 
-    /// Passes the lock on if anybody waits. Otherwise extends it, and reserves new tokens.
+    /// Passes the lock on if there are waiters. Otherwise, extends the lease and reserves new
+    /// tokens.
     pub(super) fn keep(&mut self, claim: &Claim, token_count: u64) -> KeepReply {
         let Some(index) = self.index_of(claim) else {
             return KeepReply::NotOurs;
@@ -242,7 +246,7 @@ impl KeyAccess<'_> {
         Ok(self.entry.to_holders(self.now))
     }
 
-    /// Lets the claim take over the lock that is held under the value `from`.
+    /// Transfers the lock from the holder whose value is `from` to `claim`.
     pub(super) fn adopt(&mut self, claim: &Claim, from: &str) -> Adoption {
         let mut holders = self.entry.holders.iter_mut();
         let Some(held) = holders.find(|held| *held.value == *from) else {
@@ -251,10 +255,10 @@ impl KeyAccess<'_> {
         held.value = Arc::clone(&claim.value);
         self.notifications.has_other_holders = true;
         held.granted = Some(self.now);
-        // An extension of the former holder ends here.
+        // The new holder does not inherit the previous holder's lease extension.
         held.expires = self.now;
         if claim.kind == Kind::Reader {
-            // A writer that was downgraded gives its lock away as a reader.
+            // A downgraded writer transfers its lock as a reader.
             held.kind = Kind::Reader;
         }
         self.extend(claim);
@@ -265,15 +269,15 @@ impl KeyAccess<'_> {
         }
     }
 
-    /// Takes the key from all its holders, and passes the lock on. Returns whether the key was held.
+    /// Removes all holders and passes the lock on. Returns `true` if the lock was held.
     pub(super) fn remove(&mut self) -> bool {
         self.replace_holders([])
     }
 
-    /// Takes the key from the holders with an owner label, and passes the lock on. Returns whether there
-    /// were any.
+    /// Removes the holders with the given owner label and passes the lock on. Returns `true` if
+    /// there were any.
     pub(super) fn remove_owner(&mut self, kind: Kind, owner: &str) -> Result<bool, Fault> {
-        // As in Redis, where all shared locks are one type of key.
+        // Match Redis, where all shared locks use the same key type.
         if kind == Kind::Mutex || self.entry.kind() == Some(Kind::Mutex) {
             self.ensure_compatible(kind)?;
         }
@@ -286,8 +290,8 @@ impl KeyAccess<'_> {
         Ok(was_held)
     }
 
-    /// Gives the key to a foreign value without a TTL, as a `SET` by another program does. Returns
-    /// whether the key was held.
+    /// Overwrites the key with a foreign value that has no TTL, like a `SET` from another program.
+    /// Returns `true` if the lock was held.
     pub(super) fn steal(&mut self) -> bool {
         self.replace_holders([StoredHolder {
             value: "somebody else".into(),
@@ -297,7 +301,7 @@ impl KeyAccess<'_> {
         }])
     }
 
-    /// Replaces all holders of the key. Returns whether there were any.
+    /// Replaces all of the key's holders. Returns `true` if there were any.
     fn replace_holders(&mut self, holders: impl IntoIterator<Item = StoredHolder>) -> bool {
         let was_held = !self.entry.holders.is_empty();
         self.entry.holders.clear();
@@ -307,7 +311,7 @@ impl KeyAccess<'_> {
         was_held
     }
 
-    /// Grants the lock to waiters from the head of the queue on, until one does not fit.
+    /// Grants the lock to waiters in FIFO order, stopping at the first one that does not fit.
     fn pass_on(&mut self) {
         while let Some(head) = self.entry.queue.pop_front() {
             if !head.is_alive(self.now) {
@@ -331,8 +335,8 @@ impl KeyAccess<'_> {
         }
     }
 
-    /// Asks the first waiter for a heartbeat if a lease ends before its next one. The waiter may not know of
-    /// that end, or that it has become the first.
+    /// Asks the first waiter to send a heartbeat now if a lease expires before its next one is due.
+    /// The waiter may not know about that expiry, or that it is now first in line.
     fn wake_first(&mut self) {
         let (Some(first), Some(rest)) =
             (self.entry.queue.front(), self.entry.first_expiry(self.now))
@@ -351,8 +355,8 @@ impl KeyAccess<'_> {
         }
     }
 
-    /// Takes the claim's grant out of the notifications: a waiter that is granted the lock during its
-    /// own heartbeat gets the grant in the reply.
+    /// Removes the claim's own grant from the notifications. A waiter that is granted the lock
+    /// during its own heartbeat receives the grant in the reply instead.
     fn take_own_grant(&mut self, claim: &Claim) -> Option<Fences> {
         let grants = &mut self.notifications.grants;
         let index = grants
@@ -361,7 +365,7 @@ impl KeyAccess<'_> {
         Some(grants.remove(index).fences)
     }
 
-    /// Adds the claim to the queue, or records the heartbeat of a claim that is in the queue already.
+    /// Adds the claim to the queue, or records a heartbeat if it is already queued.
     fn enter_queue(&mut self, claim: &Arc<Claim>, token_count: u64) {
         let mut queue = self.entry.queue.iter_mut();
         if let Some(waiting) = queue.find(|other| other.claim.value == claim.value) {
@@ -377,7 +381,7 @@ impl KeyAccess<'_> {
         });
     }
 
-    /// Removes the holder with this index, and passes the lock on.
+    /// Removes the holder at `index` and passes the lock on.
     fn release_at(&mut self, index: usize) {
         self.entry.holders.remove(index);
         self.notifications.has_other_holders = true;
@@ -394,7 +398,8 @@ impl KeyAccess<'_> {
         });
     }
 
-    /// Extends the lease if it is ours (P6), and never shortens it (P7). False if it is not ours.
+    /// Extends the claim's own lease (P6) without ever shortening it (P7). Returns `false` if the
+    /// claim does not hold the lock.
     fn extend(&mut self, claim: &Claim) -> bool {
         let Some(index) = self.index_of(claim) else {
             return false;
@@ -404,14 +409,14 @@ impl KeyAccess<'_> {
         true
     }
 
-    /// The index of the claim among the holders.
+    /// Returns the claim's index in the list of holders.
     fn index_of(&self, claim: &Claim) -> Option<usize> {
         let mut holders = self.entry.holders.iter();
         holders.position(|held| held.value == claim.value)
     }
 
-    /// Why a claim does not have the key. The key counts as stolen if others hold it in a way that
-    /// excludes the claim.
+    /// Returns the reason why a claim does not hold the lock. The lock counts as stolen if it is
+    /// held in a way that excludes the claim.
     fn lost_reason(&self, claim: &Claim) -> LostReason {
         let excludes =
             |kind: Kind| claim.kind == Kind::Mutex || !kind.is_compatible_with(claim.kind);
@@ -422,14 +427,15 @@ impl KeyAccess<'_> {
         }
     }
 
-    /// Reserves `count` fencing tokens. A reader reserves none, and gets the key's last token.
+    /// Reserves `count` fencing tokens. A reader does not reserve any, and gets the key's most
+    /// recent token instead.
     fn reserve(&mut self, kind: Kind, count: u64) -> Fences {
         if !kind.takes_number() {
             if self.entry.fence == 0 {
                 *self.last_fence += 1;
                 self.entry.fence = *self.last_fence;
             }
-            // A release at another key may have set the shared counter back below this key's token.
+            // Releasing another key may have set the shared counter back below this key's token.
             let first = self.entry.fence.min(*self.last_fence);
             *self.last_reader_fence = first.max(*self.last_reader_fence);
             return Fences::one(first);
@@ -440,8 +446,9 @@ impl KeyAccess<'_> {
         Fences { first, count }
     }
 
-    /// Sets the counter back to the last token in use, so that a reader gets the last writer's token. This
-    /// happens only once for each reservation, because others may reserve the same tokens next.
+    /// Sets the counter back to the last token that was used, so that a reader gets the last
+    /// writer's token. This happens only once per reservation, because others may reserve the same
+    /// tokens afterwards.
     fn give_back(&mut self, claim: &Claim) {
         let Some((used, reserved)) = claim.reserved.to_give_back() else {
             return;

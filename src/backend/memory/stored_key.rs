@@ -1,4 +1,4 @@
-//! What the store in memory keeps of one key: its holders and its waiters.
+//! The in-memory state of a single key: its holders and its waiters.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -13,19 +13,19 @@ use crate::util::clock::Moment;
 #[derive(Debug)]
 pub(super) struct StoredKey {
     pub(super) holders: Vec<StoredHolder>,
-    /// In the order of arrival.
+    /// The waiters, in order of arrival.
     pub(super) queue: VecDeque<StoredWaiter>,
-    /// The token that readers get: the last one that was reserved at this key, or before the key
-    /// was in use.
+    /// The token that readers get. This is the last token reserved for this key or, if there is
+    /// none, the value of the shared counter when the key was created.
     pub(super) fence: u64,
 }
 
 #[derive(Debug)]
 pub(super) struct StoredHolder {
     pub(super) value: Arc<str>,
-    /// What the holder holds now: a writer that was downgraded is a reader.
+    /// The kind of lock currently held. A downgraded writer counts as a reader.
     pub(super) kind: Kind,
-    /// When the holder last got fencing tokens; `None` for a foreign value.
+    /// When the holder last received fencing tokens, or `None` for a foreign value.
     pub(super) granted: Option<Moment>,
     pub(super) expires: Moment,
 }
@@ -53,18 +53,18 @@ impl StoredKey {
         }
     }
 
-    /// The value of the first waiter.
+    /// Returns the value of the first waiter.
     pub(super) fn first_waiter(&self) -> Option<Arc<str>> {
         let first = self.queue.front()?;
         Some(Arc::clone(&first.claim.value))
     }
 
-    /// The kind of lock under the key, judged by its holders.
+    /// Returns the kind of lock that the key's current holders have.
     pub(super) fn kind(&self) -> Option<Kind> {
         self.holders.first().map(|held| held.kind)
     }
 
-    /// Whether the present holders leave room for a lock of this kind.
+    /// Returns `true` if the current holders leave room for a lock of this kind.
     pub(super) fn fits(&self, kind: Kind) -> bool {
         let Demand { weight, limit } = demand(kind);
         let weights = self.holders.iter().map(|held| demand(held.kind).weight);
@@ -74,8 +74,8 @@ impl StoredKey {
             && used + weight <= limit
     }
 
-    /// How long until the first lease ends if none is extended. Zero if the key is free, and `None`
-    /// if it has no TTL.
+    /// Returns the time until the first lease expires, assuming that none is renewed. Returns zero
+    /// if the key is free, and `None` if it has no TTL.
     pub(super) fn first_expiry(&self, now: Moment) -> Option<Duration> {
         let ends = self.holders.iter().map(|held| held.expires);
         let end = ends.min().unwrap_or(now);
@@ -105,18 +105,19 @@ impl StoredWaiter {
         self.expires() > now
     }
 
-    /// When the waiter expires, unless it sends another heartbeat.
+    /// Returns when the waiter expires unless it sends another heartbeat.
     pub(super) fn expires(&self) -> Moment {
         self.last_heartbeat + self.claim.waiter_ttl()
     }
 }
 
-/// The time of day of an earlier moment. Counted back from now, so that ages follow a paused clock.
+/// Converts a past moment to wall-clock time. This counts back from now, so that ages are still
+/// correct with a paused clock.
 fn wall_time(moment: Moment, now: Moment) -> Option<SystemTime> {
     SystemTime::now().checked_sub(now.since(moment))
 }
 
-/// What a lock takes of its key. A mutex takes the only permit.
+/// Returns the weight and limit for a kind of lock. A mutex takes the only permit.
 fn demand(kind: Kind) -> Demand {
     kind.demand().unwrap_or(Demand {
         weight: 1,

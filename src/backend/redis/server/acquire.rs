@@ -1,4 +1,4 @@
-//! Sends the first attempt to acquire a lock, and tracks all requests that may set a lock key.
+//! Sends the first attempt to acquire a lock, and tracks every request that may set a lock key.
 
 use std::slice;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::error::Fault;
 use crate::types::kind::{Demand, Kind};
 use crate::types::value::Rank;
 
-// The replies of `acquire.lua`, `acquire_member.lua` and `shared_acquire.lua`.
+// Reply codes of `acquire.lua`, `acquire_member.lua` and `shared_acquire.lua`.
 const TAKEN: i64 = 0;
 const GRANTED: i64 = 1;
 const SECOND_NAME: i64 = 2;
@@ -35,8 +35,8 @@ impl Server {
         fences: Fences,
         timeout: Duration,
     ) -> Result<Attempt, Fault> {
-        // Includes the keys that only the release uses: a user who may not release a lock must
-        // not acquire it.
+        // Also declare the keys that only the release uses, so that a user who couldn't release the
+        // lock can't acquire it either.
         let (script, keys): (_, &[_]) = match self.mode {
             ServerMode::Standalone => (Script::Acquire, &claim.key.with_queue()),
             ServerMode::Quorum => (Script::AcquireMember, &claim.key.quorum_keys()),
@@ -47,7 +47,7 @@ impl Server {
             Argument::Number(fences.first),
             Argument::Number(fences.last()),
         ];
-        // Each omitted argument saves the server about as much time as a command in the script.
+        // Omitting an argument saves the server about as much time as one command in the script.
         let arguments = match fences.count {
             1 => &all_arguments[..3],
             _ => &all_arguments[..],
@@ -111,8 +111,9 @@ impl Server {
         finish_attempt(&reply, request, fences, deadline).await
     }
 
-    /// Calls a script that may set the keys of locks, which are all of one kind. The request is in doubt
-    /// until the caller has parsed the reply, and marks the request as replied to.
+    /// Calls a script that may set the keys of one or more locks of the same kind.
+    ///
+    /// The request stays in doubt until the caller has parsed the reply and called `mark_replied`.
     pub(in crate::backend) async fn create<'a>(
         &'a self,
         claims: &'a [Arc<Claim>],
@@ -129,7 +130,7 @@ impl Server {
         Ok((reply, request))
     }
 
-    /// Like [`create`](Self::create), over a connection that the caller has.
+    /// Like [`create`](Self::create), but uses the given connection.
     pub(super) async fn create_over(
         &self,
         connection: Arc<Connection>,
@@ -158,8 +159,8 @@ impl Server {
     }
 }
 
-/// Parses the reply to an attempt. A grant that is not confirmed stays in doubt, so that it is undone
-/// if the caller gives up (P10).
+/// Parses the reply to an acquire. A grant that the replicas have not confirmed stays in doubt, so
+/// that it is undone if the caller gives up (P10).
 async fn finish_attempt(
     reply: &Reply,
     request: InDoubtRequest<'_>,
@@ -178,7 +179,7 @@ async fn finish_attempt(
     attempt
 }
 
-/// The fencing tokens that an attempt has reserved; `None` if it was not granted.
+/// Returns the fencing tokens that an attempt reserved, or `None` if the lock was not granted.
 fn granted_fences(reply: &Reply, wanted: Fences) -> Option<Fences> {
     match reply.items() {
         [Value::Int(GRANTED)] => Some(wanted),
