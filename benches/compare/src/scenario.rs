@@ -24,6 +24,8 @@ pub enum Scenario {
     Blocking,
     /// Each task has its own key, and awaits its release: 1, 16, 64 and 256 tasks
     Uncontended,
+    /// The same over a link: 1 and 16 tasks
+    UncontendedLink,
     /// A majority of 3 and of 5 servers, each task its own key: 1 and 64 tasks
     Quorum,
     /// A majority of 3 servers, one of which is stopped in its tracks
@@ -125,6 +127,7 @@ impl Scenario {
     pub fn title(self) -> &'static str {
         match self {
             Self::Uncontended => "uncontended, a key for each task",
+            Self::UncontendedLink => "`unlock().await` over a link, a key for each task",
             Self::ScopedLink => "dropped guards over a link, by tasks",
             Self::Scoped => "dropped guards on loopback, by tasks",
             Self::BlockingLink => "blocking API over a link, by threads",
@@ -151,6 +154,7 @@ impl Scenario {
                     figures: vec![CYCLES, SERVER, CLIENT, REQUESTS],
                 })
                 .into(),
+            Self::UncontendedLink => [1, 16].map(|tasks| scale.awaited_link(tasks)).into(),
             Self::ScopedLink => scale.scoped(Some(ONE_WAY_NEARBY)),
             Self::Scoped => scale.scoped(None),
             Self::BlockingLink => scale.blocking(Some(ONE_WAY_NEARBY)),
@@ -296,6 +300,13 @@ impl Scale {
             servers,
             ..self.one_server(processes, load, contenders)
         }
+    }
+
+    /// Releases that are awaited, over a link.
+    fn awaited_link(self, tasks: usize) -> Entry {
+        let mut case = self.one_server(1, cycles(tasks, None), &SINGLE);
+        case.delay = Some(ONE_WAY_NEARBY);
+        entry(&count(tasks, "task"), case, [CYCLES, REQUESTS])
     }
 
     /// Guards that go out of scope.

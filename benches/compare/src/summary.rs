@@ -8,7 +8,7 @@ use crate::contender::Contender;
 use crate::figure::{Spread, text};
 use crate::scenario::Scenario::{
     self, Blocking, BlockingLink, Cluster, FourProcesses, Quorum, QuorumContended, Replica, Scoped,
-    ScopedLink, Uncontended,
+    ScopedLink, Uncontended, UncontendedLink,
 };
 use crate::scenario::{CYCLES_PER_SECOND, SERVER_MICROS};
 use crate::table::{Row, Setting};
@@ -17,7 +17,7 @@ use crate::table::{Row, Setting};
 /// the cycles in a second.
 type Line = (&'static str, Scenario, &'static str);
 
-const OVER_A_LINK: [Line; 9] = [
+const OVER_A_LINK: [Line; 11] = [
     ("a new name each time, 1 task", ScopedLink, "new names × 1"),
     ("16 tasks", ScopedLink, "new names × 16"),
     ("256 tasks", ScopedLink, "new names × 256"),
@@ -35,6 +35,8 @@ const OVER_A_LINK: [Line; 9] = [
         BlockingLink,
         "own name × 1",
     ),
+    ("`unlock().await`, 1 task", UncontendedLink, "1 task"),
+    ("16 tasks", UncontendedLink, "16 tasks"),
 ];
 
 const ON_LOOPBACK: [Line; 12] = [
@@ -67,17 +69,22 @@ const ON_LOOPBACK: [Line; 12] = [
 pub fn page(setting: &Setting, rows: &[Row]) -> Result<String> {
     Ok(format!(
         "# Benchmarks\n\n\
-         Cycles of acquiring and releasing per second, with no work in between.\n\n\
+         These tables show how many times per second a lock can be acquired and released, with no work \
+         in between.\n\n\
          ## Over a link\n\n\
-         Scoped guards, with a round trip of {} ms, as within a data centre.\n\n{}\n\
+         The round trip takes {} ms, which is typical within a data centre. The last two rows wait for \
+         each release. The others just drop the guard.\n\n{}\n\
          ## On loopback\n\n\
-         Here the processor is the limit. The first six rows are scoped guards, and the others await \
-         their release.\n\n{}\n\
+         On loopback, the CPU is the bottleneck. The first six rows drop the guard, and the others wait \
+         for each release.\n\n{}\n\
          ## What the figures mean\n\n\
          {NOTES}\n{}\n\n\
-         {}; {}. The contenders take turns within each round. The range is that of the rounds, and \
-         \"even\" means that neither was faster in all of them. All figures and the method are \
-         in `benches/compare/README.md` of the repository. To take them again:\n\n\
+         ## Method\n\n\
+         Measured on {}; {}.\n\n\
+         The libraries take turns within each round. The range shows the lowest and highest ratio in any \
+         round, and \"even\" means that neither library was faster in every round. \
+         `benches/compare/README.md` in the repository has the full results and describes the method. To \
+         repeat the measurements, run:\n\n\
          ```sh\n{}\n```\n",
         text(setting.round_trip_millis),
         table(&OVER_A_LINK, rows)?,
@@ -90,21 +97,23 @@ pub fn page(setting: &Setting, rows: &[Row]) -> Result<String> {
 }
 
 const NOTES: &str = "\
-- Each acquisition of redlease takes a fencing token, respects the queue of waiters and is watched for \
-its loss. rslock and bare redis-rs (`SET NX`, and a script to release) do none of that, and wait for no replica.\n\
-- redlease and async-redis-lock release a dropped guard in the background, so the caller waits for one \
-round trip. rslock and bare redis-rs wait for two.\n\
-- Where the tasks of one process want the same key, they hand the lock over without asking Redis.\n\
-- In a quorum, redlease serves waiters in turn. rslock lets whoever has just released take the lock \
-again, which is faster and lets the others wait for long.";
+- Every time redlease acquires a lock, it issues a fencing token, respects the queue of waiters, and starts \
+monitoring the lease. rslock and bare redis-rs (`SET NX`, plus a script to release) do none of this, and they \
+never wait for a replica.\n\
+- redlease and async-redis-lock release a dropped guard in the background, so the caller only waits for one \
+round trip. With rslock, bare redis-rs or `unlock().await`, the caller waits for two.\n\
+- When several tasks in one process want the same key, redlease hands the lock from one to the next without \
+contacting Redis.\n\
+- On a quorum, redlease serves waiters in FIFO order. rslock lets the process that has just released a lock \
+acquire it again, which is faster, but can starve the others.";
 
 fn cost_of_fencing(rows: &[Row]) -> Option<String> {
     let wanted = (Uncontended, "256 tasks", SERVER_MICROS);
     let mut rows = rows.iter();
     let row = rows.find(|row| (row.scenario, &*row.label, row.figure) == wanted)?;
     Some(format!(
-        "- A fencing token costs Redis two more commands, and a second key that expires. With 256 tasks, a \
-         cycle takes Redis {} µs, and {} µs with bare redis-rs.",
+        "- A fencing token costs Redis two extra commands and a second key, which expires. With 256 tasks, \
+         Redis spends {} µs on each cycle, compared with {} µs for bare redis-rs.",
         text(row.median(Contender::Redlease)?),
         text(row.median(Contender::Floor)?),
     ))

@@ -120,33 +120,35 @@ pub fn page(setting: &Setting, rows: &[Row]) -> String {
 
 fn notes(setting: &Setting) -> String {
     format!(
-        "How it is measured:\n\n\
-         - A cycle is an acquire and a release whose answer is awaited, on a handle that is made \
-         once. The contenders take turns in short slices, in new processes each time, on the same \
-         servers. A figure is the median of the rounds, of which the slowest loads have three. \
-         The ratio is that of the medians, with the smallest and the largest ratio within a round.\n\
-         - A scoped cycle makes a handle, acquires, and drops the guard. rslock awaits its release \
-         there, too, because dropping its guard does not release the lock. So does blocking redis-rs, \
-         which has a connection for each thread.\n\
-         - **bare redis-rs** is the floor: `SET NX PX` and a compare-and-delete script over one \
-         multiplexed connection, without waiting, renewal or fencing. For the locks held, it is \
-         as many compare-and-`PEXPIRE` scripts in pipelines of 100.\n\
-         - **redlease** has its defaults; every acquisition has a fencing token and is renewed.\n\
-         - **rslock** has its defaults, `acquire` and `release().await`. Its waiters try again \
-         after a random time below 200 ms. **rslock, {} ms** is the same with a shorter time, \
-         which hands over soonest. No fencing; renewal only inside its `using`.\n\
-         - **async-redis-lock** waits without a limit, trying again every {} ms, and is renewed \
-         every third of the TTL. No fencing, no quorum.\n\
+        "Method:\n\n\
+         - A cycle acquires a lock and waits for its release, using a handle that is created once. The \
+         libraries take turns in short time slices on the same servers, in new processes each time. Each \
+         figure is the median of all rounds; the slowest loads only run three rounds. The ratio compares \
+         the medians, and is followed by the lowest and highest ratio in any round.\n\
+         - In the loads with dropped guards, a cycle creates a handle, acquires the lock and drops the \
+         guard. rslock still waits for its release, because dropping its guard does not release the lock. \
+         So does blocking redis-rs, which uses one connection per thread.\n\
+         - **bare redis-rs** is the baseline. It sends `SET NX PX` and a compare-and-delete script over one \
+         multiplexed connection, without waiting, renewal or fencing. In the load with held locks, it \
+         sends one compare-and-`PEXPIRE` script per lock, in pipelines of 100.\n\
+         - **redlease** uses its defaults, so every lock gets a fencing token and is renewed.\n\
+         - **rslock** uses its defaults, with `acquire` and `release().await`. Its waiters retry after a \
+         random delay of up to 200 ms. **rslock, {} ms** uses a shorter delay, which gives the fastest \
+         handovers. rslock has no fencing, and only renews a lock inside `using`.\n\
+         - **async-redis-lock** waits indefinitely, retrying every {} ms, and renews three times per TTL. \
+         It supports neither fencing nor a quorum.\n\
          - The TTL is 10 s, unless the table says otherwise.\n\
-         - Requests are what a client sends, counted by the servers (`INFO commandstats`: scripts, \
-         connection and channel commands, and `SET` of those that send it; not what scripts call), \
-         over all servers. Server time and client time are CPU time of the processes, user and \
-         system.\n\
-         - A wait is from the call to the guard. A hand-off is from the end of one section to the \
-         start of the next. Jain's index is over all tasks: 1 is fair.\n\
-         - A frozen server has been stopped by a signal, its connections open.\n\
-         - Servers are reached over loopback, unless a load names a link. A link is a proxy on the same \
-         machine that delays each direction: a `PING` takes {} ms over it, or 20 ms where that is said.",
+         - Requests are counted with `INFO commandstats` and summed over all servers. They include \
+         scripts, connection and channel commands, and `SET` if the client sends it directly, but not the \
+         commands that scripts run. Server and client times are the user and system CPU time of those \
+         processes.\n\
+         - A wait lasts from the call until it returns the guard. A hand-off lasts from the end of one \
+         critical section to the start of the next. Jain's index measures fairness across all tasks, where \
+         1 is perfectly fair.\n\
+         - A frozen server has been stopped with a signal, and its connections are still open.\n\
+         - Servers are reached over loopback, unless the load mentions a link. A link is a proxy on the same \
+         machine that delays traffic in both directions. A `PING` over it takes {} ms, or 20 ms where the \
+         table says so.",
         peers::RSLOCK_EAGER_RETRY.as_millis(),
         peers::ASYNC_REDIS_LOCK_RETRY.as_millis(),
         text(setting.round_trip_millis),
