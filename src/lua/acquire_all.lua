@@ -1,17 +1,18 @@
 --#include writable fence at_least
--- Takes several locks, and gives them one fencing token. Takes all of them or none, or else the
--- free ones before the first that is taken.
--- KEYS all lock keys, then all fencing counters, all queues, and the waiters of all; queues and
--- waiters are only declared, as in acquire.lua
--- ARGV[1] ttl, ms   ARGV[2] floor of the token (wall clock, us)   ARGV[3] 1: all or none
--- ARGV[4] onwards: the value for each
--- Returns {how many were taken, fencing token}, {0, 0}, or {BAD_COUNTER, n} about lock n.
+-- Acquires several locks with a single fencing token. Depending on ARGV[3], it either acquires all
+-- of them or none, or acquires them in order until it reaches one that is taken.
+-- KEYS all lock keys, then all fencing counters, all queues and all waiter hashes. The queues and
+-- waiter hashes are declared but unused, as in acquire.lua.
+-- ARGV[1] ttl, ms   ARGV[2] minimum token (wall clock, us)   ARGV[3] 1 for all or none
+-- ARGV[4] onwards: the value for each lock
+-- Returns {number of locks acquired, fencing token}, {0, 0} if none was acquired, or {BAD_COUNTER,
+-- n} if the counter of lock n is unusable.
 local BAD_COUNTER = -1
 local count = #KEYS / 4
 local is_all_or_none = ARGV[3] == '1'
 local free, ttls = count, {}
 for i = 1, count do
-  -- Our own value: an earlier attempt succeeded, but its reply was lost.
+  -- If the key holds our own value, an earlier attempt succeeded but its reply was lost.
   local holder = redis.call('GET', KEYS[i])
   if holder and holder ~= ARGV[3 + i] then
     free = i - 1

@@ -1,13 +1,15 @@
 --#include take
--- Takes the lock on one server of a quorum if it is free there, and gives it a fencing token.
+-- Acquires the lock on one server of a quorum if it is free there, and assigns it a fencing token.
 -- KEYS[1] lock key   KEYS[2] fencing counter   KEYS[3] value of the claim that wrote the counter
--- KEYS[4], KEYS[5] queue and waiters: only declared, as in acquire.lua
+-- KEYS[4], KEYS[5] queue and waiters, declared but unused, as in acquire.lua
 -- ARGV as in number.lua
--- Returns what acquire.lua does, or {SECOND_NAME, 0}: the value has written the counter already. A
--- quorum does not ask a server again for a value that it has granted. So this server is in the quorum
--- under two names, and must not count twice. A value that got the key from the queue has not written
--- the counter.
--- TAKEN has a third item, the UUID at the start of the holder's value, which resolves a split vote.
+-- Returns the same replies as acquire.lua, except that TAKEN has a third item. This is the UUID at
+-- the start of the holder's value, which is used to resolve a split vote.
+--
+-- Also returns {SECOND_NAME, 0} if this value has already written the counter. A quorum never asks
+-- a server again for a value that it has granted, so the server must be listed under two names, and
+-- its vote must not count twice. A value that received the key through the queue does not trigger
+-- this, because it has not written the counter.
 local TAKEN, SECOND_NAME = 0, 2
 if holder then
   if holder ~= ARGV[1] then

@@ -1,13 +1,15 @@
 --#include counter
--- Releases several locks, and then takes several, which may be the same ones.
--- KEYS for the locks to take, those of acquire.lua or acquire_member.lua: all lock keys, then all
--- counters, and so on; then those of release.lua for the locks to release, in the same order
--- ARGV[1] how many locks to take   ARGV[2] their ttl (ms)   ARGV[3] as ARGV[2] of release.lua
--- ARGV[4] onwards for each lock to take: value, floor of the fencing token (wall clock, us); then for
--- each lock to release: value
--- Returns DONE if all locks were taken and released. Otherwise returns a reply for each lock: that of
--- the script for one lock, or nil. After nil, nothing has changed, and that script has to be called. An
--- error would affect the other callers, so none is raised.
+-- Releases several locks and then acquires several, which may be the same ones.
+-- KEYS the keys of acquire.lua or acquire_member.lua for the locks to acquire (all lock keys, then
+-- all counters, and so on), followed by the keys of release.lua for the locks to release, grouped
+-- in the same way
+-- ARGV[1] number of locks to acquire   ARGV[2] their ttl, ms   ARGV[3] as ARGV[2] in release.lua
+-- ARGV[4] onwards: the value and minimum fencing token (wall clock, us) for each lock to acquire,
+-- followed by the value for each lock to release
+-- Returns DONE if every acquire and release succeeded. Otherwise returns one item per lock, which
+-- is either the reply that the single-lock script would give, or nil. A nil means that nothing was
+-- changed for that lock, and the caller must run the single-lock script instead. This script never
+-- raises an error, because that would affect the other callers in the batch.
 local DONE, TAKEN = 1, 0
 local call = redis.pcall
 local to_take, ttl = tonumber(ARGV[1]), ARGV[2]
@@ -16,7 +18,7 @@ local before = #KEYS - 4 * to_release
 local has_writer_keys = before == 5 * to_take
 local replies, taken = {}, 0
 
--- Usually all are ours, and nobody waits for any of them.
+-- Fast path: we still hold all of the locks, and none of them has waiters.
 local is_released = to_release == 0
 if not is_released then
   local queues = before + 2 * to_release
@@ -39,8 +41,8 @@ if not is_released then
   end
 end
 
--- Handles only the usual cases: the clock is ahead of the counter, and the lock is free or somebody
--- else's. Any other lock gets nil.
+-- Only the common cases are handled here: the clock is ahead of the counter, and the lock is either
+-- free or has another holder. In any other case the reply for the lock is nil.
 for i = 1, to_take do
   local key, counter, value, floor = KEYS[i], KEYS[to_take + i], ARGV[2 * i + 2], ARGV[2 * i + 3]
   replies[i] = false

@@ -1,12 +1,12 @@
 --#include writable
--- Checks whether several locks are ours. Changes nothing.
+-- Checks whether we still hold several locks, without modifying them.
 -- KEYS lock keys
 -- ARGV the value for each key
--- Returns for each key what check.lua does, or UNREADABLE. So an error about one lock does not affect
--- the others.
+-- Returns one item per key: the same reply as check.lua, or UNREADABLE if reading the key failed.
+-- This keeps an error on one lock from affecting the others.
 local REMOVED, STOLEN, UNREADABLE = -2, -3, -4
 local replies = {}
--- A replica's data can be out of date, so even "ours" counts only from a server that may write.
+-- A replica's data may be stale, so even a positive answer must come from a writable server.
 ensure_writable(ARGV[1])
 for i, key in ipairs(KEYS) do
   local held = redis.pcall('GET', key)

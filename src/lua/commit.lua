@@ -1,17 +1,19 @@
 --#include find weight
--- Runs a user's commands if locks are ours; otherwise changes nothing.
--- KEYS the lock keys; for a holder that weighs more than 1, the key of the weights; in a cluster, then
--- all keys that the commands may touch
--- ARGV[1] how many locks   ARGV[2] 1 in a cluster, else 0   ARGV[3] the holder's weight
--- ARGV[4] how many replicas have to confirm the commit
--- ARGV[5] onwards: the value for each lock; then how many words of the commands are names of the locks'
--- own keys, and these names; then for each command the number of its words, and the words
--- Returns {RUN, the reply to each command}. If nothing was run: {STOLEN, n} or {REMOVED, n} about
--- lock n; {INVALID, n, error}, {FORBIDDEN, n}, {UNDECLARED_KEY, n, key} or {OWN_KEY, n, key} about
--- command n.
+-- Runs the user's commands if we still hold all of the given locks. Otherwise changes nothing.
+-- KEYS the lock keys, then the weights key if the holder's weight is greater than 1, then (in a
+-- cluster) every key that the commands may touch
+-- ARGV[1] number of locks   ARGV[2] 1 in a cluster, else 0   ARGV[3] the holder's weight
+-- ARGV[4] number of replicas that must confirm the commit
+-- ARGV[5] onwards, in this order:
+--   - the value for each lock
+--   - the number of words in the commands that name one of the locks' own keys, then those names
+--   - for each command, its number of words and then the words
+-- Returns {RUN, the reply to each command}. If nothing was run, returns {STOLEN, n} or {REMOVED, n}
+-- for lock n, or one of {INVALID, n, error}, {FORBIDDEN, n}, {UNDECLARED_KEY, n, key} and {OWN_KEY,
+-- n, key} for command n.
 local RUN, STOLEN, REMOVED, INVALID, FORBIDDEN, UNDECLARED_KEY, OWN_KEY = 1, 0, -1, 2, 3, 4, 5
--- The commands that may name one of the lock's own keys, because they only read. Asking the server
--- which commands only read would need another permission.
+-- Read-only commands, which are allowed to name one of the lock's own keys. The list is hard-coded
+-- because asking the server for it would require another ACL permission.
 local READS = ' EXISTS TYPE TTL PTTL EXPIRETIME PEXPIRETIME DUMP OBJECT MEMORY GET MGET GETRANGE STRLEN'
   .. ' ZCARD ZCOUNT ZSCORE ZMSCORE ZRANK ZREVRANK ZRANGE ZREVRANGE ZRANGEBYSCORE ZREVRANGEBYSCORE ZSCAN'
   .. ' HGET HMGET HGETALL HKEYS HVALS HLEN HEXISTS HSCAN '
@@ -21,14 +23,14 @@ for n = 1, locks do
   local held = not lacks_weight(KEYS[locks + 1], value, ARGV[3]) and find(KEYS[n], value)
   if held ~= value then
 --#include writable
-    -- A loss counts only if this server may write.
+    -- Only a writable server can be trusted to report that the lock is lost.
     ensure_authoritative(held, value)
     return {held and STOLEN or REMOVED, n}
   end
 end
 
--- All commands are run or none. A server that refuses writes or has no memory left returns an error
--- even for a write that changes nothing.
+-- Either all of the commands must run or none, so try a no-op write first. It fails if the server
+-- is refusing writes or is out of memory.
 --#include dry_write
 if type(written) == 'table' and written.err then
   error(written.err, 0)
@@ -42,20 +44,20 @@ local is_own, last_own = {}, locks + 5 + ARGV[locks + 5]
 for at = locks + 6, last_own do
   is_own[ARGV[at]] = true
 end
--- redis.pcall reports an invalid command only after the earlier ones have run. So the server is asked
--- about all commands first, as far as it can tell.
+-- redis.pcall would only report an invalid command after the earlier ones had already run, so have
+-- the server validate all of them up front, as far as it can.
 local commands, at = {}, last_own + 1
 while ARGV[at] do
   local last = at + ARGV[at]
   local command, n = {unpack(ARGV, at + 1, last)}, #commands + 1
-  -- GETKEYS needs more than one word, and a command of one word has no key.
+  -- GETKEYS rejects a command without arguments, but such a command has no keys anyway.
   local keys = #command > 1 and redis.pcall('COMMAND', 'GETKEYS', unpack(command)) or {}
   if keys.err and string.find(keys.err, 'Invalid', 1, true) then
     return {INVALID, n, keys.err}
   elseif keys.err and is_cluster and not string.find(keys.err, 'no key', 1, true) then
     error(keys.err .. ' (COMMAND GETKEYS)', 0)
   end
-  -- redis.acl_check_cmd exists from version 7.0 on.
+  -- redis.acl_check_cmd was added in Redis 7.0.
   if redis.acl_check_cmd then
     local is_known, is_allowed = pcall(redis.acl_check_cmd, unpack(command))
     if is_known and not is_allowed then
@@ -72,9 +74,10 @@ while ARGV[at] do
   commands[n], at = command, last + 1
 end
 
--- WAIT covers only what its own connection wrote, and the commands may write nothing if an earlier
--- attempt has run them. So the lock's remaining TTL is written again (P14). If somebody has removed the
--- TTL, there is no such write until a renewal sets the TTL again.
+-- WAIT only covers writes made on its own connection, and the commands may write nothing if an
+-- earlier attempt already ran them. Rewrite the lock's remaining TTL so that WAIT has a write to
+-- confirm (P14). If another client has removed the TTL, this write is skipped until a renewal
+-- restores it.
 if ARGV[4] ~= '0' then
   local rest = redis.call('PTTL', KEYS[1])
   if rest > 0 then

@@ -1,7 +1,9 @@
--- Counts the calls that reach this server, to find out whether a proxy spreads them over several.
--- KEYS[1] any unused name, by which a proxy chooses the server   KEYS[2] or ARGV[2] the count
--- ARGV[1] how many calls there are. The last one deletes the count, if all reach this server.
--- Returns how many calls have reached this server, including this one, or 0 if the server may not write.
+-- Counts the calls that reach this server, to detect a proxy that spreads them over several
+-- servers.
+-- KEYS[1] any unused name, which the proxy uses for routing   KEYS[2] or ARGV[2] key of the count
+-- ARGV[1] total number of calls. If all of them reach this server, the last one deletes the count.
+-- Returns the number of calls that have reached this server, including this one, or 0 if the server
+-- is not writable.
 local count = KEYS[2] or ARGV[2]
 local visits = (tonumber(redis.pcall('GET', count)) or 0) + 1
 local written

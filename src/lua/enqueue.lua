@@ -1,16 +1,21 @@
 --#include holder_value waiting
--- The heartbeat of a waiter: enters the queue, or keeps the position there. Grants the lock to the
--- first waiters if it is free. Idempotent for a value.
--- ARGV[1] value   ARGV[2] floor of the token (wall clock, us)   ARGV[3] how long the waiter lives
--- without another heartbeat, ms   ARGV[4] ttl, ms   ARGV[5] how many fencing tokens to reserve
--- ARGV[6] its stamp   then, for a shared lock, its weight and its limit   then its channel
--- Returns {GRANTED_NOW, first fencing token}, {GRANTED_EARLIER, first fencing token} (since the last
--- heartbeat), {BAD_COUNTER, 0}, or {WAITING, whether it is the first of the queue, ms until the first
--- lease ends, when the first waiter arrived (us)}. waiting.lua defines these names.
--- A waiter for a mutex is notified when the lock key changes. The server tracks each of KEYS for it
--- when the script reads the key, and stops when the script writes it. So KEYS[1]
--- is read after its last write if the waiter has to go on waiting. The queue, which all waiters
--- write, is written last.
+-- A waiter's heartbeat. Adds the waiter to the queue, or keeps its position if it is already there.
+-- If the lock is free, grants it to the waiters at the front. Safe to retry with the same value.
+-- ARGV[1] value   ARGV[2] minimum token (wall clock, us)
+-- ARGV[3] how long the waiter counts as alive without another heartbeat, ms
+-- ARGV[4] ttl, ms   ARGV[5] number of fencing tokens to reserve   ARGV[6] the waiter's timestamp
+-- These are followed by the weight and limit (shared locks only), and then the waiter's channel.
+-- Returns one of the following, whose constants are defined in waiting.lua:
+--   {GRANTED_NOW, first fencing token}
+--   {GRANTED_EARLIER, first fencing token} if the lock was granted since the last heartbeat
+--   {BAD_COUNTER, 0}
+--   {WAITING, whether the waiter is first in the queue, ms until the earliest lease expires,
+--    when the first waiter arrived (us)}
+--
+-- A mutex waiter is notified when the lock key changes. The server starts tracking each of KEYS
+-- when the script reads it, and stops when the script writes it. If the waiter has to keep waiting,
+-- the script must therefore read KEYS[1] after its last write to that key. The queue, which every
+-- waiter writes to, is written last.
 if type(holder) == 'string' and holder ~= value then
   take_place()
   return wait(redis.call('PTTL', KEYS[1]))

@@ -1,10 +1,11 @@
 --#include no_field writable queue owned
--- Takes the lock, or their shares of it, from the holders with one owner label, and grants it to waiters.
+-- Takes the lock (or their shares of it) away from the holders that have the given owner label, and
+-- grants it to the next waiters.
 -- KEYS as in force_release.lua
--- ARGV[1] 'quorum' on a server of one, otherwise empty   ARGV[2] the owner label
--- Returns 1 (there were such holders) or 0.
+-- ARGV[1] 'quorum' if this server is part of a quorum, otherwise empty   ARGV[2] the owner label
+-- Returns 1 if there were any such holders, otherwise 0.
 
--- The owner label in a value, if the value has the form that this crate writes.
+-- Extracts the owner label from a value, if the value is in the format that this crate writes.
 local function label_in(value)
   local uuid, label = string.match(value, LABELLED)
   return uuid and #uuid == 36 and label
@@ -22,7 +23,7 @@ for _, value in ipairs(values) do
     was_held = true
     take_out(value)
     if ARGV[1] == 'quorum' then
-      -- As in force_release.lua.
+      -- Keep the holder from restoring its key, as in force_release.lua.
 --#include fence_owner
       set_fence_owner(KEYS[5], 'revoked:' .. value)
     end

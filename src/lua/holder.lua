@@ -1,16 +1,17 @@
 --#include up_to_date count digits
--- Returns who has the lock, since when, and who waits for it.
+-- Returns the lock's holder, when it acquired the lock, and the waiters.
 -- KEYS as in waiters.lua
--- Returns {waiters, value, PTTL, when it was granted in us or ''}, or {waiters} if nobody has it. For
--- the waiters, see count.lua.
+-- Returns {waiters, value, PTTL, time of the grant in us or ''}, or just {waiters} if the lock is
+-- free. See count.lua for the format of the waiters.
 
--- How far the counter may be from the time at which it was written, ms: a block of tokens takes up to a
--- second, and the clocks of clients differ.
+-- How far the counter may differ from the time at which it was written, in ms. A block of tokens
+-- covers up to a second, and client clocks are not perfectly in sync.
 local MAX_DISAGREEMENT = 2000
 
--- Each grant writes the counter, so both its token and its remaining TTL show when the lock was
--- granted. Either can mislead, so the two have to agree. The token may be ahead of the clock. The TTL
--- may be from a locker with another setting, or from a later write of an old token.
+-- Every grant writes the counter, so the time of the grant can be derived from either its value or
+-- its remaining TTL. Neither is reliable alone, so the two must agree. The token may be ahead of
+-- the clock, and the TTL may have been set by a locker with different settings, or by a later write
+-- of an old token.
 local function granted_at()
   local counter = stored_number(redis.pcall('GET', KEYS[2]))
   local rest = redis.call('PTTL', KEYS[2])

@@ -1,5 +1,6 @@
--- Returns a text that identifies this server: the address of a table, which the operating system
--- chooses at random, and the run_id if the user may run INFO. Changes nothing.
--- KEYS[1] any unused name, by which a proxy chooses the server
+-- Returns a string that identifies this server, without modifying anything. It consists of the
+-- address of a Lua table, which the operating system randomizes, and the run_id if the user is
+-- allowed to run INFO.
+-- KEYS[1] any unused name, which a proxy uses for routing
 local info = redis.pcall('INFO', 'server')
 return tostring(redis) .. (type(info) == 'string' and string.match(info, 'run_id:%x+') or '')

@@ -1,9 +1,10 @@
 --#include places writable queue holders weight
--- Called at the end of a handover window: passes the lock on if somebody else waits,
--- otherwise extends it to a full TTL. Only for locks with one holder.
--- ARGV[1] value   ARGV[2] the channel of this connection   ARGV[3], ARGV[4] as in release.lua, but
--- empty if there are none   ARGV[5] floor of the token (wall clock, us)   ARGV[6] ttl, ms
--- ARGV[7] how many fencing tokens to reserve   ARGV[8] the holder's weight
+-- Called at the end of a handover window. Passes the lock on if there is a waiter in the queue, and
+-- otherwise extends it to a full TTL. Only used for exclusive locks.
+-- ARGV[1] value   ARGV[2] this connection's channel
+-- ARGV[3], ARGV[4] as in release.lua, or empty if there are no tokens to give back
+-- ARGV[5] minimum token (wall clock, us)   ARGV[6] ttl, ms
+-- ARGV[7] number of fencing tokens to reserve   ARGV[8] the holder's weight
 -- Returns {KEPT, first fencing token}, {PASSED_ON, 0}, {NOT_OURS, 0} or {BAD_COUNTER, 0}.
 local KEPT, PASSED_ON, NOT_OURS, BAD_COUNTER = 1, 0, -1, 3
 local value = ARGV[1]
@@ -27,7 +28,8 @@ if first and first ~= '' then
   let_in(micros, nil, ARGV[2])
   return {PASSED_ON, 0}
 end
--- The first write. HDEL is allowed without free memory, and so are all later writes of the script.
+-- A server that is out of memory only checks a script's first write. This one is an HDEL, which
+-- needs no memory, so all later writes are allowed too.
 ensure_writable(value)
 give_back(ARGV[3], ARGV[4])
 local fence = fence_of(ARGV[5], ARGV[7], value)

@@ -1,7 +1,8 @@
 --#include shared_family
--- Finds out what a key holds, for the error of a lock that expected something else.
+-- Reports what a key holds. Used in the error message when a lock finds unexpected data in its key.
 -- KEYS[1] the key
--- Returns 'nothing', 'string', 'hash', 'semaphore', 'rwlock', 'zset' (any other sorted set) or 'other'.
+-- Returns 'nothing', 'string', 'hash', 'semaphore', 'rwlock', 'zset' (any other sorted set) or
+-- 'other'.
 if type(redis.pcall('GET', KEYS[1])) == 'string' then
   return 'string'
 end

@@ -1,7 +1,7 @@
 --#include places writable queue wake_first weight
--- Leaves the queue, and releases the lock if it was granted meanwhile. Grants it to the next
--- waiters in any case, because the one that left may have blocked those behind it.
--- ARGV[1] value   ARGV[2] its weight, if more than 1
+-- Removes a waiter from the queue, and releases the lock if it was granted in the meantime. In both
+-- cases it then tries to grant the lock to the next waiters, which this one may have been blocking.
+-- ARGV[1] value   ARGV[2] its weight, if greater than 1
 -- Returns RELEASED if the lock had been granted, otherwise NOT_OURS.
 local RELEASED, NOT_OURS = 1, 0
 drop(ARGV[1])
@@ -10,7 +10,7 @@ local was_holder, failure = take_out(ARGV[1])
 if not was_holder then
   ensure_authoritative(failure, ARGV[1])
   if type(failure) == 'string' then
-    -- Another value has the mutex, and the next waiter may have become the first.
+    -- The mutex has another holder, but the next waiter may now be at the front of the queue.
     local now, rest = math.floor(server_time() / 1000), redis.call('PTTL', KEYS[1])
     wake_first(now, rest >= 0 and now + rest or nil)
   end

@@ -1,13 +1,13 @@
--- Calls the commands that the scripts need, to find out which of them fail, usually because the
--- user may not run them. Nothing is written: there is no key of this name.
--- KEYS[1] or ARGV[1] a name, in ARGV[1] if the user may not access this key. The server checks the
--- permission for the command first, so the result is the same.
--- ARGV[2] onwards: more commands to check
--- Returns the name and the error of each command that failed, one after the other.
+-- Tries each command that the scripts need, to find out which ones fail. The usual cause is a
+-- missing ACL permission. Nothing is written, because the key does not exist.
+-- KEYS[1] or ARGV[1] a key name. It is passed in ARGV[1] if the user cannot access the key. The
+-- result is the same, because the server checks the command permission first.
+-- ARGV[2] onwards: additional commands to check
+-- Returns a flat list with the name and the error of each command that failed.
 local name = KEYS[1] or ARGV[1]
 local calls = {
   {'DEL', name}, {'EXISTS', name}, {'GET', name}, {'HDEL', name, 'x'}, {'HGET', name, 'x'},
-  -- HSET lacks a value, so it writes nothing. The server checks the permissions before it notices.
+  -- This HSET is missing a value, so it writes nothing. The server checks permissions first.
   {'HSET', name, 'x', 'x', 'x'}, {'PEXPIRE', name, '1'}, {'PTTL', name}, {'SET', name, 'x', 'XX'},
   {'TIME'}, {'ZADD', name, 'XX', '1', 'x'}, {'ZPOPMIN', name}, {'ZRANGE', name, '0', '0'},
   {'ZREM', name, 'x'},

@@ -1,10 +1,11 @@
--- Releases the lock, or a share of it, if it is ours, and grants it to the next waiters.
--- The plain compare-and-delete, which is all that runs if nobody waits, is in include/early_release.lua;
--- for shared locks, in include/shared_early_release.lua.
--- ARGV[1] value   ARGV[2] the channel of this connection; may be missing or empty: see grant.lua
--- ARGV[3] the last fencing token in use, if more were reserved   ARGV[4] the last one reserved
--- ARGV[5] the holder's weight, if more than 1; ARGV[2] to ARGV[4] are then empty if there are none
--- Any ARGV[3], even an empty one, skips the plain case, which does not shorten the lives of the other keys.
+-- Releases the lock (or our share of it) if we hold it, and grants it to the next waiters.
+-- If there are no waiters, only a plain compare-and-delete runs. You will find it in
+-- include/early_release.lua, or in include/shared_early_release.lua for shared locks.
+-- ARGV[1] value   ARGV[2] this connection's channel, which may be missing or empty (see grant.lua)
+-- ARGV[3] the last fencing token used, if more were reserved   ARGV[4] the last token reserved
+-- ARGV[5] the holder's weight, if greater than 1. Unused arguments before it are then empty.
+-- Passing ARGV[3], even if it is empty, skips the compare-and-delete fast path, which does not
+-- shorten the TTLs of the other keys.
 -- Returns RELEASED or NOT_OURS.
 local RELEASED, NOT_OURS = 1, 0
 --#include early_release queue weight

@@ -1,14 +1,14 @@
--- Extends the lock if it is ours. Never shortens or creates it.
+-- Extends the lock if we still hold it. Never shortens the TTL or creates the key.
 -- KEYS[1] lock key
 -- ARGV[1] value   ARGV[2] ttl, ms
--- Returns EXTENDED, STOLEN (another value) or REMOVED (no such key).
+-- Returns EXTENDED, STOLEN if the key holds another value, or REMOVED if it does not exist.
 local EXTENDED, STOLEN, REMOVED = 1, 0, -1
 local held = redis.pcall('GET', KEYS[1])
 if held == ARGV[1] then
 --#include at_least
-  -- Written even if the key already lives that long: a reply counts only from a server that may write.
+  -- Write even if the TTL is already long enough, because only a writable server can be trusted.
   redis.call('PEXPIRE', KEYS[1], at_least(KEYS[1], ARGV[2]))
-  -- A read after the last write, so that the server continues to notify this client of changes.
+  -- Read the key after the last write, so that the server keeps notifying this client of changes.
   redis.call('EXISTS', KEYS[1])
   return EXTENDED
 end

@@ -1,7 +1,8 @@
 --#include places writable queue holders weight
--- Releases the lock, or a share of it, if it is ours, but keeps it taken for a while: it is granted to
--- nobody, and expires. Also removes the value from the queue.
--- ARGV[1] value   ARGV[2] for how long it stays taken, ms   ARGV[3] to ARGV[5] as in release.lua
+-- Releases the lock (or our share of it) if we hold it, but leaves it taken for the rest of its
+-- minimum hold time. The lock is not granted to a waiter, and simply expires. Also removes the
+-- value from the queue.
+-- ARGV[1] value   ARGV[2] how long the lock stays taken, ms   ARGV[3] to ARGV[5] as in release.lua
 -- Returns RELEASED or NOT_OURS.
 local RELEASED, NOT_OURS = 1, 0
 drop(ARGV[1])
@@ -11,8 +12,8 @@ if not is_ours then
   ensure_authoritative(failure, ARGV[1])
   return NOT_OURS
 end
--- The weight expires with the lease, and a short lease can end while this script runs. So the weight is
--- read first.
+-- Read the weight first, because it expires with the lease, and a short lease can expire while this
+-- script is running.
 local was_lost = lacks_weight(KEYS[5], ARGV[1], ARGV[5])
 leave_taken(ARGV[1], now, ARGV[2])
 give_back(ARGV[3], ARGV[4])

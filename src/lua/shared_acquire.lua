@@ -1,16 +1,20 @@
 --#include counter shared_lease shared_family
--- Takes a share of a shared lock, if there is enough left and nobody waits. Idempotent for a value:
--- if it is a holder already, its lease is extended, and it is not counted twice. The usual case
--- returns before any function is created, which would take as long as a command.
+-- Acquires a share of a shared lock if there is enough capacity and the queue is empty. Safe to
+-- retry with the same value: an existing holder has its lease extended and is not counted twice.
+-- The common case returns before defining any function, which would cost as much as a command.
 -- KEYS[1] holders   KEYS[2] fencing counter   KEYS[3], KEYS[4] queue and waiters
--- KEYS[5] weights: see shared_holders.lua
--- ARGV[1] value   ARGV[2] ttl, ms   ARGV[3] floor of the token (wall clock, us)
--- ARGV[4] how many fencing tokens to reserve   ARGV[5] its weight   ARGV[6] its limit
--- ARGV[7], ARGV[8] for a reader: `connected` and `restarted` of shared_catch_up.lua
--- Returns GRANTED (the tokens from the floor on were reserved), {GRANTED, first fencing token},
--- {TAKEN, ms until the first lease ends}, {BAD_COUNTER, 0}, or {WEIGHT_LOST, first fencing token} (the
--- value was a holder already, but its weight is gone, or it was downgraded and this request runs late).
--- If the server has no memory left, it refuses the first write of a script, but none after it.
+-- KEYS[5] weights (see shared_holders.lua)
+-- ARGV[1] value   ARGV[2] ttl, ms   ARGV[3] minimum token (wall clock, us)
+-- ARGV[4] number of fencing tokens to reserve   ARGV[5] weight   ARGV[6] limit
+-- ARGV[7], ARGV[8] for a reader, `connected` and `restarted` (see shared_catch_up.lua)
+-- Returns one of:
+--   GRANTED if the reserved tokens start at the requested minimum
+--   {GRANTED, first fencing token}
+--   {TAKEN, ms until the earliest lease expires}
+--   {BAD_COUNTER, 0}
+--   {WEIGHT_LOST, first fencing token} if the value was already a holder but its weight is gone,
+--     or if this is a delayed request from a writer that has since been downgraded
+-- A server that is out of memory refuses the first write of a script, but never a later one.
 local TAKEN, GRANTED, BAD_COUNTER, WEIGHT_LOST = 0, 1, 3, 4
 local value, floor = ARGV[1], ARGV[3]
 local time = redis.call('TIME')
@@ -21,7 +25,7 @@ if is_free and first[1] then
   is_free = tonumber(first[2]) > now and string.sub(first[1], 1, 7) ~= 'writer:'
     and FAMILY[string.sub(first[1], 1, 7)] == FAMILY[string.sub(value, 1, 7)]
 end
--- HGET returns an error if the key of the weights holds something else, such as another lock of that name.
+-- HGET returns an error if the weights key holds something else, such as a lock with that name.
 local extra = is_free and redis.pcall('HGET', KEYS[5], '') or '0'
 is_free = is_free and type(extra) == 'string'
 if is_free and first[1] then
@@ -32,8 +36,8 @@ local reply
 local stored = is_free and redis.pcall('GET', KEYS[2])
 local is_reader = string.sub(value, 1, 7) == 'reader:'
 if is_free and is_reader then
-  -- The token of the last writer, unless the counter may have been set back. Compared as text, as in
-  -- clock_ahead.lua.
+  -- A reader gets the last writer's token, unless the counter may have been rolled back. The
+  -- numbers are compared as strings, as in clock_ahead.lua.
   local trusted_since = (first[1] and ARGV[8]) or ARGV[7] or ''
   if stored and #stored == 16 and stored < '9' and stored >= trusted_since
       and string.find(stored, '^%d+$') then
@@ -50,7 +54,7 @@ end
 if reply then
   local ends = string.format('%.0f', now + ARGV[2])
   local is_new = redis.call('ZADD', KEYS[1], 'NX', ends, value) == 1
-  -- Never shortens: see at_least.lua.
+  -- Never shorten the lease. See at_least.lua for the reason.
   if not is_new and tonumber(redis.call('ZSCORE', KEYS[1], value)) < now + ARGV[2] then
     redis.call('ZADD', KEYS[1], ends, value)
   end
@@ -59,7 +63,7 @@ if reply then
     local last = redis.call('ZRANGE', KEYS[1], '-1', '-1', 'WITHSCORES')[2]
     rest = string.format('%.0f', math.ceil(math.min(last - now, MAX_LEASE)))
   elseif extra ~= '0' then
-    -- The weights of former holders do not count.
+    -- Discard the weights left behind by previous holders.
     redis.call('DEL', KEYS[5])
     extra = '0'
   end
@@ -74,14 +78,15 @@ if reply then
     redis.call('PEXPIRE', KEYS[5], rest)
   end
   if is_reader then
-    -- As in expire_with_last.
+    -- Make the counter outlive the last lease, as in expire_with_last.
     redis.call('PEXPIRE', KEYS[2], string.format('%.0f', rest + COUNTER_TTL))
   end
   return reply
 end
 --#include writable shared_queue weight shared_catch_up
--- All other cases: a lease has ended, there are or were waiters, there is no room, a writer or the
--- value itself is a holder, or the counter is not behind the clock or may have been set back.
+-- The slow path handles everything else: a lease has expired, there are or were waiters, the lock
+-- is at capacity, it is held by a writer or by this value, or the counter is not behind the clock
+-- or may have been rolled back.
 local failure = refusal(value, now)
 if failure then
   ensure_writable(value)
@@ -103,8 +108,8 @@ if not fence then
   return {BAD_COUNTER, 0}
 end
 if is_holder then
-  -- An earlier attempt succeeded, but its reply was lost. The caller counts its lease from this
-  -- request.
+  -- An earlier attempt succeeded but its reply was lost. The caller measures its lease from this
+  -- request, so extend it.
   extend(value, now, ARGV[2])
 else
   put_in(value, weight, now + ARGV[2])

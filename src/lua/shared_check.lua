@@ -1,12 +1,12 @@
 --#include shared_lease writable waiters weight
--- Checks whether a share of a shared lock is ours. Changes nothing.
+-- Checks whether we still hold our share of a shared lock, without modifying it.
 -- KEYS as in shared_renew.lua
 -- ARGV[1] value   ARGV[2] its weight
--- Returns the time until its lease ends, ms, REMOVED (no longer a holder) or STOLEN (the key holds
--- something else).
+-- Returns the time left on the lease in ms, REMOVED if the value is no longer a holder, or STOLEN
+-- if the key holds something else.
 local REMOVED, STOLEN = -2, -3
 local ends = redis.pcall('ZSCORE', KEYS[1], ARGV[1])
--- A replica's data can be out of date, so even "ours" counts only from a server that may write.
+-- A replica's data may be stale, so even a positive answer must come from a writable server.
 ensure_authoritative(ends, ARGV[1])
 if type(ends) == 'table' then
   return STOLEN

@@ -1,7 +1,7 @@
 --#include waiting shared_catch_up
--- Does for shared locks what enqueue.lua does for mutexes. Can also return {WEIGHT_LOST, first
--- fencing token}, as shared_acquire.lua does.
--- ARGV[10], ARGV[11] for a reader or a writer: `connected` and `restarted` of shared_catch_up.lua. The
--- heartbeat of a writer can grant the lock to readers, too.
+-- The equivalent of enqueue.lua for shared locks. Like shared_acquire.lua, it can also return
+-- {WEIGHT_LOST, first fencing token}.
+-- ARGV[10], ARGV[11] for a reader or writer, `connected` and `restarted` (see shared_catch_up.lua).
+-- Writers pass them too, because a writer's heartbeat can grant the lock to readers.
 catch_up(now, ARGV[2], ARGV[10], ARGV[11])
 --#include letting_in

@@ -1,8 +1,8 @@
 --#include up_to_date shared_holders count
--- Returns who has a share of a shared lock, and who waits for it.
--- KEYS as in shared_acquire.lua   ARGV[1] a value of the kind of lock that is asked about
--- Returns {waiters, value, weight, ms until its lease ends, value, …}, in the order in which the
--- leases end. For the waiters, see count.lua.
+-- Returns the holders and waiters of a shared lock.
+-- KEYS as in shared_acquire.lua   ARGV[1] a sample value that identifies the expected kind of lock
+-- Returns {waiters, value, weight, ms left on its lease, value, …}, with the holders sorted by
+-- expiry. See count.lua for the format of the waiters.
 local members = redis.call('ZRANGE', KEYS[1], '0', '-1', 'WITHSCORES')
 local reply = {waiting}
 local is_weighed = excess('') > 0

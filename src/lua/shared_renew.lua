@@ -1,8 +1,9 @@
 --#include counter digits shared_lease weight
--- Extends leases on shared locks that have not ended. Never shortens or creates one.
--- KEYS for each lease: holders, and four more as in shared_acquire.lua
--- ARGV for each lease: value, ttl (ms); then for each lease: its weight
--- Returns for each EXTENDED, STOLEN (the key holds something else) or REMOVED (no longer a holder).
+-- Extends unexpired leases on shared locks. Never shortens or creates a lease.
+-- KEYS for each lease: the holders and the four other keys of shared_acquire.lua
+-- ARGV the value and ttl (ms) of each lease, followed by the weight of each lease
+-- Returns one item per lease: EXTENDED, STOLEN if the key holds something else, or REMOVED if the
+-- value is no longer a holder.
 local EXTENDED, STOLEN, REMOVED = 1, 0, -1
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
@@ -16,9 +17,10 @@ for i = 1, count do
     ends = math.max(ends, now + ttl)
     local last = math.max(ends, redis.call('ZRANGE', holders, '-1', '-1', 'WITHSCORES')[2])
     local rest = math.ceil(math.min(last - now, MAX_LEASE))
-    -- The first write. PEXPIRE is allowed without free memory, and so are all later writes of the script.
+    -- A server that is out of memory only checks a script's first write. This one is a PEXPIRE,
+    -- which needs no memory, so all later writes are allowed too.
     redis.call('PEXPIRE', holders, digits(rest))
-    -- As in expire_with_last.
+    -- Update the TTLs of the weights and the counter, as in expire_with_last.
     if type(redis.pcall('HGET', weights, '')) == 'string' then
       redis.call('PEXPIRE', weights, digits(rest))
     end

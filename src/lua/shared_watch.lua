@@ -1,8 +1,9 @@
 --#include up_to_date shared_lease shared_family
--- Returns who has a share of a shared lock, for a watch. Each watch calls this several times a second, so
--- the usual cases take three commands.
+-- Returns the holders of a shared lock to a watcher. Every watcher calls this several times a
+-- second, so the common cases are kept to three commands.
 -- KEYS as in shared_acquire.lua
--- Returns what shared_holder.lua does, but no waiters. The weight is 2 for a writer, and 1 for all others.
+-- Returns the same reply as shared_holder.lua, but without waiters. The weight is reported as 2 for
+-- a writer and 1 for any other holder.
 local members = redis.call('ZRANGE', KEYS[1], '0', '-1', 'WITHSCORES')
 if #members == 2 and string.sub(members[1], 1, 7) == 'writer:' then
   -- The weights expire with a writer's lease, and a downgrade removes them.

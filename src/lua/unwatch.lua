@@ -1,9 +1,10 @@
--- Removes a key that is not watched any more from the server's tracking table. Only a change of the key
--- does that, and a free lock may never be taken again. No client can see the key that is set here.
+-- Removes a key that is no longer being watched from the server's tracking table. The server only
+-- drops an entry when the key changes, and a free lock may never be acquired again, so this script
+-- sets the key and deletes it. Other clients never see the temporary value.
 -- KEYS[1] lock key
 -- Returns 0.
 local is_set
--- As in take.lua, a key of another type must not reach a plain SET NX.
+-- Avoid a plain SET NX on a key of another type, which Kvrocks would overwrite (see take.lua).
 if redis.REDIS_VERSION_NUM then
   is_set = not redis.pcall('SET', KEYS[1], '', 'NX', 'PX', '1', 'GET')
 elseif not redis.pcall('GET', KEYS[1]) then

@@ -1,7 +1,8 @@
 --#include up_to_date
--- Returns who has the lock, for a watch. The server tracks each of KEYS, so the lock key is the only one.
+-- Returns the lock's holder to a watcher. Only the lock key is declared, because the server tracks
+-- every key in KEYS.
 -- KEYS[1] lock key
--- Returns what holder.lua does, but no waiters, and no time of the grant.
+-- Returns the same reply as holder.lua, but without the waiters or the time of the grant.
 local value = redis.call('GET', KEYS[1])
 if value then
   return {{0}, value, redis.call('PTTL', KEYS[1]), ''}

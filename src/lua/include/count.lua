@@ -1,14 +1,14 @@
 --#include waiters writable
--- Counts and names the waiters, for the scripts that include this file.
+-- Counts and lists the waiters.
 -- KEYS as in waiters.lua
--- ARGV[2] how many waiters to check and name; MAX_DEAD if it is missing
--- Sets `waiting` to {their number, value, when it arrived in us, value, …}, and `now` to the server's
--- clock, ms.
+-- ARGV[2] how many waiters to check and list; defaults to MAX_DEAD
+-- Sets `waiting` to {number of waiters, value, arrival time in us, value, …}, and `now` to the
+-- server's clock in ms.
 
--- Dead waiters stay in the queue until they reach its head. They are not counted, but only the first
--- waiters are checked and named, so that this takes a few milliseconds at most.
+-- Dead waiters stay in the queue until they reach the front, so they are subtracted from the count.
+-- Only the first waiters are checked and listed, which limits the script to a few milliseconds.
 local now = math.floor(server_time() / 1000)
--- Nobody waits if the key of the queue has another type.
+-- If the queue key has the wrong type, report that there are no waiters.
 local queued = redis.pcall('ZRANGE', KEYS[3], '0', '-1')
 if is_failure(queued) then
   return queued

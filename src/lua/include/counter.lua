@@ -1,6 +1,6 @@
--- Constants of the fencing counter, for the scripts that include this file.
--- COUNTER_TTL, for how many ms the counter is kept after its last use, is a setting of the locker.
--- script/text.rs defines it in the first line of each script.
+-- Constants for the fencing counter.
+-- COUNTER_TTL is how long the counter is kept after its last use, in ms. It is a locker setting, so
+-- script/text.rs defines it on the first line of each script.
 
--- The most fencing tokens that are reserved at once.
+-- The maximum number of fencing tokens that can be reserved in one request.
 local MAX_BLOCK = 1000000

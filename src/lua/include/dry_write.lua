@@ -1,3 +1,3 @@
--- A write that needs free memory, but does not change a mutex that is held. Sets `written` to the reply.
--- The TTL is for Kvrocks, where the key can expire while the script runs.
+-- A write that requires free memory but leaves a held mutex unchanged. Sets `written` to the reply.
+-- The TTL is needed on Kvrocks, where the key can expire while the script is running.
 local written = redis.pcall('SET', KEYS[1], '', 'NX', 'PX', '1')

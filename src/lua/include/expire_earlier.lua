@@ -1,13 +1,15 @@
 --#include counter digits waiters
--- Shortens the lives of the keys of a shared lock after holders were removed, for the scripts that include
--- this file. The keys expire with the last lease, which may have been one of theirs.
+-- Shortens the TTLs of a shared lock's keys after holders have been removed. The keys expire with
+-- the last lease, which may have belonged to one of those holders.
 -- KEYS as in shared_acquire.lua
 
--- By how much the keys may outlive the last lease, ms. So only a lease of more than an hour pays for this.
+-- How long the keys may outlive the last lease, in ms. With this much slack, only leases longer
+-- than an hour pay for the extra commands.
 local MAX_SURPLUS = 3600000
 
--- No command here fails the release: a key may be out of reach while its slot moves.
---   former_ttl  the reply to PTTL for the lock key, before the holders were removed
+-- Errors are ignored so that they cannot fail the release. A key may be inaccessible while its
+-- cluster slot is migrating.
+--   former_ttl  the lock key's PTTL before the holders were removed
 local function expire_earlier(former_ttl)
   if type(former_ttl) ~= 'number' or former_ttl <= MAX_SURPLUS then
     return
@@ -24,7 +26,8 @@ local function expire_earlier(former_ttl)
       redis.pcall('PEXPIRE', KEYS[5], digits(rest))
     end
   end
-  -- The counter loses no more than the surplus: the holders may keep it for longer than the caller does (P8).
+  -- Shorten the counter's TTL by no more than the surplus, because the holders may be configured to
+  -- keep it for longer than the caller is (P8).
   local ttl = stored_number(redis.pcall('GET', KEYS[2])) and redis.pcall('PTTL', KEYS[2])
   if type(ttl) == 'number' and ttl > rest + COUNTER_TTL then
     redis.pcall('PEXPIRE', KEYS[2], digits(math.max(ttl - surplus, rest + COUNTER_TTL)))

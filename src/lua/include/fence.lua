@@ -1,10 +1,11 @@
 --#include counter digits
--- The fencing counter, for the scripts that include this file.
+-- Functions for the fencing counter.
 -- KEYS[2] fencing counter
--- Lua rounds numbers above 2^53, so tokens stay below that.
+-- Tokens are kept below 2^53, because Lua cannot represent larger integers exactly.
 
--- The first free token: after the last one in use, and not below the floor. Returns nil if the counter
--- is unusable: it holds no number, or one so large that the next block would repeat tokens (P8).
+-- Returns the first token that is greater than `last` and at least `floor`. Returns nil if the
+-- counter is unusable, either because it is not a number or because it is so large that the next
+-- block would contain duplicate tokens (P8).
 local function number_after(last, floor)
   local used = stored_number(last or '0')
   if not used then
@@ -14,7 +15,7 @@ local function number_after(last, floor)
   return fence <= 2 ^ 53 - MAX_BLOCK and fence or nil
 end
 
--- The first free token of the lock; nil if the counter is unusable.
+-- Returns the lock's next available token, or nil if the counter is unusable.
 local function next_fence(floor)
   return number_after(redis.pcall('GET', KEYS[2]), floor)
 end
@@ -23,8 +24,8 @@ local function reserve(fence, count)
   redis.call('SET', KEYS[2], digits(fence + count - 1), 'PX', COUNTER_TTL)
 end
 
--- Reserves `count` tokens, and returns the first; nil if the counter is unusable. The count is 0 in a
--- quorum, which reserves its own tokens.
+-- Reserves `count` tokens and returns the first, or nil if the counter is unusable. A quorum passes
+-- a count of 0, because it reserves its tokens separately.
 local function take_numbers(floor, count)
   if count == 0 then
     return 0
@@ -36,12 +37,12 @@ local function take_numbers(floor, count)
   return fence
 end
 
--- Gives back tokens that were reserved and not used, if nobody has reserved any since. Has to be called
--- before the lock is granted to a waiter: otherwise a reader could get a token that a later writer
--- gets, too.
+-- Gives back tokens that were reserved but not used, unless more have been reserved since. This
+-- must be called before the lock is granted to a waiter. Otherwise a reader could get the same
+-- token as a later writer.
 local function give_back(used, reserved)
   if used and used ~= '' and stored_number(redis.pcall('GET', KEYS[2])) == tonumber(reserved) then
-    -- The server may refuse this write for lack of memory. The lock has to be released all the same.
+    -- This write may fail if the server is out of memory, but the lock must still be released.
     redis.pcall('SET', KEYS[2], used, 'PX', COUNTER_TTL)
   end
 end

@@ -1,5 +1,6 @@
--- Writes the key in which a server of a quorum records who wrote the fencing counter, or whose lock was
--- revoked. Returns an error if that fails. A key of another type is such an error, and stays as it is.
+-- Writes the key in which a quorum server records which claim wrote the fencing counter, or which
+-- claim was revoked. Returns an error if the write fails. If the key has another type, it is left
+-- unchanged and an error is returned.
 local function set_fence_owner(key, value)
   local reply
   if redis.REDIS_VERSION_NUM then

@@ -1,5 +1,5 @@
--- Returns the value that has a mutex, or false if there is no such key. For shared locks,
--- shared_find.lua has a function of the same name.
+-- Returns the value of the mutex's holder, or false if the key does not exist. The equivalent for
+-- shared locks is in shared_find.lua.
 local function find(key)
   return redis.pcall('GET', key)
 end

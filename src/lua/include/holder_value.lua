@@ -1,2 +1,2 @@
--- The value that has a mutex, for the scripts that include this file.
+-- Reads the value of the mutex's current holder.
 local holder = redis.pcall('GET', KEYS[1])

@@ -1,9 +1,9 @@
 --#include writable queue holders weight
--- The rest of a heartbeat, for a waiter that may get the lock or already has it.
+-- The slow path of a heartbeat, for a waiter that may be able to get the lock or already holds it.
 local failure = refusal(value, now)
 if failure then
   ensure_writable(value)
-  -- The waiter must not block those behind it.
+  -- Remove the waiter so that it does not block the ones behind it.
   drop(value)
   return failure
 end
@@ -16,7 +16,7 @@ if is_holder then
     take_out(value)
     return {BAD_COUNTER, 0}
   end
-  -- The caller counts its lease from this request on, for a full TTL.
+  -- The caller assumes that its lease lasts a full TTL from this request.
   extend(value, now, ARGV[4])
   return {lacks_weight(KEYS[5], value, ARGV[7]) and WEIGHT_LOST or GRANTED_EARLIER, fence}
 end

@@ -1,14 +1,14 @@
 --#include waiters
--- Removes waiters from the queue, for the scripts that include this file.
+-- Removes the given waiters from the queue.
 
 local function drop(...)
   redis.pcall('ZREM', KEYS[3], ...)
   redis.pcall('HDEL', KEYS[4], ...)
 end
 
--- The first waiter that is alive, and when it arrived; dead ones before it are removed. Returns nil if nobody
--- waits, and '' if there are more dead waiters than one call removes.
---   caller  a waiter that is known to be alive, or nil. With a caller, a failed read raises its error.
+-- Returns the first live waiter and its arrival time, removing any dead waiters ahead of it.
+-- Returns nil if there are no waiters, or '' if there are too many dead ones to remove in one call.
+--   caller  a waiter that is known to be alive, or nil. If set, a failed read raises an error.
 local function first_waiter(now, caller)
   local call = caller and redis.call or redis.pcall
   for _ = 1, MAX_DEAD do

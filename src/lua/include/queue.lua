@@ -1,25 +1,26 @@
 --#include holder_value fence waiters grant
--- Checks who has a mutex, and passes it on, for the scripts that include this file. For shared locks,
--- shared_queue.lua has functions of the same names.
+-- Functions that check who holds a mutex and pass it on. shared_queue.lua defines the same
+-- functions for shared locks.
 -- KEYS as in waiters.lua
 
--- Whether a value has the lock, and what the lock key holds.
+-- Returns whether `value` holds the lock, and the contents of the lock key.
 local function holds(value)
   return holder == value, holder
 end
 
--- Like holds, for a holder that releases the lock. Call let_in afterwards, which writes the key.
+-- Like holds, but for a holder that is releasing the lock. It does not write the key, so you must
+-- call let_in afterwards.
 local take_out = holds
 
 local fence_of = take_numbers
 
--- Grants a lock that nobody else has to the first waiter that is alive, and notifies it; frees the
--- lock if there is none. Returns the fencing token if the caller was granted the lock, and false
--- if the counter is unusable. A holder can release the lock even if the queue or the counter holds
--- something else.
---   micros   the server's clock, which is the floor of the tokens
---   caller   the waiter that called, or nil. With a caller, a failed command raises its error. The
---            caller's grant is returned, and not published.
+-- Grants an available lock to the first live waiter and notifies it, or deletes the key if there is
+-- no such waiter. Returns the fencing token if the lock went to the caller, and false if the
+-- counter is unusable. A holder can still release the lock if the queue or counter key holds
+-- unrelated data.
+--   micros   the server's clock, which is used as the minimum token
+--   caller   the waiter that called the script, or nil. If set, a failed command raises an error.
+--            A grant to the caller is returned instead of being published.
 --   own      see grant.lua
 local function let_in(micros, caller, own)
   local call = caller and redis.call or redis.pcall

@@ -1,4 +1,4 @@
--- The form of the record of a waiter for a mutex: see waiters.lua.
+-- The pattern for a mutex waiter's record. See waiters.lua for the fields.
 local RECORD = '^(%d+) (%d+) ([1-9]%d*) (%d+) (%d+) (redlease:%S+)$'
--- Which argument of a heartbeat is the last field.
+-- The index of the heartbeat argument that becomes the record's last field.
 local LAST_FIELD = 7

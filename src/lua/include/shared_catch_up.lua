@@ -1,12 +1,12 @@
 --#include fence
--- Raises a counter that Redis may have set back, for the scripts that include this file. A reader takes no
--- token of its own, so its token could be smaller than that of a writer whom Redis has forgotten (P8).
+-- Raises the counter if Redis may have rolled it back. Readers do not reserve a token of their own,
+-- so a reader could otherwise get a smaller token than a writer that Redis has forgotten (P8).
 --   floor      the caller's wall clock, us
---   connected  when its connection was opened. A counter that is older may be from before a restart or
---              a failover. Nil if the caller needs no check.
---   restarted  when the server was started with saved data; 0 if it was not, or that is unknown. Only
---              this counts while the lock is held: concurrent readers get the same token
---              unless there is evidence of a loss.
+--   connected  when the caller's connection was opened. An older counter may predate a restart or
+--              failover. Nil if the caller does not need this check.
+--   restarted  when the server started from saved data, or 0 if it did not or this is unknown.
+--              While the lock is held, only this time is considered, so that concurrent readers
+--              get the same token unless there is evidence that data was lost.
 local function catch_up(now, floor, connected, restarted)
   local last = connected and stored_number(redis.pcall('GET', KEYS[2]))
   if not last or last >= tonumber(connected) then

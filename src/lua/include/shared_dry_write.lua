@@ -1,3 +1,3 @@
--- Does for shared locks what dry_write.lua does for mutexes. No holder has the empty value. On Kvrocks,
--- SET NX would replace the holders with a string.
+-- The equivalent of dry_write.lua for shared locks. It changes nothing because no holder has an
+-- empty value. SET NX cannot be used, because Kvrocks would replace the holders with a string.
 local written = redis.pcall('ZADD', KEYS[1], 'XX', '0', '')

@@ -1,5 +1,6 @@
--- The usual case of release.lua for a shared lock: the value weighs 1, and nobody waits. Returns
--- before the functions for the other cases are created, which would take longer than this.
+-- The fast path of release.lua for a shared lock: the holder's weight is 1 and there are no
+-- waiters. It returns before the functions for the other cases are defined, which would take longer
+-- than the release itself.
 if not ARGV[3] and redis.pcall('EXISTS', KEYS[3]) == 0
     and (string.sub(ARGV[1], 1, 7) == 'reader:' or not redis.pcall('HGET', KEYS[5], ARGV[1])) then
   local removed = redis.pcall('ZREM', KEYS[1], ARGV[1])

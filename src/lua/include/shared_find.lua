@@ -1,4 +1,4 @@
--- Returns the value if it has a share of a shared lock, or false if its lease has ended.
+-- Returns `value` if it holds a share of the lock, or false if its lease has ended.
 local function find(key, value)
   local ends = redis.pcall('ZSCORE', key, value)
   if type(ends) == 'table' then

@@ -1,18 +1,19 @@
 --#include counter digits expire_earlier shared_lease shared_family waiters
--- The holders of a shared lock and their weights, for the scripts that include this file.
--- KEYS[1] holders: a sorted set of values by the end of their lease, ms of the server's clock
--- KEYS[5] weights: a hash that exists only while a holder weighs more than 1. It has the excess
--- over 1 by value, and under '' the sum. Without holders, its content does not count. It expires
--- with the last lease.
--- Other programs can write to these keys. Values that are not ours are not removed. A weight that is
--- not a number counts as more than any limit, and so does anything else under KEYS[5], such as
--- another lock.
+-- Functions for the holders of a shared lock and their weights.
+-- KEYS[1] holders: a sorted set of values, scored by lease expiry in ms on the server's clock
+-- KEYS[5] weights: a hash that only exists while some holder's weight is greater than 1. It maps
+-- each such value to its weight minus 1, and stores the sum of these under ''. It is ignored when
+-- there are no holders, and expires with the last lease.
+--
+-- Other programs can write to these keys, so values that this crate did not write are never
+-- removed. A weight that is not a number is treated as exceeding every limit. The same goes for any
+-- other data in KEYS[5], such as another lock.
 
 local function family(value)
   return FAMILY[string.sub(value, 1, 7)]
 end
 
--- By how much the weight of a holder exceeds 1; for '', the sum over all holders.
+-- Returns a holder's weight minus 1, or the sum over all holders if `field` is ''.
 local function excess(field)
   local text = redis.pcall('HGET', KEYS[5], field)
   if not text then
@@ -38,7 +39,8 @@ local function remove_weight(value)
   end
 end
 
--- Removes a holder. Returns whether it was one, and an error if the key holds something else.
+-- Removes a holder. Returns whether the value was a holder, and an error if the key holds something
+-- else.
 local function remove_holder(value)
   local out = redis.pcall('ZREM', KEYS[1], value)
   if out == 1 then
@@ -47,7 +49,8 @@ local function remove_holder(value)
   return out == 1, type(out) == 'table' and out or nil
 end
 
--- Like remove_holder, for a lease that has not ended, and with which the keys may have been due to expire.
+-- Like remove_holder, but for a lease that has not expired. The keys may have been set to expire
+-- with that lease, so this also shortens their TTLs.
 local function take_out(value)
   local former_ttl = redis.pcall('PTTL', KEYS[1])
   local was_holder, failure = remove_holder(value)
@@ -57,8 +60,7 @@ local function take_out(value)
   return was_holder, failure
 end
 
--- Whether a value has a lease that has not ended. Also returns an error if the key holds something
--- else.
+-- Returns whether `value` has an unexpired lease, and an error if the key holds something else.
 local function holds(value, now)
   local ends = redis.pcall('ZSCORE', KEYS[1], value)
   if type(ends) == 'table' then
@@ -67,12 +69,12 @@ local function holds(value, now)
   return tonumber(ends or 0) > now
 end
 
--- The number, weight and kind of the holders, after survey().
+-- The number, weight and kind of the holders. Set by survey().
 local held
 
--- Removes holders whose lease has ended, and counts the others. Returns an error if the key holds
--- something else. One call removes at most MAX_DEAD, so that it takes a few milliseconds at most;
--- any others still count.
+-- Removes expired holders and counts the rest. Returns an error if the key holds something else. To
+-- keep the call within a few milliseconds, it removes at most MAX_DEAD holders. Any expired holders
+-- beyond that are still counted.
 local function survey(now)
   local first
   for _ = 1, MAX_DEAD do
@@ -100,14 +102,14 @@ local function survey(now)
     ends = tonumber(first[2]),
   }
   if held.extra == 0 and string.sub(first[1], 1, 7) == 'writer:' then
-    -- If only the sum is gone, the writer's own weight still keeps others out. A writer without a
-    -- weight may have been downgraded.
+    -- If only the sum is missing, the writer's own weight still keeps others out. A writer that has
+    -- no weight may have been downgraded.
     held.extra = excess(first[1])
   end
 end
 
--- Returns an error if the lock key or the weights key holds something else, so that the value cannot
--- become a holder. Otherwise nil.
+-- Returns an error if `value` cannot become a holder because the lock key or the weights key holds
+-- something else. Otherwise returns nil.
 local function refusal(value, now)
   local failure = survey(now)
   if failure then
@@ -119,12 +121,12 @@ local function refusal(value, now)
   end
 end
 
--- Whether there is room for this weight beside the holders.
+-- Returns whether `weight` fits within `limit` alongside the current holders.
 local function has_room(weight, limit)
   return held.count + held.extra + weight <= limit
 end
 
--- Adds a holder, unless the value is one already.
+-- Adds a holder, unless the value already is one.
 local function put_in(value, weight, ends)
   if redis.call('ZADD', KEYS[1], digits(ends), value) == 0 then
     return
@@ -141,9 +143,9 @@ local function put_in(value, weight, ends)
   end
 end
 
--- Makes the keys expire with the last lease, and the counter later: all readers between two writers
--- have to get the same token, however long they hold the lock. Called after a lease was written, so
--- there is a last one.
+-- Sets the keys to expire with the last lease. The counter expires later, because all readers
+-- between two writers must get the same token, however long they hold the lock. This is only called
+-- after writing a lease, so there is always at least one.
 local function expire_with_last(now)
   local last = redis.call('ZRANGE', KEYS[1], '-1', '-1', 'WITHSCORES')
   local rest = math.ceil(math.max(1, math.min(last[2] - now, MAX_LEASE)))
@@ -156,20 +158,20 @@ local function expire_with_last(now)
   end
 end
 
--- The time until the first lease ends, ms.
+-- Returns the time until the earliest lease expires, in ms.
 local function until_first_end(now)
   local rest = (held.ends or now) - now
   return math.ceil(math.max(0, math.min(rest, MAX_LEASE)))
 end
 
--- Extends the lease of a holder to a full TTL, unless it lasts longer.
+-- Extends a holder's lease to a full TTL, unless it already lasts longer.
 local function extend(value, now, ttl)
   local ends = math.max(redis.call('ZSCORE', KEYS[1], value), now + ttl)
   redis.call('ZADD', KEYS[1], digits(ends), value)
   expire_with_last(now)
 end
 
--- Transfers the lease of a holder to another value.
+-- Transfers a holder's lease to another value.
 local function replace(from, value, now, ttl)
   redis.call('ZADD', KEYS[1], digits(now + ttl), value)
   redis.call('ZREM', KEYS[1], from)

@@ -1,2 +1,2 @@
--- The longest TTL of a key: 100 years, ms.
+-- The maximum TTL of a key: 100 years, in ms.
 local MAX_LEASE = 3155760000000

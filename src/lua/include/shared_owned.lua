@@ -1,5 +1,5 @@
 --#include shared_holders
--- Does for shared locks what owned.lua does for mutexes.
+-- The equivalent of owned.lua for shared locks.
 
 local LABELLED = '^%l+:([%x-]+):(.*)$'
 

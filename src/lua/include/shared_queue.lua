@@ -1,15 +1,15 @@
 --#include places shared_holders fence grant wake_first
--- Grants a shared lock to waiters, for the scripts that include this file.
+-- Functions that grant a shared lock to its waiters.
 -- KEYS as in waiters.lua and shared_holders.lua
 
 -- How many waiters are read at a time.
 local CHUNK = 32
 local MAX_LIMIT = 2 ^ 40
 
--- The first fencing token of a holder; nil if the counter is unusable. A reader gets the token of the
--- last writer, and every other holder a new one. The late request of a downgraded writer also gets the
--- last token, because a new one would be larger than that of the other readers.
---   is_holder  whether the value is a holder already
+-- Returns a holder's first fencing token, or nil if the counter is unusable. A reader gets the last
+-- writer's token, and any other holder gets a new one. A delayed request from a downgraded writer
+-- also gets the last token, because a new one would be larger than the other readers' token.
+--   is_holder  whether the value is already a holder
 local function fence_of(floor, count, value, is_holder)
   local word = string.sub(value, 1, 7)
   if word == 'reader:' or (is_holder and word == 'writer:' and excess(value) == 0) then
@@ -17,8 +17,8 @@ local function fence_of(floor, count, value, is_holder)
     if last then
       local fence = number_after(last, 0) and stored_number(last)
       if fence and not string.find(last, '^%d+$') then
-        -- Earlier releases refuse a counter with an exponent, and readers would keep such a counter
-        -- alive. So it is rewritten in plain digits.
+        -- Rewrite the counter in plain digits. Earlier releases reject a counter with an exponent,
+        -- and readers would keep it from ever expiring.
         reserve(fence, 1)
       end
       return fence
@@ -28,16 +28,17 @@ local function fence_of(floor, count, value, is_holder)
   return take_numbers(floor, count)
 end
 
--- Grants the lock to waiters from the head of the queue while there is room for the next one, and
--- notifies each. The first one without room blocks all behind it. A waiter for another kind of lock
--- than that of the holders is removed, and gets an error at its next heartbeat.
+-- Grants the lock to waiters in FIFO order for as long as the next one fits, and notifies each of
+-- them. The first waiter that does not fit blocks all of the waiters behind it. A waiter that wants
+-- a different kind of lock than the holders have is removed, and gets an error on its next
+-- heartbeat.
 --   micros, caller, own   as in queue.lua
---   has_moved   whether a waiter may have become the first without knowing it
+--   has_moved   whether a waiter may have reached the front of the queue without knowing it
 local function let_in(micros, caller, own, has_moved)
   local now = math.floor(micros / 1000)
   if not held and survey(now) then
-    -- The lock key went with its last holder, and a script may not create it while its slot moves.
-    -- The next heartbeat finds the lock free.
+    -- The lock key was deleted along with its last holder, and a script cannot create it while its
+    -- cluster slot is migrating. The next heartbeat will find the lock free.
     return nil
   end
   local number, is_blocked, has_let_in = nil, false, false
@@ -88,8 +89,8 @@ local function let_in(micros, caller, own, has_moved)
   return number
 end
 
--- Keeps a share taken for this long, although its holder has released it. The first waiter learns
--- when that ends.
+-- Keeps a share taken for another `rest` ms after its holder has released it, and lets the first
+-- waiter know when to try again.
 local function leave_taken(value, now, rest)
   redis.call('ZADD', KEYS[1], digits(now + rest), value)
   expire_with_last(now)

@@ -1,4 +1,4 @@
--- The form of the record of a waiter for a shared lock: see waiters.lua.
+-- The pattern for the record of a shared lock's waiter. See waiters.lua for the fields.
 local RECORD = '^(%d+) (%d+) ([1-9]%d*) (%d+) (%d+) ([1-9]%d*) (%d+) (redlease:%S+)$'
--- Which argument of a heartbeat is the last field.
+-- The index of the heartbeat argument that becomes the record's last field.
 local LAST_FIELD = 9

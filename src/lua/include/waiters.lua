@@ -1,20 +1,22 @@
 --#include counter record
--- The queue of waiters and their records, for the scripts that include this file.
+-- The queue of waiters and the record that is stored for each of them.
 -- KEYS[1] lock key   KEYS[2] fencing counter
--- KEYS[3] queue: a sorted set of values by arrival   KEYS[4] waiters: a hash from value to record
--- A record: "<beat> <life> <ttl> <fences> <stamp> <channel>", for shared locks
--- "<beat> <life> <ttl> <fences> <stamp> <weight> <limit> <channel>"
---   beat     when the last heartbeat ran, ms of the server's clock
+-- KEYS[3] queue: a sorted set of values, scored by arrival time
+-- KEYS[4] waiters: a hash that maps each value to its record
+-- A record is "<beat> <life> <ttl> <fences> <stamp> <channel>". For shared locks, it is
+-- "<beat> <life> <ttl> <fences> <stamp> <weight> <limit> <channel>".
+--   beat     when the last heartbeat ran, in ms on the server's clock
 --   life     how long the waiter counts as alive after that, ms
---   ttl      the TTL of the lock that it wants, ms
+--   ttl      the TTL that it wants for the lock, ms
 --   fences   how many fencing tokens to reserve for it; 0 in a quorum, which reserves its own
---   stamp    the waiter's own clock when it sent the heartbeat; the server only returns it
---   weight   how many permits it wants   limit  of how many
---   channel  where its grant is published
--- Other programs can write to these keys. Records of another form are ignored.
+--   stamp    the waiter's own clock when it sent the heartbeat; the server just echoes it back
+--   weight   how many permits it wants
+--   limit    the total number of permits
+--   channel  the channel on which to publish its grant
+-- Other programs can write to these keys, so records in any other format are ignored.
 
 local MAX_LIFE = 3000
--- The most dead waiters that one call removes, so that it takes a few milliseconds at most.
+-- The maximum number of dead waiters to remove in one call, which limits it to a few milliseconds.
 local MAX_DEAD = 1000
 
 local function server_time()
@@ -22,7 +24,8 @@ local function server_time()
   return time[1] * 1000000 + time[2]
 end
 
--- For how long a waiter still counts as alive, ms, and its record without `life`; nil if it is dead.
+-- Returns how much longer a waiter counts as alive (in ms), followed by the fields of its record
+-- other than `life`. Returns nil if the waiter is dead.
 local function living(record, now)
   if type(record) ~= 'string' then
     return nil

@@ -1,9 +1,10 @@
 --#include places digits
--- Enters the queue and waits there, for the scripts that include this file.
+-- Functions for joining the queue and waiting in it.
 -- ARGV as in enqueue.lua
 
 local WAITING, GRANTED_NOW, GRANTED_EARLIER, BAD_COUNTER, WEIGHT_LOST = 0, 1, 2, 3, 4
--- How long the queue is kept without a heartbeat, ms. No waiter counts as alive for so long.
+-- How long the queue is kept without a heartbeat, in ms. This is longer than any waiter stays
+-- alive.
 local QUEUE_TTL = '10000'
 local value = ARGV[1]
 local micros = server_time()
@@ -14,14 +15,14 @@ local function take_place()
   redis.call('HSET', KEYS[4], value, now .. ' ' .. table.concat(ARGV, ' ', 3, LAST_FIELD))
 end
 
--- The reply to a waiter that has to go on waiting.
---   rest  the time until the first lease ends, ms
+-- Builds the reply for a waiter that has to keep waiting.
+--   rest  the time until the earliest lease expires, ms
 local function wait(rest)
   local first, arrived = first_waiter(now, value)
   redis.call('PEXPIRE', KEYS[3], QUEUE_TTL)
   redis.call('PEXPIRE', KEYS[4], QUEUE_TTL)
   if first == '' then
-    -- More dead waiters may follow: the caller has to send another heartbeat at once.
+    -- There may be more dead waiters, so tell the caller to send another heartbeat immediately.
     return {WAITING, 1, 0, 0}
   end
   return {WAITING, first == value and 1 or 0, rest, arrived or 0}

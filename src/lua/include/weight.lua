@@ -1,4 +1,4 @@
--- A mutex has no weight that it could lose: see shared_weight.lua.
+-- A mutex has no weight to lose. See shared_weight.lua for the shared version.
 local function lacks_weight()
   return false
 end
