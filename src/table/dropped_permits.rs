@@ -1,11 +1,13 @@
-//! `DroppedPermits`: the permits of one key that are being released in the background.
+//! Tracks the permits of one key that are being released in the background.
 //!
-//! A mutex keeps its turn until it is released, so the next acquire cannot overtake the release. Permits have no
-//! such turn. An acquire that overtook the release would make one worker count twice in Redis, and another worker
-//! would be refused. To prevent that, an acquire of permits waits for the releases that are recorded here.
+//! A mutex keeps its turn until it is released, so the next acquire cannot overtake the release.
+//! Permits have no such turn. If an acquire overtook the release, Redis would count one worker
+//! twice and refuse another. To prevent that, an acquire of permits waits for the releases that are
+//! recorded here.
 //!
-//! It can first take one release and pipeline it (`watchdog/release/ahead.rs`). No acquire has to wait for that
-//! release, because it is replaced by a request for the same number of permits.
+//! Before it waits, an acquire can take one release and pipeline it with its own request
+//! (`watchdog/release/ahead.rs`). Other acquires don't need to wait for that release, because it is
+//! replaced by a request for the same number of permits.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -20,13 +22,14 @@ use crate::types::kind::Kind;
 
 #[derive(Debug, Default)]
 pub(super) struct DroppedPermits {
-    /// The releases that no acquire has taken, by their holders' numbers in `KeyRecord::releasing`.
+    /// The releases that no acquire has taken, keyed by the holder's number in
+    /// `KeyRecord::releasing`.
     releases: BTreeMap<u64, Dropped>,
-    /// The acquires that wait, each with the number of the last release that it waits for. Each is woken once,
-    /// because there may be thousands of both.
+    /// The waiting acquires, each with the number of the last release it is waiting for. Each
+    /// acquire is woken only once, because there may be thousands of acquires and releases.
     followers: VecDeque<(u64, oneshot::Sender<()>)>,
-    /// A release of this key has ended. Before that, the server may not know the script, and a release that has
-    /// to be sent again would be overtaken.
+    /// Whether any release of this key has finished. Until then, the server may not have loaded the
+    /// script, so a pipelined release might have to be resent and would be overtaken.
     has_released: bool,
 }
 
@@ -41,7 +44,8 @@ impl DroppedPermits {
         (self.has_released && last.get().claim.kind == kind).then(|| last.remove())
     }
 
-    /// Returns a receiver that completes when the present releases have ended, if there are any.
+    /// Returns a receiver that completes when the current releases have finished, or `None` if
+    /// there are none.
     pub(super) fn follow(&mut self) -> Option<oneshot::Receiver<()>> {
         let (last, _) = self.releases.last_key_value()?;
         let (sender, receiver) = oneshot::channel();
@@ -49,8 +53,8 @@ impl DroppedPermits {
         Some(receiver)
     }
 
-    /// Records that the release of `holder` has a reply, or has failed. Returns the acquires that may continue,
-    /// to be woken when the key is unlocked.
+    /// Records that the release of `holder` has received a reply or failed. Returns the acquires
+    /// that can now proceed, which the caller must wake after unlocking the key.
     pub(super) fn end(&mut self, holder: &Arc<LocalUser>) -> SmallVec<[oneshot::Sender<()>; 1]> {
         self.releases.remove(&number_of(holder));
         self.has_released = true;

@@ -1,4 +1,4 @@
-//! `Group`: keys that are acquired one after another, and then held together by one lease.
+//! Groups of keys that are acquired one at a time and then held under a single lease.
 
 use std::collections::BTreeSet;
 use std::mem;
@@ -14,7 +14,9 @@ use crate::types::options::CheckedOptions;
 use crate::util::clock::Moment;
 use crate::util::sync::Mutex;
 
-/// The keys of one acquisition. The group's mutex is taken after that of a key, never before.
+/// The keys of a multi-key acquisition.
+///
+/// To avoid deadlocks, always lock a key's mutex before the group's mutex.
 #[derive(Debug, Default)]
 pub(crate) struct Group {
     state: Mutex<GroupState>,
@@ -24,17 +26,19 @@ pub(crate) struct Group {
 #[derive(Debug, Default)]
 struct GroupState {
     members: Vec<GroupMember>,
-    /// The deadline and the index of each member. Renewing one member must not take a step for each
-    /// of the others: there may be thousands.
+    /// The deadline and index of each member. A group may have thousands of members, so renewing
+    /// one must not require a scan of the others.
     deadlines: BTreeSet<(Moment, usize)>,
     /// The indices of the members whose last renewal failed.
     failed: BTreeSet<usize>,
-    /// Until when the keys that are held are renewed while the acquisition waits for the others.
+    /// The time at which the watchdog stops renewing the keys acquired so far, if the acquisition
+    /// is still waiting for the others.
     renew_until: Option<Moment>,
     is_loss_reported: bool,
-    /// The common lease is lost, and [`LockTable::take_others`] has been called for one of the members.
+    /// Whether the common lease was lost and [`LockTable::take_others`] has already been called for
+    /// one of the members.
     are_members_taken: bool,
-    /// The store replied that one of the keys is no longer ours.
+    /// Whether the store has replied that one of the keys is no longer ours.
     is_gone: bool,
 }
 
@@ -42,24 +46,25 @@ struct GroupState {
 struct GroupMember {
     state: Arc<KeyState>,
     claim: Arc<Claim>,
-    /// Until when the claim was granted.
+    /// The end of the claim's current grant.
     deadline: Moment,
 }
 
-/// What a claim knows of the group that it belongs to.
+/// Links a claim to the group it belongs to.
 #[derive(Debug)]
 pub(super) struct GroupLink {
     group: Arc<Group>,
-    /// Where the claim is among the members.
+    /// The claim's index in the group's members.
     index: usize,
-    /// All keys are held, by one lease.
+    /// Whether all keys have been acquired and now share one lease.
     is_joined: bool,
 }
 
 impl Group {
-    /// Lets the watchdog renew the keys that are held until `deadline`. The acquisition calls this
-    /// whenever it is polled while it waits for other keys. So a future that is not polled keeps no key
-    /// for longer than a TTL after `deadline` (P9).
+    /// Lets the watchdog renew the keys acquired so far until `deadline`.
+    ///
+    /// The acquisition calls this every time it is polled while waiting for the other keys. If the
+    /// future stops being polled, its keys therefore expire at most one TTL after `deadline` (P9).
     pub(crate) fn renew_until(&self, deadline: Moment) {
         self.state.lock().renew_until = Some(deadline);
     }
@@ -70,14 +75,14 @@ impl Group {
         self.state.lock().is_gone
     }
 
-    /// Returns `true` the first time, because a loss is reported once for all keys.
+    /// Returns `true` on the first call only, so that a loss is reported once for the whole group.
     pub(crate) fn mark_loss_reported(&self) -> bool {
         !mem::replace(&mut self.state.lock().is_loss_reported, true)
     }
 }
 
 impl GroupState {
-    /// Until when all keys were granted.
+    /// Returns the earliest deadline of any member.
     fn deadline(&self) -> Moment {
         let earliest = self.deadlines.first();
         earliest.map_or(Moment::NEVER, |(deadline, _)| *deadline)
@@ -100,7 +105,7 @@ impl GroupState {
 }
 
 impl GroupLink {
-    /// Whether the watchdog still has to renew the claim.
+    /// Returns `true` if the watchdog should keep renewing the claim.
     pub(super) fn is_to_be_renewed(&self, now: Moment) -> bool {
         let deadline = self.group.state.lock().renew_until;
         self.is_joined || deadline.is_some_and(|deadline| now < deadline)
@@ -130,8 +135,8 @@ impl GroupLink {
         self.group.state.lock().failed.insert(self.index);
     }
 
-    /// Returns the members that share this claim's lost lease. Only the first call in a group
-    /// returns them, because all members can be found lost at once.
+    /// Returns the members that share this claim's lost lease. Only the first call for a group
+    /// returns any, because all members may be found to be lost at the same time.
     fn members_to_take(&self) -> Vec<GroupMember> {
         let mut state = self.group.state.lock();
         if !self.is_joined || state.are_members_taken {
@@ -157,7 +162,8 @@ impl HeldClaim {
         !is_lost
     }
 
-    /// Tells the acquisition of this claim's group, if there is one, that the claim is lost.
+    /// Notifies the multi-key acquisition that this claim belongs to, if any, that the claim was
+    /// lost.
     pub(crate) fn notify_lost(&self) {
         if let Some(group_link) = &self.group_link {
             let reason = self.lease.lost_reason();
@@ -167,8 +173,8 @@ impl HeldClaim {
         }
     }
 
-    /// Returns whether to report the loss. Of several keys that are held together, only the first loss is
-    /// reported.
+    /// Returns `true` if the caller should report the loss. For keys that are held together, only
+    /// the first loss is reported.
     pub(crate) fn mark_loss_reported(&self) -> bool {
         let group = self.group_link.as_ref().map(|group_link| &group_link.group);
         group.is_none_or(|group| group.mark_loss_reported())
@@ -196,7 +202,8 @@ impl LockTable {
         }
     }
 
-    /// Replaces the leases of the single keys by one for all. Returns whether all keys are still held.
+    /// Replaces the leases of the individual keys with one common lease. Returns `true` if all keys
+    /// are still held.
     pub(crate) fn join(
         &self,
         group: &Arc<Group>,
@@ -220,8 +227,8 @@ impl LockTable {
             return false;
         }
         if let Some(time) = options.hold_at_least {
-            // P10: an acquisition that fails has to free each key at once, so the minimum hold begins
-            // only here.
+            // A failed acquisition must free its keys immediately (P10), so the minimum hold only
+            // starts now that it has succeeded.
             for held in leases {
                 held.claim.set_min_hold(now + time);
             }

@@ -1,4 +1,4 @@
-//! `HeldClaim`: a claim that is held, and its current lease.
+//! A held claim and its current lease.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use crate::table::{KeyState, LocalUser};
 use crate::types::kind::Kind;
 use crate::util::clock::{Clock, Moment};
 
-/// A lease, the claim that it is on, and the state of the key.
+/// A lease, together with its claim and the state of its key.
 #[derive(Clone, Debug)]
 pub(crate) struct HeldLease {
     pub(crate) state: Arc<KeyState>,
@@ -19,34 +19,36 @@ pub(crate) struct HeldLease {
     pub(crate) lease: Arc<Lease>,
 }
 
-/// A claim and its current lease. Several leases follow each other on a claim by handover.
+/// A claim and its current lease. Each local handover starts a new lease on the same claim.
 #[derive(Debug)]
 pub(crate) struct HeldClaim {
     pub(crate) lease: Arc<Lease>,
     pub(crate) claim: Arc<Claim>,
     /// The user that holds the current lease.
     pub(crate) holder: Arc<LocalUser>,
-    /// The fencing tokens that are reserved, beginning with the token of the current lease.
+    /// The reserved fencing tokens, starting with the token of the current lease.
     pub(super) fences: Fences,
-    /// The end of the handover window. Until then the claim is handed over without asking Redis
-    /// whether others wait.
+    /// The end of the handover window. Until then, the claim is handed over without asking Redis
+    /// whether other processes are waiting.
     handover_until: Moment,
-    /// How many commits of its holders have not been answered (K8).
+    /// The number of commits on this claim that have not received a reply. They may still run, so
+    /// they prevent a handover (K8).
     pub(super) unanswered_commits: u32,
-    /// The claim is a writer's whose downgrade has begun.
+    /// Whether this is a writer's claim and a downgrade has started.
     pub(super) is_downgraded: bool,
-    /// The holder is releasing the lease, and has asked Redis whether to keep the claim. Until the
-    /// reply, the claim is not renewed, handed over or reported as lost (K7, K8).
+    /// Whether the holder is releasing the lease and has asked Redis if this process may keep the
+    /// claim. Until Redis replies, the claim is not renewed, handed over or reported as lost (K7,
+    /// K8).
     pub(super) is_keep_requested: bool,
     pub(super) plan: RenewalPlan,
-    /// When the claim needs attention, which orders the key's claims. Too early if the lease of a
-    /// group was extended through another member.
+    /// When the claim next needs attention. The claims of a key are sorted by this. It may be too
+    /// early if a group's lease was extended through another member.
     pub(super) wake: Moment,
     /// Set if the key is one of several that are acquired together.
     pub(super) group_link: Option<Box<GroupLink>>,
 }
 
-/// What the store granted a contender.
+/// A claim that the store has granted to a contender.
 #[derive(Debug)]
 pub(crate) struct GrantedClaim {
     pub(crate) claim: Arc<Claim>,
@@ -54,7 +56,7 @@ pub(crate) struct GrantedClaim {
     pub(crate) deadline: Moment,
 }
 
-/// A request that the watchdog has to send about a claim.
+/// A renewal or check that the watchdog needs to send.
 #[derive(Debug)]
 pub(crate) struct DueRequest {
     pub(crate) held: HeldLease,
@@ -79,8 +81,8 @@ impl HeldClaim {
             granted.deadline,
             max_hold,
         );
-        // The holders of a shared lock do not ask Redis to report changes: each of them would be
-        // notified of every renewal of all others.
+        // Holders of a shared lock don't ask Redis to report changes, because each holder would be
+        // notified whenever any other holder renews.
         let checks_first = granted.claim.kind == Kind::Mutex;
         let renew_every = holder.options.renew_every;
         let plan = RenewalPlan::new(
@@ -149,7 +151,7 @@ impl HeldClaim {
         self.lease.set_released();
     }
 
-    /// Replaces the current lease by a lease for `next`, with the next fencing token.
+    /// Replaces the current lease with a new one for `next`, using the next fencing token.
     pub(super) fn hand_over(&mut self, next: &Arc<LocalUser>, clock: &Clock) {
         self.lease.set_released();
         self.fences.first += 1;
@@ -165,7 +167,7 @@ impl HeldClaim {
         self.holder = Arc::clone(next);
     }
 
-    /// Returns the request that the watchdog has to send now, if any, and counts it as in flight.
+    /// Returns the request that the watchdog should send now, if any, and marks it as in flight.
     pub(super) fn take_due_request(
         &mut self,
         now: Moment,
@@ -174,7 +176,8 @@ impl HeldClaim {
         let request = self.plan.due(now)?;
         let group_link = self.group_link.as_ref();
         if group_link.is_some_and(|group_link| !group_link.is_to_be_renewed(now)) {
-            // P9: the acquisition that waits for other keys is not polled. It may be polled again later.
+            // The acquisition is waiting for other keys but is no longer being polled, so it must
+            // not keep this key alive (P9). Try again later, in case polling resumes.
             self.plan.postpone(now);
             return None;
         }
@@ -189,10 +192,10 @@ impl HeldClaim {
         })
     }
 
-    /// When the watchdog next has to attend to the claim.
+    /// Returns when the claim next needs the watchdog's attention.
     pub(super) fn next_wake(&self) -> Moment {
         if self.is_keep_requested {
-            // The release that is under way removes the claim (K7), and no request is sent about it.
+            // The release in progress will remove the claim, so the watchdog has nothing to send.
             return Moment::NEVER;
         }
         self.lease.deadline().min(self.plan.next_request_at())
@@ -209,7 +212,8 @@ impl HeldClaim {
         self.lease.extend(lease_deadline);
     }
 
-    /// Records that a check found the key ours, until `deadline` at least, if that is known.
+    /// Records that a check found the key is still ours. If `deadline` is known, the key lives at
+    /// least until then.
     pub(super) fn checked(&mut self, deadline: Option<Moment>, now: Moment) {
         self.plan.checked(deadline, now);
         self.set_replied();
@@ -223,8 +227,8 @@ impl HeldClaim {
         }
     }
 
-    /// Records that a request of the watchdog got no reply. Returns for how long its requests have
-    /// failed.
+    /// Records that one of the watchdog's requests got no reply. Returns how long its requests have
+    /// been failing.
     pub(super) fn unanswered(&mut self, now: Moment) -> Duration {
         if let Some(group_link) = &self.group_link {
             group_link.set_failed();

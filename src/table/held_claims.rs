@@ -1,5 +1,5 @@
-//! `HeldClaims`: the claims on one key that are held. There may be tens of thousands of readers or
-//! permits.
+//! The set of held claims on one key, which may contain tens of thousands of readers or permit
+//! holders.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -9,7 +9,7 @@ use crate::backend::Claim;
 use crate::table::HeldClaim;
 use crate::util::clock::Moment;
 
-/// The address of a claim. No other claim has it while that one is held.
+/// The address of a claim, which is unique for as long as the claim is held.
 type Id = usize;
 
 fn id_of(claim: &Arc<Claim>) -> Id {
@@ -18,7 +18,7 @@ fn id_of(claim: &Arc<Claim>) -> Id {
 
 #[derive(Debug, Default)]
 pub(super) struct HeldClaims {
-    /// Most keys have one holder, which so costs no allocation.
+    /// Most keys have a single holder, so one claim is stored inline to avoid an allocation.
     inline: Option<HeldClaim>,
     others: BTreeMap<Id, HeldClaim>,
     /// When each of the `others` needs attention.
@@ -143,7 +143,8 @@ mod tests {
         clock: Clock,
         key: Arc<Key>,
         held: HeldClaims,
-        /// Until when each claim was granted: none is renewed, so that is when it needs attention.
+        /// The end of each claim's grant. Nothing is renewed automatically, so this is also when
+        /// the claim needs attention.
         ends: HashMap<Arc<str>, Moment>,
         claims: Vec<Arc<Claim>>,
     }
@@ -159,7 +160,7 @@ mod tests {
             }
         }
 
-        /// Adds a claim that is granted for this long.
+        /// Adds a claim that is granted for `life`.
         fn push(&mut self, life: Duration) {
             let value: Arc<str> = self.ends.len().to_string().into();
             let key = Arc::clone(&self.key);
@@ -187,7 +188,7 @@ mod tests {
             let now = self.clock.now();
             let renew = |held: &mut HeldClaim| held.renewed(now + life, Requester::Watchdog, now);
             self.held.change(claim, renew).expect("it is held");
-            // P7.
+            // A renewal never shortens a lease (P7).
             let end = self.ends.get_mut(&claim.value).expect("it was granted");
             *end = (now + life).max(*end);
         }

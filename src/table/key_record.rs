@@ -1,8 +1,9 @@
-//! The state of one key, and its rules: who has a turn, who is called next, and when the key can be
-//! forgotten.
+//! The state of one key, and the rules that decide who has a turn, who is called next, and when the
+//! key can be forgotten.
 //!
-//! While a key's lock is held, only the locks of a waiter, a lease, a group, the schedule and the
-//! table are taken, and nothing is woken or dropped that could run foreign code.
+//! While a key's mutex is held, the only other mutexes that may be locked are those of a waiter, a
+//! lease, a group, the schedule and the table. Nothing that could run user code may be woken or
+//! dropped.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};
@@ -26,13 +27,14 @@ use crate::types::timing::{REMEMBER_FOR, VISIT_INTERVAL};
 use crate::util::clock::{Clock, Moment};
 use crate::util::sync::{Mutex, MutexGuard};
 
-/// How many claims that waited in Redis are remembered. If an older claim is granted the lock, the
-/// key stays until it expires.
+/// The maximum number of claims to remember after they leave the queue in Redis. If an older claim
+/// is granted the lock, the key stays locked until it expires.
 const MAX_REMEMBERED_CLAIMS: usize = 256;
 
 pub(super) type Locked<'a> = MutexGuard<'a, KeyRecord>;
 
-/// One key, from its first user until it has no user and nothing has to be remembered.
+/// The state of one key. It is created for the first user, and removed when no users remain and
+/// nothing needs to be remembered.
 #[derive(Debug)]
 pub(crate) struct KeyState {
     pub(crate) key: Arc<Key>,
@@ -56,9 +58,9 @@ impl KeyState {
         self.lock().has_waiters()
     }
 
-    /// Returns the right to ask the store who has the key, or `None` if another call of this
-    /// process has that right. The reply also counts the waiters, which takes the server milliseconds if
-    /// there are many.
+    /// Returns permission to ask the store who holds the key, or `None` if another call in this
+    /// process is already asking. The reply includes a count of the waiters, which can take the
+    /// server milliseconds if there are many.
     pub(crate) fn begin_holder_query(&self) -> Option<Arc<()>> {
         let mut record = self.lock();
         let running = &mut record.remembered.get_or_insert_default().holder_query;
@@ -71,56 +73,60 @@ impl KeyState {
     }
 }
 
-/// All that changes about a key, behind the key's lock.
+/// The mutable state of a key, protected by the key's lock.
 #[derive(Debug, Default)]
 pub(super) struct KeyRecord {
-    /// The user of a mutex, or the writer, that has the turn (K2). It contends, was called, or
-    /// holds the lock.
+    /// The mutex user or writer that has the turn (K2). It is contending, has been called, or holds
+    /// the lock.
     pub(super) turn: Option<Arc<LocalUser>>,
     pub(super) waiters: LocalQueue,
-    /// The users that have a turn to contend for permits, or the readers that have one (K12).
+    /// The users that have a turn to contend for permits, and the readers that were given a turn
+    /// after waiting behind a local writer (K12).
     pub(super) shared_turns: SharedTurns,
-    /// Contenders that need no turn, or whose turn was taken from them (K6).
+    /// Contenders that need no turn, or that lost their turn because they were not polled (K6).
     pub(super) without_turn: UserSet,
     /// Former holders without a turn, while their locks are being released.
     pub(super) releasing: UserSet,
     pub(super) held: HeldClaims,
-    /// The last mutex or writer that was dropped, while its release has no reply and no acquire has taken it.
+    /// The most recently dropped mutex or writer, until its release gets a reply or an acquire
+    /// takes it to pipeline it.
     pub(super) dropped: Option<Dropped>,
     /// Boxed, because most keys have no permits.
     pub(super) dropped_permits: Option<Box<DroppedPermits>>,
     pub(super) outage: Option<Box<Outage>>,
     /// Boxed, because most keys are never contended.
     pub(super) remembered: Option<Box<Remembered>>,
-    /// The moment under which the key is in the schedule (K10).
+    /// The time at which the key is currently scheduled (K10).
     pub(super) wake: Option<Moment>,
-    /// When the watchdog next *visits* the key, because somebody waits for it: it probes those that have a
-    /// turn (K6), and reports long waits.
+    /// When the watchdog will next *visit* the key, if it has waiters. On a visit, the watchdog
+    /// checks that the users with a turn are still being polled (K6), and reports long waits.
     pub(super) visit_at: Option<Moment>,
-    /// The key was removed from the table, and no user enters this record any more (K1).
+    /// Whether the key has been removed from the table. New users must not enter a retired record
+    /// (K1).
     pub(super) is_retired: bool,
 }
 
-/// What is known of a key that was contended.
+/// What the table remembers about a key that was contended.
 #[derive(Debug, Default)]
 pub(super) struct Remembered {
-    /// When this is forgotten, if nobody uses the key.
+    /// When to discard this record if the key is no longer in use.
     pub(super) forget_at: Moment,
-    /// Another process had the lock at the last attempt.
+    /// Whether another process held the lock at the last attempt.
     pub(super) was_contended: bool,
-    /// The contenders that wait in Redis, by the values of their claims.
+    /// The contenders that are waiting in Redis, keyed by claim value.
     in_queue: BTreeMap<Arc<str>, Arc<LocalUser>>,
-    /// The claims that no longer wait in Redis, the latest first. One of their heartbeats may yet run.
+    /// The claims that have left the queue in Redis, newest first. A late heartbeat for one of them
+    /// may still run.
     left_queue: VecDeque<Arc<Claim>>,
     pub(super) waits: Waits,
-    /// Exists while a call asks the store who has the key.
+    /// Alive while a call is asking the store who holds the key.
     holder_query: Weak<()>,
 }
 
-/// The store does not reply to the contender.
+/// A period during which the store is not replying to the contender.
 #[derive(Debug)]
 pub(super) struct Outage {
-    /// When the store last replied. `None` if it is up, but in its restart grace.
+    /// When the store last replied, or `None` if it is up but still in its restart grace period.
     pub(super) since: Option<Instant>,
     /// The latest fault.
     pub(super) fault: Fault,
@@ -136,7 +142,7 @@ impl KeyRecord {
         self.turn.iter().chain(self.shared_turns.iter())
     }
 
-    /// The users that have a turn, if others depend on them being polled (K6).
+    /// Returns the users that have a turn and would block others if they stopped being polled (K6).
     pub(super) fn to_be_polled(&self) -> impl Iterator<Item = &Arc<LocalUser>> {
         let has_waiters = self.has_waiters();
         let turns = self.turns();
@@ -166,7 +172,8 @@ impl KeyRecord {
         }
     }
 
-    /// Whether a user of this kind can have a turn now, if nobody waits before it (K2, K12).
+    /// Returns `true` if a user of this kind can be given a turn now, assuming it is first in the
+    /// local queue (K2, K12).
     pub(super) fn can_call(&self, kind: Kind) -> bool {
         match &self.turn {
             Some(turn) => kind == Kind::Reader && !turn.lacks_place(),
@@ -174,23 +181,23 @@ impl KeyRecord {
         }
     }
 
-    /// Whether the user that has the turn is releasing the lock, and nobody waits for that release
-    /// yet.
+    /// Returns `true` if the user with the turn is releasing the lock, and no other user is waiting
+    /// for that release yet.
     pub(super) fn is_being_released(&self) -> bool {
         !self.has_waiters() && self.shared_turns.is_empty() && self.releasing_turn().is_some()
     }
 
-    /// The user of a mutex, or the writer, that has the turn and is releasing the lock.
+    /// Returns the mutex user or writer that has the turn, if it is releasing the lock.
     pub(super) fn releasing_turn(&self) -> Option<&Arc<LocalUser>> {
         let turn = self.turn.as_ref().filter(|turn| turn.is_done())?;
-        // No other lease is held beside an exclusive one.
+        // An exclusive lease is the only lease on its key, so this scan is short.
         let mut held = self.held.iter();
         let holds = held.any(|held| Arc::ptr_eq(&held.holder, turn) && !held.is_keep_requested);
         (!holds).then_some(turn)
     }
 
-    /// Adds a contender. It gets a turn if it needs one, and no user of another kind of lock has
-    /// one.
+    /// Adds a contender. The contender gets a turn if it needs one, unless a user of a different
+    /// kind of lock has one.
     pub(super) fn begin(&mut self, contender: &Arc<LocalUser>) {
         let kind_of_turns = self.turns().next().map(|turn| turn.options.kind);
         match contender.options.kind {
@@ -214,8 +221,8 @@ impl KeyRecord {
         }
     }
 
-    /// Records that a waiter has left the local queue, and calls those that were held up only by
-    /// that waiter.
+    /// Records that a waiter has left the local queue, and calls any waiters that only it was
+    /// blocking.
     pub(super) fn on_waiter_left(&mut self) -> Wakes {
         self.waiters.on_left();
         self.call_waiters()
@@ -237,7 +244,8 @@ impl KeyRecord {
         self.call_waiters()
     }
 
-    /// Gives turns to the first waiters, as many as can have one (K2), and calls them to contend.
+    /// Gives turns to as many waiters at the front of the queue as possible (K2), and calls them to
+    /// contend.
     pub(super) fn call_waiters(&mut self) -> Wakes {
         let mut wakes = Wakes::default();
         while let Some(next) = self.waiters.first()
@@ -248,7 +256,8 @@ impl KeyRecord {
             let silent_since = since.map(|since| since.max(next.arrived));
             wakes.add(next.call(NextStep::Contend { silent_since }));
         }
-        // Only a contender sees an outage end. Without one, the record of the outage would stay for ever.
+        // Only a contender can observe the end of an outage. If none is left, clear the outage so
+        // that it isn't recorded forever.
         if self.outage.is_some() && !self.turns().any(|waiter| waiter.is_contending()) {
             self.outage = None;
         }
@@ -284,18 +293,18 @@ impl KeyRecord {
         remembered
     }
 
-    /// Records that a contender waits in Redis with `claim`.
+    /// Records that a contender is waiting in Redis with `claim`.
     pub(super) fn set_queued(&mut self, waiter: &Arc<LocalUser>, claim: &Claim) {
         let in_queue = &mut self.remembered.get_or_insert_default().in_queue;
         in_queue.insert(Arc::clone(&claim.value), Arc::clone(waiter));
     }
 
-    /// The contender that waits in Redis with this value.
+    /// Returns the contender that is waiting in Redis with this value.
     pub(super) fn queued_with(&self, value: &str) -> Option<&Arc<LocalUser>> {
         self.remembered.as_ref()?.in_queue.get(value)
     }
 
-    /// Remembers a claim that no longer waits in Redis, if there is one.
+    /// Remembers `claim`, if given, as having left the queue in Redis.
     pub(super) fn remember_claim(&mut self, claim: Option<Arc<Claim>>, clock: &Clock) {
         if let Some(claim) = claim {
             let remembered = self.remember(clock);
@@ -305,20 +314,21 @@ impl KeyRecord {
         }
     }
 
-    /// The claim of this value, if it is remembered.
+    /// Returns the remembered claim with this value, if any.
     pub(super) fn remembered_claim(&self, value: &str) -> Option<Arc<Claim>> {
         let mut claims = self.remembered.as_ref()?.left_queue.iter();
         claims.find(|claim| *claim.value == *value).cloned()
     }
 
-    /// Plans a visit of the key, unless one is planned.
+    /// Schedules a visit by the watchdog, unless one is already scheduled.
     pub(super) fn plan_visit(&mut self, clock: &Clock) {
         self.visit_at
             .get_or_insert_with(|| clock.now() + VISIT_INTERVAL);
     }
 
-    /// Returns whether a visit is due. If so, plans the next one for as long as users of this process
-    /// depend on each other. A contender that waits only for other processes plans one with each heartbeat.
+    /// Returns `true` if a visit is due. In that case, also schedules the next visit if users in
+    /// this process still depend on each other. A contender that is only waiting for other
+    /// processes schedules a visit with each heartbeat instead.
     pub(super) fn begin_visit(&mut self, now: Moment) -> bool {
         if self.visit_at.is_none_or(|at| now < at) {
             return false;
@@ -328,8 +338,8 @@ impl KeyRecord {
         true
     }
 
-    /// Whether nobody uses the key, and nothing has to be remembered any more. Drops what was
-    /// remembered for long enough.
+    /// Returns `true` if the key is unused and nothing needs to be remembered about it. Discards
+    /// the remembered state if it has expired.
     pub(super) fn is_idle(&mut self, clock: &Clock) -> bool {
         if self.is_in_use() {
             return false;

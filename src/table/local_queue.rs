@@ -1,4 +1,4 @@
-//! `LocalQueue`: the users of a key that wait for others of this process, in the order of arrival.
+//! The FIFO queue of users that are waiting behind other users of a key in this process.
 
 use std::collections::VecDeque;
 use std::mem;
@@ -6,15 +6,15 @@ use std::sync::Arc;
 
 use crate::table::LocalUser;
 
-/// The users that wait for others of this process. `None` if nobody has waited yet, as for most
-/// keys.
+/// The users that are waiting behind others in this process. For most keys no user ever has to
+/// wait, so the queue is allocated on first use.
 #[derive(Debug, Default)]
 pub(super) struct LocalQueue(Option<Box<Queue>>);
 
 #[derive(Debug, Default)]
 struct Queue {
-    /// A waiter that has left is removed when it is first, or when more than half of all have left.
-    /// So leaving takes constant time on average.
+    /// Waiters that have left are removed lazily, when they reach the front or when they make up
+    /// more than half of the queue. This makes leaving take amortized constant time.
     waiters: VecDeque<Arc<LocalUser>>,
     /// How many of `waiters` have left.
     left: usize,

@@ -1,4 +1,4 @@
-//! Finds the waits that have lasted long enough to be reported. The watchdog looks for them whenever it
+//! Finds waits that have lasted long enough to be reported. The watchdog looks for them whenever it
 //! visits a key, and `watchdog/long_waits.rs` emits the events.
 
 use std::mem;
@@ -16,8 +16,8 @@ use crate::telemetry::throttle::Throttle;
 const NAME_HOLDER_AFTER: Duration = Duration::from_secs(5);
 /// How often that event is repeated for a key.
 const NAME_HOLDER_EVERY: Duration = Duration::from_secs(60);
-/// How long a wait that may never end lasts before a warning. Guards are seldom held for as long, and
-/// programs that set the TTL of a key later have done so by then.
+/// How long to wait before warning about a wait that may never end. Guards are rarely held this
+/// long, and programs that set a key's TTL in a separate step will have done so by then.
 const WARN_AFTER: Duration = Duration::from_secs(30);
 
 /// A wait to report.
@@ -27,27 +27,28 @@ pub(crate) struct LongWait {
     pub(crate) waited: Duration,
 }
 
-/// What a call waits for.
+/// What a call is waiting for.
 #[derive(Debug)]
 pub(crate) enum Awaited {
-    /// Any holder. The claim is the waiter's.
+    /// Any holder. Contains the waiter's claim.
     Holder(Arc<Claim>),
-    /// A key that does not expire. The claim is the waiter's.
+    /// A key that never expires. Contains the waiter's claim.
     KeyWithoutTtl(Arc<Claim>),
-    /// Guards of this process, perhaps of the very task that waits. The lease is the newest of theirs.
+    /// Guards in this process, possibly held by the waiting task itself. Contains the newest of
+    /// their leases.
     OwnGuards(HeldLease),
 }
 
-/// What is known of the waits for one key.
+/// Tracks the waits for one key.
 #[derive(Debug)]
 pub(super) struct Waits {
-    /// The last heartbeat found a key that does not expire.
+    /// Whether the last heartbeat found a key that never expires.
     pub(super) key_lacks_ttl: bool,
     holder_named: Throttle,
-    /// The arrival of the call that has waited longest for a key without a TTL.
+    /// The arrival time of the call that has waited longest for a key without a TTL.
     without_ttl: Standstill<Instant>,
-    /// The number of the guards that others of this process wait for, and their largest fencing token. One
-    /// of the two changes when a guard ends or begins.
+    /// The number of guards that other users in this process are waiting for, and their largest
+    /// fencing token. At least one of the two changes whenever a guard is created or dropped.
     own_guards: Standstill<(usize, u64)>,
 }
 
@@ -63,7 +64,7 @@ impl Default for Waits {
 }
 
 impl KeyRecord {
-    /// Returns the waits for the key that are to be reported now.
+    /// Returns the waits for this key that should be reported now.
     pub(super) fn take_long_waits(&mut self, now: Instant) -> Vec<LongWait> {
         let in_redis = self.longest_waiter_in_redis();
         let own_guards = self.awaited_guards();
@@ -89,21 +90,22 @@ impl KeyRecord {
         found
     }
 
-    /// Whether this process holds a lease, while one of its users waits here or in Redis.
+    /// Returns `true` if this process holds a lease while another of its users is waiting, either
+    /// locally or in Redis.
     pub(super) fn is_lease_awaited(&self) -> bool {
         let waits_in_redis = |contender: &Arc<LocalUser>| contender.queued().is_some();
         !self.held.is_empty() && (self.has_waiters() || self.contenders().any(waits_in_redis))
     }
 
-    /// The arrival and the claim of the contender that has waited longest, among those in the queue in
-    /// Redis.
+    /// Returns the arrival time and claim of the longest-waiting contender that is queued in Redis.
     fn longest_waiter_in_redis(&self) -> Option<(Instant, Arc<Claim>)> {
         let contenders = self.contenders();
         let queued = contenders.filter_map(|waiter| Some((waiter.arrived, waiter.queued()?)));
         queued.min_by_key(|(arrived, _)| *arrived)
     }
 
-    /// How many leases of this process others of it wait for, and the one with the largest fencing token.
+    /// If users in this process are waiting for leases that it holds itself, returns the number of
+    /// those leases and the one with the largest fencing token.
     fn awaited_guards(&self) -> Option<(usize, HeldLease)> {
         if !self.is_lease_awaited() {
             return None;
@@ -113,7 +115,7 @@ impl KeyRecord {
     }
 }
 
-/// A state that is worth one warning if it stays the same for [`WARN_AFTER`].
+/// Triggers a single warning when a state stays unchanged for [`WARN_AFTER`].
 #[derive(Debug)]
 struct Standstill<State> {
     state: Option<State>,
@@ -130,7 +132,7 @@ impl<State: PartialEq> Standstill<State> {
         }
     }
 
-    /// Records the present state. Returns for how long it has lasted, if that is to be reported now.
+    /// Records the current state. If it should be reported now, returns how long it has lasted.
     fn update(&mut self, state: Option<State>, now: Instant) -> Option<Duration> {
         if state.is_none() || state != self.state {
             *self = Self::new(state, now);

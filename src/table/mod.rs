@@ -1,47 +1,53 @@
-//! The lock table: for each key that this process uses, who contends for it, who waits, and which
-//! leases are held.
+//! The lock table, which tracks the contenders, waiters and held leases of every key that this
+//! process uses.
 //!
-//! Pure state: no I/O, no timer. A step wakes tasks at its end, when it holds no lock. Its other
-//! consequences are returned, and the caller carries them out: requests to send, claims to release.
+//! The table is a pure state machine with no I/O and no timers. Each operation wakes tasks as its
+//! last step, after it has released its locks. Any other work, such as sending requests or
+//! releasing claims, is returned for the caller to perform.
 //!
 //! # Invariants
 //!
-//! * **K1** A key is in the table while somebody contends for it, waits for it, or holds or releases a
-//!   lease on it, and for [`REMEMBER_FOR`](crate::types::timing::REMEMBER_FOR) longer if it was contended. So keys
-//!   that are not used any more take no memory.
-//! * **K2** A user of a mutex, or a writer, has the *turn* from when it contends until it has released
-//!   the lock. Only one has it at a time: the others of the process wait, in the order of their
-//!   arrival. Users that want permits have a turn until they are granted, as many at a time as could
-//!   hold their permits together. Readers need no turn, because all of them can hold at the same time
-//!   (but see K12).
-//!   The turn of a dropped guard ends earlier if the next user takes its release along (`release.rs`).
-//!   A turn is identified by its [`LocalUser`], so ending it twice, or late, does not end somebody else's.
-//!   A caller that asks for another kind of lock than those that have a turn contends at once, so that
-//!   Redis can refuse it. So does one that adopts a lease: those that have a turn may wait for that
-//!   very lease.
-//! * **K3** When a turn ends, it goes to the first that still waits. Calling and removing a waiter both
-//!   happen under the key's lock, so no waiter is called after it has left; and a call that is not taken
-//!   up goes on to the next waiter (P11).
-//! * **K4** A claim is handed to the first waiter or to none. If the options of the first do not fit, a
-//!   later one whose options do is not preferred.
-//! * **K5** When the store does not reply to a contender, the waiters behind it learn that. So each of
-//!   them fails when its own limit is reached, and none reports the lock as taken (P13).
-//! * **K6** No waiter depends on a future that is not polled. The watchdog visits each key that has
-//!   waiters (`watchdog/task.rs`). A waiter that was called, and is not polled, is treated as if it
-//!   had left; it queues again when it is polled. A contender that is not polled loses its turn without
-//!   being told: it and the next one then contend as two processes would (P1).
-//! * **K7** A lease is among the held ones from its grant until it is released, handed over or lost, and
-//!   only those are renewed (P5). Whoever removes one that is over fires its token (P4), unless its
-//!   holder was already releasing it: a release fires no token (L4).
-//! * **K8** A commit, or a request to keep a claim, that was not answered may be carried out at any
-//!   later time, for whoever holds the claim then. So such a claim is not handed over, only released.
-//! * **K9** The watchdog has one request about a lease in flight at a time, and watches the deadline of
-//!   the lease meanwhile.
-//! * **K10** The schedule has exactly one moment for each key that needs attention: the earliest.
-//! * **K11** After [`LockTable::close`] no user enters or waits, and a lease that is granted is lost at once.
-//! * **K12** A reader does not overtake a writer that waits in this process, and of which Redis knows
-//!   nothing. It waits behind that writer, until the writer has the lock or a place in the queue in
-//!   Redis. Then the reader has a turn until it is granted, so that no later writer overtakes it (P11).
+//! * **K1** A key is in the table while any user contends for it, waits for it, or holds or
+//!   releases a lease on it. A contended key stays for another
+//!   [`REMEMBER_FOR`](crate::types::timing::REMEMBER_FOR). After that, an unused key takes no
+//!   memory.
+//! * **K2** A mutex user or a writer has the *turn* from when it starts contending until it has
+//!   released the lock. Only one has the turn at a time, and the others in the process wait in FIFO
+//!   order. Users that want permits have a turn until their permits are granted, and as many of
+//!   them can have one as could hold their permits together. Readers need no turn, because they can
+//!   all hold the lock at the same time (but see K12).
+//!   A dropped guard's turn ends early if the next user pipelines its release (`release.rs`).
+//!   A turn is identified by its [`LocalUser`], so ending it twice or late cannot end another
+//!   user's turn. A caller that asks for a different kind of lock than the users with a turn
+//!   contends immediately, so that Redis can refuse it. A caller that adopts a lease also contends
+//!   immediately, because the users with a turn may be waiting for that same lease.
+//! * **K3** When a turn ends, it passes to the first user that is still waiting. Waiters are called
+//!   and removed under the key's lock, so a waiter is never called after it has left. If a waiter
+//!   does not act on its call, the call passes to the next waiter (P11).
+//! * **K4** A claim is only ever handed over to the first waiter. If that waiter's options don't
+//!   match, a later waiter with matching options does not get to skip ahead.
+//! * **K5** When the store stops replying to a contender, the waiters behind it are informed. Each
+//!   of them fails when its own outage limit is reached, and none reports the lock as taken (P13).
+//! * **K6** No waiter depends on a future that is not being polled. The watchdog visits every key
+//!   that has waiters (`watchdog/task.rs`). A waiter that was called but is not polled is treated
+//!   as if it had left, and queues again when it is next polled. A contender that is not polled
+//!   silently loses its turn. It then competes with the next contender as if they were in separate
+//!   processes (P1).
+//! * **K7** A lease counts as held from its grant until it is released, handed over or lost, and
+//!   only held leases are renewed (P5). The code that removes an ended lease also cancels its token
+//!   (P4), unless the holder was already releasing it. A release never cancels the token (L4).
+//! * **K8** A commit or a request to keep a claim that got no reply may still run at any later
+//!   time, regardless of who holds the claim by then. Such a claim is therefore always released and
+//!   never handed over.
+//! * **K9** The watchdog has at most one request in flight per lease, and keeps enforcing the
+//!   lease's deadline while it waits for the reply.
+//! * **K10** The schedule has exactly one entry for each key that needs attention, at the earliest
+//!   time that the key needs it.
+//! * **K11** After [`LockTable::close`], no user can enter or wait, and any lease that is granted
+//!   is lost immediately.
+//! * **K12** A reader never overtakes a local writer that Redis doesn't know about yet. It waits
+//!   until that writer has the lock or a place in the queue in Redis. The reader then has a turn
+//!   until it is granted the lock, so that later writers cannot overtake it (P11).
 
 mod dropped_permits;
 mod group;
@@ -100,49 +106,50 @@ pub(crate) use crate::table::watched::{Reading, Subscription, WatchedKey};
 pub(crate) struct LockTable {
     clock: Clock,
     states: Mutex<HashMap<Arc<str>, Arc<KeyState>>>,
-    /// Read under a key's lock: a user that finds this unset is then found by
-    /// [`close`](Self::close).
+    /// This is read while holding a key's lock, so if a user sees `false`, [`close`](Self::close)
+    /// is guaranteed to find that user.
     is_closed: AtomicBool,
     schedule: Schedule,
-    /// Claims of ours that were granted after their waiter had left.
+    /// Claims from this process that were granted after their waiter had left.
     unwanted: Mutex<Vec<Arc<Claim>>>,
     /// Notified when a shared lock, or a lock whose holder had no turn, was released or handed over.
     /// Wakes [`wait_for_releases`](Self::wait_for_releases).
     somebody_left: Notify,
-    /// The keys whose holders a `Watch` follows. They are refreshed after each write of this locker,
-    /// because Redis does not report the writes of a connection to itself.
+    /// The keys whose holders are followed by a `Watch`. They are refreshed after every write by
+    /// this locker, because Redis does not notify a connection of its own writes.
     pub(crate) watched: WatchedKeys,
 }
 
-/// What a new user of a key does if it would have to wait for others of this process.
+/// What a new user of a key does if it would have to wait behind others in this process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Entry {
     /// Waits for its turn.
     Wait,
-    /// Is turned away, unless the only other user is already releasing the lock.
+    /// Gives up, unless the only other user is already releasing the lock.
     Try,
-    /// Contends at once, because the other users may be waiting for the very lease that it adopts.
+    /// Contends immediately, because the other users may be waiting for the lease that it is
+    /// adopting.
     Adopt,
 }
 
-/// Whether a new user of a key has to wait for others of this process.
+/// The result of adding a new user to a key.
 #[derive(Debug)]
 pub(crate) enum Arrival {
-    /// The user contends at once.
+    /// The user can contend immediately.
     Turn(Arc<LocalUser>),
     /// The user is in the local queue, and waits to be called.
     Behind(Arc<LocalUser>),
-    /// The user would have to wait, and does not want to. Has a fault if the store does not reply
+    /// The user would have to wait, and asked not to. Contains a fault if the store is not replying
     /// to the other users.
     Taken(Option<Fault>),
     /// The locker is closed.
     Closed,
 }
 
-/// What there is to release when a locker is closed.
+/// The claims that need to be released when a locker is closed.
 #[derive(Debug, Default)]
 pub(crate) struct ClosedKeys {
-    /// The claims that wait in Redis.
+    /// The claims that are waiting in Redis.
     pub(crate) queued: Vec<Arc<Claim>>,
     pub(crate) held: Vec<HeldClaim>,
 }
@@ -155,13 +162,14 @@ impl LockTable {
         }
     }
 
-    /// Adds a user of a key, as a contender or to the local queue.
+    /// Adds a user to a key, either as a contender or at the back of the local queue.
     pub(crate) fn enter(&self, key: &Arc<Key>, options: &CheckedOptions, entry: Entry) -> Arrival {
         loop {
             let state = self.get_or_insert(key);
             let mut record = state.lock();
             if self.is_closed() {
-                // A new state has no other user, so it would never be removed otherwise.
+                // If the state was just created, it has no other user and would otherwise never be
+                // removed.
                 self.reschedule(&state, record);
                 return Arrival::Closed;
             }
@@ -186,8 +194,8 @@ impl LockTable {
         }
     }
 
-    /// Removes a user that waits or contends, and gives its turn to the next one. Returns the lease
-    /// that the user was called to hold and has not taken, if any.
+    /// Removes a waiting or contending user and passes its turn to the next one. If the user was
+    /// handed a lease that it never took, returns that lease.
     #[must_use = "the lease has to be released"]
     pub(crate) fn leave(&self, waiter: &Arc<LocalUser>) -> Option<HeldLease> {
         let mut record = waiter.key_state.lock();
@@ -196,7 +204,8 @@ impl LockTable {
         let (lease, wakes) = match stage {
             UserStage::Waiting => (None, record.on_waiter_left()),
             UserStage::Called(NextStep::Hold(held)) => (Some(held), Wakes::default()),
-            // If a lease was taken back from it (K6), the release of that lease ends the turn.
+            // If its lease was reclaimed because it was not polled (K6), releasing that lease ends
+            // the turn.
             UserStage::Done => (None, Wakes::default()),
             UserStage::Called(_) | UserStage::Contending | UserStage::Closed => {
                 (None, record.end_turn(waiter))
@@ -208,8 +217,8 @@ impl LockTable {
         lease
     }
 
-    /// Takes the turn from a waiter that has not been polled since it was [probed](LocalUser::probe) (K6).
-    /// Returns the lease that the waiter was called to hold, if any.
+    /// Takes the turn away from a waiter that has not been polled since it was
+    /// [probed](LocalUser::probe) (K6). Returns the lease that was handed to the waiter, if any.
     #[must_use = "the lease has to be released"]
     pub(crate) fn reclaim(&self, waiter: &Arc<LocalUser>) -> Option<HeldLease> {
         let mut record = waiter.key_state.lock();
@@ -232,7 +241,8 @@ impl LockTable {
     /// Ends the turn of a user that held the lock (K2).
     pub(crate) fn end_turn(&self, holder: &Arc<LocalUser>) {
         let mut record = holder.key_state.lock();
-        // A caller that wants a mutex is woken by its turn, so only the others need this notification.
+        // A caller that wants a mutex is woken when it gets the turn, so only other kinds of
+        // callers need this notification.
         let must_notify = !record.has_exclusive_turn(holder) || holder.options.kind != Kind::Mutex;
         let followers = record.forget_dropped(holder);
         let wakes = record.end_turn(holder);
@@ -247,8 +257,8 @@ impl LockTable {
         wakes.wake();
     }
 
-    /// Records that a contender was granted the lock. Its lease is held from now on, or lost at
-    /// once if the locker was closed (K11). Waiters that can have a turn now are called.
+    /// Records that a contender was granted the lock, and calls any waiters that can now have a
+    /// turn. If the locker is already closed, the lease is lost immediately (K11).
     pub(crate) fn grant(&self, waiter: &Arc<LocalUser>, granted: GrantedClaim) -> HeldLease {
         let now = self.clock.now();
         let mut record = waiter.key_state.lock();
@@ -282,7 +292,7 @@ impl LockTable {
         held
     }
 
-    /// Whether an attempt at the key would probably be refused.
+    /// Returns `true` if an attempt to acquire the key would probably be refused.
     pub(crate) fn was_contended(&self, state: &Arc<KeyState>) -> bool {
         let record = state.lock();
         let remembered = record.remembered.as_ref();
@@ -303,16 +313,16 @@ impl LockTable {
         }
     }
 
-    /// Records that a contender waits in Redis with `claim`, in place of its former claim, if any.
-    /// From now on the contender is notified of a grant and of changes.
+    /// Records that a contender is waiting in Redis with `claim`, which replaces any previous
+    /// claim. From now on, the contender is notified of grants and changes.
     pub(crate) fn queue(&self, waiter: &Arc<LocalUser>, claim: &Arc<Claim>) {
         let mut record = waiter.key_state.lock();
         record.remember_claim(waiter.queue(claim), &self.clock);
         record.set_queued(waiter, claim);
     }
 
-    /// Records that a contender has a place in the queue in Redis, and calls the readers behind it
-    /// (K12). `ttl` is that of the lock's key.
+    /// Records that a contender has a place in the queue in Redis, and calls the readers that were
+    /// waiting for that (K12). `ttl` is the TTL of the lock's key.
     pub(crate) fn on_placed(&self, waiter: &Arc<LocalUser>, ttl: Option<Duration>) {
         let mut record = waiter.key_state.lock();
         waiter.set_placed();
@@ -328,7 +338,8 @@ impl LockTable {
     }
 
     /// Records that the store has not replied to a contender since `since`, and fails the waiters
-    /// whose `outage_limit` is reached (K5). A restart grace does not count towards that limit.
+    /// whose `outage_limit` has elapsed (K5). A restart grace period does not count towards that
+    /// limit.
     pub(crate) fn on_outage(&self, waiter: &Arc<LocalUser>, since: Instant, fault: &Fault) {
         let now = Instant::now();
         let mut record = waiter.key_state.lock();
@@ -352,7 +363,7 @@ impl LockTable {
         wakes.wake();
     }
 
-    /// Whether a user that has a turn is waiting for a reply of the store.
+    /// Returns `true` if a user with a turn is waiting for the store to reply.
     pub(crate) fn is_unanswered(&self, key: &Key) -> bool {
         let state = self.get(key.name());
         state.is_some_and(|state| state.lock().turns().any(|waiter| waiter.is_unanswered()))
@@ -367,8 +378,8 @@ impl LockTable {
         }
     }
 
-    /// Turns all waiters away, now and later, and removes all leases. The leases are lost, except
-    /// those that are being released (K11).
+    /// Rejects all current and future waiters, and removes all leases. The leases are marked as
+    /// lost, except for those that are already being released (K11).
     pub(crate) fn close(&self) -> ClosedKeys {
         self.is_closed.store(true, Ordering::Relaxed);
         let mut closed = ClosedKeys::default();
@@ -388,7 +399,7 @@ impl LockTable {
             record.remembered = None;
             self.reschedule(&state, record);
         }
-        // A waker is foreign code and may be slow, so the tokens fire before any task is woken (P4).
+        // Wakers run user code and may be slow, so cancel the tokens before waking any task (P4).
         for held in closed.held.iter().filter(|held| !held.is_keep_requested) {
             catch_panic(|| held.lease.lose(LostReason::Closed));
         }
@@ -397,7 +408,7 @@ impl LockTable {
         closed
     }
 
-    /// The claims of the contenders that [`close`](Self::close) has turned away, and that have not left
+    /// Returns the claims of contenders that [`close`](Self::close) rejected but that have not left
     /// yet.
     pub(crate) fn claims_turned_away(&self) -> Vec<Arc<Claim>> {
         let mut claims = Vec::new();
@@ -413,7 +424,7 @@ impl LockTable {
         self.is_closed.load(Ordering::Relaxed)
     }
 
-    /// Returns the state of a key, which is new if nobody uses the key.
+    /// Returns the state of a key, creating it if the key is not in the table.
     fn get_or_insert(&self, key: &Arc<Key>) -> Arc<KeyState> {
         let mut states = self.states.lock();
         let state = states.entry(Arc::clone(key.name()));
@@ -437,7 +448,8 @@ impl LockTable {
         changed
     }
 
-    /// Restores K10 after a change, and removes a key that is no longer needed (K1).
+    /// Updates the key's entry in the schedule after a change (K10), and removes the key from the
+    /// table if it is no longer needed (K1).
     fn reschedule(&self, state: &Arc<KeyState>, mut record: Locked<'_>) {
         let is_idle = record.is_idle(&self.clock);
         let wake = record.next_wake();
@@ -446,7 +458,8 @@ impl LockTable {
             record.wake = wake;
         }
         if is_idle && !mem::replace(&mut record.is_retired, true) {
-            // Still under the key's lock, so a caller that finds the state retired gets a new one next.
+            // The key's lock is still held here, so a caller that finds the state retired gets a
+            // new one when it retries.
             self.states.lock().remove(state.key.name());
         }
     }

@@ -1,13 +1,16 @@
-//! Releases a lease: hands its claim to the next waiter of this process, or has it released in Redis.
+//! Releases a lease, either by handing its claim to the next local waiter or by having it released
+//! in Redis.
 //!
 //! # Local handover
 //!
-//! Several holders can have a claim one after another. When a holder releases its lease, and the next
-//! waiter of the process wants one with the same options, that waiter gets the claim without a round
-//! trip: with a new lease, which has a cancellation token and a deadline of its own, and the next of
-//! the fencing tokens that the claim reserved. The handover window ends after `handover_for`, or when
-//! the reserved tokens are used up. Then Redis is asked whether other processes wait. If so, the lock
-//! goes to the first of their waiters; if not, a new window begins.
+//! A claim can pass through several holders in a row. When a holder releases its lease and the next
+//! waiter in this process has the same options, that waiter gets the claim without a round trip. It
+//! receives a new lease with its own cancellation token and deadline, and the next fencing token
+//! from the range that the claim reserved.
+//!
+//! The handover window ends after `handover_for`, or when the reserved fencing tokens run out.
+//! Redis is then asked whether other processes are waiting. If they are, the lock goes to the first
+//! of their waiters. Otherwise, a new window begins.
 
 use std::sync::Arc;
 
@@ -29,31 +32,32 @@ use crate::util::panic::catch_panic;
 #[derive(Debug)]
 #[must_use]
 pub(crate) enum ReleaseStep {
-    /// Nothing more: the next waiter of this process has the claim.
+    /// Nothing is left to do, because the next local waiter has the claim.
     HandedOver,
-    /// Ask Redis whether other processes wait (K8), and for this many fencing tokens. Then call
-    /// [`LockTable::kept`], or release the claim.
+    /// Ask Redis whether other processes are waiting, and reserve this many fencing tokens. Then
+    /// either call [`LockTable::kept`] or release the claim.
     KeepOrPassOn { fences: u64 },
     /// Release the claim in Redis, and then end the turn, if there is one.
     Release(RemovedLease),
-    /// Only end the turn: somebody else has the key, or closing the locker releases it.
+    /// Only end the turn. The key is no longer ours, or closing the locker will release it.
     Nothing(RemovedLease),
 }
 
-/// A lease that was removed from the held ones.
+/// A lease that was removed from the table.
 #[derive(Debug, Default)]
 pub(crate) struct RemovedLease {
-    /// The holder of the lease; `None` if the lease was removed before.
+    /// The holder of the lease, or `None` if the lease had already been removed.
     pub(crate) holder: Option<Arc<LocalUser>>,
-    /// The lease was over before it was released, which is to be reported (K7).
+    /// Whether the lease ended before it was released. The caller must report that loss.
     pub(crate) is_lost: bool,
-    /// Redis was asked whether to keep the claim, and may have passed the lock on (K8).
+    /// Whether Redis was asked to keep the claim, in which case it may have passed the lock on
+    /// (K8).
     pub(crate) was_keep_requested: bool,
-    /// The lease was a writer's, and may be a reader's by now.
+    /// Whether the lease belonged to a writer that may have become a reader by now.
     pub(crate) is_downgraded: bool,
 }
 
-/// The releases of one key that were under way in this process at some moment.
+/// A snapshot of the releases of one key that were in progress in this process.
 #[derive(Debug)]
 pub(crate) struct ReleasesUnderWay {
     state: Arc<KeyState>,
@@ -71,10 +75,10 @@ pub(crate) struct Dropped {
 }
 
 impl LockTable {
-    /// Releases a lease: hands its claim over, or returns what has to be sent to Redis.
+    /// Releases a lease by handing its claim over, or returns what needs to be sent to Redis.
     pub(crate) fn release(&self, held: &HeldLease) -> ReleaseStep {
         let mut record = held.state.lock();
-        // The key is certainly not ours any more, or closing the locker releases it.
+        // Either the key is definitely no longer ours, or closing the locker will release it.
         let is_gone = matches!(
             held.lease.lost_reason(),
             Some(LostReason::Removed | LostReason::Stolen | LostReason::Closed)
@@ -82,7 +86,8 @@ impl LockTable {
         let Some(heir) = record.heir(held) else {
             let removed = self.remove(record, held);
             if removed.holder.is_none() && !held.lease.was_released() {
-                // Whoever removed the lease found it over, and may not have fired the token yet (P4).
+                // Another thread removed the lease because it had ended, but may not have cancelled
+                // the token yet (P4).
                 held.lease.finish_loss();
             }
             return if is_gone {
@@ -101,8 +106,8 @@ impl LockTable {
         ReleaseStep::KeepOrPassOn { fences }
     }
 
-    /// Records that Redis keeps the claim for another handover window, and hands the claim to the
-    /// next waiter. If there is no waiter any more, the claim has to be released.
+    /// Records that Redis let this process keep the claim for another handover window, and hands
+    /// the claim to the next waiter. If no waiter is left, the caller must release the claim.
     pub(crate) fn kept(&self, held: &HeldLease, fences: Fences, deadline: Moment) -> ReleaseStep {
         let now = self.clock.now();
         let mut record = held.state.lock();
@@ -116,8 +121,8 @@ impl LockTable {
         ReleaseStep::Release(self.remove(record, held))
     }
 
-    /// Records that a writer is being downgraded: its claim is no longer handed over, and its turn
-    /// ends.
+    /// Records that a writer is being downgraded. This ends its turn and prevents its claim from
+    /// being handed over.
     pub(crate) fn begin_downgrade(&self, held: &HeldLease) {
         let mut record = held.state.lock();
         let holder = record.change_held(held, |claim| {
@@ -129,7 +134,7 @@ impl LockTable {
         wakes.unwrap_or_default().wake();
     }
 
-    /// Records that a commit begins. Until its reply, the claim is not handed over (K8).
+    /// Records the start of a commit. The claim cannot be handed over until the reply arrives (K8).
     pub(crate) fn begin_commit(&self, held: &HeldLease) {
         let mut record = held.state.lock();
         record.change_held(held, |claim| claim.unanswered_commits += 1);
@@ -141,7 +146,7 @@ impl LockTable {
         record.change_held(held, |claim| claim.unanswered_commits -= 1);
     }
 
-    /// Waits until these releases have ended. Later ones are not waited for.
+    /// Waits for the given releases to finish, ignoring any that started later.
     pub(crate) async fn wait_for_releases(&self, releases: &ReleasesUnderWay) {
         loop {
             let somebody_left = self.somebody_left.notified();
@@ -180,7 +185,7 @@ impl LockTable {
         }
     }
 
-    /// Gives the claim and the turn to `heir`, and calls the readers behind it (K12).
+    /// Gives the claim and the turn to `heir`, and calls the readers waiting behind it (K12).
     fn hand_over(
         &self,
         mut record: Locked<'_>,
@@ -203,18 +208,20 @@ impl LockTable {
     }
 }
 
-// The next user of a key need not wait for the release of the last guard that was dropped.
+// These methods let the next user of a key pipeline the release of the last dropped guard instead
+// of waiting for it.
 impl LockTable {
-    /// Records that nobody waits for the reply to the release of a claim, so the next user may send that
-    /// release, too. The record ends with the holder's turn.
+    /// Records that a claim is being released in the background, so the next user may send that
+    /// release too. The record is removed when the holder's turn ends.
     pub(crate) fn set_dropped(&self, holder: &Arc<LocalUser>, claim: &Arc<Claim>) {
-        // A reader that counts twice blocks nothing more, and a release within the minimum hold does not free
-        // the lock.
+        // Counting a reader twice doesn't block any additional caller, and a release during the
+        // minimum hold doesn't free the lock.
         if claim.kind == Kind::Reader || claim.min_hold_left(self.clock.now()).is_some() {
             return;
         }
         let mut record = holder.key_state.lock();
-        // Another sender of the same release may have had its reply, and nobody would remove the record.
+        // Another sender of the same release may already have received its reply, in which case the
+        // record would never be removed.
         if record.has_exclusive_turn(holder) || record.releasing.contains(holder) {
             let dropped = Dropped {
                 holder: Arc::clone(holder),
@@ -229,8 +236,9 @@ impl LockTable {
         }
     }
 
-    /// Takes the release that a new user would wait for, unless others wait in this process.
-    /// The holder has no turn from now on, but counts as releasing until [`end_turn`](Self::end_turn).
+    /// Takes the release that a new user would otherwise wait for, unless there are other local
+    /// waiters. The holder loses its turn, but counts as releasing until
+    /// [`end_turn`](Self::end_turn).
     pub(crate) fn take_dropped(&self, key: &Key, kind: Kind) -> Option<Dropped> {
         let state = self.get(key.name())?;
         let mut record = state.lock();
@@ -248,8 +256,8 @@ impl LockTable {
         Some(dropped)
     }
 
-    /// Returns a receiver that completes when the permits that were dropped so far are released, if any are
-    /// pending.
+    /// Returns a receiver that completes when all permits dropped so far have been released, or
+    /// `None` if no release is pending.
     pub(crate) fn follow_dropped_permits(&self, key: &Key) -> Option<oneshot::Receiver<()>> {
         let state = self.get(key.name())?;
         let mut record = state.lock();
@@ -258,7 +266,7 @@ impl LockTable {
 }
 
 impl KeyState {
-    /// The releases of the key that are under way now, if there are any.
+    /// Returns the releases of this key that are currently in progress, if any.
     pub(crate) fn releases_under_way(self: &Arc<Self>) -> Option<ReleasesUnderWay> {
         let record = self.lock();
         let with_turn = record.releasing_turn().cloned();
@@ -274,7 +282,7 @@ impl KeyState {
 impl ReleasesUnderWay {
     fn have_ended(&self) -> bool {
         let record = self.state.lock();
-        // The holder has lost its turn if an acquire has taken its release along.
+        // The holder no longer has the turn if an acquire has pipelined its release.
         let goes_on = |user| record.has_exclusive_turn(user) || record.releasing.contains(user);
         let is_any_left = |last| record.releasing.has_any_up_to(last);
         !self.with_turn.as_ref().is_some_and(goes_on)
@@ -292,7 +300,7 @@ impl KeyRecord {
         let is_holders = |dropped: &mut Dropped| Arc::ptr_eq(&dropped.holder, holder);
         self.dropped.take_if(is_holders);
         match &mut self.dropped_permits {
-            // The number of a holder that is not in this set may be another holder's.
+            // If the holder is not in this set, its number may belong to a different holder.
             Some(permits) if self.releasing.contains(holder) => permits.end(holder),
             _ => SmallVec::new(),
         }
@@ -300,13 +308,14 @@ impl KeyRecord {
 
     /// The first waiter, if it can take the claim over unchanged (K4).
     fn heir(&mut self, held: &HeldLease) -> Option<Arc<LocalUser>> {
-        // Readers and holders of permits hand nothing over.
+        // Readers and permit holders never hand over their claims.
         self.turn.as_ref()?;
         let first = self.waiters.first()?;
         let claim = self.claim_of(held)?;
         let can_take_over = claim.can_be_handed_over()
             && self.has_exclusive_turn(&claim.holder)
-            // K12: readers that have a turn arrived before the first waiter.
+            // Readers that have a turn arrived before the first waiter, so it must not overtake
+            // them (K12).
             && self.shared_turns.is_empty()
             && first.options.shares_lease_with(&claim.holder.options);
         can_take_over.then_some(first)

@@ -1,6 +1,7 @@
-//! `RenewalPlan`: when the watchdog renews a lease, and when it only checks whether the key is still ours.
+//! Decides when the watchdog renews a lease, and when it only checks that the key is still ours.
 //!
-//! Pure: no lock and no I/O, and the caller passes the time in.
+//! This is a pure state machine. It takes no locks and does no I/O, and the caller passes in the
+//! current time.
 //!
 //! ```text
 //!   granted
@@ -10,9 +11,9 @@
 //!  |  Idle  |                                     | In flight |    |  check again after the reply
 //!  +--------+ <---------------------------------- +-----------+ <--+
 //!               renewed, checked, or no reply       |       ^
-//!                                                   |       |  at once
-//!                   checked: Redis keeps the key    v       |
-//!                   for less than it granted      +-----------+
+//!                                                   |       |  immediately
+//!                   checked: the key will expire    v       |
+//!                   earlier than granted          +-----------+
 //!                                                 | Renew now |
 //!                                                 +-----------+
 //! ```
@@ -22,10 +23,10 @@
 //! | granted | `renew_every` after the request was sent | after [`FIRST_CHECK_AFTER`], for a mutex |
 //! | granted for much less than the TTL | after [`FIRST_CHECK_AFTER`] | none |
 //! | renewed by the watchdog | `renew_every` after the request was sent | none |
-//! | renewed by the holder | the same | as after the grant |
-//! | checked | unchanged | none, or when the key expires if that is early and nothing renews it |
-//! | no reply | soon, if one was due | soon, if no renewal was due |
-//! | Redis reports a change | unchanged | at once, but not before the first check |
+//! | renewed by the holder | `renew_every` after the request was sent | same as after the grant |
+//! | checked | unchanged | none, or at the key's expiry if it expires early and is not being renewed |
+//! | no reply | soon, if a renewal was due | soon, if no renewal was due |
+//! | Redis reports a change | unchanged | immediately, but not before the first check |
 
 use std::mem;
 use std::time::Duration;
@@ -39,61 +40,65 @@ use crate::util::clock::Moment;
 const RETRIES_PER_RENEWAL: u32 = 8;
 pub(super) const MIN_RETRY: Duration = Duration::from_millis(1);
 const MAX_RETRY: Duration = Duration::from_millis(500);
-/// The watchdog first checks a lease this long after its grant, or after its holder renewed it.
-/// From that check on, Redis reports changes. Most leases end earlier, and cost neither a check nor
-/// an entry in the server's tracking table.
+/// The delay before the watchdog first checks a lease, counted from the grant or from a renewal by
+/// the holder. Redis only reports changes from that check on. Most leases end sooner, so they cost
+/// neither a check nor an entry in the server's tracking table.
 pub(super) const FIRST_CHECK_AFTER: Duration = Duration::from_millis(50);
-/// A first check may come this much earlier, so that many go out together.
+/// A first check may be sent this much early, so that checks can be batched.
 const CHECK_COALESCE_WINDOW: Duration = Duration::from_millis(10);
-/// Requests that are due this soon go out together with those that are due now, as far as each may
-/// come early.
+/// Requests that are due within this window are batched with those that are due now, provided that
+/// each is allowed to be sent that early.
 pub(super) const COALESCE_WINDOW: Duration = CHECK_COALESCE_WINDOW;
-/// A renewal may come this much earlier, so that many go out together.
+/// A renewal may be sent this much early, so that renewals can be batched.
 const RENEWAL_COALESCE_WINDOW: Duration = Duration::from_millis(5);
-/// A renewal comes early by no more than its interval divided by this.
+/// A renewal is never sent early by more than its interval divided by this number.
 const RENEWAL_COALESCE_DIVISOR: u32 = 20;
 
 /// Who sent a request about a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Requester {
-    /// The reply ends the watchdog's request in flight (K9).
+    /// The watchdog. The reply completes its one in-flight request for the lease (K9).
     Watchdog,
-    /// The holder, or another caller. A request of the watchdog may be in flight at the same time.
+    /// The holder or another caller. The watchdog may have its own request in flight at the same
+    /// time.
     Holder,
 }
 
 #[derive(Debug)]
 pub(super) struct RenewalPlan {
     ttl: Duration,
-    /// `None`: the watchdog does not renew.
+    /// `None` if the watchdog does not renew the lease.
     renew_every: Option<Duration>,
     /// Whether a first check is planned after each grant.
     checks_first: bool,
     phase: Phase,
-    /// Until when Redis granted the claim, whatever the holder's `max_hold`.
+    /// The end of the grant in Redis, regardless of the holder's `max_hold`.
     granted_until: Moment,
     renew_at: Moment,
     check_at: Moment,
     /// No check is sent before this moment.
     first_check_at: Moment,
-    /// Since when the requests have failed, if the last one did. No renewal comes early meanwhile.
+    /// When requests started failing, if the last one failed. Renewals are not sent early while
+    /// this is set.
     failing_since: Option<Moment>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     Idle,
-    /// A check found that the key expires earlier than was granted: another client shortened its life.
+    /// A check found that the key will expire earlier than granted, because another client
+    /// shortened its TTL.
     RenewNow,
-    /// The watchdog's request is under way (K9).
+    /// The watchdog is waiting for a reply, and sends no other request until then (K9).
     InFlight {
-        /// Redis reported a change. The request may have run before it.
+        /// Whether Redis reported a change in the meantime. The request may have run before that
+        /// change.
         check_again: bool,
     },
 }
 
 impl RenewalPlan {
-    /// The plan for a claim that was granted until `granted_until`.
+    /// Creates the plan for a claim that was granted until `granted_until`.
     pub(super) fn new(
         ttl: Duration,
         renew_every: Option<Duration>,
@@ -124,8 +129,8 @@ impl RenewalPlan {
         self.granted_until
     }
 
-    /// The request that is due, if any. If it is sent, call [`sent`](Self::sent); if not,
-    /// [`postpone`](Self::postpone).
+    /// Returns the request that is due, if any. The caller must then call either
+    /// [`sent`](Self::sent) or [`postpone`](Self::postpone).
     pub(super) fn due(&self, now: Moment) -> Option<LeaseRequest> {
         match self.phase {
             Phase::InFlight { .. } => None,
@@ -138,11 +143,11 @@ impl RenewalPlan {
     /// Records that the request that was due is in flight.
     pub(super) fn sent(&mut self) {
         self.phase = Phase::InFlight { check_again: false };
-        // A renewal checks, too.
+        // A renewal also serves as a check.
         self.check_at = Moment::NEVER;
     }
 
-    /// Puts off a request that was due.
+    /// Postpones a request that was due.
     pub(super) fn postpone(&mut self, now: Moment) {
         self.phase = Phase::Idle;
         self.check_at = Moment::NEVER;
@@ -158,9 +163,10 @@ impl RenewalPlan {
         }
     }
 
-    /// Records a renewal until `deadline`. A renewal by the holder does not end the watchdog's
-    /// request (K9). It may have ended the server's tracking of the key without a notification, so
-    /// another first check is planned.
+    /// Records a renewal until `deadline`.
+    ///
+    /// A renewal by the holder does not complete the watchdog's in-flight request (K9). It may also
+    /// have silently ended the server's tracking of the key, so another first check is scheduled.
     pub(super) fn renewed(&mut self, deadline: Moment, requester: Requester, now: Moment) {
         self.failing_since = None;
         self.granted_until = self.granted_until.max(deadline);
@@ -171,7 +177,8 @@ impl RenewalPlan {
         }
     }
 
-    /// Records that a check found the key ours, until `deadline` at least, if that is known.
+    /// Records that a check found the key is still ours. If `deadline` is known, the key lives at
+    /// least until then.
     pub(super) fn checked(&mut self, deadline: Option<Moment>, now: Moment) {
         self.failing_since = None;
         let is_short = deadline.is_none_or(|deadline| deadline < self.granted_until);
@@ -180,15 +187,16 @@ impl RenewalPlan {
         } else {
             Phase::Idle
         };
-        // A failover can undo a renewal of the holder, and nothing reports the end of a shared lease (P4).
+        // A failover can undo a renewal by the holder, and Redis doesn't report the end of a shared
+        // lease. Check again at the earlier expiry so that the loss is noticed (P4).
         if let Some(deadline) = deadline.filter(|_| is_short && next == Phase::Idle) {
             self.check_at = self.check_at.min(deadline.max(now + MIN_RETRY));
         }
         self.end_request(next, now);
     }
 
-    /// Plans another check after a reply that the key is not ours, since Redis may yet keep the
-    /// claim.
+    /// Schedules another check after a reply that the key is not ours, since a pending request to
+    /// keep the claim may still succeed.
     pub(super) fn refused(&mut self, requester: Requester, now: Moment) {
         self.key_changed(now);
         if requester == Requester::Watchdog {
@@ -196,10 +204,10 @@ impl RenewalPlan {
         }
     }
 
-    /// Records that the watchdog's request failed. Returns for how long its requests have failed.
+    /// Records that the watchdog's request failed. Returns how long its requests have been failing.
     pub(super) fn failed(&mut self, now: Moment) -> Duration {
         let failing_since = *self.failing_since.get_or_insert(now);
-        // P13: several attempts before the lease ends.
+        // Leave time for several attempts before the lease expires (P13).
         let rest = self.granted_until.since(now) / 4;
         let pause = self.retry_after().min(rest).max(MIN_RETRY);
         let retry_at = now + jittered(pause);
@@ -212,9 +220,12 @@ impl RenewalPlan {
         now.since(failing_since)
     }
 
-    /// Redis reported a change of the key: plans a check, at once or after the request in flight. A
-    /// renewal would not do, because some servers notify a client of what its own scripts write (Redis
-    /// before 6.2.8, 7.0.0 to 7.0.4, KeyDB): each renewal would be reported, and followed by another.
+    /// Schedules a check because Redis reported a change to the key. The check is sent immediately,
+    /// or after the in-flight request.
+    ///
+    /// This must not be a renewal, because some servers notify a client of writes by its own
+    /// scripts (Redis before 6.2.8, Redis 7.0.0 to 7.0.4, and KeyDB). Each renewal would then
+    /// trigger another one.
     pub(super) fn key_changed(&mut self, now: Moment) {
         match &mut self.phase {
             Phase::InFlight { check_again } => *check_again = true,
@@ -222,21 +233,21 @@ impl RenewalPlan {
         }
     }
 
-    /// Plans no first check after later renewals by the holder: the claim is now in a group, whose
-    /// renewals always ask Redis to report changes.
+    /// Stops scheduling a first check after renewals by the holder. The claim is now in a group,
+    /// and a group's renewals always ask Redis to report changes.
     pub(super) fn enter_group(&mut self) {
         self.checks_first = false;
     }
 
-    /// Replaces a first check that is still planned by a renewal, so that all keys of a complete
-    /// group go into one request.
+    /// Replaces a pending first check with a renewal, so that all keys of a complete group go into
+    /// one request.
     pub(super) fn join_group(&mut self, now: Moment) {
         if self.check_at == self.first_check_at {
             self.renew_in_place_of_first_check(now);
         }
     }
 
-    /// Plans no more renewals.
+    /// Stops scheduling renewals.
     pub(super) fn stop_renewing(&mut self) {
         self.renew_every = None;
         self.renew_at = Moment::NEVER;
@@ -269,19 +280,22 @@ impl RenewalPlan {
         let pause = if self.is_overdue(now) {
             every.min(left / 3)
         } else {
-            // An extended lease is renewed as often as others: that is how a loss is noticed without pushes.
+            // An extended lease is renewed as often as any other, because without pushes that is
+            // the only way to notice a loss.
             every.min(left - self.reserve(every))
         };
         self.renew_at = now + pause;
     }
 
-    /// How much is left of a lease when its renewal is due: the outage that its holder survives.
+    /// Returns the time left on a lease when its renewal is due. This is the longest outage that
+    /// the holder is sure to survive.
     fn reserve(&self, renew_every: Duration) -> Duration {
         lease_time(self.ttl).saturating_sub(renew_every)
     }
 
-    /// Whether no more than the reserve is left of a lease that the watchdog renews. It was granted from
-    /// the queue in Redis, for a few seconds whatever its TTL, or the reply was late.
+    /// Returns `true` if the watchdog renews this lease and no more than the reserve is left. This
+    /// happens after a late reply, or after a grant from the queue in Redis, which lasts only a few
+    /// seconds regardless of the TTL.
     fn is_overdue(&self, now: Moment) -> bool {
         let left = self.granted_until.since(now);
         self.renew_every
@@ -329,7 +343,7 @@ mod tests {
         START + (moment.since(START) - duration)
     }
 
-    /// The plan for a claim that was asked for, and granted, at the start.
+    /// Returns the plan for a claim that was requested and granted at `START`.
     fn granted(renew_every: Option<Duration>, checks_first: bool) -> RenewalPlan {
         let granted_until = START + lease_time(TTL);
         RenewalPlan::new(TTL, renew_every, checks_first, granted_until, START)

@@ -1,4 +1,4 @@
-//! `Schedule`: the moments at which keys need the watchdog's attention.
+//! The times at which keys need the watchdog's attention.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,25 +9,27 @@ use crate::table::KeyState;
 use crate::util::clock::Moment;
 use crate::util::sync::Mutex;
 
-/// One moment for each key that needs attention: the earliest (K10). The schedule's lock is taken
-/// under a key's lock, never the other way round.
+/// Holds one entry for each key that needs attention, at the earliest time it does (K10).
+///
+/// To avoid deadlocks, always take a key's lock before the schedule's lock.
 #[derive(Debug, Default)]
 pub(super) struct Schedule {
     keys: Mutex<ScheduledKeys>,
-    /// Wakes the watchdog before the moment until which it sleeps.
+    /// Wakes the watchdog ahead of its planned wake-up time.
     pub(super) due_earlier: Notify,
 }
 
 #[derive(Debug, Default)]
 struct ScheduledKeys {
-    /// By the moment, and by the address of the key's state, so that several keys can have one moment.
+    /// Keyed by time and by the address of the key's state, so that several keys can be due at the
+    /// same time.
     entries: BTreeMap<(Moment, usize), Arc<KeyState>>,
-    /// Until when the watchdog sleeps if it is not woken; `None` if nothing is due.
+    /// The watchdog's planned wake-up time, or `None` if nothing is due.
     asleep_until: Option<Moment>,
 }
 
 impl Schedule {
-    /// Moves a key from one moment to another. `None` stands for not being in the schedule.
+    /// Moves a key from one time to another. `None` means that the key is not scheduled.
     pub(super) fn refile(&self, key: &Arc<KeyState>, from: Option<Moment>, to: Option<Moment>) {
         let mut keys = self.keys.lock();
         let address = Arc::as_ptr(key).addr();
@@ -50,9 +52,10 @@ impl Schedule {
         due.map(|(_, key)| Arc::clone(key)).collect()
     }
 
-    /// Returns until when the watchdog may sleep now. The watchdog does not sleep past a moment
-    /// that it was woken for, even if that lease is gone: other leases usually follow, and then
-    /// none of them has to wake the watchdog.
+    /// Returns the time at which the watchdog should next wake up.
+    ///
+    /// If the watchdog was woken for a certain time, it keeps that time even if the lease is
+    /// already gone. Other leases usually follow, and this saves each of them from waking it again.
     pub(super) fn fall_asleep(&self, now: Moment) -> Option<Moment> {
         let mut keys = self.keys.lock();
         let first = keys.entries.keys().next().map(|(at, _)| *at);

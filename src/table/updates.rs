@@ -1,10 +1,10 @@
-//! Records what Redis reports: its replies to the watchdog, and its pushes.
+//! Applies replies and pushes from Redis to the table.
 //!
-//! A reply is about a claim. If the claim was handed over since the request, the reply applies to the new
-//! lease.
+//! A reply refers to a claim, not a lease. If the claim was handed over after the request was sent,
+//! the reply applies to the new lease.
 //!
-//! Pushes are only hints. If one is missing, the next heartbeat of a waiter, or the next renewal of a
-//! holder, finds out the same (P11).
+//! Pushes are only hints. If one is missed, a waiter learns the same thing from its next heartbeat,
+//! and a holder from its next renewal (P11).
 
 use std::collections::HashSet;
 use std::mem;
@@ -27,17 +27,17 @@ use crate::util::clock::Moment;
 /// What the watchdog has to do now.
 #[derive(Debug, Default)]
 pub(crate) struct Due {
-    /// The claims whose leases are over. They are removed: the watchdog has to expire the leases, and to
-    /// end the turns.
+    /// The claims whose leases have ended. They are already removed from the table, and the
+    /// watchdog must expire their leases and end their turns.
     pub(crate) over: Vec<HeldClaim>,
     pub(crate) requests: Vec<DueRequest>,
-    /// The users that others depend on being polled (K6).
+    /// The users that would block others if they stopped being polled (K6).
     pub(crate) to_probe: Vec<Arc<LocalUser>>,
     pub(crate) long_waits: Vec<LongWait>,
 }
 
 impl LockTable {
-    /// Takes what is due at `now`.
+    /// Takes all work that is due at `now`.
     pub(crate) fn due(&self, now: Moment, command_timeout: Duration) -> Due {
         let mut due = Due::default();
         for state in self.schedule.due(now + COALESCE_WINDOW) {
@@ -61,12 +61,12 @@ impl LockTable {
         due
     }
 
-    /// Returns until when the watchdog may sleep now.
+    /// Returns the time at which the watchdog should next wake up.
     pub(crate) fn fall_asleep(&self) -> Option<Moment> {
         self.schedule.fall_asleep(self.clock.now())
     }
 
-    /// Waits until something is due before the moment until which the watchdog sleeps.
+    /// Waits until something becomes due before the watchdog's planned wake-up time.
     pub(crate) async fn due_earlier(&self) {
         self.schedule.due_earlier.notified().await;
     }
@@ -78,20 +78,21 @@ impl LockTable {
         });
     }
 
-    /// Records that a check found the key ours, until `deadline` at least, if that is known.
+    /// Records that a check found the key is still ours. If `deadline` is known, the key lives at
+    /// least until then.
     pub(crate) fn checked(&self, held: &HeldLease, deadline: Option<Moment>) {
         self.change(held, |claim| claim.checked(deadline, self.clock.now()));
     }
 
-    /// Records a reply that a key is not ours. Returns the claim if it is now lost: the caller has
-    /// to end its lease and its turn.
+    /// Records a reply saying that a key is not ours. If that means the claim is lost, returns it,
+    /// and the caller must end its lease and its turn.
     pub(crate) fn refused(&self, held: &HeldLease, requester: Requester) -> Option<HeldClaim> {
         let HeldLease { state, claim, .. } = held;
         let mut record = state.lock();
         let held_claim = record.held.get(claim);
         if held_claim.is_some_and(|held| held.is_keep_requested) {
-            // The holder's own request may have removed the key. So this is no loss, and the holder ends
-            // its own turn.
+            // The holder's own request may have removed the key, so this is not a loss. The holder
+            // ends its own turn.
             record.held.change(claim, |held| {
                 held.plan.refused(requester, self.clock.now());
             });
@@ -102,8 +103,8 @@ impl LockTable {
         lost
     }
 
-    /// Records that a request of the watchdog got no reply. Returns the current lease of the claim,
-    /// and for how long its requests have failed.
+    /// Records that one of the watchdog's requests got no reply. Returns the claim's current lease,
+    /// and how long its requests have been failing.
     pub(crate) fn unanswered(
         &self,
         held: &HeldLease,
@@ -116,7 +117,7 @@ impl LockTable {
         })
     }
 
-    /// The `outage_limit` of the holder of a lease; zero if the lease has ended.
+    /// Returns the `outage_limit` of the lease's holder, or zero if the lease has ended.
     pub(crate) fn outage_limit(&self, held: &HeldLease) -> Duration {
         let record = held.state.lock();
         let claim = record.claim_of(held);
@@ -132,8 +133,9 @@ impl LockTable {
         record.held.iter().map(HeldClaim::held_lease).collect()
     }
 
-    /// Plans a check of each lease on a key that is not among the holders that the store has named. The
-    /// lease may be newer than that reply, so only the check can end it.
+    /// Schedules a check for each lease on the key that is missing from the `holders` reported by
+    /// the store. The lease may be newer than that report, so it is only ended if the check fails
+    /// too.
     pub(crate) fn check_leases_not_among(&self, key: &Key, holders: &[Holder]) {
         let Some(state) = self.get(key.name()) else {
             return;
@@ -156,8 +158,8 @@ impl LockTable {
         mem::take(&mut self.unwanted.lock())
     }
 
-    /// Wakes the contenders that wait in Redis for a key, and has the watchdog check the leases on
-    /// the key.
+    /// Wakes the contenders that are waiting for a key in Redis, and schedules a check of the
+    /// leases on that key.
     fn notify(&self, state: &Arc<KeyState>, reason: WakeReason, audience: Audience) {
         let mut wakes = Wakes::default();
         let mut record = state.lock();
@@ -209,17 +211,18 @@ impl PushListener for LockTable {
             let mut wakes = Wakes::default();
             wakes.add(match claim.lease_of(&grant, now) {
                 Some(deadline) if now < deadline => waiter.grant(grant),
-                // There is no lease to take, only a reason to ask Redis. A heartbeat that is under way
-                // goes on, because its reply may be the grant.
+                // This push carries no usable lease, so treat it as a prompt to ask Redis. A
+                // heartbeat that is already in flight continues, because its reply may be the
+                // grant.
                 _ => waiter.notify(WakeReason::Prompted),
             });
             drop(record);
             return wakes.wake();
         }
-        // A contender is in the record from before its first request until it holds a lease. So a value
-        // that neither waits nor holds is not in use any more, and the lock is passed on at once. This
-        // is done only for values of this process: any client may write to the channel, and name the
-        // value of another process (P6).
+        // A contender stays in the record from before its first request until it holds a lease. A
+        // value that is neither waiting nor holding is therefore no longer in use, and the lock can
+        // be passed on immediately. Only do this for values that this process created, because any
+        // client can publish to the channel and name another process's value (P6).
         let is_its_holder = |held: &HeldClaim| *held.claim.value == *grant.value;
         if let Some(claim) = record.remembered_claim(&grant.value)
             && !record.held.iter().any(is_its_holder)
@@ -235,7 +238,7 @@ impl PushListener for LockTable {
 #[derive(Clone, Copy)]
 enum Audience {
     Everybody,
-    /// Those that rely on the pushes of the connection with this number.
+    /// The users that rely on pushes from the connection with this number.
     Connection(u64),
 }
 

@@ -1,4 +1,5 @@
-//! Sets of the users of one key. There may be tens of thousands, so no step goes through all of them.
+//! Sets of the users of one key. A key may have tens of thousands of users, so updates avoid
+//! scanning the set.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,8 +8,8 @@ use std::sync::atomic::Ordering;
 use crate::table::LocalUser;
 use crate::types::kind::Kind;
 
-/// Users in the order in which they were added. A user is in at most one set at a time, and knows its number
-/// there.
+/// A set of users in insertion order. A user is in at most one set at a time, and stores its own
+/// number in that set.
 #[derive(Debug, Default)]
 pub(super) struct UserSet {
     users: BTreeMap<u64, Arc<LocalUser>>,
@@ -41,7 +42,7 @@ impl UserSet {
         self.contains(user) && self.users.remove(&number_of(user)).is_some()
     }
 
-    /// The number of the user that was added last, of those that are in the set now.
+    /// Returns the number of the most recently added user that is still in the set.
     pub(super) fn last_number(&self) -> Option<u64> {
         self.users.keys().next_back().copied()
     }
@@ -57,11 +58,11 @@ pub(super) fn number_of(user: &LocalUser) -> u64 {
     user.number_in_set.load(Ordering::Relaxed)
 }
 
-/// The turns that several users can have at once: only as many users as could hold the lock
-/// together. The others wait until one of these is granted the lock, or leaves (K2, K12).
+/// Turns that several users can have at the same time. Only as many users get a turn as could hold
+/// the lock together. The rest wait until one of them is granted the lock or leaves (K2, K12).
 ///
-/// Readers that have waited behind a writer of their process count as such users: a reader wants one permit,
-/// and a writer all of them.
+/// This includes readers that waited behind a local writer. A reader counts as wanting one permit,
+/// and a writer as wanting all of them.
 #[derive(Debug, Default)]
 pub(super) struct SharedTurns {
     contenders: UserSet,
@@ -82,7 +83,8 @@ impl SharedTurns {
         self.contenders.contains(waiter)
     }
 
-    /// Whether a user of this kind could hold the lock together with all that have a turn.
+    /// Returns `true` if a user of this kind could hold the lock together with all users that have
+    /// a turn.
     pub(super) fn has_room(&self, kind: Kind) -> bool {
         let demand = kind.demand().unwrap_or_default();
         self.wanted + demand.weight <= demand.limit

@@ -1,7 +1,7 @@
-//! `LocalUser`: a user of a key in this process, from its arrival until it holds a lease or has left.
+//! The state of a single caller that is waiting for a key.
 //!
-//! A waiter's lock is taken while the key's lock is held, or alone. Nothing is woken or dropped
-//! while a waiter's lock is held.
+//! A waiter's lock may be taken on its own or while holding the key's lock. Nothing may be woken or
+//! dropped while a waiter's lock is held.
 
 use std::mem;
 use std::sync::atomic::AtomicU64;
@@ -25,7 +25,7 @@ pub(crate) struct LocalUser {
     pub(crate) key_state: Arc<KeyState>,
     pub(crate) options: CheckedOptions,
     pub(crate) arrived: Instant,
-    /// Where a `UserSet` has this user. Accessed only under the key's lock.
+    /// This user's number in a `UserSet`. Only accessed while holding the key's lock.
     pub(super) number_in_set: AtomicU64,
     state: Mutex<WaiterState>,
 }
@@ -42,27 +42,28 @@ struct WaiterState {
     claim: Weak<Claim>,
     /// When the store last replied to the waiter.
     replied_at: Option<Instant>,
-    /// The waiter was called to contend, and has neither the lock nor a place in the queue in Redis
-    /// yet (K12).
+    /// Whether the waiter was called to contend, but doesn't have the lock or a place in the queue
+    /// in Redis yet. Local readers must not overtake it until it does (K12).
     lacks_place: bool,
 }
 
 #[derive(Debug, Default)]
 pub(super) enum UserStage {
-    /// Behind others of this process.
+    /// Waiting behind other users in this process.
     #[default]
     Waiting,
-    /// Called, and not polled since.
+    /// Called, but not polled since.
     Called(NextStep),
-    /// Sends requests to Redis.
+    /// Sending requests to Redis.
     Contending,
-    /// Turned away, because the locker was closed.
+    /// Rejected because the locker was closed.
     Closed,
-    /// The waiter has left, or was granted a lease, or its call went to the next waiter (K6).
+    /// The waiter has left, was granted a lease, or lost its call to the next waiter because it was
+    /// not polled (K6).
     Done,
 }
 
-/// What a waiter knows while it waits in the queue in Redis.
+/// The state of a waiter that is queued in Redis.
 #[derive(Debug)]
 struct Queued {
     claim: Arc<Claim>,
@@ -73,21 +74,21 @@ struct Queued {
 /// What a waiter in the local queue is called to do.
 #[derive(Debug)]
 pub(crate) enum NextStep {
-    /// To contend in Redis. `silent_since`: the store has not replied to the previous contender since
-    /// then (K5).
+    /// Contend for the lock in Redis. `silent_since` is set if the store has not replied to the
+    /// previous contender since that time (K5).
     Contend { silent_since: Option<Instant> },
-    /// To hold the lease that the previous holder released.
+    /// Take over the lease that the previous holder released.
     Hold(HeldLease),
-    /// To fail, because the store has not replied for this waiter's `outage_limit` (K5).
+    /// Fail, because the store has not replied within this waiter's `outage_limit` (K5).
     GiveUp(Box<Fault>),
 }
 
-/// Why a contender should send a heartbeat now, from the least urgent reason to the most urgent.
+/// Why a contender should send a heartbeat now, ordered from least to most urgent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum WakeReason {
-    /// The lock's key changed: of interest to the first of the queue.
+    /// The lock's key changed. This only matters to the first waiter in the queue.
     Changed,
-    /// Messages may have been missed, or all keys changed: of interest to every waiter.
+    /// Messages may have been missed, or all keys changed. This matters to every waiter.
     Missed,
     /// A script asks this waiter for a heartbeat. No grant follows.
     Prompted,
@@ -128,8 +129,8 @@ impl LocalUser {
         state.waker.take()
     }
 
-    /// Ends the wait, or the contention, because the locker is closed. Returns the task to wake. A
-    /// waiter that was called to hold a lease will find the lease lost.
+    /// Stops the waiter from waiting or contending because the locker is closed, and returns the
+    /// task to wake. A waiter that was already handed a lease will find that the lease is lost.
     pub(super) fn turn_away(&self) -> Option<Waker> {
         let mut state = self.state.lock();
         match state.stage {
@@ -142,7 +143,7 @@ impl LocalUser {
         state.waker.clone()
     }
 
-    /// Records the claim with which the waiter contends from now on.
+    /// Records the claim that the waiter now contends with.
     pub(crate) fn set_claim(&self, claim: &Arc<Claim>) {
         self.state.lock().claim = Arc::downgrade(claim);
     }
@@ -160,7 +161,7 @@ impl LocalUser {
         matches!(self.state.lock().stage, UserStage::Waiting)
     }
 
-    /// Whether the waiter contends, or is called to.
+    /// Returns `true` if the waiter is contending or has been called to contend.
     pub(super) fn is_contending(&self) -> bool {
         matches!(
             self.state.lock().stage,
@@ -187,7 +188,8 @@ impl LocalUser {
         self.state.lock().replied_at = Some(Instant::now());
     }
 
-    /// Whether the waiter contends, or is called to, and has had no reply of the store lately.
+    /// Returns `true` if the waiter is contending or has been called to contend, and the store has
+    /// not replied to it recently.
     pub(super) fn is_unanswered(&self) -> bool {
         let state = self.state.lock();
         let replied_at = state.replied_at;
@@ -198,8 +200,9 @@ impl LocalUser {
         }
     }
 
-    /// Waits to be called. Returns `None` if its call went to the next waiter, because it was not
-    /// polled in time (K6), or if the locker was closed. Entering again shows which.
+    /// Waits to be called. Returns `None` if the locker was closed, or if the call passed to the
+    /// next waiter because this one was not polled in time (K6). The caller can enter the table
+    /// again to find out which.
     pub(crate) fn poll_called(&self, context: &mut Context<'_>) -> Poll<Option<NextStep>> {
         let mut state = self.state.lock();
         let next = match &state.stage {
@@ -208,7 +211,7 @@ impl LocalUser {
                 return Poll::Pending;
             }
             UserStage::Called(NextStep::Contend { .. }) => UserStage::Contending,
-            // The stage stays, because the waiter may have a turn to end when it leaves.
+            // Keep the stage, because the waiter may still have a turn to end when it leaves.
             UserStage::Closed => UserStage::Closed,
             _ => UserStage::Done,
         };
@@ -219,7 +222,8 @@ impl LocalUser {
         })
     }
 
-    /// Records that the contender is polled (K6). Returns whether the locker is open.
+    /// Records that the contender is being polled, so that it keeps its turn (K6). Returns `true`
+    /// if the locker is still open.
     pub(crate) fn on_poll(&self, context: &mut Context<'_>) -> bool {
         let state = self.state.lock();
         let is_open = !matches!(state.stage, UserStage::Closed);
@@ -227,8 +231,9 @@ impl LocalUser {
         is_open
     }
 
-    /// Records that the waiter has left, or holds a lease. Returns its last stage, the claim with
-    /// which it waited in Redis, and its waker, to be dropped when no lock is held.
+    /// Records that the waiter has left or now holds a lease. Returns its last stage, the claim it
+    /// was queued with in Redis, and its waker. The caller must not drop the waker while holding a
+    /// lock.
     pub(super) fn end(&self) -> (UserStage, Option<Arc<Claim>>, Option<Waker>) {
         let mut state = self.state.lock();
         let stage = mem::replace(&mut state.stage, UserStage::Done);
@@ -238,8 +243,7 @@ impl LocalUser {
         (stage, claim, state.waker.take())
     }
 
-    /// Records that the waiter waits in Redis with `claim`. Returns the claim that it waited with
-    /// before.
+    /// Records that the waiter is queued in Redis with `claim`. Returns its previous claim, if any.
     pub(super) fn queue(&self, claim: &Arc<Claim>) -> Option<Arc<Claim>> {
         let queued = Queued {
             claim: Arc::clone(claim),
@@ -250,21 +254,21 @@ impl LocalUser {
         former.map(|former| former.claim)
     }
 
-    /// Returns the claim with which the waiter waits in Redis.
+    /// Returns the claim that the waiter is queued with in Redis.
     pub(super) fn queued(&self) -> Option<Arc<Claim>> {
         let state = self.state.lock();
         let queued = state.queued.as_ref()?;
         Some(Arc::clone(&queued.claim))
     }
 
-    /// Stores a grant, if the waiter waits in Redis. Returns the task to wake.
+    /// Stores a grant if the waiter is queued in Redis. Returns the task to wake.
     pub(super) fn grant(&self, grant: Grant) -> Option<Waker> {
         let mut state = self.state.lock();
         state.queued.as_mut()?.grant = Some(grant);
         state.waker.clone()
     }
 
-    /// Stores a wake reason, if the waiter waits in Redis. Returns the task to wake.
+    /// Stores a wake reason if the waiter is queued in Redis. Returns the task to wake.
     pub(super) fn notify(&self, reason: WakeReason) -> Option<Waker> {
         let mut state = self.state.lock();
         let queued = state.queued.as_mut()?;
@@ -286,8 +290,8 @@ impl LocalUser {
         }
     }
 
-    /// Takes the grant, if there is one. The caller also calls [`on_poll`](Self::on_poll), which
-    /// stores the waker.
+    /// Takes the grant, if there is one. This does not store the waker, so the caller must also
+    /// call [`on_poll`](Self::on_poll).
     pub(crate) fn poll_grant(&self) -> Poll<Grant> {
         let mut state = self.state.lock();
         let grant = state.queued.as_mut().and_then(|queued| queued.grant.take());
@@ -310,14 +314,14 @@ impl LocalUser {
         }
     }
 
-    /// Whether the waiter was called, and has not been polled since. It keeps others waiting
-    /// meanwhile.
+    /// Returns `true` if the waiter was called but has not been polled since. Such a waiter blocks
+    /// the others.
     pub(super) fn is_called(&self) -> bool {
         matches!(self.state.lock().stage, UserStage::Called(_))
     }
 
-    /// Wakes a waiter that was called or contends, to see whether it is polled. Returns for how
-    /// long it has not been polled since an earlier probe.
+    /// Wakes a called or contending waiter to find out whether it is still being polled. Returns
+    /// how long an earlier probe has gone without a poll.
     pub(crate) fn probe(&self, now: Instant) -> Duration {
         let mut state = self.state.lock();
         match state.stage {
@@ -336,9 +340,9 @@ impl LocalUser {
         Duration::ZERO
     }
 
-    /// Takes the call or the turn from the waiter, unless it was polled since the
-    /// [`probe`](Self::probe). Returns the stage that it was in. A contender may go on without a
-    /// turn.
+    /// Takes the call or the turn away from the waiter, unless it has been polled since the
+    /// [`probe`](Self::probe). Returns its previous stage. A contender can keep contending without
+    /// a turn.
     pub(super) fn reclaim(&self) -> Option<UserStage> {
         let mut state = self.state.lock();
         state.unpolled_since?;
@@ -350,7 +354,7 @@ impl LocalUser {
     }
 }
 
-/// Records a poll, and stores the waker. The former waker is dropped after the waiter's lock is
+/// Records a poll and stores the waker. The old waker is dropped after the waiter's lock is
 /// released.
 fn keep_waker(mut state: MutexGuard<'_, WaiterState>, context: &Context<'_>) {
     state.unpolled_since = None;

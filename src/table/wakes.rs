@@ -1,4 +1,4 @@
-//! `Wakes`: the tasks that a step of the lock table wakes at its end.
+//! Collects the tasks to wake at the end of a table operation.
 
 use std::task::Waker;
 
@@ -6,7 +6,8 @@ use smallvec::SmallVec;
 
 use crate::util::panic::catch_panic;
 
-/// Tasks to wake when no lock is held any more, because a waker is foreign code.
+/// Tasks to wake after all locks have been released. A waker can run arbitrary user code, so it
+/// must not be called under a lock.
 #[derive(Debug, Default)]
 #[must_use = "the tasks have to be woken"]
 pub(super) struct Wakes(SmallVec<[Waker; 1]>);

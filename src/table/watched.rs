@@ -1,6 +1,6 @@
-//! The keys that a `Watch` follows, each with the last that is known of its holders.
+//! The keys that are followed by a `Watch`, along with their last known holders.
 //!
-//! All watches of a key share one [`WatchedKey`], which one task of the watchdog keeps up to date
+//! All watches of a key share one [`WatchedKey`], which a watchdog task keeps up to date
 //! (`watchdog/watch.rs`).
 
 use std::collections::HashMap;
@@ -25,12 +25,12 @@ pub(crate) enum Reading {
     Holders(Holders),
     Failed {
         fault: Fault,
-        /// The time since the first of the requests that have failed in a row.
+        /// The time since the first of the consecutive failures.
         failing_for: Duration,
     },
 }
 
-/// A reading, and the watches that it is recent enough for.
+/// A reading, and which watches it is recent enough for.
 #[derive(Debug)]
 struct Published {
     reading: Reading,
@@ -39,20 +39,20 @@ struct Published {
     at: Instant,
 }
 
-/// What one watch knows of one key.
+/// One watch's subscription to one key.
 #[derive(Debug)]
 pub(crate) struct Subscription {
     receiver: watch::Receiver<Published>,
-    /// The position among the subscriptions to the key, from 1.
+    /// The sequence number of this subscription to the key, starting at 1.
     number: u64,
 }
 
-/// All keys of a locker that are watched.
+/// All of a locker's watched keys.
 #[derive(Debug, Default)]
 pub(crate) struct WatchedKeys {
-    /// A name has several entries only if it is watched as kinds of locks that cannot share a key.
+    /// A name only has several entries if it is watched as incompatible kinds of lock.
     keys: Mutex<HashMap<Arc<str>, Vec<Arc<WatchedKey>>>>,
-    /// Whether `keys` has an entry, so that a program without watches never locks it.
+    /// Whether `keys` is non-empty. This lets programs without watches avoid locking it.
     is_used: AtomicBool,
 }
 
@@ -69,8 +69,8 @@ pub(crate) struct WatchedKey {
 }
 
 impl WatchedKeys {
-    /// Adds a watch of a key. Also returns the key's entry if it is new: the caller then has to start the
-    /// task that reads the key.
+    /// Adds a watch for a key. If this creates a new entry, the entry is returned too, and the
+    /// caller must start the task that reads the key.
     pub(crate) fn subscribe(
         &self,
         key: &Arc<Key>,
@@ -117,7 +117,7 @@ impl WatchedKeys {
         true
     }
 
-    /// Prompts a request for the holders of a key, if the key is watched.
+    /// Requests a new reading of a key's holders, if the key is watched.
     pub(crate) fn refresh(&self, key: &str) {
         if self.is_used.load(Ordering::Acquire) {
             for entry in self.keys.lock().get(key).into_iter().flatten() {
@@ -126,14 +126,15 @@ impl WatchedKeys {
         }
     }
 
-    /// Prompts a request for the holders of each watched key.
+    /// Requests a new reading of the holders of every watched key.
     pub(super) fn refresh_all(&self) {
         for entry in self.keys.lock().values().flatten() {
             entry.hint.notify_one();
         }
     }
 
-    /// Removes all entries, and wakes their watches and tasks, which find the lock table closed.
+    /// Removes all entries and wakes their watches and tasks, which then find that the lock table
+    /// is closed.
     pub(super) fn close(&self) {
         let keys = mem::take(&mut *self.keys.lock());
         for entry in keys.values().flatten() {
@@ -151,24 +152,25 @@ impl WatchedKey {
         }
     }
 
-    /// How many subscriptions have been made. To be read before a request.
+    /// Returns the number of subscriptions made so far. Call this before sending a request.
     pub(crate) fn subscriptions(&self) -> u64 {
         self.subscriptions.load(Ordering::Acquire)
     }
 
-    /// Whether the first `subscriptions` have a reading of holders, and these satisfy `predicate`.
+    /// Returns `true` if a successful reading was published for the first `subscriptions`
+    /// subscriptions, and its holders satisfy `predicate`.
     pub(crate) fn shows(&self, subscriptions: u64, predicate: impl Fn(&Holders) -> bool) -> bool {
         let published = self.published.borrow();
         published.subscriptions >= subscriptions
             && matches!(&published.reading, Reading::Holders(holders) if predicate(holders))
     }
 
-    /// The time since the watches were last told anything.
+    /// Returns the time since the last reading was published.
     pub(crate) fn unchanged_for(&self) -> Duration {
         self.published.borrow().at.elapsed()
     }
 
-    /// Records a reading for the first `subscriptions`, and wakes the watches.
+    /// Publishes a reading for the first `subscriptions` subscriptions, and wakes the watches.
     pub(crate) fn publish(&self, subscriptions: u64, reading: Reading) {
         let published = Published {
             reading,
@@ -190,14 +192,15 @@ impl WatchedKey {
 }
 
 impl Subscription {
-    /// Returns the last reading, unless its request began before this subscription: the watch's
-    /// caller may know of a later change.
+    /// Returns the latest reading, unless it was requested before this subscription was made. The
+    /// caller may already know of a change that such a reading doesn't include.
     pub(crate) fn latest(&mut self) -> Option<Reading> {
         let published = self.receiver.borrow_and_update();
         (published.subscriptions >= self.number).then(|| published.reading.clone())
     }
 
-    /// Waits for a reading after the [latest](Self::latest). Fails if none can follow.
+    /// Waits for a reading newer than the [latest](Self::latest). Fails if there will be no more
+    /// readings.
     pub(crate) async fn changed(&mut self) -> Result<(), watch::error::RecvError> {
         self.receiver.changed().await
     }
