@@ -50,18 +50,25 @@ for i = 1, to_take do
 --#include clock_ahead
   if is_clock_ahead then
     local holder
+    -- As in take.lua.
     if redis.REDIS_VERSION_NUM then
-      -- As in take.lua.
       holder = call('SET', key, value, 'NX', 'PX', ttl, 'GET')
     else
-      holder = call('SET', key, value, 'NX', 'PX', ttl) or call('GET', key) or ''
-      holder = not holder.ok and holder
+      holder = call('GET', key)
+      if type(holder) ~= 'table' then
+        holder = call('SET', key, value, 'NX', 'PX', ttl) or holder or ''
+        holder = not holder.ok and holder
+      end
     end
     if type(holder) == 'string' and holder ~= value then
       replies[i] = {TAKEN, call('PTTL', key), has_writer_keys and string.sub(holder, 1, 36) or nil}
     elseif not holder then
-      if call('SET', counter, floor, 'PX', COUNTER_TTL).ok and (not has_writer_keys
-          or call('SET', KEYS[2 * to_take + i], value, 'PX', COUNTER_TTL).ok) then
+      local failure
+      if has_writer_keys then
+--#include fence_owner
+        failure = set_fence_owner(KEYS[2 * to_take + i], value)
+      end
+      if not failure and call('SET', counter, floor, 'PX', COUNTER_TTL).ok then
         replies[i] = DONE
         taken = taken + 1
       else

@@ -3,6 +3,7 @@
 #[path = "../common/mod.rs"]
 mod common;
 
+mod foreign_keys;
 mod late_requests;
 mod lost_weights;
 mod many_scripts;
