@@ -128,6 +128,8 @@ suite! {
         shared::readers_behind_a_writer_get_in_together
         shared::a_downgraded_writer_lets_readers_in_and_no_writer
         shared::permits_never_exceed_their_limit
+        shared::workers_of_one_locker_with_a_permit_each_are_never_refused
+        shared::workers_with_a_locker_and_a_permit_each_are_never_refused
         shared::many_permits_are_not_passed_by_few
         shared::a_try_is_refused_while_somebody_waits
         shared::a_cancelled_head_lets_the_next_in

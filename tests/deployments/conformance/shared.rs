@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use redlease::{Error, Holds, Lock, LockGuard};
+use redlease::{Error, Holds, Lock, LockGuard, Locker};
 use testkit::{DEADLINE, unique_key};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
@@ -151,6 +151,44 @@ pub async fn permits_never_exceed_their_limit(b: Backend) {
         .collect();
     for task in tasks {
         done(task).await;
+    }
+}
+
+pub async fn workers_of_one_locker_with_a_permit_each_are_never_refused(b: Backend) {
+    assert_workers_are_never_refused(&[&b.one; 4]).await;
+}
+
+pub async fn workers_with_a_locker_and_a_permit_each_are_never_refused(b: Backend) {
+    assert_workers_are_never_refused(&[&b.one, &b.other]).await;
+}
+
+/// Runs a worker for each locker, on a semaphore that has exactly as many permits as they need together.
+async fn assert_workers_are_never_refused(lockers: &[&Locker]) {
+    const ROUNDS: usize = 200;
+    let handover = Duration::from_millis(10);
+    // The number of permits that the first worker takes; the others take one.
+    for (first_count, handover) in [(1, handover), (1, Duration::ZERO), (3, handover)] {
+        let key = unique_key();
+        let limit = first_count + lockers.len() as u64 - 1;
+        let workers = lockers.iter().enumerate().map(|(number, locker)| {
+            let count = if number == 0 { first_count } else { 1 };
+            let lock = locker.permits(&key, count, limit).handover_for(handover);
+            tokio::spawn(async move {
+                let mut refusals = 0;
+                for _ in 0..ROUNDS {
+                    let guard = lock.try_lock().await.unwrap();
+                    refusals += usize::from(guard.is_none());
+                    tokio::task::yield_now().await;
+                }
+                refusals
+            })
+        });
+        let mut refusals = 0;
+        for worker in workers.collect::<Vec<_>>() {
+            refusals += worker.await.unwrap();
+        }
+        let calls = lockers.len() * ROUNDS;
+        assert_eq!(refusals, 0, "of {calls} calls; {first_count}, {handover:?}");
     }
 }
 
