@@ -6,6 +6,7 @@ mod common;
 
 mod acl;
 mod announced_addresses;
+mod back_to_back_failovers;
 mod campaigns;
 mod client_certificates;
 mod cluster;

@@ -1,0 +1,178 @@
+//! A series of Sentinel failovers under load.
+//!
+//! Tests start in alphabetical order, and this is the longest one. Keep the module's name near the
+//! start of the alphabet, so that the other tests run while this one waits.
+
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use redlease::{Error, Locker, LostReason};
+use testkit::{DEADLINE, Sentinels, eventually, unique_key};
+use tokio::time::{sleep, timeout};
+
+use crate::sentinel_faults::{AT_ONCE, is_told, leads_to, lock, lock_for, locker_of};
+
+/// After a failover that lost its release, a lock stays taken for as long as this.
+const SHORT_TTL: Duration = Duration::from_secs(10);
+
+/// What a lock protects: it takes no write with an older fencing token than the last.
+#[derive(Default)]
+struct Resource {
+    last: Mutex<u64>,
+    rejected: AtomicUsize,
+    /// The token of each acquisition, and the time that it took.
+    history: Mutex<Vec<(Instant, Instant, u64)>>,
+}
+
+impl Resource {
+    fn accepts(&self, token: u64) -> bool {
+        let mut last = self.last.lock().unwrap();
+        let is_in_order = token >= *last;
+        *last = token.max(*last);
+        is_in_order
+    }
+
+    /// P8: a number is used once, and grows from an acquisition to one that begins after it.
+    fn check(&self) -> usize {
+        let mut history = self.history.lock().unwrap();
+        history.sort_by_key(|(_, _, token)| *token);
+        assert!(history.windows(2).all(|pair| pair[0].2 != pair[1].2));
+        // With growing tokens, none may end before one of a smaller token begins.
+        let mut latest_begin = None;
+        for (began, ended, token) in history.iter() {
+            let late = latest_begin.is_some_and(|latest| *ended < latest);
+            assert!(
+                !late,
+                "P8: {token} was given out before a smaller one was asked for"
+            );
+            latest_begin = latest_begin.max(Some(*began));
+        }
+        history.len()
+    }
+}
+
+/// Locks, writes and lets go until it is told to stop.
+async fn work(locker: Locker, key: String, resource: Arc<Resource>, stop: Arc<AtomicBool>) {
+    while !stop.load(Ordering::Relaxed) {
+        let began = Instant::now();
+        let guard = lock_for(&locker, &key, SHORT_TTL).await;
+        let token = guard.fencing_token();
+        let history = (began, Instant::now(), token);
+        resource.history.lock().unwrap().push(history);
+        sleep(Duration::from_millis(token % 5)).await;
+        if !resource.accepts(token) {
+            // While there were two masters, each granted the lock. This guard need not be the one that is
+            // lost: the other can have the larger token, and be the old master's.
+            resource.rejected.fetch_add(1, Ordering::Relaxed);
+        }
+        match guard.unlock().await {
+            Ok(()) | Err(Error::Lost(_) | Error::Unavailable { .. }) => {}
+            Err(other) => panic!("{other:?}"),
+        }
+    }
+}
+
+fn median(mut times: Vec<Duration>) -> Duration {
+    times.sort();
+    times[times.len() / 2]
+}
+
+/// One failover after the other, of each kind, while 8 workers go on.
+async fn failovers(count: usize) {
+    let mut set = Sentinels::start();
+    let lockers = [locker_of(&set).await, locker_of(&set).await];
+    let keys = [unique_key(), unique_key()];
+    let resources: [Arc<Resource>; 2] = Default::default();
+    let stop = Arc::new(AtomicBool::new(false));
+    let workers: Vec<_> = (0..8)
+        .map(|number| {
+            let (key, locker) = (number % 2, lockers[number / 2 % 2].clone());
+            let resource = Arc::clone(&resources[key]);
+            let work = work(locker, keys[key].clone(), resource, Arc::clone(&stop));
+            tokio::spawn(work)
+        })
+        .collect();
+    let kept = lock(&lockers[0], &unique_key()).await;
+    let (mut told_after, mut acquired_after) = (Vec::new(), Vec::new());
+    for round in 0..count {
+        let old = set.master();
+        let lost = lock(&lockers[1], &unique_key()).await;
+        if round % 4 != 1 {
+            set.lose_on_replicas(lost.key()).await;
+        }
+        match round % 4 {
+            0 => set.servers[old].kill(),
+            1 => {}
+            2 => set.servers[old].freeze(),
+            _ => set.cut_off(old),
+        }
+        let acquired = async {
+            loop {
+                let guard = lock(&lockers[0], &unique_key()).await;
+                let at = Instant::now();
+                // Before, the old master may grant locks.
+                let mut others = set.servers.iter().enumerate().filter(|(n, _)| *n != old);
+                let is_on = |server| leads_to(&lockers[0], server) && server.exists(guard.key());
+                if others.any(|(_, server)| is_on(server)) {
+                    return at;
+                }
+            }
+        };
+        let switched = async {
+            match round % 4 {
+                1 => set.failover_without(lost.key(), old).await,
+                _ => set.switched(old).await,
+            }
+        };
+        let (switch, told, acquired) = tokio::join!(switched, is_told(&lost), acquired);
+        assert_eq!(lost.lost_reason(), Some(LostReason::Removed));
+        told_after.push(told.saturating_duration_since(switch.at));
+        acquired_after.push(acquired.saturating_duration_since(switch.at));
+        assert!(!kept.is_lost(), "{:?}", kept.lost_reason());
+        match round % 4 {
+            0 => set.servers[old].restart(),
+            1 => {}
+            2 => set.servers[old].thaw(),
+            _ => set.reconnect(old),
+        }
+        set.settled().await;
+    }
+    stop.store(true, Ordering::Relaxed);
+    for worker in workers {
+        let ended = timeout(SHORT_TTL + DEADLINE, worker).await;
+        ended.expect("no hang").unwrap();
+    }
+    kept.unlock().await.unwrap();
+    let master = &set.servers[set.master()];
+    for (key, resource) in keys.iter().zip(&resources) {
+        let acquisitions = resource.check();
+        eventually("no key is left", || !master.exists(key)).await;
+        println!(
+            "{acquisitions} acquisitions, {} writes rejected",
+            resource.rejected.load(Ordering::Relaxed)
+        );
+        assert!(acquisitions > count);
+    }
+    // The test's runtime, and the background thread of each.
+    let clients: String = master.command(&["CLIENT", "LIST", "TYPE", "PUBSUB"]);
+    let ours = clients.lines().filter(|line| line.contains("user=default"));
+    assert_eq!(ours.count(), 4, "{clients}");
+    println!(
+        "{count} failovers; after the new master was named: told {:?} (median; most {:?}), first \
+         acquire {:?} (median; most {:?})",
+        median(told_after.clone()),
+        told_after.iter().max().unwrap(),
+        median(acquired_after.clone()),
+        acquired_after.iter().max().unwrap()
+    );
+    assert!(median(told_after) < AT_ONCE);
+    assert!(median(acquired_after) < AT_ONCE);
+}
+
+/// Four of them, one of each kind, unless `REDLEASE_FAILOVERS` says how many.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn p8_nothing_hangs_or_leaks_over_failovers_and_each_loss_is_reported() {
+    let count = std::env::var("REDLEASE_FAILOVERS");
+    failovers(count.map_or(4, |count| count.parse().expect("a number"))).await;
+}
