@@ -1,4 +1,5 @@
-//! Writes and parses the value in a lock's key: a word for the kind of lock, a UUID, and the owner label.
+//! Creates and parses the value stored in a lock's key, which consists of a prefix for the kind of
+//! lock, a UUID and the owner label.
 
 use std::io::Write;
 use std::sync::{Arc, OnceLock};
@@ -15,7 +16,7 @@ const UUID_LENGTH: usize = 36;
 const RANK_LENGTH: usize = 10;
 pub(crate) const MAX_VALUE: usize = "reader:".len() + UUID_LENGTH + ":".len() + MAX_LABEL;
 
-/// The owner label: what a person reads in the key, after the UUID.
+/// The owner label, a human-readable name that follows the UUID in a lock's value.
 #[derive(Clone, Debug)]
 pub(crate) struct Owner(OnceLock<Arc<str>>);
 
@@ -24,26 +25,26 @@ impl Owner {
         Self(OnceLock::from(Arc::<str>::from(label)))
     }
 
-    /// Makes the label `host/pid`. It is filled in when it is first read, because a builder may have
-    /// been made before a fork.
+    /// Creates the default label, `host/pid`. It is computed lazily, because the process may fork
+    /// after the builder is created.
     pub(crate) fn of_this_process() -> Self {
         Self(OnceLock::new())
     }
 
-    /// Checks the label of a locker.
+    /// Validates a locker's label.
     pub(crate) fn check(&self) -> Result<(), Error> {
         self.check_for(None)
     }
 
-    /// Checks the label, and names the lock on `key` in the error.
+    /// Validates the label, including `key` in the error if it is invalid.
     pub(crate) fn check_for(&self, key: Option<&Arc<str>>) -> Result<(), Error> {
         let label = self.label();
         if label.is_empty() || label.len() > MAX_LABEL {
-            let problem = format!("the owner label must have 1 to {MAX_LABEL} bytes");
+            let problem = format!("the owner label must be 1 to {MAX_LABEL} bytes long");
             return Err(Error::invalid(key, problem));
         }
         if label.chars().any(char::is_control) {
-            let problem = "the owner label must not hold control characters";
+            let problem = "the owner label must not contain control characters";
             return Err(Error::invalid(key, problem));
         }
         Ok(())
@@ -67,7 +68,7 @@ impl Owner {
     }
 
     fn value(&self, kind: Kind, uuid: Uuid) -> Arc<str> {
-        // On the stack, so that nothing but the value is allocated.
+        // Format into a stack buffer, so that the final `Arc` is the only allocation.
         let mut buffer = [0_u8; MAX_VALUE];
         let mut rest = &mut buffer[..];
         write!(rest, "{}{uuid}:{}", kind.word(), self.label()).expect("no value is longer");
@@ -115,10 +116,10 @@ fn random<const N: usize>() -> [u8; N] {
     bytes
 }
 
-/// The owner label in a value, if the value has the form that this crate writes.
+/// Extracts the owner label from a value. Returns `None` if the value is not in our format.
 pub(crate) fn label_in(value: &[u8]) -> Option<&str> {
     let (mut uuid, mut label) = std::str::from_utf8(value).ok()?.split_once(':')?;
-    // The value of a shared lock has a word in front: see `Kind::word`.
+    // Values of shared locks start with a prefix. See `Kind::word`.
     if matches!(uuid, "reader" | "writer" | "permit") {
         (uuid, label) = label.split_once(':')?;
     }
@@ -126,12 +127,12 @@ pub(crate) fn label_in(value: &[u8]) -> Option<&str> {
     (is_uuid && (1..=MAX_LABEL).contains(&label.len())).then_some(label)
 }
 
-/// The kind of lock that has a value like this; `None` if this crate writes no such value. A value does not
-/// show the number of its permits, nor their limit.
+/// Returns the kind of lock that a value belongs to, or `None` if the value is not in our format.
+/// For permits, the count and limit are placeholders, because the value does not record them.
 pub(crate) fn kind_of_value(value: &[u8]) -> Option<Kind> {
     label_in(value)?;
     let permits = Kind::Permits { count: 1, limit: 1 };
-    // The mutex is last, because its word is empty.
+    // Try the mutex last, because its empty prefix matches everything.
     let mut kinds = [Kind::Reader, Kind::Writer, permits, Kind::Mutex].into_iter();
     kinds.find(|kind| value.starts_with(kind.word().as_bytes()))
 }
@@ -179,16 +180,16 @@ mod tests {
             }
         }
         assert_eq!(values.len(), COUNT);
-        // Six bits say which kind of UUID it is. The others are as often one as zero.
+        // Six bits hold the UUID's version and variant. The rest should be set half the time.
         let even = ones
             .iter()
             .filter(|ones| ones.abs_diff(COUNT / 2) < COUNT / 50);
         assert_eq!(even.count(), 122);
     }
 
-    /// A fork has the memory of its parent. So two forks with the same process id are like two copies
-    /// of a machine that go on from one snapshot. The test runs itself again where it may choose the
-    /// ids: in a namespace of its own.
+    /// A forked child starts with a copy of its parent's memory, so two children with the same PID
+    /// behave like two VMs restored from one snapshot. To control the PIDs, the test reruns itself
+    /// in a new PID namespace.
     #[cfg(target_os = "linux")]
     #[test]
     fn p6_copies_of_one_snapshot_draw_different_values() {
@@ -200,19 +201,20 @@ mod tests {
                 command.args(arguments).env(IS_ALONE, "1").output()
             };
             if !in_namespace("true".as_ref(), &[]).is_ok_and(|output| output.status.success()) {
-                // As `testkit::left_out` says it; the published package has no `testkit`.
+                // Same format as `testkit::left_out`, which the published crate cannot use.
                 let line = b"left out: copies of a snapshot: only root can make a namespace\n";
                 return std::io::Write::write_all(&mut std::io::stderr(), line).unwrap();
             }
             let this = std::env::current_exe().unwrap();
             let test = "types::value::tests::p6_copies_of_one_snapshot_draw_different_values";
             let output = in_namespace(&this, &["--exact", test]).unwrap();
-            // Not by the exit status: with a name that is outdated, no test runs, which is a success.
+            // Check the output rather than the exit status. If the test is renamed, the filter
+            // matches nothing and the run still succeeds.
             let printed = String::from_utf8_lossy(&output.stdout);
             return assert!(printed.contains("ok. 1 passed"), "{printed}");
         }
         let owner = Owner::of_this_process();
-        // So that whatever it might keep for the next value is there.
+        // Initialize any cached generator state before forking.
         owner.fresh_value(Kind::Mutex);
         let (id, value) = value_in_fork(&owner);
         std::fs::write("/proc/sys/kernel/ns_last_pid", (id - 1).to_string()).unwrap();
@@ -221,7 +223,7 @@ mod tests {
         assert_ne!(value, other_value);
     }
 
-    /// What a fork of this process draws, and its process id.
+    /// Forks, and returns the child's PID and the value that it generated.
     #[cfg(target_os = "linux")]
     fn value_in_fork(owner: &Owner) -> (i32, String) {
         use std::io::{Read, Write};
