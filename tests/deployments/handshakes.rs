@@ -1,0 +1,88 @@
+//! Servers and proxies that react to the first commands of a connection differently than Redis does.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use redlease::{Error, Locker};
+use testkit::*;
+
+use crate::common::waiters::*;
+
+/// The answer of a proxy that closes the connection.
+const HANG_UP: &str = "";
+
+/// One locker waits for a lock that another holds, and gets it.
+async fn hand_over(server: &Server, [a, b]: &[Locker; 2]) {
+    let key = unique_key();
+    let guard = a.mutex(&key).ttl(TTL).lock().await.unwrap();
+    let waiter = queue(server, &b.mutex(&key).ttl(TTL), 1).await;
+    guard.unlock().await.unwrap();
+    done(waiter).await.unlock().await.unwrap();
+}
+
+async fn two_lockers(url: &str) -> [Locker; 2] {
+    let connect = async || Locker::connect(url).await.unwrap();
+    [connect().await, connect().await]
+}
+
+/// Garnet before 2.1 also confirms a subscription with an array instead of a push.
+#[tokio::test]
+async fn waiters_poll_on_a_server_like_garnet_which_is_not_asked_to_subscribe_again() {
+    let server = Server::start();
+    let proxy = Proxy::before(server.port);
+    proxy.answer("PUBLISH", HANG_UP);
+    proxy.reword(">3\r\n$9\r\nsubscribe", "*3\r\n$9\r\nsubscribe");
+    let lockers = two_lockers(&proxy.url()).await;
+    hand_over(&server, &lockers).await;
+    let subscriptions = server.calls("subscribe");
+    proxy.cut();
+    hand_over(&server, &lockers).await;
+    assert_eq!(server.calls("subscribe"), subscriptions);
+}
+
+#[tokio::test]
+async fn waiters_poll_on_a_server_that_hangs_up_when_it_is_asked_for_pushes() {
+    let server = Server::start();
+    for command in ["PUBLISH", "SUBSCRIBE"] {
+        let proxy = Proxy::before(server.port);
+        proxy.answer(command, HANG_UP);
+        hand_over(&server, &two_lockers(&proxy.url()).await).await;
+    }
+}
+
+#[tokio::test]
+async fn a_connection_that_breaks_once_while_it_subscribes_does_not_cost_the_pushes() {
+    static HAS_BROKEN: AtomicBool = AtomicBool::new(false);
+    let server = Server::start();
+    let proxy = Proxy::before(server.port);
+    proxy.judge(|words| {
+        let breaks = words[0] == "PUBLISH" && !HAS_BROKEN.swap(true, Ordering::SeqCst);
+        breaks.then(|| HANG_UP.to_owned())
+    });
+    let _locker = Locker::connect(proxy.url()).await.unwrap();
+    eventually("both connections of the locker are subscribed", || {
+        let channels: Vec<String> = server.command(&["PUBSUB", "CHANNELS"]);
+        channels.len() == 2
+    })
+    .await;
+}
+
+/// Older versions of Envoy accept no command but `AUTH` before the login.
+#[tokio::test]
+async fn the_password_is_sent_by_auth_if_a_proxy_answers_hello_with_noauth() {
+    let server = Server::start();
+    server.add_user("ann", &["~*", "&*", "+@all"]);
+    server.command::<()>(&["CONFIG", "SET", "requirepass", "secret"]);
+    let proxy = Proxy::before(server.port);
+    proxy.answer("HELLO", "NOAUTH Authentication required.");
+    let connect = |login: &str| Locker::connect(format!("redis://{login}{}/", proxy.server()));
+    for login in [":secret@", "ann:pw@"] {
+        let lock = connect(login).await.unwrap().mutex(unique_key());
+        lock.lock().await.unwrap().unlock().await.unwrap();
+    }
+    for (login, says_no_password) in [(":wrong@", false), ("", true)] {
+        let error = connect(login).await.unwrap_err();
+        assert!(matches!(error, Error::Refused { .. }), "{error:?}");
+        let said = error.to_string().contains("no password was given");
+        assert_eq!(said, says_no_password, "{error}");
+    }
+}
