@@ -1,7 +1,7 @@
-//! Holds an acquisition back while the releases of its locker are behind.
+//! Applies backpressure to new acquires while the locker has a backlog of releases.
 //!
-//! Dropping a guard never waits (P12). So this is the only place where a program that drops guards
-//! faster than they can be released is slowed down.
+//! Dropping a guard never blocks (P12), so this is the only place that can slow down a program that
+//! drops guards faster than they can be released.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,8 +16,8 @@ use crate::types::key::Key;
 use crate::types::options::CheckedOptions;
 use crate::watchdog::LockerCore;
 
-/// Waits until a caller may begin to acquire. If it had to wait, returns since when the store has not
-/// replied, as far as is known: that time counts towards `outage_limit`.
+/// Waits until the caller is allowed to start acquiring. If it had to wait, returns the time since
+/// which the store is not known to have replied. That period counts towards `outage_limit`.
 pub(super) async fn wait_for_admission(
     core: &LockerCore,
     key: &Arc<Key>,
@@ -27,7 +27,7 @@ pub(super) async fn wait_for_admission(
     let Some(admitted) = core.line_up() else {
         return Ok(None);
     };
-    // Boxed, because most acquisitions do not wait here.
+    // Boxed to keep the future small, since most acquires never wait here.
     let waited = Box::pin(wait_in_line(core, admitted, options, wait)).await;
     waited
         .map(Some)
@@ -45,7 +45,7 @@ async fn wait_in_line(
         let budget = wait.retry_budget(options.outage_limit, silent_since);
         let deadline = Instant::now() + budget.bound(Duration::MAX);
         let is_admitted = timeout_past_pauses(deadline, &mut admitted).await.is_some();
-        // While releases get replies, the line is long but there is no outage.
+        // As long as releases are getting replies, this is a long queue rather than an outage.
         let reply = core.last_release_reply().filter(|at| *at > silent_since);
         silent_since = reply.unwrap_or(silent_since);
         if is_admitted {

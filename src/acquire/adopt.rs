@@ -1,4 +1,4 @@
-//! Adopts a lease that another process gave away: puts a claim of ours in the place of its value.
+//! Adopts a lease that another process gave away, by replacing its value with one of our own.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::types::key::Key;
 use crate::types::options::CheckedOptions;
 use crate::watchdog::{HeldLock, LockerCore};
 
-/// Takes the lock over from the value `from`, if that still has it.
+/// Takes over the lock from the value `from`, provided that this value still holds it.
 pub(crate) async fn adopt(
     core: &Arc<LockerCore>,
     key: &Arc<Key>,
@@ -56,8 +56,8 @@ impl Contender<'_> {
         }
     }
 
-    /// Sends one request. After a fault its outcome is unknown; the next request finds out, because it has
-    /// the same value.
+    /// Sends a single request. If it fails, the outcome is unknown, but a retry will discover it
+    /// because it uses the same value.
     async fn adopt_once(&mut self, from: &str) -> Result<Adoption, Fault> {
         let timeout = self.connect().await?;
         self.core.backend.adopt(&self.claim, from, timeout).await

@@ -1,13 +1,14 @@
-//! Acquires a lock: from the first attempt until it is held.
+//! Acquires a lock, from the first attempt until the lock is held.
 //!
-//! 1. A caller waits while too many releases of its locker are queued (`admission.rs`).
-//! 2. It waits for its *turn*: of the tasks of one process that want a mutex, only one asks Redis at a time
-//!    (`wait_in_process.rs`).
-//! 3. It *contends*: it makes one attempt, and if that is refused, it waits in the queue in Redis
-//!    (`wait_in_redis.rs`). If the wait times out after a split vote on a quorum, it makes one more attempt.
+//! 1. The caller waits if its locker has too many releases queued (`admission.rs`).
+//! 2. It waits for its *turn*. When several tasks in one process want the same mutex, only one of
+//!    them talks to Redis at a time (`wait_in_process.rs`).
+//! 3. It *contends* for the lock. It makes one attempt, and if the lock is taken, it joins the
+//!    queue in Redis (`wait_in_redis.rs`). If the wait times out after a split vote on a quorum, it
+//!    makes one final attempt.
 //!
-//! If a call fails or is cancelled, its turn goes to the next task, and a request whose outcome is unknown is
-//! undone in the background (P10).
+//! If a call fails or is cancelled, its turn passes to the next task, and any request whose outcome
+//! is unknown is undone in the background (P10).
 
 mod admission;
 pub(crate) mod adopt;
@@ -45,11 +46,11 @@ pub(crate) use crate::acquire::adopt::adopt;
 pub(crate) use crate::acquire::multi_key::acquire_all;
 
 const TOO_LATE: &str = "the answer took longer than the lease lasts";
-/// How long a quorum may take to reply to the attempt that follows a split vote, after the caller's time
-/// limit has expired.
+/// The timeout for the final attempt after a split vote, which is made when the caller's own time
+/// limit has already expired.
 const FINAL_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Acquires a lock; `None` if others held it for the whole wait.
+/// Acquires a lock. Returns `None` if it was held by others for the whole wait.
 pub(crate) async fn acquire(
     core: &Arc<LockerCore>,
     key: &Arc<Key>,
@@ -57,7 +58,7 @@ pub(crate) async fn acquire(
     wait: Wait,
 ) -> Result<Option<HeldLock>, Error> {
     let silent_since = wait_for_admission(core, key, options, wait).await?;
-    // If a guard of this key was just dropped, its release goes out right before our request.
+    // If a guard for this key was just dropped, pipeline its release ahead of our request.
     let mut ahead = ReleaseAhead::take(core, slice::from_ref(key), options);
     let outcome = {
         let round = pin!(take_turn_and_contend(
@@ -73,21 +74,21 @@ pub(crate) async fn acquire(
         Outcome::Held(lock) => Ok(Some(lock)),
         Outcome::Taken => Ok(None),
         Outcome::TakenWhileReleasing(releases) => {
-            // Boxed, because most acquisitions end before this.
+            // Boxed to keep the future small, since most acquires never get here.
             Box::pin(try_again_after(ahead, releases, core, key, options, wait)).await
         }
     }
 }
 
-/// How one round of an acquisition has ended.
+/// The result of one round of an acquire.
 enum Outcome {
     Held(HeldLock),
     Taken,
-    /// The holder may have been a guard of this process whose release had not arrived yet.
+    /// The lock was taken, but possibly by a guard in this process whose release was still pending.
     TakenWhileReleasing(ReleasesUnderWay),
 }
 
-/// One round: waits behind the other tasks of this process, and then asks Redis for the lock.
+/// Runs one round: waits behind the other tasks in this process, then asks Redis for the lock.
 async fn take_turn_and_contend(
     core: &Arc<LockerCore>,
     key: &Arc<Key>,
@@ -111,8 +112,8 @@ async fn take_turn_and_contend(
     })
 }
 
-/// Waits for releases of this process, and then makes one more round. So a caller is not told that a lock is
-/// taken by a guard that it has dropped (P13).
+/// Waits for this process's pending releases, then runs one more round. This keeps a caller from
+/// being told that the lock is taken by a guard that it has already dropped (P13).
 async fn try_again_after(
     mut ahead: ReleaseAhead,
     releases: ReleasesUnderWay,
@@ -132,8 +133,8 @@ async fn try_again_after(
     }
 }
 
-/// Runs the future of one or several contenders, and records each poll (K6). Fails when the locker is
-/// closed.
+/// Runs the future of one or more contenders and records each poll, so that the table can detect a
+/// future that is no longer being polled (K6). Fails if the locker is closed.
 fn with_polls_recorded<T>(
     waiters: &[Arc<LocalUser>],
     mut contend: Pin<&mut impl Future<Output = Result<T, Error>>>,
@@ -150,30 +151,31 @@ fn with_polls_recorded<T>(
     })
 }
 
-/// A user of a key that asks Redis for the lock. If it is dropped without the lock, its requests
+/// A task that is asking Redis for a lock. If it is dropped before it gets the lock, its requests
 /// are undone (P10).
 struct Contender<'a> {
     core: &'a Arc<LockerCore>,
     claim: Arc<Claim>,
-    /// The claim has, or may have, a place in the queue in Redis.
+    /// Whether the claim is, or may be, in the queue in Redis.
     is_queued: bool,
-    /// The claim may have its key, although the last reply did not say so.
+    /// Whether the claim may have set the key, even though the last reply did not say so.
     may_have_key: bool,
-    /// A claim that has since been replaced [had a split vote](Self::had_split_vote).
+    /// Whether a claim that has since been replaced [had a split vote](Self::had_split_vote).
     had_earlier_split_vote: bool,
-    /// Since when too few replicas confirm the grant, if the store has not replied otherwise since.
+    /// When the store first reported that too few replicas confirmed the grant. Cleared by any
+    /// other reply.
     unconfirmed_since: Option<Instant>,
     wait: Wait,
     retry_budget: RetryBudget,
-    /// Closing the locker waits while this is set: Redis may grant the claim, and only
-    /// this call can send a release behind its request.
+    /// While this is set, closing the locker waits. Redis may still grant the claim, and only this
+    /// call can send a release that is guaranteed to run after its request.
     attempting: Option<WaitGuard>,
-    /// Dropped last, so that the clean-up begins before the turn ends.
+    /// Dropped last, so that cleanup starts before the turn passes to the next task.
     local: LocalWaiter<'a>,
 }
 
 impl<'a> Contender<'a> {
-    /// Creates a contender. As far as is known, the store has not replied since `since`.
+    /// Creates a contender. `since` is the time since which the store is not known to have replied.
     fn new(local: LocalWaiter<'a>, since: Instant, wait: Wait) -> Self {
         let core = local.core;
         let options = &local.waiter.options;
@@ -194,9 +196,10 @@ impl<'a> Contender<'a> {
         }
     }
 
-    /// Makes attempts until the server replies. If others have the lock, waits in the queue in Redis.
+    /// Tries to acquire the lock, retrying until the server replies. If the lock is taken, waits in
+    /// the queue in Redis.
     async fn contend(&mut self) -> Result<Option<HeldLock>, Error> {
-        // An attempt at a key that was contended a moment ago would probably be refused.
+        // Skip the first attempt if the key was recently contended, because it would probably fail.
         if self.is_last_attempt() || !self.core.table.was_contended(self.state()) {
             if let Some(lock) = self.attempt_with_retries().await? {
                 return Ok(Some(lock));
@@ -205,14 +208,14 @@ impl<'a> Contender<'a> {
                 return self.give_up().await;
             }
         }
-        // Boxed, because most acquisitions end before this.
+        // Boxed to keep the future small, since most acquires never get here.
         match Box::pin(self.wait_in_queue()).await? {
             Some(lock) => Ok(Some(lock)),
             None => self.give_up().await,
         }
     }
 
-    /// Makes attempts until the server replies. Returns `None` if others have the lock.
+    /// Tries to acquire the lock, retrying until the server replies. Returns `None` if it is taken.
     async fn attempt_with_retries(&mut self) -> Result<Option<HeldLock>, Error> {
         loop {
             match self.attempt().await {
@@ -229,8 +232,9 @@ impl<'a> Contender<'a> {
         Ok(None)
     }
 
-    /// Ends a call whose wait has expired. After a split vote, the lock may be free and the other
-    /// contenders may be giving up too, so this makes a final attempt that one of them wins (P13).
+    /// Finishes a call whose wait has timed out. After a split vote, the lock may be free while the
+    /// other contenders are giving up too, so each makes a final attempt that one of them wins
+    /// (P13).
     async fn give_up(&mut self) -> Result<Option<HeldLock>, Error> {
         if !self.had_split_vote() {
             return Ok(None);
@@ -242,12 +246,13 @@ impl<'a> Contender<'a> {
         Box::pin(self.attempt_with_retries()).await
     }
 
-    /// Whether a quorum has refused one of this call's claims although the lock may have been free.
+    /// Returns whether a quorum refused one of this call's claims while the lock may have been
+    /// free.
     fn had_split_vote(&self) -> bool {
         self.had_earlier_split_vote || self.core.backend.had_split_vote(&self.claim)
     }
 
-    /// Whether the caller's wait is over, so that the call ends if others hold the lock.
+    /// Returns whether the caller's wait has expired, so that the call ends if the lock is taken.
     fn is_last_attempt(&self) -> bool {
         self.wait.is_over()
     }
@@ -260,25 +265,25 @@ impl<'a> Contender<'a> {
         &self.local.waiter
     }
 
-    /// Subscribes to grants to the claim and to changes of the key.
+    /// Subscribes to grants for the claim and to changes to the key.
     fn listen(&self) {
         self.core.table.queue(self.waiter(), &self.claim);
     }
 
-    /// Replaces a claim that was not granted, if the backend cannot use it again.
+    /// Replaces a claim that was not granted if the backend cannot reuse it.
     fn replace_claim_if_spent(&mut self) {
         if self.core.backend.is_spent(&self.claim) {
             self.replace_claim();
         }
     }
 
-    /// Releases a claim that was granted, and continues with another.
+    /// Releases a claim that was granted, and continues with a new one.
     fn discard_grant(&mut self) {
         self.may_have_key = true;
         self.replace_claim();
     }
 
-    /// Undoes the requests of the claim, in the background.
+    /// Undoes the claim's requests in the background.
     fn clean_up(&self) {
         if self.is_queued || self.may_have_key {
             self.core.undo_acquire(&self.claim);
@@ -287,7 +292,7 @@ impl<'a> Contender<'a> {
         }
     }
 
-    /// Undoes the requests of the claim, and continues with a new claim.
+    /// Undoes the claim's requests, and continues with a new claim.
     fn replace_claim(&mut self) {
         self.had_earlier_split_vote = self.had_split_vote();
         self.clean_up();
@@ -300,7 +305,8 @@ impl<'a> Contender<'a> {
         }
     }
 
-    /// Makes one attempt; `None` if others have the lock. After a fault, the attempt is in doubt.
+    /// Makes a single attempt, and returns `None` if the lock is taken. If this fails, the request
+    /// may or may not have run.
     async fn attempt(&mut self) -> Result<Option<GrantedClaim>, Fault> {
         let timeout = self.connect().await?;
         let fences = Fences::floor(self.fences_wanted());
@@ -315,7 +321,8 @@ impl<'a> Contender<'a> {
         }
     }
 
-    /// Sends a request. That of a campaign waits until the watchdog has room for it (D4).
+    /// Sends a request. A campaign's requests are throttled so that they cannot overload the
+    /// watchdog (D4).
     fn send<'r, T: Send + 'r>(
         &'r self,
         request: impl FnOnce() -> BackendFuture<'r, T> + Send + 'r,
@@ -326,9 +333,11 @@ impl<'a> Contender<'a> {
         }
     }
 
-    /// Makes the checks of `Locker::connect` before the first request, so that they fail before
-    /// anything is granted (P10), and waits for replicas that were missing. Returns how long the request
-    /// may take.
+    /// Prepares to send a request, and returns its timeout.
+    ///
+    /// Before the first request, this runs the checks of `Locker::connect`, so that they fail
+    /// before anything is granted (P10). If too few replicas confirmed earlier, it also waits for
+    /// them.
     async fn connect(&mut self) -> Result<Duration, Fault> {
         let limit = self.core.settings.command_timeout;
         let timeout = self.retry_budget.begin_request(limit);
@@ -341,8 +350,8 @@ impl<'a> Contender<'a> {
         Ok(timeout)
     }
 
-    /// How many fencing tokens to reserve: enough for a handover window, if others of this process
-    /// wait.
+    /// Returns how many fencing tokens to reserve. If other tasks in this process are waiting, this
+    /// is enough for a whole handover window.
     fn fences_wanted(&self) -> u64 {
         let options = &self.waiter().options;
         if options.hands_over() && self.state().has_waiters() {
@@ -353,21 +362,21 @@ impl<'a> Contender<'a> {
         }
     }
 
-    /// Waits before the next request to a server that did not reply, or gives up.
+    /// Sleeps until a failed request should be retried, or fails if it is time to give up.
     async fn pause_after(&mut self, fault: Fault) -> Result<(), Error> {
         let next = self.next_try(fault)?;
         sleep_until(next).await;
         Ok(())
     }
 
-    /// When to retry a server that did not reply, unless it is time to give up.
+    /// Returns when to retry a failed request, or an error if it is time to give up.
     fn next_try(&mut self, fault: Fault) -> Result<Instant, Error> {
         self.on_fault(&fault);
         self.wait
             .next_try(&mut self.retry_budget, fault, self.claim.key.name())
     }
 
-    /// Records a failed request, and tells the waiters behind this contender of an outage (K5).
+    /// Records a failed request, and reports the outage to the tasks waiting behind this one (K5).
     fn on_fault(&mut self, fault: &Fault) {
         self.replace_claim_if_spent();
         if !fault.permanent {
@@ -383,8 +392,8 @@ impl<'a> Contender<'a> {
         self.core.table.on_reply(self.waiter());
     }
 
-    /// Checks that a granted lease is not over yet. If it is, the claim is undone, and the next attempt
-    /// uses another.
+    /// Checks that a granted lease has not already expired. If it has, the claim is undone and the
+    /// next attempt uses a new one.
     fn check_grant(&mut self, fences: Fences, deadline: Moment) -> Result<GrantedClaim, Fault> {
         if let Some(granted) = self.granted(fences, deadline) {
             return Ok(granted);
@@ -393,7 +402,7 @@ impl<'a> Contender<'a> {
         Err(Fault::no_reply(&self.core.backend.server(), TOO_LATE))
     }
 
-    /// What the claim was granted; `None` if the lease is already over.
+    /// Returns what the claim was granted, or `None` if the lease has already expired.
     fn granted(&self, fences: Fences, deadline: Moment) -> Option<GrantedClaim> {
         let is_in_time = self.core.clock.now() < deadline;
         is_in_time.then(|| GrantedClaim {
@@ -403,7 +412,8 @@ impl<'a> Contender<'a> {
         })
     }
 
-    /// Holds the lock. If the locker was closed meanwhile, releases the lock and fails.
+    /// Turns a grant into a held lock. If the locker was closed in the meantime, releases the lock
+    /// and returns an error.
     async fn hold(&mut self, granted: GrantedClaim) -> Result<HeldLock, Error> {
         let lock = self.local.hold(granted);
         if !is_closed(&lock) {
@@ -417,17 +427,17 @@ impl<'a> Contender<'a> {
 
 impl Drop for Contender<'_> {
     fn drop(&mut self) {
-        // Also after a refusal: an earlier request may be in doubt on another connection. The backend
-        // keeps track of such requests.
+        // Clean up even if the last attempt was refused, because an earlier request may still run
+        // on another connection. The backend keeps track of such requests.
         if !self.local.has_lock {
             self.clean_up();
         }
     }
 }
 
-/// Releases claims that were granted while the locker was being closed, and returns the error for
-/// the caller. Releases them both in the background and here, because this call may be cancelled,
-/// and the watchdog may have ended (P10).
+/// Releases claims that were granted while the locker was closing, and returns the error for the
+/// caller. The claims are released both here and in the background, because this call may be
+/// cancelled and the watchdog may already have stopped (P10).
 async fn release_after_close(core: &Arc<LockerCore>, claims: &[Arc<Claim>]) -> Error {
     for claim in claims {
         core.queue_leave(Arc::clone(claim));
@@ -437,7 +447,7 @@ async fn release_after_close(core: &Arc<LockerCore>, claims: &[Arc<Claim>]) -> E
     Error::closed(claims[0].key.name())
 }
 
-/// Whether the locker has ended, and the lease with it.
+/// Returns whether the lease was lost because the locker was closed.
 fn is_closed(lock: &HeldLock) -> bool {
     matches!(lock.lease().lost_reason(), Some(LostReason::Closed))
 }

@@ -1,18 +1,19 @@
 //! Acquires several keys as one lock.
 //!
-//! They are acquired one after the other in the order of their names, each through its own queue. Those
-//! that are held are renewed while the acquisition waits for the next one. As every acquisition has the
-//! same order, no two can wait for each other.
+//! The keys are acquired one at a time in order of name, each through its own queue. Keys that have
+//! already been acquired are renewed while we wait for the next one. Because every caller uses the
+//! same order, two callers cannot deadlock.
 //!
-//! Successive keys that fit into one request, and that nobody else in this process uses, are requested
-//! together. Redis grants those up to the first that is not free. An acquisition that does not wait gets
-//! all keys or none.
+//! Consecutive keys are requested together if they fit into one request and no other task in this
+//! process is using them. Redis grants them in order until it reaches one that is taken. A call
+//! that does not wait gets either all of the keys or none.
 //!
-//! When the caller's time limit is over, the acquisition waits for no key any more, and needs no order. So
-//! it sends the remaining requests at the same time.
+//! Once the caller's time limit has expired, it no longer waits for any key, so the order does not
+//! matter and the remaining requests are sent concurrently.
 //!
-//! The caller holds none of the keys until all are there: then they are held by one lease
-//! ([`LockTable::join`](crate::table::LockTable::join)). If one was lost by then, the acquisition starts again.
+//! The caller only gets the lock when all of the keys have been acquired, at which point they are
+//! combined into a single lease ([`LockTable::join`](crate::table::LockTable::join)). If a key is
+//! lost before then, the acquire starts over.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -35,15 +36,15 @@ use crate::types::options::CheckedOptions;
 use crate::types::timing::{GROUP_KEEP_ALIVE_EVERY, MAX_GROUP_UNPOLLED_TIME};
 use crate::watchdog::{HeldKeys, LockerCore, ReleaseAhead};
 
-/// How many requests are sent at the same time when the time limit is over. Each has little time, so
-/// it must not wait behind thousands of others.
+/// The maximum number of concurrent requests after the time limit has expired. These requests have
+/// a short timeout, so they must not be queued behind thousands of others.
 const MAX_PARALLEL_REQUESTS: usize = 64;
-/// How long the store may take to reply to a request that is sent with others after the time limit.
-/// A single last request gets less.
+/// The timeout for the concurrent requests that are sent after the time limit has expired. A single
+/// final request gets a shorter one.
 const PARALLEL_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Acquires several distinct keys, which are in order; `None` if one of them was held by others for
-/// the whole wait.
+/// Acquires several keys, which must be distinct and sorted. Returns `None` if one of them was held
+/// by others for the whole wait.
 pub(crate) async fn acquire_all(
     core: &Arc<LockerCore>,
     keys: &[Arc<Key>],
@@ -75,8 +76,8 @@ pub(crate) async fn acquire_all(
             Err(Setback::Taken) => return Ok(None),
             Err(Setback::Failed(error)) => return Err(error),
             Err(Setback::Lost { has_reply }) => {
-                // Keys that are held are renewed. So if the attempt took longer than a TTL, the server
-                // replied in the meantime.
+                // Held keys are renewed, so an attempt that lasted longer than a TTL must have had
+                // replies from the server.
                 if has_reply || began.elapsed() > options.ttl {
                     budget.reset();
                 }
@@ -90,8 +91,8 @@ pub(crate) async fn acquire_all(
     }
 }
 
-/// Returns the options for each single key: it is renewed while the acquisition waits for the next one,
-/// and never handed over. The other options apply to the lease of all keys.
+/// Returns the options for the individual keys. Each key is renewed while we wait for the next one,
+/// and is never handed over. The remaining options apply to the combined lease.
 fn single_key_options(options: &CheckedOptions) -> CheckedOptions {
     CheckedOptions {
         renew_every: options.renew_every.or(Some(options.ttl / 3)),
@@ -102,8 +103,8 @@ fn single_key_options(options: &CheckedOptions) -> CheckedOptions {
     }
 }
 
-/// Lets the watchdog renew the keys of a group for as long as this future is polled (P9). Ends when one
-/// of them is lost.
+/// Lets the watchdog renew a group's keys for as long as this future is being polled (P9).
+/// Completes when one of the keys is lost.
 async fn keep_alive_until_lost(core: &LockerCore, group: &Group) -> Setback {
     loop {
         group.renew_until(core.clock.now() + MAX_GROUP_UNPOLLED_TIME);
@@ -113,13 +114,13 @@ async fn keep_alive_until_lost(core: &LockerCore, group: &Group) -> Setback {
     }
 }
 
-/// Why an attempt did not get all keys.
+/// The reason why an attempt did not get all of the keys.
 enum Setback {
-    /// Others held one of the keys for the whole wait.
+    /// One of the keys was held by others for the whole wait.
     Taken,
     /// A key was lost before the last one was acquired.
     Lost {
-        /// A reply of the store reported the loss.
+        /// Whether the loss was reported by a reply from the store.
         has_reply: bool,
     },
     Failed(Error),
@@ -131,27 +132,29 @@ impl From<Error> for Setback {
     }
 }
 
-/// One attempt at all keys. If it is dropped before it has all of them, it releases those that it has.
+/// A single attempt to acquire all of the keys. If it is dropped partway through, it releases the
+/// keys that it has acquired so far.
 struct GroupAcquisition<'a> {
     core: &'a Arc<LockerCore>,
     keys: &'a [Arc<Key>],
     options: &'a CheckedOptions,
     key_options: &'a CheckedOptions,
     wait: Wait,
-    /// Since when the caller has waited for the store before this attempt, without a reply.
+    /// When the caller started waiting for a reply from the store, if that was before this attempt.
     silent_since: Option<Instant>,
     group: &'a Arc<Group>,
     held: HeldKeys,
-    /// The keys took more than one request, or a wait, so less than the TTL may be left of a lease.
+    /// Whether acquiring the keys involved waiting or more than one request, in which case some
+    /// leases may have less than a full TTL left.
     may_have_short_leases: bool,
 }
 
 impl<'a> GroupAcquisition<'a> {
-    /// Makes the attempt, and gives it up if one of the keys is lost meanwhile.
+    /// Runs the attempt, and abandons it if one of the keys is lost along the way.
     async fn run_until_lost(self) -> Result<HeldKeys, Setback> {
         let lost = pin!(keep_alive_until_lost(self.core, self.group));
-        // Not `tokio::select!`, which polls nothing if the task has used up its budget: the first poll
-        // takes the caller's place in the queue (P11).
+        // `tokio::select!` polls nothing once the task has used up its coop budget. We cannot use
+        // it here, because the first poll is what takes the caller's place in the queue (P11).
         match select(lost, pin!(self.run())).await {
             Either::Left((lost, _)) => Err(lost),
             Either::Right((outcome, _)) => outcome,
@@ -159,8 +162,8 @@ impl<'a> GroupAcquisition<'a> {
     }
 
     async fn run(mut self) -> Result<HeldKeys, Setback> {
-        // The first key is always requested before the others: of two last attempts at the same keys,
-        // one then gets all of them.
+        // Always request the first key before the others. If two callers make their final attempt
+        // at the same keys, this ensures that one of them gets them all.
         self.acquire_next().await?;
         while !self.missing().is_empty() {
             self.may_have_short_leases = true;
@@ -173,17 +176,17 @@ impl<'a> GroupAcquisition<'a> {
         self.join().await
     }
 
-    /// Whether the caller has set a time limit, and that is over.
+    /// Returns whether the caller set a time limit and it has expired.
     fn is_past_limit(&self) -> bool {
         self.wait.end().is_some() && self.wait.is_over()
     }
 
-    /// The keys that are not held yet.
+    /// Returns the keys that have not been acquired yet.
     fn missing(&self) -> &'a [Arc<Key>] {
         &self.keys[self.held.leases.len()..]
     }
 
-    /// Acquires the first missing key, and the keys that can be requested with it.
+    /// Acquires the first missing key, along with any keys that can share its request.
     async fn acquire_next(&mut self) -> Result<(), Setback> {
         let first = self.wait_for_turn(&self.missing()[0]).await?;
         let users = self.with_following(first).await?;
@@ -197,7 +200,7 @@ impl<'a> GroupAcquisition<'a> {
         Ok(())
     }
 
-    /// Makes a last attempt at the next missing keys, with many requests at the same time.
+    /// Makes a final attempt at the next missing keys, using many concurrent requests.
     async fn acquire_missing_in_parallel(&mut self) -> Result<(), Setback> {
         let backend = &self.core.backend;
         let runs = self
@@ -243,12 +246,12 @@ impl<'a> GroupAcquisition<'a> {
         }
     }
 
-    /// Gets a turn for each of the following keys that fit into one request with the first, up to one
-    /// that somebody else in this process uses.
+    /// Gets a turn for each of the following keys that can share a request with the first. Stops at
+    /// the first key that another task in this process is using.
     async fn with_following(&self, first: Contender<'a>) -> Result<Vec<Contender<'a>>, Setback> {
         let may_wait = !self.wait.is_over();
         if may_wait && self.core.table.was_contended(first.state()) {
-            // A request for several would probably be refused.
+            // A request for several keys would probably be refused.
             return Ok(vec![first]);
         }
         let backend = &self.core.backend;
@@ -267,8 +270,8 @@ impl<'a> GroupAcquisition<'a> {
                     users.push(Contender::new(local, Instant::now(), self.wait));
                 }
                 Arrival::Behind(waiter) => {
-                    // The key is being released. This user leaves, and enters again when the key is
-                    // the first that is missing.
+                    // The key is being released. Leave its queue for now, and enter it again when
+                    // this is the first missing key.
                     drop(LocalWaiter::new(self.core, waiter));
                     break;
                 }
@@ -279,8 +282,8 @@ impl<'a> GroupAcquisition<'a> {
         Ok(users)
     }
 
-    /// Requests several keys at once. Returns the user that has to contend for its key alone: the
-    /// first whose key was not granted, or the only one.
+    /// Requests several keys in one call. Returns the contender that must now acquire its key
+    /// individually: either the first one whose key was not granted, or the only one.
     async fn request_together(
         &mut self,
         mut users: Vec<Contender<'a>>,
@@ -298,7 +301,7 @@ impl<'a> GroupAcquisition<'a> {
         let taken =
             with_polls_recorded(&waiters, pin!(request_with_retries(&mut users, if_taken))).await;
         let taken = match taken {
-            // The refusal has shown that no single request can take all of them.
+            // The error revealed that these keys cannot share a request.
             Err(_) if !self.fit_one_request(&users) => {
                 let mut first = users.swap_remove(0);
                 first.retry_budget.reset();
@@ -332,7 +335,7 @@ impl<'a> GroupAcquisition<'a> {
         Ok(Some(first))
     }
 
-    /// Whether one request can take all of these keys, as far as is known by now.
+    /// Returns whether all of these keys can share a request, as far as we currently know.
     fn fit_one_request(&self, users: &[Contender<'_>]) -> bool {
         let backend = &self.core.backend;
         let first = &users[0].state().key;
@@ -341,8 +344,7 @@ impl<'a> GroupAcquisition<'a> {
             .all(|user| backend.can_acquire_together(first, &user.state().key))
     }
 
-    /// Replaces the leases of all keys, once they are acquired, by one lease with one fencing
-    /// token.
+    /// Combines the leases of all the acquired keys into one lease with a single fencing token.
     async fn join(self) -> Result<HeldKeys, Setback> {
         let core = self.core;
         let leases = self.held.leases.iter();
@@ -354,8 +356,8 @@ impl<'a> GroupAcquisition<'a> {
             return Err(Setback::Lost { has_reply: true });
         }
         if self.may_have_short_leases && self.options.renew_every.is_none() {
-            // Without the watchdog, nothing else would extend the lease to its full TTL. Retries could
-            // outlast the caller's wait.
+            // Automatic renewal is off, so nothing else would extend the lease to its full TTL. Try
+            // only once, because retries could run past the caller's time limit.
             let timeout = core.holder_timeout(&self.held.leases[0]);
             let _ = core.renew_once(&self.held.leases, timeout).await;
         }
@@ -366,8 +368,8 @@ impl<'a> GroupAcquisition<'a> {
         }
     }
 
-    /// Raises the counters of these keys to the common fencing token (P8). Returns whether all of
-    /// the keys are still ours.
+    /// Raises the counters of these keys to the common fencing token (P8). Returns whether we still
+    /// hold all of the keys.
     async fn raise(&self, lagging: &[Arc<Claim>], fence: u64) -> Result<bool, Error> {
         let core = self.core;
         let key = lagging[0].key.name();
@@ -388,7 +390,7 @@ impl<'a> GroupAcquisition<'a> {
     }
 }
 
-/// Waits for all replies, and returns the first that is not a success.
+/// Waits for all of the replies, and returns the first unsuccessful one, if any.
 async fn are_all_raised(mut replies: Replies<'_, bool>) -> Result<bool, Fault> {
     let mut outcome = Ok(true);
     while let Some((_, reply)) = replies.next().await {
@@ -399,7 +401,7 @@ async fn are_all_raised(mut replies: Replies<'_, bool>) -> Result<bool, Fault> {
     outcome
 }
 
-/// Requests the keys of several users at once, and retries until there is a reply.
+/// Requests the keys of several contenders in one call, retrying until the store replies.
 async fn request_with_retries(
     users: &mut [Contender<'_>],
     if_taken: IfTaken,
@@ -417,12 +419,14 @@ async fn request_with_retries(
             }
             Err(fault) => fault,
         };
-        // Only the first user has timed the request, and knows whether the task was paused meanwhile.
+        // Only the first contender timed the request, so only its budget accounts for any pause of
+        // this task.
         let budget = users[0].retry_budget.clone();
         for user in &mut users[1..] {
             user.retry_budget = budget.clone();
         }
-        // Before giving up, because others of the process can wait behind each user (K5).
+        // Do this before giving up, because other tasks may be waiting behind any of these
+        // contenders and need to learn about the outage (K5).
         for user in &mut *users {
             user.release_if_unconfirmed(&fault);
             user.on_fault(&fault);
@@ -435,7 +439,7 @@ async fn request_with_retries(
     }
 }
 
-/// Sends one request for the keys of several users.
+/// Sends a single request for the keys of several contenders.
 async fn request_once(users: &mut [Contender<'_>], if_taken: IfTaken) -> Result<Taken, Fault> {
     let timeout = users[0].connect().await?;
     let backend = &users[0].core.backend;
@@ -443,7 +447,7 @@ async fn request_once(users: &mut [Contender<'_>], if_taken: IfTaken) -> Result<
     let floor = Fences::floor(1).first;
     let taken = backend.acquire_all(&claims, floor, if_taken, timeout).await;
     if taken.is_err() {
-        // The request may have taken keys that a later request does not.
+        // The failed request may have acquired keys that a retry will not acquire.
         users.iter_mut().for_each(|user| user.may_have_key = true);
     }
     taken

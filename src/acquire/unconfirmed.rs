@@ -1,9 +1,10 @@
-//! Releases a grant that too few replicas confirm (P14).
+//! Releases a grant that too few replicas have confirmed (P14).
 //!
-//! Each repeated request extends the key. So a contender that lacks replicas would keep the lock from others
-//! for as long as it tries, without ever holding it. It may do so for a waiter TTL, as a dead waiter does
-//! (G4), so that a short shortfall does not cost it its turn. Then it releases the key, and asks for the
-//! lock again only when the replicas confirm.
+//! Every retry extends the key, so a contender whose grant is never confirmed would block other
+//! clients for as long as it keeps trying, without ever holding the lock. It is allowed to do so
+//! for one waiter TTL, which is as long as a dead waiter can block them (G4), so that a brief
+//! replication problem does not cost it its turn. After that it releases the key, and does not ask
+//! for the lock again until the replicas are confirming writes.
 
 use std::time::Duration;
 
@@ -13,7 +14,8 @@ use crate::acquire::Contender;
 use crate::error::Fault;
 
 impl Contender<'_> {
-    /// Releases the key if the fault is a lack of replicas, and that has lasted too long.
+    /// Releases the key if too few replicas confirmed the request and this has gone on for too
+    /// long.
     pub(super) fn release_if_unconfirmed(&mut self, fault: &Fault) {
         if !fault.is_unconfirmed() {
             return;
@@ -27,12 +29,14 @@ impl Contender<'_> {
         }
     }
 
-    /// Whether the key was released, and no request may take it before the replicas confirm.
+    /// Returns whether the key was released and must not be requested again until the replicas
+    /// confirm.
     pub(super) fn must_wait_for_replicas(&self) -> bool {
         !self.may_have_key && self.is_unconfirmed_for_long()
     }
 
-    /// Fails while the replicas do not confirm. After a success, the next request may take the key.
+    /// Fails if the replicas are still not confirming. Once this succeeds, the next request may
+    /// acquire the key.
     pub(super) async fn wait_for_replicas(&mut self, timeout: Duration) -> Result<(), Fault> {
         let backend = &self.core.backend;
         self.send(|| backend.wait_for_replicas(&self.claim, timeout))

@@ -1,4 +1,5 @@
-//! `Wait`: how long an acquisition waits while others hold the lock, and what that means for its retries.
+//! Defines `Wait`, which controls how long an acquire waits for a held lock, and how long it
+//! retries.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,19 +14,21 @@ use crate::watchdog::report_outage;
 /// How long to wait while others hold the lock.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Wait {
-    /// Makes one attempt. Reports "taken" at once if another call of this process asks for the lock.
+    /// Makes one attempt. Immediately reports the lock as taken if another call in this process is
+    /// already asking for it.
     TryOnce,
-    /// Makes one attempt. Reports "taken" only after the store has shown that it is up (P13).
+    /// Makes one attempt. Only reports the lock as taken if the store is known to be up (P13).
     TryOnceChecked,
     Until(Instant),
     Unbounded,
-    /// Unbounded, on the watchdog's thread, where the requests are paced (D4).
+    /// Like `Unbounded`, but runs on the watchdog's thread, where requests are throttled (D4).
     Campaign,
 }
 
 impl Wait {
-    /// When to stop waiting, for a holder and for a server that does not reply. An attempt that does not
-    /// wait for a holder still waits for the server, until `outage_limit` is reached.
+    /// Returns the deadline for waiting, whether for a holder or for an unresponsive server. A call
+    /// that does not wait for a holder has no deadline, and waits for the server until
+    /// `outage_limit` is reached.
     pub(super) fn end(self) -> Option<Instant> {
         match self {
             Self::Until(end) => Some(end),
@@ -33,7 +36,7 @@ impl Wait {
         }
     }
 
-    /// Whether the next attempt is the last one, if others hold the lock.
+    /// Returns whether the call should give up if the next attempt finds the lock taken.
     pub(super) fn is_over(self) -> bool {
         match self {
             Self::TryOnce | Self::TryOnceChecked => true,
@@ -42,7 +45,7 @@ impl Wait {
         }
     }
 
-    /// The retries of an acquisition whose store has not replied since `silent_since`.
+    /// Returns the retry budget for an acquire whose store has not replied since `silent_since`.
     pub(super) fn retry_budget(self, outage_limit: Duration, silent_since: Instant) -> RetryBudget {
         RetryBudget::for_acquire(outage_limit, silent_since).ending_by(self.end())
     }
@@ -54,7 +57,7 @@ impl Wait {
         fault: Fault,
         key: &Arc<str>,
     ) -> Result<Instant, Error> {
-        // A call that does not wait for a holder does not wait for the end of a restart grace either.
+        // A call that does not wait for a holder does not wait out `restart_grace` either.
         let is_refused_for_now = InGrace::of(&fault).is_some() && self.is_over();
         let Some(retry_at) = budget.next_try(&fault).filter(|_| !is_refused_for_now) else {
             return Err(fault.into_error(Some(key)));

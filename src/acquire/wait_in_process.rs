@@ -1,4 +1,4 @@
-//! Waits behind other users of the same key in this process.
+//! Waits behind other tasks in this process that are using the same key.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -19,8 +19,9 @@ use crate::types::key::Key;
 use crate::types::options::CheckedOptions;
 use crate::watchdog::{HeldLock, LockerCore, report_handed_over};
 
-/// A user of a key in this process, from its arrival until it holds the lock. If it is dropped
-/// earlier, its turn, or a lease that it was called to hold, goes to the next waiter (K3).
+/// A task in this process that wants a key, from its arrival until it holds the lock. If it is
+/// dropped before then, its turn (or the lease that was being handed to it) goes to the next waiter
+/// (K3).
 pub(super) struct LocalWaiter<'a> {
     pub(super) core: &'a Arc<LockerCore>,
     pub(super) waiter: Arc<LocalUser>,
@@ -28,7 +29,7 @@ pub(super) struct LocalWaiter<'a> {
 }
 
 impl<'a> LocalWaiter<'a> {
-    /// Takes charge of a waiter that has just entered the table.
+    /// Takes ownership of a waiter that has just entered the table.
     pub(super) fn new(core: &'a Arc<LockerCore>, waiter: Arc<LocalUser>) -> Self {
         Self {
             core,
@@ -37,23 +38,24 @@ impl<'a> LocalWaiter<'a> {
         }
     }
 
-    /// Waits until the waiter is called; `None` if it has to enter the table again.
+    /// Waits until the table calls this waiter, that is, tells it what to do next. Returns `None`
+    /// if it must enter the table again.
     ///
     /// # Cancel safety
     ///
-    /// If the waiter was called, and is dropped before this returns, the call goes to the next
-    /// waiter.
+    /// If the waiter has been called but is dropped before this method returns, the next waiter is
+    /// called instead.
     async fn called(&self) -> Option<NextStep> {
         poll_fn(|context| self.waiter.poll_called(context)).await
     }
 
-    /// Holds the lock that the store has granted.
+    /// Turns a grant from the store into a held lock.
     pub(super) fn hold(&mut self, granted: GrantedClaim) -> HeldLock {
         let held = self.core.table.grant(&self.waiter, granted);
         self.take(held)
     }
 
-    /// Takes a lease that the store granted, or that a previous holder of this process handed over.
+    /// Takes a lease that was granted by the store or handed over by a holder in this process.
     fn take(&mut self, held: HeldLease) -> HeldLock {
         self.has_lock = true;
         HeldLock::new(self.core, held)
@@ -71,23 +73,24 @@ impl Drop for LocalWaiter<'_> {
     }
 }
 
-/// How the wait in this process ended.
+/// The result of waiting within this process.
 pub(super) enum TurnOutcome<'a> {
-    /// The user contends. As far as is known, the store has not replied since this instant.
+    /// It is this task's turn to ask the store, which is not known to have replied since the given
+    /// time.
     Contend(LocalWaiter<'a>, Instant),
-    /// The user holds the lease that the previous holder released.
+    /// The previous holder handed its lease to this task.
     Hold(HeldLock),
-    /// Others of this process kept their turn for the whole wait.
+    /// Other tasks in this process had the turn for the whole wait.
     Taken,
 }
 
-/// Waits until a user has its turn in this process, or is handed a lease.
+/// Waits until it is the caller's turn in this process, or until it is handed a lease.
 ///
-/// A caller that does not want to wait, or not any longer, still waits for a release of this process
-/// that is under way, as it would for a request: the guard that is being released may have been its
-/// own.
+/// Even a caller that does not want to wait, or whose wait has expired, waits for a pending release
+/// from this process, for as long as it would wait for a request. The guard being released may have
+/// been its own.
 ///
-/// `silent_since`: the caller has already waited for the store since then, without a reply.
+/// `silent_since` is set if the caller has already been waiting for a reply from the store.
 pub(super) async fn wait_for_turn<'a>(
     core: &'a Arc<LockerCore>,
     key: &Arc<Key>,
@@ -99,7 +102,7 @@ pub(super) async fn wait_for_turn<'a>(
         Wait::TryOnce | Wait::TryOnceChecked => Entry::Try,
         Wait::Until(_) | Wait::Unbounded | Wait::Campaign => Entry::Wait,
     };
-    // Releases that begin after the caller's arrival do not delay it.
+    // Only wait for releases that started before the caller arrived.
     let follow = || core.table.follow_dropped_permits(key);
     let earlier_releases = options.kind.is_of_permits().then(follow).flatten();
     let (local, since) = loop {
@@ -108,7 +111,7 @@ pub(super) async fn wait_for_turn<'a>(
                 let since = silent_since.unwrap_or(waiter.arrived);
                 break (LocalWaiter::new(core, waiter), since);
             }
-            // While the store does not reply, it is unknown whether the lock is held (P13).
+            // The store is not replying, so we cannot tell whether the lock is held (P13).
             Arrival::Taken(Some(fault)) => return Err(fault.into_error(Some(key.name()))),
             Arrival::Taken(None) => {
                 if matches!(wait, Wait::TryOnceChecked | Wait::Until(_))
@@ -121,7 +124,7 @@ pub(super) async fn wait_for_turn<'a>(
             Arrival::Behind(waiter) => LocalWaiter::new(core, waiter),
             Arrival::Closed => return Err(Error::closed(key.name())),
         };
-        // From here on, the users ahead find out whether the store replies (K5).
+        // From now on, the tasks ahead of us are responsible for detecting an outage (K5).
         silent_since = None;
         let called = match (entry, wait.end()) {
             (Entry::Wait, None) => Some(local.called().await),
@@ -133,7 +136,7 @@ pub(super) async fn wait_for_turn<'a>(
         };
         let Some(called) = called else {
             if entry == Entry::Wait {
-                // The caller's limit is over: one last attempt follows.
+                // The caller's time limit has expired, so make one final attempt.
                 entry = Entry::Try;
                 continue;
             }
@@ -142,7 +145,8 @@ pub(super) async fn wait_for_turn<'a>(
             return Err(fault.into_error(Some(key.name())));
         };
         let Some(next_step) = called else {
-            // The call went to the next waiter, or the locker was closed. Entering again shows which.
+            // Either the next waiter was called instead or the locker was closed. Enter the table
+            // again to find out which.
             continue;
         };
         match next_step {
@@ -152,8 +156,8 @@ pub(super) async fn wait_for_turn<'a>(
             }
             NextStep::Hold(held) => {
                 let lock = local.take(held);
-                // A lease that ended before this call was polled is released, and the wait begins
-                // again, which fails if the locker was closed.
+                // If the lease ended before this future was polled, release it and start waiting
+                // again. That fails if the locker was closed.
                 if !lock.lease().is_lost() {
                     report_handed_over(&lock, Through::Process);
                     return Ok(TurnOutcome::Hold(lock));
@@ -161,16 +165,17 @@ pub(super) async fn wait_for_turn<'a>(
             }
         }
     };
-    // After the turn, so that the caller keeps its place in the local queue.
+    // Do this after getting the turn, so that the caller keeps its place in the local queue.
     if let Some(released) = earlier_releases {
-        // Boxed, because most acquisitions do not wait here.
+        // Boxed to keep the future small, since most acquires never wait here.
         Box::pin(wait_for_dropped_permits(&local, released, wait)).await?;
     }
     Ok(TurnOutcome::Contend(local, since))
 }
 
-/// Waits for the releases of permits that were dropped before the caller arrived, so that its request does not
-/// overtake them. A timeout is not an error: if the watchdog's connection is stuck, the caller's may still work.
+/// Waits until the permits that were dropped before the caller arrived have been released, so that
+/// its request does not overtake those releases. A timeout is not an error, because the caller's
+/// connection may still work even if the watchdog's is stuck.
 async fn wait_for_dropped_permits(
     local: &LocalWaiter<'_>,
     released: oneshot::Receiver<()>,
@@ -184,8 +189,8 @@ async fn wait_for_dropped_permits(
     with_polls_recorded(slice::from_ref(&local.waiter), released).await
 }
 
-/// Fails unless the store replies to a check. While it does not reply to the other users of this
-/// process, it is unknown whether the lock is taken (P13).
+/// Sends a check to the store, and fails if there is no reply. While the other tasks in this
+/// process are not getting replies, we cannot tell whether the lock is taken (P13).
 async fn ensure_store_replies(
     core: &LockerCore,
     key: &Arc<Key>,
@@ -207,8 +212,8 @@ async fn ensure_store_replies(
         .map_err(|fault| fault.into_error(Some(key.name())))
 }
 
-/// Returns how long a request of a caller may take, and so how long to wait for another one of this
-/// process.
+/// Returns the timeout for one of the caller's requests. This is also how long the caller waits for
+/// another request from this process to finish.
 pub(super) fn request_timeout(core: &LockerCore, options: &CheckedOptions, wait: Wait) -> Duration {
     let budget = wait.retry_budget(options.outage_limit, Instant::now());
     budget.bound(core.settings.command_timeout + core.backend.held_back_for())

@@ -1,81 +1,94 @@
-//! Waits for a lock in the queue that all processes share in Redis.
+//! Waits for a lock in the FIFO queue in Redis, which is shared by all processes.
 //!
-//! A waiter keeps its place by repeating one request, the *heartbeat*. The holder's release gives the lock
-//! to the first waiter, and tells it so in a message, the *grant*. A *contender* is a waiter that asks Redis
-//! itself, and does not wait behind another task of its process.
+//! A waiter keeps its place by periodically sending a *heartbeat*. When the holder releases the
+//! lock, the release script gives it to the first waiter and notifies that waiter with a message
+//! called a *grant*. A *contender* is a waiter that talks to Redis itself, rather than waiting
+//! behind another task in its process.
 //!
 //! # Limitations
 //!
-//! * Waiters that are alive are served in the order of their arrival in the queue in Redis. A
-//!   contender that finds the key free takes it, but that happens only when a lease has run out or another
-//!   program has deleted the key: our releases never leave it free while others wait.
-//! * Clients in other languages do not know the queue. Between them and us, the first to find the
-//!   key free gets it; among us the order holds.
-//! * Liveness is measured by the server's wall clock, like every expiry in Redis.
-//! * In a quorum, one server keeps the queue, which only says whose turn it is: see
+//! * Live waiters are served in the order in which they joined the queue in Redis. A contender that
+//!   finds the key free takes it without queueing. This can only bypass the queue when a lease has
+//!   expired or another program has deleted the key, because our releases hand the lock directly to
+//!   the next waiter.
+//! * Clients in other languages do not know about the queue. They compete with our waiters, and the
+//!   first to find the key free gets it. Our waiters still keep their order among themselves.
+//! * Whether a waiter is alive is determined by the server's wall clock, like every expiry in
+//!   Redis.
+//! * In a quorum, one server keeps the queue, and the queue only decides whose turn it is. See
 //!   `backend/quorum/turn.rs`.
 //!
 //! # Protocol
 //!
-//! While there are waiters, there is beside the lock key a sorted set of the waiters' values by
-//! arrival and a hash of their records (`waiters.lua`). All steps are scripts, so each is atomic.
+//! While a lock has waiters, there are two extra keys: a sorted set of the waiters' values, ordered
+//! by arrival, and a hash of their records (`waiters.lua`). Every step is a script, and is
+//! therefore atomic.
 //!
-//! 1. A contender whose attempt was refused sends `enqueue`, and sends it again every third of its
-//!    waiter TTL (the lock's TTL within 0.5 s and 3 s): the heartbeat. It carries a stamp, the
-//!    contender's own clock when it was sent; the record keeps the stamp of the last one that ran.
-//! 2. A holder's `release` takes the first of the queue that lives, sets the lock key to its value
-//!    for the rest of its waiter TTL (or its TTL, if that is shorter), and publishes the value, the
-//!    fencing token, the record's stamp and the *life*: the time from that heartbeat to the key's
-//!    expiry, by the server's clock. It drops a thousand dead waiters at most; the key is left free
-//!    if there are more, and a heartbeat that meets that many is followed by the next at once, until
-//!    the first that lives is the first of the queue. The channel belongs to the connection that
-//!    brought the heartbeat. An empty message to the holder's own channel comes before it and means
-//!    nothing: it only has the server write the grant before the reply to the holder.
-//! 3. A waiter that receives its grant holds the lock from the stamp for the life, less the margin
-//!    of P3, and renews. A grant with a stamp in the future, or for longer than a waiter lives,
-//!    does not come from a release: the next heartbeat shows the true state. With
-//!    `wait_for_replicas`, a grant only prompts that heartbeat, whose reply the replicas confirm (P14).
-//!    It does the same for a campaign (D4).
-//! 4. If the waiter missed its grant, `enqueue` finds the waiter's value in the lock key. If the key is
-//!    free while another waiter is before this one, `enqueue` grants that one the lock.
-//! 5. A waiter that gives up sends `leave`, which passes on a lock that it was granted meanwhile. A
-//!    grant for a value that waited here, and that nobody waits for or holds any more, is answered
-//!    by `leave`, too. The process remembers the values of a key for 3 s, the last few hundred of
-//!    them; a grant for another is left alone.
-//! 6. The first of the queue asks again when the holder's PTTL has passed, and when Redis reports a
-//!    change of the lock key. The others do neither. Changes of a shared lock are not reported: the
-//!    first of its queue asks again when the next lease ends. If a lock stays taken after its release, a
-//!    waiter leaves, or the queue of a shared lock moves, and the first waiter would ask too late, the script
-//!    publishes a grant of zero length to that waiter (`wake_first.lua`). The waiter replies with a
-//!    heartbeat, or with another one if one is under way.
+//! 1. When an attempt finds the lock taken, the contender sends `enqueue`. It repeats this
+//!    heartbeat after each third of its *waiter TTL*, which is the lock's TTL clamped to between
+//!    0.5 s and 3 s. Each heartbeat carries a *stamp*, the time on the contender's own clock when
+//!    it was sent. The waiter's record stores the stamp of the last heartbeat that ran.
+//! 2. The holder's `release` pops the first live waiter, and sets the lock key to that waiter's
+//!    value for the rest of its waiter TTL (or for its TTL, if that is shorter). It then publishes
+//!    the value, the fencing token, the stamp from the record, and the *life*, which is the time
+//!    from that heartbeat until the key expires, on the server's clock. The message goes to the
+//!    channel of the connection that sent the heartbeat. It is preceded by an empty message on the
+//!    holder's own channel, whose only purpose is to make the server send the grant before the
+//!    holder's reply.
+//!
+//!    A release removes at most a thousand dead waiters, and leaves the key free if there are
+//!    more. A waiter whose heartbeat finds that many immediately sends another, until a live waiter
+//!    is at the front of the queue.
+//! 3. A waiter that receives a grant holds the lock for *life*, measured from the stamp, minus the
+//!    safety margin (P3). It then renews the lease. A grant whose stamp is in the future, or that
+//!    lasts longer than the waiter TTL, cannot have come from a release, so the waiter relies on
+//!    its next heartbeat instead. With `wait_for_replicas`, a grant only triggers that heartbeat,
+//!    whose result the replicas then confirm (P14). A campaign also responds to a grant with a
+//!    heartbeat, so that its requests can be throttled (D4).
+//! 4. If the waiter missed its grant, `enqueue` finds the waiter's value in the lock key. If the
+//!    key is free but another waiter is ahead in the queue, `enqueue` grants the lock to that
+//!    waiter.
+//! 5. A waiter that gives up sends `leave`, which passes the lock on if it was granted in the
+//!    meantime. The process also sends `leave` when it receives a grant for one of its former
+//!    waiters that no task is waiting for or holding any more. For each key, it remembers the last
+//!    few hundred such values for 3 s, and it ignores grants for any other value.
+//! 6. The first waiter in the queue also asks again when the holder's PTTL has elapsed, and when
+//!    Redis reports a change to the lock key. The other waiters do neither. Changes to a shared
+//!    lock are not reported, so its first waiter asks again when the next lease expires.
+//!
+//!    The first waiter could end up asking too late if a lock stays taken after its release, if a
+//!    waiter leaves, or if the queue of a shared lock advances. In that case the script sends it a
+//!    zero-length grant (`wake_first.lua`). The waiter responds with a new heartbeat, even if one
+//!    is already in flight.
 //!
 //! # Invariants
 //!
-//! * **G1 No two holders.** The lock key holds one value at a time, and only the process of that
-//!   value counts a lease on it (P6). Every script that sets the key first finds it free, or
-//!   holding the caller's value.
-//! * **G2 A granted lease ends before the key does.** The stamp was read before the heartbeat was sent,
-//!   so before the server ran it. By the server's clock, the key lives for *life* from then; by ours,
-//!   the lease ends *life* less the margin after the stamp. Both are counted from the same heartbeat,
-//!   the one whose stamp is in the grant. So the lease must not be counted from the arrival of the
-//!   message, or from the last heartbeat sent or answered: that one may be later than the one that the
-//!   server had run when it granted the lock.
-//! * **G3 No lost wake-up** (P11). Messages are only hints. The next heartbeat of a waiter finds a grant
-//!   whose message was lost, a key that is free, and a queue that has lost the waiter. So whatever is
-//!   lost, the waiter tries again within a third of its waiter TTL.
-//! * **G4 A dead waiter delays the others by its waiter TTL at most, and only once.** If it is first in
-//!   the queue, it is skipped when it has sent no heartbeat for that long. If it was granted the lock
-//!   before that, it is not in the queue any more, and the key expires a waiter TTL after its last
-//!   heartbeat.
-//! * **G5 Nothing is left.** A waiter's record is removed together with its place. Both keys of the
-//!   queue expire 10 s after the last heartbeat, which is longer than any waiter counts as alive, and
-//!   Redis removes them when they are empty.
-//! * **G6 A late heartbeat is harmless.** One that runs after its waiter has left puts the waiter back
-//!   into the queue. There it is skipped after its waiter TTL. If it is granted the lock before, step 5
-//!   passes the lock on at once; or, if the process does not remember the value any more, the key
-//!   expires after a waiter TTL.
+//! * **G1 There are never two holders.** The lock key holds one value at a time, and only the
+//!   process that owns that value believes that it has a lease (P6). A script only sets the key
+//!   after finding that it is free or holds the caller's value.
+//! * **G2 A granted lease ends before the key expires.** The stamp is taken before the heartbeat is
+//!   sent, and therefore before the server runs it. On the server's clock, the key lives for *life*
+//!   after the heartbeat ran. On our clock, the lease lasts for *life* minus the margin after the
+//!   stamp. This is only safe because both are measured from the same heartbeat, the one whose
+//!   stamp is in the grant. The lease must not be measured from the arrival of the message, or from
+//!   the last heartbeat that was sent or answered, because that heartbeat may be newer than the one
+//!   the server had seen when it granted the lock.
+//! * **G3 There are no lost wakeups** (P11). Messages are only hints. A waiter's next heartbeat
+//!   detects a grant whose message was lost, a key that is free, or a queue that no longer contains
+//!   the waiter. Whatever was lost, the waiter tries again within a third of its waiter TTL.
+//! * **G4 A dead waiter delays the others by at most its waiter TTL, and only once.** If it is
+//!   first in the queue, it is skipped once it has sent no heartbeat for that long. If it was
+//!   granted the lock before then, it is no longer in the queue, and the key expires one waiter TTL
+//!   after its last heartbeat.
+//! * **G5 Nothing is left behind.** A waiter's record is removed together with its place in the
+//!   queue. Redis deletes both keys when they are empty. They also expire 10 s after the last
+//!   heartbeat, which is longer than any waiter counts as alive.
+//! * **G6 A delayed heartbeat is harmless.** If a heartbeat runs after its waiter has left, it puts
+//!   the waiter back in the queue, where it is skipped once its waiter TTL has elapsed. If it is
+//!   granted the lock before then, step 5 passes the lock on immediately. If the process no longer
+//!   remembers the value, the key expires after one waiter TTL instead.
 //!
-//! `models/src/queue_model/` checks these exhaustively on a model.
+//! The model in `models/src/queue_model/` checks these invariants exhaustively.
 
 use std::future::poll_fn;
 use std::slice;
@@ -91,18 +104,18 @@ use crate::table::{GrantedClaim, WakeReason, Wakeup};
 use crate::telemetry::metrics::fact::Through;
 use crate::watchdog::{HeldLock, report_handed_over};
 
-/// What came of a heartbeat.
+/// The result of a heartbeat.
 enum Outcome {
-    /// The reply grants the lock. `by_release`: a release had granted it before the heartbeat ran.
+    /// The lock is ours. `by_release` is set if a release granted it before the heartbeat ran.
     Granted {
         granted: GrantedClaim,
         by_release: bool,
     },
-    /// The reply grants a lease that is over already.
+    /// The reply granted a lease that has already expired.
     GrantedTooLate(Fault),
-    /// Others have the lock.
+    /// The lock is still taken.
     Waiting(QueuePosition),
-    /// The message about a grant came before the reply.
+    /// A grant message arrived before the reply.
     Message(Grant),
     Failed(Fault),
 }
@@ -110,25 +123,25 @@ enum Outcome {
 /// What has happened to a waiter so far.
 #[derive(Default)]
 struct History {
-    /// A reply has said that others have the lock.
+    /// Whether any reply has reported the lock as taken.
     has_waited: bool,
-    /// The message about a grant has arrived since the last such reply.
+    /// Whether a grant message has arrived since the last such reply.
     has_received_grant: bool,
 }
 
 impl Contender<'_> {
-    /// Waits until a release grants the lock, or a heartbeat finds the key free; `None` at the end of the
-    /// caller's wait.
+    /// Waits until a release grants us the lock or a heartbeat finds it free. Returns `None` if the
+    /// caller's wait times out.
     pub(super) async fn wait_in_queue(&mut self) -> Result<Option<HeldLock>, Error> {
-        // Before the first heartbeat, because a grant for an unknown value is passed on
-        // (`LockTable::granted`).
+        // Subscribe before the first heartbeat, because a grant that no task is waiting for is
+        // passed on (see `LockTable::granted`).
         self.listen();
         self.is_queued = true;
         let mut history = History::default();
         let mut pace = Pace::new(self.claim.waiter_ttl());
         loop {
-            // The last heartbeat is sent at the end, and finds a lock that became free without a
-            // message.
+            // One last heartbeat is sent when the wait times out, in case the lock became free
+            // without a notification.
             let is_last = self.is_last_attempt();
             let outcome = self.send_heartbeat(&mut history).await;
             self.attempting = None;
@@ -157,7 +170,7 @@ impl Contender<'_> {
         }
     }
 
-    /// Sends a heartbeat, and waits for its reply or for the message about a grant.
+    /// Sends a heartbeat, and waits for either its reply or a grant message.
     async fn send_heartbeat(&mut self, history: &mut History) -> Outcome {
         let timeout = match self.connect().await {
             Ok(timeout) => timeout,
@@ -211,7 +224,7 @@ impl Contender<'_> {
         }
     }
 
-    /// Holds the lock, and reports the hand-over if a release has granted the lock.
+    /// Turns a grant into a held lock, and logs a handover if the grant came from a release.
     async fn hold_after_wait(
         &mut self,
         granted: GrantedClaim,
@@ -224,8 +237,8 @@ impl Contender<'_> {
         Ok(lock)
     }
 
-    /// Sleeps until a heartbeat that has failed is repeated, or gives up. Returns a grant that arrives
-    /// meanwhile.
+    /// Sleeps until a failed heartbeat should be retried, or fails if it is time to give up.
+    /// Returns early if a grant arrives.
     async fn sleep_until_retry(&mut self, fault: Fault) -> Result<Option<Grant>, Error> {
         self.release_if_unconfirmed(&fault);
         let retry_at = self.next_try(fault)?;
@@ -236,8 +249,8 @@ impl Contender<'_> {
         })
     }
 
-    /// Sleeps until the next heartbeat is due at `next`, the caller's wait ends, or there is a reason
-    /// to send the heartbeat early. Returns a grant that arrives meanwhile.
+    /// Sleeps until the next heartbeat is due at `next`, the caller's wait times out, or there is a
+    /// reason to send the heartbeat early. If a grant arrives in the meantime, returns it.
     async fn sleep_until_heartbeat(
         &self,
         next: Instant,
@@ -247,7 +260,7 @@ impl Contender<'_> {
             Some(end) => end.min(next),
             None => next,
         };
-        // Only the first of the queue can gain from a change of the key.
+        // A change to the key only matters to the first waiter in the queue.
         let min = if position.first {
             WakeReason::Changed
         } else {
@@ -256,8 +269,8 @@ impl Contender<'_> {
         match self.sleep_unless_woken(deadline, min).await? {
             Wakeup::Granted(grant) => Some(grant),
             Wakeup::Hint(WakeReason::Prompted) => None,
-            // The change may be a grant whose message is about to arrive. Waiting a moment for the
-            // message may save a request.
+            // The change may be a grant whose message is about to arrive, so waiting briefly can
+            // save a request.
             Wakeup::Hint(WakeReason::Changed | WakeReason::Missed) => {
                 tokio::time::timeout(MIN_POLL, self.wait_for_grant())
                     .await
@@ -266,7 +279,7 @@ impl Contender<'_> {
         }
     }
 
-    /// Sleeps until `deadline`. Ends early with a grant, or a wake reason at least as urgent as `min`.
+    /// Sleeps until `deadline`, or until woken by a grant or a reason at least as urgent as `min`.
     async fn sleep_unless_woken(&self, deadline: Instant, min: WakeReason) -> Option<Wakeup> {
         let woken = poll_fn(|_| self.waiter().poll_wakeup(min));
         tokio::select! {
@@ -280,28 +293,30 @@ impl Contender<'_> {
     ///
     /// # Cancel safety
     ///
-    /// A grant that was not returned is returned by the next call.
+    /// This method is cancel safe. If it is cancelled, the next call returns the grant.
     async fn wait_for_grant(&self) -> Grant {
         poll_fn(|_| self.waiter().poll_grant()).await
     }
 
-    /// Accepts a lock that a release granted, unless the lease is already over, or the message did not
-    /// come from our scripts. The next heartbeat then finds the true state.
+    /// Accepts a grant from a release. Returns `None` if the lease has already expired or the
+    /// message cannot have come from our scripts, in which case the next heartbeat finds out the
+    /// real state.
     async fn accept(&self, grant: &Grant) -> Option<GrantedClaim> {
         let core = self.core;
         if core.settings.options.replicas > 0 {
-            // P14: another client wrote the grant, and nobody has waited for the replicas.
+            // Another client wrote this grant, and did not wait for the replicas to confirm it
+            // (P14).
             return None;
         }
         if matches!(self.wait, Wait::Campaign) {
-            // D4: a grant lasts for seconds at most, and thousands can arrive at once. The heartbeat is
-            // paced, and extends the lease to its full TTL.
+            // A grant lasts only a few seconds, and thousands can arrive together. Use a heartbeat
+            // instead, which is throttled (D4) and extends the lease to its full TTL.
             return None;
         }
         let now = core.clock.now();
         let mut deadline = self.claim.lease_of(grant, now)?;
         if now < deadline && self.waiter().options.renew_every.is_none() {
-            // Without the watchdog, nothing else would extend the lease to its full TTL.
+            // Automatic renewal is off, so nothing else would extend the lease to its full TTL.
             let timeout = core.settings.command_timeout;
             match core
                 .backend

@@ -1,9 +1,11 @@
-//! `Pace`: how often a waiter in the queue in Redis asks for the lock.
+//! Defines `Pace`, which decides how often a waiter in the Redis queue asks for the lock.
 //!
-//! Each request is a heartbeat, which keeps the waiter's place. A waiter that Redis does not notify has to
-//! poll, and sends heartbeats more often than its place needs. It stops doing so when the queue has not moved
-//! for [`POLL_OFTEN_FOR`], as behind a leader. The time of its own wait does not count: in a long queue, each
-//! waiter would be late for its turn, and make the others wait longer still.
+//! Every request is a heartbeat, which keeps the waiter's place. A waiter that gets no
+//! notifications from Redis has to poll, so it sends heartbeats more often than it needs to for
+//! that purpose. It stops polling when the queue has not advanced for [`POLL_OFTEN_FOR`], as
+//! happens behind a long-lived leader. How long the waiter itself has waited is deliberately
+//! ignored. Otherwise, every waiter in a long queue would be late for its turn and delay the others
+//! even further.
 
 use std::time::Duration;
 
@@ -15,16 +17,16 @@ use crate::util::backoff::{Backoff, jittered};
 
 pub(super) const MIN_POLL: Duration = Duration::from_millis(1);
 const MAX_POLL: Duration = Duration::from_millis(50);
-/// How often the first of the queue checks whether a program that does not use the queue has freed the
-/// key, if the server reports grants but no changes.
+/// How often the first waiter checks whether the key was freed by a program that does not use the
+/// queue. Only needed if the server reports grants but not changes.
 const CHECK_EVERY: Duration = Duration::from_millis(200);
 
 pub(super) struct Pace {
-    /// The longest pause that keeps the waiter's place.
+    /// The longest time between heartbeats that still keeps the waiter's place.
     interval: Duration,
-    /// The pauses while the server sends no pushes.
+    /// The polling interval to use while the server sends no notifications.
     poll: Backoff,
-    /// The arrival of the first waiter and the support for pushes, by the last reply.
+    /// The first waiter's arrival time and the level of push support, as of the last reply.
     seen: Option<(u64, PushSupport)>,
     unchanged_since: Instant,
 }
@@ -39,21 +41,22 @@ impl Pace {
         }
     }
 
-    /// Returns the pause between this reply and the next heartbeat.
+    /// Returns how long to wait after this reply before sending the next heartbeat.
     pub(super) fn pause_after(&mut self, position: &QueuePosition) -> Duration {
-        // The support counts, because a waiter may begin to poll after hours: for its votes in a quorum, or
-        // when a push has gone missing.
+        // A change in push support also resets the timer, because a waiter may only start polling
+        // after hours of waiting, either to collect its votes in a quorum or after a lost push.
         let seen = Some((position.first_arrival, position.tells));
         if self.seen != seen {
             self.seen = seen;
             self.unchanged_since = Instant::now();
         }
-        // Never later than the interval, and a little earlier at random.
+        // Subtract a little jitter, so that the heartbeat is never later than the interval.
         let regular = self.interval - jittered(self.interval / 20);
         let pause = match position.tells {
             _ if self.unchanged_since.elapsed() >= POLL_OFTEN_FOR => regular,
-            // A program that does not use the queue frees the key without a message, so the first waiter
-            // checks for that. The others can only be granted the lock, and are notified of it.
+            // A program that does not use the queue frees the key without sending a message, so the
+            // first waiter has to poll. The others can only get the lock through a grant, which
+            // they are notified of.
             PushSupport::Grants if position.first => {
                 regular.min(CHECK_EVERY - jittered(CHECK_EVERY / 20))
             }
@@ -61,7 +64,7 @@ impl Pace {
             PushSupport::Nothing => self.poll.next(),
         };
         match position.ttl {
-            // If the holder crashed, the key is free a moment after its TTL.
+            // If the holder has crashed, the key will be free just after its TTL elapses.
             Some(ttl) if position.first => pause.min(ttl + MIN_POLL),
             _ => pause,
         }
@@ -86,7 +89,7 @@ mod tests {
         }
     }
 
-    /// The pace of a waiter that has been in this position for `time`.
+    /// Returns the pace of a waiter that has been in this position for `time`.
     async fn after(time: Duration, position: &QueuePosition) -> Pace {
         let mut pace = Pace::new(MAX_WAITER_TTL);
         pace.pause_after(position);

@@ -25,7 +25,7 @@ async fn p10_a_grant_that_comes_as_the_locker_closes_is_released() {
     assert!(f.is_free().await);
 }
 
-// With a paused clock, the time-out would end while the watchdog's thread is still at work.
+// Uses the real clock. A paused clock would time out while the watchdog's thread is still working.
 #[tokio::test]
 async fn p10_closing_waits_until_an_acquire_without_a_reply_is_undone() {
     let f = Fixture::new();
@@ -41,7 +41,7 @@ async fn p10_closing_waits_until_an_acquire_without_a_reply_is_undone() {
     assert!(is_free);
 }
 
-/// Ends the watchdog, as a panic would (D2), and blocks the test until then.
+/// Stops the watchdog, as a panic would (D2), and blocks until it has stopped.
 async fn end_the_thread(f: &Fixture) {
     drop(CoreHandle(Arc::clone(&f.core)));
     while !f.core.table.is_closed() {
@@ -73,7 +73,7 @@ async fn who_waits_behind_a_holder_hears_that_the_thread_has_ended() {
     assert!(matches!(reason, Some(LostReason::Closed)), "{reason:?}");
 }
 
-/// Even if the future is dropped while it waits.
+/// The grant must be released even if the future is dropped while it is waiting.
 #[tokio::test(start_paused = true)]
 async fn p10_a_grant_that_came_after_the_close_is_released_by_the_watchdog() {
     let f = Fixture::new();

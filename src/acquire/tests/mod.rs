@@ -20,7 +20,7 @@ use crate::watchdog::{CoreHandle, Settings};
 const TIMEOUT: Duration = Duration::from_secs(1);
 const GIVE_UP: Duration = Duration::from_secs(5);
 
-/// A locker on a store, as another process would have it.
+/// Creates a separate locker on the store, to simulate another process.
 fn process(store: &Arc<Faulty>, clock: Clock) -> CoreHandle {
     let settings = Settings {
         owner: Owner::of_this_process(),
@@ -64,7 +64,7 @@ impl Fixture {
         }
     }
 
-    /// Another process on the same store.
+    /// Simulates another process that uses the same store.
     fn beside(&self) -> Self {
         Self {
             store: Arc::clone(&self.store),
@@ -103,7 +103,7 @@ impl Fixture {
     }
 }
 
-/// Polls a future up to `times` times, each time when it is woken, and drops it then.
+/// Polls a future each time it is woken, up to `times` times, and then drops it.
 async fn poll_times<F: Future>(future: F, times: usize) -> Option<F::Output> {
     let mut future = pin!(future);
     let mut polled = 0;
@@ -130,7 +130,7 @@ async fn a_release_whose_reply_was_lost_did_free_the_lock() {
     assert_eq!(f.store.releases(), 2);
 }
 
-/// As an old password is, for one.
+/// This can happen with an outdated password, for example.
 #[tokio::test(start_paused = true)]
 async fn p9_a_release_in_the_background_that_is_refused_for_a_moment_is_repeated() {
     let f = Fixture::new();

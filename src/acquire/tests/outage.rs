@@ -76,7 +76,7 @@ async fn p13_a_dead_store_is_never_taken_for_those_behind() {
     drop(lock);
 }
 
-/// The request of the one in front has not failed yet.
+/// Covers the case where the request of the task ahead has not failed yet.
 #[tokio::test(start_paused = true)]
 async fn p13_a_short_wait_behind_a_request_without_a_reply_is_no_taken_lock() {
     let f = Fixture::new();
@@ -136,7 +136,7 @@ async fn a_refusal_for_good_ends_the_acquire_at_once() {
     f.assert_nothing_left("after a refusal").await;
 }
 
-/// The next contender gets a reply, which ends the outage that the one before it has reported.
+/// When the next contender gets a reply, the outage reported by the previous one is over.
 #[tokio::test(start_paused = true)]
 async fn p13_an_outage_that_is_over_is_not_told_any_more() {
     let f = Fixture::new();

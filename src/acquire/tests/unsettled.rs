@@ -53,7 +53,7 @@ async fn p10_a_doubt_outlasts_a_reply_that_came_another_way() {
     let f = Fixture::new();
     let other = f.beside();
     let lock = other.acquire(Wait::TryOnce).await.unwrap();
-    // The first request is still under way when a second one is answered.
+    // The first request is still in flight when the second one gets its reply.
     f.store.next([Trouble::Hang]);
     let limit = Instant::now() + 2 * TIMEOUT;
     assert!(f.acquire(Wait::Until(limit)).await.unwrap().is_none());
