@@ -1,4 +1,4 @@
-//! Defines `Claim`, the request of one acquisition for a lock.
+//! Defines `Claim`, which represents one acquisition's request for a lock.
 
 use std::any::Any;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -17,32 +17,33 @@ use crate::types::timing::{MAX_WAITER_TTL, MIN_WAITER_TTL};
 use crate::types::value::label_in;
 use crate::util::clock::Moment;
 
-/// What a contender asks for, and what has become of that request. The key, the value, the kind and the TTL stay
-/// the same from the first attempt to the release.
+/// A contender's request for a lock, together with the state of that request. The key, value, kind
+/// and TTL never change between the first attempt and the release.
 #[derive(Debug)]
 pub(crate) struct Claim {
     pub(crate) key: Arc<Key>,
-    /// Distinguishes this acquisition from all others (P6).
+    /// The unique value that identifies this acquisition in the store (P6).
     pub(crate) value: Arc<str>,
     pub(crate) kind: Kind,
-    /// In whole milliseconds.
+    /// Always a whole number of milliseconds.
     pub(crate) ttl: Duration,
     pub(crate) reserved: ReservedFences,
     pub(crate) pushes: PushConnections,
     extension: Extension,
-    /// Until when a release leaves the lock taken, as nanoseconds of the clock, else 0.
+    /// The time until which the lock stays taken even if it is released, in clock nanoseconds, or
+    /// 0.
     min_hold_until: AtomicU64,
-    /// The claim has had a lease, so it will not ask for the lock again.
+    /// Set once the claim has had a lease, after which it never asks for the lock again.
     was_held: AtomicBool,
-    /// A request that makes the writer a reader may have been sent.
+    /// Set if a request to downgrade this writer to a reader may have been sent.
     is_downgraded: AtomicBool,
-    /// The claim was released although it still waits, so it must not ask again with its value.
+    /// Set if the claim was released while still waiting. Its value must not be used again.
     is_spent: AtomicBool,
-    /// A batch with the claim's release had an error reply.
+    /// Set if a batch containing this claim's release returned an error.
     has_failed_in_batch: AtomicBool,
-    /// Whether the claim may still have a key after its release.
+    /// Tracks whether the claim may still have a key in the store after its release.
     pub(crate) clean_up: Mutex<CleanUpPlan>,
-    /// What the backend keeps about the claim: for a quorum, its state at each server.
+    /// Backend-specific state. A quorum uses this for the claim's state on each server.
     pub(super) at_store: OnceLock<Box<dyn Any + Send + Sync>>,
 }
 
@@ -66,7 +67,7 @@ impl Claim {
         }
     }
 
-    /// The owner's label, which is part of the value.
+    /// Returns the owner label, which is part of the value.
     pub(crate) fn owner(&self) -> &str {
         label_in(self.value.as_bytes()).unwrap_or_default()
     }
@@ -75,7 +76,7 @@ impl Claim {
         whole_millis(self.ttl)
     }
 
-    /// Records that a lease begins on the claim.
+    /// Records that the claim has been given a lease.
     pub(crate) fn set_held(&self) {
         self.was_held.store(true, Ordering::Relaxed);
     }
@@ -84,7 +85,7 @@ impl Claim {
         self.was_held.load(Ordering::Relaxed)
     }
 
-    /// The weight that the store must have for the claim while it holds its lock.
+    /// Returns the weight that the store should have recorded while the claim holds the lock.
     pub(crate) fn weight(&self) -> u64 {
         match self.kind.demand() {
             Some(demand) if !self.is_downgraded.load(Ordering::SeqCst) => demand.weight,
@@ -92,13 +93,13 @@ impl Claim {
         }
     }
 
-    /// Records that the writer weighs 1. Called before the downgrade is sent, because the store may have
-    /// no weight from then on.
+    /// Records that this writer now has a weight of 1. Call this before sending the downgrade,
+    /// because the store may drop the weight at any time after that.
     pub(crate) fn set_downgraded(&self) {
         self.is_downgraded.store(true, Ordering::SeqCst);
     }
 
-    /// Records that a release of a claim that still waits may be in flight.
+    /// Records that a release may be in flight for this claim, even though it is still waiting.
     pub(crate) fn set_spent(&self) {
         self.is_spent.store(true, Ordering::Relaxed);
     }
@@ -115,39 +116,40 @@ impl Claim {
         self.has_failed_in_batch.load(Ordering::Relaxed)
     }
 
-    /// Until when a lease lasts that was requested at `sent` (P3).
+    /// Returns the deadline of a lease that was requested at `sent`, less the safety margin (P3).
     pub(crate) fn deadline(&self, sent: Moment) -> Moment {
         sent + lease_time(self.ttl)
     }
 
-    /// How long a waiter for this claim lives without a heartbeat.
+    /// Returns how long this claim counts as a live waiter without sending a heartbeat.
     pub(crate) fn waiter_ttl(&self) -> Duration {
         self.ttl.clamp(MIN_WAITER_TTL, MAX_WAITER_TTL)
     }
 
-    /// Until when a lease lasts that a release granted. `None` if none of our scripts can have sent
-    /// the message: any client that may write to the queue or to the channel can send anything.
+    /// Returns the deadline of a lease that a release granted, or `None` if the message cannot have
+    /// come from our scripts. It has to be validated, because any client that can write to the
+    /// queue or the channel can send arbitrary data.
     pub(crate) fn lease_of(&self, grant: &Grant, now: Moment) -> Option<Moment> {
         let is_ours =
             grant.stamp <= now && grant.life <= self.waiter_ttl() && grant.fences.are_in_range();
-        // P3: a release grants no more than the TTL, and did so before now.
+        // The grant happened in the past and cannot exceed the TTL, so cap the deadline (P3).
         is_ours.then(|| grant.deadline().min(self.deadline(now)))
     }
 
-    /// Whether the claim has waited in the queue. Then others may be waiting as well.
+    /// Returns whether the claim has waited in the queue, which suggests that others are waiting
+    /// too.
     pub(crate) fn has_waited(&self) -> bool {
         self.pushes.is_heard()
     }
 
-    /// Keeps the lock taken until a moment, also if it is released before. The latest moment
-    /// counts.
+    /// Keeps the lock taken until `deadline`, even if it is released earlier. If this is called
+    /// more than once, the latest deadline wins.
     pub(crate) fn set_min_hold(&self, deadline: Moment) {
         self.min_hold_until
             .fetch_max(deadline.nanos(), Ordering::Relaxed);
     }
 
-    /// Copies from `other` how long the lock stays taken, its extension, and which fencing tokens are to
-    /// be given back.
+    /// Copies the minimum hold, the extension and the unused fencing tokens from `other`.
     pub(crate) fn take_over_from(&self, other: &Self) {
         let deadline = other.min_hold_until.load(Ordering::Relaxed);
         self.set_min_hold(Moment::from_nanos(deadline));
@@ -155,32 +157,35 @@ impl Claim {
         self.reserved.copy_from(&other.reserved);
     }
 
-    /// Whether the lock stays taken until some moment. Such a claim is not handed over.
+    /// Returns whether the claim has a minimum hold. Such a claim is never handed over.
     pub(crate) fn has_min_hold(&self) -> bool {
         self.min_hold_until.load(Ordering::Relaxed) != 0
     }
 
-    /// Called before each request that extends the key, also before a repeated one.
+    /// Called before each request that extends the key, including retries.
     pub(crate) fn on_renewal_sent(&self) {
         _ = self.clean_up.lock().on(Event::RenewalSent);
     }
 
-    /// Called when that request has its reply. What follows is decided when the whole renewal has ended.
+    /// Called when such a request gets a reply. Any follow-up is decided once the whole renewal has
+    /// finished.
     pub(crate) fn on_renewal_reply(&self) {
         _ = self.clean_up.lock().on(Event::RenewalReplied);
     }
 
-    /// For how long a release leaves the lock taken from now on. `None` if it frees the lock.
+    /// Returns how much longer the lock would stay taken if it were released now, or `None` if a
+    /// release would free it.
     pub(crate) fn min_hold_left(&self, now: Moment) -> Option<Duration> {
         let deadline = Moment::from_nanos(self.min_hold_until.load(Ordering::Relaxed));
         (deadline > now).then(|| deadline.since(now))
     }
 }
 
-// The extension.
+// Extending a lease beyond its TTL.
 impl Claim {
-    /// Makes all renewals from now on ask for `time` after `now` at least. So they restore an extension
-    /// that a server has missed or lost. A time within the TTL needs no record.
+    /// Makes every future renewal keep the key until at least `now + time`, so that renewals
+    /// restore the extension if a server missed or lost it. Does nothing if `time` is within the
+    /// TTL.
     pub(crate) fn extend(&self, now: Moment, time: Duration) {
         if time > self.ttl {
             self.extension
@@ -191,33 +196,33 @@ impl Claim {
         }
     }
 
-    /// Whether the key may live for longer than a TTL. Such a claim is not handed over: the next holder has
-    /// not asked for that.
+    /// Returns whether the key may live for longer than one TTL. Such a claim is never handed over,
+    /// because the next holder did not ask for the extension.
     pub(crate) fn is_extended(&self) -> bool {
         self.extension.until.load(Ordering::Relaxed) != 0
     }
 
-    /// The time that a renewal asks for at `now`, in whole milliseconds: the TTL, or what is left of an
-    /// extension.
+    /// Returns the TTL to request in a renewal sent at `now`, in whole milliseconds. This is the
+    /// claim's TTL or the remainder of its extension, whichever is longer.
     pub(crate) fn renewal_ttl(&self, now: Moment) -> Duration {
         let end = Moment::from_nanos(self.extension.until.load(Ordering::Relaxed));
         let rest = end.since(now) + Duration::from_nanos(999_999);
         self.ttl.max(Duration::from_millis(whole_millis(rest)))
     }
 
-    /// When the key expires at the latest, if no renewal is sent after `released`.
+    /// Returns the latest time at which the key can expire if it is not renewed after `released`.
     pub(crate) fn expiry_after(&self, released: Instant) -> Instant {
         let end_of_extension = self.extension.end.lock().unwrap_or(released);
         end_of_extension.max(released + self.ttl)
     }
 }
 
-/// A holder's wish for a lease beyond the TTL.
+/// A holder's request for a lease that is longer than the TTL.
 #[derive(Debug, Default)]
 struct Extension {
-    /// Until when the holder has asked for the lease to last, as nanoseconds of the clock, else 0.
+    /// The requested end of the lease, in clock nanoseconds, or 0.
     until: AtomicU64,
-    /// The same end by the clock of tokio, which times the retries of a release.
+    /// The same time on Tokio's clock, which is used to schedule release retries.
     end: Mutex<Option<Instant>>,
 }
 
@@ -229,30 +234,30 @@ impl Extension {
     }
 }
 
-/// The connections on which pushes about a claim arrive. When one of them ends, pushes may have been missed.
-/// Connections are known by their numbers, and 0 stands for none.
+/// The connections on which pushes about a claim arrive. If one of them closes, pushes may have
+/// been missed. Connections are identified by number, and 0 means none.
 #[derive(Debug, Default)]
 pub(crate) struct PushConnections {
-    /// Where the last heartbeat had its reply. A grant is announced there.
+    /// The connection that received the last heartbeat reply. Grants are sent to this connection.
     heard_on: AtomicU64,
-    /// Where notifications of changes to the key were last requested.
+    /// The connection on which change notifications for the key were last requested.
     tracked_on: AtomicU64,
 }
 
 impl PushConnections {
-    /// Sets on which connection a grant would arrive, and returns the previous one.
+    /// Sets the connection on which a grant would arrive, and returns the previous one.
     pub(crate) fn replace_heard_on(&self, connection: u64) -> u64 {
         self.heard_on.swap(connection, Ordering::Relaxed)
     }
 
-    /// Whether a grant may have been announced on this connection. Before the first reply, it may
-    /// have been announced on any.
+    /// Returns whether a grant may have been sent to this connection. Before the first heartbeat
+    /// reply, it could have been sent to any of them.
     pub(crate) fn may_be_heard_on(&self, connection: u64) -> bool {
         let heard_on = self.heard_on.load(Ordering::Relaxed);
         heard_on == 0 || heard_on == connection
     }
 
-    /// Sets on which connection notifications of changes are about to be requested.
+    /// Sets the connection on which change notifications are about to be requested.
     pub(crate) fn set_tracked_on(&self, connection: u64) {
         self.tracked_on.store(connection, Ordering::Relaxed);
     }
@@ -261,23 +266,24 @@ impl PushConnections {
         self.tracked_on.load(Ordering::Relaxed) == connection
     }
 
-    /// Whether a heartbeat has had its reply.
+    /// Returns whether any heartbeat has received a reply.
     fn is_heard(&self) -> bool {
         self.heard_on.load(Ordering::Relaxed) != 0
     }
 }
 
-/// The fencing tokens that a claim has reserved for handovers. The release gives the unused ones back, so that
-/// the counter does not run ahead of the clock (P8).
+/// The fencing tokens that a claim has reserved for handovers. Unused tokens are given back on
+/// release, so that the counter does not run ahead of the clock (P8).
 #[derive(Debug, Default)]
 pub(crate) struct ReservedFences {
-    /// The last token in use, if more were reserved, else 0.
+    /// The last token used, or 0 if no extra tokens were reserved.
     last_used: AtomicU64,
     last_reserved: AtomicU64,
 }
 
 impl ReservedFences {
-    /// Sets the tokens, of which the first is in use. If only one is reserved, there are none to give back.
+    /// Records the reserved tokens and marks the first as used. If only one was reserved, there is
+    /// nothing to give back.
     pub(crate) fn set(&self, fences: Fences) {
         if fences.count > 1 || self.last_used.load(Ordering::Relaxed) > 0 {
             self.set_last_used(fences.first);
@@ -289,7 +295,7 @@ impl ReservedFences {
         self.last_used.store(fence, Ordering::Relaxed);
     }
 
-    /// The last token in use and the last one reserved, if there are any to give back.
+    /// Returns the last token used and the last one reserved, if there are any to give back.
     pub(crate) fn to_give_back(&self) -> Option<(u64, u64)> {
         match self.last_used.load(Ordering::Relaxed) {
             0 => None,

@@ -1,6 +1,8 @@
-//! `CleanUpPlan`: whether a claim may still have a key after its release, and when to release it again.
+//! Defines `CleanUpPlan`, which tracks whether a claim may still have a key after its release, and
+//! decides when to release it again.
 //!
-//! Pure: no lock, no I/O and no clock. `models/src/clean_up_model.rs` searches this very file.
+//! This is a pure state machine with no locking, I/O or clock, so that the model checker in
+//! `models/src/clean_up_model.rs` can run this exact file.
 //!
 //! ```text
 //!  +--------+  sent   +-----------+  reply, within the minimum hold  +------------+
@@ -13,25 +15,27 @@
 //!                      +----------+            +-------+
 //! ```
 //!
-//! One release is usually enough. The exceptions:
+//! A single release is usually enough. It is repeated in these cases:
 //!
-//! | cause | effect on the key | the release is repeated |
+//! | cause | effect on the key | when the release is repeated |
 //! |---|---|---|
-//! | a renewal ends after the release was sent | a lock that is left taken gets a full TTL | when both have ended |
-//! | a renewal has no reply | the same, at any time | at the end of the minimum hold |
-//! | the connection of an acquire in doubt breaks | the acquire sets the key, at any time | at once, and after each of [`PAUSES`] |
-//! | a caller's runtime ends before all servers of a quorum have replied | stays at those servers | at once |
-//! | the release was given up | stays | by `close` |
-//! | the next acquire took the release along, and has no reply | stays if its runtime is blocked | after a head start |
+//! | a renewal finishes after the release was sent | a lock that was left taken gets a full TTL | once both have finished |
+//! | a renewal gets no reply | the same, but at any later time | at the end of the minimum hold |
+//! | the connection breaks while an acquire is unanswered | the acquire may set the key at any later time | immediately, and after each of [`PAUSES`] |
+//! | the caller's runtime shuts down before every quorum server has replied | it remains on those servers | immediately |
+//! | we gave up retrying the release | it remains | on `close` |
+//! | the release was pipelined with the next acquire, which has no reply yet | it remains if that runtime is blocked | after a short head start |
 //!
-//! A renewal never causes a repetition before the first release has its reply. The repetition could
-//! overtake the holder's own request, which would then find no key and report a loss.
+//! A renewal never triggers a second release until the first one has received its reply. Otherwise
+//! the second could overtake the holder's own release, which would then find no key and report the
+//! lock as lost.
 
 use std::mem;
 use std::time::Duration;
 
-/// Nothing tells when a proxy or the network has given up on a request. The pauses double, so a key
-/// stays for about as long as its acquire was late, if that is less than half a minute.
+/// The delays between repeated releases. There is no way to know when a proxy or the network has
+/// finally dropped a request. Because the delays double, a stray key survives for about as long as
+/// its acquire was delayed, up to half a minute.
 pub(crate) const PAUSES: [Duration; 6] = [
     Duration::from_millis(500),
     Duration::from_secs(1),
@@ -44,37 +48,39 @@ pub(crate) const PAUSES: [Duration; 6] = [
 /// Something that has happened to a claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Event {
-    /// A request that extends the key is about to be sent, perhaps not for the first time.
+    /// A request that extends the key is about to be sent. This may be a retry.
     RenewalSent,
-    /// That request has its reply, so it cannot run later.
+    /// That request has received a reply, so it cannot run later.
     RenewalReplied,
-    /// Nobody waits for the renewal any more: it has a reply, has failed, or was cancelled.
+    /// The renewal is no longer being awaited, because it got a reply, failed or was cancelled.
     RenewalEnded,
-    /// The next acquire of the key sends the release, which is in the release queue as well.
+    /// The release is being pipelined with the next acquire of the key. It also remains in the
+    /// release queue.
     TakenAlong,
     /// A release is about to be sent.
     ReleaseSent,
-    /// A release has its reply.
+    /// A release has received a reply.
     ReleaseReplied {
-        /// What is left of the minimum hold, if the release was sent before its end. May be zero.
+        /// The remaining minimum hold, if the release was sent before it ended. May be zero.
         left_taken_for: Option<Duration>,
     },
-    /// A release is not retried any longer.
+    /// We have stopped retrying a release.
     GivenUp {
-        /// Whether the release was that of a held lock, and not only a precaution.
+        /// Whether the release was for a held lock, rather than just a precaution.
         was_held: bool,
     },
-    /// A release that was sent behind an acquire in doubt has no reply, and never will.
+    /// A release that was sent to follow an unanswered acquire will never get a reply.
     ReleaseBehindLost,
-    /// A majority has replied to a caller's release. The other requests need the caller's runtime.
+    /// A majority has replied to a caller's release. The remaining requests depend on the caller's
+    /// runtime.
     ServersOutstanding,
-    /// Those requests have ended.
+    /// Those remaining requests have finished.
     AllServersReplied,
-    /// The caller's runtime has ended, or may end soon.
+    /// The caller's runtime has shut down, or may do so soon.
     CallerEnding,
     /// The locker is being closed.
     Closing,
-    /// The time of a [`Next::LeaveAfter`] is over.
+    /// The delay of a [`Next::LeaveAfter`] has elapsed.
     TimerFired(Timer),
 }
 
@@ -85,25 +91,25 @@ pub(crate) enum Next {
     Nothing,
     /// Queue the release of a held lock.
     Release,
-    /// Queue a release that also leaves the queue in Redis.
+    /// Queue a release that also removes the claim from the queue in Redis.
     Leave,
     /// Report [`Event::TimerFired`] after this time.
     LeaveAfter(Duration, Timer),
-    /// Warn that the key is left to its TTL.
+    /// Log a warning that the key will remain until its TTL expires.
     Warn,
 }
 
-/// What the watchdog does with the release of a held lock that it takes from the release queue.
+/// What the watchdog should do when it takes a held lock's release from the release queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Dispatch {
     Send,
-    /// The next acquire is sending the release. Ask again after its head start.
+    /// The next acquire is sending the release. Give it a head start, then check again.
     Defer,
-    /// The next acquire has carried the release out.
+    /// The next acquire has already completed the release.
     Skip,
 }
 
-/// Tells the timers of a plan apart. Only the latest counts.
+/// Identifies one of a plan's timers. All but the latest are ignored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Timer(u8);
 
@@ -111,11 +117,11 @@ pub(crate) struct Timer(u8);
 pub(crate) struct CleanUpPlan {
     stage: Stage,
     head_start: HeadStart,
-    /// The renewals that were sent and have no reply. Each of them may yet run.
+    /// The number of renewals that were sent but not answered. Any of them may still run.
     renewals_in_doubt: u32,
-    /// A renewal may have run after the last release.
+    /// Whether a renewal may have run after the last release.
     has_late_renewal: bool,
-    /// How many of the [`PAUSES`] are still to come.
+    /// How many of the [`PAUSES`] remain.
     pauses_left: u8,
     has_outstanding_servers: bool,
     has_warned: bool,
@@ -130,22 +136,24 @@ enum Stage {
     GivenUp,
     /// The key expires at the end of the minimum hold, unless a renewal extends it.
     LeftTaken,
-    /// A renewal finds no key (P7).
+    /// The key is gone, and a renewal cannot recreate it (P7).
     Freed,
 }
 
-/// The time that the watchdog leaves to an acquire that has taken the release along.
+/// The time that the watchdog gives an acquire to send a pipelined release before sending it
+/// itself.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 enum HeadStart {
     #[default]
     NotAskedFor,
     Due,
-    /// There is only one, so a row of blocked callers cannot delay the release for ever (P9).
+    /// The head start is given only once, so that a series of blocked callers cannot delay the
+    /// release forever (P9).
     Given,
 }
 
 impl CleanUpPlan {
-    /// Records an event, and returns what follows from it.
+    /// Records an event, and returns what the watchdog should do next.
     pub(crate) fn on(&mut self, event: Event) -> Next {
         match event {
             Event::RenewalSent => self.renewals_in_doubt += 1,
@@ -174,7 +182,7 @@ impl CleanUpPlan {
                 self.has_outstanding_servers = false;
                 return Next::Leave;
             }
-            // The cause of a refusal may be gone.
+            // Whatever caused the release to be refused may have been fixed by now.
             Event::Closing if self.stage == Stage::GivenUp => return Next::Release,
             Event::TimerFired(timer) if timer == self.timer => {
                 self.pauses_left = self.pauses_left.saturating_sub(1);
@@ -189,7 +197,8 @@ impl CleanUpPlan {
         Next::Nothing
     }
 
-    /// Decides about the release of a held lock that has reached the front of the release queue.
+    /// Decides what to do with a held lock's release when it reaches the front of the release
+    /// queue.
     pub(crate) fn dispatch(&mut self) -> Dispatch {
         match self.head_start {
             HeadStart::NotAskedFor => Dispatch::Send,
@@ -202,17 +211,18 @@ impl CleanUpPlan {
         }
     }
 
-    /// Whether a key may be left that the watchdog is not releasing, so that `close` has to find the claim.
+    /// Returns whether a key may remain that the watchdog is not currently releasing, in which case
+    /// `close` needs to be able to find the claim.
     pub(crate) fn is_unfinished(&self) -> bool {
         self.has_outstanding_servers || self.is_given_up()
     }
 
-    /// Whether the release of a held lock was given up, and no other has had a reply.
+    /// Returns whether we gave up releasing a held lock, and no other release has been answered.
     pub(crate) fn is_given_up(&self) -> bool {
         self.stage == Stage::GivenUp
     }
 
-    /// Whether a release has had its reply.
+    /// Returns whether any release has received a reply.
     pub(crate) fn has_reply(&self) -> bool {
         matches!(self.stage, Stage::LeftTaken | Stage::Freed)
     }
@@ -239,7 +249,7 @@ impl CleanUpPlan {
         if was_held && self.stage == Stage::Releasing {
             self.stage = Stage::GivenUp;
         }
-        // The releases behind the claim's requests can fail as well.
+        // Warn only once, because the releases that follow the claim's requests can fail too.
         if mem::replace(&mut self.has_warned, true) {
             Next::Nothing
         } else {

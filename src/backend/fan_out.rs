@@ -1,10 +1,11 @@
-//! Sends a request to several servers at once, and collects the replies.
+//! Sends a request to several servers concurrently, and collects the replies.
 
 use futures_util::future::{BoxFuture, select_all};
 
-/// Requests in flight, each with the number of its server. Dropping this cancels them. They are polled by
-/// the task that calls [`next`](Self::next), so a fan-out can be moved into another task. Unlike
-/// `FuturesUnordered`, it can say which servers have not replied.
+/// A set of in-flight requests, each tagged with the index of its server. Dropping it cancels them.
+///
+/// The requests are polled by whichever task calls [`next`](Self::next), so the set can be moved to
+/// another task. Unlike `FuturesUnordered`, it can report which servers have not replied yet.
 pub(in crate::backend) struct FanOut<T> {
     requests: Vec<(usize, BoxFuture<'static, T>)>,
 }
@@ -16,7 +17,7 @@ impl<T> FanOut<T> {
         }
     }
 
-    /// Adds a request to a server. It is sent when the fan-out is next polled.
+    /// Adds a request for a server. It is not sent until the fan-out is next polled.
     pub(in crate::backend) fn push(
         &mut self,
         server: usize,
@@ -25,18 +26,18 @@ impl<T> FanOut<T> {
         self.requests.push((server, Box::pin(request)));
     }
 
-    /// How many replies are outstanding.
+    /// Returns the number of outstanding replies.
     pub(in crate::backend) fn outstanding(&self) -> usize {
         self.requests.len()
     }
 
-    /// The servers whose replies are outstanding.
+    /// Returns the servers that have not replied yet.
     pub(in crate::backend) fn servers(&self) -> impl Iterator<Item = usize> {
         self.requests.iter().map(|(server, _)| *server)
     }
 
-    /// Waits for the next reply. Returns it with the number of its server, or `None` if all have
-    /// arrived.
+    /// Waits for the next reply, and returns it with the index of its server. Returns `None` once
+    /// all replies have arrived.
     pub(in crate::backend) async fn next(&mut self) -> Option<(usize, T)> {
         if self.requests.is_empty() {
             return None;

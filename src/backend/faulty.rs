@@ -1,8 +1,8 @@
-//! A store for the tests of this crate, which fails, delays or misreports requests as it is told. It
-//! stands in for one server, alone or in a quorum.
+//! A fault-injecting store for this crate's tests, which can be told to fail, delay or misreport
+//! requests. It stands in for a single server, either on its own or in a quorum.
 //!
-//! It sends no notifications. Like a connection to Redis, it remembers which acquires had no reply. (For
-//! users' tests, the store in memory simulates faults.)
+//! It sends no notifications. Like a Redis connection, it remembers which acquires were never
+//! answered. Users' tests should use the in-memory store to simulate faults instead.
 
 use std::collections::{HashSet, VecDeque};
 use std::future::pending;
@@ -27,30 +27,30 @@ use crate::types::key::Key;
 use crate::types::kind::Kind;
 use crate::util::clock::Clock;
 
-/// How a request fails.
+/// The ways in which a request can misbehave.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Trouble {
-    /// It is not carried out, and fails for now.
+    /// The request does not run, and fails with a temporary error.
     Fail,
-    /// It is not carried out, and fails for good.
+    /// The request does not run, and fails with a permanent error.
     Refuse,
-    /// It is carried out, and its reply is lost.
+    /// The request runs, but its reply is lost.
     LoseReply,
-    /// It is not carried out, and is never answered.
+    /// The request does not run, and is never answered.
     Hang,
-    /// It is carried out, and never answered.
+    /// The request runs, but is never answered.
     HangAfter,
-    /// It is not carried out. The reply to a renewal or a check says that the key is gone, and the
-    /// reply to a release that it was not ours.
+    /// The request does not run. A renewal or check reports that the key is gone, and a release
+    /// reports that it was not ours.
     Lie,
-    /// It is carried out and answered, but not at the first poll.
+    /// The request succeeds, but not on the first poll.
     Dawdle,
-    /// It is carried out and answered after this time.
+    /// The request succeeds after this delay.
     Lag(Duration),
-    /// It waits until the trouble [changes](Faulty::always), or until it times out.
+    /// The request waits until the fault is [changed](Faulty::always), or until it times out.
     Freeze,
-    /// If it can set a key, it is never answered, and is carried out by [`Faulty::run_late`]. Other
-    /// requests have no trouble.
+    /// A request that can set a key is never answered, and only runs when [`Faulty::run_late`] is
+    /// called. Other requests are unaffected.
     RunLate,
 }
 
@@ -58,7 +58,7 @@ const REMOVED: LeaseStatus = LeaseStatus::Lost(LostReason::Removed);
 
 #[derive(Debug)]
 pub(crate) struct Faulty {
-    /// The locks, for requests that bypass all trouble.
+    /// The underlying store. Use it directly to bypass the injected faults.
     pub(crate) memory: Arc<Memory>,
     state: Mutex<FaultyState>,
     trouble_changed: Notify,
@@ -66,16 +66,16 @@ pub(crate) struct Faulty {
 
 #[derive(Debug, Default)]
 struct FaultyState {
-    /// For the next requests that are counted; then `always`.
+    /// The faults for the next counted requests. Once these are used up, `always` applies.
     next: VecDeque<Trouble>,
     always: Option<Trouble>,
     acquires: u32,
     renewals: u32,
     checks: u32,
     releases: u32,
-    /// Values of which some acquire was not answered.
+    /// The values that have an unanswered acquire.
     in_doubt: HashSet<Arc<str>>,
-    /// The requests that have yet to run late, and whether a release was sent behind each.
+    /// The delayed requests that have not run yet, and whether a release was sent after each one.
     late: Vec<(Arc<Claim>, bool)>,
     /// The names of the requests that have reached the store, in order.
     log: Vec<&'static str>,
@@ -99,7 +99,7 @@ impl Faulty {
         self.trouble_changed.notify_waiters();
     }
 
-    /// Ends all faults.
+    /// Stops injecting faults.
     pub(crate) fn clear(&self) {
         self.state.lock().next.clear();
         self.always(None);
@@ -121,23 +121,23 @@ impl Faulty {
         self.state.lock().releases
     }
 
-    /// How many claims may have been granted without a reply.
+    /// Returns how many claims may have been granted without a reply.
     pub(crate) fn in_doubt(&self) -> usize {
         self.state.lock().in_doubt.len()
     }
 
-    /// The names of the requests that have reached the store, in order.
+    /// Returns the names of the requests that have reached the store, in order.
     pub(crate) fn log(&self) -> Vec<&'static str> {
         self.state.lock().log.clone()
     }
 
-    /// How many requests of this name have reached the store.
+    /// Returns how many requests with this name have reached the store.
     pub(crate) fn calls(&self, name: &str) -> usize {
         self.log().into_iter().filter(|call| *call == name).count()
     }
 
-    /// Carries out the requests that [run late](Trouble::RunLate), and the releases behind them. Returns
-    /// how many such requests there were.
+    /// Runs the [delayed](Trouble::RunLate) requests, and the releases that were sent after them.
+    /// Returns the number of delayed requests.
     pub(crate) async fn run_late(&self) -> usize {
         let late = mem::take(&mut self.state.lock().late);
         for (claim, is_released) in &late {
@@ -158,7 +158,7 @@ impl Faulty {
         next.or(state.always)
     }
 
-    /// Sends a request that may be granted.
+    /// Sends a request that may grant the lock.
     pub(crate) async fn request_grant<T>(
         &self,
         name: &'static str,
@@ -180,7 +180,7 @@ impl Faulty {
         reply
     }
 
-    /// Sends a request that is counted, and has a false reply.
+    /// Sends a counted request. `lie` is the reply to give under [`Trouble::Lie`].
     fn request<'a, T: Send + 'a>(
         &'a self,
         name: &'static str,
@@ -196,7 +196,8 @@ impl Faulty {
         })
     }
 
-    /// Sends a request that is not counted. It meets only the trouble that lasts [`always`](Self::always).
+    /// Sends an uncounted request, which is only affected by a fault set with
+    /// [`always`](Self::always).
     pub(crate) fn request_uncounted<'a, T: Send + 'a>(
         &'a self,
         name: &'static str,
@@ -271,7 +272,7 @@ fn temporary_fault() -> Fault {
     }
 }
 
-// Requests are made when they are polled, as those to a server are.
+// As with a real server, a request is not sent until its future is polled.
 impl Backend for Faulty {
     fn server(&self) -> Arc<str> {
         "faulty".into()

@@ -15,20 +15,21 @@ use crate::error::Fault;
 
 pub(crate) type BackendFuture<'a, T> = BoxFuture<'a, Result<T, Fault>>;
 
-/// What one request about several claims found out about each, in their order. `None` for a claim that
-/// needs a request of its own.
+/// The reply to a request for several claims, with one entry per claim in request order. An entry
+/// is `None` if that claim needs a request of its own.
 pub(in crate::backend) type GroupReply<T> = Result<Vec<Option<T>>, Fault>;
 
-/// The index of a claim in the slice that the caller passed, and the reply about that claim.
+/// The index of a claim in the caller's slice, and the reply for that claim.
 type Indexed<T> = (usize, Result<T, Fault>);
 
-/// A stream with one reply for each claim of an operation. Replies come in the order in which they
-/// arrive, so the report of a loss does not wait for a slower server (P4).
+/// A stream that yields one reply for each claim in an operation. Replies are yielded as they
+/// arrive, so a slow server does not delay the news that another lock was lost (P4).
 #[must_use = "requests are sent only while their replies are polled"]
 pub(crate) struct Replies<'a, T>(Requests<'a, T>);
 
 enum Requests<'a, T> {
-    /// The usual case, which costs no more than its future. `None` after the reply.
+    /// The common case of a single claim, with no overhead beyond its future. `None` once the reply
+    /// has been yielded.
     One(Option<BackendFuture<'a, T>>),
     Several(BoxStream<'a, Indexed<T>>),
 }
@@ -42,7 +43,7 @@ impl<'a, T: Send + 'a> Replies<'a, T> {
         }
     }
 
-    /// Sends a request for each claim, all at the same time.
+    /// Sends a separate request for each claim, concurrently.
     pub(in crate::backend) fn singly(
         claims: &'a [Arc<Claim>],
         request: impl Fn(&'a Arc<Claim>) -> BackendFuture<'a, T>,
@@ -54,9 +55,9 @@ impl<'a, T: Send + 'a> Replies<'a, T> {
         Self(Requests::Several(replies))
     }
 
-    /// Sends one request for up to `max_len` claims that are in the same group. A claim is sent `alone`
-    /// if it has no group, if no other claim is in its group, or if the request for the group is refused
-    /// or does not settle the claim.
+    /// Sends one request for up to `max_len` claims from the same group. A claim is sent `alone` if
+    /// it has no group or is the only one in its group. The same happens if the group's request is
+    /// refused or gives no answer for that claim.
     pub(in crate::backend) fn in_groups<Group: Ord, Together>(
         claims: &'a [Arc<Claim>],
         max_len: usize,
@@ -110,8 +111,8 @@ impl<T> Stream for Replies<'_, T> {
     }
 }
 
-/// A store can refuse a request because of one of its claims, or because it has several. So a refusal
-/// settles none of the `len` claims.
+/// Turns a refusal into "no answer" for each of the `len` claims. The store may have refused the
+/// request because of a single claim, or just because it contained more than one.
 pub(in crate::backend) fn unsettled_if_refused<T>(
     reply: GroupReply<T>,
     len: usize,
@@ -122,8 +123,8 @@ pub(in crate::backend) fn unsettled_if_refused<T>(
     }
 }
 
-/// Awaits the request for the claims at `indices`. Returns the replies that it gave, followed by those to
-/// the requests for the other claims.
+/// Awaits the request for the claims at `indices`. Yields the answers that it contained, followed
+/// by the replies to individual requests for the remaining claims.
 async fn settle_group<'a, T: Send + 'a>(
     claims: &'a [Arc<Claim>],
     indices: Vec<usize>,
@@ -169,7 +170,7 @@ mod tests {
     use crate::types::key::Key;
     use crate::types::kind::Kind;
 
-    /// Claims whose values are these words. The first letter is the group, and `-` is none.
+    /// Creates claims with these values. The first letter is the group, and `-` means no group.
     fn claims(values: &[&str]) -> Vec<Arc<Claim>> {
         let key = Arc::new(Key::new("", "key".to_owned()));
         let ttl = Duration::from_secs(1);
@@ -181,7 +182,7 @@ mod tests {
         claim.value.chars().next().filter(|letter| *letter != '-')
     }
 
-    /// The replies that are there at once, by index. `None` for a fault.
+    /// Collects the replies that are ready immediately, by index. A fault becomes `None`.
     fn arrived<T>(mut replies: Replies<'_, T>) -> BTreeMap<usize, Option<T>> {
         let mut arrived = BTreeMap::new();
         while let Some(Some((index, reply))) = replies.next().now_or_never() {

@@ -1,4 +1,4 @@
-//! Defines `InGrace`, the cause of a fault when a store has restarted and may not grant locks yet (P15).
+//! Defines `InGrace`, the error for a store that has restarted and must not grant locks yet (P15).
 
 use std::fmt;
 use std::time::Duration;
@@ -7,39 +7,40 @@ use tokio::time::Instant;
 
 use crate::error::Fault;
 
-/// How often a caller checks whether the store has changed: it may have failed, or another server may have
-/// taken its place. For one server, the check sends no request.
+/// How often a caller checks whether the store has failed or been replaced by another server. With
+/// a single server, this check does not send a request.
 const RETRY_IN_GRACE_EVERY: Duration = Duration::from_secs(1);
 
-/// The store is in its `restart_grace`. That is no outage: its end is known, and it does not count
-/// towards `outage_limit`.
+/// The store is in its `restart_grace` period. This is not an outage, because its end is known, so
+/// it does not count towards `outage_limit`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct InGrace {
     pub(crate) end: Instant,
-    /// When to try again; no later than the end.
+    /// When to try again. Never later than `end`.
     pub(crate) retry_at: Instant,
 }
 
 impl InGrace {
-    /// A grace that a change of the store can cut short.
+    /// Creates a grace period that may end early if the store changes.
     pub(crate) fn until_at_most(end: Instant) -> Self {
         let retry_at = end.min(Instant::now() + RETRY_IN_GRACE_EVERY);
         Self { end, retry_at }
     }
 
-    /// A grace before whose end no attempt can succeed.
+    /// Creates a grace period during which no attempt can succeed.
     pub(crate) fn until(end: Instant) -> Self {
         Self { end, retry_at: end }
     }
 
-    /// Returns the grace that caused a fault, if one did.
+    /// Returns the grace period that caused a fault, if any.
     pub(crate) fn of(fault: &Fault) -> Option<Self> {
         fault.cause.downcast_ref().copied()
     }
 }
 
 impl fmt::Display for InGrace {
-    /// The time is counted from now, because callers that arrive later get the same fault (K5).
+    /// Computes the remaining time on each call, because callers that arrive later are given the
+    /// same fault (K5).
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let millis = (self.end - Instant::now()).as_millis();
         let seconds = millis.div_ceil(1000).max(1);

@@ -1,4 +1,4 @@
-//! Defines `Backend`, the interface of a store of locks, and contains its implementations.
+//! Defines the `Backend` trait, which is the interface to a lock store, and its implementations.
 
 mod claim;
 pub(crate) mod clean_up_plan;
@@ -42,55 +42,60 @@ pub(crate) use crate::backend::reply::{
     QueuePosition,
 };
 
-/// The shortest timeout for connecting to a store that has never replied. Where many processes
-/// start at the same time, connecting may take each of them seconds.
+/// The minimum timeout for connecting to a store that has never replied. When many processes start
+/// together, each of them can take several seconds to connect.
 pub(crate) const MIN_FIRST_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The largest number of keys in one request.
+/// The maximum number of keys in one request.
 pub(crate) const MAX_KEYS_PER_REQUEST: usize = 64;
-/// How many locks are renewed or checked in one request. Whenever the script reads one key, the server
-/// enters all keys of the script in its tracking table, so larger requests would not be cheaper.
+/// The maximum number of locks to renew or check in one request. Each time a script reads a key,
+/// the server adds all of the script's keys to its tracking table, so larger requests would not be
+/// any cheaper.
 const MAX_LEASES_PER_REQUEST: usize = 16;
-/// How many keys a listing asks about before it waits for the replies. Other requests on the same
-/// connection wait behind these.
+/// How many keys a listing queries before waiting for the replies. Other requests on the same
+/// connection are queued behind these.
 pub(crate) const MAX_KEYS_LISTED_AT_ONCE: usize = 128;
 
-/// The most waiters of one lock that a user is shown. Naming them takes Redis a few milliseconds.
+/// The maximum number of waiters to report for one lock. Listing this many takes Redis a few
+/// milliseconds.
 pub(crate) const MAX_NAMED_WAITERS: usize = 1000;
 
-/// The locks that are held, by their keys.
+/// The locks that are currently held, by key.
 pub(crate) type Listing = BTreeMap<String, Holders>;
 
-/// A release that was sent behind a request in doubt. It uses the same connection and runtime, so it
-/// cannot overtake that request.
+/// A release that was sent to follow a request whose outcome is unknown. It uses the same
+/// connection and runtime, so it cannot overtake that request.
 pub(crate) type SentBehind = JoinHandle<Result<Freed, Fault>>;
 
-/// A store of locks. Every method does its I/O on the runtime it is called on.
+/// A lock store. Every method does its I/O on the runtime that calls it.
 ///
-/// `timeout` limits each request that a method sends. A request gets more time after a pause of this
-/// process ([`timeout`]), on a connection that is busy but replies, and on the first connection
-/// ([`MIN_FIRST_CONNECT_TIMEOUT`]). After a [`Fault`], it is unknown whether the request was carried out or still will be.
+/// `timeout` applies to each request that a method sends. A request is given extra time if this
+/// process was paused ([`timeout`]), if the connection is busy but still replying, or if it is the
+/// first connection ([`MIN_FIRST_CONNECT_TIMEOUT`]). After a [`Fault`], the request is *in doubt*:
+/// it may have run already, and it may still run later.
 ///
-/// A method that returns [`Replies`] takes any claims. The store decides which of them share a request.
+/// Methods that return [`Replies`] accept any mix of claims. The store decides which of them can
+/// share a request.
 pub(crate) trait Backend: Send + Sync + 'static {
-    /// The name of the store in messages: the server's address.
+    /// Returns the name to use for the store in messages, which is the server's address.
     fn server(&self) -> Arc<str>;
 
-    /// Returns an error with the reason, for the user, if the store lacks a feature. The methods of such
-    /// a feature are not called, and fail by default.
+    /// Checks whether the store supports a feature, and returns a user-facing reason if it does
+    /// not. The methods for an unsupported feature are never called, and their default
+    /// implementations fail.
     fn supports(&self, feature: Feature) -> Result<(), &'static str>;
 
-    /// For how much longer at most a failover holds requests back. A release gets this time beyond its
-    /// timeout.
+    /// Returns the maximum time for which a failover will continue to hold back requests. This is
+    /// added to the timeout of a release.
     fn held_back_for(&self) -> Duration {
         Duration::ZERO
     }
 
-    /// Makes sure that the store can be reached from the present runtime and from the watchdog's,
-    /// and is usable.
+    /// Checks that the store is usable, and reachable from both the current runtime and the
+    /// watchdog's.
     fn connect<'a>(&'a self, watchdog: &'a Handle, timeout: Duration) -> BackendFuture<'a, ()>;
 
-    /// Takes the lock if it is free, and reserves as many tokens as `fences` has, from its first one on
-    /// or from a later one. Idempotent for a value.
+    /// Acquires the lock if it is free, and reserves `fences.count` tokens starting at
+    /// `fences.first` or later. Safe to retry with the same value.
     fn acquire<'a>(
         &'a self,
         claim: &'a Arc<Claim>,
@@ -98,8 +103,8 @@ pub(crate) trait Backend: Send + Sync + 'static {
         timeout: Duration,
     ) -> BackendFuture<'a, Attempt>;
 
-    /// Like [`acquire`](Self::acquire), for a caller that gives up if it is refused. If several such
-    /// callers ask for a free lock at the same time, one of them gets it (P13).
+    /// Like [`acquire`](Self::acquire), but for a caller that will give up if it is refused. If
+    /// several such callers race for a free lock, one of them is guaranteed to get it (P13).
     fn try_acquire<'a>(
         &'a self,
         claim: &'a Arc<Claim>,
@@ -114,20 +119,20 @@ pub(crate) trait Backend: Send + Sync + 'static {
         None
     }
 
-    /// Whether [`acquire`](Self::acquire) or [`enqueue`](Self::enqueue) refused the claim without finding
-    /// a holder, because a quorum's votes were split.
+    /// Returns whether [`acquire`](Self::acquire) or [`enqueue`](Self::enqueue) refused the claim
+    /// because of a split vote in a quorum, without finding a holder.
     fn had_split_vote(&self, _claim: &Claim) -> bool {
         false
     }
 
-    /// Whether one call of [`acquire_all`](Self::acquire_all) can take both keys, as far as is known by
-    /// now. In a cluster, they have to be in the same slot.
+    /// Returns whether one call to [`acquire_all`](Self::acquire_all) can acquire both keys, as far
+    /// as we currently know. In a cluster, they must be in the same slot.
     fn can_acquire_together(&self, _one: &Key, _other: &Key) -> bool {
         false
     }
 
-    /// Takes up to [`MAX_KEYS_PER_REQUEST`] locks in order, in one request. They get the same fencing
-    /// token, which is at least `floor`. Idempotent for the values.
+    /// Acquires up to [`MAX_KEYS_PER_REQUEST`] locks in order, in a single request. They all get
+    /// the same fencing token, which is at least `floor`. Safe to retry with the same values.
     fn acquire_all<'a>(
         &'a self,
         _claims: &'a [Arc<Claim>],
@@ -138,8 +143,8 @@ pub(crate) trait Backend: Send + Sync + 'static {
         unsupported(&self.server())
     }
 
-    /// Raises the fencing counter of each lock to `fence` if it is smaller (P8). If one of the locks is
-    /// no longer ours, at least one reply is false.
+    /// Raises each lock's fencing counter to at least `fence` (P8). If we no longer hold one of the
+    /// locks, at least one reply is `false`.
     fn raise_all<'a>(
         &'a self,
         claims: &'a [Arc<Claim>],
@@ -147,24 +152,24 @@ pub(crate) trait Backend: Send + Sync + 'static {
         timeout: Duration,
     ) -> Replies<'a, bool>;
 
-    /// Sends a release behind each request of a claim that may yet set its key. Returns `None` if
-    /// there is no such request. Otherwise the key may also be set already, so the caller has to
-    /// release the claim at once as well.
+    /// Sends a release to follow each of the claim's requests that could still set its key. Returns
+    /// `None` if there are no such requests. Otherwise the key may already be set, so the caller
+    /// must also release the claim immediately.
     fn disown(&self, claim: &Arc<Claim>) -> Option<Vec<SentBehind>>;
 
-    /// Whether the next attempt needs a new claim, because releases of this one's value may still
-    /// be in flight.
+    /// Returns whether the next attempt needs a new claim, because releases for this claim's value
+    /// may still be in flight.
     fn is_spent(&self, claim: &Claim) -> bool {
         claim.is_spent()
     }
 
-    /// How many fencing tokens may be reserved at once.
+    /// Returns the maximum number of fencing tokens that can be reserved in one request.
     fn max_block(&self) -> u64 {
         u64::MAX
     }
 
-    /// Extends each lock if it is ours; never shortens and never creates it (P7). Locks that share a
-    /// request may listen although `listen` does not ask for it.
+    /// Extends each lock that we still hold. Never shortens a TTL or creates a key (P7). Locks that
+    /// share a request may be tracked for changes even if `listen` does not ask for it.
     fn renew<'a>(
         &'a self,
         claims: &'a [Arc<Claim>],
@@ -172,15 +177,16 @@ pub(crate) trait Backend: Send + Sync + 'static {
         timeout: Duration,
     ) -> Replies<'a, LeaseStatus>;
 
-    /// Checks whether each lock is ours, and until when. Changes nothing, and [listens](Listen::Yes).
+    /// Checks whether we still hold each lock, and until when, without modifying it. Always
+    /// [listens](Listen::Yes) for changes.
     fn check<'a>(&'a self, claims: &'a [Arc<Claim>], timeout: Duration)
     -> Replies<'a, LeaseStatus>;
 
-    /// Frees each lock if it is ours (P6). Idempotent.
+    /// Releases each lock, but only if we still hold it (P6). Idempotent.
     fn release<'a>(&'a self, claims: &'a [Arc<Claim>], timeout: Duration) -> Replies<'a, Freed>;
 
-    /// Sends a heartbeat to the queue in which processes wait for the lock, first come, first
-    /// served: enters it, or keeps the position there. Idempotent for a claim.
+    /// Sends a heartbeat to the lock's FIFO queue. This adds the claim to the queue, or keeps its
+    /// position if it is already there. Safe to retry with the same claim.
     fn enqueue<'a>(
         &'a self,
         claim: &'a Arc<Claim>,
@@ -188,11 +194,12 @@ pub(crate) trait Backend: Send + Sync + 'static {
         timeout: Duration,
     ) -> BackendFuture<'a, HeartbeatReply>;
 
-    /// Removes each claim from its queue permanently, and passes on a lock that was granted meanwhile.
+    /// Permanently removes each claim from its queue, and passes the lock on if it was granted in
+    /// the meantime.
     fn leave<'a>(&'a self, claims: &'a [Arc<Claim>], timeout: Duration) -> Replies<'a, Freed>;
 
-    /// Waits until enough replicas confirm what was written to the server of a lock (P14). Changes nothing.
-    /// Called only after a store has reported too few replicas.
+    /// Waits until enough replicas have confirmed the writes to the lock's server (P14), without
+    /// modifying anything. Only called after the store has reported too few replicas.
     fn wait_for_replicas<'a>(
         &'a self,
         _claim: &'a Claim,
@@ -201,13 +208,13 @@ pub(crate) trait Backend: Send + Sync + 'static {
         unsupported(&self.server())
     }
 
-    /// Called when the message about a grant to us did not arrive.
+    /// Called when we were granted a lock but never received the message.
     fn on_missed_grant(&self) {}
 
-    /// Keeps the lock for another handover window, unless another process waits for it.
+    /// Keeps the lock for another handover window, unless another process is waiting for it.
     ///
-    /// The default releases the lock: a store that reserves fencing tokens only on acquiring cannot begin
-    /// another window.
+    /// The default implementation releases the lock, because a store that only reserves fencing
+    /// tokens during an acquire cannot start a new window.
     fn keep<'a>(
         &'a self,
         claim: &'a Arc<Claim>,
@@ -224,7 +231,7 @@ pub(crate) trait Backend: Send + Sync + 'static {
     }
 
     /// Transfers the lock from the value `from` to a claim, which gets a new fencing token. The
-    /// lock is free at no time. Idempotent for a claim.
+    /// lock is never free during the transfer. Safe to retry with the same claim.
     fn adopt<'a>(
         &'a self,
         _claim: &'a Arc<Claim>,
@@ -234,13 +241,14 @@ pub(crate) trait Backend: Send + Sync + 'static {
         unsupported(&self.server())
     }
 
-    /// Stops tracking the requests of a claim that was [adopted](Self::adopt) for another process.
-    /// Requests that may yet run have no effect, and a release behind them would free the lock.
+    /// Stops tracking the requests of a claim that was [adopted](Self::adopt) on behalf of another
+    /// process. Any that are still outstanding are harmless, whereas following them with a release
+    /// would free the lock.
     fn forget(&self, claim: &Claim);
 
-    /// Runs a user's commands atomically, if the locks are ours. The locks may be of any kind and
-    /// in any slot. Without a reply, the commands may have been run, or may yet run, so they are
-    /// never sent again.
+    /// Runs the user's commands atomically if we still hold the locks, which may be of any kind and
+    /// in any slot. The commands are never retried, because without a reply they may have run
+    /// already or may still run.
     fn commit<'a>(
         &'a self,
         _claims: &'a [Arc<Claim>],
@@ -250,14 +258,14 @@ pub(crate) trait Backend: Send + Sync + 'static {
         unsupported(&self.server())
     }
 
-    /// Waits for the servers of a quorum that have not replied to a release yet, although a
-    /// majority has. Returns `None` if there are none. The requests end with the runtime on which
-    /// they were sent.
+    /// Returns a future that waits for the quorum servers that have not yet replied to a release
+    /// after a majority has, or `None` if there are no such servers. The requests are cancelled if
+    /// the runtime that sent them shuts down.
     fn remaining_replies(&self, _claim: &Claim) -> Option<BoxFuture<'static, ()>> {
         None
     }
 
-    /// Makes a writer a reader, and extends the lease. Idempotent.
+    /// Turns a writer into a reader and extends its lease. Idempotent.
     fn downgrade<'a>(
         &'a self,
         _claim: &'a Arc<Claim>,
@@ -266,8 +274,9 @@ pub(crate) trait Backend: Send + Sync + 'static {
         unsupported(&self.server())
     }
 
-    /// Returns the holders of the lock, and its waiters. Each waiter that is named costs Redis a command, so
-    /// it names only the first `max_waiters`, which must not be zero, and counts the others unchecked.
+    /// Returns the lock's holders and waiters. Listing a waiter costs Redis one command, so only
+    /// the first `max_waiters` are listed, and the rest are counted without checking that they are
+    /// alive. `max_waiters` must not be zero.
     fn holders<'a>(
         &'a self,
         key: &'a Arc<Key>,
@@ -276,8 +285,8 @@ pub(crate) trait Backend: Send + Sync + 'static {
         timeout: Duration,
     ) -> BackendFuture<'a, Holders>;
 
-    /// Returns the holders at a cost that does not depend on the waiters, and [listens](Listen::Yes) if the
-    /// store can.
+    /// Returns the holders, and [listens](Listen::Yes) for changes if the store supports it. The
+    /// cost does not depend on the number of waiters.
     fn watch<'a>(
         &'a self,
         key: &'a Arc<Key>,
@@ -292,7 +301,7 @@ pub(crate) trait Backend: Send + Sync + 'static {
         })
     }
 
-    /// Frees what the store keeps in order to notify those that have [watched](Self::watch) a key.
+    /// Frees the state that the store keeps for notifying clients that [watch](Self::watch) a key.
     fn unwatch<'a>(
         &'a self,
         key: &'a Arc<Key>,
@@ -300,7 +309,7 @@ pub(crate) trait Backend: Send + Sync + 'static {
         timeout: Duration,
     ) -> BackendFuture<'a, ()>;
 
-    /// Takes the lock from all its holders. Returns whether there were any.
+    /// Takes the lock away from all of its holders. Returns whether there were any.
     fn force_release<'a>(
         &'a self,
         key: &'a Arc<Key>,
@@ -308,7 +317,7 @@ pub(crate) trait Backend: Send + Sync + 'static {
         timeout: Duration,
     ) -> BackendFuture<'a, bool>;
 
-    /// Takes the lock from the holders with this owner label. Returns whether there were any.
+    /// Takes the lock away from the holders with this owner label. Returns whether there were any.
     fn force_release_owner<'a>(
         &'a self,
         key: &'a Arc<Key>,
@@ -317,8 +326,8 @@ pub(crate) trait Backend: Send + Sync + 'static {
         timeout: Duration,
     ) -> BackendFuture<'a, bool>;
 
-    /// Returns the locks of this crate whose keys begin with `prefix`. It may take many requests, and
-    /// `timeout` is that of each.
+    /// Returns this crate's locks whose keys start with `prefix`. This may take many requests, and
+    /// `timeout` applies to each of them separately.
     fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> BackendFuture<'a, Listing>;
 }
 
@@ -334,34 +343,34 @@ fn unsupported<'a, T: Send + 'a>(server: &Arc<str>) -> BackendFuture<'a, T> {
     Box::pin(ready(Err(Fault::permanent(server, cause))))
 }
 
-/// Something that not every store [supports](Backend::supports).
+/// A feature that not every store [supports](Backend::supports).
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Feature {
-    /// Locks of this kind; for a writer, also [`Backend::downgrade`].
+    /// Locks of this kind. For a writer, this includes [`Backend::downgrade`].
     Kind(Kind),
-    /// [`Backend::adopt`], by the holder for another process.
+    /// [`Backend::adopt`], when called by the holder on behalf of another process.
     GiveAway,
-    /// [`Backend::adopt`], by that other process.
+    /// [`Backend::adopt`], when called by the receiving process.
     Adopt,
     /// [`Backend::commit`].
     Commit,
-    /// An acquire right behind the release of the same lock, which has to leave the lock to those that
-    /// wait (P11).
+    /// Pipelining an acquire right after a release of the same lock. The store must ensure that
+    /// existing waiters still get the lock first (P11).
     ReleaseAhead,
 }
 
-/// A request about a lock that is held.
+/// A request about a lock that we hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LeaseRequest {
     /// Extends the key if it is ours.
     Renew,
-    /// Checks whether the key is ours. Changes nothing.
+    /// Checks whether the key is ours, without modifying it.
     Check,
 }
 
-/// Whether the store should notify us ([`PushListener::changed`]) of the next change of the key after a
-/// request. This costs the store time, so requests after which the lock is often released soon do
-/// not ask for it.
+/// Whether the store should notify us ([`PushListener::changed`]) the next time the key changes
+/// after a request. Tracking has a cost on the server, so it is not requested when the lock is
+/// likely to be released soon.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Listen {
     Yes,
@@ -371,24 +380,25 @@ pub(crate) enum Listen {
 /// What a request for several locks does if one of them is taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum IfTaken {
-    /// It takes the locks before that one.
+    /// Acquire the locks that come before that one.
     TakeEarlier,
     TakeNone,
 }
 
-/// The notifications of a store. They are only hints: any of them may be missing (P11).
+/// Receives notifications from a store. These are only hints, and any of them may be lost (P11).
 pub(crate) trait PushListener: Send + Sync + fmt::Debug + 'static {
     /// Another client changed the key.
     fn changed(&self, key: &str);
 
-    /// A lock was acquired or released in the usual way, which concerns only those who
-    /// [watch](Backend::watch) it. A store that cannot tell that calls [`changed`](Self::changed).
+    /// A lock was acquired or released normally, which only matters to tasks that
+    /// [watch](Backend::watch) it. A store that cannot distinguish this from other changes calls
+    /// [`changed`](Self::changed) instead.
     fn holders_changed(&self, _key: &str) {}
 
-    /// Notifications on the connection of this number may have been missed, or concern all keys at
-    /// once. `None`: on any connection.
+    /// Notifications on the given connection may have been missed, or a notification applied to
+    /// every key. `None` means any connection.
     fn pushes_missed(&self, connection: Option<u64>);
 
-    /// A release granted a lock to a waiter of this process.
+    /// A release granted a lock to a waiter in this process.
     fn granted(&self, grant: Grant);
 }

@@ -10,16 +10,16 @@ use crate::types::options::margin;
 use crate::types::value::Rank;
 use crate::util::clock::Moment;
 
-/// The holders of a lock that is watched.
+/// The holders of a watched lock.
 #[derive(Debug)]
 pub(crate) struct WatchReply {
-    /// May lack the waiters, the time of the grant, and the number of each holder's permits.
+    /// May omit the waiters, the time of the grant, and each holder's number of permits.
     pub(crate) holders: Holders,
     /// Whether the store will report the next change that another client makes to the holders.
     pub(crate) is_tracked: bool,
 }
 
-/// Fencing tokens that follow each other. Only a heartbeat can ask for none.
+/// A range of consecutive fencing tokens. Only a heartbeat can request an empty range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Fences {
     pub(crate) first: u64,
@@ -27,8 +27,8 @@ pub(crate) struct Fences {
 }
 
 impl Fences {
-    /// The request for `count` tokens that begin at the wall clock's time or later (P8). The
-    /// servers of a quorum all get the same request, so that they usually grant the same tokens.
+    /// Creates a request for `count` tokens that start no earlier than the current wall-clock time
+    /// (P8). Every server in a quorum gets the same request, so they usually grant the same tokens.
     pub(crate) fn floor(count: u64) -> Self {
         let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH);
         Self {
@@ -41,7 +41,7 @@ impl Fences {
         Self { first, count: 1 }
     }
 
-    /// The tokens that were reserved for this request, which begin at `first`.
+    /// Returns the tokens that were reserved for this request, given that they start at `first`.
     pub(crate) fn granted_from(self, first: i64) -> Self {
         Self {
             first: first.unsigned_abs(),
@@ -49,8 +49,8 @@ impl Fences {
         }
     }
 
-    /// Whether the scripts can have reserved these tokens. They are smaller than 2^53, up to which
-    /// Lua's numbers are exact.
+    /// Returns whether our scripts could have reserved these tokens. Valid tokens are below 2^53,
+    /// the limit up to which Lua represents integers exactly.
     pub(crate) fn are_in_range(self) -> bool {
         let end = self.first.checked_add(self.count);
         self.count > 0 && end.is_some_and(|end| end <= 1 << 53)
@@ -61,63 +61,65 @@ impl Fences {
     }
 }
 
-/// The reply to an attempt to acquire.
+/// The reply to an attempt to acquire a lock.
 #[derive(Debug)]
 pub(crate) enum Attempt {
     Granted {
         fences: Fences,
         deadline: Moment,
     },
-    /// Another holder has it, or no contender got a majority of a quorum. `ttl` is how long the key
-    /// lives if it is not renewed, and `None` if it has no TTL.
+    /// The lock has another holder, or no contender won a majority of the quorum. `ttl` is the time
+    /// until the key expires unless it is renewed, or `None` if it has no TTL.
     NotGranted {
         ttl: Option<Duration>,
-        /// The rank of the value in the key, if it has one. Only the servers of a quorum report it.
+        /// The rank of the value in the key, if it has one. Only quorum servers report this.
         rank: Option<Rank>,
     },
 }
 
-/// The reply to a claim that is to take over the lock of a value.
+/// The reply to a request to take over the lock from another value.
 #[derive(Debug)]
 pub(crate) enum Adoption {
     Adopted {
         fences: Fences,
         deadline: Moment,
     },
-    /// The earlier value does not have the lock any more.
+    /// The previous value no longer holds the lock.
     Lost(LostReason),
 }
 
-/// The reply to a heartbeat in the queue.
+/// The reply to a waiter's heartbeat.
 #[derive(Debug)]
 pub(crate) enum HeartbeatReply {
     Granted {
         fences: Fences,
         deadline: Moment,
-        /// A message about the grant was sent to us before.
+        /// Whether a grant message was already sent to us.
         told: bool,
     },
     Waiting(QueuePosition),
 }
 
-/// What a waiter knows of its position in the queue.
+/// What a waiter knows about its position in the queue.
 #[derive(Debug)]
 pub(crate) struct QueuePosition {
-    /// Whether the waiter is the first of the queue.
+    /// Whether the waiter is at the front of the queue.
     pub(crate) first: bool,
-    /// When the first waiter arrived, by any clock, or 0. It changes when the queue moves.
+    /// When the first waiter arrived (on any clock), or 0. This changes whenever the queue
+    /// advances.
     pub(crate) first_arrival: u64,
-    /// How long the holder's key lives if it is not renewed. `None` if it has no TTL.
+    /// The time until the holder's key expires unless it is renewed, or `None` if it has no TTL.
     pub(crate) ttl: Option<Duration>,
     pub(crate) tells: PushSupport,
 }
 
-/// What a waiter is notified of at once. It learns everything else by a heartbeat.
+/// The events that a waiter is notified of immediately. It discovers anything else on its next
+/// heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PushSupport {
-    /// The grant, and changes of the key by others.
+    /// Grants, and changes that other clients make to the key.
     All,
-    /// Only the grant.
+    /// Grants only.
     Grants,
     Nothing,
 }
@@ -130,16 +132,16 @@ pub(crate) enum KeepReply {
         fences: Fences,
         deadline: Moment,
     },
-    /// The lock went to a waiter of another process.
+    /// The lock was passed to a waiter in another process.
     PassedOn,
 }
 
-/// The reply to a renewal of a lock, or to a check. "Unknown" is a [`Fault`].
+/// The reply to a renewal or a check. An unknown status is reported as a [`Fault`] instead.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum LeaseStatus {
-    /// After a renewal, `deadline` is the deadline of the lease (P3). After a check, the key lives at
-    /// least until then, or it is `None`: a renewal is needed, because the key has no TTL, or
-    /// because a server of a quorum lost it.
+    /// We still hold the lock. After a renewal, `deadline` is the new deadline of the lease (P3).
+    /// After a check, the key will live at least until `deadline`. It is `None` if a renewal is
+    /// needed, either because the key has no TTL or because a quorum server has lost it.
     Ours {
         deadline: Option<Moment>,
     },
@@ -153,7 +155,7 @@ pub(crate) enum Freed {
     NotOurs,
 }
 
-/// The message to a waiter that a release has granted it the lock.
+/// The message that tells a waiter that a release has granted it the lock.
 #[derive(Clone, Debug)]
 pub(crate) struct Grant {
     pub(crate) key: String,
@@ -161,30 +163,30 @@ pub(crate) struct Grant {
     pub(crate) fences: Fences,
     /// When the waiter sent the last heartbeat that reached the server.
     pub(crate) stamp: Moment,
-    /// How long after that moment, at least, the server keeps the key.
+    /// The minimum time for which the server keeps the key, measured from `stamp`.
     pub(crate) life: Duration,
 }
 
 impl Grant {
-    /// Until when the lease lasts. Counted from the waiter's own time stamp, which the message
-    /// contains, and never from the message's arrival (P3).
+    /// Returns the deadline of the lease. It is measured from the waiter's own timestamp in the
+    /// message, never from the time at which the message arrived (P3).
     pub(crate) fn deadline(&self) -> Moment {
         self.stamp + self.life.saturating_sub(margin(self.life))
     }
 }
 
-/// The outcome of a user's commands.
+/// The outcome of committing a user's commands.
 #[derive(Debug)]
 pub(crate) enum Committed {
-    /// The commands were run, with these replies.
+    /// The commands ran and returned these replies.
     Run(Vec<Value>),
-    /// None was run, because the lock with this index is not ours.
+    /// Nothing ran, because we no longer hold the lock at this index.
     NotOurs(usize, LostReason),
-    /// None was run, because they cannot be run in a commit, for this reason.
+    /// Nothing ran, because the commands are not allowed in a commit, for the given reason.
     Unfit(String),
 }
 
-/// How many of several locks were taken, and their common fencing token and deadline.
+/// The number of locks that a multi-key request acquired, and their common token and deadline.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Taken {
     pub(crate) count: usize,

@@ -1,7 +1,8 @@
-//! `RetryBudget`: when a request that has failed is repeated, and for how long.
+//! Defines `RetryBudget`, which decides when to retry a failed request and when to give up.
 //!
-//! Two other limits are separate: how long one request may take (`timeout.rs`), and when the watchdog
-//! repeats a renewal, which depends on its lease (`table/renewal_plan.rs`).
+//! Two related limits are defined elsewhere. `timeout.rs` limits how long a single request may
+//! take. `table/renewal_plan.rs` decides when the watchdog retries a renewal, which depends on the
+//! lease.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -15,69 +16,73 @@ use crate::util::backoff::Backoff;
 const ACQUIRE_BACKOFF: Backoff =
     Backoff::new(Duration::from_millis(10), Duration::from_millis(500));
 const CALLER_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(100));
-/// Also for the releases that have failed at one server of a quorum.
+/// Also used for releases that failed on one server of a quorum.
 pub(crate) const BACKGROUND_BACKOFF: Backoff =
     Backoff::new(Duration::from_millis(5), Duration::from_millis(500));
-/// The release of a lock that was held is repeated for this long although it is refused. The cause may be
-/// gone soon, as with an old password.
+/// How long to keep retrying the release of a held lock when the server refuses it. The cause, such
+/// as an outdated password, may be fixed soon.
 const MAX_REFUSAL: Duration = Duration::from_secs(3);
-/// A request gets at least this long, even at the end of the budget.
+/// The minimum timeout for a request, even when the budget is almost used up.
 const MIN_REQUEST_TIMEOUT: Duration = Duration::from_millis(100);
-/// A task that is later than this was paused: it was not polled, its runtime was blocked, or its process
-/// was stopped.
+/// A task that runs more than this much behind schedule is assumed to have been paused, because it
+/// was not polled, its runtime was blocked, or its process was stopped.
 const PAUSE_TOLERANCE: Duration = Duration::from_millis(100);
-/// The most time that a task gets for further requests after a pause, if its limits have passed.
+/// The maximum extra time that a task gets for further requests if its limits expired during a
+/// pause.
 const MAX_TIME_AFTER_PAUSE: Duration = Duration::from_secs(1);
 
-/// How long, and when, a call retries while the store does not reply.
+/// Decides when and for how long a call retries while the store is not replying.
 ///
-/// A restart grace does not count (P15). Nor do pauses of the task (P13), if the call announces its
-/// requests with [`begin_request`](Self::begin_request).
+/// Time spent in a `restart_grace` period does not count against the budget (P15). Neither does
+/// time during which the task was paused (P13), provided that the caller reports each request with
+/// [`begin_request`](Self::begin_request).
 #[derive(Clone, Debug)]
 pub(crate) struct RetryBudget {
-    /// How long the store may be silent.
+    /// How long the store may go without replying.
     limit: Duration,
-    /// When the call has to end, whatever the store does.
+    /// The deadline for the whole call, regardless of what the store does.
     ends_by: Option<Instant>,
-    /// Until when a refusal is retried like any other fault.
+    /// Until this time, a refusal is retried like any other fault.
     retries_refusals_until: Option<Instant>,
     backoff: Backoff,
-    /// When the first request without a reply was sent, plus the pauses since. `None` after a reply.
+    /// When the first unanswered request was sent, moved forward by any pauses since. `None` after
+    /// a reply.
     silent_since: Option<Instant>,
     /// When the first request after the last reply failed.
     failing_since: Option<Instant>,
-    /// When the request in flight was sent, and its deadline.
+    /// The send time and deadline of the request in flight.
     request: Option<Range<Instant>>,
-    /// When the next request is sent at the latest, unless the task is paused.
+    /// The latest time at which the next request will be sent, unless the task is paused.
     next_request_by: Option<Instant>,
-    /// Set by the first pause after a reply: the budget does not end before this.
+    /// The budget does not run out before this time. Set by the first pause after a reply.
     extended_until: Option<Instant>,
 }
 
 // Creating a budget.
 impl RetryBudget {
-    /// For an acquisition. `silent_since` is in the past if the store did not reply to an earlier waiter.
+    /// Creates a budget for an acquire. `silent_since` is in the past if an earlier waiter was
+    /// already getting no reply from the store.
     pub(crate) fn for_acquire(limit: Duration, silent_since: Instant) -> Self {
         Self::new(limit, ACQUIRE_BACKOFF, silent_since)
     }
 
-    /// For a holder that waits for its renewal, release or transfer.
+    /// Creates a budget for a holder that is waiting for a renewal, release or transfer.
     pub(crate) fn for_caller(limit: Duration) -> Self {
         Self::new(limit, CALLER_BACKOFF, Instant::now())
     }
 
-    /// For a release in the background.
+    /// Creates a budget for a background release.
     pub(crate) fn in_background(limit: Duration) -> Self {
         Self::new(limit, BACKGROUND_BACKOFF, Instant::now())
     }
 
-    /// Also ends at `end`, even if the store has replied meanwhile.
+    /// Adds a hard deadline, which applies even if the store replies in the meantime.
     pub(crate) fn ending_by(mut self, end: Option<Instant>) -> Self {
         self.ends_by = end;
         self
     }
 
-    /// Goes on for a while even if the request is refused. For the release of a lock that was held.
+    /// Keeps retrying for a while even if the request is refused. Used when releasing a held lock.
     pub(crate) fn despite_refusals(mut self) -> Self {
         self.retries_refusals_until = Some(Instant::now() + MAX_REFUSAL);
         self
@@ -98,15 +103,15 @@ impl RetryBudget {
     }
 }
 
-// Spending it.
+// Spending a budget.
 impl RetryBudget {
-    /// Returns how long a request that is sent now may take.
+    /// Returns the timeout for a request that is sent now.
     pub(crate) fn bound(&self, command_timeout: Duration) -> Duration {
         let left = self.end() - Instant::now();
         command_timeout.min(left.max(MIN_REQUEST_TIMEOUT))
     }
 
-    /// Records that a request is sent now, and returns how long it may take.
+    /// Records that a request is being sent, and returns its timeout.
     pub(crate) fn begin_request(&mut self, command_timeout: Duration) -> Duration {
         self.end_request();
         if let Some(due) = self.next_request_by.take() {
@@ -119,7 +124,7 @@ impl RetryBudget {
         timeout
     }
 
-    /// Begins the budget anew, after a reply of the store.
+    /// Resets the budget after the store has replied.
     pub(crate) fn reset(&mut self) {
         self.backoff.reset();
         self.silent_since = None;
@@ -129,7 +134,7 @@ impl RetryBudget {
         self.extended_until = None;
     }
 
-    /// Records that a request has failed. Returns since when the store counts as silent.
+    /// Records that a request has failed, and returns the start of the current outage.
     pub(crate) fn on_fault(&mut self) -> Instant {
         self.end_request();
         *self.silent_since.get_or_insert_with(Instant::now)
@@ -139,7 +144,8 @@ impl RetryBudget {
     pub(crate) fn next_try(&mut self, fault: &Fault) -> Option<Instant> {
         let now = Instant::now();
         if let Some(grace) = InGrace::of(fault) {
-            // The server is up, so there is no outage (P15).
+            // The server is up and only waiting out `restart_grace`, so this is not an outage
+            // (P15).
             self.reset();
             return match self.ends_by {
                 Some(end) => (now < end).then(|| end.min(grace.retry_at)),
@@ -157,13 +163,14 @@ impl RetryBudget {
         self.next_request_by
     }
 
-    /// For how long requests have failed since the last reply. `None` if none has.
+    /// Returns how long requests have been failing, or `None` if none has failed since the last
+    /// reply.
     pub(crate) fn failing_for(&self) -> Option<Duration> {
         self.failing_since.map(|since| since.elapsed())
     }
 
-    /// Repeats a request that failed with `fault` until it has a reply, or it is time to give up.
-    /// `context` is what the request borrows.
+    /// Retries a request that failed with `fault`, until it gets a reply or it is time to give up.
+    /// `context` holds the data that the request borrows.
     pub(crate) async fn repeat<C, T>(
         mut self,
         mut fault: Fault,
@@ -186,11 +193,11 @@ impl RetryBudget {
         }
     }
 
-    /// Takes a pause out of the outage, if a step ends later than it was planned to.
+    /// If a step finished later than planned, excludes that pause from the length of the outage.
     ///
-    /// A pause may be why a request failed. So the first pause forgives its whole step, and leaves time
-    /// for another request. Later pauses forgive only the delay, so that the budget ends even for a task
-    /// that is always late.
+    /// The pause itself may be what made the request fail, so the first pause excludes the whole
+    /// step and leaves time for another request. Later pauses only exclude the delay, which ensures
+    /// that the budget runs out even if the task is always late.
     fn discount_pause(&mut self, planned: Range<Instant>) {
         let now = Instant::now();
         let pause = now - planned.end;

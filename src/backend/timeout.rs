@@ -1,24 +1,26 @@
-//! Timeouts that do not blame the server for a pause of this process (P13).
+//! Timeouts that do not blame the server when this process was paused (P13).
 //!
-//! After a runtime was blocked, or its process stopped, all timers fire at once. A request may not have
-//! been written yet, or its reply may wait unread in the socket. A timer that fires late shows such a
-//! pause, and the request gets more time.
+//! When a blocked runtime or a stopped process resumes, all of its timers fire together. At that
+//! point a request may not have been written yet, or its reply may be sitting unread in the socket.
+//! We detect such a pause by the timer firing late, and give the request more time.
 
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
 
-/// A timer that is no later than this was on time.
+/// A timer that fires within this much of its deadline is considered on time.
 const TIMER_TOLERANCE: Duration = Duration::from_millis(5);
-/// The most time that is added after one pause.
+/// The maximum time to add after a single pause.
 const MAX_EXTENSION: Duration = Duration::from_millis(500);
-/// How often time is added at the deadline. On a runtime that is always late, a timeout still has to end.
+/// How many times the deadline can be extended, so that a timeout still fires on a runtime that is
+/// always late.
 const MAX_EXTENSIONS: u32 = 3;
 
-/// Sleeps until `deadline`. If the task wakes up late, sleeps as long again as it was late.
+/// Sleeps until `deadline`. If the task wakes up late, it sleeps again for as long as it was late.
 ///
-/// A pause that ends just before the deadline would go unnoticed, and leave the server no time. So the
-/// task also wakes up halfway, and after a pause the second half only begins then.
+/// A pause that ended just before the deadline would go unnoticed and leave the server no time to
+/// reply. To catch this, the task also wakes up halfway. If it finds that it was paused, the second
+/// half starts from that moment.
 pub(crate) async fn sleep_past_pauses(mut deadline: Instant) {
     let halfway = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
     sleep_until(halfway).await;
@@ -38,7 +40,8 @@ pub(crate) async fn sleep_past_pauses(mut deadline: Instant) {
     sleep_until(deadline).await;
 }
 
-/// Runs a future until [`sleep_past_pauses`] ends. Returns `None` if the future took longer.
+/// Runs a future with a timeout that is measured by [`sleep_past_pauses`]. Returns `None` if it
+/// times out.
 pub(crate) async fn timeout_past_pauses<F: Future>(
     deadline: Instant,
     future: F,
