@@ -1,12 +1,12 @@
-//! Closes a locker, and waits until its keys are released.
+//! Closes a locker and waits for its keys to be released.
 //!
-//! The wait has the same steps in both APIs:
+//! The async and blocking APIs wait in the same steps:
 //!
-//! 1. Calls that are acquiring a lock fail when they are polled, and undo their requests. If a call is
-//!    not polled in time, its claim is released for it.
-//! 2. Calls that release a lock or give it away end.
-//! 3. The releases in the background end.
-//! 4. If a release was given up while its key may still exist, that is an error.
+//! 1. Calls that are acquiring a lock fail on their next poll and undo their requests. If a call is
+//!    not polled in time, its claim is released on its behalf.
+//! 2. Calls that are releasing a lock or giving it away finish.
+//! 3. Background releases finish.
+//! 4. If a release was abandoned and its key may still exist, the wait returns an error.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,13 +19,14 @@ use crate::table::ClosedKeys;
 use crate::watchdog::LockerCore;
 
 impl LockerCore {
-    /// Fails all present and future waiters of the locker, and releases every lease. A lease is lost by
-    /// that, unless its holder is releasing it already.
+    /// Fails all current and future waiters, and releases every lease. Each lease is marked as
+    /// lost, unless its holder was already releasing it.
     pub(crate) fn close(self: &Arc<Self>) {
-        // Another `close` finds no leases from here on, and has to wait for their releases, too.
+        // A concurrent `close` will find no leases after this point, but must still wait for their
+        // releases.
         let _pending = self.releases.enter();
         let ClosedKeys { queued, held } = self.table.close();
-        // Done here, because the futures of the waiters may not be polled soon.
+        // Do this here, because the waiters' futures may not be polled any time soon.
         for claim in queued {
             self.queue_leave(claim);
         }
@@ -79,18 +80,20 @@ impl LockerCore {
         self.unfinished.ensure_no_key_is_left()
     }
 
-    /// How long a call can take to end after the close, if it is polled. `close` waits no longer
-    /// for a call that is not polled.
+    /// Returns how long a call can take to finish after the close, provided that it is polled.
+    /// `close` waits no longer than this for a call that is not polled.
     fn max_call_time(&self) -> Duration {
         3 * self.settings.command_timeout
     }
 
-    /// How long to wait for the calls that are acquiring. Leaves time to release their claims.
+    /// Returns how long to wait for calls that are acquiring, leaving enough time to release their
+    /// claims afterwards.
     fn attempts_timeout(&self, timeout: Duration) -> Duration {
         self.max_call_time().min(timeout / 2)
     }
 
-    /// Releases what Redis may have granted to calls that were not polled since the close (P10).
+    /// Releases any locks that Redis may have granted to calls that have not been polled since the
+    /// close (P10).
     fn undo_attempts(self: &Arc<Self>) {
         for claim in self.table.claims_turned_away() {
             self.queue_leave(claim);

@@ -1,5 +1,5 @@
-//! `InFlight`: limits how many requests a renewal can find ahead of it on the watchdog's thread and
-//! connection (D4).
+//! Limits the number of requests in flight, so that a renewal never has to wait behind a long
+//! backlog on the watchdog's thread and connection (D4).
 
 use std::future;
 use std::pin::pin;
@@ -10,11 +10,13 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 
-/// If no request gets a reply for this long, the requests in flight stop counting. So a server that is
-/// down does not stop the requests to the other servers of a cluster.
+/// If no request gets a reply for this long, the requests in flight stop counting towards the
+/// limit. This keeps a server that is down from blocking requests to the other servers in a
+/// cluster.
 const UNCOUNTED_AFTER: Duration = Duration::from_millis(50);
 
-/// The requests of one sort that have been sent and have no reply yet. Further ones wait in order.
+/// Tracks the requests of one kind that are awaiting a reply. Once the limit is reached, further
+/// requests wait in FIFO order.
 pub(super) struct InFlight {
     /// A permit for each request that may be in flight.
     permits: Arc<Semaphore>,
@@ -35,8 +37,9 @@ impl InFlight {
         permit.expect("the semaphore is never closed")
     }
 
-    /// Awaits a request, and holds its permit for as long as other requests get replies: a slow server
-    /// is not sent more, but a silent one does not stop those that wait.
+    /// Awaits a request, holding its permit for as long as other requests keep getting replies.
+    /// This applies backpressure to a slow server, without letting an unresponsive one block the
+    /// waiting requests.
     pub(super) async fn hold_until_silence<T>(
         &self,
         permit: impl Sized,
@@ -55,8 +58,8 @@ impl InFlight {
         }
     }
 
-    /// Awaits a request that was sent without waiting for room, and counts it for at most `limit`. So a
-    /// backlog of such requests slows the others.
+    /// Awaits a request that was sent without waiting for room, and counts it as in flight for up
+    /// to `limit`. A backlog of such requests therefore slows down the others.
     pub(super) async fn count<T>(&self, limit: Duration, request: impl Future<Output = T>) -> T {
         let mut request = pin!(request);
         let counted = async {

@@ -1,7 +1,7 @@
 //! Reports the long waits that the lock table finds (`table/long_waits.rs`).
 //!
-//! The DEBUG event about a wait of 50 ms is not among them. It belongs in the span of its call, so
-//! `lock/instrument.rs` emits it.
+//! The DEBUG event for a wait of 50 ms is not emitted here. It belongs in the span of the waiting
+//! call, so `lock/instrument.rs` emits it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,7 +26,7 @@ impl LockerCore {
     }
 }
 
-/// Reports that one guard of this process has kept other callers of the process waiting for long.
+/// Reports that a guard in this process has kept other local callers waiting for a long time.
 fn report_own_guards(held: HeldLease, waited: Duration) {
     emit(move || {
         lease_event!(
@@ -39,7 +39,7 @@ fn report_own_guards(held: HeldLease, waited: Duration) {
     });
 }
 
-/// Reports who has the lock, unless the waiter has it by now.
+/// Reports who holds the lock, unless the waiter has acquired it by now.
 async fn report_holder(core: Arc<LockerCore>, claim: Arc<Claim>, waited: Duration) {
     let holders = holders(&core, &claim).await;
     let queued = holders.waiting;
@@ -63,7 +63,7 @@ async fn report_holder(core: Arc<LockerCore>, claim: Arc<Claim>, waited: Duratio
     });
 }
 
-/// Reports what the key holds, if it still has no TTL.
+/// Reports the key's holder if the key still has no TTL.
 async fn report_missing_ttl(core: Arc<LockerCore>, claim: Arc<Claim>, waited: Duration) {
     let holders = holders(&core, &claim).await.holders;
     let Some(holder) = holders.into_iter().find(|holder| holder.ttl.is_none()) else {
@@ -82,7 +82,8 @@ async fn report_missing_ttl(core: Arc<LockerCore>, claim: Arc<Claim>, waited: Du
     });
 }
 
-/// Returns who has the key, and how many wait for it; nobody if the store does not reply.
+/// Returns the key's holders and the number of waiters. The result is empty if the store does not
+/// reply.
 async fn holders(core: &LockerCore, claim: &Claim) -> Holders {
     let timeout = core.settings.command_timeout;
     let request = async {

@@ -1,15 +1,16 @@
-//! The loss of a lease, from its cause to the token and the report.
+//! Handles the loss of a lease, from detecting it to cancelling the token and reporting it.
 //!
 //! | cause | function |
 //! |---|---|
 //! | the deadline passes | [`LockerCore::expire`] |
 //! | the reply to a renewal, a check or a commit says that the key is not ours | [`LockerCore::lose`] |
-//! | this locker takes the key by force | [`LockerCore::force_release`], [`LockerCore::force_release_owner`] |
+//! | this locker force-releases the key | [`LockerCore::force_release`], [`LockerCore::force_release_owner`] |
 //! | the holder's release does not find its key | [`LockerCore::check_loss`] |
 //! | the locker is closed | `close.rs` |
 //!
-//! While a guard has the lease, the steps are always in this order (D3): the lock table gives the
-//! claim up, the lease ends and fires its token, the holder's turn ends, and the loss is reported.
+//! While a guard has the lease, the steps always happen in the same order (D3). First the claim is
+//! removed from the lock table. Then the lease ends and cancels its token, and the holder's turn
+//! ends. The loss is reported last.
 
 use std::slice;
 use std::sync::Arc;
@@ -23,7 +24,7 @@ use crate::types::kind::Kind;
 use crate::util::panic::catch_panic;
 use crate::watchdog::LockerCore;
 
-/// Whether a release follows another request that may have freed the key, but got no reply.
+/// Whether a release follows an earlier request that got no reply and may have freed the key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ReleaseAttempt {
     First,
@@ -31,15 +32,16 @@ pub(super) enum ReleaseAttempt {
 }
 
 impl LockerCore {
-    /// Ends a lease whose deadline has passed. The lock table has given the claim up already.
+    /// Ends a lease whose deadline has passed. The claim has already been removed from the lock
+    /// table.
     pub(super) fn expire(&self, held: &HeldClaim) {
         self.note_loss(&held.lease);
         catch_panic(|| held.lease.expire());
         self.after_loss(held);
     }
 
-    /// Ends a lease whose key, by a reply of the store, is not ours. Does nothing if the holder is
-    /// releasing the lease, because the holder's own request may have removed the key.
+    /// Ends a lease after the store has replied that its key is not ours. Does nothing if the
+    /// holder is releasing the lease, because the holder's own request may have removed the key.
     pub(super) fn lose(&self, held: &HeldLease, reason: LostReason, requester: Requester) {
         if let Some(held) = self.table.refused(held, requester) {
             catch_panic(|| held.lease.lose(reason));
@@ -57,18 +59,19 @@ impl LockerCore {
         self.report_lost(held);
     }
 
-    /// Takes a key from all its holders; returns whether there were any. When this returns `Ok`, the
-    /// guards that this locker had on the key are lost, and their turns have ended.
+    /// Takes a key away from all of its holders, and returns whether there were any. When this
+    /// returns `Ok`, this locker's guards on the key are lost and their turns have ended.
     pub(crate) async fn force_release(&self, key: &Arc<Key>, kind: Kind) -> Result<bool, Fault> {
-        // A lease that is granted after the request may belong to the next holder, so the leases are read
-        // first.
+        // Read the leases first, because a lease that is granted after the request may belong to
+        // the next holder.
         let leases = self.table.leases_on(key);
         let timeout = self.settings.command_timeout;
         let reply = self.backend.force_release(key, kind, timeout).await;
         self.lose_by_force(key, &leases, reply).await
     }
 
-    /// Like [`force_release`](Self::force_release), but only for the holders with an owner label.
+    /// Like [`force_release`](Self::force_release), but only affects holders with the given owner
+    /// label.
     pub(crate) async fn force_release_owner(
         &self,
         key: &Arc<Key>,
@@ -82,25 +85,28 @@ impl LockerCore {
         self.lose_by_force(key, &leases, request.await).await
     }
 
-    /// Ends the leases that a forced release has taken, unless its `reply` is a fault. Returns the reply.
+    /// Ends the leases that a forced release took away, unless `reply` is a fault. Returns the
+    /// reply.
     async fn lose_by_force(
         &self,
         key: &Key,
         leases: &[HeldLease],
         reply: Result<bool, Fault>,
     ) -> Result<bool, Fault> {
-        // The server does not report our own changes. This is for the waiters, for a lease that was
-        // granted meanwhile, and for a request that ran although it failed.
+        // The server does not notify us of our own changes, so do it here. This wakes the waiters,
+        // and triggers a check of any lease that was granted in the meantime or removed by a
+        // request that ran despite failing.
         self.table.changed(key.name());
         let was_held = reply?;
         for held in leases {
             let reason = match held.claim.kind {
-                // A mutex that went to a waiter is `Stolen`, which only the store knows.
+                // The reason is `Stolen` if the mutex went to a waiter, and only the store knows
+                // whether it did.
                 Kind::Mutex => self.fetch_lost_reason(&held.claim).await,
                 _ => LostReason::Removed,
             };
             self.lose(held, reason, Requester::Holder);
-            // The watchdog may have removed the lease a moment ago, and not have ended it yet.
+            // The watchdog may have just removed the lease without having ended it yet.
             if !held.lease.was_released() {
                 catch_panic(|| held.lease.lose(reason));
             }
@@ -108,15 +114,16 @@ impl LockerCore {
         Ok(was_held)
     }
 
-    /// Returns the outcome of a release that did not find our key: [`Error::Lost`], unless an earlier
-    /// attempt has freed the key.
+    /// Returns the result of a release that did not find our key. This is [`Error::Lost`], unless
+    /// an earlier attempt freed the key.
     pub(super) async fn check_loss(
         &self,
         lease: &Lease,
         claim: &Arc<Claim>,
         attempt: ReleaseAttempt,
     ) -> Result<(), Error> {
-        // If the key is gone before the lease is over, the attempt without a reply has freed it.
+        // The key is gone although the lease is still valid, so the earlier attempt that got no
+        // reply must have freed it.
         if attempt == ReleaseAttempt::Repeated && !lease.was_lost() {
             return Ok(());
         }

@@ -1,34 +1,37 @@
-//! The watchdog: renews leases, ends them at their deadlines, and releases the locks of dropped guards.
+//! The watchdog, which renews leases, ends them at their deadlines, and releases the locks of
+//! dropped guards.
 //!
-//! Each locker has one watchdog: a thread with a runtime and a connection of its own, which also
-//! serves the blocking API. So a caller whose runtime is busy, blocked or gone does not lose its
-//! leases because of that, and is told of a loss in time (P4, P12). Only in a test with a paused clock
-//! is the watchdog a task of the caller's runtime.
+//! Each locker has one watchdog. It is a thread with its own runtime and connection, and it also
+//! serves the blocking API. This means that a caller keeps its leases, and is notified of a loss in
+//! time, even if its own runtime is busy, blocked or shut down (P4, P12). The only exception is a
+//! test with a paused clock, where the watchdog runs as a task on the caller's runtime.
 //!
-//! | to follow | read |
+//! | topic | file |
 //! |---|---|
-//! | the loop of the watchdog | `task.rs` |
-//! | a renewal | `renew.rs` |
-//! | a release, on drop or by `unlock` | `release/` |
-//! | a loss | `loss.rs` |
+//! | the watchdog's main loop | `task.rs` |
+//! | renewal | `renew.rs` |
+//! | release, on drop or by `unlock` | `release/` |
+//! | loss | `loss.rs` |
 //! | `into_lease` | `held/give_away.rs` |
 //! | `close` | `close.rs` |
-//! | the events about long waits | `long_waits.rs` |
+//! | events about long waits | `long_waits.rs` |
 //! | the requests of a `Watch` | `watch.rs` |
 //!
 //! # Invariants
 //!
-//! * **D1** The watchdog sleeps no longer than until the earliest moment in the schedule of the lock
-//!   table. While a lease is held, it sleeps no longer than a second, because its timer stops while
-//!   the machine is suspended.
-//! * **D2** However the watchdog ends, the held leases are then lost, and the locker is closed. So no
-//!   lease is held that is not renewed, and no caller waits for the watchdog.
-//! * **D3** No subscriber of `tracing` is called on the watchdog's thread. Nor is one called for a loss
-//!   before the lease is lost, its token has fired and its turn has ended (P4).
+//! * **D1** The watchdog never sleeps past the earliest entry in the lock table's schedule. While a
+//!   lease is held, it sleeps for at most a second at a time, because its timer stops while the
+//!   machine is suspended.
+//! * **D2** If the watchdog stops for any reason, all held leases are lost and the locker is
+//!   closed. No lease stays held without being renewed, and no caller is left waiting for the
+//!   watchdog.
+//! * **D3** `tracing` subscribers are never called on the watchdog's thread. A loss is only
+//!   reported to them after the lease is marked as lost, its token is cancelled and its turn has
+//!   ended (P4).
 //! * **D4** Callers cannot pile up work ahead of deadlines and renewals. Releases and clean-ups go
-//!   through a queue that sends a bounded number at a time (`release/queue.rs`). Watches and campaigns
-//!   together have a bounded number of requests in flight, and each thread has at most one blocking call
-//!   here.
+//!   through a queue that sends a bounded number at a time (`release/queue.rs`). Watches and
+//!   campaigns share a limit on requests in flight, and each thread has at most one blocking call
+//!   running here.
 
 mod close;
 mod held;
@@ -79,36 +82,37 @@ pub(crate) use crate::watchdog::release::exit::{CoreHandle, is_exiting};
 pub(crate) use crate::watchdog::reports::{GuardLifetime, report_handed_over, report_outage};
 pub(crate) use crate::watchdog::settings::Settings;
 
-/// How many requests of watches and campaigns a renewal can find ahead of it (D4).
+/// The maximum number of watch and campaign requests in flight, which bounds how many can be ahead
+/// of a renewal (D4).
 const MAX_PACED_IN_FLIGHT: usize = 64;
 
 thread_local! {
     static IS_WATCHDOG_THREAD: Cell<bool> = const { Cell::new(false) };
 }
 
-/// The inside of a locker, which its handles share with its watchdog. The files of this folder add its
-/// methods.
+/// The internal state of a locker, shared between its handles and its watchdog. Its methods are
+/// spread over the files in this directory.
 pub(crate) struct LockerCore {
     pub(crate) backend: Arc<dyn Backend>,
     pub(crate) clock: Clock,
     pub(crate) settings: Settings,
     pub(crate) table: Arc<LockTable>,
-    /// The releases in the background, and the renewals that a release may have to follow.
+    /// Background releases, and renewals that may need to be followed by a release.
     pub(crate) releases: Arc<WaitGroup>,
     pub(crate) awaited: Arc<AwaitedReleases>,
-    /// When a lease was last lost for want of replies.
+    /// When a lease was last lost because the store did not reply.
     cut_off_at: Mutex<Option<Moment>>,
-    /// The calls that release a lock, or give it away.
+    /// Calls that are releasing a lock or giving it away.
     calls: Arc<WaitGroup>,
-    /// The calls that Redis may have granted a lock.
+    /// Calls that are acquiring a lock, which Redis may already have granted.
     pub(crate) attempts: Arc<WaitGroup>,
     release_queue: ReleaseQueue,
-    /// The requests of watches and campaigns. They have a limit of their own, because there may always be
-    /// thousands in line, and a release must not wait behind those (P9).
+    /// Requests from watches and campaigns. They have their own limit because thousands of them may
+    /// be queued at all times, and a release must not wait behind them (P9).
     paced: InFlight,
     unfinished: UnfinishedReleases,
     runtime: Handle,
-    /// The thread of the user's runtime, if the watchdog runs there: see [`Self::start_on`].
+    /// The thread of the user's runtime, if the watchdog runs there. See [`Self::start_on`].
     shared_thread: OnceLock<ThreadId>,
     is_connected: AtomicBool,
     incidents: Incidents,
@@ -119,7 +123,7 @@ pub(crate) struct LockerCore {
 }
 
 impl LockerCore {
-    /// Starts nothing: the caller has to call [`run`](Self::run) on `runtime`.
+    /// Creates the core without starting it. The caller must spawn [`run`](Self::run) on `runtime`.
     fn new(
         runtime: Handle,
         backend: Arc<dyn Backend>,
@@ -155,15 +159,16 @@ impl LockerCore {
         self.is_connected.load(Ordering::Relaxed)
     }
 
-    /// Makes sure that the store can be reached and is usable.
+    /// Checks that the store is reachable and usable.
     pub(crate) async fn connect(&self, timeout: Duration) -> Result<(), Fault> {
-        // P4, P13: without the watchdog's connection a lock would be lost one TTL later.
+        // Without the watchdog's connection, a lock would be lost one TTL after it was acquired
+        // (P4, P13).
         self.backend.connect(&self.runtime, timeout).await?;
         self.is_connected.store(true, Ordering::Relaxed);
         Ok(())
     }
 
-    /// Creates a claim, with a value that no other claim has (P6).
+    /// Creates a claim with a unique value (P6).
     pub(crate) fn fresh_claim(&self, key: &Arc<Key>, options: &CheckedOptions) -> Arc<Claim> {
         self.new_claim(key, options, self.backend.new_rank())
     }
@@ -197,7 +202,7 @@ impl LockerCore {
         self.runtime.spawn(future);
     }
 
-    /// Sends a request of a watch or a campaign, as soon as few enough of those are in flight (D4).
+    /// Sends a watch or campaign request as soon as the limit on requests in flight allows it (D4).
     pub(crate) async fn send_paced<T>(
         &self,
         request: impl Future<Output = Result<T, Fault>>,
@@ -208,8 +213,8 @@ impl LockerCore {
         Ok(reply)
     }
 
-    /// Runs a future on the watchdog's thread and blocks until it is done. Returns an error about `key`
-    /// if that thread has ended, or is the caller's own.
+    /// Runs a future on the watchdog's thread and blocks until it completes. Fails with an error
+    /// about `key` if that thread has stopped or is the calling thread.
     pub(crate) fn block_on<T: Send + 'static>(
         &self,
         key: Option<&Arc<str>>,
@@ -218,8 +223,8 @@ impl LockerCore {
         self.check_may_block(key)?;
         let (sender, receiver) = mpsc::sync_channel(1);
         self.spawn(async move {
-            // The future is dropped before the caller continues, so that the last handle of a
-            // locker is never dropped on this thread, which cannot wait for itself.
+            // Drop the future before the caller resumes. Otherwise the locker's last handle could
+            // be dropped on this thread, which cannot wait for itself.
             let output = future.await;
             let _ = sender.send(output);
         });
@@ -227,25 +232,26 @@ impl LockerCore {
         output.unwrap_or_else(|_| Err(Error::Closed { key: key.cloned() }))
     }
 
-    /// Puts an acquisition in line if releases are behind: see [`ReleaseQueue::line_up`].
+    /// Makes an acquisition wait if there is a backlog of releases. See [`ReleaseQueue::line_up`].
     pub(crate) fn line_up(&self) -> Option<oneshot::Receiver<()>> {
         self.release_queue.line_up()
     }
 
-    /// When Redis last replied to a release in the background.
+    /// Returns when Redis last replied to a background release.
     pub(crate) fn last_release_reply(&self) -> Option<Instant> {
         self.release_queue.in_flight.last_reply()
     }
 
-    /// Refuses a blocking call on the watchdog's thread of any locker, where a user's waker can
-    /// run, for instance. Meanwhile the watchdog would not renew its leases, and two watchdogs
-    /// could wait for each other.
+    /// Rejects a blocking call on any locker's watchdog thread, which can happen inside a user's
+    /// waker, for example. Blocking there would stop the watchdog from renewing its leases, and two
+    /// watchdogs could deadlock.
     pub(crate) fn check_may_block(&self, key: Option<&Arc<str>>) -> Result<(), Error> {
         self.check_process(key)?;
         let problem = if IS_WATCHDOG_THREAD.get() {
             "a blocking call is not possible on the background thread of a locker"
         } else if let Some(shared) = self.shared_thread.get()
-            // Not asked otherwise: on macOS, it panics while the process exits.
+            // Only call `thread::current` when needed, because it panics on macOS while the process
+            // is exiting.
             && *shared == thread::current().id()
         {
             "a blocking call is not possible where the clock of the runtime is paused"
@@ -255,7 +261,7 @@ impl LockerCore {
         Err(Error::invalid(key, problem))
     }
 
-    /// Refuses a call in a fork, which does not have the watchdog's thread.
+    /// Rejects a call in a forked child process, where the watchdog's thread does not exist.
     pub(crate) fn check_process(&self, key: Option<&Arc<str>>) -> Result<(), Error> {
         if self.is_forked() {
             let problem = "the locker was made before this process was forked, and works only in \
@@ -277,7 +283,7 @@ impl fmt::Debug for LockerCore {
     }
 }
 
-/// What can happen to many locks at once.
+/// A problem that can affect many locks at the same time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Incident {
     Lost(LostReason),

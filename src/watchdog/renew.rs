@@ -1,12 +1,14 @@
-//! The renewal of a lease, from the request to the new deadline.
+//! Renews leases, from sending the request to recording the new deadline.
 //!
-//! 1. The loop in `task.rs` takes the requests that are due from the lock table. A *renewal* extends
-//!    the key (`renew.lua`). A *check* only finds out whether the key is still ours.
-//! 2. Requests that are due together go to the backend in one call, which sends as few as possible.
-//! 3. The reply moves the deadline, or ends the lease (`loss.rs`). After a failure, the lock table
-//!    plans the next attempt.
+//! 1. The loop in `task.rs` takes the requests that are due from the lock table. A *renewal*
+//!    extends the key (`renew.lua`), while a *check* only finds out whether the key is still ours.
+//! 2. Requests that are due together are passed to the backend in one call, which batches them into
+//!    as few requests as possible.
+//! 3. The reply either moves the deadline or ends the lease (`loss.rs`). After a failure, the lock
+//!    table schedules the next attempt.
 //!
-//! A holder can also renew its lease itself, and then retries on its own task; that comes last in this file.
+//! A holder can also renew its own lease, in which case it retries on its own task. That code is at
+//! the end of this file.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,12 +24,13 @@ use crate::types::options::MAX_DURATION;
 use crate::watchdog::LockerCore;
 use crate::watchdog::reports::{report_failed_renewal, report_renewed};
 
-/// The most leases that one task renews or checks. Deadlines are not enforced while such a task runs (D4).
+/// The maximum number of leases that one task renews or checks. This is bounded because deadlines
+/// cannot be enforced while such a task is running (D4).
 const MAX_LEASES_PER_TASK: usize = 256;
 
 type LeaseReply = Result<LeaseStatus, Fault>;
 
-/// Leases that are renewed, or checked, in one call of the backend.
+/// Leases that are renewed or checked in a single backend call.
 pub(super) struct DueTogether {
     pub(super) request: LeaseRequest,
     pub(super) leases: Vec<HeldLease>,
@@ -35,10 +38,10 @@ pub(super) struct DueTogether {
     pub(super) timeout: Duration,
 }
 
-/// Why an attempt of a holder has not extended its lease.
+/// Why a holder's attempt to extend its lease failed.
 pub(crate) enum HolderFailure {
     Lost(Lost),
-    /// There is no usable reply about this key.
+    /// The store gave no usable reply for this key.
     NoReply(Arc<str>, Fault),
 }
 
@@ -56,7 +59,8 @@ impl LockerCore {
     }
 
     async fn renew(self: Arc<Self>, due: DueTogether) {
-        // A release may have to follow a renewal (`release/clean_up.rs`), so `close` waits for it.
+        // A renewal may need to be followed by a release (`release/clean_up.rs`), so `close` waits
+        // for it.
         let _pending = self.releases.enter();
         let began = Instant::now();
         let claims = claims_of(&due.leases);
@@ -100,7 +104,7 @@ impl LockerCore {
         }
     }
 
-    /// Records a failed renewal or check. The lease lasts until its deadline all the same (P13).
+    /// Records a failed renewal or check. The lease still remains valid until its deadline (P13).
     fn on_failure(&self, held: &HeldLease, fault: Fault) {
         if let Some((held, silent)) = self.table.unanswered(held, fault.cause.clone()) {
             report_failed_renewal(held, fault, silent);
@@ -117,14 +121,15 @@ impl LockerCore {
             .await
     }
 
-    /// Makes one attempt at what [`renew_now`](Self::renew_now) does.
+    /// Like [`renew_now`](Self::renew_now), but makes only one attempt.
     pub(crate) async fn renew_once(
         &self,
         leases: &[HeldLease],
         timeout: Duration,
     ) -> Result<(), HolderFailure> {
         let claims = claims_of(leases);
-        // Keys that share a request listen in any case, and the other keys of the guard do the same.
+        // Keys that share a request always listen for changes, so make the guard's other keys do
+        // the same.
         let listen = if claims.len() > 1 {
             Listen::Yes
         } else {
@@ -140,11 +145,11 @@ impl LockerCore {
         outcome
     }
 
-    /// Makes a writer a reader, and extends its lease to the full TTL.
+    /// Downgrades a writer to a reader, and extends its lease to the full TTL.
     pub(super) async fn downgrade(&self, held: &HeldLease) -> Result<(), Error> {
         held.lease.ensure_held()?;
-        // Before the request: the lease may be a reader's from then on, and must not be handed to
-        // another writer of this process.
+        // Do this before the request. Once it is sent, the lease may be a reader's, and must not be
+        // handed to another local writer.
         self.table.begin_downgrade(held);
         let attempt = |timeout| async move {
             let reply = self.backend.downgrade(&held.claim, timeout).await;
@@ -153,7 +158,8 @@ impl LockerCore {
         self.retry_for_holder(held, attempt).await
     }
 
-    /// Repeats an attempt while the store does not reply (P13). The loss of the lease ends the call at once.
+    /// Retries an attempt while the store is not replying (P13). Returns immediately if the lease
+    /// is lost.
     async fn retry_for_holder<F>(
         &self,
         held: &HeldLease,
@@ -163,7 +169,8 @@ impl LockerCore {
         F: Future<Output = Result<(), HolderFailure>> + Send,
     {
         let lease = &held.lease;
-        // A holder that is told of an outage needs the lock for some more time, to end its work.
+        // Give up halfway through the remaining lease, so that the holder has time to wrap up its
+        // work after it learns of the outage.
         let end = time::Instant::now() + lease.remaining() / 2;
         let mut budget =
             RetryBudget::for_caller(self.holder_outage_limit(held)).ending_by(Some(end));
@@ -179,8 +186,8 @@ impl LockerCore {
                     return Err(fault.into_error(Some(&key)));
                 };
                 time::sleep_until(retry_at).await;
-                // A campaign can release its lock while a term renews it. The value may then be the next
-                // holder's (P6).
+                // A campaign may release its lock while a term is renewing it. The value may then
+                // belong to the next holder (P6).
                 if lease.was_released() {
                     return Err(lease.released().into());
                 }
@@ -191,14 +198,15 @@ impl LockerCore {
         let outcome = tokio::select! {
             biased;
             outcome = attempts => outcome,
-            // The next line returns the loss.
+            // `ensure_held` below returns the loss.
             () = lease.token().cancelled_owned() => Ok(()),
         };
         lease.ensure_held()?;
         outcome
     }
 
-    /// A campaign never gives up, but the caller of `Term::renew` has to get a reply.
+    /// Returns the outage limit for a renewal by the holder. A campaign never gives up, but
+    /// `Term::renew` must return eventually, so it uses the locker's limit.
     fn holder_outage_limit(&self, held: &HeldLease) -> Duration {
         match self.table.outage_limit(held) {
             MAX_DURATION => self.settings.options.outage_limit,
@@ -206,7 +214,7 @@ impl LockerCore {
         }
     }
 
-    /// How long a holder waits for a renewal. A reply after the deadline would be of no use.
+    /// Returns how long a holder waits for a renewal. A reply after the deadline would be useless.
     pub(crate) fn holder_timeout(&self, held: &HeldLease) -> Duration {
         self.settings.command_timeout.min(held.lease.remaining())
     }
@@ -222,7 +230,8 @@ impl LockerCore {
             }
             Ok(LeaseStatus::Lost(reason)) => {
                 self.lose(held, reason, Requester::Holder);
-                // The lease may not say so yet, if the watchdog is about to report the same loss.
+                // The lease may not be marked as lost yet, if the watchdog is about to report the
+                // same loss.
                 Err(HolderFailure::Lost(Lost::new(key(), reason, None)))
             }
             Err(fault) => Err(HolderFailure::NoReply(key(), fault)),
@@ -234,8 +243,9 @@ fn claims_of(leases: &[HeldLease]) -> Vec<Arc<Claim>> {
     leases.iter().map(|held| Arc::clone(&held.claim)).collect()
 }
 
-/// Groups requests of the same kind, at most `max_len` of them. A group has the timeout of its most urgent
-/// request, so requests with much less time than others get a group of their own (P13).
+/// Groups requests of the same kind into batches of up to `max_len`. A batch uses the timeout of
+/// its most urgent request, so requests with much less time than the rest get their own batch
+/// (P13).
 pub(super) fn group_by_urgency(mut requests: Vec<DueRequest>, max_len: usize) -> Vec<DueTogether> {
     requests.sort_by_key(|due| (due.request == LeaseRequest::Renew, due.timeout));
     let mut groups: Vec<DueTogether> = Vec::new();

@@ -1,6 +1,7 @@
-//! Reports what happens to leases, as log events and metrics.
+//! Reports what happens to leases as log events and metrics.
 //!
-//! If an outage affects many locks, the first lock is reported, and the others are counted.
+//! If an outage affects many locks, only the first is reported individually and the rest are
+//! counted.
 
 use std::collections::hash_map::Entry;
 use std::sync::Arc;
@@ -17,20 +18,20 @@ use crate::telemetry::throttle::Throttle;
 use crate::util::clock::{Clock, Moment};
 use crate::watchdog::{Held, HeldLock, Incident, LockerCore};
 
-/// An outage is reported when it has lasted for this long.
+/// An outage is reported once it has lasted this long.
 const LONG_OUTAGE: Duration = Duration::from_secs(1);
-/// For how long the outage of a server is not reported again.
+/// The minimum time between two outage reports for the same server.
 const OUTAGE_REPORT_PAUSE: Duration = Duration::from_secs(10);
-/// How long the further locks of an incident are counted before their number is reported.
+/// How long to count additional locks affected by an incident before reporting the total.
 const SUMMARY_INTERVAL: Duration = Duration::from_secs(10);
-/// The most locks that the summary of an incident names.
+/// The maximum number of locks named in the summary of an incident.
 const MAX_NAMED: usize = 10;
 
-/// Reports for how long a guard was held. Has to be dropped after the lock.
+/// Reports how long a guard was held. This must be dropped after the lock.
 #[derive(Debug)]
 pub(crate) struct GuardLifetime {
-    /// `None` if neither metrics nor debug events were recorded when the guard was created. Boxed, so
-    /// that it does not enlarge the guards of most programs.
+    /// `None` if neither metrics nor debug events were enabled when the guard was created. Boxed to
+    /// keep guards small in most programs.
     began: Option<Box<(Clock, Moment, HeldLease)>>,
 }
 
@@ -54,7 +55,7 @@ impl Drop for GuardLifetime {
         let kind = ended.claim.kind;
         let held = clock.now().since(began);
         record(Fact::Released { kind, held });
-        // A loss was reported when it happened.
+        // If the lease was lost instead, that was already reported when it happened.
         if ended.lease.was_released() {
             emit_debug(move || {
                 lease_event!(debug, "lock_released", ended, ?held, "lock released");
@@ -63,7 +64,7 @@ impl Drop for GuardLifetime {
     }
 }
 
-/// Reports that a lock was handed over to its present holder.
+/// Reports that a lock was handed over to its current holder.
 pub(crate) fn report_handed_over(lock: &HeldLock, through: Through) {
     record(Fact::HandedOver(through));
     if !is_debug() {
@@ -84,7 +85,7 @@ pub(crate) fn report_handed_over(lock: &HeldLock, through: Through) {
 /// Reports a renewal, and how long the reply took.
 pub(super) fn report_renewed(held: &HeldLease, took: Duration) {
     record(Fact::Renewed { took });
-    // A lease of several keys is named by the first.
+    // A lease on several keys is only logged under its first key.
     if held.claim.key.name() != held.lease.key().name() {
         return;
     }
@@ -95,8 +96,8 @@ pub(super) fn report_renewed(held: &HeldLease, took: Duration) {
 }
 
 impl LockerCore {
-    /// Reports the loss of a claim, once. To be called when its token has fired and its turn has ended
-    /// (D3).
+    /// Reports the loss of a claim once. Call this only after its token is cancelled and its turn
+    /// has ended, because a subscriber may block (D3).
     pub(super) fn report_lost(&self, held: &HeldClaim) {
         if held.mark_loss_reported() {
             self.report_lease_lost(&held.held_lease());
@@ -117,7 +118,7 @@ impl LockerCore {
         });
     }
 
-    /// Reports a release that is given up.
+    /// Reports a release that was abandoned.
     pub(super) fn report_unconfirmed(&self, claim: &Arc<Claim>, fault: &Fault) {
         if !self.note_incident(Incident::Unconfirmed, claim.key.name()) {
             return;
@@ -137,8 +138,8 @@ impl LockerCore {
         });
     }
 
-    /// Notes that an incident affects a lock. Returns whether the lock is the first, which the caller
-    /// reports. Further locks are counted, and their number is reported a little later.
+    /// Records that an incident affects a lock. Returns `true` for the first lock, which the caller
+    /// should report. Later locks are counted, and the total is reported shortly afterwards.
     fn note_incident(&self, incident: Incident, lock: &Arc<str>) -> bool {
         match self.incidents.lock().entry(incident) {
             Entry::Occupied(others) => {
@@ -147,7 +148,7 @@ impl LockerCore {
             }
             Entry::Vacant(others) => _ = others.insert(Vec::new()),
         }
-        // Dropped early if the runtime ends.
+        // If the runtime shuts down, this is dropped early and still reports the summary.
         let summary = scopeguard::guard(Arc::clone(&self.incidents), move |incidents| {
             let others = incidents.lock().remove(&incident);
             report_others(incident, others.unwrap_or_default());
@@ -160,7 +161,7 @@ impl LockerCore {
     }
 }
 
-/// Reports that a server has not replied, or has refused requests, for the time `silent`.
+/// Reports that a server has been unresponsive or refusing requests for the duration `silent`.
 pub(crate) fn report_outage(fault: &Fault, silent: Duration) {
     static SERVERS: Throttle<Arc<str>> = Throttle::every(OUTAGE_REPORT_PAUSE);
     if silent < LONG_OUTAGE || !SERVERS.allows(Arc::clone(&fault.server)) {
@@ -217,7 +218,7 @@ pub(super) fn report_failed_renewal(held: HeldLease, fault: Fault, silent: Durat
     });
 }
 
-/// Reports how many further locks an incident has affected, and names some of them.
+/// Reports how many additional locks an incident affected, and names some of them.
 fn report_others(incident: Incident, mut locks: Vec<Arc<str>>) {
     let count = locks.len();
     locks.truncate(MAX_NAMED);

@@ -1,4 +1,4 @@
-//! `Settings`: what a `Builder` has set for a locker.
+//! The settings that a `Builder` passes to a locker.
 
 use std::time::Duration;
 
@@ -21,12 +21,12 @@ pub(crate) struct Settings {
     pub(crate) certificates: Certificates,
     pub(crate) address_map: Option<AddressMap>,
     pub(crate) counter_ttl: Duration,
-    /// The options of a lock that sets no others.
+    /// The default options for this locker's locks.
     pub(crate) options: Options,
 }
 
 impl Settings {
-    /// How long connecting may take.
+    /// Returns the timeout for connecting.
     pub(crate) fn time_to_connect(&self) -> Duration {
         self.command_timeout.max(MIN_FIRST_CONNECT_TIMEOUT)
     }

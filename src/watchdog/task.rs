@@ -1,5 +1,5 @@
-//! Starts the watchdog, and runs its loop: expire what is over, renew what is due, look after
-//! those that wait, sleep.
+//! Starts the watchdog and runs its main loop. Each iteration expires leases that have ended,
+//! renews those that are due, checks on waiters, and then sleeps.
 
 use std::io;
 use std::sync::Arc;
@@ -17,13 +17,14 @@ use crate::util::clock::Clock;
 use crate::util::panic::catch_panic;
 use crate::watchdog::{IS_WATCHDOG_THREAD, LockerCore, Settings};
 
-/// The longest sleep while a lease is held (D1).
+/// The longest sleep while a lease is held. The timer stops while the machine is suspended, so the
+/// watchdog has to check the clock regularly (D1).
 const MAX_SLEEP: Duration = Duration::from_secs(1);
-/// How long the watchdog continues with pending releases after the locker was dropped.
+/// How long the watchdog keeps working on pending releases after the locker is dropped.
 const MAX_LINGER: Duration = Duration::from_secs(10);
 
 impl LockerCore {
-    /// Starts a watchdog on a thread of its own. `table` has to receive the pushes of `backend`.
+    /// Starts a watchdog on its own thread. `table` must be the push listener of `backend`.
     pub(crate) fn start(
         backend: Arc<dyn Backend>,
         table: Arc<LockTable>,
@@ -31,7 +32,7 @@ impl LockerCore {
         settings: Settings,
     ) -> io::Result<Arc<Self>> {
         let runtime = runtime::Builder::new_current_thread().enable_all().build();
-        // Unlike tokio's own drop, this one also works in asynchronous code.
+        // Dropping a `Runtime` panics in async code, but `shutdown_background` works anywhere.
         let runtime = scopeguard::guard(runtime?, Runtime::shutdown_background);
         let core = Self::new(runtime.handle().clone(), backend, table, clock, settings);
         let close_on_exit = CloseOnExit(Arc::clone(&core));
@@ -46,8 +47,8 @@ impl LockerCore {
         Ok(core)
     }
 
-    /// Starts a watchdog as a task of a test's runtime whose clock is paused, so that both use the
-    /// same clock. Such a runtime has only the caller's thread.
+    /// Starts a watchdog as a task on a test runtime with a paused clock, so that both see the same
+    /// time. Such a runtime runs only on the caller's thread.
     pub(crate) fn start_on(
         runtime: &Handle,
         backend: Arc<dyn Backend>,
@@ -61,7 +62,7 @@ impl LockerCore {
         core
     }
 
-    /// The loop of the watchdog. Returns after the last handle was dropped.
+    /// Runs the watchdog's main loop. Returns after the last handle is dropped.
     pub(super) async fn run(self: &Arc<Self>) {
         loop {
             for claim in self.table.take_unwanted() {
@@ -91,10 +92,10 @@ impl LockerCore {
         let _ = timeout(MAX_LINGER, self.releases.wait_async()).await;
     }
 
-    /// Wakes a user that others depend on. Takes its turn, or the lease that it was called to hold, if an
-    /// earlier probe has not led to a poll in time (K6).
+    /// Wakes a user that others depend on, to check that it is still being polled. If it has
+    /// ignored an earlier probe for too long, takes away its turn or the lease it was handed (K6).
     fn probe(self: &Arc<Self>, waiter: &Arc<LocalUser>) {
-        // A waker is the user's code.
+        // A waker runs user code, which may panic.
         catch_panic(|| {
             if waiter.probe(Instant::now()) >= MAX_UNPOLLED_TIME
                 && let Some(held) = self.table.reclaim(waiter)
@@ -105,7 +106,7 @@ impl LockerCore {
     }
 }
 
-/// Closes the lock table when the watchdog ends, also by a panic (D2).
+/// Closes the lock table when the watchdog stops, even if it panics (D2).
 pub(super) struct CloseOnExit(pub(super) Arc<LockerCore>);
 
 impl CloseOnExit {

@@ -1,19 +1,21 @@
-//! Reads the holders of a watched key whenever they may have changed, for all watches of that key.
+//! Reads the holders of a watched key whenever they may have changed, on behalf of all watches of
+//! that key.
 //!
 //! | the holders are read | because |
 //! |---|---|
 //! | for a new watch | the last reading may be older than what the watch's caller knows |
-//! | when Redis reports a change of the key (a *push*) | another client has written it |
-//! | when pushes may have been missed | a server forgets what it was to report when the connection ends |
+//! | when Redis reports a change to the key (a *push*) | another client has written to it |
+//! | when pushes may have been missed | a server stops tracking keys when the connection closes |
 //! | when this locker has acquired or released the lock | Redis does not report a connection's own writes |
-//! | when the first lease ends | Redis may notice an expiry much later |
-//! | every [`POLL_INTERVAL`] | the store reports no changes of this key |
-//! | every [`MAX_HEARTBEAT_INTERVAL`] | the same, if the holders have not changed for [`POLL_OFTEN_FOR`] |
-//! | every [`CHECK_INTERVAL`] | pushes are only hints, and a link that went silent sends none |
+//! | when the earliest lease expires | Redis may not notice the expiry until much later |
+//! | every [`POLL_INTERVAL`] | the store does not report changes to this key |
+//! | every [`MAX_HEARTBEAT_INTERVAL`] | as above, but the holders have not changed for [`POLL_OFTEN_FOR`] |
+//! | every [`CHECK_INTERVAL`] | pushes are only hints, and a dead link sends none |
 //!
-//! Most of these requests find the same holders: Redis reports a renewal like any other change. So they
-//! leave out the waiters, of which there can be as many as watches. Only other holders, or a new watch, are
-//! followed by a second request for the rest.
+//! Most of these requests find the same holders, because Redis reports a renewal like any other
+//! change. They therefore leave out the waiters, of which there can be as many as there are
+//! watches. A second request fetches the rest only if the holders have changed or there is a new
+//! watch.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,16 +35,18 @@ use crate::watchdog::reports::report_outage;
 
 /// The shortest pause between two readings, however often the key changes.
 const MIN_PAUSE: Duration = Duration::from_millis(10);
-/// At this pace, a watch of a shared lock costs Redis less than the heartbeats of one waiter.
+/// At this rate, watching a shared lock puts less load on Redis than the heartbeats of one waiter.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
-/// How many waiters the watchdog asks about. The watchdog of each waiter may be asking at the same moment.
+/// The maximum number of waiters that the watchdog asks about. It is low because every waiter's
+/// watchdog may be asking at the same time.
 pub(super) const MAX_WAITERS: usize = 100;
 /// The longest pause in an outage, before jitter.
 const MAX_RETRY_PAUSE: Duration = Duration::from_millis(400);
 
 impl LockerCore {
-    /// Returns what is known of the holders of a key. That is kept up to date while a subscription lives.
+    /// Subscribes to the holders of a key. They are kept up to date for as long as any subscription
+    /// exists.
     pub(crate) fn watch(self: &Arc<Self>, key: &Arc<Key>, kind: Kind) -> Subscription {
         let (subscription, new_entry) = self.table.watched.subscribe(key, kind);
         if let Some(entry) = new_entry {
@@ -58,11 +62,12 @@ impl LockerCore {
                 () = entry.unwatched() => {}
                 () = self.read_until_closed(&entry) => entry.unwatched().await,
             }
-            // Before the entry goes: it would also end the pushes for a later entry of the key.
+            // Unwatch before removing the entry. Doing it afterwards could stop the pushes for a
+            // newer entry of the same key.
             if !self.table.is_closed() {
                 let timeout = self.settings.command_timeout;
                 let request = async { self.backend.unwatch(&entry.key, entry.kind, timeout).await };
-                // After a failure, the server only keeps a few bytes for longer.
+                // If this fails, the server just keeps a few bytes for longer.
                 let _ = self.send_paced(request).await;
             }
         }
@@ -97,8 +102,8 @@ impl LockerCore {
         }
     }
 
-    /// Reads the holders, and publishes them unless the first `subscriptions` know them already. Returns
-    /// how long to wait for a hint before the next time.
+    /// Reads the holders, and publishes them unless the first `subscriptions` subscriptions already
+    /// have them. Returns how long to wait for a hint before reading again.
     async fn read_once(&self, entry: &WatchedKey, subscriptions: u64) -> Result<Duration, Fault> {
         let WatchedKey { key, kind, .. } = entry;
         let timeout = self.settings.command_timeout;
@@ -113,7 +118,8 @@ impl LockerCore {
                 .await?;
             entry.publish(subscriptions, Reading::Holders(reply.holders.clone()));
         }
-        // A guard gets no push about a shared lock, or over RESP2.
+        // Guards get no pushes for shared locks or over RESP2, so this may be the first sign of a
+        // loss.
         self.table
             .check_leases_not_among(key, &reply.holders.holders);
         Ok(pause_after(&reply, entry.unchanged_for()))
@@ -131,13 +137,13 @@ fn pause_after(reply: &WatchReply, unchanged_for: Duration) -> Duration {
         MAX_HEARTBEAT_INTERVAL
     };
     let ttls = holders.holders.iter().filter_map(|holder| holder.ttl);
-    // A key lives through the millisecond in which its TTL is zero.
+    // A key still exists during the millisecond in which its TTL is zero.
     let expiries = ttls.map(|ttl| ttl + Duration::from_millis(1));
     expiries.fold(interval, Duration::min)
 }
 
-/// Whether the next heartbeat of a waiter grants the lock. If this locker sends that heartbeat, there is no
-/// push.
+/// Returns `true` if a waiter's next heartbeat will grant it the lock. There is no push if that
+/// heartbeat comes from this locker.
 fn is_about_to_be_granted(holders: &Holders) -> bool {
     holders.holders.is_empty() && holders.waiting > 0
 }

@@ -1,8 +1,9 @@
-//! Leases that are given to another process, and adopted from one.
+//! Leases that are given to or adopted from another process.
 
 use super::*;
 
-/// K7: in either order, a renewal that finds another value in the key fires no token.
+/// Whichever happens first, a renewal that finds another value in the key does not cancel the token
+/// (K7).
 #[test]
 fn l4_a_renewal_that_ends_as_the_lease_is_given_away_is_no_loss() {
     loom::model(|| {
@@ -27,7 +28,7 @@ fn l4_a_renewal_that_ends_as_the_lease_is_given_away_is_no_loss() {
     });
 }
 
-/// K2: the adopter ends nobody else's turn, and every waiter is called.
+/// The adopter does not end another user's turn, and every waiter is called (K2).
 #[test]
 fn p11_an_adopter_that_comes_as_the_turn_goes_on_keeps_nobody_from_it() {
     model_bounded(|| {
@@ -42,7 +43,7 @@ fn p11_an_adopter_that_comes_as_the_turn_goes_on_keeps_nobody_from_it() {
     });
 }
 
-/// K11: the adopter is turned away, or its lease is lost.
+/// Either the adopter is rejected or its lease is lost (K11).
 #[test]
 fn p5_a_lease_that_is_adopted_as_the_locker_is_closed_is_lost() {
     loom::model(|| {

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// Even while the holder keeps the lock.
+/// Waiters are rejected even if the holder keeps the lock.
 #[test]
 fn closing_turns_away_who_waits_behind_a_holder() {
     loom::model(|| {
@@ -24,7 +24,7 @@ fn closing_turns_away_whoever_waits_or_comes() {
         let (turn, waiter) = (f.first(), f.behind());
         let closer = spawn(&f, Fixture::close);
         let contender = thread::spawn(move || drop(turn));
-        // It is called or turned away. If it were neither, the model would report a deadlock.
+        // The waiter is either called or rejected. Otherwise, loom would report a deadlock.
         take_turn(waiter);
         closer.join().unwrap();
         contender.join().unwrap();
@@ -33,7 +33,7 @@ fn closing_turns_away_whoever_waits_or_comes() {
     });
 }
 
-/// K11: a user that arrives or contends while the locker is closed is turned away.
+/// A user that arrives or contends concurrently with the close is rejected (K11).
 #[test]
 fn closing_turns_away_one_that_comes_or_contends_meanwhile() {
     loom::model(|| {
@@ -51,7 +51,7 @@ fn closing_turns_away_one_that_comes_or_contends_meanwhile() {
     });
 }
 
-/// K11: the close removes the lease, or it is lost when it is granted.
+/// Either the close removes the lease, or the lease is lost as soon as it is granted (K11).
 #[test]
 fn p5_a_grant_that_comes_as_the_locker_is_closed_is_lost() {
     loom::model(|| {
@@ -68,7 +68,7 @@ fn p5_a_grant_that_comes_as_the_locker_is_closed_is_lost() {
     });
 }
 
-/// K11: so is a lease that is being handed over.
+/// A lease that is handed over concurrently with the close is also lost (K11).
 #[test]
 fn p5_a_lease_that_is_handed_over_as_the_locker_is_closed_is_lost() {
     loom::model(|| {
@@ -95,7 +95,7 @@ fn closing_turns_away_one_whose_turn_is_taken_back() {
         drop(turn);
         let closer = spawn(&f, Fixture::close);
         let reclaimer = spawn(&f, move |f| f.reclaim(&state));
-        // It is called or turned away. If it were neither, the model would report a deadlock.
+        // The waiter is either called or rejected. Otherwise, loom would report a deadlock.
         take_turn(late);
         closer.join().unwrap();
         reclaimer.join().unwrap();

@@ -1,6 +1,7 @@
-//! Runs holders, waiters that leave and newcomers of one key in every possible order.
+//! Loom models that run the holders, departing waiters and newcomers of one key in every possible
+//! interleaving.
 //!
-//! The users are those of the unit tests, and call the real `LockTable`.
+//! They share their fixtures with the unit tests, and call the real `LockTable`.
 
 mod adopt;
 mod closing;
@@ -18,7 +19,7 @@ use super::*;
 use crate::backend::{Fences, Grant, PushListener};
 
 impl Fixture {
-    /// A new user, which waits if others are there; `None` if the locker is closed.
+    /// Adds a user, which waits if there are others. Returns `None` if the locker is closed.
     fn arrive(&self) -> Option<User> {
         match self.enter(true) {
             Arrival::Turn(waiter) | Arrival::Behind(waiter) => Some(self.user(waiter)),
@@ -31,7 +32,7 @@ impl Fixture {
         self.keys.close();
     }
 
-    /// Redis announces a grant.
+    /// Simulates a grant being pushed by Redis.
     fn grant(&self, value: &str) {
         self.keys.granted(Grant {
             key: self.key.name().to_string(),
@@ -42,7 +43,7 @@ impl Fixture {
         });
     }
 
-    /// A user arrives, and leaves at once or when it is called.
+    /// Adds a user that leaves as soon as it has the turn.
     fn come_and_go(&self) {
         match self.enter(true) {
             Arrival::Turn(waiter) => drop(self.user(waiter)),
@@ -54,16 +55,17 @@ impl Fixture {
     }
 }
 
-/// Runs the threads in every order that has at most four preemptions: more would take too long.
+/// Explores every interleaving with at most four preemptions. Allowing more would take too long.
 fn model_bounded(model: impl Fn() + Sync + Send + 'static) {
     let mut builder = loom::model::Builder::new();
     builder.preemption_bound = Some(4);
     builder.check(model);
 }
 
-/// Waits until the user is called, and ends its turn, or the lease that it gets, at once.
+/// Waits until the user is called, then immediately ends its turn or releases the lease it was
+/// handed.
 fn take_turn(mut user: User) -> Option<()> {
-    // A waiter that is never called would be a deadlock, which the model reports (P11).
+    // If the waiter is never called, loom reports a deadlock (P11).
     match block_on(user.called())? {
         call @ NextStep::Hold(..) => drop(user.take(call)),
         _ => drop(user),
@@ -127,7 +129,7 @@ fn p11_the_lease_ends_although_all_waiters_leave() {
     });
 }
 
-/// The waiters leave while Redis is asked whether others wait.
+/// The waiters leave while Redis is being asked whether other processes are waiting.
 #[test]
 fn p11_a_claim_that_is_kept_ends_although_all_waiters_leave() {
     loom::model(|| {
@@ -143,7 +145,7 @@ fn p11_a_claim_that_is_kept_ends_although_all_waiters_leave() {
     });
 }
 
-/// K1: a user that arrives while the last one leaves has the turn, or is called.
+/// A user that arrives while the last one is leaving either gets the turn or is called later (K1).
 #[test]
 fn p11_a_newcomer_is_not_forgotten_when_the_last_user_leaves() {
     loom::model(|| {
@@ -158,7 +160,8 @@ fn p11_a_newcomer_is_not_forgotten_when_the_last_user_leaves() {
     });
 }
 
-/// K1: two users that arrive while the state of their key is removed get the same new one.
+/// Two users that arrive while their key's state is being removed end up sharing the same new state
+/// (K1).
 #[test]
 fn p1_two_that_come_as_the_last_user_leaves_meet_each_other() {
     model_bounded(|| {
@@ -173,7 +176,7 @@ fn p1_two_that_come_as_the_last_user_leaves_meet_each_other() {
     });
 }
 
-/// A user arrives, and holds the lock when it is its turn.
+/// Adds a user that acquires the lock when its turn comes.
 fn hold_in_turn(f: &Fixture) {
     match f.enter(true) {
         Arrival::Turn(waiter) => drop(f.user(waiter).win()),
@@ -188,7 +191,7 @@ fn hold_in_turn(f: &Fixture) {
     }
 }
 
-/// K2: ending a turn late does not end somebody else's.
+/// Ending a turn late does not end another user's turn (K2).
 #[test]
 fn p1_a_turn_that_is_ended_twice_is_given_once() {
     loom::model(|| {
@@ -198,7 +201,8 @@ fn p1_a_turn_that_is_ended_twice_is_given_once() {
             let waiter = Arc::clone(&turn.waiter);
             spawn(&f, move |f| f.keys.end_turn(&waiter))
         });
-        // They are called one after the other: ending the turn a second time changes nothing.
+        // The waiters are called one at a time, because ending the turn a second time has no
+        // effect.
         for mut waiter in [next, other] {
             let call = block_on(waiter.called()).expect("nobody closed");
             assert!(matches!(call, NextStep::Contend { .. }));
@@ -213,7 +217,7 @@ fn p1_a_turn_that_is_ended_twice_is_given_once() {
     });
 }
 
-/// K7: the watchdog learns of a loss while the guard is dropped.
+/// The watchdog learns of a loss while the guard is being dropped (K7).
 #[test]
 fn p11_a_turn_goes_on_once_when_a_lease_is_lost_and_let_go() {
     loom::model(|| {
@@ -234,7 +238,7 @@ fn p11_a_turn_goes_on_once_when_a_lease_is_lost_and_let_go() {
     });
 }
 
-/// `try_lock` takes the turn only where nobody has it or waits for it.
+/// `try_lock` only gets the turn if no other user has it or is waiting for it.
 #[test]
 fn an_attempt_never_overtakes_a_waiter() {
     loom::model(|| {
@@ -248,7 +252,7 @@ fn an_attempt_never_overtakes_a_waiter() {
     });
 }
 
-/// Nor does it wait behind a user that arrived in between.
+/// `try_lock` does not wait behind a user that arrives concurrently.
 #[test]
 fn an_attempt_is_first_or_nowhere() {
     model_bounded(|| {
@@ -263,7 +267,7 @@ fn an_attempt_is_first_or_nowhere() {
     });
 }
 
-/// It waits only for a release that is under way, so not for ever.
+/// `try_lock` only waits for a release that is in progress, so it cannot wait forever.
 #[test]
 fn p11_an_attempt_behind_a_release_is_called() {
     loom::model(|| {
@@ -288,7 +292,7 @@ fn p11_an_attempt_behind_a_release_is_called() {
     });
 }
 
-/// A waiter that is handed a lease has the only one.
+/// A waiter that is handed a lease is the only holder.
 #[test]
 fn p1_of_three_in_a_row_one_holds_at_a_time() {
     model_bounded(|| {

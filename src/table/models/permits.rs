@@ -1,4 +1,5 @@
-//! Users that want permits: one of two contends at a time, or both where there are two permits (K2).
+//! Users that want permits. With one permit, one of two users contends at a time. With two permits,
+//! both do (K2).
 
 use super::*;
 use crate::types::kind::Kind;

@@ -1,11 +1,12 @@
-//! Replies and pushes of Redis that arrive while the state changes.
+//! Replies and pushes from Redis that race with changes to the state.
 
 use std::task::{Context, Waker};
 
 use super::*;
 use crate::table::tests::Woken;
 
-/// K9: the reply extends the lease of the next holder, or the watchdog sends another request about it.
+/// Either the reply extends the next holder's lease, or the watchdog sends another request for it
+/// (K9).
 #[test]
 fn p9_a_reply_that_comes_as_the_lease_is_handed_over_is_the_heirs() {
     loom::model(|| {
@@ -28,7 +29,7 @@ fn p9_a_reply_that_comes_as_the_lease_is_handed_over_is_the_heirs() {
     });
 }
 
-/// P11: a grant is found by the waiter, or given to the watchdog.
+/// The grant reaches either the waiter or the watchdog (P11).
 #[test]
 fn p10_a_grant_that_comes_as_its_waiter_leaves_is_passed_on() {
     loom::model(|| {
@@ -47,7 +48,7 @@ fn p10_a_grant_that_comes_as_its_waiter_leaves_is_passed_on() {
     });
 }
 
-/// P11: a waiter that is notified while it is polled is polled again.
+/// A waiter that is notified while it is being polled gets polled again (P11).
 #[test]
 fn p11_a_grant_that_comes_as_its_waiter_is_polled_wakes_it() {
     loom::model(|| {
@@ -55,7 +56,7 @@ fn p11_a_grant_that_comes_as_its_waiter_is_polled_wakes_it() {
         let user = f.first();
         user.queue("v");
         let pusher = spawn(&f, |f| f.grant("v"));
-        // A grant that is missed would be a deadlock, which the model reports.
+        // If the grant is missed, loom reports a deadlock.
         let granted = block_on(std::future::poll_fn(|context| {
             assert!(user.waiter.on_poll(context));
             user.waiter.poll_grant()

@@ -1,4 +1,4 @@
-//! Turns and leases that are taken from users that are not polled.
+//! Turns and leases that are reclaimed from users that are not being polled.
 
 use super::*;
 
@@ -10,7 +10,7 @@ fn p11_a_turn_that_is_taken_back_as_it_is_taken_up_is_given_once() {
         let state = Arc::clone(&turn.state);
         drop(turn);
         let reclaimer = spawn(&f, move |f| f.reclaim(&state));
-        // If its turn was taken, it queues again.
+        // If the waiter lost its turn, it queues again.
         take_turn(late).expect("nobody closed");
         reclaimer.join().unwrap();
         f.assert_nothing_left();
@@ -25,7 +25,7 @@ fn p1_a_lease_that_is_taken_back_as_it_is_taken_up_is_held_once() {
         let state = Arc::clone(&holder.state);
         drop(holder);
         let reclaimer = spawn(&f, move |f| f.reclaim(&state));
-        // If its turn was taken, it queues again.
+        // If the waiter lost its turn, it queues again.
         take_turn(late).expect("nobody closed");
         reclaimer.join().unwrap();
         f.assert_nothing_left();
@@ -46,7 +46,8 @@ fn p9_a_lease_that_is_taken_back_as_its_last_waiter_leaves_ends() {
     });
 }
 
-/// The contender goes on beside the next one, and leaving then ends no turn (K2).
+/// The contender keeps contending alongside the next one, and does not end a turn when it leaves
+/// (K2).
 #[test]
 fn p11_a_contender_whose_turn_is_taken_as_it_ends_it_is_followed_once() {
     loom::model(|| {
@@ -61,7 +62,7 @@ fn p11_a_contender_whose_turn_is_taken_as_it_ends_it_is_followed_once() {
     });
 }
 
-/// The lease is held from its grant, whoever has the turn (K7).
+/// The lease is held from the moment it is granted, regardless of who has the turn (K7).
 #[test]
 fn p11_a_contender_that_wins_as_its_turn_is_taken_lets_go_once() {
     loom::model(|| {

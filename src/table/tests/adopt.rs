@@ -1,9 +1,9 @@
-//! Leases that are given to another process, and adopted from one.
+//! Leases that are given to or adopted from another process.
 
 use super::*;
 
 impl Fixture {
-    /// Enters a user that adopts a lease; `None` if the locker is closed.
+    /// Adds a user that adopts a lease. Returns `None` if the locker is closed.
     pub(in crate::table) fn adopter(&self) -> Option<User> {
         match self.keys.enter(&self.key, &self.options(), Entry::Adopt) {
             Arrival::Turn(waiter) => Some(self.user(waiter)),
@@ -13,13 +13,13 @@ impl Fixture {
 }
 
 impl Holder {
-    /// Begins to give the lease away, as `watchdog::HeldLock` does.
+    /// Starts giving the lease away, like `watchdog::HeldLock` does.
     pub(in crate::table) fn remove_lease(&mut self) -> RemovedLease {
         self.is_done = true;
         self.f.keys.remove_lease(&self.held)
     }
 
-    /// Redis has given the lock to the other value.
+    /// Simulates Redis giving the lock to the new value.
     pub(in crate::table) fn gave_away(self, removed: RemovedLease) {
         self.end(removed);
     }
@@ -33,7 +33,7 @@ fn a_lease_that_is_given_away_goes_to_nobody_of_the_process() {
     assert!(next.poll().is_pending(), "K2: it may yet be released");
     assert!(!removed.is_lost && !removed.is_downgraded);
     holder.gave_away(removed);
-    // It will find the lock taken in Redis.
+    // The next waiter will find the lock taken in Redis.
     assert!(next.is_called_to_contend());
     drop(next);
     f.assert_nothing_left();
@@ -69,7 +69,7 @@ fn a_writer_that_became_a_reader_is_given_away_as_one() {
     f.assert_nothing_left();
 }
 
-/// The users that are there may wait for that very lease.
+/// The existing users may be waiting for the lease that is being adopted.
 #[test]
 fn an_adopter_waits_for_nobody_and_takes_nobodys_turn() {
     let f = Fixture::new();
@@ -77,7 +77,7 @@ fn an_adopter_waits_for_nobody_and_takes_nobodys_turn() {
     let holder = f.adopter().expect("it is open").win();
     f.assert_consistent();
     assert!(Arc::ptr_eq(&f.keys.turn_of(&holder.state), &turn.waiter));
-    // Its lock is released in Redis, where the user that has the turn may be waiting for it.
+    // The adopter's lock is released in Redis, where the user with the turn may be waiting for it.
     assert!(matches!(holder.release(), ReleaseStep::Release(_)));
     assert!(next.poll().is_pending(), "K2");
     drop(turn);

@@ -1,16 +1,16 @@
-//! Looks: requests that only check whether a key is still ours.
+//! Checks, which are requests that only find out whether a key is still ours.
 
 use super::held::{EVERY, TTL, extends, fixture};
 use super::*;
 use crate::backend::PushListener;
 use crate::table::renewal_plan::FIRST_CHECK_AFTER;
 
-/// The store reports that any key may have changed.
+/// Simulates the store reporting that any key may have changed.
 fn changed(f: &Fixture) {
     f.keys.pushes_missed(None);
 }
 
-/// One key, whose lease is renewed long after the first check.
+/// Returns a fixture whose first renewal comes long after the first check.
 fn slow_fixture() -> Fixture {
     Fixture {
         options: Options {
@@ -51,7 +51,7 @@ fn first_checks_that_fall_due_together_go_out_together() {
     assert_eq!(extends(&f.due()), [false; 10]);
 }
 
-/// The first check counts from the grant of the claim, not from the handover.
+/// The first check is timed from the grant of the claim, not from the handover.
 #[test]
 fn p4_an_heirs_lease_is_checked_when_the_claim_is_50_ms_old() {
     let f = slow_fixture();
@@ -95,7 +95,7 @@ fn a_change_is_checked_and_puts_no_renewal_off() {
     }
     changed(&f);
     assert_eq!(extends(&f.due()), [false]);
-    // The renewal comes due while the check is under way.
+    // The renewal becomes due while the check is in flight.
     f.clock.advance(EVERY);
     holder.checked(Some(holder.lease.deadline()));
     assert_eq!(extends(&f.due()), [true]);
@@ -190,7 +190,7 @@ fn p4_what_is_watched_over_a_connection_that_is_lost_is_checked() {
     assert_eq!(extends(&f.due()), [false, false]);
 }
 
-/// The server may have failed, and another may have taken its place.
+/// The server may have failed and been replaced by another.
 #[test]
 fn p4_what_is_told_while_a_request_goes_unanswered_is_checked_at_once() {
     let f = slow_fixture();

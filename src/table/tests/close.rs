@@ -64,7 +64,7 @@ fn closing_takes_off_what_is_held() {
     f.assert_nothing_left();
 }
 
-/// Even if its holder is asking Redis whether to keep it.
+/// The lease is removed even if its holder is asking Redis whether to keep it.
 #[test]
 fn closing_takes_off_what_is_let_go() {
     let f = Fixture::new();
@@ -106,7 +106,7 @@ fn a_key_that_was_waited_for_in_redis_is_forgotten_after_the_close() {
     f.assert_nothing_left();
 }
 
-/// The state of the key was made before the close, and a user enters after it.
+/// The key's state is created before the close, and the user enters after it.
 #[test]
 fn one_that_enters_as_the_locker_is_closed_is_turned_away() {
     let f = Fixture::new();
@@ -116,7 +116,7 @@ fn one_that_enters_as_the_locker_is_closed_is_turned_away() {
     f.assert_nothing_left();
 }
 
-/// A user that was called, and not polled since, neither waits nor contends.
+/// A user that was called but has not been polled since is neither waiting nor contending.
 #[test]
 fn closing_turns_away_one_that_was_called_to_contend() {
     let f = Fixture::new();

@@ -1,4 +1,4 @@
-//! Keys that are acquired one after the other and then held together.
+//! Keys that are acquired one at a time and then held together.
 
 use super::held::{TTL, fixture};
 use super::*;
@@ -28,7 +28,7 @@ fn p9_a_claim_of_an_acquisition_that_is_not_polled_is_renewed_when_it_is_polled_
     let group = Arc::<Group>::default();
     let holder = f.hold();
     f.keys.enter_group(&group, &holder);
-    // Another client shortened the life of the key: it would be renewed at once.
+    // Another client shortened the key's TTL, which would normally trigger an immediate renewal.
     holder.checked(Some(f.clock.now()));
     assert!(f.due().is_empty());
     let wake = f.keys.fall_asleep().expect("it is attended to");

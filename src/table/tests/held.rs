@@ -3,10 +3,10 @@
 use super::*;
 
 pub(super) const TTL: Duration = Duration::from_millis(90);
-/// So short that the first renewal comes before the first check.
+/// Short enough that the first renewal comes before the first check.
 pub(super) const EVERY: Duration = Duration::from_millis(30);
 
-/// One key with short leases.
+/// Returns a fixture with short leases.
 pub(super) fn fixture(auto_renew: bool) -> Fixture {
     Fixture {
         options: Options {
@@ -19,7 +19,7 @@ pub(super) fn fixture(auto_renew: bool) -> Fixture {
     }
 }
 
-/// For each request that is due: whether it is a renewal.
+/// Returns whether each request that is due is a renewal.
 pub(super) fn extends(due: &[Due]) -> Vec<bool> {
     let extend = due.iter().map(|due| match due {
         Due::Ask(request) => request.request == LeaseRequest::Renew,
@@ -142,7 +142,7 @@ fn a_caller_that_renews_leaves_the_watchdogs_request_under_way() {
     assert_eq!(extends(&f.due()), [true]);
 }
 
-/// The watchdog sent its request before the handover, and is answered after it.
+/// The watchdog sends its request before the handover and gets the reply after it.
 #[test]
 fn p9_a_request_under_way_at_a_handover_is_answered_for_the_heir() {
     let mut f = fixture(true);

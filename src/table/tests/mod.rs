@@ -1,5 +1,5 @@
-//! Fixtures of the tests and the models: users that call `LockTable` as `acquire` and `watchdog` do, without
-//! I/O.
+//! Fixtures for the unit tests and loom models. They call `LockTable` the way `acquire` and
+//! `watchdog` do, but without any I/O.
 
 mod adopt;
 mod checks;
@@ -31,18 +31,18 @@ use crate::util::clock::Moment;
 pub(super) const SECOND: Duration = Duration::from_secs(1);
 
 impl LockTable {
-    /// How many keys are known.
+    /// Returns the number of keys in the table.
     pub(crate) fn len(&self) -> usize {
         self.states.lock().len()
     }
 
-    /// The last fault of a store that does not reply to the contender (K5).
+    /// Returns the latest fault, if the store is not replying to the contender (K5).
     fn outage(&self, state: &KeyState) -> Option<Fault> {
         let record = state.lock();
         record.outage.as_ref().map(|outage| outage.fault.clone())
     }
 
-    /// Who has the turn.
+    /// Returns the user that has the turn.
     fn turn_of(&self, state: &KeyState) -> Arc<LocalUser> {
         Arc::clone(state.lock().turn.as_ref().expect("nobody has the turn"))
     }
@@ -62,7 +62,8 @@ pub(super) struct Fixture {
     pub(super) key: Arc<Key>,
     pub(super) options: Options,
     pub(super) kind: Kind,
-    /// How many hold the lock: never two (P1). In a mutex, so that the models see it.
+    /// The number of holders, which must never reach two (P1). It is in a mutex so that loom can
+    /// track it.
     holders: Arc<Mutex<usize>>,
 }
 
@@ -79,7 +80,7 @@ impl Fixture {
         }
     }
 
-    /// The same key, for users that want another kind of lock.
+    /// Returns a fixture for the same key with a different kind of lock.
     pub(super) fn of(&self, kind: Kind) -> Self {
         Self {
             kind,
@@ -88,7 +89,7 @@ impl Fixture {
         }
     }
 
-    /// Another key of the same process.
+    /// Returns a fixture for another key in the same process.
     pub(super) fn beside(&self, key: &str) -> Self {
         Self {
             key: Arc::new(Key::new("", key.to_owned())),
@@ -131,7 +132,7 @@ impl Fixture {
         }
     }
 
-    /// Whether a user that does not want to wait gets the turn. It ends the turn at once.
+    /// Returns `true` if a user that refuses to wait gets the turn. The turn is ended immediately.
     pub(super) fn is_free(&self) -> bool {
         match self.enter(false) {
             Arrival::Turn(waiter) => {
@@ -153,12 +154,12 @@ impl Fixture {
         Arc::new(Claim::new(key, value.into(), self.kind, ttl))
     }
 
-    /// A holder whose lease is granted now.
+    /// Returns a holder with a newly granted lease.
     pub(super) fn hold(&self) -> Holder {
         self.first().win()
     }
 
-    /// A lease whose first check was answered.
+    /// Returns a holder whose first check has been answered.
     pub(super) fn checked_at(&self) -> Holder {
         let holder = self.hold();
         self.clock.advance(super::renewal_plan::FIRST_CHECK_AFTER);
@@ -174,8 +175,8 @@ impl Fixture {
         holder
     }
 
-    /// Takes the turn from each user that has one, as the watchdog does if it is not polled for a second
-    /// (K6).
+    /// Takes the turn from each user that has one, like the watchdog does when a user is not polled
+    /// for a second (K6).
     pub(super) fn reclaim(&self, state: &Arc<KeyState>) {
         for waiter in state.to_be_polled() {
             waiter.probe(Instant::now());
@@ -197,7 +198,7 @@ impl Fixture {
             .collect()
     }
 
-    /// Checks K1, K2, K3 and K10.
+    /// Checks that the keys, turns, waiters and schedule are consistent (K1, K2, K3 and K10).
     pub(super) fn assert_consistent(&self) {
         let entries = self.keys.schedule.entries();
         let states = self.keys.all();
@@ -231,11 +232,11 @@ impl Fixture {
 #[derive(Debug)]
 pub(super) enum Due {
     Ask(DueRequest),
-    /// To expire this lease, and to end the turn.
+    /// Expire this lease and end the turn.
     Expire(HeldClaim),
 }
 
-/// Counts how often it was woken.
+/// A waker that counts how often it is woken.
 #[derive(Default)]
 pub(super) struct Woken(AtomicUsize);
 
@@ -260,11 +261,12 @@ pub(super) struct User {
 }
 
 impl User {
-    /// Waits to be called; `None` if the locker was closed.
+    /// Waits to be called. Returns `None` if the locker was closed.
     pub(super) async fn called(&mut self) -> Option<NextStep> {
         loop {
             let call = poll_fn(|context| self.waiter.poll_called(context)).await;
-            // So that the models need not go through every order in which it is turned away.
+            // Return early, so that the models don't have to explore every order in which the user
+            // could be rejected.
             if call.is_some() || self.f.keys.is_closed() {
                 return call;
             }
@@ -280,7 +282,7 @@ impl User {
         }
     }
 
-    /// Polls it once.
+    /// Polls the user once.
     pub(super) fn poll(&mut self) -> Poll<Option<NextStep>> {
         let mut context = Context::from_waker(Waker::noop());
         pin!(self.called()).poll(&mut context)
@@ -290,20 +292,20 @@ impl User {
         matches!(self.poll(), Poll::Ready(Some(NextStep::Contend { .. })))
     }
 
-    /// Polls it while it contends; returns whether the locker is open.
+    /// Polls a contending user. Returns `true` if the locker is open.
     pub(super) fn on_poll(&self) -> bool {
         let mut context = Context::from_waker(Waker::noop());
         self.waiter.on_poll(&mut context)
     }
 
-    /// Begins to wait in Redis.
+    /// Simulates joining the queue in Redis.
     pub(super) fn queue(&self, value: &str) -> Arc<Claim> {
         let claim = self.f.claim(value);
         self.f.keys.queue(&self.waiter, &claim);
         claim
     }
 
-    /// Redis grants it the lock, with many fencing tokens.
+    /// Simulates Redis granting the lock, with many fencing tokens.
     pub(super) fn win(self) -> Holder {
         self.win_with("v", 1_000)
     }
@@ -323,7 +325,7 @@ impl User {
         Holder::new(&self.f, held)
     }
 
-    /// Takes the lease that it was called to hold.
+    /// Takes the lease that was handed to this user.
     pub(super) fn take(&mut self, call: NextStep) -> Holder {
         let NextStep::Hold(held) = call else {
             panic!("K4: it was called to something else");
@@ -332,7 +334,7 @@ impl User {
         Holder::new(&self.f, held)
     }
 
-    /// Is polled, and takes the lease that it was called to hold.
+    /// Polls the user and takes the lease that was handed to it.
     pub(super) fn taken(&mut self) -> Holder {
         match self.poll() {
             Poll::Ready(Some(call)) => self.take(call),
@@ -381,13 +383,13 @@ impl Holder {
         }
     }
 
-    /// Begins to release the lock. The caller does the rest.
+    /// Starts releasing the lock, and leaves the remaining steps to the caller.
     pub(super) fn release(mut self) -> ReleaseStep {
         self.is_done = true;
         self.f.keys.release(&self.held)
     }
 
-    /// Redis was asked, and keeps the claim.
+    /// Simulates Redis letting this process keep the claim.
     pub(super) fn kept(&self) -> ReleaseStep {
         let fences = Fences {
             first: self.lease.fence() + 1_000,

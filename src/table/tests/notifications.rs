@@ -1,5 +1,5 @@
-//! What contenders are notified of, and what the waiters behind them learn of a store that does not
-//! reply.
+//! Notifications to contenders, and how the waiters behind them learn that the store is not
+//! replying.
 
 use super::*;
 use crate::backend::{Grant, PushListener};
@@ -58,7 +58,7 @@ fn p11_all_hear_that_messages_were_missed() {
     for user in &users {
         user.queue("v");
     }
-    // A grant for a contender that got no reply yet may be announced on any connection.
+    // If a contender has not had a reply yet, its grant may be announced on any connection.
     for connection in [None, Some(1)] {
         f.keys.pushes_missed(connection);
         for user in &users {
@@ -141,7 +141,8 @@ fn p11_a_contender_is_woken_by_what_it_hears() {
     assert_eq!(woken.times(), 3);
 }
 
-/// The contender left while its last heartbeat was under way, and that was granted the lock.
+/// The contender left while its last heartbeat was in flight, and that heartbeat was granted the
+/// lock.
 #[test]
 fn p10_a_grant_for_one_that_has_left_is_handed_to_the_watchdog() {
     let f = Fixture::new();

@@ -1,11 +1,11 @@
-//! Users that want permits: as many contend as could hold them together.
+//! Users that want permits. As many of them contend as could hold their permits together.
 
 use super::*;
 use crate::error::Cause;
 
 const LIMIT: u64 = 3;
 
-/// Users that each want `count` of three permits.
+/// Returns a fixture whose users each want `count` out of three permits.
 fn wanting(f: &Fixture, count: u64) -> Fixture {
     f.of(Kind::Permits {
         count,
@@ -19,12 +19,13 @@ fn as_many_contend_as_could_hold_and_the_others_are_called_in_order() {
     let mut contenders = vec![f.first(), f.first(), f.first()];
     let mut waiting = [f.behind(), f.behind(), f.behind()];
     f.assert_consistent();
-    // A holder no longer contends: the next user may ask Redis for the permit that is freed first.
+    // A holder is no longer contending, so the next user may ask Redis for the first permit that
+    // becomes free.
     let holder = contenders.remove(0).win();
     assert!(waiting[0].is_called_to_contend());
     assert!(waiting[1].poll().is_pending());
     f.assert_consistent();
-    // So may the next after one that gives up, but not after a release.
+    // A contender that gives up also makes room for the next user, but a release does not.
     drop(holder);
     assert!(waiting[1].poll().is_pending());
     drop(contenders.remove(0));
@@ -132,7 +133,7 @@ fn k6_contenders_that_are_not_polled_hold_up_nobody() {
     for next in &mut waiting[..3] {
         assert!(next.is_called_to_contend());
     }
-    // Those whose turn was taken may go on contending, and end nobody else's turn.
+    // Users that lost their turn may keep contending, and don't end any other user's turn.
     assert!(unpolled.iter().all(User::on_poll));
     drop(unpolled);
     assert!(waiting[3].poll().is_pending());

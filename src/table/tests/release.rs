@@ -3,7 +3,7 @@
 use super::*;
 use crate::error::Cause;
 
-/// A waiter that was called to hold a lease has it, even if it has not been polled since.
+/// A waiter owns the lease as soon as it is handed over, even before the waiter is polled.
 #[test]
 fn a_lease_goes_to_the_first_who_still_waits() {
     let f = Fixture::new();
@@ -219,7 +219,7 @@ fn p4_an_heir_hears_what_was_told_while_redis_was_asked() {
     assert!(matches!(f.due()[..], [Due::Ask(_)]));
 }
 
-/// How a lease is removed from the held ones.
+/// A way to remove a lease from the table.
 type RemoveLease = fn(&Fixture, &Holder);
 
 #[test]
@@ -265,7 +265,7 @@ fn p4_a_lease_that_was_let_go_in_time_fires_no_token() {
         let (holder, _waiter) = (f.first().win_with("v", 1), f.behind());
         let (token, held) = (holder.lease.token(), holder.held.clone());
         assert!(matches!(holder.release(), ReleaseStep::KeepOrPassOn { .. }));
-        // The lease ends while its holder's request is under way.
+        // The lease expires while its holder's request is in flight.
         f.clock.advance(2 * f.options().ttl);
         assert!(held.lease.is_lost());
         let removed = if has_min_hold {
@@ -292,8 +292,8 @@ fn what_is_lost_for_sure_needs_no_release() {
     }
 }
 
-/// The watchdog sent a request before the holder released the lock with one of its own, and is answered
-/// after that.
+/// The watchdog sends a request before the holder releases the lock, and gets the reply after the
+/// release.
 #[test]
 fn p9_a_turn_ends_although_the_watchdog_hears_that_a_ceded_lease_is_gone() {
     let f = Fixture::new();

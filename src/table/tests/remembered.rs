@@ -1,4 +1,4 @@
-//! What is remembered of a key that nobody uses (K1).
+//! What the table remembers about keys that are no longer in use (K1).
 
 use super::notifications::{fault, grant};
 use super::*;
@@ -18,7 +18,7 @@ fn a_key_leaves_nothing_behind() {
     f.assert_nothing_left();
 }
 
-/// How the users of a key end.
+/// A way for the users of a key to finish.
 type Ending = fn(&Fixture);
 
 /// A user and the state of its key refer to each other until the user has left.
@@ -65,7 +65,7 @@ fn the_state_of_a_key_is_freed_however_its_users_end() {
         let state = Arc::downgrade(&f.keys.get_or_insert(&f.key));
         end(&f);
         f.assert_nothing_left();
-        // The watchdog takes these.
+        // No user still refers to the key's state.
         assert_eq!(state.strong_count(), 0, "{how}");
     }
 }
@@ -137,8 +137,8 @@ fn a_key_that_is_used_is_not_forgotten() {
     f.assert_nothing_left();
 }
 
-/// A user may find the state of its key just before the last one leaves. If it entered that state, one
-/// that comes later would hold the lock beside it.
+/// A user may look up its key's state just before the last user leaves. If it entered that retired
+/// state, a later user would get a new state and could hold the lock at the same time.
 #[test]
 fn a_newcomer_does_not_enter_a_state_that_is_given_up() {
     let f = Fixture::new();
@@ -146,7 +146,8 @@ fn a_newcomer_does_not_enter_a_state_that_is_given_up() {
     let record = state.lock();
     std::thread::scope(|scope| {
         let newcomer = scope.spawn(|| Arc::ptr_eq(&f.first().state, &state));
-        // The table and this test have one each. The newcomer waits for the lock with the third.
+        // The table and this test hold one reference each. The newcomer holds the third while it
+        // waits for the lock.
         while Arc::strong_count(&state) < 3 {
             std::thread::yield_now();
         }

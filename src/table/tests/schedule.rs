@@ -35,7 +35,8 @@ fn an_early_moment_wakes_the_watchdog() {
     assert_eq!(f.keys.fall_asleep(), Some(f.clock.now() + EVERY / 2));
 }
 
-/// The watchdog is woken for the first lease, and not for those that follow until it would wake up anyway.
+/// The watchdog is woken for the first lease, but not for later ones until it would have woken up
+/// anyway.
 #[test]
 fn short_cycles_do_not_wake_the_watchdog_each_time() {
     let f = Fixture::new();
@@ -91,7 +92,7 @@ fn p4_an_heir_with_a_max_hold_wakes_the_watchdog() {
     assert!(matches!(f.due()[..], [Due::Expire(_)]), "P4");
 }
 
-/// Users of a few keys, which take random steps.
+/// A random walk over the users of a few keys.
 struct Walk {
     f: Fixture,
     random: fastrand::Rng,
@@ -186,7 +187,7 @@ impl Walk {
             return;
         };
         if contends {
-            // Redis grants a lock to nobody while somebody holds it.
+            // Redis never grants a lock while it is held.
             let key = Arc::clone(&user.state);
             let is_free = !self.holders.iter().any(|h| Arc::ptr_eq(&h.state, &key));
             return match is_free && key.lock().held.is_empty() {

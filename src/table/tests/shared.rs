@@ -1,4 +1,4 @@
-//! Readers, writers and holders of permits, of which several can use a key at a time.
+//! Readers, writers and permit holders, several of which can use a key at the same time.
 
 use super::*;
 use crate::backend::{Grant, PushListener};
@@ -23,7 +23,7 @@ fn readers_contend_beside_each_other() {
     assert!(!users.iter().any(has_turn));
     assert!(f.is_free(), "Redis is asked");
     f.assert_consistent();
-    // In any order.
+    // They can leave in any order.
     let [first, second, third] = users;
     for user in [second, third, first] {
         f.assert_consistent();
@@ -38,7 +38,7 @@ fn one_that_wants_another_kind_contends_beside() {
     let (turn, mut next) = (mutexes.first(), mutexes.behind());
     for kind in [Kind::Reader, Kind::Writer, PERMIT] {
         let f = mutexes.of(kind);
-        // They contend at once, so that Redis can refuse them.
+        // They contend immediately, so that Redis can refuse them.
         let users = [f.first(), f.first()];
         assert!(!users.iter().any(has_turn));
         assert!(f.is_free());
@@ -271,7 +271,7 @@ fn a_writer_that_became_a_reader_is_not_handed_over_and_its_turn_ends() {
     let writers = f.of(Kind::Writer);
     let holder = writers.hold();
     let (mut second, mut third) = (writers.behind(), writers.behind());
-    // A downgrade that failed is repeated.
+    // Simulate retrying a failed downgrade.
     for _ in 0..2 {
         f.keys.begin_downgrade(&holder);
     }
@@ -306,7 +306,7 @@ fn a_grant_reaches_the_one_it_is_for() {
     f.keys.granted(grant(&claims[1]));
     assert!(!users[0].waiter.has_grant() && users[1].waiter.has_grant());
     let [first, second] = users;
-    // A grant is passed on if its waiter has left, and is not if the waiter holds the lock.
+    // A grant is passed on if its waiter has left, but not if the waiter holds the lock.
     drop(first);
     f.keys.granted(grant(&claims[0]));
     let held = second.win_with("b", 1);
@@ -367,7 +367,7 @@ fn k6_a_reader_that_is_not_polled_holds_up_nobody() {
     unpolled.queue("r");
     assert!(unpolled.state.to_be_polled().is_empty());
     let mut others = [f.of(Kind::Writer).first(), f.of(Kind::Writer).behind()];
-    // A writer whose turn is taken goes on contending, as the reader does.
+    // A writer that loses its turn keeps contending, just like the reader.
     let [first, second] = &mut others;
     f.reclaim(&first.state);
     assert!(second.is_called_to_contend());

@@ -45,7 +45,7 @@ fn a_turn_ends_once() {
     let f = Fixture::new();
     let first = f.hold();
     let (state, holder) = (Arc::clone(&first.state), f.keys.turn_of(&first.state));
-    // So that the state is kept for the second user.
+    // This keeps the state alive for the second user.
     f.keys.mark_contended(&state);
     drop(first);
     let second = f.first();
@@ -107,13 +107,14 @@ fn one_that_does_not_wait_is_called_when_a_release_has_ended() {
     f.assert_nothing_left();
 }
 
-/// The processor time of this thread, which does not depend on how busy the machine is.
+/// Returns this thread's CPU time, which does not depend on how busy the machine is.
 fn thread_time() -> Duration {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
     now.try_into().expect("a time since the thread began")
 }
 
-/// Measures how long it takes `count` waiters of one key to leave in random order: the best of three.
+/// Measures how long `count` waiters of one key take to leave in random order. Returns the best of
+/// three runs.
 fn time_of_leaving(count: usize) -> Duration {
     let times = (0..3).map(|_| {
         let f = Fixture::new();
@@ -131,8 +132,8 @@ fn time_of_leaving(count: usize) -> Duration {
 fn leaving_costs_about_the_same_however_many_wait() {
     let few = time_of_leaving(5_000);
     let many = time_of_leaving(80_000);
-    // There are 16 times as many, which takes several times longer still if they do not fit into the
-    // processor's caches. If each of them had to search all others, it would take 256 times as long.
+    // There are 16 times as many waiters, and cache misses can make that several times slower
+    // again. If each waiter had to scan all the others, it would take 256 times as long.
     assert!(many < few * 100, "{many:?} against {few:?}");
 }
 

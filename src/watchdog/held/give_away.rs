@@ -1,4 +1,5 @@
-//! Gives a lock away, so that another process can adopt it: the lock gets a value that no guard has.
+//! Gives a lock away so that another process can adopt it. The lock gets a new value that belongs
+//! to no guard.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,29 +15,32 @@ use crate::types::kind::Kind;
 use crate::types::value::Owner;
 use crate::watchdog::held::single_key::HeldLock;
 
-/// The longest pause between two attempts of a transfer. Short, because `close` waits for a transfer to
-/// notice it. No request is sent during a restart grace.
+/// The longest pause between two attempts at a transfer. It is short because `close` waits until
+/// the transfer notices that the locker is closed. No request is sent during a restart grace
+/// period.
 const MAX_TRANSFER_PAUSE: Duration = Duration::from_millis(100);
 
 impl HeldLock {
-    /// Transfers the lock to a new claim, for a full TTL, and returns that claim.
+    /// Transfers the lock to a new claim with a full TTL, and returns that claim.
     ///
-    /// The old claim then ends as if it was released. So neither its requests that may yet run nor the
-    /// releases that are sent behind them affect the lock (P6).
+    /// The old claim then ends as if it had been released. Its value no longer matches the key, so
+    /// neither its late requests nor the releases sent behind them can affect the lock (P6).
     ///
     /// # Cancel safety
     ///
     /// If the future is dropped, the lock is released in the background.
     pub(crate) async fn give_away(self) -> Result<Arc<Claim>, Error> {
         self.lease().ensure_held()?;
-        // Dropped after the lock, which is released in the background if this fails or is cancelled.
+        // This is dropped after the lock, which is released in the background if this call fails or
+        // is cancelled.
         let _call = self.core.calls.enter();
         self.replace_claim().await
     }
 
-    /// Removes the lease, and puts a new claim in the place of the old one.
+    /// Removes the lease and replaces the old claim with a new one.
     async fn replace_claim(mut self) -> Result<Arc<Claim>, Error> {
-        // Before the request: a renewal that found the new value would report a loss (K7).
+        // Remove the lease before sending the request. Otherwise, a renewal could find the new
+        // value and report a loss (K7).
         let removed = self.core.table.remove_lease(&self.held);
         let kind = if removed.is_downgraded {
             Kind::Reader
@@ -48,12 +52,12 @@ impl HeldLock {
             None => Duration::ZERO,
         };
         let mut release = self.begin_release(ReleaseStep::Release(removed));
-        // Checked again, because the lease may have been lost just before it was removed.
+        // Check again, because the lease may have been lost just before it was removed.
         self.lease().ensure_held()?;
         let old = self.claim();
         let value = Owner::new(old.owner().to_owned()).fresh_value(kind);
         let new = Arc::new(Claim::new(Arc::clone(&old.key), value, kind, old.ttl));
-        // Before the request, so that it also applies if the new claim is released.
+        // Do this before the request, so that it also applies if the new claim has to be released.
         new.take_over_from(old);
         self.transfer_to(&new, outage_limit).await?;
         self.core.backend.forget(&new);
@@ -61,14 +65,14 @@ impl HeldLock {
         Ok(new)
     }
 
-    /// Transfers the lock to `claim`. Retries for at most `outage_limit`, while the lease lasts and the
-    /// locker is open.
+    /// Transfers the lock to `claim`. Retries for up to `outage_limit`, as long as the lease is
+    /// valid and the locker is open.
     async fn transfer_to(&self, claim: &Arc<Claim>, outage_limit: Duration) -> Result<(), Error> {
         let core = &self.core;
         let name = claim.key.name();
         let support = core.backend.supports(Feature::GiveAway);
         support.map_err(|why| Error::invalid(Some(name), why))?;
-        // If this call fails or is cancelled, the new claim may have got the lock.
+        // The new claim may hold the lock even if this call fails or is cancelled.
         let undo = scopeguard::guard(Arc::clone(claim), |claim| core.queue_release(claim));
         let lease_end = Instant::now() + self.lease().remaining();
         let mut budget = RetryBudget::for_caller(outage_limit).ending_by(Some(lease_end));

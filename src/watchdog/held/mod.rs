@@ -1,4 +1,5 @@
-//! `Held`: what a guard owns, which is the lock of one key or of several. `release/` releases it.
+//! What a guard owns: the lock on one key or on several. The code that releases it is in
+//! `release/`.
 
 mod give_away;
 pub(crate) mod multi_key;
@@ -22,7 +23,7 @@ use crate::watchdog::LockerCore;
 use crate::watchdog::held::multi_key::HeldKeys;
 use crate::watchdog::held::single_key::HeldLock;
 
-/// One or several locks with a common lease. Dropping this releases them.
+/// One or more locks that share a lease. Dropping this releases them.
 #[derive(Debug)]
 pub(crate) enum Held {
     One(HeldLock),
@@ -30,7 +31,7 @@ pub(crate) enum Held {
 }
 
 impl Held {
-    /// The common lease, with the claim on each key.
+    /// Returns the common lease, paired with the claim on each key.
     pub(crate) fn leases(&self) -> &[HeldLease] {
         match self {
             Self::One(lock) => slice::from_ref(&lock.held),
@@ -57,7 +58,8 @@ impl Held {
         }
     }
 
-    /// Renews the lease now. The future does not borrow, so that it can run on the watchdog's thread.
+    /// Renews the lease now. The future does not borrow `self`, so it can run on the watchdog's
+    /// thread.
     pub(crate) fn renew(&self) -> impl Future<Output = Result<(), Error>> + Send + use<> {
         let renewal = match self {
             Self::One(lock) => Either::Left(lock.renew()),
@@ -65,7 +67,7 @@ impl Held {
         };
         let (core, leases) = (Arc::clone(self.core()), self.leases().to_vec());
         async move {
-            // A campaign can release its lock while a term renews it.
+            // A campaign may release its lock while a term is renewing it.
             scopeguard::defer! {
                 for held in &leases {
                     core.after_renewal(&held.claim);
@@ -75,8 +77,8 @@ impl Held {
         }
     }
 
-    /// Renews the lease now and from now on for at least `time`. The future does not borrow, so that it
-    /// can run on the watchdog's thread.
+    /// Renews the lease for at least `time`, both now and in all later renewals. The future does
+    /// not borrow `self`, so it can run on the watchdog's thread.
     pub(crate) fn extend(
         &self,
         time: Duration,
@@ -88,8 +90,8 @@ impl Held {
             let options = &core.settings.options;
             options.check_extension(lease.key().name(), time)?;
             lease.ensure_held()?;
-            // The key of a holder that hangs must not stay for long after `max_hold`. Twice the margin
-            // is enough for the lease to last until then.
+            // If the holder hangs, its key must not outlive `max_hold` by much. Adding twice the
+            // margin is enough for the lease to last until `max_hold`.
             let left = lease.max_hold_left();
             let time = time.min(left + 2 * margin(left));
             let now = core.clock.now();
@@ -100,8 +102,8 @@ impl Held {
         }
     }
 
-    /// Makes a writer a reader. The future does not borrow, so that it can run on the watchdog's
-    /// thread.
+    /// Downgrades a writer to a reader. The future does not borrow `self`, so it can run on the
+    /// watchdog's thread.
     pub(crate) fn downgrade(&self) -> impl Future<Output = Result<(), Error>> + Send + use<> {
         let downgrade = match self {
             Self::One(lock) if lock.claim().kind == Kind::Writer => Ok(lock.downgrade()),
@@ -113,7 +115,7 @@ impl Held {
         async move { downgrade?.await }
     }
 
-    /// Transfers the lock to a claim that nobody holds, and returns that claim.
+    /// Transfers the lock to a new claim that no guard holds, and returns that claim.
     ///
     /// # Cancel safety
     ///
@@ -129,7 +131,8 @@ impl Held {
         }
     }
 
-    /// Releases the locks and waits for the reply. [`Error::Lost`] if one was no longer ours.
+    /// Releases the locks and waits for the reply. Fails with [`Error::Lost`] if any of them was no
+    /// longer ours.
     ///
     /// # Cancel safety
     ///
@@ -141,8 +144,8 @@ impl Held {
         }
     }
 
-    /// Runs the commands if the lock is ours. The future does not borrow, so that it can run on the
-    /// watchdog's thread.
+    /// Runs the commands if the lock is still ours. The future does not borrow `self`, so it can
+    /// run on the watchdog's thread.
     pub(crate) fn commit(
         &self,
         pipeline: &Pipeline,
@@ -157,19 +160,20 @@ impl Held {
             let key = claims[0].key.name();
             let support = core.backend.supports(Feature::Commit);
             support.map_err(|why| Error::invalid(Some(key), why))?;
-            // A commit without a reply may run for as long as the lock has our value, also if this
-            // future is dropped. So from now on the lock is not handed over within the process,
-            // which would keep the value (K8).
+            // A commit that gets no reply may still run for as long as the key has our value, even
+            // if this future is dropped. A local handover would keep the value, so prevent
+            // handovers until the reply arrives (K8).
             for held in &leases {
                 core.table.begin_commit(held);
             }
-            // A campaign can release its lock while a term commits. If that came first, the value may be
-            // the next holder's (P6).
+            // A campaign may release its lock while a term is committing. If the release came
+            // first, the value may now belong to the next holder (P6).
             if lease.was_released() {
                 return Err(lease.released().into());
             }
             let timeout = core.settings.command_timeout;
-            // Not cancelled by a loss that is noticed meanwhile: the commands may have been run.
+            // Don't cancel this if a loss is noticed in the meantime, because the commands may
+            // already have run.
             let committed = core.backend.commit(&claims, &pipeline, timeout).await;
             let committed = committed.map_err(|fault| fault.into_error(Some(key)))?;
             for held in &leases {
@@ -178,12 +182,13 @@ impl Held {
             match committed {
                 Committed::Run(replies) => Ok(replies),
                 Committed::Unfit(problem) => Err(Error::invalid(Some(key), problem)),
-                // The campaign's own release has overtaken the commit.
+                // The campaign's own release overtook the commit.
                 Committed::NotOurs(..) if lease.was_released() => Err(lease.released().into()),
                 Committed::NotOurs(index, reason) => {
                     core.lose(&leases[index], reason, Requester::Holder);
                     lease.ensure_held()?;
-                    // The lease may not say so yet, if the watchdog is about to report the same loss.
+                    // The lease may not be marked as lost yet, if the watchdog is about to report
+                    // the same loss.
                     Err(Lost::new(Arc::clone(key), reason, None).into())
                 }
             }

@@ -1,4 +1,4 @@
-//! `HeldKeys`: the locks of several keys that one guard holds together. Its `Drop` is in
+//! The locks on several keys that one guard holds together. The `Drop` impl is in
 //! `release/on_drop.rs`.
 
 use std::sync::Arc;
@@ -10,13 +10,13 @@ use crate::types::options::CheckedOptions;
 use crate::watchdog::LockerCore;
 use crate::watchdog::held::single_key::HeldLock;
 
-/// The locks of one acquisition. Dropping this releases them in the background. They are never
-/// handed to another waiter of this process.
+/// The locks of a multi-key acquisition. Dropping this releases them in the background. They are
+/// never handed over to a local waiter.
 #[derive(Debug)]
 pub(crate) struct HeldKeys {
     pub(in crate::watchdog) core: Arc<LockerCore>,
     pub(in crate::watchdog) group: Arc<Group>,
-    /// The lease on each key, in the order of their names. When all keys are acquired, they share one.
+    /// The lease on each key, sorted by key name. Once all keys are acquired, they share one lease.
     pub(crate) leases: Vec<HeldLease>,
     /// Whether all keys are acquired.
     pub(in crate::watchdog) is_joined: bool,
@@ -43,15 +43,15 @@ impl HeldKeys {
         claims.collect()
     }
 
-    /// Replaces the leases by a common one, when all keys are acquired. If one of the keys is no
-    /// longer held, releases all and returns `None`.
+    /// Replaces the individual leases with a common one, once all keys have been acquired. If any
+    /// key is no longer held, releases all of them and returns `None`.
     pub(crate) fn join(mut self, fence: u64, options: &CheckedOptions) -> Option<Self> {
         let table = &self.core.table;
         self.is_joined = table.join(&self.group, &mut self.leases, fence, options);
         self.is_joined.then_some(self)
     }
 
-    /// Renews the lease on each key now. The future does not borrow, so that it can run on the
+    /// Renews the lease on each key now. The future does not borrow `self`, so it can run on the
     /// watchdog's thread.
     pub(crate) fn renew(&self) -> impl Future<Output = Result<(), Error>> + Send + use<> {
         let core = Arc::clone(&self.core);

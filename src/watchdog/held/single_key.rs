@@ -1,4 +1,4 @@
-//! `HeldLock`: the lock of one key. Its `Drop` is in `release/on_drop.rs`.
+//! The lock on a single key. The `Drop` impl is in `release/on_drop.rs`.
 
 use std::sync::Arc;
 
@@ -8,12 +8,13 @@ use crate::lease::Lease;
 use crate::table::HeldLease;
 use crate::watchdog::LockerCore;
 
-/// A held lock. Dropping it hands it over within the process, or releases it in the background.
+/// A held lock. When dropped, it is handed over to a local waiter or released in the background.
 #[derive(Debug)]
 pub(crate) struct HeldLock {
     pub(in crate::watchdog) core: Arc<LockerCore>,
     pub(in crate::watchdog) held: HeldLease,
-    /// Somebody else is responsible for the claim now, so dropping this does nothing.
+    /// Whether responsibility for the claim has moved elsewhere, in which case dropping this does
+    /// nothing.
     pub(in crate::watchdog) has_ended: bool,
 }
 
@@ -34,13 +35,14 @@ impl HeldLock {
         &self.held.claim
     }
 
-    /// Returns the lease, which the caller then has to release.
+    /// Returns the lease. The caller becomes responsible for releasing it.
     pub(super) fn into_held(mut self) -> HeldLease {
         self.has_ended = true;
         self.held.clone()
     }
 
-    /// Renews the lease now. The future does not borrow, so that it can run on the watchdog's thread.
+    /// Renews the lease now. The future does not borrow `self`, so it can run on the watchdog's
+    /// thread.
     pub(in crate::watchdog) fn renew(
         &self,
     ) -> impl Future<Output = Result<(), Error>> + Send + use<> {
@@ -49,7 +51,8 @@ impl HeldLock {
         async move { core.renew_now(&[held]).await }
     }
 
-    /// Makes a writer a reader. The future does not borrow, so that it can run on the watchdog's thread.
+    /// Downgrades a writer to a reader. The future does not borrow `self`, so it can run on the
+    /// watchdog's thread.
     pub(super) fn downgrade(&self) -> impl Future<Output = Result<(), Error>> + Send + use<> {
         let core = Arc::clone(&self.core);
         let held = self.held.clone();

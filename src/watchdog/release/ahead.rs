@@ -1,22 +1,24 @@
-//! Locking the same name again: the acquire *takes along* the release of the guard that was just dropped, which
-//! means that it sends that release itself.
+//! Pipelines the release of a guard that was just dropped with the next acquire of the same lock.
 //!
-//! The acquire would otherwise wait for the watchdog's release, and then for its own request. Here both go
-//! over the caller's connection, the release first, so locking the same name again takes one round trip. The
-//! release still grants the lock to the first waiter in Redis, who so comes before the caller (P11).
+//! Without this, the acquire would wait for the watchdog's release and then for its own request.
+//! Instead, it sends both over the caller's connection, release first, so locking the same name
+//! again takes one round trip. The release still grants the lock to the first waiter in Redis, so
+//! the caller does not jump the queue (P11).
 //!
-//! Readers have no reason to do this. Nor is it done with `handover_for(ZERO)`, which asks for a moment in which
-//! a polling client can find the lock free. An acquire that does not send the release waits for it instead: a
-//! mutex or a writer needs the turn, and permits are tracked in `table/dropped_permits.rs`.
+//! Readers gain nothing from pipelining and don't use it. It is also disabled by
+//! `handover_for(ZERO)`, which asks for a gap in which a polling client can find the lock free. An
+//! acquire that does not send the release waits for it instead. A mutex or writer does so by
+//! waiting for the turn, and permits are tracked in `table/dropped_permits.rs`.
 //!
 //! # Invariants
 //!
-//! * **A1** The release stays in the release queue, so it does not depend on the caller (P9, P12). The
-//!   watchdog sends it at once if the caller fails or is cancelled, and after a head start if the caller has
-//!   no reply by then. If the watchdog was faster than the caller, both send it; the second finds no key (P6).
-//! * **A2** The order of the two requests is likely, not certain: the server may not know the script of the
-//!   release, for instance. So a caller that is refused asks again after the release, before it reports the lock
-//!   as taken (P13).
+//! * **A1** The release stays in the release queue, so it does not depend on the caller (P9, P12).
+//!   The watchdog sends it immediately if the caller fails or is cancelled, or after a short head
+//!   start if the caller has no reply by then. If the watchdog was faster than the caller, both
+//!   send it, and the second release harmlessly finds no key (P6).
+//! * **A2** The two requests usually run in order, but not always. For example, the server may not
+//!   have loaded the release script. A caller that is refused therefore tries again after the
+//!   release has finished, before it reports the lock as taken (P13).
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -36,27 +38,29 @@ use crate::watchdog::LockerCore;
 use crate::watchdog::release::Release;
 use crate::watchdog::release::queue::{Action, PendingRelease};
 
-/// While this many acquires are in flight, no release is pipelined. Under that load the processor is the limit
-/// rather than the round trip, and a release costs less time and memory in the watchdog's batches.
+/// Releases are not pipelined while this many acquires are in flight. Under that much load, the
+/// bottleneck is the CPU rather than the round trip, and a release costs less time and memory in
+/// the watchdog's batches.
 const MAX_ATTEMPTS: usize = 128;
 
-/// The releases that one acquisition has taken along, if any.
+/// The releases that are pipelined with one acquisition, if any.
 pub(crate) struct ReleaseAhead {
-    /// `None` when the attempt has ended.
+    /// `None` once the attempt has finished.
     attempt: Option<BoxFuture<'static, ()>>,
     has_releases: bool,
 }
 
 impl ReleaseAhead {
-    /// Takes along the releases that an acquisition of these keys would wait for. Their holders lose
-    /// their turns.
+    /// Takes over the releases that an acquisition of these keys would otherwise wait for. Their
+    /// holders lose their turns.
     pub(crate) fn take(
         core: &Arc<LockerCore>,
         keys: &[Arc<Key>],
         options: &CheckedOptions,
     ) -> Self {
         let mut pending = SmallVec::new();
-        // A release that can be taken along counts as pending (A1). So most calls skip a lookup in the table.
+        // Any release that can be pipelined counts as pending (A1), so checking that first lets
+        // most calls skip the table lookup.
         if !core.releases.is_empty()
             && options.kind != Kind::Reader
             && !options.handover_for.is_zero()
@@ -74,7 +78,8 @@ impl ReleaseAhead {
         let attempt = has_releases.then(|| -> BoxFuture<'static, ()> {
             let release = Release::of(core, Requester::Holder, pending);
             let mut release = scopeguard::guard(release, Release::queue_for_watchdog);
-            // A1: the watchdog retries, and reports a fault that lasts.
+            // Errors can be ignored here, because the watchdog retries and reports persistent
+            // faults (A1).
             Box::pin(async move { _ = release.send(|| ()).await })
         });
         Self {
@@ -83,7 +88,7 @@ impl ReleaseAhead {
         }
     }
 
-    /// Runs an acquisition, whose requests follow those of the releases.
+    /// Runs an acquisition, making sure that the releases are sent before its requests.
     pub(crate) fn precede<T>(
         &mut self,
         mut acquisition: Pin<&mut impl Future<Output = T>>,
@@ -91,15 +96,15 @@ impl ReleaseAhead {
         poll_fn(move |context| {
             self.poll(context);
             let outcome = ready!(acquisition.as_mut().poll(context));
-            // Both replies may have arrived since the first poll, and a release that is dropped without its
-            // reply is sent again.
+            // Both replies may have arrived since the poll above. Poll again, because a release
+            // that is dropped before it sees its reply would be sent a second time.
             self.poll(context);
             Poll::Ready(outcome)
         })
     }
 
-    /// Waits until the releases have a reply, or have failed. Returns `true` the first time, if there are any
-    /// (A2).
+    /// Waits until the releases have received a reply or failed. Returns `true` on the first call
+    /// if there were any releases, in which case a refused caller should try again (A2).
     pub(crate) async fn finish(&mut self) -> bool {
         if let Some(attempt) = self.attempt.take() {
             attempt.await;

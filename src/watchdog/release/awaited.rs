@@ -1,7 +1,8 @@
-//! `AwaitedReleases`: the releases that the exit of the process waits for (`exit.rs`).
+//! Tracks the releases that the process waits for when it exits (`exit.rs`).
 //!
-//! `LockerCore::releases` cannot serve for that. It counts renewals and the releases of expired leases as well, and
-//! a number does not tell which releases were asked for before the exit began.
+//! `LockerCore::releases` is not suitable for this. It also counts renewals and the releases of
+//! expired leases, and a plain count cannot tell which releases were requested before the exit
+//! began.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,14 +12,15 @@ use parking_lot::Mutex;
 use crate::backend::Claim;
 use crate::util::fork::Process;
 
-/// The claims by their addresses, each with the number of its [`Awaited`].
+/// The awaited claims, keyed by address, each with a count of its [`Awaited`] guards.
 #[derive(Debug)]
 pub(crate) struct AwaitedReleases {
     claims: Mutex<BTreeMap<usize, (Arc<Claim>, usize)>>,
     process: Process,
 }
 
-/// One step of a release. Its claim is awaited until all such steps are dropped.
+/// An RAII guard for one step of a release. The claim is awaited until all of its guards are
+/// dropped.
 #[derive(Debug)]
 #[must_use]
 pub(crate) struct Awaited {
@@ -60,7 +62,7 @@ impl AwaitedReleases {
 
 impl Drop for Awaited {
     fn drop(&mut self) {
-        // In a fork, the mutex may be locked for ever.
+        // In a forked child, the mutex may stay locked forever.
         if self.releases.process.is_forked() {
             return;
         }

@@ -1,5 +1,5 @@
-//! Repeats a release where one may not be enough. `CleanUpPlan` lists the cases, and decides: this file tells
-//! it what has happened to a lock, and does what it says.
+//! Repeats a release in cases where one may not be enough. `CleanUpPlan` lists those cases and
+//! makes the decisions. This module reports events to the plan and performs the actions it returns.
 
 use std::sync::Arc;
 
@@ -15,28 +15,29 @@ use crate::watchdog::LockerCore;
 
 // Events.
 impl LockerCore {
-    /// Called when nobody waits for a renewal any more.
+    /// Called when a renewal has finished or been abandoned.
     pub(in crate::watchdog) fn after_renewal(self: &Arc<Self>, claim: &Arc<Claim>) {
         self.follow_plan(claim, Event::RenewalEnded);
     }
 
-    /// Called when a release that began at `sent` has its reply, on the runtime of its requester.
+    /// Called on the requester's runtime when a release that was sent at `sent` gets its reply.
     pub(super) fn after_release(
         self: &Arc<Self>,
         claim: &Arc<Claim>,
         requester: Requester,
         sent: Moment,
     ) {
-        // P10: an earlier request of this value may still be in flight on another connection.
+        // An earlier request with this value may still be in flight on another connection, and
+        // could set the key again (P10).
         self.send_behind(claim);
         self.await_outstanding_servers(claim, requester);
         let min_hold_left = |_| claim.min_hold_left(self.clock.now()).unwrap_or_default();
         let left_taken_for = claim.min_hold_left(sent).map(min_hold_left);
-        // Last, because `close` may return as soon as the plan knows of the reply.
+        // Do this last, because `close` may return as soon as the plan knows about the reply.
         self.follow_plan(claim, Event::ReleaseReplied { left_taken_for });
     }
 
-    /// Called when a release that began at `began` is not retried any longer.
+    /// Called when a release that began at `began` will no longer be retried.
     pub(super) fn after_giving_up(
         self: &Arc<Self>,
         claim: &Arc<Claim>,
@@ -52,15 +53,18 @@ impl LockerCore {
         }
     }
 
-    /// Repeats the releases that depend on the runtime of a caller, so that they count as pending.
+    /// Resends the releases that depend on a caller's runtime, so that they count as pending.
     pub(super) fn take_over_unfinished(self: &Arc<Self>) {
         for claim in self.unfinished.claims() {
             self.follow_plan(&claim, Event::CallerEnding);
         }
     }
 
-    /// A release returns when a majority of a quorum has replied. The requests to the other servers
-    /// continue on the runtime that sent them, and a caller's runtime may be blocked, or end before they do.
+    /// Makes sure that a quorum release also reaches the servers that have not replied yet.
+    ///
+    /// A release returns once a majority has replied. The remaining requests continue on the
+    /// runtime that sent them, but a caller's runtime may be blocked or shut down before they
+    /// finish.
     fn await_outstanding_servers(self: &Arc<Self>, claim: &Arc<Claim>, requester: Requester) {
         let Some(remaining_replies) = self.backend.remaining_replies(claim) else {
             return;
@@ -92,8 +96,8 @@ impl LockerCore {
 
 // Consequences.
 impl LockerCore {
-    /// Records an event, and does what follows from it. Does nothing in a fork, where the plan may be locked
-    /// for ever.
+    /// Records an event and performs the resulting action. Does nothing in a forked child, where
+    /// the plan's mutex may stay locked forever.
     pub(in crate::watchdog) fn follow_plan(self: &Arc<Self>, claim: &Arc<Claim>, event: Event) {
         if self.is_forked() {
             return;
@@ -112,7 +116,8 @@ impl LockerCore {
         }
     }
 
-    /// Records an event, and keeps the claim among the unfinished ones for as long as its plan says.
+    /// Records an event, and adds the claim to or removes it from the unfinished releases as its
+    /// plan requires.
     fn record(&self, claim: &Arc<Claim>, event: Event) -> Next {
         let mut plan = claim.clean_up.lock();
         let was_unfinished = plan.is_unfinished();

@@ -1,11 +1,14 @@
-//! The two waits that let a guard which was dropped at the end of a program get its release out (P12).
+//! Waits for pending releases at the end of a program, so that a guard dropped just before the end
+//! still releases its lock (P12).
 //!
-//! The last handle of a locker waits when it is dropped. A handle in a `static`, or in a thread that outlives
-//! `main`, is never dropped, so the exit of the process waits as well.
+//! There are two such waits. The last handle of a locker waits when it is dropped. A handle in a
+//! `static`, or in a thread that outlives `main`, is never dropped, so the process also waits when
+//! it exits.
 //!
-//! Other threads keep running during the wait, and `process::exit` is how a program stops them after a loss. The
-//! exit therefore waits only for the releases that were requested before it began, and both waits are shortened
-//! after an outage has cost a lease: see [`LockerCore::wait_after_loss`].
+//! Other threads keep running during the wait, and a program may be calling `process::exit`
+//! precisely to stop them after losing a lock. The exit therefore only waits for releases that were
+//! requested before it began, and both waits are shortened after an outage has cost a lease. See
+//! [`LockerCore::wait_after_loss`].
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
@@ -27,27 +30,30 @@ use crate::util::panic::catch_panic;
 use crate::util::wait_group::WaitGroup;
 use crate::watchdog::LockerCore;
 
-/// For how long a lease that was lost in an outage shortens the waits. A program that exits because of the loss
-/// does so sooner.
+/// How long the waits stay shortened after a lease was lost in an outage. A program that exits
+/// because of the loss will have done so by then.
 const LOSS_COUNTS_FOR: Duration = Duration::from_secs(10);
-/// The wait right after such a loss. With the default TTL, the key expires 102 ms after the loss, and the process
-/// has to be gone by then, so this and [`MAX_WARNING_TIME_AFTER_LOSS`] must add up to less.
+/// The wait immediately after such a loss. With the default TTL, the key expires 102 ms after the
+/// loss, and the process must be gone by then. The sum of this and [`MAX_WARNING_TIME_AFTER_LOSS`]
+/// has to stay below that.
 const MIN_WAIT_AFTER_LOSS: Duration = Duration::from_millis(50);
-/// How often the exit looks at the releases and losses of all lockers.
+/// How often the exit checks all lockers for finished releases and lost leases.
 const LOOK_EVERY: Duration = Duration::from_millis(1);
-/// How long a subscriber of `tracing` may take for the warning that a wait timed out.
+/// How long a `tracing` subscriber is given to log the warning that a wait timed out.
 const MAX_WARNING_TIME: Duration = Duration::from_millis(100);
 const MAX_WARNING_TIME_AFTER_LOSS: Duration = Duration::from_millis(25);
 
 static IS_EXITING: AtomicBool = AtomicBool::new(false);
 
-/// Whether the process has begun to exit. A lock that is acquired from now on stays taken for its TTL.
+/// Returns `true` if the process has started to exit. A lock that is acquired after that stays
+/// taken until its TTL expires.
 pub(crate) fn is_exiting() -> bool {
     IS_EXITING.load(Ordering::Relaxed)
 }
 
-/// A handle on a locker. Dropping the last handle waits up to `flush_timeout` for pending releases, then
-/// stops the watchdog. The watchdog itself has no handle, so its own work does not keep it alive.
+/// A handle to a locker. Dropping the last handle waits up to `flush_timeout` for pending releases,
+/// then stops the watchdog. The watchdog does not hold a handle, so its own work cannot keep it
+/// alive.
 #[derive(Debug)]
 pub(crate) struct CoreHandle(pub(crate) Arc<LockerCore>);
 
@@ -64,7 +70,7 @@ impl CoreHandle {
     pub(crate) fn flush_on_exit(&self) {
         static HAS_HOOK: AtomicBool = AtomicBool::new(false);
         if !HAS_HOOK.swap(true, Ordering::Relaxed) {
-            // If there is no room for the hook, the TTL frees the locks.
+            // If the hook cannot be registered, the locks are freed when their TTL expires.
             _ = shutdown_hooks::add_shutdown_hook(on_exit);
         }
         let mut lockers = Lockers::of_this_process().lock();
@@ -92,7 +98,7 @@ impl Drop for CoreHandle {
     }
 }
 
-/// Runs as a handler of `atexit`, while the threads of the watchdogs go on.
+/// The `atexit` handler. The watchdog threads keep running while it waits.
 extern "C" fn on_exit() {
     // A panic would abort the process, and change its exit status.
     catch_panic(|| {
@@ -103,15 +109,16 @@ extern "C" fn on_exit() {
     });
 }
 
-/// Waits for the releases that are awaited now: for all lockers at once, and for each at most its
-/// `flush_timeout`.
+/// Waits for the releases that are currently awaited. All lockers are waited for concurrently, each
+/// for up to its `flush_timeout`.
 fn flush(lockers: &[Arc<LockerCore>]) {
     let began = Instant::now();
     let waiting = lockers.iter().filter(|core| core.may_wait());
     let mut flushes: Vec<_> = waiting.map(Flush::of).collect();
     let mut end_after_loss = None;
     loop {
-        // Checked in each round, because a lease can expire during the wait. A later loss does not extend it.
+        // Check this on every iteration, because a lease can expire during the wait. A later loss
+        // never extends the wait.
         let now = Instant::now();
         let waits = lockers.iter().filter_map(|core| core.wait_after_loss());
         end_after_loss = waits.map(|wait| now + wait).chain(end_after_loss).min();
@@ -127,7 +134,8 @@ fn flush(lockers: &[Arc<LockerCore>]) {
     warn_of_keys_left(flushes, warning_time);
 }
 
-/// Reports the locks that were held, and whose releases have no reply. Waits up to `timeout` for the subscriber.
+/// Warns about held locks whose releases have not received a reply. Waits up to `timeout` for the
+/// subscriber.
 fn warn_of_keys_left(flushes: Vec<Flush>, timeout: Duration) {
     let warnings = WaitGroup::new();
     for Flush { core, mut claims } in flushes {
@@ -137,13 +145,14 @@ fn warn_of_keys_left(flushes: Vec<Flush>, timeout: Duration) {
             continue;
         }
         let warning = warnings.enter();
-        // Not on this thread: at the exit, the thread-locals that a subscriber needs are destroyed.
+        // Log from another thread, because at exit this thread has already destroyed the
+        // thread-locals that a subscriber needs.
         Arc::clone(&core).spawn(async move {
             let fault = core.not_confirmed();
             for claim in &claims {
                 core.report_unconfirmed(claim, &fault);
             }
-            // Events are emitted in order.
+            // Events are emitted in order, so this runs after the warnings.
             emit(move || drop(warning));
         });
     }
@@ -153,7 +162,7 @@ fn warn_of_keys_left(flushes: Vec<Flush>, timeout: Duration) {
 /// The wait for the releases of one locker.
 struct Flush {
     core: Arc<LockerCore>,
-    /// The releases that were requested before the wait began. Some may have ended.
+    /// The releases that were requested before the wait began. Some may have finished since.
     claims: Vec<Arc<Claim>>,
 }
 
@@ -165,8 +174,9 @@ impl Flush {
         }
     }
 
-    /// Stops at the first release that is still pending. Checking all of them in each round would take the
-    /// processor and the mutex that the watchdog needs to send them.
+    /// Removes finished releases, stopping at the first one that is still pending. Checking all of
+    /// them every time would compete with the watchdog for the CPU and the mutex that it needs to
+    /// send them.
     fn forget_ended(&mut self) {
         let has_ended = |claim: &mut Arc<Claim>| !self.core.awaited.contains(claim);
         while self.claims.pop_if(has_ended).is_some() {}
@@ -178,17 +188,18 @@ impl Flush {
 }
 
 impl LockerCore {
-    /// Records that a lease is lost, in case that was for want of replies.
+    /// Records the time of a loss if the lease expired because the store did not reply.
     pub(in crate::watchdog) fn note_loss(&self, lease: &Lease) {
         if lease.lost_reason() == Some(LostReason::Expired) && lease.last_renewal_failed() {
             *self.cut_off_at.lock() = Some(self.clock.now());
         }
     }
 
-    /// How much longer a wait may last, if an outage has recently cost this locker a lease.
+    /// Returns how much longer a wait may last, if an outage has recently cost this locker a lease.
     ///
-    /// A program that exits immediately can still stop before the next holder starts, so it waits only briefly.
-    /// One that has kept running waits for as long again, which gives its other locks time to be released.
+    /// A program that exits immediately can still stop before the next holder starts, so it only
+    /// waits briefly. A program that kept running after the loss may wait as long as it has been
+    /// running since, which gives its other locks time to be released.
     fn wait_after_loss(&self) -> Option<Duration> {
         let cut_off_at = (*self.cut_off_at.lock())?;
         let elapsed = self.clock.now().since(cut_off_at);
@@ -200,18 +211,18 @@ impl LockerCore {
     }
 }
 
-/// The lockers of one process, by their addresses. Each stays until its last handle has waited, because the
-/// process may exit while another thread does that.
+/// The lockers of one process, keyed by address. A locker stays here until its last handle has
+/// finished waiting, because the process may exit while another thread is in that wait.
 struct Lockers {
     process: Process,
     by_address: Mutex<BTreeMap<usize, Arc<LockerCore>>>,
-    /// A fork has a list of its own, because the mutex of its parent may be locked for ever.
+    /// A forked child gets its own list, because the parent's mutex may stay locked forever.
     of_fork: OnceBox<Self>,
 }
 
 impl Lockers {
     fn of_this_process() -> &'static Mutex<BTreeMap<usize, Arc<LockerCore>>> {
-        // Unlike a `OnceLock`, this never waits for a thread that a fork does not have.
+        // Unlike a `OnceLock`, this never blocks on a thread that doesn't exist in a forked child.
         static OF_FIRST_PROCESS: OnceBox<Lockers> = OnceBox::new();
         let mut lockers = OF_FIRST_PROCESS.get_or_init(Self::new);
         while lockers.process.is_forked() {
@@ -237,7 +248,8 @@ mod tests {
 
     use super::*;
 
-    /// The child makes no locker: the other tests may hold the locks that starting a thread takes.
+    /// The child does not create a locker, because other tests may hold locks that are needed to
+    /// spawn a thread.
     #[test]
     fn a_fork_does_not_need_the_list_of_its_parent() {
         let locked = Lockers::of_this_process().lock();

@@ -1,5 +1,6 @@
-//! The end of a handover window. For `handover_for`, a lock goes from one task of this process to the next
-//! without a request (`table/release.rs`). Then Redis is asked whether another process waits.
+//! Handles the end of a handover window. For the duration of `handover_for`, a lock passes between
+//! tasks in this process without any request (`table/release.rs`). After that, Redis is asked
+//! whether another process is waiting.
 
 use crate::backend::{Fences, KeepReply};
 use crate::table::{ReleaseStep, RemovedLease, Requester};
@@ -7,7 +8,7 @@ use crate::watchdog::HeldLock;
 use crate::watchdog::release::Release;
 
 impl HeldLock {
-    /// Has the watchdog ask, because a drop does not wait.
+    /// Sends the request from the watchdog, because `drop` cannot wait for the reply.
     pub(super) fn spawn_keep_or_pass_on(&self, fences: u64) {
         let mut lock = Self::new(&self.core, self.held.clone());
         let core = &self.core;
@@ -18,8 +19,8 @@ impl HeldLock {
         });
     }
 
-    /// Asks Redis to pass the lock on if another process waits. If none does, the next waiter of this
-    /// process gets the lock, with `fences` new fencing tokens. Returns what is left to do.
+    /// Asks Redis to pass the lock on if another process is waiting. Otherwise, the next local
+    /// waiter gets the lock, along with `fences` new fencing tokens. Returns the remaining work.
     pub(super) async fn keep_or_pass_on(&mut self, fences: u64) -> Release {
         let (core, table) = (&self.core, &self.core.table);
         let timeout = core.settings.command_timeout;
@@ -40,15 +41,17 @@ impl HeldLock {
                 core.after_release(self.claim(), Requester::Holder, sent);
                 ReleaseStep::Nothing(table.remove_lease(&self.held))
             }
-            // Without a reply, the lock may have been passed on. The release finds that out.
+            // With no reply, the lock may or may not have been passed on. The release will find
+            // out.
             Err(_) => ReleaseStep::Release(table.remove_lease(&self.held)),
         };
         self.begin_release(release_if_closed_meanwhile(step))
     }
 }
 
-/// A lease without a holder was removed by `close` during the request to keep the lock. `close`
-/// releases the claim, too, so a release that finds no key is no loss.
+/// Handles a lease that `close` removed while the request to keep the lock was in flight, which
+/// shows up as a missing holder. `close` also releases the claim, so it is not a loss if our
+/// release finds no key.
 fn release_if_closed_meanwhile(step: ReleaseStep) -> ReleaseStep {
     match step {
         ReleaseStep::Nothing(removed) | ReleaseStep::Release(removed)

@@ -1,7 +1,8 @@
-//! Undoes requests that may set a key after their caller has given up, or has released the lock (P10).
+//! Undoes requests that could set a key after their caller has given up or released the lock (P10).
 //!
-//! A request without a reply is *in doubt*: Redis may yet run it. So a release is *sent behind* it, over the
-//! same connection, and runs after it. If that connection breaks, the release is repeated later (`clean_up.rs`).
+//! A request that got no reply is *in doubt*, because Redis may still run it. To undo it, a release
+//! is *sent behind* it on the same connection, which makes the release run after the request. If
+//! that connection breaks, the release is repeated later (`clean_up.rs`).
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -14,13 +15,13 @@ use crate::backend::{Claim, SentBehind};
 use crate::util::wait_group::WaitGuard;
 use crate::watchdog::{Awaited, LockerCore};
 
-/// For how long a release that was sent behind a request in doubt counts as pending. A dead
-/// connection may take long to fail, and no caller should wait for that.
+/// How long a release that was sent behind an in-doubt request counts as pending. A dead connection
+/// can take a long time to fail, and callers should not have to wait for that.
 const MAX_PENDING: Duration = Duration::from_millis(100);
 
 impl LockerCore {
-    /// Undoes an acquire that has, or may have, its key or a place in the queue in Redis. Does nothing
-    /// in a fork, because the acquire continues in the parent.
+    /// Undoes an acquire that may have set its key or joined the queue in Redis. Does nothing in a
+    /// forked child, because the acquire continues in the parent.
     pub(crate) fn undo_acquire(self: &Arc<Self>, claim: &Arc<Claim>) {
         if !self.is_forked() {
             self.send_behind(claim);
@@ -28,16 +29,16 @@ impl LockerCore {
         }
     }
 
-    /// Undoes the requests of a claim that are in doubt, if there are any. One release is sent at
-    /// once, in case they have run, and another behind them, in case they will.
+    /// Undoes a claim's in-doubt requests, if it has any. One release is sent immediately in case
+    /// they have already run, and another is sent behind them in case they run later.
     pub(crate) fn undo_requests_in_doubt(self: &Arc<Self>, claim: &Arc<Claim>) {
         if !self.is_forked() && self.send_behind(claim) {
             self.queue_leave(Arc::clone(claim));
         }
     }
 
-    /// Sends a release behind each request that may yet set the key of a claim. Returns whether
-    /// there are any.
+    /// Sends a release behind each request that may still set the claim's key. Returns `true` if
+    /// there were any.
     pub(super) fn send_behind(self: &Arc<Self>, claim: &Arc<Claim>) -> bool {
         let Some(releases) = self.backend.disown(claim) else {
             return false;
@@ -49,10 +50,11 @@ impl LockerCore {
         true
     }
 
-    /// Waits for a release that was sent behind a request, and releases the claim again if it fails.
+    /// Waits for a release that was sent behind a request, and releases the claim again if it
+    /// fails.
     ///
-    /// Such a release fails if the connection breaks or its runtime ends. The request may then have
-    /// run after the release that was sent at once, or may yet run.
+    /// Such a release fails if the connection breaks or its runtime shuts down. The request may
+    /// then have run after the immediate release, or may still run.
     async fn await_sent_behind(
         self: Arc<Self>,
         claim: Arc<Claim>,

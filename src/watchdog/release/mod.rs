@@ -1,37 +1,39 @@
-//! Releases locks: when a guard is dropped, by `unlock`, and after an acquire that was cancelled.
+//! Releases locks when a guard is dropped, when `unlock` is called, and after an acquire is
+//! cancelled.
 //!
 //! # The usual path: a guard is dropped
 //!
 //! | file | function | what it does |
 //! |---|---|---|
-//! | `on_drop.rs` | `HeldLock::drop` | takes the lease out of the lock table, so that it is no longer renewed |
-//! | | [`Release::queue_for_watchdog`] | passes the release to `enqueue`; then the drop returns |
-//! | `sender.rs` | [`LockerCore::enqueue`] | appends it to the release queue, and starts `send_queued` |
-//! | | `send_queued` | takes the queue in rounds, on the watchdog's thread |
-//! | | `carry_out` | sends a round, and retries until the TTL has freed the keys |
-//! | this one | [`Release::send`] | makes one attempt, by `Backend::release` |
-//! | `backend/redis/server/release.rs` | `release_one` | runs `release.lua`: deletes the key if it has our value |
+//! | `on_drop.rs` | `HeldLock::drop` | removes the lease from the lock table, so that it is no longer renewed |
+//! | | [`Release::queue_for_watchdog`] | passes the release to `enqueue`, after which the drop returns |
+//! | `sender.rs` | [`LockerCore::enqueue`] | appends it to the release queue and starts `send_queued` |
+//! | | `send_queued` | drains the queue in rounds, on the watchdog's thread |
+//! | | `carry_out` | sends a round, and retries until the keys have expired |
+//! | this file | [`Release::send`] | makes one attempt, using `Backend::release` |
+//! | `backend/redis/server/release.rs` | `release_one` | runs `release.lua`, which deletes the key if it has our value |
 //!
-//! Several mutexes of one round go to Redis together, by `release_many` and `batch.lua`.
+//! If a round contains several mutexes, they are sent together using `release_many` and
+//! `batch.lua`.
 //!
 //! # Who sends a release
 //!
 //! | who | how | file |
 //! |---|---|---|
-//! | the watchdog | as above. Also after an `unlock` that failed or was cancelled | `sender.rs` |
-//! | a holder that calls `unlock` | on its own task, and retries for a short time | `unlock.rs` |
-//! | the next acquire of the key | makes one attempt, right before its own request | `ahead.rs` |
-//! | a quorum, to one server that missed the release | from a queue for that server, until the TTL is over | `backend/quorum/backlog.rs` |
+//! | the watchdog | as above, and also after an `unlock` fails or is cancelled | `sender.rs` |
+//! | a holder that calls `unlock` | on its own task, retrying for a short time | `unlock.rs` |
+//! | the next acquire of the key | in a single attempt, pipelined before its own request | `ahead.rs` |
+//! | a quorum, to a server that missed the release | from a per-server queue, until the TTL expires | `backend/quorum/backlog.rs` |
 //!
 //! # The other files
 //!
 //! | file | subject |
 //! |---|---|
-//! | `queue.rs` | the release queue, and the limits on sending it |
-//! | `keep_or_pass_on.rs` | a task of this process waits for the lock, and another process may wait as well |
-//! | `late_requests.rs` | a request without a reply may still set the key |
-//! | `clean_up.rs`, `unfinished.rs` | a release has to be repeated later, or was given up |
-//! | `exit.rs`, `awaited.rs` | the end of the program waits for releases |
+//! | `queue.rs` | the release queue and its rate limits |
+//! | `keep_or_pass_on.rs` | choosing between a local waiter and a waiter in another process |
+//! | `late_requests.rs` | undoing requests that got no reply and may still set the key |
+//! | `clean_up.rs`, `unfinished.rs` | releases that must be repeated later, or were abandoned |
+//! | `exit.rs`, `awaited.rs` | waiting for releases at the end of the program |
 
 pub(super) mod ahead;
 pub(super) mod awaited;
@@ -58,24 +60,25 @@ use crate::watchdog::LockerCore;
 use crate::watchdog::loss::ReleaseAttempt;
 use crate::watchdog::release::queue::{Action, PendingRelease};
 
-/// The release of one or several claims, from its first request until the next task of this process may ask
-/// for their keys.
+/// The release of one or more claims. It lasts from the first request until the next local task may
+/// ask for their keys.
 pub(super) struct Release {
     core: Arc<LockerCore>,
     /// Whose runtime sends the requests.
     requester: Requester,
-    /// All have the same [`Action`].
+    /// The claims to release, which all have the same [`Action`].
     pending: SmallVec<[PendingRelease; 1]>,
     attempt: ReleaseAttempt,
-    /// The first claim whose key was not ours, and the attempt that found that out.
+    /// The first claim whose key turned out not to be ours, and the attempt that discovered it.
     not_ours: Option<(Arc<Claim>, ReleaseAttempt)>,
-    /// A subscriber may stall, so the loss is reported after everything that others wait for (D3).
+    /// A loss to report at the very end. A subscriber may block, so it must not be called before
+    /// the steps that other tasks are waiting for (D3).
     loss_to_report: Option<HeldLease>,
 }
 
-// Beginning.
+// Construction.
 impl Release {
-    /// Creates a release without claims, for their holder.
+    /// Creates an empty release that will be sent by the holder.
     fn new(core: &Arc<LockerCore>) -> Self {
         Self::of(core, Requester::Holder, SmallVec::new())
     }
@@ -108,7 +111,8 @@ impl Release {
         self.pending.push(release.ending_turn_of(removed.holder));
     }
 
-    /// Adds the claim of a removed lease whose key is somebody else's, or is released by `close`.
+    /// Adds the claim of a removed lease whose key is no longer ours, or is being released by
+    /// `close`.
     fn add_lost(&mut self, claim: &Arc<Claim>, removed: RemovedLease) {
         let release = PendingRelease::new(Arc::clone(claim), Action::Release);
         finish_without_request(&self.core, release.ending_turn_of(removed.holder));
@@ -131,8 +135,8 @@ impl Release {
 
 // Sending.
 impl Release {
-    /// Makes one attempt at the claims without a reply, and keeps those that fail. Calls `on_reply` for each
-    /// claim that is released.
+    /// Makes one attempt to release the remaining claims, and keeps the ones that fail. Calls
+    /// `on_reply` for each claim that is released.
     async fn send(&mut self, on_reply: impl Fn()) -> Result<(), Fault> {
         let Some(action) = self.action() else {
             return Ok(());
@@ -170,12 +174,12 @@ impl Release {
                 }
                 Err(fault) => {
                     if *requester == Requester::Watchdog {
-                        // Its retries can take a TTL. The next waiter finds out itself whether
-                        // Redis responds (P11).
+                        // The watchdog may retry for a whole TTL, so end the turn now. The next
+                        // waiter finds out for itself whether Redis is responding (P11).
                         release.end_turn(&core.table);
                     }
-                    // A fault that may pass is preferred, so that one refusal does not end the
-                    // retries of all.
+                    // Prefer a transient fault, so that one permanent refusal does not stop the
+                    // retries for all claims.
                     failure = failure.filter(|first| !first.permanent).or(Some(fault));
                 }
             }
@@ -185,7 +189,7 @@ impl Release {
         failure.map_or(Ok(()), Err)
     }
 
-    /// What the requests do; `None` if no claim is left.
+    /// Returns the action to perform, or `None` if no claims are left.
     fn action(&self) -> Option<Action> {
         self.pending.first().map(|release| release.action)
     }
@@ -195,16 +199,17 @@ impl Release {
         self.pending.iter().map(|release| &release.claim)
     }
 
-    /// Leaves the remaining keys to their TTL. Their turns have ended with the first failure.
+    /// Leaves the remaining keys to expire. Their turns already ended at the first failure.
     fn give_up(mut self) {
         self.pending.clear();
     }
 }
 
-/// Leaves to the watchdog what an `unlock` or `into_lease` that failed or was cancelled has not released.
+/// If `unlock` or `into_lease` fails or is cancelled, this hands the remaining claims to the
+/// watchdog.
 impl Drop for Release {
     fn drop(&mut self) {
-        // The locks belong to the parent.
+        // The locks belong to the parent process.
         if self.core.is_forked() {
             return;
         }
@@ -217,7 +222,8 @@ impl Drop for Release {
 
 /// Ends the turn of a claim that no longer has its key.
 fn finish_without_request(core: &Arc<LockerCore>, mut release: PendingRelease) {
-    // P10: an earlier request of this value may still be in flight on another connection.
+    // An earlier request with this value may still be in flight on another connection, and could
+    // set the key again (P10).
     core.undo_requests_in_doubt(&release.claim);
     release.end_turn(&core.table);
 }

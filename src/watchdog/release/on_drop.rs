@@ -1,5 +1,5 @@
-//! What the drop of a guard does. It never waits for Redis (P12): it hands the lock to a waiter of this process,
-//! or queues the release for the watchdog.
+//! Releases a lock when its guard is dropped. Dropping never waits for Redis (P12). It either hands
+//! the lock to a local waiter or queues the release for the watchdog.
 
 use std::mem;
 use std::sync::Arc;
@@ -14,7 +14,8 @@ impl Drop for HeldLock {
         if self.has_ended || self.core.is_forked() {
             return;
         }
-        // `close` does not find a lease that was removed, and has to wait until its release is queued.
+        // `close` cannot see the lease once it is removed, so make it wait until the release is
+        // queued.
         let _call = self.core.calls.enter();
         match self.core.table.release(&self.held) {
             ReleaseStep::HandedOver => {}
@@ -25,7 +26,7 @@ impl Drop for HeldLock {
 }
 
 impl HeldLock {
-    /// Ends this lock, and returns what is left to do after the step that the lock table has taken.
+    /// Marks this lock as ended, and returns the work that remains after the lock table's `step`.
     pub(in crate::watchdog) fn begin_release(&mut self, step: ReleaseStep) -> Release {
         self.has_ended = true;
         let mut release = Release::new(&self.core);
@@ -45,7 +46,7 @@ impl HeldLock {
 }
 
 impl Release {
-    /// Puts the claims without a reply into the release queue, from which `sender.rs` sends them.
+    /// Puts the remaining claims into the release queue, which `sender.rs` drains.
     pub(super) fn queue_for_watchdog(mut self) {
         if !self.core.is_forked() {
             self.queue_pending();
@@ -55,7 +56,8 @@ impl Release {
     pub(super) fn queue_pending(&mut self) {
         for release in &self.pending {
             if let Some(holder) = &release.holder {
-                // The next acquire of the key sends the release itself, or waits for it (`ahead.rs`).
+                // The next acquire of the key either sends this release itself or waits for it
+                // (`ahead.rs`).
                 self.core.table.set_dropped(holder, &release.claim);
             }
         }
@@ -63,12 +65,12 @@ impl Release {
     }
 }
 
-// The same for a guard of several keys, which are never handed over.
+// Guards of several keys are released in the same way, but are never handed over.
 impl Drop for HeldKeys {
     fn drop(&mut self) {
         if !self.leases.is_empty() && !self.core.is_forked() {
-            // `close` does not find leases that were removed, and has to wait until their releases
-            // are queued.
+            // `close` cannot see the leases once they are removed, so make it wait until their
+            // releases are queued.
             let _call = self.core.calls.enter();
             self.begin_release().queue_for_watchdog();
         }
@@ -103,7 +105,7 @@ impl HeldKeys {
 }
 
 impl LockerCore {
-    /// Releases a lease that no guard has taken, without waiting for Redis.
+    /// Releases a lease that never got a guard, without waiting for Redis.
     pub(crate) fn release_in_background(self: &Arc<Self>, held: &HeldLease) {
         drop(HeldLock::new(self, held.clone()));
     }

@@ -1,18 +1,19 @@
-//! `ReleaseQueue`: the releases that wait to be sent, and the limits on sending them.
+//! The queue of releases that are waiting to be sent, and the limits on sending them.
 //!
-//! `on_drop.rs` fills the queue, and `sender.rs` empties it. While the queue is long, new
-//! acquisitions wait in line (`acquire/admission.rs`), because they are what fills it.
+//! `on_drop.rs` fills the queue and `sender.rs` drains it. A long queue applies backpressure to new
+//! acquisitions (`acquire/admission.rs`), since each of them eventually adds a release.
 //!
 //! # Invariants
 //!
-//! * **Q1** Releases never crowd out deadlines and renewals (D4). The sender yields after each
-//!   [`MAX_PER_ROUND`] releases and has at most [`MAX_IN_FLIGHT`] in flight, and retries are paced.
-//! * **Q2** The queue drains whether or not Redis replies. So a server that is down does not
-//!   stop the releases or the acquisitions that go to other servers of a cluster.
-//! * **Q3** The sender runs, and counts as a pending release, while a release is queued or a caller
-//!   waits in line.
-//! * **Q4** Callers are admitted in the order of their arrival, and each is woken once. None of them
-//!   depends on another being polled (P9).
+//! * **Q1** Releases never crowd out deadlines and renewals (D4). The sender yields after every
+//!   [`MAX_PER_ROUND`] releases and has at most [`MAX_IN_FLIGHT`] in flight. Retries are
+//!   rate-limited.
+//! * **Q2** The queue drains whether or not Redis replies, so a server that is down does not block
+//!   releases or acquisitions on the other servers in a cluster.
+//! * **Q3** While any release is queued or any caller is waiting for admission, the sender is
+//!   running and counts as a pending release.
+//! * **Q4** Callers are admitted in FIFO order, and each is woken once. No caller depends on
+//!   another being polled (P9).
 
 use std::collections::VecDeque;
 use std::mem;
@@ -30,20 +31,22 @@ use crate::util::wait_group::{WaitGroup, WaitGuard};
 use crate::watchdog::in_flight::InFlight;
 use crate::watchdog::release::awaited::{Awaited, AwaitedReleases};
 
-/// How many releases the sender sends, and how many callers it admits, before other tasks run.
+/// How many releases the sender sends, and how many callers it admits, before yielding to other
+/// tasks.
 const MAX_PER_ROUND: usize = MAX_KEYS_PER_REQUEST;
-/// How many releases a renewal can find ahead of it on the connection to a server that replies.
+/// The maximum number of releases that can be ahead of a renewal on the connection to a responsive
+/// server.
 const MAX_IN_FLIGHT: usize = 1024;
-/// At most [`MAX_PER_ROUND`] releases are repeated in this time.
+/// At most [`MAX_PER_ROUND`] releases are retried per interval.
 const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 /// Acquisitions wait while at least this many releases are queued.
 const MAX_QUEUED: usize = 512;
 
-/// The releases that are not sent yet, and the callers that wait until there are fewer.
+/// The unsent releases, and the callers that are waiting for that backlog to shrink.
 pub(in crate::watchdog) struct ReleaseQueue {
     state: Mutex<State>,
     pub(in crate::watchdog) in_flight: InFlight,
-    /// A permit for each release that may be repeated in one [`RETRY_INTERVAL`].
+    /// One permit for each release that may be retried in one [`RETRY_INTERVAL`].
     retries: Semaphore,
 }
 
@@ -64,8 +67,8 @@ impl ReleaseQueue {
         }
     }
 
-    /// Appends releases. If no sender runs, the caller has to start one, and gets the guard by which
-    /// that sender counts in `pending` (Q3).
+    /// Appends releases to the queue. If no sender is running, returns a guard that counts the
+    /// sender in `pending`, and the caller must start one (Q3).
     pub(super) fn push(
         &self,
         releases: impl IntoIterator<Item = PendingRelease>,
@@ -77,17 +80,17 @@ impl ReleaseQueue {
             return None;
         }
         state.has_sender = true;
-        // Under the lock, so that whoever finds a sender also finds it counted.
+        // Enter while holding the lock, so that any thread that sees a sender also sees it counted.
         Some(pending.enter())
     }
 
-    /// Takes the next releases, and admits the next callers if there is room for them. Returns `None`
-    /// if there are neither releases nor callers; the sender then has to end.
+    /// Takes the next releases, and admits the next callers if there is room for them. Returns
+    /// `None` if there are no releases and no callers, in which case the sender must stop.
     pub(super) fn next_round(&self) -> Option<Vec<PendingRelease>> {
         let mut state = self.state.lock();
         if state.releases.is_empty() && state.callers.is_empty() {
             state.has_sender = false;
-            // A burst does not keep its memory for the life of the locker.
+            // Don't hold on to the memory from a burst for the rest of the locker's life.
             state.releases.shrink_to(MAX_QUEUED);
             state.callers.shrink_to_fit();
             return None;
@@ -118,17 +121,17 @@ impl ReleaseQueue {
 
 // The limit on retries (Q1).
 impl ReleaseQueue {
-    /// Waits until `count` releases may be repeated.
+    /// Waits until `count` releases may be retried.
     pub(super) async fn pace_retry(&self, count: u32) {
         let _permit = self.retries.acquire_many(count).await;
         sleep(RETRY_INTERVAL).await;
     }
 }
 
-// The line of acquisitions (Q4).
+// Admission of acquisitions, in FIFO order (Q4).
 impl ReleaseQueue {
-    /// Puts a caller in line if releases are behind, or others are in line. The receiver completes
-    /// when the caller may acquire; dropping the receiver leaves the line.
+    /// Queues a caller if there is a backlog of releases or other callers are already waiting. The
+    /// receiver completes when the caller may acquire. Dropping it leaves the queue.
     pub(in crate::watchdog) fn line_up(&self) -> Option<oneshot::Receiver<()>> {
         let mut state = self.state.lock();
         if state.releases.len() < MAX_QUEUED && state.callers.is_empty() {
@@ -139,14 +142,14 @@ impl ReleaseQueue {
         Some(receiver)
     }
 
-    /// Admits all callers that are in line, so that they learn of a close at once.
+    /// Admits all waiting callers, so that they notice a close immediately.
     pub(in crate::watchdog) fn admit_all(&self) {
         let callers = mem::take(&mut self.state.lock().callers);
         admit(callers);
     }
 }
 
-/// Wakes callers. Not to be called under the lock, because a waker may be the user's code.
+/// Wakes callers. Don't call this while holding the lock, because a waker may run user code.
 fn admit(callers: impl IntoIterator<Item = oneshot::Sender<()>>) {
     for caller in callers {
         catch_panic(|| caller.send(()));
@@ -159,7 +162,8 @@ pub(super) struct PendingRelease {
     pub(super) action: Action,
     /// The holder whose turn ends with the release.
     pub(super) holder: Option<Arc<LocalUser>>,
-    /// The lease has run out, so the key is gone or about to be. After any other loss, a key may stay for a TTL.
+    /// Whether the lease has expired, so the key is gone or about to be. After any other kind of
+    /// loss, the key may remain for a full TTL.
     pub(super) has_expired: bool,
     /// Set while the exit of the process would wait for this release.
     awaited: Option<Awaited>,
@@ -170,7 +174,7 @@ pub(super) struct PendingRelease {
 pub(super) enum Action {
     /// Frees a lock that was held.
     Release,
-    /// Also leaves the queue in Redis, where the claim may wait and may yet be granted.
+    /// Also leaves the queue in Redis, where the claim may be waiting and could still be granted.
     Leave,
 }
 
@@ -190,7 +194,7 @@ impl PendingRelease {
         Self { holder, ..self }
     }
 
-    /// Has the exit of the process wait for this release, unless its lease has run out.
+    /// Makes the process wait for this release when it exits, unless the lease has expired.
     pub(super) fn awaited_in(mut self, releases: &Arc<AwaitedReleases>) -> Self {
         if !self.has_expired {
             self.awaited = Some(releases.add(&self.claim));
@@ -204,7 +208,7 @@ impl PendingRelease {
         self.awaited = None;
         match self.holder.take() {
             Some(holder) => table.end_turn(&holder),
-            // The end of a turn does the same.
+            // `end_turn` refreshes the watches in the other case.
             None => table.watched.refresh(self.claim.key.name()),
         }
     }

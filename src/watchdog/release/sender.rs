@@ -1,8 +1,8 @@
-//! The *sender*: the task of the watchdog that empties the release queue.
+//! The *sender*, which is the watchdog task that drains the release queue.
 //!
-//! It takes the releases in rounds, and the store puts those of a round into as few requests as it can. After
-//! the reply or the first failure, the next task of this process may ask for the key. A release that fails is
-//! retried until the TTL is over.
+//! The sender takes releases in rounds, and the store packs each round into as few requests as it
+//! can. The next local task may ask for the key after the reply or the first failure. A failed
+//! release is retried until the TTL expires.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,24 +23,26 @@ use crate::watchdog::LockerCore;
 use crate::watchdog::release::Release;
 use crate::watchdog::release::queue::{Action, PendingRelease};
 
-/// For how long the watchdog leaves a release to the acquire that has taken it along. A blocked runtime delays
-/// the release by this much (P9), and a reply that takes longer costs a second request.
+/// How long the watchdog holds back a release that an acquire has pipelined. If the caller's
+/// runtime is blocked, the release is delayed by this much (P9). If the reply takes longer, the
+/// release is sent a second time.
 const HEAD_START: Duration = Duration::from_millis(20);
 
 // Queueing.
 impl LockerCore {
-    /// Queues the release of a claim that was held, and on which no turn depends.
+    /// Queues the release of a previously held claim that has no turn to end.
     pub(in crate::watchdog) fn queue_release(self: &Arc<Self>, claim: Arc<Claim>) {
         self.enqueue([PendingRelease::new(claim, Action::Release)]);
     }
 
-    /// Queues the release of a claim that may be in the queue in Redis, and may yet be granted there.
+    /// Queues the release of a claim that may be waiting in the queue in Redis and could still be
+    /// granted.
     pub(crate) fn queue_leave(self: &Arc<Self>, claim: Arc<Claim>) {
         self.enqueue([PendingRelease::new(claim, Action::Leave)]);
     }
 
-    /// Appends the releases without a reply to the queue, and starts the sender unless it runs (Q3). Does nothing in a
-    /// fork, whose locks belong to the parent.
+    /// Appends the unfinished releases to the queue, and starts the sender if it is not running
+    /// (Q3). Does nothing in a forked child, because the locks belong to the parent.
     pub(super) fn enqueue(self: &Arc<Self>, releases: impl IntoIterator<Item = PendingRelease>) {
         if self.is_forked() {
             return;
@@ -54,7 +56,7 @@ impl LockerCore {
         let Some(sender) = self.release_queue.push(releases, &self.releases) else {
             return;
         };
-        // The task is dropped before its end only if the watchdog has ended.
+        // The task is only dropped early if the watchdog has stopped.
         let core = scopeguard::guard(Arc::clone(self), |core| core.abandon_queue());
         self.spawn(async move {
             core.send_queued().await;
@@ -63,8 +65,8 @@ impl LockerCore {
         });
     }
 
-    /// Empties the queue without sending anything, so that nobody waits for a watchdog that has ended
-    /// (D2).
+    /// Empties the queue without sending anything, so that no caller waits for a watchdog that has
+    /// stopped (D2).
     fn abandon_queue(&self) {
         for mut release in self.release_queue.abandon() {
             release.end_turn(&self.table);
@@ -74,11 +76,11 @@ impl LockerCore {
 
 // Sending.
 impl LockerCore {
-    /// The sender. Returns when no release is queued and no caller waits in line.
+    /// Runs the sender. Returns when no releases are queued and no callers are waiting.
     async fn send_queued(self: &Arc<Self>) {
         loop {
-            // Also before the first round: a blocking call that follows a drop runs on this thread, and can
-            // then take the release along.
+            // Yield before the first round too. A blocking call that follows a drop runs on this
+            // thread, and this gives it a chance to pipeline the release.
             yield_now().await;
             let Some(round) = self.release_queue.next_round() else {
                 return;
@@ -99,7 +101,7 @@ impl LockerCore {
         }
     }
 
-    /// Returns the releases of a round that are to be sent now, one for each [`Action`].
+    /// Returns the releases of a round that should be sent now, grouped by [`Action`].
     fn sort_round(self: &Arc<Self>, round: Vec<PendingRelease>) -> [Release; 2] {
         let (mut releases, mut leaves) = (SmallVec::new(), SmallVec::new());
         let mut deferred = Vec::new();
@@ -121,10 +123,10 @@ impl LockerCore {
         [releases, leaves].map(|pending| Release::of(self, Requester::Watchdog, pending))
     }
 
-    /// Queues releases again that acquires have taken along, in case those do not get them out (A1).
+    /// Requeues pipelined releases after a delay, in case their acquires fail to send them (A1).
     fn queue_after_head_start(self: &Arc<Self>, releases: Vec<PendingRelease>) {
         let owned = (Arc::clone(self), releases, self.releases.enter());
-        // Also if the watchdog ends first, so that the turns end (D2).
+        // This also runs if the watchdog stops first, so that the turns still end (D2).
         let queue_again = scopeguard::guard(owned, |(core, releases, _pending)| {
             core.enqueue(releases);
         });
@@ -134,11 +136,12 @@ impl LockerCore {
         });
     }
 
-    /// Makes attempts until all claims have a reply, or the TTL of their keys is over.
+    /// Sends a release, retrying until every claim has a reply or the keys have expired.
     async fn carry_out(self: &Arc<Self>, mut release: Release, permits: OwnedSemaphorePermit) {
         let began = Instant::now();
         let in_flight = &self.release_queue.in_flight;
-        // A round can go to several servers. One that hangs must not keep the permits of the others (Q2).
+        // A round may span several servers. Return permits as the replies arrive, so that one hung
+        // server does not hold the permits of the others (Q2).
         let permits = Mutex::new(Some(permits));
         let attempt = release.send(|| {
             in_flight.note_reply();

@@ -1,8 +1,8 @@
-//! `UnfinishedReleases`: the locks whose keys may still exist, although the watchdog is not releasing them.
-//! `close` and the last handle find them here.
+//! Tracks the locks whose keys may still exist even though the watchdog is not releasing them.
+//! `close` and the last handle look them up here.
 //!
-//! In an outage, a release is retried until the TTL has freed its key. So only a release that Redis refuses
-//! is given up while the key may still exist.
+//! During an outage, a release is retried until its key has expired. The only releases that are
+//! abandoned while the key may still exist are those that Redis refuses.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,7 +13,8 @@ use tokio::time::Instant;
 use crate::backend::Claim;
 use crate::error::Fault;
 
-/// The claims by their values. This is locked while the plan of a claim is, and never the other way round.
+/// The unfinished claims, keyed by value. To avoid deadlocks, always lock a claim's plan before
+/// this mutex.
 #[derive(Default)]
 pub(in crate::watchdog) struct UnfinishedReleases(Mutex<HashMap<Arc<str>, Unfinished>>);
 
@@ -23,18 +24,19 @@ struct Unfinished {
     failure: Option<Failure>,
 }
 
-/// Why a release was given up.
+/// Why a release was abandoned.
 #[derive(Clone)]
 struct Failure {
     fault: Fault,
-    /// When the TTL frees the key at the latest.
+    /// The latest time at which the key can expire.
     expires: Instant,
 }
 
 impl UnfinishedReleases {
     pub(super) fn insert(&self, claim: &Arc<Claim>) {
         let mut by_value = self.0.lock();
-        // Only before the map grows, so that many refusals do not take quadratic time.
+        // Only prune when the map is about to grow, so that many refusals don't take quadratic
+        // time.
         if by_value.len() == by_value.capacity() {
             by_value.retain(|_, release| release.may_have_key());
         }
@@ -49,8 +51,8 @@ impl UnfinishedReleases {
         self.0.lock().remove(&claim.value);
     }
 
-    /// Records why a release was given up, if its claim is here. `began` is the time of its first attempt. A
-    /// release that `close` has repeated keeps its first failure.
+    /// Records why a release was abandoned, if its claim is tracked here. `began` is the time of
+    /// the first attempt. If `close` repeats the release, the first failure is kept.
     pub(super) fn set_failure(&self, claim: &Claim, began: Instant, fault: &Fault) {
         if let Some(release) = self.0.lock().get_mut(&claim.value) {
             release.failure.get_or_insert_with(|| Failure {
@@ -65,7 +67,7 @@ impl UnfinishedReleases {
         self.with_keys().into_iter().map(|release| release.claim)
     }
 
-    /// Fails with the fault of a release that was given up while its key may still exist.
+    /// If a release was abandoned and its key may still exist, fails with that release's fault.
     pub(in crate::watchdog) fn ensure_no_key_is_left(&self) -> Result<(), Fault> {
         for Unfinished { claim, failure } in self.with_keys() {
             if let Some(failure) = failure

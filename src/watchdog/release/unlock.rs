@@ -1,4 +1,4 @@
-//! What `unlock` does: the holder sends the release on its own task, and waits for the reply.
+//! Implements `unlock`, where the holder sends the release on its own task and waits for the reply.
 
 use std::sync::Arc;
 
@@ -10,13 +10,15 @@ use crate::watchdog::release::Release;
 use crate::watchdog::{HeldKeys, HeldLock};
 
 impl HeldLock {
-    /// Releases the lock and waits for the reply. [`Error::Lost`] if it was no longer ours.
+    /// Releases the lock and waits for the reply. Fails with [`Error::Lost`] if the lock was no
+    /// longer ours.
     ///
     /// # Cancel safety
     ///
     /// If the future is dropped, the release continues in the background.
     pub(crate) async fn release(self) -> Result<(), Error> {
-        // Dropped after the lock and its release, which are queued if this is cancelled.
+        // This is dropped after the lock and its release, which are queued if this call is
+        // cancelled.
         let _call = self.core.calls.enter();
         let mut lock = self;
         let release = match lock.core.table.release(&lock.held) {
@@ -33,13 +35,15 @@ impl HeldLock {
 }
 
 impl HeldKeys {
-    /// Releases all keys and waits for the replies. [`Error::Lost`] if one was no longer ours.
+    /// Releases all keys and waits for the replies. Fails with [`Error::Lost`] if any of them was
+    /// no longer ours.
     ///
     /// # Cancel safety
     ///
     /// If the future is dropped, the release continues in the background.
     pub(crate) async fn release(self) -> Result<(), Error> {
-        // Dropped after the keys, whose release continues in the background if this is cancelled.
+        // This is dropped after the keys, whose release continues in the background if this call is
+        // cancelled.
         let _call = self.core.calls.enter();
         let mut keys = self;
         let lease = Arc::clone(&keys.leases[0].lease);
@@ -48,13 +52,14 @@ impl HeldKeys {
 }
 
 impl Release {
-    /// Retries for as long as a holder waits. [`Error::Lost`] if one of the keys was no longer ours.
+    /// Sends the release, retrying for as long as a holder should wait. Fails with [`Error::Lost`]
+    /// if any key was no longer ours.
     async fn wait(mut self, lease: &Lease) -> Result<(), Error> {
         if let Err(fault) = self.send(|| ()).await {
             let ttl = self.pending[0].claim.ttl;
             let retry = RetryBudget::for_caller(ttl.min(self.core.settings.command_timeout));
             let retries = retry.repeat(fault, &mut self, |release| Box::pin(release.send(|| ())));
-            // The rare steps are boxed, so that they do not enlarge the future of every `unlock`.
+            // Box the rare paths, so that they don't increase the size of every `unlock` future.
             if let Err(fault) = Box::pin(retries).await {
                 return Err(fault.into_error(Some(self.pending[0].claim.key.name())));
             }

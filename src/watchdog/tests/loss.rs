@@ -46,7 +46,7 @@ async fn p5_a_lost_lease_is_not_renewed_again() {
     assert!(waiters[0].is_called_to_contend());
     for _ in 0..5 {
         sleep(TTL).await;
-        // Or it would lose its turn (K6).
+        // Poll the contender so that it does not lose its turn (K6).
         assert!(
             waiters[0]
                 .waiter
@@ -104,7 +104,7 @@ async fn p4_a_lease_that_is_over_is_lost_by_whoever_takes_it_off() {
     }
 }
 
-/// Its deadline passes while the release is in flight.
+/// The lease's deadline passes while the release is in flight.
 #[tokio::test(start_paused = true)]
 async fn p4_a_lease_that_was_released_in_time_fires_no_token() {
     for fixture in [Fixture::new, Fixture::stopped] {
@@ -112,7 +112,7 @@ async fn p4_a_lease_that_was_released_in_time_fires_no_token() {
         let (lock, waiter) = (f.hold("k").await, f.user("k"));
         let lease = Arc::clone(lock.lease());
         let token = lease.token();
-        // The next release asks Redis who else waits.
+        // Wait out the handover window, so that the release asks Redis who else is waiting.
         sleep(FIRST_CHECK / 2).await;
         f.store.always(Some(Trouble::Hang));
         let release = tokio::spawn(lock.release());

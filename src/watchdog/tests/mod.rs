@@ -27,7 +27,7 @@ use crate::watchdog::task::CloseOnExit;
 
 const TTL: Duration = Duration::from_millis(900);
 const EVERY: Duration = Duration::from_millis(300);
-/// A timer of tokio fires up to a millisecond late.
+/// Tokio timers fire up to a millisecond late.
 const TICK: Duration = Duration::from_millis(2);
 /// When the watchdog checks a lease for the first time.
 const FIRST_CHECK: Duration = Duration::from_millis(50);
@@ -50,7 +50,7 @@ impl Fixture {
         holders.unwrap().holders.into_iter().next()
     }
 
-    /// A watchdog that does not get to run, as in a process that is stopped.
+    /// Returns a fixture whose watchdog never runs, as in a suspended process.
     pub(super) fn stopped() -> Self {
         Self::with(|core| async move {
             let _watchdog = core;
@@ -119,7 +119,7 @@ impl Fixture {
         HeldLock::new(&self.core, held)
     }
 
-    /// Whether a caller that does not wait gets the turn of a key.
+    /// Returns `true` if a caller that refuses to wait gets the key's turn.
     fn is_free(&self, key: &str) -> bool {
         match self
             .core
@@ -171,7 +171,7 @@ impl User {
         matches!(self.poll(), Poll::Ready(Some(NextStep::Contend { .. })))
     }
 
-    /// Takes up the lease that it was called to.
+    /// Takes the lease that was handed to this user.
     pub(super) fn taken(&mut self) -> HeldLock {
         let Poll::Ready(Some(NextStep::Hold(held))) = self.poll() else {
             panic!("K4: the lease was not handed on");

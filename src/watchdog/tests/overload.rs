@@ -1,5 +1,6 @@
-//! D4: what callers leave to the thread does not delay deadlines and renewals. A paused clock does
-//! not advance while there is work, so these tests count the releases that went first.
+//! Work that callers leave to the watchdog must not delay deadlines and renewals (D4). A paused
+//! clock does not advance while there is work to do, so these tests count the releases that were
+//! sent first instead of measuring time.
 
 use tokio::task::yield_now;
 use tokio::time::advance;
@@ -9,7 +10,7 @@ use super::*;
 const PILE: u32 = 5_000;
 /// Far fewer than the pile, and more than a few rounds of the sender.
 const FEW: u32 = 1_000;
-/// How long before the next renewal or deadline the pile is made.
+/// How long before the next renewal or deadline the pile of releases is created.
 const SOON: Duration = Duration::from_millis(30);
 
 async fn drop_many_guards(f: &Fixture, trouble: Option<Trouble>) {
@@ -95,7 +96,7 @@ async fn releases_without_a_reply_are_sent_in_portions_and_do_not_block_the_rest
     drop_many_guards(&f, Some(Trouble::Hang)).await;
     sleep(TICK).await;
     assert!(f.store.releases() < PILE / 4, "{}", f.store.releases());
-    // The first ones have not timed out by then.
+    // The first releases have not timed out by then.
     sleep(f.core.settings.command_timeout / 2).await;
     assert_eq!(f.store.releases(), PILE);
 }

@@ -48,7 +48,7 @@ async fn a_release_is_tried_for_what_is_left_of_an_extension() {
     }
 }
 
-/// The next waiter then finds out by its own request whether the store replies.
+/// The next waiter then finds out from its own request whether the store is replying.
 #[tokio::test(start_paused = true)]
 async fn p11_the_turn_ends_with_the_first_reply_or_fault_of_a_release() {
     for trouble in [None, Some(Trouble::Fail), Some(Trouble::Refuse)] {
@@ -76,7 +76,7 @@ async fn p12_a_release_dropped_at_any_await_point_ends_in_the_background() {
             let f = Fixture::new();
             let lock = f.hold("k").await;
             let waiter = has_waiter.then(|| f.user("k"));
-            // The next release asks Redis who else waits.
+            // Wait out the handover window, so that the release asks Redis who else is waiting.
             sleep(FIRST_CHECK / 2).await;
             f.store
                 .next([Trouble::LoseReply, Trouble::Dawdle, Trouble::Dawdle]);
@@ -120,7 +120,7 @@ async fn a_guard_that_is_dropped_after_its_handover_window_has_the_watchdog_ask(
     assert_eq!(f.store.releases(), 0);
 }
 
-/// Otherwise there would be no event about the end of the guard.
+/// Otherwise, no event would be logged when the guard is dropped.
 #[tokio::test(start_paused = true)]
 async fn a_lease_counts_as_released_while_the_watchdog_asks() {
     let f = Fixture::new();
@@ -133,7 +133,7 @@ async fn a_lease_counts_as_released_while_the_watchdog_asks() {
     f.core.releases.wait_async().await;
 }
 
-/// Its holder had the lock until it let go of it.
+/// The holder had the lock right up until it released it, so this is not a loss.
 #[tokio::test(start_paused = true)]
 async fn a_release_that_waits_for_a_reply_succeeds_if_the_locker_is_closed() {
     let f = Fixture::new();
@@ -204,7 +204,7 @@ async fn a_request_without_a_reply_is_followed_by_a_release() {
     }
 }
 
-/// The runtime drops the tasks that are spawned then.
+/// A runtime that has shut down drops any task that is spawned on it.
 #[test]
 fn p12_a_guard_that_is_dropped_when_the_runtime_has_ended_ends_its_turn() {
     for after_handover_window in [false, true] {
@@ -212,7 +212,7 @@ fn p12_a_guard_that_is_dropped_when_the_runtime_has_ended_ends_its_turn() {
         let runtime = runtime.unwrap();
         let (f, lock, waiter) = runtime.block_on(async {
             let f = Fixture::with(|core| {
-                // So that the end of the thread does not close the keys.
+                // Leak the guard, so that the end of this task does not close the lock table.
                 std::mem::forget(core);
                 std::future::ready(())
             });
@@ -287,8 +287,8 @@ impl Wake for Closer {
     }
 }
 
-/// The drop of an expired lease fires its token after the lease is removed, and before its release is
-/// queued.
+/// Dropping an expired lease cancels its token after the lease is removed, but before its release
+/// is queued.
 #[tokio::test(start_paused = true)]
 async fn close_waits_for_a_guard_that_is_being_dropped() {
     for has_group in [false, true] {

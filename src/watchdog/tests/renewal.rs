@@ -76,7 +76,7 @@ async fn p4_a_young_lease_is_checked_and_not_renewed() {
     let key = key_of("k");
     sleep(FIRST_CHECK / 2).await;
     assert_eq!(f.store.checks(), 0);
-    // Without a notification.
+    // Remove the key without a notification.
     f.store.force_release(&key, Kind::Mutex, TTL).await.unwrap();
     sleep(FIRST_CHECK).await;
     assert_eq!((f.store.checks(), f.store.renewals()), (1, 0));

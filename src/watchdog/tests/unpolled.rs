@@ -1,8 +1,8 @@
-//! K6: futures that are not polled.
+//! Futures that stop being polled must not block other waiters (K6).
 
 use super::*;
 
-/// P11 gives such a future between these two times.
+/// A future that is not polled loses its turn after a time between these two bounds (P11).
 const AT_LEAST: Duration = Duration::from_secs(1);
 const AT_MOST: Duration = Duration::from_millis(1500);
 
