@@ -52,7 +52,7 @@ fn all_scripts() -> String {
 #[cfg(all(test, unix))]
 mod tests {
     #[test]
-    fn redis_has_got_the_scripts_that_are_printed() {
+    fn printed_scripts_match_those_sent_to_redis() {
         let server = testkit::Server::start();
         let locker = redlease::blocking::Locker::connect(server.url()).unwrap();
         locker.reader("lock:a").lock().unwrap().unlock().unwrap();

@@ -13,7 +13,7 @@ fn quick() -> ClusterOptions {
 }
 
 /// The word with which an error begins.
-fn refusal(server: &Server, words: &[&str]) -> String {
+fn error_code(server: &Server, words: &[&str]) -> String {
     let error = server.query::<()>(words).expect_err("an error");
     error.code().expect("an error of the server").to_owned()
 }
@@ -28,7 +28,7 @@ fn all_slots_are_served_and_each_master_has_a_replica() {
         assert_eq!(cluster.master_of(&key), master);
         cluster.nodes[master].command::<()>(&["SET", &key, "x"]);
         assert_eq!(
-            refusal(&cluster.nodes[(master + 1) % 3], &["GET", &key]),
+            error_code(&cluster.nodes[(master + 1) % 3], &["GET", &key]),
             "MOVED"
         );
     }
@@ -39,7 +39,7 @@ fn all_slots_are_served_and_each_master_has_a_replica() {
 }
 
 #[test]
-fn a_key_has_the_slot_that_the_server_gives_it() {
+fn slot_of_matches_cluster_keyslot() {
     let server = Server::with(&["--cluster-enabled", "yes"]);
     let odd = [
         "",
@@ -76,23 +76,23 @@ async fn a_slot_moves_step_by_step() {
     }
     let step = cluster.move_slot(100, 1);
     assert_eq!((step.from, step.to), (0, 1));
-    assert_eq!(refusal(to, &["GET", &first]), "MOVED");
+    assert_eq!(error_code(to, &["GET", &first]), "MOVED");
     step.import();
     step.migrate();
     assert_eq!(from.get(&first).as_deref(), Some("x"));
     step.move_these(&[&first]);
-    assert_eq!(refusal(from, &["GET", &first]), "ASK");
+    assert_eq!(error_code(from, &["GET", &first]), "ASK");
     let mut asking = to.client();
     redis::cmd("ASKING").exec(&mut asking).expect("an answer");
     let keys = redis::cmd("MGET").arg(&[&first, &second]).exec(&mut asking);
     assert_eq!(keys.expect_err("a refusal").code(), Some("TRYAGAIN"));
     assert_eq!(from.get(&second).as_deref(), Some("x"));
     step.move_keys();
-    assert_eq!(refusal(from, &["GET", &second]), "ASK");
+    assert_eq!(error_code(from, &["GET", &second]), "ASK");
     assert_eq!(cluster.master_of_slot(100), 0);
     step.assign();
     assert_eq!(cluster.master_of_slot(100), 1);
-    assert_eq!(refusal(from, &["GET", &second]), "MOVED");
+    assert_eq!(error_code(from, &["GET", &second]), "MOVED");
     assert_eq!(to.get(&second).as_deref(), Some("x"));
     cluster.settled().await;
 
@@ -102,13 +102,13 @@ async fn a_slot_moves_step_by_step() {
 }
 
 #[tokio::test]
-async fn a_move_can_be_given_up() {
+async fn a_slot_move_can_be_aborted() {
     let cluster = Cluster::with(&quick());
     let key = key_in(200);
     let step = cluster.move_slot(200, 2);
     step.import();
     step.migrate();
-    assert_eq!(refusal(&cluster.nodes[0], &["GET", &key]), "ASK");
+    assert_eq!(error_code(&cluster.nodes[0], &["GET", &key]), "ASK");
     step.give_up();
     assert_eq!(cluster.nodes[0].get(&key), None);
     cluster.settled().await;
@@ -130,7 +130,7 @@ async fn redis_cli_reshards_and_rebalances() {
 }
 
 #[tokio::test]
-async fn a_failover_by_hand_swaps_a_master_and_its_replica() {
+async fn a_manual_failover_swaps_a_master_and_its_replica() {
     let cluster = Cluster::with(&quick());
     let key = cluster.key_at(0);
     cluster.nodes[0].command::<()>(&["SET", &key, "x"]);
@@ -173,7 +173,7 @@ async fn a_frozen_master_is_replaced() {
 }
 
 #[tokio::test]
-async fn sizes_coverage_and_further_arguments_are_taken() {
+async fn size_coverage_and_launch_options_are_applied() {
     for full_coverage in [true, false] {
         let mut cluster = Cluster::with(&ClusterOptions {
             replicas: 0,

@@ -30,7 +30,7 @@ fn replication(server: &Server, name: &str) -> String {
 }
 
 #[tokio::test]
-async fn nothing_crosses_a_partition_until_it_heals_and_nobody_is_told() {
+async fn a_partition_silently_blocks_traffic_until_it_heals() {
     let network = Network::new();
     let set = Replicated::with(2, Launch::default().network(&network));
     let [master, near, far] = &set.servers[..] else {
@@ -59,7 +59,7 @@ async fn nothing_crosses_a_partition_until_it_heals_and_nobody_is_told() {
 }
 
 #[tokio::test]
-async fn the_end_of_a_server_does_not_cross_a_partition() {
+async fn a_crash_is_not_noticed_across_a_partition() {
     let network = Network::new();
     let mut set = Replicated::with(1, Launch::default().network(&network));
     network.partition(&[&set.servers[1]], &[]);
@@ -72,7 +72,7 @@ async fn the_end_of_a_server_does_not_cross_a_partition() {
 }
 
 #[tokio::test]
-async fn sentinels_replace_a_master_that_is_cut_off_and_goes_on_serving_its_side() {
+async fn sentinels_replace_a_partitioned_master_that_keeps_serving_its_side() {
     let network = Network::new();
     let set = Sentinels::with(&SentinelOptions {
         launch: Launch::default().network(&network),
@@ -91,7 +91,7 @@ async fn sentinels_replace_a_master_that_is_cut_off_and_goes_on_serving_its_side
 }
 
 #[tokio::test]
-async fn a_cluster_replaces_a_master_that_is_cut_off_and_hears_nothing_of_it() {
+async fn a_cluster_replaces_a_partitioned_master_without_its_knowledge() {
     let network = Network::new();
     let cluster = Cluster::with(&ClusterOptions {
         launch: Launch::default().network(&network),

@@ -9,7 +9,7 @@ fn launch(authority: &Authority) -> Option<Launch> {
 }
 
 #[tokio::test]
-async fn sentinels_name_the_port_for_tls_and_fail_over() {
+async fn sentinels_announce_the_tls_port_and_fail_over() {
     let authority = Authority::new();
     let Some(launch) = launch(&authority) else {
         return;
@@ -25,7 +25,7 @@ async fn sentinels_name_the_port_for_tls_and_fail_over() {
 }
 
 #[tokio::test]
-async fn slots_of_a_cluster_move_by_hand_and_by_redis_cli() {
+async fn slots_move_manually_and_with_redis_cli() {
     let authority = Authority::new();
     let Some(launch) = launch(&authority) else {
         return;

@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 use testkit::{MASTER, SentinelOptions, Sentinels, Server, eventually, unique_key};
 
 /// What a sentinel names as the master's port.
-fn named(sentinel: &Server) -> u16 {
+fn announced_master_port(sentinel: &Server) -> u16 {
     let words = ["SENTINEL", "get-master-addr-by-name", MASTER];
     let (_, port): (String, u16) = sentinel.command(&words);
     port
 }
 
-fn says_master(server: &Server) -> bool {
+fn has_master_role(server: &Server) -> bool {
     let role: Vec<redis::Value> = server.command(&["ROLE"]);
     role[0] == redis::Value::BulkString(b"master".to_vec())
 }
@@ -25,24 +25,24 @@ fn each_sentinel_knows_the_master_and_all_others() {
     let urls: HashSet<_> = set.urls().into_iter().collect();
     assert_eq!(urls.len(), 3);
     for sentinel in &set.sentinels {
-        assert_eq!(named(sentinel), set.servers[0].port);
+        assert_eq!(announced_master_port(sentinel), set.servers[0].port);
         sentinel.command::<String>(&["SENTINEL", "CKQUORUM", MASTER]);
     }
 }
 
 #[tokio::test]
-async fn a_failover_by_hand_leaves_the_old_master_up() {
+async fn a_manual_failover_leaves_the_old_master_running() {
     let set = Sentinels::start();
     let before = Instant::now();
     let switch = set.failover(set.master()).await;
     assert_ne!(switch.master, 0);
     assert!(before < switch.at && switch.at < Instant::now());
     assert_eq!(set.master(), switch.master);
-    assert!(says_master(&set.servers[switch.master]));
+    assert!(has_master_role(&set.servers[switch.master]));
     set.servers[0].command::<()>(&["PING"]);
 
     set.settled().await;
-    assert!(!says_master(&set.servers[0]));
+    assert!(!has_master_role(&set.servers[0]));
     let again = set.failover(set.master()).await;
     assert_ne!(again.master, switch.master);
 }
@@ -60,12 +60,12 @@ async fn a_killed_master_comes_back_as_a_replica() {
 
     set.servers[0].restart();
     set.settled().await;
-    assert!(!says_master(&set.servers[0]));
+    assert!(!has_master_role(&set.servers[0]));
     assert_eq!(set.servers[0].get(&key).as_deref(), Some("x"));
 }
 
 #[tokio::test]
-async fn a_frozen_master_is_replaced_and_a_killed_sentinel_is_not_missed() {
+async fn a_frozen_master_is_replaced_while_a_sentinel_is_down() {
     let mut set = Sentinels::start();
     set.sentinels[0].kill();
     set.servers[0].freeze();
@@ -75,7 +75,10 @@ async fn a_frozen_master_is_replaced_and_a_killed_sentinel_is_not_missed() {
     set.servers[0].thaw();
     set.sentinels[0].restart();
     set.settled().await;
-    assert_eq!(named(&set.sentinels[0]), set.servers[switch.master].port);
+    assert_eq!(
+        announced_master_port(&set.sentinels[0]),
+        set.servers[switch.master].port
+    );
 }
 
 #[tokio::test]
@@ -87,7 +90,7 @@ async fn a_sentinel_can_be_frozen() {
     set.sentinels[2].thaw();
     let port = set.servers[switch.master].port;
     eventually("it hears of the switch", || {
-        named(&set.sentinels[2]) == port
+        announced_master_port(&set.sentinels[2]) == port
     })
     .await;
 }
@@ -102,7 +105,7 @@ async fn a_master_that_is_cut_off_stays_writable_for_its_users() {
 
     set.cut_off(0);
     let switch = set.switched(0).await;
-    assert!(says_master(old) && says_master(&set.servers[switch.master]));
+    assert!(has_master_role(old) && has_master_role(&set.servers[switch.master]));
     // The connection from before, and a new one of the default user.
     let key = unique_key();
     redis::cmd("SET")
@@ -118,7 +121,7 @@ async fn a_master_that_is_cut_off_stays_writable_for_its_users() {
 
     set.reconnect(0);
     set.settled().await;
-    assert!(!says_master(old));
+    assert!(!has_master_role(old));
     assert!(!old.exists(&key));
 }
 
@@ -137,7 +140,7 @@ async fn a_key_that_the_replicas_lost_is_gone_after_a_failover() {
 }
 
 #[test]
-fn sizes_times_and_further_arguments_are_taken() {
+fn size_timeout_and_launch_options_are_applied() {
     let set = Sentinels::with(&SentinelOptions {
         replicas: 1,
         sentinels: 1,

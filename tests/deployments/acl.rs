@@ -80,7 +80,7 @@ trait Deployment: Sync {
     fn servers(&self) -> Vec<&Server>;
 
     /// The servers that have the lock.
-    fn with_the_lock(&self) -> Vec<&Server> {
+    fn lock_servers(&self) -> Vec<&Server> {
         self.servers()
     }
 
@@ -106,7 +106,7 @@ trait Deployment: Sync {
     }
 
     /// What only these servers do.
-    async fn more_works(&self, _locker: &Locker) {}
+    async fn exercise_extra_operations(&self, _locker: &Locker) {}
 }
 
 struct One(Server);
@@ -206,7 +206,7 @@ impl Deployment for Nodes {
         self.cluster.nodes.iter().collect()
     }
 
-    fn with_the_lock(&self) -> Vec<&Server> {
+    fn lock_servers(&self) -> Vec<&Server> {
         vec![self.master()]
     }
 
@@ -217,7 +217,7 @@ impl Deployment for Nodes {
     }
 
     /// A held lock moves to another server, and is renewed on the way.
-    async fn more_works(&self, locker: &Locker) {
+    async fn exercise_extra_operations(&self, locker: &Locker) {
         let guard = locker.mutex(KEY).ttl(TTL).lock().await.unwrap();
         let from = self.cluster.master_of(KEY);
         let moving = self.cluster.move_slot(slot_of(KEY), (from + 1) % 3);
@@ -303,7 +303,7 @@ impl Deployment for Watched {
         }
     }
 
-    fn with_the_lock(&self) -> Vec<&Server> {
+    fn lock_servers(&self) -> Vec<&Server> {
         vec![&self.set.servers[self.set.master()]]
     }
 
@@ -331,8 +331,8 @@ async fn until_waiting(servers: &[&Server], count: u64) {
 }
 
 /// Two lockers take turns by all the ways there are.
-async fn all_works(deployment: &impl Deployment, a: &Locker, b: &Locker) {
-    let servers = deployment.with_the_lock();
+async fn exercise_all_operations(deployment: &impl Deployment, a: &Locker, b: &Locker) {
+    let servers = deployment.lock_servers();
     let lock = |locker: &Locker| locker.mutex(KEY).ttl(TTL);
     let first = lock(a).lock().await.unwrap();
     first.renew().await.unwrap();
@@ -371,13 +371,13 @@ async fn all_works(deployment: &impl Deployment, a: &Locker, b: &Locker) {
     eventually_renewed(&guard).await;
     guard.unlock().await.unwrap();
     if deployment.shares() {
-        shared_locks_work(&servers, a, b).await;
-        adoption_works(a, b).await;
+        exercise_shared_locks(&servers, a, b).await;
+        exercise_adoption(a, b).await;
     }
 }
 
 /// A lease that goes from one to the other, and a lock that stays taken.
-async fn adoption_works(a: &Locker, b: &Locker) {
+async fn exercise_adoption(a: &Locker, b: &Locker) {
     for lock in [a.mutex(KEY).ttl(TTL), a.writer(KEY).ttl(TTL)] {
         let guard = within(TTL / 2, "free", lock.lock()).await.unwrap();
         let lease = guard.into_lease().await.unwrap();
@@ -390,7 +390,7 @@ async fn adoption_works(a: &Locker, b: &Locker) {
 }
 
 /// A lock that two share, one that waits for a share, and a writer.
-async fn shared_locks_work(servers: &[&Server], a: &Locker, b: &Locker) {
+async fn exercise_shared_locks(servers: &[&Server], a: &Locker, b: &Locker) {
     let permits = |locker: &Locker, count| locker.permits(KEY, count, 4).ttl(TTL);
     let three = permits(a, 3).lock().await.unwrap();
     let one = permits(b, 1).lock().await.unwrap();
@@ -413,7 +413,7 @@ async fn shared_locks_work(servers: &[&Server], a: &Locker, b: &Locker) {
 }
 
 /// Whether something is so within the time that is between two PINGs to a sentinel, and more.
-async fn within_reason(is_so: impl Fn() -> bool) -> bool {
+async fn becomes_true_soon(is_so: impl Fn() -> bool) -> bool {
     let until = Instant::now() + Duration::from_secs(5);
     while !is_so() {
         if Instant::now() > until {
@@ -481,19 +481,19 @@ async fn check_missing(
                 Ok(_) => return Err(format!("a lock without {word}")),
             }
         }
-        for server in deployment.with_the_lock() {
+        for server in deployment.lock_servers() {
             assert_eq!(server.command::<i64>(&["DBSIZE"]), 0, "{word}");
         }
         return Ok(());
     }
     let b = deployment.locker().await.unwrap();
-    all_works(deployment, &a, &b).await;
-    deployment.more_works(&a).await;
-    until_only_counters_are_left(&deployment.with_the_lock()).await;
-    for server in deployment.with_the_lock() {
+    exercise_all_operations(deployment, &a, &b).await;
+    deployment.exercise_extra_operations(&a).await;
+    until_only_counters_are_left(&deployment.lock_servers()).await;
+    for server in deployment.lock_servers() {
         server.command::<()>(&["FLUSHALL"]);
     }
-    match within_reason(|| deployment.refused(word)).await {
+    match becomes_true_soon(|| deployment.refused(word)).await {
         true => Ok(()),
         false => Err(format!("nothing was refused without {word}")),
     }
@@ -529,8 +529,8 @@ async fn check_suffices(deployment: &impl Deployment) {
     for server in deployment.servers() {
         server.command::<()>(&["CONFIG", "RESETSTAT"]);
     }
-    all_works(deployment, &a, &b).await;
-    deployment.more_works(&a).await;
+    exercise_all_operations(deployment, &a, &b).await;
+    deployment.exercise_extra_operations(&a).await;
     let knows_subcommands = deployment.servers().iter().all(|server| !is_old(server));
     for word in rule.iter().filter(|word| word.starts_with('+')) {
         let whole = &word[1..];
@@ -543,62 +543,62 @@ async fn check_suffices(deployment: &impl Deployment) {
         let calls = || servers.iter().map(|server| server.calls(name)).sum::<u64>();
         let is_asked_when_connecting = matches!(whole, "cluster|slots" | "info");
         assert!(
-            is_asked_when_connecting || within_reason(|| calls() > 0).await,
+            is_asked_when_connecting || becomes_true_soon(|| calls() > 0).await,
             "{word} is not used"
         );
     }
     drop((a, b));
-    until_only_counters_are_left(&deployment.with_the_lock()).await;
+    until_only_counters_are_left(&deployment.lock_servers()).await;
 }
 
 #[tokio::test]
-async fn the_rule_for_one_server_is_enough() {
+async fn documented_rule_is_sufficient_for_one_server() {
     check_suffices(&One(Server::start())).await;
 }
 
 #[tokio::test]
-async fn no_word_of_the_rule_for_one_server_can_be_missing_unnoticed() {
+async fn each_documented_permission_is_needed_on_one_server() {
     check_rule(&One(Server::start())).await;
 }
 
 #[tokio::test]
-async fn the_rule_for_a_server_of_a_quorum_is_enough() {
+async fn documented_rule_is_sufficient_for_a_quorum() {
     check_suffices(&Quorum(Servers::start(3))).await;
 }
 
 #[tokio::test]
-async fn no_word_of_the_rule_for_a_quorum_can_be_missing_unnoticed() {
+async fn each_documented_permission_is_needed_on_a_quorum() {
     check_rule(&Quorum(Servers::start(3))).await;
 }
 
 #[tokio::test]
-async fn the_rule_for_a_server_of_a_cluster_is_enough() {
+async fn documented_rule_is_sufficient_for_a_cluster() {
     check_suffices(&Nodes::start()).await;
 }
 
 #[tokio::test]
-async fn no_word_of_the_rule_for_a_cluster_can_be_missing_unnoticed() {
+async fn each_documented_permission_is_needed_on_a_cluster() {
     check_rule(&Nodes::start()).await;
 }
 
 #[tokio::test]
-async fn the_rules_behind_sentinels_are_enough() {
+async fn documented_rules_are_sufficient_for_sentinel() {
     check_suffices(&Watched::start(false)).await;
 }
 
 #[tokio::test]
-async fn no_word_of_the_rule_for_a_master_behind_sentinels_can_be_missing_unnoticed() {
+async fn each_documented_permission_is_needed_on_a_monitored_master() {
     check_rule(&Watched::start(false)).await;
 }
 
 #[tokio::test]
-async fn no_word_of_the_rule_for_a_sentinel_can_be_missing_unnoticed() {
+async fn each_documented_permission_is_needed_on_a_sentinel() {
     check_rule(&Watched::start(true)).await;
 }
 
 /// The old master stays up, and says nothing.
 #[tokio::test]
-async fn a_failover_is_followed_by_a_user_who_may_not_listen_to_the_sentinels() {
+async fn a_failover_is_followed_without_permission_to_subscribe_to_sentinels() {
     for missing in ["+subscribe", "&+switch-master"] {
         let watched = Watched::start(true);
         watched.grant(&watched.rule(), missing);
@@ -631,7 +631,7 @@ async fn a_master_behind_sentinels_needs_role_or_info() {
 
 /// So that the tests above find a word too many in the docs.
 #[tokio::test]
-async fn a_word_that_nothing_needs_is_found() {
+async fn an_unneeded_permission_in_the_docs_is_detected() {
     let cases = ["+ttl", "~other", "&other:*"].map(|word| (word, One(Server::start())));
     let check = async |(word, one): (&str, One)| {
         for without in [NoLocker, NoLock, Fallback] {
@@ -646,7 +646,7 @@ async fn a_word_that_nothing_needs_is_found() {
 }
 
 #[tokio::test]
-async fn the_patterns_for_a_prefix_serve_all_locks_behind_it() {
+async fn prefix_patterns_cover_all_locks_with_that_prefix() {
     let server = Server::start();
     let mut rule = rule("One server");
     rule.retain(|word| !word.starts_with('~'));
@@ -671,7 +671,7 @@ async fn the_patterns_for_a_prefix_serve_all_locks_behind_it() {
 /// In a cluster, either both of the sharded commands are used or none: a grant on the one kind of
 /// channel is not heard on the other.
 #[tokio::test]
-async fn grants_in_a_cluster_are_told_by_plain_channels_if_either_sharded_command_is_missing() {
+async fn cluster_grants_use_plain_channels_if_either_sharded_command_is_denied() {
     let nodes = Nodes::start();
     if !nodes.has_shards {
         return left_out("the server has no sharded channels");
@@ -702,7 +702,7 @@ async fn grants_in_a_cluster_are_told_by_plain_channels_if_either_sharded_comman
 }
 
 #[tokio::test]
-async fn a_key_that_the_user_may_not_touch_is_named() {
+async fn the_error_names_the_key_that_the_user_may_not_access() {
     let server = Server::start();
     let rule = rule("One server");
     grant(&server, &rule, "~{lock:invoice:42}:lock-queue");
@@ -718,7 +718,7 @@ async fn a_key_that_the_user_may_not_touch_is_named() {
 
 /// ElastiCache Serverless is such a server.
 #[tokio::test]
-async fn a_server_that_refuses_scripts_without_keys_serves_with_and_without_the_probe_keys() {
+async fn a_server_that_refuses_keyless_scripts_works_with_and_without_probe_keys() {
     let server = Server::start();
     let proxy = Proxy::before(server.port);
     proxy.judge(|words| {
@@ -742,15 +742,15 @@ fn needed() -> impl Iterator<Item = &'static str> {
     needed.map(|(word, _)| &word[1..])
 }
 
-fn grant_but(server: &Server, command: &str) {
+fn grant_all_except(server: &Server, command: &str) {
     grant(server, &rule("One server"), &format!("+{command}"));
 }
 
 #[tokio::test]
-async fn p10_a_locker_made_lazily_is_granted_nothing_while_a_command_is_missing() {
+async fn p10_a_lazy_locker_acquires_nothing_while_a_command_is_denied() {
     let server = Server::start();
     for command in needed() {
-        grant_but(&server, command);
+        grant_all_except(&server, command);
         let locker = Locker::builder().connect_lazily(url_of_ann(&server));
         let lock = locker.unwrap().mutex(KEY).ttl(TTL);
         for outcome in [lock.lock().await.map(Some), lock.try_lock().await] {
@@ -758,7 +758,7 @@ async fn p10_a_locker_made_lazily_is_granted_nothing_while_a_command_is_missing(
             assert!(why.contains(command), "{command}: {why}");
         }
         assert_eq!(server.command::<i64>(&["DBSIZE"]), 0, "{command}");
-        grant_but(&server, "");
+        grant_all_except(&server, "");
         drop(lock.lock().await.expect("the rights are there now"));
         until_only_fences_are_left(&server).await;
         server.command::<()>(&["FLUSHALL"]);
@@ -766,17 +766,17 @@ async fn p10_a_locker_made_lazily_is_granted_nothing_while_a_command_is_missing(
 }
 
 #[tokio::test]
-async fn a_command_is_found_missing_by_a_user_of_all_keys_too() {
+async fn a_denied_command_is_detected_for_a_user_with_all_keys() {
     let server = Server::start();
     server.command::<()>(&["CONFIG", "SET", "appendonly", "yes"]);
     for command in needed() {
-        grant_but(&server, command);
+        grant_all_except(&server, command);
         server.command::<()>(&["ACL", "SETUSER", "ann", "~*"]);
         let error = connect_as_ann(&server).await.expect_err(command);
         let why = why(&error).to_lowercase();
         assert!(why.contains(command), "{command}: {why}");
     }
-    grant_but(&server, "");
+    grant_all_except(&server, "");
     server.command::<()>(&["ACL", "SETUSER", "ann", "~*"]);
     let _locker = connect_as_ann(&server).await.unwrap();
     assert_eq!(server.command::<i64>(&["DBSIZE"]), 0);
@@ -788,7 +788,7 @@ async fn a_command_is_found_missing_by_a_user_of_all_keys_too() {
 }
 
 #[tokio::test]
-async fn connecting_does_not_fail_for_what_is_not_for_good() {
+async fn connecting_succeeds_despite_temporary_server_errors() {
     let server = Server::start();
     let states: [(&[&str], &[&str]); 4] = [
         (
@@ -823,10 +823,10 @@ fn revoke(server: &Server, command: &str) {
 }
 
 #[tokio::test]
-async fn p11_a_waiter_that_may_not_take_its_turn_hears_of_it() {
+async fn p11_a_waiter_fails_if_a_queue_command_is_revoked() {
     for command in ["zpopmin", "hget"] {
         let server = Server::start();
-        grant_but(&server, "");
+        grant_all_except(&server, "");
         let locker = connect_as_ann(&server).await.unwrap();
         let () = server.command(&["SET", KEY, "foreign", "PX", "60000"]);
         let lock = locker.mutex(KEY).ttl(TTL);
@@ -841,10 +841,10 @@ async fn p11_a_waiter_that_may_not_take_its_turn_hears_of_it() {
 }
 
 #[tokio::test]
-async fn a_holder_that_may_not_see_who_waits_lets_go_all_the_same() {
+async fn a_holder_can_release_after_a_queue_command_is_revoked() {
     for command in ["zpopmin", "hget"] {
         let server = Server::start();
-        grant_but(&server, "");
+        grant_all_except(&server, "");
         let locker = connect_as_ann(&server).await.unwrap();
         let guard = locker.mutex(KEY).ttl(TTL).lock().await.unwrap();
         let waiter = wait_for(&connect(&server).await.mutex(KEY).ttl(TTL));
@@ -858,7 +858,7 @@ async fn a_holder_that_may_not_see_who_waits_lets_go_all_the_same() {
 }
 
 #[tokio::test]
-async fn a_waiter_behind_what_is_no_queue_hears_of_it() {
+async fn a_waiter_fails_if_a_queue_key_has_the_wrong_type() {
     let server = Server::start();
     let locker = connect(&server).await;
     for what in ["lock-queue", "lock-waiters"] {

@@ -24,7 +24,7 @@ fn announcing(port: u16) -> Server {
 }
 
 #[tokio::test]
-async fn an_address_that_nobody_reaches_is_named_with_who_announced_it() {
+async fn an_unreachable_address_is_reported_with_the_server_that_announced_it() {
     let server = announcing(NOWHERE);
     let error = Locker::cluster([server.url()]).await.expect_err("an error");
     assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
@@ -44,7 +44,7 @@ async fn an_address_that_nobody_reaches_is_named_with_who_announced_it() {
 }
 
 #[tokio::test]
-async fn a_cluster_is_reached_where_the_address_map_says() {
+async fn the_address_map_applies_to_cluster_nodes() {
     let server = announcing(NOWHERE);
     let port = server.port;
     let map = move |host: &str, announced: u16| {
@@ -84,7 +84,7 @@ async fn a_panic_of_the_address_map_is_an_error() {
 }
 
 #[tokio::test]
-async fn a_master_is_reached_where_the_address_map_says() {
+async fn the_address_map_applies_to_a_sentinel_master() {
     let set = Sentinels::start();
     let proxy = Proxy::before(set.servers[set.master()].port);
     let port = proxy.port();

@@ -11,7 +11,7 @@ use redlease::{Error, Locker, LostReason};
 use testkit::{DEADLINE, Sentinels, eventually, unique_key};
 use tokio::time::{sleep, timeout};
 
-use crate::sentinel_faults::{AT_ONCE, is_told, leads_to, lock, lock_for, locker_of};
+use crate::sentinel_faults::{PROMPTLY, lock, lock_for, locker_of, until_lost, uses_master};
 
 /// After a failover that lost its release, a lock stays taken for as long as this.
 const SHORT_TTL: Duration = Duration::from_secs(10);
@@ -113,7 +113,7 @@ async fn failovers(count: usize) {
                 let at = Instant::now();
                 // Before, the old master may grant locks.
                 let mut others = set.servers.iter().enumerate().filter(|(n, _)| *n != old);
-                let is_on = |server| leads_to(&lockers[0], server) && server.exists(guard.key());
+                let is_on = |server| uses_master(&lockers[0], server) && server.exists(guard.key());
                 if others.any(|(_, server)| is_on(server)) {
                     return at;
                 }
@@ -125,7 +125,7 @@ async fn failovers(count: usize) {
                 _ => set.switched(old).await,
             }
         };
-        let (switch, told, acquired) = tokio::join!(switched, is_told(&lost), acquired);
+        let (switch, told, acquired) = tokio::join!(switched, until_lost(&lost), acquired);
         assert_eq!(lost.lost_reason(), Some(LostReason::Removed));
         told_after.push(told.saturating_duration_since(switch.at));
         acquired_after.push(acquired.saturating_duration_since(switch.at));
@@ -166,8 +166,8 @@ async fn failovers(count: usize) {
         median(acquired_after.clone()),
         acquired_after.iter().max().unwrap()
     );
-    assert!(median(told_after) < AT_ONCE);
-    assert!(median(acquired_after) < AT_ONCE);
+    assert!(median(told_after) < PROMPTLY);
+    assert!(median(acquired_after) < PROMPTLY);
 }
 
 /// Four of them, one of each kind, unless `REDLEASE_FAILOVERS` says how many.

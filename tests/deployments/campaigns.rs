@@ -17,7 +17,7 @@ const SECOND: Duration = Duration::from_secs(1);
 const HOUR: Duration = Duration::from_secs(3600);
 
 #[tokio::test(start_paused = true)]
-async fn a_campaign_outlasts_any_outage_and_any_leader_whatever_its_limits() {
+async fn a_campaign_ignores_the_outage_and_wait_limits() {
     let store = InMemory::new();
     let lock = store.locker().mutex("leader");
     let lock = lock.outage_limit(Duration::ZERO).wait_limit(SECOND);
@@ -56,7 +56,7 @@ async fn candidates_with_max_hold_take_turns() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn terms_that_end_at_once_are_no_hot_loop() {
+async fn very_short_terms_do_not_cause_a_busy_loop() {
     let lock = Locker::in_memory().mutex("leader");
     let campaign = lock.max_hold(Duration::from_millis(1)).campaign();
     let began = Instant::now();
@@ -94,7 +94,7 @@ async fn a_campaign_waits_for_a_server_that_starts_later() {
 
 /// So a program may end right after that drop.
 #[test]
-fn the_drop_of_a_campaign_that_is_the_last_handle_waits_for_redis() {
+fn dropping_a_campaign_as_the_last_handle_waits_for_redis() {
     let server = Server::start();
     let key = unique_key();
     let candidate = || {
@@ -162,7 +162,7 @@ fn a_waker_may_drop_the_campaign() {
 }
 
 #[tokio::test]
-async fn a_commit_that_a_step_down_overtakes_says_that_the_lock_was_released() {
+async fn a_commit_overtaken_by_step_down_fails_with_released() {
     let server = Server::start();
     let proxy = Proxy::before(server.port);
     let builder = Locker::builder().command_timeout(4 * DEADLINE).ttl(DAY);

@@ -70,7 +70,7 @@ fn trust_clients_of(server: &Server, authority: &Authority) {
 }
 
 #[tokio::test]
-async fn p13_a_certificate_that_is_renewed_while_the_locker_lives_costs_no_guard() {
+async fn p13_rotating_the_client_certificate_loses_no_lock() {
     let (first, second) = (Authority::new(), Authority::new());
     let tls = Tls::new(&first, first.server()).with_clients_certificates();
     let Some(server) = Server::with_tls(tls) else {
@@ -138,7 +138,7 @@ async fn p13_a_certificate_that_cannot_be_used_yet_is_an_outage() {
 }
 
 #[tokio::test]
-async fn sentinels_and_their_master_are_shown_the_certificate() {
+async fn the_client_certificate_is_sent_to_sentinels_and_their_master() {
     let authority = Authority::new();
     let tls = Tls::new(&authority, authority.server()).with_clients_certificates();
     let Some(launch) = Launch::with_tls(tls) else {
@@ -161,7 +161,7 @@ async fn sentinels_and_their_master_are_shown_the_certificate() {
 }
 
 #[test]
-fn the_blocking_api_takes_a_function_that_reads_files() {
+fn the_blocking_api_accepts_a_certificate_provider() {
     let authority = Authority::new();
     let tls = Tls::new(&authority, authority.server()).with_clients_certificates();
     let Some(server) = Server::with_tls(tls) else {

@@ -88,7 +88,7 @@ async fn the_blocking_api_reaches_a_cluster() {
 }
 
 #[tokio::test]
-async fn a_locker_starts_before_its_cluster() {
+async fn a_lazy_locker_connects_on_first_use() {
     let cluster = three_masters();
     let locker = Locker::builder().cluster_lazily(cluster.urls()).unwrap();
     let guard = locker.mutex(unique_key()).lock().await.unwrap();
@@ -96,7 +96,7 @@ async fn a_locker_starts_before_its_cluster() {
 }
 
 #[tokio::test]
-async fn a_seed_that_is_away_is_done_without() {
+async fn an_unreachable_seed_is_skipped() {
     let cluster = three_masters();
     let gone = {
         let server = Server::start();
@@ -108,7 +108,7 @@ async fn a_seed_that_is_away_is_done_without() {
 }
 
 #[tokio::test]
-async fn a_server_that_is_in_no_cluster_says_what_to_call() {
+async fn a_standalone_server_is_refused_with_a_hint_to_use_connect() {
     let server = Server::start();
     let error = Locker::cluster([server.url()]).await.unwrap_err();
     assert!(matches!(error, Error::Refused { .. }), "{error:?}");
@@ -116,7 +116,7 @@ async fn a_server_that_is_in_no_cluster_says_what_to_call() {
 }
 
 #[tokio::test]
-async fn what_a_cluster_does_not_have_is_invalid() {
+async fn unsupported_cluster_urls_are_invalid() {
     let none: [&str; 0] = [];
     let problems = [
         Locker::cluster(none).await,
@@ -130,7 +130,7 @@ async fn what_a_cluster_does_not_have_is_invalid() {
 }
 
 #[tokio::test]
-async fn nobody_there_is_unavailable() {
+async fn connecting_without_a_reachable_seed_is_unavailable() {
     let url = {
         let server = Server::start();
         server.url()

@@ -130,7 +130,7 @@ async fn p13_no_guard_is_lost_by_a_reshard() {
 
 /// Operators' tools move the lowest slots of a server first, one by one.
 #[tokio::test]
-async fn a_reshard_leaves_the_connections_to_its_source_alone() {
+async fn a_reshard_keeps_the_connections_to_its_source_open() {
     let cluster = three_masters();
     let locker = locker(&cluster).await;
     let source = &cluster.nodes[0];
@@ -161,7 +161,7 @@ async fn a_reshard_leaves_the_connections_to_its_source_alone() {
 
 /// Valkey from version 9 on moves whole slots, with all of their keys at once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_guard_is_lost_by_a_move_of_whole_slots() {
+async fn no_guard_is_lost_by_an_atomic_slot_migration() {
     let cluster = three_masters();
     let known = ["COMMAND", "INFO", "CLUSTER|MIGRATESLOTS"];
     let known: Vec<redis::Value> = cluster.nodes[0].command(&known);
@@ -199,7 +199,7 @@ async fn no_guard_is_lost_by_a_move_of_whole_slots() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_guard_is_lost_by_a_failover_by_hand() {
+async fn no_guard_is_lost_by_a_manual_failover() {
     let cluster = with_replicas(true);
     let locker = locker(&cluster).await;
     let ttl = Duration::from_secs(5);
@@ -219,7 +219,7 @@ async fn no_guard_is_lost_by_a_failover_by_hand() {
 /// The locks of the other servers are served while a replica takes over, if the cluster is set up
 /// for that. Guards outlast the election.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_master_that_is_killed_takes_no_guard_along_whose_ttl_is_longer_than_the_election() {
+async fn a_master_crash_loses_no_guard_whose_ttl_outlasts_the_election() {
     let cases = [true, false].map(|full_coverage| (full_coverage, with_replicas(full_coverage)));
     let check = async |(full_coverage, mut cluster): (bool, Cluster)| {
         let locker = locker(&cluster).await;
@@ -298,7 +298,7 @@ async fn a_hung_shard_delays_no_other() {
 /// The thread that asks about the slots has no use for most of its connections: those to the
 /// healthy servers may be gone by the time that another hangs.
 #[tokio::test]
-async fn a_hung_master_is_followed_by_its_replica_though_no_other_was_asked_lately() {
+async fn a_hung_master_fails_over_after_idle_connections_to_the_others_closed() {
     let cluster = with_replicas(false);
     let locker = locker(&cluster).await;
     let slot = cluster.slots_of(0)[0];
@@ -315,7 +315,7 @@ async fn a_hung_master_is_followed_by_its_replica_though_no_other_was_asked_late
 
 /// A locker that begins while one server of three hangs can use the other two.
 #[tokio::test]
-async fn a_hung_shard_keeps_no_locker_from_connecting() {
+async fn a_hung_shard_does_not_prevent_connecting() {
     let cluster = three_masters();
     let key = cluster.key_at(1);
     cluster.nodes[0].freeze();
@@ -337,7 +337,7 @@ async fn a_hung_shard_keeps_no_locker_from_connecting() {
 
 /// While a connection to a hung master is awaited, nothing else would tell of its successor.
 #[tokio::test]
-async fn whoever_waits_for_a_hung_master_goes_on_at_its_successor() {
+async fn a_call_blocked_on_a_hung_master_continues_on_the_new_master() {
     let cluster = with_replicas(false);
     let long = Duration::from_secs(120);
     let locker = Locker::builder().command_timeout(long);
@@ -354,7 +354,7 @@ async fn whoever_waits_for_a_hung_master_goes_on_at_its_successor() {
 
 /// The connection to one server of three is lost: only its leases are asked about.
 #[tokio::test]
-async fn a_lost_connection_puts_only_its_own_leases_in_question() {
+async fn a_lost_connection_triggers_checks_of_its_own_leases_only() {
     let cluster = three_masters();
     let locker = locker(&cluster).await;
     let ttl = Duration::from_secs(60);
@@ -382,7 +382,7 @@ async fn a_lost_connection_puts_only_its_own_leases_in_question() {
 /// the reply to a request: from then on each reply is another's. Many renewals are under way then,
 /// and some of the keys were stolen just before: their guards are told, and no others.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn p13_a_lost_step_answers_nobody() {
+async fn p13_replies_out_of_sync_reach_no_caller() {
     let cluster = three_masters();
     let locker = locker(&cluster).await;
     let (from, to) = (&cluster.nodes[0], &cluster.nodes[2]);
@@ -455,7 +455,7 @@ async fn renew_all(guards: impl Iterator<Item = &LockGuard>) {
 
 /// A cluster without a server for the slot of a key is an outage.
 #[tokio::test]
-async fn a_slot_that_nobody_has_is_unavailable_until_somebody_has_it() {
+async fn an_unassigned_slot_is_unavailable_until_it_is_assigned() {
     let cluster = three_masters();
     let locker = locker(&cluster).await;
     let slot = cluster.slots_of(0)[7];
@@ -472,7 +472,7 @@ async fn a_slot_that_nobody_has_is_unavailable_until_somebody_has_it() {
 }
 
 #[tokio::test]
-async fn p13_a_key_for_which_another_call_asks_a_silent_master_is_not_taken() {
+async fn p13_a_key_pending_on_a_silent_master_is_unavailable_rather_than_taken() {
     let cluster = Cluster::with(&ClusterOptions {
         replicas: 0,
         node_timeout: DEADLINE,

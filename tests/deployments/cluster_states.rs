@@ -21,7 +21,7 @@ fn masters(masters: u16, arguments: &[&str], full_coverage: bool) -> Cluster {
     })
 }
 
-async fn a_lock_works(locker: &Locker, slot: u16) {
+async fn assert_lock_works(locker: &Locker, slot: u16) {
     let lock = locker.mutex(key_in(slot)).ttl(TTL);
     let guard = within(DEADLINE, "a lock", lock.lock()).await.unwrap();
     guard.unlock().await.unwrap();
@@ -61,14 +61,14 @@ async fn a_cluster_that_grows_from_one_master_to_two_is_followed() {
     let new = Server::with(&["--cluster-enabled", "yes"]);
     join(master, &new).await;
     for slot in [0, 16_382, 16_383] {
-        a_lock_works(&locker, slot).await;
+        assert_lock_works(&locker, slot).await;
     }
     held.renew().await.unwrap();
     held.unlock().await.unwrap();
 }
 
 #[tokio::test]
-async fn a_cluster_whose_last_slots_have_no_master_keeps_the_locks_of_the_others() {
+async fn unassigned_slots_do_not_affect_locks_in_other_slots() {
     let cluster = masters(1, &[], false);
     let master = &cluster.nodes[0];
     let locker = Locker::cluster([master.url()]).await.unwrap();
@@ -83,14 +83,14 @@ async fn a_cluster_whose_last_slots_have_no_master_keeps_the_locks_of_the_others
         step.cmd("CLIENT").arg(&["KILL", "TYPE", kind]).ignore();
     }
     step.exec(&mut master.client()).unwrap();
-    a_lock_works(&locker, 0).await;
+    assert_lock_works(&locker, 0).await;
     held.renew().await.unwrap();
     held.unlock().await.unwrap();
 }
 
 /// Where it allows reads meanwhile, a script runs up to its first write.
 #[tokio::test]
-async fn a_cluster_that_is_down_for_a_moment_is_waited_for_and_releases_arrive() {
+async fn acquires_and_releases_survive_a_brief_clusterdown() {
     let start = |reads| masters(3, &["--cluster-allow-reads-when-down", reads], true);
     let cases = ["no", "yes"].map(|reads| (reads, start(reads)));
     let check = async |(reads, cluster): (&str, Cluster)| {

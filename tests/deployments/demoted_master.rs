@@ -57,7 +57,7 @@ impl Failover {
     }
 
     /// From now on the new server is the master.
-    fn take_place(&self) {
+    fn switch_master(&self) {
         self.old.command::<()>(&["REPLICAOF", "127.0.0.1", "1"]);
         self.proxy.lead_to(self.new.port);
     }
@@ -93,7 +93,7 @@ async fn until_extended(server: &Server, guard: &LockGuard) {
 #[tokio::test]
 async fn p13_a_held_guard_is_renewed_at_the_new_master() {
     let failover = Failover::begin().await;
-    failover.take_place();
+    failover.switch_master();
     let lock = failover.lock().renew_every(Duration::from_millis(100));
     let guard = lock.lock().await.unwrap();
     assert!(failover.new.exists(guard.key()));
@@ -102,9 +102,9 @@ async fn p13_a_held_guard_is_renewed_at_the_new_master() {
 }
 
 #[tokio::test]
-async fn p13_a_renewal_that_is_asked_for_reaches_the_new_master() {
+async fn p13_a_manual_renewal_reaches_the_new_master() {
     let failover = Failover::begin().await;
-    failover.take_place();
+    failover.switch_master();
     let guard = failover.lock().lock().await.unwrap();
     let (guard, renewed) = failover
         .elsewhere(async move {
@@ -119,7 +119,7 @@ async fn p13_a_renewal_that_is_asked_for_reaches_the_new_master() {
 #[tokio::test]
 async fn p9_a_release_frees_the_key_at_the_new_master() {
     let failover = Failover::begin().await;
-    failover.take_place();
+    failover.switch_master();
     let guard = failover.lock().lock().await.unwrap();
     let key = guard.key().to_owned();
     let released = failover.elsewhere(guard.unlock()).await;
@@ -130,7 +130,7 @@ async fn p9_a_release_frees_the_key_at_the_new_master() {
 #[tokio::test]
 async fn p9_a_dropped_guard_frees_the_key_at_the_new_master() {
     let failover = Failover::begin().await;
-    failover.take_place();
+    failover.switch_master();
     let guard = failover.lock().lock().await.unwrap();
     let key = guard.key().to_owned();
     drop(guard);
@@ -152,7 +152,7 @@ async fn p9_a_lock_whose_release_was_lost_in_a_failover_is_free_after_its_ttl() 
         .command(&["SET", &key, guard.value(), "PX", "60000"]);
     let released = failover.elsewhere(guard.unlock()).await;
     released.unwrap();
-    failover.take_place();
+    failover.switch_master();
     let lock = failover.locker.mutex(&key).ttl(TTL);
     assert!(lock.try_lock().await.unwrap().is_none());
     let waiter = wait_for(&lock);
@@ -163,9 +163,9 @@ async fn p9_a_lock_whose_release_was_lost_in_a_failover_is_free_after_its_ttl() 
 }
 
 #[tokio::test]
-async fn p9_a_lease_at_the_end_of_its_handover_window_goes_on_at_the_new_master() {
+async fn p9_a_lock_is_passed_on_at_the_new_master_when_its_handover_window_ends() {
     let failover = Failover::begin().await;
-    failover.take_place();
+    failover.switch_master();
     let lock = failover.lock().handover_for(Duration::from_nanos(1));
     let guard = lock.lock().await.unwrap();
     let key = guard.key().to_owned();
@@ -182,7 +182,7 @@ async fn p9_a_lease_at_the_end_of_its_handover_window_goes_on_at_the_new_master(
 #[tokio::test]
 async fn p10_a_waiter_that_gives_up_leaves_the_queue_of_the_new_master() {
     let failover = Failover::begin().await;
-    failover.take_place();
+    failover.switch_master();
     let lock = failover.lock();
     let () = failover
         .new
@@ -196,7 +196,7 @@ async fn p10_a_waiter_that_gives_up_leaves_the_queue_of_the_new_master() {
 }
 
 #[tokio::test]
-async fn p1_a_guard_is_not_extended_by_a_replica_on_which_its_key_lives_for_longer() {
+async fn p1_a_stale_key_on_the_demoted_master_does_not_extend_a_guard() {
     let failover = Failover::begin().await;
     let lock = failover.lock().renew_every(Duration::from_millis(100));
     let guard = failover
@@ -204,7 +204,7 @@ async fn p1_a_guard_is_not_extended_by_a_replica_on_which_its_key_lives_for_long
         .await;
     // As on a replica whose clock is behind.
     let () = failover.old.command(&["PEXPIRE", guard.key(), "600000"]);
-    failover.take_place();
+    failover.switch_master();
     let other = connect(&failover.new).await;
     let second = other.mutex(guard.key()).ttl(TTL).lock().await.unwrap();
     // The failover lost the key; who has it now, the next renewal tells.

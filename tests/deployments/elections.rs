@@ -171,7 +171,7 @@ enum Fault {
 }
 
 #[test]
-fn there_are_never_two_leaders_and_followers_soon_name_the_next() {
+fn leaders_never_overlap_and_followers_see_the_new_leader_promptly() {
     let server = Server::start();
     let log = server.folder().join("election.log");
     File::create(&log).unwrap();

@@ -82,7 +82,7 @@ async fn the_message_of_a_refusal_names_its_cause_in_each_deployment() {
 
 /// From version 8 on, Valkey has another name for it than Redis.
 #[tokio::test]
-async fn p10_a_command_that_valkey_does_not_know_is_found_missing_on_connecting() {
+async fn p10_valkeys_unknown_command_error_is_recognized_on_connecting() {
     let server = Server::with(&["--rename-command", "ZPOPMIN", ""]);
     let proxy = Proxy::before(server.port);
     proxy.reword("Unknown Redis command called", "Unknown command called");
@@ -93,7 +93,7 @@ async fn p10_a_command_that_valkey_does_not_know_is_found_missing_on_connecting(
 }
 
 #[tokio::test]
-async fn a_service_that_does_not_run_our_scripts_is_refused_at_once() {
+async fn a_service_that_rejects_our_scripts_is_refused_immediately() {
     let server = Server::start();
     for words in [
         "ERR bad lua script for redis cluster, all the keys that the script uses should be passed \

@@ -10,12 +10,12 @@ use crate::common::waiters::*;
 
 const HOUR: Duration = Duration::from_secs(60 * 60);
 
-fn lives_for_long(server: &Server, key: &str) -> bool {
+fn has_extended_ttl(server: &Server, key: &str) -> bool {
     server.command::<i64>(&["PTTL", key]) > 30 * 60 * 1000
 }
 
 #[tokio::test]
-async fn each_key_of_a_lock_lives_to_the_end_of_an_extension() {
+async fn an_extension_applies_to_every_key_of_a_lock() {
     let server = Server::start();
     let locker = connect(&server).await;
     let mut guards = Vec::new();
@@ -40,7 +40,7 @@ async fn an_extension_that_the_server_has_lost_is_restored() {
     let guard = lock.lock().await.unwrap();
     guard.extend(HOUR).await.unwrap();
     server.command::<()>(&["PEXPIRE", "job", "60000"]);
-    eventually("it is restored", || lives_for_long(&server, "job")).await;
+    eventually("it is restored", || has_extended_ttl(&server, "job")).await;
 }
 
 #[tokio::test]
@@ -64,7 +64,12 @@ async fn a_server_of_a_quorum_is_repaired_with_the_extension() {
     eventually("all have the key", || servers.with_key("job") == 3).await;
     servers.0[0].command::<()>(&["DEL", "job"]);
     guard.extend(HOUR).await.unwrap();
-    let is_extended = || servers.0.iter().all(|server| lives_for_long(server, "job"));
+    let is_extended = || {
+        servers
+            .0
+            .iter()
+            .all(|server| has_extended_ttl(server, "job"))
+    };
     eventually("all have the extension", is_extended).await;
 }
 
@@ -86,7 +91,7 @@ async fn p14_an_extension_counts_only_when_the_replicas_have_it() {
     set.servers[1].thaw();
     let confirmed = async { while guard.extend(HOUR).await.is_err() {} };
     within(DEADLINE, "the extension", confirmed).await;
-    assert!(guard.remaining() > TTL && lives_for_long(&set.servers[1], "job"));
+    assert!(guard.remaining() > TTL && has_extended_ttl(&set.servers[1], "job"));
 }
 
 #[tokio::test]
@@ -106,7 +111,7 @@ async fn p15_an_extension_beyond_the_restart_grace_is_refused() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn p9_the_release_of_an_extended_lock_is_repeated_for_longer_than_its_ttl() {
+async fn p9_the_release_of_an_extended_lock_is_retried_beyond_its_ttl() {
     let store = InMemory::new();
     let (here, there) = (store.locker(), store.locker());
     let guard = here.mutex("job").ttl(TTL).lock().await.unwrap();
@@ -120,7 +125,7 @@ async fn p9_the_release_of_an_extended_lock_is_repeated_for_longer_than_its_ttl(
 }
 
 #[tokio::test]
-async fn an_extension_that_runs_after_the_release_keeps_the_lock_no_longer() {
+async fn an_extension_that_arrives_after_the_release_has_no_effect() {
     let server = Server::start();
     let proxy = Proxy::before(server.port);
     let locker = Locker::connect(proxy.url()).await.unwrap();

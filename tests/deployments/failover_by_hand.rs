@@ -50,7 +50,7 @@ async fn hold(locks: &[Lock]) -> Vec<LockGuard> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leases_releases_and_commits_of_the_first_second_reach_the_new_master() {
+async fn acquires_releases_and_commits_during_a_failover_reach_the_new_master() {
     for _ in 0..5 {
         if assert_nothing_is_lost().await {
             return;
@@ -102,7 +102,7 @@ async fn assert_nothing_is_lost() -> bool {
 }
 
 /// Sentinels that try to promote a replica although it is frozen.
-fn trusting_sentinels() -> Sentinels {
+fn sentinels_without_timeouts() -> Sentinels {
     Sentinels::with(&SentinelOptions {
         down_after: DAY,
         failover_timeout: DAY,
@@ -111,8 +111,8 @@ fn trusting_sentinels() -> Sentinels {
 }
 
 #[tokio::test]
-async fn a_locker_that_connects_during_a_failover_is_held_back_until_that_is_overdue() {
-    let set = trusting_sentinels();
+async fn a_locker_that_connects_during_a_stalled_failover_waits_until_it_times_out() {
+    let set = sentinels_without_timeouts();
     set.servers[1..].iter().for_each(Server::freeze);
     begin_failover(&set).await;
     let began = Instant::now();
@@ -123,8 +123,8 @@ async fn a_locker_that_connects_during_a_failover_is_held_back_until_that_is_ove
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn p13_a_failover_that_comes_to_nothing_costs_no_lease_and_takes_no_lock_for_taken() {
-    let set = trusting_sentinels();
+async fn p13_a_stalled_failover_loses_no_lease_and_reports_no_free_lock_as_taken() {
+    let set = sentinels_without_timeouts();
     let locker = builder().sentinel(set.urls(), MASTER).await.unwrap();
     until_listening(&set.sentinels[0], 1).await;
     // These end before requests are no longer held back, unless they are renewed meanwhile.
@@ -168,8 +168,8 @@ async fn until_held_back(locker: &Locker) {
 
 /// Requests are held back for twice the default `command_timeout` here.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn p13_no_call_fails_and_no_own_lock_is_taken_because_requests_are_held_back() {
-    let set = trusting_sentinels();
+async fn p13_delayed_requests_cause_no_errors_and_no_conflicts_with_own_locks() {
+    let set = sentinels_without_timeouts();
     let connect = async |number: usize| {
         // With and without the release that the next acquire takes along.
         let window = Duration::from_millis(10) * u32::from(number.is_multiple_of(2));

@@ -25,7 +25,7 @@ const CHILD: &str = "REDLEASE_TEST_FORKS";
 const TTL: Duration = Duration::from_secs(600);
 
 #[test]
-fn a_fork_is_told_to_make_a_locker_of_its_own_and_the_parent_keeps_its_locks() {
+fn a_forked_child_needs_its_own_locker_and_the_parent_keeps_its_locks() {
     for engine in ["server", "quorum", "cluster", "sentinel", "memory"] {
         let ended = child_process(module_path!()).env(CHILD, engine).status();
         assert!(ended.expect("it runs").success(), "{engine}");
@@ -52,7 +52,7 @@ fn child() {
     fork_while_locks_are_held(&runtime, &backend);
     fork_during_a_campaign(&runtime, &backend);
     if engine == "server" {
-        lock_anew_in_a_fork(&runtime);
+        use_a_new_locker_in_a_fork(&runtime);
     }
 }
 
@@ -100,9 +100,9 @@ fn fork_while_locks_are_held(runtime: &Runtime, backend: &Backend) {
     in_fork(|| {
         let (here, there, guard, of_several) = inherited.take().expect("a copy");
         drop((here, there));
-        a_guard_is_lost(&guard);
-        calls_are_refused(locker, &lock);
-        is_refused("release", self::runtime().block_on(guard.unlock()));
+        assert_guard_is_lost(&guard);
+        assert_calls_are_refused(locker, &lock);
+        assert_refused("release", self::runtime().block_on(guard.unlock()));
         drop(of_several);
     });
 
@@ -114,7 +114,7 @@ fn fork_while_locks_are_held(runtime: &Runtime, backend: &Backend) {
         for guard in [guard, of_several] {
             guard.unlock().await.unwrap();
         }
-        tokio::join!(has_its_turn(here), has_its_turn(there));
+        tokio::join!(acquire_and_release(here), acquire_and_release(there));
     });
 }
 
@@ -129,10 +129,10 @@ fn fork_during_a_campaign(runtime: &Runtime, backend: &Backend) {
         let (campaign, mut watch) = inherited.take().expect("a copy");
         assert!(!campaign.is_leader() && term.has_ended() && term.ended().is_cancelled());
         self::runtime().block_on(async {
-            is_refused("changed", watch.changed().await);
-            is_refused("elected", campaign.elected().await);
-            is_refused("resign", campaign.resign().await);
-            is_refused("a new campaign", lock.campaign().elected().await);
+            assert_refused("changed", watch.changed().await);
+            assert_refused("elected", campaign.elected().await);
+            assert_refused("resign", campaign.resign().await);
+            assert_refused("a new campaign", lock.campaign().elected().await);
         });
     });
 
@@ -140,12 +140,12 @@ fn fork_during_a_campaign(runtime: &Runtime, backend: &Backend) {
     assert!(runtime.block_on(lock.holder()).unwrap().is_some());
 }
 
-async fn has_its_turn(waiting: impl Future<Output = Result<LockGuard, Error>>) {
+async fn acquire_and_release(waiting: impl Future<Output = Result<LockGuard, Error>>) {
     let guard = within(DEADLINE, "its turn", waiting).await.unwrap();
     guard.unlock().await.unwrap();
 }
 
-fn a_guard_is_lost(guard: &LockGuard) {
+fn assert_guard_is_lost(guard: &LockGuard) {
     assert!(guard.is_lost());
     assert!(guard.lost().is_cancelled());
     assert_eq!(guard.lost_reason(), Some(LostReason::Forked));
@@ -157,39 +157,39 @@ fn a_guard_is_lost(guard: &LockGuard) {
 }
 
 /// With and without `async`.
-fn calls_are_refused(locker: &Locker, lock: &Lock) {
+fn assert_calls_are_refused(locker: &Locker, lock: &Lock) {
     let moment = Duration::from_millis(1);
     let lease = "redlease1.mutex.10000.invoice~3A42.1b4e28ba-2fa1-11d2-883f-0016d3cca427~3Aweb";
     runtime().block_on(async {
-        is_refused("lock", lock.lock().await);
-        is_refused("try_lock", lock.try_lock().await);
-        is_refused("try_lock_for", lock.try_lock_for(moment).await);
-        is_refused("run", lock.run(async |_| ()).await);
-        is_refused("holder", lock.holder().await);
-        is_refused("force_release", lock.force_release().await);
-        is_refused("adopt", locker.adopt(lease).await);
-        is_refused("close", locker.close(moment).await);
+        assert_refused("lock", lock.lock().await);
+        assert_refused("try_lock", lock.try_lock().await);
+        assert_refused("try_lock_for", lock.try_lock_for(moment).await);
+        assert_refused("run", lock.run(async |_| ()).await);
+        assert_refused("holder", lock.holder().await);
+        assert_refused("force_release", lock.force_release().await);
+        assert_refused("adopt", locker.adopt(lease).await);
+        assert_refused("close", locker.close(moment).await);
     });
     let locker = blocking::Locker::from(locker.clone());
     let lock = blocking::Lock::from(lock.clone());
-    is_refused("lock", lock.lock());
-    is_refused("try_lock", lock.try_lock());
-    is_refused("try_lock_for", lock.try_lock_for(moment));
-    is_refused("run_checked", lock.run_checked(|_| ()));
-    is_refused("holder", lock.holder());
-    is_refused("force_release", lock.force_release());
-    is_refused("adopt", locker.adopt(lease));
-    is_refused("close", locker.close(moment));
+    assert_refused("lock", lock.lock());
+    assert_refused("try_lock", lock.try_lock());
+    assert_refused("try_lock_for", lock.try_lock_for(moment));
+    assert_refused("run_checked", lock.run_checked(|_| ()));
+    assert_refused("holder", lock.holder());
+    assert_refused("force_release", lock.force_release());
+    assert_refused("adopt", locker.adopt(lease));
+    assert_refused("close", locker.close(moment));
 }
 
-fn is_refused<T: Debug>(call: &str, outcome: Result<T, Error>) {
+fn assert_refused<T: Debug>(call: &str, outcome: Result<T, Error>) {
     match outcome {
         Err(Error::Invalid { problem, .. }) if problem.contains("forked") => {}
         other => panic!("{call}: {other:?}"),
     }
 }
 
-fn lock_anew_in_a_fork(runtime: &Runtime) {
+fn use_a_new_locker_in_a_fork(runtime: &Runtime) {
     let server = Server::start();
     let locker = runtime.block_on(Locker::connect(server.url())).unwrap();
     let lock = locker.mutex(unique_key()).ttl(TTL);

@@ -23,7 +23,7 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 const URL: &str = "REDLEASE_TEST_URL";
 
 /// Acquires a mutex, and returns when the connections of the locker are idle.
-async fn hold_idly(locker: &Locker) -> LockGuard {
+async fn hold_until_idle(locker: &Locker) -> LockGuard {
     let guard = locker.mutex(unique_key()).ttl(DAY).lock().await.unwrap();
     sleep(IDLE).await;
     guard
@@ -36,7 +36,7 @@ async fn p13_the_first_call_after_a_silent_drop_succeeds() {
     let first_call = async |call: &str, query: &str| {
         let proxy = Proxy::before(server.port);
         let locker = Locker::connect(proxy.url() + query).await?;
-        let guard = hold_idly(&locker).await;
+        let guard = hold_until_idle(&locker).await;
         proxy.forget_connections();
         let try_for_a_second = async |lock: redlease::Lock| {
             let guard = lock.try_lock_for(SECOND).await?;
@@ -91,7 +91,7 @@ async fn child() {
         return;
     };
     let locker = Locker::connect(url).await.unwrap();
-    let guard = hold_idly(&locker).await;
+    let guard = hold_until_idle(&locker).await;
     println!("\nheld {}", guard.key());
     stdin().read_line(&mut String::new()).unwrap();
 }
@@ -132,7 +132,7 @@ async fn p10_an_acquire_that_arrives_after_its_connection_was_replaced_is_undone
 
 /// A connection that was replaced would be closed, and the server would count it no longer.
 #[tokio::test]
-async fn p13_an_idle_connection_is_kept_if_the_server_is_late_for_all() {
+async fn p13_an_idle_connection_is_kept_if_the_server_is_slow_on_all_connections() {
     let server = Server::start();
     let proxy = Proxy::before(server.port);
     let builder = Locker::builder().command_timeout(DEADLINE);
@@ -166,7 +166,7 @@ async fn p13_an_idle_connection_is_kept_if_the_server_is_late_for_all() {
 }
 
 #[tokio::test]
-async fn a_reply_that_is_as_slow_as_the_last_one_opens_no_connection() {
+async fn a_consistently_slow_link_opens_no_extra_connection() {
     let server = Server::start();
     let proxy = Proxy::before(server.port);
     let builder = Locker::builder().command_timeout(DEADLINE);
@@ -188,7 +188,7 @@ async fn p13_a_commit_after_an_idle_time_outlasts_a_pause_of_writes() {
     let builder = Locker::builder().command_timeout(DEADLINE);
     let locker = builder.connect(server.url() + "?protocol=resp2").await;
     let locker = locker.unwrap();
-    let guard = hold_idly(&locker).await;
+    let guard = hold_until_idle(&locker).await;
     server.command::<()>(&["CLIENT", "PAUSE", "2500", "WRITE"]);
     let pipeline = redis::pipe().incr("count", 1).clone();
     let later_call = async {

@@ -34,7 +34,7 @@ fn sent_bytes(server: &Server) -> u64 {
 }
 
 #[tokio::test]
-async fn the_data_of_the_application_is_neither_shown_nor_read_whole() {
+async fn application_data_is_neither_listed_nor_read_in_full() {
     let server = Server::start();
     let locker = connect(&server).await;
     // With a short TTL, a check that is answered late triggers a renewal, which is one more `GET`.
@@ -89,7 +89,7 @@ async fn locks_that_are_old_or_oddly_named_are_listed() {
 }
 
 #[tokio::test]
-async fn the_prefix_of_a_locker_is_plain_text_and_no_part_of_the_names() {
+async fn the_locker_prefix_is_matched_literally_and_stripped_from_names() {
     let server = Server::start();
     let plain = connect(&server).await;
     let builder = Locker::builder().prefix("a*:");
@@ -103,7 +103,7 @@ async fn the_prefix_of_a_locker_is_plain_text_and_no_part_of_the_names() {
 }
 
 #[tokio::test]
-async fn many_keys_are_scanned_in_steps_and_those_of_another_prefix_are_not_touched() {
+async fn scanning_is_incremental_and_skips_keys_with_another_prefix() {
     let server = Server::start();
     fill(&server, 30_000);
     let locker = connect(&server).await;
@@ -148,7 +148,7 @@ async fn a_scan_may_take_longer_than_the_command_timeout_but_a_broken_one_is_an_
 }
 
 #[tokio::test]
-async fn a_user_sees_the_locks_of_its_keys_and_is_told_which_right_it_lacks() {
+async fn list_respects_key_permissions_and_names_a_missing_command() {
     let server = Server::start();
     let admin = connect(&server).await;
     let _guards = [hold(&admin, rules::KEY).await, hold(&admin, "other").await];
@@ -171,7 +171,7 @@ async fn a_user_sees_the_locks_of_its_keys_and_is_told_which_right_it_lacks() {
 }
 
 #[tokio::test]
-async fn the_rule_of_the_guide_lists_a_shared_lock_for_which_somebody_waits() {
+async fn the_documented_acl_rule_can_list_a_shared_lock_with_waiters() {
     let server = Server::start();
     let admin = connect(&server).await;
     let _guard = admin.reader(rules::KEY).lock().await.unwrap();
@@ -183,7 +183,7 @@ async fn the_rule_of_the_guide_lists_a_shared_lock_for_which_somebody_waits() {
 }
 
 #[tokio::test]
-async fn a_lock_that_the_user_can_see_but_not_ask_about_is_not_left_out() {
+async fn list_fails_rather_than_omit_a_lock_that_the_user_cannot_inspect() {
     let server = Server::start();
     let admin = connect(&server).await;
     let _guard = hold(&admin, "job").await;
@@ -196,7 +196,7 @@ async fn a_lock_that_the_user_can_see_but_not_ask_about_is_not_left_out() {
 }
 
 #[tokio::test]
-async fn a_proxy_before_several_servers_is_refused_even_by_a_lazy_locker() {
+async fn a_sharding_proxy_is_refused_even_by_a_lazy_locker() {
     let servers = [Server::start(), Server::start()];
     let proxy = ShardingProxy::before(&[servers[0].port, servers[1].port]);
     let locker = Locker::builder().connect_lazily(proxy.url()).unwrap();
@@ -258,7 +258,7 @@ fn cluster_of_masters() -> Cluster {
 }
 
 #[tokio::test]
-async fn an_open_slot_is_named_and_a_key_that_it_leaves_behind_does_no_harm() {
+async fn an_open_slot_is_named_in_the_error_and_its_leftover_key_is_ignored() {
     let cluster = cluster_of_masters();
     let locker = Locker::cluster(cluster.urls()).await.unwrap();
     let (held, stray) = (cluster.key_at(2), cluster.key_at(1));
@@ -278,7 +278,7 @@ async fn an_open_slot_is_named_and_a_key_that_it_leaves_behind_does_no_harm() {
 }
 
 #[tokio::test]
-async fn a_cluster_is_scanned_again_if_a_master_is_replaced_meanwhile() {
+async fn a_cluster_is_rescanned_after_a_failover_during_the_scan() {
     let cluster = Cluster::start();
     let builder = Locker::builder().command_timeout(DEADLINE);
     let locker = builder.cluster(cluster.urls()).await.unwrap();
@@ -362,7 +362,7 @@ async fn a_quorum_lists_what_a_majority_has() {
 }
 
 #[tokio::test]
-async fn a_quorum_without_one_server_lists_past_a_lock_that_keeps_changing_hands() {
+async fn a_degraded_quorum_skips_a_lock_whose_holder_keeps_changing() {
     let mut servers = Servers::start(3);
     let locker = Locker::quorum(servers.urls()).await.unwrap();
     servers.0[2].kill();
@@ -383,7 +383,7 @@ async fn a_quorum_without_one_server_lists_past_a_lock_that_keeps_changing_hands
 }
 
 #[tokio::test]
-async fn a_holder_has_no_time_where_the_counter_could_mislead() {
+async fn a_holder_has_no_timestamp_if_the_counter_is_unreliable() {
     let server = Server::start();
     let locker = connect(&server).await;
     let since = async |name: &str| locker.mutex(name).holder().await.unwrap().unwrap().since;
@@ -417,7 +417,7 @@ async fn a_holder_has_no_time_where_the_counter_could_mislead() {
 }
 
 #[tokio::test]
-async fn reserved_tokens_do_not_move_the_time_of_a_holder_and_adoption_does() {
+async fn adoption_updates_the_holder_timestamp_but_reserving_tokens_does_not() {
     let server = Server::start();
     let slack = Duration::from_millis(100);
     for locker in [connect(&server).await, Locker::in_memory()] {
@@ -443,7 +443,7 @@ async fn reserved_tokens_do_not_move_the_time_of_a_holder_and_adoption_does() {
 }
 
 #[tokio::test]
-async fn the_shares_of_one_owner_go_to_a_waiter_and_those_of_others_stay() {
+async fn force_release_owner_frees_only_that_owners_shares() {
     let (server, store) = (Server::start(), InMemory::new());
     let builder = |owner: &str| Locker::builder().owner(owner).ttl(TTL);
     let owners = ["a", "a:b", "c"];
@@ -476,7 +476,7 @@ async fn the_shares_of_one_owner_go_to_a_waiter_and_those_of_others_stay() {
 }
 
 #[tokio::test]
-async fn an_owner_whose_lock_was_broken_in_a_quorum_is_marked_so_that_it_repairs_nothing() {
+async fn force_release_owner_on_a_quorum_marks_the_holder_as_revoked() {
     let servers = Servers::start(3);
     let locker = Locker::builder().owner("a").quorum(servers.urls());
     let locker = locker.await.unwrap();

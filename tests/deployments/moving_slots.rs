@@ -150,7 +150,7 @@ impl Case {
 
 /// Runs all cases while the keys for which `has_moved` is true are at the new master, and the others at
 /// the former one. Then completes the move.
-async fn assert_all_works(has_moved: fn(&str) -> bool) {
+async fn assert_all_operations_work(has_moved: fn(&str) -> bool) {
     let cluster = Cluster::with(&ClusterOptions {
         masters: 2,
         replicas: 0,
@@ -211,26 +211,26 @@ fn begin_move(cluster: &Cluster, moving: &Move<'_>, has_moved: fn(&str) -> bool)
 }
 
 #[tokio::test]
-async fn p13_all_works_before_a_key_has_moved() {
-    assert_all_works(|_| false).await;
+async fn p13_all_operations_work_before_any_key_has_moved() {
+    assert_all_operations_work(|_| false).await;
 }
 
 #[tokio::test]
-async fn p13_all_works_when_only_the_lock_keys_have_moved() {
-    assert_all_works(|key| !key.ends_with('}')).await;
+async fn p13_all_operations_work_when_only_the_lock_keys_have_moved() {
+    assert_all_operations_work(|key| !key.ends_with('}')).await;
 }
 
 #[tokio::test]
-async fn p13_all_works_when_only_the_companion_keys_have_moved() {
-    assert_all_works(|key| key.ends_with('}')).await;
+async fn p13_all_operations_work_when_only_the_companion_keys_have_moved() {
+    assert_all_operations_work(|key| key.ends_with('}')).await;
 }
 
 #[tokio::test]
-async fn p13_all_works_when_only_the_weights_have_moved() {
-    assert_all_works(|key| key.ends_with("{lock-weights}")).await;
+async fn p13_all_operations_work_when_only_the_weights_have_moved() {
+    assert_all_operations_work(|key| key.ends_with("{lock-weights}")).await;
 }
 
 #[tokio::test]
-async fn p13_all_works_when_all_keys_have_moved_but_not_the_slot() {
-    assert_all_works(|_| true).await;
+async fn p13_all_operations_work_when_all_keys_have_moved_but_not_the_slot() {
+    assert_all_operations_work(|_| true).await;
 }

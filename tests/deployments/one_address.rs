@@ -50,12 +50,12 @@ async fn assert_leases_move(builder: Builder, min_replicas: &str) {
 }
 
 #[tokio::test]
-async fn p13_leases_move_on_from_a_master_that_no_replica_confirms() {
+async fn p13_leases_move_to_the_new_master_when_no_replica_confirms_the_old_one() {
     assert_leases_move(Locker::builder().wait_for_replicas(1), "0").await;
 }
 
 #[tokio::test]
-async fn p13_leases_move_on_from_a_master_that_refuses_writes_for_lack_of_replicas() {
+async fn p13_leases_move_to_the_new_master_when_the_old_one_returns_noreplicas() {
     if Server::that_needs_replicas().is_some() {
         assert_leases_move(Locker::builder(), "1").await;
     }
@@ -146,7 +146,7 @@ async fn p13_list_leaves_a_demoted_master() {
 }
 
 #[tokio::test]
-async fn p13_a_replica_names_holders_only_while_it_follows_its_master() {
+async fn p13_a_replica_reports_holders_only_while_its_master_link_is_up() {
     let mut set = Replicated::start(1);
     let builder = Locker::builder().ttl(DAY).owner("leader");
     let leader = builder.connect(set.servers[0].url()).await.unwrap();
@@ -194,7 +194,7 @@ async fn connecting_does_not_stall_behind_a_sidecar_that_hangs_up_while_it_start
 }
 
 /// The commands with which the guide's recipe closes the connections to the former master.
-fn kills_of_the_guide() -> Vec<Vec<&'static str>> {
+fn documented_kill_commands() -> Vec<Vec<&'static str>> {
     let code = include_str!("../../docs/deployments.md").split('`');
     let kills = code.filter(|code| code.starts_with("CLIENT KILL"));
     kills.map(|kill| kill.split(' ').collect()).collect()
@@ -202,7 +202,7 @@ fn kills_of_the_guide() -> Vec<Vec<&'static str>> {
 
 /// A connection with RESP3 is a subscriber, and one with RESP2 is not.
 #[tokio::test]
-async fn p1_the_recipe_of_the_guide_leaves_no_locker_at_the_former_master() {
+async fn p1_the_documented_client_kill_commands_move_lockers_off_the_old_master() {
     for options in ["", "?protocol=resp2"] {
         let (old, new) = (Server::start(), Server::start());
         let address = Proxy::before(old.port);
@@ -210,7 +210,7 @@ async fn p1_the_recipe_of_the_guide_leaves_no_locker_at_the_former_master() {
         let earlier = builder.clone().connect(address.url() + options).await;
         let earlier = earlier.unwrap();
         address.lead_to(new.port);
-        for kill in kills_of_the_guide() {
+        for kill in documented_kill_commands() {
             old.command::<i64>(&kill);
         }
 

@@ -49,7 +49,7 @@ async fn refusal(url: &str) -> String {
 }
 
 #[tokio::test]
-async fn our_form_and_those_of_fred_and_lettuce_lead_to_the_master() {
+async fn sentinel_urls_in_our_format_and_in_freds_and_lettuces_reach_the_master() {
     let set = one_sentinel();
     let host = hosts(&set.urls());
     for (url, database) in [
@@ -75,7 +75,7 @@ async fn the_name_of_a_master_is_percent_encoded() {
 }
 
 #[tokio::test]
-async fn the_credentials_are_the_masters_and_the_sentinels_have_options_for_theirs() {
+async fn url_credentials_apply_to_the_master_and_options_set_the_sentinel_credentials() {
     let set = one_sentinel();
     let (master, sentinel) = (&set.servers[0], &set.sentinels[0]);
     let everything = ["~*", "&*", "+@all"];
@@ -124,7 +124,7 @@ fn the_servers_of_a_quorum_share_the_password_and_the_database_in_the_blocking_a
 }
 
 #[test]
-fn what_a_deployment_cannot_have_is_invalid_in_words() {
+fn invalid_deployment_urls_are_rejected_with_an_explanation() {
     let server = Server::start();
     let host = hosts(&[server.url()]);
     let all_forms =
@@ -160,7 +160,7 @@ fn what_a_deployment_cannot_have_is_invalid_in_words() {
 }
 
 #[tokio::test]
-async fn a_scheme_that_does_not_fit_the_server_is_refused_with_the_right_one() {
+async fn a_wrong_scheme_is_refused_and_the_error_suggests_the_right_one() {
     let set = one_sentinel();
     let sentinel = set.sentinels[0].url();
     for rest in ["", "1", "1?protocol=resp2"] {

@@ -48,7 +48,7 @@ async fn all_take_turns(urls: &[String]) {
 }
 
 #[tokio::test]
-async fn p1_locks_exclude_on_a_server_whose_messages_are_no_pushes() {
+async fn p1_locks_are_exclusive_if_pubsub_messages_are_not_sent_as_pushes() {
     let server = Server::start();
     for messages in [Messages::Plain, Messages::Swallowed] {
         let proxy = Proxy::before(server.port);
@@ -69,7 +69,7 @@ async fn p1_a_user_who_may_not_publish_gets_no_message_among_its_replies() {
 }
 
 #[tokio::test]
-async fn a_connection_is_not_used_again_after_a_reply_that_fits_no_request() {
+async fn a_connection_is_discarded_after_an_unexpected_reply() {
     let server = Server::start();
     let proxy = Proxy::before(server.port);
     let locker = Locker::connect(proxy.url()).await.unwrap();

@@ -106,7 +106,7 @@ async fn an_authority_that_is_commented_out_is_not_trusted() {
 }
 
 #[test]
-fn a_file_that_cannot_be_used_is_refused_with_its_cause_and_the_cure() {
+fn an_unusable_file_is_rejected_with_the_cause_and_a_fix() {
     let authority = Authority::new();
     let (root, client) = (authority.root(), authority.client());
     let (certificate, key) = (client.certificate_pem(), client.key_pem());
@@ -179,7 +179,7 @@ fn a_file_that_cannot_be_used_is_refused_with_its_cause_and_the_cure() {
 }
 
 #[tokio::test]
-async fn a_server_with_a_certificate_of_version_1_is_told_what_to_do() {
+async fn a_version_1_server_certificate_is_refused_with_a_fix() {
     let authority = Authority::new();
     let identity = Identity {
         certificate: fixture("version_1.crt"),

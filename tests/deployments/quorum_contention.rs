@@ -97,7 +97,7 @@ async fn p11_a_silent_server_does_not_stall_handovers_without_pushes() {
 /// The free server is there for each waiter to take: it is the one at which they queue. Their turns
 /// together take longer than each of them then stays away from that queue.
 #[tokio::test]
-async fn p2_a_server_that_forgot_the_holder_gets_the_key_back_although_others_wait() {
+async fn p2_a_server_that_lost_the_key_is_repaired_despite_waiters() {
     const WAITERS: usize = 12;
     let servers = Servers::start(3);
     let locker = Locker::quorum(servers.urls()).await.unwrap();
@@ -157,7 +157,7 @@ async fn p2_a_server_that_forgot_the_holder_gets_the_key_back_although_others_wa
 
 /// The reservation of a block of fencing numbers, and the local hand-over that uses it up.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn p1_p8_many_tasks_on_one_key_have_it_one_at_a_time_with_growing_tokens() {
+async fn p1_p8_many_tasks_on_one_key_are_exclusive_and_get_increasing_tokens() {
     const TASKS: usize = 64;
     const ROUNDS: usize = 50;
     let servers = Servers::start(3);

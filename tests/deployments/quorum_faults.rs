@@ -33,7 +33,7 @@ async fn connect_within(
 }
 
 /// P2 and P13: for each set of dead servers, everything works exactly if a majority lives.
-async fn every_pattern_of_dead_servers(count: usize) {
+async fn check_each_combination_of_dead_servers(count: usize) {
     let mut servers = Servers::start(count);
     for pattern in 0..1_u32 << count {
         let dead = |index: usize| pattern & (1 << index) != 0;
@@ -92,18 +92,18 @@ async fn every_pattern_of_dead_servers(count: usize) {
 }
 
 #[tokio::test]
-async fn p2_of_three_servers_any_two_will_do() {
-    every_pattern_of_dead_servers(3).await;
+async fn p2_any_two_of_three_servers_are_sufficient() {
+    check_each_combination_of_dead_servers(3).await;
 }
 
 #[tokio::test]
-async fn p2_of_five_servers_any_three_will_do() {
-    every_pattern_of_dead_servers(5).await;
+async fn p2_any_three_of_five_servers_are_sufficient() {
+    check_each_combination_of_dead_servers(5).await;
 }
 
 /// Acquire, renew and release must not wait for a server that does not answer: with a time-out of
 /// a minute, one wait would be the end of the test.
-async fn a_silent_server_is_not_waited_for(locker: &Locker, silence: impl FnOnce()) {
+async fn assert_silent_server_is_not_awaited(locker: &Locker, silence: impl FnOnce()) {
     cycle(&locker.mutex(unique_key())).await;
     silence();
     let done = tokio::time::timeout(DEADLINE, async {
@@ -130,7 +130,7 @@ async fn p2_a_frozen_server_is_not_waited_for() {
     let servers = Servers::start(3);
     let builder = Locker::builder().command_timeout(Duration::from_secs(60));
     let locker = builder.quorum(servers.urls()).await.unwrap();
-    a_silent_server_is_not_waited_for(&locker, || servers.0[0].freeze()).await;
+    assert_silent_server_is_not_awaited(&locker, || servers.0[0].freeze()).await;
     servers.0[0].thaw();
 }
 
@@ -141,12 +141,12 @@ async fn p2_a_server_that_is_cut_off_is_not_waited_for() {
     let urls = [hole.url(), servers.0[1].url(), servers.0[2].url()];
     let builder = Locker::builder().command_timeout(Duration::from_secs(60));
     let locker = builder.quorum(urls).await.unwrap();
-    a_silent_server_is_not_waited_for(&locker, || hole.hold()).await;
+    assert_silent_server_is_not_awaited(&locker, || hole.hold()).await;
     hole.pass();
 }
 
 #[tokio::test]
-async fn connecting_takes_a_majority() {
+async fn connecting_requires_a_majority() {
     let mut servers = Servers::start(3);
     servers.0[0].freeze();
     let builder = Locker::builder().command_timeout(Duration::from_secs(300));
@@ -224,7 +224,7 @@ async fn p2_servers_that_come_back_empty_one_after_the_other_are_repaired() {
 }
 
 #[tokio::test]
-async fn p7_a_repair_never_takes_the_key_from_somebody_else() {
+async fn p7_a_repair_never_overwrites_another_holder() {
     let servers = Servers::start(3);
     let locker = connect(servers.urls()).await;
     let lock = locker.mutex(unique_key());
@@ -319,7 +319,7 @@ fn p10_closing_waits_for_the_last_server_to_answer_a_release() {
 }
 
 #[tokio::test]
-async fn p10_a_release_reaches_a_server_that_was_frozen_meanwhile() {
+async fn p10_a_release_reaches_a_frozen_server_after_it_resumes() {
     let servers = Servers::start(3);
     let locker = connect(servers.urls()).await;
     let lock = locker.mutex(unique_key()).ttl(Duration::from_secs(300));
@@ -372,7 +372,7 @@ async fn p10_a_cancelled_acquire_whose_connection_is_dead_leaves_no_key() {
 
 /// A loser of the race, who releases what it took, leaves the winner with a bare majority.
 #[tokio::test]
-async fn a_grant_by_a_bare_majority_is_completed_at_once() {
+async fn a_grant_by_a_bare_majority_is_repaired_without_waiting_for_a_renewal() {
     let mut servers = Servers::start(3);
     // For the commands to a server that is dead then.
     let locker = connect_within(PATIENCE, servers.urls()).await;
@@ -407,7 +407,7 @@ async fn a_grant_by_a_bare_majority_is_completed_at_once() {
 }
 
 #[tokio::test]
-async fn a_dead_server_is_not_stormed_with_connections() {
+async fn reconnects_to_a_dead_server_are_rate_limited() {
     let servers = Servers::start(2);
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();

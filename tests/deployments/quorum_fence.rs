@@ -37,7 +37,7 @@ fn count_reserved(servers: &Servers, lock: &Lock, token: u64) -> usize {
 }
 
 #[tokio::test]
-async fn p8_tokens_grow_and_a_majority_has_reserved_each() {
+async fn p8_tokens_increase_and_each_is_reserved_on_a_majority() {
     let servers = Servers::start(3);
     let locker = Locker::quorum(servers.urls()).await.unwrap();
     let lock = locker.mutex(unique_key());
@@ -51,7 +51,7 @@ async fn p8_tokens_grow_and_a_majority_has_reserved_each() {
 }
 
 #[tokio::test]
-async fn p8_a_server_that_lost_its_counter_does_not_hold_the_tokens_back() {
+async fn p8_tokens_increase_although_a_server_lost_its_counter() {
     let servers = Servers::start(3);
     let locker = Locker::quorum(servers.urls()).await.unwrap();
     let lock = locker.mutex(unique_key());
@@ -66,7 +66,7 @@ async fn p8_a_server_that_lost_its_counter_does_not_hold_the_tokens_back() {
 }
 
 #[tokio::test]
-async fn p8_a_number_that_one_server_granted_is_written_back_to_a_majority() {
+async fn p8_a_token_granted_by_one_server_is_written_back_to_a_majority() {
     let servers = Servers::start(3);
     let locker = Locker::quorum(servers.urls()).await.unwrap();
     let lock = locker.mutex(unique_key());
@@ -88,7 +88,7 @@ async fn p8_a_number_that_one_server_granted_is_written_back_to_a_majority() {
 /// Numbers that are reserved and not used are spent: were they many, the counters would run ahead of
 /// the clock, and a majority that forgets them would go back in time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn p8_contention_does_not_drive_the_numbers_ahead_of_the_clock() {
+async fn p8_contention_does_not_push_tokens_ahead_of_the_clock() {
     let servers = Servers::start(3);
     let key = unique_key();
     let locker = Locker::quorum(servers.urls()).await.unwrap();
@@ -112,7 +112,7 @@ async fn p8_contention_does_not_drive_the_numbers_ahead_of_the_clock() {
 }
 
 #[test]
-fn p8_a_server_accepts_only_numbers_that_nobody_else_can_have() {
+fn p8_the_raise_script_rejects_tokens_that_another_holder_could_have() {
     let server = Server::start();
     let cases = [
         // lock, counter, owner of the counter, accepted

@@ -26,7 +26,7 @@ fn urls(servers: &Servers) -> Vec<String> {
 }
 
 /// Whose queue serves: the first by name.
-fn first(servers: &Servers) -> usize {
+fn queue_server(servers: &Servers) -> usize {
     let names = servers
         .0
         .iter()
@@ -62,13 +62,13 @@ fn wait(
 }
 
 /// Ten waiters, in the order of their numbers, behind a guard.
-async fn ten(
+async fn queue_ten_waiters(
     servers: &Servers,
     lock: &Lock,
 ) -> (Vec<JoinHandle<()>>, mpsc::UnboundedReceiver<usize>) {
     let (sender, done) = mpsc::unbounded_channel();
     let mut waiters = Vec::new();
-    let at = first(servers);
+    let at = queue_server(servers);
     for number in 0..10 {
         let locker = locker(&urls(servers)).await;
         waiters.push(wait(locker, lock, number, &sender));
@@ -80,7 +80,7 @@ async fn ten(
     (waiters, done)
 }
 
-async fn all(mut done: mpsc::UnboundedReceiver<usize>) -> Vec<usize> {
+async fn acquisition_order(mut done: mpsc::UnboundedReceiver<usize>) -> Vec<usize> {
     let mut order = Vec::new();
     let all = async {
         while let Some(number) = done.recv().await {
@@ -109,7 +109,7 @@ fn requests(servers: &Servers) -> u64 {
     servers.0.iter().map(scripts).sum()
 }
 
-async fn nothing_is_left(servers: &Servers, lock: &Lock) {
+async fn until_cleaned_up(servers: &Servers, lock: &Lock) {
     eventually("all are free", || servers.with_key(lock.key()) == 0).await;
     for (index, server) in servers.0.iter().enumerate() {
         eventually("nobody waits", || waiting(servers, index, lock) == 0).await;
@@ -121,21 +121,21 @@ async fn nothing_is_left(servers: &Servers, lock: &Lock) {
 }
 
 #[tokio::test]
-async fn waiters_of_ten_processes_get_the_lock_in_the_order_in_which_they_came() {
+async fn waiters_of_ten_processes_acquire_in_fifo_order() {
     let servers = Servers::start(5);
     let (_locker, lock, guard) = hold(&servers).await;
-    let (_waiters, done) = ten(&servers, &lock).await;
+    let (_waiters, done) = queue_ten_waiters(&servers, &lock).await;
     let before = requests(&servers);
     guard.unlock().await.unwrap();
-    assert_eq!(all(done).await, Vec::from_iter(0..10));
-    nothing_is_left(&servers, &lock).await;
+    assert_eq!(acquisition_order(done).await, Vec::from_iter(0..10));
+    until_cleaned_up(&servers, &lock).await;
     let spent = requests(&servers) - before;
     // Votes and releases of ten, and the release of the first; on a slow machine, also heartbeats.
     assert!(spent <= 20 * 11, "{spent}");
 }
 
 #[tokio::test]
-async fn who_names_the_servers_in_another_order_waits_at_the_same_one() {
+async fn the_queue_server_does_not_depend_on_the_order_of_the_urls() {
     let servers = Servers::start(3);
     let (_locker, lock, guard) = hold(&servers).await;
     let (sender, done) = mpsc::unbounded_channel();
@@ -144,64 +144,64 @@ async fn who_names_the_servers_in_another_order_waits_at_the_same_one() {
         urls.rotate_left(number);
         wait(locker(&urls).await, &lock, number, &sender);
         eventually("it waits at the first server", || {
-            waiting(&servers, first(&servers), &lock) == number + 1
+            waiting(&servers, queue_server(&servers), &lock) == number + 1
         })
         .await;
     }
     drop(sender);
     guard.unlock().await.unwrap();
-    assert_eq!(all(done).await, [0, 1, 2]);
-    nothing_is_left(&servers, &lock).await;
+    assert_eq!(acquisition_order(done).await, [0, 1, 2]);
+    until_cleaned_up(&servers, &lock).await;
 }
 
 #[tokio::test]
-async fn p11_a_queue_server_that_freezes_while_ten_wait_costs_time_only() {
+async fn p11_all_waiters_acquire_after_the_queue_server_freezes() {
     let servers = Servers::start(3);
     let (_locker, lock, guard) = hold(&servers).await;
-    let (_waiters, done) = ten(&servers, &lock).await;
-    let at = first(&servers);
+    let (_waiters, done) = queue_ten_waiters(&servers, &lock).await;
+    let at = queue_server(&servers);
     servers.0[at].freeze();
     guard.unlock().await.unwrap();
-    let mut order = all(done).await;
+    let mut order = acquisition_order(done).await;
     order.sort_unstable();
     assert_eq!(order, Vec::from_iter(0..10));
     servers.0[at].thaw();
-    nothing_is_left(&servers, &lock).await;
+    until_cleaned_up(&servers, &lock).await;
 }
 
 #[tokio::test]
-async fn p11_a_queue_server_that_is_killed_while_ten_wait_costs_time_only() {
+async fn p11_all_waiters_acquire_after_the_queue_server_is_killed() {
     let mut servers = Servers::start(3);
     let (_locker, lock, guard) = hold(&servers).await;
-    let (_waiters, done) = ten(&servers, &lock).await;
-    let at = first(&servers);
+    let (_waiters, done) = queue_ten_waiters(&servers, &lock).await;
+    let at = queue_server(&servers);
     servers.0[at].kill();
     guard.unlock().await.unwrap();
-    let mut order = all(done).await;
+    let mut order = acquisition_order(done).await;
     order.sort_unstable();
     assert_eq!(order, Vec::from_iter(0..10));
 }
 
 #[tokio::test]
-async fn p11_a_queue_server_that_comes_back_empty_while_ten_wait_costs_time_only() {
+async fn p11_all_waiters_acquire_after_the_queue_server_restarts_empty() {
     let mut servers = Servers::start(3);
     let (_locker, lock, guard) = hold(&servers).await;
-    let (_waiters, done) = ten(&servers, &lock).await;
-    let at = first(&servers);
+    let (_waiters, done) = queue_ten_waiters(&servers, &lock).await;
+    let at = queue_server(&servers);
     servers.0[at].restart();
     guard.unlock().await.unwrap();
-    let mut order = all(done).await;
+    let mut order = acquisition_order(done).await;
     order.sort_unstable();
     assert_eq!(order, Vec::from_iter(0..10));
-    nothing_is_left(&servers, &lock).await;
+    until_cleaned_up(&servers, &lock).await;
 }
 
 /// The queue's server goes on answering them.
 #[tokio::test]
-async fn p13_waiters_without_a_majority_are_told_so() {
+async fn p13_waiters_fail_with_unavailable_without_a_majority() {
     let mut servers = Servers::start(3);
     let (_locker, lock, _guard) = hold(&servers).await;
-    let at = first(&servers);
+    let at = queue_server(&servers);
     let mut waiters = Vec::new();
     for number in 0..2 {
         let locker = locker(&urls(&servers)).await;
@@ -227,25 +227,25 @@ async fn p13_waiters_without_a_majority_are_told_so() {
 
 /// As that server has when it was down for a while and comes back with its data.
 #[tokio::test]
-async fn p11_an_old_key_at_the_queue_server_does_not_keep_ten_waiting() {
+async fn p11_a_stale_key_on_the_queue_server_does_not_block_waiters() {
     let servers = Servers::start(3);
     let (_locker, lock, guard) = hold(&servers).await;
-    let (_waiters, done) = ten(&servers, &lock).await;
+    let (_waiters, done) = queue_ten_waiters(&servers, &lock).await;
     let life = TTL.as_millis().to_string();
     let old = ["SET", lock.key(), "old", "PX", &life];
-    let () = servers.0[first(&servers)].command(&old);
+    let () = servers.0[queue_server(&servers)].command(&old);
     guard.unlock().await.unwrap();
-    let mut order = all(done).await;
+    let mut order = acquisition_order(done).await;
     order.sort_unstable();
     assert_eq!(order, Vec::from_iter(0..10));
 }
 
 /// It is called, asks nobody for a vote, and its key at the queue's server expires with it.
 #[tokio::test]
-async fn p11_a_waiter_that_dies_is_passed_over() {
+async fn p11_a_dead_waiter_is_skipped() {
     let servers = Servers::start(3);
     let (_locker, lock, guard) = hold(&servers).await;
-    let at = first(&servers);
+    let at = queue_server(&servers);
     // As one that was killed leaves it: a place, and no more heartbeats.
     let () = servers.0[at].command(&["ZADD", &queue(&lock), "1", "dead"]);
     let time: (u64, u64) = servers.0[at].command(&["TIME"]);
@@ -260,31 +260,31 @@ async fn p11_a_waiter_that_dies_is_passed_over() {
     }
     drop(sender);
     guard.unlock().await.unwrap();
-    let mut order = all(done).await;
+    let mut order = acquisition_order(done).await;
     order.sort_unstable();
     assert_eq!(order, [0, 1, 2]);
-    nothing_is_left(&servers, &lock).await;
+    until_cleaned_up(&servers, &lock).await;
 }
 
 #[tokio::test]
 async fn p10_a_waiter_that_gives_up_leaves_nothing_and_passes_its_turn_on() {
     let servers = Servers::start(3);
     let (_locker, lock, guard) = hold(&servers).await;
-    let (waiters, done) = ten(&servers, &lock).await;
+    let (waiters, done) = queue_ten_waiters(&servers, &lock).await;
     for waiter in waiters.iter().step_by(2) {
         waiter.abort();
     }
     guard.unlock().await.unwrap();
-    let order = all(done).await;
+    let order = acquisition_order(done).await;
     assert!(
         [1, 3, 5, 7, 9].iter().all(|number| order.contains(number)),
         "{order:?}"
     );
-    nothing_is_left(&servers, &lock).await;
+    until_cleaned_up(&servers, &lock).await;
 }
 
 #[tokio::test]
-async fn p9_a_holder_that_dies_is_followed_by_the_first_that_waits() {
+async fn p9_a_waiter_acquires_after_the_lease_of_a_dead_holder_expires() {
     let servers = Servers::start(3);
     let key = unique_key();
     for server in &servers.0 {
@@ -300,7 +300,7 @@ async fn p9_a_holder_that_dies_is_followed_by_the_first_that_waits() {
 
 /// The queue's server was given to the waiter while somebody else has the majority.
 #[tokio::test]
-async fn p1_whose_turn_it_is_does_not_hold_before_the_majority_is_free() {
+async fn p1_the_first_waiter_does_not_acquire_until_a_majority_is_free() {
     let servers = Servers::start(3);
     let holder = locker(&urls(&servers)).await;
     // Nothing renews, so that the waiter is the first to take what is free.
@@ -313,7 +313,7 @@ async fn p1_whose_turn_it_is_does_not_hold_before_the_majority_is_free() {
     let (sender, mut done) = mpsc::unbounded_channel();
     wait(locker(&urls(&servers)).await, &lock, 0, &sender);
     drop(sender);
-    let at = first(&servers);
+    let at = queue_server(&servers);
     eventually("it waits", || waiting(&servers, at, &lock) == 1).await;
     let () = servers.0[at].command(&["DEL", lock.key()]);
     eventually("it has the queue's server", || {
@@ -325,13 +325,13 @@ async fn p1_whose_turn_it_is_does_not_hold_before_the_majority_is_free() {
     guard.ensure_held().unwrap();
     assert!(done.try_recv().is_err(), "P1");
     guard.unlock().await.unwrap();
-    assert_eq!(all(done).await, [0]);
-    nothing_is_left(&servers, &lock).await;
+    assert_eq!(acquisition_order(done).await, [0]);
+    until_cleaned_up(&servers, &lock).await;
 }
 
 /// Two processes, each first in a queue of its own, and a server that tips no balance.
 #[tokio::test]
-async fn p11_contenders_that_disagree_on_the_first_server_get_the_lock_although_one_is_dead() {
+async fn p11_contenders_with_different_queue_servers_acquire_while_a_server_is_down() {
     let mut servers = Servers::start(3);
     let names = urls(&servers);
     let unix = |index: usize| format!("redis+unix://{}", servers.0[index].socket().display());
@@ -367,9 +367,9 @@ async fn p11_contenders_that_disagree_on_the_first_server_get_the_lock_although_
 /// The first of the process keeps the vote of the queue's server, which reserved one number. Then a
 /// second one waits behind it, for which the other votes reserve more.
 #[tokio::test]
-async fn p8_numbers_for_others_of_the_process_are_reserved_where_a_vote_was_kept() {
+async fn p8_tokens_for_local_waiters_are_also_reserved_on_a_server_whose_vote_was_kept() {
     let mut servers = Servers::start(3);
-    let at = first(&servers);
+    let at = queue_server(&servers);
     let (other, last) = ((at + 1) % 3, (at + 2) % 3);
     servers.0[last].kill();
     let key = unique_key();

@@ -29,7 +29,7 @@ async fn elected_after_refusals(campaign: &Campaign) {
 }
 
 #[tokio::test]
-async fn a_refused_campaign_tries_again_at_a_slow_pace_and_can_be_elected() {
+async fn a_refused_campaign_retries_slowly_and_can_be_elected() {
     let server = Server::start();
     server.command::<()>(&["RPUSH", "leader", "data"]);
     let campaign = connect(&server).await.mutex("leader").campaign();
@@ -55,7 +55,7 @@ async fn a_refused_campaign_tries_again_at_a_slow_pace_and_can_be_elected() {
 
 /// The task of such a program has ended at `elected().await?`, and a readiness check keeps the campaign.
 #[tokio::test]
-async fn a_campaign_whose_refusal_was_returned_stands_only_when_it_is_asked_again() {
+async fn a_campaign_pauses_after_returning_a_refusal_until_elected_is_called_again() {
     let server = Server::start();
     server.command::<()>(&["RPUSH", "leader", "data"]);
     let abandoned = connect(&server).await.mutex("leader").campaign();

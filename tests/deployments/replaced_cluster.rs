@@ -81,7 +81,7 @@ impl Connected {
 }
 
 #[tokio::test]
-async fn a_new_cluster_is_found_although_one_former_master_lives_on() {
+async fn a_new_cluster_is_found_although_one_old_master_is_still_up() {
     let new = masters(1);
     for old in [2, 3].into_iter().map(masters) {
         let connected = Connected::to(&old).await;
@@ -96,7 +96,7 @@ async fn a_new_cluster_is_found_although_one_former_master_lives_on() {
 }
 
 #[tokio::test]
-async fn a_new_cluster_is_found_although_an_empty_node_has_a_former_address() {
+async fn a_new_cluster_is_found_although_an_empty_node_has_an_old_address() {
     let (old, new, empty) = (masters(1), masters(1), empty_node());
     let connected = Connected::to(&old).await;
     connected.name.refuse();
@@ -110,7 +110,7 @@ async fn a_new_cluster_is_found_although_an_empty_node_has_a_former_address() {
 }
 
 #[tokio::test]
-async fn a_new_cluster_is_found_after_the_former_master_was_reset() {
+async fn a_new_cluster_is_found_after_the_old_master_was_reset() {
     let (old, new) = (masters(1), masters(1));
     // A connection with RESP3 may end when the slot of its channel goes. This one stays open.
     let connected = Connected::with_options(&old, "?protocol=resp2").await;
@@ -120,7 +120,7 @@ async fn a_new_cluster_is_found_after_the_former_master_was_reset() {
 }
 
 #[tokio::test]
-async fn p1_a_stranger_at_the_address_of_a_master_gets_no_request() {
+async fn p1_an_unrelated_server_at_a_masters_address_gets_no_request() {
     let (other_cluster, plain) = (masters(1), Server::start());
     let (old, new) = (masters(1), masters(1));
     for stranger in [&other_cluster.nodes[0], &plain] {
@@ -138,7 +138,7 @@ async fn p1_a_stranger_at_the_address_of_a_master_gets_no_request() {
 }
 
 #[tokio::test]
-async fn a_cluster_is_kept_while_most_masters_reply_wherever_its_name_leads() {
+async fn a_cluster_is_kept_while_most_masters_reply_even_if_the_seed_moves() {
     let (cluster, other, empty) = (masters(3), masters(1), empty_node());
     for seed in [Some(&other.nodes[0]), Some(&empty), None] {
         let connected = Connected::to(&cluster).await;
@@ -156,7 +156,7 @@ async fn a_cluster_is_kept_while_most_masters_reply_wherever_its_name_leads() {
 }
 
 #[tokio::test]
-async fn a_cluster_is_kept_through_an_outage_of_all_masters_if_its_name_leads_to_no_other() {
+async fn a_cluster_is_kept_through_a_full_outage_if_the_seed_has_no_other_cluster() {
     let (cluster, empty) = (masters(2), empty_node());
     for seed in [Some(&empty), None] {
         let connected = Connected::to(&cluster).await;
@@ -176,7 +176,7 @@ async fn a_cluster_is_kept_through_an_outage_of_all_masters_if_its_name_leads_to
 }
 
 #[tokio::test]
-async fn a_master_that_was_away_is_found_again_although_the_name_leads_to_a_stale_node() {
+async fn a_recovered_master_is_found_again_although_the_seed_is_stale() {
     let (cluster, empty) = (masters(2), empty_node());
     let connected = Connected::to(&cluster).await;
     let [present, former] = [&cluster.nodes[1], &empty].map(|node| format!(":{}\r", node.port));
@@ -192,7 +192,7 @@ async fn a_master_that_was_away_is_found_again_although_the_name_leads_to_a_stal
 }
 
 #[tokio::test]
-async fn a_cluster_whose_slots_have_all_gone_to_a_new_master_is_followed_without_its_name() {
+async fn moving_all_slots_to_a_new_master_is_followed_without_the_seed() {
     let mut cluster = masters(1);
     // With one slot, all slots move quickly.
     let others: Vec<u16> = (1..16_384).collect();

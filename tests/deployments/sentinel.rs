@@ -9,7 +9,7 @@ use tokio::time::timeout;
 /// Nothing is renewed within [`DEADLINE`], so who is told of a loss was told of the failover.
 const TTL: Duration = Duration::from_secs(180);
 /// Much longer than a switch takes, and less than the sentinels take to demote the old master.
-const AT_ONCE: Duration = Duration::from_secs(5);
+const PROMPTLY: Duration = Duration::from_secs(5);
 
 /// Puts up with a busy machine.
 fn builder() -> Builder {
@@ -34,7 +34,7 @@ async fn acquire(locker: &Locker) {
 }
 
 /// Whether it takes this server for the master.
-fn leads_to(locker: &Locker, server: &Server) -> bool {
+fn uses_master(locker: &Locker, server: &Server) -> bool {
     format!("{locker:?}").contains(&format!("{MASTER} at 127.0.0.1:{}\"", server.port))
 }
 
@@ -61,7 +61,7 @@ async fn locks_are_kept_on_the_master() {
         set.servers[0].get(guard.key()).as_deref(),
         Some(guard.value())
     );
-    assert!(leads_to(&locker, &set.servers[0]), "{locker:?}");
+    assert!(uses_master(&locker, &set.servers[0]), "{locker:?}");
     guard.unlock().await.unwrap();
 
     let urls = set.urls();
@@ -73,7 +73,7 @@ async fn locks_are_kept_on_the_master() {
 }
 
 #[tokio::test]
-async fn a_name_that_no_sentinel_knows_is_refused_in_words() {
+async fn an_unknown_master_name_is_refused_with_each_sentinels_reply() {
     let set = Sentinels::start();
     let told = refused(builder().sentinel(set.urls(), "mistress").await);
     assert!(told.contains("\"mistress\""), "{told}");
@@ -87,7 +87,7 @@ async fn a_name_that_no_sentinel_knows_is_refused_in_words() {
 }
 
 #[tokio::test]
-async fn sentinels_that_cannot_be_reached_are_named() {
+async fn the_error_lists_unreachable_sentinels() {
     let urls = ["redis://127.0.0.1:1/", "redis://127.0.0.1:2/"];
     let told = unavailable(Locker::sentinel(urls, MASTER).await);
     for what in [MASTER, "127.0.0.1:1: ", "127.0.0.1:2: ", "refused"] {
@@ -101,7 +101,7 @@ async fn sentinels_that_cannot_be_reached_are_named() {
 }
 
 #[tokio::test]
-async fn bad_input_is_invalid_in_words() {
+async fn invalid_arguments_are_rejected_with_an_explanation() {
     let one = ["redis://127.0.0.1:26379/"];
     let problem = |outcome: Result<Locker, Error>| match outcome.expect_err("an error") {
         Error::Invalid { problem, .. } => problem,
@@ -175,7 +175,7 @@ async fn the_credentials_of_the_sentinels_and_of_the_master_are_used() {
     acquire(&locker).await;
     let switch = set.failover(set.master()).await;
     eventually("it follows", || {
-        leads_to(&locker, &set.servers[switch.master])
+        uses_master(&locker, &set.servers[switch.master])
     })
     .await;
     acquire(&locker).await;
@@ -188,7 +188,7 @@ async fn the_credentials_of_the_sentinels_and_of_the_master_are_used() {
 }
 
 #[tokio::test]
-async fn a_replica_is_not_taken_for_the_master() {
+async fn a_replica_is_not_mistaken_for_the_master() {
     let set = Sentinels::start();
     // They go on naming it, as it is up; it knows better.
     let port = set.servers[1].port.to_string();
@@ -245,7 +245,8 @@ async fn fail_over(set: &mut Sentinels, fault: Option<fn(&mut Sentinels, usize)>
             let at = Instant::now();
             // Before, the old master may grant locks.
             let mut others = set.servers.iter().enumerate().filter(|(n, _)| *n != old);
-            if others.any(|(_, server)| leads_to(&locker, server) && server.exists(guard.key())) {
+            if others.any(|(_, server)| uses_master(&locker, server) && server.exists(guard.key()))
+            {
                 return at;
             }
         }
@@ -258,8 +259,8 @@ async fn fail_over(set: &mut Sentinels, fault: Option<fn(&mut Sentinels, usize)>
         ms(acquired_after)
     );
     assert_eq!(lost.lost_reason(), Some(LostReason::Removed));
-    assert!(told_after < AT_ONCE, "{told_after:?}");
-    assert!(acquired_after < AT_ONCE, "{acquired_after:?}");
+    assert!(told_after < PROMPTLY, "{told_after:?}");
+    assert!(acquired_after < PROMPTLY, "{acquired_after:?}");
     assert!(!kept.is_lost(), "{:?}", kept.lost_reason());
     let new = &set.servers[switch.master];
     let () = new.command(&["PEXPIRE", kept.key(), "12000"]);
@@ -274,25 +275,25 @@ async fn fail_over(set: &mut Sentinels, fault: Option<fn(&mut Sentinels, usize)>
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_killed_master_is_followed() {
+async fn a_locker_fails_over_when_the_master_is_killed() {
     let mut set = Sentinels::start();
     fail_over(&mut set, Some(|set, old| set.servers[old].kill())).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_frozen_master_is_followed() {
+async fn a_locker_fails_over_when_the_master_freezes() {
     let mut set = Sentinels::start();
     fail_over(&mut set, Some(|set, old| set.servers[old].freeze())).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_demoted_master_is_left_at_once() {
+async fn a_locker_fails_over_promptly_when_the_master_is_demoted() {
     let mut set = Sentinels::start();
     fail_over(&mut set, None).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_master_that_is_cut_off_from_its_sentinels_is_left_at_once() {
+async fn a_locker_fails_over_promptly_when_the_master_is_cut_off_from_its_sentinels() {
     let mut set = Sentinels::start();
     fail_over(&mut set, Some(|set, old| set.cut_off(old))).await;
     assert!(set.servers.iter().all(Server::runs));

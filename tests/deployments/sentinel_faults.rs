@@ -12,7 +12,7 @@ const SECOND: Duration = Duration::from_secs(1);
 /// Longer than any failover takes.
 const TTL: Duration = Duration::from_secs(180);
 /// Much longer than a switch takes.
-pub(crate) const AT_ONCE: Duration = Duration::from_secs(5);
+pub(crate) const PROMPTLY: Duration = Duration::from_secs(5);
 
 /// Puts up with a busy machine.
 fn builder() -> Builder {
@@ -36,7 +36,7 @@ pub(crate) async fn lock_for(locker: &Locker, key: &str, ttl: Duration) -> LockG
 }
 
 /// Waits until a guard is told that its lease is lost.
-pub(crate) async fn is_told(guard: &LockGuard) -> Instant {
+pub(crate) async fn until_lost(guard: &LockGuard) -> Instant {
     let told = timeout(TTL, guard.lost().cancelled()).await;
     told.expect("each loss is reported");
     Instant::now()
@@ -47,11 +47,11 @@ async fn a_hung_first_sentinel_delays_nothing() {
     let mut set = Sentinels::start();
     set.sentinels[0].freeze();
     // A locker that waited for the frozen sentinel would take this long.
-    let builder = builder().command_timeout(3 * AT_ONCE);
+    let builder = builder().command_timeout(3 * PROMPTLY);
     let began = Instant::now();
     let locker = builder.sentinel(set.urls(), MASTER).await.unwrap();
     let connected = began.elapsed();
-    assert!(connected < AT_ONCE, "{connected:?}");
+    assert!(connected < PROMPTLY, "{connected:?}");
     drop(lock(&locker, &unique_key()).await);
 
     let lost = lock(&locker, &unique_key()).await;
@@ -61,7 +61,7 @@ async fn a_hung_first_sentinel_delays_nothing() {
         drop(lock(&locker, &unique_key()).await);
         Instant::now()
     };
-    let (switch, told, acquired) = tokio::join!(set.switched(0), is_told(&lost), acquired);
+    let (switch, told, acquired) = tokio::join!(set.switched(0), until_lost(&lost), acquired);
     let after = |at: Instant| at.saturating_duration_since(switch.at);
     println!(
         "with a hung sentinel: connected in {connected:?}; told {:?}, first acquire {:?} after the \
@@ -69,11 +69,11 @@ async fn a_hung_first_sentinel_delays_nothing() {
         after(told),
         after(acquired)
     );
-    assert!(after(told) < AT_ONCE && after(acquired) < AT_ONCE);
+    assert!(after(told) < PROMPTLY && after(acquired) < PROMPTLY);
 }
 
 #[tokio::test]
-async fn of_sentinels_that_disagree_the_highest_epoch_counts() {
+async fn the_highest_epoch_wins_if_sentinels_disagree() {
     let (old, new) = (Server::start(), Server::start());
     for place in 0..3 {
         let mut sentinels: Vec<_> = [&old, &old].map(|server| sentinel_of(server, 5)).into();
@@ -86,7 +86,7 @@ async fn of_sentinels_that_disagree_the_highest_epoch_counts() {
 }
 
 #[tokio::test]
-async fn a_sentinel_that_answers_later_than_others_is_believed_too() {
+async fn a_slow_sentinel_with_a_higher_epoch_is_followed() {
     let (old, new) = (Server::start(), Server::start());
     let (near, far) = (sentinel_of(&old, 5), sentinel_of(&new, 6));
     let far = Proxy::before(far.port);
@@ -99,7 +99,7 @@ async fn a_sentinel_that_answers_later_than_others_is_believed_too() {
         drop(lock(&locker, &unique_key()).await);
         far.pass();
         sleep(SECOND / 10).await;
-        if leads_to(&locker, &new) {
+        if uses_master(&locker, &new) {
             break;
         }
         // A busy machine was too slow: once more.
@@ -134,7 +134,7 @@ fn listeners(sentinel: &Server) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn locks_go_on_without_sentinels_and_failovers_are_heard_of_when_they_are_back() {
+async fn locks_work_without_sentinels_and_failovers_are_noticed_once_they_return() {
     let mut set = Sentinels::start();
     let locker = locker_of(&set).await;
     let held = lock(&locker, &unique_key()).await;
@@ -164,7 +164,7 @@ async fn locks_go_on_without_sentinels_and_failovers_are_heard_of_when_they_are_
     .await;
     set.settled().await;
     set.failover_without(held.key(), set.master()).await;
-    is_told(&held).await;
+    until_lost(&held).await;
     assert_eq!(held.lost_reason(), Some(LostReason::Removed));
 
     drop(held);
@@ -178,7 +178,7 @@ async fn locks_go_on_without_sentinels_and_failovers_are_heard_of_when_they_are_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_switch_that_was_not_heard_of_is_found() {
+async fn a_missed_failover_is_detected_after_resubscribing() {
     let set = Sentinels::start();
     let locker = locker_of(&set).await;
     let held = lock(&locker, &unique_key()).await;
@@ -201,11 +201,11 @@ async fn a_switch_that_was_not_heard_of_is_found() {
     for sentinel in &set.sentinels {
         let () = sentinel.command(&["ACL", "SETUSER", "default", "allchannels"]);
     }
-    is_told(&held).await;
+    until_lost(&held).await;
     assert_eq!(held.lost_reason(), Some(LostReason::Removed));
 }
 
 /// Whether it takes this server for the master.
-pub(crate) fn leads_to(locker: &Locker, server: &Server) -> bool {
+pub(crate) fn uses_master(locker: &Locker, server: &Server) -> bool {
     format!("{locker:?}").contains(&format!("{MASTER} at 127.0.0.1:{}\"", server.port))
 }

@@ -38,7 +38,7 @@ async fn count_free(locker: &Locker, keys: &[String]) -> usize {
     free
 }
 
-async fn locks_exclude(url: &str) {
+async fn assert_locks_are_exclusive(url: &str) {
     let ours = Locker::connect(url).await.unwrap();
     let theirs = Locker::connect(url).await.unwrap();
     let keys = keys();
@@ -68,7 +68,7 @@ async fn locks_exclude(url: &str) {
 async fn p1_locks_exclude_behind_twemproxy() {
     let (_servers, ports) = shards();
     for proxy in [Twemproxy::before(&ports), Twemproxy::with_hash_tags(&ports)] {
-        locks_exclude(&proxy.url()).await;
+        assert_locks_are_exclusive(&proxy.url()).await;
     }
 }
 
@@ -78,7 +78,7 @@ async fn p1_locks_exclude_behind_a_proxy_with_resp3_whose_user_may_not_run_info(
     for server in &servers {
         server.command::<()>(&["ACL", "SETUSER", "default", "-info"]);
     }
-    locks_exclude(&ShardingProxy::before(&ports).url()).await;
+    assert_locks_are_exclusive(&ShardingProxy::before(&ports).url()).await;
 }
 
 /// The proxy refuses scripts without keys, so no check on connecting can run.
@@ -90,7 +90,7 @@ async fn p1_locks_exclude_behind_a_proxy_whose_user_may_not_access_the_probe_key
     }
     let proxy = ShardingProxy::before(&ports);
     let url = proxy.url().replace("//", "//ann:pw@");
-    locks_exclude(&url).await;
+    assert_locks_are_exclusive(&url).await;
     let locker = Locker::connect(url).await.unwrap();
     let guard = locker.mutex("k").lock().await.unwrap();
     let pipeline = redis::pipe().set("{k}:state", 1).ignore().clone();
@@ -102,7 +102,7 @@ async fn p1_locks_exclude_behind_a_proxy_whose_user_may_not_access_the_probe_key
 }
 
 #[tokio::test]
-async fn p13_locks_that_come_due_together_are_renewed_each_at_its_server() {
+async fn p13_locks_due_at_the_same_time_are_each_renewed_on_their_own_shard() {
     const SHORT: Duration = Duration::from_secs(4);
     let (_servers, ports) = shards();
     let proxy = Twemproxy::with_hash_tags(&ports);
@@ -124,7 +124,7 @@ async fn p13_locks_that_come_due_together_are_renewed_each_at_its_server() {
 }
 
 #[tokio::test]
-async fn a_commit_takes_only_keys_that_the_proxy_puts_beside_the_lock() {
+async fn a_commit_accepts_only_keys_on_the_shard_of_its_lock() {
     let (_servers, ports) = shards();
     let set = |key: &str| redis::pipe().set(key, "written").ignore().clone();
     let proxy = Twemproxy::with_hash_tags(&ports);
@@ -144,7 +144,7 @@ async fn a_commit_takes_only_keys_that_the_proxy_puts_beside_the_lock() {
 }
 
 #[tokio::test]
-async fn one_server_is_taken_for_one_and_keeps_nothing_of_the_check() {
+async fn a_single_server_is_detected_as_unsharded_and_the_probe_leaves_no_keys() {
     let server = Server::start();
     server.add_user("ann", &["~app:*", "~{app:*", "&*", "+@all", "-info"]);
     server.add_user("bob", &["~app:k", "~{app:k}:*", "~app:data", "&*", "+@all"]);

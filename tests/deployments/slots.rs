@@ -20,7 +20,7 @@ fn one_master() -> Cluster {
 }
 
 /// Waits until the leases of locks that came due together go on.
-async fn are_renewed(guards: &[LockGuard]) {
+async fn until_renewed(guards: &[LockGuard]) {
     let moment = Instant::now() + TTL + TTL / 4;
     for guard in guards {
         eventually("it is renewed", || {
@@ -41,7 +41,7 @@ async fn locks(locker: &Locker, keys: &[String]) -> Vec<LockGuard> {
 }
 
 /// Takes several keys as one lock, in each way.
-async fn all_works(server: &Server, locker: &Locker, keys: &[String]) {
+async fn assert_multi_key_lock_works(server: &Server, locker: &Locker, keys: &[String]) {
     let all = locker.all(keys).ttl(TTL);
     let guard = all.lock().await.unwrap();
     assert!(keys.iter().all(|key| server.exists(key)));
@@ -56,12 +56,12 @@ async fn all_works(server: &Server, locker: &Locker, keys: &[String]) {
 }
 
 #[tokio::test]
-async fn p13_locks_in_many_slots_are_renewed_by_a_locker_for_one_server() {
+async fn p13_a_single_server_locker_renews_locks_in_many_slots() {
     let cluster = one_master();
     let locker = Locker::connect(cluster.nodes[0].url()).await.unwrap();
     let keys: Vec<_> = (0..100).map(|_| unique_key()).collect();
     let guards = locks(&locker, &keys).await;
-    are_renewed(&guards).await;
+    until_renewed(&guards).await;
     // One to find it out. The server counts them from version 6.2 on.
     let refused = cluster.nodes[0].info(&["INFO", "errorstats"], "errorstat_CROSSSLOT");
     assert!(
@@ -74,17 +74,17 @@ async fn p13_locks_in_many_slots_are_renewed_by_a_locker_for_one_server() {
 }
 
 #[tokio::test]
-async fn several_keys_in_many_slots_are_one_lock_of_a_locker_for_one_server() {
+async fn a_single_server_locker_acquires_a_multi_key_lock_across_slots() {
     let cluster = one_master();
     let server = &cluster.nodes[0];
     let locker = Locker::connect(server.url()).await.unwrap();
     let keys: Vec<_> = (0..10).map(|_| unique_key()).collect();
-    all_works(server, &locker, &keys).await;
+    assert_multi_key_lock_works(server, &locker, &keys).await;
 }
 
 /// For a user with rights to certain keys only, the first refusal shows that keys have slots.
 #[tokio::test]
-async fn p13_a_user_of_a_few_locks_keeps_them_although_they_are_in_several_slots() {
+async fn p13_a_user_restricted_to_certain_keys_keeps_locks_in_several_slots() {
     let cluster = one_master();
     let server = &cluster.nodes[0];
     let keys: Vec<_> = (0..10).map(|_| unique_key()).collect();
@@ -98,13 +98,13 @@ async fn p13_a_user_of_a_few_locks_keeps_them_although_they_are_in_several_slots
     let url = server.url().replace("127.0.0.1", "ann:pw@127.0.0.1");
     let connect = || Locker::connect(&url);
     let guards = locks(&connect().await.unwrap(), &keys).await;
-    are_renewed(&guards).await;
+    until_renewed(&guards).await;
     drop(guards);
     eventually("all are free", || {
         !keys.iter().any(|key| server.exists(key))
     })
     .await;
-    all_works(server, &connect().await.unwrap(), &keys).await;
+    assert_multi_key_lock_works(server, &connect().await.unwrap(), &keys).await;
 }
 
 /// How Redis Software and Redis Cloud hash keys by their "standard" policy: the last brace that opens
@@ -131,15 +131,15 @@ fn by_standard_policy(words: &[&str]) -> Option<String> {
 }
 
 #[tokio::test]
-async fn a_lock_that_another_hashing_policy_would_tear_apart_is_refused_and_the_policy_named() {
+async fn a_key_that_the_standard_hashing_policy_would_split_is_refused() {
     let server = Server::start();
     let proxy = Proxy::before(server.port);
     proxy.judge(by_standard_policy);
     let locker = Locker::connect(proxy.url()).await.unwrap();
     let keys: Vec<_> = (0..10).map(|_| unique_key()).collect();
-    all_works(&server, &locker, &keys).await;
+    assert_multi_key_lock_works(&server, &locker, &keys).await;
     let guards = locks(&locker, &keys).await;
-    are_renewed(&guards).await;
+    until_renewed(&guards).await;
     for key in ["a{b}c", "{a}b", "a}b"] {
         for outcome in [
             locker.mutex(key).lock().await.map(Some),
@@ -159,7 +159,7 @@ async fn a_lock_that_another_hashing_policy_would_tear_apart_is_refused_and_the_
 
 /// Each service has words of its own for it.
 #[tokio::test]
-async fn services_that_name_the_slot_in_other_words_are_understood() {
+async fn crossslot_errors_with_other_wording_are_recognized() {
     let server = Server::start();
     let proxy = Proxy::before(server.port);
     proxy.judge(|words| {
@@ -167,7 +167,7 @@ async fn services_that_name_the_slot_in_other_words_are_understood() {
     });
     let locker = Locker::connect(proxy.url()).await.unwrap();
     let keys: Vec<_> = (0..10).map(|_| unique_key()).collect();
-    all_works(&server, &locker, &keys).await;
+    assert_multi_key_lock_works(&server, &locker, &keys).await;
     let refused = locker.mutex("a{b}c").try_lock().await;
     assert!(matches!(refused, Err(Error::Refused { .. })), "{refused:?}");
 }
@@ -188,7 +188,7 @@ fn set(key: &str) -> redis::Pipeline {
 
 /// Redis Software runs a script at the shard of its declared keys, and does not check the others.
 #[tokio::test]
-async fn a_commit_writes_to_no_wrong_shard_of_a_service_with_one_address() {
+async fn a_commit_never_writes_to_the_wrong_shard_behind_a_single_endpoint() {
     let servers = Servers::start(2);
     let mut words = rule("One server");
     words.extend(additions("Commits"));

@@ -30,7 +30,7 @@ async fn locks_on(locker: &Locker, server: &Server) -> bool {
 }
 
 #[tokio::test]
-async fn p1_a_master_that_is_well_is_not_left_for_that_of_an_earlier_epoch() {
+async fn p1_a_healthy_master_is_not_abandoned_for_one_from_an_earlier_epoch() {
     let (old, new) = (Server::start(), Server::start());
     let (stale, current) = (sentinel_of(&old, 5), sentinel_of(&new, 6));
     // One address for several sentinels, as behind a load balancer.
@@ -45,7 +45,7 @@ async fn p1_a_master_that_is_well_is_not_left_for_that_of_an_earlier_epoch() {
 }
 
 #[tokio::test]
-async fn p1_an_outage_that_is_over_does_not_lead_back_to_an_earlier_epoch() {
+async fn p1_a_past_outage_does_not_cause_a_fallback_to_an_earlier_epoch() {
     let (old, mut new) = (Server::start(), Server::start());
     let (stale, current) = (sentinel_of(&old, 5), sentinel_of(&new, 6));
     let balancer = Proxy::before(current.port);
@@ -62,7 +62,7 @@ async fn p1_an_outage_that_is_over_does_not_lead_back_to_an_earlier_epoch() {
 }
 
 #[tokio::test]
-async fn p1_a_minority_of_stale_sentinels_does_not_lead_back_when_the_master_is_away() {
+async fn p1_a_stale_minority_of_sentinels_is_ignored_while_the_master_is_down() {
     let (old, mut new) = (Server::start(), Server::start());
     let (stale, current) = (sentinel_of(&old, 5), sentinel_of(&new, 6));
     let proxies = [&stale, &current, &current].map(|sentinel| Proxy::before(sentinel.port));
@@ -81,7 +81,7 @@ async fn p1_a_minority_of_stale_sentinels_does_not_lead_back_when_the_master_is_
 }
 
 #[tokio::test]
-async fn sentinels_that_were_set_up_anew_are_followed_once_the_former_master_is_gone() {
+async fn rebuilt_sentinels_are_followed_once_the_old_master_is_gone() {
     let (mut former, next) = (Server::start(), Server::start());
     let (before, after) = (sentinel_of(&former, 6), sentinel_of(&next, 0));
     let address = Proxy::before(before.port);
@@ -93,7 +93,7 @@ async fn sentinels_that_were_set_up_anew_are_followed_once_the_former_master_is_
 }
 
 #[tokio::test]
-async fn connecting_to_a_sentinel_as_to_a_server_says_what_it_is() {
+async fn a_sentinel_used_as_a_server_is_refused_with_a_hint() {
     let master = Server::start();
     let sentinel = sentinel_of(&master, 0);
     for query in ["", "?protocol=2"] {

@@ -57,28 +57,28 @@ pub(crate) fn text(error: &Error) -> String {
     text
 }
 
-fn says(error: &Error, why: &str) {
+fn assert_refusal_mentions(error: &Error, why: &str) {
     let text = text(error);
     assert!(matches!(error, Error::Refused { .. }), "{text}");
     assert!(text.contains(why), "{text}");
 }
 
 /// Connecting and acquiring are refused, in both APIs, and the error says why.
-async fn is_refused(builder: Builder, url: &str, why: &str) {
+async fn assert_refused(builder: Builder, url: &str, why: &str) {
     for _ in 0..ATTEMPTS {
         let began = Instant::now();
         let error = builder.clone().connect(url).await;
-        says(&error.expect_err("an error"), why);
+        assert_refusal_mentions(&error.expect_err("an error"), why);
         let connect = began.elapsed();
         let began = Instant::now();
         let lazy = builder.clone().connect_lazily(url).expect("no I/O");
         let error = lazy.mutex(unique_key()).lock().await;
-        says(&error.expect_err("an error"), why);
+        assert_refusal_mentions(&error.expect_err("an error"), why);
         let lock = began.elapsed();
         let began = Instant::now();
         let lazy = blocking::Locker::from(lazy);
         let error = tokio::task::spawn_blocking(move || lazy.mutex(unique_key()).lock().map(drop));
-        says(&error.await.expect("no panic").expect_err("an error"), why);
+        assert_refusal_mentions(&error.await.expect("no panic").expect_err("an error"), why);
         let lock_in_a_thread = began.elapsed();
         if connect.max(lock).max(lock_in_a_thread) < SOON {
             return;
@@ -88,7 +88,7 @@ async fn is_refused(builder: Builder, url: &str, why: &str) {
 }
 
 #[tokio::test]
-async fn a_trusted_server_keeps_the_lock() {
+async fn locking_works_with_a_trusted_server() {
     let authority = Authority::new();
     let server = server!(Tls::new(&authority, authority.server()));
     let by_name = server.tls_url().replace("127.0.0.1", "localhost");
@@ -103,7 +103,7 @@ async fn a_trusted_server_keeps_the_lock() {
 }
 
 #[test]
-fn a_thread_locks_over_tls() {
+fn the_blocking_api_works_over_tls() {
     let authority = Authority::new();
     let server = server!(Tls::new(&authority, authority.server()));
     let builder = blocking::Locker::builder().command_timeout(DEADLINE);
@@ -115,7 +115,7 @@ fn a_thread_locks_over_tls() {
 }
 
 #[tokio::test]
-async fn a_known_client_is_let_in() {
+async fn a_trusted_client_certificate_is_accepted() {
     for tls in [|tls: Tls| tls, Tls::at_most_1_2] {
         let authority = Authority::new();
         let tls = tls(Tls::new(&authority, authority.server()).with_clients_certificates());
@@ -128,21 +128,21 @@ async fn a_known_client_is_let_in() {
 }
 
 #[tokio::test]
-async fn a_server_of_another_authority_is_refused() {
+async fn a_server_certificate_from_an_unknown_ca_is_refused() {
     let (authority, other) = (Authority::new(), Authority::new());
     let server = server!(Tls::new(&authority, authority.server()));
     let why = "invalid peer certificate";
-    is_refused(trusting(&other), &server.tls_url(), why).await;
-    is_refused(patient(), &server.tls_url(), why).await;
+    assert_refused(trusting(&other), &server.tls_url(), why).await;
+    assert_refused(patient(), &server.tls_url(), why).await;
 }
 
 #[tokio::test]
-async fn a_server_of_another_name_is_refused() {
+async fn a_server_certificate_for_another_name_is_refused() {
     let authority = Authority::new();
     let identity = authority.server_named("redis.example");
     let server = server!(Tls::new(&authority, identity));
     let why = "not valid for name";
-    is_refused(trusting(&authority), &server.tls_url(), why).await;
+    assert_refused(trusting(&authority), &server.tls_url(), why).await;
 }
 
 #[tokio::test]
@@ -150,41 +150,41 @@ async fn a_server_whose_certificate_is_expired_is_refused() {
     let authority = Authority::new();
     let server = server!(Tls::new(&authority, authority.expired_server()));
     let why = "certificate expired";
-    is_refused(trusting(&authority), &server.tls_url(), why).await;
+    assert_refused(trusting(&authority), &server.tls_url(), why).await;
 }
 
 /// With TLS 1.3 the server says so after the handshake.
 #[tokio::test]
-async fn a_client_without_the_certificate_that_is_wanted_is_refused() {
+async fn a_missing_client_certificate_is_refused() {
     let authority = Authority::new();
     let tls = Tls::new(&authority, authority.server()).with_clients_certificates();
     let server = server!(tls.clone());
     let resp2 = format!("{}?protocol=resp2", server.tls_url());
     for _ in 0..5 {
         for url in [&server.tls_url(), &resp2] {
-            is_refused(trusting(&authority), url, "CertificateRequired").await;
+            assert_refused(trusting(&authority), url, "CertificateRequired").await;
         }
     }
     let server = server!(tls.at_most_1_2());
-    is_refused(trusting(&authority), &server.tls_url(), "HandshakeFailure").await;
+    assert_refused(trusting(&authority), &server.tls_url(), "HandshakeFailure").await;
 }
 
 #[tokio::test]
-async fn a_client_of_another_authority_is_refused() {
+async fn a_client_certificate_from_an_unknown_ca_is_refused() {
     let (authority, other) = (Authority::new(), Authority::new());
     let tls = Tls::new(&authority, authority.server()).with_clients_certificates();
     for tls in [tls.clone(), tls.at_most_1_2()] {
         let server = server!(tls);
         let builder = with_client(trusting(&authority), &other.client());
         for _ in 0..5 {
-            is_refused(builder.clone(), &server.tls_url(), "received fatal alert").await;
+            assert_refused(builder.clone(), &server.tls_url(), "received fatal alert").await;
         }
     }
 }
 
 /// Plain text to a server with TLS.
 #[tokio::test]
-async fn a_url_without_tls_for_a_server_with_it_is_named() {
+async fn a_plain_url_for_a_tls_server_is_refused_with_a_hint() {
     let authority = Authority::new();
     let tls = Tls::new(&authority, authority.server());
     for tls in [tls.clone(), tls.with_clients_certificates()] {
@@ -192,20 +192,20 @@ async fn a_url_without_tls_for_a_server_with_it_is_named() {
         let url = server.tls_url().replace("rediss://", "redis://");
         let with_password = url.replace("redis://", "redis://:pw@");
         for url in [&url, &format!("{url}?protocol=resp2"), &with_password] {
-            is_refused(patient(), url, "rediss:// rather than redis://?").await;
+            assert_refused(patient(), url, "rediss:// rather than redis://?").await;
         }
     }
 }
 
 /// TLS to a server without it, which waits for the end of the line.
 #[tokio::test]
-async fn a_url_with_tls_for_a_server_without_it_is_named() {
+async fn a_tls_url_for_a_plain_server_is_refused_with_a_hint() {
     let authority = Authority::new();
     for server in [Server::start(), Server::with(&["--requirepass", "pw"])] {
         let url = server.url().replace("redis://", "rediss://");
         for url in [&url, &format!("{url}?protocol=resp2")] {
             let why = "redis:// rather than rediss://?";
-            is_refused(trusting(&authority), url, why).await;
+            assert_refused(trusting(&authority), url, why).await;
         }
     }
 }
@@ -229,7 +229,7 @@ async fn p13_a_server_that_hangs_is_unavailable_with_tls_and_without() {
 
 /// The grant is told at once: the next heartbeat would come a second later.
 #[tokio::test]
-async fn a_waiter_is_told_over_tls() {
+async fn a_waiter_is_notified_over_tls() {
     let authority = Authority::new();
     let server = server!(Tls::new(&authority, authority.server()));
     let connect = async || trusting(&authority).connect(server.tls_url()).await;
@@ -251,7 +251,7 @@ async fn a_waiter_is_told_over_tls() {
 }
 
 #[tokio::test]
-async fn a_majority_of_servers_with_tls_keeps_the_lock() {
+async fn a_quorum_works_over_tls() {
     let authority = Authority::new();
     let tls = Tls::new(&authority, authority.server()).with_clients_certificates();
     let servers = [server!(tls.clone()), server!(tls.clone()), server!(tls)];
@@ -267,13 +267,13 @@ async fn a_majority_of_servers_with_tls_keeps_the_lock() {
     guard.unlock().await.unwrap();
 
     let error = patient().quorum(&urls).await.expect_err("an error");
-    says(&error, "invalid peer certificate");
+    assert_refusal_mentions(&error, "invalid peer certificate");
     let error = trusting(&authority).quorum(&urls).await;
-    says(&error.expect_err("an error"), "CertificateRequired");
+    assert_refusal_mentions(&error.expect_err("an error"), "CertificateRequired");
 }
 
 #[tokio::test]
-async fn a_client_of_the_users_own_brings_its_certificates() {
+async fn a_user_supplied_client_keeps_its_certificates() {
     let authority = Authority::new();
     let tls = Tls::new(&authority, authority.server()).with_clients_certificates();
     let server = server!(tls);
@@ -300,7 +300,7 @@ async fn a_client_of_the_users_own_brings_its_certificates() {
         guard.unwrap().unlock().await.unwrap();
     }
     let error = patient().connect_client(bare).await;
-    says(&error.expect_err("an error"), "invalid peer certificate");
+    assert_refusal_mentions(&error.expect_err("an error"), "invalid peer certificate");
 }
 
 #[tokio::test]
@@ -324,7 +324,7 @@ async fn p13_a_guard_outlives_a_restart_of_its_server() {
 
 /// Somebody renews the server's certificate, and makes a mistake.
 #[tokio::test]
-async fn p13_a_certificate_that_is_refused_is_not_yet_a_loss() {
+async fn p13_a_temporarily_invalid_server_certificate_does_not_lose_the_lock() {
     let authority = Authority::new();
     let identity = authority.server();
     let key_file = identity.key.clone();
@@ -346,7 +346,7 @@ async fn p13_a_certificate_that_is_refused_is_not_yet_a_loss() {
     let guard = lock.lock().await.unwrap();
     present(&authority.expired_server());
     let error = locker.mutex(unique_key()).lock().await;
-    says(&error.expect_err("an error"), "certificate expired");
+    assert_refusal_mentions(&error.expect_err("an error"), "certificate expired");
     guard.ensure_held().expect("the lease is not over");
     present(&authority.server());
     let end = Instant::now() + guard.remaining();
@@ -357,7 +357,7 @@ async fn p13_a_certificate_that_is_refused_is_not_yet_a_loss() {
 }
 
 #[tokio::test]
-async fn certificates_that_are_none_are_invalid() {
+async fn malformed_certificates_are_invalid() {
     let (authority, other) = (Authority::new(), Authority::new());
     let (root, client) = (authority.root(), authority.client());
     let (certificate, key) = (client.certificate_pem(), client.key_pem());
@@ -409,7 +409,7 @@ async fn certificates_without_tls_are_invalid() {
 }
 
 #[test]
-fn certificates_are_for_those_sentinels_and_masters_that_have_tls() {
+fn certificates_require_tls_on_the_sentinels_or_the_master() {
     let authority = Authority::new();
     let outcome = |sentinel: &str, master: &str| {
         let locker = trusting(&authority).sentinel_lazily([sentinel], master);
@@ -429,7 +429,7 @@ fn certificates_are_for_those_sentinels_and_masters_that_have_tls() {
 }
 
 #[test]
-fn the_private_key_is_not_shown() {
+fn debug_output_omits_the_private_key() {
     let authority = Authority::new();
     let builder = with_client(trusting(&authority), &authority.client());
     let shown = format!("{builder:?} {builder:#?}");
@@ -448,7 +448,7 @@ const ROOT: &str = "REDLEASE_TEST_ROOT";
 
 /// rustls panics where nobody chose a provider of cryptography and there is not just one.
 #[test]
-fn a_provider_is_installed_where_there_is_none() {
+fn a_crypto_provider_is_installed_only_if_there_is_none() {
     let authority = Authority::new();
     let server = server!(Tls::new(&authority, authority.server()));
     for provider in ["none", "the user's", "none, for a client of the user's own"] {

@@ -24,7 +24,7 @@ fn kill_connections(server: &Server) {
     }
 }
 
-async fn locks(locker: &Locker) {
+async fn lock_and_unlock(locker: &Locker) {
     let guard = locker.mutex(unique_key()).lock().await.expect("a lock");
     guard.unlock().await.expect("released");
 }
@@ -54,7 +54,7 @@ async fn relay(client: TcpStream, server: u16, resumed: Arc<AtomicUsize>) -> std
 }
 
 #[tokio::test]
-async fn connections_that_are_opened_again_resume_their_sessions() {
+async fn reconnects_resume_tls_sessions() {
     let authority = Authority::new();
     let Some(server) = Server::with_tls(Tls::new(&authority, authority.server())) else {
         return;
@@ -72,7 +72,7 @@ async fn connections_that_are_opened_again_resume_their_sessions() {
     let guard = locker.mutex(unique_key()).lock().await.unwrap();
     let before = resumed.load(Ordering::SeqCst);
     kill_connections(&server);
-    locks(&locker).await;
+    lock_and_unlock(&locker).await;
     eventually("both connections are there again", || {
         resumed.load(Ordering::SeqCst) >= before + 2
     })
@@ -82,7 +82,7 @@ async fn connections_that_are_opened_again_resume_their_sessions() {
 
 /// Such a server issues tickets, and answers each one that comes back with an alert.
 #[tokio::test]
-async fn p13_a_server_that_rejects_the_session_is_connected_to_without_one() {
+async fn p13_a_rejected_session_resumption_falls_back_to_a_full_handshake() {
     let authority = Authority::new();
     let tls = Tls::new(&authority, authority.server()).with_clients_certificates();
     let Some(server) = Server::with_tls(tls.at_most_1_2()) else {
@@ -97,7 +97,7 @@ async fn p13_a_server_that_rejects_the_session_is_connected_to_without_one() {
     let guard = lock.lock().await.unwrap();
     for _ in 0..3 {
         kill_connections(&server);
-        locks(&locker).await;
+        lock_and_unlock(&locker).await;
     }
     // The background thread releases it, over a connection of its own.
     let key = guard.key().to_owned();
@@ -106,7 +106,7 @@ async fn p13_a_server_that_rejects_the_session_is_connected_to_without_one() {
 }
 
 #[tokio::test]
-async fn a_server_at_an_address_can_have_a_certificate_for_its_name() {
+async fn certificate_name_applies_to_servers_reached_by_ip_address() {
     let authority = Authority::new();
     let identity = authority.server_named("redis.example");
     let Some(launch) = Launch::with_tls(Tls::new(&authority, identity)) else {
@@ -137,7 +137,7 @@ async fn a_server_at_an_address_can_have_a_certificate_for_its_name() {
 
 /// As a plain `openssl req -x509` makes it.
 #[tokio::test]
-async fn a_server_with_the_certificate_of_an_authority_is_told_what_to_do() {
+async fn a_ca_certificate_used_by_a_server_is_refused_with_a_fix() {
     let authority = Authority::new();
     let Some(server) = Server::with_tls(Tls::new(&authority, authority.server_that_may_issue()))
     else {
@@ -157,7 +157,7 @@ const SCENE: &str = "REDLEASE_TEST_SCENE";
 const URL: &str = "REDLEASE_TEST_URL";
 const ROOT: &str = "REDLEASE_TEST_ROOT";
 
-fn play(scene: &str, server: &Server, root: &Path, system: &Path) {
+fn run_child(scene: &str, server: &Server, root: &Path, system: &Path) {
     let child = child_process(module_path!())
         .env(SCENE, scene)
         .env(URL, server.tls_url())
@@ -183,7 +183,7 @@ async fn child() {
     match scene.as_str() {
         "own authorities" => {
             let builder = builder.root_certificates(fs::read(root).unwrap());
-            locks(&builder.connect(url).await.expect("trusted")).await;
+            lock_and_unlock(&builder.connect(url).await.expect("trusted")).await;
         }
         "the system's authorities" => {
             let locker = builder.connect_lazily(url).unwrap();
@@ -203,27 +203,27 @@ async fn child() {
 }
 
 #[tokio::test]
-async fn authorities_of_ones_own_need_none_of_the_system() {
+async fn custom_root_certificates_work_without_a_system_trust_store() {
     let authority = Authority::new();
     let Some(server) = Server::with_tls(Tls::new(&authority, authority.server())) else {
         return;
     };
     let root = authority.root_file();
     let system = server.folder().join("none.pem");
-    play("own authorities", &server, &root, &system);
+    run_child("own authorities", &server, &root, &system);
 }
 
 /// With `tls-webpki-roots`, the program has authorities of its own.
 #[cfg(not(feature = "tls-webpki-roots"))]
 #[tokio::test]
-async fn an_authority_that_the_system_gets_later_is_found() {
+async fn a_ca_added_to_the_system_trust_store_later_is_picked_up() {
     let (authority, other) = (Authority::new(), Authority::new());
     let Some(server) = Server::with_tls(Tls::new(&authority, authority.server())) else {
         return;
     };
     let system = server.folder().join("system.pem");
     fs::write(&system, other.root()).unwrap();
-    play(
+    run_child(
         "the system's authorities",
         &server,
         &authority.root_file(),

@@ -13,7 +13,7 @@ use testkit::{
 use crate::tls::{ATTEMPTS, SOON, text, trusting, with_client};
 
 /// Connecting is refused at once, and the error says why.
-async fn is_refused(connect: impl AsyncFn() -> Result<Locker, Error>, why: &str) {
+async fn assert_refused(connect: impl AsyncFn() -> Result<Locker, Error>, why: &str) {
     for _ in 0..ATTEMPTS {
         let began = Instant::now();
         let error = connect().await.expect_err("an error");
@@ -54,7 +54,7 @@ fn master() -> String {
 }
 
 #[tokio::test]
-async fn a_cluster_of_another_authority_is_refused() {
+async fn a_cluster_certificate_from_an_unknown_ca_is_refused() {
     let (authority, other) = (Authority::new(), Authority::new());
     let Some(launch) = Launch::with_tls(Tls::new(&authority, authority.server())) else {
         return;
@@ -62,11 +62,11 @@ async fn a_cluster_of_another_authority_is_refused() {
     let cluster = cluster(launch);
     let urls = nodes(&cluster);
     let connect = async || trusting(&other).cluster(&urls).await;
-    is_refused(connect, "invalid peer certificate").await;
+    assert_refused(connect, "invalid peer certificate").await;
 }
 
 #[tokio::test]
-async fn a_cluster_of_another_name_is_refused() {
+async fn a_cluster_certificate_for_another_name_is_refused() {
     let authority = Authority::new();
     let identity = authority.server_named("redis.example");
     let Some(launch) = Launch::with_tls(Tls::new(&authority, identity)) else {
@@ -75,7 +75,7 @@ async fn a_cluster_of_another_name_is_refused() {
     let cluster = cluster(launch);
     let urls = nodes(&cluster);
     let connect = async || trusting(&authority).cluster(&urls).await;
-    is_refused(connect, "not valid for name").await;
+    assert_refused(connect, "not valid for name").await;
 }
 
 /// Servers refuse each other then, so it is a cluster of one.
@@ -89,11 +89,11 @@ async fn a_cluster_whose_certificate_is_expired_is_refused() {
     let server = server.expect("a server");
     server.own_all_slots();
     let connect = async || trusting(&authority).cluster([server.tls_url()]).await;
-    is_refused(connect, "certificate expired").await;
+    assert_refused(connect, "certificate expired").await;
 }
 
 #[tokio::test]
-async fn a_cluster_wants_the_clients_certificate() {
+async fn a_cluster_works_with_mutual_tls() {
     let authority = Authority::new();
     let tls = Tls::new(&authority, authority.server()).with_clients_certificates();
     let Some(launch) = Launch::with_tls(tls) else {
@@ -102,7 +102,7 @@ async fn a_cluster_wants_the_clients_certificate() {
     let cluster = cluster(launch);
     let urls = nodes(&cluster);
     let connect = async || trusting(&authority).cluster(&urls).await;
-    is_refused(connect, "CertificateRequired").await;
+    assert_refused(connect, "CertificateRequired").await;
     let known = with_client(trusting(&authority), &authority.client());
     let locker = known.cluster(&urls).await.expect("known");
     for node in 0..3 {
@@ -112,7 +112,7 @@ async fn a_cluster_wants_the_clients_certificate() {
 }
 
 #[tokio::test]
-async fn sentinels_of_another_authority_are_refused() {
+async fn a_sentinel_certificate_from_an_unknown_ca_is_refused() {
     let (authority, other) = (Authority::new(), Authority::new());
     let Some(launch) = Launch::with_tls(Tls::new(&authority, authority.server())) else {
         return;
@@ -120,11 +120,11 @@ async fn sentinels_of_another_authority_are_refused() {
     let set = sentinels(launch);
     let urls = urls(&set);
     let connect = async || trusting(&other).sentinel(&urls, master()).await;
-    is_refused(connect, "invalid peer certificate").await;
+    assert_refused(connect, "invalid peer certificate").await;
 }
 
 #[tokio::test]
-async fn sentinels_of_another_name_are_refused() {
+async fn a_sentinel_certificate_for_another_name_is_refused() {
     let authority = Authority::new();
     let identity = authority.server_named("redis.example");
     let Some(launch) = Launch::with_tls(Tls::new(&authority, identity)) else {
@@ -133,11 +133,11 @@ async fn sentinels_of_another_name_are_refused() {
     let set = sentinels(launch);
     let urls = urls(&set);
     let connect = async || trusting(&authority).sentinel(&urls, master()).await;
-    is_refused(connect, "not valid for name").await;
+    assert_refused(connect, "not valid for name").await;
 }
 
 #[tokio::test]
-async fn sentinels_want_the_clients_certificate() {
+async fn sentinels_work_with_mutual_tls() {
     let authority = Authority::new();
     let tls = Tls::new(&authority, authority.server()).with_clients_certificates();
     let Some(launch) = Launch::with_tls(tls) else {
@@ -146,7 +146,7 @@ async fn sentinels_want_the_clients_certificate() {
     let set = sentinels(launch);
     let urls = urls(&set);
     let connect = async || trusting(&authority).sentinel(&urls, master()).await;
-    is_refused(connect, "CertificateRequired").await;
+    assert_refused(connect, "CertificateRequired").await;
     let known = with_client(trusting(&authority), &authority.client());
     let locker = known.sentinel(&urls, master()).await.expect("known");
     let guard = locker.mutex(unique_key()).lock().await.unwrap();
@@ -155,7 +155,7 @@ async fn sentinels_want_the_clients_certificate() {
 
 /// The sentinels are asked in plain text, the master with TLS.
 #[tokio::test]
-async fn a_master_with_tls_is_followed_by_sentinels_without() {
+async fn a_tls_master_is_found_through_plaintext_sentinels() {
     let authority = Authority::new();
     let Some(launch) = Launch::with_tls(Tls::new(&authority, authority.server())) else {
         return;
@@ -170,7 +170,7 @@ async fn a_master_with_tls_is_followed_by_sentinels_without() {
 }
 
 #[tokio::test]
-async fn the_wrong_scheme_for_a_sentinel_is_named() {
+async fn a_wrong_scheme_for_a_sentinel_is_refused_with_a_hint() {
     let authority = Authority::new();
     let Some(launch) = Launch::with_tls(Tls::new(&authority, authority.server())) else {
         return;
@@ -188,6 +188,6 @@ async fn the_wrong_scheme_for_a_sentinel_is_named() {
         ),
     ] {
         let connect = async || trusting(&authority).sentinel([&url], master()).await;
-        is_refused(connect, why).await;
+        assert_refused(connect, why).await;
     }
 }

@@ -30,7 +30,7 @@ async fn assert_follows(watch: &mut Watch, server: &Server, key: &str, before: i
 }
 
 #[tokio::test]
-async fn a_thousand_watches_cost_what_one_costs_and_the_last_ends_the_requests() {
+async fn a_thousand_watches_share_their_requests_until_the_last_is_dropped() {
     const CHANGES: u64 = 10;
     let server = Server::start();
     let lock = connect(&server).await.mutex(unique_key());
@@ -71,7 +71,7 @@ async fn a_thousand_watches_cost_what_one_costs_and_the_last_ends_the_requests()
 }
 
 #[tokio::test]
-async fn a_key_that_changes_all_the_time_is_read_a_hundred_times_a_second_at_most() {
+async fn a_constantly_changing_key_is_read_at_most_100_times_a_second() {
     let server = Server::start();
     let lock = connect(&server).await.mutex(unique_key());
     let mut watch = lock.watch();
@@ -90,7 +90,7 @@ async fn a_key_that_changes_all_the_time_is_read_a_hundred_times_a_second_at_mos
 }
 
 #[tokio::test]
-async fn a_change_costs_a_watch_no_more_than_a_hundred_waiters() {
+async fn a_watch_reads_at_most_100_waiters_per_change() {
     let server = Server::start();
     let lock = connect(&server).await.mutex("key");
     let enqueue = "local now = redis.call('TIME')[1] * 1000
@@ -204,7 +204,7 @@ async fn thousands_of_campaigns_send_a_few_requests_at_a_time() {
 }
 
 #[tokio::test]
-async fn a_watch_knows_when_a_key_expires_that_redis_has_not_removed() {
+async fn a_watch_notices_an_expiry_before_redis_deletes_the_key() {
     let server = Server::start();
     // With so many other keys that expire, Redis seldom comes across ours by itself.
     let fill = "for i = 1, 20000 do redis.call('SET', 'other:' .. i, '', 'EX', 600) end";
@@ -222,7 +222,7 @@ async fn a_watch_knows_when_a_key_expires_that_redis_has_not_removed() {
 }
 
 #[tokio::test]
-async fn a_watch_goes_on_over_a_new_connection() {
+async fn a_watch_continues_after_a_reconnect() {
     let server = Server::start();
     let proxy = Proxy::before(server.port);
     let locker = Locker::connect(proxy.url()).await.unwrap();
@@ -263,7 +263,7 @@ async fn a_watch_polls_where_nothing_is_pushed() {
 }
 
 #[tokio::test]
-async fn a_watch_follows_the_master_that_the_sentinels_appoint() {
+async fn a_watch_follows_a_sentinel_failover() {
     let set = Sentinels::start();
     let locker = Locker::sentinel(set.urls(), MASTER).await.unwrap();
     let key = unique_key();
@@ -304,7 +304,7 @@ async fn a_watch_of_a_quorum_needs_only_a_majority() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_outage_is_returned_once_after_its_limit_and_so_is_its_end() {
+async fn a_watch_reports_a_long_outage_once_and_then_the_recovery() {
     let store = InMemory::new();
     let limit = Duration::from_secs(10);
     let lock = store.locker().mutex("leader").outage_limit(limit);
@@ -325,7 +325,7 @@ async fn an_outage_is_returned_once_after_its_limit_and_so_is_its_end() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_refusal_is_returned_once_and_the_watch_goes_on() {
+async fn a_watch_reports_a_refusal_once_and_continues() {
     let locker = Locker::in_memory();
     let mut watch = locker.mutex("key").watch();
     let of_another_kind = locker.reader("key").lock().await.unwrap();
@@ -337,7 +337,7 @@ async fn a_refusal_is_returned_once_and_the_watch_goes_on() {
 }
 
 #[tokio::test]
-async fn a_guard_notices_a_theft_at_once_while_its_key_is_watched() {
+async fn a_guard_notices_a_theft_immediately_while_its_key_is_watched() {
     let server = Server::start();
     let lock = connect(&server).await.mutex(unique_key()).ttl(DAY);
     let mut watch = lock.watch();

@@ -399,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_line_is_told_in_one_line() {
+    fn a_usage_error_is_a_single_line() {
         for (line, message) in [
             (
                 "with_lock",
@@ -432,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn the_definitions_are_sound() {
+    fn the_clap_definitions_are_valid() {
         Run::command().debug_assert();
         Status::command().debug_assert();
         List::command().debug_assert();

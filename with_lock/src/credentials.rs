@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_password_in_an_argument_wins_with_its_user_and_a_user_alone_gets_the_password() {
+    fn credentials_from_urls_and_the_environment_follow_their_precedence() {
         for (urls, environment, of_arguments, of_environment) in [
             ("", "", None, None),
             ("", ":new", Some(":new"), Some(":new")),

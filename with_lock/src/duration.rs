@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_number_has_a_unit_or_is_in_seconds() {
+    fn durations_take_units_and_default_to_seconds() {
         for (text, milliseconds) in [
             ("250ms", 250),
             ("30s", 30_000),
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_duration_is_refused() {
+    fn malformed_durations_are_rejected() {
         for text in [
             "", "s", "-1s", "1e3", "inf", "1 2", "1,5h", "1h30", "1w", ".",
         ] {

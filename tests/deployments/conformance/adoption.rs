@@ -22,7 +22,7 @@ fn locks(locker: &Locker) -> [Lock; 4] {
     .map(|lock| lock.ttl(TTL))
 }
 
-pub async fn a_lease_goes_to_another_locker(b: Backend) {
+pub async fn a_lease_can_be_adopted_by_another_locker(b: Backend) {
     for lock in locks(&b.one) {
         let guard = lock.lock().await.unwrap();
         let token = guard.fencing_token();
@@ -48,7 +48,7 @@ pub async fn a_lease_goes_to_another_locker(b: Backend) {
     }
 }
 
-pub async fn one_of_several_holders_goes_elsewhere(b: Backend) {
+pub async fn one_of_several_holders_can_transfer_its_lease(b: Backend) {
     let key = unique_key();
     let (two, one) = (b.one.permits(&key, 2, 3), b.one.permit(&key, 3));
     let (two, one) = (two.ttl(TTL), one.ttl(TTL));
@@ -64,7 +64,7 @@ pub async fn one_of_several_holders_goes_elsewhere(b: Backend) {
     drop((free, stays));
 }
 
-pub async fn a_downgraded_writer_goes_on_as_a_reader(b: Backend) {
+pub async fn a_downgraded_writer_is_adopted_as_a_reader(b: Backend) {
     let key = unique_key();
     let (reader, writer) = (b.one.reader(&key).ttl(TTL), b.one.writer(&key).ttl(TTL));
     let guard = writer.lock().await.unwrap();
@@ -81,7 +81,7 @@ pub async fn a_downgraded_writer_goes_on_as_a_reader(b: Backend) {
     assert!(writer.fencing_token() > token, "P8");
 }
 
-pub async fn a_lock_that_is_released_later_is_taken_until_then(b: Backend) {
+pub async fn unlock_after_keeps_the_lock_taken_until_the_delay_has_elapsed(b: Backend) {
     // So long that a slow machine has not used it up at the first look.
     const LATER: Duration = Duration::from_secs(2);
     let check = async |lock: Lock| {

@@ -63,7 +63,7 @@ pub async fn the_next_candidate_leads_after_a_resignation_or_a_drop(b: Backend) 
     until_owner(&mut watch, Some("third")).await;
 }
 
-pub async fn a_campaign_goes_on_after_a_loss(b: Backend) {
+pub async fn a_campaign_is_reelected_after_a_loss(b: Backend) {
     let lock = b.lock(&b.one, &unique_key()).ttl(TTL);
     let campaign = lock.campaign();
     let first = elected(&campaign).await;
@@ -78,7 +78,7 @@ pub async fn a_campaign_goes_on_after_a_loss(b: Backend) {
     assert!(first.has_ended() && first.ended().is_cancelled());
 }
 
-pub async fn a_follower_that_resigns_leaves_nothing(b: Backend) {
+pub async fn a_follower_that_resigns_leaves_the_queue(b: Backend) {
     let key = unique_key();
     let lock = b.lock(&b.one, &key).ttl(DAY);
     let leader = lock.campaign();
@@ -108,7 +108,7 @@ pub async fn close_and_bad_options_end_a_campaign(b: Backend) {
     }
 }
 
-pub async fn a_leader_that_steps_down_gets_in_line_behind_the_others(b: Backend) {
+pub async fn a_leader_that_steps_down_queues_behind_other_candidates(b: Backend) {
     let key = unique_key();
     let lock = |locker| b.lock(locker, &key).ttl(DAY).handover_for(DAY);
     let first = lock(&b.one).campaign();

@@ -98,7 +98,7 @@ pub async fn into_lease_fires_ended_before_the_lock_can_be_adopted(b: Backend) {
     assert_fires_first(guard, &b.lock(&b.other, &key), give_away).await;
 }
 
-pub async fn ended_fires_before_a_waiter_of_the_process_has_the_lock(b: Backend) {
+pub async fn ended_fires_before_a_local_waiter_gets_the_lock(b: Backend) {
     for ending in Ending::ALL {
         let lock = b.lock(&b.one, &unique_key()).handover_for(DEADLINE);
         let waiter = || {
@@ -144,7 +144,7 @@ pub async fn each_loss_fires_ended(b: Backend) {
     assert!(not_asked.ended().is_cancelled(), "asked for after the loss");
 }
 
-pub async fn a_blocking_guard_ends_in_the_same_ways(b: Backend) {
+pub async fn a_blocking_guard_fires_ended_on_release_and_loss(b: Backend) {
     b.without_async(|b| {
         let endings: [fn(blocking::LockGuard, &blocking::Lock); 4] = [
             |guard, _| drop(guard),

@@ -54,7 +54,7 @@ pub async fn p7_nothing_shortens_an_extended_lease(b: Backend) {
     assert!(stored_ttl(&lock).await > century - HOUR);
 }
 
-pub async fn the_next_holder_of_the_process_gets_its_own_ttl(b: Backend) {
+pub async fn the_next_local_holder_does_not_inherit_an_extension(b: Backend) {
     let lock = b.lock(&b.one, &unique_key()).ttl(TTL).handover_for(HOUR);
     let first = lock.lock().await.unwrap();
     let mut second = Box::pin(lock.lock());
@@ -100,7 +100,7 @@ pub async fn an_extension_lasts_until_the_lock_is_adopted(b: Backend) {
     }
 }
 
-pub async fn a_release_for_later_ends_an_extension(b: Backend) {
+pub async fn a_delayed_release_ends_an_extension(b: Backend) {
     for lock in [b.one.mutex(unique_key()), b.one.writer(unique_key())] {
         let guard = lock.clone().hold_at_least(TTL).lock().await.unwrap();
         guard.extend(HOUR).await.unwrap();

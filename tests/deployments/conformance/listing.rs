@@ -37,7 +37,7 @@ async fn with_a_waiter(lock: &Lock) -> Holders {
     timeout(DEADLINE, queued).await.expect("somebody waits")
 }
 
-pub async fn the_list_has_the_held_locks_of_any_name_in_order(b: Backend) {
+pub async fn list_returns_held_locks_sorted_by_name(b: Backend) {
     let base = unique_key();
     let ends = [
         "*",
@@ -73,7 +73,7 @@ pub async fn the_list_has_the_held_locks_of_any_name_in_order(b: Backend) {
     assert!(matches!(b.other.list("").await, Err(Error::Closed { .. })));
 }
 
-pub async fn a_holder_and_a_waiter_are_named_with_their_times(b: Backend) {
+pub async fn holders_and_waiters_are_reported_with_timestamps(b: Backend) {
     // With a hash tag, the companion keys begin with the name of the lock.
     let name = format!("{{{}}}", unique_key());
     let start = SystemTime::now();
@@ -107,7 +107,7 @@ pub async fn a_holder_and_a_waiter_are_named_with_their_times(b: Backend) {
     );
 }
 
-pub async fn shared_locks_are_listed_without_a_time_and_without_their_queues(b: Backend) {
+pub async fn shared_locks_are_listed_without_timestamps_or_companion_keys(b: Backend) {
     let base = format!("{{{}}}", unique_key());
     let [readers, permits, writer] = ["a", "b", "c"].map(|end| format!("{base}{end}"));
     let mut guards = Vec::new();
@@ -137,7 +137,7 @@ pub async fn shared_locks_are_listed_without_a_time_and_without_their_queues(b: 
     assert_eq!(listed[2].holders.waiters.len(), 1);
 }
 
-pub async fn only_the_named_owner_loses_its_lock(b: Backend) {
+pub async fn force_release_owner_only_affects_the_named_owner(b: Backend) {
     let key = unique_key();
     let lock = b.lock(&b.one, &key).ttl(TTL);
     let guard = lock.lock().await.unwrap();
@@ -163,7 +163,7 @@ pub async fn only_the_named_owner_loses_its_lock(b: Backend) {
     assert!(next.fencing_token() > guard.fencing_token());
 }
 
-pub async fn a_listed_lock_is_taken_from_its_owner_without_async(b: Backend) {
+pub async fn the_blocking_api_lists_and_force_releases_by_owner(b: Backend) {
     b.without_async(|b| {
         let name = unique_key();
         let guard = b

@@ -84,7 +84,7 @@ pub async fn waiters_exclude_each_other(b: Backend) {
     }
 }
 
-pub async fn tokens_grow(b: Backend) {
+pub async fn fencing_tokens_increase(b: Backend) {
     let key = unique_key();
     let mut last = 0;
     for round in 0..10 {
@@ -177,7 +177,7 @@ pub async fn force_release_ends_the_guards_of_its_locker_before_it_returns(b: Ba
     next.unlock().await.unwrap();
 }
 
-pub async fn holder_tells_who(b: Backend) {
+pub async fn holder_returns_the_value_owner_and_ttl(b: Backend) {
     let key = unique_key();
     let watcher = b.lock(&b.other, &key);
     assert_eq!(watcher.holder().await.unwrap(), None);
@@ -208,7 +208,7 @@ pub async fn run_runs_under_the_lock(b: Backend) {
     );
 }
 
-pub async fn a_limited_wait_ends(b: Backend) {
+pub async fn try_lock_for_times_out(b: Backend) {
     let key = unique_key();
     let guard = b.lock(&b.one, &key).lock().await.unwrap();
     let limit = Duration::from_millis(60);
@@ -243,7 +243,7 @@ pub async fn a_cancelled_wait_leaves_nothing(b: Backend) {
     }
 }
 
-pub async fn close_closes(b: Backend) {
+pub async fn close_ends_guards_and_waiters_and_refuses_new_calls(b: Backend) {
     let guard = b.lock(&b.one, &unique_key()).lock().await.unwrap();
     let waiter = b.lock(&b.one, guard.key());
     let waiter = tokio::spawn(async move { waiter.lock().await });

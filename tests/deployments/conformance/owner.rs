@@ -49,7 +49,7 @@ pub async fn a_lock_is_held_under_its_own_label(b: Backend) {
     }
 }
 
-pub async fn waiters_of_a_process_keep_their_labels_and_their_order(b: Backend) {
+pub async fn local_waiters_keep_their_labels_and_their_order(b: Backend) {
     const LABELS: [&str; 7] = ["a", "a", "b", "a", "b", "b", "a"];
     let lock = b.lock(&b.one, &unique_key()).handover_for(DEADLINE);
     let order = Mutex::new(Vec::new());
@@ -73,7 +73,7 @@ pub async fn a_lease_keeps_its_label_until_it_is_adopted(b: Backend) {
     assert!(guard.value().ends_with(&of_locker), "{}", guard.value());
 }
 
-pub async fn readers_have_a_label_each(b: Backend) {
+pub async fn each_reader_has_its_own_label(b: Backend) {
     let reader = b.one.reader(unique_key());
     let _one = reader.clone().owner("one").lock().await.unwrap();
     let _two = reader.clone().owner("two").lock().await.unwrap();

@@ -31,22 +31,22 @@ async fn until_waiting(lock: &Lock, count: u64) {
     }
 }
 
-async fn got(lock: &Lock) -> LockGuard {
+async fn acquire(lock: &Lock) -> LockGuard {
     let guard = timeout(DEADLINE, lock.lock()).await;
     guard.expect("in time").expect("a guard")
 }
 
 pub async fn readers_hold_together_and_a_writer_alone(b: Backend) {
     let key = unique_key();
-    let first = got(&b.one.reader(&key)).await;
-    let second = got(&b.other.reader(&key)).await;
-    let third = got(&b.other.reader(&key)).await;
+    let first = acquire(&b.one.reader(&key)).await;
+    let second = acquire(&b.other.reader(&key)).await;
+    let third = acquire(&b.other.reader(&key)).await;
     assert!(b.one.writer(&key).try_lock().await.unwrap().is_none(), "P1");
     for guard in [first, second, third] {
         assert!(!guard.is_lost());
         guard.unlock().await.unwrap();
     }
-    let writer = got(&b.one.writer(&key)).await;
+    let writer = acquire(&b.one.writer(&key)).await;
     for locker in [&b.one, &b.other] {
         assert!(
             locker.reader(&key).try_lock().await.unwrap().is_none(),
@@ -61,7 +61,7 @@ pub async fn readers_hold_together_and_a_writer_alone(b: Backend) {
     assert!(b.other.reader(&key).try_lock().await.unwrap().is_some());
 }
 
-pub async fn a_writer_gets_in_among_readers(b: Backend) {
+pub async fn a_writer_is_not_starved_by_readers(b: Backend) {
     let key = unique_key();
     let ends = Arc::new(AtomicBool::new(false));
     let readers: Vec<_> = (0..6)
@@ -78,7 +78,7 @@ pub async fn a_writer_gets_in_among_readers(b: Backend) {
         })
         .collect();
     for _ in 0..5 {
-        drop(got(&b.one.writer(&key)).await);
+        drop(acquire(&b.one.writer(&key)).await);
     }
     ends.store(true, Ordering::SeqCst);
     for reader in readers {
@@ -86,9 +86,9 @@ pub async fn a_writer_gets_in_among_readers(b: Backend) {
     }
 }
 
-pub async fn readers_behind_a_writer_get_in_together(b: Backend) {
+pub async fn readers_queued_behind_a_writer_acquire_together(b: Backend) {
     let key = unique_key();
-    let writer = got(&b.one.writer(&key)).await;
+    let writer = acquire(&b.one.writer(&key)).await;
     let readers: Vec<_> = [&b.one, &b.other, &b.other]
         .iter()
         .map(|locker| wait_for(&locker.reader(&key)))
@@ -104,7 +104,7 @@ pub async fn readers_behind_a_writer_get_in_together(b: Backend) {
 
 pub async fn a_downgraded_writer_lets_readers_in_and_no_writer(b: Backend) {
     let key = unique_key();
-    let guard = got(&b.one.writer(&key)).await;
+    let guard = acquire(&b.one.writer(&key)).await;
     let token = guard.fencing_token();
     let reader = wait_for(&b.other.reader(&key));
     until_waiting(&b.one.reader(&key), 1).await;
@@ -124,7 +124,7 @@ pub async fn a_downgraded_writer_lets_readers_in_and_no_writer(b: Backend) {
     let refused = reader.downgrade().await;
     assert!(matches!(refused, Err(Error::Invalid { .. })), "{refused:?}");
     drop(reader);
-    drop(got(&b.one.writer(&key)).await);
+    drop(acquire(&b.one.writer(&key)).await);
 }
 
 pub async fn permits_never_exceed_their_limit(b: Backend) {
@@ -192,9 +192,9 @@ async fn assert_workers_are_never_refused(lockers: &[&Locker]) {
     }
 }
 
-pub async fn many_permits_are_not_passed_by_few(b: Backend) {
+pub async fn a_large_permit_request_is_not_overtaken_by_a_small_one(b: Backend) {
     let key = unique_key();
-    let first = got(&b.one.permits(&key, 2, 4)).await;
+    let first = acquire(&b.one.permits(&key, 2, 4)).await;
     let many = wait_for(&b.other.permits(&key, 3, 4));
     until_waiting(&b.one.permit(&key, 4), 1).await;
     let few = wait_for(&b.one.permits(&key, 2, 4));
@@ -207,9 +207,9 @@ pub async fn many_permits_are_not_passed_by_few(b: Backend) {
     let _few = done(few).await;
 }
 
-pub async fn a_try_is_refused_while_somebody_waits(b: Backend) {
+pub async fn try_lock_does_not_overtake_a_waiter(b: Backend) {
     let key = unique_key();
-    let reader = got(&b.one.reader(&key)).await;
+    let reader = acquire(&b.one.reader(&key)).await;
     let writer = wait_for(&b.other.writer(&key));
     until_waiting(&b.one.reader(&key), 1).await;
     for locker in [&b.one, &b.other] {
@@ -219,9 +219,9 @@ pub async fn a_try_is_refused_while_somebody_waits(b: Backend) {
     let _writer = done(writer).await;
 }
 
-pub async fn a_cancelled_head_lets_the_next_in(b: Backend) {
+pub async fn cancelling_the_first_waiter_unblocks_the_next(b: Backend) {
     let key = unique_key();
-    let first = got(&b.one.reader(&key)).await;
+    let first = acquire(&b.one.reader(&key)).await;
     let writer = wait_for(&b.other.writer(&key));
     until_waiting(&b.one.reader(&key), 1).await;
     let second = wait_for(&b.one.reader(&key));
@@ -232,35 +232,35 @@ pub async fn a_cancelled_head_lets_the_next_in(b: Backend) {
     until_waiting(&b.one.reader(&key), 0).await;
 }
 
-pub async fn a_readers_number_is_the_last_writers(b: Backend) {
+pub async fn a_reader_gets_the_fencing_token_of_the_last_writer(b: Backend) {
     let key = unique_key();
-    let early = got(&b.one.reader(&key)).await.fencing_token();
-    let writer = got(&b.other.writer(&key)).await;
+    let early = acquire(&b.one.reader(&key)).await.fencing_token();
+    let writer = acquire(&b.other.writer(&key)).await;
     let written = writer.fencing_token();
     assert!(written > early, "P8");
     writer.unlock().await.unwrap();
     let (one, other) = (
-        got(&b.one.reader(&key)).await,
-        got(&b.other.reader(&key)).await,
+        acquire(&b.one.reader(&key)).await,
+        acquire(&b.other.reader(&key)).await,
     );
     assert_eq!(
         (one.fencing_token(), other.fencing_token()),
         (written, written)
     );
     drop((one, other));
-    let next = got(&b.one.writer(&key)).await;
+    let next = acquire(&b.one.writer(&key)).await;
     assert!(next.fencing_token() > written, "P8");
     next.unlock().await.unwrap();
     let permit = b.one.permit(unique_key(), 2);
-    let (one, other) = (got(&permit).await, got(&permit).await);
+    let (one, other) = (acquire(&permit).await, acquire(&permit).await);
     assert!(other.fencing_token() > one.fencing_token(), "P8");
 }
 
-pub async fn another_kind_is_refused_in_words(b: Backend) {
+pub async fn a_different_lock_kind_on_the_same_key_is_refused(b: Backend) {
     let key = unique_key();
     let kinds = [b.one.mutex(&key), b.one.writer(&key), b.one.permit(&key, 3)];
     for (number, held) in kinds.iter().enumerate() {
-        let guard = got(held).await;
+        let guard = acquire(held).await;
         for (other, lock) in [
             b.other.mutex(&key),
             b.other.reader(&key),
@@ -280,10 +280,10 @@ pub async fn another_kind_is_refused_in_words(b: Backend) {
     }
 }
 
-pub async fn holders_tell_who_has_how_many(b: Backend) {
+pub async fn holders_reports_each_holder_with_its_share(b: Backend) {
     let key = unique_key();
-    let three = got(&b.one.permits(&key, 3, 8)).await;
-    let one = got(&b.other.permit(&key, 8)).await;
+    let three = acquire(&b.one.permits(&key, 3, 8)).await;
+    let one = acquire(&b.other.permit(&key, 8)).await;
     let waits = wait_for(&b.other.permits(&key, 5, 8));
     let lock = b.one.permit(&key, 8);
     until_waiting(&lock, 1).await;
@@ -302,7 +302,7 @@ pub async fn holders_tell_who_has_how_many(b: Backend) {
     drop(done(waits).await);
 
     let key = unique_key();
-    let writer = got(&b.one.writer(&key)).await;
+    let writer = acquire(&b.one.writer(&key)).await;
     let told = b.other.reader(&key).holder().await.unwrap();
     assert_eq!(told.expect("a holder").holds, Holds::Writer);
     writer.downgrade().await.unwrap();
@@ -310,25 +310,25 @@ pub async fn holders_tell_who_has_how_many(b: Backend) {
     assert_eq!(told.expect("a holder").holds, Holds::Reader);
 }
 
-pub async fn a_share_that_is_not_renewed_comes_back(b: Backend) {
+pub async fn permits_that_are_not_renewed_expire(b: Backend) {
     let (ttl, key) = (Duration::from_millis(300), unique_key());
     let dead = b.one.permits(&key, 3, 4).ttl(ttl).auto_renew(false);
-    let dead = got(&dead).await;
+    let dead = acquire(&dead).await;
     // Somebody else's renewals do not keep it (P9).
     let alive = b.other.permit(&key, 4).ttl(DEADLINE);
-    let alive = got(&alive.renew_every(Duration::from_millis(30))).await;
-    let next = got(&b.other.permits(&key, 3, 4)).await;
+    let alive = acquire(&alive.renew_every(Duration::from_millis(30))).await;
+    let next = acquire(&b.other.permits(&key, 3, 4)).await;
     assert!(dead.is_lost(), "P1");
     assert!(!alive.is_lost());
     drop(next);
 }
 
-pub async fn a_release_before_its_time_keeps_the_lock(b: Backend) {
+pub async fn hold_at_least_keeps_the_lock_after_an_early_release(b: Backend) {
     let (time, key) = (Duration::from_millis(400), unique_key());
     let began = Instant::now();
-    let guard = got(&b.one.writer(&key).hold_at_least(time)).await;
+    let guard = acquire(&b.one.writer(&key).hold_at_least(time)).await;
     guard.unlock().await.unwrap();
-    drop(got(&b.other.reader(&key)).await);
+    drop(acquire(&b.other.reader(&key)).await);
     // The server counts whole milliseconds.
     assert!(began.elapsed() + Duration::from_millis(2) >= time);
 }

@@ -19,7 +19,7 @@ fn assert_taken<T: std::fmt::Debug>(outcome: Result<T, Error>, key: &str) {
     assert_eq!(error.key(), Some(key));
 }
 
-pub async fn a_wait_limit_ends_with_taken(b: Backend) {
+pub async fn an_expired_wait_limit_returns_taken(b: Backend) {
     let key = unique_key();
     let guard = b.lock(&b.one, &key).lock().await.unwrap();
     for locker in [&b.one, &b.other] {
@@ -43,7 +43,7 @@ pub async fn a_wait_limit_ends_with_taken(b: Backend) {
     let _guard = one_try.lock().await.expect("it is free");
 }
 
-pub async fn a_blocking_wait_limit_ends_with_taken(b: Backend) {
+pub async fn an_expired_blocking_wait_limit_returns_taken(b: Backend) {
     b.without_async(|b| {
         let key = unique_key();
         let guard = b.blocking_lock(&b.one, &key).lock().unwrap();

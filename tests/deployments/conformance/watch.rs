@@ -13,7 +13,7 @@ use crate::common::watching::*;
 use crate::conformance::stores::Backend;
 
 /// The holder is another locker, and then the watch's own. Each releases in both ways.
-pub async fn a_watch_soon_names_each_holder(b: Backend) {
+pub async fn a_watch_reports_each_holder_promptly(b: Backend) {
     let key = unique_key();
     let mut watch = b.lock(&b.one, &key).watch();
     assert_eq!(owner_in(&watch.changed().await.unwrap()), None);
@@ -36,7 +36,7 @@ pub async fn a_watch_soon_names_each_holder(b: Backend) {
     }
 }
 
-pub async fn a_new_watch_of_a_watched_key_begins_with_the_present_holders(b: Backend) {
+pub async fn a_second_watch_of_a_key_starts_with_the_current_holders(b: Backend) {
     let lock = b.lock(&b.one, &unique_key()).owner("me").ttl(TTL);
     let mut earlier = lock.watch();
     until_owner(&mut earlier, None).await;
@@ -70,7 +70,7 @@ pub async fn a_watch_sees_a_lease_expire(b: Backend) {
     delays.assert_prompt("the lease expires");
 }
 
-pub async fn renewals_waiters_and_hand_overs_are_no_change(b: Backend) {
+pub async fn renewals_waiters_and_handovers_are_not_reported_as_changes(b: Backend) {
     let key = unique_key();
     let lock = b.lock(&b.one, &key).ttl(TTL).owner("one");
     let guard = lock.lock().await.unwrap();
@@ -146,7 +146,7 @@ pub async fn close_and_bad_options_end_a_watch(b: Backend) {
 }
 
 /// The blocking API writes over the connection that the watch reads from, so there is no push.
-pub async fn a_blocking_watch_soon_names_each_holder(b: Backend) {
+pub async fn a_blocking_watch_reports_each_holder_promptly(b: Backend) {
     b.without_async(|b| {
         let lock = b.blocking_lock(&b.one, &unique_key()).owner("me").ttl(DAY);
         let mut watch = lock.watch();

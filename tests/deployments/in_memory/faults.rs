@@ -18,7 +18,7 @@ const OUTAGE_LIMIT: Duration = Duration::from_secs(10);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[tokio::test(start_paused = true)]
-async fn p13_requests_that_fail_are_tried_again() {
+async fn p13_failed_requests_are_retried() {
     let store = InMemory::new();
     for lock in each_alone(&store.locker()) {
         store.fail_next(3);
@@ -34,7 +34,7 @@ async fn p13_requests_that_fail_are_tried_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn p13_a_request_without_a_reply_ends_by_its_time_out() {
+async fn p13_an_unanswered_request_times_out_and_is_retried() {
     let store = InMemory::new();
     let lock = store.locker().mutex(KEY);
     store.hang_next(1);
@@ -49,7 +49,7 @@ async fn p13_a_request_without_a_reply_ends_by_its_time_out() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn faults_come_in_the_order_in_which_they_were_asked_for() {
+async fn faults_occur_in_the_order_they_were_injected() {
     let store = InMemory::new();
     let lock = store.locker().mutex(KEY);
     store.fail_next(0);
@@ -104,7 +104,7 @@ async fn p13_an_outage_is_unavailable_after_the_limit_and_never_taken() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn p13_a_lease_outlives_an_outage_that_is_shorter_than_itself() {
+async fn p13_a_lease_survives_an_outage_shorter_than_its_ttl() {
     let store = InMemory::new();
     let held = store.locker().mutex(KEY).lock().await.unwrap();
     for _ in 0..5 {
@@ -143,7 +143,7 @@ async fn p4_a_longer_outage_ends_a_lease_at_its_deadline() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nobody_waits_for_the_release_of_a_lease_that_an_outage_has_ended() {
+async fn run_does_not_wait_for_the_release_of_a_lease_lost_in_an_outage() {
     let store = InMemory::new();
     let lock = store.locker().mutex(KEY);
     let at = OnceLock::new();
@@ -186,7 +186,7 @@ async fn a_waiter_outlasts_an_outage_and_is_granted_the_lock_after_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_release_in_an_outage_is_unknown_and_made_up_for() {
+async fn a_release_during_an_outage_fails_and_is_retried_in_the_background() {
     let store = InMemory::new();
     let (lock, other) = (store.locker().mutex(KEY), store.locker().mutex(KEY));
     let held = lock.lock().await.unwrap();
@@ -203,7 +203,7 @@ async fn a_release_in_an_outage_is_unknown_and_made_up_for() {
 }
 
 #[tokio::test]
-async fn p4_a_key_that_is_removed_is_lost_at_once() {
+async fn p4_a_removed_key_is_reported_lost_immediately() {
     let store = InMemory::new();
     let (here, there) = (store.locker(), store.locker());
     for (lock, other) in each_alone(&here).into_iter().zip(each_alone(&there)) {
@@ -220,7 +220,7 @@ async fn p4_a_key_that_is_removed_is_lost_at_once() {
 
 /// Longer than it takes until a new lease is looked at, and shorter than until the next renewal.
 #[tokio::test(start_paused = true)]
-async fn what_happened_in_an_outage_is_noticed_when_it_ends() {
+async fn a_removal_during_an_outage_is_noticed_when_it_ends() {
     let store = InMemory::new();
     let held = store.locker().mutex(KEY).lock().await.unwrap();
     sleep(SECOND).await;
@@ -235,7 +235,7 @@ async fn what_happened_in_an_outage_is_noticed_when_it_ends() {
 }
 
 #[tokio::test]
-async fn a_mutex_that_is_removed_goes_to_who_waits_and_is_stolen_to_its_holder() {
+async fn a_removed_mutex_goes_to_a_waiter_and_its_holder_sees_stolen() {
     let store = InMemory::new();
     let (here, there) = (store.locker().mutex(KEY), store.locker().mutex(KEY));
     let held = here.lock().await.unwrap();
@@ -271,7 +271,7 @@ async fn a_key_that_is_stolen_stays_taken_until_it_is_removed() {
 }
 
 #[tokio::test]
-async fn a_shared_lock_that_is_stolen_is_of_another_kind() {
+async fn a_stolen_shared_lock_is_refused_as_a_different_kind() {
     let store = InMemory::new();
     let locker = store.locker();
     let readers = locker.reader(KEY);
@@ -288,7 +288,7 @@ async fn a_shared_lock_that_is_stolen_is_of_another_kind() {
 }
 
 #[tokio::test]
-async fn a_key_is_named_with_its_prefix() {
+async fn remove_takes_the_key_with_its_prefix() {
     let store = InMemory::new();
     let locker = Locker::builder().prefix("locks:").in_memory_on(&store);
     let lock = locker.unwrap().mutex(KEY);

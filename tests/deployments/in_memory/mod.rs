@@ -56,7 +56,7 @@ async fn until_unused(lock: &Lock) {
 }
 
 /// One of each primitive that one holder has at a time.
-fn each_alone(locker: &Locker) -> [Lock; 4] {
+fn exclusive_locks(locker: &Locker) -> [Lock; 4] {
     [
         locker.mutex("mutex"),
         locker.writer("writer"),

@@ -16,7 +16,10 @@ const HOUR: Duration = Duration::from_secs(3600);
 async fn a_lease_is_renewed_while_a_test_sleeps() {
     let store = InMemory::new();
     let (here, there) = (store.locker(), store.locker());
-    for (lock, other) in each_alone(&here).into_iter().zip(each_alone(&there)) {
+    for (lock, other) in exclusive_locks(&here)
+        .into_iter()
+        .zip(exclusive_locks(&there))
+    {
         let held = lock.lock().await.unwrap();
         sleep(10 * TTL).await;
         held.ensure_held().unwrap();
@@ -27,10 +30,13 @@ async fn a_lease_is_renewed_while_a_test_sleeps() {
 
 /// As a process is that was stopped for so long.
 #[tokio::test(start_paused = true)]
-async fn p4_a_lease_is_over_when_a_test_advances_the_clock_beyond_it() {
+async fn p4_a_lease_expires_when_a_test_advances_the_clock_past_it() {
     let store = InMemory::new();
     let (here, there) = (store.locker(), store.locker());
-    for (lock, other) in each_alone(&here).into_iter().zip(each_alone(&there)) {
+    for (lock, other) in exclusive_locks(&here)
+        .into_iter()
+        .zip(exclusive_locks(&there))
+    {
         let held = lock.lock().await.unwrap();
         advance(TTL / 2).await;
         assert!(!held.is_lost());
@@ -43,7 +49,7 @@ async fn p4_a_lease_is_over_when_a_test_advances_the_clock_beyond_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lease_that_nobody_renews_ends_in_time() {
+async fn an_unrenewed_lease_expires_after_its_ttl() {
     let store = InMemory::new();
     let crashed = store.locker().mutex(KEY).auto_renew(false);
     let held = crashed.lock().await.unwrap();
@@ -55,7 +61,7 @@ async fn a_lease_that_nobody_renews_ends_in_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_other_times_of_a_lock_pass_too() {
+async fn max_hold_and_hold_at_least_follow_the_paused_clock() {
     let locker = Locker::in_memory();
     let limited = locker.mutex("limited").max_hold(HOUR);
     let (held, began) = (limited.lock().await.unwrap(), Instant::now());
@@ -71,13 +77,13 @@ async fn the_other_times_of_a_lock_pass_too() {
 
 /// With Redis, the first who waits hears that the end has changed.
 #[tokio::test(start_paused = true)]
-async fn a_lock_that_stays_taken_goes_to_the_next_at_that_time() {
+async fn a_waiter_gets_the_lock_when_the_unlock_after_delay_ends() {
     let store = InMemory::new();
     let (here, there) = (store.locker(), store.locker());
     let after = TTL / 100;
-    for (lock, other) in each_alone(&here)
+    for (lock, other) in exclusive_locks(&here)
         .into_iter()
-        .zip(each_alone(&there))
+        .zip(exclusive_locks(&there))
         .take(3)
     {
         let held = lock.lock().await.unwrap();
@@ -92,7 +98,7 @@ async fn a_lock_that_stays_taken_goes_to_the_next_at_that_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_time_passes_where_nobody_waits_for_it() {
+async fn handovers_do_not_advance_the_paused_clock() {
     let store = InMemory::new();
     let (here, there) = (store.locker().mutex(KEY), store.locker().mutex(KEY));
     let began = Instant::now();
@@ -112,7 +118,7 @@ async fn no_time_passes_where_nobody_waits_for_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_last_handle_of_a_locker_does_not_wait_on_the_threads_own_work() {
+async fn dropping_the_last_handle_does_not_block_the_paused_runtime() {
     let store = InMemory::new();
     let locker = store.locker();
     let held = locker.mutex(KEY).lock().await.unwrap();
@@ -176,7 +182,7 @@ async fn a_locker_is_closed_although_calls_are_not_polled() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_blocking_call_is_refused_on_the_tests_thread_and_served_elsewhere() {
+async fn a_blocking_call_is_refused_on_the_paused_thread_and_works_on_others() {
     let locker = Locker::in_memory();
     let twin = blocking::Locker::from(locker.clone());
     let refused = twin.mutex(KEY).lock().unwrap_err();
@@ -191,7 +197,7 @@ async fn a_blocking_call_is_refused_on_the_tests_thread_and_served_elsewhere() {
 }
 
 #[tokio::test]
-async fn a_store_that_was_made_before_the_pause_goes_by_the_systems_clock() {
+async fn a_store_created_before_the_pause_uses_the_system_clock() {
     let locker = Locker::in_memory();
     tokio::time::pause();
     let lock = locker.mutex(KEY).auto_renew(false);
@@ -233,7 +239,7 @@ thread_local! {
 
 /// By then the thread cannot ask the runtime for the time.
 #[tokio::test(start_paused = true)]
-async fn p12_a_guard_is_dropped_as_the_last_act_of_a_thread() {
+async fn p12_a_guard_can_be_dropped_in_a_thread_local_destructor() {
     let locker = Locker::in_memory();
     let held = locker.mutex(KEY).lock().await.unwrap();
     let keeper = thread::spawn(move || {

@@ -11,7 +11,10 @@ use super::*;
 async fn p1_lockers_on_one_store_exclude_each_other() {
     let store = InMemory::new();
     let (here, there) = (store.locker(), store.locker());
-    for (lock, other) in each_alone(&here).into_iter().zip(each_alone(&there)) {
+    for (lock, other) in exclusive_locks(&here)
+        .into_iter()
+        .zip(exclusive_locks(&there))
+    {
         let held = lock.lock().await.unwrap();
         assert!(!is_free(&other).await, "P1: {other:?}");
         held.unlock().await.unwrap();
@@ -27,7 +30,7 @@ async fn p1_lockers_on_one_store_exclude_each_other() {
 }
 
 #[tokio::test]
-async fn lockers_on_different_stores_know_nothing_of_each_other() {
+async fn lockers_on_different_stores_are_independent() {
     let _held = Locker::in_memory().mutex(KEY).lock().await.unwrap();
     assert!(is_free(&Locker::in_memory().mutex(KEY)).await);
     assert!(is_free(&InMemory::new().locker().mutex(KEY)).await);
@@ -37,7 +40,7 @@ async fn lockers_on_different_stores_know_nothing_of_each_other() {
 async fn a_release_goes_to_the_waiter_of_another_locker() {
     let store = InMemory::new();
     let lockers = [store.locker(), store.locker(), store.locker()];
-    let [first, second, third] = lockers.each_ref().map(each_alone);
+    let [first, second, third] = lockers.each_ref().map(exclusive_locks);
     for ((lock, second), third) in first.into_iter().zip(second).zip(third) {
         let held = lock.lock().await.unwrap();
         let waiters = [wait_for(&second), wait_for(&third)];

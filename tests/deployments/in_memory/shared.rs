@@ -36,7 +36,7 @@ async fn contend(locks: Vec<(Lock, u64)>, limit: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn p1_never_more_permits_are_held_than_there_are() {
+async fn p1_held_permits_never_exceed_the_limit() {
     const LIMIT: u64 = 5;
     let locker = Locker::in_memory();
     let counts = (0..12).map(|task| task % LIMIT + 1);
@@ -45,7 +45,7 @@ async fn p1_never_more_permits_are_held_than_there_are() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn p1_a_writer_is_alone_and_nobody_starves() {
+async fn p1_writers_are_exclusive_and_no_task_starves() {
     const ALL: u64 = 1 << 32;
     let locker = Locker::in_memory();
     let locks = (0..10).map(|task| match task % 5 {
@@ -56,7 +56,7 @@ async fn p1_a_writer_is_alone_and_nobody_starves() {
 }
 
 #[tokio::test]
-async fn closing_fails_those_who_wait_and_loses_what_is_held() {
+async fn close_fails_waiters_and_ends_guards() {
     let locker = Locker::in_memory();
     let reader = locker.reader(KEY);
     let held = [reader.lock().await.unwrap(), reader.lock().await.unwrap()];
@@ -77,7 +77,7 @@ async fn closing_fails_those_who_wait_and_loses_what_is_held() {
 }
 
 #[tokio::test]
-async fn one_that_wants_another_kind_of_lock_is_refused() {
+async fn a_different_lock_kind_on_the_same_key_is_refused() {
     let locker = Locker::in_memory();
     let locks = [
         (locker.mutex(KEY), "a mutex"),
@@ -107,7 +107,7 @@ async fn one_that_wants_another_kind_of_lock_is_refused() {
 }
 
 #[tokio::test]
-async fn a_guard_that_is_no_writers_is_not_downgraded() {
+async fn only_a_writer_can_be_downgraded() {
     let locker = Locker::in_memory();
     for lock in [locker.mutex("a"), locker.reader("b"), locker.permit("c", 2)] {
         let guard = lock.lock().await.unwrap();
@@ -118,14 +118,14 @@ async fn a_guard_that_is_no_writers_is_not_downgraded() {
 }
 
 #[tokio::test]
-async fn writers_of_a_process_hand_over_and_readers_get_in_after_a_handover_window() {
+async fn local_writer_handovers_yield_to_a_reader_after_the_window() {
     let locker = Locker::in_memory();
     let window = Duration::from_millis(20);
     let (reader, writer) = (locker.reader(KEY), locker.writer(KEY).handover_for(window));
     let first = writer.lock().await.unwrap();
     let value = first.value().to_owned();
     let second = wait_for(&writer);
-    arrived().await;
+    let_waiter_enqueue().await;
     drop(first);
     let second = guard(second).await;
     assert_eq!(second.value(), value, "handed on");
@@ -136,7 +136,7 @@ async fn writers_of_a_process_hand_over_and_readers_get_in_after_a_handover_wind
     let handed_on = async {
         while !waiting.is_finished() {
             let next = wait_for(&writer);
-            arrived().await;
+            let_waiter_enqueue().await;
             drop(held);
             tokio::task::yield_now().await;
             held = match timeout(window, next).await {
@@ -151,14 +151,14 @@ async fn writers_of_a_process_hand_over_and_readers_get_in_after_a_handover_wind
 }
 
 /// Gives a waiter of this process, which nothing tells of, the time to arrive.
-async fn arrived() {
+async fn let_waiter_enqueue() {
     for _ in 0..10 {
         tokio::task::yield_now().await;
     }
 }
 
 #[tokio::test]
-async fn a_lock_that_is_taken_away_is_lost_to_all_and_goes_to_who_waits() {
+async fn force_release_ends_all_readers_and_grants_the_lock_to_a_waiter() {
     let locker = Locker::in_memory();
     let (reader, writer) = (locker.reader(KEY), locker.writer(KEY));
     let held = [reader.lock().await.unwrap(), reader.lock().await.unwrap()];

@@ -13,7 +13,10 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 async fn a_wait_limit_counts_from_each_call() {
     let store = InMemory::new();
     let (here, there) = (store.locker(), store.locker());
-    for (lock, other) in each_alone(&here).into_iter().zip(each_alone(&there)) {
+    for (lock, other) in exclusive_locks(&here)
+        .into_iter()
+        .zip(exclusive_locks(&there))
+    {
         let _held = lock.clone().ttl(DAY).lock().await.unwrap();
         // Every simulated second costs CPU time, so only one call waits for a whole day.
         let for_a_day = (lock.key() == "mutex").then(|| (lock.clone(), DAY, 1));
@@ -45,11 +48,11 @@ async fn try_lock_and_try_lock_for_ignore_the_wait_limit() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn p13_an_outage_is_never_taken() {
+async fn p13_an_outage_is_never_reported_as_taken() {
     for limit in [Duration::ZERO, SECOND, DAY, Duration::MAX] {
         let store = InMemory::new();
         store.set_available(false);
-        for lock in each_alone(&store.locker()) {
+        for lock in exclusive_locks(&store.locker()) {
             let lock = lock.wait_limit(limit);
             let (first, second) = tokio::join!(lock.lock(), lock.run(async |_| ()));
             for error in [first.unwrap_err(), second.unwrap_err()] {
@@ -61,7 +64,7 @@ async fn p13_an_outage_is_never_taken() {
 
 /// Here `try_lock` says "taken", because the call before it has not failed yet.
 #[tokio::test]
-async fn p13_one_try_behind_an_unanswered_call_is_not_taken() {
+async fn p13_a_zero_wait_limit_behind_an_unanswered_call_returns_unavailable() {
     let server = testkit::Server::start();
     let builder = Locker::builder().wait_limit(Duration::ZERO);
     let lock = builder.connect(server.url()).await.unwrap().mutex(KEY);

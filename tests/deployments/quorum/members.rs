@@ -13,11 +13,11 @@ const TTL: Duration = Duration::from_secs(600);
 async fn through_proxies(servers: &[&Server]) -> (Vec<Proxy>, Locker) {
     let ports = servers.iter().map(|server| server.port);
     let proxies: Vec<_> = ports.map(Proxy::before).collect();
-    let locker = patient(proxies.iter().map(Proxy::url)).await;
+    let locker = connect_with_long_timeout(proxies.iter().map(Proxy::url)).await;
     (proxies, locker)
 }
 
-async fn patient(urls: impl IntoIterator<Item = String>) -> Locker {
+async fn connect_with_long_timeout(urls: impl IntoIterator<Item = String>) -> Locker {
     let builder = Locker::builder().command_timeout(DEADLINE);
     let builder = builder.flush_timeout(Duration::ZERO);
     builder.quorum(urls).await.unwrap()
@@ -26,7 +26,8 @@ async fn patient(urls: impl IntoIterator<Item = String>) -> Locker {
 /// Whether a process with the second list is kept out by a holder with the first list, whichever
 /// smallest majority the holder reaches.
 async fn excludes(servers: &Servers, holder: &[usize], contender: &[usize]) -> bool {
-    let contender = patient(contender.iter().map(|&index| servers.0[index].url())).await;
+    let contender =
+        connect_with_long_timeout(contender.iter().map(|&index| servers.0[index].url())).await;
     let listed: Vec<_> = holder.iter().map(|&index| &servers.0[index]).collect();
     let is_majority = |reached: &u32| reached.count_ones() as usize == listed.len() / 2 + 1;
     for reached in (0..1_u32 << listed.len()).filter(is_majority) {
@@ -73,7 +74,7 @@ async fn lists_that_differ_by_two_steps_do_not_exclude_each_other() {
 }
 
 /// With one server left, the guard must not be renewed any more.
-async fn is_lost_without(link: &Proxy, guard: &LockGuard) {
+async fn assert_lost_without(link: &Proxy, guard: &LockGuard) {
     link.refuse();
     let lost = tokio::time::timeout(DEADLINE, guard.lost().cancelled()).await;
     lost.expect("one server of three renews the lock");
@@ -85,21 +86,21 @@ async fn hold_briefly(locker: &Locker) -> LockGuard {
 }
 
 #[tokio::test]
-async fn p2_a_server_under_two_names_renews_once() {
+async fn p2_an_aliased_server_counts_once_in_renewals() {
     let Servers(servers) = &Servers::start(2);
     let (links, locker) = through_proxies(&[&servers[0], &servers[1], &servers[0]]).await;
-    is_lost_without(&links[1], &hold_briefly(&locker).await).await;
+    assert_lost_without(&links[1], &hold_briefly(&locker).await).await;
 }
 
 /// Locks that are due at the same time are renewed by one request.
 #[tokio::test]
-async fn p2_a_server_under_two_names_renews_once_for_a_user_who_may_not_run_info() {
+async fn p2_an_aliased_server_counts_once_in_renewals_without_the_info_permission() {
     let Servers(servers) = &Servers::start(2);
     let () = servers[0].command(&["ACL", "SETUSER", "default", "-info"]);
     let (links, locker) = through_proxies(&[&servers[0], &servers[1], &servers[0]]).await;
     let guards = futures_util::future::join_all((0..8).map(|_| hold_briefly(&locker))).await;
     for guard in &guards {
-        is_lost_without(&links[1], guard).await;
+        assert_lost_without(&links[1], guard).await;
     }
 }
 
@@ -114,7 +115,7 @@ async fn p2_a_name_that_moves_to_another_server_of_the_quorum_no_longer_counts()
     .await;
     links[2].lead_to(servers.0[0].port);
     links[2].cut();
-    is_lost_without(&links[1], &guard).await;
+    assert_lost_without(&links[1], &guard).await;
 
     // Both names count again when they lead to servers of their own.
     links[2].lead_to(servers.0[2].port);
@@ -130,7 +131,7 @@ async fn p2_a_name_that_moves_to_another_server_of_the_quorum_no_longer_counts()
 }
 
 #[tokio::test]
-async fn p2_a_server_under_two_names_does_not_name_a_holder_alone() {
+async fn p2_an_aliased_server_is_not_a_majority_for_holder() {
     let Servers(servers) = &Servers::start(2);
     let (_links, locker) = through_proxies(&[&servers[0], &servers[1], &servers[0]]).await;
     let lock = locker.mutex(unique_key()).outage_limit(Duration::ZERO);
@@ -161,11 +162,18 @@ async fn a_master_and_its_replicas_are_refused_on_connecting() {
 
     // One replica is a minority.
     let () = replicas[0].command(&["REPLICAOF", "NO", "ONE"]);
-    drop(patient(urls).await.mutex("k").lock().await.unwrap());
+    drop(
+        connect_with_long_timeout(urls)
+            .await
+            .mutex("k")
+            .lock()
+            .await
+            .unwrap(),
+    );
 }
 
 #[test]
-fn replicas_are_found_without_the_rights_to_info_and_role() {
+fn replicas_are_detected_without_the_info_and_role_permissions() {
     let master = Server::start();
     let replicas = [replica_of(&master), replica_of(&master)];
     for replica in &replicas {

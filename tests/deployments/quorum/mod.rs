@@ -28,7 +28,7 @@ async fn a_guard_has_its_key_on_every_server_and_a_release_frees_them_all() {
 }
 
 #[tokio::test]
-async fn a_cycle_costs_each_server_one_request_a_step() {
+async fn acquire_renew_and_release_each_cost_one_request_per_server() {
     const CYCLES: i64 = 50;
     let servers = Servers::start(3);
     let locker = Locker::quorum(servers.urls()).await.unwrap();
@@ -165,7 +165,7 @@ async fn a_lost_race_leaves_no_key_on_a_frozen_server() {
 }
 
 #[tokio::test]
-async fn p4_force_release_takes_the_lock_everywhere_and_the_holder_hears_of_it() {
+async fn p4_force_release_frees_every_server_and_the_holder_is_notified() {
     let servers = Servers::start(3);
     let locker = Locker::quorum(servers.urls()).await.unwrap();
     let lock = locker
@@ -187,7 +187,7 @@ async fn p4_force_release_takes_the_lock_everywhere_and_the_holder_hears_of_it()
 }
 
 #[tokio::test]
-async fn a_majority_in_other_hands_is_a_theft() {
+async fn a_key_overwritten_on_a_majority_is_reported_as_stolen() {
     let servers = Servers::start(3);
     let locker = Locker::quorum(servers.urls()).await.unwrap();
     let lock = locker.mutex(unique_key());
@@ -238,7 +238,7 @@ async fn unlocking_is_an_error_only_if_a_majority_has_lost_the_key() {
 }
 
 #[tokio::test]
-async fn sets_of_servers_that_are_none_are_refused() {
+async fn too_few_or_duplicate_servers_are_invalid() {
     let none: [&str; 0] = [];
     assert!(matches!(
         Locker::quorum(none).await,
@@ -253,7 +253,7 @@ async fn sets_of_servers_that_are_none_are_refused() {
 }
 
 #[tokio::test]
-async fn an_even_number_of_servers_is_warned_of() {
+async fn an_even_number_of_servers_logs_a_warning() {
     let lines = Arc::new(Mutex::new(Vec::new()));
     let sink = Arc::clone(&lines);
     let subscriber = tracing_subscriber::fmt()
@@ -274,7 +274,7 @@ async fn an_even_number_of_servers_is_warned_of() {
 }
 
 #[tokio::test]
-async fn messages_name_all_servers_and_what_each_said() {
+async fn errors_list_each_server_and_its_failure() {
     let mut servers = Servers::start(3);
     let locker = Locker::quorum(servers.urls()).await.unwrap();
     for server in &mut servers.0[1..] {
@@ -294,7 +294,7 @@ async fn messages_name_all_servers_and_what_each_said() {
 }
 
 #[tokio::test]
-async fn a_majority_that_refuses_for_good_is_a_refusal_and_a_minority_is_not() {
+async fn connecting_is_refused_only_if_a_majority_refuses() {
     let open = Server::start();
     let closed = [
         Server::with(&["--requirepass", "x"]),
@@ -312,7 +312,7 @@ async fn a_majority_that_refuses_for_good_is_a_refusal_and_a_minority_is_not() {
 }
 
 #[test]
-fn the_blocking_api_has_it_too() {
+fn the_blocking_api_supports_a_quorum() {
     let servers = Servers::start(3);
     let locker = redlease::blocking::Locker::quorum(servers.urls()).unwrap();
     let key = unique_key();
@@ -363,7 +363,7 @@ async fn p2_one_server_under_two_names_counts_once() {
 }
 
 #[tokio::test]
-async fn the_token_does_not_fire_because_of_a_release_that_others_wait_for() {
+async fn a_release_with_local_waiters_does_not_fire_the_lost_token() {
     let servers = Servers::start(3);
     let locker = Locker::quorum(servers.urls()).await.unwrap();
     let lock = locker

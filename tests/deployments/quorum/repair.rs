@@ -76,7 +76,7 @@ async fn the_holder_after_force_release_is_repaired() {
 }
 
 /// The third server comes back without the key, and the second goes before a renewal has seen that.
-async fn a_lock_outlives_a_rolling_restart(take_away: fn(&Proxy)) {
+async fn assert_lock_survives_rolling_restart(take_away: fn(&Proxy)) {
     const SHORT_TTL: Duration = Duration::from_secs(4);
     let servers = Servers::start(3);
     let links = proxies(&servers);
@@ -96,10 +96,10 @@ async fn a_lock_outlives_a_rolling_restart(take_away: fn(&Proxy)) {
 
 #[tokio::test]
 async fn p2_a_server_is_repaired_while_another_is_down() {
-    a_lock_outlives_a_rolling_restart(Proxy::refuse).await;
+    assert_lock_survives_rolling_restart(Proxy::refuse).await;
 }
 
 #[tokio::test]
 async fn p2_a_server_is_repaired_while_another_is_silent() {
-    a_lock_outlives_a_rolling_restart(Proxy::hold).await;
+    assert_lock_survives_rolling_restart(Proxy::hold).await;
 }

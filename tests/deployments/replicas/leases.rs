@@ -75,7 +75,7 @@ async fn p14_an_acquire_that_finds_its_own_value_on_a_new_connection_is_not_conf
 }
 
 #[tokio::test]
-async fn p14_a_repeated_raise_of_fencing_counters_is_not_confirmed() {
+async fn p14_a_repeated_fencing_counter_update_is_not_confirmed() {
     let pair = Pair::start();
     let mut client = pair.master.client();
     let mut raise = redis::cmd("EVAL");
@@ -89,7 +89,7 @@ async fn p14_a_repeated_raise_of_fencing_counters_is_not_confirmed() {
 }
 
 #[tokio::test]
-async fn p14_raised_fencing_counters_are_waited_for() {
+async fn p14_fencing_counter_updates_wait_for_replicas() {
     let pair = Pair::start();
     let (locker, other) = (pair.locker().await, pair.plain_locker().await);
     let holder = other.mutex("second").lock().await.unwrap();
@@ -131,7 +131,7 @@ async fn p14_an_unconfirmed_renewal_does_not_move_the_deadline() {
 }
 
 #[tokio::test]
-async fn p14_leases_end_although_the_master_renews_and_checks_them() {
+async fn p14_unconfirmed_leases_expire_although_the_master_renews_them() {
     let pair = Pair::start();
     let builder = builder().ttl(Duration::from_secs(2));
     let locker = builder.connect(pair.master.url()).await.unwrap();
@@ -151,7 +151,7 @@ async fn p14_leases_end_although_the_master_renews_and_checks_them() {
 }
 
 #[tokio::test]
-async fn p14_a_grant_from_a_process_without_the_option_is_waited_for() {
+async fn p14_a_grant_from_a_process_without_the_option_waits_for_replicas() {
     let pair = Pair::start();
     let other = pair.plain_locker().await;
     let without_pushes = format!("{}?protocol=resp2", pair.master.url());
@@ -183,7 +183,7 @@ async fn p14_a_grant_from_a_process_without_the_option_is_waited_for() {
 }
 
 #[tokio::test]
-async fn p14_a_new_handover_window_is_waited_for() {
+async fn p14_a_new_handover_window_waits_for_replicas() {
     let pair = Pair::start();
     let lock = pair.locker().await.mutex("k");
     // It has reserved no tokens for others, so its release asks Redis whether to keep the lock.
@@ -198,7 +198,7 @@ async fn p14_a_new_handover_window_is_waited_for() {
 }
 
 #[tokio::test]
-async fn p14_giving_a_lease_away_and_adopting_it_are_waited_for() {
+async fn p14_into_lease_and_adopt_wait_for_replicas() {
     let pair = Pair::start();
     let builder = builder().outage_limit(Duration::from_secs(1));
     let locker = builder.connect(pair.master.url()).await.unwrap();
@@ -219,7 +219,7 @@ async fn p14_giving_a_lease_away_and_adopting_it_are_waited_for() {
 }
 
 #[tokio::test]
-async fn p14_a_lock_that_stays_taken_is_waited_for_and_a_release_is_not() {
+async fn p14_a_delayed_release_waits_for_replicas_and_a_plain_release_does_not() {
     let pair = Pair::start();
     let locker = pair.locker().await;
     let mutex = locker.mutex("a").lock().await.unwrap();
@@ -278,7 +278,7 @@ async fn p14_a_repeated_commit_that_changes_nothing_is_not_confirmed() {
 }
 
 #[tokio::test]
-async fn a_commit_leaves_the_ttl_of_its_lock_as_it_is() {
+async fn a_commit_does_not_change_the_ttl_of_its_lock() {
     let pair = Pair::start();
     let guard = pair.locker().await.mutex("k").lock().await.unwrap();
     let count = redis::pipe().incr("count", 1).clone();

@@ -95,7 +95,7 @@ async fn a_quorum_is_invalid_and_memory_ignores_the_option() {
 }
 
 #[tokio::test]
-async fn a_server_that_refuses_wait_is_refused_by_name_also_lazily() {
+async fn a_server_that_rejects_wait_is_refused_by_eager_and_lazy_lockers() {
     let server = Server::start();
     let rights = ["on", ">pw", "~*", "&*", "+@all", "-wait"];
     server.command::<()>(&[&["ACL", "SETUSER", "ann"], &rights[..]].concat());
@@ -122,7 +122,7 @@ async fn a_server_that_refuses_wait_is_refused_by_name_also_lazily() {
 }
 
 #[tokio::test]
-async fn p13_an_unknown_error_to_wait_fails_connecting_but_is_no_refusal() {
+async fn p13_an_unknown_error_from_wait_makes_connecting_fail_with_unavailable() {
     let server = Server::start();
     let proxy = Proxy::before(server.port);
     proxy.answer("WAIT", "ERR upstream failure");
@@ -131,7 +131,7 @@ async fn p13_an_unknown_error_to_wait_fails_connecting_but_is_no_refusal() {
 }
 
 #[tokio::test]
-async fn too_few_replicas_on_connecting_are_no_refusal() {
+async fn connecting_succeeds_with_too_few_replicas() {
     let master = Server::with(&["--repl-diskless-sync-delay", "0"]);
     let locker = builder().connect(master.url()).await.unwrap();
     assert_unconfirmed(impatient(locker.mutex("k")).lock().await);

@@ -37,7 +37,7 @@ async fn p13_a_short_shortfall_loses_no_lock_and_only_delays_an_acquire() {
 }
 
 #[tokio::test]
-async fn p13_requests_with_little_time_behind_a_wait_do_not_end_the_connection() {
+async fn p13_short_timeouts_behind_a_wait_do_not_close_the_connection() {
     // On a busy machine, an attempt can also run out of time after the `WAIT`.
     for _ in 0..3 {
         if short_attempts_get_replies_behind_waits().await {
@@ -76,7 +76,7 @@ async fn short_attempts_get_replies_behind_waits() -> bool {
 }
 
 #[tokio::test]
-async fn p9_a_caller_that_is_dropped_or_not_polled_holds_nobody_up() {
+async fn p9_a_dropped_or_unpolled_call_does_not_block_other_calls() {
     let pair = Pair::start();
     let locker = pair.locker().await;
     let locks = [locker.mutex("dropped"), locker.mutex("not polled")];
@@ -132,7 +132,7 @@ async fn p4_a_loss_is_reported_although_the_leases_renewed_with_it_are_not_confi
 }
 
 #[tokio::test]
-async fn p13_a_master_that_is_demoted_during_a_wait_confirms_nothing_and_refuses_nothing() {
+async fn p13_a_demotion_during_a_wait_is_retried() {
     let pair = Pair::start();
     let locker = pair.locker().await;
     pair.replica.freeze();
@@ -151,7 +151,7 @@ async fn p13_a_master_that_is_demoted_during_a_wait_confirms_nothing_and_refuses
 }
 
 #[tokio::test]
-async fn p14_in_a_cluster_the_master_that_ran_the_script_is_asked_and_others_go_on() {
+async fn p14_a_cluster_sends_wait_to_the_master_that_ran_the_script_only() {
     let cluster = Cluster::start();
     let builder = builder().renew_every(Duration::from_millis(100));
     let locker = builder.cluster(cluster.urls()).await.unwrap();

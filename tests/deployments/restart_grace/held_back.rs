@@ -22,7 +22,7 @@ fn restart(server: &mut Server, proxy: &Proxy) {
 }
 
 #[tokio::test]
-async fn p15_no_kind_of_lock_is_requested() {
+async fn p15_no_kind_of_lock_is_acquired_during_the_grace_period() {
     let server = Server::start();
     let locker = with_grace(DAY).connect(server.url()).await.unwrap();
     for lock in each_kind(&locker) {
@@ -33,7 +33,7 @@ async fn p15_no_kind_of_lock_is_requested() {
 }
 
 #[test]
-fn p15_the_blocking_api_has_the_grace() {
+fn p15_the_blocking_api_respects_the_grace_period() {
     let server = Server::start();
     let builder = blocking::Locker::builder().restart_grace(DAY);
     assert_in_grace(builder.connect(server.url()).unwrap().mutex("k").try_lock());
@@ -82,7 +82,7 @@ async fn p15_a_holder_whose_key_survives_renews_and_releases() {
 }
 
 #[tokio::test]
-async fn p15_giving_a_lease_away_sits_out_a_grace_that_ends_within_the_lease() {
+async fn p15_into_lease_waits_for_a_grace_period_that_ends_within_the_lease() {
     let server = Server::start();
     let proxy = seemingly_old(&server);
     let grace = Duration::from_secs(60);
@@ -98,7 +98,7 @@ async fn p15_giving_a_lease_away_sits_out_a_grace_that_ends_within_the_lease() {
 }
 
 #[tokio::test]
-async fn p15_giving_a_lease_away_does_not_wait_for_a_grace_that_outlasts_the_lease() {
+async fn p15_into_lease_fails_if_the_grace_period_outlasts_the_lease() {
     let server = Server::start();
     let proxy = seemingly_old(&server);
     let builder = with_grace(DAY).outage_limit(DAY);
@@ -132,7 +132,7 @@ async fn p15_a_lease_that_a_snapshot_brings_back_is_not_adopted_again() {
 }
 
 #[tokio::test]
-async fn p15_a_grant_from_the_queue_of_a_snapshot_is_no_guard_and_is_not_left_behind() {
+async fn p15_a_grant_from_a_restored_queue_yields_no_guard_and_is_cleaned_up() {
     let mut server = Server::start();
     let proxy = seemingly_old(&server);
     // A process without the grace.
@@ -153,7 +153,7 @@ async fn p15_a_grant_from_the_queue_of_a_snapshot_is_no_guard_and_is_not_left_be
 }
 
 #[tokio::test]
-async fn p15_no_redirection_leads_around_the_grace() {
+async fn p15_cluster_redirections_do_not_bypass_the_grace_period() {
     let cluster = Cluster::with(&ClusterOptions {
         replicas: 0,
         ..ClusterOptions::default()

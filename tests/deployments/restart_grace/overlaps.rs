@@ -42,7 +42,7 @@ async fn behind_a_silent_link(first: Builder, second: Builder, lock: fn(&Locker)
 }
 
 #[tokio::test]
-async fn p15_a_mutex_whose_holder_is_behind_a_silent_link() {
+async fn p15_no_overlap_with_a_mutex_holder_behind_a_silent_link() {
     assert_grace_ends_overlap(SHORT, async |first, second| {
         behind_a_silent_link(first, second, |locker| locker.mutex("k")).await
     })
@@ -50,7 +50,7 @@ async fn p15_a_mutex_whose_holder_is_behind_a_silent_link() {
 }
 
 #[tokio::test]
-async fn p15_several_keys_whose_holder_is_behind_a_silent_link() {
+async fn p15_no_overlap_with_a_multi_key_holder_behind_a_silent_link() {
     assert_grace_ends_overlap(SHORT, async |first, second| {
         behind_a_silent_link(first, second, |locker| locker.all(["a", "b"])).await
     })
@@ -58,7 +58,7 @@ async fn p15_several_keys_whose_holder_is_behind_a_silent_link() {
 }
 
 #[tokio::test]
-async fn p15_a_writer_and_a_waiter_that_waits_through_the_restart() {
+async fn p15_no_overlap_between_a_writer_and_a_waiter_queued_before_the_restart() {
     assert_grace_ends_overlap(SHORT, async |first, second| {
         let mut server = Server::start();
         let second = second.connect(server.url()).await.unwrap();
@@ -76,7 +76,7 @@ async fn p15_a_writer_and_a_waiter_that_waits_through_the_restart() {
 }
 
 #[tokio::test]
-async fn p15_a_snapshot_from_before_the_acquire() {
+async fn p15_no_overlap_after_restoring_a_snapshot_from_before_the_acquire() {
     assert_grace_ends_overlap(SHORT, async |first, second| {
         let mut server = Server::start();
         let first = first.connect(server.url()).await.unwrap();
@@ -92,7 +92,7 @@ async fn p15_a_snapshot_from_before_the_acquire() {
 }
 
 #[tokio::test]
-async fn p15_a_master_that_restarts_before_the_sentinels_notice() {
+async fn p15_no_overlap_if_a_master_restarts_before_the_sentinels_notice() {
     assert_grace_ends_overlap(SHORT, async |first, second| {
         let mut deployment = Sentinels::with(&SentinelOptions {
             replicas: 1,
@@ -113,7 +113,7 @@ async fn p15_a_master_that_restarts_before_the_sentinels_notice() {
 }
 
 #[tokio::test]
-async fn p15_a_master_of_a_cluster() {
+async fn p15_no_overlap_if_a_cluster_master_restarts() {
     // A master serves nothing for its first 2 seconds anyway.
     assert_grace_ends_overlap(2 * SHORT, async |first, second| {
         let mut cluster = Cluster::with(&ClusterOptions {
@@ -132,7 +132,7 @@ async fn p15_a_master_of_a_cluster() {
 }
 
 #[tokio::test]
-async fn p15_a_quorum_whose_holder_never_reached_one_server_while_another_restarts() {
+async fn p15_no_overlap_if_a_server_of_a_bare_majority_restarts() {
     assert_grace_ends_overlap(SHORT, async |first, second| {
         let mut servers = Servers::start(3);
         let links = [0, 1, 2].map(|number| Proxy::before(servers.0[number].port));

@@ -69,7 +69,7 @@ async fn p15_a_call_does_not_poll_the_minority_while_a_majority_is_in_its_grace(
 }
 
 #[tokio::test]
-async fn p15_a_server_that_comes_back_ends_the_wait_for_another_ones_grace() {
+async fn p15_a_recovered_server_completes_a_majority_during_anothers_grace_period() {
     let servers = Servers::start(3);
     let (up, down) = (seemingly_old(&servers.0[1]), seemingly_old(&servers.0[2]));
     down.refuse();

@@ -44,14 +44,14 @@ async fn p15_a_longer_ttl_is_invalid_wherever_it_comes_from() {
 }
 
 #[tokio::test]
-async fn memory_has_no_grace() {
+async fn the_in_memory_store_has_no_grace_period() {
     for lock in each_kind(&with_grace(DAY).in_memory().unwrap()) {
         assert!(lock.try_lock().await.unwrap().is_some());
     }
 }
 
 #[tokio::test]
-async fn the_grace_needs_the_rights_that_the_guide_names() {
+async fn the_grace_period_needs_the_documented_permissions() {
     let server = Server::start();
     let url = url_of_ann(&server);
     let rights = rule("One server");
@@ -67,7 +67,7 @@ async fn the_grace_needs_the_rights_that_the_guide_names() {
 }
 
 #[tokio::test]
-async fn a_server_that_does_not_tell_its_uptime_is_refused() {
+async fn a_server_that_does_not_report_its_uptime_is_refused() {
     let server = Server::start();
     let proxy = Proxy::before(server.port);
     for info in ["redis_version:7.0.15", "uptime_in_seconds:long", ""] {
@@ -90,7 +90,7 @@ async fn a_proxy_that_hangs_up_on_info_is_refused() {
 }
 
 #[tokio::test]
-async fn p13_a_server_that_has_told_its_uptime_and_later_hangs_up_is_unavailable() {
+async fn p13_a_disconnect_on_info_after_an_earlier_success_is_unavailable() {
     let server = Server::start();
     let proxy = Proxy::before(server.port);
     proxy.refuse_hello();
@@ -123,13 +123,13 @@ fn sharded() -> (Proxy, impl Sized) {
 }
 
 #[tokio::test]
-async fn p15_a_proxy_before_several_servers_is_refused() {
+async fn p15_a_sharding_proxy_is_refused() {
     let (proxy, _behind) = sharded();
     assert_refused(with_grace(DAY).connect(proxy.url()).await, "the uptime");
 }
 
 #[tokio::test]
-async fn p15_a_proxy_before_several_servers_does_not_vote_in_a_quorum() {
+async fn p15_a_sharding_proxy_does_not_vote_in_a_quorum() {
     let (sharded, _behind) = sharded();
     let servers = [Server::start(), Server::start()];
     let [first, second] = servers.each_ref().map(seemingly_old);

@@ -10,7 +10,7 @@ use super::*;
 use crate::common::waiters::*;
 
 #[tokio::test]
-async fn p15_a_thousand_waiters_sit_out_the_grace_beyond_their_outage_limit() {
+async fn p15_a_thousand_waiters_outlast_a_grace_period_longer_than_their_outage_limit() {
     let start = Instant::now();
     let server = Server::start();
     let builder = with_grace(2 * SHORT).outage_limit(SHORT);
@@ -24,7 +24,7 @@ async fn p15_a_thousand_waiters_sit_out_the_grace_beyond_their_outage_limit() {
 }
 
 #[tokio::test]
-async fn p15_waiters_send_nothing_and_end_with_the_locker() {
+async fn p15_waiters_send_no_requests_and_fail_when_the_locker_closes() {
     let server = Server::start();
     let builder = with_grace(DAY).outage_limit(SHORT / 2);
     let locker = builder.connect(server.url()).await.unwrap();

@@ -28,7 +28,7 @@ fn without_proc(server: &Server, shell: &str) -> Option<Running> {
 }
 
 /// A run as process 1 of a process namespace; `None` where this machine does not permit one.
-fn first_process(server: &Server, line: &str, shell: &str) -> Option<Running> {
+fn start_as_pid_1(server: &Server, line: &str, shell: &str) -> Option<Running> {
     let unshare = || {
         let mut command = Command::new("unshare");
         command.args(["--user", "--map-root-user", "--pid", "--fork"]);
@@ -57,7 +57,7 @@ fn the_first_process_of_a_container_leaves_no_zombies() {
             left=$((left - 1)); sleep 0.01
         done
         grep -cs '^State:.Z' /proc/[0-9]*/status | grep -c ':1$'";
-    let Some(running) = first_process(&server, "job", shell) else {
+    let Some(running) = start_as_pid_1(&server, "job", shell) else {
         return;
     };
     let End { stdout, stderr, .. } = running.end();
@@ -65,11 +65,11 @@ fn the_first_process_of_a_container_leaves_no_zombies() {
 }
 
 #[test]
-fn a_command_that_stops_is_not_waited_for_longer_in_a_container() {
+fn a_stopped_command_does_not_use_up_the_grace_period_in_a_container() {
     let server = Server::start();
     // The shell dies of SIGTERM, and leaves a child that does, too.
     let shell = "sleep 60 & echo in; wait";
-    let Some(mut running) = first_process(&server, "--grace 20s job", shell) else {
+    let Some(mut running) = start_as_pid_1(&server, "--grace 20s job", shell) else {
         return;
     };
     assert_eq!(running.line(), "in");
@@ -80,11 +80,11 @@ fn a_command_that_stops_is_not_waited_for_longer_in_a_container() {
 }
 
 #[test]
-fn a_job_may_tidy_up_when_its_container_is_stopped() {
+fn a_job_can_clean_up_when_its_container_is_stopped() {
     let server = Server::start();
     let worker = "trap 'sleep 0.3; echo tidied; exit' TERM; echo in; while :; do sleep 0.02; done";
     let shell = format!("sh -c \"{worker}\"; true");
-    let Some(mut running) = first_process(&server, "job", &shell) else {
+    let Some(mut running) = start_as_pid_1(&server, "job", &shell) else {
         return;
     };
     assert_eq!(running.line(), "in");

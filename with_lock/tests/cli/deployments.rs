@@ -45,7 +45,7 @@ fn p13_the_cron_line_runs_the_job_on_exactly_one_host_of_a_quorum() {
 }
 
 #[test]
-fn sentinels_name_the_server_of_the_lock() {
+fn the_master_is_found_through_sentinels() {
     let sentinels = Sentinels::start();
     let line = format!("--sentinel {} job -- echo in", testkit::MASTER);
     let end = run(&sentinels.urls(), &line);
@@ -68,7 +68,7 @@ fn a_cluster_is_reached_by_any_of_its_servers() {
 }
 
 /// Runs over a link with a round trip of 250 ms, which takes less than 3 s.
-fn run_from_far(port: u16, server: &Server, scheme: &str, options: &str) {
+fn run_with_latency(port: u16, server: &Server, scheme: &str, options: &str) {
     let proxy = Proxy::before(port);
     let one_way = Mode::Delay(Duration::from_millis(125));
     proxy.set(one_way, one_way);
@@ -89,25 +89,25 @@ fn run_from_far(port: u16, server: &Server, scheme: &str, options: &str) {
 }
 
 #[test]
-fn a_server_on_the_other_side_of_the_world_takes_less_than_three_seconds() {
+fn a_run_with_250_ms_of_latency_takes_less_than_three_seconds() {
     let server = Server::start();
-    run_from_far(server.port, &server, "redis", "");
+    run_with_latency(server.port, &server, "redis", "");
 }
 
 #[cfg(feature = "tls")]
 #[test]
-fn a_server_with_tls_on_the_other_side_of_the_world_takes_less_than_three_seconds() {
+fn a_tls_run_with_250_ms_of_latency_takes_less_than_three_seconds() {
     let authority = certificates::Authority::new();
     let Some(server) = Server::with_tls(testkit::Tls::new(&authority, authority.server())) else {
         return;
     };
     let options = format!("--tls-ca {}", authority.root_file().display());
-    run_from_far(server.tls_port(), &server, "rediss", &options);
+    run_with_latency(server.tls_port(), &server, "rediss", &options);
 }
 
 #[cfg(feature = "tls")]
 #[test]
-fn a_server_with_tls_is_trusted_by_the_authority_that_is_named() {
+fn tls_ca_sets_the_trusted_root_certificate() {
     let authority = certificates::Authority::new();
     let Some(server) = Server::with_tls(testkit::Tls::new(&authority, authority.server())) else {
         return;

@@ -31,7 +31,7 @@ fn p14_the_command_starts_when_the_replica_has_the_lock() {
 }
 
 #[test]
-fn too_few_replicas_are_unavailable_and_not_a_lock_that_is_taken() {
+fn too_few_replicas_are_reported_as_unavailable_rather_than_taken() {
     let set = Replicated::start(1);
     let master = &set.servers[0];
     // On a busy machine, the last attempt can run out of time before its `WAIT`.
@@ -44,7 +44,7 @@ fn too_few_replicas_are_unavailable_and_not_a_lock_that_is_taken() {
 }
 
 #[test]
-fn a_server_that_has_just_started_is_unavailable_and_not_a_lock_that_is_taken() {
+fn a_restart_grace_period_is_reported_as_unavailable_rather_than_taken() {
     let server = Server::start();
     for limit in ["--no-wait", "--wait 0", "--wait 2s", "--shared -n"] {
         let end = run(
@@ -59,7 +59,7 @@ fn a_server_that_has_just_started_is_unavailable_and_not_a_lock_that_is_taken() 
 }
 
 #[test]
-fn p15_a_run_that_may_wait_sits_out_the_grace_in_silence() {
+fn p15_a_waiting_run_silently_waits_for_the_grace_period_to_end() {
     for limit in ["", "--wait 1m"] {
         let server = Server::start();
         let line = format!("--restart-grace 2s --ttl 2s {limit} job");
@@ -85,7 +85,7 @@ fn a_nested_run_has_its_own_options_and_never_waits_for_the_outer_one() {
 }
 
 #[test]
-fn values_that_cannot_work_are_refused_by_the_name_of_the_option() {
+fn invalid_values_are_rejected_with_the_name_of_the_option() {
     let server = Server::start();
     for (options, words) in [
         ("--replicas two", "--replicas"),
@@ -107,7 +107,7 @@ fn values_that_cannot_work_are_refused_by_the_name_of_the_option() {
 }
 
 #[test]
-fn a_user_without_the_right_that_an_option_needs_is_refused() {
+fn a_user_without_the_permission_that_an_option_needs_is_refused() {
     let server = Server::start();
     server.add_user("locks", &["nopass", "~*", "&*", "+@all", "-wait", "-info"]);
     let url = format!("--url redis://locks@127.0.0.1:{}", server.port);

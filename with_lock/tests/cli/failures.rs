@@ -17,7 +17,7 @@ pub(crate) fn check(end: &End, code: i32, words: &str) {
 }
 
 #[test]
-fn a_lock_that_others_have_is_not_acquired_and_nothing_is_said() {
+fn a_taken_lock_exits_silently_with_the_conflict_status() {
     let server = Server::start();
     let first = run(&server, "--hold-at-least 1h job", "true");
     assert_eq!(first.code, Some(0));
@@ -33,7 +33,7 @@ fn a_lock_that_others_have_is_not_acquired_and_nothing_is_said() {
 }
 
 #[test]
-fn a_key_that_holds_data_or_has_no_ttl_is_named() {
+fn a_key_that_holds_data_or_has_no_ttl_is_reported() {
     let server = Server::start();
     let ours = "550e8400-e29b-41d4-a716-446655440000:host/7";
     for (value, words) in [
@@ -51,7 +51,7 @@ fn a_key_that_holds_data_or_has_no_ttl_is_named() {
 }
 
 #[test]
-fn a_run_that_would_wait_for_ever_names_the_key_and_goes_on_waiting() {
+fn a_run_that_would_wait_forever_warns_and_keeps_waiting() {
     let server = Server::start();
     let _: () = ask(&server, "SET job data");
     let line = format!("exec {PROGRAM} job -- echo ran 2>&1");
@@ -71,7 +71,7 @@ fn p13_a_server_that_is_down_is_unavailable_and_not_taken() {
 }
 
 #[test]
-fn p9_a_command_that_cannot_start_frees_the_lock_at_once() {
+fn p9_a_command_that_cannot_start_frees_the_lock_immediately() {
     let server = Server::start();
     let folder = tempfile::tempdir().unwrap();
     let text = folder.path().join("text");
@@ -84,7 +84,7 @@ fn p9_a_command_that_cannot_start_frees_the_lock_at_once() {
 }
 
 #[test]
-fn what_redis_refuses_is_told_apart() {
+fn a_refusal_by_redis_has_its_own_exit_status() {
     let server = Server::start();
     let _: () = ask(&server, "HSET job field value");
     check(&run(&server, "job", "true"), 77, "refuses the request");
@@ -128,7 +128,7 @@ fn a_password_comes_from_the_environment() {
 }
 
 #[test]
-fn a_password_in_an_argument_wins_over_the_environment_and_a_user_alone_gets_its_password() {
+fn a_url_argument_overrides_the_environment_password_only_if_it_has_one() {
     let server = Server::start();
     let _: () = ask(&server, "ACL SETUSER locks on >secret ~* &* +@all");
     let _: () = ask(&server, "ACL SETUSER default off");
@@ -155,7 +155,7 @@ fn a_password_in_an_argument_wins_over_the_environment_and_a_user_alone_gets_its
 }
 
 #[test]
-fn a_wrong_command_line_is_told_in_one_line() {
+fn a_usage_error_is_a_single_line() {
     let server = Server::start();
     check(&end_of(&mut with_lock(&server, "job")), 64, "<COMMAND>");
     check(
@@ -189,7 +189,7 @@ fn a_wrong_command_line_is_told_in_one_line() {
 }
 
 #[test]
-fn a_redis_that_is_away_at_the_end_does_not_cost_the_exit_status() {
+fn an_outage_during_the_release_preserves_the_exit_status() {
     let mut server = Server::start();
     let mut command = with_lock(&server, "job -- sh -c");
     command

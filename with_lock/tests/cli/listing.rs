@@ -78,7 +78,7 @@ fn a_lock_may_still_be_named_list() {
 }
 
 #[test]
-fn what_others_wrote_stays_text() {
+fn control_characters_in_keys_and_owners_are_escaped() {
     let server = Server::start();
     let odd = "é\n\t\u{1b}[2J\u{7f}\u{9b}\u{202e}\u{2028}\u{e0001}\"\\";
     take(&server, odd, odd);
@@ -113,7 +113,7 @@ fn a_key_with_quotes_is_listed_as_it_is() {
 }
 
 #[test]
-fn a_reader_that_leaves_early_is_no_failure() {
+fn a_closed_output_pipe_is_not_an_error() {
     let server = Server::start();
     // More than a pipe takes.
     for number in 0..20 {

@@ -47,7 +47,7 @@ fn p6_a_command_that_does_not_stop_is_killed_with_its_children_and_the_thief_kee
 /// As timeout(1) does, for one.
 #[cfg(target_os = "linux")]
 #[test]
-fn what_has_left_the_group_of_the_command_is_stopped_with_it() {
+fn a_child_that_left_the_process_group_is_stopped_too() {
     let server = Server::start();
     let script = "timeout 60 sh -c 'echo $$; exec sleep 50'; true";
     let mut running = Running::start(with_lock(&server, "job -c").arg(script));
@@ -74,7 +74,7 @@ fn p3_a_command_is_stopped_when_redis_has_been_silent_for_the_ttl() {
 }
 
 #[test]
-fn a_lock_that_is_lost_at_the_very_end_is_told() {
+fn a_loss_just_before_the_command_exits_is_reported() {
     let server = Server::start();
     let port = server.port;
     // The command ends in the moment in which it takes its own lock away.

@@ -113,7 +113,7 @@ fn other_shells_get_a_script_and_an_unknown_one_is_refused() {
 }
 
 #[test]
-fn no_name_of_a_lock_is_taken_away() {
+fn man_help_and_completions_remain_valid_lock_names() {
     let server = Server::start();
     for key in ["man", "man-page", "completions", "help"] {
         let end = run(&server, key, "echo $REDLEASE_KEY");

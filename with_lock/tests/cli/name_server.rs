@@ -39,7 +39,7 @@ fn silent_name_server(folder: &Path) -> PathBuf {
 }
 
 /// A run with a server whose name is looked up in vain.
-fn looking_up(folder: &Path, line: &str) -> Running {
+fn start_with_hanging_dns(folder: &Path, line: &str) -> Running {
     let server = Server::start();
     let mut command = with_lock(&server, line);
     command.env("REDIS_URL", "redis://redis.invalid/");
@@ -50,18 +50,18 @@ fn looking_up(folder: &Path, line: &str) -> Running {
 }
 
 #[test]
-fn a_wait_ends_in_time_although_no_name_server_answers() {
+fn the_wait_limit_applies_while_dns_hangs() {
     let folder = tempfile::tempdir().unwrap();
     let begun = Instant::now();
-    let end = looking_up(folder.path(), "--wait 1s job -- true").end();
+    let end = start_with_hanging_dns(folder.path(), "--wait 1s job -- true").end();
     assert_eq!(end.code, Some(69), "{end:?}");
     assert!(begun.elapsed() < RESOLVER, "{:?}", begun.elapsed());
 }
 
 #[test]
-fn a_signal_ends_the_wait_although_no_name_server_answers() {
+fn a_signal_ends_the_wait_while_dns_hangs() {
     let folder = tempfile::tempdir().unwrap();
-    let running = looking_up(folder.path(), "job -- true");
+    let running = start_with_hanging_dns(folder.path(), "job -- true");
     let begun = Instant::now();
     running.signal(Signal::TERM);
     assert_eq!(running.end().signal, Some(15));

@@ -28,7 +28,7 @@ fn assert_runs(server: &Server, url: &str) {
 }
 
 #[test]
-fn sentinels_are_named_by_one_url_whose_user_gets_the_password_of_the_environment() {
+fn a_sentinel_url_works_and_takes_the_password_from_the_environment() {
     let set = Sentinels::with(&SentinelOptions {
         replicas: 0,
         sentinels: 1,
@@ -50,7 +50,7 @@ fn sentinels_are_named_by_one_url_whose_user_gets_the_password_of_the_environmen
 }
 
 #[test]
-fn a_cluster_is_named_by_one_url_and_the_option_may_say_the_same() {
+fn a_cluster_url_works_with_and_without_the_cluster_option() {
     let cluster = Cluster::with(&ClusterOptions {
         replicas: 0,
         ..ClusterOptions::default()
@@ -62,7 +62,7 @@ fn a_cluster_is_named_by_one_url_and_the_option_may_say_the_same() {
 }
 
 #[test]
-fn a_quorum_is_named_by_one_url_and_release_looks_at_each_of_its_servers() {
+fn a_quorum_url_works_and_release_checks_each_server() {
     let servers = Servers::start(3);
     let first = &servers.0[0];
     let url = format!("redis+quorum://{}/0", hosts(&servers.urls()));

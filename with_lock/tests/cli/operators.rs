@@ -77,7 +77,7 @@ fn the_status_of_a_shared_lock_names_all_holders() {
 }
 
 #[test]
-fn what_a_stranger_wrote_is_shown_without_control_characters() {
+fn status_escapes_control_characters_in_a_foreign_value() {
     let server = Server::start();
     let _: () = server.command(&["SET", "job", "\u{1b}[2Jx"]);
     let text = status(&server, "job");
@@ -117,7 +117,7 @@ fn a_release_has_to_be_forced() {
 }
 
 #[test]
-fn a_forced_release_deletes_nothing_that_is_no_lock() {
+fn a_forced_release_does_not_delete_application_data() {
     let server = Server::start();
     for (key, command) in [
         ("hash", "HSET hash field value"),
@@ -199,7 +199,7 @@ fn over_quorum(servers: &Servers, line: &str) -> End {
 }
 
 /// Leaves the lock `job` taken at each server.
-fn take_at_all(servers: &Servers) {
+fn take_on_all_servers(servers: &Servers) {
     let value = "550e8400-e29b-41d4-a716-446655440000:host/7";
     for server in &servers.0 {
         let _: () = server.command(&["SET", "job", value, "EX", "3600"]);
@@ -210,7 +210,7 @@ fn take_at_all(servers: &Servers) {
 fn a_forced_release_deletes_no_data_at_a_minority_of_a_quorum() {
     let servers = Servers::start(3);
     for command in ["HSET job field value", "SET job session"] {
-        take_at_all(&servers);
+        take_on_all_servers(&servers);
         let _: () = ask(&servers.0[0], "DEL job");
         let _: () = ask(&servers.0[0], command);
         let end = over_quorum(&servers, "release --force --quorum job");
@@ -222,7 +222,7 @@ fn a_forced_release_deletes_no_data_at_a_minority_of_a_quorum() {
 #[test]
 fn a_forced_release_frees_a_lock_that_no_majority_of_a_quorum_confirms() {
     let mut servers = Servers::start(3);
-    take_at_all(&servers);
+    take_on_all_servers(&servers);
     let _: () = ask(&servers.0[1], "DEL job");
     servers.0[2].kill();
     // The one key that is left keeps everybody out.
@@ -233,7 +233,7 @@ fn a_forced_release_frees_a_lock_that_no_majority_of_a_quorum_confirms() {
 #[test]
 fn a_forced_release_needs_only_a_majority_of_a_quorum() {
     let servers = Servers::start(3);
-    take_at_all(&servers);
+    take_on_all_servers(&servers);
     let _: () = ask(&servers.0[2], "CONFIG SET requirepass other");
     let end = over_quorum(&servers, "release --force --quorum job");
     check(&end, 0, "was held by host/7 (mutex)");
@@ -242,10 +242,10 @@ fn a_forced_release_needs_only_a_majority_of_a_quorum() {
 }
 
 #[test]
-fn a_missing_permission_at_a_minority_of_a_quorum_is_not_taken_for_other_data() {
+fn a_missing_permission_on_a_quorum_minority_is_not_mistaken_for_foreign_data() {
     let servers = Servers::start(3);
     for rights in ["resetkeys ~other", "~* -zpopmin"] {
-        take_at_all(&servers);
+        take_on_all_servers(&servers);
         let _: () = ask(&servers.0[2], &format!("ACL SETUSER default {rights}"));
         let end = over_quorum(&servers, "release --force --quorum job");
         assert_eq!(end.stdout, "released\n", "{rights}: {end:?}");

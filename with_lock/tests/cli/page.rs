@@ -41,7 +41,7 @@ fn options(text: &str, mark: &str) -> BTreeSet<String> {
 // Without the feature there are no options for it.
 #[cfg(feature = "tls")]
 #[test]
-fn the_options_of_the_page_are_those_of_the_help() {
+fn the_documented_options_match_the_help() {
     let mut known = BTreeSet::new();
     for line in ["--help", "status --help", "list --help", "release --help"] {
         let help = help(line);
@@ -62,7 +62,7 @@ fn the_options_of_the_page_are_those_of_the_help() {
 }
 
 #[test]
-fn the_exit_statuses_of_the_page_are_those_of_the_help() {
+fn the_documented_exit_statuses_match_the_help() {
     let help = help("--help");
     let (_, table) = help.split_once("Exit status:").expect("a table");
     let table = table.split("\n\n").next().unwrap_or_default();
@@ -78,7 +78,7 @@ fn the_exit_statuses_of_the_page_are_those_of_the_help() {
 }
 
 #[test]
-fn the_variables_of_the_page_are_those_of_the_help() {
+fn the_documented_environment_variables_match_the_help() {
     let help = help("--help");
     let names = |text: &str| -> BTreeSet<String> {
         let words = text.split(|letter: char| !letter.is_ascii_uppercase() && letter != '_');

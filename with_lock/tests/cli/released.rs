@@ -93,7 +93,7 @@ const LINES: [(&str, i32); 66] = [
 ];
 
 #[test]
-fn command_lines_of_an_earlier_release_do_the_same() {
+fn command_lines_of_earlier_releases_keep_their_exit_status() {
     let mut servers = Servers::start(4);
     servers.0[3].kill();
     let [first, second, third, nowhere] = &servers.0[..] else {
@@ -145,7 +145,7 @@ fn command_lines_of_an_earlier_release_do_the_same() {
 }
 
 #[test]
-fn each_option_of_the_earlier_releases_is_used() {
+fn each_option_of_earlier_releases_is_covered() {
     let used: Vec<&str> = LINES.iter().flat_map(|(line, _)| line.split(' ')).collect();
     let unused: Vec<_> = [OPTIONS, OPTIONS_OF_3E84AC7, OPTIONS_OF_0D0BAB6E]
         .iter()

@@ -26,7 +26,7 @@ fn the_exit_status_of_the_command_is_passed_on() {
 }
 
 #[test]
-fn others_see_the_holder_under_the_name_of_its_owner() {
+fn the_owner_option_is_validated_and_shown_by_status() {
     let server = Server::start();
     for kind in ["", "--shared", "--permits 2"] {
         let line = format!("{kind} --owner deploy#7 job -- {PROGRAM} status job");
@@ -60,7 +60,7 @@ fn p1_runs_with_one_key_exclude_each_other() {
 }
 
 #[test]
-fn a_run_waits_until_the_one_before_has_ended() {
+fn a_run_waits_until_the_previous_run_has_ended() {
     let server = Server::start();
     let mut first = with_lock(&server, "job -- cat");
     let mut first = Running::start(first.stdin(Stdio::piped()));
@@ -92,7 +92,7 @@ fn p8_the_command_gets_the_key_and_a_fencing_token_that_grows() {
 }
 
 #[test]
-fn the_streams_and_arguments_are_the_command_s() {
+fn standard_streams_and_arguments_are_passed_to_the_command() {
     let server = Server::start();
     let mut command = with_lock(&server, "job -- sh -c");
     command.args(["cat; echo \"$1\" >&2", "sh", "two  words"]);
@@ -120,7 +120,7 @@ fn shared_runs_hold_the_lock_together_and_exclusive_ones_alone() {
 }
 
 #[test]
-fn as_many_run_at_a_time_as_there_are_permits() {
+fn permits_limit_the_number_of_concurrent_runs() {
     let server = Server::start();
     let inner = "--permits 2 job -n -c true";
     let program = crate::common::PROGRAM;
@@ -133,7 +133,7 @@ fn as_many_run_at_a_time_as_there_are_permits() {
 }
 
 #[test]
-fn the_lock_stays_taken_for_as_long_as_it_is_to_be_held() {
+fn hold_at_least_keeps_the_lock_after_the_command_exits() {
     let server = Server::start();
     assert_eq!(run(&server, "--hold-at-least 1h job", "true").code, Some(0));
     assert_eq!(run(&server, "-n job", "true").code, Some(75));
@@ -142,7 +142,7 @@ fn the_lock_stays_taken_for_as_long_as_it_is_to_be_held() {
 }
 
 #[test]
-fn what_the_command_leaves_in_the_background_does_not_hold_the_lock() {
+fn a_leftover_background_process_does_not_hold_the_lock() {
     let server = Server::start();
     let end = run(&server, "job", "sleep 60 >/dev/null 2>&1 & echo $!");
     assert_eq!(keys_left(&server), [""; 0]);
@@ -152,7 +152,7 @@ fn what_the_command_leaves_in_the_background_does_not_hold_the_lock() {
 }
 
 #[test]
-fn a_verbose_run_says_what_it_does() {
+fn a_verbose_run_logs_the_acquire_and_the_release() {
     let server = Server::start();
     let end = run(&server, "--verbose job", "true");
     let lines: Vec<&str> = end.stderr.lines().collect();
@@ -163,7 +163,7 @@ fn a_verbose_run_says_what_it_does() {
 }
 
 #[test]
-fn a_verbose_run_says_who_has_the_lock() {
+fn a_verbose_run_logs_the_current_holder() {
     let server = Server::start();
     let mut first = with_lock(&server, "job -- cat");
     let mut first = Running::start(first.stdin(Stdio::piped()));
@@ -196,7 +196,7 @@ fn a_verbose_run_shows_no_value_of_another_program() {
 }
 
 #[test]
-fn a_daemon_that_the_command_leaves_goes_on_and_does_not_keep_the_lock() {
+fn a_daemon_started_by_the_command_keeps_running_without_the_lock() {
     let server = Server::start();
     // The two signals have a meaning of the command's own, and do not end the job.
     for (signal, last) in [

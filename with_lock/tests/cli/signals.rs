@@ -43,7 +43,7 @@ fn signals_are_passed_on_once_and_the_lock_is_held_until_the_command_has_ended()
 }
 
 #[test]
-fn the_exit_status_is_that_of_a_command_which_a_signal_has_ended() {
+fn with_lock_exits_by_the_signal_that_killed_the_command() {
     let server = Server::start();
     let mut running = Running::start(with_lock(&server, "job -c").arg("echo in; exec sleep 60"));
     assert_eq!(running.line(), "in");
@@ -67,7 +67,7 @@ fn p10_a_signal_ends_the_wait_and_leaves_nothing_behind() {
 
 /// The program, started by env(1) with an option that sets up its signals.
 #[cfg(target_os = "linux")]
-fn by_env(server: &Server, option: &str) -> Command {
+fn via_env(server: &Server, option: &str) -> Command {
     let mut command = Command::new("env");
     command.args([option, PROGRAM, "job"]);
     on_server(server, command)
@@ -76,7 +76,7 @@ fn by_env(server: &Server, option: &str) -> Command {
 /// Starts a run that ignores a signal from the beginning.
 #[cfg(target_os = "linux")]
 fn ignoring(server: &Server, signal: &str) -> Running {
-    let mut command = by_env(server, &format!("--ignore-signal={signal}"));
+    let mut command = via_env(server, &format!("--ignore-signal={signal}"));
     command.args(["-c", "echo in; read line; exit 3"]);
     let mut running = Running::start(command.stdin(Stdio::piped()));
     assert_eq!(running.line(), "in");
@@ -94,7 +94,7 @@ fn a_signal_that_was_ignored_before_stays_ignored() {
 
 #[cfg(target_os = "linux")]
 #[test]
-fn the_command_is_waited_for_also_where_the_end_of_children_was_ignored() {
+fn the_exit_status_is_passed_on_if_sigchld_was_ignored() {
     let server = Server::start();
     assert_eq!(ignoring(&server, "CHLD").end().code, Some(3));
 }
@@ -104,7 +104,7 @@ fn the_command_is_waited_for_also_where_the_end_of_children_was_ignored() {
 fn the_command_ignores_the_signals_that_were_ignored_and_no_others() {
     let server = Server::start();
     let ignored_after = |option: &str| {
-        let end = end_of(by_env(&server, option).args(["--", "cat", "/proc/self/status"]));
+        let end = end_of(via_env(&server, option).args(["--", "cat", "/proc/self/status"]));
         assert_eq!(end.code, Some(0), "{end:?}");
         ignored_in(&end.stdout)
     };
@@ -122,7 +122,7 @@ fn the_command_ignores_the_signals_that_were_ignored_and_no_others() {
 #[test]
 fn signals_that_were_blocked_do_not_keep_the_lock() {
     let server = Server::start();
-    let mut command = by_env(&server, "--block-signal=CHLD,TERM");
+    let mut command = via_env(&server, "--block-signal=CHLD,TERM");
     let mut running = Running::start(command.args(["-c", "echo in; exec sleep 60"]));
     assert_eq!(running.line(), "in");
     running.signal(Signal::TERM);
@@ -177,7 +177,7 @@ fn the_command_of_a_nested_run_gets_a_signal_once() {
 
 #[cfg(target_os = "linux")]
 #[test]
-fn a_suspended_run_does_not_go_on_without_its_lock() {
+fn a_suspended_run_stops_its_command_on_resume_if_the_lock_expired() {
     let server = Server::start();
     // It starts nothing any more: a shell that is about to is not stopped, but held up by its child.
     let command = "trap 'echo asked; exit' TERM; sleep 60 & echo $$; wait";
@@ -216,7 +216,7 @@ fn sigwinch_does_not_reach_a_daemon_of_the_job() {
 
 #[cfg(target_os = "linux")]
 #[test]
-fn a_process_that_keeps_the_lock_after_a_signal_is_named() {
+fn a_process_that_keeps_the_lock_after_a_signal_is_reported() {
     let server = Server::start();
     // A shell makes what it starts with `&` ignore `SIGINT`.
     let line = "sh -c 'echo $$; exec sleep 60' & wait";
@@ -234,7 +234,7 @@ fn a_process_that_keeps_the_lock_after_a_signal_is_named() {
 
 #[cfg(target_os = "linux")]
 #[test]
-fn the_watcher_has_its_name_in_the_list_of_processes() {
+fn the_watcher_sets_its_process_name() {
     let end = crate::common::run(&Server::start(), "job", "cat /proc/$PPID/comm");
     assert!(end.stdout.starts_with("redlease-watch"), "{end:?}");
 }

@@ -58,7 +58,7 @@ fn the_command_reads_from_the_terminal_and_ctrl_c_reaches_it_once() {
 }
 
 #[test]
-fn a_lock_that_is_lost_ends_all_that_the_command_has_started() {
+fn a_lost_lock_ends_all_processes_that_the_command_started() {
     let server = Server::start();
     // The first ends when it is asked to, and its child does not.
     let willing = "sh -c \"trap '' TERM HUP; exec sleep 60\" & echo $!; wait";

@@ -113,7 +113,7 @@ fn any_key_can_be_given_as_an_option() {
 }
 
 #[test]
-fn what_is_wrong_with_a_password_file_is_named() {
+fn a_malformed_password_file_is_diagnosed() {
     let server = server_with_password();
     for (content, code, words) in [
         (&b"\n"[..], 64, "is empty"),
@@ -134,7 +134,7 @@ fn what_is_wrong_with_a_password_file_is_named() {
 }
 
 #[test]
-fn a_space_or_a_further_line_in_a_refused_password_file_is_named_in_each_deployment() {
+fn stray_whitespace_in_a_refused_password_file_is_diagnosed_in_each_deployment() {
     let servers = Servers([(); 3].map(|()| server_with_password()).into());
     let first = &servers.0[0];
     let file = first.folder().join("password");
@@ -166,7 +166,7 @@ fn a_space_or_a_further_line_in_a_refused_password_file_is_named_in_each_deploym
 }
 
 #[test]
-fn stray_characters_are_named_when_a_password_is_refused() {
+fn stray_characters_in_a_refused_password_are_diagnosed() {
     let server = server_with_password();
     for (password, words) in [
         (
@@ -203,7 +203,7 @@ fn a_password_may_have_quotes_and_is_not_blamed_for_other_refusals() {
 }
 
 #[test]
-fn stray_characters_in_a_url_are_named() {
+fn stray_characters_in_a_url_are_diagnosed() {
     let server = server_with_password();
     let url = |password: &str| format!("redis://:{password}@127.0.0.1:{}/", server.port);
     let good = url("hunter2");
@@ -245,7 +245,7 @@ fn a_key_with_a_control_character_is_warned_about() {
 }
 
 #[test]
-fn what_is_wrong_with_a_script_is_named() {
+fn a_script_with_a_broken_shebang_is_diagnosed() {
     let server = Server::start();
     let script = server.folder().join("script");
     for (text, words) in [
@@ -272,7 +272,7 @@ fn what_is_wrong_with_a_script_is_named() {
 }
 
 #[test]
-fn errors_name_options_and_no_rust_functions() {
+fn errors_mention_options_rather_than_rust_functions() {
     let server = Server::start();
     check(
         &run(&server, "--cluster job", "true"),

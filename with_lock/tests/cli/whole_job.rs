@@ -134,7 +134,7 @@ impl Scene {
 }
 
 #[test]
-fn p1_after_a_signal_the_lock_is_held_until_the_whole_job_has_tidied_up() {
+fn p1_after_a_signal_the_lock_is_held_until_the_whole_job_has_cleaned_up() {
     for signal in [Signal::TERM, Signal::HUP, Signal::ALARM] {
         for_each_shape(|scene| {
             // If the lock were left to expire, the second run would wait for an hour.
@@ -148,7 +148,7 @@ fn p1_after_a_signal_the_lock_is_held_until_the_whole_job_has_tidied_up() {
 }
 
 #[test]
-fn p1_the_lock_is_renewed_while_the_rest_of_a_job_goes_on() {
+fn p1_the_lock_is_renewed_while_any_process_of_the_job_is_running() {
     let scene = Scene::new("-- ./script");
     scene.make_stubborn();
     let first = scene.first(TTL);
@@ -165,7 +165,7 @@ fn p1_the_lock_is_renewed_while_the_rest_of_a_job_goes_on() {
 }
 
 #[test]
-fn p1_a_job_may_tidy_up_when_with_lock_is_killed() {
+fn p1_a_job_can_clean_up_when_with_lock_is_killed() {
     for_each_shape(|scene| {
         let first = scene.first("--ttl 6s");
         let second = scene.second();
@@ -177,7 +177,7 @@ fn p1_a_job_may_tidy_up_when_with_lock_is_killed() {
 }
 
 #[test]
-fn p1_a_stubborn_job_is_killed_within_the_lease_when_the_group_of_with_lock_is_killed() {
+fn p1_a_job_that_ignores_signals_is_killed_within_the_lease_after_a_group_kill() {
     for_each_shape(|scene| {
         scene.make_stubborn();
         let first = scene.first("--ttl 6s --grace 1h");
@@ -218,7 +218,7 @@ fn p1_a_job_is_stopped_and_the_lock_released_when_the_watcher_is_killed() {
 }
 
 #[test]
-fn p1_a_job_does_not_run_on_when_with_lock_alone_is_stopped() {
+fn p1_a_job_does_not_keep_running_when_only_with_lock_is_suspended() {
     for signal in [Signal::STOP, Signal::TSTP, Signal::TTIN, Signal::TTOU] {
         let scene = Scene::new("-c 'timeout 1h ./script; true'");
         let first = scene.first(TTL);
@@ -245,7 +245,7 @@ fn p1_ctrl_z_stops_the_whole_job() {
 }
 
 #[test]
-fn p1_a_job_goes_on_after_ctrl_z_and_fg_and_ctrl_c_ends_all_of_it() {
+fn p1_a_job_resumes_after_ctrl_z_and_fg_and_ctrl_c_ends_all_of_it() {
     for_each_shape(|scene| {
         let mut first = scene.first_at_a_terminal("--ttl 1h");
         let second = scene.second();
