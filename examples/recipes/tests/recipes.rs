@@ -1,4 +1,4 @@
-//! Each program runs to its end, and does what its first lines say.
+//! Runs each recipe and checks that it does what its documentation says.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -12,10 +12,10 @@ use std::thread;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use testkit::{DEADLINE, Server, eventually_blocking};
 
-/// A running program, which ends with the value, and so do the processes that it started.
+/// A running program. Dropping it kills the program and any processes it started.
 struct Program {
     child: Child,
-    /// Has what it prints and its errors.
+    /// The file that receives its stdout and stderr.
     output: PathBuf,
 }
 
@@ -44,7 +44,7 @@ impl Program {
         fs::read_to_string(&self.output).expect("what it printed")
     }
 
-    /// Waits until the program has ended by itself.
+    /// Waits for the program to exit.
     fn end(&mut self) -> ExitStatus {
         let mut status = None;
         eventually_blocking("the program ends", || {
@@ -64,7 +64,7 @@ impl Drop for Program {
     }
 }
 
-/// Runs a demonstration to its end.
+/// Runs a demo to completion, and checks that its last line contains `result`.
 fn demonstrate(path: &str, result: &str) {
     let server = Server::start();
     let mut program = Program::start(path, &server, &[]);
@@ -80,36 +80,36 @@ fn demonstrate(path: &str, result: &str) {
 
 #[test]
 fn axum_service_refuses_waits_and_finishes_its_requests() {
-    let result = "busy customers were refused or waited for; the stop cut no request short";
+    let result = "requests for a busy customer failed or waited, and shutdown let them finish";
     demonstrate(env!("CARGO_BIN_EXE_axum_service"), result);
 }
 
 #[test]
 fn cron_on_many_hosts_runs_each_job_once() {
     let path = env!("CARGO_BIN_EXE_cron_on_many_hosts");
-    demonstrate(path, "each of 4 runs took place once");
+    demonstrate(path, "all 4 runs happened exactly once");
 }
 
-/// As a host is that was suspended: the locks of those runs have expired long ago.
+/// Simulates a host that was suspended for so long that the locks of its missed runs have expired.
 #[test]
 fn cron_on_many_hosts_does_not_catch_up_on_old_runs() {
     let server = Server::start();
     let path = env!("CARGO_BIN_EXE_cron_on_many_hosts");
     let mut program = Program::start(path, &server, &["1000", "1000", "0"]);
     assert!(program.end().success());
-    assert_eq!(program.output(), "too late for the run of 1000\n");
+    assert_eq!(program.output(), "skipping run 1000: too late\n");
 }
 
 #[test]
 fn fenced_sqlite_refuses_the_late_write() {
     let path = env!("CARGO_BIN_EXE_fenced_sqlite");
-    demonstrate(path, "the late write was refused");
+    demonstrate(path, "the stale write was rejected");
 }
 
 #[test]
 fn leader_is_followed_by_another_process() {
     let path = env!("CARGO_BIN_EXE_leader");
-    demonstrate(path, "each time another process took over");
+    demonstrate(path, "another process took over both times");
 }
 
 #[test]
@@ -121,10 +121,10 @@ fn long_job_outlives_its_ttl() {
 #[test]
 fn worker_threads_lose_no_booking() {
     let path = env!("CARGO_BIN_EXE_worker_threads");
-    demonstrate(path, "none of 800 bookings is missing");
+    demonstrate(path, "all 800 bookings were recorded");
 }
 
-/// Starts `long_job`, and waits until it has its lock.
+/// Starts `long_job`, and waits until it holds its lock.
 fn long_job(server: &Server) -> Program {
     let program = Program::start(env!("CARGO_BIN_EXE_long_job"), server, &[]);
     eventually_blocking("the job has its lock", || {
@@ -145,7 +145,7 @@ fn long_job_releases_at_once_when_it_is_interrupted() {
         "{output}"
     );
     assert!(!server.exists("lock:recipes:import"));
-    // It was released, and did not expire.
+    // The key was deleted by a release, not by its TTL.
     let stats: String = server.command(&["INFO", "stats"]);
     assert!(stats.contains("expired_keys:0\r\n"), "{stats}");
 }
@@ -165,24 +165,10 @@ fn long_job_stops_when_its_lock_is_taken_away() {
     );
 }
 
-/// Sends a request to `axum_service`; returns the status of the answer.
-fn charge(address: &str, path: &str) -> String {
-    let mut connection = TcpStream::connect(address).expect("a connection");
-    connection
-        .set_read_timeout(Some(DEADLINE))
-        .expect("a limit");
-    let request = format!("POST {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
-    connection.write_all(request.as_bytes()).expect("a request");
-    let mut answer = String::new();
-    connection.read_to_string(&mut answer).expect("an answer");
-    answer.split(' ').nth(1).expect("a status").to_owned()
-}
-
-#[test]
-fn axum_service_outlives_an_outage_and_ends_when_it_is_told_to() {
-    let mut server = Server::start();
+/// Starts `axum_service`, and returns it with the address it listens on.
+fn axum_service(server: &Server) -> (Program, String) {
     let path = env!("CARGO_BIN_EXE_axum_service");
-    let mut program = Program::start(path, &server, &["127.0.0.1:0"]);
+    let program = Program::start(path, server, &["127.0.0.1:0"]);
     let mut address = None;
     eventually_blocking("the service listens", || {
         let output = program.output();
@@ -192,14 +178,76 @@ fn axum_service_outlives_an_outage_and_ends_when_it_is_told_to() {
         address = line.map(str::to_owned);
         address.is_some()
     });
-    let address = address.expect("it listens");
+    (program, address.expect("it listens"))
+}
+
+fn send_request(address: &str, path: &str) -> TcpStream {
+    let mut connection = TcpStream::connect(address).expect("a connection");
+    connection
+        .set_read_timeout(Some(DEADLINE))
+        .expect("a limit");
+    let request = format!("POST {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
+    connection.write_all(request.as_bytes()).expect("a request");
+    connection
+}
+
+/// Sends a request to `axum_service`, and returns the status of the response.
+fn charge(address: &str, path: &str) -> String {
+    let mut connection = send_request(address, path);
+    let mut answer = String::new();
+    connection.read_to_string(&mut answer).expect("an answer");
+    answer.split(' ').nth(1).expect("a status").to_owned()
+}
+
+/// Requests a charge, and closes the connection while the database is committing it.
+fn disconnect_during_commit(program: &Program, address: &str, customer: u32) {
+    let connection = send_request(address, &format!("/charge/{customer}"));
+    let committing = format!("charging customer {customer}\n");
+    eventually_blocking("the commit starts", || {
+        program.output().contains(&committing)
+    });
+    drop(connection);
+}
+
+#[test]
+fn axum_service_charges_once_if_a_client_disconnects_and_retries() {
+    let server = Server::start();
+    let (program, address) = axum_service(&server);
+    for customer in 1..=5 {
+        disconnect_during_commit(&program, &address, customer);
+        assert_eq!(
+            charge(&address, &format!("/charge/{customer}?wait=60")),
+            "200"
+        );
+    }
+    let output = program.output();
+    assert_eq!(output.matches("charged customer").count(), 5, "{output}");
+}
+
+#[test]
+fn axum_service_finishes_the_charge_of_a_disconnected_client_before_it_exits() {
+    let server = Server::start();
+    let (mut program, address) = axum_service(&server);
+    disconnect_during_commit(&program, &address, 7);
+    kill_process(program.pid(), Signal::TERM).expect("our own child");
+    let status = program.end();
+    let output = program.output();
+    assert!(status.success(), "{output}");
+    assert!(output.contains("charged customer 7"), "{output}");
+    assert!(!server.exists("lock:recipes:customer:7"));
+}
+
+#[test]
+fn axum_service_outlives_an_outage_and_ends_when_it_is_told_to() {
+    let mut server = Server::start();
+    let (mut program, address) = axum_service(&server);
     assert_eq!(charge(&address, "/charge/7"), "200");
     server.kill();
     assert_eq!(charge(&address, "/charge/7"), "503");
     server.restart();
     eventually_blocking("Redis is back", || charge(&address, "/charge/7") == "200");
 
-    // Somebody else has the customer while the service is told to end.
+    // Another process holds the customer's lock when the service receives SIGTERM.
     let key = "lock:recipes:customer:7";
     server.command::<()>(&["SET", key, "somebody else"]);
     let waiting = thread::spawn(move || charge(&address, "/charge/7?wait=60"));
@@ -214,7 +262,7 @@ fn axum_service_outlives_an_outage_and_ends_when_it_is_told_to() {
     assert!(!server.exists(key));
 }
 
-/// So that a copy compiles when that line was run.
+/// A copy of a recipe must compile after running the `cargo add` line at its top.
 #[test]
 fn the_first_lines_name_the_crates_that_a_program_uses() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/bin");
@@ -225,7 +273,10 @@ fn the_first_lines_name_the_crates_that_a_program_uses() {
             .lines()
             .find_map(|line| line.strip_prefix("//! cargo add "));
         let added = added.and_then(|line| line.split(" --features").next());
-        let added: BTreeSet<&str> = added.unwrap_or_default().split(' ').collect();
+        let added = added
+            .map(|crates| crates.replace('-', "_"))
+            .unwrap_or_default();
+        let added: BTreeSet<&str> = added.split(' ').collect();
         let used = text.lines().filter_map(|line| line.strip_prefix("use "));
         let used = used.filter_map(|path| path.split("::").next());
         let used: BTreeSet<&str> = used.filter(|&name| name != "std").collect();

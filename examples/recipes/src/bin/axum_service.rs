@@ -1,15 +1,17 @@
-//! A web service that works on one request per customer at a time, however many instances it has.
+//! A web service that handles one request per customer at a time, across all of its instances.
 //!
 //! ```sh
-//! cargo add anyhow axum redlease serde tokio --features serde/derive,tokio/full
-//! cargo run                    # a demonstration
-//! cargo run -- 127.0.0.1:3000  # the service: curl -X POST '127.0.0.1:3000/charge/7?wait=10'
+//! cargo add anyhow axum redlease serde tokio tokio-util --features serde/derive,tokio/full,tokio-util/rt
+//! cargo run                    # run a demo
+//! cargo run -- 127.0.0.1:3000  # serve requests: curl -X POST '127.0.0.1:3000/charge/7?wait=10'
 //! ```
 //!
 //! Uses the Redis server in `REDIS_URL`, or `redis://127.0.0.1/`. Unix only.
 
+use std::collections::HashSet;
 use std::env;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -23,65 +25,129 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::signal::ctrl_c;
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::Mutex;
 use tokio::time::sleep;
+use tokio_util::task::TaskTracker;
 
-type Refusal = (StatusCode, &'static str);
+type Rejection = (StatusCode, &'static str);
+
+const INTERNAL_ERROR: Rejection = (StatusCode::INTERNAL_SERVER_ERROR, "the request failed\n");
 
 #[derive(Deserialize)]
 struct Options {
-    /// For how many seconds to wait while another request has the customer.
+    /// How many seconds to wait if another request holds the customer's lock.
     #[serde(default)]
     wait: u8,
 }
 
+#[derive(Clone)]
+struct App {
+    locker: Locker,
+    database: Database,
+    /// The charges in progress, including those whose clients have disconnected.
+    charges: TaskTracker,
+}
+
+impl App {
+    fn new(locker: Locker) -> Self {
+        Self {
+            locker,
+            database: Database::default(),
+            charges: TaskTracker::new(),
+        }
+    }
+}
+
 async fn charge(
-    State(locker): State<Locker>,
+    State(app): State<App>,
     Path(customer): Path<u64>,
     Query(options): Query<Options>,
-) -> Result<String, Refusal> {
-    let lock = locker.mutex(format!("lock:recipes:customer:{customer}"));
+) -> Result<String, Rejection> {
+    let key = format!("lock:recipes:customer:{customer}");
     let limit = Duration::from_secs(options.wait.into());
-    let guard = lock.wait_limit(limit).lock().await.map_err(refuse)?;
-    // Write in one transaction: this is dropped if the lock is lost, or if the client hangs up.
-    let receipt = guard.run_until_lost(bill(customer)).await.map_err(refuse)?;
-    // The customer is charged, whatever became of the release. The TTL frees the lock in the end.
-    let _ = guard.unlock().await;
-    Ok(receipt)
+    let lock = app.locker.mutex(key).wait_limit(limit);
+    let guard = lock.lock().await.map_err(reject)?;
+    // axum drops this handler when the client disconnects. If the handler owned the guard, that
+    // would release the lock while the database is still committing, and the next request would
+    // charge the customer again. A spawned task keeps running, so it owns the guard and the work.
+    let task = app.charges.spawn(async move {
+        // If the lock is lost, this stops `bill`, but not a commit that it has already sent. To
+        // reject such late writes, use fencing tokens, as the `fenced_sqlite` recipe does.
+        let receipt = guard.run_until_lost(bill(&app.database, customer)).await;
+        // A failed release doesn't undo the charge, and the lock expires after its TTL anyway.
+        let _ = guard.unlock().await;
+        receipt.map_err(reject)
+    });
+    task.await.unwrap_or(Err(INTERNAL_ERROR))
 }
 
-async fn bill(customer: u64) -> String {
-    sleep(Duration::from_millis(50)).await; // … the work …
-    format!("customer {customer} is charged\n")
+/// Reads and then writes, which is only correct while the customer is locked.
+async fn bill(database: &Database, customer: u64) -> String {
+    if database.has_paid(customer).await {
+        return format!("customer {customer} has already paid\n");
+    }
+    database.commit_charge(customer).await;
+    format!("customer {customer} was charged\n")
 }
 
-fn refuse(error: impl Into<Error>) -> Refusal {
+/// A stand-in for your database.
+#[derive(Clone, Default)]
+struct Database {
+    paid: Arc<Mutex<HashSet<u64>>>,
+}
+
+impl Database {
+    async fn has_paid(&self, customer: u64) -> bool {
+        self.paid.lock().await.contains(&customer)
+    }
+
+    /// Like a real `COMMIT`, this takes effect even if the caller stops waiting for it.
+    async fn commit_charge(&self, customer: u64) {
+        let paid = Arc::clone(&self.paid);
+        let commit = tokio::spawn(async move {
+            println!("  database: charging customer {customer}");
+            sleep(Duration::from_millis(300)).await;
+            paid.lock().await.insert(customer);
+            println!("  database: charged customer {customer}");
+        });
+        let _ = commit.await;
+    }
+}
+
+fn reject(error: impl Into<Error>) -> Rejection {
     let error = error.into();
-    let status = match error {
+    let rejection = match error {
         Error::Taken { .. } => return (StatusCode::CONFLICT, "the customer is busy\n"),
-        Error::Unavailable { .. } | Error::Lost(_) => StatusCode::SERVICE_UNAVAILABLE,
-        _ => StatusCode::INTERNAL_SERVER_ERROR,
+        Error::Unavailable { .. } | Error::Lost(_) => {
+            (StatusCode::SERVICE_UNAVAILABLE, "try again later\n")
+        }
+        _ => INTERNAL_ERROR,
     };
-    eprintln!("{:#}", anyhow::Error::from(error)); // with its cause
-    (status, "the request failed\n")
+    eprintln!("{:#}", anyhow::Error::from(error)); // `:#` includes the sources
+    rejection
 }
 
-/// Serves until `stop` ends, and then until the requests have ended that are at work.
+/// Serves requests until `stop` completes, then waits for the requests in progress to finish.
 async fn serve(
     listener: TcpListener,
     locker: Locker,
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> Result<()> {
+    let app = App::new(locker);
     let routes = Router::new().route("/charge/{customer}", post(charge));
-    let service = axum::serve(listener, routes.with_state(locker.clone()));
+    let service = axum::serve(listener, routes.with_state(app.clone()));
     service.with_graceful_shutdown(stop).await?;
-    // Only now: it takes the locks from all who hold one.
-    Ok(locker.close(Duration::from_secs(5)).await?)
+    // axum doesn't wait for charges whose clients have disconnected.
+    app.charges.close();
+    app.charges.wait().await;
+    // Close the locker last, because that releases every lock, even those still in use.
+    Ok(app.locker.close(Duration::from_secs(5)).await?)
 }
 
 #[tokio::main]
 async fn main() -> Result<()> {
     let url = env::var("REDIS_URL").unwrap_or_else(|_| "redis://127.0.0.1/".into());
-    // Starts also while Redis is away; a client hears of that after three seconds.
+    // The service starts even if Redis is down. Requests then fail after three seconds.
     let builder = Locker::builder().outage_limit(Duration::from_secs(3));
     let locker = builder.connect_lazily(&url)?;
     let Some(address) = env::args().nth(1) else {
@@ -89,7 +155,7 @@ async fn main() -> Result<()> {
     };
     let listener = TcpListener::bind(address).await?;
     println!("listening on {}", listener.local_addr()?);
-    // Sent by systemd, Docker and Kubernetes.
+    // systemd, Docker and Kubernetes stop a service with SIGTERM.
     let mut terminated = signal(SignalKind::terminate())?;
     let stop = async move {
         tokio::select!(_ = terminated.recv() => (), _ = ctrl_c() => ());
@@ -97,7 +163,7 @@ async fn main() -> Result<()> {
     serve(listener, locker, stop).await
 }
 
-/// Plays the clients of the service, and another instance that has one of the customers.
+/// Acts as the service's clients, and as a second instance that holds one customer's lock.
 async fn demonstrate(locker: Locker, url: &str) -> Result<()> {
     let customer = Locker::connect(url).await?.mutex("lock:recipes:customer:7");
 
@@ -114,7 +180,7 @@ async fn demonstrate(locker: Locker, url: &str) -> Result<()> {
     while customer.holders().await?.waiting == 0 && !waiting.is_finished() {
         sleep(Duration::from_millis(5)).await;
     }
-    println!("  the service is told to stop while a request waits");
+    println!("  shutting down while a request is waiting");
     stop.cancel();
     guard.unlock().await?;
     waiting.await??;
@@ -124,23 +190,26 @@ async fn demonstrate(locker: Locker, url: &str) -> Result<()> {
     // Nothing listens on port 1.
     let builder = Locker::builder().outage_limit(Duration::from_millis(200));
     let locker = builder.connect_lazily("redis://127.0.0.1:1/")?;
-    let refusal = charge(State(locker), Path(7), Query(Options { wait: 0 })).await;
-    println!("  without a Redis: {refusal:?}");
-    ensure!(matches!(refusal, Err((StatusCode::SERVICE_UNAVAILABLE, _))));
+    let rejection = charge(State(App::new(locker)), Path(7), Query(Options { wait: 0 })).await;
+    println!("  with Redis down: {rejection:?}");
+    ensure!(matches!(
+        rejection,
+        Err((StatusCode::SERVICE_UNAVAILABLE, _))
+    ));
 
-    println!("Done: busy customers were refused or waited for; the stop cut no request short.");
+    println!("Done: requests for a busy customer failed or waited, and shutdown let them finish.");
     Ok(())
 }
 
-/// Sends a request, and fails if it is not answered with this status.
+/// Sends a request, and fails unless the response has the given status.
 async fn expect(status: &str, address: SocketAddr, path: &str) -> Result<()> {
     let mut connection = TcpStream::connect(address).await?;
     let request = format!("POST {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
     connection.write_all(request.as_bytes()).await?;
-    let mut answer = String::new();
-    connection.read_to_string(&mut answer).await?;
-    let answer = answer.lines().next().unwrap_or_default();
-    println!("  POST {path}: {answer}");
-    ensure!(answer.contains(status), "it should be {status}");
+    let mut response = String::new();
+    connection.read_to_string(&mut response).await?;
+    let response = response.lines().next().unwrap_or_default();
+    println!("  POST {path}: {response}");
+    ensure!(response.contains(status), "expected status {status}");
     Ok(())
 }

@@ -1,13 +1,13 @@
-//! A scheduled job that all hosts start and one host runs, although their clocks differ.
+//! A scheduled job that every host starts but only one runs, even if their clocks differ.
 //!
 //! ```sh
 //! cargo add anyhow redlease tokio --features tokio/full
 //! cargo run
 //! ```
 //!
-//! Starts four processes whose clocks are up to 150 ms apart, has them run a job every second, and
-//! checks that each run took place once. Uses the Redis server in `REDIS_URL`,
-//! or `redis://127.0.0.1/`.
+//! The demo starts four processes whose clocks are up to 150 ms apart. They schedule a job every
+//! second, and the demo checks that each run happens exactly once. Uses the Redis server in
+//! `REDIS_URL`, or `redis://127.0.0.1/`.
 
 use std::env;
 use std::process::Stdio;
@@ -18,17 +18,17 @@ use redlease::{Error, Locker};
 use tokio::process::Command;
 use tokio::time::sleep;
 
-/// How many seconds are between two runs.
+/// The time between runs, in seconds.
 const PERIOD: u64 = 1;
 
-/// A host that is later than this for a run, because it is overloaded or was paused, skips the run.
+/// A host that is later than this, for example because it was overloaded or paused, skips the run.
 const MAX_DELAY: Duration = Duration::from_secs(300);
 
-/// How far the clocks of two hosts may differ.
+/// The maximum clock skew between any two hosts.
 const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_secs(300);
 
-/// Runs the job at the given times, in seconds since 1970. `ahead` is how far this host's clock is
-/// ahead; leave it out where the clocks differ by themselves.
+/// Runs the job at the given Unix timestamps. `ahead` simulates a clock that is fast, for the demo.
+/// Remove it in your own program.
 async fn keep_schedule(
     locker: &Locker,
     times: impl Iterator<Item = u64>,
@@ -38,21 +38,21 @@ async fn keep_schedule(
         let due = UNIX_EPOCH + Duration::from_secs(time) - ahead;
         sleep(due.duration_since(SystemTime::now()).unwrap_or_default()).await;
         if due.elapsed().unwrap_or_default() > MAX_DELAY {
-            // The lock of that run may be free again, although another host has run it.
-            eprintln!("too late for the run of {time}");
+            // Another host may have done this run so long ago that its lock has expired.
+            eprintln!("skipping run {time}: too late");
         } else if let Err(error) = run_once(locker, time).await {
-            eprintln!("the run of {time} failed, and is not repeated: {error:#}");
+            eprintln!("run {time} failed and will not be retried: {error:#}");
         }
     }
     Ok(())
 }
 
-/// Runs the job unless another host does or did.
+/// Runs the job, unless another host is running it or has already run it.
 async fn run_once(locker: &Locker, time: u64) -> Result<()> {
-    // Each run has a lock of its own, which stays taken when the run has ended. (The counter of its
-    // fencing tokens, a small key, stays for an hour.)
+    // Each run has its own lock, which stays held after the run finishes. The lock's fencing
+    // counter, a small key, stays in Redis for an hour.
     let lock = locker.mutex(format!("lock:recipes:report:{time}"));
-    // Twice the delay leaves time for an acquisition that is retried in an outage.
+    // Doubling the delay allows for a host that has to retry the acquire during an outage.
     let lock = lock.hold_at_least(2 * MAX_DELAY + MAX_CLOCK_DIFFERENCE);
     let one_try = lock.wait_limit(Duration::ZERO);
     match one_try.run(async |_| report(time).await).await {
@@ -61,7 +61,7 @@ async fn run_once(locker: &Locker, time: u64) -> Result<()> {
     }
 }
 
-/// The job. The demonstration counts the lines that it prints.
+/// The job itself. The demo counts the lines it prints.
 async fn report(time: u64) -> Result<()> {
     sleep(Duration::from_millis(10)).await;
     println!("{time}");
@@ -76,15 +76,15 @@ async fn main() -> Result<()> {
     let [first, last, ahead] = arguments[..] else {
         return demonstrate(&url).await;
     };
-    // Starts also while Redis is away.
+    // Connecting lazily lets the program start even if Redis is down.
     let locker = Locker::builder().connect_lazily(url)?;
-    // A service would go on without an end: `(first..)`.
+    // A real service would run forever, with `(first..)`.
     let times = (first..=last).step_by(PERIOD as usize);
     keep_schedule(&locker, times, Duration::from_millis(ahead)).await
 }
 
 async fn demonstrate(url: &str) -> Result<()> {
-    Locker::connect(url).await?; // fails at once if there is no Redis
+    Locker::connect(url).await?; // fail early if Redis isn't running
 
     let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
     let (first, last) = (now + 2, now + 5);
@@ -95,20 +95,20 @@ async fn demonstrate(url: &str) -> Result<()> {
         host.stdout(Stdio::piped()).kill_on_drop(true);
         hosts.push((ahead, host.spawn()?));
     }
-    println!("  4 hosts run a job at {first}, and every second until {last}");
+    println!("  4 hosts schedule a job every second from {first} to {last}");
 
     let mut runs = Vec::new();
     for (ahead, host) in hosts {
         let output = host.wait_with_output().await?;
         ensure!(output.status.success(), "a host failed");
         for line in String::from_utf8(output.stdout)?.lines() {
-            println!("  the run of {line} took place on the host that is {ahead} ms ahead");
-            runs.push(line.parse::<u64>().context("not a time")?);
+            println!("  run {line} was done by the host whose clock is {ahead} ms fast");
+            runs.push(line.parse::<u64>().context("invalid timestamp")?);
         }
     }
     runs.sort_unstable();
     let expected: Vec<u64> = (first..=last).step_by(PERIOD as usize).collect();
-    ensure!(runs == expected, "not once each: {runs:?}");
-    println!("Done: each of {} runs took place once.", runs.len());
+    ensure!(runs == expected, "missing or duplicate runs: {runs:?}");
+    println!("Done: all {} runs happened exactly once.", runs.len());
     Ok(())
 }

@@ -1,13 +1,14 @@
-//! One of several processes leads, and the others know its address. When it ends or is killed, another
-//! takes over.
+//! Leader election: one of several processes is the leader, and the others know its address. When
+//! the leader exits or is killed, another process takes over.
 //!
 //! ```sh
 //! cargo add anyhow redlease rustix tokio --features rustix/process,tokio/full
 //! cargo run
 //! ```
 //!
-//! Starts three processes, stops the first leader, kills the second, and prints how long it took until
-//! all knew the next. Uses the Redis server in `REDIS_URL`, or `redis://127.0.0.1/`. Unix only.
+//! The demo starts three processes, shuts down the first leader, kills the second, and prints how
+//! long it takes each time until every process knows the new leader. Uses the Redis server in
+//! `REDIS_URL`, or `redis://127.0.0.1/`. Unix only.
 
 use std::collections::HashMap;
 use std::env;
@@ -24,7 +25,7 @@ use tokio::select;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{sleep, timeout};
 
-/// After a crash there is no leader for about this long, at most.
+/// If the leader crashes, it can take about this long for another process to take over.
 const TTL: Duration = Duration::from_secs(3);
 
 #[tokio::main]
@@ -35,13 +36,13 @@ async fn main() -> Result<()> {
     let url = env::var("REDIS_URL").unwrap_or_else(|_| "redis://127.0.0.1/".into());
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     println!("{}", listener.local_addr()?);
-    // Starts also while Redis is away.
+    // Connecting lazily lets the service start even if Redis is down.
     serve(Locker::builder().connect_lazily(url)?, listener).await
 }
 
-/// The service: leads whenever it is elected, and answers probes, until it is told to end.
+/// Does the leader's work whenever this process is elected, and answers probes, until SIGTERM.
 async fn serve(locker: Locker, listener: TcpListener) -> Result<()> {
-    // Sent by systemd, Docker and Kubernetes.
+    // systemd, Docker and Kubernetes stop a service with SIGTERM.
     let mut terminated = signal(SignalKind::terminate())?;
     let address = listener.local_addr()?.to_string();
     let lock = locker.mutex("lock:recipes:leader").owner(address).ttl(TTL);
@@ -49,12 +50,12 @@ async fn serve(locker: Locker, listener: TcpListener) -> Result<()> {
     let mut work = Box::pin(async {
         loop {
             let term = match campaign.elected().await {
-                // A wrong password, for instance. The next call tries again, after a pause.
+                // For example, the password is wrong. The next call retries after a delay.
                 Err(Error::Refused { .. }) => continue,
                 term => term?,
             };
             select! {
-                biased; // the token first, so that the work takes no step after the term
+                biased; // check the token first, so `lead` is never polled after the term ends
                 () = term.ended().cancelled_owned() => {}
                 outcome = lead(term.fencing_token()) => return outcome,
             }
@@ -63,31 +64,33 @@ async fn serve(locker: Locker, listener: TcpListener) -> Result<()> {
     loop {
         select! {
             outcome = &mut work => break outcome?,
-            // After an error the leader is unknown. One that is final ends `work` as well.
+            // After an error, the leader is unknown. A fatal error also ends `work`.
             now = watch.changed() => leader = now.ok().and_then(|mut now| now.holders.pop()?.owner),
             probe = listener.accept() => answer(probe?.0, campaign.is_leader(), &leader).await,
             _ = terminated.recv() => break,
         }
     }
-    // The work stops first; then the next process leads at once.
+    // Stop the work before resigning, because another process takes over immediately.
     drop(work);
     Ok(campaign.resign().await?)
 }
 
-/// The work of the leader. It is dropped at its next `.await` when the term ends. If it returns, the
-/// service ends, and another process leads.
+/// The leader's work. If it returns, the service exits and another process takes over.
+///
+/// This future is dropped when the term ends or the service shuts down. A write that it has already
+/// sent can still arrive after the next leader has started, so every write needs the fencing token.
 async fn lead(fencing_token: u64) -> Result<()> {
     eprintln!(
-        "  process {} leads, term {fencing_token}",
+        "  process {} is the leader for term {fencing_token}",
         std::process::id()
     );
     loop {
-        // … what only one process may do, with the fencing token in each write …
+        // Do the work here, and send the fencing token with every write.
         sleep(Duration::from_millis(100)).await;
     }
 }
 
-/// Tells a probe whether this process is ready for requests, or else where they have to go.
+/// Replies with `ready` if this process is the leader, and with the leader's address otherwise.
 async fn answer(mut probe: TcpStream, is_ready: bool, leader: &Option<String>) {
     let text = match leader {
         _ if is_ready => "ready",
@@ -111,23 +114,26 @@ async fn demonstrate() -> Result<()> {
     let (mut leader, _) = next_leader(&mut processes).await?;
     terminate(&leader)?;
     let (mut second, after_stop) = next_leader(&mut processes).await?;
-    println!("  the leader was stopped: all know the next after {after_stop:.1?}");
+    println!("  the leader shut down: every process knew the new leader after {after_stop:.1?}");
     ensure!(leader.wait().await?.success(), "the leader failed");
 
     second.kill().await?;
     let (mut third, after_kill) = next_leader(&mut processes).await?;
-    println!("  the leader was killed: another leads after {after_kill:.1?}");
+    println!("  the leader was killed: another process took over after {after_kill:.1?}");
     terminate(&third)?;
     ensure!(third.wait().await?.success(), "the leader failed");
 
-    // A lock that was not released would have lasted for two thirds of the TTL at least.
+    // Without a release, the lock would have stayed held for at least two thirds of the TTL.
     ensure!(after_stop < TTL / 2, "the leader did not release the lock");
-    ensure!(after_kill < TTL * 2, "a killed leader's lock was not freed");
-    println!("Done: each time another process took over, after a kill within the TTL of {TTL:?}.");
+    ensure!(
+        after_kill < TTL * 2,
+        "the killed leader's lock did not expire"
+    );
+    println!("Done: another process took over both times (the TTL is {TTL:?}).");
     Ok(())
 }
 
-/// Waits until one of the processes is ready and the others name it; returns it, and how long that took.
+/// Waits until all processes agree on a leader. Returns that process and the time it took.
 async fn next_leader(processes: &mut HashMap<String, Child>) -> Result<(Child, Duration)> {
     let asked = Instant::now();
     let wait = async {
@@ -149,10 +155,15 @@ async fn next_leader(processes: &mut HashMap<String, Child>) -> Result<(Child, D
             sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(TTL * 5, wait).await.context("nobody leads")?
+    timeout(TTL * 5, wait)
+        .await
+        .context("no leader was elected")?
 }
 
 fn terminate(process: &Child) -> Result<()> {
     let pid = process.id().and_then(|id| Pid::from_raw(id.cast_signed()));
-    Ok(kill_process(pid.context("it has ended")?, Signal::TERM)?)
+    Ok(kill_process(
+        pid.context("the process has exited")?,
+        Signal::TERM,
+    )?)
 }

@@ -5,57 +5,72 @@
 //! cargo run
 //! ```
 //!
-//! Runs for three seconds. Press Ctrl-C meanwhile: the lock is free at once. Take the lock away with
-//! `redis-cli DEL lock:recipes:import`: the job stops. Uses the Redis server in `REDIS_URL`, or
-//! `redis://127.0.0.1/`.
+//! The job runs for three seconds. If you press Ctrl-C, it finishes the current row and releases
+//! the lock. If you delete the lock with `redis-cli DEL lock:recipes:import`, it stops with an
+//! error. Uses the Redis server in `REDIS_URL`, or `redis://127.0.0.1/`.
 
 use std::env;
+use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use indicatif::ProgressIterator;
-use redlease::Locker;
+use redlease::{CancellationToken, Locker};
 use tokio::signal::ctrl_c;
 use tokio::time::sleep;
 
-/// How long the lock stays taken if this process crashes. It is renewed while the job runs.
+/// How long the lock stays held if this process crashes. The lease is renewed while the job runs.
 const TTL: Duration = Duration::from_secs(2);
 const ROWS: u32 = 150;
 
 #[tokio::main]
 async fn main() -> Result<()> {
     let url = env::var("REDIS_URL").unwrap_or_else(|_| "redis://127.0.0.1/".into());
-    // If Redis is away, the job waits for it for up to ten seconds.
+    // If Redis is down, the job retries for up to ten seconds.
     let locker = Locker::builder().connect_lazily(url)?;
+    let stop = CancellationToken::new();
+    let mut job = pin!(import(&locker, &stop));
     tokio::select! {
-        // First, so that it is heeded from the beginning.
+        // Poll `ctrl_c` first, so that its handler is installed before the job starts.
         biased;
         _ = ctrl_c() => {
-            // Releases the lock, and waits until that is confirmed.
+            // Ask the job to stop instead of dropping it. Dropping it would release the lock while
+            // the current row may still be being written.
+            stop.cancel();
+            let result = job.await;
+            // Wait for Redis to confirm the release.
             locker.close(Duration::from_secs(5)).await?;
-            bail!("interrupted")
+            result
         }
-        end = import(&locker) => end,
+        result = &mut job => result,
     }
 }
 
-async fn import(locker: &Locker) -> Result<()> {
+async fn import(locker: &Locker, stop: &CancellationToken) -> Result<()> {
     let lock = locker.mutex("lock:recipes:import").ttl(TTL);
-    let Some(guard) = lock.try_lock().await? else {
-        // `host/pid`, unless `Builder::owner` says otherwise.
+    let attempt = stop.run_until_cancelled(lock.try_lock()).await;
+    let Some(guard) = attempt.context("interrupted")?? else {
+        // The owner is `host/pid`, unless it was set with `Builder::owner`.
         let owner = lock.holder().await?.and_then(|holder| holder.owner);
-        bail!("the import runs already: {}", owner.unwrap_or_default());
+        bail!(
+            "the import is already running on {}",
+            owner.unwrap_or_default()
+        );
     };
     let started = Instant::now();
     for row in (0..ROWS).progress() {
-        // A look at the clock, without I/O.
+        ensure!(
+            !stop.is_cancelled(),
+            "interrupted after {row} of {ROWS} rows"
+        );
+        // This check is cheap: it reads the clock and does no I/O.
         let held = guard.ensure_held();
         held.with_context(|| format!("stopped after {row} of {ROWS} rows"))?;
-        sleep(Duration::from_millis(20)).await; // … the row …
+        sleep(Duration::from_millis(20)).await; // import the row here
     }
     let took = started.elapsed();
     ensure!(took > TTL, "the import took no longer than the TTL");
-    guard.unlock().await?; // an error if the lease was lost
+    guard.unlock().await?; // fails if the lease was lost
     println!("Done: the lock was held for {took:.1?}, with a TTL of {TTL:?}.");
     Ok(())
 }

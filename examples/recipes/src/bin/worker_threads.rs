@@ -1,12 +1,12 @@
-//! Threads of several processes that change the same files: one lock per file, without async.
+//! Threads in several processes update the same files, using one lock per file and no async code.
 //!
 //! ```sh
 //! cargo add anyhow rayon redlease
 //! cargo run
 //! ```
 //!
-//! Starts two processes whose threads count bookings in four files, and checks that none is
-//! missing. Uses the Redis server in `REDIS_URL`, or `redis://127.0.0.1/`.
+//! The demo starts two processes whose threads count bookings in four files, and checks that no
+//! update is lost. Uses the Redis server in `REDIS_URL`, or `redis://127.0.0.1/`.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -18,7 +18,7 @@ use redlease::blocking::Locker;
 
 const ACCOUNTS: u64 = 4;
 const PROCESSES: u64 = 2;
-/// Of each process.
+/// The number of bookings per process.
 const BOOKINGS: u64 = 400;
 
 fn main() -> Result<()> {
@@ -33,8 +33,8 @@ fn book_all(url: &str, folder: &Path) -> Result<()> {
     let locker = Locker::builder().connect_lazily(url)?;
     (0..BOOKINGS).into_par_iter().try_for_each(|booking| {
         let account = booking % ACCOUNTS;
-        // Released at the end of the scope. Start no parallel work of rayon in between: this thread
-        // could take up another booking of the same account, and would wait for itself.
+        // The lock is released at the end of the scope. Don't start other rayon work while holding
+        // it: this thread could steal another booking for the same account and deadlock.
         let guard = locker
             .mutex(format!("lock:recipes:account:{account}"))
             .lock()?;
@@ -51,7 +51,7 @@ fn file(folder: &Path, account: u64) -> PathBuf {
 }
 
 fn demonstrate(url: &str) -> Result<()> {
-    Locker::connect(url)?; // fails at once if there is no Redis
+    Locker::connect(url)?; // fail early if Redis isn't running
 
     let folder = env::temp_dir().join(format!("worker_threads-{}", std::process::id()));
     fs::create_dir(&folder)?;
@@ -70,7 +70,10 @@ fn demonstrate(url: &str) -> Result<()> {
         sum += balance.parse::<u64>()?;
     }
     fs::remove_dir_all(&folder)?;
-    ensure!(sum == PROCESSES * BOOKINGS, "{sum} bookings are left");
-    println!("Done: none of {sum} bookings is missing.");
+    ensure!(
+        sum == PROCESSES * BOOKINGS,
+        "only {sum} bookings were recorded"
+    );
+    println!("Done: all {sum} bookings were recorded.");
     Ok(())
 }
