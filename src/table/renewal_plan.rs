@@ -287,8 +287,8 @@ impl RenewalPlan {
         self.renew_at = now + pause;
     }
 
-    /// Returns the time left on a lease when its renewal is due. This is the longest outage that
-    /// the holder is sure to survive.
+    /// Returns the time left on a lease when its renewal is due. This is roughly the longest
+    /// outage that the holder can survive.
     fn reserve(&self, renew_every: Duration) -> Duration {
         lease_time(self.ttl).saturating_sub(renew_every)
     }

@@ -34,7 +34,7 @@ fn report_own_guards(held: HeldLease, waited: Duration) {
             "waiting_for_own_lock",
             held,
             ?waited,
-            "a call waits for a lock that this process holds itself, perhaps for ever"
+            "possible deadlock: waiting for a lock that this process holds itself"
         );
     });
 }
@@ -77,7 +77,7 @@ async fn report_missing_ttl(core: Arc<LockerCore>, claim: Arc<Claim>, waited: Du
             owner = %claim.owner(),
             holder = %holder.in_words(),
             ?waited,
-            "a call waits for a key that has no ttl, perhaps for ever"
+            "waiting for a key that has no ttl and may never be released"
         );
     });
 }

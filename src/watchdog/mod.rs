@@ -248,13 +248,13 @@ impl LockerCore {
     pub(crate) fn check_may_block(&self, key: Option<&Arc<str>>) -> Result<(), Error> {
         self.check_process(key)?;
         let problem = if IS_WATCHDOG_THREAD.get() {
-            "a blocking call is not possible on the background thread of a locker"
+            "cannot make a blocking call on a locker's background thread"
         } else if let Some(shared) = self.shared_thread.get()
             // Only call `thread::current` when needed, because it panics on macOS while the process
             // is exiting.
             && *shared == thread::current().id()
         {
-            "a blocking call is not possible where the clock of the runtime is paused"
+            "cannot make a blocking call in a runtime whose clock is paused"
         } else {
             return Ok(());
         };
@@ -264,8 +264,8 @@ impl LockerCore {
     /// Rejects a call in a forked child process, where the watchdog's thread does not exist.
     pub(crate) fn check_process(&self, key: Option<&Arc<str>>) -> Result<(), Error> {
         if self.is_forked() {
-            let problem = "the locker was made before this process was forked, and works only in \
-                           the parent: make another one here";
+            let problem = "this locker was created before the process forked and only works in \
+                           the parent; create a new locker in the child";
             return Err(Error::invalid(key, problem));
         }
         Ok(())

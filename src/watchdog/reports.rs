@@ -133,7 +133,7 @@ impl LockerCore {
                 owner = %claim.owner(),
                 server = %fault.server,
                 cause = %fault.cause,
-                "a release was not confirmed; the ttl frees the key"
+                "a release was not confirmed; the key will be freed when its ttl expires"
             );
         });
     }
@@ -175,7 +175,7 @@ pub(crate) fn report_outage(fault: &Fault, silent: Duration) {
                 "too_few_replicas",
                 server = %fault.server,
                 cause = %fault.cause,
-                "too few replicas confirm locks, so none is acquired or renewed"
+                "locks cannot be acquired or renewed because too few replicas confirm writes"
             );
         });
     }
@@ -186,7 +186,7 @@ pub(crate) fn report_outage(fault: &Fault, silent: Duration) {
                 "writes_refused",
                 server = %fault.server,
                 cause = %fault.cause,
-                "redis refuses to write and is tried again"
+                "redis is refusing writes; retrying"
             );
         });
     }
@@ -197,7 +197,7 @@ pub(crate) fn report_outage(fault: &Fault, silent: Duration) {
             server = %fault.server,
             cause = %fault.cause,
             ?silent,
-            "redis does not answer and is tried again"
+            "redis is not responding; retrying"
         );
     });
 }
@@ -213,7 +213,7 @@ pub(super) fn report_failed_renewal(held: HeldLease, fault: Fault, silent: Durat
             held,
             server = %fault.server,
             cause = %fault.cause,
-            "a renewal failed and is tried again"
+            "a renewal failed; retrying"
         );
     });
 }

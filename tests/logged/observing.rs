@@ -345,7 +345,7 @@ async fn an_outage_is_told_once_for_all_who_wait() {
         .map(|_| wait_for(&locker.mutex(unique_key())))
         .collect();
     let name = format!("server=127.0.0.1:{} ", server.port);
-    let words = ["WARN", "redis does not answer", &name, "silent="];
+    let words = ["WARN", "redis is not responding", &name, "silent="];
     line(&words).await;
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert_eq!(said::lines(&words).len(), 1);
@@ -365,7 +365,7 @@ async fn an_outage_is_told_while_a_lock_is_held() {
     let guard = lock.lock().await.unwrap();
     proxy.refuse();
     let name = format!("server={} ", proxy.server());
-    line(&["WARN", "redis does not answer", &name]).await;
+    line(&["WARN", "redis is not responding", &name]).await;
     assert!(!guard.is_lost());
 }
 
@@ -379,8 +379,8 @@ async fn a_server_that_refuses_to_write_is_not_told_to_be_silent() {
     proxy.answer("EVALSHA", refusal);
     let waiter = wait_for(&locker.mutex(unique_key()));
     let name = format!("server={} ", proxy.server());
-    line(&["WARN", "redis refuses to write", "MISCONF", &name]).await;
-    let silence = said::lines(&["does not answer", &name]);
+    line(&["WARN", "redis is refusing writes", "MISCONF", &name]).await;
+    let silence = said::lines(&["is not responding", &name]);
     assert_eq!(silence, Vec::<String>::new());
     proxy.let_pass("EVALSHA");
     drop(done(waiter).await);
@@ -440,7 +440,7 @@ async fn a_short_outage_is_not_told() {
     proxy.pass();
     drop(done(waiter).await);
     let words = [
-        "redis does not answer",
+        "redis is not responding",
         &format!("server={} ", proxy.server()),
     ];
     assert_eq!(said::lines(&words), Vec::<String>::new());

@@ -125,7 +125,7 @@ impl Held {
             Self::One(lock) => lock.give_away().await,
             Self::Several(keys) => {
                 let name = keys.leases[0].claim.key.name();
-                let problem = "the guard of several keys cannot go to another process";
+                let problem = "a guard for several keys cannot be moved to another process";
                 Err(Error::invalid(Some(name), problem))
             }
         }
