@@ -146,8 +146,8 @@ impl HeldClaim {
     /// Releases the current lease while Redis is asked whether to keep the claim.
     pub(super) fn begin_keep_request(&mut self) {
         self.is_keep_requested = true;
-        // A guard that is dropped reports its end at once, so the lease counts as released before Redis
-        // replies.
+        // A guard that is dropped reports its end at once, so the lease counts as released before
+        // Redis replies.
         self.lease.set_released();
     }
 
@@ -185,7 +185,8 @@ impl HeldClaim {
         Some(DueRequest {
             held: self.held_lease(),
             request,
-            // A request may hang, so its timeout leaves room for two more attempts within the lease.
+            // A request may hang, so its timeout leaves room for two more attempts within the
+            // lease.
             timeout: command_timeout
                 .min(self.lease.deadline().since(now) / 3)
                 .max(MIN_RETRY),

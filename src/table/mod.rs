@@ -112,8 +112,8 @@ pub(crate) struct LockTable {
     schedule: Schedule,
     /// Claims from this process that were granted after their waiter had left.
     unwanted: Mutex<Vec<Arc<Claim>>>,
-    /// Notified when a shared lock, or a lock whose holder had no turn, was released or handed over.
-    /// Wakes [`wait_for_releases`](Self::wait_for_releases).
+    /// Notified when a shared lock, or a lock whose holder had no turn, was released or handed
+    /// over. Wakes [`wait_for_releases`](Self::wait_for_releases).
     somebody_left: Notify,
     /// The keys whose holders are followed by a `Watch`. They are refreshed after every write by
     /// this locker, because Redis does not notify a connection of its own writes.

@@ -291,8 +291,8 @@ impl ReleasesUnderWay {
 }
 
 impl KeyRecord {
-    /// Undoes [`LockTable::set_dropped`] before the holder's turn ends. Returns the acquires of permits that
-    /// may continue.
+    /// Undoes [`LockTable::set_dropped`] before the holder's turn ends. Returns the acquires of
+    /// permits that may continue.
     pub(super) fn forget_dropped(
         &mut self,
         holder: &Arc<LocalUser>,

@@ -298,8 +298,8 @@ impl LocalUser {
         grant.map_or(Poll::Pending, Poll::Ready)
     }
 
-    /// Like [`poll_grant`](Self::poll_grant), but also takes a wake reason that is at least as urgent
-    /// as `min`.
+    /// Like [`poll_grant`](Self::poll_grant), but also takes a wake reason that is at least as
+    /// urgent as `min`.
     pub(crate) fn poll_wakeup(&self, min: WakeReason) -> Poll<Wakeup> {
         let mut state = self.state.lock();
         let Some(queued) = &mut state.queued else {

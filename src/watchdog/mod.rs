@@ -173,7 +173,8 @@ impl LockerCore {
         self.new_claim(key, options, self.backend.new_rank())
     }
 
-    /// Creates the claim that replaces `previous` within one call. It has a new value and the same rank.
+    /// Creates the claim that replaces `previous` within one call. It has a new value and the same
+    /// rank.
     pub(crate) fn next_claim(&self, previous: &Claim, options: &CheckedOptions) -> Arc<Claim> {
         self.new_claim(&previous.key, options, Rank::of(previous.value.as_bytes()))
     }

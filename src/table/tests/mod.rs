@@ -252,7 +252,8 @@ impl Wake for Woken {
     }
 }
 
-/// A user that waits or contends, and leaves when it is dropped, like `acquire::local::LocalWaiter`.
+/// A user that waits or contends, and leaves when it is dropped, like
+/// `acquire::local::LocalWaiter`.
 pub(super) struct User {
     f: Fixture,
     pub(super) state: Arc<KeyState>,
@@ -351,8 +352,8 @@ impl Drop for User {
     }
 }
 
-/// A holder that releases its lock when it is dropped, like `watchdog::HeldLock`. Redis grants every
-/// request.
+/// A holder that releases its lock when it is dropped, like `watchdog::HeldLock`. Redis grants
+/// every request.
 pub(super) struct Holder {
     f: Fixture,
     held: HeldLease,

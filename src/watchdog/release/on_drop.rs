@@ -78,8 +78,8 @@ impl Drop for HeldKeys {
 }
 
 impl HeldKeys {
-    /// Removes the leases from the lock table, and returns the release of their claims. The claims of
-    /// a lost lease are released as well, because some of the keys may still be ours.
+    /// Removes the leases from the lock table, and returns the release of their claims. The claims
+    /// of a lost lease are released as well, because some of the keys may still be ours.
     pub(super) fn begin_release(&mut self) -> Release {
         let leases = mem::take(&mut self.leases);
         let common = if self.is_joined { leases.first() } else { None };
