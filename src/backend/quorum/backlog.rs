@@ -1,10 +1,12 @@
-//! `Backlog`: the releases that have failed at one server of a quorum.
+//! Defines `Backlog`, which holds the releases that failed on one server of a quorum.
 //!
-//! The caller's release returns when a majority has replied. A key that stays at another server keeps
-//! that server from granting the lock to the next caller. If one more server fails, the free lock may look taken.
+//! A caller's release returns as soon as a majority has replied. If the key remains on one of the
+//! other servers, that server cannot grant the lock to the next caller, and one more server failure
+//! can make a free lock look taken.
 //!
-//! The watchdog's queue of releases cannot repeat these: it is done with a release when a majority has
-//! replied. `models/src/quorum_release_model.rs` finds a key that stays without the backlog.
+//! The watchdog's release queue cannot retry these releases, because it considers a release
+//! complete once a majority has replied. Without the backlog, the model in
+//! `models/src/quorum_release_model.rs` finds a case in which a key is left behind.
 
 use std::collections::VecDeque;
 use std::mem;
@@ -16,14 +18,16 @@ use tokio::time::Instant;
 use crate::backend::Claim;
 use crate::backend::quorum::claim_state::state_of;
 
-/// From this length on, a backlog takes only claims whose key the server has confirmed. Their number is
-/// bounded by the locks that were held when the server failed. Unconfirmed claims pile up with each
-/// acquisition while the server is down, and few of them have reached the server.
+/// Once a backlog is this long, it only accepts claims whose key the server has confirmed. There
+/// can be no more of those than the number of locks that were held when the server failed.
+/// Unconfirmed claims, on the other hand, pile up with every acquire while the server is down, and
+/// few of them ever reached it.
 const MAX_UNCONFIRMED: usize = 4096;
 
-/// The releases to repeat at one server, each claim once. One task, the *sender*, repeats them.
+/// The releases to retry on one server, at most one per claim. A single task, the *sender*, retries
+/// them.
 pub(super) struct Backlog {
-    /// The number of the server.
+    /// The index of the server.
     member: usize,
     state: Mutex<State>,
 }
@@ -38,7 +42,7 @@ struct State {
 pub(super) struct OwedRelease {
     pub(super) claim: Arc<Claim>,
     member: usize,
-    /// When the TTL frees the key at the latest.
+    /// The latest time at which the key will expire by itself.
     expires: Instant,
 }
 
@@ -50,7 +54,7 @@ impl Backlog {
         }
     }
 
-    /// Adds the release of a claim. Returns whether the caller has to start the sender.
+    /// Adds a claim's release. Returns `true` if the caller must start the sender.
     pub(super) fn push(&self, claim: &Arc<Claim>) -> bool {
         let claim_state = state_of(claim);
         let has_room = self.state.lock().releases.len() < MAX_UNCONFIRMED;
@@ -67,7 +71,8 @@ impl Backlog {
         !mem::replace(&mut state.has_sender, true)
     }
 
-    /// Takes the oldest releases, `count` at most. Returns `None` if there are none: the sender has to end.
+    /// Takes up to `count` of the oldest releases. Returns `None` if the backlog is empty, in which
+    /// case the sender must exit.
     pub(super) fn take(&self, count: usize) -> Option<Vec<OwedRelease>> {
         let mut state = self.state.lock();
         let count = count.min(state.releases.len());
@@ -75,14 +80,15 @@ impl Backlog {
         (count > 0).then(|| state.releases.drain(..count).collect())
     }
 
-    /// Appends releases that have failed again, and removes all whose keys have expired.
+    /// Requeues releases that failed again, and discards any whose keys have expired.
     pub(super) fn put_back(&self, failed: Vec<OwedRelease>) {
         let now = Instant::now();
         let mut state = self.state.lock();
         let all = mem::take(&mut state.releases).into_iter().chain(failed);
         let expired: VecDeque<_>;
         (state.releases, expired) = all.partition(|release| now < release.expires);
-        // Dropping a release wakes the tasks that wait for it, so the lock is released first.
+        // Unlock the mutex first, because dropping a release wakes the tasks that are waiting for
+        // it.
         drop(state);
         drop(expired);
     }

@@ -1,24 +1,30 @@
-//! Tracks what one attempt to take a lock (a `Claim`: the key, and a value of its own) has left at each
-//! server of a quorum. A server that has set the key to that value has given the claim its *vote*.
+//! Tracks what a `Claim` has left on each server of a quorum. A claim is one attempt to acquire a
+//! lock, identified by the key and a unique value. A server that has set the key to this value has
+//! given the claim its *vote*.
 //!
 //! # Invariants
 //!
-//! * **S1** A request that can set the claim's key (an acquire, a repair) is begun only while the
-//!   claim has not ended. Once the claim has ended, no such request is in flight: each has a reply, or
-//!   was cancelled and is *in doubt*: its server may yet run it.
-//! * **S2** A server gets a release of the claim at once. On the connection of a cancelled request,
-//!   that release runs after the request, and ends the doubt. If a request stays in doubt, because it
-//!   used another connection or the release had no reply, another release is sent behind it.
-//! * **S3** A server that refused every such request does not have the key, and gets no release.
-//! * **S4** A server is asked for its vote once, and again only after it refused or released the vote.
-//!   (A server that is asked for a value that it has granted concludes that it is in the quorum under
-//!   two names.) While a vote is being released, the claim does not ask for others. If that release has
-//!   no reply, the claim ends. So a late release cannot remove a key that counts.
-//! * **S5** If a server has replied that the claim has its vote under another name, no later reply
-//!   under this name counts for the claim.
+//! * **S1** A request that can set the claim's key (an acquire or a repair) is never started after
+//!   the claim has ended. Once the claim has ended, no such request is in flight. Each one has
+//!   either received a reply or been cancelled. A cancelled request is *in doubt*, which means that
+//!   its server may still run it.
+//! * **S2** A claim's release is sent to a server immediately. If it uses the same connection as a
+//!   cancelled request, it runs after that request and resolves the doubt. If a request is still in
+//!   doubt, because it used another connection or the release got no reply, another release is sent
+//!   to follow it.
+//! * **S3** A server that refused all such requests does not have the key, so it is not sent a
+//!   release.
+//! * **S4** A server is only asked for its vote again after it has refused, or after the vote has
+//!   been released. (A server that is asked about a value that it has already granted concludes
+//!   that it is listed in the quorum under two names.) While one of its votes is being released,
+//!   the claim does not ask for any others, and if that release gets no reply, the claim ends. This
+//!   ensures that a delayed release cannot remove a key that counts towards a majority.
+//! * **S5** Once a server has replied that it already voted for the claim under another name, no
+//!   later reply under the second name counts for that claim.
 //!
-//! So no repair outlives a release: S1 stops one that was about to start when the release began, and
-//! S2 undoes one in flight. A release that is retried keeps the replies of earlier attempts.
+//! It follows that a repair never outlives a release. S1 stops a repair that was about to start
+//! when the release began, and S2 undoes one that was in flight. When a release is retried, the
+//! replies to earlier attempts are kept.
 
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
@@ -38,19 +44,20 @@ use crate::error::Fault;
 use crate::util::clock::Moment;
 use crate::util::panic::catch_panic;
 
-/// The state of a claim at the servers. It is created on first use, and stored in the claim.
+/// Returns the claim's state on the servers. The state is created on first use and stored in the
+/// claim.
 pub(super) fn state_of(claim: &Claim) -> &Arc<ClaimState> {
     let new = || Box::new(Arc::new(ClaimState::default())) as _;
     let state = claim.at_store.get_or_init(new).downcast_ref();
     state.expect("only a quorum sets this field")
 }
 
-/// A server's grant, which counts towards a majority.
+/// A grant from one server, which counts towards a majority.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Vote {
     pub(super) member: usize,
-    /// The tokens that the server reserved. A vote that was kept from an earlier attempt may have fewer
-    /// than the claim needs now.
+    /// The tokens that the server reserved. A vote that was kept from an earlier attempt may have
+    /// fewer than the claim now needs.
     pub(super) fences: Fences,
     pub(super) deadline: Moment,
 }
@@ -59,62 +66,65 @@ pub(super) struct Vote {
 #[derive(Default)]
 pub(crate) struct ClaimState {
     state: Mutex<Inner>,
-    /// Notified when a release at a server is no longer in flight.
+    /// Notified whenever a release on one of the servers finishes.
     release_ended: Notify,
 }
 
 #[derive(Default)]
 struct Inner {
     has_ended: bool,
-    /// The requests in flight that can set the key. Finished ones are removed when the next one is added.
+    /// The in-flight requests that can set the key. Finished ones are removed when a new one is
+    /// added.
     creations: Vec<Weak<dyn Cancel>>,
-    /// The fencing tokens of the grant; `None` before there is a grant.
+    /// The fencing tokens of the grant, or `None` if the lock has not been granted yet.
     fences: Option<Fences>,
     queued: Option<QueuedClaim>,
-    /// A round of votes has ended in which no value had a majority.
+    /// Whether a round of voting has ended without any value having a majority.
     had_split_vote: bool,
-    /// A release has begun.
+    /// Whether a release has started.
     is_released: bool,
-    /// A server has replied that the lock was taken from the claim by force.
+    /// Whether a server has reported that the claim's lock was force-released.
     is_revoked: bool,
-    /// Indexed by the number of the server. The list grows when an entry is first needed.
+    /// The state on each server, by server index. Entries are added on first use.
     members: Vec<MemberState>,
 }
 
-/// What is known about the claim at one server.
+/// What is known about the claim on one server.
 #[derive(Default)]
 struct MemberState {
     /// How many requests have set the key here, may have set it, or may still set it.
     possible_grants: usize,
-    /// The server was asked for its vote, and has neither refused nor released the vote (S4).
+    /// Set when the server is asked for its vote, so that it is not asked twice (S4). Cleared when
+    /// it refuses or the vote is released.
     is_asked: bool,
     /// The server's vote, even if it arrived after the attempt had ended.
     vote: Option<Vote>,
-    /// The server has confirmed that it set the key, and has not replied to a release since.
+    /// Whether the server has confirmed setting the key, and has not answered a release since.
     has_key: bool,
-    /// A release has failed, and is in the server's [`Backlog`](super::backlog::Backlog).
+    /// Whether a failed release is in the server's [`Backlog`](super::backlog::Backlog).
     is_in_backlog: bool,
-    /// The server is also in the quorum under another name (S5).
+    /// Whether the server is also in the quorum under another name (S5).
     is_second_name: bool,
-    /// The claim may be in the server's queue.
+    /// Whether the claim may be in the server's queue.
     is_queued: bool,
-    /// Releases in flight.
+    /// The number of releases in flight.
     releases: usize,
-    /// Whether one of the releases freed the key. `None` until a release has had a reply, or failed.
+    /// Whether any release has freed the key. `None` until a release has been answered or has
+    /// failed.
     released: Option<Freed>,
 }
 
-/// A claim in the queue of a server.
+/// A claim that is waiting in a server's queue.
 struct QueuedClaim {
     /// The server whose queue the claim is in.
     member: usize,
     entry: WaiterEntry,
-    /// When the claim first failed to get a majority in its turn.
+    /// When the claim first failed to win a majority during its turn.
     first_failed_turn: Option<Instant>,
 }
 
 impl ClaimState {
-    /// Begins a request that can set the key at `member`, unless the claim has ended (S1).
+    /// Starts a request that can set the key on `member`, unless the claim has already ended (S1).
     pub(super) fn create<T: 'static>(
         &self,
         member: usize,
@@ -134,8 +144,8 @@ impl ClaimState {
         Creation(shared)
     }
 
-    /// Records that a request has left no key at the server: the server refused it, or its grant was
-    /// released (S3).
+    /// Records that a request left no key on the server, because the server refused it or its grant
+    /// was released (S3).
     pub(super) fn remove_possible_grant(&self, member: usize) {
         let mut state = self.state.lock();
         let at = state.at(member);
@@ -145,18 +155,19 @@ impl ClaimState {
         at.has_key = false;
     }
 
-    /// Whether the server may have the key, or may still get it (S3).
+    /// Returns whether the server may have the key or may still set it, and so needs a release
+    /// (S3).
     pub(super) fn may_be_at(&self, member: usize) -> bool {
         self.state.lock().at(member).possible_grants > 0
     }
 
-    /// Called before the server is asked for its vote. Returns false if the server must not be asked
-    /// (S4).
+    /// Call this before asking a server for its vote. Returns `false` if the server has already
+    /// been asked and must not be asked again (S4).
     pub(super) fn begin_attempt(&self, member: usize) -> bool {
         !std::mem::replace(&mut self.state.lock().at(member).is_asked, true)
     }
 
-    /// How many servers were asked for their votes and have not replied.
+    /// Returns how many servers have been asked for their votes but have not replied.
     pub(super) fn count_silent(&self) -> usize {
         let state = self.state.lock();
         let is_silent = |at: &&MemberState| at.is_asked && at.vote.is_none();
@@ -167,18 +178,18 @@ impl ClaimState {
         self.state.lock().at(member).is_second_name = true;
     }
 
-    /// Whether the member's replies must not count (S5).
+    /// Returns whether this member duplicates another server, so its replies must be ignored (S5).
     pub(super) fn is_second_name(&self, member: usize) -> bool {
         self.state.lock().at(member).is_second_name
     }
 
-    /// The votes that the claim has.
+    /// Returns the claim's current votes.
     pub(super) fn votes(&self) -> Vec<Vote> {
         let state = self.state.lock();
         state.members.iter().filter_map(|at| at.vote).collect()
     }
 
-    /// Sets a vote that was granted or renewed.
+    /// Records a vote that was granted or renewed.
     pub(super) fn set_vote(&self, vote: Vote) {
         let mut state = self.state.lock();
         let at = state.at(vote.member);
@@ -186,24 +197,25 @@ impl ClaimState {
         at.has_key = true;
     }
 
-    /// Records that a repair has set the key at the server.
+    /// Records that a repair has set the key on the server.
     pub(super) fn set_repaired(&self, member: usize) {
         self.state.lock().at(member).has_key = true;
     }
 
-    /// Whether the server has confirmed the key, and has not replied to a release since.
+    /// Returns whether the server has confirmed the key, and has not answered a release since.
     pub(super) fn has_key(&self, member: usize) -> bool {
         self.state.lock().at(member).has_key
     }
 
-    /// The vote of the server whose queue is used. The claim keeps this vote until its turn ends.
+    /// Returns the vote from the server whose queue is in use. The claim keeps this vote until its
+    /// turn ends.
     pub(super) fn kept_vote(&self) -> Option<Vote> {
         let member = self.queue_member()?;
         self.state.lock().at(member).vote
     }
 
-    /// Takes all votes but the [kept one](Self::kept_vote), for the caller to release. Until they are
-    /// released, their servers are not asked again (S4).
+    /// Takes all votes except the [kept one](Self::kept_vote), so that the caller can release them.
+    /// Their servers are not asked again until they have been released (S4).
     pub(super) fn take_other_votes(&self) -> Vec<Vote> {
         let queue_member = self.queue_member();
         let mut state = self.state.lock();
@@ -223,7 +235,8 @@ impl ClaimState {
         self.state.lock().has_ended
     }
 
-    /// Called before a heartbeat is sent to a server: the claim may be in its queue from now on.
+    /// Call this before sending a heartbeat to a server. From then on, the claim may be in its
+    /// queue.
     pub(super) fn set_queued(&self, member: usize) {
         self.state.lock().at(member).is_queued = true;
     }
@@ -232,8 +245,8 @@ impl ClaimState {
         self.state.lock().at(member).is_queued
     }
 
-    /// Sets the server whose queue is used for the claim. Returns false if the claim is already in the
-    /// queue of another server.
+    /// Records which server's queue the claim is using. Returns `false` if the claim is already in
+    /// another server's queue.
     pub(super) fn enter_queue(&self, member: usize, entry: impl FnOnce() -> WaiterEntry) -> bool {
         let mut state = self.state.lock();
         let queued = state.queued.get_or_insert_with(|| QueuedClaim {
@@ -244,34 +257,34 @@ impl ClaimState {
         queued.member == member
     }
 
-    /// The server whose queue the claim is in, or was in.
+    /// Returns the server whose queue the claim is, or was, in.
     pub(super) fn queue_member(&self) -> Option<usize> {
         let state = self.state.lock();
         state.queued.as_ref().map(|queued| queued.member)
     }
 
-    /// Calls `f` with the claim's entry among the waiters. Returns `None` if the claim is in no queue.
+    /// Calls `f` with the claim's waiter entry. Returns `None` if the claim is not in a queue.
     pub(super) fn with_entry<T>(&self, f: impl FnOnce(&WaiterEntry) -> T) -> Option<T> {
         let state = self.state.lock();
         state.queued.as_ref().map(|queued| f(&queued.entry))
     }
 
-    /// Records that the claim got no majority in its turn. Returns the time since the first such failure,
-    /// or `None` if the claim is in no queue.
+    /// Records that the claim failed to win a majority during its turn. Returns the time since the
+    /// first such failure, or `None` if the claim is not in a queue.
     pub(super) fn record_failed_turn(&self) -> Option<Duration> {
         let mut state = self.state.lock();
         let since = &mut state.queued.as_mut()?.first_failed_turn;
         Some(since.get_or_insert_with(Instant::now).elapsed())
     }
 
-    /// Sets the fencing tokens of the grant. The claim no longer waits.
+    /// Records the fencing tokens of the grant, and marks the claim as no longer waiting.
     pub(super) fn set_granted(&self, fences: Fences) {
         let mut state = self.state.lock();
         state.fences = Some(fences);
         state.queued = None;
     }
 
-    /// The tokens that the grant reserved; `None` before there is a grant.
+    /// Returns the tokens that the grant reserved, or `None` if the lock has not been granted yet.
     pub(super) fn fences(&self) -> Option<Fences> {
         self.state.lock().fences
     }
@@ -285,12 +298,13 @@ impl ClaimState {
         self.state.lock().is_revoked
     }
 
-    /// Ends the claim (S1). Returns false if it had already ended.
+    /// Ends the claim, and cancels any request that could set its key (S1). Returns `false` if it
+    /// had already ended.
     pub(super) fn end(&self) -> bool {
         let mut state = self.state.lock();
         let is_first = !std::mem::replace(&mut state.has_ended, true);
-        // The list is cloned, not taken. A concurrent call must not return while the first one is still
-        // cancelling, so it cancels the requests too.
+        // Clone the list instead of taking it. A concurrent call must not return while this one is
+        // still cancelling requests, so it needs to see them and cancel them too.
         let creations = state.creations.clone();
         state.queued = None;
         drop(state);
@@ -300,19 +314,19 @@ impl ClaimState {
         is_first
     }
 
-    /// Ends the claim for a release (S1).
+    /// Ends the claim (S1), and records that its release has started.
     pub(super) fn begin_release(&self) {
         self.end();
         self.state.lock().is_released = true;
     }
 
-    /// Whether a server may have the key, and no release has begun.
+    /// Returns whether some server may have the key and no release has started yet.
     pub(super) fn needs_release(&self) -> bool {
         let state = self.state.lock();
         !state.is_released && state.members.iter().any(|at| at.possible_grants > 0)
     }
 
-    /// Begins a release at a server. The release counts as in flight until the returned value is dropped.
+    /// Marks a release as in flight on a server until the returned guard is dropped.
     pub(super) fn releasing(self: &Arc<Self>, member: usize) -> impl Drop + Send + use<> {
         self.state.lock().at(member).releases += 1;
         scopeguard::guard(Arc::clone(self), move |claim| {
@@ -321,13 +335,13 @@ impl ClaimState {
         })
     }
 
-    /// Whether a release is in flight at the server. Such a release runs after the requests in doubt
-    /// there (S2).
+    /// Returns whether a release is in flight on the server. Such a release will run after any
+    /// requests that are in doubt there (S2).
     pub(super) fn is_releasing(&self, member: usize) -> bool {
         self.state.lock().at(member).releases > 0
     }
 
-    /// Records that the release is in the server's backlog. Returns false if it already was.
+    /// Records that the release is in the server's backlog. Returns `false` if it already was.
     pub(super) fn enter_backlog(&self, member: usize) -> bool {
         !std::mem::replace(&mut self.state.lock().at(member).is_in_backlog, true)
     }
@@ -337,8 +351,8 @@ impl ClaimState {
         self.release_ended.notify_waiters();
     }
 
-    /// Whether the first release at a server is still in flight, or a server that has the key is owed
-    /// another.
+    /// Returns whether the first release is still in flight on some server, or a server that has
+    /// the key is waiting for a retry.
     pub(super) fn is_being_released(&self) -> bool {
         let state = self.state.lock();
         let mut members = state.members.iter();
@@ -347,11 +361,12 @@ impl ClaimState {
         })
     }
 
-    /// Waits until the claim is no longer [being released](Self::is_being_released). Any release counts:
-    /// if the caller's runtime is blocked, the watchdog's release ends the wait.
+    /// Waits until the claim is no longer [being released](Self::is_being_released). It does not
+    /// matter which release succeeds, so the watchdog's release ends the wait if the caller's
+    /// runtime is blocked.
     pub(super) async fn released(&self) {
         loop {
-            // Receives all notifications from here on, also before it is polled.
+            // This future receives every notification from now on, even before it is first polled.
             let release_ended = self.release_ended.notified();
             if !self.is_being_released() {
                 return;
@@ -360,8 +375,9 @@ impl ClaimState {
         }
     }
 
-    /// Called when a release at the server had a reply, or failed. Combines the reply with the
-    /// server's earlier replies: once a release has freed the key, the next release does not find it.
+    /// Called when a release on the server has been answered or has failed. The reply is merged
+    /// with the server's earlier ones, because once one release has freed the key, the next will
+    /// not find it.
     pub(super) fn on_release_reply(
         &self,
         member: usize,
@@ -379,7 +395,7 @@ impl ClaimState {
 }
 
 impl Inner {
-    /// The entry of a server, which is created if it is missing.
+    /// Returns the entry for a server, creating it if necessary.
     fn at(&mut self, member: usize) -> &mut MemberState {
         if self.members.len() <= member {
             self.members.resize_with(member + 1, MemberState::default);
@@ -388,15 +404,15 @@ impl Inner {
     }
 }
 
-/// A request, shared by the task that waits for it and the one that cancels it.
+/// A request that is shared between the task that awaits it and the task that cancels it.
 struct SharedRequest<T> {
     request: Mutex<Option<BoxFuture<'static, T>>>,
-    /// Wakes the task that waits for the reply.
+    /// Wakes the task that is waiting for the reply.
     waker: AtomicWaker,
 }
 
-/// A request that can set the key. Resolves to `None` if the claim ends before the reply. Dropping
-/// this cancels the request.
+/// A request that can set the key. Resolves to `None` if the claim ends before the reply arrives.
+/// Dropping it cancels the request.
 pub(super) struct Creation<T>(Arc<SharedRequest<T>>);
 
 impl<T> Future for Creation<T> {
@@ -404,7 +420,8 @@ impl<T> Future for Creation<T> {
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<T>> {
         self.0.waker.register(context.waker());
-        // S1: polled under the lock, so that a cancelled request sends nothing afterwards.
+        // Poll while holding the mutex, so that a request cannot send anything after it has been
+        // cancelled (S1).
         let mut request = self.0.request.lock();
         let Some(pending) = &mut *request else {
             return Poll::Ready(None);
@@ -419,24 +436,24 @@ impl<T> Future for Creation<T> {
 
 impl<T> Drop for Creation<T> {
     fn drop(&mut self) {
-        // S1: the request is dropped under its lock while `ClaimState::end` can still find it, so that
-        // `end` waits for the drop.
+        // Drop the request while holding its mutex and while `ClaimState::end` can still find it,
+        // so that `end` waits for the drop to finish (S1).
         *self.0.request.lock() = None;
     }
 }
 
-/// A [`SharedRequest`] with any type of reply.
+/// A type-erased [`SharedRequest`].
 trait Cancel: Send + Sync {
-    /// Drops the request, and wakes the task that waits for it. A request that was sent is then
-    /// in doubt.
+    /// Drops the request and wakes the task that is waiting for it. If the request was already
+    /// sent, the server may still run it.
     fn cancel(&self);
 }
 
 impl<T> Cancel for SharedRequest<T> {
     fn cancel(&self) {
         *self.request.lock() = None;
-        // S1: the waker may be the user's code, and its panic must not keep the other requests from being
-        // cancelled.
+        // The waker may run user code. If it panics, the remaining requests must still be cancelled
+        // (S1).
         catch_panic(|| self.waker.wake());
     }
 }

@@ -18,7 +18,7 @@ use crate::types::kind::Kind;
 /// What the replies of a majority say about a lock.
 pub(super) enum Verdict {
     Agreed(Holders),
-    /// Each of `values` has the lock if the servers that did not reply have that value (P13).
+    /// Whether each of `values` holds the lock depends on the servers that did not reply (P13).
     Undecided {
         values: Vec<Vec<u8>>,
         fault: Fault,
@@ -35,10 +35,10 @@ impl Verdict {
 }
 
 impl Quorum {
-    /// Returns the holder that a majority agrees on, for a waiter that will ask again.
+    /// Returns the holder that a majority agrees on. Intended for a waiter that will ask again.
     ///
-    /// This does not wait long for a silent server. Replies differ whenever the lock changes hands
-    /// between them, which is just when the next waiter has to act.
+    /// This only waits briefly for an unresponsive server. The replies disagree whenever the lock
+    /// changes hands between them, and that is exactly when the next waiter needs to act quickly.
     pub(super) async fn holder(
         &self,
         key: &Arc<Key>,
@@ -47,7 +47,8 @@ impl Quorum {
         let requests = self.send_to_all(|server| {
             let key = Arc::clone(key);
             async move {
-                // Timed, so that a server that has become slower gets more time at the next request.
+                // Measure the reply time, so that a server that has slowed down gets longer next
+                // time.
                 let request = server.backend.holders(&key, Kind::Mutex, 1, timeout);
                 server.timed(request).await
             }
@@ -56,7 +57,8 @@ impl Quorum {
         Ok(verdict.into_holders()?.holders.into_iter().next())
     }
 
-    /// Asks each server for the holder and the waiters: see [`agree_on_holders`](Self::agree_on_holders).
+    /// Asks every server for the holder and the waiters. See
+    /// [`agree_on_holders`](Self::agree_on_holders).
     pub(super) async fn mutex_holders(
         &self,
         key: &Arc<Key>,
@@ -68,8 +70,8 @@ impl Quorum {
             .into_holders()
     }
 
-    /// Like [`mutex_holders`](Self::mutex_holders), but names the possible holders if the replies do not
-    /// decide.
+    /// Like [`mutex_holders`](Self::mutex_holders), but returns the possible holders if the replies
+    /// are inconclusive.
     pub(super) async fn ask_for_verdict(
         &self,
         key: &Arc<Key>,
@@ -88,8 +90,9 @@ impl Quorum {
         self.agree_on_holders(requests, Stragglers::Await).await
     }
 
-    /// Like [`mutex_holders`](Self::mutex_holders), but also asks for a push when the key changes. The
-    /// servers that have replied are a majority, so the next holder has to write to one of them.
+    /// Like [`mutex_holders`](Self::mutex_holders), but also asks to be notified when the key
+    /// changes. The servers that replied form a majority, so the next holder must write to at least
+    /// one of them.
     pub(super) async fn watch_mutex(
         &self,
         key: &Arc<Key>,
@@ -111,15 +114,15 @@ impl Quorum {
         })
     }
 
-    /// Finds the holder that a majority agrees on. The waiters come from the server that has the most
-    /// of them, because that server's queue is the one in use.
+    /// Finds the holder that a majority agrees on. The waiters are taken from the server that
+    /// reports the most, because its queue is the one in use.
     async fn agree_on_holders(
         &self,
         mut requests: FanOut<Result<Holders, Fault>>,
         stragglers: Stragglers,
     ) -> Result<Verdict, Fault> {
         let mut found = Holders::default();
-        // One entry for each server that has replied; `None` if the key is free there.
+        // One entry per server that has replied, which is `None` if the key is free there.
         let mut named: Vec<Option<Holder>> = Vec::new();
         let mut faults = Vec::new();
         let start = Instant::now();
@@ -147,7 +150,7 @@ impl Quorum {
                 .filter(|other| value_of(other) == value_of(&holder));
             if agreeing.clone().count() >= self.majority {
                 *self.last_majority.lock() = Instant::now();
-                // When the first of these keys expires, the holder has no majority any more.
+                // The holder loses this majority as soon as the first of these keys expires.
                 let ttls = agreeing
                     .clone()
                     .flatten()
@@ -193,8 +196,9 @@ impl Quorum {
     }
 }
 
-/// The latest of the servers' grant times, or `None` if one of them is unknown. A single server may show
-/// the time of the previous holder, because a queue gives the key to a waiter without writing the counter.
+/// Returns the latest grant time that the servers report, or `None` if any of them is unknown. An
+/// individual server may report the previous holder's time, because the queue passes the key to a
+/// waiter without writing the counter.
 fn latest_grant<'a>(holders: impl Iterator<Item = &'a Holder>) -> Option<SystemTime> {
     let times: Option<Vec<_>> = holders.map(|holder| holder.since).collect();
     times?.into_iter().max()

@@ -1,8 +1,8 @@
-//! Lists the locks that a majority of the servers has.
+//! Lists the locks that are held on a majority of the servers.
 //!
-//! Two majorities share a server, so the scans of a majority find the name of each such lock. But the
-//! scans pass a key at different times, and may see different holders. So all servers are then asked
-//! about each name at once.
+//! Any two majorities overlap, so scanning a majority finds the name of every such lock. However,
+//! the scans reach a key at different times and may see different holders, so each name is then
+//! looked up on all servers concurrently.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::types::holder::{Holders, Holds};
 use crate::types::key::Key;
 use crate::types::value::kind_of_value;
 
-/// The pause before the servers are asked again about a lock on which they disagree.
+/// How long to wait before asking the servers again about a lock that they disagree on.
 const ASK_AGAIN_AFTER: Duration = Duration::from_millis(10);
 
 impl Quorum {
@@ -39,7 +39,7 @@ impl Quorum {
         Ok(listing)
     }
 
-    /// Scans all servers, and returns the names of the mutexes that the fastest majority has found.
+    /// Scans all servers, and returns the names of the mutexes that the fastest majority found.
     async fn scan_majority(
         &self,
         prefix: &str,
@@ -60,11 +60,11 @@ impl Quorum {
         Ok(names)
     }
 
-    /// The holders of a lock; none if the lock changes hands during the call.
+    /// Returns the holders of a lock, or none if the lock changes hands during the call.
     ///
-    /// While a server is down, the others have no majority for a lock that is just being acquired or
-    /// released, and a busy lock nearly always is. So the servers are asked until they agree, or until no
-    /// value is left that may have had the lock each time.
+    /// While one server is down, the others cannot form a majority for a lock that is in the middle
+    /// of being acquired or released, which is nearly always the case for a busy lock. We therefore
+    /// keep asking until they agree, or until no value could have held the lock in every round.
     async fn holders_of(&self, name: &str, timeout: Duration) -> Result<Holders, Fault> {
         let key = Arc::new(Key::new("", name.to_owned()));
         let deadline = Instant::now() + timeout;

@@ -1,4 +1,4 @@
-//! Decides by majority what the replies of several servers mean.
+//! Combines the replies of several servers into a majority decision.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,14 +12,16 @@ use crate::backend::quorum::server::QuorumServer;
 use crate::error::Fault;
 use crate::util::clock::Moment;
 
-/// Once a majority has replied, the other servers get this many times the time that the majority took,
-/// plus [`MIN_STRAGGLER_WAIT`].
+/// Once a majority has replied, we wait for the other servers for this multiple of the time that
+/// the majority took, plus [`MIN_STRAGGLER_WAIT`].
 const STRAGGLER_FACTOR: u32 = 4;
 const MIN_STRAGGLER_WAIT: Duration = Duration::from_millis(2);
-/// A server that is always slow gets this many times its usual reply time, if that is longer.
+/// A consistently slow server gets this multiple of its usual reply time instead, if that is
+/// longer.
 const USUAL_REPLY_TIME_FACTOR: u32 = 2;
 
-/// What to do about the outstanding replies once a majority has replied, if they could change the outcome.
+/// How to treat outstanding replies that could still change the outcome after a majority has
+/// replied.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Stragglers {
     /// Wait until their requests time out.
@@ -44,9 +46,9 @@ impl Quorum {
         requests
     }
 
-    /// Waits until it is clear whether a majority says yes. `is_yes` gets each reply with the number of
-    /// its server. A server that got no request counts as a no. Returns an error if so many requests
-    /// have failed that the outstanding replies cannot decide.
+    /// Waits until it is clear whether a majority says yes. `is_yes` is called with each server's
+    /// index and reply. A server that was not sent a request counts as a no. Returns an error if so
+    /// many requests have failed that the outstanding replies cannot decide the outcome.
     pub(super) async fn majority_of<T>(
         &self,
         requests: &mut FanOut<Result<T, Fault>>,
@@ -55,8 +57,8 @@ impl Quorum {
         self.majority_including(&[], requests, is_yes).await
     }
 
-    /// Like [`majority_of`](Self::majority_of), but the `agreeing` servers, which got no request, count
-    /// as a yes.
+    /// Like [`majority_of`](Self::majority_of), but the `agreeing` servers count as a yes without
+    /// having been sent a request.
     pub(super) async fn majority_including<T>(
         &self,
         agreeing: &[usize],
@@ -84,8 +86,8 @@ impl Quorum {
         Ok(yes >= self.majority)
     }
 
-    /// Like [`majority_of`](Self::majority_of). If a majority says yes, `is_yes` also gets the replies
-    /// that arrive by the [`straggler_deadline`](Self::straggler_deadline).
+    /// Like [`majority_of`](Self::majority_of), but if a majority says yes, `is_yes` is also called
+    /// for any replies that arrive before the [`straggler_deadline`](Self::straggler_deadline).
     pub(super) async fn majority_and_stragglers<T>(
         &self,
         requests: &mut FanOut<Result<T, Fault>>,
@@ -104,9 +106,9 @@ impl Quorum {
         Ok(is_majority)
     }
 
-    /// When to stop waiting for the outstanding replies, once a majority has replied. The requests were
-    /// sent at `start`. The wait is short, because the keys of a claim without a majority keep other
-    /// contenders from getting one.
+    /// Returns when to stop waiting for the remaining replies after a majority has replied. `start`
+    /// is when the requests were sent. The wait is kept short because a claim without a majority
+    /// still has keys that prevent other contenders from winning one.
     pub(super) fn straggler_deadline<T>(&self, start: Instant, requests: &FanOut<T>) -> Instant {
         let slowest_usual = requests
             .servers()
@@ -118,8 +120,8 @@ impl Quorum {
         start + (majority_took + extra).max(slowest_usual * USUAL_REPLY_TIME_FACTOR)
     }
 
-    /// Combines the faults of single servers into the fault of the quorum, which is permanent if the
-    /// permanent faults alone rule out a majority.
+    /// Combines the faults of individual servers into one fault for the quorum. It is permanent if
+    /// the permanent faults are enough to rule out a majority.
     pub(super) fn no_majority(&self, faults: &[Fault]) -> Fault {
         if let Some(grace) = self.grace_before_majority(faults) {
             return Fault::temporary(&self.name, grace);
@@ -135,8 +137,8 @@ impl Quorum {
         Fault::new(permanent > self.minority(), &self.name, cause).because(refusal_reason)
     }
 
-    /// If a majority is missing only until enough servers have ended their restart grace, returns when
-    /// that will be.
+    /// If a majority is only unavailable because some servers are in their `restart_grace` period,
+    /// returns when enough of those periods will have ended.
     fn grace_before_majority(&self, faults: &[Fault]) -> Option<InGrace> {
         let graces = faults.iter().filter_map(InGrace::of);
         let mut ends: Vec<_> = graces.map(|grace| grace.end).collect();
@@ -146,13 +148,13 @@ impl Quorum {
         if ends.len() == faults.len() {
             Some(InGrace::until(end))
         } else {
-            // A server that failed for another reason may be back sooner, and complete the majority.
+            // A server that failed for another reason may recover sooner and complete the majority.
             Some(InGrace::until_at_most(end))
         }
     }
 }
 
-/// The cause of a quorum's fault. It lists the fault of each server that failed.
+/// The error for a quorum without a majority. It lists the fault of each server that failed.
 #[derive(Debug, thiserror::Error)]
 #[error("no majority of {needed}: {}", reasons.join("; "))]
 struct NoMajority {
@@ -160,7 +162,8 @@ struct NoMajority {
     reasons: Vec<String>,
 }
 
-/// When the key stops being at a majority. `deadlines` must have an entry for at least `majority` servers.
+/// Returns the time until which a majority of the servers will still have the key. `deadlines` must
+/// contain at least `majority` entries.
 pub(super) fn majority_deadline(
     deadlines: impl Iterator<Item = Moment>,
     majority: usize,
@@ -170,7 +173,7 @@ pub(super) fn majority_deadline(
     deadlines[majority - 1]
 }
 
-/// The `rank`-th smallest TTL, counted from 1. `None`, a key without a TTL, counts as the largest.
+/// Returns the `rank`-th smallest TTL, counting from 1. A key without a TTL (`None`) sorts last.
 pub(super) fn nth_smallest_ttl(mut ttls: Vec<Option<Duration>>, rank: usize) -> Option<Duration> {
     ttls.sort_unstable_by_key(|ttl| ttl.unwrap_or(Duration::MAX));
     ttls.get(rank - 1).copied().flatten()

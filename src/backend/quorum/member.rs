@@ -22,24 +22,26 @@ const BAD_COUNTER: i64 = -1;
 const RESTORED: i64 = 1;
 const REVOKED: i64 = -1;
 
-/// The outcome of a request to set a claim's key again.
+/// The result of a request to restore a claim's key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Restoration {
     Restored,
     /// Another claim has the key.
     Taken,
-    /// The lock was taken from this claim by force.
+    /// The claim's lock was force-released.
     Revoked,
 }
 
-/// A backend that can be a server of a quorum. After its [`force_release`](Backend::force_release), the
-/// holder cannot [restore](Self::restore) the key here.
+/// A backend that can act as one server of a quorum. After
+/// [`force_release`](Backend::force_release) has run on it, the old holder cannot
+/// [restore](Self::restore) its key there.
 pub(crate) trait Member: Backend {
     /// Fails if the server is a replica.
     fn ensure_not_replica(&self, timeout: Duration) -> BackendFuture<'_, ()>;
 
-    /// Writes the fencing tokens of a grant, if the lock is ours here and no other claim has reserved
-    /// as high a token. Returns whether the tokens were written, or were there already.
+    /// Writes a grant's fencing tokens, provided that we hold the lock on this server and no other
+    /// claim has reserved a token that high. Returns `true` if the tokens were written or were
+    /// already there.
     fn raise<'a>(
         &'a self,
         claim: &'a Arc<Claim>,
@@ -47,7 +49,8 @@ pub(crate) trait Member: Backend {
         timeout: Duration,
     ) -> BackendFuture<'a, bool>;
 
-    /// Sets the claim's key if the lock is free here, and raises the fencing counter if it is behind.
+    /// Sets the claim's key if the lock is free on this server, and raises the fencing counter if
+    /// it is behind.
     fn restore<'a>(
         &'a self,
         claim: &'a Arc<Claim>,
@@ -55,15 +58,15 @@ pub(crate) trait Member: Backend {
         timeout: Duration,
     ) -> BackendFuture<'a, Restoration>;
 
-    /// Renews several mutexes in one request, and sends no other: the quorum decides what to do about
-    /// a claim that the reply does not settle.
+    /// Renews several mutexes in a single request. It never falls back to individual requests,
+    /// because the quorum decides what to do about claims that the reply leaves unanswered.
     fn renew_many<'a>(
         &'a self,
         claims: &'a [Arc<Claim>],
         timeout: Duration,
     ) -> BoxFuture<'a, GroupReply<LeaseStatus>>;
 
-    /// Checks several mutexes in the same way.
+    /// Like `renew_many`, but only checks the mutexes.
     fn check_many<'a>(
         &'a self,
         claims: &'a [Arc<Claim>],
@@ -71,7 +74,7 @@ pub(crate) trait Member: Backend {
     ) -> BoxFuture<'a, GroupReply<LeaseStatus>>;
 }
 
-/// The cause of a fault of a member that is a replica.
+/// The error for a quorum server that turns out to be a replica.
 #[derive(Debug, thiserror::Error)]
 #[error("it is a replica, and a quorum needs masters that do not replicate each other")]
 struct IsReplica;
@@ -152,8 +155,9 @@ impl Member for Server {
     }
 }
 
-/// A quorum groups its claims without regard to slots or proxies, so a server may be unable to take a
-/// group in one request. Then no claim of the group gets a status from that server.
+/// Sends a group's request if the server can accept it. The quorum forms groups without considering
+/// slots or proxies, so this is not always possible. In that case the server reports no status for
+/// any claim in the group.
 async fn send_if_possible(
     server: &Server,
     claims: &[Arc<Claim>],

@@ -1,53 +1,58 @@
-//! Implements locks over a majority of independent servers: Redlock, with fencing tokens.
+//! Implements locks on a majority of independent servers. This is Redlock with fencing tokens.
 //!
-//! A caller that asks for a lock is a *contender*, and a server's grant is a *vote* for it.
+//! A caller that is trying to acquire a lock is a *contender*, and a grant from one server is a
+//! *vote* for that contender.
 //!
 //! # Limitations
 //!
-//! * Locks exclude each other as long as a majority of the servers keeps the keys that were set
-//!   there. A server that restarts without its data has lost keys, and so has a replica that takes
-//!   a server's place. The next renewal repairs that, unless these servers and those that missed
-//!   the grant are a majority. After a server without persistence has stopped, wait for the longest
-//!   TTL in use before restarting it.
-//! * Any two majorities must share a server. So the lists of two processes may differ by one added
-//!   or removed server, and by no more.
-//! * A server under two names counts once. Connections under the second name are refused: see
-//!   [`distinct_servers`](crate::backend::redis::pool::distinct_servers). If the server does not tell
-//!   its `run_id`, its vote shows the second name, which then does not count for that lock.
-//! * Waiters are served in order while all of them use the queue of one server. Only the first
-//!   attempt of a new contender can overtake them. While contenders use the queues of different
-//!   servers, the order is random.
-//! * Each step costs a request to every server, and takes until a majority has replied.
+//! * Mutual exclusion holds as long as a majority of the servers keep the keys that were set on
+//!   them. A server loses keys if it restarts without its data, or if a replica takes its place.
+//!   The next renewal repairs this, unless those servers and the ones that missed the grant
+//!   together form a majority. If a server without persistence stops, wait for the longest TTL in
+//!   use before restarting it.
+//! * Any two majorities must have a server in common, so the server lists of two processes may
+//!   differ by at most one added or removed server.
+//! * A server that is listed under two names only counts once. Connections under the second name
+//!   are refused (see [`distinct_servers`](crate::backend::redis::pool::distinct_servers)). If the
+//!   server does not report its `run_id`, the duplicate is detected when it votes, and the second
+//!   name is then ignored for that lock.
+//! * Waiters are served in FIFO order as long as they all use the same server's queue. Only a new
+//!   contender's first attempt can overtake them. While contenders are using the queues of
+//!   different servers, the order is random.
+//! * Every step sends a request to each server, and lasts until a majority has replied.
 //!
 //! # Protocol
 //!
-//! 1. **Acquire**: all servers are asked at once, with the same value, TTL and smallest fencing
-//!    token. With a majority of grants, the lock is ours, and the lease lasts for as long as a majority
-//!    keeps the key. Otherwise, the votes are released, and the contender goes on with a new value,
-//!    which no release of the old value can affect. A contender that is first in the queue asks a few more
-//!    times with the same value before that, and keeps its votes meanwhile. So does a contender that
-//!    will not wait, if it started before the others that have votes: see [`split_vote`].
-//! 2. **Token**: the largest token that the majority granted. If each server of a majority granted
-//!    this token, nothing is left to do. If not, it is written to the others, and a majority must
-//!    accept it: see [`fence`].
-//! 3. **Renew**: a majority extends the key. If so many reply "not ours" that there can be no
-//!    majority, the lease is lost. In all other cases the outcome is unknown, and the renewal is
-//!    repeated.
-//! 4. **Repair**: while the lock is held, its key is also set at the other servers, if it is free
-//!    there: nothing else re-creates a key. A repair begins when a server refuses what the majority
-//!    grants (usually because another contender still has its key there for a moment), when a
-//!    server fails meanwhile, and when a renewal does not find the key at a server. It is retried
-//!    for a short while, on the watchdog's thread. No repair follows a release: see [`claim_state`].
-//!    [`repair`] explains what keeps a repair from undoing `force_release`.
-//! 5. **Release**: at all servers, including those that did not reply. Only servers that refused
-//!    every request to set the key are left out. Where a release fails, it is repeated: see [`backlog`].
-//! 6. **Wait**: in the queue of one server, which decides whose turn it is to ask for votes: see
-//!    [`turn`].
+//! 1. **Acquire**: all servers are asked concurrently, with the same value, TTL and minimum fencing
+//!    token. If a majority grants the lock, it is ours, and the lease lasts for as long as a
+//!    majority keeps the key. Otherwise the contender releases its votes and continues with a new
+//!    value, so that a delayed release of the old value cannot affect it. Two kinds of contender
+//!    first keep their votes and retry a few times with the same value: one that is first in the
+//!    queue, and one that will not wait and started before the others that have votes (see
+//!    [`split_vote`]).
+//! 2. **Token**: the fencing token is the largest one that the majority granted. If a majority
+//!    granted this same token, there is nothing more to do. Otherwise it is written to the other
+//!    servers, and a majority must accept it (see [`fence`]).
+//! 3. **Renew**: a renewal succeeds when a majority has extended the key. If so many servers reply
+//!    that the key is not ours that a majority is impossible, the lease is lost. In any other case
+//!    the outcome is unknown, and the renewal is retried.
+//! 4. **Repair**: while the lock is held, its key is also set on any other server where it is free.
+//!    This is the only step that ever recreates a key. A repair starts when a server refuses a lock
+//!    that the majority grants (usually because another contender's key is briefly still there),
+//!    when a server fails during the acquire, or when a renewal finds the key missing on a server.
+//!    It runs on the watchdog's thread and is retried for a short time. [`claim_state`] explains
+//!    why a repair cannot undo a release, and [`repair`] explains why it cannot undo
+//!    `force_release`.
+//! 5. **Release**: the release is sent to all servers, including those that never replied. The only
+//!    exceptions are servers that refused every request to set the key. If the release fails on a
+//!    server, it is retried (see [`backlog`]).
+//! 6. **Wait**: contenders wait in the queue of a single server, which decides whose turn it is to
+//!    ask for votes (see [`turn`]).
 //!
-//! Replies after the majority's are handled in the background, on the runtime of the request: a
-//! late grant is kept, or released if its contender no longer wants it. If that runtime ends before
-//! all servers have replied to a release, the watchdog repeats the release. All other clean-up begins
-//! on the watchdog's runtime.
+//! Replies that arrive after the majority are handled in the background, on the runtime that sent
+//! the request. A late grant is kept, or released if its contender no longer wants it. If that
+//! runtime shuts down before every server has replied to a release, the watchdog sends the release
+//! again. All other cleanup starts on the watchdog's runtime.
 
 mod backlog;
 mod claim_state;
@@ -90,31 +95,32 @@ use crate::types::value::Rank;
 pub(crate) use crate::backend::quorum::member::Member;
 pub(crate) use crate::backend::quorum::waiters::QuorumPushListener;
 
-/// The timeout of a server's reply to an acquire is at most the TTL divided by this.
+/// The timeout for an acquire on one server is at most the TTL divided by this.
 const ACQUIRE_TTL_DIVISOR: u32 = 4;
 
-/// The most fencing tokens that are reserved at once. Unused tokens are not given back, because the
-/// servers could not agree on which are unused. The counter still does not run ahead of the clock, which
-/// counts microseconds (P8): an acquisition takes more microseconds than it reserves tokens.
+/// The maximum number of fencing tokens to reserve in one request. Unused tokens are not given
+/// back, because the servers could not agree on which ones are unused. The counter still cannot run
+/// ahead of the microsecond clock (P8), because an acquire takes more microseconds than the number
+/// of tokens that it reserves.
 const MAX_QUORUM_BLOCK: u64 = 100;
 
-/// Several servers, of which a majority grants a lock.
+/// A set of servers that grant locks by majority vote.
 pub(crate) struct Quorum {
-    /// Sorted by name, which is the order in which their queues are used.
+    /// Sorted by name, which is the order in which their queues are tried.
     servers: Vec<Arc<QuorumServer>>,
     majority: usize,
-    /// The name of the whole quorum in messages.
+    /// The name to use for the whole quorum in messages.
     name: Arc<str>,
     waiters: Arc<Waiters>,
-    /// Until this time, contenders try at random times instead of queueing. Set when a contender has
-    /// had its turn for too long without getting the lock: see [`turn`].
+    /// Until this time, contenders retry at random intervals instead of queueing. Set when a
+    /// contender's turn has lasted too long without it getting the lock (see [`turn`]).
     at_random_until: Mutex<Option<Instant>>,
     /// When a majority last replied.
     last_majority: Mutex<Instant>,
 }
 
 impl Quorum {
-    /// `listener` is the one that receives the pushes of the `members`.
+    /// Creates a quorum. `listener` must be the listener that receives the pushes from `members`.
     pub(crate) fn new(mut members: Vec<Arc<dyn Member>>, listener: &QuorumPushListener) -> Self {
         let addresses: Vec<_> = members.iter().map(|member| member.server()).collect();
         members.sort_by_key(|member| member.server());
@@ -131,13 +137,13 @@ impl Quorum {
         }
     }
 
-    /// How many servers can fail without preventing a majority.
+    /// Returns how many servers can fail while still leaving a majority.
     fn minority(&self) -> usize {
         self.servers.len() - self.majority
     }
 
-    /// Connects to a majority. A server that accepts only one of the two connections counts as
-    /// failed, and so does a replica. Waits for twice the `timeout` at most.
+    /// Connects to a majority of the servers, waiting for at most twice `timeout`. A server counts
+    /// as failed if it is a replica, or if it accepts only one of the two connections.
     async fn connect(&self, watchdog: &Handle, timeout: Duration) -> Result<(), Fault> {
         let mut connecting = self.send_to_all(|server| {
             let _ = server.watchdog.set(watchdog.clone());
@@ -163,8 +169,8 @@ impl Quorum {
                 return Ok(());
             }
             if faults.len() > self.minority() {
-                // There can be no majority. The other servers get a little more time, so that the error
-                // can list their faults too.
+                // A majority is no longer possible. Give the other servers a little more time, so
+                // that the error can include their faults too.
                 deadline = deadline.min(Instant::now() + timeout / 5);
             }
         }
@@ -238,7 +244,7 @@ impl Backend for Quorum {
         state_of(claim).had_split_vote()
     }
 
-    /// Ends the claim, and sends a release behind each request that this cancels (S2).
+    /// Ends the claim, and sends a release to follow each request that this cancels (S2).
     fn disown(&self, claim: &Arc<Claim>) -> Option<Vec<SentBehind>> {
         let state = state_of(claim);
         state.end();
@@ -252,7 +258,8 @@ impl Backend for Quorum {
         (state.needs_release() || !sent.is_empty()).then_some(sent)
     }
 
-    /// A claim that has ended cannot be used again: releases of its value may still be in flight.
+    /// A claim that has ended cannot be reused, because releases for its value may still be in
+    /// flight.
     fn is_spent(&self, claim: &Claim) -> bool {
         state_of(claim).has_ended()
     }
@@ -303,8 +310,8 @@ impl Backend for Quorum {
         Box::pin(self.enqueue(claim, fences, timeout))
     }
 
-    /// The state of a claim records which queues the claim may be in, and every release leaves them. So
-    /// leaving is the same as releasing.
+    /// Leaving is the same as releasing, because the claim's state records which queues it may be
+    /// in, and every release also leaves those queues.
     fn leave<'a>(&'a self, claims: &'a [Arc<Claim>], timeout: Duration) -> Replies<'a, Freed> {
         self.release(claims, timeout)
     }
@@ -318,11 +325,11 @@ impl Backend for Quorum {
         Replies::singly(claims, |claim| Box::pin(self.raise(claim, fence, timeout)))
     }
 
-    /// A quorum adopts no claims, so there is nothing to forget.
+    /// A quorum does not support adopting claims, so there is nothing to forget.
     fn forget(&self, _claim: &Claim) {}
 
-    /// A server that does not reply is waited for until its request times out or, if it has confirmed
-    /// the key, until the key is gone.
+    /// Waits for an unresponsive server until its request times out or, if that server had
+    /// confirmed the key, until the key is gone.
     fn remaining_replies(&self, claim: &Claim) -> Option<BoxFuture<'static, ()>> {
         let state = Arc::clone(state_of(claim));
         if !state.is_being_released() {

@@ -1,4 +1,4 @@
-//! Frees a lock at all servers of a quorum: for its holder, after a loss, or by force.
+//! Frees a lock on all servers of a quorum, whether it was released, lost or force-released.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,8 +12,8 @@ use crate::types::key::Key;
 use crate::types::kind::Kind;
 
 impl Quorum {
-    /// Releases the claim at all servers. Returns `Freed` if a majority had the key, and `NotOurs`
-    /// if a majority had not, or the claim was never granted.
+    /// Releases the claim on all servers. Returns `Freed` if a majority had the key, and `NotOurs`
+    /// if a majority did not or if the claim was never granted.
     pub(super) async fn release_one(
         &self,
         claim: &Arc<Claim>,
@@ -42,7 +42,8 @@ impl Quorum {
     pub(super) fn abandon(&self, claim: &Arc<Claim>, timeout: Duration) {
         let state = state_of(claim);
         if !state.end() {
-            // The claim was released meanwhile, which is why the renewal did not find the key.
+            // The claim was released in the meantime, which is why the renewal did not find the
+            // key.
             return;
         }
         for server in &self.servers {
@@ -55,7 +56,7 @@ impl Quorum {
         }
     }
 
-    /// Takes the lock from whoever has it, at all servers. Returns whether a majority had a holder.
+    /// Takes the lock away from its holder on all servers. Returns whether a majority had a holder.
     pub(super) async fn force_release_mutex(
         &self,
         key: &Arc<Key>,
@@ -73,8 +74,8 @@ impl Quorum {
         self.await_majority(requests).await
     }
 
-    /// Takes the lock from a holder with this owner label, at all servers. Returns whether a majority had
-    /// such a holder.
+    /// Takes the lock away from a holder with this owner label on all servers. Returns whether a
+    /// majority had such a holder.
     pub(super) async fn force_release_owner_of_mutex(
         &self,
         key: &Arc<Key>,

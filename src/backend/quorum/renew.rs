@@ -1,4 +1,4 @@
-//! Renews a lock at a majority of the servers, or checks whether a majority has its key.
+//! Renews a lock on a majority of the servers, or checks whether a majority still has its key.
 
 use std::slice;
 use std::sync::Arc;
@@ -11,13 +11,13 @@ use crate::backend::{Claim, LeaseStatus, Listen};
 use crate::error::{Fault, LostReason};
 use crate::util::clock::Moment;
 
-/// One server's reply about several claims, in the order of the request. `None` for a claim that needs
+/// One server's reply for several claims, in request order. An entry is `None` if that claim needs
 /// a request of its own.
 type Statuses = Vec<Option<LeaseStatus>>;
 
 impl Quorum {
-    /// Extends the lock at all servers. Unless the lock is lost, the servers that lack its key are
-    /// repaired, even if the renewal fails.
+    /// Extends the lock on all servers. Unless the lock is lost, any servers that are missing the
+    /// key are repaired, even if the renewal fails.
     pub(super) async fn renew_one(
         &self,
         claim: &Arc<Claim>,
@@ -35,8 +35,8 @@ impl Quorum {
         let mut tally = Tally::default();
         let count = |member, status| {
             tally.add(member, status);
-            // A silent server is waited for until its request times out. The repairs begin now, so
-            // that the other servers are ready for the next renewal by then.
+            // We may have to wait for an unresponsive server until its request times out. Start the
+            // repairs now, so that the other servers are ready for the next renewal by then.
             if tally.replies() >= self.majority && tally.lacking() <= self.minority() {
                 for member in tally.to_repair.drain(..) {
                     self.repair(member, claim, timeout);
@@ -61,7 +61,7 @@ impl Quorum {
         }
     }
 
-    /// Checks the lock at all servers. Does not wait for a server that replies much later than the
+    /// Checks the lock on all servers, without waiting for any that are much slower than the
     /// majority.
     pub(super) async fn check_one(
         &self,
@@ -82,8 +82,8 @@ impl Quorum {
             is_ours(status)
         };
         match self.majority_and_stragglers(&mut requests, count).await {
-            // A reply without a deadline makes the watchdog renew at once, and the renewal repairs the
-            // servers that lack the key.
+            // Omitting the deadline makes the watchdog renew immediately, and that renewal repairs
+            // the servers that are missing the key.
             Ok(true) if tally.removed > 0 => Ok(LeaseStatus::Ours { deadline: None }),
             Ok(true) => Ok(LeaseStatus::Ours {
                 deadline: tally.deadline(self.majority),
@@ -93,17 +93,18 @@ impl Quorum {
                 Ok(LeaseStatus::Lost(tally.lost_reason()))
             }
             Err(fault) => {
-                // No renewal follows a check that fails, and the next one may be hours away. So the
-                // repairs begin here.
+                // Start the repairs here, because a failed check does not trigger a renewal and the
+                // next one may be hours away.
                 self.repair_removed(claim, tally.to_repair, requests, timeout);
                 Err(fault)
             }
         }
     }
 
-    /// Extends several locks by one request to each server. Returns `None` for a lock that one of the
-    /// servers does not have: a renewal of that lock alone then finds the loss, or repairs the server.
-    /// A server whose reply comes too late for the result is repaired from here.
+    /// Extends several locks with one request per server. Returns `None` for a lock that is missing
+    /// on any server. That lock is then renewed individually, which either detects the loss or
+    /// repairs the server. If a server replies too late to affect the result, this method repairs
+    /// it.
     pub(super) async fn renew_many(
         &self,
         claims: &[Arc<Claim>],
@@ -127,8 +128,8 @@ impl Quorum {
         Ok(statuses)
     }
 
-    /// Checks several locks by one request to each server. Returns `None` for a lock that one of the
-    /// servers does not have, and that needs a check of its own.
+    /// Checks several locks with one request per server. Returns `None` for a lock that is missing
+    /// on any server, and therefore needs to be checked individually.
     pub(super) async fn check_many(
         &self,
         claims: &[Arc<Claim>],
@@ -143,14 +144,14 @@ impl Quorum {
         Ok(statuses)
     }
 
-    /// Waits for a majority of the servers and for the stragglers, and combines their replies.
+    /// Waits for a majority of the servers, then briefly for the rest, and combines their replies.
     async fn collect_statuses(
         &self,
         claims: &[Arc<Claim>],
         requests: &mut FanOut<Result<Statuses, Fault>>,
     ) -> Result<Statuses, Fault> {
         let mut replies = Vec::new();
-        // Every reply counts as a yes: the majority is decided for each claim afterwards.
+        // Count every reply as a yes. The majority is worked out for each claim afterwards.
         let collect = |member, statuses| {
             replies.push((member, statuses));
             true
@@ -161,8 +162,8 @@ impl Quorum {
         Ok(claims.iter().enumerate().map(status).collect())
     }
 
-    /// The status of the claim at `index` in each of the `replies`. `None` unless a majority has
-    /// replied, and every reply confirms the lock with a deadline.
+    /// Returns the status of the claim at `index` in the `replies`. This is `None` unless a
+    /// majority has replied and every reply confirms the lock with a deadline.
     fn unanimous_status(
         &self,
         claim: &Claim,
@@ -182,7 +183,8 @@ impl Quorum {
         deadline.is_some().then_some(LeaseStatus::Ours { deadline })
     }
 
-    /// Repairs the servers in `removed`, and each server whose `late` reply says that it has no such key.
+    /// Repairs the servers in `removed`, and any server whose `late` reply reports the key as
+    /// missing.
     fn repair_removed(
         &self,
         claim: &Arc<Claim>,
@@ -195,17 +197,16 @@ impl Quorum {
     }
 }
 
-/// What the servers have replied about one claim.
+/// The servers' replies for one claim.
 #[derive(Default)]
 struct Tally {
-    /// One entry for each server that has the key: the key's deadline there, if the server has reported
-    /// one.
+    /// One entry per server that has the key, with the key's deadline if the server reported one.
     deadlines: Vec<Option<Moment>>,
-    /// How many servers have no such key.
+    /// The number of servers on which the key does not exist.
     removed: usize,
-    /// How many servers have the key of another claim.
+    /// The number of servers on which the key belongs to another claim.
     stolen: usize,
-    /// The servers without a key whose repair has not begun.
+    /// The servers that are missing the key and are not being repaired yet.
     to_repair: Vec<usize>,
 }
 
@@ -221,7 +222,7 @@ impl Tally {
         }
     }
 
-    /// How many servers do not have the claim's key.
+    /// Returns how many servers do not have the claim's key.
     fn lacking(&self) -> usize {
         self.removed + self.stolen
     }
@@ -230,7 +231,8 @@ impl Tally {
         self.deadlines.len() + self.lacking()
     }
 
-    /// Until when a majority keeps the key. `None` if one of the servers has named no deadline.
+    /// Returns the time until which a majority will keep the key, or `None` if any server did not
+    /// report a deadline.
     fn deadline(&self, majority: usize) -> Option<Moment> {
         if self.deadlines.contains(&None) {
             return None;
@@ -252,8 +254,8 @@ fn is_ours(status: LeaseStatus) -> bool {
     matches!(status, LeaseStatus::Ours { .. })
 }
 
-/// The claims that the quorum has `renewed`, but that one server has not extended, according to its
-/// `statuses`. Both lists are in the order of the request.
+/// Returns the claims that the quorum `renewed` but that one server did not extend, according to
+/// that server's `statuses`. Both lists are in request order.
 fn not_extended(renewed: &[Option<Arc<Claim>>], statuses: Statuses) -> Vec<Arc<Claim>> {
     renewed
         .iter()

@@ -1,15 +1,17 @@
-//! Gives the key of a held lock to servers that lack it.
+//! Restores a held lock's key on servers that are missing it.
 //!
-//! [`claim_state`](crate::backend::quorum::claim_state) treats a repair like an acquire, so no repair
-//! outlives a release. A repair runs on the watchdog's thread, and retries a server that fails.
+//! A repair runs on the watchdog's thread, and retries if the server fails. It never outlives a
+//! release, because [`claim_state`](crate::backend::quorum::claim_state) tracks it in the same way
+//! as an acquire.
 //!
-//! A repair also begins when it is unknown whether a majority has the key, because the server that lacks
-//! the key may be needed for the next majority. This is safe: a repair only takes a free key, and extends
-//! no lease. A lease is only extended by a majority that renews it before its deadline.
+//! A repair is started even if we do not know whether a majority has the key, because the server
+//! that is missing it may be needed for the next majority. This is safe because a repair only sets
+//! a key that is free, and never extends the lease. The lease is only extended when a majority
+//! renews it before its deadline.
 //!
-//! `force_release` leaves a mark at each server where it finds a holder, and the server refuses that
-//! holder's repairs. The next acquire overwrites the mark, so a holder that has seen one mark repairs no
-//! server any more. `models/src/quorum_holding_model.rs` checks both rules.
+//! `force_release` leaves a marker on each server where it finds a holder, and that server then
+//! refuses the holder's repairs. The next acquire overwrites the marker, so a holder that has seen
+//! one marker stops repairing all servers. `models/src/quorum_holding_model.rs` checks both rules.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,8 +27,9 @@ use crate::backend::quorum::server::QuorumServer;
 use crate::telemetry::events::{emit_debug, event};
 use crate::util::backoff::Backoff;
 
-/// The pause before the first retry, and between a grant and the first attempt. Usually a contender
-/// without a majority still has its key at the server, and releases it within a few milliseconds.
+/// The delay between a grant and the first repair attempt, and before the first retry. The server
+/// usually still has the key of a contender that lost the vote, which releases it within a few
+/// milliseconds.
 pub(super) const FIRST_REPAIR_PAUSE: Duration = Duration::from_millis(5);
 const MAX_REPAIR_PAUSE: Duration = Duration::from_millis(250);
 /// A repair gives up after this time, or after the TTL divided by [`REPAIR_TTL_DIVISOR`] if that is
@@ -35,14 +38,14 @@ const MAX_REPAIR_TIME: Duration = Duration::from_secs(2);
 const REPAIR_TTL_DIVISOR: u32 = 3;
 
 impl Quorum {
-    /// Begins to repair a server that lacks the key.
+    /// Starts repairing a server that is missing the key.
     pub(super) fn repair(&self, member: usize, claim: &Arc<Claim>, timeout: Duration) {
         let server = &self.servers[member];
         spawn_repair(server, Arc::clone(claim), Duration::ZERO, timeout);
     }
 
-    /// Repairs the servers in `without_key`. Also repairs each server whose `late` reply satisfies
-    /// `is_without_key`. Each repair begins after a `pause`.
+    /// Repairs the servers in `without_key`, and any server whose `late` reply satisfies
+    /// `is_without_key`. Each repair starts after waiting for `pause`.
     pub(super) fn repair_all<T: Send + 'static>(
         &self,
         claim: &Arc<Claim>,
@@ -60,8 +63,8 @@ impl Quorum {
         self.repair_late(late, missing_claims, pause, timeout);
     }
 
-    /// Waits for the `late` replies in the background. `missing_claims` returns the claims that a server
-    /// lacks according to its reply, and the server is repaired for each of them after a `pause`.
+    /// Waits for the `late` replies in the background. `missing_claims` maps a server's reply to
+    /// the claims that it is missing, and each of those is repaired after waiting for `pause`.
     pub(super) fn repair_late<T: Send + 'static, Claims: IntoIterator<Item = Arc<Claim>>>(
         &self,
         mut late: FanOut<T>,
@@ -88,7 +91,7 @@ fn spawn_repair(server: &Arc<QuorumServer>, claim: Arc<Claim>, pause: Duration, 
     });
 }
 
-/// Sets the claim's key at a server, as soon as no other claim has the key there.
+/// Sets the claim's key on a server as soon as no other claim has the key there.
 async fn restore_key(server: Arc<QuorumServer>, claim: Arc<Claim>, timeout: Duration) {
     let state = state_of(&claim);
     let Some(fences) = state.fences() else { return };
@@ -113,7 +116,7 @@ async fn restore_key(server: Arc<QuorumServer>, claim: Arc<Claim>, timeout: Dura
                 return;
             }
             Some(Err(fault)) if !fault.permanent => {}
-            // The server refuses permanently, or the claim has ended.
+            // The server failed with a permanent error, or the claim has ended.
             Some(Err(_)) | None => return,
         }
         sleep(backoff.next()).await;

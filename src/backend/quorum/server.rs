@@ -1,4 +1,4 @@
-//! Tracks the health of one server of a quorum, and releases locks there.
+//! Tracks the health of one server of a quorum, and releases locks on it.
 
 use std::slice;
 use std::sync::{Arc, OnceLock};
@@ -19,31 +19,31 @@ use crate::error::Fault;
 use crate::telemetry::events::{emit, event};
 use crate::telemetry::throttle::Throttle;
 
-/// How many releases of the backlog are sent at a time while the server replies.
+/// How many releases from the backlog to send concurrently while the server is replying.
 const BACKLOG_ROUND: usize = 64;
-/// The usual reply time is a moving average. The newest reply has a weight of one divided by this.
+/// The usual reply time is a moving average in which the latest reply has a weight of
+/// `1 / REPLY_TIME_SMOOTHING`.
 const REPLY_TIME_SMOOTHING: u32 = 4;
 
-/// A heartbeat times out after this many times the server's usual reply time, but not before
+/// The timeout for a heartbeat is this multiple of the server's usual reply time, but at least
 /// [`MIN_HEARTBEAT_TIMEOUT`].
 const HEARTBEAT_TIMEOUT_FACTOR: u32 = 8;
 const MIN_HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(250);
-/// How long the queue of a server is avoided after a failure. The pause doubles with each further
-/// failure.
+/// How long to avoid a server's queue after a failure. This doubles with each further failure.
 const FIRST_QUEUE_PAUSE: Duration = Duration::from_secs(1);
 const MAX_QUEUE_PAUSE: Duration = Duration::from_secs(32);
 
 /// A server of the quorum.
 pub(super) struct QuorumServer {
     pub(super) backend: Arc<dyn Member>,
-    /// The number of the server: its index in the quorum's list.
+    /// The server's index in the quorum's list.
     pub(super) member: usize,
-    /// Runs clean-up and repairs, because the caller's runtime may end before they do.
+    /// The runtime for cleanup and repairs, which may need to outlive the caller's runtime.
     pub(super) watchdog: OnceLock<Handle>,
     backlog: Backlog,
     /// `None` before the first reply.
     usual_reply_time: Mutex<Option<Duration>>,
-    /// For the warning about a permanent refusal.
+    /// Limits the warning that is logged when the server refuses a request permanently.
     refusal_warning: Throttle,
     queue_health: Mutex<QueueHealth>,
 }
@@ -51,10 +51,10 @@ pub(super) struct QuorumServer {
 /// The recent failures of a server's queue.
 #[derive(Default)]
 struct QueueHealth {
-    /// The pause after the last failure; zero if there was none.
+    /// How long the queue was paused after the last failure, or zero if it has not failed.
     pause: Duration,
     failed_at: Option<Instant>,
-    /// The queue is not used until then.
+    /// The queue is not used until this time.
     paused_until: Option<Instant>,
 }
 
@@ -71,8 +71,8 @@ impl QuorumServer {
         })
     }
 
-    /// Spawns a task on the watchdog's thread. Until the quorum is connected, the task runs on the
-    /// caller's runtime.
+    /// Spawns a task on the watchdog's thread, or on the caller's runtime if the quorum has not
+    /// connected yet.
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         match self.watchdog.get() {
             Some(watchdog) => watchdog.spawn(task),
@@ -80,7 +80,8 @@ impl QuorumServer {
         };
     }
 
-    /// Fails if the server's replies must not count for the claim (S5).
+    /// Fails if this server duplicates another one, so its replies must not count for the claim
+    /// (S5).
     pub(super) fn ensure_counts_for(&self, claim: &Claim) -> Result<(), Fault> {
         if state_of(claim).is_second_name(self.member) {
             return Err(SecondName::fault(&self.backend.server()));
@@ -88,13 +89,14 @@ impl QuorumServer {
         Ok(())
     }
 
-    /// How long the server usually takes to reply; zero before its first reply.
+    /// Returns how long the server usually takes to reply, or zero if it has never replied.
     pub(super) fn usual_reply_time(&self) -> Duration {
         self.usual_reply_time.lock().unwrap_or_default()
     }
 
-    /// Whether to use the server's queue. After a failure, the queue is paused. When the pause is over,
-    /// one caller gets true and tries the queue, and the pause starts again for all others.
+    /// Returns whether to use this server's queue. The queue is paused after a failure. When the
+    /// pause ends, one caller gets `true` and probes the queue, while the pause restarts for all
+    /// other callers.
     pub(super) fn may_queue(&self, now: Instant) -> bool {
         let mut health = self.queue_health.lock();
         match &mut health.paused_until {
@@ -107,19 +109,19 @@ impl QuorumServer {
         }
     }
 
-    /// How long to wait for the server's reply to a heartbeat. Shorter than for other requests,
-    /// because the queue of another server can take over.
+    /// Returns the timeout for a heartbeat. It is shorter than for other requests, because another
+    /// server's queue can take over.
     pub(super) fn heartbeat_timeout(&self) -> Duration {
         (self.usual_reply_time() * HEARTBEAT_TIMEOUT_FACTOR).max(MIN_HEARTBEAT_TIMEOUT)
     }
 
-    /// Called when the server has replied to a heartbeat. Ends the pause of its queue.
+    /// Called when the server has replied to a heartbeat. Resumes using its queue.
     pub(super) fn on_queue_reply(&self) {
         *self.queue_health.lock() = QueueHealth::default();
     }
 
-    /// Called when a heartbeat has failed. `sent` is when it was sent: heartbeats that were in flight
-    /// together count as one failure.
+    /// Called when a heartbeat that was sent at `sent` has failed. Heartbeats that were in flight
+    /// at the same time count as a single failure.
     pub(super) fn on_queue_failure(&self, sent: Instant) {
         let mut health = self.queue_health.lock();
         if health.failed_at.is_some_and(|failed_at| sent < failed_at) {
@@ -131,8 +133,8 @@ impl QuorumServer {
         health.paused_until = Some(now + health.pause);
     }
 
-    /// Measures how long the reply to a request takes. Logs the first permanent refusal, which
-    /// would go unnoticed while the other servers are a majority.
+    /// Runs a request and measures its reply time. Also logs the first permanent error, which would
+    /// otherwise go unnoticed as long as the other servers form a majority.
     pub(super) async fn timed<T>(
         &self,
         request: impl Future<Output = Result<T, Fault>>,
@@ -142,8 +144,9 @@ impl QuorumServer {
         match &reply {
             Ok(_) => self.record_reply_time(start.elapsed()),
             Err(fault) if fault.permanent && self.refusal_warning.allows(()) => {
-                // A task logs the refusal, because the request may be polled under a lock (S1). If the
-                // subscriber stalled here, the watchdog's thread would wait for that lock (P4).
+                // Log from a separate task, because this request may be polled while a mutex is
+                // held (S1). If the `tracing` subscriber blocked here, the watchdog's thread could
+                // get stuck on that mutex (P4).
                 self.spawn(report_refusal(fault.clone()));
             }
             Err(_) => {}
@@ -157,7 +160,7 @@ impl QuorumServer {
         *usual = Some((before * (REPLY_TIME_SMOOTHING - 1) + newest) / REPLY_TIME_SMOOTHING);
     }
 
-    /// Frees the claim's key at this server. A release that fails is retried in the background.
+    /// Frees the claim's key on this server. If the release fails, it is retried in the background.
     pub(super) fn release(
         self: &Arc<Self>,
         claim: &Arc<Claim>,
@@ -181,7 +184,8 @@ impl QuorumServer {
         }
     }
 
-    /// Sends one release of the claim. A claim that may be in this server's queue also leaves the queue.
+    /// Sends one release for the claim, and also removes it from this server's queue if it may be
+    /// there.
     async fn send_release(&self, claim: &Arc<Claim>, timeout: Duration) -> Result<Freed, Fault> {
         let claims = slice::from_ref(claim);
         if state_of(claim).is_queued(self.member) {
@@ -191,8 +195,8 @@ impl QuorumServer {
         }
     }
 
-    /// Waits for the releases that were sent `behind` requests in doubt (S2). If one of them fails, it is
-    /// unknown which request ran last, so the claim is released again.
+    /// Waits for the releases that were sent to follow unanswered requests (S2). If one of them
+    /// fails, we cannot tell which request ran last, so the claim is released again.
     async fn await_releases_behind(
         self: Arc<Self>,
         claim: Arc<Claim>,
@@ -205,8 +209,9 @@ impl QuorumServer {
         }
     }
 
-    /// Whether a release has to be repeated. A key that the server has confirmed outlasts a refusal, as
-    /// when its ACL user is created a moment after its restart.
+    /// Returns whether a release must be retried. If the server has confirmed the key, we retry
+    /// even after a permanent error. For example, our ACL user may only be created shortly after
+    /// the server restarts.
     fn is_still_owed(&self, claim: &Claim, reply: &Result<Freed, Fault>) -> bool {
         let has_key = || state_of(claim).has_key(self.member);
         reply
@@ -214,15 +219,15 @@ impl QuorumServer {
             .is_err_and(|fault| !fault.permanent || has_key())
     }
 
-    /// Repeats a release in the background, until the server replies or the TTL of the key is over.
+    /// Retries a release in the background until the server replies or the key's TTL expires.
     fn repeat_release(self: &Arc<Self>, claim: &Arc<Claim>, timeout: Duration) {
         if self.backlog.push(claim) {
             self.spawn(Arc::clone(self).send_backlog(timeout));
         }
     }
 
-    /// Sends the backlog until it is empty. While the server does not reply, only one release is sent
-    /// at a time.
+    /// Sends the backlog until it is empty. While the server is not replying, only one release is
+    /// sent at a time.
     async fn send_backlog(self: Arc<Self>, timeout: Duration) {
         let mut pauses = BACKGROUND_BACKOFF;
         let mut count = 1;

@@ -1,49 +1,58 @@
-//! Makes those who ask a quorum for a lock, the *contenders*, wait in order of arrival.
+//! Makes the callers that want a quorum lock, the *contenders*, wait in FIFO order.
 //!
-//! Each server has one *vote*: it grants its key to one contender. Contenders that ask at the same time
-//! would split the votes, so that none gets a majority. So contenders that were refused queue at *one*
-//! server: the first, by name, that replies. This queue works like a single server's
-//! (`acquire/wait_in_redis.rs`, `queue.lua`): waiters show by *heartbeats* that they live, and a release
-//! grants the lock *there* to the first waiter. In a quorum, such a grant only announces whose *turn* it
-//! is to ask all servers.
+//! Each server has one *vote*, meaning that it grants its key to one contender. Contenders that ask
+//! at the same time can split the vote so that none of them wins a majority. To avoid this,
+//! contenders that were refused all wait on a single *queue server*, which is the first responsive
+//! server in order of name.
+//!
+//! Its queue works like the queue of a standalone server (`acquire/wait_in_redis.rs`, `queue.lua`).
+//! Waiters send *heartbeats* to show that they are alive, and a release grants that server's key to
+//! the first waiter. In a quorum, however, this grant only announces whose *turn* it is to ask all
+//! of the servers.
 //!
 //! # Protocol
 //!
-//! 1. A contender sends its heartbeats to the queue's server. If that server does not reply soon, the
-//!    next one takes over. The first server is tried again after a while, and then the queue moves back.
-//!    A contender that finds the queue moved continues with a new value.
-//! 2. A release also goes to the queue's server, which passes its key on to the first waiter, and
-//!    notifies it. That waiter asks all servers for their votes. (The queue's server already has
-//!    the waiter's key, and votes for it at once.)
-//! 3. Servers that refuse are asked again, a few times in quick succession, because the releases
-//!    may not have reached them yet. Then the votes are released, except the vote of the queue's
-//!    server: while the waiter keeps this vote, no other waiter has its turn. The next heartbeat renews
-//!    the vote, and asks the other servers again.
-//! 4. If a waiter has had its turn for [`MAX_TURN`] without getting the lock, there are two
-//!    possible causes. Other contenders use the queue of another server, because they name the
-//!    servers differently or reach different ones. Or the holder lacks the key of the queue's
-//!    server, and cannot get it back. Then all waiters of this process leave the queue. For
-//!    [`QUEUELESS_PERIOD`], they try at random times while there is no holder, and release all votes
-//!    that are no majority. They stay out of the queue until the holder has the key of the queue's
-//!    server: if some came back earlier, one of many processes would always have its turn there.
-//! 5. The key of the queue's server can be an old one that no majority has, because a release did
-//!    not reach that server, or because it was down meanwhile and came back with its data. So a
-//!    waiter that is still the first at its next heartbeat asks all servers who the holder is. If
-//!    there is none, it asks for votes, as in its turn.
+//! 1. A contender sends its heartbeats to the queue server. If that server does not reply promptly,
+//!    the next one takes over. The first server is retried after a while, and the queue moves back
+//!    if it has recovered. A contender that finds that the queue has moved continues with a new
+//!    value.
+//! 2. When a release reaches the queue server, that server passes its key to the first waiter and
+//!    notifies it. The waiter then asks all servers for their votes. The queue server already has
+//!    the waiter's key, so it votes for the waiter immediately.
+//! 3. Servers that refuse are asked again a few times in quick succession, because the release may
+//!    not have reached them yet. If that fails, the waiter releases all of its votes except the
+//!    queue server's. As long as it keeps that vote, no other waiter gets a turn. Its next
+//!    heartbeat renews the vote and asks the other servers again.
+//! 4. If a waiter's turn has lasted for [`MAX_TURN`] without it getting the lock, there are two
+//!    possible causes. Other contenders may be using a different server's queue, because they name
+//!    the servers differently or can reach different ones. Alternatively, the holder may be missing
+//!    its key on the queue server and be unable to get it back.
+//!
+//!    In both cases, all waiters in this process leave the queue. For [`QUEUELESS_PERIOD`], they
+//!    retry at random intervals whenever there is no holder, and release their votes if they fall
+//!    short of a majority. They stay out of the queue until the holder has its key on the queue
+//!    server. If they came back earlier and there were many processes, one of them would always
+//!    have the turn there.
+//! 5. The key on the queue server can be stale, meaning that no majority has it. This happens if a
+//!    release never reached that server, or if the server was down and came back with its old data.
+//!    A waiter that is still first on its next heartbeat therefore asks all servers who the holder
+//!    is. If there is none, it asks for votes as if it were its turn.
 //!
 //! # Invariants
 //!
-//! * **T1 Only a majority grants a lock.** Neither the reply to a heartbeat nor the message about a
-//!   grant is a vote, or carries a fencing token that is used. A vote is the reply to an attempt,
-//!   and counts as `claim_state.rs` says. So exclusion, deadlines and tokens do not depend on the queue.
-//! * **T2 No contender waits forever.** Each wait is bounded by a heartbeat or a poll. The
-//!   queue of a server that does not reply, or that others do not use, is abandoned. A waiter that
-//!   dies is skipped after its waiter TTL, and one that dies in its turn after the TTL.
-//! * **T3 Nothing is left.** A contender that may be in the queue of a server leaves it by
-//!   `leave`, which removes it and passes on a lock that it was granted. A grant to one that
-//!   has left is passed on.
+//! * **T1 Only a majority can grant a lock.** Heartbeat replies and grant messages are not votes,
+//!   and their fencing tokens are never used. A vote is always the reply to an attempt, and is
+//!   counted according to the rules in `claim_state.rs`. Mutual exclusion, deadlines and tokens
+//!   therefore do not depend on the queue.
+//! * **T2 No contender waits forever.** Every wait is bounded by a heartbeat or a poll. A queue is
+//!   abandoned if its server does not reply or other contenders are not using it. A waiter that
+//!   dies is skipped after its waiter TTL, or after the lock's TTL if it dies during its turn.
+//! * **T3 Nothing is left behind.** A contender that may be in a server's queue sends `leave`,
+//!   which removes it and passes on any lock that it was granted. A grant to a contender that has
+//!   already left is passed on too.
 //!
-//! `models/src/quorum_queue_model.rs` searches for a state from which no contender gets the lock.
+//! The model in `models/src/quorum_queue_model.rs` searches for a state from which no contender can
+//! get the lock.
 
 use std::future::poll_fn;
 use std::slice;
@@ -65,29 +74,30 @@ use crate::types::key::Key;
 use crate::types::kind::Kind;
 use crate::util::backoff::Backoff;
 
-/// How often a waiter asks the servers that refuse, before it releases its votes.
+/// How many times a waiter asks the servers that refuse before it releases its votes.
 const MAX_ROUNDS: u32 = 4;
-/// The pauses between these rounds.
+/// The delays between these rounds.
 pub(super) const FIRST_ROUND_PAUSE: Duration = Duration::from_micros(500);
 const MAX_ROUND_PAUSE: Duration = Duration::from_millis(4);
-/// A waiter that has had its turn for longer than this leaves the queue. By then, every release
-/// should have arrived.
+/// A waiter whose turn has lasted longer than this leaves the queue. Every release should have
+/// arrived by then.
 const MAX_TURN: Duration = Duration::from_millis(250);
-/// For how long the contenders of the process ignore the queues after a turn has lasted too long.
+/// How long this process's contenders ignore the queues after a turn has lasted too long.
 const QUEUELESS_PERIOD: Duration = Duration::from_secs(3);
-/// If no majority has replied for this long, waiters ask all servers, to find out whether a majority is
+/// If no majority has replied for this long, waiters query all servers to check that a majority is
 /// still up.
 const MAX_MAJORITY_SILENCE: Duration = Duration::from_secs(1);
-/// Heartbeats reserve no fencing tokens: a quorum reserves them with its votes.
+/// Heartbeats reserve no fencing tokens, because a quorum reserves them when it collects votes.
 const NO_FENCES: Fences = Fences { first: 0, count: 0 };
 
-/// What a waiter does after it has dealt with the queue.
+/// What a waiter should do after checking the queue.
 enum QueueStep {
-    /// Ask for no votes, and return this reply.
+    /// Return this reply without asking for votes.
     KeepWaiting(HeartbeatReply),
-    /// Ask for votes: the queue's server has granted its key to the waiter.
+    /// Ask for votes, because the queue server has granted its key to this waiter.
     OurTurn,
-    /// Ask for votes: the waiter is the first, and the key of the queue's server is an old one (5).
+    /// Ask for votes, because this waiter is first and the key on the queue server is stale (step
+    /// 5).
     NobodyHoldsIt,
 }
 
@@ -113,7 +123,7 @@ impl Quorum {
             QueueStep::NobodyHoldsIt => false,
         };
 
-        // While the waiter asks for votes, no announcement of its turn wakes it.
+        // Ignore announcements of our turn while we are already asking for votes.
         state.with_entry(WaiterEntry::mark_called);
         let reply = self.contend(claim, fences, timeout).await;
         state.with_entry(WaiterEntry::clear_called);
@@ -134,8 +144,8 @@ impl Quorum {
         if state.with_entry(WaiterEntry::is_called) == Some(true) {
             return Ok(QueueStep::OurTurn);
         }
-        // Votes can arrive after a turn has ended. They would block other contenders, so they are
-        // released.
+        // Release any votes that arrived after our turn ended, because they would block other
+        // contenders.
         self.release_votes(claim, timeout).await;
         let has_waited = state.queue_member().is_some();
         let reply = self.send_heartbeat(claim, timeout).await?;
@@ -144,13 +154,14 @@ impl Quorum {
             HeartbeatReply::Waiting(position) => position.first,
         };
 
-        // The other servers are asked for the holder in two cases. The reply of the queue's server does
-        // not show that a majority is up (P13), and the key there may be an old one (5).
+        // There are two reasons to ask the other servers who the holder is. A reply from the queue
+        // server does not prove that a majority is up (P13), and its key may be stale (step 5).
         let must_ask_for_holder = self.is_majority_silent() || (has_waited && is_first);
         if !must_ask_for_holder || state.has_ended() {
             return Ok(QueueStep::KeepWaiting(reply));
         }
-        // The announcement of the turn wakes this task, and makes the question pointless.
+        // If our turn is announced in the meantime, this task is woken and no longer needs the
+        // answer.
         let called = poll_fn(|_| match state.with_entry(WaiterEntry::is_called) {
             Some(true) => Poll::Ready(()),
             _ => Poll::Pending,
@@ -167,8 +178,8 @@ impl Quorum {
         }
     }
 
-    /// Extends the vote of the queue's server. While the claim keeps this vote, no other waiter gets
-    /// its turn.
+    /// Extends the queue server's vote. As long as the claim keeps this vote, no other waiter gets
+    /// a turn.
     async fn renew_kept_vote(
         &self,
         claim: &Arc<Claim>,
@@ -177,8 +188,9 @@ impl Quorum {
     ) -> QueueStep {
         let state = state_of(claim);
         let server = &self.servers[vote.member].backend;
-        // P15: a vote that had run out is not extended. The server may have voted for another claim
-        // since, restarted, and granted the key again to this one from the queue of an old snapshot.
+        // Do not trust a vote that had already expired (P15). Since then, the server may have voted
+        // for another claim, restarted, and granted the key to this claim again from the queue in
+        // an old snapshot.
         let latest_deadline = claim.deadline(vote.deadline);
         match server
             .renew(slice::from_ref(claim), Listen::No, timeout)
@@ -199,8 +211,8 @@ impl Quorum {
         self.last_majority.lock().elapsed() > MAX_MAJORITY_SILENCE
     }
 
-    /// Called when a waiter got no majority in its turn. If the turn has lasted too long, the contenders
-    /// of this process leave the queue (4).
+    /// Called when a waiter failed to win a majority during its turn. If the turn has lasted too
+    /// long, this process's contenders leave the queue (step 4).
     fn on_failed_turn(&self, state: &ClaimState) {
         if state
             .record_failed_turn()
@@ -211,7 +223,7 @@ impl Quorum {
         }
     }
 
-    /// Sends a heartbeat to the queue's server. If a server fails, the next one is tried.
+    /// Sends a heartbeat to the queue server, falling back to the next server if it fails.
     async fn send_heartbeat(
         &self,
         claim: &Arc<Claim>,
@@ -219,8 +231,8 @@ impl Quorum {
     ) -> Result<HeartbeatReply, Fault> {
         let state = state_of(claim);
         let mut faults = Vec::new();
-        // The entry is made before the first heartbeat is sent, because the turn can be announced before
-        // this task has seen the reply.
+        // Create the entry before sending the first heartbeat, because our turn can be announced
+        // before this task sees the reply.
         let new_entry = || self.waiters.add(&claim.value);
         let entry = state.queue_member().is_none().then(new_entry);
         while faults.len() < self.majority {
@@ -248,15 +260,15 @@ impl Quorum {
             };
             server.on_queue_reply();
             if !state.enter_queue(member, || entry.unwrap_or_else(new_entry)) {
-                // S4: the claim has to leave its former queue, and a `leave` that is sent again
-                // because its connection broke may remove a later vote.
+                // The claim has to leave its previous queue. If that `leave` is resent after a
+                // broken connection, it could remove a later vote, so switch to a new claim (S4).
                 return Ok(start_anew(state));
             }
             if let HeartbeatReply::Granted { told: true, .. } = reply
                 && state.with_entry(WaiterEntry::is_called) == Some(false)
             {
-                // The server has announced the turn, and the push has not arrived. Reported here,
-                // because the contender does not know the server.
+                // The server announced our turn, but the push never arrived. Report it here,
+                // because the contender does not know which server it was.
                 server.backend.on_missed_grant();
             }
             return Ok(reply);
@@ -264,7 +276,7 @@ impl Quorum {
         Err(self.no_majority(&faults))
     }
 
-    /// The first server whose queue is not paused, or the very first if all are paused.
+    /// Returns the first server whose queue is not paused, or server 0 if they are all paused.
     fn queue_server(&self) -> usize {
         let now = Instant::now();
         self.servers
@@ -273,7 +285,7 @@ impl Quorum {
             .unwrap_or(0)
     }
 
-    /// Asks for the votes that are missing, in up to [`MAX_ROUNDS`] rounds (3).
+    /// Asks for the missing votes, in up to [`MAX_ROUNDS`] rounds (step 3).
     async fn contend(
         &self,
         claim: &Arc<Claim>,
@@ -282,16 +294,18 @@ impl Quorum {
     ) -> Result<HeartbeatReply, Fault> {
         let state = state_of(claim);
         if state.is_being_released() || state.has_ended() {
-            // S4: a heartbeat that was cancelled may have been releasing a vote.
+            // A cancelled heartbeat may have been releasing a vote, and that release could remove a
+            // new one (S4).
             return Ok(start_anew(state));
         }
-        // The push about the grant has arrived, so the next heartbeat must not report it as missed.
+        // The grant's push has arrived, so the next heartbeat must not report it as missed.
         claim.pushes.replace_heard_on(0);
         let mut pauses = Backoff::new(FIRST_ROUND_PAUSE, MAX_ROUND_PAUSE);
         let mut rounds = 0;
         loop {
             if state.count_silent() > self.minority() {
-                // Too many servers have not replied, and they cannot be asked again with this value (S4).
+                // Too many servers have not replied, and they cannot be asked twice with the same
+                // value (S4).
                 return Ok(start_anew(state));
             }
             let attempt = self.ask_for_votes(claim, fences, timeout).await?;
@@ -308,7 +322,7 @@ impl Quorum {
         }
     }
 
-    /// Whether contenders try at random times instead of queueing (4).
+    /// Returns whether contenders should retry at random intervals instead of queueing (step 4).
     async fn ignores_queues(&self, key: &Arc<Key>, timeout: Duration) -> bool {
         let Some(period_end) = *self.at_random_until.lock() else {
             return false;
@@ -316,14 +330,14 @@ impl Quorum {
         if Instant::now() < period_end || self.is_holder_without_queue(key, timeout).await {
             return true;
         }
-        // Another contender may have begun a new period meanwhile.
+        // Another contender may have started a new period in the meantime.
         self.at_random_until
             .lock()
             .take_if(|end| *end == period_end);
         false
     }
 
-    /// Whether the lock is held by a claim that lacks the key at the queue's server.
+    /// Returns whether the lock is held by a claim that does not have the key on the queue server.
     async fn is_holder_without_queue(&self, key: &Arc<Key>, timeout: Duration) -> bool {
         let Ok(Some(holder)) = self.holder(key, timeout).await else {
             return false;
@@ -338,7 +352,7 @@ impl Quorum {
         })
     }
 
-    /// Makes one attempt without the queue. If the attempt fails, all its votes are released.
+    /// Makes one attempt without using the queue, and releases all of its votes if it fails.
     async fn try_at_random(
         &self,
         claim: &Arc<Claim>,
@@ -349,8 +363,8 @@ impl Quorum {
         if state.queue_member().is_some() {
             return Ok(start_anew(state));
         }
-        // No attempt is made while there is a holder: keys that an attempt sets at a minority would
-        // block a repair.
+        // Do not make an attempt while there is a holder, because the keys that it would set on a
+        // minority of the servers would block the holder's repairs.
         if let Ok(Some(holder)) = self.holder(&claim.key, timeout).await {
             return Ok(ask_again(holder.ttl));
         }
@@ -370,7 +384,7 @@ fn to_heartbeat_reply(attempt: Attempt) -> HeartbeatReply {
     }
 }
 
-/// The reply to a waiter that has to ask again itself, because nothing will notify it. `ttl` says when
+/// Builds the reply for a waiter that will not be notified and has to poll. `ttl` is the time until
 /// the lock may be free.
 fn ask_again(ttl: Option<Duration>) -> HeartbeatReply {
     HeartbeatReply::Waiting(QueuePosition {
@@ -381,7 +395,7 @@ fn ask_again(ttl: Option<Duration>) -> HeartbeatReply {
     })
 }
 
-/// Ends the claim. The contender asks again at once, with another claim.
+/// Ends the claim, and tells the contender to try again immediately with a new one.
 fn start_anew(state: &ClaimState) -> HeartbeatReply {
     state.end();
     ask_again(Some(Duration::ZERO))

@@ -1,5 +1,5 @@
-//! Keeps track of the callers of this process that wait in a quorum's queue, and wakes one when a server
-//! announces that it is the next.
+//! Tracks the callers in this process that are waiting in a quorum's queue, and wakes one when a
+//! server announces its turn.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,19 +9,19 @@ use parking_lot::Mutex;
 
 use crate::backend::{Grant, PushListener};
 
-/// Stands before the value in a message that announces no turn, and only asks the first waiter for a
-/// heartbeat: see `lua/include/wake_first.lua`.
+/// The prefix on the value in a message that only asks the first waiter for a heartbeat, rather
+/// than announcing its turn. See `lua/include/wake_first.lua`.
 const WAKE_PREFIX: &str = "first:";
 
-/// The waiting claims, by their values. A claim is *called* once its turn has been announced.
+/// The waiting claims, keyed by value. A claim is *called* once its turn has been announced.
 #[derive(Debug, Default)]
 pub(crate) struct Waiters {
-    /// Whether each claim is called.
+    /// Whether each claim has been called.
     waiting: Mutex<HashMap<Arc<str>, bool>>,
 }
 
 impl Waiters {
-    /// Adds a claim that is not called yet.
+    /// Adds a claim that has not been called yet.
     pub(super) fn add(self: &Arc<Self>, value: &Arc<str>) -> WaiterEntry {
         self.waiting.lock().insert(Arc::clone(value), false);
         WaiterEntry {
@@ -30,26 +30,26 @@ impl Waiters {
         }
     }
 
-    /// Records that a server has announced the turn of the claim with this value. Returns whether the
-    /// grant is to be reported: a waiter that is called already is not woken again.
+    /// Records that a server has announced the turn of the claim with this value. Returns whether
+    /// to report the grant, which is `false` if the waiter has already been called.
     pub(super) fn call(&self, value: &str) -> bool {
         match self.waiting.lock().get_mut(value) {
             Some(is_called) => !std::mem::replace(is_called, true),
-            // The claim no longer waits. The grant is reported, so that the lock is passed on to the
-            // next waiter.
+            // The claim is no longer waiting. Report the grant anyway, so that the lock is passed
+            // on to the next waiter.
             None => true,
         }
     }
 }
 
-/// The entry of a claim in [`Waiters`]. Dropping it removes the claim.
+/// A claim's entry in [`Waiters`]. Dropping it removes the claim.
 pub(super) struct WaiterEntry {
     waiters: Arc<Waiters>,
     value: Arc<str>,
 }
 
 impl WaiterEntry {
-    /// Keeps announcements of the claim's turn from waking the waiter.
+    /// Stops announcements of the claim's turn from waking the waiter.
     pub(super) fn mark_called(&self) {
         self.set_called(true);
     }
@@ -75,8 +75,8 @@ impl Drop for WaiterEntry {
     }
 }
 
-/// Receives the pushes of all servers, and passes them on to the locker's listener. A grant of one
-/// server only wakes the waiter (T1).
+/// Receives the pushes from all servers and forwards them to the locker's listener. A grant from a
+/// single server only wakes the waiter, because it takes a majority to grant the lock (T1).
 #[derive(Debug)]
 pub(crate) struct QuorumPushListener {
     locker: Arc<dyn PushListener>,
@@ -95,14 +95,14 @@ impl PushListener for QuorumPushListener {
         self.locker.changed(key);
     }
 
-    /// Reports missed pushes for all connections: pushes about a claim arrive on several connections,
-    /// and the claim remembers only one of them.
+    /// Reports missed pushes on all connections, because pushes about a claim arrive on several
+    /// connections and the claim only remembers one of them.
     fn pushes_missed(&self, _connection: Option<u64>) {
         self.locker.pushes_missed(None);
     }
 
-    /// Passes the grant on as one that has already expired. The waiter then wakes, and sends its next
-    /// heartbeat at once.
+    /// Forwards the grant as if it had already expired, which makes the waiter wake up and send its
+    /// next heartbeat immediately.
     fn granted(&self, grant: Grant) {
         if let Some(value) = grant.value.strip_prefix(WAKE_PREFIX) {
             self.locker.granted(Grant {

@@ -31,11 +31,11 @@ async fn p10_a_waker_that_panics_keeps_no_request_in_flight() {
     assert_eq!(behind.len(), 3);
 }
 
-/// The watchdog's thread ends claims, and must not wait for a subscriber.
+/// The watchdog's thread ends claims, so doing that must never block on a `tracing` subscriber.
 #[tokio::test(start_paused = true)]
 async fn p4_a_claim_can_end_while_a_subscriber_stalls() {
     let f = Fixture::new(3);
-    // The first member refuses a mutex, which is reported.
+    // Make the first member refuse the mutex, so that the refusal is logged.
     let key = Arc::clone(&f.key);
     let reader = Arc::new(Claim::new(key, "reader".into(), Kind::Reader, TTL));
     let memory = &f.stores[0].memory;

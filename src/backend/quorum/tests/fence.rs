@@ -29,7 +29,7 @@ async fn different_numbers_are_reported_only_if_the_servers_granted_them() {
 
     f.quorum.release_one(&claim, TIMEOUT).await.unwrap();
     settle().await;
-    // From here on, the next number is another one at each member.
+    // Advance the counters so that each member has a different next token.
     for (store, count) in f.stores.iter().zip([1, 2]) {
         let (other, fences) = (f.claim("other"), Fences { first: 0, count });
         store.memory.acquire(&other, fences, TIMEOUT).await.unwrap();

@@ -1,4 +1,4 @@
-//! Makes [`Faulty`] a server of a quorum.
+//! Lets [`Faulty`] act as a server of a quorum.
 
 use std::collections::BTreeMap;
 
@@ -59,7 +59,8 @@ impl Member for Faulty {
     }
 }
 
-/// Like a server, leaves the locks that are not ours to requests of their own.
+/// Like a real server, gives no status for locks that are not ours, so they need individual
+/// requests.
 async fn only_ours(replies: Replies<'_, LeaseStatus>) -> GroupReply<LeaseStatus> {
     let replies: BTreeMap<_, _> = replies.collect().await;
     let if_ours = |status| matches!(status, LeaseStatus::Ours { .. }).then_some(status);

@@ -1,4 +1,4 @@
-//! Tests the quorum over stores in memory that fail as they are told, with a paused clock.
+//! Tests the quorum with fault-injecting in-memory stores and a paused clock.
 
 mod claim_state;
 mod fence;
@@ -78,7 +78,8 @@ impl Fixture {
         claim
     }
 
-    /// Cleans up a claim that was not granted, as the watchdog does. Returns whether that was needed.
+    /// Cleans up a claim that was not granted, as the watchdog would. Returns whether that was
+    /// needed.
     async fn give_up(&self, claim: &Arc<Claim>) -> bool {
         if self.quorum.disown(claim).is_none() {
             return false;
@@ -90,7 +91,7 @@ impl Fixture {
         true
     }
 
-    /// Another claim takes the key at one member.
+    /// Makes another claim take the key on one member.
     async fn taken_at(&self, member: usize, value: &str) -> Arc<Claim> {
         let claim = self.claim(value);
         let memory = &self.stores[member].memory;
@@ -99,7 +100,7 @@ impl Fixture {
         claim
     }
 
-    /// One member loses the key.
+    /// Makes one member lose the key.
     fn forget(&self, member: usize) {
         assert!(self.stores[member].memory.remove(&self.key));
     }
@@ -114,7 +115,7 @@ impl Fixture {
     }
 }
 
-/// Runs all tasks until they wait for the clock.
+/// Runs all tasks until they are waiting for the clock.
 async fn settle() {
     for _ in 0..100 {
         tokio::task::yield_now().await;
@@ -180,7 +181,7 @@ async fn a_split_vote_does_not_wait_for_a_silent_member() {
     assert!(!f.give_up(&claim).await, "there is nothing left to do");
 }
 
-/// How long a slow member is waited for depends on its usual reply time, not on that of the others.
+/// How long we wait for a slow member depends on its own usual reply time, not on the others'.
 #[tokio::test(start_paused = true)]
 async fn a_distant_member_can_tip_the_balance() {
     let f = Fixture::new(3);
@@ -219,7 +220,7 @@ async fn only_a_majority_that_does_not_reply_is_a_fault() {
 async fn p7_a_member_that_lost_the_key_is_repaired() {
     let f = Fixture::new(3);
     let claim = f.granted("a").await;
-    // Covers members that reply before the majority, and after it.
+    // Covers members that reply both before and after the majority.
     for lost in 0..3 {
         f.forget(lost);
         f.quorum
@@ -231,7 +232,7 @@ async fn p7_a_member_that_lost_the_key_is_repaired() {
     }
 }
 
-/// Returns a claim that the first member refused, and the one that has its key there.
+/// Returns a claim that the first member refused, and the claim that has the key on that member.
 async fn granted_by_a_bare_majority(f: &Fixture) -> (Arc<Claim>, Arc<Claim>) {
     let loser = f.taken_at(0, "loser").await;
     (f.granted("a").await, loser)
@@ -267,7 +268,7 @@ async fn a_member_that_goes_on_to_refuse_is_left_alone_in_the_end() {
     assert!((2..30).contains(&restores), "{restores}");
     tokio::time::sleep(TTL / 3).await;
     assert_eq!(f.stores[0].calls("restore"), restores);
-    // S3: it does not have our key.
+    // The first member never had our key, so it gets no release (S3).
     f.quorum.release_one(&claim, TIMEOUT).await.unwrap();
     settle().await;
     assert_eq!(f.stores[0].calls("release"), 0);
@@ -359,7 +360,7 @@ async fn p10_no_repair_begins_after_the_release() {
     let f = Fixture::new(3);
     let claim = f.granted("a").await;
     f.forget(0);
-    // The renewal at the first member is delayed until the others have renewed and released.
+    // Delay the renewal on the first member until the others have renewed and released.
     f.stores[0].always(Some(Trouble::Freeze));
     f.quorum
         .renew_one(&claim, Listen::Yes, TIMEOUT)
@@ -382,7 +383,7 @@ async fn p10_a_repair_under_way_does_not_outlive_the_release() {
         .renew_one(&claim, Listen::Yes, TIMEOUT)
         .await
         .unwrap();
-    // The repair was begun in the background, and its request is delayed.
+    // The repair has started in the background. Delay its request.
     f.stores[0].always(Some(Trouble::Freeze));
     settle().await;
     f.quorum.release_one(&claim, TIMEOUT).await.unwrap();

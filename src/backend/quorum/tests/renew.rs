@@ -30,7 +30,7 @@ async fn several_locks_are_renewed_by_one_request_to_each_member() {
         [calls("renew_many"), calls("renew")]
     };
     assert_eq!(renew().await, [3, 0]);
-    // What one of them lacks is asked about alone, which repairs it.
+    // A lock that is missing on one member is renewed individually, which repairs it.
     f.forget(0);
     assert_eq!(renew().await, [6, 3]);
     assert_eq!(f.value_at(0).await.as_deref(), Some("b"));
@@ -75,7 +75,7 @@ async fn p2_a_renewal_does_not_wait_for_a_silent_member_before_it_repairs_anothe
     assert_eq!(f.value_at(2).await.as_deref(), Some("a"));
 }
 
-/// At the other members, a contender may have overwritten the mark of `force_release`.
+/// On the other members, a contender may have overwritten the marker left by `force_release`.
 #[tokio::test(start_paused = true)]
 async fn p4_a_claim_that_one_member_has_revoked_repairs_no_other() {
     let f = Fixture::new(5);

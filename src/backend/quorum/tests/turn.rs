@@ -1,6 +1,6 @@
 use super::*;
 
-/// Heartbeats of several keys that fail in the same outage count as one failure.
+/// Heartbeats for several keys that fail during the same outage count as a single failure.
 #[tokio::test(start_paused = true)]
 async fn a_queue_that_fails_many_at_once_rests_as_for_one() {
     let f = Fixture::new(3);
@@ -15,8 +15,8 @@ async fn a_queue_that_fails_many_at_once_rests_as_for_one() {
     assert!(f.quorum.servers[0].may_queue(Instant::now()));
 }
 
-/// It has to leave the queue of the first server. A `leave` can be sent twice, and may run so late
-/// that it would remove a vote.
+/// The claim has to leave the first server's queue. A `leave` can be sent twice, and may run so
+/// late that it would remove a vote.
 #[tokio::test(start_paused = true)]
 async fn p2_a_claim_is_not_used_again_after_its_queue_has_moved() {
     let f = Fixture::new(3);
@@ -54,7 +54,7 @@ async fn a_vote_that_arrives_late_counts_and_is_not_asked_for_again() {
     assert_eq!(f.stores[2].calls("acquire"), 1);
 }
 
-/// That release may run late, and would remove a later vote.
+/// The unanswered release may still run, and would then remove a later vote.
 #[tokio::test(start_paused = true)]
 async fn p2_a_claim_is_not_used_again_after_the_release_of_a_vote_had_no_reply() {
     let f = Fixture::new(5);
@@ -63,7 +63,7 @@ async fn p2_a_claim_is_not_used_again_after_the_release_of_a_vote_had_no_reply()
     }
     let claim = f.claim("a");
     let fail = async {
-        // It has voted, and the others are being asked again.
+        // This member has already voted, and the others are being asked again.
         tokio::time::sleep(Duration::from_millis(1)).await;
         f.stores[1].always(Some(Trouble::Fail));
     };
@@ -72,7 +72,8 @@ async fn p2_a_claim_is_not_used_again_after_the_release_of_a_vote_had_no_reply()
     assert!(f.quorum.is_spent(&claim));
 }
 
-/// With the silent member, the old key could be that of a holder. But a majority has replied.
+/// If the unresponsive member also has the old key, it could belong to a holder. This is still not
+/// an outage, because a majority has replied.
 #[tokio::test(start_paused = true)]
 async fn p13_waiting_for_a_silent_member_is_no_outage() {
     let f = Fixture::new(3);
@@ -83,7 +84,7 @@ async fn p13_waiting_for_a_silent_member_is_no_outage() {
         f.beat(&claim).await,
         Ok(HeartbeatReply::Waiting(_))
     ));
-    // Longer than waiters go without a reply from a majority.
+    // Advance past the time that waiters will go without a reply from a majority.
     tokio::time::advance(2 * TIMEOUT).await;
     let start = Instant::now();
     let beat = f.beat(&claim).await;
@@ -107,15 +108,15 @@ async fn p11_a_waiter_learns_to_wait_for_a_member_that_has_become_slow() {
     panic!("two of three servers are free");
 }
 
-/// The heartbeat that releases the vote is cancelled. The release may run late, and would remove a
-/// key that a renewal has counted.
+/// Cancels the heartbeat that is releasing the vote. The release may still run, and would then
+/// remove a key that a renewal has counted.
 #[tokio::test(start_paused = true)]
 async fn p2_a_claim_is_not_granted_while_a_vote_of_it_is_being_released() {
     const LATE: Duration = Duration::from_millis(100);
     let f = Fixture::new(3);
     let (old, claim) = (f.taken_at(0, "old").await, f.claim("a"));
     f.stores[2].always(Some(Trouble::Lag(LATE)));
-    // The second time, it asks for votes, because its turn was announced.
+    // On the second pass the claim asks for votes, because its turn has been announced.
     for is_called in [false, true] {
         assert!(!is_called || f.quorum.waiters.call(&claim.value));
         assert!(matches!(
