@@ -52,7 +52,7 @@ async fn wait_in_line(
             return Ok(silent_since);
         }
         if reply.is_none() || wait.end().is_some_and(|end| end <= Instant::now()) {
-            let what = "earlier releases by this process were not answered in time";
+            let what = "timed out waiting for this process to release other locks";
             return Err(Fault::no_reply(&core.backend.server(), what));
         }
     }

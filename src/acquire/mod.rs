@@ -45,7 +45,7 @@ use crate::watchdog::{HeldLock, LockerCore, ReleaseAhead};
 pub(crate) use crate::acquire::adopt::adopt;
 pub(crate) use crate::acquire::multi_key::acquire_all;
 
-const TOO_LATE: &str = "the answer took longer than the lease lasts";
+const TOO_LATE: &str = "the lease had already expired when the reply arrived";
 /// The timeout for the final attempt after a split vote, which is made when the caller's own time
 /// limit has already expired.
 const FINAL_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);

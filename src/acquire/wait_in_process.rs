@@ -140,7 +140,7 @@ pub(super) async fn wait_for_turn<'a>(
                 entry = Entry::Try;
                 continue;
             }
-            let what = "an earlier release by this process was not answered in time";
+            let what = "timed out waiting for this process to finish releasing the lock";
             let fault = Fault::no_reply(&core.backend.server(), what);
             return Err(fault.into_error(Some(key.name())));
         };

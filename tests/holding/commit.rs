@@ -451,7 +451,7 @@ async fn stores_without_one_server_say_so() {
     let servers = Servers::start(3);
     let quorum = Locker::quorum(servers.urls()).await.unwrap();
     for (locker, words) in [
-        (quorum, "a quorum has no one server"),
+        (quorum, "a quorum has no single server"),
         (Locker::in_memory(), "locks in memory"),
     ] {
         let guard = locker.mutex(unique_key()).lock().await.unwrap();

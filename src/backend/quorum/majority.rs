@@ -156,7 +156,7 @@ impl Quorum {
 
 /// The error for a quorum without a majority. It lists the fault of each server that failed.
 #[derive(Debug, thiserror::Error)]
-#[error("no majority of {needed}: {}", reasons.join("; "))]
+#[error("too many servers failed ({needed} are needed): {}", reasons.join("; "))]
 struct NoMajority {
     needed: usize,
     reasons: Vec<String>,

@@ -187,21 +187,22 @@ impl Backend for Quorum {
         match feature {
             Feature::Kind(Kind::Mutex) => Ok(()),
             Feature::Kind(Kind::Permits { .. }) => Err(
-                "a quorum does not support permits: different majorities could grant more of them \
-                 than there are",
+                "a quorum does not support permits: different majorities could together grant \
+                 more permits than the limit allows",
             ),
             Feature::Kind(Kind::Reader | Kind::Writer) => Err(
-                "a quorum does not support readers and writers: its servers have no common queue, \
-                 without which readers could keep a writer out forever",
+                "a quorum does not support readers and writers: its servers do not share a queue, \
+                 so readers could starve a writer",
             ),
-            Feature::GiveAway => Err("a lease over a quorum cannot go to another process"),
-            Feature::Adopt => Err("a lease cannot be adopted over a quorum"),
+            Feature::GiveAway => Err("a quorum cannot move a lease to another process"),
+            Feature::Adopt => Err("a quorum does not support adopting a lease"),
             Feature::ReleaseAhead => Err(
                 "only one server of a quorum has the queue: an acquire right behind a release \
                  would get the votes of the others before the first waiter asks for them",
             ),
             Feature::Commit => Err(
-                "a quorum has no one server to commit on: check the fencing token where the data is",
+                "a quorum has no single server to commit on: check the fencing token in the \
+                 system that stores your data instead",
             ),
         }
     }

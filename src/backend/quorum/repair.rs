@@ -132,7 +132,7 @@ fn report_restored(claim: Arc<Claim>, fence: u64, server: Arc<str>) {
             owner = %claim.owner(),
             fence,
             %server,
-            "a server of the quorum lacked the key and got it"
+            "restored a missing key on a quorum server"
         );
     });
 }

@@ -115,7 +115,7 @@ local function refusal(value, now)
   if failure then
     return failure
   elseif held.extra == math.huge then
-    return {err = 'WRONGTYPE the weights of the holders are no numbers: ' .. KEYS[5]}
+    return {err = 'WRONGTYPE the weights of the holders are not numbers: ' .. KEYS[5]}
   elseif held.family and held.family ~= family(value) then
     return OTHER_KIND
   end
