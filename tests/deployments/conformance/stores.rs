@@ -12,7 +12,7 @@ use testkit::{
 #[cfg(any(feature = "tls", feature = "tls-aws-lc-rs"))]
 use testkit::{Launch, Tls};
 
-use crate::one_url::hosts;
+use crate::deployment_urls::hosts;
 
 /// Lockers that know nothing of each other but share a store.
 pub struct Backend {

@@ -2,20 +2,20 @@
 
 mod common;
 mod containers;
+mod deployment_urls;
 mod deployments;
+mod dns_timeout;
+mod docs_page;
+mod earlier_releases;
 mod failovers;
 mod failures;
 mod listing;
 mod loss;
-mod manual;
-mod name_server;
-mod one_url;
+mod man_page;
 mod operators;
-mod page;
-mod released;
 mod running;
 mod signals;
 mod terminal;
-mod typed;
+mod user_input;
 mod warnings;
 mod whole_job;
