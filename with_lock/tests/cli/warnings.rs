@@ -76,3 +76,46 @@ fn a_nested_run_that_does_not_depend_on_its_parent_is_as_any_other() {
     let elsewhere = run(&server, "job", elsewhere);
     assert_eq!((elsewhere.code, &*elsewhere.stderr), (Some(75), ""));
 }
+
+#[test]
+fn control_characters_in_a_key_are_escaped_in_warnings_and_errors() {
+    let server = Server::start();
+    let (key, escaped) = (
+        "a\n\x1b[2J\u{2028}\u{202e}",
+        r"a\n\u{1b}[2J\u{2028}\u{202e}",
+    );
+    let stderr_of = |key: &str| {
+        let stderr = end_of(with_lock(&server, "-v").args([key, "--", "true"])).stderr;
+        assert!(
+            !stderr.contains(['\x1b', '\u{2028}', '\u{202e}']),
+            "{stderr:?}"
+        );
+        assert!(stderr.lines().all(|line| line.starts_with("with_lock: ")));
+        stderr
+    };
+    // A lock that is named like the fencing counter of another one causes a warning.
+    let counter = format!("{{{key}}}:fence");
+    let stderr = stderr_of(&counter);
+    assert!(stderr.contains(&format!("lock={{{escaped}}}")), "{stderr}");
+    server.command::<()>(&["SET", &counter, "not a number"]);
+    let stderr = stderr_of(key);
+    assert!(stderr.contains(r"\u{2028}\u{202e}}:fence"), "{stderr}");
+}
+
+#[test]
+fn a_password_after_a_mistyped_question_mark_is_not_shown() {
+    let server = Server::start();
+    let (socket, url) = (server.socket(), server.url());
+    for options in [
+        format!("--url unix://{}&pass=hunter2", socket.display()),
+        format!("--url {url} --sentinel m?password=hunter2"),
+        format!(
+            "--url redis+sentinel://127.0.0.1:{}/m;password=hunter2",
+            server.port
+        ),
+    ] {
+        let end = run(&server, &format!("-v -w 1s {options} job"), "true");
+        assert!(!end.stderr.contains("hunter2"), "{end:?}");
+        check(&end, 64, "an option");
+    }
+}
