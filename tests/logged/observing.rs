@@ -421,7 +421,7 @@ async fn a_campaign_with_an_invalid_option_says_so_although_nobody_awaits_it() {
     let _campaign = Locker::in_memory().mutex(&key).owner("web-1\n").campaign();
     line(&[
         "WARN",
-        "a campaign has ended",
+        "a campaign ended with an error",
         &key,
         "owner=web-1\\n ",
         "cause=",
