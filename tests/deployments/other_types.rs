@@ -36,7 +36,7 @@ async fn assert_each_call_is_refused(lock: &Lock) {
 }
 
 #[tokio::test]
-async fn data_under_the_name_of_a_lock_is_refused_and_stays() {
+async fn a_key_of_another_type_is_refused_and_left_intact() {
     let server = Server::start();
     let locker = connect(&server).await;
     let mut locks = vec![locker.mutex(KEY), locker.all([KEY])];
@@ -61,7 +61,7 @@ async fn data_under_the_name_of_a_lock_is_refused_and_stays() {
 
 /// Acquires that are ready at the same time are sent in one script.
 #[tokio::test]
-async fn hashes_stay_when_many_mutexes_are_tried_at_the_same_time() {
+async fn batched_acquires_leave_hashes_intact() {
     let server = Server::start();
     let locker = connect(&server).await;
     let locks: Vec<_> = (0..100).map(|_| locker.mutex(unique_key())).collect();
@@ -79,7 +79,7 @@ async fn hashes_stay_when_many_mutexes_are_tried_at_the_same_time() {
 }
 
 #[tokio::test]
-async fn a_quorum_is_refused_a_hash_under_the_lock_or_the_owner_of_its_counter() {
+async fn a_quorum_refuses_a_hash_at_the_lock_key_or_the_fence_owner_key() {
     let servers = Servers::start(3);
     let locker = Locker::quorum(servers.urls()).await.unwrap();
     for (name, key) in [("a", "a"), ("b", "{b}:fence-owner")] {

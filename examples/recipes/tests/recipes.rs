@@ -107,7 +107,7 @@ fn fenced_sqlite_refuses_the_late_write() {
 }
 
 #[test]
-fn leader_is_followed_by_another_process() {
+fn leader_fails_over_to_another_process() {
     let path = env!("CARGO_BIN_EXE_leader");
     demonstrate(path, "another process took over both times");
 }
@@ -134,7 +134,7 @@ fn long_job(server: &Server) -> Program {
 }
 
 #[test]
-fn long_job_releases_at_once_when_it_is_interrupted() {
+fn long_job_releases_immediately_when_interrupted() {
     let server = Server::start();
     let mut program = long_job(&server);
     kill_process(program.pid(), Signal::INT).expect("our own child");
@@ -151,7 +151,7 @@ fn long_job_releases_at_once_when_it_is_interrupted() {
 }
 
 #[test]
-fn long_job_stops_when_its_lock_is_taken_away() {
+fn long_job_stops_when_its_lock_is_deleted() {
     let server = Server::start();
     let mut program = long_job(&server);
     server.command::<()>(&["DEL", "lock:recipes:import"]);
@@ -238,7 +238,7 @@ fn axum_service_finishes_the_charge_of_a_disconnected_client_before_it_exits() {
 }
 
 #[test]
-fn axum_service_outlives_an_outage_and_ends_when_it_is_told_to() {
+fn axum_service_survives_an_outage_and_shuts_down_gracefully() {
     let mut server = Server::start();
     let (mut program, address) = axum_service(&server);
     assert_eq!(charge(&address, "/charge/7"), "200");
@@ -264,7 +264,7 @@ fn axum_service_outlives_an_outage_and_ends_when_it_is_told_to() {
 
 /// A copy of a recipe must compile after running the `cargo add` line at its top.
 #[test]
-fn the_first_lines_name_the_crates_that_a_program_uses() {
+fn the_cargo_add_line_lists_the_crates_that_a_program_uses() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/bin");
     for entry in fs::read_dir(folder).expect("the programs") {
         let path = entry.expect("an entry").path();
