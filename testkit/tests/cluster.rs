@@ -1,4 +1,4 @@
-//! What the fixture of a cluster promises, on real servers.
+//! Tests of the `Cluster` fixture, on real servers.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! What a network that can be partitioned promises, on real servers.
+//! Tests of the `Network` fixture, which simulates partitions between real servers.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Deployments whose servers reach each other with TLS, on real servers.
+//! Cluster and Sentinel fixtures whose servers connect to each other over TLS.
 
 use certificates::Authority;
 use testkit::{Cluster, ClusterOptions, Launch, MASTER, SentinelOptions, Sentinels, Tls, key_in};

@@ -1,4 +1,4 @@
-//! What the fixture with sentinels promises, on real servers.
+//! Tests of the `Sentinels` fixture, on real servers.
 
 use std::collections::HashSet;
 use std::time::{Duration, Instant};

@@ -1,5 +1,5 @@
-//! What an ACL user must be allowed: just what the docs say, told at once where it is missing, and
-//! never by a lock that cannot be released.
+//! The ACL rules in the documentation are sufficient and minimal. A missing permission causes an
+//! immediate error or a fallback, and never a lock that cannot be released.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -596,7 +596,7 @@ async fn each_documented_permission_is_needed_on_a_sentinel() {
     check_rule(&Watched::start(true)).await;
 }
 
-/// The old master stays up, and says nothing.
+/// The old master stays up, so no connection error reveals the failover.
 #[tokio::test]
 async fn a_failover_is_followed_without_permission_to_subscribe_to_sentinels() {
     for missing in ["+subscribe", "&+switch-master"] {
@@ -629,7 +629,7 @@ async fn a_master_behind_sentinels_needs_role_or_info() {
     checked.unwrap();
 }
 
-/// So that the tests above find a word too many in the docs.
+/// Checks that the tests above would fail if the documentation listed an unnecessary permission.
 #[tokio::test]
 async fn an_unneeded_permission_in_the_docs_is_detected() {
     let cases = ["+ttl", "~other", "&other:*"].map(|word| (word, One(Server::start())));
@@ -668,8 +668,8 @@ async fn prefix_patterns_cover_all_locks_with_that_prefix() {
     why(&other.mutex("a").try_lock().await.unwrap_err());
 }
 
-/// In a cluster, either both of the sharded commands are used or none: a grant on the one kind of
-/// channel is not heard on the other.
+/// `SPUBLISH` and `SSUBSCRIBE` must be used together or not at all, because a message on a sharded
+/// channel does not reach subscribers of a plain one, and vice versa.
 #[tokio::test]
 async fn cluster_grants_use_plain_channels_if_either_sharded_command_is_denied() {
     let nodes = Nodes::start();

@@ -1,4 +1,5 @@
-//! Servers that are not reached at the address that a cluster or sentinels announce.
+//! Servers that are unreachable at the address that Cluster or Sentinel announces, and
+//! `address_map`.
 
 use std::error::Error as _;
 

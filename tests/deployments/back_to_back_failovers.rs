@@ -170,7 +170,7 @@ async fn failovers(count: usize) {
     assert!(median(acquired_after) < PROMPTLY);
 }
 
-/// Four of them, one of each kind, unless `REDLEASE_FAILOVERS` says how many.
+/// Runs four failovers, one of each kind. Set `REDLEASE_FAILOVERS` to change the number.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn p8_nothing_hangs_or_leaks_over_failovers_and_each_loss_is_reported() {
     let count = std::env::var("REDLEASE_FAILOVERS");

@@ -1,4 +1,4 @@
-//! A campaign in outages, under the options of its lock, and at the end of its locker.
+//! How a campaign handles outages, the options of its lock, and the shutdown of its locker.
 
 use std::sync::Arc;
 use std::task::{Context, Wake, Waker};
@@ -92,7 +92,7 @@ async fn a_campaign_waits_for_a_server_that_starts_later() {
         .unwrap();
 }
 
-/// So a program may end right after that drop.
+/// This lets a program exit right after the drop.
 #[test]
 fn dropping_a_campaign_as_the_last_handle_waits_for_redis() {
     let server = Server::start();

@@ -1,4 +1,4 @@
-//! Certificates of the client that are asked for whenever a connection is opened.
+//! `client_certificate_from`, which fetches the client certificate for each new connection.
 
 #![cfg(any(feature = "tls", feature = "tls-aws-lc-rs"))]
 
@@ -104,7 +104,7 @@ async fn p13_rotating_the_client_certificate_loses_no_lock() {
     guard.unlock().await.unwrap();
 }
 
-/// Files are written one after the other, and may be away for a moment.
+/// During a rotation, the certificate and the key may briefly be mismatched or missing.
 #[tokio::test]
 async fn p13_a_certificate_that_cannot_be_used_yet_is_an_outage() {
     let authority = Authority::new();

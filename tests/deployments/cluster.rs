@@ -1,4 +1,4 @@
-//! A Redis Cluster: where requests go, and what happens while slots move.
+//! Redis Cluster: request routing and slot migration.
 
 use std::time::{Duration, Instant};
 
@@ -42,7 +42,7 @@ async fn each_lock_is_on_the_server_of_its_slot() {
     }
 }
 
-/// Braces decide what of a key is hashed.
+/// Braces form a hash tag, which determines the slot of a key.
 #[tokio::test]
 async fn keys_with_braces_are_locked_refused_and_handed_over() {
     let cluster = three_masters();
@@ -141,7 +141,7 @@ async fn connecting_without_a_reachable_seed_is_unavailable() {
     assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
 }
 
-/// All requests of a hand-over, and the message about it, stay with the server of the key.
+/// The requests and the notification of a handover all stay on the node that owns the key.
 #[tokio::test]
 async fn a_hand_over_sends_a_message_to_one_server_only() {
     let cluster = three_masters();
@@ -207,8 +207,8 @@ async fn renewed_beyond(guards: &[LockGuard], moment: Instant) {
     }
 }
 
-/// Most of the keys that such a lock can have do not exist, so a server of the cluster refuses
-/// requests with all of them for as long as the slot moves.
+/// Most companion keys of a shared lock do not exist, so a node rejects requests that declare all
+/// of them until the migration has finished.
 #[tokio::test]
 async fn p13_no_shared_lock_is_lost_while_its_slot_moves() {
     let cluster = three_masters();
@@ -254,7 +254,7 @@ async fn p13_no_shared_lock_is_lost_while_its_slot_moves() {
     }
 }
 
-/// A hundred guards, and a slot that moves with a stop after each step, until all are renewed.
+/// Holds 100 guards, and pauses after each step of the migration until all have been renewed.
 #[tokio::test]
 async fn p13_no_guard_is_lost_while_its_slot_moves() {
     let cluster = three_masters();

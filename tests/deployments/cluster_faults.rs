@@ -1,4 +1,4 @@
-//! A Redis Cluster with servers that fail, hang or change their slots under load.
+//! Redis Cluster with nodes that crash, hang or are resharded under load.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -110,7 +110,7 @@ impl Cycles {
     }
 }
 
-/// As an operator moves slots: `redis-cli --cluster reshard`.
+/// Uses `redis-cli --cluster reshard`, as an operator would.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn p13_no_guard_is_lost_by_a_reshard() {
     let cluster = three_masters();
@@ -128,7 +128,7 @@ async fn p13_no_guard_is_lost_by_a_reshard() {
     }
 }
 
-/// Operators' tools move the lowest slots of a server first, one by one.
+/// Resharding tools move a node's lowest slots first, one at a time.
 #[tokio::test]
 async fn a_reshard_keeps_the_connections_to_its_source_open() {
     let cluster = three_masters();
@@ -159,7 +159,7 @@ async fn a_reshard_keeps_the_connections_to_its_source_open() {
     assert!(before.iter().all(|id| after.contains(id)), "{after:?}");
 }
 
-/// Valkey from version 9 on moves whole slots, with all of their keys at once.
+/// Valkey 9 and later can migrate a slot with all of its keys atomically.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_guard_is_lost_by_an_atomic_slot_migration() {
     let cluster = three_masters();
@@ -216,8 +216,8 @@ async fn no_guard_is_lost_by_a_manual_failover() {
     }
 }
 
-/// The locks of the other servers are served while a replica takes over, if the cluster is set up
-/// for that. Guards outlast the election.
+/// Without `cluster-require-full-coverage`, the other masters keep serving during the election.
+/// Guards survive with either setting.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_master_crash_loses_no_guard_whose_ttl_outlasts_the_election() {
     let cases = [true, false].map(|full_coverage| (full_coverage, with_replicas(full_coverage)));
@@ -255,7 +255,8 @@ async fn a_master_crash_loses_no_guard_whose_ttl_outlasts_the_election() {
     join_all(cases.map(check)).await;
 }
 
-/// What delayed everybody with another client: one server hangs, and a slot moves elsewhere.
+/// One node hangs while slots move between the others. With another client, this delayed every
+/// request.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_hung_shard_delays_no_other() {
     let cluster = three_masters();
@@ -295,8 +296,8 @@ async fn a_hung_shard_delays_no_other() {
     assert_held(&elsewhere);
 }
 
-/// The thread that asks about the slots has no use for most of its connections: those to the
-/// healthy servers may be gone by the time that another hangs.
+/// The thread that refreshes the slot map rarely uses its connections, so the ones to healthy nodes
+/// may have been closed by the time another node hangs.
 #[tokio::test]
 async fn a_hung_master_fails_over_after_idle_connections_to_the_others_closed() {
     let cluster = with_replicas(false);
@@ -313,7 +314,7 @@ async fn a_hung_master_fails_over_after_idle_connections_to_the_others_closed() 
     cluster.nodes[0].thaw();
 }
 
-/// A locker that begins while one server of three hangs can use the other two.
+/// A locker that is created while one of three nodes hangs can use the other two.
 #[tokio::test]
 async fn a_hung_shard_does_not_prevent_connecting() {
     let cluster = three_masters();
@@ -335,7 +336,8 @@ async fn a_hung_shard_does_not_prevent_connecting() {
     cluster.nodes[0].thaw();
 }
 
-/// While a connection to a hung master is awaited, nothing else would tell of its successor.
+/// The call is still connecting to the hung master, so no error or redirection reveals the
+/// failover.
 #[tokio::test]
 async fn a_call_blocked_on_a_hung_master_continues_on_the_new_master() {
     let cluster = with_replicas(false);
@@ -352,7 +354,7 @@ async fn a_call_blocked_on_a_hung_master_continues_on_the_new_master() {
     cluster.nodes[0].thaw();
 }
 
-/// The connection to one server of three is lost: only its leases are asked about.
+/// After the connection to one of three nodes is lost, only the leases on that node are checked.
 #[tokio::test]
 async fn a_lost_connection_triggers_checks_of_its_own_leases_only() {
     let cluster = three_masters();
@@ -378,9 +380,9 @@ async fn a_lost_connection_triggers_checks_of_its_own_leases_only() {
     assert_held(&guards);
 }
 
-/// When the slot of a connection's channel moves away, the server sends what the client takes for
-/// the reply to a request: from then on each reply is another's. Many renewals are under way then,
-/// and some of the keys were stolen just before: their guards are told, and no others.
+/// When the slot of a subscribed channel moves, the server sends a message that the client mistakes
+/// for a reply, which shifts every later reply by one. The test triggers this with many renewals in
+/// flight, some for keys that were just stolen. Only those guards must be reported as lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn p13_replies_out_of_sync_reach_no_caller() {
     let cluster = three_masters();
@@ -453,7 +455,7 @@ async fn renew_all(guards: impl Iterator<Item = &LockGuard>) {
     .await;
 }
 
-/// A cluster without a server for the slot of a key is an outage.
+/// A slot without a master counts as an outage.
 #[tokio::test]
 async fn an_unassigned_slot_is_unavailable_until_it_is_assigned() {
     let cluster = three_masters();

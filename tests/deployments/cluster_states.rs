@@ -1,4 +1,4 @@
-//! A Redis Cluster that grows, has slots without a master, or is down for a moment.
+//! A Redis Cluster that grows, has unassigned slots, or is briefly down.
 
 use std::time::Duration;
 
@@ -88,7 +88,8 @@ async fn unassigned_slots_do_not_affect_locks_in_other_slots() {
     held.unlock().await.unwrap();
 }
 
-/// Where it allows reads meanwhile, a script runs up to its first write.
+/// With `cluster-allow-reads-when-down`, a script runs until its first write instead of being
+/// rejected up front.
 #[tokio::test]
 async fn acquires_and_releases_survive_a_brief_clusterdown() {
     let start = |reads| masters(3, &["--cluster-allow-reads-when-down", reads], true);

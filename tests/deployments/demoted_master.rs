@@ -1,8 +1,8 @@
-//! A connection to the old master after a failover: what that says of a lock means nothing (P13).
+//! After a failover, replies from the old master must not be trusted (P13).
 //!
-//! The old master is a replica now whose link is down, and says nothing of that to whoever only
-//! reads. The locker's first runtime and its watchdog are still connected to it; connections that
-//! are opened now reach the new master.
+//! The old master is now a replica whose link is down, which reads do not reveal. The locker's
+//! first runtime and its watchdog are still connected to it, while new connections reach the new
+//! master.
 
 use std::future::Future;
 use std::thread;

@@ -29,7 +29,7 @@ fn now() -> u64 {
     now.tv_sec as u64 * 1_000_000 + now.tv_nsec as u64 / 1000
 }
 
-/// A candidate: stands until its input is closed, and logs when it leads and whom it takes for the leader.
+/// Runs a candidate until stdin is closed. It logs its own terms and the leaders that it observes.
 #[test]
 #[ignore = "the main of a child process"]
 fn child() {

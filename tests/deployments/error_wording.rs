@@ -1,4 +1,4 @@
-//! How errors are worded: by us, and by servers and services that differ from redis-server.
+//! The wording of our errors, and how we interpret errors from servers other than Redis.
 
 use redlease::{Error, Locker};
 use testkit::*;
@@ -80,7 +80,7 @@ async fn the_message_of_a_refusal_names_its_cause_in_each_deployment() {
     assert_names(&error, WRONG_TYPE);
 }
 
-/// From version 8 on, Valkey has another name for it than Redis.
+/// Valkey 8 and later word this error differently from Redis.
 #[tokio::test]
 async fn p10_valkeys_unknown_command_error_is_recognized_on_connecting() {
     let server = Server::with(&["--rename-command", "ZPOPMIN", ""]);

@@ -1,4 +1,4 @@
-//! `LockGuard::extend` where servers lose, miss or delay something.
+//! `LockGuard::extend` when a server loses, misses or delays the extension.
 
 use std::time::Duration;
 

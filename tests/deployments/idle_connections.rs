@@ -1,4 +1,5 @@
-//! Connections that were dropped in silence while they were idle, as by NAT, and those that only look so.
+//! Idle connections that were silently dropped, for example by a NAT gateway, and slow connections
+//! that must not be mistaken for them.
 
 use std::io::{BufRead, BufReader, stdin};
 use std::process::Stdio;
@@ -130,7 +131,7 @@ async fn p10_an_acquire_that_arrives_after_its_connection_was_replaced_is_undone
     eventually("it is undone", || !server.exists(lock.key())).await;
 }
 
-/// A connection that was replaced would be closed, and the server would count it no longer.
+/// A replaced connection would be closed, so its subscription would disappear from the server.
 #[tokio::test]
 async fn p13_an_idle_connection_is_kept_if_the_server_is_slow_on_all_connections() {
     let server = Server::start();

@@ -1,5 +1,6 @@
-//! `Locker::list` beside the application's data, with few rights, and while servers fail or slots move;
-//! the times of holders; `Lock::force_release_owner` with several owners.
+//! `Locker::list` alongside application data, with restricted permissions, and during failures and
+//! slot migrations. Also covers holder timestamps, and `Lock::force_release_owner` with several
+//! owners.
 
 use std::pin::Pin;
 use std::time::{Duration, SystemTime};

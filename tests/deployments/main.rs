@@ -1,5 +1,5 @@
-//! Everything that can keep a lock: one server, a quorum, Sentinel, Cluster, memory; with TLS, and
-//! with the rights of an ACL user.
+//! Tests for each kind of deployment: a single server, a quorum, Sentinel, Cluster and the
+//! in-memory store. They also cover TLS, proxies and ACLs.
 
 #[path = "../common/mod.rs"]
 mod common;

@@ -1,4 +1,5 @@
-//! `SENTINEL FAILOVER`. The master stays up and takes writes for a second after its replica was promoted.
+//! Manual failovers with `SENTINEL FAILOVER`. The old master stays up and accepts writes for a
+//! second after its replica has been promoted.
 
 use std::time::{Duration, Instant};
 

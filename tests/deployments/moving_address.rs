@@ -1,5 +1,5 @@
-//! A master behind an address that moves to its successor, such as a Service in Kubernetes. The
-//! connections to the former master stay open.
+//! A master behind an address that moves to the new master in a failover, such as a Kubernetes
+//! Service. Existing connections to the old master stay open.
 
 use std::time::{Duration, Instant};
 
@@ -200,7 +200,8 @@ fn documented_kill_commands() -> Vec<Vec<&'static str>> {
     kills.map(|kill| kill.split(' ').collect()).collect()
 }
 
-/// A connection with RESP3 is a subscriber, and one with RESP2 is not.
+/// `CLIENT KILL TYPE` classifies our RESP3 connections as `pubsub`, and our RESP2 connections as
+/// `normal`.
 #[tokio::test]
 async fn p1_the_documented_client_kill_commands_move_lockers_off_the_old_master() {
     for options in ["", "?protocol=resp2"] {

@@ -1,4 +1,5 @@
-//! A server that sends something besides its replies, so that later replies could reach the wrong callers.
+//! A server that mixes other messages into its replies, which could deliver later replies to the
+//! wrong callers.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -57,7 +58,7 @@ async fn p1_locks_are_exclusive_if_pubsub_messages_are_not_sent_as_pushes() {
     }
 }
 
-/// Such a user cannot try out how messages arrive, but the others can send it some.
+/// This user cannot probe how messages are delivered, but other users can still publish to it.
 #[tokio::test]
 async fn p1_a_user_who_may_not_publish_gets_no_message_among_its_replies() {
     let server = Server::start();

@@ -1,4 +1,5 @@
-//! Certificates and keys as people save them: what works, and what the error says if it does not.
+//! PEM files as editors and shells save them: which forms are accepted, and how the others are
+//! reported.
 
 #![cfg(any(feature = "tls", feature = "tls-aws-lc-rs"))]
 

@@ -1,5 +1,5 @@
-//! Contenders for one key of a quorum: tasks of one process, and several processes, which are as
-//! many lockers that share nothing.
+//! Contention for one key on a quorum, between tasks and between processes. Each process is
+//! simulated by a separate locker.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 /// So long that nothing expires while a test looks.
 const TTL: Duration = Duration::from_secs(600);
 
-/// Figures of contenders on a quorum: `cargo run --release -p compare quorum-contended`.
+/// For throughput figures, run `cargo run --release -p compare quorum-contended`.
 #[tokio::test]
 async fn p1_three_racers_on_three_servers_have_one_holder_at_a_time_and_none_starves() {
     const ROUNDS: usize = 50;
@@ -94,8 +94,8 @@ async fn p11_a_silent_server_does_not_stall_handovers_without_pushes() {
     assert_no_handover_waits_for_a_silent_server("?protocol=resp2").await;
 }
 
-/// The free server is there for each waiter to take: it is the one at which they queue. Their turns
-/// together take longer than each of them then stays away from that queue.
+/// The server that lost the key also keeps the queue, so each waiter takes the free key in turn.
+/// There are enough waiters that the first is back in the queue before the last has had its turn.
 #[tokio::test]
 async fn p2_a_server_that_lost_the_key_is_repaired_despite_waiters() {
     const WAITERS: usize = 12;
@@ -155,7 +155,7 @@ async fn p2_a_server_that_lost_the_key_is_repaired_despite_waiters() {
     eventually("all are free", || servers.with_key(lock.key()) == 0).await;
 }
 
-/// The reservation of a block of fencing numbers, and the local hand-over that uses it up.
+/// Exercises reserving a block of fencing tokens, and the local handovers that use it up.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn p1_p8_many_tasks_on_one_key_are_exclusive_and_get_increasing_tokens() {
     const TASKS: usize = 64;

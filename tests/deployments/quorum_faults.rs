@@ -1,4 +1,4 @@
-//! A quorum of real servers, some of them dead, frozen, cut off or empty.
+//! A quorum in which some servers are down, frozen, unreachable or restarted without their data.
 
 use std::error::Error as _;
 use std::net::TcpListener;
@@ -337,7 +337,7 @@ async fn p10_a_release_reaches_a_frozen_server_after_it_resumes() {
     .await;
 }
 
-/// The connection of the request dies without a word. The watchdog's does not.
+/// The caller's connection goes silent, while the watchdog's connection keeps working.
 #[tokio::test]
 async fn p10_a_cancelled_acquire_whose_connection_is_dead_leaves_no_key() {
     let servers = Servers::start(3);
@@ -370,7 +370,7 @@ async fn p10_a_cancelled_acquire_whose_connection_is_dead_leaves_no_key() {
     }
 }
 
-/// A loser of the race, who releases what it took, leaves the winner with a bare majority.
+/// A contender that loses the race and releases its votes leaves the winner with a bare majority.
 #[tokio::test]
 async fn a_grant_by_a_bare_majority_is_repaired_without_waiting_for_a_renewal() {
     let mut servers = Servers::start(3);

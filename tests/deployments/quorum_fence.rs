@@ -85,8 +85,8 @@ async fn p8_a_token_granted_by_one_server_is_written_back_to_a_majority() {
     }
 }
 
-/// Numbers that are reserved and not used are spent: were they many, the counters would run ahead of
-/// the clock, and a majority that forgets them would go back in time.
+/// Reserved tokens are consumed even if they are never used. If too many were, the counters would
+/// run ahead of the clock, and tokens would decrease after a majority lost its counters.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn p8_contention_does_not_push_tokens_ahead_of_the_clock() {
     let servers = Servers::start(3);
@@ -177,7 +177,7 @@ fn p7_a_repair_sets_a_free_key_and_never_lowers_the_counter() {
     assert_eq!(server.get("fence").unwrap(), "20");
 }
 
-/// The large version, with processes, is the program `torture` with `--servers 3`.
+/// `torture --servers 3` is a larger version of this test, with separate processes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn p8_tokens_are_unique_and_grow_while_servers_freeze_and_restart_with_their_data() {
     const CONTENDERS: usize = 4;

@@ -1,5 +1,5 @@
-//! Contenders of several processes on one quorum wait in turn: as many lockers, which share
-//! nothing.
+//! The wait queue of a quorum, which is kept on one of its servers. Each process is simulated by a
+//! separate locker.
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -196,7 +196,7 @@ async fn p11_all_waiters_acquire_after_the_queue_server_restarts_empty() {
     until_cleaned_up(&servers, &lock).await;
 }
 
-/// The queue's server goes on answering them.
+/// The queue server stays up and keeps replying to the waiters.
 #[tokio::test]
 async fn p13_waiters_fail_with_unavailable_without_a_majority() {
     let mut servers = Servers::start(3);
@@ -225,7 +225,7 @@ async fn p13_waiters_fail_with_unavailable_without_a_majority() {
     }
 }
 
-/// As that server has when it was down for a while and comes back with its data.
+/// This happens when the server was down for a while and restarts with its data.
 #[tokio::test]
 async fn p11_a_stale_key_on_the_queue_server_does_not_block_waiters() {
     let servers = Servers::start(3);
@@ -240,7 +240,7 @@ async fn p11_a_stale_key_on_the_queue_server_does_not_block_waiters() {
     assert_eq!(order, Vec::from_iter(0..10));
 }
 
-/// It is called, asks nobody for a vote, and its key at the queue's server expires with it.
+/// The dead waiter gets its turn but never requests votes, and its key on the queue server expires.
 #[tokio::test]
 async fn p11_a_dead_waiter_is_skipped() {
     let servers = Servers::start(3);
@@ -298,7 +298,7 @@ async fn p9_a_waiter_acquires_after_the_lease_of_a_dead_holder_expires() {
     assert!(start.elapsed() >= SHORT / 2);
 }
 
-/// The queue's server was given to the waiter while somebody else has the majority.
+/// The queue server grants the key to the waiter while the holder still has a majority.
 #[tokio::test]
 async fn p1_the_first_waiter_does_not_acquire_until_a_majority_is_free() {
     let servers = Servers::start(3);
@@ -329,7 +329,7 @@ async fn p1_the_first_waiter_does_not_acquire_until_a_majority_is_free() {
     until_cleaned_up(&servers, &lock).await;
 }
 
-/// Two processes, each first in a queue of its own, and a server that tips no balance.
+/// Each contender is first in a different queue, and the server that could break the tie is down.
 #[tokio::test]
 async fn p11_contenders_with_different_queue_servers_acquire_while_a_server_is_down() {
     let mut servers = Servers::start(3);
@@ -364,8 +364,8 @@ async fn p11_contenders_with_different_queue_servers_acquire_while_a_server_is_d
     }
 }
 
-/// The first of the process keeps the vote of the queue's server, which reserved one number. Then a
-/// second one waits behind it, for which the other votes reserve more.
+/// The first local waiter keeps the queue server's vote, which reserved a single token. A second
+/// waiter then queues behind it, so the other votes reserve a larger block.
 #[tokio::test]
 async fn p8_tokens_for_local_waiters_are_also_reserved_on_a_server_whose_vote_was_kept() {
     let mut servers = Servers::start(3);

@@ -1,4 +1,5 @@
-//! A campaign outlasts what an operator does to Redis, and one that cannot lead keeps nobody else from it.
+//! A campaign recovers from refusals caused by changes to Redis, and a candidate that cannot lead
+//! does not block the others.
 
 use std::time::Duration;
 
@@ -53,7 +54,8 @@ async fn a_refused_campaign_retries_slowly_and_can_be_elected() {
     within(DEADLINE, "the election", elected).await.unwrap();
 }
 
-/// The task of such a program has ended at `elected().await?`, and a readiness check keeps the campaign.
+/// Simulates a program whose task has exited at `elected().await?`, while a readiness check keeps
+/// the campaign alive.
 #[tokio::test]
 async fn a_campaign_pauses_after_returning_a_refusal_until_elected_is_called_again() {
     let server = Server::start();

@@ -1,4 +1,5 @@
-//! The URL of a cluster comes to lead elsewhere, and the addresses of its masters go to other servers.
+//! A cluster's seed URL starts to point at another cluster, or its masters' addresses are reused by
+//! other servers.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -235,7 +236,7 @@ async fn p1_one_stale_seed_does_not_lead_away_from_a_cluster_that_still_replies(
     assert_eq!(other.nodes[0].calls("evalsha"), 0);
 }
 
-/// As it does during `CLUSTER FAILOVER`.
+/// A master pauses writes during `CLUSTER FAILOVER`.
 #[tokio::test]
 async fn a_seed_that_pauses_writes_still_leads_to_the_other_masters() {
     let cluster = masters(2);

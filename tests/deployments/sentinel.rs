@@ -1,4 +1,4 @@
-//! A locker behind sentinels: who the master is, and what becomes of locks in a failover.
+//! Redis Sentinel: master discovery, and what happens to locks in a failover.
 
 use std::time::{Duration, Instant};
 

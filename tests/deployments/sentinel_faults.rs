@@ -1,4 +1,4 @@
-//! Sentinels that hang, disagree or cannot be reached.
+//! Sentinels that hang, crash or disagree, and failover notifications that are missed.
 
 use std::time::{Duration, Instant};
 

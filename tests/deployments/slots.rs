@@ -1,5 +1,5 @@
-//! A locker for one server, before one on which keys have slots: the only master of a cluster, or a
-//! service that looks like a single server.
+//! A single-server locker connected to a server that enforces hash slots: the only master of a
+//! cluster, or a sharded service with a single endpoint.
 
 use std::time::{Duration, Instant};
 
@@ -82,7 +82,8 @@ async fn a_single_server_locker_acquires_a_multi_key_lock_across_slots() {
     assert_multi_key_lock_works(server, &locker, &keys).await;
 }
 
-/// For a user with rights to certain keys only, the first refusal shows that keys have slots.
+/// A user that is restricted to certain keys only learns about slots from the first `CROSSSLOT`
+/// error.
 #[tokio::test]
 async fn p13_a_user_restricted_to_certain_keys_keeps_locks_in_several_slots() {
     let cluster = one_master();
@@ -157,7 +158,7 @@ async fn a_key_that_the_standard_hashing_policy_would_split_is_refused() {
     assert!(why.contains("\"standard\""), "{why}");
 }
 
-/// Each service has words of its own for it.
+/// Each hosted service words this error differently.
 #[tokio::test]
 async fn crossslot_errors_with_other_wording_are_recognized() {
     let server = Server::start();

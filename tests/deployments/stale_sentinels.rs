@@ -1,4 +1,4 @@
-//! Sentinels that name the master of an earlier epoch than the locker has seen.
+//! Stale sentinels, which report a master from an earlier epoch than the locker has already seen.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! TLS: what is trusted, what is refused, and in which words.
+//! TLS: which certificates are accepted, and how failures are reported.
 
 #![cfg(any(feature = "tls", feature = "tls-aws-lc-rs"))]
 
@@ -153,7 +153,7 @@ async fn a_server_whose_certificate_is_expired_is_refused() {
     assert_refused(trusting(&authority), &server.tls_url(), why).await;
 }
 
-/// With TLS 1.3 the server says so after the handshake.
+/// With TLS 1.3, the server only reports this after the handshake.
 #[tokio::test]
 async fn a_missing_client_certificate_is_refused() {
     let authority = Authority::new();
@@ -182,7 +182,7 @@ async fn a_client_certificate_from_an_unknown_ca_is_refused() {
     }
 }
 
-/// Plain text to a server with TLS.
+/// The client sends plaintext to a TLS port.
 #[tokio::test]
 async fn a_plain_url_for_a_tls_server_is_refused_with_a_hint() {
     let authority = Authority::new();
@@ -197,7 +197,7 @@ async fn a_plain_url_for_a_tls_server_is_refused_with_a_hint() {
     }
 }
 
-/// TLS to a server without it, which waits for the end of the line.
+/// The server treats the TLS handshake as an inline command, and waits for the end of the line.
 #[tokio::test]
 async fn a_tls_url_for_a_plain_server_is_refused_with_a_hint() {
     let authority = Authority::new();
@@ -210,7 +210,7 @@ async fn a_tls_url_for_a_plain_server_is_refused_with_a_hint() {
     }
 }
 
-/// The mistake is named of servers that answer, not of those that are slow or away.
+/// The hint about the URL scheme is only for servers that reply, not for slow or unreachable ones.
 #[tokio::test]
 async fn p13_a_server_that_hangs_is_unavailable_with_tls_and_without() {
     let authority = Authority::new();
@@ -227,7 +227,7 @@ async fn p13_a_server_that_hangs_is_unavailable_with_tls_and_without() {
     locker.expect("it goes on");
 }
 
-/// The grant is told at once: the next heartbeat would come a second later.
+/// The grant must arrive as a notification. The next heartbeat would only find it a second later.
 #[tokio::test]
 async fn a_waiter_is_notified_over_tls() {
     let authority = Authority::new();
@@ -322,7 +322,7 @@ async fn p13_a_guard_outlives_a_restart_of_its_server() {
     guard.unlock().await.unwrap();
 }
 
-/// Somebody renews the server's certificate, and makes a mistake.
+/// Simulates an operator who installs an expired certificate, and then corrects the mistake.
 #[tokio::test]
 async fn p13_a_temporarily_invalid_server_certificate_does_not_lose_the_lock() {
     let authority = Authority::new();
@@ -446,7 +446,7 @@ const PROVIDER: &str = "REDLEASE_TEST_PROVIDER";
 const URL: &str = "REDLEASE_TEST_URL";
 const ROOT: &str = "REDLEASE_TEST_ROOT";
 
-/// rustls panics where nobody chose a provider of cryptography and there is not just one.
+/// rustls panics if no crypto provider is installed, unless exactly one is compiled in.
 #[test]
 fn a_crypto_provider_is_installed_only_if_there_is_none() {
     let authority = Authority::new();

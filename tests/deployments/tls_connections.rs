@@ -1,4 +1,4 @@
-//! How connections with TLS are opened: with which authorities, names, sessions.
+//! Opening TLS connections: trust stores, server names and session resumption.
 
 #![cfg(any(feature = "tls", feature = "tls-aws-lc-rs"))]
 
@@ -80,7 +80,7 @@ async fn reconnects_resume_tls_sessions() {
     guard.unlock().await.unwrap();
 }
 
-/// Such a server issues tickets, and answers each one that comes back with an alert.
+/// This server issues session tickets, but answers every attempt to resume with an alert.
 #[tokio::test]
 async fn p13_a_rejected_session_resumption_falls_back_to_a_full_handshake() {
     let authority = Authority::new();
@@ -135,7 +135,7 @@ async fn certificate_name_applies_to_servers_reached_by_ip_address() {
     }
 }
 
-/// As a plain `openssl req -x509` makes it.
+/// A plain `openssl req -x509` creates such a certificate.
 #[tokio::test]
 async fn a_ca_certificate_used_by_a_server_is_refused_with_a_fix() {
     let authority = Authority::new();
@@ -213,7 +213,7 @@ async fn custom_root_certificates_work_without_a_system_trust_store() {
     run_child("own authorities", &server, &root, &system);
 }
 
-/// With `tls-webpki-roots`, the program has authorities of its own.
+/// Not run with `tls-webpki-roots`, which bundles its own root certificates.
 #[cfg(not(feature = "tls-webpki-roots"))]
 #[tokio::test]
 async fn a_ca_added_to_the_system_trust_store_later_is_picked_up() {

@@ -1,4 +1,4 @@
-//! TLS to the servers of a cluster, and to a master and its sentinels.
+//! TLS with Redis Cluster and Sentinel.
 
 #![cfg(any(feature = "tls", feature = "tls-aws-lc-rs"))]
 
@@ -78,7 +78,7 @@ async fn a_cluster_certificate_for_another_name_is_refused() {
     assert_refused(connect, "not valid for name").await;
 }
 
-/// Servers refuse each other then, so it is a cluster of one.
+/// The nodes would reject each other's certificates too, so this cluster has a single node.
 #[tokio::test]
 async fn a_cluster_whose_certificate_is_expired_is_refused() {
     let authority = Authority::new();

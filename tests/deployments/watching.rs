@@ -1,4 +1,4 @@
-//! What a watch costs, and how it gets through the faults of each deployment.
+//! How many requests a watch sends, and how it handles faults in each deployment.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! What a lease is that goes from one locker to another, and a lock that stays taken for a while.
+//! Transferring a lease to another locker, and delayed releases.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! What operators see of locks, and how they break one holder's.
+//! Listing locks, and force-releasing them by owner.
 
 use std::time::{Duration, SystemTime};
 

@@ -1,4 +1,4 @@
-//! What a lock is, whatever keeps it: one suite, run over every backend and every primitive.
+//! The conformance suite, which runs the same cases against every backend and every kind of lock.
 
 #![allow(unreachable_pub, reason = "the modules of a test")]
 

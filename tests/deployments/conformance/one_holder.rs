@@ -1,4 +1,4 @@
-//! What a lock with one holder at a time is.
+//! The basic behaviour of every exclusive lock.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};

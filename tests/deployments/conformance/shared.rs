@@ -1,4 +1,4 @@
-//! What readers, writers and permits are.
+//! The basic behaviour of read-write locks and semaphores.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

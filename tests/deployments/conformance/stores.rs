@@ -1,4 +1,4 @@
-//! Where the lockers of a case keep their locks.
+//! The backends that the conformance cases run against.
 
 use std::any::Any;
 use std::sync::{Arc, Weak};

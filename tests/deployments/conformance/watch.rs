@@ -1,4 +1,4 @@
-//! `Lock::watch` follows who holds a lock.
+//! `Lock::watch` reports changes of the holder.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,7 @@ use crate::common::waiters::*;
 use crate::common::watching::*;
 use crate::conformance::stores::Backend;
 
-/// The holder is another locker, and then the watch's own. Each releases in both ways.
+/// Covers a holder on another locker and on the watch's own, with both `unlock` and drop.
 pub async fn a_watch_reports_each_holder_promptly(b: Backend) {
     let key = unique_key();
     let mut watch = b.lock(&b.one, &key).watch();

@@ -1,5 +1,5 @@
-//! What the code under test sees of each fault that can be provoked. Time is paused, so that the
-//! time-outs are exact and cost nothing.
+//! Fault injection in the in-memory store. The clock is paused, so timeouts are exact and take no
+//! real time.
 
 use std::error::Error as _;
 use std::future::pending;
@@ -218,7 +218,7 @@ async fn p4_a_removed_key_is_reported_lost_immediately() {
     assert!(!store.remove("nobody's"));
 }
 
-/// Longer than it takes until a new lease is looked at, and shorter than until the next renewal.
+/// The initial sleep ends after the first check of the new lease, and before its first renewal.
 #[tokio::test(start_paused = true)]
 async fn a_removal_during_an_outage_is_noticed_when_it_ends() {
     let store = InMemory::new();

@@ -1,4 +1,4 @@
-//! Lockers without a Redis, as users' tests have them.
+//! The in-memory store, which users run their own tests against.
 
 mod any_ttl;
 mod faults;

@@ -1,4 +1,4 @@
-//! What a test sees that has paused the clock of its runtime.
+//! The in-memory store under `tokio::time::pause`.
 
 use std::cell::RefCell;
 use std::thread;
@@ -28,7 +28,7 @@ async fn a_lease_is_renewed_while_a_test_sleeps() {
     }
 }
 
-/// As a process is that was stopped for so long.
+/// This simulates a process that was suspended for that long.
 #[tokio::test(start_paused = true)]
 async fn p4_a_lease_expires_when_a_test_advances_the_clock_past_it() {
     let store = InMemory::new();
@@ -75,7 +75,7 @@ async fn max_hold_and_hold_at_least_follow_the_paused_clock() {
     assert!(daily.try_lock_for(HOUR).await.unwrap().is_some());
 }
 
-/// With Redis, the first who waits hears that the end has changed.
+/// This matches Redis, where the first waiter is notified of the new expiry time.
 #[tokio::test(start_paused = true)]
 async fn a_waiter_gets_the_lock_when_the_unlock_after_delay_ends() {
     let store = InMemory::new();
@@ -167,7 +167,7 @@ async fn closing_waits_for_a_release_that_another_task_awaits() {
     }
 }
 
-/// They cannot end, so they are not waited for without a limit.
+/// A call that is not polled cannot finish, so `close` must not wait for it indefinitely.
 #[tokio::test(start_paused = true)]
 async fn a_locker_is_closed_although_calls_are_not_polled() {
     let store = InMemory::new();
@@ -237,7 +237,7 @@ thread_local! {
     static KEPT: RefCell<Option<LockGuard>> = const { RefCell::new(None) };
 }
 
-/// By then the thread cannot ask the runtime for the time.
+/// At that point, the thread can no longer read the runtime's clock.
 #[tokio::test(start_paused = true)]
 async fn p12_a_guard_can_be_dropped_in_a_thread_local_destructor() {
     let locker = Locker::in_memory();

@@ -1,4 +1,4 @@
-//! Several lockers on one store are as several processes on one Redis.
+//! Lockers that share an in-memory store behave like processes that share a Redis server.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;

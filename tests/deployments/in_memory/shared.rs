@@ -1,4 +1,4 @@
-//! Readers, writers and permits: what `conformance` does not run over the store in memory.
+//! Read-write locks and semaphores in the in-memory store, beyond what `conformance` covers.
 
 use std::error::Error as _;
 use std::sync::Arc;

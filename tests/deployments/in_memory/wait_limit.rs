@@ -62,7 +62,7 @@ async fn p13_an_outage_is_never_reported_as_taken() {
     }
 }
 
-/// Here `try_lock` says "taken", because the call before it has not failed yet.
+/// `try_lock` would report the lock as taken here, because the earlier call has not failed yet.
 #[tokio::test]
 async fn p13_a_zero_wait_limit_behind_an_unanswered_call_returns_unavailable() {
     let server = testkit::Server::start();

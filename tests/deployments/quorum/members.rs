@@ -1,4 +1,4 @@
-//! Which servers make a quorum: lists that change, a server under two names, and replicas.
+//! Quorum membership: changing the server list, one server under two names, and replicas.
 
 use std::error::Error as _;
 use std::time::Duration;
@@ -65,7 +65,7 @@ async fn p2_lists_that_differ_by_one_added_or_removed_server_exclude_each_other(
     }
 }
 
-/// The reason for the rule in the guide.
+/// This is why the guide says to add or remove only one server at a time.
 #[tokio::test]
 async fn lists_that_differ_by_two_steps_do_not_exclude_each_other() {
     let servers = Servers::start(5);

@@ -1,4 +1,4 @@
-//! A quorum of real servers, all of them well: the same locks as on one.
+//! Basic locking on a quorum of real servers.
 
 mod members;
 mod repair;

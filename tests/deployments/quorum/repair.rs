@@ -1,4 +1,5 @@
-//! When a quorum gives a server the key of a held lock back, and when it must not.
+//! Repair: when a quorum restores the key of a held lock on a server that lacks it, and when it
+//! must not.
 
 use std::time::Duration;
 
@@ -22,7 +23,7 @@ async fn until_everywhere(servers: &Servers, guard: &LockGuard) {
     .await;
 }
 
-/// The request reaches one server after the other, and the holder renews in between.
+/// The force release reaches the servers one at a time, and the holder renews in between.
 #[tokio::test]
 async fn p4_a_repair_does_not_undo_force_release() {
     let servers = Servers::start(3);

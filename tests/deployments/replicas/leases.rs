@@ -1,4 +1,4 @@
-//! No lease begins or grows by a reply that the replica has not confirmed.
+//! A lease only starts or is extended once the replica has confirmed the write.
 
 use std::time::Duration;
 
@@ -54,7 +54,7 @@ async fn p13_the_next_attempt_does_not_find_the_lock_taken_by_the_unconfirmed_on
     join_all(attempts).await;
 }
 
-/// From Redis 7.2 on, `WAIT` returns at once on a connection that has written nothing.
+/// Since Redis 7.2, `WAIT` returns immediately on a connection that has not written anything.
 #[tokio::test]
 async fn p14_an_acquire_that_finds_its_own_value_on_a_new_connection_is_not_confirmed() {
     // Each kind of lock has its own master, because one lock's write would cover the others.
@@ -254,7 +254,7 @@ async fn p14_an_unconfirmed_commit_is_in_doubt_and_not_repeated() {
     assert!(!guard.is_lost());
 }
 
-/// From Redis 7.2 on, `WAIT` returns at once on a connection that has written nothing.
+/// Since Redis 7.2, `WAIT` returns immediately on a connection that has not written anything.
 #[tokio::test]
 async fn p14_a_repeated_commit_that_changes_nothing_is_not_confirmed() {
     let pair = Pair::start();

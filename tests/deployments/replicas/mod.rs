@@ -1,4 +1,4 @@
-//! `wait_for_replicas` (P14). Here: what the tests share, and the checks on connecting.
+//! `wait_for_replicas` (P14): shared helpers, and the checks made when connecting.
 
 mod failover;
 mod leases;

@@ -1,4 +1,5 @@
-//! While replicas are missing, `WAIT` blocks connections. That harms nothing else.
+//! While replicas are missing, `WAIT` blocks its connection. This must not affect other locks or
+//! calls.
 
 use std::collections::HashSet;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Which requests the grace holds back, and which pass.
+//! Which requests are blocked during the grace period, and which are allowed.
 
 use std::pin::pin;
 

@@ -1,4 +1,4 @@
-//! Restarts that give a lock to two holders, unless the second one has the grace.
+//! Restarts that let two holders overlap, unless the second one uses `restart_grace`.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The grace of the servers of a quorum.
+//! `restart_grace` on a quorum.
 
 use std::time::Instant;
 

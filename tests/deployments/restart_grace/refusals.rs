@@ -1,4 +1,4 @@
-//! Values and servers with which the grace cannot work.
+//! Settings and servers that `restart_grace` rejects.
 
 use testkit::*;
 

@@ -1,4 +1,4 @@
-//! How callers wait for the end of the grace.
+//! How callers wait for the grace period to end.
 
 use std::time::Instant;
 

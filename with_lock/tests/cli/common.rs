@@ -1,4 +1,4 @@
-//! Runs of the program.
+//! Helpers for running `with_lock` and inspecting the result.
 
 use std::ffi::OsStr;
 use std::fs;

@@ -1,4 +1,4 @@
-//! with_lock as the first process of a container, which inherits the orphans there.
+//! `with_lock` as PID 1 of a container, where it inherits orphaned processes, and without `/proc`.
 
 #![cfg(target_os = "linux")]
 

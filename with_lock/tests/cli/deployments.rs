@@ -1,4 +1,4 @@
-//! The deployments that the options name.
+//! The options that select a quorum, Sentinel, Cluster or TLS.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! A name server that does not answer.
+//! DNS lookups that hang.
 
 #![cfg(all(target_os = "linux", target_env = "gnu"))]
 

@@ -1,4 +1,4 @@
-//! The page in `docs/` and `--help` say the same.
+//! `docs/with_lock.md` agrees with `--help`.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,5 @@
-//! Command lines of scripts that were written for an earlier release. They go on working: lines are
-//! added here, and never changed.
+//! Command lines from scripts written for earlier releases, which must keep working. Add lines
+//! here, but never change existing ones.
 
 use std::fs;
 

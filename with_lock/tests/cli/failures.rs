@@ -1,4 +1,4 @@
-//! Runs that come to nothing, and how they say so.
+//! Exit statuses and error messages of runs that fail.
 
 use std::fs;
 

@@ -1,4 +1,4 @@
-//! Runs whose lock is lost while the command is at work.
+//! Losing the lock while the command is running.
 
 use rustix::process::Signal;
 use testkit::{Server, eventually_blocking};
@@ -44,7 +44,7 @@ fn p6_a_command_that_does_not_stop_is_killed_with_its_children_and_the_thief_kee
     assert_eq!(server.get("job").as_deref(), Some("thief"));
 }
 
-/// As timeout(1) does, for one.
+/// timeout(1), for example, creates its own process group.
 #[cfg(target_os = "linux")]
 #[test]
 fn a_child_that_left_the_process_group_is_stopped_too() {

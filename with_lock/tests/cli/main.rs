@@ -1,4 +1,4 @@
-//! The program itself, on redis-servers of the tests' own.
+//! End-to-end tests of the `with_lock` binary. Each test starts its own Redis servers.
 
 mod common;
 mod containers;

@@ -1,4 +1,4 @@
-//! What operators ask and do.
+//! The `status` and `release` subcommands.
 
 use std::process::Stdio;
 

@@ -1,4 +1,4 @@
-//! What a run does while all is well.
+//! Normal runs: exit statuses, streams, kinds of lock and verbose output.
 
 use std::process::Stdio;
 

@@ -1,4 +1,4 @@
-//! Signals that with_lock gets.
+//! How `with_lock` handles and forwards signals.
 
 use std::process::{Command, Stdio};
 
@@ -195,7 +195,7 @@ fn a_suspended_run_stops_its_command_on_resume_if_the_lock_expired() {
     assert_eq!(running.end().code, Some(74));
 }
 
-/// To Apache, nginx and gunicorn as daemons, the signal means that their workers are to end.
+/// Apache, nginx and gunicorn stop their workers on `SIGWINCH` when they run as daemons.
 #[cfg(target_os = "linux")]
 #[test]
 fn sigwinch_does_not_reach_a_daemon_of_the_job() {

@@ -1,4 +1,4 @@
-//! What people type, and save in files.
+//! Unusual or mistaken input in arguments, environment variables, password files and scripts.
 
 use std::fs;
 

@@ -1,5 +1,6 @@
-//! A second run waits for the lock, and a shared log shows that it begins after the first job's last
-//! write, however that job is built and however it is ended.
+//! The lock covers every process of a job. A second run waits for the lock, and a shared log shows
+//! that it only starts after the first job's last write, however that job is structured or
+//! terminated.
 
 #![cfg(target_os = "linux")]
 
