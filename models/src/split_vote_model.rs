@@ -15,10 +15,17 @@ use crate::progress;
 
 const AT_MOST_ONE: &str = "at most one call wins";
 const AT_LEAST_ONE: &str = "not all calls are refused";
-/// The rank of a stale key, which is older than every call.
-const STALE: Rank = 0;
+/// A stale key is older than every call.
+const STALE: Value = Value { rank: 0, claim: 0 };
 
 type Rank = u8;
+
+/// The value in a key. A call that releases its votes and asks again uses a new claim.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Value {
+    rank: Rank,
+    claim: u8,
+}
 
 #[derive(Clone, Copy, Debug)]
 struct Setup {
@@ -45,16 +52,17 @@ enum Yields {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct State {
     /// The key at each server that is up.
-    keys: Vec<Option<Rank>>,
+    keys: Vec<Option<Value>>,
     calls: Vec<Call>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Call {
     phase: Phase,
-    /// What each server has replied in this round: the call's own rank for a vote, or the rank that the
+    value: Value,
+    /// What each server has replied in this round: the call's own value for a vote, or the value that the
     /// refusal reported. `None` while the request has not run.
-    replies: Vec<Option<Rank>>,
+    replies: Vec<Option<Value>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -83,35 +91,35 @@ impl Setup {
     }
 
     fn shows_holder(&self, call: &Call) -> bool {
-        let ranks = || call.replies.iter().flatten();
-        ranks().any(|rank| ranks().filter(|other| *other == rank).count() >= self.majority())
+        let values = || call.replies.iter().flatten();
+        values().any(|value| values().filter(|other| *other == value).count() >= self.majority())
     }
 
     /// The call's votes, and those that it expects other calls to release.
-    fn expected_votes(&self, ours: Rank, call: &Call) -> usize {
+    fn expected_votes(&self, call: &Call) -> usize {
         let may_ask_again = call.phase == Phase::Asking && !self.shows_holder(call);
         let yields = |rank: Rank| match self.yields {
-            Yields::LaterCalls => ours < rank,
+            Yields::LaterCalls => call.value.rank < rank,
             Yields::Nobody => false,
             Yields::Everybody => true,
         };
-        let ranks = call.replies.iter().flatten();
-        let expected = ranks.filter(|rank| **rank == ours || (may_ask_again && yields(**rank)));
-        expected.count()
+        let is_expected =
+            |value: &&Value| **value == call.value || (may_ask_again && yields(value.rank));
+        call.replies.iter().flatten().filter(is_expected).count()
     }
 
     /// Whether the replies so far end the round. Servers that are down have failed from the start.
-    fn can_end_round(&self, ours: Rank, call: &Call) -> bool {
+    fn can_end_round(&self, call: &Call) -> bool {
         let replies = call.replies.iter().flatten().count();
         let outstanding = call.replies.len() - replies;
-        let can_win = self.expected_votes(ours, call) + outstanding >= self.majority();
+        let can_win = self.expected_votes(call) + outstanding >= self.majority();
         outstanding == 0 || (replies >= self.majority() && !can_win)
     }
 
-    fn end_round(&self, ours: Rank, call: &mut Call) {
-        if self.expected_votes(ours, call) >= self.majority() {
+    fn end_round(&self, call: &mut Call) {
+        if self.expected_votes(call) >= self.majority() {
             for reply in &mut call.replies {
-                reply.take_if(|rank| *rank != ours);
+                reply.take_if(|value| *value != call.value);
             }
         } else {
             let asks_again = call.phase == Phase::FirstRound && !self.shows_holder(call);
@@ -119,9 +127,12 @@ impl Setup {
         }
     }
 
-    fn ask(&self, ours: Rank, call: &mut Call, key: &mut Option<Rank>, server: usize) {
-        call.replies[server] = Some(*key.get_or_insert(ours));
-        let votes = call.replies.iter().filter(|rank| **rank == Some(ours));
+    fn ask(&self, call: &mut Call, key: &mut Option<Value>, server: usize) {
+        call.replies[server] = Some(*key.get_or_insert(call.value));
+        let votes = call
+            .replies
+            .iter()
+            .filter(|reply| **reply == Some(call.value));
         let is_asking = matches!(call.phase, Phase::FirstRound | Phase::Asking);
         if is_asking && votes.count() >= self.majority() {
             call.phase = Phase::Won;
@@ -136,14 +147,15 @@ impl Model for Setup {
     fn init_states(&self) -> Vec<State> {
         let mut keys = vec![None; self.servers - self.down];
         keys[..self.stale].fill(Some(STALE));
-        let call = Call {
+        let call = |rank| Call {
+            value: Value { rank, claim: 0 },
             phase: match self.has_short_limit {
                 true => Phase::FirstRound,
                 false => Phase::Asking,
             },
             replies: vec![None; keys.len()],
         };
-        let calls = vec![call; self.calls.into()];
+        let calls = (1..=self.calls).map(call).collect();
         vec![State { keys, calls }]
     }
 
@@ -155,13 +167,13 @@ impl Model for Setup {
             match call.phase {
                 Phase::FirstRound | Phase::Asking => {
                     actions.extend(asks);
-                    if self.can_end_round(rank, call) {
+                    if self.can_end_round(call) {
                         actions.push(Action::EndRound(rank));
                     }
                 }
                 Phase::Releasing { .. } => {
                     let before = actions.len();
-                    let votes = servers().filter(|server| state.keys[*server] == Some(rank));
+                    let votes = servers().filter(|server| state.keys[*server] == Some(call.value));
                     actions.extend(asks.chain(votes.map(|server| Action::Release(rank, server))));
                     if actions.len() == before {
                         actions.push(Action::EndRelease(rank));
@@ -181,11 +193,12 @@ impl Model for Setup {
         | Action::EndRelease(rank)) = action;
         let call = &mut state.calls[usize::from(rank) - 1];
         match action {
-            Action::Ask(_, server) => self.ask(rank, call, &mut state.keys[server], server),
-            Action::EndRound(_) => self.end_round(rank, call),
+            Action::Ask(_, server) => self.ask(call, &mut state.keys[server], server),
+            Action::EndRound(_) => self.end_round(call),
             Action::Release(_, server) => state.keys[server] = None,
             Action::EndRelease(_) => {
                 call.replies.fill(None);
+                call.value.claim += 1;
                 call.phase = match call.phase {
                     Phase::Releasing { asks_again: true } => Phase::Asking,
                     _ => Phase::Refused,
@@ -236,8 +249,11 @@ fn p13_exactly_one_call_wins() {
     ];
     for (servers, down, stale) in sizes {
         for has_short_limit in [false, true] {
+            // Short limits multiply the states. With four servers up, two calls are enough for a split.
+            let is_large = has_short_limit && servers - down > 3;
             let setup = Setup {
                 servers,
+                calls: if is_large { 2 } else { 3 },
                 down,
                 stale,
                 has_short_limit,

@@ -3,11 +3,11 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use redis::Value;
+use uuid::Uuid;
 
 use crate::error::LostReason;
 use crate::types::holder::Holders;
 use crate::types::options::margin;
-use crate::types::value::Rank;
 use crate::util::clock::Moment;
 
 /// The holders of a watched lock.
@@ -72,8 +72,8 @@ pub(crate) enum Attempt {
     /// until the key expires unless it is renewed, or `None` if it has no TTL.
     NotGranted {
         ttl: Option<Duration>,
-        /// The rank of the value in the key, if it has one. Only quorum servers report this.
-        rank: Option<Rank>,
+        /// The UUID of the value in the key, if it has one. Only quorum servers report this.
+        holder: Option<Uuid>,
     },
 }
 

@@ -90,19 +90,28 @@ impl Rank {
     pub(crate) fn now() -> Self {
         let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH);
         let millis = since_epoch.map_or(0, |elapsed| elapsed.as_millis() as u64);
-        Self::of_uuid(Builder::from_unix_timestamp_millis(millis, &random()).into_uuid())
+        Self::start_of(Builder::from_unix_timestamp_millis(millis, &random()).into_uuid())
     }
 
     /// Returns the rank in the value of a mutex. The values of other libraries and of versions before
     /// 0.3.2 have none.
     pub(crate) fn of(value: &[u8]) -> Option<Self> {
-        let uuid = Uuid::try_parse_ascii(value.get(..UUID_LENGTH)?).ok()?;
-        (uuid.get_version() == Some(Version::SortRand)).then(|| Self::of_uuid(uuid))
+        Self::of_uuid(mutex_uuid(value)?)
     }
 
-    fn of_uuid(uuid: Uuid) -> Self {
+    /// Like [`of`](Self::of), for the UUID of a value.
+    pub(crate) fn of_uuid(uuid: Uuid) -> Option<Self> {
+        (uuid.get_version() == Some(Version::SortRand)).then(|| Self::start_of(uuid))
+    }
+
+    fn start_of(uuid: Uuid) -> Self {
         Self(std::array::from_fn(|index| uuid.as_bytes()[index]))
     }
+}
+
+/// Returns the UUID that the value of a mutex starts with, if there is one.
+pub(crate) fn mutex_uuid(value: &[u8]) -> Option<Uuid> {
+    Uuid::try_parse_ascii(value.get(..UUID_LENGTH)?).ok()
 }
 
 /// Returns random bytes from the operating system.

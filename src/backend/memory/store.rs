@@ -20,8 +20,7 @@ use crate::types::key::Key;
 use crate::types::kind::Kind;
 use crate::types::options::lease_time;
 use crate::types::timing::HEARTBEATS_PER_WAITER_TTL;
-use crate::types::value::Rank;
-use crate::types::value::label_in;
+use crate::types::value::{label_in, mutex_uuid};
 use crate::util::clock::Moment;
 
 /// All keys that have a holder or a waiter.
@@ -125,7 +124,7 @@ impl KeyAccess<'_> {
                 let holder = self.entry.holders.first();
                 return Ok(Attempt::NotGranted {
                     ttl: self.entry.first_expiry(self.now),
-                    rank: holder.and_then(|holder| Rank::of(holder.value.as_bytes())),
+                    holder: holder.and_then(|holder| mutex_uuid(holder.value.as_bytes())),
                 });
             }
             self.hold(claim, claim.ttl);

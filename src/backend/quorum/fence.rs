@@ -51,7 +51,7 @@ impl Quorum {
             if !self.write_back(claim, fences, &agreeing, timeout).await? {
                 return Ok(Attempt::NotGranted {
                     ttl: Some(Duration::ZERO),
-                    rank: None,
+                    holder: None,
                 });
             }
         }

@@ -6,10 +6,10 @@
 //!
 //! # Protocol
 //!
-//! Each value carries the [`Rank`] of its call, and a server that refuses a vote reports the rank of the
+//! Each value carries the [`Rank`] of its call, and a server that refuses a vote reports the UUID of the
 //! value in its key. After a round without a majority:
 //!
-//! * If another call has a majority, the lock is taken.
+//! * If another value has a majority, the lock is taken.
 //! * If our votes and those of later calls add up to a majority, we keep our votes and ask again.
 //! * Otherwise, we release our votes and report the lock as taken.
 //!

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::time::Instant;
+use uuid::Uuid;
 
 use crate::backend::fan_out::FanOut;
 use crate::backend::quorum::Quorum;
@@ -24,7 +25,7 @@ type VoteReply = Option<Result<Attempt, Fault>>;
 /// The key of another claim, because of which a server has refused its vote.
 struct Refusal {
     ttl: Option<Duration>,
-    rank: Option<Rank>,
+    holder: Option<Uuid>,
 }
 
 /// The outcome of one round of asking the servers for their votes.
@@ -54,8 +55,8 @@ impl Ballot {
             self.without_key.push(member);
         }
         match reply {
-            Some(Ok(Attempt::NotGranted { ttl, rank })) => {
-                self.refusals.push(Refusal { ttl, rank })
+            Some(Ok(Attempt::NotGranted { ttl, holder })) => {
+                self.refusals.push(Refusal { ttl, holder });
             }
             Some(Err(fault)) => self.faults.push(fault),
             Some(Ok(Attempt::Granted { .. })) | None => {}
@@ -67,10 +68,13 @@ impl Ballot {
         self.votes.len() + self.refusals.len()
     }
 
-    /// Whether one other call has a majority. All values without a rank count as one call.
+    /// Whether one other claim has a majority. All values without a UUID count as one claim.
+    ///
+    /// Comparing ranks would not do. The servers reply at different times, so one call can be seen at a
+    /// majority with successive claims, none of which has won.
     fn shows_holder(&self, majority: usize) -> bool {
-        let ranks = || self.refusals.iter().map(|refusal| refusal.rank);
-        ranks().any(|rank| ranks().filter(|other| *other == rank).count() >= majority)
+        let holders = || self.refusals.iter().map(|refusal| refusal.holder);
+        holders().any(|holder| holders().filter(|other| *other == holder).count() >= majority)
     }
 
     /// How many votes the claim has, or will get from the contenders that yield to it. A contender with a
@@ -79,7 +83,10 @@ impl Ballot {
         if self.shows_holder(majority) {
             return self.votes.len();
         }
-        let ranks = self.refusals.iter().filter_map(|refusal| refusal.rank);
+        let ranks = self
+            .refusals
+            .iter()
+            .filter_map(|refusal| Rank::of_uuid(refusal.holder?));
         self.votes.len() + ranks.filter(|rank| yields(*rank)).count()
     }
 
@@ -135,7 +142,7 @@ impl Quorum {
             let ttls = ballot.refusals.iter().map(|refusal| refusal.ttl);
             let ttl = nth_smallest_ttl(ttls.collect(), missing);
             return Ok(Round {
-                attempt: Attempt::NotGranted { ttl, rank: None },
+                attempt: Attempt::NotGranted { ttl, holder: None },
                 is_split: !ballot.shows_holder(self.majority),
                 can_win: ballot.expected_votes(self.majority, yields) >= self.majority,
             });

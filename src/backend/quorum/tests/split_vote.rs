@@ -57,6 +57,21 @@ async fn a_holder_with_a_bare_majority_is_reported_after_one_round() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn p13_successive_claims_of_one_call_are_not_taken_for_a_holder() {
+    let f = Fixture::new(3);
+    let [ours, first] = ranked_values();
+    let rank = Rank::of(first.as_bytes()).unwrap();
+    let second = Owner::new("host".to_owned()).ranked_value(Kind::Mutex, rank);
+    f.taken_at(1, &first).await;
+    f.taken_at(2, &second).await;
+    let release = async {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        f.forget(1);
+    };
+    assert!(tokio::join!(is_granted(&f, &ours), release).0);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_later_call_that_has_crashed_is_not_waited_for_long() {
     let f = Fixture::new(3);
     let [ours, crashed] = ranked_values();

@@ -19,7 +19,7 @@ use crate::backend::redis::server::reply::{Reply, remaining};
 use crate::backend::{Attempt, Claim, Fences};
 use crate::error::Fault;
 use crate::types::kind::{Demand, Kind};
-use crate::types::value::Rank;
+use crate::types::value::mutex_uuid;
 
 // Reply codes of `acquire.lua`, `acquire_member.lua` and `shared_acquire.lua`.
 const TAKEN: i64 = 0;
@@ -193,8 +193,8 @@ fn parse_refusal(reply: &Reply, claim: &Claim) -> Result<Attempt, Fault> {
     match reply.items() {
         [Value::Int(TAKEN), Value::Int(ttl), holder @ ..] => Ok(Attempt::NotGranted {
             ttl: remaining(*ttl),
-            rank: match holder {
-                [Value::BulkString(value)] => Rank::of(value),
+            holder: match holder {
+                [Value::BulkString(value)] => mutex_uuid(value),
                 _ => None,
             },
         }),
