@@ -20,7 +20,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(1);
 #[tokio::test(start_paused = true)]
 async fn p13_failed_requests_are_retried() {
     let store = InMemory::new();
-    for lock in each_alone(&store.locker()) {
+    for lock in exclusive_locks(&store.locker()) {
         store.fail_next(3);
         let began = Instant::now();
         let held = lock.lock().await.unwrap();
@@ -123,7 +123,7 @@ async fn p13_a_lease_survives_an_outage_shorter_than_its_ttl() {
 #[tokio::test(start_paused = true)]
 async fn p4_a_longer_outage_ends_a_lease_at_its_deadline() {
     let store = InMemory::new();
-    for lock in each_alone(&store.locker()) {
+    for lock in exclusive_locks(&store.locker()) {
         let held = lock.lock().await.unwrap();
         store.set_available(false);
         let (life, began) = (held.remaining(), Instant::now());
@@ -206,7 +206,7 @@ async fn a_release_during_an_outage_fails_and_is_retried_in_the_background() {
 async fn p4_a_removed_key_is_reported_lost_immediately() {
     let store = InMemory::new();
     let (here, there) = (store.locker(), store.locker());
-    for (lock, other) in each_alone(&here).into_iter().zip(each_alone(&there)) {
+    for (lock, other) in exclusive_locks(&here).into_iter().zip(each_alone(&there)) {
         let held = lock.lock().await.unwrap();
         assert!(store.remove(held.key()));
         done("the loss is told", held.lost().cancelled()).await;

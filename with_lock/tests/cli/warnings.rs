@@ -64,7 +64,7 @@ fn a_nested_run_fails_instead_of_waiting_for_its_parent() {
 }
 
 #[test]
-fn a_nested_run_that_does_not_depend_on_its_parent_is_as_any_other() {
+fn a_nested_run_that_does_not_conflict_with_its_parent_runs_normally() {
     let (server, other) = (Server::start(), Server::start());
     let shared = run(&server, "-s job", format!("{PROGRAM} -s job -- true"));
     assert_eq!((shared.code, &*shared.stderr), (Some(0), ""));
