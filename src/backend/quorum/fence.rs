@@ -1,19 +1,21 @@
-//! Derives one fencing token from the tokens that a majority has granted.
+//! Derives a single fencing token from the tokens that a majority of the servers granted.
 //!
-//! A server keeps the counter and the value of the acquisition that wrote it. A grant returns the next
-//! token, or the smallest one that the client accepts, if that is larger. All servers are told the same
-//! smallest token, so they usually return the same token. Then a majority has reserved the token, and
-//! nothing is left to do. (A server whose grant was kept from an earlier attempt may have reserved fewer
-//! tokens than the others: then the rest is written back, too.)
+//! Each server stores the counter and the value of the acquisition that last wrote it. A grant
+//! returns the next token or the client's requested minimum, whichever is larger. All servers are
+//! sent the same minimum, so they usually return the same token. In that case a majority has
+//! already reserved it, and there is nothing more to do. Otherwise the largest token is written
+//! back. A write-back is also needed if a vote kept from an earlier attempt reserved fewer tokens
+//! than the others.
 //!
-//! Why tokens grow: a token is at a majority of the servers before the acquire returns. The
-//! majority of any later acquire includes one of these servers, which returns a larger token.
+//! Tokens always increase because a token is stored on a majority of the servers before the acquire
+//! returns. The majority for any later acquire includes at least one of those servers, and that
+//! server returns a larger token.
 //!
-//! Why tokens are unique: the majorities of two holders share a server as well. That server accepts a
-//! token only if it is above the counter, or if the same acquisition wrote the counter and the token is not
-//! below it. (A larger token of the same acquisition can come from a grant that ran late, after another
-//! had the smaller token.) The model in `models/` searches for a counterexample, and finds one when any
-//! of these rules is removed.
+//! Tokens are unique because the majorities of any two holders also have a server in common. That
+//! server only accepts a token if it is greater than the counter, or if the same acquisition wrote
+//! the counter and the token is not less than it. (The same acquisition can have written a larger
+//! token if one of its grants ran late, after another acquisition got the smaller token.) The model
+//! in `models/` finds a counterexample if any of these rules is removed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +29,7 @@ use crate::error::Fault;
 use crate::telemetry::events::{emit_debug, event};
 
 impl Quorum {
-    /// Turns the votes of a majority into one grant, with one fencing token.
+    /// Combines the votes of a majority into one grant with a single fencing token.
     pub(super) async fn agree_on_token(
         &self,
         claim: &Arc<Claim>,
@@ -59,7 +61,7 @@ impl Quorum {
         Ok(Attempt::Granted { fences, deadline })
     }
 
-    /// Raises the token of a held claim. Returns false if too many servers refuse.
+    /// Raises the token of a held claim. Returns `false` if too many servers refuse.
     pub(super) async fn raise(
         &self,
         claim: &Arc<Claim>,
@@ -69,14 +71,14 @@ impl Quorum {
         let fences = Fences::one(fence);
         let is_raised = self.write_back(claim, fences, &[], timeout).await?;
         if is_raised {
-            // Later repairs have to write the new token.
+            // Later repairs must write the new token.
             state_of(claim).set_granted(fences);
         }
         Ok(is_raised)
     }
 
-    /// Writes the tokens to all servers but the `agreeing` ones, which have them already, and waits
-    /// until a majority has them. Returns false if too many servers refuse.
+    /// Writes the tokens to every server except the `agreeing` ones, which already have them, and
+    /// waits until a majority has them. Returns `false` if too many servers refuse.
     async fn write_back(
         &self,
         claim: &Arc<Claim>,

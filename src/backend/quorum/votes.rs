@@ -1,4 +1,4 @@
-//! Asks each server of a quorum to grant a lock, and counts these *votes*.
+//! Asks each server of a quorum to grant a lock, and counts the resulting *votes*.
 
 use std::slice;
 use std::sync::Arc;
@@ -19,10 +19,10 @@ use crate::backend::{Attempt, Claim, Fences, InGrace};
 use crate::error::Fault;
 use crate::types::value::Rank;
 
-/// A server's reply to an attempt. `None` if the claim ended before the reply came.
+/// A server's reply to an attempt, or `None` if the claim ended before the reply arrived.
 type VoteReply = Option<Result<Attempt, Fault>>;
 
-/// The key of another claim, because of which a server has refused its vote.
+/// Describes the other claim's key that made a server refuse its vote.
 struct Refusal {
     ttl: Option<Duration>,
     holder: Option<Uuid>,
@@ -31,16 +31,17 @@ struct Refusal {
 /// The outcome of one round of asking the servers for their votes.
 pub(super) struct Round {
     pub(super) attempt: Attempt,
-    /// No value has a majority, as far as the replies show.
+    /// Whether the replies show no value with a majority.
     pub(super) is_split: bool,
-    /// The claim will have a majority once the contenders that yield to it have released their votes.
+    /// Whether the claim will have a majority once the contenders that yield to it have released
+    /// their votes.
     pub(super) can_win: bool,
 }
 
 /// The replies of one round.
 #[derive(Default)]
 struct Ballot {
-    /// All votes that the claim has, also from earlier rounds.
+    /// All of the claim's votes, including those from earlier rounds.
     votes: Vec<Vote>,
     refusals: Vec<Refusal>,
     faults: Vec<Fault>,
@@ -49,7 +50,7 @@ struct Ballot {
 }
 
 impl Ballot {
-    /// Records a reply. A vote is not recorded here, but in the state of the claim.
+    /// Records a reply. Votes are recorded in the claim's state instead.
     fn add(&mut self, member: usize, reply: VoteReply) {
         if is_without_key(&reply) {
             self.without_key.push(member);
@@ -63,7 +64,7 @@ impl Ballot {
         }
     }
 
-    /// How many servers have voted or refused.
+    /// Returns how many servers have voted or refused.
     fn replies(&self) -> usize {
         self.votes.len() + self.refusals.len()
     }
@@ -77,8 +78,8 @@ impl Ballot {
         holders().any(|holder| holders().filter(|other| *other == holder).count() >= majority)
     }
 
-    /// How many votes the claim has, or will get from the contenders that yield to it. A contender with a
-    /// majority holds the lock, and yields nothing.
+    /// Returns how many votes the claim has, plus those it will get from contenders that yield to
+    /// it. A contender with a majority holds the lock and does not yield.
     fn expected_votes(&self, majority: usize, yields: impl Fn(Rank) -> bool) -> usize {
         if self.shows_holder(majority) {
             return self.votes.len();
@@ -90,16 +91,16 @@ impl Ballot {
         self.votes.len() + ranks.filter(|rank| yields(*rank)).count()
     }
 
-    /// How many servers are up, but in their restart grace.
+    /// Returns how many servers are up but in their `restart_grace` period.
     fn in_grace(&self) -> usize {
         self.faults.iter().filter_map(InGrace::of).count()
     }
 }
 
 impl Quorum {
-    /// Asks the servers for the missing votes, until the claim has a majority or cannot get one in this
-    /// attempt. Without a majority, the claim can be used for another attempt, in which late votes
-    /// count as well. After a fault, the claim has ended.
+    /// Asks the servers for the missing votes, until the claim either has a majority or cannot win
+    /// one in this attempt. If it does not win, the claim can be reused for another attempt, in
+    /// which late votes also count. If this returns an error, the claim has ended.
     pub(super) async fn ask_for_votes(
         &self,
         claim: &Arc<Claim>,
@@ -115,8 +116,9 @@ impl Quorum {
         Ok(round.attempt)
     }
 
-    /// Like [`ask_for_votes`](Self::ask_for_votes), for a claim that may ask again. `yields` returns
-    /// whether the contender with a given rank is expected to release its votes in favour of the claim.
+    /// Like [`ask_for_votes`](Self::ask_for_votes), but for a claim that may ask again. `yields`
+    /// returns whether the contender with the given rank is expected to release its votes in favour
+    /// of this claim.
     pub(super) async fn run_round(
         &self,
         claim: &Arc<Claim>,
@@ -137,7 +139,7 @@ impl Quorum {
         *self.last_majority.lock() = Instant::now();
         if ballot.votes.len() < self.majority {
             requests.finish_in_background();
-            // The claim can get a majority once this many more keys have expired.
+            // The claim can win a majority once this many more keys have expired.
             let missing = self.majority - ballot.votes.len();
             let ttls = ballot.refusals.iter().map(|refusal| refusal.ttl);
             let ttl = nth_smallest_ttl(ttls.collect(), missing);
@@ -169,17 +171,17 @@ impl Quorum {
         })
     }
 
-    /// Releases the claim's votes, because other contenders wait for them. Only the vote of the server
-    /// whose queue the claim is in is kept. If a release has no reply, the claim ends (S4), and
-    /// [`disown`](crate::backend::Backend::disown) says that the claim has to be released again.
+    /// Releases the claim's votes so that other contenders can use them, except for the vote from
+    /// the server whose queue the claim is in. If a release gets no reply, the claim ends (S4), and
+    /// [`disown`](crate::backend::Backend::disown) reports that it must be released again.
     pub(super) async fn release_votes(&self, claim: &Arc<Claim>, timeout: Duration) {
         let votes = state_of(claim).take_other_votes().into_iter();
         let releases = votes.map(|Vote { member, .. }| {
             let server = Arc::clone(&self.servers[member]);
             let claim = Arc::clone(claim);
             let releasing = state_of(&claim).releasing(member);
-            // The reply decides whether the claim can go on, so the release runs in a task that
-            // outlives the caller.
+            // Spawn a task that outlives the caller, because the reply decides whether the claim
+            // can still be used.
             tokio::spawn(async move {
                 let _releasing = releasing;
                 let release = server
@@ -237,8 +239,8 @@ impl Quorum {
         requests
     }
 
-    /// Collects replies until the claim has a majority, or the outstanding replies cannot change the
-    /// outcome, or they take too long.
+    /// Collects replies until the claim has a majority, the outstanding replies can no longer
+    /// change the outcome, or they take too long.
     async fn count_votes(
         &self,
         state: &ClaimState,
@@ -259,7 +261,7 @@ impl Quorum {
                 break;
             };
             ballot.add(member, reply);
-            // Late replies to an earlier attempt may have arrived as well.
+            // Late replies to an earlier attempt may also have arrived.
             ballot.votes = state.votes();
 
             let outstanding = requests.outstanding();
@@ -268,8 +270,9 @@ impl Quorum {
             let majority_has_replied = ballot.replies() >= self.majority;
             let majority_may_be_up =
                 ballot.replies() + ballot.in_grace() + outstanding >= self.majority;
-            // A claim that cannot win still has to learn whether the lock is taken, the quorum is
-            // unavailable (P13), or a restart grace has to end first (P15).
+            // Even a claim that cannot win needs to find out whether the lock is taken, the quorum
+            // is unavailable (P13), or some servers are still in their `restart_grace` period
+            // (P15).
             if !can_win && (majority_has_replied || !majority_may_be_up) {
                 break;
             }
@@ -281,8 +284,8 @@ impl Quorum {
     }
 }
 
-/// Whether the server refused, or failed temporarily. If the claim gets a majority, the key is then set
-/// there, too.
+/// Returns whether the server refused or failed temporarily. If the claim wins a majority, its key
+/// is then set on that server too.
 fn is_without_key(reply: &VoteReply) -> bool {
     match reply {
         Some(Ok(Attempt::NotGranted { .. })) => true,

@@ -1,7 +1,7 @@
 use super::*;
 use crate::types::value::{Owner, Rank};
 
-/// Returns the values of several calls, in the order of their ranks.
+/// Returns the values of several calls, sorted by rank.
 fn ranked_values<const N: usize>() -> [Arc<str>; N] {
     let owner = Owner::new("host".to_owned());
     let mut values = [(); N].map(|()| owner.ranked_value(Kind::Mutex, Rank::now()));
@@ -44,7 +44,7 @@ async fn the_later_call_releases_its_vote_after_one_round() {
     }
 }
 
-/// The holder's rank is later than ours, as it is when its clock is ahead.
+/// The holder's rank is later than ours, which happens when its clock is ahead.
 #[tokio::test(start_paused = true)]
 async fn a_holder_with_a_bare_majority_is_reported_after_one_round() {
     let f = Fixture::new(3);
