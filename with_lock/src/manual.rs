@@ -36,11 +36,10 @@ const SIGNALS: [&str; 4] = [
 ];
 
 const LIMITS: [&str; 5] = [
-    "The lock can be lost while COMMAND is running. This happens if Redis is unavailable for two \
-     thirds of --ttl, or if the key is deleted or evicted. It can also happen in a failover or a \
-     restart (see --replicas and --restart-grace). Another run may then get the lock before the \
-     job has exited. If that could cause damage, check REDLEASE_FENCING_TOKEN where the data is \
-     stored.",
+    "The lock can be lost while COMMAND is running. This can happen if Redis is unavailable for \
+     two thirds of --ttl, if the key is deleted or evicted, or in a failover or a restart (see \
+     --replicas and --restart-grace). Another run may then get the lock before the job has \
+     exited. If that could cause damage, check REDLEASE_FENCING_TOKEN where the data is stored.",
     "The lock is not renewed while with_lock is suspended or while the machine is asleep.",
     "with_lock cannot signal another user's processes, so put sudo in front of with_lock rather \
      than in COMMAND. It also cannot stop work that the job hands off to another service, for \
