@@ -140,7 +140,7 @@ impl Lock {
         self.block_on(async |lock| lock.holder().await)
     }
 
-    /// Returns all holders of the lock, what each of them holds, and the number of waiters.
+    /// Returns all holders of the lock, what each of them holds, and who is waiting.
     ///
     /// See [`Lock::holders`](crate::Lock::holders) for details.
     ///

@@ -43,7 +43,7 @@ use crate::types::holder::Holders;
 /// # Delay and cost
 ///
 /// If the server supports push notifications, it reports every change to a mutex, and the watch
-/// sees the change two round trips later. The watch also queries the lock when a lease is about to
+/// sees the change two round trips later. The watch also queries the lock when a lease is due to
 /// expire, after a reconnect or a failover, and every 3 s in case the connection has silently died.
 /// A dead connection is replaced after two unanswered requests (see
 /// [`command_timeout`](crate::Builder::command_timeout)).
@@ -62,8 +62,8 @@ use crate::types::holder::Holders;
 /// a watch keeps that thread alive.
 ///
 /// Having thousands of watches on one locker does not delay its renewals. The watches will be
-/// slower to see changes, though, because they share a [rate limit](crate::Campaign#limits) with
-/// campaigns.
+/// slower to see changes, though, because they share a [limit on requests in
+/// flight](crate::Campaign#limits) with campaigns.
 ///
 /// Redis keeps a watched mutex in its tracking table until the key changes. If the lock is free
 /// when the last watch is dropped, redlease clears that entry with a script that sets the key and
@@ -105,7 +105,7 @@ impl Lock {
 impl Watch {
     /// Waits for the holders of the lock to change, and returns the new holders.
     ///
-    /// The first call does not wait for a change, and returns the current holders.
+    /// The first call does not wait for a change. It asks Redis for the current holders.
     ///
     /// Changes are not buffered. If you call this method infrequently, you only get the latest
     /// state, and you may miss a holder that released the lock quickly.

@@ -340,8 +340,8 @@ impl Locker {
     ///
     /// This protection is best effort, because the locker can miss the sentinel's notification. You
     /// should still [pause writes](crate::guide::deployments#planned-maintenance) before a manual
-    /// failover. The failover can also undo a `renew` or `extend` call made during that second, and
-    /// only the watchdog's automatic renewals repair this.
+    /// failover. The failover can also undo a `renew` or `extend` call made between the promotion
+    /// and its announcement, and only the watchdog's automatic renewals repair this.
     ///
     /// # Missing permissions
     ///
