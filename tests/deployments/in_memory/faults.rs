@@ -206,7 +206,10 @@ async fn a_release_during_an_outage_fails_and_is_retried_in_the_background() {
 async fn p4_a_removed_key_is_reported_lost_immediately() {
     let store = InMemory::new();
     let (here, there) = (store.locker(), store.locker());
-    for (lock, other) in exclusive_locks(&here).into_iter().zip(each_alone(&there)) {
+    for (lock, other) in exclusive_locks(&here)
+        .into_iter()
+        .zip(exclusive_locks(&there))
+    {
         let held = lock.lock().await.unwrap();
         assert!(store.remove(held.key()));
         done("the loss is told", held.lost().cancelled()).await;
