@@ -380,7 +380,7 @@ impl Locker {
     /// let guard = locker.mutex("lock:invoice:42").lock().await?;
     /// # drop(guard);
     ///
-    /// The sentinels and the master can use different credentials.
+    /// // The sentinels and the master can use different credentials.
     /// let sentinels = ["redis://:one@sentinel-a/", "redis://:one@sentinel-b/"];
     /// let master = "redis://locks:two@mymaster/";
     /// let locker = redlease::Locker::sentinel(sentinels, master).await?;
