@@ -33,10 +33,14 @@ use crate::watchdog::LockerCore;
 /// How long the waits stay shortened after a lease was lost in an outage. A program that exits
 /// because of the loss will have done so by then.
 const LOSS_COUNTS_FOR: Duration = Duration::from_secs(10);
-/// The wait immediately after such a loss. With the default TTL, the key expires 102 ms after the
-/// loss, and the process must be gone by then. The sum of this and [`MAX_WARNING_TIME_AFTER_LOSS`]
-/// has to stay below that.
-const MIN_WAIT_AFTER_LOSS: Duration = Duration::from_millis(50);
+/// With the default TTL, the key expires this long after such a loss. A process that exits because of
+/// the loss must be gone by then.
+const KEY_EXPIRES_AFTER_LOSS: Duration = Duration::from_millis(102);
+/// Until the key expires, all waits end this long after the loss. That leaves time for
+/// [`MAX_WARNING_TIME_AFTER_LOSS`] and for the exit itself.
+const WAITS_END_AFTER_LOSS: Duration = Duration::from_millis(50);
+/// A wait that starts later still gives the watchdog this long to send its releases.
+const MIN_WAIT_AFTER_LOSS: Duration = Duration::from_millis(5);
 /// How often the exit checks all lockers for finished releases and lost leases.
 const LOOK_EVERY: Duration = Duration::from_millis(1);
 /// How long a `tracing` subscriber is given to log the warning that a wait timed out.
@@ -196,19 +200,28 @@ impl LockerCore {
     }
 
     /// Returns how much longer a wait may last, if an outage has recently cost this locker a lease.
-    ///
-    /// A program that exits immediately can still stop before the next holder starts, so it only
-    /// waits briefly. A program that kept running after the loss may wait as long as it has been
-    /// running since, which gives its other locks time to be released.
     fn wait_after_loss(&self) -> Option<Duration> {
         let cut_off_at = (*self.cut_off_at.lock())?;
-        let elapsed = self.clock.now().since(cut_off_at);
-        (elapsed < LOSS_COUNTS_FOR).then(|| elapsed.max(MIN_WAIT_AFTER_LOSS))
+        longest_wait(self.clock.now().since(cut_off_at))
     }
 
     fn may_wait(&self) -> bool {
         !self.settings.flush_timeout.is_zero() && self.check_may_block(None).is_ok()
     }
+}
+
+/// Returns how long a wait may last if it starts `since_loss` after a loss, or `None` if the loss no
+/// longer matters.
+///
+/// A program that exits promptly can still stop before the next holder starts, so its waits share one
+/// deadline, however many lockers it drops. A program that kept running may wait as long as it has
+/// been running since the loss, which gives its other locks time to be released.
+fn longest_wait(since_loss: Duration) -> Option<Duration> {
+    if since_loss < KEY_EXPIRES_AFTER_LOSS {
+        let left = WAITS_END_AFTER_LOSS.saturating_sub(since_loss);
+        return Some(left.max(MIN_WAIT_AFTER_LOSS));
+    }
+    (since_loss < LOSS_COUNTS_FOR).then_some(since_loss)
 }
 
 /// The lockers of one process, keyed by address. A locker stays here until its last handle has
@@ -271,5 +284,16 @@ mod tests {
             thread::sleep(LOOK_EVERY);
         };
         assert_eq!(status, Some(0));
+    }
+
+    #[test]
+    fn successive_waits_soon_after_a_loss_end_before_the_key_expires() {
+        for (clean_up_millis, lockers) in [(0, 1), (0, 5), (40, 3), (80, 1)] {
+            let mut since_loss = Duration::from_millis(clean_up_millis);
+            for _ in 0..lockers {
+                since_loss += longest_wait(since_loss).unwrap();
+            }
+            assert!(since_loss < KEY_EXPIRES_AFTER_LOSS, "{since_loss:?}");
+        }
     }
 }
