@@ -181,7 +181,8 @@ async fn wait_for_dropped_permits(
     released: oneshot::Receiver<()>,
     wait: Wait,
 ) -> Result<(), Error> {
-    let deadline = Instant::now() + request_timeout(local.core, &local.waiter.options, wait);
+    // Leave half of the caller's time for its own request.
+    let deadline = Instant::now() + request_timeout(local.core, &local.waiter.options, wait) / 2;
     let released = pin!(async {
         timeout_past_pauses(deadline, released).await;
         Ok(())

@@ -103,11 +103,12 @@ const MAX_NAME_WARNINGS: usize = 10;
 /// batching is faster under that load. In these cases, the call waits for the release to complete
 /// first.
 ///
-/// A call for permits pipelines one release of the same number of permits, except the first time
-/// that it reacquires the key. It waits for any other permits of that key that its locker has
-/// dropped, so that a worker does not count twice against the limit. A worker can still count twice
-/// for a moment if its lease was lost, or if the release fails or has to be sent again, for example
-/// after `SCRIPT FLUSH`.
+/// A call for permits pipelines one release of the same number of permits, unless it is the
+/// locker's first release of permits. It waits for any other permits of that key that its locker
+/// has dropped, so that a worker does not count twice against the limit. This wait lasts for at
+/// most half of the request's timeout. A worker can still count twice for a moment if the wait
+/// times out, if its lease was lost or its call was cancelled, or if the release fails or has to be
+/// sent again, for example after `SCRIPT FLUSH`.
 ///
 /// # Names in other libraries
 ///
@@ -284,7 +285,8 @@ impl Lock {
     /// * The lock is contended on a quorum whose servers have high latency. In that situation, a
     ///   call with a limit of 200 ms has been observed to take 1 s.
     /// * The call is part of a split vote on a [quorum](crate::Locker::quorum), which takes a few
-    ///   more round trips to resolve.
+    ///   more round trips to resolve. It takes up to 2 s if a minority of the servers is down and
+    ///   the key of a holder or a crashed caller prevents a majority on the others.
     ///
     /// If you need a stricter limit, wrap the call in [`tokio::time::timeout`].
     ///

@@ -28,9 +28,6 @@ pub(super) struct DroppedPermits {
     /// The waiting acquires, each with the number of the last release it is waiting for. Each
     /// acquire is woken only once, because there may be thousands of acquires and releases.
     followers: VecDeque<(u64, oneshot::Sender<()>)>,
-    /// Whether any release of this key has finished. Until then, the server may not have loaded the
-    /// script, so a pipelined release might have to be resent and would be overtaken.
-    has_released: bool,
 }
 
 impl DroppedPermits {
@@ -41,7 +38,7 @@ impl DroppedPermits {
     /// Takes the latest release, if an acquire of this kind may be pipelined with it.
     pub(super) fn take(&mut self, kind: Kind) -> Option<Dropped> {
         let last = self.releases.last_entry()?;
-        (self.has_released && last.get().claim.kind == kind).then(|| last.remove())
+        (last.get().claim.kind == kind).then(|| last.remove())
     }
 
     /// Returns a receiver that completes when the current releases have finished, or `None` if
@@ -57,7 +54,6 @@ impl DroppedPermits {
     /// that can now proceed, which the caller must wake after unlocking the key.
     pub(super) fn end(&mut self, holder: &Arc<LocalUser>) -> SmallVec<[oneshot::Sender<()>; 1]> {
         self.releases.remove(&number_of(holder));
-        self.has_released = true;
         let first = self.releases.keys().next().copied().unwrap_or(u64::MAX);
         let followers = self.followers.iter();
         let count = followers.take_while(|(last, _)| *last < first).count();

@@ -109,6 +109,9 @@ pub(crate) struct LockTable {
     /// This is read while holding a key's lock, so if a user sees `false`, [`close`](Self::close)
     /// is guaranteed to find that user.
     is_closed: AtomicBool,
+    /// Whether any release of permits has finished. Until then, the server may not have loaded the
+    /// script, so a pipelined release might have to be resent and would be overtaken.
+    has_released_permits: AtomicBool,
     schedule: Schedule,
     /// Claims from this process that were granted after their waiter had left.
     unwanted: Mutex<Vec<Arc<Claim>>>,
@@ -244,6 +247,9 @@ impl LockTable {
         // A caller that wants a mutex is woken when it gets the turn, so only other kinds of
         // callers need this notification.
         let must_notify = !record.has_exclusive_turn(holder) || holder.options.kind != Kind::Mutex;
+        if holder.options.kind.is_of_permits() && record.releasing.contains(holder) {
+            self.has_released_permits.store(true, Ordering::Relaxed);
+        }
         let followers = record.forget_dropped(holder);
         let wakes = record.end_turn(holder);
         self.reschedule(&holder.key_state, record);

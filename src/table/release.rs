@@ -13,6 +13,7 @@
 //! of their waiters. Otherwise, a new window begins.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use smallvec::SmallVec;
 use tokio::sync::oneshot;
@@ -246,7 +247,12 @@ impl LockTable {
             return None;
         }
         if kind.is_of_permits() {
-            return record.dropped_permits.as_mut()?.take(kind);
+            let may_pipeline = self.has_released_permits.load(Ordering::Relaxed);
+            return record
+                .dropped_permits
+                .as_mut()
+                .filter(|_| may_pipeline)?
+                .take(kind);
         }
         let dropped = record.dropped.take()?;
         let is_holders = |turn: &mut Arc<LocalUser>| Arc::ptr_eq(turn, &dropped.holder);

@@ -318,6 +318,22 @@ async fn an_acquire_of_permits_waits_for_a_release_that_it_does_not_pipeline() {
 }
 
 #[tokio::test]
+async fn only_the_first_release_of_permits_of_a_locker_is_not_pipelined() {
+    let server = Server::start();
+    let proxy = Proxy::before(server.port);
+    let locker = connect(proxy.url()).await;
+    let first = locker.permit(unique_key(), 4);
+    let _guard = relock(&first, first.lock().await.unwrap()).await;
+
+    let lock = locker.permit(unique_key(), 4);
+    let guard = lock.lock().await.unwrap();
+    proxy.hold_connection(WATCHDOG);
+    let guard = within(DEADLINE, "the guard", relock(&lock, guard)).await;
+    assert_eq!(holders(&server, &lock), [guard.value()]);
+    proxy.let_go(WATCHDOG);
+}
+
+#[tokio::test]
 async fn an_acquire_of_permits_follows_the_release_of_a_cancelled_unlock() {
     let server = Server::start();
     let proxy = Proxy::before(server.port);
