@@ -45,7 +45,8 @@ async fn expect_line(words: &[&str]) {
 async fn check_life_of_a_lock(text: &str, logged: &str) {
     said::listen();
     let server = Server::start();
-    let id = unique_key();
+    // The colon keeps this from being the start of another test's key.
+    let id = format!("{}:", unique_key());
     let mut locks = Vec::new();
     for _ in 0..2 {
         let builder = Locker::builder().prefix(format!("{id}{text}"));
