@@ -1,6 +1,6 @@
 //! A program that uses all that the releases of redlease offered. It only has to compile.
 //!
-//! `api.rs` was generated from `0d0bab6e`, which has the whole API of the releases before it.
+//! `api.rs` was generated from `42283f9e` (0.3.1), which includes the API of all earlier releases.
 //! `CONTRIBUTING.md` says how it is generated again for a new release.
 
 #![allow(
