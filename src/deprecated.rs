@@ -61,18 +61,18 @@ impl LockGuard {
     #[deprecated(note = "use `unlock`, which returns an error if the lease was lost")]
     #[doc(hidden)]
     pub async fn release(self) -> Result<Released, Error> {
-        self.release_keeping(Duration::ZERO).await
+        self.release_with_hold_time(Duration::ZERO).await
     }
 
     #[deprecated(note = "use `unlock_after`, which returns an error if the lease was lost")]
     #[doc(hidden)]
     pub async fn release_after(self, time: Duration) -> Result<Released, Error> {
-        self.release_keeping(time).await
+        self.release_with_hold_time(time).await
     }
 
     /// Releases the lock, leaving it taken for `time`. Unlike `unlock`, this waits for the release
     /// even if the lease is known to be lost.
-    async fn release_keeping(self, time: Duration) -> Result<Released, Error> {
+    async fn release_with_hold_time(self, time: Duration) -> Result<Released, Error> {
         self.set_min_hold(time);
         self.handle.check_process(Some(self.lock.name()))?;
         self.fire_end();
@@ -88,12 +88,12 @@ impl blocking::LockGuard {
     #[deprecated(note = "use `unlock`, which returns an error if the lease was lost")]
     #[doc(hidden)]
     pub fn release(self) -> Result<Released, Error> {
-        self.end_on_watchdog(async |guard| guard.release_keeping(Duration::ZERO).await)
+        self.end_on_watchdog(async |guard| guard.release_with_hold_time(Duration::ZERO).await)
     }
 
     #[deprecated(note = "use `unlock_after`, which returns an error if the lease was lost")]
     #[doc(hidden)]
     pub fn release_after(self, time: Duration) -> Result<Released, Error> {
-        self.end_on_watchdog(async move |guard| guard.release_keeping(time).await)
+        self.end_on_watchdog(async move |guard| guard.release_with_hold_time(time).await)
     }
 }

@@ -194,11 +194,11 @@ impl std::error::Error for Error {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         match self {
             Self::Closed { .. } | Self::Taken { .. } => None,
-            Self::Invalid { source, .. } => source.as_ref().map(Cause::without_repeats),
+            Self::Invalid { source, .. } => source.as_ref().map(Cause::skip_duplicate_sources),
             Self::Lost(lost) => lost.source(),
             Self::Pipeline { source, .. }
             | Self::Refused { source, .. }
-            | Self::Unavailable { source, .. } => Some(source.without_repeats()),
+            | Self::Unavailable { source, .. } => Some(source.skip_duplicate_sources()),
         }
     }
 }
@@ -263,7 +263,7 @@ impl fmt::Display for Lost {
 
 impl std::error::Error for Lost {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        self.last_error.as_ref().map(Cause::without_repeats)
+        self.last_error.as_ref().map(Cause::skip_duplicate_sources)
     }
 }
 
@@ -364,14 +364,14 @@ impl Cause {
 
     /// Whether this process failed to start a thread, in which case Redis is not to blame.
     fn is_no_thread(&self) -> bool {
-        let error = self.without_repeats().downcast_ref::<io::Error>();
+        let error = self.skip_duplicate_sources().downcast_ref::<io::Error>();
         let inner = error.and_then(io::Error::get_ref);
         inner.is_some_and(|inner| inner.is::<NoThread>())
     }
 
     /// Returns the underlying error, skipping wrappers that have the same message as their source.
     /// Errors from the `redis` crate often do.
-    fn without_repeats(&self) -> &(dyn std::error::Error + 'static) {
+    fn skip_duplicate_sources(&self) -> &(dyn std::error::Error + 'static) {
         let mut error: &(dyn std::error::Error + 'static) = &*self.error;
         let text = error.to_string();
         while let Some(source) = error.source().filter(|source| source.to_string() == text) {
@@ -578,13 +578,13 @@ mod tests {
 
     /// Returns the message of each error in the source chain.
     fn chain(error: &(dyn std::error::Error + 'static)) -> Vec<String> {
-        let mut said = vec![error.to_string()];
+        let mut messages = vec![error.to_string()];
         let mut error = error.source();
         while let Some(source) = error {
-            said.push(source.to_string());
+            messages.push(source.to_string());
             error = source.source();
         }
-        said
+        messages
     }
 
     fn errors_with(cause: Cause) -> [Error; 3] {
@@ -603,18 +603,18 @@ mod tests {
     }
 
     #[test]
-    fn no_error_of_a_chain_repeats_the_one_before() {
+    fn a_source_chain_has_no_duplicate_messages() {
         let refused = || io::Error::from(io::ErrorKind::ConnectionRefused);
         for error in errors_with(Cause::new(RedisError::from(refused()))) {
-            let said = chain(&error);
-            assert_eq!(said, [error.to_string(), refused().to_string()]);
+            let messages = chain(&error);
+            assert_eq!(messages, [error.to_string(), refused().to_string()]);
             let source = error.source().unwrap().downcast_ref::<io::Error>();
             assert_eq!(source.unwrap().kind(), io::ErrorKind::ConnectionRefused);
         }
     }
 
     #[test]
-    fn the_field_has_the_error_of_redis() {
+    fn the_source_field_downcasts_to_the_redis_error() {
         let refused = RedisError::from(io::Error::from(io::ErrorKind::ConnectionRefused));
         let [unavailable, ..] = errors_with(Cause::new(refused));
         let Error::Unavailable { source, .. } = &unavailable else {
@@ -625,15 +625,15 @@ mod tests {
     }
 
     #[test]
-    fn an_error_that_says_more_than_its_source_stays() {
+    fn an_error_with_its_own_message_stays_in_the_source_chain() {
         #[derive(Debug, thiserror::Error)]
         #[error("no token")]
         struct NoToken(#[source] io::Error);
 
         let cause = || NoToken(io::Error::other("the service is away"));
         for error in errors_with(Cause::new(cause())) {
-            let said = chain(&error);
-            assert_eq!(said[1..], ["no token", "the service is away"]);
+            let messages = chain(&error);
+            assert_eq!(messages[1..], ["no token", "the service is away"]);
             assert!(error.source().unwrap().is::<NoToken>());
         }
     }

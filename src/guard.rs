@@ -15,8 +15,8 @@ use tokio_util::sync::CancellationToken;
 use crate::error::{Cause, Error, Lost, LostReason};
 use crate::lease::Lease;
 use crate::lease::text::LeaseText;
-use crate::types::options::wait_of;
-use crate::watchdog::{CoreHandle, GuardLifetime, Held};
+use crate::types::options::clamp_timeout;
+use crate::watchdog::{CoreHandle, GuardLifetime, OwnedLock};
 
 /// An RAII guard for a held lock. The lock is released when the guard is dropped.
 ///
@@ -91,8 +91,8 @@ pub struct LockGuard {
     // Must be dropped before `lock`. Initialized by the first call to `ended`.
     end: OnceLock<FireEndOnDrop>,
     // `LockGuard` does not implement `Drop` itself. The lock is released by the `Drop` impl of the
-    // `HeldLock` or `HeldKeys` in this field; see `watchdog/release/on_drop.rs`.
-    pub(crate) lock: Held,
+    // `SingleKeyLock` or `MultiKeyLock` in this field; see `watchdog/release/on_drop.rs`.
+    pub(crate) lock: OwnedLock,
     // Must be dropped after `lock`, because it reports the release.
     _lifetime: GuardLifetime,
     // Must be dropped after `lock`, so that if this is the last handle, it waits for the release.
@@ -109,7 +109,7 @@ impl Drop for FireEndOnDrop {
 }
 
 impl LockGuard {
-    pub(crate) fn new(lock: Held, handle: &Arc<CoreHandle>) -> Self {
+    pub(crate) fn new(lock: OwnedLock, handle: &Arc<CoreHandle>) -> Self {
         Self {
             end: OnceLock::new(),
             _lifetime: GuardLifetime::begin(&lock, &handle.clock),
@@ -681,7 +681,7 @@ impl LockGuard {
     /// ```
     pub async fn into_lease(self) -> Result<String, Error> {
         self.fire_end();
-        let claim = self.lock.give_away().await?;
+        let claim = self.lock.transfer().await?;
         let lease = LeaseText {
             key: claim.key.name().to_string(),
             value: claim.value.to_string(),
@@ -750,7 +750,7 @@ impl LockGuard {
     /// Makes sure that the lock stays taken for `time` from now, even if it is released earlier.
     pub(crate) fn set_min_hold(&self, time: Duration) {
         if !time.is_zero() {
-            let deadline = self.handle.clock.now() + wait_of(time);
+            let deadline = self.handle.clock.now() + clamp_timeout(time);
             for held in self.lock.leases() {
                 held.claim.set_min_hold(deadline);
             }

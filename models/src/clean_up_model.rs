@@ -1,5 +1,5 @@
 //! How one claim is given up, in every order: no key outlives it, its holder is told of no loss, and `close`
-//! says the truth. All decisions are those of the crate's own `CleanUpPlan`.
+//! says the truth. All decisions are those of the crate's own `CleanupPlan`.
 //!
 //! The claim is held, or its acquire is in flight and then cancelled. A holder unlocks, is cancelled
 //! while it does, drops its guard, or is closed. The next acquire may take a queued release along, and then
@@ -9,14 +9,14 @@
 //!
 //! It is assumed that an acquire whose connection broke runs before the last of the pauses ends, or never.
 
-#[path = "../../src/backend/clean_up_plan.rs"]
+#[path = "../../src/backend/cleanup_plan.rs"]
 mod plan;
 
 use std::time::Duration;
 
 use stateright::{Checker, Model, Property};
 
-use plan::{CleanUpPlan, Dispatch, Event, Next, PAUSES, Timer};
+use plan::{CleanupPlan, Dispatch, Event, Next, REPEAT_DELAYS, Timer};
 
 const NO_KEY_IS_LEFT: &str = "when the process has nothing left to do, the key is gone";
 const NO_FALSE_LOSS: &str = "the holder's first release finds its key";
@@ -51,7 +51,7 @@ struct CleanUp {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct State {
-    plan: CleanUpPlan,
+    plan: CleanupPlan,
     key: Key,
     /// Whether the slower server of a quorum has the key.
     has_minority_key: bool,
@@ -266,7 +266,7 @@ impl Model for CleanUp {
                 self.report_if(
                     Rule::RepeatIfReleaseBehindIsLost,
                     state,
-                    Event::ReleaseBehindLost,
+                    Event::FollowUpReleaseLost,
                 );
             }
             Action::BeginRenewal => state.renewal = Renewal::Begun,
@@ -293,7 +293,7 @@ impl Model for CleanUp {
             }
             Action::TakeAlong => {
                 state.can_be_taken_along = false;
-                self.report(state, Event::TakenAlong);
+                self.report(state, Event::Pipelined);
                 self.send(state, Sender::NextAcquire);
             }
             Action::Close => self.close(state),
@@ -316,7 +316,7 @@ impl Model for CleanUp {
             }
             Action::EndCallersRuntime => {
                 state.has_callers_straggler = false;
-                self.report_if(Rule::RepeatIfCallerEnds, state, Event::CallerEnding);
+                self.report_if(Rule::RepeatIfCallerEnds, state, Event::CallerShuttingDown);
             }
             Action::RunWatchdogsStraggler => {
                 state.has_watchdogs_straggler = false;
@@ -331,7 +331,7 @@ impl Model for CleanUp {
             Action::FireTimer => {
                 let (timer, _) = state.timer.take()?;
                 state.timers_fired += 1;
-                state.is_acquire_in_flight &= state.timers_fired < PAUSES.len();
+                state.is_acquire_in_flight &= state.timers_fired < REPEAT_DELAYS.len();
                 self.report(state, Event::TimerFired(timer));
             }
         }
@@ -382,7 +382,7 @@ impl CleanUp {
             Next::Release => state.queue.push(Queued::Release),
             Next::Leave => state.queue.push(Queued::Leave),
             Next::LeaveAfter(wait, timer) => {
-                let awaits_min_hold = !PAUSES.contains(&wait);
+                let awaits_min_hold = !REPEAT_DELAYS.contains(&wait);
                 let rule = if awaits_min_hold {
                     Rule::RepeatAfterMinHold
                 } else {
@@ -438,13 +438,13 @@ impl CleanUp {
     fn hear(&self, state: &mut State, index: usize) {
         let request = state.in_flight.remove(index);
         state.can_be_taken_along = false;
-        let left_taken_for = if state.is_in_min_hold {
+        let remaining_min_hold = if state.is_in_min_hold {
             Some(MIN_HOLD)
         } else {
             let counts = request.leaves_taken && self.has(Rule::JudgeMinHoldWhenSent);
             counts.then_some(Duration::ZERO)
         };
-        self.report(state, Event::ReleaseReplied { left_taken_for });
+        self.report(state, Event::ReleaseReplied { remaining_min_hold });
     }
 
     fn leave_straggler(&self, state: &mut State, sender: Sender) {
@@ -459,7 +459,7 @@ impl CleanUp {
             Event::ServersOutstanding,
         );
         if state.is_closing {
-            self.report(state, Event::CallerEnding);
+            self.report(state, Event::CallerShuttingDown);
         }
     }
 

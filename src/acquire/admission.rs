@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::acquire::wait::Wait;
-use crate::backend::timeout::timeout_past_pauses;
+use crate::backend::timeout::pause_aware_timeout;
 use crate::error::{Error, Fault};
 use crate::types::key::Key;
 use crate::types::options::CheckedOptions;
@@ -24,17 +24,17 @@ pub(super) async fn wait_for_admission(
     options: &CheckedOptions,
     wait: Wait,
 ) -> Result<Option<Instant>, Error> {
-    let Some(admitted) = core.line_up() else {
+    let Some(admitted) = core.enqueue_for_admission() else {
         return Ok(None);
     };
     // Boxed to keep the future small, since most acquires never wait here.
-    let waited = Box::pin(wait_in_line(core, admitted, options, wait)).await;
+    let waited = Box::pin(wait_until_admitted(core, admitted, options, wait)).await;
     waited
         .map(Some)
         .map_err(|fault| fault.into_error(Some(key.name())))
 }
 
-async fn wait_in_line(
+async fn wait_until_admitted(
     core: &LockerCore,
     mut admitted: oneshot::Receiver<()>,
     options: &CheckedOptions,
@@ -43,8 +43,8 @@ async fn wait_in_line(
     let mut silent_since = Instant::now();
     loop {
         let budget = wait.retry_budget(options.outage_limit, silent_since);
-        let deadline = Instant::now() + budget.bound(Duration::MAX);
-        let is_admitted = timeout_past_pauses(deadline, &mut admitted).await.is_some();
+        let deadline = Instant::now() + budget.request_timeout(Duration::MAX);
+        let is_admitted = pause_aware_timeout(deadline, &mut admitted).await.is_some();
         // As long as releases are getting replies, this is a long queue rather than an outage.
         let reply = core.last_release_reply().filter(|at| *at > silent_since);
         silent_since = reply.unwrap_or(silent_since);

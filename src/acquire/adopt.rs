@@ -14,7 +14,7 @@ use crate::error::{Error, Fault, Lost};
 use crate::table::{Arrival, Entry};
 use crate::types::key::Key;
 use crate::types::options::CheckedOptions;
-use crate::watchdog::{HeldLock, LockerCore};
+use crate::watchdog::{LockerCore, SingleKeyLock};
 
 /// Takes over the lock from the value `from`, provided that this value still holds it.
 pub(crate) async fn adopt(
@@ -22,7 +22,7 @@ pub(crate) async fn adopt(
     key: &Arc<Key>,
     from: &str,
     options: &CheckedOptions,
-) -> Result<HeldLock, Error> {
+) -> Result<SingleKeyLock, Error> {
     if let Err(why) = core.backend.supports(Feature::Adopt) {
         return Err(Error::invalid(Some(key.name()), why));
     }
@@ -37,7 +37,7 @@ pub(crate) async fn adopt(
 }
 
 impl Contender<'_> {
-    async fn adopt(mut self, from: &str) -> Result<HeldLock, Error> {
+    async fn adopt(mut self, from: &str) -> Result<SingleKeyLock, Error> {
         loop {
             let fault = match self.adopt_once(from).await {
                 Ok(Adoption::Adopted { fences, deadline }) => {

@@ -35,12 +35,12 @@ use crate::acquire::wait_in_process::{LocalWaiter, TurnOutcome, request_timeout,
 use crate::backend::retry::RetryBudget;
 use crate::backend::{Attempt, BackendFuture, Claim, Fences};
 use crate::error::{Error, Fault, LostReason};
-use crate::table::{GrantedClaim, KeyState, LocalUser, ReleasesUnderWay};
+use crate::table::{GrantedClaim, KeyState, LocalUser, ReleasesInProgress};
 use crate::types::key::Key;
 use crate::types::options::CheckedOptions;
 use crate::util::clock::Moment;
 use crate::util::wait_group::WaitGuard;
-use crate::watchdog::{HeldLock, LockerCore, ReleaseAhead};
+use crate::watchdog::{LockerCore, PipelinedRelease, SingleKeyLock};
 
 pub(crate) use crate::acquire::adopt::adopt;
 pub(crate) use crate::acquire::multi_key::acquire_all;
@@ -56,10 +56,10 @@ pub(crate) async fn acquire(
     key: &Arc<Key>,
     options: &CheckedOptions,
     wait: Wait,
-) -> Result<Option<HeldLock>, Error> {
+) -> Result<Option<SingleKeyLock>, Error> {
     let silent_since = wait_for_admission(core, key, options, wait).await?;
     // If a guard for this key was just dropped, pipeline its release ahead of our request.
-    let mut ahead = ReleaseAhead::take(core, slice::from_ref(key), options);
+    let mut pipelined = PipelinedRelease::take(core, slice::from_ref(key), options);
     let outcome = {
         let round = pin!(take_turn_and_contend(
             core,
@@ -68,24 +68,27 @@ pub(crate) async fn acquire(
             wait,
             silent_since
         ));
-        ahead.precede(round).await?
+        pipelined.poll_alongside(round).await?
     };
     match outcome {
         Outcome::Held(lock) => Ok(Some(lock)),
         Outcome::Taken => Ok(None),
         Outcome::TakenWhileReleasing(releases) => {
             // Boxed to keep the future small, since most acquires never get here.
-            Box::pin(try_again_after(ahead, releases, core, key, options, wait)).await
+            Box::pin(try_again_after(
+                pipelined, releases, core, key, options, wait,
+            ))
+            .await
         }
     }
 }
 
 /// The result of one round of an acquire.
 enum Outcome {
-    Held(HeldLock),
+    Held(SingleKeyLock),
     Taken,
     /// The lock was taken, but possibly by a guard in this process whose release was still pending.
-    TakenWhileReleasing(ReleasesUnderWay),
+    TakenWhileReleasing(ReleasesInProgress),
 }
 
 /// Runs one round: waits behind the other tasks in this process, then asks Redis for the lock.
@@ -101,7 +104,7 @@ async fn take_turn_and_contend(
         TurnOutcome::Hold(lock) => return Ok(Outcome::Held(lock)),
         TurnOutcome::Taken => return Ok(Outcome::Taken),
     };
-    let releases = local.waiter.key_state.releases_under_way();
+    let releases = local.waiter.key_state.releases_in_progress();
     let waiter = [Arc::clone(&local.waiter)];
     let mut contender = Contender::new(local, since, wait);
     let lock = with_polls_recorded(&waiter, pin!(contender.contend())).await?;
@@ -115,15 +118,15 @@ async fn take_turn_and_contend(
 /// Waits for this process's pending releases, then runs one more round. This keeps a caller from
 /// being told that the lock is taken by a guard that it has already dropped (P13).
 async fn try_again_after(
-    mut ahead: ReleaseAhead,
-    releases: ReleasesUnderWay,
+    mut pipelined: PipelinedRelease,
+    releases: ReleasesInProgress,
     core: &Arc<LockerCore>,
     key: &Arc<Key>,
     options: &CheckedOptions,
     wait: Wait,
-) -> Result<Option<HeldLock>, Error> {
+) -> Result<Option<SingleKeyLock>, Error> {
     let released = async {
-        ahead.finish().await;
+        pipelined.finish().await;
         core.table.wait_for_releases(&releases).await;
     };
     let _ = timeout(request_timeout(core, options, wait), released).await;
@@ -198,7 +201,7 @@ impl<'a> Contender<'a> {
 
     /// Tries to acquire the lock, retrying until the server replies. If the lock is taken, waits in
     /// the queue in Redis.
-    async fn contend(&mut self) -> Result<Option<HeldLock>, Error> {
+    async fn contend(&mut self) -> Result<Option<SingleKeyLock>, Error> {
         // Skip the first attempt if the key was recently contended, because it would probably fail.
         if self.is_last_attempt() || !self.core.table.was_contended(self.state()) {
             if let Some(lock) = self.attempt_with_retries().await? {
@@ -216,7 +219,7 @@ impl<'a> Contender<'a> {
     }
 
     /// Tries to acquire the lock, retrying until the server replies. Returns `None` if it is taken.
-    async fn attempt_with_retries(&mut self) -> Result<Option<HeldLock>, Error> {
+    async fn attempt_with_retries(&mut self) -> Result<Option<SingleKeyLock>, Error> {
         loop {
             match self.attempt().await {
                 Ok(Some(granted)) => return self.hold(granted).await.map(Some),
@@ -235,7 +238,7 @@ impl<'a> Contender<'a> {
     /// Finishes a call whose wait has timed out. After a split vote, the lock may be free while the
     /// other contenders are giving up too, so each makes a final attempt that one of them wins
     /// (P13).
-    async fn give_up(&mut self) -> Result<Option<HeldLock>, Error> {
+    async fn give_up(&mut self) -> Result<Option<SingleKeyLock>, Error> {
         if !self.had_split_vote() {
             return Ok(None);
         }
@@ -284,7 +287,7 @@ impl<'a> Contender<'a> {
     }
 
     /// Undoes the claim's requests in the background.
-    fn clean_up(&self) {
+    fn undo_requests(&self) {
         if self.is_queued || self.may_have_key {
             self.core.undo_acquire(&self.claim);
         } else {
@@ -295,7 +298,7 @@ impl<'a> Contender<'a> {
     /// Undoes the claim's requests, and continues with a new claim.
     fn replace_claim(&mut self) {
         self.had_earlier_split_vote = self.had_split_vote();
-        self.clean_up();
+        self.undo_requests();
         let options = &self.waiter().options;
         self.claim = self.core.next_claim(&self.claim, options);
         self.waiter().set_claim(&self.claim);
@@ -355,7 +358,7 @@ impl<'a> Contender<'a> {
     fn fences_wanted(&self) -> u64 {
         let options = &self.waiter().options;
         if options.hands_over() && self.state().has_waiters() {
-            let max = self.core.backend.max_block();
+            let max = self.core.backend.max_fence_block();
             options.fences_per_handover_window().min(max)
         } else {
             1
@@ -414,7 +417,7 @@ impl<'a> Contender<'a> {
 
     /// Turns a grant into a held lock. If the locker was closed in the meantime, releases the lock
     /// and returns an error.
-    async fn hold(&mut self, granted: GrantedClaim) -> Result<HeldLock, Error> {
+    async fn hold(&mut self, granted: GrantedClaim) -> Result<SingleKeyLock, Error> {
         let lock = self.local.hold(granted);
         if !is_closed(&lock) {
             return Ok(lock);
@@ -430,7 +433,7 @@ impl Drop for Contender<'_> {
         // Clean up even if the last attempt was refused, because an earlier request may still run
         // on another connection. The backend keeps track of such requests.
         if !self.local.has_lock {
-            self.clean_up();
+            self.undo_requests();
         }
     }
 }
@@ -448,7 +451,7 @@ async fn release_after_close(core: &Arc<LockerCore>, claims: &[Arc<Claim>]) -> E
 }
 
 /// Returns whether the lease was lost because the locker was closed.
-fn is_closed(lock: &HeldLock) -> bool {
+fn is_closed(lock: &SingleKeyLock) -> bool {
     matches!(lock.lease().lost_reason(), Some(LostReason::Closed))
 }
 

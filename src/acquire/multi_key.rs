@@ -27,14 +27,14 @@ use crate::acquire::admission::wait_for_admission;
 use crate::acquire::wait::Wait;
 use crate::acquire::wait_in_process::{LocalWaiter, TurnOutcome, wait_for_turn};
 use crate::acquire::{Contender, TOO_LATE, is_closed, release_after_close, with_polls_recorded};
-use crate::backend::reply::Taken;
+use crate::backend::reply::MultiKeyReply;
 use crate::backend::{Claim, Fences, IfTaken, MAX_KEYS_PER_REQUEST, Replies};
 use crate::error::{Error, Fault};
 use crate::table::{Arrival, Entry, GrantedClaim, Group};
 use crate::types::key::Key;
 use crate::types::options::CheckedOptions;
 use crate::types::timing::{GROUP_KEEP_ALIVE_EVERY, MAX_GROUP_UNPOLLED_TIME};
-use crate::watchdog::{HeldKeys, LockerCore, ReleaseAhead};
+use crate::watchdog::{LockerCore, MultiKeyLock, PipelinedRelease};
 
 /// The maximum number of concurrent requests after the time limit has expired. These requests have
 /// a short timeout, so they must not be queued behind thousands of others.
@@ -50,9 +50,9 @@ pub(crate) async fn acquire_all(
     keys: &[Arc<Key>],
     options: &CheckedOptions,
     wait: Wait,
-) -> Result<Option<HeldKeys>, Error> {
+) -> Result<Option<MultiKeyLock>, Error> {
     let mut silent_since = wait_for_admission(core, &keys[0], options, wait).await?;
-    let mut ahead = ReleaseAhead::take(core, keys, options);
+    let mut pipelined = PipelinedRelease::take(core, keys, options);
     let key_options = single_key_options(options);
     let mut budget = wait.retry_budget(options.outage_limit, Instant::now());
     loop {
@@ -66,16 +66,18 @@ pub(crate) async fn acquire_all(
             wait,
             silent_since: silent_since.take(),
             group: &group,
-            held: HeldKeys::new(core, &group),
+            held: MultiKeyLock::new(core, &group),
             may_have_short_leases: false,
         };
-        let outcome = ahead.precede(pin!(acquisition.run_until_lost())).await;
+        let outcome = pipelined
+            .poll_alongside(pin!(acquisition.run_until_lost()))
+            .await;
         match outcome {
             Ok(held) => return Ok(Some(held)),
-            Err(Setback::Taken) if ahead.finish().await => {}
-            Err(Setback::Taken) => return Ok(None),
-            Err(Setback::Failed(error)) => return Err(error),
-            Err(Setback::Lost { has_reply }) => {
+            Err(AttemptError::Taken) if pipelined.finish().await => {}
+            Err(AttemptError::Taken) => return Ok(None),
+            Err(AttemptError::Failed(error)) => return Err(error),
+            Err(AttemptError::Lost { has_reply }) => {
                 // Held keys are renewed, so an attempt that lasted longer than a TTL must have had
                 // replies from the server.
                 if has_reply || began.elapsed() > options.ttl {
@@ -105,17 +107,17 @@ fn single_key_options(options: &CheckedOptions) -> CheckedOptions {
 
 /// Lets the watchdog renew a group's keys for as long as this future is being polled (P9).
 /// Completes when one of the keys is lost.
-async fn keep_alive_until_lost(core: &LockerCore, group: &Group) -> Setback {
+async fn keep_alive_until_lost(core: &LockerCore, group: &Group) -> AttemptError {
     loop {
         group.renew_until(core.clock.now() + MAX_GROUP_UNPOLLED_TIME);
         if let Ok(has_reply) = tokio::time::timeout(GROUP_KEEP_ALIVE_EVERY, group.lost()).await {
-            return Setback::Lost { has_reply };
+            return AttemptError::Lost { has_reply };
         }
     }
 }
 
 /// The reason why an attempt did not get all of the keys.
-enum Setback {
+enum AttemptError {
     /// One of the keys was held by others for the whole wait.
     Taken,
     /// A key was lost before the last one was acquired.
@@ -126,7 +128,7 @@ enum Setback {
     Failed(Error),
 }
 
-impl From<Error> for Setback {
+impl From<Error> for AttemptError {
     fn from(error: Error) -> Self {
         Self::Failed(error)
     }
@@ -143,7 +145,7 @@ struct GroupAcquisition<'a> {
     /// When the caller started waiting for a reply from the store, if that was before this attempt.
     silent_since: Option<Instant>,
     group: &'a Arc<Group>,
-    held: HeldKeys,
+    held: MultiKeyLock,
     /// Whether acquiring the keys involved waiting or more than one request, in which case some
     /// leases may have less than a full TTL left.
     may_have_short_leases: bool,
@@ -151,7 +153,7 @@ struct GroupAcquisition<'a> {
 
 impl<'a> GroupAcquisition<'a> {
     /// Runs the attempt, and abandons it if one of the keys is lost along the way.
-    async fn run_until_lost(self) -> Result<HeldKeys, Setback> {
+    async fn run_until_lost(self) -> Result<MultiKeyLock, AttemptError> {
         let lost = pin!(keep_alive_until_lost(self.core, self.group));
         // `tokio::select!` polls nothing once the task has used up its coop budget. We cannot use
         // it here, because the first poll is what takes the caller's place in the queue (P11).
@@ -161,7 +163,7 @@ impl<'a> GroupAcquisition<'a> {
         }
     }
 
-    async fn run(mut self) -> Result<HeldKeys, Setback> {
+    async fn run(mut self) -> Result<MultiKeyLock, AttemptError> {
         // Always request the first key before the others. If two callers make their final attempt
         // at the same keys, this ensures that one of them gets them all.
         self.acquire_next().await?;
@@ -187,21 +189,21 @@ impl<'a> GroupAcquisition<'a> {
     }
 
     /// Acquires the first missing key, along with any keys that can share its request.
-    async fn acquire_next(&mut self) -> Result<(), Setback> {
+    async fn acquire_next(&mut self) -> Result<(), AttemptError> {
         let first = self.wait_for_turn(&self.missing()[0]).await?;
-        let users = self.with_following(first).await?;
+        let users = self.with_following_keys(first).await?;
         let Some(mut contender) = self.request_together(users).await? else {
             return Ok(());
         };
         self.may_have_short_leases = true;
         let waiter = [Arc::clone(contender.waiter())];
         let lock = with_polls_recorded(&waiter, pin!(contender.contend())).await?;
-        self.held.push(lock.ok_or(Setback::Taken)?);
+        self.held.push(lock.ok_or(AttemptError::Taken)?);
         Ok(())
     }
 
     /// Makes a final attempt at the next missing keys, using many concurrent requests.
-    async fn acquire_missing_in_parallel(&mut self) -> Result<(), Setback> {
+    async fn acquire_missing_in_parallel(&mut self) -> Result<(), AttemptError> {
         let backend = &self.core.backend;
         let runs = self
             .missing()
@@ -218,7 +220,7 @@ impl<'a> GroupAcquisition<'a> {
     }
 
     /// Acquires some of the missing keys for the same group, without waiting for a holder.
-    async fn acquire_part(&self, keys: &'a [Arc<Key>]) -> Result<HeldKeys, Setback> {
+    async fn acquire_part(&self, keys: &'a [Arc<Key>]) -> Result<MultiKeyLock, AttemptError> {
         let key_options = CheckedOptions {
             outage_limit: self.options.outage_limit.min(PARALLEL_TIMEOUT),
             ..self.key_options.clone()
@@ -228,7 +230,7 @@ impl<'a> GroupAcquisition<'a> {
             key_options: &key_options,
             wait: Wait::TryOnceChecked,
             silent_since: None,
-            held: HeldKeys::new(self.core, self.group),
+            held: MultiKeyLock::new(self.core, self.group),
             ..*self
         };
         while !part.missing().is_empty() {
@@ -237,18 +239,21 @@ impl<'a> GroupAcquisition<'a> {
         Ok(part.held)
     }
 
-    async fn wait_for_turn(&self, key: &Arc<Key>) -> Result<Contender<'a>, Setback> {
+    async fn wait_for_turn(&self, key: &Arc<Key>) -> Result<Contender<'a>, AttemptError> {
         let silent_since = self.silent_since.filter(|_| self.held.leases.is_empty());
         match wait_for_turn(self.core, key, self.key_options, self.wait, silent_since).await? {
             TurnOutcome::Contend(local, since) => Ok(Contender::new(local, since, self.wait)),
-            TurnOutcome::Taken => Err(Setback::Taken),
+            TurnOutcome::Taken => Err(AttemptError::Taken),
             TurnOutcome::Hold(_) => unreachable!("K4: no lease is handed to a key of a group"),
         }
     }
 
     /// Gets a turn for each of the following keys that can share a request with the first. Stops at
     /// the first key that another task in this process is using.
-    async fn with_following(&self, first: Contender<'a>) -> Result<Vec<Contender<'a>>, Setback> {
+    async fn with_following_keys(
+        &self,
+        first: Contender<'a>,
+    ) -> Result<Vec<Contender<'a>>, AttemptError> {
         let may_wait = !self.wait.is_over();
         if may_wait && self.core.table.was_contended(first.state()) {
             // A request for several keys would probably be refused.
@@ -287,7 +292,7 @@ impl<'a> GroupAcquisition<'a> {
     async fn request_together(
         &mut self,
         mut users: Vec<Contender<'a>>,
-    ) -> Result<Option<Contender<'a>>, Setback> {
+    ) -> Result<Option<Contender<'a>>, AttemptError> {
         if users.len() == 1 {
             return Ok(users.pop());
         }
@@ -329,7 +334,7 @@ impl<'a> GroupAcquisition<'a> {
             return Ok(None);
         };
         if if_taken == IfTaken::TakeNone {
-            return Err(Setback::Taken);
+            return Err(AttemptError::Taken);
         }
         self.core.table.mark_contended(first.state());
         Ok(Some(first))
@@ -345,15 +350,15 @@ impl<'a> GroupAcquisition<'a> {
     }
 
     /// Combines the leases of all the acquired keys into one lease with a single fencing token.
-    async fn join(self) -> Result<HeldKeys, Setback> {
+    async fn join(self) -> Result<MultiKeyLock, AttemptError> {
         let core = self.core;
         let leases = self.held.leases.iter();
         let fence = leases.clone().map(|held| held.lease.fence()).max();
         let fence = fence.unwrap_or_default();
         let lagging = leases.filter(|held| held.lease.fence() < fence);
         let lagging: Vec<_> = lagging.map(|held| Arc::clone(&held.claim)).collect();
-        if !lagging.is_empty() && !self.raise(&lagging, fence).await? {
-            return Err(Setback::Lost { has_reply: true });
+        if !lagging.is_empty() && !self.raise_fences(&lagging, fence).await? {
+            return Err(AttemptError::Lost { has_reply: true });
         }
         if self.may_have_short_leases && self.options.renew_every.is_none() {
             // Automatic renewal is off, so nothing else would extend the lease to its full TTL. Try
@@ -364,13 +369,13 @@ impl<'a> GroupAcquisition<'a> {
         match self.held.join(fence, self.options) {
             Some(held) => Ok(held),
             None if core.table.is_closed() => Err(Error::closed(self.keys[0].name()).into()),
-            None => Err(Setback::Lost { has_reply: false }),
+            None => Err(AttemptError::Lost { has_reply: false }),
         }
     }
 
     /// Raises the counters of these keys to the common fencing token (P8). Returns whether we still
     /// hold all of the keys.
-    async fn raise(&self, lagging: &[Arc<Claim>], fence: u64) -> Result<bool, Error> {
+    async fn raise_fences(&self, lagging: &[Arc<Claim>], fence: u64) -> Result<bool, Error> {
         let core = self.core;
         let key = lagging[0].key.name();
         let now = Instant::now();
@@ -405,7 +410,7 @@ async fn are_all_raised(mut replies: Replies<'_, bool>) -> Result<bool, Fault> {
 async fn request_with_retries(
     users: &mut [Contender<'_>],
     if_taken: IfTaken,
-) -> Result<Taken, Error> {
+) -> Result<MultiKeyReply, Error> {
     let core = users[0].core;
     loop {
         let fault = match request_once(users, if_taken).await {
@@ -440,7 +445,10 @@ async fn request_with_retries(
 }
 
 /// Sends a single request for the keys of several contenders.
-async fn request_once(users: &mut [Contender<'_>], if_taken: IfTaken) -> Result<Taken, Fault> {
+async fn request_once(
+    users: &mut [Contender<'_>],
+    if_taken: IfTaken,
+) -> Result<MultiKeyReply, Fault> {
     let timeout = users[0].connect().await?;
     let backend = &users[0].core.backend;
     let claims: Vec<_> = users.iter().map(|user| Arc::clone(&user.claim)).collect();

@@ -47,7 +47,7 @@ impl Wait {
 
     /// Returns the retry budget for an acquire whose store has not replied since `silent_since`.
     pub(super) fn retry_budget(self, outage_limit: Duration, silent_since: Instant) -> RetryBudget {
-        RetryBudget::for_acquire(outage_limit, silent_since).ending_by(self.end())
+        RetryBudget::for_acquire(outage_limit, silent_since).with_deadline(self.end())
     }
 
     /// Returns when to retry after a fault, or an error about `key` if it is time to give up.

@@ -11,13 +11,13 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::acquire::wait::Wait;
 use crate::acquire::with_polls_recorded;
-use crate::backend::timeout::timeout_past_pauses;
+use crate::backend::timeout::pause_aware_timeout;
 use crate::error::{Error, Fault};
-use crate::table::{Arrival, Entry, GrantedClaim, HeldLease, LocalUser, NextStep};
-use crate::telemetry::metrics::fact::Through;
+use crate::table::{Arrival, Entry, GrantedClaim, LeaseRef, LocalUser, NextStep};
+use crate::telemetry::metrics::measurement::HandoverPath;
 use crate::types::key::Key;
 use crate::types::options::CheckedOptions;
-use crate::watchdog::{HeldLock, LockerCore, report_handed_over};
+use crate::watchdog::{LockerCore, SingleKeyLock, report_handed_over};
 
 /// A task in this process that wants a key, from its arrival until it holds the lock. If it is
 /// dropped before then, its turn (or the lease that was being handed to it) goes to the next waiter
@@ -50,15 +50,15 @@ impl<'a> LocalWaiter<'a> {
     }
 
     /// Turns a grant from the store into a held lock.
-    pub(super) fn hold(&mut self, granted: GrantedClaim) -> HeldLock {
+    pub(super) fn hold(&mut self, granted: GrantedClaim) -> SingleKeyLock {
         let held = self.core.table.grant(&self.waiter, granted);
         self.take(held)
     }
 
     /// Takes a lease that was granted by the store or handed over by a holder in this process.
-    fn take(&mut self, held: HeldLease) -> HeldLock {
+    fn take(&mut self, held: LeaseRef) -> SingleKeyLock {
         self.has_lock = true;
-        HeldLock::new(self.core, held)
+        SingleKeyLock::new(self.core, held)
     }
 }
 
@@ -79,7 +79,7 @@ pub(super) enum TurnOutcome<'a> {
     /// time.
     Contend(LocalWaiter<'a>, Instant),
     /// The previous holder handed its lease to this task.
-    Hold(HeldLock),
+    Hold(SingleKeyLock),
     /// Other tasks in this process had the turn for the whole wait.
     Taken,
 }
@@ -103,8 +103,8 @@ pub(super) async fn wait_for_turn<'a>(
         Wait::Until(_) | Wait::Unbounded | Wait::Campaign => Entry::Wait,
     };
     // Only wait for releases that started before the caller arrived.
-    let follow = || core.table.follow_dropped_permits(key);
-    let earlier_releases = options.kind.is_of_permits().then(follow).flatten();
+    let subscribe = || core.table.subscribe_to_permit_releases(key);
+    let earlier_releases = options.kind.is_permits().then(subscribe).flatten();
     let (local, since) = loop {
         let mut local = match core.table.enter(key, options, entry) {
             Arrival::Turn(waiter) => {
@@ -131,7 +131,7 @@ pub(super) async fn wait_for_turn<'a>(
             (Entry::Wait, Some(end)) => timeout_at(end, local.called()).await.ok(),
             _ => {
                 let deadline = Instant::now() + request_timeout(core, options, wait);
-                timeout_past_pauses(deadline, local.called()).await
+                pause_aware_timeout(deadline, local.called()).await
             }
         };
         let Some(called) = called else {
@@ -159,7 +159,7 @@ pub(super) async fn wait_for_turn<'a>(
                 // If the lease ended before this future was polled, release it and start waiting
                 // again. That fails if the locker was closed.
                 if !lock.lease().is_lost() {
-                    report_handed_over(&lock, Through::Process);
+                    report_handed_over(&lock, HandoverPath::Process);
                     return Ok(TurnOutcome::Hold(lock));
                 }
             }
@@ -184,7 +184,7 @@ async fn wait_for_dropped_permits(
     // Leave half of the caller's time for its own request.
     let deadline = Instant::now() + request_timeout(local.core, &local.waiter.options, wait) / 2;
     let released = pin!(async {
-        timeout_past_pauses(deadline, released).await;
+        pause_aware_timeout(deadline, released).await;
         Ok(())
     });
     with_polls_recorded(slice::from_ref(&local.waiter), released).await
@@ -217,5 +217,5 @@ async fn ensure_store_replies(
 /// another request from this process to finish.
 pub(super) fn request_timeout(core: &LockerCore, options: &CheckedOptions, wait: Wait) -> Duration {
     let budget = wait.retry_budget(options.outage_limit, Instant::now());
-    budget.bound(core.settings.command_timeout + core.backend.held_back_for())
+    budget.request_timeout(core.settings.command_timeout + core.backend.max_failover_delay())
 }

@@ -101,8 +101,8 @@ use crate::acquire::wait_pace::{MIN_POLL, Pace};
 use crate::backend::{Fences, Grant, HeartbeatReply, LeaseStatus, Listen, QueuePosition};
 use crate::error::{Error, Fault};
 use crate::table::{GrantedClaim, WakeReason, Wakeup};
-use crate::telemetry::metrics::fact::Through;
-use crate::watchdog::{HeldLock, report_handed_over};
+use crate::telemetry::metrics::measurement::HandoverPath;
+use crate::watchdog::{SingleKeyLock, report_handed_over};
 
 /// The result of a heartbeat.
 enum Outcome {
@@ -132,7 +132,7 @@ struct History {
 impl Contender<'_> {
     /// Waits until a release grants us the lock or a heartbeat finds it free. Returns `None` if the
     /// caller's wait times out.
-    pub(super) async fn wait_in_queue(&mut self) -> Result<Option<HeldLock>, Error> {
+    pub(super) async fn wait_in_queue(&mut self) -> Result<Option<SingleKeyLock>, Error> {
         // Subscribe before the first heartbeat, because a grant that no task is waiting for is
         // passed on (see `LockTable::granted`).
         self.listen();
@@ -198,9 +198,9 @@ impl Contender<'_> {
             HeartbeatReply::Granted {
                 fences,
                 deadline,
-                told,
+                by_release,
             } => {
-                if told && !history.has_received_grant && !self.waiter().has_grant() {
+                if by_release && !history.has_received_grant && !self.waiter().has_grant() {
                     core.backend.on_missed_grant();
                 }
                 if !history.has_waited {
@@ -209,7 +209,7 @@ impl Contender<'_> {
                 let granted = self.check_grant(fences, deadline);
                 granted.map_or_else(Outcome::GrantedTooLate, |granted| Outcome::Granted {
                     granted,
-                    by_release: told,
+                    by_release,
                 })
             }
             HeartbeatReply::Waiting(position) => {
@@ -229,10 +229,10 @@ impl Contender<'_> {
         &mut self,
         granted: GrantedClaim,
         by_release: bool,
-    ) -> Result<HeldLock, Error> {
+    ) -> Result<SingleKeyLock, Error> {
         let lock = self.hold(granted).await?;
         if by_release {
-            report_handed_over(&lock, Through::Redis);
+            report_handed_over(&lock, HandoverPath::Redis);
         }
         Ok(lock)
     }
@@ -314,7 +314,7 @@ impl Contender<'_> {
             return None;
         }
         let now = core.clock.now();
-        let mut deadline = self.claim.lease_of(grant, now)?;
+        let mut deadline = self.claim.deadline_of_grant(grant, now)?;
         if now < deadline && self.waiter().options.renew_every.is_none() {
             // Automatic renewal is off, so nothing else would extend the lease to its full TTL.
             let timeout = core.settings.command_timeout;

@@ -2,7 +2,7 @@
 //!
 //! Every request is a heartbeat, which keeps the waiter's place. A waiter that gets no
 //! notifications from Redis has to poll, so it sends heartbeats more often than it needs to for
-//! that purpose. It stops polling when the queue has not advanced for [`POLL_OFTEN_FOR`], as
+//! that purpose. It stops polling when the queue has not advanced for [`FAST_POLL_PERIOD`], as
 //! happens behind a long-lived leader. How long the waiter itself has waited is deliberately
 //! ignored. Otherwise, every waiter in a long queue would be late for its turn and delay the others
 //! even further.
@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::backend::{PushSupport, QueuePosition};
-use crate::types::timing::{HEARTBEATS_PER_WAITER_TTL, POLL_OFTEN_FOR};
+use crate::types::timing::{FAST_POLL_PERIOD, HEARTBEATS_PER_WAITER_TTL};
 use crate::util::backoff::{Backoff, jittered};
 
 pub(super) const MIN_POLL: Duration = Duration::from_millis(1);
@@ -45,15 +45,15 @@ impl Pace {
     pub(super) fn pause_after(&mut self, position: &QueuePosition) -> Duration {
         // A change in push support also resets the timer, because a waiter may only start polling
         // after hours of waiting, either to collect its votes in a quorum or after a lost push.
-        let seen = Some((position.first_arrival, position.tells));
+        let seen = Some((position.first_arrival, position.push_support));
         if self.seen != seen {
             self.seen = seen;
             self.unchanged_since = Instant::now();
         }
         // Subtract a little jitter, so that the heartbeat is never later than the interval.
         let regular = self.interval - jittered(self.interval / 20);
-        let pause = match position.tells {
-            _ if self.unchanged_since.elapsed() >= POLL_OFTEN_FOR => regular,
+        let pause = match position.push_support {
+            _ if self.unchanged_since.elapsed() >= FAST_POLL_PERIOD => regular,
             // A program that does not use the queue frees the key without sending a message, so the
             // first waiter has to poll. The others can only get the lock through a grant, which
             // they are notified of.
@@ -80,12 +80,12 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn first(tells: PushSupport) -> QueuePosition {
+    fn first(push_support: PushSupport) -> QueuePosition {
         QueuePosition {
             first: true,
             first_arrival: 1,
             ttl: Some(10 * SECOND),
-            tells,
+            push_support,
         }
     }
 
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn after_a_minute_a_waiter_polls_no_more_often_than_the_heartbeats() {
+    async fn polling_slows_to_the_heartbeat_interval_after_a_minute() {
         for position in [PushSupport::Nothing, PushSupport::Grants].map(first) {
             let mut pace = after(59 * SECOND, &position).await;
             assert!(pace.pause_after(&position) <= CHECK_EVERY);
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn p9_after_a_long_wait_the_first_waiter_still_asks_when_the_lease_ends() {
+    async fn p9_after_a_long_wait_the_first_waiter_still_retries_when_the_lease_expires() {
         let mut position = first(PushSupport::Nothing);
         let mut pace = after(3600 * SECOND, &position).await;
         position.ttl = Some(SECOND / 10);

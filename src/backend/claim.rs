@@ -8,13 +8,13 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::backend::clean_up_plan::{CleanUpPlan, Event};
+use crate::backend::cleanup_plan::{CleanupPlan, Event};
 use crate::backend::reply::{Fences, Grant};
 use crate::types::key::Key;
 use crate::types::kind::Kind;
 use crate::types::options::{lease_time, whole_millis};
 use crate::types::timing::{MAX_WAITER_TTL, MIN_WAITER_TTL};
-use crate::types::value::label_in;
+use crate::types::value::parse_label;
 use crate::util::clock::Moment;
 
 /// A contender's request for a lock, together with the state of that request. The key, value, kind
@@ -42,9 +42,9 @@ pub(crate) struct Claim {
     /// Set if a batch containing this claim's release returned an error.
     has_failed_in_batch: AtomicBool,
     /// Tracks whether the claim may still have a key in the store after its release.
-    pub(crate) clean_up: Mutex<CleanUpPlan>,
+    pub(crate) cleanup: Mutex<CleanupPlan>,
     /// Backend-specific state. A quorum uses this for the claim's state on each server.
-    pub(super) at_store: OnceLock<Box<dyn Any + Send + Sync>>,
+    pub(super) backend_state: OnceLock<Box<dyn Any + Send + Sync>>,
 }
 
 impl Claim {
@@ -62,14 +62,14 @@ impl Claim {
             is_downgraded: AtomicBool::new(false),
             is_spent: AtomicBool::new(false),
             has_failed_in_batch: AtomicBool::new(false),
-            clean_up: Mutex::default(),
-            at_store: OnceLock::new(),
+            cleanup: Mutex::default(),
+            backend_state: OnceLock::new(),
         }
     }
 
     /// Returns the owner label, which is part of the value.
     pub(crate) fn owner(&self) -> &str {
-        label_in(self.value.as_bytes()).unwrap_or_default()
+        parse_label(self.value.as_bytes()).unwrap_or_default()
     }
 
     pub(crate) fn ttl_millis(&self) -> u64 {
@@ -129,7 +129,7 @@ impl Claim {
     /// Returns the deadline of a lease that a release granted, or `None` if the message cannot have
     /// come from our scripts. It has to be validated, because any client that can write to the
     /// queue or the channel can send arbitrary data.
-    pub(crate) fn lease_of(&self, grant: &Grant, now: Moment) -> Option<Moment> {
+    pub(crate) fn deadline_of_grant(&self, grant: &Grant, now: Moment) -> Option<Moment> {
         let is_ours =
             grant.stamp <= now && grant.life <= self.waiter_ttl() && grant.fences.are_in_range();
         // The grant happened in the past and cannot exceed the TTL, so cap the deadline (P3).
@@ -139,7 +139,7 @@ impl Claim {
     /// Returns whether the claim has waited in the queue, which suggests that others are waiting
     /// too.
     pub(crate) fn has_waited(&self) -> bool {
-        self.pushes.is_heard()
+        self.pushes.has_grant_connection()
     }
 
     /// Keeps the lock taken until `deadline`, even if it is released earlier. If this is called
@@ -150,7 +150,7 @@ impl Claim {
     }
 
     /// Copies the minimum hold, the extension and the unused fencing tokens from `other`.
-    pub(crate) fn take_over_from(&self, other: &Self) {
+    pub(crate) fn inherit_from(&self, other: &Self) {
         let deadline = other.min_hold_until.load(Ordering::Relaxed);
         self.set_min_hold(Moment::from_nanos(deadline));
         self.extension.copy_from(&other.extension);
@@ -164,13 +164,13 @@ impl Claim {
 
     /// Called before each request that extends the key, including retries.
     pub(crate) fn on_renewal_sent(&self) {
-        _ = self.clean_up.lock().on(Event::RenewalSent);
+        _ = self.cleanup.lock().on(Event::RenewalSent);
     }
 
     /// Called when such a request gets a reply. Any follow-up is decided once the whole renewal has
     /// finished.
     pub(crate) fn on_renewal_reply(&self) {
-        _ = self.clean_up.lock().on(Event::RenewalReplied);
+        _ = self.cleanup.lock().on(Event::RenewalReplied);
     }
 
     /// Returns how much longer the lock would stay taken if it were released now, or `None` if a
@@ -239,22 +239,22 @@ impl Extension {
 #[derive(Debug, Default)]
 pub(crate) struct PushConnections {
     /// The connection that received the last heartbeat reply. Grants are sent to this connection.
-    heard_on: AtomicU64,
+    grant_connection: AtomicU64,
     /// The connection on which change notifications for the key were last requested.
     tracked_on: AtomicU64,
 }
 
 impl PushConnections {
     /// Sets the connection on which a grant would arrive, and returns the previous one.
-    pub(crate) fn replace_heard_on(&self, connection: u64) -> u64 {
-        self.heard_on.swap(connection, Ordering::Relaxed)
+    pub(crate) fn replace_grant_connection(&self, connection: u64) -> u64 {
+        self.grant_connection.swap(connection, Ordering::Relaxed)
     }
 
     /// Returns whether a grant may have been sent to this connection. Before the first heartbeat
     /// reply, it could have been sent to any of them.
-    pub(crate) fn may_be_heard_on(&self, connection: u64) -> bool {
-        let heard_on = self.heard_on.load(Ordering::Relaxed);
-        heard_on == 0 || heard_on == connection
+    pub(crate) fn may_receive_grant_on(&self, connection: u64) -> bool {
+        let grant_connection = self.grant_connection.load(Ordering::Relaxed);
+        grant_connection == 0 || grant_connection == connection
     }
 
     /// Sets the connection on which change notifications are about to be requested.
@@ -267,8 +267,8 @@ impl PushConnections {
     }
 
     /// Returns whether any heartbeat has received a reply.
-    fn is_heard(&self) -> bool {
-        self.heard_on.load(Ordering::Relaxed) != 0
+    fn has_grant_connection(&self) -> bool {
+        self.grant_connection.load(Ordering::Relaxed) != 0
     }
 }
 

@@ -18,8 +18,8 @@ use tokio::sync::Notify;
 
 use crate::backend::memory::Memory;
 use crate::backend::{
-    Adoption, Attempt, Backend, BackendFuture, Claim, Feature, Fences, Freed, HeartbeatReply,
-    KeepReply, LeaseStatus, Listen, Listing, Replies, SentBehind,
+    Adoption, Attempt, Backend, BackendFuture, Claim, Feature, Fences, FollowUpRelease, Freed,
+    HeartbeatReply, KeepReply, LeaseStatus, Listen, Listing, Replies,
 };
 use crate::error::{Cause, Fault, LostReason};
 use crate::types::holder::Holders;
@@ -29,7 +29,7 @@ use crate::util::clock::Clock;
 
 /// The ways in which a request can misbehave.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Trouble {
+pub(crate) enum InjectedFault {
     /// The request does not run, and fails with a temporary error.
     Fail,
     /// The request does not run, and fails with a permanent error.
@@ -39,12 +39,12 @@ pub(crate) enum Trouble {
     /// The request does not run, and is never answered.
     Hang,
     /// The request runs, but is never answered.
-    HangAfter,
+    RunThenHang,
     /// The request does not run. A renewal or check reports that the key is gone, and a release
     /// reports that it was not ours.
-    Lie,
+    ReportNotOurs,
     /// The request succeeds, but not on the first poll.
-    Dawdle,
+    YieldOnce,
     /// The request succeeds after this delay.
     Lag(Duration),
     /// The request waits until the fault is [changed](Faulty::always), or until it times out.
@@ -61,14 +61,14 @@ pub(crate) struct Faulty {
     /// The underlying store. Use it directly to bypass the injected faults.
     pub(crate) memory: Arc<Memory>,
     state: Mutex<FaultyState>,
-    trouble_changed: Notify,
+    fault_changed: Notify,
 }
 
 #[derive(Debug, Default)]
 struct FaultyState {
     /// The faults for the next counted requests. Once these are used up, `always` applies.
-    next: VecDeque<Trouble>,
-    always: Option<Trouble>,
+    next: VecDeque<InjectedFault>,
+    always: Option<InjectedFault>,
     acquires: u32,
     renewals: u32,
     checks: u32,
@@ -86,17 +86,17 @@ impl Faulty {
         Arc::new(Self {
             memory: Arc::new(Memory::new(clock)),
             state: Mutex::default(),
-            trouble_changed: Notify::new(),
+            fault_changed: Notify::new(),
         })
     }
 
-    pub(crate) fn next(&self, troubles: impl IntoIterator<Item = Trouble>) {
-        self.state.lock().next.extend(troubles);
+    pub(crate) fn next(&self, faults: impl IntoIterator<Item = InjectedFault>) {
+        self.state.lock().next.extend(faults);
     }
 
-    pub(crate) fn always(&self, trouble: Option<Trouble>) {
-        self.state.lock().always = trouble;
-        self.trouble_changed.notify_waiters();
+    pub(crate) fn always(&self, fault: Option<InjectedFault>) {
+        self.state.lock().always = fault;
+        self.fault_changed.notify_waiters();
     }
 
     /// Stops injecting faults.
@@ -136,7 +136,7 @@ impl Faulty {
         self.log().into_iter().filter(|call| *call == name).count()
     }
 
-    /// Runs the [delayed](Trouble::RunLate) requests, and the releases that were sent after them.
+    /// Runs the [delayed](InjectedFault::RunLate) requests, and the releases that were sent after them.
     /// Returns the number of delayed requests.
     pub(crate) async fn run_late(&self) -> usize {
         let late = mem::take(&mut self.state.lock().late);
@@ -151,7 +151,7 @@ impl Faulty {
         late.len()
     }
 
-    fn trouble(&self, count: fn(&mut FaultyState) -> &mut u32) -> Option<Trouble> {
+    fn fault(&self, count: fn(&mut FaultyState) -> &mut u32) -> Option<InjectedFault> {
         let mut state = self.state.lock();
         *count(&mut state) += 1;
         let next = state.next.pop_front();
@@ -166,13 +166,13 @@ impl Faulty {
         timeout: Duration,
         call: impl Future<Output = Result<T, Fault>> + Send,
     ) -> Result<T, Fault> {
-        let trouble = self.trouble(|state| &mut state.acquires);
+        let fault = self.fault(|state| &mut state.acquires);
         let was_in_doubt = !self.state.lock().in_doubt.insert(Arc::clone(&claim.value));
-        if trouble == Some(Trouble::RunLate) {
+        if fault == Some(InjectedFault::RunLate) {
             self.state.lock().late.push((Arc::clone(claim), false));
             return pending().await;
         }
-        let reply = self.reply(name, trouble, timeout, None, Box::pin(call));
+        let reply = self.reply(name, fault, timeout, None, Box::pin(call));
         let reply = reply.await;
         if reply.is_ok() && !was_in_doubt {
             self.state.lock().in_doubt.remove(&claim.value);
@@ -180,18 +180,18 @@ impl Faulty {
         reply
     }
 
-    /// Sends a counted request. `lie` is the reply to give under [`Trouble::Lie`].
+    /// Sends a counted request. `not_ours` is the reply to give under [`InjectedFault::ReportNotOurs`].
     fn request<'a, T: Send + 'a>(
         &'a self,
         name: &'static str,
         count: fn(&mut FaultyState) -> &mut u32,
         timeout: Duration,
-        lie: T,
+        not_ours: T,
         call: impl Future<Output = Result<T, Fault>> + Send + 'a,
     ) -> BackendFuture<'a, T> {
         Box::pin(async move {
-            let trouble = self.trouble(count);
-            let reply = self.reply(name, trouble, timeout, Some(lie), Box::pin(call));
+            let fault = self.fault(count);
+            let reply = self.reply(name, fault, timeout, Some(not_ours), Box::pin(call));
             reply.await
         })
     }
@@ -205,8 +205,8 @@ impl Faulty {
         call: impl Future<Output = Result<T, Fault>> + Send + 'a,
     ) -> BackendFuture<'a, T> {
         Box::pin(async move {
-            let trouble = self.state.lock().always;
-            let reply = self.reply(name, trouble, timeout, None, Box::pin(call));
+            let fault = self.state.lock().always;
+            let reply = self.reply(name, fault, timeout, None, Box::pin(call));
             reply.await
         })
     }
@@ -214,45 +214,45 @@ impl Faulty {
     async fn reply<T>(
         &self,
         name: &'static str,
-        trouble: Option<Trouble>,
+        fault: Option<InjectedFault>,
         timeout: Duration,
-        lie: Option<T>,
+        not_ours: Option<T>,
         call: BackendFuture<'_, T>,
     ) -> Result<T, Fault> {
         let arrive = || {
             self.state.lock().log.push(name);
             call
         };
-        match trouble {
-            None | Some(Trouble::RunLate) => arrive().await,
-            Some(Trouble::Fail) => Err(temporary_fault()),
-            Some(Trouble::Refuse) => Err(refusal()),
-            Some(Trouble::LoseReply) => {
+        match fault {
+            None | Some(InjectedFault::RunLate) => arrive().await,
+            Some(InjectedFault::Fail) => Err(temporary_fault()),
+            Some(InjectedFault::Refuse) => Err(refusal()),
+            Some(InjectedFault::LoseReply) => {
                 arrive().await?;
                 Err(temporary_fault())
             }
-            Some(trouble @ (Trouble::Hang | Trouble::HangAfter)) => {
-                if trouble == Trouble::HangAfter {
+            Some(fault @ (InjectedFault::Hang | InjectedFault::RunThenHang)) => {
+                if fault == InjectedFault::RunThenHang {
                     arrive().await?;
                 }
                 let _ = tokio::time::timeout(timeout, pending::<()>()).await;
                 Err(temporary_fault())
             }
-            Some(Trouble::Dawdle) => {
+            Some(InjectedFault::YieldOnce) => {
                 tokio::task::yield_now().await;
                 arrive().await
             }
-            Some(Trouble::Lag(time)) => {
+            Some(InjectedFault::Lag(time)) => {
                 let call = arrive();
                 tokio::time::sleep(time).await;
                 call.await
             }
-            Some(Trouble::Freeze) => {
-                let thawed = tokio::time::timeout(timeout, self.trouble_changed.notified());
+            Some(InjectedFault::Freeze) => {
+                let thawed = tokio::time::timeout(timeout, self.fault_changed.notified());
                 thawed.await.map_err(|_| temporary_fault())?;
                 arrive().await
             }
-            Some(Trouble::Lie) => lie.ok_or_else(temporary_fault),
+            Some(InjectedFault::ReportNotOurs) => not_ours.ok_or_else(temporary_fault),
         }
     }
 }
@@ -305,7 +305,7 @@ impl Backend for Faulty {
         Box::pin(self.request_grant("acquire", claim, timeout, call))
     }
 
-    fn disown(&self, claim: &Arc<Claim>) -> Option<Vec<SentBehind>> {
+    fn release_in_doubt(&self, claim: &Arc<Claim>) -> Option<Vec<FollowUpRelease>> {
         let mut state = self.state.lock();
         if !state.in_doubt.remove(&claim.value) {
             return None;
@@ -324,7 +324,7 @@ impl Backend for Faulty {
         listen: Listen,
         timeout: Duration,
     ) -> Replies<'a, LeaseStatus> {
-        Replies::singly(claims, |claim| {
+        Replies::individually(claims, |claim| {
             let claims = slice::from_ref(claim);
             let call = async move { self.memory.renew(claims, listen, timeout).only().await };
             self.request("renew", |state| &mut state.renewals, timeout, REMOVED, call)
@@ -336,7 +336,7 @@ impl Backend for Faulty {
         claims: &'a [Arc<Claim>],
         timeout: Duration,
     ) -> Replies<'a, LeaseStatus> {
-        Replies::singly(claims, |claim| {
+        Replies::individually(claims, |claim| {
             let claims = slice::from_ref(claim);
             let call = async move { self.memory.check(claims, timeout).only().await };
             self.request("check", |state| &mut state.checks, timeout, REMOVED, call)
@@ -344,7 +344,7 @@ impl Backend for Faulty {
     }
 
     fn release<'a>(&'a self, claims: &'a [Arc<Claim>], timeout: Duration) -> Replies<'a, Freed> {
-        Replies::singly(claims, |claim| {
+        Replies::individually(claims, |claim| {
             let claims = slice::from_ref(claim);
             let call = async move { self.memory.release(claims, timeout).only().await };
             self.request(
@@ -364,8 +364,8 @@ impl Backend for Faulty {
         timeout: Duration,
     ) -> BackendFuture<'a, KeepReply> {
         let call = async move { self.memory.keep(claim, fences, timeout).await };
-        let lie = KeepReply::NotOurs;
-        self.request("keep", |state| &mut state.renewals, timeout, lie, call)
+        let not_ours = KeepReply::NotOurs;
+        self.request("keep", |state| &mut state.renewals, timeout, not_ours, call)
     }
 
     fn adopt<'a>(
@@ -456,7 +456,7 @@ impl Backend for Faulty {
     }
 
     fn leave<'a>(&'a self, claims: &'a [Arc<Claim>], timeout: Duration) -> Replies<'a, Freed> {
-        Replies::singly(claims, |claim| {
+        Replies::individually(claims, |claim| {
             let claims = slice::from_ref(claim);
             let call = async move { self.memory.leave(claims, timeout).only().await };
             self.request(

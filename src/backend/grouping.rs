@@ -44,14 +44,14 @@ impl<'a, T: Send + 'a> Replies<'a, T> {
     }
 
     /// Sends a separate request for each claim, concurrently.
-    pub(in crate::backend) fn singly(
+    pub(in crate::backend) fn individually(
         claims: &'a [Arc<Claim>],
         request: impl Fn(&'a Arc<Claim>) -> BackendFuture<'a, T>,
     ) -> Self {
         if let [claim] = claims {
             return Self(Requests::One(Some(request(claim))));
         }
-        let replies = send_singly(claims, 0..claims.len(), request);
+        let replies = send_individually(claims, 0..claims.len(), request);
         Self(Requests::Several(replies))
     }
 
@@ -69,7 +69,7 @@ impl<'a, T: Send + 'a> Replies<'a, T> {
         Together: Future<Output = GroupReply<T>> + Send + 'a,
     {
         if claims.len() == 1 {
-            return Self::singly(claims, alone);
+            return Self::individually(claims, alone);
         }
         let mut singles = Vec::new();
         let mut groups = BTreeMap::<_, Vec<_>>::new();
@@ -87,10 +87,10 @@ impl<'a, T: Send + 'a> Replies<'a, T> {
             }
             let group = indices.iter().map(|index| Arc::clone(&claims[*index]));
             let request = together(group.collect());
-            let replies = settle_group(claims, indices.to_vec(), request, alone);
+            let replies = resolve_group(claims, indices.to_vec(), request, alone);
             requests.push(replies.flatten_stream().boxed());
         }
-        requests.push(send_singly(claims, singles, alone));
+        requests.push(send_individually(claims, singles, alone));
         Self(Requests::Several(stream::select_all(requests).boxed()))
     }
 }
@@ -113,7 +113,7 @@ impl<T> Stream for Replies<'_, T> {
 
 /// Turns a refusal into "no answer" for each of the `len` claims. The store may have refused the
 /// request because of a single claim, or just because it contained more than one.
-pub(in crate::backend) fn unsettled_if_refused<T>(
+pub(in crate::backend) fn unanswered_if_refused<T>(
     reply: GroupReply<T>,
     len: usize,
 ) -> GroupReply<T> {
@@ -125,29 +125,29 @@ pub(in crate::backend) fn unsettled_if_refused<T>(
 
 /// Awaits the request for the claims at `indices`. Yields the answers that it contained, followed
 /// by the replies to individual requests for the remaining claims.
-async fn settle_group<'a, T: Send + 'a>(
+async fn resolve_group<'a, T: Send + 'a>(
     claims: &'a [Arc<Claim>],
     indices: Vec<usize>,
     request: impl Future<Output = GroupReply<T>>,
     alone: impl Fn(&'a Arc<Claim>) -> BackendFuture<'a, T>,
 ) -> impl Stream<Item = Indexed<T>> {
-    let mut settled = Vec::with_capacity(indices.len());
-    let mut unsettled = Vec::new();
-    match unsettled_if_refused(request.await, indices.len()) {
+    let mut answered = Vec::with_capacity(indices.len());
+    let mut unanswered = Vec::new();
+    match unanswered_if_refused(request.await, indices.len()) {
         Ok(replies) => {
             for (index, reply) in indices.into_iter().zip(replies) {
                 match reply {
-                    Some(reply) => settled.push((index, Ok(reply))),
-                    None => unsettled.push(index),
+                    Some(reply) => answered.push((index, Ok(reply))),
+                    None => unanswered.push(index),
                 }
             }
         }
-        Err(fault) => settled.extend(indices.into_iter().map(|index| (index, Err(fault.clone())))),
+        Err(fault) => answered.extend(indices.into_iter().map(|index| (index, Err(fault.clone())))),
     }
-    stream::iter(settled).chain(send_singly(claims, unsettled, alone))
+    stream::iter(answered).chain(send_individually(claims, unanswered, alone))
 }
 
-fn send_singly<'a, T: Send + 'a>(
+fn send_individually<'a, T: Send + 'a>(
     claims: &'a [Arc<Claim>],
     indices: impl IntoIterator<Item = usize>,
     request: impl Fn(&'a Arc<Claim>) -> BackendFuture<'a, T>,
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_is_followed_by_single_requests_and_another_fault_is_not() {
+    fn a_group_falls_back_to_individual_requests_only_after_a_refusal() {
         let claims = claims(&["a1", "a2"]);
         for (is_refusal, expected) in [(true, Some(())), (false, None)] {
             let fault = Fault::new(is_refusal, &"store".into(), std::fmt::Error);
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn p4_a_reply_does_not_wait_for_the_request_about_another_claim() {
+    fn p4_a_reply_is_not_delayed_by_another_claims_request() {
         let claims = claims(&["a-silent", "a-settled", "a-alone", "-silent"]);
         let together = |_| ready(Ok(vec![None, Some("together"), None]));
         let alone = |claim: &Arc<Claim>| match claim.value.ends_with("silent") {

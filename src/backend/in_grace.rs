@@ -9,7 +9,7 @@ use crate::error::Fault;
 
 /// How often a caller checks whether the store has failed or been replaced by another server. With
 /// a single server, this check does not send a request.
-const RETRY_IN_GRACE_EVERY: Duration = Duration::from_secs(1);
+const GRACE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The store is in its `restart_grace` period. This is not an outage, because its end is known, so
 /// it does not count towards `outage_limit`.
@@ -23,7 +23,7 @@ pub(crate) struct InGrace {
 impl InGrace {
     /// Creates a grace period that may end early if the store changes.
     pub(crate) fn until_at_most(end: Instant) -> Self {
-        let retry_at = end.min(Instant::now() + RETRY_IN_GRACE_EVERY);
+        let retry_at = end.min(Instant::now() + GRACE_RETRY_INTERVAL);
         Self { end, retry_at }
     }
 

@@ -1,7 +1,7 @@
 //! Defines the `Backend` trait, which is the interface to a lock store, and its implementations.
 
 mod claim;
-pub(crate) mod clean_up_plan;
+pub(crate) mod cleanup_plan;
 mod fan_out;
 #[cfg(test)]
 pub(crate) mod faulty;
@@ -27,7 +27,7 @@ use futures_util::future::BoxFuture;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
-use crate::backend::reply::{Committed, Taken, WatchReply};
+use crate::backend::reply::{Committed, MultiKeyReply, WatchReply};
 use crate::error::Fault;
 use crate::types::holder::Holders;
 use crate::types::key::Key;
@@ -53,18 +53,18 @@ pub(crate) const MAX_KEYS_PER_REQUEST: usize = 64;
 const MAX_LEASES_PER_REQUEST: usize = 16;
 /// How many keys a listing queries before waiting for the replies. Other requests on the same
 /// connection are queued behind these.
-pub(crate) const MAX_KEYS_LISTED_AT_ONCE: usize = 128;
+pub(crate) const LIST_BATCH_SIZE: usize = 128;
 
 /// The maximum number of waiters to report for one lock. Listing this many takes Redis a few
 /// milliseconds.
-pub(crate) const MAX_NAMED_WAITERS: usize = 1000;
+pub(crate) const MAX_LISTED_WAITERS: usize = 1000;
 
 /// The locks that are currently held, by key.
 pub(crate) type Listing = BTreeMap<String, Holders>;
 
 /// A release that was sent to follow a request whose outcome is unknown. It uses the same
 /// connection and runtime, so it cannot overtake that request.
-pub(crate) type SentBehind = JoinHandle<Result<Freed, Fault>>;
+pub(crate) type FollowUpRelease = JoinHandle<Result<Freed, Fault>>;
 
 /// A lock store. Every method does its I/O on the runtime that calls it.
 ///
@@ -86,7 +86,7 @@ pub(crate) trait Backend: Send + Sync + 'static {
 
     /// Returns the maximum time for which a failover will continue to hold back requests. This is
     /// added to the timeout of a release.
-    fn held_back_for(&self) -> Duration {
+    fn max_failover_delay(&self) -> Duration {
         Duration::ZERO
     }
 
@@ -139,7 +139,7 @@ pub(crate) trait Backend: Send + Sync + 'static {
         _floor: u64,
         _if_taken: IfTaken,
         _timeout: Duration,
-    ) -> BackendFuture<'a, Taken> {
+    ) -> BackendFuture<'a, MultiKeyReply> {
         unsupported(&self.server())
     }
 
@@ -155,7 +155,7 @@ pub(crate) trait Backend: Send + Sync + 'static {
     /// Sends a release to follow each of the claim's requests that could still set its key. Returns
     /// `None` if there are no such requests. Otherwise the key may already be set, so the caller
     /// must also release the claim immediately.
-    fn disown(&self, claim: &Arc<Claim>) -> Option<Vec<SentBehind>>;
+    fn release_in_doubt(&self, claim: &Arc<Claim>) -> Option<Vec<FollowUpRelease>>;
 
     /// Returns whether the next attempt needs a new claim, because releases for this claim's value
     /// may still be in flight.
@@ -164,7 +164,7 @@ pub(crate) trait Backend: Send + Sync + 'static {
     }
 
     /// Returns the maximum number of fencing tokens that can be reserved in one request.
-    fn max_block(&self) -> u64 {
+    fn max_fence_block(&self) -> u64 {
         u64::MAX
     }
 
@@ -349,14 +349,14 @@ pub(crate) enum Feature {
     /// Locks of this kind. For a writer, this includes [`Backend::downgrade`].
     Kind(Kind),
     /// [`Backend::adopt`], when called by the holder on behalf of another process.
-    GiveAway,
+    Transfer,
     /// [`Backend::adopt`], when called by the receiving process.
     Adopt,
     /// [`Backend::commit`].
     Commit,
     /// Pipelining an acquire right after a release of the same lock. The store must ensure that
     /// existing waiters still get the lock first (P11).
-    ReleaseAhead,
+    PipelinedRelease,
 }
 
 /// A request about a lock that we hold.

@@ -95,7 +95,7 @@ pub(crate) enum HeartbeatReply {
         fences: Fences,
         deadline: Moment,
         /// Whether a grant message was already sent to us.
-        told: bool,
+        by_release: bool,
     },
     Waiting(QueuePosition),
 }
@@ -110,7 +110,7 @@ pub(crate) struct QueuePosition {
     pub(crate) first_arrival: u64,
     /// The time until the holder's key expires unless it is renewed, or `None` if it has no TTL.
     pub(crate) ttl: Option<Duration>,
-    pub(crate) tells: PushSupport,
+    pub(crate) push_support: PushSupport,
 }
 
 /// The events that a waiter is notified of immediately. It discovers anything else on its next
@@ -179,16 +179,16 @@ impl Grant {
 #[derive(Debug)]
 pub(crate) enum Committed {
     /// The commands ran and returned these replies.
-    Run(Vec<Value>),
+    Executed(Vec<Value>),
     /// Nothing ran, because we no longer hold the lock at this index.
     NotOurs(usize, LostReason),
     /// Nothing ran, because the commands are not allowed in a commit, for the given reason.
-    Unfit(String),
+    Invalid(String),
 }
 
 /// The number of locks that a multi-key request acquired, and their common token and deadline.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Taken {
+pub(crate) struct MultiKeyReply {
     pub(crate) count: usize,
     pub(crate) fence: u64,
     pub(crate) deadline: Moment,

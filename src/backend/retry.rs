@@ -21,7 +21,7 @@ pub(crate) const BACKGROUND_BACKOFF: Backoff =
     Backoff::new(Duration::from_millis(5), Duration::from_millis(500));
 /// How long to keep retrying the release of a held lock when the server refuses it. The cause, such
 /// as an outdated password, may be fixed soon.
-const MAX_REFUSAL: Duration = Duration::from_secs(3);
+const MAX_REFUSAL_RETRY_TIME: Duration = Duration::from_secs(3);
 /// The minimum timeout for a request, even when the budget is almost used up.
 const MIN_REQUEST_TIMEOUT: Duration = Duration::from_millis(100);
 /// A task that runs more than this much behind schedule is assumed to have been paused, because it
@@ -41,7 +41,7 @@ pub(crate) struct RetryBudget {
     /// How long the store may go without replying.
     limit: Duration,
     /// The deadline for the whole call, regardless of what the store does.
-    ends_by: Option<Instant>,
+    deadline: Option<Instant>,
     /// Until this time, a refusal is retried like any other fault.
     retries_refusals_until: Option<Instant>,
     backoff: Backoff,
@@ -77,21 +77,21 @@ impl RetryBudget {
     }
 
     /// Adds a hard deadline, which applies even if the store replies in the meantime.
-    pub(crate) fn ending_by(mut self, end: Option<Instant>) -> Self {
-        self.ends_by = end;
+    pub(crate) fn with_deadline(mut self, end: Option<Instant>) -> Self {
+        self.deadline = end;
         self
     }
 
     /// Keeps retrying for a while even if the request is refused. Used when releasing a held lock.
-    pub(crate) fn despite_refusals(mut self) -> Self {
-        self.retries_refusals_until = Some(Instant::now() + MAX_REFUSAL);
+    pub(crate) fn retrying_refusals(mut self) -> Self {
+        self.retries_refusals_until = Some(Instant::now() + MAX_REFUSAL_RETRY_TIME);
         self
     }
 
     fn new(limit: Duration, backoff: Backoff, silent_since: Instant) -> Self {
         Self {
             limit,
-            ends_by: None,
+            deadline: None,
             retries_refusals_until: None,
             backoff,
             silent_since: Some(silent_since),
@@ -106,7 +106,7 @@ impl RetryBudget {
 // Spending a budget.
 impl RetryBudget {
     /// Returns the timeout for a request that is sent now.
-    pub(crate) fn bound(&self, command_timeout: Duration) -> Duration {
+    pub(crate) fn request_timeout(&self, command_timeout: Duration) -> Duration {
         let left = self.end() - Instant::now();
         command_timeout.min(left.max(MIN_REQUEST_TIMEOUT))
     }
@@ -119,7 +119,7 @@ impl RetryBudget {
         }
         let now = Instant::now();
         self.silent_since.get_or_insert(now);
-        let timeout = self.bound(command_timeout);
+        let timeout = self.request_timeout(command_timeout);
         self.request = Some(now..now + timeout);
         timeout
     }
@@ -130,7 +130,7 @@ impl RetryBudget {
         self.silent_since = None;
         self.failing_since = None;
         self.request = None;
-        self.next_request_by = self.ends_by;
+        self.next_request_by = self.deadline;
         self.extended_until = None;
     }
 
@@ -147,7 +147,7 @@ impl RetryBudget {
             // The server is up and only waiting out `restart_grace`, so this is not an outage
             // (P15).
             self.reset();
-            return match self.ends_by {
+            return match self.deadline {
                 Some(end) => (now < end).then(|| end.min(grace.retry_at)),
                 None => Some(grace.retry_at),
             };
@@ -171,7 +171,7 @@ impl RetryBudget {
 
     /// Retries a request that failed with `fault`, until it gets a reply or it is time to give up.
     /// `context` holds the data that the request borrows.
-    pub(crate) async fn repeat<C, T>(
+    pub(crate) async fn retry_request<C, T>(
         mut self,
         mut fault: Fault,
         context: &mut C,
@@ -216,8 +216,8 @@ impl RetryBudget {
 
     fn end(&self) -> Instant {
         let mut end = self.silent_since.unwrap_or_else(Instant::now) + self.limit;
-        if let Some(ends_by) = self.ends_by {
-            end = end.min(ends_by);
+        if let Some(deadline) = self.deadline {
+            end = end.min(deadline);
         }
         self.extended_until.map_or(end, |until| end.max(until))
     }
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn it_ends_when_the_time_without_a_reply_is_over() {
+    async fn budget_expires_after_the_limit_without_a_reply() {
         let second = Duration::from_secs(1);
         let mut budget = RetryBudget::for_caller(second);
         assert!(budget.next_try(&fault()).is_some());
@@ -249,18 +249,18 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn it_ends_when_the_caller_stops_waiting() {
+    async fn budget_expires_at_the_callers_deadline() {
         let second = Duration::from_secs(1);
         let end = Instant::now() + second;
-        let mut budget = RetryBudget::for_caller(10 * second).ending_by(Some(end));
-        assert_eq!(budget.bound(10 * second), second);
+        let mut budget = RetryBudget::for_caller(10 * second).with_deadline(Some(end));
+        assert_eq!(budget.request_timeout(10 * second), second);
         tokio::time::advance(second).await;
-        assert_eq!(budget.bound(10 * second), MIN_REQUEST_TIMEOUT);
+        assert_eq!(budget.request_timeout(10 * second), MIN_REQUEST_TIMEOUT);
         assert!(budget.next_try(&fault()).is_none());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn p13_pauses_of_the_task_do_not_count() {
+    async fn p13_task_pauses_do_not_count_against_the_budget() {
         let second = Duration::from_secs(1);
         let hour = 3600 * second;
         let mut budget = RetryBudget::for_caller(10 * second);
@@ -277,7 +277,7 @@ mod tests {
     async fn p13_a_pause_past_the_callers_limit_is_followed_by_another_request() {
         let second = Duration::from_secs(1);
         let end = Instant::now() + second;
-        let mut budget = RetryBudget::for_caller(10 * second).ending_by(Some(end));
+        let mut budget = RetryBudget::for_caller(10 * second).with_deadline(Some(end));
         budget.begin_request(second);
         tokio::time::advance(60 * second).await;
         assert!(budget.next_try(&fault()).is_some());
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn p13_it_ends_for_a_task_that_is_always_late() {
+    async fn p13_budget_expires_even_if_the_task_is_always_late() {
         let second = Duration::from_secs(1);
         let mut budget = RetryBudget::for_caller(10 * second);
         for _ in 0..20 {
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_refusal_for_good_ends_it_at_once() {
+    async fn a_permanent_error_is_not_retried() {
         let mut budget = RetryBudget::for_caller(Duration::from_secs(1));
         let refusal = Fault {
             permanent: true,

@@ -21,7 +21,7 @@ const MAX_EXTENSIONS: u32 = 3;
 /// A pause that ended just before the deadline would go unnoticed and leave the server no time to
 /// reply. To catch this, the task also wakes up halfway. If it finds that it was paused, the second
 /// half starts from that moment.
-pub(crate) async fn sleep_past_pauses(mut deadline: Instant) {
+pub(crate) async fn pause_aware_sleep(mut deadline: Instant) {
     let halfway = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
     sleep_until(halfway).await;
     let late = halfway.elapsed();
@@ -40,16 +40,16 @@ pub(crate) async fn sleep_past_pauses(mut deadline: Instant) {
     sleep_until(deadline).await;
 }
 
-/// Runs a future with a timeout that is measured by [`sleep_past_pauses`]. Returns `None` if it
+/// Runs a future with a timeout that is measured by [`pause_aware_sleep`]. Returns `None` if it
 /// times out.
-pub(crate) async fn timeout_past_pauses<F: Future>(
+pub(crate) async fn pause_aware_timeout<F: Future>(
     deadline: Instant,
     future: F,
 ) -> Option<F::Output> {
     tokio::select! {
         biased;
         output = future => Some(output),
-        () = sleep_past_pauses(deadline) => None,
+        () = pause_aware_sleep(deadline) => None,
     }
 }
 
@@ -65,16 +65,16 @@ mod tests {
     const TIMEOUT: Duration = Duration::from_millis(100);
 
     #[tokio::test(start_paused = true)]
-    async fn without_a_pause_it_ends_at_the_deadline() {
+    async fn sleep_ends_at_the_deadline_without_a_pause() {
         let deadline = Instant::now() + TIMEOUT;
-        sleep_past_pauses(deadline).await;
+        pause_aware_sleep(deadline).await;
         assert_eq!(Instant::now(), deadline);
     }
 
     #[tokio::test(start_paused = true)]
     async fn p13_a_pause_of_any_length_leaves_the_server_about_half_of_the_timeout() {
         for pause in (0..1000).map(Duration::from_millis) {
-            let mut timed_out = pin!(sleep_past_pauses(Instant::now() + TIMEOUT));
+            let mut timed_out = pin!(pause_aware_sleep(Instant::now() + TIMEOUT));
             assert!(timed_out.as_mut().now_or_never().is_none());
             advance(pause).await;
             let resumed = Instant::now();

@@ -10,7 +10,7 @@ use crate::error::Error;
 use crate::lock::{self, Acquisition, Method};
 use crate::telemetry::events::Span;
 use crate::types::holder::{Holder, Holders};
-use crate::types::options::wait_of;
+use crate::types::options::clamp_timeout;
 
 /// A handle to a distributed lock.
 ///
@@ -80,7 +80,7 @@ impl Lock {
     ///
     /// Returns the same errors as [`Lock::try_lock_for`](crate::Lock::try_lock_for).
     pub fn try_lock_for(&self, limit: Duration) -> Result<Option<LockGuard>, Error> {
-        let end = Instant::now() + wait_of(limit);
+        let end = Instant::now() + clamp_timeout(limit);
         self.acquire_in_span(Method::TryLockFor, Wait::Until(end))
     }
 
@@ -277,7 +277,7 @@ impl Lock {
     /// thread, not on the watchdog thread.
     fn acquire_in_span(&self, method: Method, wait: Wait) -> Result<Option<LockGuard>, Error> {
         let span = self.0.span(method);
-        span.around(|| self.acquire_and_record(&span, wait))
+        span.in_scope(|| self.acquire_and_record(&span, wait))
     }
 
     /// Acquires the lock and records the outcome in the metrics and in `span`. The caller must have
@@ -311,7 +311,7 @@ impl Lock {
         routine: impl FnOnce(&LockGuard) -> T,
     ) -> Result<(T, Result<(), Error>), Error> {
         let span = self.0.span(Method::Run);
-        span.around(|| {
+        span.in_scope(|| {
             let guard = self.acquire_and_record(&span, self.0.wait())?;
             let guard = guard.ok_or_else(|| self.0.taken())?;
             let output = routine(&guard);

@@ -9,7 +9,7 @@ use crate::error::Error;
 use crate::in_memory::InMemory;
 use crate::locker;
 use crate::types::holder::LockInfo;
-use crate::types::options::wait_of;
+use crate::types::options::clamp_timeout;
 
 /// A client for distributed locks with a blocking API.
 ///
@@ -259,7 +259,7 @@ impl Locker {
         let handle = &self.0.handle;
         handle.check_may_block(None)?;
         handle.close();
-        let released = handle.block_until_released(wait_of(timeout));
+        let released = handle.block_until_released(clamp_timeout(timeout));
         released.map_err(|fault| fault.into_error(None))
     }
 

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use tokio::task::coop::unconstrained;
 
-use crate::types::options::wait_of;
+use crate::types::options::clamp_timeout;
 
 struct Unpark(Thread);
 
@@ -25,7 +25,7 @@ pub(super) fn wait<T>(future: impl Future<Output = T>) -> T {
 
 /// Blocks until `future` completes, or returns `None` if it is still pending after `limit`.
 pub(super) fn wait_for<T>(limit: Duration, future: impl Future<Output = T>) -> Option<T> {
-    let deadline = Instant::now() + wait_of(limit);
+    let deadline = Instant::now() + clamp_timeout(limit);
     let waker = Waker::from(Arc::new(Unpark(thread::current())));
     let mut context = Context::from_waker(&waker);
     // Opt out of tokio's cooperative scheduling. If the calling task had used up its budget, the

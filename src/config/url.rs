@@ -1,7 +1,7 @@
 //! Parses the URL of a single server.
 //!
 //! redis-rs silently ignores URL options that it does not know. We reject such an option if
-//! [`problem_of`] finds a problem with it, and log a warning otherwise.
+//! [`option_conflict`] finds a problem with it, and log a warning otherwise.
 //!
 //! An unescaped `/`, `?` or `#` in a password ends the part of the URL that redis-rs reads
 //! credentials from. The start of the password is then parsed as the port, and the rest as an
@@ -12,7 +12,7 @@ use redis::{ConnectionInfo, IntoConnectionInfo, ProtocolVersion};
 
 use crate::config::deployment_url::{FORMS, advice_on_several_servers};
 use crate::config::tls::{self, Certificates};
-use crate::config::url_options::problem_of;
+use crate::config::url_options::option_conflict;
 use crate::config::url_parts::ends_credentials;
 use crate::config::url_typos::is_mistyped;
 use crate::error::Error;
@@ -53,7 +53,7 @@ pub(crate) fn parse(url: &str, certificates: &Certificates) -> Result<Connection
     };
     let ignored = ignored_options(url);
     for (name, value) in &ignored {
-        if let Some(problem) = problem_of(name, value, &info, certificates) {
+        if let Some(problem) = option_conflict(name, value, &info, certificates) {
             return refuse(&problem);
         }
     }

@@ -101,7 +101,7 @@ const TLS: &str = "to enable TLS in a redis url, use the scheme rediss://, redis
                    rediss+cluster:// or rediss+quorum://";
 
 /// Returns an error message if the option contradicts the connection settings.
-pub(super) fn problem_of(
+pub(super) fn option_conflict(
     name: &str,
     value: &str,
     info: &ConnectionInfo,
@@ -130,7 +130,7 @@ pub(super) fn problem_of(
         ),
         Subject::Password => (Some(value) == settings.password(), CREDENTIALS.to_owned()),
         Subject::Tls => {
-            return problem_of_tls(&name, value, info.addr(), certificates).map(str::to_owned);
+            return tls_option_conflict(&name, value, info.addr(), certificates).map(str::to_owned);
         }
         Subject::Other => return None,
     };
@@ -141,7 +141,7 @@ fn subject_of(written: &str) -> Subject {
     let name = normalize(written);
     let words = words_of(written);
     let spelling = SPELLINGS.iter().find(|start| name.starts_with(**start));
-    let speaks_of = |(word, subject): &&(&str, Subject)| match subject {
+    let matches_name = |(word, subject): &&(&str, Subject)| match subject {
         // These keywords only mark a name as harmless, so they can match anywhere in it, as in
         // `nodetimeout`.
         Subject::Other => name.contains(word),
@@ -159,7 +159,7 @@ fn subject_of(written: &str) -> Subject {
         "user" | "username" => Subject::User,
         "pass" | "password" | "auth" => Subject::Password,
         _ => {
-            let found = WORDS.iter().find(speaks_of);
+            let found = WORDS.iter().find(matches_name);
             found.map_or(Subject::Other, |(_, subject)| *subject)
         }
     }
@@ -193,8 +193,8 @@ fn is_part_of(address: &ConnectionAddr, value: &str) -> bool {
     is_host_or_port || value == address.to_string()
 }
 
-/// Like [`problem_of`], but for TLS options. `name` must already be normalized.
-fn problem_of_tls(
+/// Like [`option_conflict`], but for TLS options. `name` must already be normalized.
+fn tls_option_conflict(
     name: &str,
     value: &str,
     address: &ConnectionAddr,
@@ -212,7 +212,7 @@ fn problem_of_tls(
             .any(|file| setting.starts_with(file));
     match address {
         ConnectionAddr::Tcp(..) if !permits_plain_text => Some(TLS),
-        ConnectionAddr::TcpTls { .. } if names_a_file && !certificates.are_given() => Some(
+        ConnectionAddr::TcpTls { .. } if names_a_file && !certificates.are_configured() => Some(
             "certificates are not set by the redis url, but by `root_certificates` and \
              `client_certificate` of the `Builder`",
         ),

@@ -9,11 +9,11 @@
 //!   reports the loss. Extending the lease is a compare-and-swap on the deadline. As a result, a
 //!   lease cannot be extended after it has been reported lost, and an extended lease is never
 //!   reported lost at its old deadline.
-//! * **L3** [`Lease::lose`] sets the bit and stores the reason while holding the `ending` mutex. If
+//! * **L3** [`Lease::lose`] sets the bit and stores the reason while holding the `end_state` mutex. If
 //!   another thread has already set the bit as described in L2, the reason is that time ran out.
 //! * **L4** Only [`Lease::lose`] cancels the loss token, so releasing the lock never does. The end
 //!   token is cancelled right after the loss token, or by [`Lease::fire_end`]. Neither is cancelled
-//!   while the `ending` mutex is held.
+//!   while the `end_state` mutex is held.
 //! * **L5** In a forked child, every lease is lost and its token is cancelled. We detect this
 //!   without locking a mutex, because another thread may have held it when the process forked.
 
@@ -29,7 +29,7 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 use crate::error::{Cause, Lost, LostReason};
-use crate::lease::signal::{Signal, fired_token};
+use crate::lease::signal::{Signal, cancelled_token};
 use crate::types::key::Key;
 use crate::util::clock::{Clock, Moment};
 use crate::util::fork::Process;
@@ -48,17 +48,17 @@ pub(crate) struct Lease {
     /// The deadline in nanoseconds on `clock`, combined with the [`LOST`] bit.
     deadline: AtomicU64,
     /// When `max_hold` elapses. The deadline is never later than this.
-    hold_until: Moment,
+    max_hold_deadline: Moment,
     /// Whether the holder released the lease before it was lost.
     is_released: AtomicBool,
     process: Process,
-    ending: Mutex<Ending>,
+    end_state: Mutex<EndState>,
 }
 
 /// The state used to notify a holder when its lease ends. Each signal is created lazily, when its
 /// first token is requested.
 #[derive(Debug, Default)]
-struct Ending {
+struct EndState {
     reason: Option<LostReason>,
     last_error: Option<Cause>,
     on_loss: Option<Arc<Signal>>,
@@ -73,16 +73,16 @@ impl Lease {
         deadline: Moment,
         max_hold: Option<Duration>,
     ) -> Self {
-        let hold_until = max_hold.map_or(Moment::NEVER, |max_hold| clock.now() + max_hold);
+        let max_hold_deadline = max_hold.map_or(Moment::NEVER, |max_hold| clock.now() + max_hold);
         Self {
             key,
             fence,
             clock,
-            deadline: AtomicU64::new(deadline.min(hold_until).nanos()),
-            hold_until,
+            deadline: AtomicU64::new(deadline.min(max_hold_deadline).nanos()),
+            max_hold_deadline,
             is_released: AtomicBool::new(false),
             process: Process::current(),
-            ending: Mutex::default(),
+            end_state: Mutex::default(),
         }
     }
 
@@ -118,7 +118,7 @@ impl Lease {
     /// Moves the deadline forward, unless the lease has already been lost. Returns `true` if it is
     /// still held.
     pub(crate) fn extend(&self, deadline: Moment) -> bool {
-        let deadline = deadline.min(self.hold_until).nanos();
+        let deadline = deadline.min(self.max_hold_deadline).nanos();
         let mut seen = self.deadline.load(Ordering::Acquire);
         while seen & LOST == 0 && self.clock.now().nanos() < seen {
             match self.replace_deadline(seen, deadline.max(seen)) {
@@ -131,14 +131,14 @@ impl Lease {
 
     /// Marks the lease as lost and cancels its tokens. Calling this again has no effect (P5).
     pub(crate) fn lose(&self, reason: LostReason) {
-        let mut ending = self.ending.lock();
+        let mut end_state = self.end_state.lock();
         let before = self.deadline.fetch_or(LOST, Ordering::AcqRel);
         if before & LOST == 0 {
-            ending.reason = Some(reason);
+            end_state.reason = Some(reason);
         }
-        ending.reason.get_or_insert_with(|| self.reason_by_time());
-        let signals = [ending.on_loss.clone(), ending.on_end.clone()];
-        drop(ending);
+        end_state.reason.get_or_insert_with(|| self.expiry_reason());
+        let signals = [end_state.on_loss.clone(), end_state.on_end.clone()];
+        drop(end_state);
         for signal in signals.into_iter().flatten() {
             signal.fire();
         }
@@ -146,7 +146,7 @@ impl Lease {
 
     /// Marks the lease as lost because its deadline has passed.
     pub(crate) fn expire(&self) {
-        self.lose(self.reason_by_time());
+        self.lose(self.expiry_reason());
     }
 
     /// If the lease has been lost, cancels its tokens and returns the reason.
@@ -178,15 +178,15 @@ impl Lease {
     /// Records the error from the last renewal, or `None` if it succeeded. If the lease expires,
     /// this becomes the source of the [`Lost`] error.
     pub(crate) fn set_last_error(&self, last_error: Option<Cause>) {
-        let mut ending = self.ending.lock();
-        if ending.reason.is_none() {
-            ending.last_error = last_error;
+        let mut end_state = self.end_state.lock();
+        if end_state.reason.is_none() {
+            end_state.last_error = last_error;
         }
     }
 
     /// Returns `true` if the last renewal failed.
     pub(crate) fn last_renewal_failed(&self) -> bool {
-        self.ending.lock().last_error.is_some()
+        self.end_state.lock().last_error.is_some()
     }
 
     pub(crate) fn lost_reason(&self) -> Option<LostReason> {
@@ -196,8 +196,8 @@ impl Lease {
         if !self.is_lost() {
             return None;
         }
-        let mut ending = self.ending.lock();
-        let reason = ending.reason.get_or_insert_with(|| self.reason_by_time());
+        let mut end_state = self.end_state.lock();
+        let reason = end_state.reason.get_or_insert_with(|| self.expiry_reason());
         Some(*reason)
     }
 
@@ -206,7 +206,7 @@ impl Lease {
             return Ok(());
         };
         let last_error = match reason {
-            LostReason::Expired => self.ending.lock().last_error.clone(),
+            LostReason::Expired => self.end_state.lock().last_error.clone(),
             _ => None,
         };
         Err(Lost::new(Arc::clone(self.key.name()), reason, last_error))
@@ -230,19 +230,19 @@ impl Lease {
 
     /// Returns the time left until `max_hold` elapses.
     pub(crate) fn max_hold_left(&self) -> Duration {
-        self.hold_until.since(self.clock.now())
+        self.max_hold_deadline.since(self.clock.now())
     }
 
     /// Returns a token that is cancelled when the lease is lost. Cancelling it does not affect the
     /// lease.
     pub(crate) fn token(&self) -> CancellationToken {
-        self.token_of(|ending| &mut ending.on_loss)
+        self.token_for(|end_state| &mut end_state.on_loss)
     }
 
     /// Like [`token`](Self::token), but the token is also cancelled by
     /// [`fire_end`](Self::fire_end).
     pub(crate) fn end_token(&self) -> CancellationToken {
-        self.token_of(|ending| &mut ending.on_end)
+        self.token_for(|end_state| &mut end_state.on_end)
     }
 
     /// Cancels all end tokens, because the holder is about to give up the lock. The tokens are
@@ -252,22 +252,25 @@ impl Lease {
         if self.process.is_forked() {
             return;
         }
-        let signal = self.ending.lock().on_end.clone();
+        let signal = self.end_state.lock().on_end.clone();
         if let Some(signal) = signal {
             signal.fire();
         }
     }
 
-    fn token_of(&self, signal: fn(&mut Ending) -> &mut Option<Arc<Signal>>) -> CancellationToken {
+    fn token_for(
+        &self,
+        signal: fn(&mut EndState) -> &mut Option<Arc<Signal>>,
+    ) -> CancellationToken {
         if self.process.is_forked() {
-            return fired_token();
+            return cancelled_token();
         }
-        let mut ending = self.ending.lock();
+        let mut end_state = self.end_state.lock();
         // If the loss has only been detected by `is_lost` so far, no reason is set yet. The
         // watchdog will still call `expire`, which cancels this token (L4).
-        let is_lost = ending.reason.is_some();
-        let signal = Arc::clone(signal(&mut ending).get_or_insert_default());
-        drop(ending);
+        let is_lost = end_state.reason.is_some();
+        let signal = Arc::clone(signal(&mut end_state).get_or_insert_default());
+        drop(end_state);
         if is_lost {
             signal.fire();
         }
@@ -276,8 +279,8 @@ impl Lease {
 
     /// Returns the reason for a lease that reached its deadline (L3). The result is stable, because
     /// the deadline of a lost lease never changes.
-    fn reason_by_time(&self) -> LostReason {
-        if self.deadline() == self.hold_until {
+    fn expiry_reason(&self) -> LostReason {
+        if self.deadline() == self.max_hold_deadline {
             LostReason::MaxHold
         } else {
             LostReason::Expired
@@ -303,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn p3_is_lost_turns_true_by_the_clock_alone() {
+    fn p3_is_lost_becomes_true_at_the_deadline_without_the_watchdog() {
         let clock = Clock::manual();
         let lease = lease(&clock, None);
         clock.advance(TTL - Duration::from_nanos(1));
@@ -325,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn p5_the_first_reason_stays() {
+    fn p5_a_lost_lease_keeps_its_first_reason() {
         let clock = Clock::manual();
         let lease = lease(&clock, None);
         lease.lose(LostReason::Stolen);
@@ -344,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn the_token_fires_on_loss_also_when_it_is_asked_for_later() {
+    fn tokens_created_before_or_after_a_loss_are_cancelled() {
         let clock = Clock::manual();
         let lease = lease(&clock, None);
         let early = lease.token();
@@ -357,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_asked_for_between_expiry_and_the_watchdog_fires_with_the_watchdog() {
+    fn a_token_created_after_the_deadline_is_cancelled_by_expire() {
         let clock = Clock::manual();
         let lease = lease(&clock, None);
         clock.advance(TTL);
@@ -380,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn an_expired_lease_tells_what_renewing_failed_with() {
+    fn an_expired_lease_reports_the_last_renewal_error() {
         let clock = Clock::manual();
         let lease = lease(&clock, None);
         lease.set_last_error(Some(Cause::new(std::io::Error::other("cut off"))));

@@ -48,7 +48,7 @@ fn name(reason: Option<LostReason>) -> &'static str {
 /// Once a reader has seen the lease as lost, no extension can succeed. Conversely, an extended
 /// lease does not expire at its old deadline (L2).
 #[test]
-fn p5_a_renewal_that_meets_the_deadline_is_before_it_or_fails() {
+fn p5_a_renewal_racing_the_deadline_never_revives_a_lost_lease() {
     loom::model(|| {
         let (clock, lease) = lease();
         let later = clock.now() + 3 * TTL;
@@ -65,7 +65,7 @@ fn p5_a_renewal_that_meets_the_deadline_is_before_it_or_fails() {
 }
 
 #[test]
-fn p5_of_two_renewals_at_the_deadline_none_revives_the_lease() {
+fn p5_concurrent_renewals_at_the_deadline_do_not_revive_the_lease() {
     loom::model(|| {
         let (clock, lease) = overdue();
         let late = [2, 3].map(|times| {
@@ -94,7 +94,7 @@ fn p7_two_renewals_leave_the_later_deadline() {
 
 /// A loss reported by Redis is final, even if a renewal is in flight (P4, P5).
 #[test]
-fn p5_a_loss_beats_every_renewal() {
+fn p5_a_loss_is_final_despite_a_concurrent_renewal() {
     loom::model(|| {
         let (clock, lease) = lease();
         let token = lease.token();
@@ -113,54 +113,57 @@ fn p5_a_loss_beats_every_renewal() {
 
 /// Every reader sees the same reason for the loss (L3).
 #[test]
-fn p5_the_reason_that_anybody_was_told_stays() {
+fn p5_a_loss_reason_never_changes_once_observed() {
     loom::model(|| {
         let (_clock, lease) = lease();
         let losses = [
             in_thread(&lease, |lease| lease.lose(LostReason::Stolen)),
             in_thread(&lease, |lease| lease.lose(LostReason::Removed)),
         ];
-        let told = name(lease.lost_reason());
+        let observed = name(lease.lost_reason());
         for loss in losses {
             loss.join().unwrap();
         }
         let finally = name(lease.lost_reason());
         assert!(["stolen", "removed"].contains(&finally));
-        assert!(told == "held" || told == finally, "{told}, then {finally}");
+        assert!(
+            observed == "held" || observed == finally,
+            "{observed}, then {finally}"
+        );
     });
 }
 
 #[test]
-fn p5_a_theft_heard_of_at_the_deadline_has_one_reason() {
+fn p5_a_theft_racing_the_expiry_yields_a_single_reason() {
     loom::model(|| {
         let (_clock, lease) = overdue();
         let loss = in_thread(&lease, |lease| lease.lose(LostReason::Stolen));
         let watchdog = in_thread(&lease, Lease::expire);
-        let told = name(lease.lost_reason());
+        let observed = name(lease.lost_reason());
         loss.join().unwrap();
         watchdog.join().unwrap();
-        assert_eq!(told, name(lease.lost_reason()));
+        assert_eq!(observed, name(lease.lost_reason()));
     });
 }
 
 /// A token is cancelled whether it was created before or after the loss (L4).
 #[test]
-fn p4_a_token_asked_for_while_the_lease_is_lost_fires() {
+fn p4_a_token_created_concurrently_with_a_loss_is_cancelled() {
     loom::model(|| {
         let (_clock, lease) = lease();
-        let asked = in_thread(&lease, Lease::token);
+        let other_token = in_thread(&lease, Lease::token);
         let loss = in_thread(&lease, |lease| lease.lose(LostReason::Removed));
         let token = lease.token();
         loss.join().unwrap();
         assert!(token.is_cancelled());
-        assert!(asked.join().unwrap().is_cancelled());
+        assert!(other_token.join().unwrap().is_cancelled());
         assert!(lease.token().is_cancelled());
     });
 }
 
 /// An end token is also cancelled, whether it was created before or after the loss (L4).
 #[test]
-fn an_end_token_asked_for_while_the_lease_is_lost_fires() {
+fn an_end_token_created_concurrently_with_a_loss_is_cancelled() {
     loom::model(|| {
         let (_clock, lease) = lease();
         let loss = in_thread(&lease, |lease| lease.lose(LostReason::Removed));
@@ -171,7 +174,7 @@ fn an_end_token_asked_for_while_the_lease_is_lost_fires() {
 }
 
 #[test]
-fn the_end_token_has_fired_before_a_release_that_meets_a_loss() {
+fn the_end_token_is_cancelled_before_a_release_that_races_a_loss() {
     loom::model(|| {
         let (_clock, lease) = overdue();
         let token = lease.end_token();
@@ -183,21 +186,21 @@ fn the_end_token_has_fired_before_a_release_that_meets_a_loss() {
 }
 
 #[test]
-fn p4_the_token_fires_although_a_reader_was_first_to_see_the_deadline_pass() {
+fn p4_the_token_is_cancelled_even_if_is_lost_detects_the_expiry_first() {
     loom::model(|| {
         let (_clock, lease) = overdue();
-        let asked = in_thread(&lease, Lease::token);
+        let other_token = in_thread(&lease, Lease::token);
         let watchdog = in_thread(&lease, Lease::expire);
         assert!(lease.is_lost());
         watchdog.join().unwrap();
-        assert!(asked.join().unwrap().is_cancelled());
+        assert!(other_token.join().unwrap().is_cancelled());
         assert_eq!(name(lease.lost_reason()), "expired");
     });
 }
 
 /// Once the token is cancelled, every reader sees the lease as lost (P4).
 #[test]
-fn p5_who_sees_the_token_fall_finds_the_lease_lost() {
+fn p5_a_cancelled_token_implies_a_lost_lease() {
     loom::model(|| {
         let (clock, lease) = lease();
         let token = lease.token();

@@ -28,7 +28,7 @@ impl Signal {
     }
 }
 
-pub(super) fn fired_token() -> CancellationToken {
+pub(super) fn cancelled_token() -> CancellationToken {
     let token = CancellationToken::new();
     token.cancel();
     token

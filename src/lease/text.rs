@@ -8,7 +8,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_perc
 use crate::error::Error;
 use crate::types::kind::Kind;
 use crate::types::options::whole_millis;
-use crate::types::value::label_in;
+use crate::types::value::parse_label;
 
 /// The prefix of every lease string. It is followed by the format version.
 const NAME: &str = "redlease";
@@ -53,12 +53,12 @@ impl LeaseText {
     /// Returns `true` if this lease's value is a truncated copy of `value`. The string ends with
     /// the variable-length owner label, so we cannot detect a truncated label from the string
     /// alone.
-    pub(crate) fn is_cut_from(&self, value: &[u8]) -> bool {
+    pub(crate) fn is_truncation_of(&self, value: &[u8]) -> bool {
         value.len() > self.value.len() && value.starts_with(self.value.as_bytes())
     }
 
     fn has_label(&self) -> bool {
-        label_in(self.value.as_bytes()).is_some()
+        parse_label(self.value.as_bytes()).is_some()
     }
 
     fn parse_fields(text: &str) -> Option<Self> {
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn format_1_stays_what_it_is() {
+    fn format_1_is_stable() {
         let text = "redlease1.mutex.10000.invoice~3A42.\
                     1b4e28ba-2fa1-11d2-883f-0016d3cca427~3Aweb-1~2F77";
         assert_eq!(lease("invoice:42").to_string(), text);
@@ -158,7 +158,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_lease_is_read_back_from_plain_letters(
+        fn any_lease_round_trips_through_url_safe_text(
             key in any::<String>(),
             label in any::<String>(),
             which in 0..4,
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_text_that_was_changed_or_cut_in_a_part_is_refused() {
+    fn modified_or_truncated_text_is_rejected() {
         let text = lease("a:b").to_string();
         for (from, to) in [
             ("~3A", "~3"),
@@ -201,18 +201,21 @@ mod tests {
         ] {
             let changed = text.replacen(from, to, 1);
             assert_ne!(changed, text);
-            let said = problem(&changed);
-            assert!(said.contains("damaged"), "{changed}: {said}");
+            let message = problem(&changed);
+            assert!(message.contains("damaged"), "{changed}: {message}");
         }
     }
 
     #[test]
-    fn a_newer_format_is_named() {
-        let said = problem("redlease2.{\"key\": \"k\"}");
-        assert!(said.contains("newer version"), "{said}");
+    fn the_error_distinguishes_a_newer_format_from_unrelated_text() {
+        let message = problem("redlease2.{\"key\": \"k\"}");
+        assert!(message.contains("newer version"), "{message}");
         for other in ["", "redlease", "redlease1", "redlease0.mutex", "redlock1.a"] {
-            let said = problem(other);
-            assert!(said.contains("not the text of a lease"), "{other}: {said}");
+            let message = problem(other);
+            assert!(
+                message.contains("not the text of a lease"),
+                "{other}: {message}"
+            );
         }
     }
 }

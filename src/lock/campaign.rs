@@ -25,7 +25,7 @@ use crate::types::options::MAX_DURATION;
 use crate::util::backoff::jittered;
 use crate::util::owned_future::OwnedFuture;
 use crate::util::panic::catch_panic;
-use crate::watchdog::{Awaited, is_exiting};
+use crate::watchdog::{ExitWaitGuard, is_exiting};
 
 /// The minimum time between the starts of two attempts, no matter how quickly terms end. This is
 /// also the delay after stepping down, which keeps a program that is about to exit from being
@@ -140,7 +140,7 @@ enum Status {
     /// block every other candidate, so we don't retry until `elected` is called again.
     Paused(Error),
     /// The campaign has ended. This state is permanent.
-    Over(Error),
+    Ended(Error),
 }
 
 struct Leadership {
@@ -148,7 +148,7 @@ struct Leadership {
     /// The guard's `ended` token. Once it is cancelled, the candidacy drops the guard.
     ended: CancellationToken,
     /// After a step down, these make process exit wait until the guard is dropped and released.
-    awaited: Vec<Awaited>,
+    exit_wait: Vec<ExitWaitGuard>,
 }
 
 #[derive(Clone)]
@@ -195,10 +195,10 @@ impl Lock {
     /// owns the future.
     fn spawn_candidacy(&self, status: &SharedStatus) -> OwnedFuture {
         let lock = self.clone().outage_limit(MAX_DURATION);
-        let (candidacy, task) = OwnedFuture::new(lock.stand(status.clone()));
+        let (candidacy, task) = OwnedFuture::new(lock.run_candidacy(status.clone()));
         // The task is dropped when the watchdog stops. Mark the campaign as over then, so that
         // callers of `elected` don't wait forever (D2).
-        let closed = Status::Over(Error::closed(self.key.name()));
+        let closed = Status::Ended(Error::closed(self.key.name()));
         let on_end = scopeguard::guard(status.clone(), |status| drop(status.replace(closed)));
         self.handle.spawn(async move {
             task.await;
@@ -208,7 +208,7 @@ impl Lock {
     }
 
     /// Acquires the lock, and reacquires it after each term, until a fatal error occurs.
-    async fn stand(self, status: SharedStatus) {
+    async fn run_candidacy(self, status: SharedStatus) {
         let refusal_warning = Throttle::every(REPORT_REFUSAL_EVERY);
         let error = loop {
             let mut next_round = Instant::now() + MIN_ROUND;
@@ -252,16 +252,16 @@ impl Lock {
         status.replace(Status::Leading(Leadership {
             guard,
             ended: ended.clone(),
-            awaited: Vec::new(),
+            exit_wait: Vec::new(),
         }));
         ended.cancelled().await;
-        let former = status.replace(Status::Following);
-        let Some(former) = former.filter(|former| !former.guard.is_lost()) else {
+        let previous = status.replace(Status::Following);
+        let Some(previous) = previous.filter(|previous| !previous.guard.is_lost()) else {
             return false;
         };
         // Start the next round in the queue. On a quorum, trying to acquire directly could win the
         // votes ahead of the candidate whose turn it is.
-        for held in former.guard.lock.leases() {
+        for held in previous.guard.lock.leases() {
             self.handle.table.mark_contended(&held.state);
         }
         true
@@ -283,7 +283,7 @@ impl Lock {
                 );
             });
         }
-        status.replace(Status::Over(error));
+        status.replace(Status::Ended(error));
     }
 
     fn report_refusal(&self, error: &Error) {
@@ -392,8 +392,8 @@ impl Campaign {
             lease = status.lease();
             if let (Some(_), Status::Leading(leadership)) = (&lease, status) {
                 let leases = leadership.guard.lock.leases().iter();
-                let awaited = leases.map(|held| self.lock.handle.awaited.add(&held.claim));
-                leadership.awaited = awaited.collect();
+                let exit_wait = leases.map(|held| self.lock.handle.exit_wait.add(&held.claim));
+                leadership.exit_wait = exit_wait.collect();
             }
             false
         });
@@ -440,7 +440,7 @@ impl Campaign {
     fn stop(&mut self) -> Option<LockGuard> {
         let closed = Error::closed(self.lock.key.name());
         // Set the status first, so that the candidacy cannot store another guard.
-        let leadership = self.status.replace(Status::Over(closed));
+        let leadership = self.status.replace(Status::Ended(closed));
         self.candidacy = None;
         leadership.map(|leadership| leadership.guard)
     }
@@ -476,11 +476,11 @@ impl SharedStatus {
     /// returned so that its guard is dropped outside of the channel's lock.
     fn replace(&self, mut status: Status) -> Option<Leadership> {
         self.change(|current| {
-            let is_over = matches!(current, Status::Over(_));
-            if !is_over {
+            let has_ended = matches!(current, Status::Ended(_));
+            if !has_ended {
                 mem::swap(current, &mut status);
             }
-            !is_over
+            !has_ended
         });
         match status {
             Status::Leading(leadership) => Some(leadership),
@@ -496,7 +496,7 @@ impl SharedStatus {
             if let Status::Refused(error) = status {
                 *status = Status::Paused(error.clone());
             }
-            if let Status::Paused(error) | Status::Over(error) = status {
+            if let Status::Paused(error) | Status::Ended(error) = status {
                 outcome = Err(error.clone());
             }
             false

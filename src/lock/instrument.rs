@@ -15,7 +15,7 @@ use crate::guard::LockGuard;
 use crate::lock::{Lock, Method};
 use crate::telemetry::events::{Span, TARGET, emit_debug, event, lease_event};
 use crate::telemetry::is_debug;
-use crate::telemetry::metrics::fact::Fact;
+use crate::telemetry::metrics::measurement::Measurement;
 use crate::telemetry::metrics::{self, record};
 use crate::types::kind::Kind;
 use crate::util::escape::Escaped;
@@ -49,10 +49,10 @@ pub(crate) struct Acquisition {
 
 impl Acquisition {
     pub(crate) fn begin(kind: Kind) -> Self {
-        record(Fact::CallBegan(kind));
+        record(Measurement::CallBegan(kind));
         Self {
             kind,
-            began: (metrics::ARE_ON || is_debug()).then(Instant::now),
+            began: (metrics::ENABLED || is_debug()).then(Instant::now),
         }
     }
 
@@ -112,10 +112,10 @@ impl Acquisition {
         let kind = self.kind;
         let waited = self.began?.elapsed();
         record(match outcome {
-            Ok(Some(_)) => Fact::Acquired { kind, waited },
+            Ok(Some(_)) => Measurement::Acquired { kind, waited },
             // Adopting a lost lease counts as refused: the lock has, or had, another holder.
-            Ok(None) | Err(Error::Lost(_)) => Fact::Refused(kind),
-            Err(_) => Fact::Failed(kind),
+            Ok(None) | Err(Error::Lost(_)) => Measurement::Refused(kind),
+            Err(_) => Measurement::Failed(kind),
         });
         Some(waited)
     }
@@ -123,7 +123,7 @@ impl Acquisition {
 
 impl Drop for Acquisition {
     fn drop(&mut self) {
-        record(Fact::CallEnded(self.kind));
+        record(Measurement::CallEnded(self.kind));
     }
 }
 
@@ -146,7 +146,7 @@ impl Lock {
     ) -> Result<Option<LockGuard>, Error> {
         let span = self.span(method);
         let acquisition = pin!(self.acquire_and_record(&span, wait));
-        span.within(acquisition).await
+        span.run_in_scope(acquisition).await
     }
 
     /// Acquires the lock, and records the outcome in the metrics and in `span`. The caller must
@@ -201,7 +201,7 @@ impl Lock {
         let Some(first) = holders.holders.first() else {
             return;
         };
-        let holder = first.in_words();
+        let holder = first.describe();
         let queued = holders.waiting;
         let (name, owner) = self.names();
         emit_debug(move || {

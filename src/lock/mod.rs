@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use crate::acquire::wait::Wait;
 use crate::acquire::{acquire, acquire_all};
 use crate::backend::Feature;
-use crate::backend::MAX_NAMED_WAITERS;
+use crate::backend::MAX_LISTED_WAITERS;
 use crate::error::{Error, Fault};
 use crate::guard::LockGuard;
 use crate::telemetry::events::{emit, event};
@@ -25,9 +25,9 @@ use crate::telemetry::throttle::Throttle;
 use crate::types::holder::{Holder, Holders};
 use crate::types::key::Key;
 use crate::types::kind::Kind;
-use crate::types::options::{CheckedOptions, Options, wait_of};
+use crate::types::options::{CheckedOptions, Options, clamp_timeout};
 use crate::types::value::Owner;
-use crate::watchdog::{CoreHandle, Held};
+use crate::watchdog::{CoreHandle, OwnedLock};
 
 pub(crate) use crate::lock::instrument::Acquisition;
 
@@ -309,7 +309,7 @@ impl Lock {
     /// # Ok(()) }
     /// ```
     pub async fn try_lock_for(&self, limit: Duration) -> Result<Option<LockGuard>, Error> {
-        let end = Instant::now() + wait_of(limit);
+        let end = Instant::now() + clamp_timeout(limit);
         self.acquire_in_span(Method::TryLockFor, Wait::Until(end))
             .await
     }
@@ -388,7 +388,7 @@ impl Lock {
                 _ => Ok(output),
             }
         });
-        span.within(run).await
+        span.run_in_scope(run).await
     }
 
     /// Returns the current holder of the lock, or `None` if it is free.
@@ -852,7 +852,7 @@ impl Lock {
         match self.options.wait_limit {
             None => Wait::Unbounded,
             Some(Duration::ZERO) => Wait::TryOnceChecked,
-            Some(limit) => Wait::Until(Instant::now() + wait_of(limit)),
+            Some(limit) => Wait::Until(Instant::now() + clamp_timeout(limit)),
         }
     }
 
@@ -870,12 +870,12 @@ impl Lock {
         let held = match &self.keys {
             None => {
                 let held = acquire(&self.handle, &self.key, &options, wait).await?;
-                held.map(Held::One)
+                held.map(OwnedLock::SingleKey)
             }
             Some(keys) => {
                 // Box this future so that it does not increase the size of the single-key case.
                 let held = Box::pin(acquire_all(&self.handle, keys, &options, wait)).await?;
-                held.map(|held| Held::Several(Box::new(held)))
+                held.map(|held| OwnedLock::MultiKey(Box::new(held)))
             }
         };
         Ok(held.map(|held| LockGuard::new(held, &self.handle)))
@@ -886,7 +886,7 @@ impl Lock {
         let timeout = self.handle.settings.command_timeout;
         let backend = &self.handle.backend;
         let keys = self.all_keys().iter();
-        let requests = keys.map(|key| backend.holders(key, self.kind, MAX_NAMED_WAITERS, timeout));
+        let requests = keys.map(|key| backend.holders(key, self.kind, MAX_LISTED_WAITERS, timeout));
         let mut all = Holders::default();
         for (key, reply) in self.all_keys().iter().zip(join_all(requests).await) {
             let of_key = reply.map_err(|fault| fault.into_error(Some(key.name())))?;
@@ -940,8 +940,8 @@ impl Lock {
         }
         for key in self.all_keys() {
             key.check()?;
-            if let Some(other) = key.other_lock() {
-                warn_of_name_clash(key.name(), other);
+            if let Some(other) = key.colliding_lock() {
+                warn_about_key_collision(key.name(), other);
             }
         }
         Ok(())
@@ -1000,8 +1000,8 @@ impl RefUnwindSafe for Lock {}
 
 /// Warns that the lock `name` collides with a companion key of the lock `other`. Each name is only
 /// reported once.
-fn warn_of_name_clash(name: &Arc<str>, other: &str) {
-    static WARNINGS: Throttle<Arc<str>> = Throttle::once().for_at_most(MAX_NAME_WARNINGS);
+fn warn_about_key_collision(name: &Arc<str>, other: &str) {
+    static WARNINGS: Throttle<Arc<str>> = Throttle::once().with_max_subjects(MAX_NAME_WARNINGS);
     if !WARNINGS.allows(Arc::clone(name)) {
         return;
     }

@@ -20,8 +20,8 @@ use crate::locker::builder::Builder;
 use crate::types::holder::LockInfo;
 use crate::types::key::Key;
 use crate::types::kind::Kind;
-use crate::types::options::{Options, wait_of};
-use crate::watchdog::{CoreHandle, Held};
+use crate::types::options::{Options, clamp_timeout};
+use crate::watchdog::{CoreHandle, OwnedLock};
 
 /// A client for distributed locks, and the entry point of this crate.
 ///
@@ -780,10 +780,10 @@ impl Locker {
         self.handle.check_process(Some(key.name()))?;
         let acquisition = Acquisition::begin(lease.kind);
         let lock = match adopt(&self.handle, &key, &lease.value, &options).await {
-            Err(Error::Lost(_)) if self.was_cut_short(&key, &lease).await => Err(damaged()),
+            Err(Error::Lost(_)) if self.was_truncated(&key, &lease).await => Err(damaged()),
             outcome => outcome,
         };
-        let adopted = lock.map(|lock| LockGuard::new(Held::One(lock), &self.handle));
+        let adopted = lock.map(|lock| LockGuard::new(OwnedLock::SingleKey(lock), &self.handle));
         acquisition.end_adoption(&adopted);
         adopted
     }
@@ -927,13 +927,16 @@ impl Locker {
     pub async fn close(&self, timeout: Duration) -> Result<(), Error> {
         self.handle.check_process(None)?;
         self.handle.close();
-        let released = self.handle.wait_until_released(wait_of(timeout)).await;
+        let released = self
+            .handle
+            .wait_until_released(clamp_timeout(timeout))
+            .await;
         released.map_err(|fault| fault.into_error(None))
     }
 
     /// Opens the locker's connections and checks that the servers are suitable for locking.
     pub(crate) async fn connected(self) -> Result<Self, Error> {
-        let timeout = self.handle.settings.time_to_connect();
+        let timeout = self.handle.settings.connect_timeout();
         match self.handle.connect(timeout).await {
             Ok(()) => Ok(self),
             Err(fault) => Err(fault.into_error(None)),
@@ -942,14 +945,18 @@ impl Locker {
 
     /// Returns `true` if `lease` is a truncated copy of a lease that still holds the lock. Returns
     /// `false` if Redis does not reply.
-    async fn was_cut_short(&self, key: &Arc<Key>, lease: &LeaseText) -> bool {
+    async fn was_truncated(&self, key: &Arc<Key>, lease: &LeaseText) -> bool {
         let timeout = self.handle.settings.command_timeout;
         let all = self
             .handle
             .backend
             .holders(key, lease.kind, 1, timeout)
             .await;
-        all.is_ok_and(|all| all.holders.iter().any(|one| lease.is_cut_from(&one.value)))
+        all.is_ok_and(|all| {
+            all.holders
+                .iter()
+                .any(|one| lease.is_truncation_of(&one.value))
+        })
     }
 }
 

@@ -11,7 +11,7 @@ use crate::backend::redis::pool::Connections;
 use crate::backend::redis::pool::distinct_servers::DistinctServers;
 use crate::backend::redis::pool::endpoint::{Endpoint, FixedEndpoint};
 use crate::backend::redis::pool::restart_grace::RestartGrace;
-use crate::backend::redis::pool::settings::OpeningOptions;
+use crate::backend::redis::pool::settings::ConnectOptions;
 use crate::backend::redis::router::Router;
 use crate::backend::redis::script::ServerMode;
 use crate::backend::redis::sentinel::{Deployment, Sentinels};
@@ -274,9 +274,9 @@ impl LockerParts {
         Arc::clone(&self.table) as _
     }
 
-    fn connect_options(&self) -> Result<OpeningOptions, Error> {
+    fn connect_options(&self) -> Result<ConnectOptions, Error> {
         let settings = &self.settings;
-        Ok(OpeningOptions {
+        Ok(ConnectOptions {
             command_timeout: settings.command_timeout,
             credentials: settings.credentials.clone(),
             tls: Arc::new(Tls::new(&settings.certificates)?),

@@ -6,7 +6,7 @@
 //! recorded here.
 //!
 //! Before it waits, an acquire can take one release and pipeline it with its own request
-//! (`watchdog/release/ahead.rs`). Other acquires don't need to wait for that release, because it is
+//! (`watchdog/release/pipelined.rs`). Other acquires don't need to wait for that release, because it is
 //! replaced by a request for the same number of permits.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -27,7 +27,7 @@ pub(super) struct DroppedPermits {
     releases: BTreeMap<u64, Dropped>,
     /// The waiting acquires, each with the number of the last release it is waiting for. Each
     /// acquire is woken only once, because there may be thousands of acquires and releases.
-    followers: VecDeque<(u64, oneshot::Sender<()>)>,
+    subscribers: VecDeque<(u64, oneshot::Sender<()>)>,
 }
 
 impl DroppedPermits {
@@ -43,10 +43,10 @@ impl DroppedPermits {
 
     /// Returns a receiver that completes when the current releases have finished, or `None` if
     /// there are none.
-    pub(super) fn follow(&mut self) -> Option<oneshot::Receiver<()>> {
+    pub(super) fn subscribe(&mut self) -> Option<oneshot::Receiver<()>> {
         let (last, _) = self.releases.last_key_value()?;
         let (sender, receiver) = oneshot::channel();
-        self.followers.push_back((*last, sender));
+        self.subscribers.push_back((*last, sender));
         Some(receiver)
     }
 
@@ -55,9 +55,9 @@ impl DroppedPermits {
     pub(super) fn end(&mut self, holder: &Arc<LocalUser>) -> SmallVec<[oneshot::Sender<()>; 1]> {
         self.releases.remove(&number_of(holder));
         let first = self.releases.keys().next().copied().unwrap_or(u64::MAX);
-        let followers = self.followers.iter();
-        let count = followers.take_while(|(last, _)| *last < first).count();
-        let ready = self.followers.drain(..count);
+        let subscribers = self.subscribers.iter();
+        let count = subscribers.take_while(|(last, _)| *last < first).count();
+        let ready = self.subscribers.drain(..count);
         ready.map(|(_, sender)| sender).collect()
     }
 }

@@ -9,7 +9,7 @@ use tokio::sync::Notify;
 use crate::backend::Claim;
 use crate::error::LostReason;
 use crate::lease::Lease;
-use crate::table::{HeldClaim, HeldLease, KeyState, LockTable};
+use crate::table::{ClaimRecord, KeyState, LeaseRef, LockTable};
 use crate::types::options::CheckedOptions;
 use crate::util::clock::Moment;
 use crate::util::sync::Mutex;
@@ -35,7 +35,7 @@ struct GroupState {
     /// is still waiting for the others.
     renew_until: Option<Moment>,
     is_loss_reported: bool,
-    /// Whether the common lease was lost and [`LockTable::take_others`] has already been called for
+    /// Whether the common lease was lost and [`LockTable::take_other_members`] has already been called for
     /// one of the members.
     are_members_taken: bool,
     /// Whether the store has replied that one of the keys is no longer ours.
@@ -106,7 +106,7 @@ impl GroupState {
 
 impl GroupLink {
     /// Returns `true` if the watchdog should keep renewing the claim.
-    pub(super) fn is_to_be_renewed(&self, now: Moment) -> bool {
+    pub(super) fn should_renew(&self, now: Moment) -> bool {
         let deadline = self.group.state.lock().renew_until;
         self.is_joined || deadline.is_some_and(|deadline| now < deadline)
     }
@@ -147,7 +147,7 @@ impl GroupLink {
     }
 }
 
-impl HeldClaim {
+impl ClaimRecord {
     /// Puts the claim under the common lease of all keys. Returns whether the claim was still held.
     fn join(&mut self, lease: &Arc<Lease>, options: &CheckedOptions, now: Moment) -> bool {
         let is_lost = self.lease.is_lost();
@@ -183,7 +183,7 @@ impl HeldClaim {
 
 impl LockTable {
     /// Makes a held claim a member of a group.
-    pub(crate) fn enter_group(&self, group: &Arc<Group>, held: &HeldLease) {
+    pub(crate) fn enter_group(&self, group: &Arc<Group>, held: &LeaseRef) {
         let entered = self.change(held, |claim| {
             let index = group.state.lock().add(GroupMember {
                 state: Arc::clone(&held.state),
@@ -207,7 +207,7 @@ impl LockTable {
     pub(crate) fn join(
         &self,
         group: &Arc<Group>,
-        leases: &mut [HeldLease],
+        leases: &mut [LeaseRef],
         fence: u64,
         options: &CheckedOptions,
     ) -> bool {
@@ -237,14 +237,14 @@ impl LockTable {
     }
 
     /// Removes and returns all other claims that share the lost lease of `held`.
-    pub(crate) fn take_others(&self, held: &HeldClaim) -> Vec<HeldClaim> {
+    pub(crate) fn take_other_members(&self, held: &ClaimRecord) -> Vec<ClaimRecord> {
         let Some(group_link) = &held.group_link else {
             return Vec::new();
         };
         let mut others = Vec::new();
         for GroupMember { state, claim, .. } in group_link.members_to_take() {
             let lease = Arc::clone(&held.lease);
-            let other = HeldLease {
+            let other = LeaseRef {
                 state,
                 claim,
                 lease,

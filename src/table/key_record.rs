@@ -12,18 +12,18 @@ use tokio::time::Instant;
 
 use crate::backend::Claim;
 use crate::error::Fault;
+use crate::table::claim_records::ClaimRecords;
 use crate::table::dropped_permits::DroppedPermits;
-use crate::table::held_claims::HeldClaims;
 use crate::table::local_queue::LocalQueue;
-use crate::table::long_waits::Waits;
+use crate::table::long_waits::WaitTracker;
 use crate::table::release::Dropped;
 use crate::table::user_set::{SharedTurns, UserSet};
-use crate::table::wakes::Wakes;
-use crate::table::{HeldClaim, HeldLease, LocalUser, NextStep};
+use crate::table::wakes::WakeList;
+use crate::table::{ClaimRecord, LeaseRef, LocalUser, NextStep};
 use crate::types::key::Key;
 use crate::types::kind::Kind;
 use crate::types::options::CheckedOptions;
-use crate::types::timing::{REMEMBER_FOR, VISIT_INTERVAL};
+use crate::types::timing::{CONTENTION_RETENTION, VISIT_INTERVAL};
 use crate::util::clock::{Clock, Moment};
 use crate::util::sync::{Mutex, MutexGuard};
 
@@ -87,7 +87,7 @@ pub(super) struct KeyRecord {
     pub(super) without_turn: UserSet,
     /// Former holders without a turn, while their locks are being released.
     pub(super) releasing: UserSet,
-    pub(super) held: HeldClaims,
+    pub(super) held: ClaimRecords,
     /// The most recently dropped mutex or writer, until its release gets a reply or an acquire
     /// takes it to pipeline it.
     pub(super) dropped: Option<Dropped>,
@@ -118,7 +118,7 @@ pub(super) struct Remembered {
     /// The claims that have left the queue in Redis, newest first. A late heartbeat for one of them
     /// may still run.
     left_queue: VecDeque<Arc<Claim>>,
-    pub(super) waits: Waits,
+    pub(super) waits: WaitTracker,
     /// Alive while a call is asking the store who holds the key.
     holder_query: Weak<()>,
 }
@@ -143,7 +143,7 @@ impl KeyRecord {
     }
 
     /// Returns the users that have a turn and would block others if they stopped being polled (K6).
-    pub(super) fn to_be_polled(&self) -> impl Iterator<Item = &Arc<LocalUser>> {
+    pub(super) fn users_to_probe(&self) -> impl Iterator<Item = &Arc<LocalUser>> {
         let has_waiters = self.has_waiters();
         let turns = self.turns();
         turns.filter(move |waiter| has_waiters || waiter.is_called())
@@ -198,10 +198,10 @@ impl KeyRecord {
 
     /// Adds a contender. The contender gets a turn if it needs one, unless a user of a different
     /// kind of lock has one.
-    pub(super) fn begin(&mut self, contender: &Arc<LocalUser>) {
+    pub(super) fn add_contender(&mut self, contender: &Arc<LocalUser>) {
         let kind_of_turns = self.turns().next().map(|turn| turn.options.kind);
         match contender.options.kind {
-            Kind::Permits { .. } if kind_of_turns.is_none_or(Kind::is_of_permits) => {
+            Kind::Permits { .. } if kind_of_turns.is_none_or(Kind::is_permits) => {
                 self.shared_turns.push(contender);
             }
             Kind::Mutex | Kind::Writer if kind_of_turns.is_none() => {
@@ -223,7 +223,7 @@ impl KeyRecord {
 
     /// Records that a waiter has left the local queue, and calls any waiters that only it was
     /// blocking.
-    pub(super) fn on_waiter_left(&mut self) -> Wakes {
+    pub(super) fn on_waiter_left(&mut self) -> WakeList {
         self.waiters.on_left();
         self.call_waiters()
     }
@@ -234,20 +234,20 @@ impl KeyRecord {
     }
 
     /// Ends the turn of this waiter, if it has one, and gives it to the next.
-    pub(super) fn end_turn(&mut self, waiter: &Arc<LocalUser>) -> Wakes {
+    pub(super) fn end_turn(&mut self, waiter: &Arc<LocalUser>) -> WakeList {
         let turn = self.turn.take_if(|turn| Arc::ptr_eq(turn, waiter));
         if turn.is_none() && !self.shared_turns.remove(waiter) {
             self.without_turn.remove(waiter);
             self.releasing.remove(waiter);
-            return Wakes::default();
+            return WakeList::default();
         }
         self.call_waiters()
     }
 
     /// Gives turns to as many waiters at the front of the queue as possible (K2), and calls them to
     /// contend.
-    pub(super) fn call_waiters(&mut self) -> Wakes {
-        let mut wakes = Wakes::default();
+    pub(super) fn call_waiters(&mut self) -> WakeList {
+        let mut wakes = WakeList::default();
         while let Some(next) = self.waiters.first()
             && self.can_call(next.options.kind)
         {
@@ -265,7 +265,7 @@ impl KeyRecord {
     }
 
     /// Returns the claim of a lease, if the lease is still the claim's current one.
-    pub(super) fn claim_of(&self, held: &HeldLease) -> Option<&HeldClaim> {
+    pub(super) fn claim_of(&self, held: &LeaseRef) -> Option<&ClaimRecord> {
         let claim = self.held.get(&held.claim)?;
         Arc::ptr_eq(&claim.lease, &held.lease).then_some(claim)
     }
@@ -273,23 +273,23 @@ impl KeyRecord {
     /// Calls `change` on the claim that [`claim_of`](Self::claim_of) returns.
     pub(super) fn change_held<T>(
         &mut self,
-        held: &HeldLease,
-        change: impl FnOnce(&mut HeldClaim) -> T,
+        held: &LeaseRef,
+        change: impl FnOnce(&mut ClaimRecord) -> T,
     ) -> Option<T> {
         self.claim_of(held)?;
         self.held.change(&held.claim, change)
     }
 
     /// Removes the claim that [`claim_of`](Self::claim_of) returns.
-    pub(super) fn take_held(&mut self, held: &HeldLease) -> Option<HeldClaim> {
+    pub(super) fn take_held(&mut self, held: &LeaseRef) -> Option<ClaimRecord> {
         self.claim_of(held)?;
         self.held.take(&held.claim)
     }
 
-    /// Returns what is remembered of the key, and keeps it for another [`REMEMBER_FOR`].
+    /// Returns what is remembered of the key, and keeps it for another [`CONTENTION_RETENTION`].
     pub(super) fn remember(&mut self, clock: &Clock) -> &mut Remembered {
         let remembered = self.remembered.get_or_insert_default();
-        remembered.forget_at = clock.now() + REMEMBER_FOR;
+        remembered.forget_at = clock.now() + CONTENTION_RETENTION;
         remembered
     }
 
@@ -333,8 +333,8 @@ impl KeyRecord {
         if self.visit_at.is_none_or(|at| now < at) {
             return false;
         }
-        let goes_on = self.to_be_polled().next().is_some() || self.is_lease_awaited();
-        self.visit_at = goes_on.then(|| now + VISIT_INTERVAL);
+        let needs_another_visit = self.users_to_probe().next().is_some() || self.is_lease_awaited();
+        self.visit_at = needs_another_visit.then(|| now + VISIT_INTERVAL);
         true
     }
 

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use crate::backend::Claim;
 use crate::table::key_record::KeyRecord;
-use crate::table::{HeldLease, LocalUser};
+use crate::table::{LeaseRef, LocalUser};
 use crate::telemetry::throttle::Throttle;
 
 /// How long a call waits in Redis before an event names the holder.
@@ -23,42 +23,42 @@ const WARN_AFTER: Duration = Duration::from_secs(30);
 /// A wait to report.
 #[derive(Debug)]
 pub(crate) struct LongWait {
-    pub(crate) awaited: Awaited,
+    pub(crate) cause: WaitCause,
     pub(crate) waited: Duration,
 }
 
 /// What a call is waiting for.
 #[derive(Debug)]
-pub(crate) enum Awaited {
+pub(crate) enum WaitCause {
     /// Any holder. Contains the waiter's claim.
     Holder(Arc<Claim>),
     /// A key that never expires. Contains the waiter's claim.
     KeyWithoutTtl(Arc<Claim>),
     /// Guards in this process, possibly held by the waiting task itself. Contains the newest of
     /// their leases.
-    OwnGuards(HeldLease),
+    OwnGuards(LeaseRef),
 }
 
 /// Tracks the waits for one key.
 #[derive(Debug)]
-pub(super) struct Waits {
+pub(super) struct WaitTracker {
     /// Whether the last heartbeat found a key that never expires.
     pub(super) key_lacks_ttl: bool,
-    holder_named: Throttle,
+    holder_event_throttle: Throttle,
     /// The arrival time of the call that has waited longest for a key without a TTL.
-    without_ttl: Standstill<Instant>,
+    without_ttl: StallDetector<Instant>,
     /// The number of guards that other users in this process are waiting for, and their largest
     /// fencing token. At least one of the two changes whenever a guard is created or dropped.
-    own_guards: Standstill<(usize, u64)>,
+    own_guards: StallDetector<(usize, u64)>,
 }
 
-impl Default for Waits {
+impl Default for WaitTracker {
     fn default() -> Self {
         Self {
             key_lacks_ttl: false,
-            holder_named: Throttle::every(NAME_HOLDER_EVERY),
-            without_ttl: Standstill::new(None, Instant::now()),
-            own_guards: Standstill::new(None, Instant::now()),
+            holder_event_throttle: Throttle::every(NAME_HOLDER_EVERY),
+            without_ttl: StallDetector::new(None, Instant::now()),
+            own_guards: StallDetector::new(None, Instant::now()),
         }
     }
 }
@@ -70,22 +70,22 @@ impl KeyRecord {
         let own_guards = self.awaited_guards();
         let waits = &mut self.remembered.get_or_insert_default().waits;
         let mut found = Vec::new();
-        let mut add = |awaited, waited| found.push(LongWait { awaited, waited });
+        let mut add = |cause, waited| found.push(LongWait { cause, waited });
 
         if let Some((arrived, claim)) = &in_redis
             && now - *arrived >= NAME_HOLDER_AFTER
-            && waits.holder_named.allows_at((), now.into_std())
+            && waits.holder_event_throttle.allows_at((), now.into_std())
         {
-            add(Awaited::Holder(Arc::clone(claim)), now - *arrived);
+            add(WaitCause::Holder(Arc::clone(claim)), now - *arrived);
         }
         let (arrived, claim) = in_redis.filter(|_| waits.key_lacks_ttl).unzip();
         if let Some((waited, claim)) = waits.without_ttl.update(arrived, now).zip(claim) {
-            add(Awaited::KeyWithoutTtl(claim), waited);
+            add(WaitCause::KeyWithoutTtl(claim), waited);
         }
         let (count, newest) = own_guards.unzip();
         let guards = count.zip(newest.as_ref().map(|held| held.lease.fence()));
         if let Some((waited, newest)) = waits.own_guards.update(guards, now).zip(newest) {
-            add(Awaited::OwnGuards(newest), waited);
+            add(WaitCause::OwnGuards(newest), waited);
         }
         found
     }
@@ -106,24 +106,24 @@ impl KeyRecord {
 
     /// If users in this process are waiting for leases that it holds itself, returns the number of
     /// those leases and the one with the largest fencing token.
-    fn awaited_guards(&self) -> Option<(usize, HeldLease)> {
+    fn awaited_guards(&self) -> Option<(usize, LeaseRef)> {
         if !self.is_lease_awaited() {
             return None;
         }
         let newest = self.held.iter().max_by_key(|held| held.lease.fence())?;
-        Some((self.held.iter().count(), newest.held_lease()))
+        Some((self.held.iter().count(), newest.lease_ref()))
     }
 }
 
 /// Triggers a single warning when a state stays unchanged for [`WARN_AFTER`].
 #[derive(Debug)]
-struct Standstill<State> {
+struct StallDetector<State> {
     state: Option<State>,
     since: Instant,
     is_reported: bool,
 }
 
-impl<State: PartialEq> Standstill<State> {
+impl<State: PartialEq> StallDetector<State> {
     fn new(state: Option<State>, since: Instant) -> Self {
         Self {
             state,

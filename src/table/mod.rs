@@ -9,7 +9,7 @@
 //!
 //! * **K1** A key is in the table while any user contends for it, waits for it, or holds or
 //!   releases a lease on it. A contended key stays for another
-//!   [`REMEMBER_FOR`](crate::types::timing::REMEMBER_FOR). After that, an unused key takes no
+//!   [`CONTENTION_RETENTION`](crate::types::timing::REMEMBER_FOR). After that, an unused key takes no
 //!   memory.
 //! * **K2** A mutex user or a writer has the *turn* from when it starts contending until it has
 //!   released the lock. Only one has the turn at a time, and the others in the process wait in FIFO
@@ -49,10 +49,10 @@
 //!   until that writer has the lock or a place in the queue in Redis. The reader then has a turn
 //!   until it is granted the lock, so that later writers cannot overtake it (P11).
 
+mod claim_record;
+mod claim_records;
 mod dropped_permits;
 mod group;
-mod held_claim;
-mod held_claims;
 mod key_record;
 mod local_queue;
 mod long_waits;
@@ -83,7 +83,7 @@ use crate::error::{Fault, LostReason};
 use crate::table::key_record::{Locked, Outage};
 use crate::table::schedule::Schedule;
 use crate::table::waiter::UserStage;
-use crate::table::wakes::Wakes;
+use crate::table::wakes::WakeList;
 use crate::table::watched::WatchedKeys;
 use crate::types::key::Key;
 use crate::types::kind::Kind;
@@ -92,11 +92,11 @@ use crate::util::clock::Clock;
 use crate::util::panic::catch_panic;
 use crate::util::sync::Mutex;
 
+pub(crate) use crate::table::claim_record::{ClaimRecord, DueRequest, GrantedClaim, LeaseRef};
 pub(crate) use crate::table::group::Group;
-pub(crate) use crate::table::held_claim::{DueRequest, GrantedClaim, HeldClaim, HeldLease};
 pub(crate) use crate::table::key_record::KeyState;
-pub(crate) use crate::table::long_waits::{Awaited, LongWait};
-pub(crate) use crate::table::release::{ReleaseStep, ReleasesUnderWay, RemovedLease};
+pub(crate) use crate::table::long_waits::{LongWait, WaitCause};
+pub(crate) use crate::table::release::{ReleaseStep, ReleasesInProgress, RemovedLease};
 pub(crate) use crate::table::renewal_plan::Requester;
 pub(crate) use crate::table::waiter::{LocalUser, NextStep, WakeReason, Wakeup};
 pub(crate) use crate::table::watched::{Reading, Subscription, WatchedKey};
@@ -114,10 +114,10 @@ pub(crate) struct LockTable {
     has_released_permits: AtomicBool,
     schedule: Schedule,
     /// Claims from this process that were granted after their waiter had left.
-    unwanted: Mutex<Vec<Arc<Claim>>>,
+    orphaned_grants: Mutex<Vec<Arc<Claim>>>,
     /// Notified when a shared lock, or a lock whose holder had no turn, was released or handed
     /// over. Wakes [`wait_for_releases`](Self::wait_for_releases).
-    somebody_left: Notify,
+    release_finished: Notify,
     /// The keys whose holders are followed by a `Watch`. They are refreshed after every write by
     /// this locker, because Redis does not notify a connection of its own writes.
     pub(crate) watched: WatchedKeys,
@@ -154,7 +154,7 @@ pub(crate) enum Arrival {
 pub(crate) struct ClosedKeys {
     /// The claims that are waiting in Redis.
     pub(crate) queued: Vec<Arc<Claim>>,
-    pub(crate) held: Vec<HeldClaim>,
+    pub(crate) held: Vec<ClaimRecord>,
 }
 
 impl LockTable {
@@ -181,7 +181,7 @@ impl LockTable {
             }
             if entry == Entry::Adopt || !record.has_to_wait(options) {
                 let waiter = LocalUser::new(&state, UserStage::Contending, options);
-                record.begin(&waiter);
+                record.add_contender(&waiter);
                 self.reschedule(&state, record);
                 return Arrival::Turn(waiter);
             }
@@ -200,16 +200,16 @@ impl LockTable {
     /// Removes a waiting or contending user and passes its turn to the next one. If the user was
     /// handed a lease that it never took, returns that lease.
     #[must_use = "the lease has to be released"]
-    pub(crate) fn leave(&self, waiter: &Arc<LocalUser>) -> Option<HeldLease> {
+    pub(crate) fn leave(&self, waiter: &Arc<LocalUser>) -> Option<LeaseRef> {
         let mut record = waiter.key_state.lock();
         let (stage, queued, waker) = waiter.end();
         record.remember_claim(queued, &self.clock);
         let (lease, wakes) = match stage {
             UserStage::Waiting => (None, record.on_waiter_left()),
-            UserStage::Called(NextStep::Hold(held)) => (Some(held), Wakes::default()),
+            UserStage::Called(NextStep::Hold(held)) => (Some(held), WakeList::default()),
             // If its lease was reclaimed because it was not polled (K6), releasing that lease ends
             // the turn.
-            UserStage::Done => (None, Wakes::default()),
+            UserStage::Done => (None, WakeList::default()),
             UserStage::Called(_) | UserStage::Contending | UserStage::Closed => {
                 (None, record.end_turn(waiter))
             }
@@ -223,7 +223,7 @@ impl LockTable {
     /// Takes the turn away from a waiter that has not been polled since it was
     /// [probed](LocalUser::probe) (K6). Returns the lease that was handed to the waiter, if any.
     #[must_use = "the lease has to be released"]
-    pub(crate) fn reclaim(&self, waiter: &Arc<LocalUser>) -> Option<HeldLease> {
+    pub(crate) fn reclaim(&self, waiter: &Arc<LocalUser>) -> Option<LeaseRef> {
         let mut record = waiter.key_state.lock();
         if !record.has_turn(waiter) {
             return None;
@@ -247,25 +247,25 @@ impl LockTable {
         // A caller that wants a mutex is woken when it gets the turn, so only other kinds of
         // callers need this notification.
         let must_notify = !record.has_exclusive_turn(holder) || holder.options.kind != Kind::Mutex;
-        if holder.options.kind.is_of_permits() && record.releasing.contains(holder) {
+        if holder.options.kind.is_permits() && record.releasing.contains(holder) {
             self.has_released_permits.store(true, Ordering::Relaxed);
         }
-        let followers = record.forget_dropped(holder);
+        let subscribers = record.forget_dropped(holder);
         let wakes = record.end_turn(holder);
         self.reschedule(&holder.key_state, record);
         self.watched.refresh(holder.key_state.key.name());
         if must_notify {
-            catch_panic(|| self.somebody_left.notify_waiters());
+            catch_panic(|| self.release_finished.notify_waiters());
         }
-        for follower in followers {
-            catch_panic(|| follower.send(()));
+        for subscriber in subscribers {
+            catch_panic(|| subscriber.send(()));
         }
         wakes.wake();
     }
 
     /// Records that a contender was granted the lock, and calls any waiters that can now have a
     /// turn. If the locker is already closed, the lease is lost immediately (K11).
-    pub(crate) fn grant(&self, waiter: &Arc<LocalUser>, granted: GrantedClaim) -> HeldLease {
+    pub(crate) fn grant(&self, waiter: &Arc<LocalUser>, granted: GrantedClaim) -> LeaseRef {
         let now = self.clock.now();
         let mut record = waiter.key_state.lock();
         if record.has_turn(waiter) {
@@ -280,8 +280,8 @@ impl LockTable {
         } else {
             record.end_turn(waiter)
         };
-        let claim = HeldClaim::new(granted, waiter, &self.clock, now);
-        let held = claim.held_lease();
+        let claim = ClaimRecord::new(granted, waiter, &self.clock, now);
+        let held = claim.lease_ref();
         if !is_closed {
             if let Some(time) = waiter.options.hold_at_least {
                 held.claim.set_min_hold(now + time);
@@ -389,13 +389,13 @@ impl LockTable {
     pub(crate) fn close(&self) -> ClosedKeys {
         self.is_closed.store(true, Ordering::Relaxed);
         let mut closed = ClosedKeys::default();
-        let mut wakes = Wakes::default();
+        let mut wakes = WakeList::default();
         for state in self.all() {
             let mut record = state.lock();
             let waiters = record.waiters.take_all();
             for waiter in record.contenders().chain(&waiters) {
                 closed.queued.extend(waiter.queued());
-                wakes.add(waiter.turn_away());
+                wakes.add(waiter.reject());
             }
             for held in mem::take(&mut record.held).into_all() {
                 // No waiter is left to get the turn.
@@ -416,12 +416,12 @@ impl LockTable {
 
     /// Returns the claims of contenders that [`close`](Self::close) rejected but that have not left
     /// yet.
-    pub(crate) fn claims_turned_away(&self) -> Vec<Arc<Claim>> {
+    pub(crate) fn rejected_claims(&self) -> Vec<Arc<Claim>> {
         let mut claims = Vec::new();
         for state in self.all() {
             let record = state.lock();
             let contenders = record.contenders();
-            claims.extend(contenders.filter_map(|waiter| waiter.claim_turned_away()));
+            claims.extend(contenders.filter_map(|waiter| waiter.rejected_claim()));
         }
         claims
     }
@@ -447,7 +447,7 @@ impl LockTable {
 
     /// Calls `change` on the claim of a lease, if the claim is still held. The claim may have
     /// another lease by now.
-    fn change<T>(&self, held: &HeldLease, change: impl FnOnce(&mut HeldClaim) -> T) -> Option<T> {
+    fn change<T>(&self, held: &LeaseRef, change: impl FnOnce(&mut ClaimRecord) -> T) -> Option<T> {
         let mut record = held.state.lock();
         let changed = record.held.change(&held.claim, change);
         self.reschedule(&held.state, record);
@@ -460,7 +460,7 @@ impl LockTable {
         let is_idle = record.is_idle(&self.clock);
         let wake = record.next_wake();
         if wake != record.wake {
-            self.schedule.refile(state, record.wake, wake);
+            self.schedule.move_entry(state, record.wake, wake);
             record.wake = wake;
         }
         if is_idle && !mem::replace(&mut record.is_retired, true) {

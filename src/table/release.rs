@@ -22,8 +22,8 @@ use crate::backend::{Claim, Fences};
 use crate::error::LostReason;
 use crate::table::key_record::{KeyRecord, Locked};
 use crate::table::renewal_plan::Requester;
-use crate::table::wakes::Wakes;
-use crate::table::{HeldClaim, HeldLease, KeyState, LocalUser, LockTable, NextStep};
+use crate::table::wakes::WakeList;
+use crate::table::{ClaimRecord, KeyState, LeaseRef, LocalUser, LockTable, NextStep};
 use crate::types::key::Key;
 use crate::types::kind::Kind;
 use crate::util::clock::Moment;
@@ -41,7 +41,7 @@ pub(crate) enum ReleaseStep {
     /// Release the claim in Redis, and then end the turn, if there is one.
     Release(RemovedLease),
     /// Only end the turn. The key is no longer ours, or closing the locker will release it.
-    Nothing(RemovedLease),
+    EndTurn(RemovedLease),
 }
 
 /// A lease that was removed from the table.
@@ -60,7 +60,7 @@ pub(crate) struct RemovedLease {
 
 /// A snapshot of the releases of one key that were in progress in this process.
 #[derive(Debug)]
-pub(crate) struct ReleasesUnderWay {
+pub(crate) struct ReleasesInProgress {
     state: Arc<KeyState>,
     /// The holder that was releasing while it had the turn.
     with_turn: Option<Arc<LocalUser>>,
@@ -77,14 +77,14 @@ pub(crate) struct Dropped {
 
 impl LockTable {
     /// Releases a lease by handing its claim over, or returns what needs to be sent to Redis.
-    pub(crate) fn release(&self, held: &HeldLease) -> ReleaseStep {
+    pub(crate) fn release(&self, held: &LeaseRef) -> ReleaseStep {
         let mut record = held.state.lock();
         // Either the key is definitely no longer ours, or closing the locker will release it.
         let is_gone = matches!(
             held.lease.lost_reason(),
             Some(LostReason::Removed | LostReason::Stolen | LostReason::Closed)
         );
-        let Some(heir) = record.heir(held) else {
+        let Some(successor) = record.successor(held) else {
             let removed = self.remove(record, held);
             if removed.holder.is_none() && !held.lease.was_released() {
                 // Another thread removed the lease because it had ended, but may not have cancelled
@@ -92,39 +92,39 @@ impl LockTable {
                 held.lease.finish_loss();
             }
             return if is_gone {
-                ReleaseStep::Nothing(removed)
+                ReleaseStep::EndTurn(removed)
             } else {
                 ReleaseStep::Release(removed)
             };
         };
         let claim = record.claim_of(held).expect("a claim with an heir is held");
         if claim.is_in_handover_window(self.clock.now()) {
-            return self.hand_over(record, held, &heir);
+            return self.hand_over(record, held, &successor);
         }
         let fences = claim.holder.options.fences_per_handover_window();
-        record.change_held(held, HeldClaim::begin_keep_request);
+        record.change_held(held, ClaimRecord::begin_keep_request);
         self.reschedule(&held.state, record);
         ReleaseStep::KeepOrPassOn { fences }
     }
 
     /// Records that Redis let this process keep the claim for another handover window, and hands
     /// the claim to the next waiter. If no waiter is left, the caller must release the claim.
-    pub(crate) fn kept(&self, held: &HeldLease, fences: Fences, deadline: Moment) -> ReleaseStep {
+    pub(crate) fn kept(&self, held: &LeaseRef, fences: Fences, deadline: Moment) -> ReleaseStep {
         let now = self.clock.now();
         let mut record = held.state.lock();
         record.change_held(held, |claim| {
             claim.renewed(deadline, Requester::Holder, now);
             claim.begin_handover_window(fences, now);
         });
-        if let Some(heir) = record.heir(held) {
-            return self.hand_over(record, held, &heir);
+        if let Some(successor) = record.successor(held) {
+            return self.hand_over(record, held, &successor);
         }
         ReleaseStep::Release(self.remove(record, held))
     }
 
     /// Records that a writer is being downgraded. This ends its turn and prevents its claim from
     /// being handed over.
-    pub(crate) fn begin_downgrade(&self, held: &HeldLease) {
+    pub(crate) fn begin_downgrade(&self, held: &LeaseRef) {
         let mut record = held.state.lock();
         let holder = record.change_held(held, |claim| {
             claim.is_downgraded = true;
@@ -136,35 +136,35 @@ impl LockTable {
     }
 
     /// Records the start of a commit. The claim cannot be handed over until the reply arrives (K8).
-    pub(crate) fn begin_commit(&self, held: &HeldLease) {
+    pub(crate) fn begin_commit(&self, held: &LeaseRef) {
         let mut record = held.state.lock();
         record.change_held(held, |claim| claim.unanswered_commits += 1);
     }
 
     /// Records that a commit was answered.
-    pub(crate) fn end_commit(&self, held: &HeldLease) {
+    pub(crate) fn end_commit(&self, held: &LeaseRef) {
         let mut record = held.state.lock();
         record.change_held(held, |claim| claim.unanswered_commits -= 1);
     }
 
     /// Waits for the given releases to finish, ignoring any that started later.
-    pub(crate) async fn wait_for_releases(&self, releases: &ReleasesUnderWay) {
+    pub(crate) async fn wait_for_releases(&self, releases: &ReleasesInProgress) {
         loop {
-            let somebody_left = self.somebody_left.notified();
+            let release_finished = self.release_finished.notified();
             if releases.have_ended() {
                 return;
             }
-            somebody_left.await;
+            release_finished.await;
         }
     }
 
     /// Removes a lease whose claim is not handed over.
-    pub(crate) fn remove_lease(&self, held: &HeldLease) -> RemovedLease {
+    pub(crate) fn remove_lease(&self, held: &LeaseRef) -> RemovedLease {
         self.remove(held.state.lock(), held)
     }
 
     /// Like [`remove_lease`](Self::remove_lease), with the key already locked.
-    fn remove(&self, mut record: Locked<'_>, held: &HeldLease) -> RemovedLease {
+    fn remove(&self, mut record: Locked<'_>, held: &LeaseRef) -> RemovedLease {
         let Some(claim) = record.take_held(held) else {
             return RemovedLease::default();
         };
@@ -186,23 +186,23 @@ impl LockTable {
         }
     }
 
-    /// Gives the claim and the turn to `heir`, and calls the readers waiting behind it (K12).
+    /// Gives the claim and the turn to `successor`, and calls the readers waiting behind it (K12).
     fn hand_over(
         &self,
         mut record: Locked<'_>,
-        held: &HeldLease,
-        heir: &Arc<LocalUser>,
+        held: &LeaseRef,
+        successor: &Arc<LocalUser>,
     ) -> ReleaseStep {
-        record.give_turn(heir);
-        let mut wakes = Wakes::default();
+        record.give_turn(successor);
+        let mut wakes = WakeList::default();
         record.held.change(&held.claim, |claim| {
-            claim.hand_over(heir, &self.clock);
-            wakes.add(heir.call(NextStep::Hold(claim.held_lease())));
+            claim.hand_over(successor, &self.clock);
+            wakes.add(successor.call(NextStep::Hold(claim.lease_ref())));
         });
         wakes.append(record.call_waiters());
         self.reschedule(&held.state, record);
-        if heir.options.kind != Kind::Mutex {
-            catch_panic(|| self.somebody_left.notify_waiters());
+        if successor.options.kind != Kind::Mutex {
+            catch_panic(|| self.release_finished.notify_waiters());
         }
         wakes.wake();
         ReleaseStep::HandedOver
@@ -228,7 +228,7 @@ impl LockTable {
                 holder: Arc::clone(holder),
                 claim: Arc::clone(claim),
             };
-            if claim.kind.is_of_permits() {
+            if claim.kind.is_permits() {
                 let permits = record.dropped_permits.get_or_insert_default();
                 permits.insert(dropped);
             } else {
@@ -246,7 +246,7 @@ impl LockTable {
         if record.has_waiters() {
             return None;
         }
-        if kind.is_of_permits() {
+        if kind.is_permits() {
             let may_pipeline = self.has_released_permits.load(Ordering::Relaxed);
             return record
                 .dropped_permits
@@ -255,8 +255,8 @@ impl LockTable {
                 .take(kind);
         }
         let dropped = record.dropped.take()?;
-        let is_holders = |turn: &mut Arc<LocalUser>| Arc::ptr_eq(turn, &dropped.holder);
-        if let Some(holder) = record.turn.take_if(is_holders) {
+        let is_same_holder = |turn: &mut Arc<LocalUser>| Arc::ptr_eq(turn, &dropped.holder);
+        if let Some(holder) = record.turn.take_if(is_same_holder) {
             record.releasing.insert(holder);
         }
         Some(dropped)
@@ -264,20 +264,20 @@ impl LockTable {
 
     /// Returns a receiver that completes when all permits dropped so far have been released, or
     /// `None` if no release is pending.
-    pub(crate) fn follow_dropped_permits(&self, key: &Key) -> Option<oneshot::Receiver<()>> {
+    pub(crate) fn subscribe_to_permit_releases(&self, key: &Key) -> Option<oneshot::Receiver<()>> {
         let state = self.get(key.name())?;
         let mut record = state.lock();
-        record.dropped_permits.as_mut()?.follow()
+        record.dropped_permits.as_mut()?.subscribe()
     }
 }
 
 impl KeyState {
     /// Returns the releases of this key that are currently in progress, if any.
-    pub(crate) fn releases_under_way(self: &Arc<Self>) -> Option<ReleasesUnderWay> {
+    pub(crate) fn releases_in_progress(self: &Arc<Self>) -> Option<ReleasesInProgress> {
         let record = self.lock();
         let with_turn = record.releasing_turn().cloned();
         let last_without_turn = record.releasing.last_number();
-        (with_turn.is_some() || last_without_turn.is_some()).then(|| ReleasesUnderWay {
+        (with_turn.is_some() || last_without_turn.is_some()).then(|| ReleasesInProgress {
             state: Arc::clone(self),
             with_turn,
             last_without_turn,
@@ -285,13 +285,14 @@ impl KeyState {
     }
 }
 
-impl ReleasesUnderWay {
+impl ReleasesInProgress {
     fn have_ended(&self) -> bool {
         let record = self.state.lock();
         // The holder no longer has the turn if an acquire has pipelined its release.
-        let goes_on = |user| record.has_exclusive_turn(user) || record.releasing.contains(user);
+        let is_releasing =
+            |user| record.has_exclusive_turn(user) || record.releasing.contains(user);
         let is_any_left = |last| record.releasing.has_any_up_to(last);
-        !self.with_turn.as_ref().is_some_and(goes_on)
+        !self.with_turn.as_ref().is_some_and(is_releasing)
             && !self.last_without_turn.is_some_and(is_any_left)
     }
 }
@@ -303,8 +304,8 @@ impl KeyRecord {
         &mut self,
         holder: &Arc<LocalUser>,
     ) -> SmallVec<[oneshot::Sender<()>; 1]> {
-        let is_holders = |dropped: &mut Dropped| Arc::ptr_eq(&dropped.holder, holder);
-        self.dropped.take_if(is_holders);
+        let is_same_holder = |dropped: &mut Dropped| Arc::ptr_eq(&dropped.holder, holder);
+        self.dropped.take_if(is_same_holder);
         match &mut self.dropped_permits {
             // If the holder is not in this set, its number may belong to a different holder.
             Some(permits) if self.releasing.contains(holder) => permits.end(holder),
@@ -313,7 +314,7 @@ impl KeyRecord {
     }
 
     /// The first waiter, if it can take the claim over unchanged (K4).
-    fn heir(&mut self, held: &HeldLease) -> Option<Arc<LocalUser>> {
+    fn successor(&mut self, held: &LeaseRef) -> Option<Arc<LocalUser>> {
         // Readers and permit holders never hand over their claims.
         self.turn.as_ref()?;
         let first = self.waiters.first()?;

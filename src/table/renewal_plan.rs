@@ -208,8 +208,8 @@ impl RenewalPlan {
     pub(super) fn failed(&mut self, now: Moment) -> Duration {
         let failing_since = *self.failing_since.get_or_insert(now);
         // Leave time for several attempts before the lease expires (P13).
-        let rest = self.granted_until.since(now) / 4;
-        let pause = self.retry_after().min(rest).max(MIN_RETRY);
+        let max_pause = self.granted_until.since(now) / 4;
+        let pause = self.retry_after().min(max_pause).max(MIN_RETRY);
         let retry_at = now + jittered(pause);
         if self.renew_at <= now {
             self.renew_at = retry_at;
@@ -350,7 +350,7 @@ mod tests {
     }
 
     /// A plan whose first check was answered.
-    fn checked_at() -> (RenewalPlan, Moment) {
+    fn after_first_check() -> (RenewalPlan, Moment) {
         let mut plan = granted(Some(EVERY), true);
         let now = START + FIRST_CHECK_AFTER;
         assert_eq!(plan.due(now), Some(LeaseRequest::Check));
@@ -361,7 +361,7 @@ mod tests {
 
     #[test]
     fn a_mutex_is_checked_first_and_then_renewed() {
-        let (mut plan, now) = checked_at();
+        let (mut plan, now) = after_first_check();
         assert_eq!(plan.due(now), None);
         assert_eq!(plan.next_request_at(), START + EVERY);
         let now = START + EVERY;
@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn a_short_grant_is_renewed_in_place_of_the_first_check_also_right_after_a_boot() {
+    fn a_short_grant_is_renewed_instead_of_checked_even_right_after_boot() {
         let ttl = Duration::from_secs(24 * 60 * 60);
         let granted_until = START + Duration::from_secs(3);
         for checks_first in [false, true] {
@@ -403,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_come_a_little_early_to_go_out_with_others() {
+    fn requests_are_due_slightly_early_so_they_can_be_batched() {
         let mut plan = granted(Some(EVERY), true);
         let check_at = START + FIRST_CHECK_AFTER;
         let short = Duration::from_millis(1);
@@ -427,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn p13_a_renewal_that_fails_shortly_before_the_end_is_repeated_before_it() {
+    fn p13_a_renewal_that_fails_near_the_deadline_is_retried_before_it() {
         let late = TTL - TTL / 20;
         let mut plan = granted(Some(late), false);
         let mut now = START + late;
@@ -441,9 +441,9 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_lives_shorter_than_granted_is_renewed_at_once() {
+    fn a_key_that_would_expire_early_is_renewed_immediately() {
         for deadline in [None, Some(START + TTL / 2)] {
-            let (mut plan, now) = checked_at();
+            let (mut plan, now) = after_first_check();
             plan.key_changed(now);
             assert_eq!(plan.due(now), Some(LeaseRequest::Check));
             plan.sent();
@@ -454,7 +454,7 @@ mod tests {
     }
 
     #[test]
-    fn p4_without_renewal_a_key_that_lives_shorter_than_granted_is_checked_when_it_expires() {
+    fn p4_without_renewal_a_key_that_expires_early_is_checked_at_its_expiry() {
         let mut plan = granted(None, false);
         let expires = START + TTL / 2;
         plan.key_changed(START);
@@ -469,7 +469,7 @@ mod tests {
         let mut plan = granted(Some(EVERY), true);
         plan.key_changed(START);
         assert_eq!(plan.next_request_at(), START + FIRST_CHECK_AFTER);
-        let (mut plan, now) = checked_at();
+        let (mut plan, now) = after_first_check();
         plan.key_changed(now);
         assert_eq!(plan.next_request_at(), now);
     }
@@ -483,7 +483,7 @@ mod tests {
             |plan, now| plan.refused(Requester::Watchdog, now),
         ];
         for reply in replies {
-            let (mut plan, _) = checked_at();
+            let (mut plan, _) = after_first_check();
             let now = START + EVERY;
             plan.sent();
             plan.key_changed(now);
@@ -494,8 +494,8 @@ mod tests {
     }
 
     #[test]
-    fn a_renewal_by_the_holder_plans_another_first_check_and_answers_no_request() {
-        let (mut plan, now) = checked_at();
+    fn a_renewal_by_the_holder_plans_a_first_check_and_leaves_the_request_in_flight() {
+        let (mut plan, now) = after_first_check();
         plan.renewed(now + lease_time(TTL), Requester::Holder, now);
         assert_eq!(plan.next_request_at(), now + FIRST_CHECK_AFTER);
         plan.sent();
@@ -504,8 +504,8 @@ mod tests {
     }
 
     #[test]
-    fn a_request_without_a_reply_is_repeated_soon() {
-        let (mut plan, _) = checked_at();
+    fn a_request_without_a_reply_is_retried_soon() {
+        let (mut plan, _) = after_first_check();
         let now = START + EVERY;
         let soon = now + 2 * EVERY / RETRIES_PER_RENEWAL;
         plan.sent();
@@ -519,8 +519,8 @@ mod tests {
     }
 
     #[test]
-    fn a_check_without_a_reply_is_repeated_as_a_check() {
-        let (mut plan, now) = checked_at();
+    fn a_check_without_a_reply_is_retried_as_a_check() {
+        let (mut plan, now) = after_first_check();
         plan.key_changed(now);
         plan.sent();
         plan.failed(now);
@@ -530,7 +530,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_that_is_put_off_is_due_again_soon() {
+    fn a_postponed_request_is_due_again_soon() {
         let mut plan = granted(Some(EVERY), true);
         let now = START + FIRST_CHECK_AFTER;
         plan.postpone(now);
@@ -540,7 +540,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_that_are_held_together_are_renewed_in_place_of_the_first_check() {
+    fn joining_a_group_replaces_the_first_check_with_a_renewal() {
         let mut plan = granted(Some(EVERY), true);
         plan.enter_group();
         plan.join_group(START);
@@ -550,8 +550,8 @@ mod tests {
     }
 
     #[test]
-    fn keys_that_are_held_together_without_renewal_are_not_renewed_any_more() {
-        let (mut plan, _) = checked_at();
+    fn a_group_member_has_no_request_planned_after_renewal_is_stopped() {
+        let (mut plan, _) = after_first_check();
         plan.enter_group();
         plan.stop_renewing();
         assert_eq!(plan.next_request_at(), Moment::NEVER);

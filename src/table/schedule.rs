@@ -30,7 +30,7 @@ struct ScheduledKeys {
 
 impl Schedule {
     /// Moves a key from one time to another. `None` means that the key is not scheduled.
-    pub(super) fn refile(&self, key: &Arc<KeyState>, from: Option<Moment>, to: Option<Moment>) {
+    pub(super) fn move_entry(&self, key: &Arc<KeyState>, from: Option<Moment>, to: Option<Moment>) {
         let mut keys = self.keys.lock();
         let address = Arc::as_ptr(key).addr();
         if let Some(from) = from {
@@ -56,7 +56,7 @@ impl Schedule {
     ///
     /// If the watchdog was woken for a certain time, it keeps that time even if the lease is
     /// already gone. Other leases usually follow, and this saves each of them from waking it again.
-    pub(super) fn fall_asleep(&self, now: Moment) -> Option<Moment> {
+    pub(super) fn next_wake(&self, now: Moment) -> Option<Moment> {
         let mut keys = self.keys.lock();
         let first = keys.entries.keys().next().map(|(at, _)| *at);
         let woken_for = keys.asleep_until;

@@ -16,9 +16,9 @@ use tokio::time::Instant;
 use crate::backend::{Claim, Grant, PushListener};
 use crate::error::Cause;
 use crate::table::renewal_plan::{COALESCE_WINDOW, Requester};
-use crate::table::wakes::Wakes;
+use crate::table::wakes::WakeList;
 use crate::table::{
-    DueRequest, HeldClaim, HeldLease, KeyState, LocalUser, LockTable, LongWait, WakeReason,
+    ClaimRecord, DueRequest, KeyState, LeaseRef, LocalUser, LockTable, LongWait, WakeReason,
 };
 use crate::types::holder::Holder;
 use crate::types::key::Key;
@@ -29,7 +29,7 @@ use crate::util::clock::Moment;
 pub(crate) struct Due {
     /// The claims whose leases have ended. They are already removed from the table, and the
     /// watchdog must expire their leases and end their turns.
-    pub(crate) over: Vec<HeldClaim>,
+    pub(crate) ended: Vec<ClaimRecord>,
     pub(crate) requests: Vec<DueRequest>,
     /// The users that would block others if they stopped being polled (K6).
     pub(crate) to_probe: Vec<Arc<LocalUser>>,
@@ -42,8 +42,8 @@ impl LockTable {
         let mut due = Due::default();
         for state in self.schedule.due(now + COALESCE_WINDOW) {
             let mut record = state.lock();
-            due.over
-                .extend(record.held.attend(now + COALESCE_WINDOW, |held| {
+            due.ended
+                .extend(record.held.process_due(now + COALESCE_WINDOW, |held| {
                     if held.lease.is_lost() {
                         return false;
                     }
@@ -52,7 +52,7 @@ impl LockTable {
                     true
                 }));
             if record.begin_visit(now) {
-                due.to_probe.extend(record.to_be_polled().cloned());
+                due.to_probe.extend(record.users_to_probe().cloned());
                 due.long_waits
                     .extend(record.take_long_waits(Instant::now()));
             }
@@ -62,8 +62,8 @@ impl LockTable {
     }
 
     /// Returns the time at which the watchdog should next wake up.
-    pub(crate) fn fall_asleep(&self) -> Option<Moment> {
-        self.schedule.fall_asleep(self.clock.now())
+    pub(crate) fn next_wake(&self) -> Option<Moment> {
+        self.schedule.next_wake(self.clock.now())
     }
 
     /// Waits until something becomes due before the watchdog's planned wake-up time.
@@ -72,7 +72,7 @@ impl LockTable {
     }
 
     /// Records that a claim was extended until `deadline`.
-    pub(crate) fn renewed(&self, held: &HeldLease, deadline: Moment, requester: Requester) {
+    pub(crate) fn renewed(&self, held: &LeaseRef, deadline: Moment, requester: Requester) {
         self.change(held, |claim| {
             claim.renewed(deadline, requester, self.clock.now());
         });
@@ -80,17 +80,17 @@ impl LockTable {
 
     /// Records that a check found the key is still ours. If `deadline` is known, the key lives at
     /// least until then.
-    pub(crate) fn checked(&self, held: &HeldLease, deadline: Option<Moment>) {
+    pub(crate) fn checked(&self, held: &LeaseRef, deadline: Option<Moment>) {
         self.change(held, |claim| claim.checked(deadline, self.clock.now()));
     }
 
     /// Records a reply saying that a key is not ours. If that means the claim is lost, returns it,
     /// and the caller must end its lease and its turn.
-    pub(crate) fn refused(&self, held: &HeldLease, requester: Requester) -> Option<HeldClaim> {
-        let HeldLease { state, claim, .. } = held;
+    pub(crate) fn refused(&self, held: &LeaseRef, requester: Requester) -> Option<ClaimRecord> {
+        let LeaseRef { state, claim, .. } = held;
         let mut record = state.lock();
-        let held_claim = record.held.get(claim);
-        if held_claim.is_some_and(|held| held.is_keep_requested) {
+        let claim_record = record.held.get(claim);
+        if claim_record.is_some_and(|held| held.is_keep_requested) {
             // The holder's own request may have removed the key, so this is not a loss. The holder
             // ends its own turn.
             record.held.change(claim, |held| {
@@ -105,32 +105,28 @@ impl LockTable {
 
     /// Records that one of the watchdog's requests got no reply. Returns the claim's current lease,
     /// and how long its requests have been failing.
-    pub(crate) fn unanswered(
-        &self,
-        held: &HeldLease,
-        cause: Cause,
-    ) -> Option<(HeldLease, Duration)> {
+    pub(crate) fn unanswered(&self, held: &LeaseRef, cause: Cause) -> Option<(LeaseRef, Duration)> {
         self.change(held, |claim| {
             let silent = claim.unanswered(self.clock.now());
             claim.lease.set_last_error(Some(cause));
-            (claim.held_lease(), silent)
+            (claim.lease_ref(), silent)
         })
     }
 
     /// Returns the `outage_limit` of the lease's holder, or zero if the lease has ended.
-    pub(crate) fn outage_limit(&self, held: &HeldLease) -> Duration {
+    pub(crate) fn outage_limit(&self, held: &LeaseRef) -> Duration {
         let record = held.state.lock();
         let claim = record.claim_of(held);
         claim.map_or(Duration::ZERO, |claim| claim.holder.options.outage_limit)
     }
 
     /// The leases that this process holds on a key.
-    pub(crate) fn leases_on(&self, key: &Key) -> Vec<HeldLease> {
+    pub(crate) fn leases_on(&self, key: &Key) -> Vec<LeaseRef> {
         let Some(state) = self.get(key.name()) else {
             return Vec::new();
         };
         let record = state.lock();
-        record.held.iter().map(HeldClaim::held_lease).collect()
+        record.held.iter().map(ClaimRecord::lease_ref).collect()
     }
 
     /// Schedules a check for each lease on the key that is missing from the `holders` reported by
@@ -154,14 +150,14 @@ impl LockTable {
     }
 
     /// Takes the claims that were granted after their waiter had left.
-    pub(crate) fn take_unwanted(&self) -> Vec<Arc<Claim>> {
-        mem::take(&mut self.unwanted.lock())
+    pub(crate) fn take_orphaned_grants(&self) -> Vec<Arc<Claim>> {
+        mem::take(&mut self.orphaned_grants.lock())
     }
 
     /// Wakes the contenders that are waiting for a key in Redis, and schedules a check of the
     /// leases on that key.
     fn notify(&self, state: &Arc<KeyState>, reason: WakeReason, audience: Audience) {
-        let mut wakes = Wakes::default();
+        let mut wakes = WakeList::default();
         let mut record = state.lock();
         for waiter in record.contenders() {
             if audience.includes_waiter(waiter) {
@@ -182,7 +178,7 @@ impl LockTable {
 impl PushListener for LockTable {
     fn changed(&self, key: &str) {
         if let Some(state) = self.get(key) {
-            self.notify(&state, WakeReason::Changed, Audience::Everybody);
+            self.notify(&state, WakeReason::Changed, Audience::All);
         }
         self.watched.refresh(key);
     }
@@ -192,7 +188,7 @@ impl PushListener for LockTable {
     }
 
     fn pushes_missed(&self, connection: Option<u64>) {
-        let audience = connection.map_or(Audience::Everybody, Audience::Connection);
+        let audience = connection.map_or(Audience::All, Audience::Connection);
         for state in self.all() {
             self.notify(&state, WakeReason::Missed, audience);
         }
@@ -208,8 +204,8 @@ impl PushListener for LockTable {
             && let Some(claim) = waiter.queued()
         {
             let now = self.clock.now();
-            let mut wakes = Wakes::default();
-            wakes.add(match claim.lease_of(&grant, now) {
+            let mut wakes = WakeList::default();
+            wakes.add(match claim.deadline_of_grant(&grant, now) {
                 Some(deadline) if now < deadline => waiter.grant(grant),
                 // This push carries no usable lease, so treat it as a prompt to ask Redis. A
                 // heartbeat that is already in flight continues, because its reply may be the
@@ -223,12 +219,12 @@ impl PushListener for LockTable {
         // value that is neither waiting nor holding is therefore no longer in use, and the lock can
         // be passed on immediately. Only do this for values that this process created, because any
         // client can publish to the channel and name another process's value (P6).
-        let is_its_holder = |held: &HeldClaim| *held.claim.value == *grant.value;
+        let is_its_holder = |held: &ClaimRecord| *held.claim.value == *grant.value;
         if let Some(claim) = record.remembered_claim(&grant.value)
             && !record.held.iter().any(is_its_holder)
         {
             drop(record);
-            self.unwanted.lock().push(claim);
+            self.orphaned_grants.lock().push(claim);
             self.schedule.due_earlier.notify_one();
         }
     }
@@ -237,7 +233,7 @@ impl PushListener for LockTable {
 /// Which users of a key a notification is for.
 #[derive(Clone, Copy)]
 enum Audience {
-    Everybody,
+    All,
     /// The users that rely on pushes from the connection with this number.
     Connection(u64),
 }
@@ -245,17 +241,17 @@ enum Audience {
 impl Audience {
     fn includes_waiter(self, waiter: &LocalUser) -> bool {
         match self {
-            Self::Everybody => true,
+            Self::All => true,
             Self::Connection(number) => {
                 let claim = waiter.queued();
-                claim.is_some_and(|claim| claim.pushes.may_be_heard_on(number))
+                claim.is_some_and(|claim| claim.pushes.may_receive_grant_on(number))
             }
         }
     }
 
-    fn includes_holder(self, held: &HeldClaim) -> bool {
+    fn includes_holder(self, held: &ClaimRecord) -> bool {
         match self {
-            Self::Everybody => true,
+            Self::All => true,
             Self::Connection(number) => held.claim.pushes.is_tracked_on(number),
         }
     }

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use crate::backend::{Claim, Grant};
 use crate::error::Fault;
-use crate::table::{HeldLease, KeyState};
+use crate::table::{KeyState, LeaseRef};
 use crate::types::options::CheckedOptions;
 use crate::types::timing::MAX_CONTENDER_SILENCE;
 use crate::util::sync::{Mutex, MutexGuard};
@@ -78,7 +78,7 @@ pub(crate) enum NextStep {
     /// previous contender since that time (K5).
     Contend { silent_since: Option<Instant> },
     /// Take over the lease that the previous holder released.
-    Hold(HeldLease),
+    Hold(LeaseRef),
     /// Fail, because the store has not replied within this waiter's `outage_limit` (K5).
     GiveUp(Box<Fault>),
 }
@@ -131,7 +131,7 @@ impl LocalUser {
 
     /// Stops the waiter from waiting or contending because the locker is closed, and returns the
     /// task to wake. A waiter that was already handed a lease will find that the lease is lost.
-    pub(super) fn turn_away(&self) -> Option<Waker> {
+    pub(super) fn reject(&self) -> Option<Waker> {
         let mut state = self.state.lock();
         match state.stage {
             UserStage::Waiting
@@ -149,7 +149,7 @@ impl LocalUser {
     }
 
     /// Returns the claim of a waiter that was turned away and has not left yet.
-    pub(super) fn claim_turned_away(&self) -> Option<Arc<Claim>> {
+    pub(super) fn rejected_claim(&self) -> Option<Arc<Claim>> {
         let state = self.state.lock();
         match state.stage {
             UserStage::Closed => state.claim.upgrade(),
@@ -250,8 +250,8 @@ impl LocalUser {
             grant: None,
             wake_reason: None,
         };
-        let former = self.state.lock().queued.replace(Box::new(queued));
-        former.map(|former| former.claim)
+        let previous = self.state.lock().queued.replace(Box::new(queued));
+        previous.map(|previous| previous.claim)
     }
 
     /// Returns the claim that the waiter is queued with in Redis.
@@ -358,10 +358,10 @@ impl LocalUser {
 /// released.
 fn keep_waker(mut state: MutexGuard<'_, WaiterState>, context: &Context<'_>) {
     state.unpolled_since = None;
-    let former = match &state.waker {
+    let previous = match &state.waker {
         Some(waker) if waker.will_wake(context.waker()) => None,
         _ => state.waker.replace(context.waker().clone()),
     };
     drop(state);
-    drop(former);
+    drop(previous);
 }

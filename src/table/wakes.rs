@@ -10,9 +10,9 @@ use crate::util::panic::catch_panic;
 /// must not be called under a lock.
 #[derive(Debug, Default)]
 #[must_use = "the tasks have to be woken"]
-pub(super) struct Wakes(SmallVec<[Waker; 1]>);
+pub(super) struct WakeList(SmallVec<[Waker; 1]>);
 
-impl Wakes {
+impl WakeList {
     pub(super) fn add(&mut self, waker: Option<Waker>) {
         self.0.extend(waker);
     }

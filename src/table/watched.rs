@@ -159,7 +159,11 @@ impl WatchedKey {
 
     /// Returns `true` if a successful reading was published for the first `subscriptions`
     /// subscriptions, and its holders satisfy `predicate`.
-    pub(crate) fn shows(&self, subscriptions: u64, predicate: impl Fn(&Holders) -> bool) -> bool {
+    pub(crate) fn last_reading_matches(
+        &self,
+        subscriptions: u64,
+        predicate: impl Fn(&Holders) -> bool,
+    ) -> bool {
         let published = self.published.borrow();
         published.subscriptions >= subscriptions
             && matches!(&published.reading, Reading::Holders(holders) if predicate(holders))
@@ -181,7 +185,7 @@ impl WatchedKey {
     }
 
     /// Waits until the holders may have changed since the last call.
-    pub(crate) async fn hinted(&self) {
+    pub(crate) async fn wait_for_hint(&self) {
         self.hint.notified().await;
     }
 
@@ -211,7 +215,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn watches_of_a_lock_share_an_entry_which_goes_with_the_last() {
+    fn watches_of_a_lock_share_an_entry_until_the_last_is_dropped() {
         let watched = WatchedKeys::default();
         let key = Arc::new(Key::new("", "k".to_owned()));
         let (first, entry) = watched.subscribe(&key, Kind::Reader);

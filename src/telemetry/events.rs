@@ -67,7 +67,7 @@ macro_rules! event {
 }
 pub(crate) use event;
 
-/// Like [`event!`], but for events about a lease. The third argument is a `HeldLease`, which
+/// Like [`event!`], but for events about a lease. The third argument is a `LeaseRef`, which
 /// provides the `lock`, `owner` and `fence` fields.
 macro_rules! lease_event {
     ($level:ident, $name:literal, $held:ident, $($event:tt)+) => {
@@ -181,29 +181,29 @@ mod tests {
     }
 
     #[test]
-    fn an_event_is_emitted_in_place() {
+    fn an_event_is_emitted_on_the_calling_thread() {
         let here = emitted_on().try_recv();
         assert_eq!(here, Ok(current().id()));
     }
 
     #[test]
-    fn a_panic_costs_only_the_event() {
+    fn a_panicking_event_does_not_affect_later_events() {
         emit(|| panic!("on purpose"));
-        an_event_is_emitted_in_place();
+        an_event_is_emitted_on_the_calling_thread();
     }
 
     #[test]
-    fn a_busy_thread_forwards_its_events_to_another() {
+    fn forwarded_events_run_on_another_thread_without_blocking_the_sender() {
         let busy = || {
             forward();
             emit(|| panic!("on purpose"));
-            let (go_on, stalled) = channel::<()>();
+            let (resume, stalled) = channel::<()>();
             emit(move || assert!(stalled.recv().is_err(), "nothing was sent"));
             for _ in 0..2 * MAX_QUEUED {
                 emit(|| {});
             }
             // Events are dropped while the subscriber is stalled, and resume once it continues.
-            drop(go_on);
+            drop(resume);
             loop {
                 if let Ok(thread) = emitted_on().recv_timeout(DEADLINE) {
                     return (current(), thread);

@@ -39,14 +39,14 @@ impl Span {
     }
 
     /// Runs a function inside the span.
-    pub(crate) fn around<T>(&self, f: impl FnOnce() -> T) -> T {
+    pub(crate) fn in_scope<T>(&self, f: impl FnOnce() -> T) -> T {
         let _entered = self.0.as_ref().and_then(|span| catch_panic(|| enter(span)));
         f()
     }
 
     /// Runs a future inside the span.
-    pub(crate) async fn within<F: Future>(&self, mut future: Pin<&mut F>) -> F::Output {
-        poll_fn(|context| self.around(|| future.as_mut().poll(context))).await
+    pub(crate) async fn run_in_scope<F: Future>(&self, mut future: Pin<&mut F>) -> F::Output {
+        poll_fn(|context| self.in_scope(|| future.as_mut().poll(context))).await
     }
 }
 

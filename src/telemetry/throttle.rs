@@ -27,7 +27,7 @@ impl<Subject: PartialEq> Throttle<Subject> {
     }
 
     /// Allows events for at most `count` different subjects per period, which bounds memory use.
-    pub(crate) const fn for_at_most(mut self, count: usize) -> Self {
+    pub(crate) const fn with_max_subjects(mut self, count: usize) -> Self {
         self.max_subjects = count;
         self
     }
@@ -70,7 +70,7 @@ mod tests {
 
     #[test]
     fn subjects_beyond_the_limit_do_not_pass() {
-        let throttle = Throttle::once().for_at_most(2);
+        let throttle = Throttle::once().with_max_subjects(2);
         let passed = [1, 1, 2, 3].map(|subject| throttle.allows(subject));
         assert_eq!(passed, [true, false, true, false]);
         assert!(!throttle.allows_at(1, Instant::now() + 1000 * MINUTE));

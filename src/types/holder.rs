@@ -3,11 +3,11 @@
 use std::collections::HashSet;
 use std::time::{Duration, SystemTime};
 
-use crate::types::value::label_in;
+use crate::types::value::parse_label;
 
 /// Placeholder values that are commonly used to mark a key as locked. These are safe to show in
 /// full, while any other value could be a secret.
-const MARKS: [&str; 8] = ["0", "1", "lock", "locked", "ok", "taken", "true", "yes"];
+const PLACEHOLDER_VALUES: [&str; 8] = ["0", "1", "lock", "locked", "ok", "taken", "true", "yes"];
 /// The maximum number of characters to show of any other value.
 const MAX_EXCERPT: usize = 4;
 
@@ -85,7 +85,10 @@ impl Holder {
     #[must_use]
     pub fn excerpt(&self) -> &str {
         let text = std::str::from_utf8(&self.value).unwrap_or_default();
-        if MARKS.iter().any(|mark| text.eq_ignore_ascii_case(mark)) {
+        if PLACEHOLDER_VALUES
+            .iter()
+            .any(|mark| text.eq_ignore_ascii_case(mark))
+        {
             return text;
         }
         let letters = (text.chars().count() / 4).min(MAX_EXCERPT);
@@ -96,7 +99,7 @@ impl Holder {
     /// Creates the holder of a mutex.
     pub(crate) fn new(value: Vec<u8>, ttl: Option<Duration>) -> Self {
         Self {
-            owner: label_in(&value).map(str::to_owned),
+            owner: parse_label(&value).map(str::to_owned),
             value,
             ttl,
             holds: Holds::Mutex,
@@ -122,7 +125,7 @@ impl Holder {
 
     /// Describes the holder for log messages, using its owner label or, if another program wrote
     /// the value, an excerpt of it.
-    pub(crate) fn in_words(&self) -> String {
+    pub(crate) fn describe(&self) -> String {
         if let Some(owner) = &self.owner {
             return owner.clone();
         }
@@ -220,7 +223,7 @@ pub struct Waiter {
 
 impl Waiter {
     pub(crate) fn new(value: &[u8], since: Option<SystemTime>) -> Self {
-        let owner = label_in(value).map(str::to_owned);
+        let owner = parse_label(value).map(str::to_owned);
         Self { owner, since }
     }
 }
@@ -278,7 +281,7 @@ mod tests {
     use crate::types::value::Owner;
 
     #[test]
-    fn what_a_shared_value_holds_is_read_back_from_it() {
+    fn a_shared_holders_kind_and_owner_are_parsed_from_its_value_and_weight() {
         let owner = Owner::new("worker".to_owned());
         let permits = Kind::Permits { count: 3, limit: 8 };
         for (kind, weight, holds) in [
@@ -295,8 +298,8 @@ mod tests {
     }
 
     #[test]
-    fn a_log_shows_no_secret_of_another_program() {
-        let in_words = |value: &[u8]| Holder::new(value.to_vec(), None).in_words();
+    fn a_foreign_value_is_redacted_in_logs() {
+        let describe = |value: &[u8]| Holder::new(value.to_vec(), None).describe();
         let uuid = "550e8400-e29b-41d4-a716-446655440000";
         for (value, words) in [
             (format!("{uuid}:billing/7").as_str(), "billing/7"),
@@ -311,8 +314,8 @@ mod tests {
             ("sk_live_4eC39HqLyjWDarjtT1zdp7dc", "\"sk_l\"… of 32 bytes"),
             ("\n\n\n\n\n\n\n\n", "\"\\n\\n\"… of 8 bytes"),
         ] {
-            assert_eq!(in_words(value.as_bytes()), words);
+            assert_eq!(describe(value.as_bytes()), words);
         }
-        assert_eq!(in_words(&[0xff, 0xfe]), "2 bytes");
+        assert_eq!(describe(&[0xff, 0xfe]), "2 bytes");
     }
 }

@@ -89,7 +89,7 @@ impl Key {
     }
 
     /// Returns the `KEYS` for the mutex scripts.
-    pub(crate) fn with_queue(&self) -> [&str; 4] {
+    pub(crate) fn mutex_keys(&self) -> [&str; 4] {
         let [fence, _, queue, waiters, _] = self.companions();
         [&self.name, fence, queue, waiters]
     }
@@ -108,7 +108,7 @@ impl Key {
     }
 
     /// If this key collides with a companion key of another lock, returns that lock's name.
-    pub(crate) fn other_lock(&self) -> Option<&str> {
+    pub(crate) fn colliding_lock(&self) -> Option<&str> {
         let (stem, end) = self.name.rsplit_once(':')?;
         let word = end.trim_start_matches('{').trim_end_matches('}');
         if !COMPANIONS.contains(&word) {
@@ -128,8 +128,8 @@ impl Key {
     /// Returns `true` if this key has the name of a companion key whose contents could be mistaken
     /// for a lock of this kind. The `fence-owner` key of a quorum looks like a mutex, and the queue
     /// looks like a shared lock.
-    pub(crate) fn may_be_companion_with_values(&self, kind: Kind) -> bool {
-        self.other_lock().is_some_and(|other| {
+    pub(crate) fn is_companion_resembling_lock(&self, kind: Kind) -> bool {
+        self.colliding_lock().is_some_and(|other| {
             let other = Self::new("", other.to_owned());
             let [_, owner, queue, ..] = other.companions();
             *self.name == *if kind == Kind::Mutex { owner } else { queue }
@@ -152,7 +152,7 @@ fn append_companion(names: &mut String, lock: &str, word: &str) {
     if hash_tag(lock).is_some() {
         names.extend([lock, ":{", word, "}"]);
     } else if lock.contains('}') {
-        let number = number_in(slot(lock)).to_string();
+        let number = tag_for_slot(slot(lock)).to_string();
         names.extend(["{", &number, "}", lock, ":", word]);
     } else {
         names.extend(["{", lock, "}:", word]);
@@ -184,20 +184,20 @@ fn hash_tag_range(key: &[u8]) -> Option<Range<usize>> {
 
 /// Returns three unused key names that start with `prefix` and hash to the first, middle and last
 /// cluster slots. If the prefix contains a hash tag, all three hash to that tag's slot instead.
-pub(crate) fn spread(prefix: &str) -> [String; 3] {
+pub(crate) fn probe_keys(prefix: &str) -> [String; 3] {
     let slots = [0, SLOTS / 2 - 1, SLOTS - 1];
-    slots.map(|slot| format!("{prefix}redlease-probe:{{{}}}", number_in(slot)))
+    slots.map(|slot| format!("{prefix}redlease-probe:{{{}}}", tag_for_slot(slot)))
 }
 
 /// Returns the smallest number whose decimal representation hashes to `slot`.
-pub(crate) fn number_in(slot: usize) -> u32 {
-    FIRST_NUMBERS[slot]
+pub(crate) fn tag_for_slot(slot: usize) -> u32 {
+    SLOT_TAGS[slot]
 }
 
-/// A lookup table for [`number_in`]. The search takes about a millisecond, so we do it once per
+/// A lookup table for [`tag_for_slot`]. The search takes about a millisecond, so we do it once per
 /// process rather than once per key.
-static FIRST_NUMBERS: LazyLock<Vec<u32>> = LazyLock::new(|| {
-    let mut first_numbers = vec![None; SLOTS];
+static SLOT_TAGS: LazyLock<Vec<u32>> = LazyLock::new(|| {
+    let mut tags = vec![None; SLOTS];
     let mut missing = SLOTS;
     // The CRC state after hashing each number so far. To avoid formatting every number, we resume
     // from the state for its leading digits and only hash the last one.
@@ -211,13 +211,13 @@ static FIRST_NUMBERS: LazyLock<Vec<u32>> = LazyLock::new(|| {
         let last_digit = b'0' + (number % 10) as u8;
         let state = XMODEM::update(leading, &[last_digit]);
         states.push(state);
-        let first = &mut first_numbers[usize::from(XMODEM::get(state)) % SLOTS];
+        let first = &mut tags[usize::from(XMODEM::get(state)) % SLOTS];
         if first.is_none() {
             *first = Some(number as u32);
             missing -= 1;
         }
     }
-    first_numbers.into_iter().flatten().collect()
+    tags.into_iter().flatten().collect()
 });
 
 #[cfg(test)]
@@ -231,15 +231,15 @@ mod tests {
     }
 
     #[test]
-    fn a_spread_reaches_from_the_first_slot_to_the_last() {
+    fn probe_keys_hash_to_the_first_middle_and_last_slots() {
         let slots = [0, SLOTS / 2 - 1, SLOTS - 1];
-        assert_eq!(spread("app:").map(|name| slot(&name)), slots);
-        let with_a_tag = spread("{app}").map(|name| slot(&name));
+        assert_eq!(probe_keys("app:").map(|name| slot(&name)), slots);
+        let with_a_tag = probe_keys("{app}").map(|name| slot(&name));
         assert_eq!(with_a_tag, [slot("app"); 3]);
     }
 
     #[test]
-    fn the_tag_of_a_key_leads_to_its_slot() {
+    fn a_keys_tag_hashes_to_the_keys_slot() {
         for name in ["invoice:42", "a{b}c", "a}b", "{}x", "{{}}"] {
             let key = Key::new("", name.to_owned());
             let other = format!("{{{}}}:state", key.tag());
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plain_key_becomes_the_hash_tag_of_its_neighbours() {
+    fn a_plain_key_becomes_the_hash_tag_of_its_companions() {
         assert_eq!(fence("invoice:42"), "{invoice:42}:fence");
     }
 
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_with_a_brace_and_no_tag_has_its_neighbours_in_its_slot() {
+    fn a_key_with_a_stray_brace_shares_a_slot_with_its_companions() {
         assert_eq!(slot("123456789"), 0x31c3);
         for name in ["{}x", "a}b", "}", "a{}b}"] {
             let fence = fence(name);
@@ -270,7 +270,7 @@ mod tests {
 
     /// These names must never change, because clients of all versions have to agree on them.
     #[test]
-    fn the_neighbours_of_keys_with_a_stray_brace_stay_what_they_are() {
+    fn companion_names_of_keys_with_a_stray_brace_are_stable() {
         for (name, companion) in [
             ("}", "{5305}}:fence"),
             ("a}b", "{20658}a}b:fence"),
@@ -291,16 +291,16 @@ mod tests {
     }
 
     #[test]
-    fn the_first_number_of_a_slot_is_the_first() {
+    fn a_slots_tag_is_the_smallest_number_that_hashes_to_it() {
         for number in 0..1000 {
-            let first = FIRST_NUMBERS[slot(&number.to_string())];
+            let first = SLOT_TAGS[slot(&number.to_string())];
             assert!(first <= number, "{first} for {number}");
             assert_eq!(slot(&first.to_string()), slot(&number.to_string()));
         }
     }
 
     #[test]
-    fn a_stray_brace_hardly_makes_a_key_dearer() {
+    fn a_key_with_a_stray_brace_is_cheap_to_create() {
         const KEYS: u32 = 100;
         // Measure CPU time, so that the result does not depend on how busy the machine is.
         let thread_time = || {
@@ -323,17 +323,17 @@ mod tests {
     }
 
     #[test]
-    fn two_keys_never_share_a_neighbour() {
+    fn two_keys_never_share_a_companion() {
         assert_ne!(fence("a"), fence("{a}"));
     }
 
     #[test]
-    fn the_name_of_a_neighbour_leads_to_its_lock() {
+    fn a_companion_name_maps_back_to_its_lock() {
         for name in ["site:9", "a{b}c", "a}b", "{}x", "{{}}", "a{b", "}"] {
             let key = Key::new("", name.to_owned());
             for companion in key.companions() {
                 let key = Key::new("", companion.to_owned());
-                assert_eq!(key.other_lock(), Some(name), "{companion}");
+                assert_eq!(key.colliding_lock(), Some(name), "{companion}");
             }
         }
         for name in [
@@ -345,7 +345,11 @@ mod tests {
             "{fence}",
             "a:{fence}",
         ] {
-            assert_eq!(Key::new("", name.to_owned()).other_lock(), None, "{name}");
+            assert_eq!(
+                Key::new("", name.to_owned()).colliding_lock(),
+                None,
+                "{name}"
+            );
         }
     }
 

@@ -42,7 +42,7 @@ impl Kind {
         matches!(self, Self::Mutex | Self::Writer)
     }
 
-    pub(crate) fn is_of_permits(self) -> bool {
+    pub(crate) fn is_permits(self) -> bool {
         matches!(self, Self::Permits { .. })
     }
 
@@ -58,13 +58,13 @@ impl Kind {
 
     /// Returns `true` if each holder gets a new fencing token. Readers reuse the last writer's
     /// token, because the data cannot change while they hold the lock.
-    pub(crate) fn takes_number(self) -> bool {
+    pub(crate) fn gets_new_fence(self) -> bool {
         self != Self::Reader
     }
 
     /// Returns the prefix for a claim's value, which tells scripts and operators what kind of lock
     /// it is.
-    pub(crate) fn word(self) -> &'static str {
+    pub(crate) fn value_prefix(self) -> &'static str {
         match self {
             Self::Mutex => "",
             Self::Reader => "reader:",
@@ -74,7 +74,7 @@ impl Kind {
     }
 
     /// Returns the name to use for this kind of lock in error messages.
-    pub(crate) fn named(self) -> &'static str {
+    pub(crate) fn display_name(self) -> &'static str {
         match self {
             Self::Mutex => "a mutex",
             Self::Reader | Self::Writer => "a read-write lock",
@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_writer_fits_beside_nobody_and_readers_fit_beside_each_other() {
+    fn weights_make_a_writer_exclusive_and_let_readers_share() {
         let demand = |kind: Kind| kind.demand().unwrap();
         let (reader, writer) = (demand(Kind::Reader), demand(Kind::Writer));
         assert_eq!(reader.limit, writer.limit);
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn permits_that_can_never_be_had_are_named() {
+    fn unsatisfiable_permit_requests_are_rejected() {
         let problem = |count, limit| Kind::Permits { count, limit }.problem();
         assert_eq!(problem(8, 8), None);
         for (count, limit) in [(0, 1), (9, 8), (1, 0), (1, 1 << 40)] {

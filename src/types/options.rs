@@ -23,7 +23,7 @@ pub(crate) const CLOCK_TOLERANCE: Duration = Duration::from_secs(60);
 
 /// The maximum number of fencing tokens that a handover window reserves. At one token per
 /// microsecond, this is one second's worth.
-const MAX_BLOCK: u64 = 1_000_000;
+const MAX_RESERVED_FENCES: u64 = 1_000_000;
 
 /// Returns the safety margin by which a lease expires locally before it expires in Redis (P3). It
 /// allows for a 1% difference in clock rates, and for the millisecond resolution of the server's
@@ -47,7 +47,7 @@ pub(crate) struct Options {
     pub(crate) handover_for: Duration,
     pub(crate) outage_limit: Duration,
     pub(crate) hold_at_least: Option<Duration>,
-    /// Any value is valid, because [`wait_of`] clamps it.
+    /// Any value is valid, because [`clamp_timeout`] clamps it.
     pub(crate) wait_limit: Option<Duration>,
     /// The maximum TTL that a lock may use (P15). This can only be set on the locker.
     pub(crate) restart_grace: Option<Duration>,
@@ -192,13 +192,13 @@ impl CheckedOptions {
     pub(crate) fn fences_per_handover_window(&self) -> u64 {
         let micros = u64::try_from(self.handover_for.as_micros()).unwrap_or(u64::MAX);
         // We need at least one token for this holder and one for the next.
-        micros.clamp(2, MAX_BLOCK)
+        micros.clamp(2, MAX_RESERVED_FENCES)
     }
 }
 
 /// Clamps a timeout to 100 years, which is effectively forever but cannot overflow clock
 /// arithmetic.
-pub(crate) fn wait_of(limit: Duration) -> Duration {
+pub(crate) fn clamp_timeout(limit: Duration) -> Duration {
     limit.min(MAX_DURATION)
 }
 
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn the_shortest_handover_window_reserves_a_number_for_an_heir() {
+    fn the_shortest_handover_window_reserves_a_fence_for_the_next_holder() {
         let options = Options {
             handover_for: Duration::from_nanos(1),
             ..Options::default()
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn each_bad_option_is_named() {
+    fn the_error_names_the_invalid_option() {
         let second = Duration::from_secs(1);
         for (name, text) in [
             ("ttl", problem(|o| o.ttl = Duration::from_micros(9_999))),

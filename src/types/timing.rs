@@ -20,11 +20,11 @@ pub(crate) const MAX_CONTENDER_SILENCE: Duration =
     divided(MAX_HEARTBEAT_INTERVAL, 2).saturating_mul(3);
 /// How long we remember that a key was contended. A waiter that has left can still be granted the
 /// lock for as long as Redis considers it alive (G6).
-pub(crate) const REMEMBER_FOR: Duration = MAX_WAITER_TTL;
+pub(crate) const CONTENTION_RETENTION: Duration = MAX_WAITER_TTL;
 /// Without push notifications, waiters and watches poll frequently for this long after the last
 /// change they saw. They then slow down to the heartbeat interval, because some managed services
 /// charge per request.
-pub(crate) const POLL_OFTEN_FOR: Duration = Duration::from_secs(60);
+pub(crate) const FAST_POLL_PERIOD: Duration = Duration::from_secs(60);
 
 // Futures that are not being polled. These values are documented under P9 in `docs/promises.md`.
 

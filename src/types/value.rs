@@ -71,7 +71,7 @@ impl Owner {
         // Format into a stack buffer, so that the final `Arc` is the only allocation.
         let mut buffer = [0_u8; MAX_VALUE];
         let mut rest = &mut buffer[..];
-        write!(rest, "{}{uuid}:{}", kind.word(), self.label()).expect("no value is longer");
+        write!(rest, "{}{uuid}:{}", kind.value_prefix(), self.label()).expect("no value is longer");
         let length = MAX_VALUE - rest.len();
         let value = std::str::from_utf8(&buffer[..length]);
         value.expect("a label is UTF-8").into()
@@ -126,9 +126,9 @@ fn random<const N: usize>() -> [u8; N] {
 }
 
 /// Extracts the owner label from a value. Returns `None` if the value is not in our format.
-pub(crate) fn label_in(value: &[u8]) -> Option<&str> {
+pub(crate) fn parse_label(value: &[u8]) -> Option<&str> {
     let (mut uuid, mut label) = std::str::from_utf8(value).ok()?.split_once(':')?;
-    // Values of shared locks start with a prefix. See `Kind::word`.
+    // Values of shared locks start with a prefix. See `Kind::value_prefix`.
     if matches!(uuid, "reader" | "writer" | "permit") {
         (uuid, label) = label.split_once(':')?;
     }
@@ -139,11 +139,11 @@ pub(crate) fn label_in(value: &[u8]) -> Option<&str> {
 /// Returns the kind of lock that a value belongs to, or `None` if the value is not in our format.
 /// For permits, the count and limit are placeholders, because the value does not record them.
 pub(crate) fn kind_of_value(value: &[u8]) -> Option<Kind> {
-    label_in(value)?;
+    parse_label(value)?;
     let permits = Kind::Permits { count: 1, limit: 1 };
     // Try the mutex last, because its empty prefix matches everything.
     let mut kinds = [Kind::Reader, Kind::Writer, permits, Kind::Mutex].into_iter();
-    kinds.find(|kind| value.starts_with(kind.word().as_bytes()))
+    kinds.find(|kind| value.starts_with(kind.value_prefix().as_bytes()))
 }
 
 #[cfg(unix)]
@@ -168,11 +168,11 @@ mod tests {
         let owner = Owner::new("worker: 7".to_owned());
         let value = owner.fresh_value(Kind::Mutex);
         assert_ne!(value, owner.fresh_value(Kind::Mutex));
-        assert_eq!(label_in(value.as_bytes()), Some("worker: 7"));
+        assert_eq!(parse_label(value.as_bytes()), Some("worker: 7"));
     }
 
     #[test]
-    fn p6_no_value_comes_twice_and_each_is_a_random_uuid() {
+    fn p6_values_are_unique_random_uuids() {
         const COUNT: usize = 100_000;
         let owners = [(); 4].map(|()| Owner::new("same".to_owned()));
         let mut values = HashSet::new();
@@ -201,7 +201,7 @@ mod tests {
     /// in a new PID namespace.
     #[cfg(target_os = "linux")]
     #[test]
-    fn p6_copies_of_one_snapshot_draw_different_values() {
+    fn p6_processes_restored_from_one_snapshot_generate_different_values() {
         const IS_ALONE: &str = "REDLEASE_TEST_COPIES";
         if std::env::var_os(IS_ALONE).is_none() {
             let in_namespace = |program: &std::path::Path, arguments: &[&str]| {
@@ -215,7 +215,7 @@ mod tests {
                 return std::io::Write::write_all(&mut std::io::stderr(), line).unwrap();
             }
             let this = std::env::current_exe().unwrap();
-            let test = "types::value::tests::p6_copies_of_one_snapshot_draw_different_values";
+            let test = "types::value::tests::p6_processes_restored_from_one_snapshot_generate_different_values";
             let output = in_namespace(&this, &["--exact", test]).unwrap();
             // Check the output rather than the exit status. If the test is renamed, the filter
             // matches nothing and the run still succeeds.
@@ -262,11 +262,11 @@ mod tests {
         let [one, other] = [(); 2].map(|()| owner.ranked_value(Kind::Mutex, rank));
         assert_ne!(one, other);
         assert_eq!(Rank::of(one.as_bytes()), Some(rank));
-        assert_eq!(label_in(one.as_bytes()), Some("worker"));
+        assert_eq!(parse_label(one.as_bytes()), Some("worker"));
     }
 
     #[test]
-    fn other_values_have_no_rank() {
+    fn unranked_and_foreign_values_have_no_rank() {
         let random = Owner::new("worker".to_owned()).fresh_value(Kind::Mutex);
         for value in [random.as_bytes(), b"", b"redis-py-token", &[0xff; 40]] {
             assert_eq!(Rank::of(value), None);
@@ -274,10 +274,10 @@ mod tests {
     }
 
     #[test]
-    fn values_of_others_have_no_label() {
-        assert_eq!(label_in(b"redis-py-token"), None);
-        assert_eq!(label_in(b"not-a-uuid:label"), None);
-        assert_eq!(label_in(&[0xff, 0xfe]), None);
+    fn foreign_values_have_no_label() {
+        assert_eq!(parse_label(b"redis-py-token"), None);
+        assert_eq!(parse_label(b"not-a-uuid:label"), None);
+        assert_eq!(parse_label(&[0xff, 0xfe]), None);
     }
 
     #[test]

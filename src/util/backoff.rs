@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waits_grow_to_the_longest_and_stay_within_the_jitter() {
+    fn delays_double_up_to_the_maximum_and_stay_within_the_jitter() {
         let mut backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(8));
         for expected in [1, 2, 4, 8, 8, 8] {
             let wait = backoff.next();

@@ -181,13 +181,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_clock_that_runs_is_not_taken_for_a_paused_one() {
+    async fn a_running_clock_is_not_detected_as_paused() {
         assert!((0..10_000).all(|_| !is_paused()));
         assert!(Clock::paused_or_system().runtime().is_none());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_paused_clock_is_followed_from_any_thread() {
+    async fn a_paused_clock_reads_the_same_on_every_thread() {
         let clock = Clock::paused_or_system();
         let start = clock.now();
         let hour = Duration::from_secs(3600);

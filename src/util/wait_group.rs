@@ -18,7 +18,7 @@ pub(crate) struct WaitGroup {
     count: AtomicUsize,
     /// A waiting thread holds this from when it reads the count until it goes to sleep, which
     /// prevents lost wake-ups.
-    falling_asleep: Mutex<()>,
+    condvar_lock: Mutex<()>,
     none_left: Condvar,
     none_left_async: Notify,
     process: Process,
@@ -28,7 +28,7 @@ impl WaitGroup {
     pub(crate) fn new() -> Arc<Self> {
         Arc::new(Self {
             count: AtomicUsize::new(0),
-            falling_asleep: Mutex::new(()),
+            condvar_lock: Mutex::new(()),
             none_left: Condvar::new(),
             none_left_async: Notify::new(),
             process: Process::current(),
@@ -45,8 +45,8 @@ impl WaitGroup {
     /// finished.
     pub(crate) fn wait(&self, timeout: Duration) -> bool {
         let deadline = Instant::now() + timeout;
-        let mut awake = self.falling_asleep.lock();
-        while !self.is_empty() && !self.none_left.wait_until(&mut awake, deadline).timed_out() {}
+        let mut guard = self.condvar_lock.lock();
+        while !self.is_empty() && !self.none_left.wait_until(&mut guard, deadline).timed_out() {}
         self.is_empty()
     }
 
@@ -83,7 +83,7 @@ impl Drop for WaitGuard {
             return;
         }
         if group.count.fetch_sub(1, Ordering::SeqCst) == 1 {
-            drop(group.falling_asleep.lock());
+            drop(group.condvar_lock.lock());
             group.none_left.notify_all();
             group.none_left_async.notify_waiters();
         }

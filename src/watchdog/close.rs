@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use tokio::time::{self, Instant};
 
-use crate::backend::clean_up_plan::Event;
+use crate::backend::cleanup_plan::Event;
 use crate::error::Fault;
 use crate::table::ClosedKeys;
 use crate::watchdog::LockerCore;
@@ -34,7 +34,7 @@ impl LockerCore {
             self.queue_release(Arc::clone(&held.claim));
         }
         for claim in self.unfinished.claims() {
-            self.follow_plan(&claim, Event::Closing);
+            self.handle_cleanup_event(&claim, Event::Closing);
         }
         self.release_queue.admit_all();
         for held in &held {
@@ -60,24 +60,26 @@ impl LockerCore {
             self.releases.wait_async().await;
         };
         match time::timeout(timeout, steps).await {
-            Ok(()) => self.unfinished.ensure_no_key_is_left(),
-            Err(_) => Err(self.not_confirmed()),
+            Ok(()) => self.unfinished.ensure_no_abandoned_keys(),
+            Err(_) => Err(self.unconfirmed_fault()),
         }
     }
 
     /// Like [`wait_until_released`](Self::wait_until_released), but blocks the thread.
     pub(crate) fn block_until_released(self: &Arc<Self>, timeout: Duration) -> Result<(), Fault> {
         let began = std::time::Instant::now();
-        let rest_of = |limit: Duration| limit.saturating_sub(began.elapsed());
+        let remaining = |limit: Duration| limit.saturating_sub(began.elapsed());
         if !self.attempts.wait(self.attempts_timeout(timeout)) {
             self.undo_attempts();
         }
-        let have_calls_ended = self.calls.wait(rest_of(self.max_call_time().min(timeout)));
+        let have_calls_ended = self
+            .calls
+            .wait(remaining(self.max_call_time().min(timeout)));
         let is_timeout_over = !have_calls_ended && timeout <= self.max_call_time();
-        if is_timeout_over || !self.releases.wait(rest_of(timeout)) {
-            return Err(self.not_confirmed());
+        if is_timeout_over || !self.releases.wait(remaining(timeout)) {
+            return Err(self.unconfirmed_fault());
         }
-        self.unfinished.ensure_no_key_is_left()
+        self.unfinished.ensure_no_abandoned_keys()
     }
 
     /// Returns how long a call can take to finish after the close, provided that it is polled.
@@ -95,12 +97,12 @@ impl LockerCore {
     /// Releases any locks that Redis may have granted to calls that have not been polled since the
     /// close (P10).
     fn undo_attempts(self: &Arc<Self>) {
-        for claim in self.table.claims_turned_away() {
+        for claim in self.table.rejected_claims() {
             self.queue_leave(claim);
         }
     }
 
-    pub(super) fn not_confirmed(&self) -> Fault {
+    pub(super) fn unconfirmed_fault(&self) -> Fault {
         let server = self.backend.server();
         Fault::no_reply(&server, "releases were not confirmed in time")
     }

@@ -13,7 +13,7 @@ use tokio::time::{Instant, timeout};
 /// If no request gets a reply for this long, the requests in flight stop counting towards the
 /// limit. This keeps a server that is down from blocking requests to the other servers in a
 /// cluster.
-const UNCOUNTED_AFTER: Duration = Duration::from_millis(50);
+const SILENCE_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// Tracks the requests of one kind that are awaiting a reply. Once the limit is reached, further
 /// requests wait in FIFO order.
@@ -32,7 +32,7 @@ impl InFlight {
     }
 
     /// Waits until `count` more requests may be in flight.
-    pub(super) async fn wait_for_room(&self, count: u32) -> OwnedSemaphorePermit {
+    pub(super) async fn wait_for_capacity(&self, count: u32) -> OwnedSemaphorePermit {
         let permit = Arc::clone(&self.permits).acquire_many_owned(count).await;
         permit.expect("the semaphore is never closed")
     }
@@ -40,18 +40,18 @@ impl InFlight {
     /// Awaits a request, holding its permit for as long as other requests keep getting replies.
     /// This applies backpressure to a slow server, without letting an unresponsive one block the
     /// waiting requests.
-    pub(super) async fn hold_until_silence<T>(
+    pub(super) async fn hold_while_responsive<T>(
         &self,
         permit: impl Sized,
         request: impl Future<Output = T>,
     ) -> T {
         let mut request = pin!(request);
         loop {
-            if let Ok(output) = timeout(UNCOUNTED_AFTER, &mut request).await {
+            if let Ok(output) = timeout(SILENCE_TIMEOUT, &mut request).await {
                 return output;
             }
             let last_reply = self.last_reply();
-            if last_reply.is_none_or(|at| at.elapsed() >= UNCOUNTED_AFTER) {
+            if last_reply.is_none_or(|at| at.elapsed() >= SILENCE_TIMEOUT) {
                 drop(permit);
                 return request.await;
             }
@@ -60,11 +60,11 @@ impl InFlight {
 
     /// Awaits a request that was sent without waiting for room, and counts it as in flight for up
     /// to `limit`. A backlog of such requests therefore slows down the others.
-    pub(super) async fn count<T>(&self, limit: Duration, request: impl Future<Output = T>) -> T {
+    pub(super) async fn track<T>(&self, limit: Duration, request: impl Future<Output = T>) -> T {
         let mut request = pin!(request);
         let counted = async {
-            let permit = self.wait_for_room(1).await;
-            self.hold_until_silence(permit, future::pending::<()>())
+            let permit = self.wait_for_capacity(1).await;
+            self.hold_while_responsive(permit, future::pending::<()>())
                 .await;
         };
         tokio::select! {
@@ -74,7 +74,7 @@ impl InFlight {
         }
     }
 
-    pub(super) fn note_reply(&self) {
+    pub(super) fn record_reply(&self) {
         *self.last_reply.lock() = Some(Instant::now());
     }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::backend::Claim;
-use crate::table::{Awaited, HeldLease, LongWait};
+use crate::table::{LeaseRef, LongWait, WaitCause};
 use crate::telemetry::events::{emit, event, lease_event};
 use crate::telemetry::is_info;
 use crate::types::holder::Holders;
@@ -15,19 +15,19 @@ use crate::watchdog::LockerCore;
 use crate::watchdog::watch::MAX_WAITERS;
 
 impl LockerCore {
-    pub(super) fn report_long_wait(self: &Arc<Self>, LongWait { awaited, waited }: LongWait) {
+    pub(super) fn report_long_wait(self: &Arc<Self>, LongWait { cause, waited }: LongWait) {
         let core = Arc::clone(self);
-        match awaited {
-            Awaited::Holder(claim) if is_info() => self.spawn(report_holder(core, claim, waited)),
-            Awaited::Holder(_) => {}
-            Awaited::KeyWithoutTtl(claim) => self.spawn(report_missing_ttl(core, claim, waited)),
-            Awaited::OwnGuards(newest) => report_own_guards(newest, waited),
+        match cause {
+            WaitCause::Holder(claim) if is_info() => self.spawn(report_holder(core, claim, waited)),
+            WaitCause::Holder(_) => {}
+            WaitCause::KeyWithoutTtl(claim) => self.spawn(report_missing_ttl(core, claim, waited)),
+            WaitCause::OwnGuards(newest) => report_own_guards(newest, waited),
         }
     }
 }
 
 /// Reports that a guard in this process has kept other local callers waiting for a long time.
-fn report_own_guards(held: HeldLease, waited: Duration) {
+fn report_own_guards(held: LeaseRef, waited: Duration) {
     emit(move || {
         lease_event!(
             warn,
@@ -55,7 +55,7 @@ async fn report_holder(core: Arc<LockerCore>, claim: Arc<Claim>, waited: Duratio
             "still_waiting",
             lock = %claim.key.name(),
             owner = %claim.owner(),
-            holder = %holder.in_words(),
+            holder = %holder.describe(),
             queued,
             ?waited,
             "still waiting for the lock"
@@ -75,7 +75,7 @@ async fn report_missing_ttl(core: Arc<LockerCore>, claim: Arc<Claim>, waited: Du
             "waiting_without_ttl",
             lock = %claim.key.name(),
             owner = %claim.owner(),
-            holder = %holder.in_words(),
+            holder = %holder.describe(),
             ?waited,
             "waiting for a key that has no ttl and may never be released"
         );

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use crate::backend::{Claim, LeaseStatus, PushListener};
 use crate::error::{Error, Fault, Lost, LostReason};
 use crate::lease::Lease;
-use crate::table::{HeldClaim, HeldLease, Requester};
+use crate::table::{ClaimRecord, LeaseRef, Requester};
 use crate::types::key::Key;
 use crate::types::kind::Kind;
 use crate::util::panic::catch_panic;
@@ -34,15 +34,15 @@ pub(super) enum ReleaseAttempt {
 impl LockerCore {
     /// Ends a lease whose deadline has passed. The claim has already been removed from the lock
     /// table.
-    pub(super) fn expire(&self, held: &HeldClaim) {
-        self.note_loss(&held.lease);
+    pub(super) fn expire(&self, held: &ClaimRecord) {
+        self.record_loss(&held.lease);
         catch_panic(|| held.lease.expire());
         self.after_loss(held);
     }
 
     /// Ends a lease after the store has replied that its key is not ours. Does nothing if the
     /// holder is releasing the lease, because the holder's own request may have removed the key.
-    pub(super) fn lose(&self, held: &HeldLease, reason: LostReason, requester: Requester) {
+    pub(super) fn lose(&self, held: &LeaseRef, reason: LostReason, requester: Requester) {
         if let Some(held) = self.table.refused(held, requester) {
             catch_panic(|| held.lease.lose(reason));
             self.after_loss(&held);
@@ -50,9 +50,9 @@ impl LockerCore {
     }
 
     /// Ends the turns on all keys of a lost lease, and then reports the loss.
-    fn after_loss(&self, held: &HeldClaim) {
+    fn after_loss(&self, held: &ClaimRecord) {
         catch_panic(|| held.notify_lost());
-        for other in self.table.take_others(held) {
+        for other in self.table.take_other_members(held) {
             self.table.end_turn(&other.holder);
         }
         self.table.end_turn(&held.holder);
@@ -67,7 +67,7 @@ impl LockerCore {
         let leases = self.table.leases_on(key);
         let timeout = self.settings.command_timeout;
         let reply = self.backend.force_release(key, kind, timeout).await;
-        self.lose_by_force(key, &leases, reply).await
+        self.end_force_released_leases(key, &leases, reply).await
     }
 
     /// Like [`force_release`](Self::force_release), but only affects holders with the given owner
@@ -82,15 +82,16 @@ impl LockerCore {
         leases.retain(|held| held.claim.owner() == owner);
         let timeout = self.settings.command_timeout;
         let request = self.backend.force_release_owner(key, kind, owner, timeout);
-        self.lose_by_force(key, &leases, request.await).await
+        self.end_force_released_leases(key, &leases, request.await)
+            .await
     }
 
     /// Ends the leases that a forced release took away, unless `reply` is a fault. Returns the
     /// reply.
-    async fn lose_by_force(
+    async fn end_force_released_leases(
         &self,
         key: &Key,
-        leases: &[HeldLease],
+        leases: &[LeaseRef],
         reply: Result<bool, Fault>,
     ) -> Result<bool, Fault> {
         // The server does not notify us of our own changes, so do it here. This wakes the waiters,

@@ -12,7 +12,7 @@
 //! | renewal | `renew.rs` |
 //! | release, on drop or by `unlock` | `release/` |
 //! | loss | `loss.rs` |
-//! | `into_lease` | `held/give_away.rs` |
+//! | `into_lease` | `owned_lock/transfer.rs` |
 //! | `close` | `close.rs` |
 //! | events about long waits | `long_waits.rs` |
 //! | the requests of a `Watch` | `watch.rs` |
@@ -34,10 +34,10 @@
 //!   running here.
 
 mod close;
-mod held;
 mod in_flight;
 mod long_waits;
 mod loss;
+mod owned_lock;
 mod release;
 mod renew;
 mod reports;
@@ -69,16 +69,16 @@ use crate::util::clock::{Clock, Moment};
 use crate::util::fork::Process;
 use crate::util::wait_group::WaitGroup;
 use crate::watchdog::in_flight::InFlight;
-use crate::watchdog::release::awaited::AwaitedReleases;
+use crate::watchdog::release::exit_wait::ExitWaitSet;
 use crate::watchdog::release::queue::ReleaseQueue;
 use crate::watchdog::release::unfinished::UnfinishedReleases;
 
-pub(crate) use crate::watchdog::held::Held;
-pub(crate) use crate::watchdog::held::multi_key::HeldKeys;
-pub(crate) use crate::watchdog::held::single_key::HeldLock;
-pub(crate) use crate::watchdog::release::ahead::ReleaseAhead;
-pub(crate) use crate::watchdog::release::awaited::Awaited;
+pub(crate) use crate::watchdog::owned_lock::OwnedLock;
+pub(crate) use crate::watchdog::owned_lock::multi_key::MultiKeyLock;
+pub(crate) use crate::watchdog::owned_lock::single_key::SingleKeyLock;
 pub(crate) use crate::watchdog::release::exit::{CoreHandle, is_exiting};
+pub(crate) use crate::watchdog::release::exit_wait::ExitWaitGuard;
+pub(crate) use crate::watchdog::release::pipelined::PipelinedRelease;
 pub(crate) use crate::watchdog::reports::{GuardLifetime, report_handed_over, report_outage};
 pub(crate) use crate::watchdog::settings::Settings;
 
@@ -99,9 +99,9 @@ pub(crate) struct LockerCore {
     pub(crate) table: Arc<LockTable>,
     /// Background releases, and renewals that may need to be followed by a release.
     pub(crate) releases: Arc<WaitGroup>,
-    pub(crate) awaited: Arc<AwaitedReleases>,
+    pub(crate) exit_wait: Arc<ExitWaitSet>,
     /// When a lease was last lost because the store did not reply.
-    cut_off_at: Mutex<Option<Moment>>,
+    last_outage_loss: Mutex<Option<Moment>>,
     /// Calls that are releasing a lock or giving it away.
     calls: Arc<WaitGroup>,
     /// Calls that are acquiring a lock, which Redis may already have granted.
@@ -138,8 +138,8 @@ impl LockerCore {
             settings,
             table,
             releases: WaitGroup::new(),
-            awaited: AwaitedReleases::new(),
-            cut_off_at: Mutex::default(),
+            exit_wait: ExitWaitSet::new(),
+            last_outage_loss: Mutex::default(),
             calls: WaitGroup::new(),
             attempts: WaitGroup::new(),
             release_queue: ReleaseQueue::new(),
@@ -208,9 +208,9 @@ impl LockerCore {
         &self,
         request: impl Future<Output = Result<T, Fault>>,
     ) -> Result<T, Fault> {
-        let permit = self.paced.wait_for_room(1).await;
-        let reply = self.paced.hold_until_silence(permit, request).await?;
-        self.paced.note_reply();
+        let permit = self.paced.wait_for_capacity(1).await;
+        let reply = self.paced.hold_while_responsive(permit, request).await?;
+        self.paced.record_reply();
         Ok(reply)
     }
 
@@ -233,9 +233,9 @@ impl LockerCore {
         output.unwrap_or_else(|_| Err(Error::Closed { key: key.cloned() }))
     }
 
-    /// Makes an acquisition wait if there is a backlog of releases. See [`ReleaseQueue::line_up`].
-    pub(crate) fn line_up(&self) -> Option<oneshot::Receiver<()>> {
-        self.release_queue.line_up()
+    /// Makes an acquisition wait if there is a backlog of releases. See [`ReleaseQueue::enqueue_for_admission`].
+    pub(crate) fn enqueue_for_admission(&self) -> Option<oneshot::Receiver<()>> {
+        self.release_queue.enqueue_for_admission()
     }
 
     /// Returns when Redis last replied to a background release.

@@ -19,7 +19,7 @@ use tokio::time;
 use crate::backend::retry::RetryBudget;
 use crate::backend::{Claim, LeaseRequest, LeaseStatus, Listen};
 use crate::error::{Error, Fault, Lost};
-use crate::table::{DueRequest, HeldLease, Requester};
+use crate::table::{DueRequest, LeaseRef, Requester};
 use crate::types::options::MAX_DURATION;
 use crate::watchdog::LockerCore;
 use crate::watchdog::reports::{report_failed_renewal, report_renewed};
@@ -31,9 +31,9 @@ const MAX_LEASES_PER_TASK: usize = 256;
 type LeaseReply = Result<LeaseStatus, Fault>;
 
 /// Leases that are renewed or checked in a single backend call.
-pub(super) struct DueTogether {
+pub(super) struct DueBatch {
     pub(super) request: LeaseRequest,
-    pub(super) leases: Vec<HeldLease>,
+    pub(super) leases: Vec<LeaseRef>,
     /// The timeout of the most urgent lease.
     pub(super) timeout: Duration,
 }
@@ -58,8 +58,8 @@ impl LockerCore {
         }
     }
 
-    async fn renew(self: Arc<Self>, due: DueTogether) {
-        // A renewal may need to be followed by a release (`release/clean_up.rs`), so `close` waits
+    async fn renew(self: Arc<Self>, due: DueBatch) {
+        // A renewal may need to be followed by a release (`release/cleanup.rs`), so `close` waits
         // for it.
         let _pending = self.releases.enter();
         let began = Instant::now();
@@ -70,7 +70,7 @@ impl LockerCore {
         }
     }
 
-    async fn check(self: Arc<Self>, due: DueTogether) {
+    async fn check(self: Arc<Self>, due: DueBatch) {
         let claims = claims_of(&due.leases);
         let mut replies = self.backend.check(&claims, due.timeout);
         while let Some((index, reply)) = replies.next().await {
@@ -81,7 +81,7 @@ impl LockerCore {
 
 // Replies.
 impl LockerCore {
-    fn on_renewal_reply(self: &Arc<Self>, held: &HeldLease, reply: LeaseReply, latency: Duration) {
+    fn on_renewal_reply(self: &Arc<Self>, held: &LeaseRef, reply: LeaseReply, latency: Duration) {
         match reply {
             Ok(LeaseStatus::Ours {
                 deadline: Some(deadline),
@@ -96,7 +96,7 @@ impl LockerCore {
         self.after_renewal(&held.claim);
     }
 
-    fn on_check_reply(&self, held: &HeldLease, reply: LeaseReply) {
+    fn on_check_reply(&self, held: &LeaseRef, reply: LeaseReply) {
         match reply {
             Ok(LeaseStatus::Ours { deadline }) => self.table.checked(held, deadline),
             Ok(LeaseStatus::Lost(reason)) => self.lose(held, reason, Requester::Watchdog),
@@ -105,7 +105,7 @@ impl LockerCore {
     }
 
     /// Records a failed renewal or check. The lease still remains valid until its deadline (P13).
-    fn on_failure(&self, held: &HeldLease, fault: Fault) {
+    fn on_failure(&self, held: &LeaseRef, fault: Fault) {
         if let Some((held, silent)) = self.table.unanswered(held, fault.cause.clone()) {
             report_failed_renewal(held, fault, silent);
         }
@@ -115,7 +115,7 @@ impl LockerCore {
 // Renewals that a holder waits for.
 impl LockerCore {
     /// Extends the lease of one key, or the common lease of several, to its full TTL.
-    pub(super) async fn renew_now(&self, leases: &[HeldLease]) -> Result<(), Error> {
+    pub(super) async fn renew_now(&self, leases: &[LeaseRef]) -> Result<(), Error> {
         leases[0].lease.ensure_held()?;
         self.retry_for_holder(&leases[0], |timeout| self.renew_once(leases, timeout))
             .await
@@ -124,7 +124,7 @@ impl LockerCore {
     /// Like [`renew_now`](Self::renew_now), but makes only one attempt.
     pub(crate) async fn renew_once(
         &self,
-        leases: &[HeldLease],
+        leases: &[LeaseRef],
         timeout: Duration,
     ) -> Result<(), HolderFailure> {
         let claims = claims_of(leases);
@@ -146,7 +146,7 @@ impl LockerCore {
     }
 
     /// Downgrades a writer to a reader, and extends its lease to the full TTL.
-    pub(super) async fn downgrade(&self, held: &HeldLease) -> Result<(), Error> {
+    pub(super) async fn downgrade(&self, held: &LeaseRef) -> Result<(), Error> {
         held.lease.ensure_held()?;
         // Do this before the request. Once it is sent, the lease may be a reader's, and must not be
         // handed to another local writer.
@@ -162,7 +162,7 @@ impl LockerCore {
     /// is lost.
     async fn retry_for_holder<F>(
         &self,
-        held: &HeldLease,
+        held: &LeaseRef,
         attempt: impl Fn(Duration) -> F + Send + Sync,
     ) -> Result<(), Error>
     where
@@ -173,7 +173,7 @@ impl LockerCore {
         // work after it learns of the outage.
         let end = time::Instant::now() + lease.remaining() / 2;
         let mut budget =
-            RetryBudget::for_caller(self.holder_outage_limit(held)).ending_by(Some(end));
+            RetryBudget::for_caller(self.holder_outage_limit(held)).with_deadline(Some(end));
         let attempts = async {
             let mut timeout = self.holder_timeout(held);
             loop {
@@ -192,7 +192,7 @@ impl LockerCore {
                     return Err(lease.released().into());
                 }
                 lease.ensure_held()?;
-                timeout = budget.bound(self.holder_timeout(held));
+                timeout = budget.request_timeout(self.holder_timeout(held));
             }
         };
         let outcome = tokio::select! {
@@ -207,7 +207,7 @@ impl LockerCore {
 
     /// Returns the outage limit for a renewal by the holder. A campaign never gives up, but
     /// `Term::renew` must return eventually, so it uses the locker's limit.
-    fn holder_outage_limit(&self, held: &HeldLease) -> Duration {
+    fn holder_outage_limit(&self, held: &LeaseRef) -> Duration {
         match self.table.outage_limit(held) {
             MAX_DURATION => self.settings.options.outage_limit,
             limit => limit,
@@ -215,11 +215,11 @@ impl LockerCore {
     }
 
     /// Returns how long a holder waits for a renewal. A reply after the deadline would be useless.
-    pub(crate) fn holder_timeout(&self, held: &HeldLease) -> Duration {
+    pub(crate) fn holder_timeout(&self, held: &LeaseRef) -> Duration {
         self.settings.command_timeout.min(held.lease.remaining())
     }
 
-    fn on_holder_reply(&self, held: &HeldLease, reply: LeaseReply) -> Result<(), HolderFailure> {
+    fn on_holder_reply(&self, held: &LeaseRef, reply: LeaseReply) -> Result<(), HolderFailure> {
         let key = || Arc::clone(held.claim.key.name());
         match reply {
             Ok(LeaseStatus::Ours { deadline }) => {
@@ -239,16 +239,16 @@ impl LockerCore {
     }
 }
 
-fn claims_of(leases: &[HeldLease]) -> Vec<Arc<Claim>> {
+fn claims_of(leases: &[LeaseRef]) -> Vec<Arc<Claim>> {
     leases.iter().map(|held| Arc::clone(&held.claim)).collect()
 }
 
 /// Groups requests of the same kind into batches of up to `max_len`. A batch uses the timeout of
 /// its most urgent request, so requests with much less time than the rest get their own batch
 /// (P13).
-pub(super) fn group_by_urgency(mut requests: Vec<DueRequest>, max_len: usize) -> Vec<DueTogether> {
+pub(super) fn group_by_urgency(mut requests: Vec<DueRequest>, max_len: usize) -> Vec<DueBatch> {
     requests.sort_by_key(|due| (due.request == LeaseRequest::Renew, due.timeout));
-    let mut groups: Vec<DueTogether> = Vec::new();
+    let mut groups: Vec<DueBatch> = Vec::new();
     for due in requests {
         if let Some(group) = groups.last_mut()
             && group.request == due.request
@@ -257,7 +257,7 @@ pub(super) fn group_by_urgency(mut requests: Vec<DueRequest>, max_len: usize) ->
         {
             group.leases.push(due.held);
         } else {
-            groups.push(DueTogether {
+            groups.push(DueBatch {
                 request: due.request,
                 leases: vec![due.held],
                 timeout: due.timeout,

@@ -9,14 +9,14 @@ use std::time::Duration;
 
 use crate::backend::Claim;
 use crate::error::Fault;
-use crate::table::{HeldClaim, HeldLease};
+use crate::table::{ClaimRecord, LeaseRef};
 use crate::telemetry::events::{emit, emit_debug, event, lease_event};
 use crate::telemetry::is_debug;
-use crate::telemetry::metrics::fact::{Fact, Through};
+use crate::telemetry::metrics::measurement::{HandoverPath, Measurement};
 use crate::telemetry::metrics::{self, record};
 use crate::telemetry::throttle::Throttle;
 use crate::util::clock::{Clock, Moment};
-use crate::watchdog::{Held, HeldLock, Incident, LockerCore};
+use crate::watchdog::{Incident, LockerCore, OwnedLock, SingleKeyLock};
 
 /// An outage is reported once it has lasted this long.
 const LONG_OUTAGE: Duration = Duration::from_secs(1);
@@ -25,23 +25,23 @@ const OUTAGE_REPORT_PAUSE: Duration = Duration::from_secs(10);
 /// How long to count additional locks affected by an incident before reporting the total.
 const SUMMARY_INTERVAL: Duration = Duration::from_secs(10);
 /// The maximum number of locks named in the summary of an incident.
-const MAX_NAMED: usize = 10;
+const MAX_LOCKS_IN_SUMMARY: usize = 10;
 
 /// Reports how long a guard was held. This must be dropped after the lock.
 #[derive(Debug)]
 pub(crate) struct GuardLifetime {
     /// `None` if neither metrics nor debug events were enabled when the guard was created. Boxed to
     /// keep guards small in most programs.
-    began: Option<Box<(Clock, Moment, HeldLease)>>,
+    began: Option<Box<(Clock, Moment, LeaseRef)>>,
 }
 
 impl GuardLifetime {
-    pub(crate) fn begin(held: &Held, clock: &Clock) -> Self {
+    pub(crate) fn begin(held: &OwnedLock, clock: &Clock) -> Self {
         let held = &held.leases()[0];
-        record(Fact::Held(held.claim.kind));
+        record(Measurement::Held(held.claim.kind));
         let begin = || Box::new((clock.clone(), clock.now(), held.clone()));
         Self {
-            began: (metrics::ARE_ON || is_debug()).then(begin),
+            began: (metrics::ENABLED || is_debug()).then(begin),
         }
     }
 }
@@ -54,7 +54,7 @@ impl Drop for GuardLifetime {
         let (clock, began, ended) = *began;
         let kind = ended.claim.kind;
         let held = clock.now().since(began);
-        record(Fact::Released { kind, held });
+        record(Measurement::Released { kind, held });
         // If the lease was lost instead, that was already reported when it happened.
         if ended.lease.was_released() {
             emit_debug(move || {
@@ -65,8 +65,8 @@ impl Drop for GuardLifetime {
 }
 
 /// Reports that a lock was handed over to its current holder.
-pub(crate) fn report_handed_over(lock: &HeldLock, through: Through) {
-    record(Fact::HandedOver(through));
+pub(crate) fn report_handed_over(lock: &SingleKeyLock, through: HandoverPath) {
+    record(Measurement::HandedOver(through));
     if !is_debug() {
         return;
     }
@@ -76,15 +76,15 @@ pub(crate) fn report_handed_over(lock: &HeldLock, through: Through) {
             debug,
             "lock_handed_over",
             held,
-            through = through.in_words(),
+            through = through.as_str(),
             "the lock was handed over"
         );
     });
 }
 
 /// Reports a renewal, and how long the reply took.
-pub(super) fn report_renewed(held: &HeldLease, took: Duration) {
-    record(Fact::Renewed { took });
+pub(super) fn report_renewed(held: &LeaseRef, took: Duration) {
+    record(Measurement::Renewed { took });
     // A lease on several keys is only logged under its first key.
     if held.claim.key.name() != held.lease.key().name() {
         return;
@@ -98,18 +98,18 @@ pub(super) fn report_renewed(held: &HeldLease, took: Duration) {
 impl LockerCore {
     /// Reports the loss of a claim once. Call this only after its token is cancelled and its turn
     /// has ended, because a subscriber may block (D3).
-    pub(super) fn report_lost(&self, held: &HeldClaim) {
+    pub(super) fn report_lost(&self, held: &ClaimRecord) {
         if held.mark_loss_reported() {
-            self.report_lease_lost(&held.held_lease());
+            self.report_lease_lost(&held.lease_ref());
         }
     }
 
-    pub(super) fn report_lease_lost(&self, held: &HeldLease) {
+    pub(super) fn report_lease_lost(&self, held: &LeaseRef) {
         let Some(reason) = held.lease.lost_reason() else {
             return;
         };
-        record(Fact::Lost(reason));
-        if !self.note_incident(Incident::Lost(reason), held.lease.key().name()) {
+        record(Measurement::Lost(reason));
+        if !self.record_incident(Incident::Lost(reason), held.lease.key().name()) {
             return;
         }
         let held = held.clone();
@@ -120,7 +120,7 @@ impl LockerCore {
 
     /// Reports a release that was abandoned.
     pub(super) fn report_unconfirmed(&self, claim: &Arc<Claim>, fault: &Fault) {
-        if !self.note_incident(Incident::Unconfirmed, claim.key.name()) {
+        if !self.record_incident(Incident::Unconfirmed, claim.key.name()) {
             return;
         }
         let claim = Arc::clone(claim);
@@ -140,7 +140,7 @@ impl LockerCore {
 
     /// Records that an incident affects a lock. Returns `true` for the first lock, which the caller
     /// should report. Later locks are counted, and the total is reported shortly afterwards.
-    fn note_incident(&self, incident: Incident, lock: &Arc<str>) -> bool {
+    fn record_incident(&self, incident: Incident, lock: &Arc<str>) -> bool {
         match self.incidents.lock().entry(incident) {
             Entry::Occupied(others) => {
                 others.into_mut().push(Arc::clone(lock));
@@ -151,7 +151,7 @@ impl LockerCore {
         // If the runtime shuts down, this is dropped early and still reports the summary.
         let summary = scopeguard::guard(Arc::clone(&self.incidents), move |incidents| {
             let others = incidents.lock().remove(&incident);
-            report_others(incident, others.unwrap_or_default());
+            report_incident_summary(incident, others.unwrap_or_default());
         });
         self.spawn(async move {
             tokio::time::sleep(SUMMARY_INTERVAL).await;
@@ -203,8 +203,8 @@ pub(crate) fn report_outage(fault: &Fault, silent: Duration) {
 }
 
 /// Reports a renewal or check that failed. `silent` is how long the lease has had no reply.
-pub(super) fn report_failed_renewal(held: HeldLease, fault: Fault, silent: Duration) {
-    record(Fact::NotRenewed);
+pub(super) fn report_failed_renewal(held: LeaseRef, fault: Fault, silent: Duration) {
+    record(Measurement::NotRenewed);
     report_outage(&fault, silent);
     emit_debug(move || {
         lease_event!(
@@ -219,9 +219,9 @@ pub(super) fn report_failed_renewal(held: HeldLease, fault: Fault, silent: Durat
 }
 
 /// Reports how many additional locks an incident affected, and names some of them.
-fn report_others(incident: Incident, mut locks: Vec<Arc<str>>) {
+fn report_incident_summary(incident: Incident, mut locks: Vec<Arc<str>>) {
     let count = locks.len();
-    locks.truncate(MAX_NAMED);
+    locks.truncate(MAX_LOCKS_IN_SUMMARY);
     match incident {
         _ if count == 0 => {}
         Incident::Lost(reason) => emit(move || {

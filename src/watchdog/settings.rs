@@ -27,7 +27,7 @@ pub(crate) struct Settings {
 
 impl Settings {
     /// Returns the timeout for connecting.
-    pub(crate) fn time_to_connect(&self) -> Duration {
+    pub(crate) fn connect_timeout(&self) -> Duration {
         self.command_timeout.max(MIN_FIRST_CONNECT_TIMEOUT)
     }
 }

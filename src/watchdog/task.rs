@@ -65,12 +65,12 @@ impl LockerCore {
     /// Runs the watchdog's main loop. Returns after the last handle is dropped.
     pub(super) async fn run(self: &Arc<Self>) {
         loop {
-            for claim in self.table.take_unwanted() {
+            for claim in self.table.take_orphaned_grants() {
                 self.queue_leave(claim);
             }
             let now = self.clock.now();
             let due = self.table.due(now, self.settings.command_timeout);
-            for held in due.over {
+            for held in due.ended {
                 self.expire(&held);
             }
             self.send_due(due.requests);
@@ -81,7 +81,7 @@ impl LockerCore {
                 self.report_long_wait(wait);
             }
 
-            let wake_at = self.table.fall_asleep();
+            let wake_at = self.table.next_wake();
             let pause = wake_at.map(|at| at.since(self.clock.now()).min(MAX_SLEEP));
             tokio::select! {
                 () = self.stop.notified() => break,

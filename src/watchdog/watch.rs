@@ -9,7 +9,7 @@
 //! | when this locker has acquired or released the lock | Redis does not report a connection's own writes |
 //! | when the earliest lease expires | Redis may not notice the expiry until much later |
 //! | every [`POLL_INTERVAL`] | the store does not report changes to this key |
-//! | every [`MAX_HEARTBEAT_INTERVAL`] | as above, but the holders have not changed for [`POLL_OFTEN_FOR`] |
+//! | every [`MAX_HEARTBEAT_INTERVAL`] | as above, but the holders have not changed for [`FAST_POLL_PERIOD`] |
 //! | every [`CHECK_INTERVAL`] | pushes are only hints, and a dead link sends none |
 //!
 //! Most of these requests find the same holders, because Redis reports a renewal like any other
@@ -28,7 +28,7 @@ use crate::table::{Reading, Subscription, WatchedKey};
 use crate::types::holder::Holders;
 use crate::types::key::Key;
 use crate::types::kind::Kind;
-use crate::types::timing::{MAX_HEARTBEAT_INTERVAL, POLL_OFTEN_FOR};
+use crate::types::timing::{FAST_POLL_PERIOD, MAX_HEARTBEAT_INTERVAL};
 use crate::util::backoff::Backoff;
 use crate::watchdog::LockerCore;
 use crate::watchdog::reports::report_outage;
@@ -98,7 +98,7 @@ impl LockerCore {
                 }
             };
             sleep(MIN_PAUSE).await;
-            let _ = timeout(pause.saturating_sub(MIN_PAUSE), entry.hinted()).await;
+            let _ = timeout(pause.saturating_sub(MIN_PAUSE), entry.wait_for_hint()).await;
         }
     }
 
@@ -108,7 +108,7 @@ impl LockerCore {
         let WatchedKey { key, kind, .. } = entry;
         let timeout = self.settings.command_timeout;
         let mut reply = self.backend.watch(key, *kind, timeout).await?;
-        let is_known = entry.shows(subscriptions, |known| {
+        let is_known = entry.last_reading_matches(subscriptions, |known| {
             known.has_same_holders(&reply.holders) && !is_about_to_be_granted(known)
         });
         if !is_known {
@@ -131,7 +131,7 @@ fn pause_after(reply: &WatchReply, unchanged_for: Duration) -> Duration {
     let holders = &reply.holders;
     let interval = if reply.is_tracked && !is_about_to_be_granted(holders) {
         CHECK_INTERVAL
-    } else if unchanged_for < POLL_OFTEN_FOR {
+    } else if unchanged_for < FAST_POLL_PERIOD {
         POLL_INTERVAL
     } else {
         MAX_HEARTBEAT_INTERVAL
@@ -159,7 +159,7 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[tokio::test(start_paused = true)]
-    async fn a_minute_after_the_last_change_a_watch_polls_no_more_often_than_the_heartbeats() {
+    async fn a_watch_slows_to_the_heartbeat_interval_after_a_minute_without_changes() {
         let table = LockTable::new(Clock::paused_or_system());
         let key = Arc::new(Key::new("", "k".to_owned()));
         let (_watch, entry) = table.watched.subscribe(&key, Kind::Reader);

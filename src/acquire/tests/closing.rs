@@ -1,9 +1,9 @@
 use super::*;
 
 #[tokio::test(start_paused = true)]
-async fn closing_ends_an_acquire_that_waits() {
+async fn closing_fails_a_pending_acquire() {
     let f = Fixture::new();
-    f.store.always(Some(Trouble::Hang));
+    f.store.always(Some(InjectedFault::Hang));
     let waiting = f.acquire(Wait::Unbounded);
     let close = async { f.core.close() };
     let (end, ()) = tokio::join!(waiting, close);
@@ -15,9 +15,9 @@ async fn closing_ends_an_acquire_that_waits() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn p10_a_grant_that_comes_as_the_locker_closes_is_released() {
+async fn p10_a_grant_that_arrives_as_the_locker_closes_is_released() {
     let f = Fixture::new();
-    f.store.next([Trouble::Dawdle]);
+    f.store.next([InjectedFault::YieldOnce]);
     let acquire = f.acquire(Wait::Unbounded);
     let close = async { f.core.close() };
     let (end, ()) = tokio::join!(acquire, close);
@@ -29,7 +29,7 @@ async fn p10_a_grant_that_comes_as_the_locker_closes_is_released() {
 #[tokio::test]
 async fn p10_closing_waits_until_an_acquire_without_a_reply_is_undone() {
     let f = Fixture::new();
-    f.store.next([Trouble::HangAfter]);
+    f.store.next([InjectedFault::RunThenHang]);
     let acquire = f.acquire(Wait::Unbounded);
     let close = async {
         f.core.close();
@@ -42,7 +42,7 @@ async fn p10_closing_waits_until_an_acquire_without_a_reply_is_undone() {
 }
 
 /// Stops the watchdog, as a panic would (D2), and blocks until it has stopped.
-async fn end_the_thread(f: &Fixture) {
+async fn stop_watchdog(f: &Fixture) {
     drop(CoreHandle(Arc::clone(&f.core)));
     while !f.core.table.is_closed() {
         std::thread::yield_now();
@@ -50,11 +50,11 @@ async fn end_the_thread(f: &Fixture) {
 }
 
 #[tokio::test]
-async fn p10_a_grant_that_comes_when_the_thread_has_ended_is_released() {
+async fn p10_a_grant_that_arrives_after_the_watchdog_has_stopped_is_released() {
     let f = Fixture::new();
-    f.store.next([Trouble::Dawdle]);
+    f.store.next([InjectedFault::YieldOnce]);
     let acquire = f.acquire(Wait::Unbounded);
-    let (end, ()) = tokio::join!(acquire, end_the_thread(&f));
+    let (end, ()) = tokio::join!(acquire, stop_watchdog(&f));
     assert!(matches!(end, Err(Error::Closed { .. })), "{end:?}");
     let holder = f.store.holders(&f.key, Kind::Mutex, 1000, TIMEOUT).await;
     assert!(holder.unwrap().holders.is_empty());
@@ -63,11 +63,11 @@ async fn p10_a_grant_that_comes_when_the_thread_has_ended_is_released() {
 }
 
 #[tokio::test]
-async fn who_waits_behind_a_holder_hears_that_the_thread_has_ended() {
+async fn a_local_waiter_fails_with_closed_if_the_watchdog_stops() {
     let f = Fixture::new();
     let lock = f.acquire(Wait::TryOnce).await.unwrap().expect("a lock");
     let waiting = f.acquire(Wait::Unbounded);
-    let (end, ()) = tokio::join!(waiting, end_the_thread(&f));
+    let (end, ()) = tokio::join!(waiting, stop_watchdog(&f));
     assert!(matches!(end, Err(Error::Closed { .. })), "{end:?}");
     let reason = lock.lease().lost_reason();
     assert!(matches!(reason, Some(LostReason::Closed)), "{reason:?}");
@@ -75,7 +75,7 @@ async fn who_waits_behind_a_holder_hears_that_the_thread_has_ended() {
 
 /// The grant must be released even if the future is dropped while it is waiting.
 #[tokio::test(start_paused = true)]
-async fn p10_a_grant_that_came_after_the_close_is_released_by_the_watchdog() {
+async fn p10_the_watchdog_releases_a_grant_if_the_acquire_is_dropped_after_the_close() {
     let f = Fixture::new();
     let turn = wait_for_turn(&f.core, &f.key, &f.options, Wait::TryOnce, None).await;
     let Ok(TurnOutcome::Contend(local, since)) = turn else {
@@ -84,7 +84,7 @@ async fn p10_a_grant_that_came_after_the_close_is_released_by_the_watchdog() {
     let mut contender = Contender::new(local, since, Wait::TryOnce);
     let won = contender.attempt().await.unwrap().expect("it is free");
     f.core.close();
-    f.store.always(Some(Trouble::Dawdle));
+    f.store.always(Some(InjectedFault::YieldOnce));
     let end = poll_times(contender.hold(won), 1).await;
     assert!(end.is_none(), "it waits for the release");
     assert!(f.is_free().await);

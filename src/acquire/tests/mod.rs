@@ -1,6 +1,6 @@
 mod closing;
+mod in_doubt;
 mod outage;
-mod unsettled;
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -8,7 +8,7 @@ use std::task::Poll;
 
 use super::*;
 use crate::backend::Backend;
-use crate::backend::faulty::{Faulty, Trouble};
+use crate::backend::faulty::{Faulty, InjectedFault};
 use crate::config::tls::Certificates;
 use crate::table::LockTable;
 use crate::types::kind::Kind;
@@ -18,7 +18,7 @@ use crate::util::clock::Clock;
 use crate::watchdog::{CoreHandle, Settings};
 
 const TIMEOUT: Duration = Duration::from_secs(1);
-const GIVE_UP: Duration = Duration::from_secs(5);
+const OUTAGE_LIMIT: Duration = Duration::from_secs(5);
 
 /// Creates a separate locker on the store, to simulate another process.
 fn process(store: &Arc<Faulty>, clock: Clock) -> CoreHandle {
@@ -33,9 +33,9 @@ fn process(store: &Arc<Faulty>, clock: Clock) -> CoreHandle {
         counter_ttl: COUNTER_TTL,
         options: Options::default(),
     };
-    let keys = Arc::new(LockTable::new(clock.clone()));
+    let table = Arc::new(LockTable::new(clock.clone()));
     let backend: Arc<dyn Backend> = store.clone();
-    CoreHandle(LockerCore::start(backend, keys, clock, settings).unwrap())
+    CoreHandle(LockerCore::start(backend, table, clock, settings).unwrap())
 }
 
 struct Fixture {
@@ -52,7 +52,7 @@ impl Fixture {
         let store = Faulty::new(clock.clone());
         let options = Options {
             ttl: Duration::from_secs(600),
-            outage_limit: GIVE_UP,
+            outage_limit: OUTAGE_LIMIT,
             ..Options::default()
         };
         Self {
@@ -65,7 +65,7 @@ impl Fixture {
     }
 
     /// Simulates another process that uses the same store.
-    fn beside(&self) -> Self {
+    fn other_process(&self) -> Self {
         Self {
             store: Arc::clone(&self.store),
             core: process(&self.store, self.clock.clone()),
@@ -75,7 +75,7 @@ impl Fixture {
         }
     }
 
-    async fn acquire(&self, wait: Wait) -> Result<Option<HeldLock>, Error> {
+    async fn acquire(&self, wait: Wait) -> Result<Option<SingleKeyLock>, Error> {
         acquire(&self.core, &self.key, &self.options, wait).await
     }
 
@@ -122,27 +122,27 @@ async fn poll_times<F: Future>(future: F, times: usize) -> Option<F::Output> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_release_whose_reply_was_lost_did_free_the_lock() {
+async fn a_release_succeeds_on_retry_if_its_reply_was_lost() {
     let f = Fixture::new();
     let lock = f.acquire(Wait::TryOnce).await.unwrap().expect("a lock");
-    f.store.next([Trouble::LoseReply]);
+    f.store.next([InjectedFault::LoseReply]);
     lock.release().await.unwrap();
     assert_eq!(f.store.releases(), 2);
 }
 
 /// This can happen with an outdated password, for example.
 #[tokio::test(start_paused = true)]
-async fn p9_a_release_in_the_background_that_is_refused_for_a_moment_is_repeated() {
+async fn p9_a_background_release_is_retried_after_a_temporary_refusal() {
     let f = Fixture::new();
     let lock = f.acquire(Wait::TryOnce).await.unwrap().expect("a lock");
-    f.store.next([Trouble::Refuse, Trouble::Refuse]);
+    f.store.next([InjectedFault::Refuse, InjectedFault::Refuse]);
     drop(lock);
     assert!(f.is_free().await);
     assert_eq!(f.store.releases(), 3);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_key_that_is_used_leaves_nothing_behind() {
+async fn a_key_is_removed_from_the_table_after_its_last_release() {
     let f = Fixture::new();
     for _ in 0..3 {
         let (released, ()) = tokio::join!(

@@ -3,24 +3,30 @@ use super::*;
 #[tokio::test(start_paused = true)]
 async fn p13_faults_are_retried() {
     let f = Fixture::new();
-    f.store
-        .next([Trouble::Fail, Trouble::Hang, Trouble::LoseReply]);
+    f.store.next([
+        InjectedFault::Fail,
+        InjectedFault::Hang,
+        InjectedFault::LoseReply,
+    ]);
     let lock = f.acquire(Wait::TryOnce).await.unwrap().expect("a lock");
     assert_eq!(f.store.acquires(), 4);
     assert!(!lock.lease().is_lost());
 }
 
 #[tokio::test(start_paused = true)]
-async fn p13_a_dead_store_is_unavailable_after_the_time_told() {
-    for trouble in [Trouble::Fail, Trouble::Hang] {
+async fn p13_a_dead_store_is_unavailable_after_the_outage_limit() {
+    for fault in [InjectedFault::Fail, InjectedFault::Hang] {
         for wait in [Wait::TryOnce, Wait::Unbounded] {
             let f = Fixture::new();
-            f.store.always(Some(trouble));
+            f.store.always(Some(fault));
             let began = Instant::now();
             let error = f.acquire(wait).await.unwrap_err();
             assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
             let took = began.elapsed();
-            assert!(took >= GIVE_UP && took < GIVE_UP + TIMEOUT, "{took:?}");
+            assert!(
+                took >= OUTAGE_LIMIT && took < OUTAGE_LIMIT + TIMEOUT,
+                "{took:?}"
+            );
             f.store.always(None);
             f.assert_nothing_left("after giving up").await;
         }
@@ -28,18 +34,21 @@ async fn p13_a_dead_store_is_unavailable_after_the_time_told() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn p13_those_behind_hear_of_a_dead_store_when_their_own_time_is_over() {
-    for trouble in [Trouble::Fail, Trouble::Hang] {
+async fn p13_local_waiters_fail_after_their_own_outage_limit_if_the_store_is_dead() {
+    for fault in [InjectedFault::Fail, InjectedFault::Hang] {
         let f = Fixture::new();
-        f.store.always(Some(trouble));
+        f.store.always(Some(fault));
         let waiter = async |late: Duration| {
             tokio::time::sleep(late).await;
             let began = Instant::now();
             let error = f.acquire(Wait::Unbounded).await.unwrap_err();
             assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
             let took = began.elapsed();
-            let soon = GIVE_UP + 2 * TIMEOUT;
-            assert!(took >= GIVE_UP && took < soon, "{took:?} after {late:?}");
+            let soon = OUTAGE_LIMIT + 2 * TIMEOUT;
+            assert!(
+                took >= OUTAGE_LIMIT && took < soon,
+                "{took:?} after {late:?}"
+            );
         };
         let none = Duration::ZERO;
         tokio::join!(
@@ -47,8 +56,8 @@ async fn p13_those_behind_hear_of_a_dead_store_when_their_own_time_is_over() {
             waiter(none),
             waiter(none),
             waiter(none),
-            waiter(GIVE_UP / 2),
-            waiter(GIVE_UP / 2),
+            waiter(OUTAGE_LIMIT / 2),
+            waiter(OUTAGE_LIMIT / 2),
         );
         f.store.always(None);
         f.assert_nothing_left("after giving up").await;
@@ -56,11 +65,11 @@ async fn p13_those_behind_hear_of_a_dead_store_when_their_own_time_is_over() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn p13_a_dead_store_is_never_taken_for_those_behind() {
+async fn p13_local_waiters_never_report_a_dead_store_as_a_taken_lock() {
     let f = Fixture::new();
-    f.store.always(Some(Trouble::Fail));
+    f.store.always(Some(InjectedFault::Fail));
     let mut first = pin!(f.acquire(Wait::Unbounded));
-    let limit = Instant::now() + GIVE_UP / 2;
+    let limit = Instant::now() + OUTAGE_LIMIT / 2;
     tokio::select! {
         end = &mut first => panic!("{end:?}"),
         end = f.acquire(Wait::Until(limit)) => {
@@ -78,9 +87,9 @@ async fn p13_a_dead_store_is_never_taken_for_those_behind() {
 
 /// Covers the case where the request of the task ahead has not failed yet.
 #[tokio::test(start_paused = true)]
-async fn p13_a_short_wait_behind_a_request_without_a_reply_is_no_taken_lock() {
+async fn p13_a_short_wait_behind_an_unanswered_request_fails_as_unavailable() {
     let f = Fixture::new();
-    f.store.always(Some(Trouble::Hang));
+    f.store.always(Some(InjectedFault::Hang));
     let mut first = pin!(f.acquire(Wait::Unbounded));
     let limit = Instant::now() + TIMEOUT / 4;
     tokio::select! {
@@ -101,7 +110,7 @@ async fn p13_a_short_wait_behind_a_request_without_a_reply_is_no_taken_lock() {
 #[tokio::test(start_paused = true)]
 async fn a_limited_wait_for_a_dead_store_ends_in_time() {
     let f = Fixture::new();
-    f.store.always(Some(Trouble::Hang));
+    f.store.always(Some(InjectedFault::Hang));
     let limit = Duration::from_millis(1500);
     let began = Instant::now();
     let error = f.acquire(Wait::Until(began + limit)).await.unwrap_err();
@@ -110,15 +119,15 @@ async fn a_limited_wait_for_a_dead_store_ends_in_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_time_for_a_dead_store_counts_from_the_last_reply() {
+async fn the_outage_limit_counts_from_the_last_reply() {
     let f = Fixture::new();
-    let other = f.beside();
+    let other = f.other_process();
     let lock = other.acquire(Wait::TryOnce).await.unwrap().expect("a lock");
     let waiting = f.acquire(Wait::Unbounded);
     let trouble = async {
-        tokio::time::sleep(10 * GIVE_UP).await;
-        f.store.always(Some(Trouble::Fail));
-        tokio::time::sleep(GIVE_UP / 2).await;
+        tokio::time::sleep(10 * OUTAGE_LIMIT).await;
+        f.store.always(Some(InjectedFault::Fail));
+        tokio::time::sleep(OUTAGE_LIMIT / 2).await;
         f.store.always(None);
         drop(lock);
     };
@@ -127,9 +136,9 @@ async fn the_time_for_a_dead_store_counts_from_the_last_reply() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_refusal_for_good_ends_the_acquire_at_once() {
+async fn a_permanent_refusal_fails_the_acquire_immediately() {
     let f = Fixture::new();
-    f.store.next([Trouble::Refuse]);
+    f.store.next([InjectedFault::Refuse]);
     let error = f.acquire(Wait::Unbounded).await.unwrap_err();
     assert!(matches!(error, Error::Refused { .. }), "{error:?}");
     assert_eq!(f.store.acquires(), 1);
@@ -138,11 +147,11 @@ async fn a_refusal_for_good_ends_the_acquire_at_once() {
 
 /// When the next contender gets a reply, the outage reported by the previous one is over.
 #[tokio::test(start_paused = true)]
-async fn p13_an_outage_that_is_over_is_not_told_any_more() {
+async fn p13_an_outage_is_no_longer_reported_after_it_ends() {
     let f = Fixture::new();
-    let other = f.beside();
+    let other = f.other_process();
     let lock = other.acquire(Wait::TryOnce).await.unwrap();
-    f.store.always(Some(Trouble::Fail));
+    f.store.always(Some(InjectedFault::Fail));
     let limit = Instant::now() + TIMEOUT;
     let mut second = pin!(async {
         tokio::time::sleep(TIMEOUT / 2).await;
@@ -163,16 +172,19 @@ async fn p13_an_outage_that_is_over_is_not_told_any_more() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn p13_a_pause_of_the_task_does_not_count_when_a_lock_is_given_away() {
+async fn p13_a_task_pause_during_a_transfer_does_not_count_towards_the_outage_limit() {
     let f = Fixture::new();
     let lock = f.acquire(Wait::TryOnce).await.unwrap().expect("a lock");
-    f.store.always(Some(Trouble::Fail));
-    let mut transfer = pin!(lock.give_away());
+    f.store.always(Some(InjectedFault::Fail));
+    let mut transfer = pin!(lock.transfer());
     assert!(poll_times(&mut transfer, 1).await.is_none());
-    tokio::time::sleep(2 * GIVE_UP).await;
+    tokio::time::sleep(2 * OUTAGE_LIMIT).await;
     let resumed = Instant::now();
     let error = transfer.await.unwrap_err();
     assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
     let took = resumed.elapsed();
-    assert!(took > GIVE_UP - TIMEOUT && took <= GIVE_UP, "{took:?}");
+    assert!(
+        took > OUTAGE_LIMIT - TIMEOUT && took <= OUTAGE_LIMIT,
+        "{took:?}"
+    );
 }

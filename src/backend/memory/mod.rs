@@ -17,8 +17,8 @@ use crate::backend::memory::faults::{Faults, NAME};
 use crate::backend::memory::store::{KeyAccess, Store};
 use crate::backend::reply::WatchReply;
 use crate::backend::{
-    Adoption, Attempt, Backend, BackendFuture, Claim, Feature, Fences, Freed, HeartbeatReply,
-    KeepReply, LeaseStatus, Listen, Listing, PushListener, Replies, SentBehind,
+    Adoption, Attempt, Backend, BackendFuture, Claim, Feature, Fences, FollowUpRelease, Freed,
+    HeartbeatReply, KeepReply, LeaseStatus, Listen, Listing, PushListener, Replies,
 };
 use crate::error::Fault;
 use crate::types::holder::Holders;
@@ -116,7 +116,7 @@ impl Memory {
         }
         if notifications.is_changed {
             self.notify(|locker| locker.changed(key.name()));
-        } else if notifications.has_other_holders && is_watched {
+        } else if notifications.holders_changed && is_watched {
             self.notify(|locker| locker.holders_changed(key.name()));
         }
         result
@@ -143,7 +143,9 @@ impl Backend for Memory {
 
     fn supports(&self, feature: Feature) -> Result<(), &'static str> {
         match feature {
-            Feature::Kind(_) | Feature::GiveAway | Feature::Adopt | Feature::ReleaseAhead => Ok(()),
+            Feature::Kind(_) | Feature::Transfer | Feature::Adopt | Feature::PipelinedRelease => {
+                Ok(())
+            }
             Feature::Commit => Err(
                 "locks in memory do not support commits, because there is no Redis to run the \
                  commands: test against a real redis-server, or stub out the code that commits",
@@ -172,11 +174,11 @@ impl Backend for Memory {
         _fence: u64,
         _timeout: Duration,
     ) -> Replies<'a, bool> {
-        Replies::singly(claims, |_| Box::pin(ready(Ok(true))))
+        Replies::individually(claims, |_| Box::pin(ready(Ok(true))))
     }
 
     /// Requests are executed either immediately or not at all, so none is ever in doubt.
-    fn disown(&self, _claim: &Arc<Claim>) -> Option<Vec<SentBehind>> {
+    fn release_in_doubt(&self, _claim: &Arc<Claim>) -> Option<Vec<FollowUpRelease>> {
         None
     }
 
@@ -186,7 +188,7 @@ impl Backend for Memory {
         _listen: Listen,
         timeout: Duration,
     ) -> Replies<'a, LeaseStatus> {
-        Replies::singly(claims, |claim| {
+        Replies::individually(claims, |claim| {
             self.request(&claim.key, timeout, |key| Ok(key.renew(claim)))
         })
     }
@@ -196,13 +198,13 @@ impl Backend for Memory {
         claims: &'a [Arc<Claim>],
         timeout: Duration,
     ) -> Replies<'a, LeaseStatus> {
-        Replies::singly(claims, |claim| {
+        Replies::individually(claims, |claim| {
             self.request(&claim.key, timeout, |key| Ok(key.check(claim)))
         })
     }
 
     fn release<'a>(&'a self, claims: &'a [Arc<Claim>], timeout: Duration) -> Replies<'a, Freed> {
-        Replies::singly(claims, |claim| {
+        Replies::individually(claims, |claim| {
             self.request(&claim.key, timeout, |key| Ok(key.release(claim)))
         })
     }
@@ -223,7 +225,7 @@ impl Backend for Memory {
     }
 
     fn leave<'a>(&'a self, claims: &'a [Arc<Claim>], timeout: Duration) -> Replies<'a, Freed> {
-        Replies::singly(claims, |claim| {
+        Replies::individually(claims, |claim| {
             self.request(&claim.key, timeout, |key| Ok(key.leave(claim)))
         })
     }

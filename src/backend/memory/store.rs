@@ -20,7 +20,7 @@ use crate::types::key::Key;
 use crate::types::kind::Kind;
 use crate::types::options::lease_time;
 use crate::types::timing::HEARTBEATS_PER_WAITER_TTL;
-use crate::types::value::{label_in, mutex_uuid};
+use crate::types::value::{mutex_uuid, parse_label};
 use crate::util::clock::Moment;
 
 /// All keys that have a holder or a waiter.
@@ -56,7 +56,7 @@ pub(super) struct Notifications {
     /// Whether the key changed in a way that its holders and waiters need to check.
     pub(super) is_changed: bool,
     /// Whether a holder was added, removed, replaced or downgraded.
-    pub(super) has_other_holders: bool,
+    pub(super) holders_changed: bool,
 }
 
 impl Store {
@@ -85,9 +85,9 @@ impl Store {
             now,
             notifications: Notifications::default(),
         };
-        let former_first = access.entry.first_waiter();
+        let old_first = access.entry.first_waiter();
         let result = step(&mut access);
-        let has_moved = former_first.is_some() && former_first != access.entry.first_waiter();
+        let has_moved = old_first.is_some() && old_first != access.entry.first_waiter();
         if has_moved || access.notifications.is_changed {
             access.wake_first();
         }
@@ -156,14 +156,14 @@ impl KeyAccess<'_> {
                 first: head.is_some_and(|head| head.claim.value == claim.value),
                 first_arrival: head.map_or(0, |head| head.arrived.nanos()),
                 ttl: self.entry.first_expiry(self.now),
-                tells: PushSupport::All,
+                push_support: PushSupport::All,
             }));
         };
         self.extend(claim);
         Ok(HeartbeatReply::Granted {
             fences,
             deadline: claim.deadline(self.now),
-            told: was_granted_before,
+            by_release: was_granted_before,
         })
     }
 
@@ -232,7 +232,7 @@ impl KeyAccess<'_> {
     pub(super) fn downgrade(&mut self, claim: &Claim) -> LeaseStatus {
         if let Some(index) = self.index_of(claim) {
             self.entry.holders[index].kind = Kind::Reader;
-            self.notifications.has_other_holders = true;
+            self.notifications.holders_changed = true;
             self.give_back(claim);
         }
         let renewal = self.renew(claim);
@@ -252,7 +252,7 @@ impl KeyAccess<'_> {
             return Adoption::Lost(self.lost_reason(claim));
         };
         held.value = Arc::clone(&claim.value);
-        self.notifications.has_other_holders = true;
+        self.notifications.holders_changed = true;
         held.granted = Some(self.now);
         // The new holder does not inherit the previous holder's lease extension.
         held.expires = self.now;
@@ -282,7 +282,7 @@ impl KeyAccess<'_> {
         }
         let holders = &mut self.entry.holders;
         let before = holders.len();
-        holders.retain(|held| label_in(held.value.as_bytes()) != Some(owner));
+        holders.retain(|held| parse_label(held.value.as_bytes()) != Some(owner));
         let was_held = holders.len() < before;
         self.pass_on();
         self.notifications.is_changed = was_held;
@@ -383,12 +383,12 @@ impl KeyAccess<'_> {
     /// Removes the holder at `index` and passes the lock on.
     fn release_at(&mut self, index: usize) {
         self.entry.holders.remove(index);
-        self.notifications.has_other_holders = true;
+        self.notifications.holders_changed = true;
         self.pass_on();
     }
 
     fn hold(&mut self, claim: &Claim, lease: Duration) {
-        self.notifications.has_other_holders = true;
+        self.notifications.holders_changed = true;
         self.entry.holders.push(StoredHolder {
             value: Arc::clone(&claim.value),
             kind: claim.kind,
@@ -429,7 +429,7 @@ impl KeyAccess<'_> {
     /// Reserves `count` fencing tokens. A reader does not reserve any, and gets the key's most
     /// recent token instead.
     fn reserve(&mut self, kind: Kind, count: u64) -> Fences {
-        if !kind.takes_number() {
+        if !kind.gets_new_fence() {
             if self.entry.fence == 0 {
                 *self.last_fence += 1;
                 self.entry.fence = *self.last_fence;
@@ -470,8 +470,8 @@ impl KeyAccess<'_> {
         else {
             return Ok(());
         };
-        let found = other.named();
-        let wanted = kind.named();
+        let found = other.display_name();
+        let wanted = kind.display_name();
         let problem = format!("the key holds {found}, not {wanted}");
         Err(Fault::wrong_type(&super::NAME.into(), problem))
     }

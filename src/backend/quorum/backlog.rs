@@ -34,12 +34,12 @@ pub(super) struct Backlog {
 
 #[derive(Default)]
 struct State {
-    releases: VecDeque<OwedRelease>,
+    releases: VecDeque<PendingRelease>,
     has_sender: bool,
 }
 
 /// A release in a backlog. Its claim counts as being released until this is dropped.
-pub(super) struct OwedRelease {
+pub(super) struct PendingRelease {
     pub(super) claim: Arc<Claim>,
     member: usize,
     /// The latest time at which the key will expire by itself.
@@ -63,7 +63,7 @@ impl Backlog {
             return false;
         }
         let mut state = self.state.lock();
-        state.releases.push_back(OwedRelease {
+        state.releases.push_back(PendingRelease {
             claim: Arc::clone(claim),
             member: self.member,
             expires: claim.expiry_after(Instant::now()),
@@ -73,7 +73,7 @@ impl Backlog {
 
     /// Takes up to `count` of the oldest releases. Returns `None` if the backlog is empty, in which
     /// case the sender must exit.
-    pub(super) fn take(&self, count: usize) -> Option<Vec<OwedRelease>> {
+    pub(super) fn take(&self, count: usize) -> Option<Vec<PendingRelease>> {
         let mut state = self.state.lock();
         let count = count.min(state.releases.len());
         state.has_sender = count > 0;
@@ -81,7 +81,7 @@ impl Backlog {
     }
 
     /// Requeues releases that failed again, and discards any whose keys have expired.
-    pub(super) fn put_back(&self, failed: Vec<OwedRelease>) {
+    pub(super) fn put_back(&self, failed: Vec<PendingRelease>) {
         let now = Instant::now();
         let mut state = self.state.lock();
         let all = mem::take(&mut state.releases).into_iter().chain(failed);
@@ -94,7 +94,7 @@ impl Backlog {
     }
 }
 
-impl Drop for OwedRelease {
+impl Drop for PendingRelease {
     fn drop(&mut self) {
         state_of(&self.claim).leave_backlog(self.member);
     }

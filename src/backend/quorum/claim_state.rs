@@ -48,7 +48,7 @@ use crate::util::panic::catch_panic;
 /// claim.
 pub(super) fn state_of(claim: &Claim) -> &Arc<ClaimState> {
     let new = || Box::new(Arc::new(ClaimState::default())) as _;
-    let state = claim.at_store.get_or_init(new).downcast_ref();
+    let state = claim.backend_state.get_or_init(new).downcast_ref();
     state.expect("only a quorum sets this field")
 }
 
@@ -75,7 +75,7 @@ struct Inner {
     has_ended: bool,
     /// The in-flight requests that can set the key. Finished ones are removed when a new one is
     /// added.
-    creations: Vec<Weak<dyn Cancel>>,
+    set_requests: Vec<Weak<dyn Cancel>>,
     /// The fencing tokens of the grant, or `None` if the lock has not been granted yet.
     fences: Option<Fences>,
     queued: Option<QueuedClaim>,
@@ -96,7 +96,7 @@ struct MemberState {
     possible_grants: usize,
     /// Set when the server is asked for its vote, so that it is not asked twice (S4). Cleared when
     /// it refuses or the vote is released.
-    is_asked: bool,
+    is_vote_requested: bool,
     /// The server's vote, even if it arrived after the attempt had ended.
     vote: Option<Vote>,
     /// Whether the server has confirmed setting the key, and has not answered a release since.
@@ -104,7 +104,7 @@ struct MemberState {
     /// Whether a failed release is in the server's [`Backlog`](super::backlog::Backlog).
     is_in_backlog: bool,
     /// Whether the server is also in the quorum under another name (S5).
-    is_second_name: bool,
+    is_duplicate: bool,
     /// Whether the claim may be in the server's queue.
     is_queued: bool,
     /// The number of releases in flight.
@@ -125,11 +125,11 @@ struct QueuedClaim {
 
 impl ClaimState {
     /// Starts a request that can set the key on `member`, unless the claim has already ended (S1).
-    pub(super) fn create<T: 'static>(
+    pub(super) fn start_set_request<T: 'static>(
         &self,
         member: usize,
         request: impl Future<Output = T> + Send + 'static,
-    ) -> Creation<T> {
+    ) -> SetRequest<T> {
         let mut state = self.state.lock();
         let shared = Arc::new(SharedRequest {
             request: Mutex::new(None),
@@ -138,10 +138,10 @@ impl ClaimState {
         if !state.has_ended {
             *shared.request.lock() = Some(Box::pin(request));
             state.at(member).possible_grants += 1;
-            state.creations.retain(|other| other.strong_count() > 0);
-            state.creations.push(Arc::downgrade(&shared) as _);
+            state.set_requests.retain(|other| other.strong_count() > 0);
+            state.set_requests.push(Arc::downgrade(&shared) as _);
         }
-        Creation(shared)
+        SetRequest(shared)
     }
 
     /// Records that a request left no key on the server, because the server refused it or its grant
@@ -150,37 +150,37 @@ impl ClaimState {
         let mut state = self.state.lock();
         let at = state.at(member);
         at.possible_grants -= 1;
-        at.is_asked = false;
+        at.is_vote_requested = false;
         at.vote = None;
         at.has_key = false;
     }
 
     /// Returns whether the server may have the key or may still set it, and so needs a release
     /// (S3).
-    pub(super) fn may_be_at(&self, member: usize) -> bool {
+    pub(super) fn may_have_key(&self, member: usize) -> bool {
         self.state.lock().at(member).possible_grants > 0
     }
 
     /// Call this before asking a server for its vote. Returns `false` if the server has already
     /// been asked and must not be asked again (S4).
     pub(super) fn begin_attempt(&self, member: usize) -> bool {
-        !std::mem::replace(&mut self.state.lock().at(member).is_asked, true)
+        !std::mem::replace(&mut self.state.lock().at(member).is_vote_requested, true)
     }
 
     /// Returns how many servers have been asked for their votes but have not replied.
-    pub(super) fn count_silent(&self) -> usize {
+    pub(super) fn count_unanswered(&self) -> usize {
         let state = self.state.lock();
-        let is_silent = |at: &&MemberState| at.is_asked && at.vote.is_none();
+        let is_silent = |at: &&MemberState| at.is_vote_requested && at.vote.is_none();
         state.members.iter().filter(is_silent).count()
     }
 
-    pub(super) fn set_second_name(&self, member: usize) {
-        self.state.lock().at(member).is_second_name = true;
+    pub(super) fn set_duplicate(&self, member: usize) {
+        self.state.lock().at(member).is_duplicate = true;
     }
 
     /// Returns whether this member duplicates another server, so its replies must be ignored (S5).
-    pub(super) fn is_second_name(&self, member: usize) -> bool {
-        self.state.lock().at(member).is_second_name
+    pub(super) fn is_duplicate(&self, member: usize) -> bool {
+        self.state.lock().at(member).is_duplicate
     }
 
     /// Returns the claim's current votes.
@@ -305,11 +305,11 @@ impl ClaimState {
         let is_first = !std::mem::replace(&mut state.has_ended, true);
         // Clone the list instead of taking it. A concurrent call must not return while this one is
         // still cancelling requests, so it needs to see them and cancel them too.
-        let creations = state.creations.clone();
+        let set_requests = state.set_requests.clone();
         state.queued = None;
         drop(state);
-        for creation in creations.iter().filter_map(Weak::upgrade) {
-            creation.cancel();
+        for request in set_requests.iter().filter_map(Weak::upgrade) {
+            request.cancel();
         }
         is_first
     }
@@ -413,9 +413,9 @@ struct SharedRequest<T> {
 
 /// A request that can set the key. Resolves to `None` if the claim ends before the reply arrives.
 /// Dropping it cancels the request.
-pub(super) struct Creation<T>(Arc<SharedRequest<T>>);
+pub(super) struct SetRequest<T>(Arc<SharedRequest<T>>);
 
-impl<T> Future for Creation<T> {
+impl<T> Future for SetRequest<T> {
     type Output = Option<T>;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<T>> {
@@ -434,7 +434,7 @@ impl<T> Future for Creation<T> {
     }
 }
 
-impl<T> Drop for Creation<T> {
+impl<T> Drop for SetRequest<T> {
     fn drop(&mut self) {
         // Drop the request while holding its mutex and while `ClaimState::end` can still find it,
         // so that `end` waits for the drop to finish (S1).

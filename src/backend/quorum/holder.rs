@@ -65,14 +65,14 @@ impl Quorum {
         max_waiters: usize,
         timeout: Duration,
     ) -> Result<Holders, Fault> {
-        self.ask_for_verdict(key, max_waiters, timeout)
+        self.query_holders(key, max_waiters, timeout)
             .await?
             .into_holders()
     }
 
     /// Like [`mutex_holders`](Self::mutex_holders), but returns the possible holders if the replies
     /// are inconclusive.
-    pub(super) async fn ask_for_verdict(
+    pub(super) async fn query_holders(
         &self,
         key: &Arc<Key>,
         max_waiters: usize,

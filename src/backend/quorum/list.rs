@@ -13,20 +13,20 @@ use tokio::time::{Instant, sleep};
 
 use crate::backend::quorum::Quorum;
 use crate::backend::quorum::holder::Verdict;
-use crate::backend::{Listing, MAX_KEYS_LISTED_AT_ONCE, MAX_NAMED_WAITERS};
+use crate::backend::{LIST_BATCH_SIZE, Listing, MAX_LISTED_WAITERS};
 use crate::error::Fault;
 use crate::types::holder::{Holders, Holds};
 use crate::types::key::Key;
 use crate::types::value::kind_of_value;
 
 /// How long to wait before asking the servers again about a lock that they disagree on.
-const ASK_AGAIN_AFTER: Duration = Duration::from_millis(10);
+const RETRY_DELAY: Duration = Duration::from_millis(10);
 
 impl Quorum {
     pub(super) async fn list(&self, prefix: &str, timeout: Duration) -> Result<Listing, Fault> {
         let names = Vec::from_iter(self.scan_majority(prefix, timeout).await?);
         let mut listing = Listing::new();
-        for names in names.chunks(MAX_KEYS_LISTED_AT_ONCE) {
+        for names in names.chunks(LIST_BATCH_SIZE) {
             let requests = names.iter().map(|name| self.holders_of(name, timeout));
             let replies = try_join_all(Vec::from_iter(requests)).await?;
             for (name, all) in names.iter().zip(replies) {
@@ -71,7 +71,7 @@ impl Quorum {
         let mut earlier: Option<Vec<Vec<u8>>> = None;
         loop {
             let (mut values, fault) = match self
-                .ask_for_verdict(&key, MAX_NAMED_WAITERS, timeout)
+                .query_holders(&key, MAX_LISTED_WAITERS, timeout)
                 .await?
             {
                 Verdict::Agreed(holders) => return Ok(holders),
@@ -87,7 +87,7 @@ impl Quorum {
                 }
             }
             earlier = Some(values);
-            sleep(ASK_AGAIN_AFTER).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
-use crate::backend::grouping::{GroupReply, unsettled_if_refused};
+use crate::backend::grouping::{GroupReply, unanswered_if_refused};
 use crate::backend::redis::script::{Argument, Script};
 use crate::backend::redis::server::Server;
 use crate::backend::redis::server::call::ScriptCall;
@@ -125,7 +125,9 @@ impl Member for Server {
             ];
             let keys = claim.key.quorum_keys();
             let call = ScriptCall::new(Script::Restore, &keys, &arguments);
-            let (reply, request) = self.create(slice::from_ref(claim), call, timeout).await?;
+            let (reply, request) = self
+                .send_acquire(slice::from_ref(claim), call, timeout)
+                .await?;
             let restoration = match reply.number()? {
                 RESTORED => Restoration::Restored,
                 REVOKED => Restoration::Revoked,
@@ -166,5 +168,5 @@ async fn send_if_possible(
     if server.slot(&claims[0].key).is_none() {
         return Ok(vec![None; claims.len()]);
     }
-    unsettled_if_refused(request.await, claims.len())
+    unanswered_if_refused(request.await, claims.len())
 }

@@ -83,8 +83,8 @@ use crate::backend::quorum::server::QuorumServer;
 use crate::backend::quorum::waiters::Waiters;
 use crate::backend::reply::WatchReply;
 use crate::backend::{
-    Attempt, Backend, BackendFuture, Claim, Feature, Fences, Freed, HeartbeatReply, LeaseStatus,
-    Listen, Listing, MAX_LEASES_PER_REQUEST, Replies, SentBehind,
+    Attempt, Backend, BackendFuture, Claim, Feature, Fences, FollowUpRelease, Freed,
+    HeartbeatReply, LeaseStatus, Listen, Listing, MAX_LEASES_PER_REQUEST, Replies,
 };
 use crate::error::Fault;
 use crate::types::holder::Holders;
@@ -102,7 +102,7 @@ const ACQUIRE_TTL_DIVISOR: u32 = 4;
 /// back, because the servers could not agree on which ones are unused. The counter still cannot run
 /// ahead of the microsecond clock (P8), because an acquire takes more microseconds than the number
 /// of tokens that it reserves.
-const MAX_QUORUM_BLOCK: u64 = 100;
+const MAX_FENCE_BLOCK: u64 = 100;
 
 /// A set of servers that grant locks by majority vote.
 pub(crate) struct Quorum {
@@ -114,7 +114,7 @@ pub(crate) struct Quorum {
     waiters: Arc<Waiters>,
     /// Until this time, contenders retry at random intervals instead of queueing. Set when a
     /// contender's turn has lasted too long without it getting the lock (see [`turn`]).
-    at_random_until: Mutex<Option<Instant>>,
+    queueless_until: Mutex<Option<Instant>>,
     /// When a majority last replied.
     last_majority: Mutex<Instant>,
 }
@@ -129,7 +129,7 @@ impl Quorum {
         let server = |(number, member)| QuorumServer::new(member, number);
         Self {
             waiters: Arc::clone(&listener.waiters),
-            at_random_until: Mutex::default(),
+            queueless_until: Mutex::default(),
             last_majority: Mutex::new(Instant::now()),
             majority,
             name,
@@ -194,9 +194,9 @@ impl Backend for Quorum {
                 "a quorum does not support readers and writers: its servers do not share a queue, \
                  so readers could starve a writer",
             ),
-            Feature::GiveAway => Err("a quorum cannot move a lease to another process"),
+            Feature::Transfer => Err("a quorum cannot move a lease to another process"),
             Feature::Adopt => Err("a quorum does not support adopting a lease"),
-            Feature::ReleaseAhead => Err(
+            Feature::PipelinedRelease => Err(
                 "only one server of a quorum has the queue: an acquire right behind a release \
                  would get the votes of the others before the first waiter asks for them",
             ),
@@ -219,7 +219,7 @@ impl Backend for Quorum {
     ) -> BackendFuture<'a, Attempt> {
         Box::pin(async move {
             let timeout = timeout.min(claim.ttl / ACQUIRE_TTL_DIVISOR);
-            let attempt = self.ask_for_votes(claim, fences, timeout).await?;
+            let attempt = self.request_votes(claim, fences, timeout).await?;
             if let Attempt::NotGranted { .. } = attempt {
                 state_of(claim).end();
                 self.release_votes(claim, timeout).await;
@@ -234,7 +234,7 @@ impl Backend for Quorum {
         fences: Fences,
         timeout: Duration,
     ) -> BackendFuture<'a, Attempt> {
-        Box::pin(self.ask_until_decided(claim, fences, timeout))
+        Box::pin(self.request_votes_until_decided(claim, fences, timeout))
     }
 
     fn new_rank(&self) -> Option<Rank> {
@@ -246,14 +246,14 @@ impl Backend for Quorum {
     }
 
     /// Ends the claim, and sends a release to follow each request that this cancels (S2).
-    fn disown(&self, claim: &Arc<Claim>) -> Option<Vec<SentBehind>> {
+    fn release_in_doubt(&self, claim: &Arc<Claim>) -> Option<Vec<FollowUpRelease>> {
         let state = state_of(claim);
         state.end();
         let sent: Vec<_> = self
             .servers
             .iter()
             .filter(|server| !state.is_releasing(server.member))
-            .filter_map(|server| server.backend.disown(claim))
+            .filter_map(|server| server.backend.release_in_doubt(claim))
             .flatten()
             .collect();
         (state.needs_release() || !sent.is_empty()).then_some(sent)
@@ -265,8 +265,8 @@ impl Backend for Quorum {
         state_of(claim).has_ended()
     }
 
-    fn max_block(&self) -> u64 {
-        MAX_QUORUM_BLOCK
+    fn max_fence_block(&self) -> u64 {
+        MAX_FENCE_BLOCK
     }
 
     fn renew<'a>(
@@ -299,7 +299,7 @@ impl Backend for Quorum {
     }
 
     fn release<'a>(&'a self, claims: &'a [Arc<Claim>], timeout: Duration) -> Replies<'a, Freed> {
-        Replies::singly(claims, |claim| Box::pin(self.release_one(claim, timeout)))
+        Replies::individually(claims, |claim| Box::pin(self.release_one(claim, timeout)))
     }
 
     fn enqueue<'a>(
@@ -323,7 +323,7 @@ impl Backend for Quorum {
         fence: u64,
         timeout: Duration,
     ) -> Replies<'a, bool> {
-        Replies::singly(claims, |claim| Box::pin(self.raise(claim, fence, timeout)))
+        Replies::individually(claims, |claim| Box::pin(self.raise(claim, fence, timeout)))
     }
 
     /// A quorum does not support adopting claims, so there is nothing to forget.

@@ -24,7 +24,7 @@ impl Quorum {
         let was_granted = state.fences().is_some();
         let mut releasing = FanOut::new();
         for server in &self.servers {
-            if state.may_be_at(server.member) {
+            if state.may_have_key(server.member) {
                 releasing.push(server.member, server.release(claim, timeout));
             }
         }
@@ -47,7 +47,7 @@ impl Quorum {
             return;
         }
         for server in &self.servers {
-            if state.may_be_at(server.member) {
+            if state.may_have_key(server.member) {
                 let release = server.release(claim, timeout);
                 server.spawn(async move {
                     let _ = release.await;

@@ -37,7 +37,7 @@ impl Quorum {
             tally.add(member, status);
             // We may have to wait for an unresponsive server until its request times out. Start the
             // repairs now, so that the other servers are ready for the next renewal by then.
-            if tally.replies() >= self.majority && tally.lacking() <= self.minority() {
+            if tally.replies() >= self.majority && tally.count_without_key() <= self.minority() {
                 for member in tally.to_repair.drain(..) {
                     self.repair(member, claim, timeout);
                 }
@@ -176,7 +176,7 @@ impl Quorum {
                 tally.add(*member, statuses[index]?);
             }
         }
-        if tally.lacking() > 0 || tally.replies() < self.majority {
+        if tally.count_without_key() > 0 || tally.replies() < self.majority {
             return None;
         }
         let deadline = tally.deadline(self.majority);
@@ -223,12 +223,12 @@ impl Tally {
     }
 
     /// Returns how many servers do not have the claim's key.
-    fn lacking(&self) -> usize {
+    fn count_without_key(&self) -> usize {
         self.removed + self.stolen
     }
 
     fn replies(&self) -> usize {
-        self.deadlines.len() + self.lacking()
+        self.deadlines.len() + self.count_without_key()
     }
 
     /// Returns the time until which a majority will keep the key, or `None` if any server did not

@@ -30,8 +30,8 @@ use crate::util::backoff::Backoff;
 /// The delay between a grant and the first repair attempt, and before the first retry. The server
 /// usually still has the key of a contender that lost the vote, which releases it within a few
 /// milliseconds.
-pub(super) const FIRST_REPAIR_PAUSE: Duration = Duration::from_millis(5);
-const MAX_REPAIR_PAUSE: Duration = Duration::from_millis(250);
+pub(super) const FIRST_REPAIR_DELAY: Duration = Duration::from_millis(5);
+const MAX_REPAIR_DELAY: Duration = Duration::from_millis(250);
 /// A repair gives up after this time, or after the TTL divided by [`REPAIR_TTL_DIVISOR`] if that is
 /// shorter. The next renewal starts another repair.
 const MAX_REPAIR_TIME: Duration = Duration::from_secs(2);
@@ -44,49 +44,49 @@ impl Quorum {
         spawn_repair(server, Arc::clone(claim), Duration::ZERO, timeout);
     }
 
-    /// Repairs the servers in `without_key`, and any server whose `late` reply satisfies
-    /// `is_without_key`. Each repair starts after waiting for `pause`.
+    /// Repairs the servers in `to_repair`, and any server whose `late` reply satisfies
+    /// `needs_repair`. Each repair starts after waiting for `delay`.
     pub(super) fn repair_all<T: Send + 'static>(
         &self,
         claim: &Arc<Claim>,
-        without_key: Vec<usize>,
+        to_repair: Vec<usize>,
         late: FanOut<T>,
-        is_without_key: impl Fn(&T) -> bool + Send + 'static,
-        pause: Duration,
+        needs_repair: impl Fn(&T) -> bool + Send + 'static,
+        delay: Duration,
         timeout: Duration,
     ) {
-        for member in without_key {
-            spawn_repair(&self.servers[member], Arc::clone(claim), pause, timeout);
+        for member in to_repair {
+            spawn_repair(&self.servers[member], Arc::clone(claim), delay, timeout);
         }
         let claim = Arc::clone(claim);
-        let missing_claims = move |reply| is_without_key(&reply).then(|| Arc::clone(&claim));
-        self.repair_late(late, missing_claims, pause, timeout);
+        let missing_claims = move |reply| needs_repair(&reply).then(|| Arc::clone(&claim));
+        self.repair_late(late, missing_claims, delay, timeout);
     }
 
     /// Waits for the `late` replies in the background. `missing_claims` maps a server's reply to
-    /// the claims that it is missing, and each of those is repaired after waiting for `pause`.
+    /// the claims that it is missing, and each of those is repaired after waiting for `delay`.
     pub(super) fn repair_late<T: Send + 'static, Claims: IntoIterator<Item = Arc<Claim>>>(
         &self,
         mut late: FanOut<T>,
         missing_claims: impl Fn(T) -> Claims + Send + 'static,
-        pause: Duration,
+        delay: Duration,
         timeout: Duration,
     ) {
         let servers = self.servers.clone();
         tokio::spawn(async move {
             while let Some((member, reply)) = late.next().await {
                 for claim in missing_claims(reply) {
-                    spawn_repair(&servers[member], claim, pause, timeout);
+                    spawn_repair(&servers[member], claim, delay, timeout);
                 }
             }
         });
     }
 }
 
-fn spawn_repair(server: &Arc<QuorumServer>, claim: Arc<Claim>, pause: Duration, timeout: Duration) {
+fn spawn_repair(server: &Arc<QuorumServer>, claim: Arc<Claim>, delay: Duration, timeout: Duration) {
     let server_to_repair = Arc::clone(server);
     server.spawn(async move {
-        sleep(pause).await;
+        sleep(delay).await;
         restore_key(server_to_repair, claim, timeout).await;
     });
 }
@@ -96,14 +96,14 @@ async fn restore_key(server: Arc<QuorumServer>, claim: Arc<Claim>, timeout: Dura
     let state = state_of(&claim);
     let Some(fences) = state.fences() else { return };
     let give_up_at = Instant::now() + MAX_REPAIR_TIME.min(claim.ttl / REPAIR_TTL_DIVISOR);
-    let mut backoff = Backoff::new(FIRST_REPAIR_PAUSE, MAX_REPAIR_PAUSE);
+    let mut backoff = Backoff::new(FIRST_REPAIR_DELAY, MAX_REPAIR_DELAY);
     while Instant::now() < give_up_at && !state.is_revoked() {
         let request = {
             let backend = Arc::clone(&server.backend);
             let claim = Arc::clone(&claim);
             async move { backend.restore(&claim, fences, timeout).await }
         };
-        match state.create(server.member, request).await {
+        match state.start_set_request(server.member, request).await {
             Some(Ok(Restoration::Restored)) => {
                 state.set_repaired(server.member);
                 report_restored(claim, fences.first, server.backend.server());

@@ -9,18 +9,18 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep};
 
-use crate::backend::quorum::backlog::{Backlog, OwedRelease};
+use crate::backend::quorum::backlog::{Backlog, PendingRelease};
 use crate::backend::quorum::claim_state::state_of;
 use crate::backend::quorum::member::Member;
-use crate::backend::redis::pool::distinct_servers::SecondName;
+use crate::backend::redis::pool::distinct_servers::DuplicateServer;
 use crate::backend::retry::BACKGROUND_BACKOFF;
-use crate::backend::{Claim, Freed, SentBehind};
+use crate::backend::{Claim, FollowUpRelease, Freed};
 use crate::error::Fault;
 use crate::telemetry::events::{emit, event};
 use crate::telemetry::throttle::Throttle;
 
 /// How many releases from the backlog to send concurrently while the server is replying.
-const BACKLOG_ROUND: usize = 64;
+const BACKLOG_BATCH_SIZE: usize = 64;
 /// The usual reply time is a moving average in which the latest reply has a weight of
 /// `1 / REPLY_TIME_SMOOTHING`.
 const REPLY_TIME_SMOOTHING: u32 = 4;
@@ -83,8 +83,8 @@ impl QuorumServer {
     /// Fails if this server duplicates another one, so its replies must not count for the claim
     /// (S5).
     pub(super) fn ensure_counts_for(&self, claim: &Claim) -> Result<(), Fault> {
-        if state_of(claim).is_second_name(self.member) {
-            return Err(SecondName::fault(&self.backend.server()));
+        if state_of(claim).is_duplicate(self.member) {
+            return Err(DuplicateServer::fault(&self.backend.server()));
         }
         Ok(())
     }
@@ -173,12 +173,14 @@ impl QuorumServer {
             let _releasing = releasing;
             let reply = server.timed(server.send_release(&claim, timeout)).await;
             let reply = state_of(&claim).on_release_reply(server.member, reply);
-            if let Some(behind) = server.backend.disown(&claim) {
+            if let Some(follow_ups) = server.backend.release_in_doubt(&claim) {
                 let claim = Arc::clone(&claim);
-                server.spawn(Arc::clone(&server).await_releases_behind(claim, behind, timeout));
+                server.spawn(
+                    Arc::clone(&server).await_follow_up_releases(claim, follow_ups, timeout),
+                );
             }
-            if server.is_still_owed(&claim, &reply) {
-                server.repeat_release(&claim, timeout);
+            if server.must_retry_release(&claim, &reply) {
+                server.retry_release(&claim, timeout);
             }
             reply
         }
@@ -197,22 +199,22 @@ impl QuorumServer {
 
     /// Waits for the releases that were sent to follow unanswered requests (S2). If one of them
     /// fails, we cannot tell which request ran last, so the claim is released again.
-    async fn await_releases_behind(
+    async fn await_follow_up_releases(
         self: Arc<Self>,
         claim: Arc<Claim>,
-        behind: Vec<SentBehind>,
+        follow_ups: Vec<FollowUpRelease>,
         timeout: Duration,
     ) {
-        let replies = join_all(behind).await;
+        let replies = join_all(follow_ups).await;
         if !replies.iter().all(|reply| matches!(reply, Ok(Ok(_)))) {
-            self.repeat_release(&claim, timeout);
+            self.retry_release(&claim, timeout);
         }
     }
 
     /// Returns whether a release must be retried. If the server has confirmed the key, we retry
     /// even after a permanent error. For example, our ACL user may only be created shortly after
     /// the server restarts.
-    fn is_still_owed(&self, claim: &Claim, reply: &Result<Freed, Fault>) -> bool {
+    fn must_retry_release(&self, claim: &Claim, reply: &Result<Freed, Fault>) -> bool {
         let has_key = || state_of(claim).has_key(self.member);
         reply
             .as_ref()
@@ -220,7 +222,7 @@ impl QuorumServer {
     }
 
     /// Retries a release in the background until the server replies or the key's TTL expires.
-    fn repeat_release(self: &Arc<Self>, claim: &Arc<Claim>, timeout: Duration) {
+    fn retry_release(self: &Arc<Self>, claim: &Arc<Claim>, timeout: Duration) {
         if self.backlog.push(claim) {
             self.spawn(Arc::clone(self).send_backlog(timeout));
         }
@@ -229,24 +231,24 @@ impl QuorumServer {
     /// Sends the backlog until it is empty. While the server is not replying, only one release is
     /// sent at a time.
     async fn send_backlog(self: Arc<Self>, timeout: Duration) {
-        let mut pauses = BACKGROUND_BACKOFF;
+        let mut backoff = BACKGROUND_BACKOFF;
         let mut count = 1;
         while let Some(releases) = self.backlog.take(count) {
-            let send = async |release: OwedRelease| {
+            let send = async |release: PendingRelease| {
                 let reply = self.send_release(&release.claim, timeout).await;
                 let reply = state_of(&release.claim).on_release_reply(self.member, reply);
-                self.is_still_owed(&release.claim, &reply)
+                self.must_retry_release(&release.claim, &reply)
                     .then_some(release)
             };
             let failed = join_all(releases.into_iter().map(send)).await;
             let failed: Vec<_> = failed.into_iter().flatten().collect();
             if failed.is_empty() {
-                pauses.reset();
-                count = BACKLOG_ROUND;
+                backoff.reset();
+                count = BACKLOG_BATCH_SIZE;
             } else {
                 self.backlog.put_back(failed);
                 count = 1;
-                sleep(pauses.next()).await;
+                sleep(backoff.next()).await;
             }
         }
     }

@@ -32,7 +32,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::backend::quorum::claim_state::state_of;
 use crate::backend::quorum::majority::Stragglers;
-use crate::backend::quorum::turn::FIRST_ROUND_PAUSE;
+use crate::backend::quorum::turn::FIRST_ROUND_DELAY;
 use crate::backend::quorum::{ACQUIRE_TTL_DIVISOR, Quorum};
 use crate::backend::{Attempt, Claim, Fences};
 use crate::error::Fault;
@@ -44,12 +44,12 @@ use crate::util::backoff::Backoff;
 const MAX_YIELD_TIME: Duration = Duration::from_secs(2);
 /// Over slow links, a number of rounds is the better limit. The votes can change hands once per server.
 const MIN_ROUNDS_PER_SERVER: usize = 3;
-const MAX_ROUND_PAUSE: Duration = Duration::from_millis(20);
+const MAX_ROUND_DELAY: Duration = Duration::from_millis(20);
 
 impl Quorum {
     /// Asks for votes until the claim has a majority, or another call has one or takes precedence. If the
     /// claim is refused, it has ended.
-    pub(super) async fn ask_until_decided(
+    pub(super) async fn request_votes_until_decided(
         &self,
         claim: &Arc<Claim>,
         fences: Fences,
@@ -61,7 +61,7 @@ impl Quorum {
         // An equal rank is an earlier claim of this call, which is being released.
         let yields = |rank| our_rank.is_some_and(|ours| ours <= rank);
         let give_up_at = Instant::now() + MAX_YIELD_TIME.min(claim.ttl / ACQUIRE_TTL_DIVISOR);
-        let mut pauses = Backoff::new(FIRST_ROUND_PAUSE, MAX_ROUND_PAUSE);
+        let mut backoff = Backoff::new(FIRST_ROUND_DELAY, MAX_ROUND_DELAY);
         let mut rounds = 0;
         loop {
             // Later rounds only ask servers that have just replied, and others may have yielded by then.
@@ -79,7 +79,7 @@ impl Quorum {
             let has_time =
                 rounds < MIN_ROUNDS_PER_SERVER * self.servers.len() || Instant::now() < give_up_at;
             if round.can_win && has_time {
-                sleep(pauses.next()).await;
+                sleep(backoff.next()).await;
                 continue;
             }
             self.release_votes(claim, timeout).await;

@@ -77,8 +77,8 @@ use crate::util::backoff::Backoff;
 /// How many times a waiter asks the servers that refuse before it releases its votes.
 const MAX_ROUNDS: u32 = 4;
 /// The delays between these rounds.
-pub(super) const FIRST_ROUND_PAUSE: Duration = Duration::from_micros(500);
-const MAX_ROUND_PAUSE: Duration = Duration::from_millis(4);
+pub(super) const FIRST_ROUND_DELAY: Duration = Duration::from_micros(500);
+const MAX_ROUND_DELAY: Duration = Duration::from_millis(4);
 /// A waiter whose turn has lasted longer than this leaves the queue. Every release should have
 /// arrived by then.
 const MAX_TURN: Duration = Duration::from_millis(250);
@@ -98,7 +98,7 @@ enum QueueStep {
     OurTurn,
     /// Ask for votes, because this waiter is first and the key on the queue server is stale (step
     /// 5).
-    NobodyHoldsIt,
+    NoHolder,
 }
 
 impl Quorum {
@@ -111,22 +111,22 @@ impl Quorum {
     ) -> Result<HeartbeatReply, Fault> {
         let state = state_of(claim);
         if state.has_ended() {
-            return Ok(start_anew(state));
+            return Ok(restart_with_new_claim(state));
         }
         if self.ignores_queues(&claim.key, timeout).await {
-            return self.try_at_random(claim, fences, timeout).await;
+            return self.try_without_queue(claim, fences, timeout).await;
         }
         let timeout = timeout.min(claim.ttl / ACQUIRE_TTL_DIVISOR);
         let has_turn = match self.queue_step(claim, timeout).await? {
             QueueStep::KeepWaiting(reply) => return Ok(reply),
             QueueStep::OurTurn => true,
-            QueueStep::NobodyHoldsIt => false,
+            QueueStep::NoHolder => false,
         };
 
         // Ignore announcements of our turn while we are already asking for votes.
-        state.with_entry(WaiterEntry::mark_called);
+        state.with_entry(WaiterEntry::mark_notified);
         let reply = self.contend(claim, fences, timeout).await;
-        state.with_entry(WaiterEntry::clear_called);
+        state.with_entry(WaiterEntry::clear_notified);
         let reply = reply?;
 
         if has_turn && matches!(reply, HeartbeatReply::Waiting(_)) {
@@ -141,7 +141,7 @@ impl Quorum {
         if let Some(vote) = state.kept_vote() {
             return Ok(self.renew_kept_vote(claim, vote, timeout).await);
         }
-        if state.with_entry(WaiterEntry::is_called) == Some(true) {
+        if state.with_entry(WaiterEntry::is_notified) == Some(true) {
             return Ok(QueueStep::OurTurn);
         }
         // Release any votes that arrived after our turn ended, because they would block other
@@ -162,17 +162,17 @@ impl Quorum {
         }
         // If our turn is announced in the meantime, this task is woken and no longer needs the
         // answer.
-        let called = poll_fn(|_| match state.with_entry(WaiterEntry::is_called) {
+        let notified = poll_fn(|_| match state.with_entry(WaiterEntry::is_notified) {
             Some(true) => Poll::Ready(()),
             _ => Poll::Pending,
         });
         let holder = tokio::select! {
             biased;
-            () = called => return Ok(QueueStep::OurTurn),
+            () = notified => return Ok(QueueStep::OurTurn),
             holder = self.holder(&claim.key, timeout) => holder,
         };
         match holder {
-            Ok(None) if is_first => Ok(QueueStep::NobodyHoldsIt),
+            Ok(None) if is_first => Ok(QueueStep::NoHolder),
             Err(fault) if self.is_majority_silent() => Err(fault),
             _ => Ok(QueueStep::KeepWaiting(reply)),
         }
@@ -203,7 +203,7 @@ impl Quorum {
                 state.set_vote(Vote { deadline, ..vote });
                 QueueStep::OurTurn
             }
-            _ => QueueStep::KeepWaiting(start_anew(state)),
+            _ => QueueStep::KeepWaiting(restart_with_new_claim(state)),
         }
     }
 
@@ -218,7 +218,7 @@ impl Quorum {
             .record_failed_turn()
             .is_some_and(|lasted| lasted > MAX_TURN)
         {
-            *self.at_random_until.lock() = Some(Instant::now() + QUEUELESS_PERIOD);
+            *self.queueless_until.lock() = Some(Instant::now() + QUEUELESS_PERIOD);
             state.end();
         }
     }
@@ -249,23 +249,25 @@ impl Quorum {
                     server.timed(request).await
                 }
             };
-            let reply = match state.create(member, heartbeat).await {
+            let reply = match state.start_set_request(member, heartbeat).await {
                 Some(Ok(reply)) => reply,
                 Some(Err(fault)) => {
                     server.on_queue_failure(sent);
                     faults.push(fault);
                     continue;
                 }
-                None => return Ok(start_anew(state)),
+                None => return Ok(restart_with_new_claim(state)),
             };
             server.on_queue_reply();
             if !state.enter_queue(member, || entry.unwrap_or_else(new_entry)) {
                 // The claim has to leave its previous queue. If that `leave` is resent after a
                 // broken connection, it could remove a later vote, so switch to a new claim (S4).
-                return Ok(start_anew(state));
+                return Ok(restart_with_new_claim(state));
             }
-            if let HeartbeatReply::Granted { told: true, .. } = reply
-                && state.with_entry(WaiterEntry::is_called) == Some(false)
+            if let HeartbeatReply::Granted {
+                by_release: true, ..
+            } = reply
+                && state.with_entry(WaiterEntry::is_notified) == Some(false)
             {
                 // The server announced our turn, but the push never arrived. Report it here,
                 // because the contender does not know which server it was.
@@ -296,19 +298,19 @@ impl Quorum {
         if state.is_being_released() || state.has_ended() {
             // A cancelled heartbeat may have been releasing a vote, and that release could remove a
             // new one (S4).
-            return Ok(start_anew(state));
+            return Ok(restart_with_new_claim(state));
         }
         // The grant's push has arrived, so the next heartbeat must not report it as missed.
-        claim.pushes.replace_heard_on(0);
-        let mut pauses = Backoff::new(FIRST_ROUND_PAUSE, MAX_ROUND_PAUSE);
+        claim.pushes.replace_grant_connection(0);
+        let mut backoff = Backoff::new(FIRST_ROUND_DELAY, MAX_ROUND_DELAY);
         let mut rounds = 0;
         loop {
-            if state.count_silent() > self.minority() {
+            if state.count_unanswered() > self.minority() {
                 // Too many servers have not replied, and they cannot be asked twice with the same
                 // value (S4).
-                return Ok(start_anew(state));
+                return Ok(restart_with_new_claim(state));
             }
-            let attempt = self.ask_for_votes(claim, fences, timeout).await?;
+            let attempt = self.request_votes(claim, fences, timeout).await?;
             rounds += 1;
             let is_granted = matches!(attempt, Attempt::Granted { .. });
             if is_granted || state.has_ended() {
@@ -318,27 +320,28 @@ impl Quorum {
                 self.release_votes(claim, timeout).await;
                 return Ok(to_heartbeat_reply(attempt));
             }
-            sleep(pauses.next()).await;
+            sleep(backoff.next()).await;
         }
     }
 
     /// Returns whether contenders should retry at random intervals instead of queueing (step 4).
     async fn ignores_queues(&self, key: &Arc<Key>, timeout: Duration) -> bool {
-        let Some(period_end) = *self.at_random_until.lock() else {
+        let Some(period_end) = *self.queueless_until.lock() else {
             return false;
         };
-        if Instant::now() < period_end || self.is_holder_without_queue(key, timeout).await {
+        if Instant::now() < period_end || self.holder_lacks_key_on_queue_server(key, timeout).await
+        {
             return true;
         }
         // Another contender may have started a new period in the meantime.
-        self.at_random_until
+        self.queueless_until
             .lock()
             .take_if(|end| *end == period_end);
         false
     }
 
     /// Returns whether the lock is held by a claim that does not have the key on the queue server.
-    async fn is_holder_without_queue(&self, key: &Arc<Key>, timeout: Duration) -> bool {
+    async fn holder_lacks_key_on_queue_server(&self, key: &Arc<Key>, timeout: Duration) -> bool {
         let Ok(Some(holder)) = self.holder(key, timeout).await else {
             return false;
         };
@@ -353,7 +356,7 @@ impl Quorum {
     }
 
     /// Makes one attempt without using the queue, and releases all of its votes if it fails.
-    async fn try_at_random(
+    async fn try_without_queue(
         &self,
         claim: &Arc<Claim>,
         fences: Fences,
@@ -361,12 +364,12 @@ impl Quorum {
     ) -> Result<HeartbeatReply, Fault> {
         let state = state_of(claim);
         if state.queue_member().is_some() {
-            return Ok(start_anew(state));
+            return Ok(restart_with_new_claim(state));
         }
         // Do not make an attempt while there is a holder, because the keys that it would set on a
         // minority of the servers would block the holder's repairs.
         if let Ok(Some(holder)) = self.holder(&claim.key, timeout).await {
-            return Ok(ask_again(holder.ttl));
+            return Ok(polling_reply(holder.ttl));
         }
         let attempt = self.acquire(claim, fences, timeout).await?;
         Ok(to_heartbeat_reply(attempt))
@@ -378,25 +381,25 @@ fn to_heartbeat_reply(attempt: Attempt) -> HeartbeatReply {
         Attempt::Granted { fences, deadline } => HeartbeatReply::Granted {
             fences,
             deadline,
-            told: false,
+            by_release: false,
         },
-        Attempt::NotGranted { ttl, .. } => ask_again(ttl),
+        Attempt::NotGranted { ttl, .. } => polling_reply(ttl),
     }
 }
 
 /// Builds the reply for a waiter that will not be notified and has to poll. `ttl` is the time until
 /// the lock may be free.
-fn ask_again(ttl: Option<Duration>) -> HeartbeatReply {
+fn polling_reply(ttl: Option<Duration>) -> HeartbeatReply {
     HeartbeatReply::Waiting(QueuePosition {
         first: true,
         first_arrival: 0,
         ttl,
-        tells: PushSupport::Nothing,
+        push_support: PushSupport::Nothing,
     })
 }
 
 /// Ends the claim, and tells the contender to try again immediately with a new one.
-fn start_anew(state: &ClaimState) -> HeartbeatReply {
+fn restart_with_new_claim(state: &ClaimState) -> HeartbeatReply {
     state.end();
-    ask_again(Some(Duration::ZERO))
+    polling_reply(Some(Duration::ZERO))
 }

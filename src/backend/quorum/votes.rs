@@ -12,9 +12,9 @@ use crate::backend::fan_out::FanOut;
 use crate::backend::quorum::Quorum;
 use crate::backend::quorum::claim_state::{ClaimState, Vote, state_of};
 use crate::backend::quorum::majority::{Stragglers, nth_smallest_ttl};
-use crate::backend::quorum::repair::FIRST_REPAIR_PAUSE;
-use crate::backend::redis::pool::distinct_servers::SecondName;
-use crate::backend::timeout::timeout_past_pauses;
+use crate::backend::quorum::repair::FIRST_REPAIR_DELAY;
+use crate::backend::redis::pool::distinct_servers::DuplicateServer;
+use crate::backend::timeout::pause_aware_timeout;
 use crate::backend::{Attempt, Claim, Fences, InGrace};
 use crate::error::Fault;
 use crate::types::value::Rank;
@@ -46,14 +46,14 @@ struct Ballot {
     refusals: Vec<Refusal>,
     faults: Vec<Fault>,
     /// The servers to repair if the claim gets a majority.
-    without_key: Vec<usize>,
+    to_repair: Vec<usize>,
 }
 
 impl Ballot {
     /// Records a reply. Votes are recorded in the claim's state instead.
     fn add(&mut self, member: usize, reply: VoteReply) {
-        if is_without_key(&reply) {
-            self.without_key.push(member);
+        if needs_repair(&reply) {
+            self.to_repair.push(member);
         }
         match reply {
             Some(Ok(Attempt::NotGranted { ttl, holder })) => {
@@ -101,7 +101,7 @@ impl Quorum {
     /// Asks the servers for the missing votes, until the claim either has a majority or cannot win
     /// one in this attempt. If it does not win, the claim can be reused for another attempt, in
     /// which late votes also count. If this returns an error, the claim has ended.
-    pub(super) async fn ask_for_votes(
+    pub(super) async fn request_votes(
         &self,
         claim: &Arc<Claim>,
         fences: Fences,
@@ -116,7 +116,7 @@ impl Quorum {
         Ok(round.attempt)
     }
 
-    /// Like [`ask_for_votes`](Self::ask_for_votes), but for a claim that may ask again. `yields`
+    /// Like [`request_votes`](Self::request_votes), but for a claim that may ask again. `yields`
     /// returns whether the contender with the given rank is expected to release its votes in favour
     /// of this claim.
     pub(super) async fn run_round(
@@ -155,10 +155,10 @@ impl Quorum {
         if let Ok(Attempt::Granted { .. }) = attempt {
             self.repair_all(
                 claim,
-                ballot.without_key,
+                ballot.to_repair,
                 requests,
-                is_without_key,
-                FIRST_REPAIR_PAUSE,
+                needs_repair,
+                FIRST_REPAIR_DELAY,
                 timeout,
             );
         } else {
@@ -173,7 +173,7 @@ impl Quorum {
 
     /// Releases the claim's votes so that other contenders can use them, except for the vote from
     /// the server whose queue the claim is in. If a release gets no reply, the claim ends (S4), and
-    /// [`disown`](crate::backend::Backend::disown) reports that it must be released again.
+    /// [`release_in_doubt`](crate::backend::Backend::release_in_doubt) reports that it must be released again.
     pub(super) async fn release_votes(&self, claim: &Arc<Claim>, timeout: Duration) {
         let votes = state_of(claim).take_other_votes().into_iter();
         let releases = votes.map(|Vote { member, .. }| {
@@ -214,7 +214,7 @@ impl Quorum {
             }
             let server = Arc::clone(server);
             let claim = Arc::clone(claim);
-            let attempt = state.create(member, async move {
+            let attempt = state.start_set_request(member, async move {
                 let request = server.backend.acquire(&claim, fences, timeout);
                 server.timed(request).await
             });
@@ -228,8 +228,8 @@ impl Quorum {
                         deadline,
                     }),
                     Some(Ok(Attempt::NotGranted { .. })) => state.remove_possible_grant(member),
-                    Some(Err(ref fault)) if fault.cause.is::<SecondName>() => {
-                        state.set_second_name(member);
+                    Some(Err(ref fault)) if fault.cause.is::<DuplicateServer>() => {
+                        state.set_duplicate(member);
                     }
                     Some(Err(_)) | None => {}
                 }
@@ -256,7 +256,7 @@ impl Quorum {
         let start = Instant::now();
         let mut deadline = start + timeout * 2;
         while ballot.votes.len() < self.majority {
-            let next = timeout_past_pauses(deadline, requests.next()).await;
+            let next = pause_aware_timeout(deadline, requests.next()).await;
             let Some(Some((member, reply))) = next else {
                 break;
             };
@@ -286,7 +286,7 @@ impl Quorum {
 
 /// Returns whether the server refused or failed temporarily. If the claim wins a majority, its key
 /// is then set on that server too.
-fn is_without_key(reply: &VoteReply) -> bool {
+fn needs_repair(reply: &VoteReply) -> bool {
     match reply {
         Some(Ok(Attempt::NotGranted { .. })) => true,
         Some(Err(fault)) => !fault.permanent,

@@ -32,9 +32,9 @@ impl Waiters {
 
     /// Records that a server has announced the turn of the claim with this value. Returns whether
     /// to report the grant, which is `false` if the waiter has already been called.
-    pub(super) fn call(&self, value: &str) -> bool {
+    pub(super) fn notify(&self, value: &str) -> bool {
         match self.waiting.lock().get_mut(value) {
-            Some(is_called) => !std::mem::replace(is_called, true),
+            Some(is_notified) => !std::mem::replace(is_notified, true),
             // The claim is no longer waiting. Report the grant anyway, so that the lock is passed
             // on to the next waiter.
             None => true,
@@ -50,21 +50,21 @@ pub(super) struct WaiterEntry {
 
 impl WaiterEntry {
     /// Stops announcements of the claim's turn from waking the waiter.
-    pub(super) fn mark_called(&self) {
-        self.set_called(true);
+    pub(super) fn mark_notified(&self) {
+        self.set_notified(true);
     }
 
     /// Lets the next announcement of the claim's turn wake the waiter.
-    pub(super) fn clear_called(&self) {
-        self.set_called(false);
+    pub(super) fn clear_notified(&self) {
+        self.set_notified(false);
     }
 
-    fn set_called(&self, is_called: bool) {
+    fn set_notified(&self, is_notified: bool) {
         let mut waiting = self.waiters.waiting.lock();
-        waiting.insert(Arc::clone(&self.value), is_called);
+        waiting.insert(Arc::clone(&self.value), is_notified);
     }
 
-    pub(super) fn is_called(&self) -> bool {
+    pub(super) fn is_notified(&self) -> bool {
         self.waiters.waiting.lock().get(&self.value) == Some(&true)
     }
 }
@@ -110,7 +110,7 @@ impl PushListener for QuorumPushListener {
                 life: Duration::ZERO,
                 ..grant
             });
-        } else if self.waiters.call(&grant.value) {
+        } else if self.waiters.notify(&grant.value) {
             self.locker.granted(Grant {
                 life: Duration::ZERO,
                 ..grant

@@ -35,7 +35,7 @@ pub(crate) trait ClusterServers: Send + Sync + 'static {
     /// Returns the cluster's name, for messages.
     fn name(&self) -> &Arc<str>;
 
-    fn signals(&self) -> &Arc<dyn PushListener>;
+    fn push_listener(&self) -> &Arc<dyn PushListener>;
 
     /// Ensures that the servers are reachable from both the current runtime and the watchdog.
     fn connect<'a>(&'a self, watchdog: &'a Handle, deadline: Instant) -> BackendFuture<'a, ()>;
@@ -74,7 +74,9 @@ impl ConnectionChoice {
     fn ready(self, connections: &Arc<Connections>) -> Option<Arc<Connection>> {
         match self {
             Self::Own => connections.ready(),
-            Self::Any { .. } => connections.ready().filter(|own| !own.health.is_silent()),
+            Self::Any { .. } => connections
+                .ready()
+                .filter(|own| !own.health.is_unresponsive()),
         }
     }
 
@@ -85,22 +87,22 @@ impl ConnectionChoice {
         connections: &Arc<Connections>,
         deadline: Instant,
     ) -> Result<Arc<Connection>, Fault> {
-        let mut moves = connections.moves.subscribe();
+        let mut server_changes = connections.server_changes.subscribe();
         loop {
-            moves.borrow_and_update();
+            server_changes.borrow_and_update();
             let opened = match self {
                 Self::Own => connections.open(deadline).await,
                 Self::Any { timeout } => connections.open_or_borrow(deadline, timeout).await,
             };
             let fault = match opened {
-                Err(fault) if !fault.permanent && connections.connector.may_move() => fault,
+                Err(fault) if !fault.permanent && connections.connector.can_fail_over() => fault,
                 opened => return opened,
             };
             let retry_at = Instant::now() + RETRY_PAUSE;
             if retry_at >= deadline {
                 return Err(fault);
             }
-            let _ = timeout_at(retry_at, moves.changed()).await;
+            let _ = timeout_at(retry_at, server_changes.changed()).await;
         }
     }
 }
@@ -114,10 +116,10 @@ impl Router {
         }
     }
 
-    pub(crate) fn signals(&self) -> &Arc<dyn PushListener> {
+    pub(crate) fn push_listener(&self) -> &Arc<dyn PushListener> {
         match self {
             Self::One(connections) => &connections.connector.listener,
-            Self::Cluster(cluster) => cluster.signals(),
+            Self::Cluster(cluster) => cluster.push_listener(),
         }
     }
 
@@ -178,7 +180,7 @@ impl Router {
         deadline: Instant,
     ) -> Result<Arc<Connection>, Fault> {
         let Self::Cluster(cluster) = self else {
-            return Err(one_of_a_cluster(by));
+            return Err(cluster_node_fault(by));
         };
         let named = cluster.redirected(key, to, by.server());
         match choice.ready(&named) {
@@ -193,7 +195,7 @@ impl Router {
     /// that does not happen by the deadline.
     pub(in crate::backend) async fn replacement_of(
         &self,
-        former: &Connection,
+        old: &Connection,
         key: &str,
         choice: ConnectionChoice,
         deadline: Instant,
@@ -201,7 +203,7 @@ impl Router {
         while Instant::now() < deadline {
             // The first call starts opening the replacement.
             let current = self.get(key, choice, deadline).await.ok()?;
-            if current.number() != former.number() {
+            if current.id() != old.id() {
                 return Some(current);
             }
             sleep(MIN_RETRY_PAUSE).await;
@@ -211,7 +213,7 @@ impl Router {
 
     /// Returns how much longer the current failover may take, if there is one. This is always
     /// `None` for a cluster, where the master pauses its own clients during a manual failover.
-    pub(in crate::backend) fn failover_left(&self) -> Option<Duration> {
+    pub(in crate::backend) fn failover_time_left(&self) -> Option<Duration> {
         let Self::One(connections) = self else {
             return None;
         };
@@ -226,13 +228,13 @@ impl Router {
         let Self::One(connections) = self else {
             return Ok(());
         };
-        let mut moves = connections.moves.subscribe();
+        let mut server_changes = connections.server_changes.subscribe();
         while let Some(end) = connections.failover_ends_by() {
             if Instant::now() >= deadline {
                 let server = connections.current_server();
                 return Err(Fault::no_reply(&server, "a failover is under way"));
             }
-            let _ = timeout_at(end.min(deadline), moves.changed()).await;
+            let _ = timeout_at(end.min(deadline), server_changes.changed()).await;
         }
         Ok(())
     }
@@ -258,7 +260,7 @@ impl Router {
 }
 
 /// Creates the fault for a single-server locker that is connected to one of a cluster's masters.
-pub(super) fn one_of_a_cluster(connection: &Connection) -> Fault {
+pub(super) fn cluster_node_fault(connection: &Connection) -> Fault {
     let text = "the server is part of a Redis Cluster and has only some of the keys: connect with \
                 `Locker::cluster` or a redis+cluster:// url";
     connection
@@ -279,7 +281,7 @@ async fn find_in_cluster(
         changes.borrow_and_update();
         let known = cluster.owner_of(key);
         let known = known.as_ref();
-        if known.ok().and_then(|known| known.replying()).is_none() {
+        if known.ok().and_then(|known| known.responsive()).is_none() {
             cluster.refresh();
         }
         let open = async { choice.open(known.map_err(Fault::clone)?, deadline).await };

@@ -143,8 +143,8 @@ impl<'a> Query<'a> {
     }
 
     /// Formats the tail of a server's URL: the path, the remaining options and the fragment.
-    fn after(&self, path: &str, fragment: &str) -> String {
-        format!("{path}?{}{}", self.0.join("&"), with_number_sign(fragment))
+    fn url_tail(&self, path: &str, fragment: &str) -> String {
+        format!("{path}?{}{}", self.0.join("&"), fragment_suffix(fragment))
     }
 }
 
@@ -156,7 +156,7 @@ fn server_urls(scheme: &Scheme, parts: &UrlParts<'_>) -> Result<ServerUrls, Prob
     let each_server = || {
         let database = parts.path.trim_matches('/');
         check_database(database)?;
-        let rest = query.after(database, parts.fragment);
+        let rest = query.url_tail(database, parts.fragment);
         let url = |host: &String| scheme.url(parts.credentials, host, &rest);
         Ok(hosts.iter().map(url).collect())
     };
@@ -256,8 +256,8 @@ fn sentinel_urls(
     let (name, database) = master_and_database(parts.path, &names)?;
     let password = encode_fully(password.unwrap_or_default());
     let credentials = format!("{}:{password}", encode_fully(user));
-    let sentinel = |host: &String| scheme.url(&credentials, host, &with_number_sign(fragment));
-    let rest = query.after(database, fragment);
+    let sentinel = |host: &String| scheme.url(&credentials, host, &fragment_suffix(fragment));
+    let rest = query.url_tail(database, fragment);
     Ok(ServerUrls::Sentinel {
         sentinels: hosts.iter().map(sentinel).collect(),
         master: scheme.url(parts.credentials, &encode_fully(name), &rest),
@@ -295,7 +295,7 @@ fn encode_fully(text: &str) -> String {
 }
 
 /// Prepends `#` to a non-empty fragment. With TLS, redis-rs rejects a URL that ends in a bare `#`.
-fn with_number_sign(fragment: &str) -> String {
+fn fragment_suffix(fragment: &str) -> String {
     match fragment {
         "" => String::new(),
         _ => format!("#{fragment}"),

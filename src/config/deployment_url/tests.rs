@@ -102,7 +102,7 @@ fn rows(table: &str) -> impl Iterator<Item = (&str, &str)> {
 }
 
 #[test]
-fn the_url_of_a_deployment_stands_for_those_of_its_servers() {
+fn a_deployment_url_expands_to_its_server_urls() {
     for (url, meaning) in rows(MEANINGS) {
         assert_eq!(servers(url), meaning, "{url}");
         assert_eq!(servers(&format!(" {url}\r\n")), meaning, "{url}");
@@ -110,7 +110,7 @@ fn the_url_of_a_deployment_stands_for_those_of_its_servers() {
 }
 
 #[test]
-fn a_mistake_is_named_together_with_the_right_form() {
+fn the_error_for_a_malformed_url_names_the_problem_and_the_expected_form() {
     for (url, words) in rows(MISTAKES) {
         let error = parse(url).err().expect(url).to_string();
         assert!(error.contains(words), "{url}: {error}");
@@ -134,7 +134,7 @@ fn other_schemes_are_left_to_the_parser_for_one_server() {
 /// Errors and logs include the hosts, the ports and the master's name, so no part of a password may
 /// end up in them, even if the password was not percent-encoded.
 #[test]
-fn no_part_of_a_password_becomes_a_host_or_a_name_or_is_in_an_error() {
+fn a_password_never_leaks_into_a_host_a_master_name_or_an_error() {
     let pieces = [
         "Zq", "Zq", "4711", ",", ",", "@", "/", "#", "?", ":", "&", "=", "%", "%40", " ", "\n",
         ";", "[", "]", "://", "\\",
@@ -159,14 +159,14 @@ fn no_part_of_a_password_becomes_a_host_or_a_name_or_is_in_an_error() {
     let seeded = TestRng::deterministic_rng(RngAlgorithm::ChaCha);
     let mut runner = TestRunner::new_with_rng(config, seeded);
     let outcome = runner.run(&(forms, password), |(form, password)| {
-        let shown = what_is_shown(&form.replace("{}", &password));
+        let shown = loggable_text(&form.replace("{}", &password));
         prop_assert!(!shown.contains("Zq") && !shown.contains("4711"), "{shown}");
         Ok(())
     });
     outcome.unwrap();
 }
 
-fn what_is_shown(url: &str) -> String {
+fn loggable_text(url: &str) -> String {
     let urls = match parse(url) {
         Ok(Some(ServerUrls::Sentinel { sentinels, master })) => [sentinels, vec![master]].concat(),
         Ok(Some(ServerUrls::Cluster(urls) | ServerUrls::Quorum(urls))) => urls,

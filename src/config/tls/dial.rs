@@ -27,8 +27,8 @@ use tokio_rustls::client::TlsStream;
 use crate::config::tls::advice::with_advice;
 use crate::config::tls::pem;
 use crate::config::tls::with_rustls::{
-    Certificates, ClientCertificate, Identity, check_identity, config, is_about_a_certificate,
-    is_alert, parse_name, parse_roots,
+    Certificates, ClientCertificate, Identity, check_identity, config, is_alert,
+    is_certificate_error, parse_name, parse_roots,
 };
 use crate::error::{Cause, Error};
 use crate::util::dns::addresses_of;
@@ -147,7 +147,7 @@ impl Tls {
             stream = open(Arc::new(without_sessions), address, name, settings).await;
         }
         stream.map_err(|error| {
-            if is_about_a_certificate(&error) {
+            if is_certificate_error(&error) {
                 *self.cached.lock() = None;
             }
             with_advice(error).into()
@@ -184,8 +184,8 @@ fn with_identity(info: ConnectionInfo, identity: &Identity) -> Result<Connection
     let (certificate, key) = identity;
     let certificates = TlsCertificates {
         client_tls: Some(ClientTlsConfig {
-            client_cert: pem::tidy(certificate).into(),
-            client_key: pem::tidy(key).into(),
+            client_cert: pem::normalize(certificate).into(),
+            client_key: pem::normalize(key).into(),
         }),
         root_cert: None,
     };

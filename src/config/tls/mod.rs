@@ -35,7 +35,7 @@ impl Certificates {
     pub(crate) fn apply(&self, info: ConnectionInfo) -> Result<ConnectionInfo, Error> {
         if matches!(info.addr(), ConnectionAddr::TcpTls { .. }) {
             self.prepare(info)
-        } else if self.are_given() {
+        } else if self.are_configured() {
             Err(Error::invalid(
                 None,
                 "certificates need TLS: use a rediss:// url",
@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_certificate_stays_refused() {
+    fn certificate_and_negotiation_errors_are_permanent() {
         for refusal in [
             rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer),
             rustls::Error::InvalidCertificate(CertificateError::NotValidForName),
@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fault_on_the_way_is_no_refusal() {
+    fn transport_errors_are_not_permanent() {
         for fault in [
             rustls::Error::AlertReceived(AlertDescription::CloseNotify),
             rustls::Error::AlertReceived(AlertDescription::InternalError),

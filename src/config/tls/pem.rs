@@ -53,7 +53,7 @@ pub(super) enum Problem {
 
 /// Returns the certificates in a file, in order. Fails if there are none.
 pub(super) fn certificates(file: &[u8]) -> Result<Vec<CertificateDer<'static>>, Problem> {
-    let text = tidy(file);
+    let text = normalize(file);
     check_line_breaks(&text)?;
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
     match found {
@@ -67,7 +67,7 @@ pub(super) fn certificates(file: &[u8]) -> Result<Vec<CertificateDer<'static>>, 
 
 /// Returns the first private key in a file.
 pub(super) fn private_key(file: &[u8]) -> Result<PrivateKeyDer<'static>, Problem> {
-    let text = tidy(file);
+    let text = normalize(file);
     check_line_breaks(&text)?;
     match PrivateKeyDer::from_pem_slice(text.as_bytes()) {
         Ok(key) => Ok(key),
@@ -81,7 +81,7 @@ pub(super) fn private_key(file: &[u8]) -> Result<PrivateKeyDer<'static>, Problem
 
 /// Removes anything that an editor or a shell may have put in front of a `BEGIN` marker. The parser
 /// silently skips a section if its marker is not at the start of a line.
-pub(super) fn tidy(file: &[u8]) -> String {
+pub(super) fn normalize(file: &[u8]) -> String {
     // PEM is pure ASCII. Dropping all other bytes removes byte order marks and converts UTF-16 to
     // ASCII, even in a bundle of files with different encodings.
     let ascii = file.iter().filter(|&&byte| byte.is_ascii() && byte != 0);

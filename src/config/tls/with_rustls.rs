@@ -11,7 +11,7 @@ use rustls::pki_types::{DnsName, ServerName};
 use rustls::{AlertDescription, ClientConfig, RootCertStore};
 
 use crate::config::provider::Provider;
-use crate::config::tls::advice::Mistake;
+use crate::config::tls::advice::CertificateProblem;
 use crate::config::tls::pem;
 use crate::error::Error;
 
@@ -25,7 +25,7 @@ const UNKNOWN_KEY: &str = "the key is damaged, or of a kind that is not supporte
                            to 4096 bits, ECDSA with P-256 or P-384, or Ed25519";
 const WRONG_ORDER: &str = "the certificates are in the wrong order: put the client's own first, and \
                            then those that issued it";
-const OTHER_KEY: &str =
+const KEY_MISMATCH: &str =
     "the key does not belong to the certificate: pass the certificate that was issued for this key";
 
 /// The alerts that a server would send again if we retried. Any other alert indicates a
@@ -72,7 +72,7 @@ pub(crate) enum ClientCertificate {
 }
 
 impl Certificates {
-    pub(crate) fn are_given(&self) -> bool {
+    pub(crate) fn are_configured(&self) -> bool {
         self.roots.is_some() || self.client.is_some() || self.server_name.is_some()
     }
 
@@ -81,7 +81,7 @@ impl Certificates {
     pub(super) fn prepare(&self, info: ConnectionInfo) -> Result<ConnectionInfo, Error> {
         install_provider();
         let mut address = info.addr().clone();
-        if self.are_given()
+        if self.are_configured()
             && let ConnectionAddr::TcpTls { tls_params, .. } = &mut address
         {
             let has_only_name = self.roots.is_none() && self.client.is_none();
@@ -100,16 +100,16 @@ impl Certificates {
 /// private key.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub(super) struct Unusable(String);
+pub(super) struct TlsConfigError(String);
 
-impl Unusable {
+impl TlsConfigError {
     fn new(what: &str, why: impl fmt::Display) -> Self {
         Self(format!("{what}: {why}"))
     }
 }
 
-impl From<Unusable> for Error {
-    fn from(unusable: Unusable) -> Self {
+impl From<TlsConfigError> for Error {
+    fn from(unusable: TlsConfigError) -> Self {
         Self::invalid(None, unusable.0)
     }
 }
@@ -149,27 +149,27 @@ fn our_provider() -> CryptoProvider {
 }
 
 /// Parses a host name. IP addresses are rejected.
-pub(super) fn parse_name(name: &str) -> Result<ServerName<'static>, Unusable> {
+pub(super) fn parse_name(name: &str) -> Result<ServerName<'static>, TlsConfigError> {
     // Do not include the name in the error, in case the user passed a URL with a password.
     let why = "it must be a host name without a scheme or a port, and not an IP address";
     let name = DnsName::try_from(name);
-    let name = name.map_err(|_| Unusable::new("certificate_name is not usable", why))?;
+    let name = name.map_err(|_| TlsConfigError::new("certificate_name is not usable", why))?;
     Ok(ServerName::DnsName(name.to_owned()))
 }
 
 /// Parses the CA certificates in a PEM file.
-pub(super) fn parse_roots(file: &[u8]) -> Result<RootCertStore, Unusable> {
+pub(super) fn parse_roots(file: &[u8]) -> Result<RootCertStore, TlsConfigError> {
     let mut store = RootCertStore::empty();
-    for root in pem::certificates(file).map_err(|why| Unusable::new(BAD_ROOTS, why))? {
+    for root in pem::certificates(file).map_err(|why| TlsConfigError::new(BAD_ROOTS, why))? {
         store
             .add(root)
-            .map_err(|_| Unusable::new(BAD_ROOTS, NOT_X509))?;
+            .map_err(|_| TlsConfigError::new(BAD_ROOTS, NOT_X509))?;
     }
     Ok(store)
 }
 
 /// Checks that a certificate and its key can be used together.
-pub(super) fn check_identity(identity: &Identity) -> Result<(), Unusable> {
+pub(super) fn check_identity(identity: &Identity) -> Result<(), TlsConfigError> {
     config(Arc::new(RootCertStore::empty()), Some(identity)).map(drop)
 }
 
@@ -177,19 +177,20 @@ pub(super) fn check_identity(identity: &Identity) -> Result<(), Unusable> {
 pub(super) fn config(
     roots: Arc<RootCertStore>,
     client: Option<&Identity>,
-) -> Result<ClientConfig, Unusable> {
+) -> Result<ClientConfig, TlsConfigError> {
     let provider = CryptoProvider::get_default().cloned();
     let provider = provider.unwrap_or_else(|| Arc::new(our_provider()));
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()
-        .map_err(|why| Unusable::new("the crypto provider is not usable", why))?
+        .map_err(|why| TlsConfigError::new("the crypto provider is not usable", why))?
         .with_root_certificates(roots);
     let Some((certificate, key)) = client else {
         return Ok(builder.with_no_client_auth());
     };
-    let chain =
-        pem::certificates(certificate).map_err(|why| Unusable::new(BAD_CLIENT_CERTIFICATE, why))?;
-    let key = pem::private_key(key).map_err(|why| Unusable::new(BAD_CLIENT_CERTIFICATE, why))?;
+    let chain = pem::certificates(certificate)
+        .map_err(|why| TlsConfigError::new(BAD_CLIENT_CERTIFICATE, why))?;
+    let key =
+        pem::private_key(key).map_err(|why| TlsConfigError::new(BAD_CLIENT_CERTIFICATE, why))?;
     let with_chain = |chain: &[_]| {
         let builder = builder.clone();
         builder.with_client_auth_cert(chain.to_vec(), key.clone_key())
@@ -198,13 +199,15 @@ pub(super) fn config(
         let loaded = provider.key_provider.load_private_key(key.clone_key());
         let fits_a_later_one = (1..chain.len()).any(|first| with_chain(&chain[first..]).is_ok());
         match error {
-            _ if loaded.is_err() => Unusable::new(BAD_CLIENT_CERTIFICATE, UNKNOWN_KEY),
-            _ if fits_a_later_one => Unusable::new(BAD_CLIENT_CERTIFICATE, WRONG_ORDER),
-            rustls::Error::InvalidCertificate(_) => match Mistake::behind(&error) {
-                Some(mistake) => Unusable::new(BAD_CLIENT_CERTIFICATE, mistake),
-                None => Unusable::new(BAD_CLIENT_CERTIFICATE, NOT_X509),
-            },
-            _ => Unusable::new(BAD_CLIENT_CERTIFICATE, OTHER_KEY),
+            _ if loaded.is_err() => TlsConfigError::new(BAD_CLIENT_CERTIFICATE, UNKNOWN_KEY),
+            _ if fits_a_later_one => TlsConfigError::new(BAD_CLIENT_CERTIFICATE, WRONG_ORDER),
+            rustls::Error::InvalidCertificate(_) => {
+                match CertificateProblem::from_rustls_error(&error) {
+                    Some(mistake) => TlsConfigError::new(BAD_CLIENT_CERTIFICATE, mistake),
+                    None => TlsConfigError::new(BAD_CLIENT_CERTIFICATE, NOT_X509),
+                }
+            }
+            _ => TlsConfigError::new(BAD_CLIENT_CERTIFICATE, KEY_MISMATCH),
         }
     })
 }
@@ -230,7 +233,7 @@ pub(crate) fn is_not_tls(error: &RedisError) -> bool {
 }
 
 /// Returns `true` if we rejected the server's certificate.
-pub(super) fn is_about_a_certificate(error: &io::Error) -> bool {
+pub(super) fn is_certificate_error(error: &io::Error) -> bool {
     matches!(
         rustls_error_in_stream(error),
         Some(rustls::Error::InvalidCertificate(_))

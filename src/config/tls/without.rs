@@ -11,7 +11,7 @@ pub(crate) struct Certificates {}
 
 #[allow(clippy::unused_self, reason = "as with TLS")]
 impl Certificates {
-    pub(crate) fn are_given(&self) -> bool {
+    pub(crate) fn are_configured(&self) -> bool {
         false
     }
 

@@ -5,22 +5,22 @@ use super::*;
 /// Whichever happens first, a renewal that finds another value in the key does not cancel the token
 /// (K7).
 #[test]
-fn l4_a_renewal_that_ends_as_the_lease_is_given_away_is_no_loss() {
+fn l4_a_refused_check_racing_with_a_transfer_is_not_a_loss() {
     loom::model(|| {
         let f = Fixture::new();
         let (mut holder, waiter) = (f.hold(), f.behind());
         f.clock.advance(Duration::from_millis(50));
-        let Some(Due::Ask(request)) = f.due().pop() else {
+        let Some(Due::Request(request)) = f.due().pop() else {
             panic!("a check is due");
         };
         let removed = holder.remove_lease();
         let watchdog = spawn(&f, move |f| {
             // Redis has given the lock to the other value by now.
-            let lost = f.keys.refused(&request.held, Requester::Watchdog);
+            let lost = f.table.refused(&request.held, Requester::Watchdog);
             assert!(lost.is_none(), "K7");
         });
         let lease = Arc::clone(&holder.lease);
-        holder.gave_away(removed);
+        holder.finish_transfer(removed);
         take_turn(waiter).expect("K3");
         watchdog.join().unwrap();
         assert_eq!(lease.lost_reason(), None);
@@ -30,7 +30,7 @@ fn l4_a_renewal_that_ends_as_the_lease_is_given_away_is_no_loss() {
 
 /// The adopter does not end another user's turn, and every waiter is called (K2).
 #[test]
-fn p11_an_adopter_that_comes_as_the_turn_goes_on_keeps_nobody_from_it() {
+fn p11_an_adopter_racing_with_the_end_of_a_turn_blocks_no_waiter() {
     model_bounded(|| {
         let f = Fixture::new();
         let (turn, waiter) = (f.first(), f.behind());

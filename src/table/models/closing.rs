@@ -4,7 +4,7 @@ use super::*;
 
 /// Waiters are rejected even if the holder keeps the lock.
 #[test]
-fn closing_turns_away_who_waits_behind_a_holder() {
+fn closing_rejects_a_waiter_while_another_user_keeps_the_turn() {
     loom::model(|| {
         let f = Fixture::new();
         let (turn, waiter) = (f.first(), f.behind());
@@ -18,7 +18,7 @@ fn closing_turns_away_who_waits_behind_a_holder() {
 }
 
 #[test]
-fn closing_turns_away_whoever_waits_or_comes() {
+fn closing_as_a_turn_ends_strands_no_waiter_and_rejects_new_users() {
     model_bounded(|| {
         let f = Fixture::new();
         let (turn, waiter) = (f.first(), f.behind());
@@ -35,7 +35,7 @@ fn closing_turns_away_whoever_waits_or_comes() {
 
 /// A user that arrives or contends concurrently with the close is rejected (K11).
 #[test]
-fn closing_turns_away_one_that_comes_or_contends_meanwhile() {
+fn closing_rejects_users_that_arrive_or_contend_concurrently() {
     loom::model(|| {
         let f = Fixture::new();
         let (turn, mut waiter) = (f.first(), f.behind());
@@ -53,7 +53,7 @@ fn closing_turns_away_one_that_comes_or_contends_meanwhile() {
 
 /// Either the close removes the lease, or the lease is lost as soon as it is granted (K11).
 #[test]
-fn p5_a_grant_that_comes_as_the_locker_is_closed_is_lost() {
+fn p5_a_lease_that_is_granted_as_the_locker_is_closed_is_lost() {
     loom::model(|| {
         let f = Fixture::new();
         let (contender, waiter) = (f.first(), f.behind());
@@ -87,7 +87,7 @@ fn p5_a_lease_that_is_handed_over_as_the_locker_is_closed_is_lost() {
 }
 
 #[test]
-fn closing_turns_away_one_whose_turn_is_taken_back() {
+fn closing_as_a_turn_is_reclaimed_strands_no_waiter() {
     loom::model(|| {
         let f = Fixture::new();
         let (turn, late) = (f.first(), f.behind());

@@ -29,12 +29,12 @@ impl Fixture {
     }
 
     fn close(&self) {
-        self.keys.close();
+        self.table.close();
     }
 
     /// Simulates a grant being pushed by Redis.
     fn grant(&self, value: &str) {
-        self.keys.granted(Grant {
+        self.table.granted(Grant {
             key: self.key.name().to_string(),
             value: value.to_owned(),
             fences: Fences { first: 1, count: 1 },
@@ -44,7 +44,7 @@ impl Fixture {
     }
 
     /// Adds a user that leaves as soon as it has the turn.
-    fn come_and_go(&self) {
+    fn enter_and_leave(&self) {
         match self.enter(true) {
             Arrival::Turn(waiter) => drop(self.user(waiter)),
             Arrival::Behind(waiter) => {
@@ -116,7 +116,7 @@ fn p11_a_lease_handed_to_a_waiter_that_leaves_goes_to_the_next() {
 }
 
 #[test]
-fn p11_the_lease_ends_although_all_waiters_leave() {
+fn p11_a_lease_is_released_if_all_waiters_leave_during_the_handover() {
     loom::model(|| {
         let f = Fixture::new();
         let (holder, leavers) = (f.hold(), [f.behind(), f.behind()]);
@@ -131,7 +131,7 @@ fn p11_the_lease_ends_although_all_waiters_leave() {
 
 /// The waiters leave while Redis is being asked whether other processes are waiting.
 #[test]
-fn p11_a_claim_that_is_kept_ends_although_all_waiters_leave() {
+fn p11_a_claim_is_released_if_all_waiters_leave_during_the_keep_request() {
     loom::model(|| {
         let f = Fixture::new();
         let holder = f.first().win_with("v", 1);
@@ -153,7 +153,7 @@ fn p11_a_newcomer_is_not_forgotten_when_the_last_user_leaves() {
         let (turn, leaver) = (f.first(), f.behind());
         let contender = thread::spawn(move || drop(turn));
         let leaving = thread::spawn(move || drop(leaver));
-        f.come_and_go();
+        f.enter_and_leave();
         contender.join().unwrap();
         leaving.join().unwrap();
         f.assert_nothing_left();
@@ -163,7 +163,7 @@ fn p11_a_newcomer_is_not_forgotten_when_the_last_user_leaves() {
 /// Two users that arrive while their key's state is being removed end up sharing the same new state
 /// (K1).
 #[test]
-fn p1_two_that_come_as_the_last_user_leaves_meet_each_other() {
+fn p1_two_users_arriving_as_the_last_one_leaves_share_one_key_state() {
     model_bounded(|| {
         let f = Fixture::new();
         let turn = f.first();
@@ -199,7 +199,7 @@ fn p1_a_turn_that_is_ended_twice_is_given_once() {
         let (turn, next, other) = (f.first(), f.behind(), f.behind());
         let enders = [(); 2].map(|()| {
             let waiter = Arc::clone(&turn.waiter);
-            spawn(&f, move |f| f.keys.end_turn(&waiter))
+            spawn(&f, move |f| f.table.end_turn(&waiter))
         });
         // The waiters are called one at a time, because ending the turn a second time has no
         // effect.
@@ -219,15 +219,15 @@ fn p1_a_turn_that_is_ended_twice_is_given_once() {
 
 /// The watchdog learns of a loss while the guard is being dropped (K7).
 #[test]
-fn p11_a_turn_goes_on_once_when_a_lease_is_lost_and_let_go() {
+fn p11_the_turn_passes_on_once_if_a_loss_races_with_a_release() {
     loom::model(|| {
         let f = Fixture::new();
         let (holder, next) = (f.first().win_with("v", 1), f.behind());
-        let held = HeldLease::clone(&holder);
+        let held = LeaseRef::clone(&holder);
         let watchdog = spawn(&f, move |f| {
-            if let Some(lost) = f.keys.refused(&held, Requester::Watchdog) {
+            if let Some(lost) = f.table.refused(&held, Requester::Watchdog) {
                 lost.lease.lose(LostReason::Removed);
-                f.keys.end_turn(&lost.holder);
+                f.table.end_turn(&lost.holder);
             }
         });
         let holding = thread::spawn(move || drop(holder));
@@ -240,7 +240,7 @@ fn p11_a_turn_goes_on_once_when_a_lease_is_lost_and_let_go() {
 
 /// `try_lock` only gets the turn if no other user has it or is waiting for it.
 #[test]
-fn an_attempt_never_overtakes_a_waiter() {
+fn a_try_lock_never_overtakes_a_waiter() {
     loom::model(|| {
         let f = Fixture::new();
         let (turn, waiter) = (f.first(), f.behind());
@@ -254,12 +254,12 @@ fn an_attempt_never_overtakes_a_waiter() {
 
 /// `try_lock` does not wait behind a user that arrives concurrently.
 #[test]
-fn an_attempt_is_first_or_nowhere() {
+fn a_try_lock_does_not_queue_behind_a_concurrent_arrival() {
     model_bounded(|| {
         let f = Fixture::new();
         let turn = f.first();
         let contender = thread::spawn(move || drop(turn));
-        let newcomer = spawn(&f, Fixture::come_and_go);
+        let newcomer = spawn(&f, Fixture::enter_and_leave);
         f.is_free();
         newcomer.join().unwrap();
         contender.join().unwrap();
@@ -269,7 +269,7 @@ fn an_attempt_is_first_or_nowhere() {
 
 /// `try_lock` only waits for a release that is in progress, so it cannot wait forever.
 #[test]
-fn p11_an_attempt_behind_a_release_is_called() {
+fn p11_a_try_lock_behind_a_release_is_called() {
     loom::model(|| {
         let f = Fixture::new();
         let holder = f.hold();
@@ -278,7 +278,7 @@ fn p11_an_attempt_behind_a_release_is_called() {
         };
         let release = spawn(&f, move |f| {
             let holder = removed.holder.expect("it held");
-            f.keys.end_turn(&holder);
+            f.table.end_turn(&holder);
         });
         match f.enter(false) {
             Arrival::Turn(waiter) => drop(f.user(waiter)),
@@ -294,7 +294,7 @@ fn p11_an_attempt_behind_a_release_is_called() {
 
 /// A waiter that is handed a lease is the only holder.
 #[test]
-fn p1_of_three_in_a_row_one_holds_at_a_time() {
+fn p1_three_consecutive_users_hold_the_lock_one_at_a_time() {
     model_bounded(|| {
         let f = Fixture::new();
         let (holder, second) = (f.hold(), f.behind());

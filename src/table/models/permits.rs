@@ -4,14 +4,14 @@
 use super::*;
 use crate::types::kind::Kind;
 
-fn wanting(limit: u64) -> Fixture {
-    Fixture::new().of(Kind::Permits { count: 1, limit })
+fn permits_fixture(limit: u64) -> Fixture {
+    Fixture::new().with_kind(Kind::Permits { count: 1, limit })
 }
 
 #[test]
-fn p11_a_turn_for_permits_goes_on_although_the_next_leaves() {
+fn p11_a_turn_for_permits_passes_on_even_if_the_next_waiter_leaves() {
     loom::model(|| {
-        let f = wanting(1);
+        let f = permits_fixture(1);
         let (contender, leaver, stayer) = (f.first(), f.behind(), f.behind());
         let contending = thread::spawn(move || drop(contender));
         let leaving = thread::spawn(move || drop(leaver));
@@ -23,13 +23,13 @@ fn p11_a_turn_for_permits_goes_on_although_the_next_leaves() {
 }
 
 #[test]
-fn p11_a_grant_calls_the_next_and_a_newcomer_is_not_forgotten() {
+fn p11_a_grant_calls_the_next_waiter_and_a_newcomer_is_not_forgotten() {
     model_bounded(|| {
-        let f = wanting(1);
+        let f = permits_fixture(1);
         let (contender, waiter) = (f.first(), f.behind());
         let granted = thread::spawn(move || drop(contender.win()));
         let waiting = thread::spawn(move || take_turn(waiter).expect("K3"));
-        f.come_and_go();
+        f.enter_and_leave();
         granted.join().unwrap();
         waiting.join().unwrap();
         f.assert_nothing_left();
@@ -37,9 +37,9 @@ fn p11_a_grant_calls_the_next_and_a_newcomer_is_not_forgotten() {
 }
 
 #[test]
-fn p11_two_that_end_at_once_call_two() {
+fn p11_two_turns_ending_concurrently_call_two_waiters() {
     model_bounded(|| {
-        let f = wanting(2);
+        let f = permits_fixture(2);
         let contenders = [f.first(), f.first()];
         let waiters = [f.behind(), f.behind()];
         let threads = contenders.map(|contender| thread::spawn(move || drop(contender)));

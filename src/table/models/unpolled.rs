@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn p11_a_turn_that_is_taken_back_as_it_is_taken_up_is_given_once() {
+fn p11_a_turn_reclaimed_as_its_waiter_is_polled_is_given_once() {
     loom::model(|| {
         let f = Fixture::new();
         let (turn, late) = (f.first(), f.behind());
@@ -18,7 +18,7 @@ fn p11_a_turn_that_is_taken_back_as_it_is_taken_up_is_given_once() {
 }
 
 #[test]
-fn p1_a_lease_that_is_taken_back_as_it_is_taken_up_is_held_once() {
+fn p1_a_lease_reclaimed_as_its_waiter_is_polled_has_one_holder() {
     loom::model(|| {
         let f = Fixture::new();
         let (holder, late) = (f.hold(), f.behind());
@@ -33,7 +33,7 @@ fn p1_a_lease_that_is_taken_back_as_it_is_taken_up_is_held_once() {
 }
 
 #[test]
-fn p9_a_lease_that_is_taken_back_as_its_last_waiter_leaves_ends() {
+fn p9_a_lease_reclaimed_as_its_last_waiter_leaves_is_released() {
     loom::model(|| {
         let f = Fixture::new();
         let (holder, leaver) = (f.hold(), f.behind());
@@ -49,7 +49,7 @@ fn p9_a_lease_that_is_taken_back_as_its_last_waiter_leaves_ends() {
 /// The contender keeps contending alongside the next one, and does not end a turn when it leaves
 /// (K2).
 #[test]
-fn p11_a_contender_whose_turn_is_taken_as_it_ends_it_is_followed_once() {
+fn p11_a_turn_reclaimed_as_its_contender_leaves_passes_on_once() {
     loom::model(|| {
         let f = Fixture::new();
         let (turn, next) = (f.first(), f.behind());
@@ -64,7 +64,7 @@ fn p11_a_contender_whose_turn_is_taken_as_it_ends_it_is_followed_once() {
 
 /// The lease is held from the moment it is granted, regardless of who has the turn (K7).
 #[test]
-fn p11_a_contender_that_wins_as_its_turn_is_taken_lets_go_once() {
+fn p11_a_lease_granted_as_its_turn_is_reclaimed_is_released_once() {
     loom::model(|| {
         let f = Fixture::new();
         let (turn, next) = (f.first(), f.behind());

@@ -5,7 +5,7 @@ use super::*;
 impl Fixture {
     /// Adds a user that adopts a lease. Returns `None` if the locker is closed.
     pub(in crate::table) fn adopter(&self) -> Option<User> {
-        match self.keys.enter(&self.key, &self.options(), Entry::Adopt) {
+        match self.table.enter(&self.key, &self.options(), Entry::Adopt) {
             Arrival::Turn(waiter) => Some(self.user(waiter)),
             _ => None,
         }
@@ -13,26 +13,26 @@ impl Fixture {
 }
 
 impl Holder {
-    /// Starts giving the lease away, like `watchdog::HeldLock` does.
+    /// Starts giving the lease away, like `watchdog::SingleKeyLock` does.
     pub(in crate::table) fn remove_lease(&mut self) -> RemovedLease {
         self.is_done = true;
-        self.f.keys.remove_lease(&self.held)
+        self.f.table.remove_lease(&self.held)
     }
 
     /// Simulates Redis giving the lock to the new value.
-    pub(in crate::table) fn gave_away(self, removed: RemovedLease) {
+    pub(in crate::table) fn finish_transfer(self, removed: RemovedLease) {
         self.end(removed);
     }
 }
 
 #[test]
-fn a_lease_that_is_given_away_goes_to_nobody_of_the_process() {
+fn a_transferred_lease_is_not_handed_to_a_local_waiter() {
     let f = Fixture::new();
     let (mut holder, mut next) = (f.hold(), f.behind());
     let removed = holder.remove_lease();
     assert!(next.poll().is_pending(), "K2: it may yet be released");
     assert!(!removed.is_lost && !removed.is_downgraded);
-    holder.gave_away(removed);
+    holder.finish_transfer(removed);
     // The next waiter will find the lock taken in Redis.
     assert!(next.is_called_to_contend());
     drop(next);
@@ -40,43 +40,46 @@ fn a_lease_that_is_given_away_goes_to_nobody_of_the_process() {
 }
 
 #[test]
-fn l4_what_a_late_renewal_finds_instead_of_it_is_no_loss() {
+fn l4_a_renewal_refused_during_a_transfer_is_not_a_loss() {
     let f = Fixture::new();
     let mut holder = f.hold();
     f.clock.advance(f.options().renew_every.unwrap());
     let request = match f.due().pop() {
-        Some(Due::Ask(request)) => request,
+        Some(Due::Request(request)) => request,
         other => panic!("{other:?}"),
     };
     let removed = holder.remove_lease();
-    let lost = f.keys.refused(&request.held, Requester::Watchdog);
+    let lost = f.table.refused(&request.held, Requester::Watchdog);
     assert!(lost.is_none());
     assert_eq!(holder.lease.lost_reason(), None);
     f.clock.advance(f.options().ttl);
     assert!(f.due().is_empty(), "nobody watches its end");
-    holder.gave_away(removed);
+    holder.finish_transfer(removed);
     f.assert_nothing_left();
 }
 
 #[test]
-fn a_writer_that_became_a_reader_is_given_away_as_one() {
-    let f = Fixture::new().of(Kind::Writer);
+fn a_downgraded_writer_is_transferred_as_a_reader() {
+    let f = Fixture::new().with_kind(Kind::Writer);
     let mut holder = f.hold();
-    f.keys.begin_downgrade(&holder);
+    f.table.begin_downgrade(&holder);
     let removed = holder.remove_lease();
     assert!(removed.is_downgraded);
-    holder.gave_away(removed);
+    holder.finish_transfer(removed);
     f.assert_nothing_left();
 }
 
 /// The existing users may be waiting for the lease that is being adopted.
 #[test]
-fn an_adopter_waits_for_nobody_and_takes_nobodys_turn() {
+fn an_adopter_skips_the_local_queue_without_taking_the_turn() {
     let f = Fixture::new();
     let (turn, mut next) = (f.first(), f.behind());
     let holder = f.adopter().expect("it is open").win();
     f.assert_consistent();
-    assert!(Arc::ptr_eq(&f.keys.turn_of(&holder.state), &turn.waiter));
+    assert!(Arc::ptr_eq(
+        &f.table.turn_holder(&holder.state),
+        &turn.waiter
+    ));
     // The adopter's lock is released in Redis, where the user with the turn may be waiting for it.
     assert!(matches!(holder.release(), ReleaseStep::Release(_)));
     assert!(next.poll().is_pending(), "K2");
@@ -85,29 +88,29 @@ fn an_adopter_waits_for_nobody_and_takes_nobodys_turn() {
 }
 
 #[test]
-fn an_adopter_that_is_alone_has_the_turn_and_hands_on() {
+fn an_adopter_of_an_unused_key_gets_the_turn_and_can_hand_over() {
     let f = Fixture::new();
-    let (adopter, mut heir) = (f.adopter().expect("it is open"), f.behind());
+    let (adopter, mut successor) = (f.adopter().expect("it is open"), f.behind());
     let holder = adopter.win();
     drop(holder);
-    drop(heir.taken());
+    drop(successor.expect_handover());
     f.assert_nothing_left();
 }
 
 #[test]
-fn an_adopter_that_fails_leaves_the_turn_to_the_next() {
+fn a_failed_adopter_passes_the_turn_to_the_next_waiter() {
     let f = Fixture::new();
     let (adopter, mut next) = (f.adopter().expect("it is open"), f.behind());
     drop(adopter);
     assert!(next.is_called_to_contend());
     drop(next);
-    f.keys.close();
+    f.table.close();
     assert!(f.adopter().is_none(), "K11");
     f.assert_nothing_left();
 }
 
 #[test]
-fn a_lock_that_is_to_stay_taken_is_not_handed_over() {
+fn a_lock_with_a_minimum_hold_is_not_handed_over() {
     let f = Fixture::new();
     let (holder, mut next) = (f.hold(), f.behind());
     holder.claim.set_min_hold(f.clock.now() + SECOND);

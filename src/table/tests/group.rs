@@ -4,36 +4,38 @@ use super::held::{TTL, fixture};
 use super::*;
 
 #[test]
-fn p10_a_claim_is_not_kept_taken_if_another_is_lost_before_they_are_one_lease() {
+fn p10_no_minimum_hold_starts_if_a_member_is_lost_before_the_group_is_joined() {
     let f = fixture(true);
     let group = Arc::<Group>::default();
-    let (first, second) = (f.hold(), f.beside("l").hold());
+    let (first, second) = (f.hold(), f.with_key("l").hold());
     for holder in [&first, &second] {
-        f.keys.enter_group(&group, holder);
+        f.table.enter_group(&group, holder);
     }
-    let lost = f.keys.refused(&second, Requester::Watchdog);
+    let lost = f.table.refused(&second, Requester::Watchdog);
     assert!(lost.is_some());
     let options = CheckedOptions {
         hold_at_least: Some(SECOND),
         ..f.options()
     };
     let mut leases = [&first, &second].map(|holder| holder.held.clone());
-    assert!(!f.keys.join(&group, &mut leases, 1, &options));
+    assert!(!f.table.join(&group, &mut leases, 1, &options));
     assert_eq!(first.claim.min_hold_left(f.clock.now()), None);
 }
 
 #[test]
-fn p9_a_claim_of_an_acquisition_that_is_not_polled_is_renewed_when_it_is_polled_again() {
+fn p9_a_group_member_is_only_renewed_while_the_acquisition_is_polled() {
     let f = fixture(true);
     let group = Arc::<Group>::default();
     let holder = f.hold();
-    f.keys.enter_group(&group, &holder);
+    f.table.enter_group(&group, &holder);
     // Another client shortened the key's TTL, which would normally trigger an immediate renewal.
     holder.checked(Some(f.clock.now()));
     assert!(f.due().is_empty());
-    let wake = f.keys.fall_asleep().expect("it is attended to");
+    let wake = f.table.next_wake().expect("it is attended to");
     assert!(wake > f.clock.now(), "the watchdog would never sleep");
     f.clock.advance(wake.since(f.clock.now()));
     group.renew_until(f.clock.now() + TTL);
-    assert!(matches!(&f.due()[..], [Due::Ask(request)] if request.request == LeaseRequest::Renew));
+    assert!(
+        matches!(&f.due()[..], [Due::Request(request)] if request.request == LeaseRequest::Renew)
+    );
 }

@@ -25,7 +25,7 @@ use super::*;
 use crate::backend::{Fences, LeaseRequest};
 use crate::types::kind::Kind;
 use crate::types::options::Options;
-use crate::types::timing::REMEMBER_FOR;
+use crate::types::timing::CONTENTION_RETENTION;
 use crate::util::clock::Moment;
 
 pub(super) const SECOND: Duration = Duration::from_secs(1);
@@ -43,14 +43,14 @@ impl LockTable {
     }
 
     /// Returns the user that has the turn.
-    fn turn_of(&self, state: &KeyState) -> Arc<LocalUser> {
+    fn turn_holder(&self, state: &KeyState) -> Arc<LocalUser> {
         Arc::clone(state.lock().turn.as_ref().expect("nobody has the turn"))
     }
 }
 
 impl KeyState {
-    fn to_be_polled(&self) -> Vec<Arc<LocalUser>> {
-        self.lock().to_be_polled().cloned().collect()
+    fn users_to_probe(&self) -> Vec<Arc<LocalUser>> {
+        self.lock().users_to_probe().cloned().collect()
     }
 }
 
@@ -58,7 +58,7 @@ impl KeyState {
 #[derive(Clone)]
 pub(super) struct Fixture {
     pub(super) clock: Clock,
-    pub(super) keys: Arc<LockTable>,
+    pub(super) table: Arc<LockTable>,
     pub(super) key: Arc<Key>,
     pub(super) options: Options,
     pub(super) kind: Kind,
@@ -71,7 +71,7 @@ impl Fixture {
     pub(super) fn new() -> Self {
         let clock = Clock::manual();
         Self {
-            keys: Arc::new(LockTable::new(clock.clone())),
+            table: Arc::new(LockTable::new(clock.clone())),
             clock,
             key: Arc::new(Key::new("", "k".to_owned())),
             options: Options::default(),
@@ -81,7 +81,7 @@ impl Fixture {
     }
 
     /// Returns a fixture for the same key with a different kind of lock.
-    pub(super) fn of(&self, kind: Kind) -> Self {
+    pub(super) fn with_kind(&self, kind: Kind) -> Self {
         Self {
             kind,
             holders: Arc::default(),
@@ -90,7 +90,7 @@ impl Fixture {
     }
 
     /// Returns a fixture for another key in the same process.
-    pub(super) fn beside(&self, key: &str) -> Self {
+    pub(super) fn with_key(&self, key: &str) -> Self {
         Self {
             key: Arc::new(Key::new("", key.to_owned())),
             holders: Arc::default(),
@@ -106,7 +106,7 @@ impl Fixture {
 
     pub(super) fn enter(&self, waits: bool) -> Arrival {
         let entry = if waits { Entry::Wait } else { Entry::Try };
-        self.keys.enter(&self.key, &self.options(), entry)
+        self.table.enter(&self.key, &self.options(), entry)
     }
 
     pub(super) fn first(&self) -> User {
@@ -160,15 +160,15 @@ impl Fixture {
     }
 
     /// Returns a holder whose first check has been answered.
-    pub(super) fn checked_at(&self) -> Holder {
+    pub(super) fn hold_after_first_check(&self) -> Holder {
         let holder = self.hold();
         self.clock.advance(super::renewal_plan::FIRST_CHECK_AFTER);
         for due in self.due() {
             match due {
-                Due::Ask(request) if request.request == LeaseRequest::Renew => {
+                Due::Request(request) if request.request == LeaseRequest::Renew => {
                     holder.renewed(holder.claim.deadline(self.clock.now()), Requester::Watchdog);
                 }
-                Due::Ask(_) => holder.checked(Some(holder.lease.deadline())),
+                Due::Request(_) => holder.checked(Some(holder.lease.deadline())),
                 lost @ Due::Expire(_) => panic!("{lost:?}"),
             }
         }
@@ -178,34 +178,34 @@ impl Fixture {
     /// Takes the turn from each user that has one, like the watchdog does when a user is not polled
     /// for a second (K6).
     pub(super) fn reclaim(&self, state: &Arc<KeyState>) {
-        for waiter in state.to_be_polled() {
+        for waiter in state.users_to_probe() {
             waiter.probe(Instant::now());
-            self.release_untaken(self.keys.reclaim(&waiter));
+            self.release_untaken(self.table.reclaim(&waiter));
         }
     }
 
     /// Releases a lease that was not taken, if there is one.
-    fn release_untaken(&self, untaken: Option<HeldLease>) {
+    fn release_untaken(&self, untaken: Option<LeaseRef>) {
         drop(untaken.map(|held| Holder::new(self, held)));
     }
 
     /// What the watchdog has to do now.
     pub(super) fn due(&self) -> Vec<Due> {
-        let due = self.keys.due(self.clock.now(), SECOND);
-        let requests = due.requests.into_iter().map(Due::Ask);
+        let due = self.table.due(self.clock.now(), SECOND);
+        let requests = due.requests.into_iter().map(Due::Request);
         requests
-            .chain(due.over.into_iter().map(Due::Expire))
+            .chain(due.ended.into_iter().map(Due::Expire))
             .collect()
     }
 
     /// Checks that the keys, turns, waiters and schedule are consistent (K1, K2, K3 and K10).
     pub(super) fn assert_consistent(&self) {
-        let entries = self.keys.schedule.entries();
-        let states = self.keys.all();
+        let entries = self.table.schedule.entries();
+        let states = self.table.all();
         for state in &states {
             let mut record = state.lock();
             assert_eq!(record.wake, record.next_wake(), "K10");
-            let held = record.held.iter().map(HeldClaim::next_wake).min();
+            let held = record.held.iter().map(ClaimRecord::next_wake).min();
             assert_eq!(record.held.next_wake(), held, "K10");
             let mut moments = entries.iter().filter(|(_, key)| Arc::ptr_eq(key, state));
             assert_eq!(moments.next().map(|(at, _)| *at), record.wake, "K10");
@@ -223,37 +223,37 @@ impl Fixture {
     }
 
     pub(super) fn assert_nothing_left(&self) {
-        assert_eq!(self.keys.len(), 0, "K1");
-        assert!(self.keys.schedule.entries().is_empty(), "K10");
+        assert_eq!(self.table.len(), 0, "K1");
+        assert!(self.table.schedule.entries().is_empty(), "K10");
     }
 }
 
 /// What the watchdog has to do about a key.
 #[derive(Debug)]
 pub(super) enum Due {
-    Ask(DueRequest),
+    Request(DueRequest),
     /// Expire this lease and end the turn.
-    Expire(HeldClaim),
+    Expire(ClaimRecord),
 }
 
 /// A waker that counts how often it is woken.
 #[derive(Default)]
-pub(super) struct Woken(AtomicUsize);
+pub(super) struct WakeCounter(AtomicUsize);
 
-impl Woken {
-    pub(super) fn times(&self) -> usize {
+impl WakeCounter {
+    pub(super) fn count(&self) -> usize {
         self.0.load(Ordering::SeqCst)
     }
 }
 
-impl Wake for Woken {
+impl Wake for WakeCounter {
     fn wake(self: Arc<Self>) {
         self.0.fetch_add(1, Ordering::SeqCst);
     }
 }
 
 /// A user that waits or contends, and leaves when it is dropped, like
-/// `acquire::local::LocalWaiter`.
+/// `acquire::wait_in_process::LocalWaiter`.
 pub(super) struct User {
     f: Fixture,
     pub(super) state: Arc<KeyState>,
@@ -268,7 +268,7 @@ impl User {
             let call = poll_fn(|context| self.waiter.poll_called(context)).await;
             // Return early, so that the models don't have to explore every order in which the user
             // could be rejected.
-            if call.is_some() || self.f.keys.is_closed() {
+            if call.is_some() || self.f.table.is_closed() {
                 return call;
             }
             match self.f.enter(true) {
@@ -302,7 +302,7 @@ impl User {
     /// Simulates joining the queue in Redis.
     pub(super) fn queue(&self, value: &str) -> Arc<Claim> {
         let claim = self.f.claim(value);
-        self.f.keys.queue(&self.waiter, &claim);
+        self.f.table.queue(&self.waiter, &claim);
         claim
     }
 
@@ -322,7 +322,7 @@ impl User {
             },
             claim,
         };
-        let held = self.f.keys.grant(&self.waiter, granted);
+        let held = self.f.table.grant(&self.waiter, granted);
         Holder::new(&self.f, held)
     }
 
@@ -336,7 +336,7 @@ impl User {
     }
 
     /// Polls the user and takes the lease that was handed to it.
-    pub(super) fn taken(&mut self) -> Holder {
+    pub(super) fn expect_handover(&mut self) -> Holder {
         match self.poll() {
             Poll::Ready(Some(call)) => self.take(call),
             _ => panic!("K4: the lease was not handed on"),
@@ -347,29 +347,29 @@ impl User {
 impl Drop for User {
     fn drop(&mut self) {
         if !self.is_done {
-            self.f.release_untaken(self.f.keys.leave(&self.waiter));
+            self.f.release_untaken(self.f.table.leave(&self.waiter));
         }
     }
 }
 
-/// A holder that releases its lock when it is dropped, like `watchdog::HeldLock`. Redis grants
+/// A holder that releases its lock when it is dropped, like `watchdog::SingleKeyLock`. Redis grants
 /// every request.
 pub(super) struct Holder {
     f: Fixture,
-    held: HeldLease,
+    held: LeaseRef,
     is_done: bool,
 }
 
 impl Deref for Holder {
-    type Target = HeldLease;
+    type Target = LeaseRef;
 
-    fn deref(&self) -> &HeldLease {
+    fn deref(&self) -> &LeaseRef {
         &self.held
     }
 }
 
 impl Holder {
-    fn new(f: &Fixture, held: HeldLease) -> Self {
+    fn new(f: &Fixture, held: LeaseRef) -> Self {
         let others = {
             let mut holders = f.holders.lock();
             *holders += 1;
@@ -387,7 +387,7 @@ impl Holder {
     /// Starts releasing the lock, and leaves the remaining steps to the caller.
     pub(super) fn release(mut self) -> ReleaseStep {
         self.is_done = true;
-        self.f.keys.release(&self.held)
+        self.f.table.release(&self.held)
     }
 
     /// Simulates Redis letting this process keep the claim.
@@ -397,26 +397,26 @@ impl Holder {
             count: 1_000,
         };
         let deadline = self.claim.deadline(self.f.clock.now());
-        self.f.keys.kept(&self.held, fences, deadline)
+        self.f.table.kept(&self.held, fences, deadline)
     }
 
     fn end(&self, removed: RemovedLease) {
         if let Some(holder) = removed.holder {
-            self.f.keys.end_turn(&holder);
+            self.f.table.end_turn(&holder);
         }
     }
 
     pub(super) fn renewed(&self, deadline: Moment, requester: Requester) {
-        self.f.keys.renewed(&self.held, deadline, requester);
+        self.f.table.renewed(&self.held, deadline, requester);
     }
 
     pub(super) fn checked(&self, deadline: Option<Moment>) {
-        self.f.keys.checked(&self.held, deadline);
+        self.f.table.checked(&self.held, deadline);
     }
 
     pub(super) fn unanswered(&self) -> bool {
         let cause = crate::error::Cause::new(std::io::Error::other("on purpose"));
-        let held = self.f.keys.unanswered(&self.held, cause);
+        let held = self.f.table.unanswered(&self.held, cause);
         held.is_some_and(|(held, _)| Arc::ptr_eq(&held.lease, &self.lease))
     }
 }
@@ -427,12 +427,12 @@ impl Drop for Holder {
         if self.is_done {
             return;
         }
-        match self.f.keys.release(&self.held) {
+        match self.f.table.release(&self.held) {
             ReleaseStep::HandedOver => {}
-            ReleaseStep::Release(removed) | ReleaseStep::Nothing(removed) => self.end(removed),
+            ReleaseStep::Release(removed) | ReleaseStep::EndTurn(removed) => self.end(removed),
             ReleaseStep::KeepOrPassOn { .. } => match self.kept() {
                 ReleaseStep::HandedOver => {}
-                ReleaseStep::Release(removed) | ReleaseStep::Nothing(removed) => self.end(removed),
+                ReleaseStep::Release(removed) | ReleaseStep::EndTurn(removed) => self.end(removed),
                 ReleaseStep::KeepOrPassOn { .. } => panic!("K8: a handover window has just begun"),
             },
         }

@@ -6,16 +6,16 @@ use crate::error::Cause;
 const LIMIT: u64 = 3;
 
 /// Returns a fixture whose users each want `count` out of three permits.
-fn wanting(f: &Fixture, count: u64) -> Fixture {
-    f.of(Kind::Permits {
+fn permits_fixture(f: &Fixture, count: u64) -> Fixture {
+    f.with_kind(Kind::Permits {
         count,
         limit: LIMIT,
     })
 }
 
 #[test]
-fn as_many_contend_as_could_hold_and_the_others_are_called_in_order() {
-    let f = wanting(&Fixture::new(), 1);
+fn contenders_are_limited_by_the_permits_and_waiters_are_called_in_order() {
+    let f = permits_fixture(&Fixture::new(), 1);
     let mut contenders = vec![f.first(), f.first(), f.first()];
     let mut waiting = [f.behind(), f.behind(), f.behind()];
     f.assert_consistent();
@@ -39,7 +39,7 @@ fn as_many_contend_as_could_hold_and_the_others_are_called_in_order() {
 #[test]
 fn a_large_request_is_not_overtaken_by_small_ones() {
     let f = Fixture::new();
-    let (one, all) = (wanting(&f, 1), wanting(&f, LIMIT));
+    let (one, all) = (permits_fixture(&f, 1), permits_fixture(&f, LIMIT));
     let (first, second) = (one.first(), one.first());
     let (mut large, mut small) = (all.behind(), one.behind());
     assert!(!one.is_free(), "nor by one that does not wait");
@@ -56,10 +56,10 @@ fn a_large_request_is_not_overtaken_by_small_ones() {
 }
 
 #[test]
-fn several_are_called_at_once_if_there_is_room() {
+fn several_waiters_are_called_together_if_there_is_room() {
     let f = Fixture::new();
-    let one = wanting(&f, 1);
-    let large = wanting(&f, LIMIT).first();
+    let one = permits_fixture(&f, 1);
+    let large = permits_fixture(&f, LIMIT).first();
     let mut waiting = [one.behind(), one.behind(), one.behind()];
     let leaver = one.behind();
     let mut last = one.behind();
@@ -74,9 +74,9 @@ fn several_are_called_at_once_if_there_is_room() {
 }
 
 #[test]
-fn one_that_gives_up_makes_room_for_those_behind_it() {
+fn a_waiter_that_leaves_unblocks_smaller_requests_behind_it() {
     let f = Fixture::new();
-    let (one, two) = (wanting(&f, 1), wanting(&f, 2));
+    let (one, two) = (permits_fixture(&f, 1), permits_fixture(&f, 2));
     let contender = two.first();
     let large = two.behind();
     let mut small = one.behind();
@@ -91,8 +91,8 @@ fn one_that_gives_up_makes_room_for_those_behind_it() {
 #[test]
 fn each_handle_has_its_own_limit() {
     let f = Fixture::new();
-    let few = f.of(Kind::Permits { count: 1, limit: 1 });
-    let many = wanting(&f, 1);
+    let few = f.with_kind(Kind::Permits { count: 1, limit: 1 });
+    let many = permits_fixture(&f, 1);
     let contender = many.first();
     let mut next = few.behind();
     assert!(next.poll().is_pending());
@@ -103,9 +103,9 @@ fn each_handle_has_its_own_limit() {
 }
 
 #[test]
-fn another_kind_of_lock_waits_for_no_permits_and_they_for_none_of_it() {
+fn users_of_permits_and_of_a_mutex_do_not_wait_for_each_other() {
     let f = Fixture::new();
-    let (one, mutex) = (wanting(&f, 1), f.of(Kind::Mutex));
+    let (one, mutex) = (permits_fixture(&f, 1), f.with_kind(Kind::Mutex));
     let contenders = [one.first(), one.first(), one.first()];
     let mut next = one.behind();
     // Redis refuses users of another kind of lock.
@@ -125,8 +125,8 @@ fn another_kind_of_lock_waits_for_no_permits_and_they_for_none_of_it() {
 }
 
 #[test]
-fn k6_contenders_that_are_not_polled_hold_up_nobody() {
-    let f = wanting(&Fixture::new(), 1);
+fn k6_unpolled_contenders_do_not_block_waiters() {
+    let f = permits_fixture(&Fixture::new(), 1);
     let unpolled = [f.first(), f.first(), f.first()];
     let mut waiting = [f.behind(), f.behind(), f.behind(), f.behind()];
     f.reclaim(&unpolled[0].state);
@@ -143,8 +143,8 @@ fn k6_contenders_that_are_not_polled_hold_up_nobody() {
 }
 
 #[test]
-fn p13_those_behind_a_store_that_is_silent_fail_when_their_own_limit_is_reached() {
-    let mut f = wanting(&Fixture::new(), LIMIT);
+fn p13_each_waiter_for_permits_fails_when_its_own_outage_limit_elapses() {
+    let mut f = permits_fixture(&Fixture::new(), LIMIT);
     let contender = f.first();
     f.options.outage_limit = Duration::ZERO;
     let mut impatient = f.behind();
@@ -156,30 +156,30 @@ fn p13_those_behind_a_store_that_is_silent_fail_when_their_own_limit_is_reached(
         cause: Cause::new(std::io::Error::other("on purpose")),
     };
     let waiter = &contender.waiter;
-    f.keys.on_outage(waiter, Instant::now(), &fault);
+    f.table.on_outage(waiter, Instant::now(), &fault);
     assert!(matches!(
         impatient.poll(),
         Poll::Ready(Some(NextStep::GiveUp(_)))
     ));
     assert!(patient.poll().is_pending());
     assert!(matches!(f.enter(false), Arrival::Taken(Some(_))));
-    f.keys.on_reply(waiter);
+    f.table.on_reply(waiter);
     assert!(matches!(f.enter(false), Arrival::Taken(None)));
     drop(contender);
     assert!(patient.is_called_to_contend());
 }
 
 #[test]
-fn k11_closing_turns_away_those_in_line() {
-    let f = wanting(&Fixture::new(), LIMIT);
+fn k11_closing_rejects_contenders_and_waiters_for_permits() {
+    let f = permits_fixture(&Fixture::new(), LIMIT);
     let (contender, mut behind) = (f.first(), f.behind());
     contender.queue("a");
-    let closing = f.keys.close();
+    let closing = f.table.close();
     assert_eq!(closing.queued.len(), 1);
     assert!(!contender.on_poll());
     assert!(matches!(behind.poll(), Poll::Ready(None)));
     drop((contender, behind));
-    f.clock.advance(REMEMBER_FOR);
+    f.clock.advance(CONTENTION_RETENTION);
     assert!(f.due().is_empty());
     f.assert_nothing_left();
 }

@@ -5,19 +5,19 @@ use crate::error::Cause;
 
 /// A waiter owns the lease as soon as it is handed over, even before the waiter is polled.
 #[test]
-fn a_lease_goes_to_the_first_who_still_waits() {
+fn a_lease_is_handed_to_the_first_remaining_waiter() {
     let f = Fixture::new();
     let holder = f.hold();
     let leaver = f.behind();
-    let (mut heir, mut last) = (f.behind(), f.behind());
-    let former = f.keys.turn_of(&holder.state);
+    let (mut successor, mut last) = (f.behind(), f.behind());
+    let previous = f.table.turn_holder(&holder.state);
     drop(leaver);
     assert!(matches!(holder.release(), ReleaseStep::HandedOver));
-    let heir = heir.taken();
-    f.keys.end_turn(&former);
+    let successor = successor.expect_handover();
+    f.table.end_turn(&previous);
     assert!(last.poll().is_pending(), "K2: the turn is the heir's");
-    assert!(!heir.lease.is_lost());
-    assert_eq!(heir.lease.fence(), 2, "P8");
+    assert!(!successor.lease.is_lost());
+    assert_eq!(successor.lease.fence(), 2, "P8");
 }
 
 #[test]
@@ -33,20 +33,20 @@ fn a_lease_is_not_handed_past_a_waiter_with_other_options() {
 }
 
 #[test]
-fn p11_a_lease_sent_to_a_waiter_that_leaves_goes_on() {
+fn p11_a_handed_over_lease_passes_to_the_next_waiter_if_the_first_leaves() {
     let f = Fixture::new();
     let (holder, leaver, mut next) = (f.hold(), f.behind(), f.behind());
     drop(holder);
     assert!(next.poll().is_pending());
     drop(leaver);
-    let next = next.taken();
+    let next = next.expect_handover();
     assert_eq!(next.lease.fence(), 3, "P8");
     drop(next);
     f.assert_nothing_left();
 }
 
 #[test]
-fn p9_a_lease_sent_to_the_last_waiter_which_leaves_ends() {
+fn p9_a_handed_over_lease_is_released_if_the_last_waiter_leaves() {
     let f = Fixture::new();
     let (holder, leaver) = (f.hold(), f.behind());
     drop(holder);
@@ -55,7 +55,7 @@ fn p9_a_lease_sent_to_the_last_waiter_which_leaves_ends() {
 }
 
 #[test]
-fn p9_a_lease_that_is_not_taken_up_is_taken_back_though_nobody_waits() {
+fn p9_an_unpolled_waiters_lease_is_reclaimed_even_without_other_waiters() {
     let f = Fixture::new();
     let (holder, mut unpolled) = (f.hold(), f.behind());
     let state = Arc::clone(&holder.state);
@@ -66,28 +66,28 @@ fn p9_a_lease_that_is_not_taken_up_is_taken_back_though_nobody_waits() {
 }
 
 #[test]
-fn p1_a_lease_that_is_taken_back_goes_to_the_next() {
+fn p1_a_reclaimed_lease_goes_to_the_next_waiter() {
     let f = Fixture::new();
     let (holder, mut unpolled, mut next) = (f.hold(), f.behind(), f.behind());
     let state = Arc::clone(&holder.state);
     drop(holder);
     f.reclaim(&state);
     assert!(unpolled.poll().is_pending(), "it waits anew");
-    let next = next.taken();
+    let next = next.expect_handover();
     drop(next);
-    drop(unpolled.taken());
+    drop(unpolled.expect_handover());
     f.assert_nothing_left();
 }
 
 /// The watchdog takes the lease back in one step, and releases it in the next.
 #[test]
-fn a_turn_goes_on_with_the_lease_though_the_one_it_is_taken_from_leaves_first() {
+fn the_turn_stays_with_a_reclaimed_lease_even_if_its_waiter_leaves() {
     for is_polled in [false, true] {
         let f = Fixture::new();
         let (holder, unpolled, mut next) = (f.hold(), f.behind(), f.behind());
         drop(holder);
         unpolled.waiter.probe(Instant::now());
-        let left = f.keys.reclaim(&unpolled.waiter);
+        let left = f.table.reclaim(&unpolled.waiter);
         assert!(left.is_some());
         if is_polled {
             let mut context = Context::from_waker(Waker::noop());
@@ -97,15 +97,15 @@ fn a_turn_goes_on_with_the_lease_though_the_one_it_is_taken_from_leaves_first() 
         drop(unpolled);
         assert!(next.poll().is_pending(), "K2: the lock is not released");
         f.release_untaken(left);
-        drop(next.taken());
+        drop(next.expect_handover());
         f.assert_nothing_left();
     }
 }
 
 #[test]
-fn after_a_handover_window_redis_is_asked() {
+fn a_handover_needs_a_keep_request_after_the_window_ends() {
     let f = Fixture::new();
-    let (holder, mut heir) = (f.hold(), f.behind());
+    let (holder, mut successor) = (f.hold(), f.behind());
     let end = f.options.handover_for;
     f.clock.advance(end);
     let held = holder.held.clone();
@@ -113,33 +113,33 @@ fn after_a_handover_window_redis_is_asked() {
         holder.release(),
         ReleaseStep::KeepOrPassOn { fences: 10_000 }
     ));
-    assert!(heir.poll().is_pending());
+    assert!(successor.poll().is_pending());
     let fences = Fences {
         first: 5_000,
         count: 2,
     };
     let deadline = held.claim.deadline(f.clock.now());
-    let kept = f.keys.kept(&held, fences, deadline);
+    let kept = f.table.kept(&held, fences, deadline);
     assert!(matches!(kept, ReleaseStep::HandedOver));
-    let heir = heir.taken();
-    assert_eq!(heir.lease.fence(), 5_001);
-    assert_eq!(heir.lease.deadline(), deadline);
+    let successor = successor.expect_handover();
+    assert_eq!(successor.lease.fence(), 5_001);
+    assert_eq!(successor.lease.deadline(), deadline);
 }
 
 #[test]
-fn p8_when_the_numbers_are_used_up_redis_is_asked() {
+fn p8_a_handover_needs_a_keep_request_when_the_fencing_tokens_run_out() {
     let f = Fixture::new();
     let holder = f.first().win_with("v", 2);
-    let (mut heir, _next) = (f.behind(), f.behind());
+    let (mut successor, _next) = (f.behind(), f.behind());
     drop(holder);
     assert!(matches!(
-        heir.taken().release(),
+        successor.expect_handover().release(),
         ReleaseStep::KeepOrPassOn { .. }
     ));
 }
 
 #[test]
-fn a_claim_that_is_kept_for_nobody_is_released() {
+fn a_kept_claim_is_released_if_no_waiter_is_left() {
     let f = Fixture::new();
     let holder = f.first().win_with("v", 1);
     let leaver = f.behind();
@@ -147,31 +147,31 @@ fn a_claim_that_is_kept_for_nobody_is_released() {
     assert!(matches!(holder.release(), ReleaseStep::KeepOrPassOn { .. }));
     drop(leaver);
     let deadline = held.claim.deadline(f.clock.now());
-    let ReleaseStep::Release(removed) = f.keys.kept(&held, Fences::floor(2), deadline) else {
+    let ReleaseStep::Release(removed) = f.table.kept(&held, Fences::floor(2), deadline) else {
         panic!("nobody waits");
     };
     assert!(!removed.was_keep_requested && !removed.is_lost);
-    f.keys.end_turn(&removed.holder.unwrap());
+    f.table.end_turn(&removed.holder.unwrap());
     f.assert_nothing_left();
 }
 
 #[test]
-fn after_a_request_without_a_reply_a_claim_is_only_released() {
+fn a_claim_is_not_handed_over_after_an_unanswered_keep_request() {
     let f = Fixture::new();
     let holder = f.first().win_with("v", 1);
-    let mut heir = f.behind();
+    let mut successor = f.behind();
     let held = holder.held.clone();
     assert!(matches!(holder.release(), ReleaseStep::KeepOrPassOn { .. }));
-    let ReleaseStep::Release(removed) = f.keys.release(&held) else {
+    let ReleaseStep::Release(removed) = f.table.release(&held) else {
         panic!("K8");
     };
     assert!(removed.was_keep_requested && !removed.is_lost);
-    f.keys.end_turn(&removed.holder.unwrap());
-    assert!(heir.is_called_to_contend());
+    f.table.end_turn(&removed.holder.unwrap());
+    assert!(successor.is_called_to_contend());
 }
 
 #[test]
-fn p13_a_lease_in_trouble_is_not_handed_over() {
+fn p13_a_lease_whose_last_renewal_failed_is_not_handed_over() {
     let f = Fixture::new();
     let (holder, mut waiter) = (f.hold(), f.behind());
     let cause = Cause::new(std::io::Error::other("on purpose"));
@@ -181,7 +181,7 @@ fn p13_a_lease_in_trouble_is_not_handed_over() {
 }
 
 #[test]
-fn a_lease_that_nobody_renews_is_not_handed_over() {
+fn a_lease_without_auto_renew_is_not_handed_over() {
     let mut f = Fixture::new();
     f.options.auto_renew = false;
     let (holder, mut waiter) = (f.hold(), f.behind());
@@ -190,7 +190,7 @@ fn a_lease_that_nobody_renews_is_not_handed_over() {
 }
 
 #[test]
-fn p9_a_lease_that_its_holder_lets_go_is_not_renewed_any_more() {
+fn p9_a_lease_is_not_renewed_during_a_keep_request() {
     let f = Fixture::new();
     let (holder, _waiter) = (f.first().win_with("v", 1), f.behind());
     assert!(matches!(holder.release(), ReleaseStep::KeepOrPassOn { .. }));
@@ -198,38 +198,38 @@ fn p9_a_lease_that_its_holder_lets_go_is_not_renewed_any_more() {
         f.clock.advance(f.options().ttl / 2);
         assert!(f.due().is_empty(), "whoever lets go asks for itself");
         let next_visit = f.clock.now() + crate::types::timing::VISIT_INTERVAL;
-        assert_eq!(f.keys.fall_asleep(), Some(next_visit), "no watchdog spins");
+        assert_eq!(f.table.next_wake(), Some(next_visit), "no watchdog spins");
     }
 }
 
 #[test]
-fn p4_an_heir_hears_what_was_told_while_redis_was_asked() {
+fn p4_a_change_during_a_keep_request_is_checked_after_the_handover() {
     let f = Fixture::new();
-    let (holder, mut heir) = (f.first().win_with("v", 1), f.behind());
+    let (holder, mut successor) = (f.first().win_with("v", 1), f.behind());
     let held = holder.held.clone();
     assert!(matches!(holder.release(), ReleaseStep::KeepOrPassOn { .. }));
-    crate::backend::PushListener::changed(&*f.keys, "k");
+    crate::backend::PushListener::changed(&*f.table, "k");
     assert!(f.due().is_empty());
     let deadline = held.claim.deadline(f.clock.now());
-    let kept = f.keys.kept(&held, Fences::floor(2), deadline);
+    let kept = f.table.kept(&held, Fences::floor(2), deadline);
     assert!(matches!(kept, ReleaseStep::HandedOver));
-    let _heir = heir.taken();
+    let _heir = successor.expect_handover();
     f.clock
         .advance(super::super::renewal_plan::FIRST_CHECK_AFTER);
-    assert!(matches!(f.due()[..], [Due::Ask(_)]));
+    assert!(matches!(f.due()[..], [Due::Request(_)]));
 }
 
 /// A way to remove a lease from the table.
 type RemoveLease = fn(&Fixture, &Holder);
 
 #[test]
-fn p4_a_lease_that_is_over_is_lost_by_whoever_takes_it_off() {
+fn p4_every_way_of_removing_an_expired_lease_cancels_its_token() {
     let ways: [(&str, RemoveLease); 4] = [
         ("take off", |f, holder| {
-            assert!(f.keys.remove_lease(holder).is_lost);
+            assert!(f.table.remove_lease(holder).is_lost);
         }),
         ("let go", |f, holder| {
-            let ReleaseStep::Release(removed) = f.keys.release(holder) else {
+            let ReleaseStep::Release(removed) = f.table.release(holder) else {
                 panic!("nobody inherits a lease that is over");
             };
             assert!(removed.is_lost);
@@ -238,7 +238,7 @@ fn p4_a_lease_that_is_over_is_lost_by_whoever_takes_it_off() {
             [Due::Expire(held)] => held.lease.expire(),
             other => panic!("{other:?}"),
         }),
-        ("close", |f, _| drop(f.keys.close())),
+        ("close", |f, _| drop(f.table.close())),
     ];
     for (way, remove_lease) in ways {
         for was_read in [false, true] {
@@ -252,14 +252,14 @@ fn p4_a_lease_that_is_over_is_lost_by_whoever_takes_it_off() {
             }
             remove_lease(&f, &holder);
             assert!(token.is_cancelled(), "{way}");
-            let again = f.keys.remove_lease(&holder);
+            let again = f.table.remove_lease(&holder);
             assert!(again.holder.is_none() && !again.is_lost, "{way}");
         }
     }
 }
 
 #[test]
-fn p4_a_lease_that_was_let_go_in_time_fires_no_token() {
+fn p4_a_lease_released_before_its_deadline_does_not_cancel_its_token() {
     for has_min_hold in [false, true] {
         let f = Fixture::new();
         let (holder, _waiter) = (f.first().win_with("v", 1), f.behind());
@@ -270,46 +270,46 @@ fn p4_a_lease_that_was_let_go_in_time_fires_no_token() {
         assert!(held.lease.is_lost());
         let removed = if has_min_hold {
             let deadline = held.claim.deadline(f.clock.now());
-            match f.keys.kept(&held, Fences::floor(2), deadline) {
+            match f.table.kept(&held, Fences::floor(2), deadline) {
                 ReleaseStep::Release(removed) => removed,
                 other => panic!("nobody inherits a lease that is over: {other:?}"),
             }
         } else {
-            f.keys.remove_lease(&held)
+            f.table.remove_lease(&held)
         };
         assert!(!removed.is_lost && !token.is_cancelled());
-        f.keys.end_turn(&removed.holder.unwrap());
+        f.table.end_turn(&removed.holder.unwrap());
     }
 }
 
 #[test]
-fn what_is_lost_for_sure_needs_no_release() {
+fn a_removed_stolen_or_closed_lease_needs_no_release() {
     for reason in [LostReason::Removed, LostReason::Stolen, LostReason::Closed] {
         let f = Fixture::new();
         let (holder, _waiter) = (f.hold(), f.behind());
         holder.lease.lose(reason);
-        assert!(matches!(holder.release(), ReleaseStep::Nothing(_)));
+        assert!(matches!(holder.release(), ReleaseStep::EndTurn(_)));
     }
 }
 
 /// The watchdog sends a request before the holder releases the lock, and gets the reply after the
 /// release.
 #[test]
-fn p9_a_turn_ends_although_the_watchdog_hears_that_a_ceded_lease_is_gone() {
+fn p9_the_turn_ends_even_if_a_renewal_is_refused_during_a_keep_request() {
     let f = Fixture::new();
     let (holder, mut waiter) = (f.first().win_with("v", 1), f.behind());
     f.clock.advance(f.options().ttl / 2);
     let due = f.due();
-    let [Due::Ask(request)] = &due[..] else {
+    let [Due::Request(request)] = &due[..] else {
         panic!("{due:?}");
     };
     let (token, held) = (holder.lease.token(), holder.held.clone());
     assert!(matches!(holder.release(), ReleaseStep::KeepOrPassOn { .. }));
-    let lost = f.keys.refused(&request.held, Requester::Watchdog);
+    let lost = f.table.refused(&request.held, Requester::Watchdog);
     assert!(lost.is_none(), "that is no loss (K7)");
     // Redis passed the lock to another process.
-    let removed = f.keys.remove_lease(&held);
+    let removed = f.table.remove_lease(&held);
     assert!(!removed.is_lost && !token.is_cancelled(), "L4");
-    f.keys.end_turn(&removed.holder.unwrap());
+    f.table.end_turn(&removed.holder.unwrap());
     assert!(waiter.is_called_to_contend());
 }

@@ -7,32 +7,32 @@ use super::*;
 use crate::backend::PushListener;
 
 #[test]
-fn a_late_lease_does_not_wake_the_watchdog() {
+fn a_lease_due_after_the_planned_wake_does_not_wake_the_watchdog() {
     let f = fixture(true);
     let _first = f.hold();
-    assert!(f.keys.schedule.was_woken(), "it slept without end");
-    f.keys.fall_asleep();
+    assert!(f.table.schedule.was_woken(), "it slept without end");
+    f.table.next_wake();
     f.clock.advance(EVERY / 2);
-    let _second = f.beside("other").hold();
-    assert!(!f.keys.schedule.was_woken());
+    let _second = f.with_key("other").hold();
+    assert!(!f.table.schedule.was_woken());
 }
 
 #[test]
-fn an_early_moment_wakes_the_watchdog() {
+fn a_lease_due_before_the_planned_wake_wakes_the_watchdog() {
     let f = fixture(true);
     let _first = f.hold();
-    f.keys.fall_asleep();
-    assert!(f.keys.schedule.was_woken());
+    f.table.next_wake();
+    assert!(f.table.schedule.was_woken());
     let other = Fixture {
         options: Options {
             max_hold: Some(EVERY / 2),
             ..f.options
         },
-        ..f.beside("other")
+        ..f.with_key("other")
     };
     let _second = other.hold();
-    assert!(f.keys.schedule.was_woken());
-    assert_eq!(f.keys.fall_asleep(), Some(f.clock.now() + EVERY / 2));
+    assert!(f.table.schedule.was_woken());
+    assert_eq!(f.table.next_wake(), Some(f.clock.now() + EVERY / 2));
 }
 
 /// The watchdog is woken for the first lease, but not for later ones until it would have woken up
@@ -44,33 +44,33 @@ fn short_cycles_do_not_wake_the_watchdog_each_time() {
     for _ in 0..1000 {
         drop(f.hold());
         f.clock.advance(Duration::from_millis(1));
-        let was_woken = f.keys.schedule.was_woken();
+        let was_woken = f.table.schedule.was_woken();
         woken += u32::from(was_woken);
         if was_woken || sleep.is_some_and(|deadline| deadline <= f.clock.now()) {
             assert!(f.due().is_empty());
-            sleep = f.keys.fall_asleep();
+            sleep = f.table.next_wake();
         }
     }
     assert!((1..=20).contains(&woken), "{woken}");
     f.assert_nothing_left();
     f.clock.advance(SECOND);
-    assert_eq!(f.keys.fall_asleep(), None, "it sleeps when nobody comes");
+    assert_eq!(f.table.next_wake(), None, "it sleeps when nobody comes");
 }
 
 #[test]
 fn only_the_first_waiter_of_a_key_wakes_the_watchdog() {
     let f = Fixture::new();
     let turn = f.first();
-    assert!(!f.keys.schedule.was_woken());
+    assert!(!f.table.schedule.was_woken());
     let first = f.behind();
-    assert!(f.keys.schedule.was_woken());
-    f.keys.fall_asleep();
+    assert!(f.table.schedule.was_woken());
+    f.table.next_wake();
     drop((f.behind(), first, turn));
-    assert!(!f.keys.schedule.was_woken());
+    assert!(!f.table.schedule.was_woken());
 }
 
 #[test]
-fn p4_an_heir_with_a_max_hold_wakes_the_watchdog() {
+fn p4_a_handover_to_a_waiter_with_a_max_hold_wakes_the_watchdog() {
     let f = Fixture::new();
     let holder = f.hold();
     let hasty = Fixture {
@@ -80,36 +80,36 @@ fn p4_an_heir_with_a_max_hold_wakes_the_watchdog() {
         },
         ..f.clone()
     };
-    let mut heir = hasty.behind();
-    f.keys.fall_asleep();
-    assert!(f.keys.schedule.was_woken());
+    let mut successor = hasty.behind();
+    f.table.next_wake();
+    assert!(f.table.schedule.was_woken());
     drop(holder);
-    assert!(f.keys.schedule.was_woken());
+    assert!(f.table.schedule.was_woken());
     let end = f.clock.now() + Duration::from_millis(10);
-    assert_eq!(f.keys.fall_asleep(), Some(end));
-    assert!(heir.poll().is_ready());
+    assert_eq!(f.table.next_wake(), Some(end));
+    assert!(successor.poll().is_ready());
     f.clock.advance(Duration::from_millis(10));
     assert!(matches!(f.due()[..], [Due::Expire(_)]), "P4");
 }
 
 /// A random walk over the users of a few keys.
-struct Walk {
+struct RandomWalk {
     f: Fixture,
     random: fastrand::Rng,
     users: Vec<(User, bool)>,
     holders: Vec<Holder>,
-    asked: Vec<DueRequest>,
+    in_flight: Vec<DueRequest>,
     states: Vec<Weak<KeyState>>,
 }
 
-impl Walk {
+impl RandomWalk {
     fn new(seed: u64) -> Self {
         Self {
             f: Fixture::new(),
             random: fastrand::Rng::with_seed(seed),
             users: Vec::new(),
             holders: Vec::new(),
-            asked: Vec::new(),
+            in_flight: Vec::new(),
             states: Vec::new(),
         }
     }
@@ -125,7 +125,7 @@ impl Walk {
                 };
                 let f = Fixture {
                     options,
-                    ..self.f.beside(key)
+                    ..self.f.with_key(key)
                 };
                 let (user, contends) = match f.enter(true) {
                     Arrival::Turn(waiter) => (f.user(waiter), true),
@@ -136,29 +136,29 @@ impl Walk {
                 self.users.push((user, contends));
             }
             3 => drop(self.any_user()),
-            4..6 => self.go_on(),
+            4..6 => self.advance_user(),
             6 => drop(self.any_holder()),
             7 => {
                 let step = self.random.u64(1..200);
                 self.f.clock.advance(Duration::from_millis(step));
                 for due in self.f.due() {
                     match due {
-                        Due::Ask(request) => self.asked.push(request),
+                        Due::Request(request) => self.in_flight.push(request),
                         Due::Expire(held) => {
                             held.lease.expire();
-                            self.f.keys.end_turn(&held.holder);
+                            self.f.table.end_turn(&held.holder);
                         }
                     }
                 }
             }
             8 => self.reply(),
-            9 => self.f.keys.changed("a"),
+            9 => self.f.table.changed("a"),
             10 => {
                 if let Some((user, _)) = self.users.iter().find(|(_, contends)| *contends) {
                     if self.random.bool() {
-                        self.f.keys.mark_contended(&user.state);
+                        self.f.table.mark_contended(&user.state);
                     } else {
-                        self.f.keys.mark_uncontended(&user.state);
+                        self.f.table.mark_uncontended(&user.state);
                     }
                     user.queue(&self.random.u64(..).to_string());
                 }
@@ -182,7 +182,7 @@ impl Walk {
     }
 
     /// Polls a user that waits, or grants the lock to one that contends.
-    fn go_on(&mut self) {
+    fn advance_user(&mut self) {
         let Some((mut user, contends)) = self.any_user() else {
             return;
         };
@@ -204,22 +204,22 @@ impl Walk {
     }
 
     fn reply(&mut self) {
-        if self.asked.is_empty() {
+        if self.in_flight.is_empty() {
             return;
         }
-        let place = self.random.usize(..self.asked.len());
-        let request = self.asked.swap_remove(place);
-        let keys = &self.f.keys;
+        let place = self.random.usize(..self.in_flight.len());
+        let request = self.in_flight.swap_remove(place);
+        let table = &self.f.table;
         let held = &request.held;
         match self.random.u8(0..4) {
-            0 => keys.checked(held, None),
+            0 => table.checked(held, None),
             1 => {
-                if let Some(lost) = keys.refused(held, Requester::Watchdog) {
+                if let Some(lost) = table.refused(held, Requester::Watchdog) {
                     lost.lease.lose(LostReason::Removed);
-                    keys.end_turn(&lost.holder);
+                    table.end_turn(&lost.holder);
                 }
             }
-            _ => keys.renewed(
+            _ => table.renewed(
                 held,
                 held.claim.deadline(self.f.clock.now()),
                 Requester::Watchdog,
@@ -229,19 +229,19 @@ impl Walk {
 }
 
 #[test]
-fn the_schedule_has_one_moment_for_each_key_whatever_happens() {
+fn the_schedule_has_one_entry_per_key_under_random_operations() {
     for seed in 0..200 {
-        let mut walk = Walk::new(seed);
+        let mut walk = RandomWalk::new(seed);
         for _ in 0..200 {
             walk.step();
             walk.f.assert_consistent();
         }
         walk.users.clear();
         walk.holders.clear();
-        walk.f.clock.advance(REMEMBER_FOR);
+        walk.f.clock.advance(CONTENTION_RETENTION);
         let _ = walk.f.due();
         walk.f.assert_nothing_left();
-        walk.asked.clear();
+        walk.in_flight.clear();
         let mut states = walk.states.iter();
         assert!(states.all(|state| state.strong_count() == 0), "K1: freed");
     }

@@ -9,7 +9,7 @@ fn has_turn(user: &User) -> bool {
     user.state.lock().has_exclusive_turn(&user.waiter)
 }
 
-fn is_released(step: ReleaseStep) -> RemovedLease {
+fn expect_release(step: ReleaseStep) -> RemovedLease {
     match step {
         ReleaseStep::Release(removed) => removed,
         other => panic!("it was not to be released: {other:?}"),
@@ -17,8 +17,8 @@ fn is_released(step: ReleaseStep) -> RemovedLease {
 }
 
 #[test]
-fn readers_contend_beside_each_other() {
-    let f = Fixture::new().of(Kind::Reader);
+fn readers_contend_concurrently() {
+    let f = Fixture::new().with_kind(Kind::Reader);
     let users = [f.first(), f.first(), f.first()];
     assert!(!users.iter().any(has_turn));
     assert!(f.is_free(), "Redis is asked");
@@ -33,11 +33,11 @@ fn readers_contend_beside_each_other() {
 }
 
 #[test]
-fn one_that_wants_another_kind_contends_beside() {
+fn a_user_of_another_kind_contends_without_a_turn() {
     let mutexes = Fixture::new();
     let (turn, mut next) = (mutexes.first(), mutexes.behind());
     for kind in [Kind::Reader, Kind::Writer, PERMIT] {
-        let f = mutexes.of(kind);
+        let f = mutexes.with_kind(kind);
         // They contend immediately, so that Redis can refuse them.
         let users = [f.first(), f.first()];
         assert!(!users.iter().any(has_turn));
@@ -45,7 +45,7 @@ fn one_that_wants_another_kind_contends_beside() {
         drop(users);
         assert!(has_turn(&turn) && next.poll().is_pending(), "K2");
     }
-    let writer = mutexes.of(Kind::Writer).first();
+    let writer = mutexes.with_kind(Kind::Writer).first();
     drop(turn);
     assert!(next.is_called_to_contend());
     drop(next);
@@ -58,7 +58,7 @@ fn one_that_wants_another_kind_contends_beside() {
 #[test]
 fn a_writer_waits_behind_a_writer_and_not_behind_readers() {
     let f = Fixture::new();
-    let (readers, writers) = (f.of(Kind::Reader), f.of(Kind::Writer));
+    let (readers, writers) = (f.with_kind(Kind::Reader), f.with_kind(Kind::Writer));
     let holder = readers.first().win_with("r", 1);
     let contending = readers.first();
     let first = writers.first();
@@ -78,14 +78,14 @@ fn a_writer_waits_behind_a_writer_and_not_behind_readers() {
 
 #[test]
 fn k12_readers_wait_until_the_writer_before_them_has_a_place_in_redis() {
-    let writers = Fixture::new().of(Kind::Writer);
-    let readers = writers.of(Kind::Reader);
+    let writers = Fixture::new().with_kind(Kind::Writer);
+    let readers = writers.with_kind(Kind::Reader);
     let (first, mut second) = (writers.first(), writers.behind());
     let (mut reader, mut third) = (readers.behind(), writers.behind());
     drop(first);
     assert!(second.is_called_to_contend());
     assert!(reader.poll().is_pending());
-    writers.keys.on_placed(&second.waiter, Some(SECOND));
+    writers.table.on_placed(&second.waiter, Some(SECOND));
     assert!(reader.is_called_to_contend());
     writers.assert_consistent();
     // Neither a handover nor the end of the turn lets the third writer overtake the reader.
@@ -99,75 +99,75 @@ fn k12_readers_wait_until_the_writer_before_them_has_a_place_in_redis() {
 }
 
 #[test]
-fn k12_a_writer_that_does_not_wait_is_turned_away_while_readers_have_a_turn() {
-    let writers = Fixture::new().of(Kind::Writer);
+fn k12_a_writer_that_does_not_wait_is_refused_while_readers_have_a_turn() {
+    let writers = Fixture::new().with_kind(Kind::Writer);
     let (holder, gone) = (writers.hold(), writers.behind());
-    let mut reader = writers.of(Kind::Reader).behind();
+    let mut reader = writers.with_kind(Kind::Reader).behind();
     drop(gone);
     assert!(reader.is_called_to_contend());
-    let _releasing = is_released(holder.release());
+    let _releasing = expect_release(holder.release());
     assert!(matches!(writers.enter(false), Arrival::Taken(None)));
     // Redis has to refuse another kind of lock.
-    let permits = writers.of(PERMIT);
+    let permits = writers.with_kind(PERMIT);
     drop([permits.first(), permits.first(), permits.first()]);
 }
 
 #[test]
-fn writers_hand_on_and_readers_do_not() {
+fn writers_hand_over_and_readers_do_not() {
     let f = Fixture::new();
-    let writers = f.of(Kind::Writer);
+    let writers = f.with_kind(Kind::Writer);
     let holder = writers.hold();
-    let mut heir = writers.behind();
+    let mut successor = writers.behind();
     drop(holder);
-    let holder = heir.taken();
+    let holder = successor.expect_handover();
     // A reader's lease is not handed to a writer that waits.
-    let reader = f.of(Kind::Reader).first().win_with("r", 1_000);
+    let reader = f.with_kind(Kind::Reader).first().win_with("r", 1_000);
     let mut next = writers.behind();
-    let removed = is_released(reader.release());
+    let removed = expect_release(reader.release());
     assert!(next.poll().is_pending());
-    f.keys.end_turn(&removed.holder.unwrap());
+    f.table.end_turn(&removed.holder.unwrap());
     drop(holder);
-    drop(next.taken());
+    drop(next.expect_handover());
     f.assert_nothing_left();
 }
 
 #[test]
-fn several_are_held_at_a_time_and_each_is_let_go() {
-    let f = Fixture::new().of(Kind::Reader);
+fn concurrent_readers_are_released_independently() {
+    let f = Fixture::new().with_kind(Kind::Reader);
     let [first, second, third] = ["a", "b", "c"].map(|value| f.first().win_with(value, 1));
     f.assert_consistent();
-    let removed = is_released(second.release());
+    let removed = expect_release(second.release());
     assert!(!removed.is_lost);
-    f.keys.end_turn(&removed.holder.unwrap());
+    f.table.end_turn(&removed.holder.unwrap());
     f.assert_consistent();
     assert!(!first.lease.is_lost() && !third.lease.is_lost());
     drop(first);
     f.assert_consistent();
-    assert_eq!(f.keys.len(), 1);
+    assert_eq!(f.table.len(), 1);
     drop(third);
     f.assert_nothing_left();
 }
 
 #[test]
-fn a_release_counts_until_it_has_ended_and_a_holder_never() {
+fn waiting_for_releases_ends_when_they_finish_and_ignores_holders() {
     let f = Fixture::new();
-    let (readers, writers) = (f.of(Kind::Reader), f.of(Kind::Writer));
+    let (readers, writers) = (f.with_kind(Kind::Reader), f.with_kind(Kind::Writer));
     let [stays, goes] = ["a", "b"].map(|value| readers.first().win_with(value, 1));
     let writer = writers.hold();
     let state = Arc::clone(&stays.state);
-    assert!(state.releases_under_way().is_none());
+    assert!(state.releases_in_progress().is_none());
     for holder in [goes, writer] {
-        let removed = is_released(holder.release());
+        let removed = expect_release(holder.release());
         let holder = removed.holder.unwrap();
-        let releases = state.releases_under_way().unwrap();
+        let releases = state.releases_in_progress().unwrap();
         f.assert_consistent();
-        let released = f.keys.wait_for_releases(&releases);
+        let released = f.table.wait_for_releases(&releases);
         let mut released = pin!(released);
         let mut context = Context::from_waker(Waker::noop());
         assert!(released.as_mut().poll(&mut context).is_pending());
-        f.keys.end_turn(&holder);
+        f.table.end_turn(&holder);
         assert!(released.as_mut().poll(&mut context).is_ready());
-        assert!(state.releases_under_way().is_none());
+        assert!(state.releases_in_progress().is_none());
     }
     drop(stays);
     f.assert_nothing_left();
@@ -175,50 +175,50 @@ fn a_release_counts_until_it_has_ended_and_a_holder_never() {
 
 #[test]
 fn a_release_that_begins_later_is_not_waited_for() {
-    let f = Fixture::new().of(Kind::Reader);
+    let f = Fixture::new().with_kind(Kind::Reader);
     let [first, later] = ["a", "b"].map(|value| f.first().win_with(value, 1));
     let state = Arc::clone(&first.state);
-    let first = is_released(first.release()).holder.unwrap();
-    let releases = state.releases_under_way().unwrap();
-    let later = is_released(later.release()).holder.unwrap();
-    let mut released = pin!(f.keys.wait_for_releases(&releases));
+    let first = expect_release(first.release()).holder.unwrap();
+    let releases = state.releases_in_progress().unwrap();
+    let later = expect_release(later.release()).holder.unwrap();
+    let mut released = pin!(f.table.wait_for_releases(&releases));
     let mut context = Context::from_waker(Waker::noop());
     assert!(released.as_mut().poll(&mut context).is_pending());
-    f.keys.end_turn(&first);
+    f.table.end_turn(&first);
     assert!(released.as_mut().poll(&mut context).is_ready());
-    f.keys.end_turn(&later);
+    f.table.end_turn(&later);
     f.assert_nothing_left();
 }
 
 #[test]
-fn a_writer_whose_lease_is_handed_over_after_all_is_not_waited_for() {
-    let f = Fixture::new().of(Kind::Writer);
+fn waiting_for_a_writers_release_ends_if_its_lease_is_handed_over() {
+    let f = Fixture::new().with_kind(Kind::Writer);
     let holder = f.first().win_with("v", 1);
-    let mut heir = f.behind();
+    let mut successor = f.behind();
     let held = holder.held.clone();
     assert!(matches!(holder.release(), ReleaseStep::KeepOrPassOn { .. }));
-    let releases = held.state.releases_under_way().unwrap();
-    let mut released = pin!(f.keys.wait_for_releases(&releases));
+    let releases = held.state.releases_in_progress().unwrap();
+    let mut released = pin!(f.table.wait_for_releases(&releases));
     let mut context = Context::from_waker(Waker::noop());
     assert!(released.as_mut().poll(&mut context).is_pending());
     let deadline = held.claim.deadline(f.clock.now());
-    let kept = f.keys.kept(&held, Fences::floor(2), deadline);
+    let kept = f.table.kept(&held, Fences::floor(2), deadline);
     assert!(matches!(kept, ReleaseStep::HandedOver));
     assert!(released.as_mut().poll(&mut context).is_ready());
-    drop(heir.taken());
+    drop(successor.expect_handover());
 }
 
 #[test]
-fn each_of_several_is_renewed_and_none_is_checked_while_it_is_young() {
-    let f = Fixture::new().of(Kind::Reader);
+fn readers_are_renewed_individually_and_get_no_first_check() {
+    let f = Fixture::new().with_kind(Kind::Reader);
     let first = f.first().win_with("a", 1);
     f.clock.advance(SECOND);
     let second = f.first().win_with("b", 1);
     assert!(f.due().is_empty(), "Redis tells of no changes");
     let every = f.options().renew_every.unwrap();
-    let asked = |f: &Fixture| -> Vec<_> {
+    let due_renewals = |f: &Fixture| -> Vec<_> {
         let requests = f.due().into_iter().map(|due| match due {
-            Due::Ask(request) if request.request == LeaseRequest::Renew => {
+            Due::Request(request) if request.request == LeaseRequest::Renew => {
                 request.held.claim.value.to_string()
             }
             other => panic!("{other:?}"),
@@ -226,10 +226,10 @@ fn each_of_several_is_renewed_and_none_is_checked_while_it_is_young() {
         requests.collect()
     };
     f.clock.advance(every - SECOND);
-    assert_eq!(asked(&f), ["a"]);
+    assert_eq!(due_renewals(&f), ["a"]);
     first.renewed(first.claim.deadline(f.clock.now()), Requester::Watchdog);
     f.clock.advance(SECOND);
-    assert_eq!(asked(&f), ["b"]);
+    assert_eq!(due_renewals(&f), ["b"]);
     f.assert_consistent();
     second.renewed(second.claim.deadline(f.clock.now()), Requester::Watchdog);
     drop((first, second));
@@ -237,28 +237,28 @@ fn each_of_several_is_renewed_and_none_is_checked_while_it_is_young() {
 }
 
 #[test]
-fn p5_one_of_several_that_is_lost_takes_no_other_with_it() {
-    let f = Fixture::new().of(PERMIT);
+fn p5_losing_one_permit_does_not_affect_the_others() {
+    let f = Fixture::new().with_kind(PERMIT);
     let [kept, removed, expired] = ["a", "b", "c"].map(|value| f.first().win_with(value, 1));
-    let keys = &f.keys;
-    let lost = keys.refused(&removed, Requester::Watchdog);
+    let table = &f.table;
+    let lost = table.refused(&removed, Requester::Watchdog);
     let held = lost.expect("it is lost");
     assert!(Arc::ptr_eq(&held.claim, &removed.claim));
-    keys.end_turn(&held.holder);
+    table.end_turn(&held.holder);
     f.clock.advance(SECOND);
     kept.renewed(kept.claim.deadline(f.clock.now()), Requester::Holder);
     f.clock
         .advance(expired.lease.deadline().since(f.clock.now()));
     let due = f.due();
-    let over: Vec<_> = due
+    let ended: Vec<_> = due
         .iter()
         .filter_map(|due| match due {
             Due::Expire(held) => Some(&held.lease),
-            Due::Ask(_) => None,
+            Due::Request(_) => None,
         })
         .collect();
-    assert_eq!(over.len(), 1);
-    assert!(Arc::ptr_eq(over[0], &expired.lease));
+    assert_eq!(ended.len(), 1);
+    assert!(Arc::ptr_eq(ended[0], &expired.lease));
     assert!(!kept.lease.is_lost());
     f.assert_consistent();
     drop((removed, expired, kept));
@@ -266,34 +266,34 @@ fn p5_one_of_several_that_is_lost_takes_no_other_with_it() {
 }
 
 #[test]
-fn a_writer_that_became_a_reader_is_not_handed_over_and_its_turn_ends() {
+fn a_downgrade_ends_the_writers_turn_and_prevents_a_handover() {
     let f = Fixture::new();
-    let writers = f.of(Kind::Writer);
+    let writers = f.with_kind(Kind::Writer);
     let holder = writers.hold();
     let (mut second, mut third) = (writers.behind(), writers.behind());
     // Simulate retrying a failed downgrade.
     for _ in 0..2 {
-        f.keys.begin_downgrade(&holder);
+        f.table.begin_downgrade(&holder);
     }
     assert!(second.is_called_to_contend());
     assert!(third.poll().is_pending(), "K2: one turn ended");
     assert!(has_turn(&second));
     f.assert_consistent();
     let lease = Arc::clone(&holder.lease);
-    let removed = is_released(holder.release());
+    let removed = expect_release(holder.release());
     assert!(!lease.is_lost());
-    f.keys.end_turn(&removed.holder.unwrap());
+    f.table.end_turn(&removed.holder.unwrap());
     assert!(has_turn(&second), "its end ends nobody else's turn");
     assert!(third.poll().is_pending());
     let second = second.win();
     drop(second);
-    drop(third.taken());
+    drop(third.expect_handover());
     f.assert_nothing_left();
 }
 
 #[test]
-fn a_grant_reaches_the_one_it_is_for() {
-    let f = Fixture::new().of(Kind::Reader);
+fn a_grant_reaches_only_the_reader_with_its_value() {
+    let f = Fixture::new().with_kind(Kind::Reader);
     let users = [f.first(), f.first()];
     let claims = [users[0].queue("a"), users[1].queue("b")];
     let grant = |claim: &Claim| Grant {
@@ -303,28 +303,28 @@ fn a_grant_reaches_the_one_it_is_for() {
         stamp: f.clock.now(),
         life: SECOND,
     };
-    f.keys.granted(grant(&claims[1]));
+    f.table.granted(grant(&claims[1]));
     assert!(!users[0].waiter.has_grant() && users[1].waiter.has_grant());
     let [first, second] = users;
     // A grant is passed on if its waiter has left, but not if the waiter holds the lock.
     drop(first);
-    f.keys.granted(grant(&claims[0]));
+    f.table.granted(grant(&claims[0]));
     let held = second.win_with("b", 1);
-    f.keys.granted(grant(&claims[1]));
-    let unwanted = f.keys.take_unwanted();
-    assert_eq!(unwanted.len(), 1);
-    assert!(Arc::ptr_eq(&unwanted[0], &claims[0]));
+    f.table.granted(grant(&claims[1]));
+    let orphaned_grants = f.table.take_orphaned_grants();
+    assert_eq!(orphaned_grants.len(), 1);
+    assert!(Arc::ptr_eq(&orphaned_grants[0], &claims[0]));
     drop(held);
 }
 
 #[test]
-fn p11_missed_pushes_are_told_to_all_who_wait_in_redis() {
-    let f = Fixture::new().of(Kind::Reader);
+fn p11_missed_pushes_notify_every_reader_queued_in_redis() {
+    let f = Fixture::new().with_kind(Kind::Reader);
     let users = [f.first(), f.first()];
     users[0].queue("a");
     users[1].queue("b");
     let silent = f.first();
-    f.keys.pushes_missed(Some(1));
+    f.table.pushes_missed(Some(1));
     for user in &users {
         let wakeup = user.waiter.poll_wakeup(WakeReason::Missed);
         assert!(matches!(
@@ -336,15 +336,18 @@ fn p11_missed_pushes_are_told_to_all_who_wait_in_redis() {
 }
 
 #[test]
-fn k11_closing_turns_away_and_takes_off_all_of_several() {
+fn k11_closing_rejects_all_waiters_and_removes_all_leases_of_a_shared_lock() {
     let f = Fixture::new();
-    let readers = f.of(Kind::Reader);
+    let readers = f.with_kind(Kind::Reader);
     let held = ["a", "b"].map(|value| readers.first().win_with(value, 1));
     let waiting = [readers.first(), readers.first()];
     waiting[0].queue("c");
     waiting[1].queue("d");
-    let (writer, mut behind) = (f.of(Kind::Writer).first(), f.of(Kind::Writer).behind());
-    let closing = f.keys.close();
+    let (writer, mut behind) = (
+        f.with_kind(Kind::Writer).first(),
+        f.with_kind(Kind::Writer).behind(),
+    );
+    let closing = f.table.close();
     assert_eq!(closing.held.len(), 2);
     assert_eq!(closing.queued.len(), 2);
     assert!(!waiting.iter().any(User::on_poll) && !writer.on_poll());
@@ -355,18 +358,21 @@ fn k11_closing_turns_away_and_takes_off_all_of_several() {
     assert_eq!(late.lease.lost_reason(), Some(LostReason::Closed));
     drop((held, other, late, writer, behind));
     // The claims that waited in Redis are remembered for a while.
-    f.clock.advance(REMEMBER_FOR);
+    f.clock.advance(CONTENTION_RETENTION);
     assert!(f.due().is_empty());
     f.assert_nothing_left();
 }
 
 #[test]
-fn k6_a_reader_that_is_not_polled_holds_up_nobody() {
+fn k6_an_unpolled_reader_does_not_block_writers() {
     let f = Fixture::new();
-    let unpolled = f.of(Kind::Reader).first();
+    let unpolled = f.with_kind(Kind::Reader).first();
     unpolled.queue("r");
-    assert!(unpolled.state.to_be_polled().is_empty());
-    let mut others = [f.of(Kind::Writer).first(), f.of(Kind::Writer).behind()];
+    assert!(unpolled.state.users_to_probe().is_empty());
+    let mut others = [
+        f.with_kind(Kind::Writer).first(),
+        f.with_kind(Kind::Writer).behind(),
+    ];
     // A writer that loses its turn keeps contending, just like the reader.
     let [first, second] = &mut others;
     f.reclaim(&first.state);
@@ -374,19 +380,19 @@ fn k6_a_reader_that_is_not_polled_holds_up_nobody() {
     assert!(first.on_poll() && unpolled.on_poll());
     f.assert_consistent();
     drop((others, unpolled));
-    f.clock.advance(REMEMBER_FOR);
+    f.clock.advance(CONTENTION_RETENTION);
     assert!(f.due().is_empty());
     f.assert_nothing_left();
 }
 
 #[test]
-fn what_is_kept_for_a_while_counts_from_the_grant_unless_the_locker_was_closed() {
+fn the_minimum_hold_starts_at_the_grant_unless_the_locker_was_closed() {
     for is_closed in [false, true] {
         let mut f = Fixture::new();
         f.options.hold_at_least = Some(SECOND);
         let user = f.first();
         if is_closed {
-            f.keys.close();
+            f.table.close();
         }
         let holder = user.win();
         let kept = holder.claim.min_hold_left(f.clock.now());

@@ -1,7 +1,7 @@
 use super::*;
 
 #[test]
-fn turns_go_in_the_order_of_arrival() {
+fn turns_are_given_in_fifo_order() {
     let f = Fixture::new();
     let turn = f.first();
     let mut waiters: Vec<User> = (0..3).map(|_| f.behind()).collect();
@@ -16,7 +16,7 @@ fn turns_go_in_the_order_of_arrival() {
 }
 
 #[test]
-fn a_waiter_that_leaves_is_passed_over() {
+fn a_waiter_that_leaves_is_skipped() {
     let f = Fixture::new();
     let turn = f.first();
     let leaver = f.behind();
@@ -29,7 +29,7 @@ fn a_waiter_that_leaves_is_passed_over() {
 }
 
 #[test]
-fn p11_a_turn_sent_to_a_waiter_that_leaves_goes_on() {
+fn p11_the_turn_passes_to_the_next_waiter_if_the_called_one_leaves() {
     let f = Fixture::new();
     let turn = f.first();
     let called_but_leaves = f.behind();
@@ -41,36 +41,36 @@ fn p11_a_turn_sent_to_a_waiter_that_leaves_goes_on() {
 }
 
 #[test]
-fn a_turn_ends_once() {
+fn ending_a_turn_again_does_not_end_the_next_users_turn() {
     let f = Fixture::new();
     let first = f.hold();
-    let (state, holder) = (Arc::clone(&first.state), f.keys.turn_of(&first.state));
+    let (state, holder) = (Arc::clone(&first.state), f.table.turn_holder(&first.state));
     // This keeps the state alive for the second user.
-    f.keys.mark_contended(&state);
+    f.table.mark_contended(&state);
     drop(first);
     let second = f.first();
     assert!(Arc::ptr_eq(&state, &second.state));
-    f.keys.end_turn(&holder);
+    f.table.end_turn(&holder);
     assert!(!f.is_free(), "K2: the second has it");
     drop(second);
     assert!(f.is_free());
 }
 
 #[test]
-fn p11_an_end_that_comes_late_calls_nobody() {
+fn p11_ending_a_turn_twice_calls_only_one_waiter() {
     let f = Fixture::new();
     let first = f.hold();
-    let holder = f.keys.turn_of(&first.state);
+    let holder = f.table.turn_holder(&first.state);
     let mut waiters = [f.behind(), f.behind()];
-    f.keys.end_turn(&holder);
-    f.keys.end_turn(&holder);
+    f.table.end_turn(&holder);
+    f.table.end_turn(&holder);
     let [next, last] = &mut waiters;
     assert!(next.is_called_to_contend());
     assert!(last.poll().is_pending(), "K2");
 }
 
 #[test]
-fn one_that_does_not_wait_gets_no_place() {
+fn a_try_lock_does_not_join_the_local_queue() {
     let f = Fixture::new();
     let turn = f.first();
     assert!(matches!(f.enter(false), Arrival::Taken(None)));
@@ -83,7 +83,7 @@ fn one_that_does_not_wait_gets_no_place() {
 }
 
 #[test]
-fn one_that_does_not_wait_is_called_when_a_release_has_ended() {
+fn a_try_lock_is_called_when_a_pending_release_finishes() {
     let f = Fixture::new();
     let holder = f.hold();
     assert!(matches!(f.enter(false), Arrival::Taken(None)));
@@ -100,7 +100,7 @@ fn one_that_does_not_wait_is_called_when_a_release_has_ended() {
     );
     assert!(attempt.poll().is_pending());
     let holder = removed.holder.unwrap();
-    f.keys.end_turn(&holder);
+    f.table.end_turn(&holder);
     assert!(attempt.is_called_to_contend());
     assert!(matches!(f.enter(false), Arrival::Taken(None)));
     drop(attempt);
@@ -115,7 +115,7 @@ fn thread_time() -> Duration {
 
 /// Measures how long `count` waiters of one key take to leave in random order. Returns the best of
 /// three runs.
-fn time_of_leaving(count: usize) -> Duration {
+fn time_to_leave(count: usize) -> Duration {
     let times = (0..3).map(|_| {
         let f = Fixture::new();
         let _turn = f.first();
@@ -129,16 +129,16 @@ fn time_of_leaving(count: usize) -> Duration {
 }
 
 #[test]
-fn leaving_costs_about_the_same_however_many_wait() {
-    let few = time_of_leaving(5_000);
-    let many = time_of_leaving(80_000);
+fn the_cost_of_leaving_does_not_grow_with_the_queue() {
+    let few = time_to_leave(5_000);
+    let many = time_to_leave(80_000);
     // There are 16 times as many waiters, and cache misses can make that several times slower
     // again. If each waiter had to scan all the others, it would take 256 times as long.
     assert!(many < few * 100, "{many:?} against {few:?}");
 }
 
 #[test]
-fn p11_a_call_that_is_taken_back_goes_on_and_its_waiter_comes_anew() {
+fn p11_a_reclaimed_turn_passes_on_and_its_waiter_queues_again() {
     let f = Fixture::new();
     let (turn, mut unpolled, mut next) = (f.first(), f.behind(), f.behind());
     drop(turn);
@@ -152,17 +152,17 @@ fn p11_a_call_that_is_taken_back_goes_on_and_its_waiter_comes_anew() {
 }
 
 #[test]
-fn one_that_was_polled_since_it_was_asked_keeps_its_turn() {
+fn a_contender_polled_since_the_probe_keeps_its_turn() {
     let f = Fixture::new();
     let (turn, mut next) = (f.first(), f.behind());
     assert_eq!(turn.waiter.probe(Instant::now()), Duration::ZERO);
     assert!(turn.on_poll());
-    f.release_untaken(f.keys.reclaim(&turn.waiter));
+    f.release_untaken(f.table.reclaim(&turn.waiter));
     assert!(next.poll().is_pending(), "K6");
 }
 
 #[test]
-fn a_contender_whose_turn_was_taken_may_yet_win() {
+fn a_contender_whose_turn_was_reclaimed_can_still_get_the_lock() {
     let f = Fixture::new();
     let (unpolled, mut next) = (f.first(), f.behind());
     f.reclaim(&next.state);
@@ -177,8 +177,8 @@ fn a_contender_whose_turn_was_taken_may_yet_win() {
     let ReleaseStep::Release(removed) = holder.release() else {
         panic!("K4: nobody waits for its turn");
     };
-    let beside = removed.holder.unwrap();
-    f.keys.end_turn(&beside);
+    let released = removed.holder.unwrap();
+    f.table.end_turn(&released);
     assert!(!f.is_free(), "K2");
     f.assert_consistent();
     drop(next);
@@ -186,28 +186,28 @@ fn a_contender_whose_turn_was_taken_may_yet_win() {
 }
 
 #[test]
-fn a_contender_whose_turn_was_taken_leaves_without_a_trace() {
+fn a_contender_whose_turn_was_reclaimed_keeps_the_key_until_it_leaves() {
     let f = Fixture::new();
     let (unpolled, mut next) = (f.first(), f.behind());
     f.reclaim(&next.state);
     assert!(next.is_called_to_contend());
     drop(next);
-    assert_eq!(f.keys.len(), 1, "K1: it still contends");
+    assert_eq!(f.table.len(), 1, "K1: it still contends");
     f.assert_consistent();
     drop(unpolled);
     f.assert_nothing_left();
 }
 
 #[test]
-fn a_key_is_visited_only_while_somebody_depends_on_it() {
+fn a_key_is_visited_only_while_it_has_waiters() {
     let f = Fixture::new();
     let _turn = f.first();
     let visit = || {
         f.clock.advance(crate::types::timing::VISIT_INTERVAL);
-        f.keys.due(f.clock.now(), SECOND).to_probe.len()
+        f.table.due(f.clock.now(), SECOND).to_probe.len()
     };
     for _ in 0..2 {
-        assert_eq!(f.keys.fall_asleep(), None);
+        assert_eq!(f.table.next_wake(), None);
         let waiters = (f.behind(), f.behind());
         assert_eq!((visit(), visit()), (1, 1));
         f.assert_consistent();

@@ -4,21 +4,21 @@
 //! it directly once the work is done, and catch its panics. Metrics from the watchdog are forwarded
 //! to their own thread, separate from events, so that a slow subscriber cannot delay them.
 
-pub(crate) mod fact;
+pub(crate) mod measurement;
 #[cfg(feature = "metrics")]
 mod recorder;
 
-use crate::telemetry::metrics::fact::Fact;
+use crate::telemetry::metrics::measurement::Measurement;
 
 /// Whether metrics are enabled. Check this before doing any work to prepare a metric.
-pub(crate) const ARE_ON: bool = cfg!(feature = "metrics");
+pub(crate) const ENABLED: bool = cfg!(feature = "metrics");
 
 /// Records a fact in the metrics.
-pub(crate) fn record(fact: Fact) {
+pub(crate) fn record(measurement: Measurement) {
     #[cfg(feature = "metrics")]
-    recorder::record(fact);
+    recorder::record(measurement);
     #[cfg(not(feature = "metrics"))]
-    let _ = fact;
+    let _ = measurement;
 }
 
 /// Starts forwarding the current thread's metrics to a dedicated thread.

@@ -1,4 +1,4 @@
-//! Translates each `Fact` into calls to the user's recorder. The metric names are listed in
+//! Translates each `Measurement` into calls to the user's recorder. The metric names are listed in
 //! `docs/observing.md`.
 
 use std::cell::RefCell;
@@ -11,7 +11,7 @@ use metrics::{
 
 use crate::error::LostReason;
 use crate::telemetry::events::{Forwarder, run_or_forward};
-use crate::telemetry::metrics::fact::Fact;
+use crate::telemetry::metrics::measurement::Measurement;
 use crate::types::kind::Kind;
 use crate::util::panic::catch_panic;
 
@@ -36,16 +36,16 @@ pub(super) fn forward() {
     FORWARDER.set(Some(Forwarder::new("redlease-meters")));
 }
 
-pub(super) fn record(fact: Fact) {
+pub(super) fn record(measurement: Measurement) {
     // Update the gauge values before forwarding, because a forwarded fact may be dropped.
-    match fact {
-        Fact::CallBegan(kind) => CALLS.add(kind, 1),
-        Fact::CallEnded(kind) => CALLS.add(kind, -1),
-        Fact::Held(kind) => GUARDS.add(kind, 1),
-        Fact::Released { kind, .. } => GUARDS.add(kind, -1),
+    match measurement {
+        Measurement::CallBegan(kind) => CALLS.add(kind, 1),
+        Measurement::CallEnded(kind) => CALLS.add(kind, -1),
+        Measurement::Held(kind) => GUARDS.add(kind, 1),
+        Measurement::Released { kind, .. } => GUARDS.add(kind, -1),
         _ => {}
     }
-    run_or_forward(&FORWARDER, move || emit(fact));
+    run_or_forward(&FORWARDER, move || emit(measurement));
 }
 
 pub(super) fn describe() {
@@ -82,30 +82,30 @@ pub(super) fn describe() {
 }
 
 /// Passes a fact to the recorder.
-fn emit(fact: Fact) {
-    match fact {
-        Fact::CallBegan(kind) | Fact::CallEnded(kind) => CALLS.record(WAITING, kind),
-        Fact::Acquired { kind, waited } => {
+fn emit(measurement: Measurement) {
+    match measurement {
+        Measurement::CallBegan(kind) | Measurement::CallEnded(kind) => CALLS.record(WAITING, kind),
+        Measurement::Acquired { kind, waited } => {
             counter!(ACQUIRED, kind_label(kind)).increment(1);
             histogram!(WAIT, kind_label(kind)).record(waited);
         }
-        Fact::Refused(kind) => counter!(REFUSED, kind_label(kind)).increment(1),
-        Fact::Failed(kind) => counter!(FAILED, kind_label(kind)).increment(1),
-        Fact::Held(kind) => GUARDS.record(HELD, kind),
-        Fact::Released { kind, held } => {
+        Measurement::Refused(kind) => counter!(REFUSED, kind_label(kind)).increment(1),
+        Measurement::Failed(kind) => counter!(FAILED, kind_label(kind)).increment(1),
+        Measurement::Held(kind) => GUARDS.record(HELD, kind),
+        Measurement::Released { kind, held } => {
             GUARDS.record(HELD, kind);
             histogram!(HOLD, kind_label(kind)).record(held);
         }
-        Fact::HandedOver(through) => {
-            counter!(HANDOVERS, "through" => through.in_words()).increment(1);
+        Measurement::HandedOver(through) => {
+            counter!(HANDOVERS, "through" => through.as_str()).increment(1);
         }
-        Fact::Renewed { took } => {
+        Measurement::Renewed { took } => {
             counter!(RENEWALS, "outcome" => "renewed").increment(1);
             histogram!(RENEWAL).record(took);
         }
-        Fact::NotRenewed => counter!(RENEWALS, "outcome" => "unanswered").increment(1),
-        Fact::Lost(reason) => counter!(LOST, reason_label(reason)).increment(1),
-        Fact::TooFewReplicas => counter!(SHORTFALLS).increment(1),
+        Measurement::NotRenewed => counter!(RENEWALS, "outcome" => "unanswered").increment(1),
+        Measurement::Lost(reason) => counter!(LOST, reason_label(reason)).increment(1),
+        Measurement::TooFewReplicas => counter!(SHORTFALLS).increment(1),
     }
 }
 

@@ -32,7 +32,7 @@ use crate::watchdog::LockerCore;
 
 /// How long the waits stay shortened after a lease was lost in an outage. A program that exits
 /// because of the loss will have done so by then.
-const LOSS_COUNTS_FOR: Duration = Duration::from_secs(10);
+const SHORTENED_WAIT_PERIOD: Duration = Duration::from_secs(10);
 /// With the default TTL, the key expires this long after such a loss. A process that exits because of
 /// the loss must be gone by then.
 const KEY_EXPIRES_AFTER_LOSS: Duration = Duration::from_millis(102);
@@ -42,7 +42,7 @@ const WAITS_END_AFTER_LOSS: Duration = Duration::from_millis(50);
 /// A wait that starts later still gives the watchdog this long to send its releases.
 const MIN_WAIT_AFTER_LOSS: Duration = Duration::from_millis(5);
 /// How often the exit checks all lockers for finished releases and lost leases.
-const LOOK_EVERY: Duration = Duration::from_millis(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// How long a `tracing` subscriber is given to log the warning that a wait timed out.
 const MAX_WARNING_TIME: Duration = Duration::from_millis(100);
 const MAX_WARNING_TIME_AFTER_LOSS: Duration = Duration::from_millis(25);
@@ -95,7 +95,7 @@ impl Drop for CoreHandle {
         if self.wait_after_loss().is_some() {
             flush(slice::from_ref(self));
         } else if self.may_wait() && !self.releases.wait(self.settings.flush_timeout) {
-            warn_of_keys_left(vec![Flush::of(self)], MAX_WARNING_TIME);
+            warn_about_unreleased_keys(vec![Flush::of(self)], MAX_WARNING_TIME);
         }
         Lockers::of_this_process().lock().remove(&self.address());
         self.stop.notify_one();
@@ -126,25 +126,25 @@ fn flush(lockers: &[Arc<LockerCore>]) {
         let now = Instant::now();
         let waits = lockers.iter().filter_map(|core| core.wait_after_loss());
         end_after_loss = waits.map(|wait| now + wait).chain(end_after_loss).min();
-        flushes.iter_mut().for_each(Flush::forget_ended);
+        flushes.iter_mut().for_each(Flush::remove_finished);
         if end_after_loss.is_some_and(|end| end <= now)
-            || flushes.iter().all(|flush| flush.is_over(began))
+            || flushes.iter().all(|flush| flush.is_done(began))
         {
             break;
         }
-        thread::sleep(LOOK_EVERY);
+        thread::sleep(POLL_INTERVAL);
     }
     let warning_time = end_after_loss.map_or(MAX_WARNING_TIME, |_| MAX_WARNING_TIME_AFTER_LOSS);
-    warn_of_keys_left(flushes, warning_time);
+    warn_about_unreleased_keys(flushes, warning_time);
 }
 
 /// Warns about held locks whose releases have not received a reply. Waits up to `timeout` for the
 /// subscriber.
-fn warn_of_keys_left(flushes: Vec<Flush>, timeout: Duration) {
+fn warn_about_unreleased_keys(flushes: Vec<Flush>, timeout: Duration) {
     let warnings = WaitGroup::new();
     for Flush { core, mut claims } in flushes {
-        claims.retain(|claim| core.awaited.contains(claim));
-        claims.retain(|claim| claim.was_held() && !claim.clean_up.lock().has_reply());
+        claims.retain(|claim| core.exit_wait.contains(claim));
+        claims.retain(|claim| claim.was_held() && !claim.cleanup.lock().has_reply());
         if claims.is_empty() {
             continue;
         }
@@ -152,7 +152,7 @@ fn warn_of_keys_left(flushes: Vec<Flush>, timeout: Duration) {
         // Log from another thread, because at exit this thread has already destroyed the
         // thread-locals that a subscriber needs.
         Arc::clone(&core).spawn(async move {
-            let fault = core.not_confirmed();
+            let fault = core.unconfirmed_fault();
             for claim in &claims {
                 core.report_unconfirmed(claim, &fault);
             }
@@ -174,35 +174,35 @@ impl Flush {
     fn of(core: &Arc<LockerCore>) -> Self {
         Self {
             core: Arc::clone(core),
-            claims: core.awaited.claims(),
+            claims: core.exit_wait.claims(),
         }
     }
 
     /// Removes finished releases, stopping at the first one that is still pending. Checking all of
     /// them every time would compete with the watchdog for the CPU and the mutex that it needs to
     /// send them.
-    fn forget_ended(&mut self) {
-        let has_ended = |claim: &mut Arc<Claim>| !self.core.awaited.contains(claim);
+    fn remove_finished(&mut self) {
+        let has_ended = |claim: &mut Arc<Claim>| !self.core.exit_wait.contains(claim);
         while self.claims.pop_if(has_ended).is_some() {}
     }
 
-    fn is_over(&self, began: Instant) -> bool {
+    fn is_done(&self, began: Instant) -> bool {
         self.claims.is_empty() || began.elapsed() >= self.core.settings.flush_timeout
     }
 }
 
 impl LockerCore {
     /// Records the time of a loss if the lease expired because the store did not reply.
-    pub(in crate::watchdog) fn note_loss(&self, lease: &Lease) {
+    pub(in crate::watchdog) fn record_loss(&self, lease: &Lease) {
         if lease.lost_reason() == Some(LostReason::Expired) && lease.last_renewal_failed() {
-            *self.cut_off_at.lock() = Some(self.clock.now());
+            *self.last_outage_loss.lock() = Some(self.clock.now());
         }
     }
 
     /// Returns how much longer a wait may last, if an outage has recently cost this locker a lease.
     fn wait_after_loss(&self) -> Option<Duration> {
-        let cut_off_at = (*self.cut_off_at.lock())?;
-        longest_wait(self.clock.now().since(cut_off_at))
+        let last_outage_loss = (*self.last_outage_loss.lock())?;
+        max_wait_after_loss(self.clock.now().since(last_outage_loss))
     }
 
     fn may_wait(&self) -> bool {
@@ -216,12 +216,12 @@ impl LockerCore {
 /// A program that exits promptly can still stop before the next holder starts, so its waits share one
 /// deadline, however many lockers it drops. A program that kept running may wait as long as it has
 /// been running since the loss, which gives its other locks time to be released.
-fn longest_wait(since_loss: Duration) -> Option<Duration> {
+fn max_wait_after_loss(since_loss: Duration) -> Option<Duration> {
     if since_loss < KEY_EXPIRES_AFTER_LOSS {
         let left = WAITS_END_AFTER_LOSS.saturating_sub(since_loss);
         return Some(left.max(MIN_WAIT_AFTER_LOSS));
     }
-    (since_loss < LOSS_COUNTS_FOR).then_some(since_loss)
+    (since_loss < SHORTENED_WAIT_PERIOD).then_some(since_loss)
 }
 
 /// The lockers of one process, keyed by address. A locker stays here until its last handle has
@@ -230,7 +230,7 @@ struct Lockers {
     process: Process,
     by_address: Mutex<BTreeMap<usize, Arc<LockerCore>>>,
     /// A forked child gets its own list, because the parent's mutex may stay locked forever.
-    of_fork: OnceBox<Self>,
+    forked_child: OnceBox<Self>,
 }
 
 impl Lockers {
@@ -239,7 +239,7 @@ impl Lockers {
         static OF_FIRST_PROCESS: OnceBox<Lockers> = OnceBox::new();
         let mut lockers = OF_FIRST_PROCESS.get_or_init(Self::new);
         while lockers.process.is_forked() {
-            lockers = lockers.of_fork.get_or_init(Self::new);
+            lockers = lockers.forked_child.get_or_init(Self::new);
         }
         &lockers.by_address
     }
@@ -248,7 +248,7 @@ impl Lockers {
         Box::new(Self {
             process: Process::current(),
             by_address: Mutex::default(),
-            of_fork: OnceBox::new(),
+            forked_child: OnceBox::new(),
         })
     }
 }
@@ -264,7 +264,7 @@ mod tests {
     /// The child does not create a locker, because other tests may hold locks that are needed to
     /// spawn a thread.
     #[test]
-    fn a_fork_does_not_need_the_list_of_its_parent() {
+    fn a_forked_child_does_not_lock_its_parents_locker_list() {
         let locked = Lockers::of_this_process().lock();
         let Fork::Parent(child) = fork().unwrap() else {
             let inherited = Lockers::of_this_process().lock().len();
@@ -281,17 +281,17 @@ mod tests {
                 kill_process(Pid::from_raw(child).unwrap(), Signal::KILL).unwrap();
                 panic!("the fork hangs");
             }
-            thread::sleep(LOOK_EVERY);
+            thread::sleep(POLL_INTERVAL);
         };
         assert_eq!(status, Some(0));
     }
 
     #[test]
     fn successive_waits_soon_after_a_loss_end_before_the_key_expires() {
-        for (clean_up_millis, lockers) in [(0, 1), (0, 5), (40, 3), (80, 1)] {
-            let mut since_loss = Duration::from_millis(clean_up_millis);
+        for (cleanup_millis, lockers) in [(0, 1), (0, 5), (40, 3), (80, 1)] {
+            let mut since_loss = Duration::from_millis(cleanup_millis);
             for _ in 0..lockers {
-                since_loss += longest_wait(since_loss).unwrap();
+                since_loss += max_wait_after_loss(since_loss).unwrap();
             }
             assert!(since_loss < KEY_EXPIRES_AFTER_LOSS, "{since_loss:?}");
         }

@@ -4,15 +4,15 @@
 
 use crate::backend::{Fences, KeepReply};
 use crate::table::{ReleaseStep, RemovedLease, Requester};
-use crate::watchdog::HeldLock;
+use crate::watchdog::SingleKeyLock;
 use crate::watchdog::release::Release;
 
-impl HeldLock {
+impl SingleKeyLock {
     /// Sends the request from the watchdog, because `drop` cannot wait for the reply.
     pub(super) fn spawn_keep_or_pass_on(&self, fences: u64) {
         let mut lock = Self::new(&self.core, self.held.clone());
         let core = &self.core;
-        let pending = (core.releases.enter(), core.awaited.add(self.claim()));
+        let pending = (core.releases.enter(), core.exit_wait.add(self.claim()));
         core.spawn(async move {
             lock.keep_or_pass_on(fences).await.queue_for_watchdog();
             drop(pending);
@@ -39,22 +39,22 @@ impl HeldLock {
             }
             Ok(KeepReply::NotOurs) => {
                 core.after_release(self.claim(), Requester::Holder, sent);
-                ReleaseStep::Nothing(table.remove_lease(&self.held))
+                ReleaseStep::EndTurn(table.remove_lease(&self.held))
             }
             // With no reply, the lock may or may not have been passed on. The release will find
             // out.
             Err(_) => ReleaseStep::Release(table.remove_lease(&self.held)),
         };
-        self.begin_release(release_if_closed_meanwhile(step))
+        self.begin_release(release_if_closed_concurrently(step))
     }
 }
 
 /// Handles a lease that `close` removed while the request to keep the lock was in flight, which
 /// shows up as a missing holder. `close` also releases the claim, so it is not a loss if our
 /// release finds no key.
-fn release_if_closed_meanwhile(step: ReleaseStep) -> ReleaseStep {
+fn release_if_closed_concurrently(step: ReleaseStep) -> ReleaseStep {
     match step {
-        ReleaseStep::Nothing(removed) | ReleaseStep::Release(removed)
+        ReleaseStep::EndTurn(removed) | ReleaseStep::Release(removed)
             if removed.holder.is_none() =>
         {
             ReleaseStep::Release(RemovedLease {

@@ -2,7 +2,7 @@
 //!
 //! A request that got no reply is *in doubt*, because Redis may still run it. To undo it, a release
 //! is *sent behind* it on the same connection, which makes the release run after the request. If
-//! that connection breaks, the release is repeated later (`clean_up.rs`).
+//! that connection breaks, the release is repeated later (`cleanup.rs`).
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use crate::backend::clean_up_plan::Event;
-use crate::backend::{Claim, SentBehind};
+use crate::backend::cleanup_plan::Event;
+use crate::backend::{Claim, FollowUpRelease};
 use crate::util::wait_group::WaitGuard;
-use crate::watchdog::{Awaited, LockerCore};
+use crate::watchdog::{ExitWaitGuard, LockerCore};
 
 /// How long a release that was sent behind an in-doubt request counts as pending. A dead connection
 /// can take a long time to fail, and callers should not have to wait for that.
@@ -40,11 +40,11 @@ impl LockerCore {
     /// Sends a release behind each request that may still set the claim's key. Returns `true` if
     /// there were any.
     pub(super) fn send_behind(self: &Arc<Self>, claim: &Arc<Claim>) -> bool {
-        let Some(releases) = self.backend.disown(claim) else {
+        let Some(releases) = self.backend.release_in_doubt(claim) else {
             return false;
         };
         for release in releases {
-            let pending = (self.releases.enter(), self.awaited.add(claim));
+            let pending = (self.releases.enter(), self.exit_wait.add(claim));
             self.spawn(Arc::clone(self).await_sent_behind(Arc::clone(claim), release, pending));
         }
         true
@@ -58,11 +58,11 @@ impl LockerCore {
     async fn await_sent_behind(
         self: Arc<Self>,
         claim: Arc<Claim>,
-        release: SentBehind,
-        pending: (WaitGuard, Awaited),
+        release: FollowUpRelease,
+        pending: (WaitGuard, ExitWaitGuard),
     ) {
         let in_flight = &self.release_queue.in_flight;
-        let mut release = pin!(in_flight.count(self.settings.command_timeout, release));
+        let mut release = pin!(in_flight.track(self.settings.command_timeout, release));
         let mut pending = Some(pending);
         let reply = match timeout(MAX_PENDING, &mut release).await {
             Ok(reply) => reply,
@@ -72,10 +72,10 @@ impl LockerCore {
             }
         };
         match reply {
-            Ok(Ok(_)) => in_flight.note_reply(),
+            Ok(Ok(_)) => in_flight.record_reply(),
             // An error reply shows that the request ahead of the release has run.
             Ok(Err(fault)) if fault.is_error_reply() => self.queue_leave(claim),
-            Ok(Err(_)) | Err(_) => self.follow_plan(&claim, Event::ReleaseBehindLost),
+            Ok(Err(_)) | Err(_) => self.handle_cleanup_event(&claim, Event::FollowUpReleaseLost),
         }
         drop(pending);
     }

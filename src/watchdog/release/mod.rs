@@ -5,11 +5,11 @@
 //!
 //! | file | function | what it does |
 //! |---|---|---|
-//! | `on_drop.rs` | `HeldLock::drop` | removes the lease from the lock table, so that it is no longer renewed |
+//! | `on_drop.rs` | `SingleKeyLock::drop` | removes the lease from the lock table, so that it is no longer renewed |
 //! | | [`Release::queue_for_watchdog`] | passes the release to `enqueue`, after which the drop returns |
 //! | `sender.rs` | [`LockerCore::enqueue`] | appends it to the release queue and starts `send_queued` |
 //! | | `send_queued` | drains the queue in rounds, on the watchdog's thread |
-//! | | `carry_out` | sends a round, and retries until the keys have expired |
+//! | | `send_with_retries` | sends a round, and retries until the keys have expired |
 //! | this file | [`Release::send`] | makes one attempt, using `Backend::release` |
 //! | `backend/redis/server/release.rs` | `release_one` | runs `release.lua`, which deletes the key if it has our value |
 //!
@@ -22,7 +22,7 @@
 //! |---|---|---|
 //! | the watchdog | as above, and also after an `unlock` fails or is cancelled | `sender.rs` |
 //! | a holder that calls `unlock` | on its own task, retrying for a short time | `unlock.rs` |
-//! | the next acquire of the key | in a single attempt, pipelined before its own request | `ahead.rs` |
+//! | the next acquire of the key | in a single attempt, pipelined before its own request | `pipelined.rs` |
 //! | a quorum, to a server that missed the release | from a per-server queue, until the TTL expires | `backend/quorum/backlog.rs` |
 //!
 //! # The other files
@@ -32,16 +32,16 @@
 //! | `queue.rs` | the release queue and its rate limits |
 //! | `keep_or_pass_on.rs` | choosing between a local waiter and a waiter in another process |
 //! | `late_requests.rs` | undoing requests that got no reply and may still set the key |
-//! | `clean_up.rs`, `unfinished.rs` | releases that must be repeated later, or were abandoned |
-//! | `exit.rs`, `awaited.rs` | waiting for releases at the end of the program |
+//! | `cleanup.rs`, `unfinished.rs` | releases that must be repeated later, or were abandoned |
+//! | `exit.rs`, `exit_wait.rs` | waiting for releases at the end of the program |
 
-pub(super) mod ahead;
-pub(super) mod awaited;
-mod clean_up;
+mod cleanup;
 pub(super) mod exit;
+pub(super) mod exit_wait;
 mod keep_or_pass_on;
 mod late_requests;
 mod on_drop;
+pub(super) mod pipelined;
 pub(super) mod queue;
 mod sender;
 pub(super) mod unfinished;
@@ -52,10 +52,10 @@ use std::sync::Arc;
 use futures_util::StreamExt;
 use smallvec::SmallVec;
 
-use crate::backend::clean_up_plan::Event;
+use crate::backend::cleanup_plan::Event;
 use crate::backend::{Claim, Freed};
 use crate::error::{Fault, LostReason};
-use crate::table::{HeldLease, RemovedLease, Requester};
+use crate::table::{LeaseRef, RemovedLease, Requester};
 use crate::watchdog::LockerCore;
 use crate::watchdog::loss::ReleaseAttempt;
 use crate::watchdog::release::queue::{Action, PendingRelease};
@@ -73,7 +73,7 @@ pub(super) struct Release {
     not_ours: Option<(Arc<Claim>, ReleaseAttempt)>,
     /// A loss to report at the very end. A subscriber may block, so it must not be called before
     /// the steps that other tasks are waiting for (D3).
-    loss_to_report: Option<HeldLease>,
+    loss_to_report: Option<LeaseRef>,
 }
 
 // Construction.
@@ -100,7 +100,7 @@ impl Release {
     }
 
     /// Adds the claim of a lease that was removed from the lock table.
-    fn add(&mut self, held: &HeldLease, removed: RemovedLease) {
+    fn add(&mut self, held: &LeaseRef, removed: RemovedLease) {
         if removed.was_keep_requested {
             // That request may have passed the lock on (K8).
             self.attempt = ReleaseAttempt::Repeated;
@@ -127,8 +127,8 @@ impl Release {
     }
 
     /// Reports the loss of a lease when this is dropped.
-    fn report_loss_at_end(&mut self, held: &HeldLease) {
-        self.core.note_loss(&held.lease);
+    fn report_loss_at_end(&mut self, held: &LeaseRef) {
+        self.core.record_loss(&held.lease);
         self.loss_to_report = Some(held.clone());
     }
 }
@@ -153,7 +153,7 @@ impl Release {
         let claims: SmallVec<[_; 1]> = claims.collect();
         let timeout = core.settings.command_timeout;
         for claim in &claims {
-            core.follow_plan(claim, Event::ReleaseSent);
+            core.handle_cleanup_event(claim, Event::ReleaseSent);
         }
         let sent = core.clock.now();
         let mut replies = match action {

@@ -5,11 +5,11 @@ use std::mem;
 use std::sync::Arc;
 
 use crate::error::LostReason;
-use crate::table::{HeldLease, ReleaseStep};
+use crate::table::{LeaseRef, ReleaseStep};
 use crate::watchdog::release::Release;
-use crate::watchdog::{HeldKeys, HeldLock, LockerCore};
+use crate::watchdog::{LockerCore, MultiKeyLock, SingleKeyLock};
 
-impl Drop for HeldLock {
+impl Drop for SingleKeyLock {
     fn drop(&mut self) {
         if self.has_ended || self.core.is_forked() {
             return;
@@ -25,12 +25,12 @@ impl Drop for HeldLock {
     }
 }
 
-impl HeldLock {
+impl SingleKeyLock {
     /// Marks this lock as ended, and returns the work that remains after the lock table's `step`.
     pub(in crate::watchdog) fn begin_release(&mut self, step: ReleaseStep) -> Release {
         self.has_ended = true;
         let mut release = Release::new(&self.core);
-        if let ReleaseStep::Release(removed) | ReleaseStep::Nothing(removed) = &step
+        if let ReleaseStep::Release(removed) | ReleaseStep::EndTurn(removed) = &step
             && removed.is_lost
         {
             release.report_loss_at_end(&self.held);
@@ -38,7 +38,7 @@ impl HeldLock {
         match step {
             ReleaseStep::HandedOver => {}
             ReleaseStep::Release(removed) => release.add(&self.held, removed),
-            ReleaseStep::Nothing(removed) => release.add_lost(self.claim(), removed),
+            ReleaseStep::EndTurn(removed) => release.add_lost(self.claim(), removed),
             ReleaseStep::KeepOrPassOn { .. } => unreachable!("a handover window has just begun"),
         }
         release
@@ -57,7 +57,7 @@ impl Release {
         for release in &self.pending {
             if let Some(holder) = &release.holder {
                 // The next acquire of the key either sends this release itself or waits for it
-                // (`ahead.rs`).
+                // (`pipelined.rs`).
                 self.core.table.set_dropped(holder, &release.claim);
             }
         }
@@ -66,7 +66,7 @@ impl Release {
 }
 
 // Guards of several keys are released in the same way, but are never handed over.
-impl Drop for HeldKeys {
+impl Drop for MultiKeyLock {
     fn drop(&mut self) {
         if !self.leases.is_empty() && !self.core.is_forked() {
             // `close` cannot see the leases once they are removed, so make it wait until their
@@ -77,7 +77,7 @@ impl Drop for HeldKeys {
     }
 }
 
-impl HeldKeys {
+impl MultiKeyLock {
     /// Removes the leases from the lock table, and returns the release of their claims. The claims
     /// of a lost lease are released as well, because some of the keys may still be ours.
     pub(super) fn begin_release(&mut self) -> Release {
@@ -106,7 +106,7 @@ impl HeldKeys {
 
 impl LockerCore {
     /// Releases a lease that never got a guard, without waiting for Redis.
-    pub(crate) fn release_in_background(self: &Arc<Self>, held: &HeldLease) {
-        drop(HeldLock::new(self, held.clone()));
+    pub(crate) fn release_in_background(self: &Arc<Self>, held: &LeaseRef) {
+        drop(SingleKeyLock::new(self, held.clone()));
     }
 }

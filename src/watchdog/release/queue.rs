@@ -29,7 +29,7 @@ use crate::table::{LocalUser, LockTable};
 use crate::util::panic::catch_panic;
 use crate::util::wait_group::{WaitGroup, WaitGuard};
 use crate::watchdog::in_flight::InFlight;
-use crate::watchdog::release::awaited::{Awaited, AwaitedReleases};
+use crate::watchdog::release::exit_wait::{ExitWaitGuard, ExitWaitSet};
 
 /// How many releases the sender sends, and how many callers it admits, before yielding to other
 /// tasks.
@@ -132,7 +132,7 @@ impl ReleaseQueue {
 impl ReleaseQueue {
     /// Queues a caller if there is a backlog of releases or other callers are already waiting. The
     /// receiver completes when the caller may acquire. Dropping it leaves the queue.
-    pub(in crate::watchdog) fn line_up(&self) -> Option<oneshot::Receiver<()>> {
+    pub(in crate::watchdog) fn enqueue_for_admission(&self) -> Option<oneshot::Receiver<()>> {
         let mut state = self.state.lock();
         if state.releases.len() < MAX_QUEUED && state.callers.is_empty() {
             return None;
@@ -166,7 +166,7 @@ pub(super) struct PendingRelease {
     /// loss, the key may remain for a full TTL.
     pub(super) has_expired: bool,
     /// Set while the exit of the process would wait for this release.
-    awaited: Option<Awaited>,
+    exit_wait: Option<ExitWaitGuard>,
     is_finished: bool,
 }
 
@@ -185,7 +185,7 @@ impl PendingRelease {
             action,
             holder: None,
             has_expired: false,
-            awaited: None,
+            exit_wait: None,
             is_finished: false,
         }
     }
@@ -195,9 +195,9 @@ impl PendingRelease {
     }
 
     /// Makes the process wait for this release when it exits, unless the lease has expired.
-    pub(super) fn awaited_in(mut self, releases: &Arc<AwaitedReleases>) -> Self {
+    pub(super) fn with_exit_wait(mut self, releases: &Arc<ExitWaitSet>) -> Self {
         if !self.has_expired {
-            self.awaited = Some(releases.add(&self.claim));
+            self.exit_wait = Some(releases.add(&self.claim));
         }
         self
     }
@@ -205,7 +205,7 @@ impl PendingRelease {
     /// Records the reply, and ends the turn.
     pub(super) fn finish(&mut self, table: &LockTable) {
         self.is_finished = true;
-        self.awaited = None;
+        self.exit_wait = None;
         match self.holder.take() {
             Some(holder) => table.end_turn(&holder),
             // `end_turn` refreshes the watches in the other case.

@@ -15,7 +15,7 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, sleep};
 
 use crate::backend::Claim;
-use crate::backend::clean_up_plan::Dispatch;
+use crate::backend::cleanup_plan::Dispatch;
 use crate::backend::retry::RetryBudget;
 use crate::error::Fault;
 use crate::table::Requester;
@@ -26,7 +26,7 @@ use crate::watchdog::release::queue::{Action, PendingRelease};
 /// How long the watchdog holds back a release that an acquire has pipelined. If the caller's
 /// runtime is blocked, the release is delayed by this much (P9). If the reply takes longer, the
 /// release is sent a second time.
-const HEAD_START: Duration = Duration::from_millis(20);
+const PIPELINED_RELEASE_DELAY: Duration = Duration::from_millis(20);
 
 // Queueing.
 impl LockerCore {
@@ -52,7 +52,7 @@ impl LockerCore {
         if releases.peek().is_none() {
             return;
         }
-        let releases = releases.map(|release| release.awaited_in(&self.awaited));
+        let releases = releases.map(|release| release.with_exit_wait(&self.exit_wait));
         let Some(sender) = self.release_queue.push(releases, &self.releases) else {
             return;
         };
@@ -85,16 +85,16 @@ impl LockerCore {
             let Some(round) = self.release_queue.next_round() else {
                 return;
             };
-            for release in self.sort_round(round) {
+            for release in self.partition_round(round) {
                 if release.action().is_none() {
                     continue;
                 }
                 let in_flight = &self.release_queue.in_flight;
-                let permits = in_flight.wait_for_room(size(&release)).await;
+                let permits = in_flight.wait_for_capacity(claim_count(&release)).await;
                 let pending = self.releases.enter();
                 let core = Arc::clone(self);
                 self.spawn(async move {
-                    core.carry_out(release, permits).await;
+                    core.send_with_retries(release, permits).await;
                     drop(pending);
                 });
             }
@@ -102,7 +102,7 @@ impl LockerCore {
     }
 
     /// Returns the releases of a round that should be sent now, grouped by [`Action`].
-    fn sort_round(self: &Arc<Self>, round: Vec<PendingRelease>) -> [Release; 2] {
+    fn partition_round(self: &Arc<Self>, round: Vec<PendingRelease>) -> [Release; 2] {
         let (mut releases, mut leaves) = (SmallVec::new(), SmallVec::new());
         let mut deferred = Vec::new();
         for mut release in round {
@@ -110,7 +110,7 @@ impl LockerCore {
                 leaves.push(release);
                 continue;
             }
-            let dispatch = release.claim.clean_up.lock().dispatch();
+            let dispatch = release.claim.cleanup.lock().dispatch();
             match dispatch {
                 Dispatch::Send => releases.push(release),
                 Dispatch::Defer => deferred.push(release),
@@ -118,37 +118,41 @@ impl LockerCore {
             }
         }
         if !deferred.is_empty() {
-            self.queue_after_head_start(deferred);
+            self.requeue_after_delay(deferred);
         }
         [releases, leaves].map(|pending| Release::of(self, Requester::Watchdog, pending))
     }
 
     /// Requeues pipelined releases after a delay, in case their acquires fail to send them (A1).
-    fn queue_after_head_start(self: &Arc<Self>, releases: Vec<PendingRelease>) {
+    fn requeue_after_delay(self: &Arc<Self>, releases: Vec<PendingRelease>) {
         let owned = (Arc::clone(self), releases, self.releases.enter());
         // This also runs if the watchdog stops first, so that the turns still end (D2).
         let queue_again = scopeguard::guard(owned, |(core, releases, _pending)| {
             core.enqueue(releases);
         });
         self.spawn(async move {
-            sleep(HEAD_START).await;
+            sleep(PIPELINED_RELEASE_DELAY).await;
             drop(queue_again);
         });
     }
 
     /// Sends a release, retrying until every claim has a reply or the keys have expired.
-    async fn carry_out(self: &Arc<Self>, mut release: Release, permits: OwnedSemaphorePermit) {
+    async fn send_with_retries(
+        self: &Arc<Self>,
+        mut release: Release,
+        permits: OwnedSemaphorePermit,
+    ) {
         let began = Instant::now();
         let in_flight = &self.release_queue.in_flight;
         // A round may span several servers. Return permits as the replies arrive, so that one hung
         // server does not hold the permits of the others (Q2).
         let permits = Mutex::new(Some(permits));
         let attempt = release.send(|| {
-            in_flight.note_reply();
+            in_flight.record_reply();
             drop(permits.lock().as_mut().and_then(|left| left.split(1)));
         });
         let remaining_permits = scopeguard::guard((), |()| drop(permits.lock().take()));
-        let attempt = in_flight.hold_until_silence(remaining_permits, attempt);
+        let attempt = in_flight.hold_while_responsive(remaining_permits, attempt);
         if let Err(fault) = attempt.await {
             // Boxed, because most releases need no second attempt.
             Box::pin(self.retry(release, began, fault)).await;
@@ -162,13 +166,13 @@ impl LockerCore {
         let expiry = expiries.max().unwrap_or(began);
         let mut retry = RetryBudget::in_background(expiry.duration_since(Instant::now()));
         if was_held {
-            retry = retry.despite_refusals();
+            retry = retry.retrying_refusals();
         }
         let context = &mut (&self.release_queue, &mut release);
-        let retries = retry.repeat(fault, context, |(queue, release)| {
+        let retries = retry.retry_request(fault, context, |(queue, release)| {
             Box::pin(async {
-                queue.pace_retry(size(release)).await;
-                release.send(|| queue.in_flight.note_reply()).await
+                queue.pace_retry(claim_count(release)).await;
+                release.send(|| queue.in_flight.record_reply()).await
             })
         });
         let Err(fault) = retries.await else {
@@ -181,6 +185,6 @@ impl LockerCore {
     }
 }
 
-fn size(release: &Release) -> u32 {
+fn claim_count(release: &Release) -> u32 {
     u32::try_from(release.claims().len()).expect("a round is small")
 }

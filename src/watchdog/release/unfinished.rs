@@ -64,14 +64,14 @@ impl UnfinishedReleases {
 
     /// The claims whose keys may still exist.
     pub(in crate::watchdog) fn claims(&self) -> impl Iterator<Item = Arc<Claim>> + use<> {
-        self.with_keys().into_iter().map(|release| release.claim)
+        self.unexpired().into_iter().map(|release| release.claim)
     }
 
     /// If a release was abandoned and its key may still exist, fails with that release's fault.
-    pub(in crate::watchdog) fn ensure_no_key_is_left(&self) -> Result<(), Fault> {
-        for Unfinished { claim, failure } in self.with_keys() {
+    pub(in crate::watchdog) fn ensure_no_abandoned_keys(&self) -> Result<(), Fault> {
+        for Unfinished { claim, failure } in self.unexpired() {
             if let Some(failure) = failure
-                && claim.clean_up.lock().is_given_up()
+                && claim.cleanup.lock().is_given_up()
             {
                 return Err(failure.fault);
             }
@@ -79,7 +79,7 @@ impl UnfinishedReleases {
         Ok(())
     }
 
-    fn with_keys(&self) -> Vec<Unfinished> {
+    fn unexpired(&self) -> Vec<Unfinished> {
         let by_value = self.0.lock();
         let left = by_value.values().filter(|release| release.may_have_key());
         left.cloned().collect()

@@ -7,9 +7,9 @@ use crate::error::Error;
 use crate::lease::Lease;
 use crate::table::ReleaseStep;
 use crate::watchdog::release::Release;
-use crate::watchdog::{HeldKeys, HeldLock};
+use crate::watchdog::{MultiKeyLock, SingleKeyLock};
 
-impl HeldLock {
+impl SingleKeyLock {
     /// Releases the lock and waits for the reply. Fails with [`Error::Lost`] if the lock was no
     /// longer ours.
     ///
@@ -34,7 +34,7 @@ impl HeldLock {
     }
 }
 
-impl HeldKeys {
+impl MultiKeyLock {
     /// Releases all keys and waits for the replies. Fails with [`Error::Lost`] if any of them was
     /// no longer ours.
     ///
@@ -58,7 +58,8 @@ impl Release {
         if let Err(fault) = self.send(|| ()).await {
             let ttl = self.pending[0].claim.ttl;
             let retry = RetryBudget::for_caller(ttl.min(self.core.settings.command_timeout));
-            let retries = retry.repeat(fault, &mut self, |release| Box::pin(release.send(|| ())));
+            let retries =
+                retry.retry_request(fault, &mut self, |release| Box::pin(release.send(|| ())));
             // Box the rare paths, so that they don't increase the size of every `unlock` future.
             if let Err(fault) = Box::pin(retries).await {
                 return Err(fault.into_error(Some(self.pending[0].claim.key.name())));

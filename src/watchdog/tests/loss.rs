@@ -7,21 +7,25 @@ use crate::table::{Group, Requester};
 
 #[tokio::test(start_paused = true)]
 async fn p4_the_token_fires_at_the_deadline_whatever_the_store_does() {
-    for trouble in [Trouble::Fail, Trouble::Refuse, Trouble::Hang] {
+    for fault in [
+        InjectedFault::Fail,
+        InjectedFault::Refuse,
+        InjectedFault::Hang,
+    ] {
         let f = Fixture::new();
         let (lock, waiter) = (f.hold("k").await, f.user("k"));
         let lease = lock.lease();
-        f.store.always(Some(trouble));
+        f.store.always(Some(fault));
         let began = Instant::now();
         let life = lease.remaining();
         lease.token().cancelled().await;
         let fired = began.elapsed();
         assert!(
             fired >= life && fired <= life + TICK,
-            "{trouble:?}: {fired:?}"
+            "{fault:?}: {fired:?}"
         );
         let lost = lease.ensure_held().unwrap_err();
-        assert_eq!(lost.reason(), LostReason::Expired, "{trouble:?}");
+        assert_eq!(lost.reason(), LostReason::Expired, "{fault:?}");
         let cause = lost.source().expect("what renewing failed with");
         assert_eq!(cause.to_string(), "on purpose");
         assert!(waiter.is_called_to_contend());
@@ -34,11 +38,11 @@ async fn p5_a_lost_lease_is_not_renewed_again() {
     let (lock, waiters) = (f.hold("k").await, [f.user("k"), f.user("k")]);
     let lease = lock.lease();
     sleep(2 * FIRST_CHECK).await;
-    f.store.next([Trouble::Lie]);
+    f.store.next([InjectedFault::ReportNotOurs]);
     let began = Instant::now();
     lease.token().cancelled().await;
     assert!(
-        began.elapsed() <= EVERY + TICK,
+        began.elapsed() <= RENEW_EVERY + TICK,
         "at once, not at the deadline"
     );
     assert!(matches!(lease.lost_reason(), Some(LostReason::Removed)));
@@ -59,10 +63,10 @@ async fn p5_a_lost_lease_is_not_renewed_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn p5_a_holders_renewal_that_is_answered_after_the_deadline_changes_nothing() {
+async fn p5_a_holders_renewal_fails_if_it_has_no_reply_by_the_deadline() {
     let f = Fixture::new();
     let lock = f.hold("k").await;
-    f.store.always(Some(Trouble::Hang));
+    f.store.always(Some(InjectedFault::Hang));
     let renewal = tokio::spawn(lock.renew());
     lock.lease().token().cancelled().await;
     let error = renewal.await.unwrap().unwrap_err();
@@ -71,7 +75,7 @@ async fn p5_a_holders_renewal_that_is_answered_after_the_deadline_changes_nothin
 }
 
 #[tokio::test(start_paused = true)]
-async fn p4_a_holder_learns_from_its_renewal_what_the_watchdog_is_about_to_report() {
+async fn p4_renew_returns_a_loss_that_the_watchdog_has_not_reported_yet() {
     let f = Fixture::new();
     let lock = f.hold("k").await;
     let taken = f.core.table.refused(&lock.held, Requester::Watchdog);
@@ -83,7 +87,7 @@ async fn p4_a_holder_learns_from_its_renewal_what_the_watchdog_is_about_to_repor
 }
 
 #[tokio::test(start_paused = true)]
-async fn p4_a_lease_that_is_over_is_lost_by_whoever_takes_it_off() {
+async fn p4_releasing_or_dropping_an_expired_lease_cancels_its_token() {
     for is_released in [false, true] {
         for has_waiter in [false, true] {
             let f = Fixture::stopped();
@@ -114,7 +118,7 @@ async fn p4_a_lease_that_was_released_in_time_fires_no_token() {
         let token = lease.token();
         // Wait out the handover window, so that the release asks Redis who else is waiting.
         sleep(FIRST_CHECK / 2).await;
-        f.store.always(Some(Trouble::Hang));
+        f.store.always(Some(InjectedFault::Hang));
         let release = tokio::spawn(lock.release());
         sleep(2 * TTL).await;
         assert!(lease.is_lost() && !token.is_cancelled());
@@ -132,7 +136,7 @@ async fn a_watchdog_that_dies_loses_its_leases_and_closes_the_locker() {
     let (lock, waiter) = (f.hold("k").await, f.user("k"));
     let late = f.user("other");
     let token = lock.lease().token();
-    f.life.abort();
+    f.task.abort();
     token.cancelled().await;
     assert!(matches!(
         lock.lease().lost_reason(),
@@ -149,9 +153,9 @@ async fn a_watchdog_that_dies_loses_its_leases_and_closes_the_locker() {
 }
 
 /// A waker that panics.
-struct Panics(AtomicUsize);
+struct PanickingWaker(AtomicUsize);
 
-impl Wake for Panics {
+impl Wake for PanickingWaker {
     fn wake(self: Arc<Self>) {
         self.0.fetch_add(1, Ordering::SeqCst);
         panic!("on purpose");
@@ -159,33 +163,33 @@ impl Wake for Panics {
 }
 
 #[tokio::test(start_paused = true)]
-async fn p4_a_panic_at_one_loss_keeps_no_other_from_being_told() {
+async fn p4_a_waker_that_panics_on_one_loss_does_not_suppress_other_losses() {
     let f = Fixture::new();
     let locks = [f.hold("k").await, f.hold("other").await];
     let waiters = [f.user("k"), f.user("other")];
-    let panics = Arc::new(Panics(AtomicUsize::new(0)));
+    let panics = Arc::new(PanickingWaker(AtomicUsize::new(0)));
     let waker = Waker::from(Arc::clone(&panics));
     for waiter in &waiters {
         let mut context = Context::from_waker(&waker);
         assert!(waiter.waiter.poll_called(&mut context).is_pending());
     }
     let tokens = locks.each_ref().map(|lock| lock.lease().token());
-    f.store.always(Some(Trouble::Hang));
+    f.store.always(Some(InjectedFault::Hang));
     sleep(2 * TTL).await;
     assert_eq!(panics.0.load(Ordering::SeqCst), 2);
     assert!(tokens.iter().all(|token| token.is_cancelled()));
     assert!(waiters.iter().all(User::is_called_to_contend));
-    assert!(!f.life.is_finished() && !f.core.table.is_closed());
+    assert!(!f.task.is_finished() && !f.core.table.is_closed());
 }
 
 /// A subscriber that checks whether a release is pending when it is called.
 #[derive(Clone)]
-struct Witness {
+struct ReleaseObserver {
     core: Arc<LockerCore>,
     saw_release: Arc<AtomicBool>,
 }
 
-impl io::Write for Witness {
+impl io::Write for ReleaseObserver {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let is_pending = !self.core.releases.wait(Duration::ZERO);
         self.saw_release.fetch_or(is_pending, Ordering::SeqCst);
@@ -198,32 +202,32 @@ impl io::Write for Witness {
 }
 
 #[tokio::test(start_paused = true)]
-async fn p4_the_loss_of_several_keys_is_told_when_their_release_has_begun() {
+async fn p4_a_multi_key_loss_is_logged_after_its_release_is_queued() {
     let f = Fixture::stopped();
-    let mut held = HeldKeys::new(&f.core, &Arc::<Group>::default());
+    let mut held = MultiKeyLock::new(&f.core, &Arc::<Group>::default());
     for key in ["k", "other"] {
         held.push(f.hold(key).await);
     }
     let held = held.join(1_000, &checked(Options::default()));
     let held = held.expect("both are held");
     sleep(TTL).await;
-    let witness = Witness {
+    let observer = ReleaseObserver {
         core: Arc::clone(&f.core),
         saw_release: Arc::default(),
     };
-    let saw_release = Arc::clone(&witness.saw_release);
-    let subscriber = tracing_subscriber::fmt().with_writer(move || witness.clone());
+    let saw_release = Arc::clone(&observer.saw_release);
+    let subscriber = tracing_subscriber::fmt().with_writer(move || observer.clone());
     let _listening = set_default(subscriber.finish());
     drop(held);
     assert!(saw_release.load(Ordering::SeqCst), "D3");
 }
 
 #[tokio::test(start_paused = true)]
-async fn p4_the_token_of_an_heir_fires_at_its_own_max_hold() {
+async fn p4_the_token_of_a_handed_over_lease_fires_at_its_own_max_hold() {
     let f = Fixture::new();
-    let limit = EVERY / 10;
+    let limit = RENEW_EVERY / 10;
     let lock = f.hold("k").await;
-    let mut heir = f.user_with(
+    let mut successor = f.user_with(
         "k",
         Options {
             max_hold: Some(limit),
@@ -233,12 +237,12 @@ async fn p4_the_token_of_an_heir_fires_at_its_own_max_hold() {
     // The watchdog has gone to sleep until the first check.
     sleep(TICK).await;
     drop(lock);
-    let heir = heir.taken();
+    let successor = successor.expect_handover();
     let began = Instant::now();
-    heir.lease().token().cancelled().await;
+    successor.lease().token().cancelled().await;
     assert!(began.elapsed() <= limit + TICK, "{:?}", began.elapsed());
     assert!(matches!(
-        heir.lease().lost_reason(),
+        successor.lease().lost_reason(),
         Some(LostReason::MaxHold)
     ));
 }

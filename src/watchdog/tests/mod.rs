@@ -13,7 +13,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
 use super::*;
-use crate::backend::faulty::{Faulty, Trouble};
+use crate::backend::faulty::{Faulty, InjectedFault};
 use crate::backend::{Attempt, Claim, Fences, Grant, PushListener};
 use crate::config::tls::Certificates;
 use crate::error::Cause;
@@ -26,7 +26,7 @@ use crate::types::value::Owner;
 use crate::watchdog::task::CloseOnExit;
 
 const TTL: Duration = Duration::from_millis(900);
-const EVERY: Duration = Duration::from_millis(300);
+const RENEW_EVERY: Duration = Duration::from_millis(300);
 /// Tokio timers fire up to a millisecond late.
 const TICK: Duration = Duration::from_millis(2);
 /// When the watchdog checks a lease for the first time.
@@ -36,7 +36,7 @@ const FIRST_CHECK: Duration = Duration::from_millis(50);
 pub(super) struct Fixture {
     pub(super) store: Arc<Faulty>,
     pub(super) core: Arc<LockerCore>,
-    life: JoinHandle<()>,
+    task: JoinHandle<()>,
 }
 
 impl Fixture {
@@ -58,7 +58,7 @@ impl Fixture {
         })
     }
 
-    fn with<R: Future<Output = ()> + Send + 'static>(life: impl FnOnce(CloseOnExit) -> R) -> Self {
+    fn with<R: Future<Output = ()> + Send + 'static>(task: impl FnOnce(CloseOnExit) -> R) -> Self {
         let clock = Clock::paused_or_system();
         let keys = Arc::new(LockTable::new(clock.clone()));
         let store = Faulty::new(clock.clone());
@@ -74,8 +74,8 @@ impl Fixture {
             options: Options::default(),
         };
         let core = LockerCore::new(Handle::current(), store.clone(), keys, clock, settings);
-        let life = tokio::spawn(life(CloseOnExit(Arc::clone(&core))));
-        Self { store, core, life }
+        let task = tokio::spawn(task(CloseOnExit(Arc::clone(&core))));
+        Self { store, core, task }
     }
 
     pub(super) fn user(&self, key: &str) -> User {
@@ -96,11 +96,11 @@ impl Fixture {
     }
 
     /// Acquires the lock of a key.
-    async fn hold(&self, key: &str) -> HeldLock {
+    async fn hold(&self, key: &str) -> SingleKeyLock {
         self.win(self.user(key)).await
     }
 
-    pub(super) async fn win(&self, mut user: User) -> HeldLock {
+    pub(super) async fn win(&self, mut user: User) -> SingleKeyLock {
         let key = Arc::clone(&user.state.key);
         let value = format!("value of {}", key.name());
         let claim = Arc::new(Claim::new(key, value.into(), Kind::Mutex, TTL));
@@ -116,7 +116,7 @@ impl Fixture {
         };
         user.is_done = true;
         let held = self.core.table.grant(&user.waiter, won);
-        HeldLock::new(&self.core, held)
+        SingleKeyLock::new(&self.core, held)
     }
 
     /// Returns `true` if a caller that refuses to wait gets the key's turn.
@@ -147,7 +147,7 @@ fn key_of(key: &str) -> Arc<Key> {
 fn checked(options: Options) -> CheckedOptions {
     let options = Options {
         ttl: TTL,
-        renew_every: Some(EVERY),
+        renew_every: Some(RENEW_EVERY),
         ..options
     };
     options.check(None, Kind::Mutex).unwrap()
@@ -172,12 +172,12 @@ impl User {
     }
 
     /// Takes the lease that was handed to this user.
-    pub(super) fn taken(&mut self) -> HeldLock {
+    pub(super) fn expect_handover(&mut self) -> SingleKeyLock {
         let Poll::Ready(Some(NextStep::Hold(held))) = self.poll() else {
             panic!("K4: the lease was not handed on");
         };
         self.is_done = true;
-        HeldLock::new(&self.core, held)
+        SingleKeyLock::new(&self.core, held)
     }
 }
 

@@ -7,24 +7,24 @@ use tokio::time::advance;
 
 use super::*;
 
-const PILE: u32 = 5_000;
+const BACKLOG: u32 = 5_000;
 /// Far fewer than the pile, and more than a few rounds of the sender.
 const FEW: u32 = 1_000;
 /// How long before the next renewal or deadline the pile of releases is created.
 const SOON: Duration = Duration::from_millis(30);
 
-async fn drop_many_guards(f: &Fixture, trouble: Option<Trouble>) {
+async fn drop_many_guards(f: &Fixture, fault: Option<InjectedFault>) {
     let mut locks = Vec::new();
     f.store.always(None);
-    for number in 0..PILE {
+    for number in 0..BACKLOG {
         locks.push(f.hold(&format!("dropped:{number}")).await);
     }
-    f.store.always(trouble);
+    f.store.always(fault);
 }
 
 async fn releases_before(f: &Fixture, has_happened: impl Fn() -> bool) -> u32 {
     advance(SOON).await;
-    for _ in 0..10 * PILE {
+    for _ in 0..10 * BACKLOG {
         if has_happened() {
             return f.store.releases();
         }
@@ -37,20 +37,20 @@ async fn releases_before(f: &Fixture, has_happened: impl Fn() -> bool) -> u32 {
 async fn a_renewal_overtakes_the_releases_of_dropped_guards() {
     let f = Fixture::new();
     let _held = f.hold("held").await;
-    sleep(EVERY - SOON).await;
+    sleep(RENEW_EVERY - SOON).await;
     drop_many_guards(&f, None).await;
     let releases = releases_before(&f, || f.store.renewals() > 0).await;
     assert!(releases < FEW, "{releases}");
     f.core.releases.wait_async().await;
-    assert_eq!(f.store.releases(), PILE);
+    assert_eq!(f.store.releases(), BACKLOG);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_renewal_overtakes_the_clean_ups_of_cancelled_calls() {
+async fn a_renewal_overtakes_the_cleanup_of_cancelled_calls() {
     let f = Fixture::new();
     let _held = f.hold("held").await;
-    sleep(EVERY - SOON).await;
-    for number in 0..PILE {
+    sleep(RENEW_EVERY - SOON).await;
+    for number in 0..BACKLOG {
         let key = key_of(&format!("cancelled:{number}"));
         let claim = f.core.fresh_claim(&key, &checked(Options::default()));
         f.core.undo_acquire(&claim);
@@ -58,7 +58,7 @@ async fn a_renewal_overtakes_the_clean_ups_of_cancelled_calls() {
     let releases = releases_before(&f, || f.store.renewals() > 0).await;
     assert!(releases < FEW, "{releases}");
     f.core.releases.wait_async().await;
-    assert_eq!(f.store.releases(), PILE);
+    assert_eq!(f.store.releases(), BACKLOG);
 }
 
 #[tokio::test(start_paused = true)]
@@ -66,10 +66,10 @@ async fn p4_a_deadline_overtakes_the_releases_of_dropped_guards() {
     let f = Fixture::new();
     let held = f.hold("held").await;
     let token = held.lease().token();
-    f.store.always(Some(Trouble::Fail));
+    f.store.always(Some(InjectedFault::Fail));
     sleep(TTL - SOON).await;
     assert!(!token.is_cancelled());
-    drop_many_guards(&f, Some(Trouble::Fail)).await;
+    drop_many_guards(&f, Some(InjectedFault::Fail)).await;
     let releases = releases_before(&f, || token.is_cancelled()).await;
     assert!(releases < FEW, "{releases}");
 }
@@ -77,40 +77,40 @@ async fn p4_a_deadline_overtakes_the_releases_of_dropped_guards() {
 #[tokio::test(start_paused = true)]
 async fn retries_in_an_outage_are_paced_and_free_every_key_after_it() {
     let f = Fixture::new();
-    drop_many_guards(&f, Some(Trouble::Fail)).await;
+    drop_many_guards(&f, Some(InjectedFault::Fail)).await;
     sleep(Duration::from_millis(50)).await;
-    let retries = f.store.releases() - PILE;
+    let retries = f.store.releases() - BACKLOG;
     assert!((1..FEW).contains(&retries), "{retries}");
     f.store.clear();
     let began = Instant::now();
     f.core.releases.wait_async().await;
     assert!(began.elapsed() < TTL * 2 / 3, "not by their ttl");
-    for number in 0..PILE {
+    for number in 0..BACKLOG {
         assert_eq!(f.holder(&key_of(&format!("dropped:{number}"))).await, None);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn releases_without_a_reply_are_sent_in_portions_and_do_not_block_the_rest() {
+async fn unanswered_releases_throttle_the_queue_but_do_not_block_it() {
     let f = Fixture::new();
-    drop_many_guards(&f, Some(Trouble::Hang)).await;
+    drop_many_guards(&f, Some(InjectedFault::Hang)).await;
     sleep(TICK).await;
-    assert!(f.store.releases() < PILE / 4, "{}", f.store.releases());
+    assert!(f.store.releases() < BACKLOG / 4, "{}", f.store.releases());
     // The first releases have not timed out by then.
     sleep(f.core.settings.command_timeout / 2).await;
-    assert_eq!(f.store.releases(), PILE);
+    assert_eq!(f.store.releases(), BACKLOG);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_store_that_replies_slowly_is_not_sent_more_and_more() {
+async fn releases_in_flight_stay_bounded_if_the_store_replies_slowly() {
     let f = Fixture::new();
-    drop_many_guards(&f, Some(Trouble::Hang)).await;
+    drop_many_guards(&f, Some(InjectedFault::Hang)).await;
     sleep(TICK).await;
     let in_flight = f.store.releases();
     for _ in 0..20 {
-        f.core.release_queue.in_flight.note_reply();
+        f.core.release_queue.in_flight.record_reply();
         sleep(Duration::from_millis(10)).await;
     }
-    assert!(in_flight < PILE);
+    assert!(in_flight < BACKLOG);
     assert_eq!(f.store.releases(), in_flight);
 }

@@ -2,11 +2,14 @@ use super::*;
 use crate::table::Group;
 
 #[tokio::test(start_paused = true)]
-async fn a_dropped_guards_release_is_tried_until_it_is_answered() {
+async fn a_dropped_guards_release_is_retried_until_it_gets_a_reply() {
     let f = Fixture::new();
     let lock = f.hold("k").await;
-    f.store
-        .next([Trouble::Fail, Trouble::LoseReply, Trouble::Fail]);
+    f.store.next([
+        InjectedFault::Fail,
+        InjectedFault::LoseReply,
+        InjectedFault::Fail,
+    ]);
     drop(lock);
     f.core.releases.wait_async().await;
     assert_eq!(f.store.releases(), 4);
@@ -16,10 +19,10 @@ async fn a_dropped_guards_release_is_tried_until_it_is_answered() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_release_is_given_up_when_the_ttl_has_freed_the_key() {
+async fn a_release_is_abandoned_once_the_key_has_expired() {
     let f = Fixture::new();
     let lock = f.hold("k").await;
-    f.store.always(Some(Trouble::Fail));
+    f.store.always(Some(InjectedFault::Fail));
     let began = Instant::now();
     drop(lock);
     f.core.releases.wait_async().await;
@@ -29,13 +32,13 @@ async fn a_release_is_given_up_when_the_ttl_has_freed_the_key() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_release_is_tried_for_what_is_left_of_an_extension() {
+async fn a_release_is_retried_until_an_extended_key_expires() {
     for left in [Duration::ZERO, 10 * TTL] {
         let f = Fixture::new();
         let lock = f.hold("k").await;
         lock.claim().extend(f.core.clock.now(), 100 * TTL);
         sleep(100 * TTL - left).await;
-        f.store.always(Some(Trouble::Fail));
+        f.store.always(Some(InjectedFault::Fail));
         let began = Instant::now();
         drop(lock);
         f.core.releases.wait_async().await;
@@ -51,7 +54,7 @@ async fn a_release_is_tried_for_what_is_left_of_an_extension() {
 /// The next waiter then finds out from its own request whether the store is replying.
 #[tokio::test(start_paused = true)]
 async fn p11_the_turn_ends_with_the_first_reply_or_fault_of_a_release() {
-    for trouble in [None, Some(Trouble::Fail), Some(Trouble::Refuse)] {
+    for fault in [None, Some(InjectedFault::Fail), Some(InjectedFault::Refuse)] {
         let f = Fixture::new();
         let lock = f.hold("k").await;
         let other = f.user_with(
@@ -61,11 +64,11 @@ async fn p11_the_turn_ends_with_the_first_reply_or_fault_of_a_release() {
                 ..Options::default()
             },
         );
-        f.store.always(trouble);
+        f.store.always(fault);
         drop(lock);
         assert!(other.poll().is_pending(), "not before");
         sleep(TICK).await;
-        assert!(other.is_called_to_contend(), "{trouble:?}");
+        assert!(other.is_called_to_contend(), "{fault:?}");
     }
 }
 
@@ -78,8 +81,11 @@ async fn p12_a_release_dropped_at_any_await_point_ends_in_the_background() {
             let waiter = has_waiter.then(|| f.user("k"));
             // Wait out the handover window, so that the release asks Redis who else is waiting.
             sleep(FIRST_CHECK / 2).await;
-            f.store
-                .next([Trouble::LoseReply, Trouble::Dawdle, Trouble::Dawdle]);
+            f.store.next([
+                InjectedFault::LoseReply,
+                InjectedFault::YieldOnce,
+                InjectedFault::YieldOnce,
+            ]);
             {
                 let mut release = std::pin::pin!(lock.release());
                 let mut context = Context::from_waker(Waker::noop());
@@ -104,15 +110,15 @@ async fn p12_a_release_dropped_at_any_await_point_ends_in_the_background() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_guard_that_is_dropped_after_its_handover_window_has_the_watchdog_ask() {
+async fn a_drop_after_the_handover_window_hands_over_only_after_a_keep_request() {
     let f = Fixture::new();
-    let (lock, mut heir) = (f.hold("k").await, f.user("k"));
+    let (lock, mut successor) = (f.hold("k").await, f.user("k"));
     let fence = lock.lease().fence();
     sleep(FIRST_CHECK / 2).await;
     drop(lock);
-    assert!(heir.poll().is_pending());
+    assert!(successor.poll().is_pending());
     f.core.releases.wait_async().await;
-    let lock = heir.taken();
+    let lock = successor.expect_handover();
     assert!(
         lock.lease().fence() > fence + 1,
         "P8: a new handover window"
@@ -122,13 +128,13 @@ async fn a_guard_that_is_dropped_after_its_handover_window_has_the_watchdog_ask(
 
 /// Otherwise, no event would be logged when the guard is dropped.
 #[tokio::test(start_paused = true)]
-async fn a_lease_counts_as_released_while_the_watchdog_asks() {
+async fn a_lease_counts_as_released_while_its_keep_request_is_pending() {
     let f = Fixture::new();
-    let (lock, heir) = (f.hold("k").await, f.user("k"));
+    let (lock, successor) = (f.hold("k").await, f.user("k"));
     let lease = Arc::clone(lock.lease());
     sleep(FIRST_CHECK / 2).await;
     drop(lock);
-    assert!(heir.poll().is_pending());
+    assert!(successor.poll().is_pending());
     assert!(lease.was_released());
     f.core.releases.wait_async().await;
 }
@@ -140,7 +146,7 @@ async fn a_release_that_waits_for_a_reply_succeeds_if_the_locker_is_closed() {
     let (lock, _waiter) = (f.hold("k").await, f.user("k"));
     let token = lock.lease().token();
     sleep(FIRST_CHECK / 2).await;
-    f.store.next([Trouble::Dawdle]);
+    f.store.next([InjectedFault::YieldOnce]);
     let mut release = std::pin::pin!(lock.release());
     let mut context = Context::from_waker(Waker::noop());
     assert!(release.as_mut().poll(&mut context).is_pending());
@@ -158,7 +164,7 @@ async fn a_lease_that_ends_after_its_release_began_is_not_lost() {
         let (lock, _waiter) = (f.hold("k").await, f.user("k"));
         let token = lock.lease().token();
         sleep(FIRST_CHECK / 2).await;
-        f.store.next([Trouble::Hang]);
+        f.store.next([InjectedFault::Hang]);
         let mut release = Box::pin(lock.release());
         let mut context = Context::from_waker(Waker::noop());
         assert!(release.as_mut().poll(&mut context).is_pending());
@@ -174,12 +180,12 @@ async fn a_lease_that_ends_after_its_release_began_is_not_lost() {
 
 /// The release was sent before the locker was closed.
 #[tokio::test(start_paused = true)]
-async fn p5_closing_the_locker_hides_no_loss_that_a_release_finds() {
+async fn p5_a_release_reports_a_loss_even_if_the_locker_closes_concurrently() {
     let f = Fixture::new();
     let lock = f.hold("k").await;
     let removed = f.store.force_release(&key_of("k"), Kind::Mutex, TTL).await;
     assert!(removed.unwrap());
-    f.store.next([Trouble::Dawdle]);
+    f.store.next([InjectedFault::YieldOnce]);
     let mut release = std::pin::pin!(lock.release());
     let mut context = Context::from_waker(Waker::noop());
     assert!(release.as_mut().poll(&mut context).is_pending());
@@ -190,23 +196,27 @@ async fn p5_closing_the_locker_hides_no_loss_that_a_release_finds() {
 
 /// Without a reply, the claim may still be ours, so it is released.
 #[tokio::test(start_paused = true)]
-async fn a_request_without_a_reply_is_followed_by_a_release() {
-    for trouble in [Trouble::Fail, Trouble::LoseReply, Trouble::Lie] {
+async fn a_keep_request_without_a_reply_is_followed_by_a_release() {
+    for fault in [
+        InjectedFault::Fail,
+        InjectedFault::LoseReply,
+        InjectedFault::ReportNotOurs,
+    ] {
         let f = Fixture::new();
         let (lock, waiter) = (f.hold("k").await, f.user("k"));
         sleep(FIRST_CHECK / 2).await;
-        f.store.next([trouble]);
+        f.store.next([fault]);
         drop(lock);
         f.core.releases.wait_async().await;
-        assert!(waiter.is_called_to_contend(), "{trouble:?}");
-        let releases = u32::from(trouble != Trouble::Lie);
-        assert_eq!(f.store.releases(), releases, "{trouble:?}");
+        assert!(waiter.is_called_to_contend(), "{fault:?}");
+        let releases = u32::from(fault != InjectedFault::ReportNotOurs);
+        assert_eq!(f.store.releases(), releases, "{fault:?}");
     }
 }
 
 /// A runtime that has shut down drops any task that is spawned on it.
 #[test]
-fn p12_a_guard_that_is_dropped_when_the_runtime_has_ended_ends_its_turn() {
+fn p12_a_guard_dropped_after_runtime_shutdown_ends_its_turn() {
     for after_handover_window in [false, true] {
         let runtime = runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.unwrap();
@@ -234,7 +244,7 @@ fn p12_a_guard_that_is_dropped_when_the_runtime_has_ended_ends_its_turn() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn p10_a_grant_for_one_that_has_left_is_passed_on() {
+async fn p10_a_grant_for_a_waiter_that_has_left_is_released() {
     let f = Fixture::new();
     let user = f.user("k");
     let claim = Arc::new(Claim::new(key_of("k"), "v".into(), Kind::Mutex, TTL));
@@ -256,7 +266,7 @@ async fn p10_a_grant_for_one_that_has_left_is_passed_on() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn closing_releases_what_is_held_and_leaves_what_waits() {
+async fn close_releases_held_locks_and_queued_claims() {
     let f = Fixture::new();
     let lock = f.hold("k").await;
     let user = f.user("other");
@@ -295,11 +305,11 @@ async fn close_waits_for_a_guard_that_is_being_dropped() {
         let f = Fixture::stopped();
         let lock = f.hold("k").await;
         let held = if has_group {
-            let mut keys = HeldKeys::new(&f.core, &Arc::<Group>::default());
+            let mut keys = MultiKeyLock::new(&f.core, &Arc::<Group>::default());
             keys.push(lock);
-            Held::Several(Box::new(keys))
+            OwnedLock::MultiKey(Box::new(keys))
         } else {
-            Held::One(lock)
+            OwnedLock::SingleKey(lock)
         };
         let closer = Arc::new(Closer {
             core: Arc::clone(&f.core),

@@ -3,13 +3,13 @@ use std::error::Error as _;
 use super::*;
 use crate::backend::LeaseRequest;
 use crate::table::DueRequest;
-use crate::watchdog::renew::{DueTogether, group_by_urgency};
+use crate::watchdog::renew::{DueBatch, group_by_urgency};
 
 #[tokio::test(start_paused = true)]
 async fn an_idle_lease_is_renewed_three_times_per_ttl() {
     let f = Fixture::new();
     let lock = f.hold("k").await;
-    sleep(10 * TTL + EVERY / 2).await;
+    sleep(10 * TTL + RENEW_EVERY / 2).await;
     assert!(!lock.lease().is_lost());
     let renewals = f.store.renewals();
     assert!((29..=31).contains(&renewals), "{renewals}");
@@ -17,36 +17,36 @@ async fn an_idle_lease_is_renewed_three_times_per_ttl() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn p13_renewals_that_fail_are_tried_again_within_the_lease() {
-    for trouble in [
-        Trouble::Fail,
-        Trouble::Refuse,
-        Trouble::Hang,
-        Trouble::LoseReply,
-        Trouble::HangAfter,
+async fn p13_failed_renewals_are_retried_before_the_deadline() {
+    for fault in [
+        InjectedFault::Fail,
+        InjectedFault::Refuse,
+        InjectedFault::Hang,
+        InjectedFault::LoseReply,
+        InjectedFault::RunThenHang,
     ] {
         let f = Fixture::new();
         let lock = f.hold("k").await;
         let waiter = f.user("k");
         let token = lock.lease().token();
         for _ in 0..5 {
-            f.store.next([trouble; 2]);
+            f.store.next([fault; 2]);
             // By then both have failed, and a later renewal has succeeded.
-            sleep(EVERY * 3).await;
-            assert!(!lock.lease().is_lost(), "{trouble:?}");
+            sleep(RENEW_EVERY * 3).await;
+            assert!(!lock.lease().is_lost(), "{fault:?}");
         }
-        assert!(!token.is_cancelled(), "{trouble:?}");
-        assert!(waiter.poll().is_pending(), "{trouble:?}");
+        assert!(!token.is_cancelled(), "{fault:?}");
+        assert!(waiter.poll().is_pending(), "{fault:?}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_old_failure_is_not_told_after_a_success() {
+async fn a_successful_renewal_clears_the_last_error() {
     let f = Fixture::new();
     let lock = f.hold("k").await;
     sleep(FIRST_CHECK).await;
-    f.store.next([Trouble::Fail]);
-    sleep(2 * EVERY).await;
+    f.store.next([InjectedFault::Fail]);
+    sleep(2 * RENEW_EVERY).await;
     assert!(f.store.renewals() >= 2);
     let lease = Arc::clone(lock.lease());
     drop(lock);
@@ -57,7 +57,7 @@ async fn an_old_failure_is_not_told_after_a_success() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lease_that_was_released_is_left_alone() {
+async fn a_released_lease_is_neither_renewed_nor_checked() {
     let f = Fixture::new();
     let lock = f.hold("k").await;
     let lease = Arc::clone(lock.lease());
@@ -70,7 +70,7 @@ async fn a_lease_that_was_released_is_left_alone() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn p4_a_young_lease_is_checked_and_not_renewed() {
+async fn p4_a_new_lease_is_checked_before_its_first_renewal() {
     let f = Fixture::new();
     let lock = f.hold("k").await;
     let key = key_of("k");
@@ -84,7 +84,7 @@ async fn p4_a_young_lease_is_checked_and_not_renewed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn p4_a_change_is_checked_at_once_and_nothing_is_written() {
+async fn p4_a_key_change_triggers_an_immediate_check_but_no_renewal() {
     let f = Fixture::new();
     let lock = f.hold("k").await;
     let lease = lock.lease();
@@ -107,11 +107,11 @@ async fn p4_a_change_is_checked_at_once_and_nothing_is_written() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_holder_that_renews_hears_that_the_key_is_gone() {
+async fn renew_fails_with_lost_if_the_key_is_gone() {
     let f = Fixture::new();
     let (lock, waiter) = (f.hold("k").await, f.user("k"));
     lock.renew().await.unwrap();
-    f.store.next([Trouble::Lie]);
+    f.store.next([InjectedFault::ReportNotOurs]);
     let error = lock.renew().await.unwrap_err();
     assert!(matches!(error, Error::Lost(_)), "{error:?}");
     assert!(lock.lease().token().is_cancelled());
@@ -120,26 +120,26 @@ async fn a_holder_that_renews_hears_that_the_key_is_gone() {
 
 /// The lease is handed over while the watchdog's renewal is in flight.
 #[tokio::test(start_paused = true)]
-async fn p9_an_heirs_lease_is_renewed_although_the_watchdog_was_asking() {
+async fn p9_a_lease_handed_over_during_a_renewal_is_still_renewed() {
     let f = Fixture::new();
     let options = Options {
         handover_for: 10 * TTL,
         ..Options::default()
     };
     let lock = f.win(f.user_with("k", options)).await;
-    let mut heir = f.user_with("k", options);
+    let mut successor = f.user_with("k", options);
     sleep(FIRST_CHECK + TICK).await;
-    f.store.next([Trouble::HangAfter]);
-    sleep(EVERY).await;
+    f.store.next([InjectedFault::RunThenHang]);
+    sleep(RENEW_EVERY).await;
     assert_eq!(f.store.renewals(), 1, "it is under way");
     drop(lock);
-    let lock = heir.taken();
+    let lock = successor.expect_handover();
     sleep(10 * TTL).await;
     assert!(!lock.lease().is_lost());
 }
 
 #[tokio::test(start_paused = true)]
-async fn p13_a_request_that_has_little_time_is_sent_apart_from_those_that_have_more() {
+async fn p13_urgent_requests_are_batched_separately() {
     let f = Fixture::new();
     let lock = f.hold("k").await;
     let due_request = |request, millis| DueRequest {
@@ -151,7 +151,7 @@ async fn p13_a_request_that_has_little_time_is_sent_apart_from_those_that_have_m
         [1000, 3, 700, 4, 900, 1000].map(|millis| due_request(LeaseRequest::Renew, millis));
     let checks = [800, 4].map(|millis| due_request(LeaseRequest::Check, millis));
     let due_requests = renewals.into_iter().chain(checks).collect();
-    let summary = |due: &DueTogether| (due.request, due.timeout.as_millis(), due.leases.len());
+    let summary = |due: &DueBatch| (due.request, due.timeout.as_millis(), due.leases.len());
     let groups: Vec<_> = group_by_urgency(due_requests, 3)
         .iter()
         .map(summary)

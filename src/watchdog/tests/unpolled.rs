@@ -7,7 +7,7 @@ const AT_LEAST: Duration = Duration::from_secs(1);
 const AT_MOST: Duration = Duration::from_millis(1500);
 
 #[tokio::test(start_paused = true)]
-async fn p11_a_call_that_is_not_taken_up_for_a_second_goes_on() {
+async fn p11_a_turn_passes_to_the_next_waiter_after_a_second_without_a_poll() {
     let f = Fixture::new();
     let (turn, unpolled, next) = (f.user("k"), f.user("k"), f.user("k"));
     drop(turn);
@@ -21,7 +21,7 @@ async fn p11_a_call_that_is_not_taken_up_for_a_second_goes_on() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn p9_a_lease_that_is_not_taken_up_is_released_though_nobody_waits() {
+async fn p9_a_lease_handed_to_an_unpolled_waiter_is_released_even_if_uncontended() {
     let f = Fixture::new();
     let (lock, unpolled) = (f.hold("k").await, f.user("k"));
     drop(lock);
@@ -34,7 +34,7 @@ async fn p9_a_lease_that_is_not_taken_up_is_released_though_nobody_waits() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_contender_that_is_not_polled_has_its_turn_ended() {
+async fn an_unpolled_contender_loses_its_turn() {
     let f = Fixture::new();
     let (turn, next) = (f.user("k"), f.user("k"));
     let mut context = Context::from_waker(Waker::noop());
@@ -52,7 +52,7 @@ async fn a_contender_that_is_not_polled_has_its_turn_ended() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_holder_and_those_who_wait_for_it_need_not_be_polled() {
+async fn a_holder_and_its_waiters_do_not_need_to_be_polled() {
     let f = Fixture::new();
     let (lock, mut waiter) = (f.hold("k").await, f.user("k"));
     assert!(waiter.poll().is_pending());
@@ -60,5 +60,5 @@ async fn a_holder_and_those_who_wait_for_it_need_not_be_polled() {
     assert!(waiter.poll().is_pending());
     drop(lock);
     sleep(TICK).await;
-    drop(waiter.taken());
+    drop(waiter.expect_handover());
 }

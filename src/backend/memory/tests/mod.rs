@@ -15,9 +15,9 @@ const NOW: Duration = Duration::ZERO;
 
 /// Collects the grants that are sent to waiters.
 #[derive(Debug, Default)]
-struct Told(Mutex<Vec<Grant>>);
+struct GrantRecorder(Mutex<Vec<Grant>>);
 
-impl PushListener for Told {
+impl PushListener for GrantRecorder {
     fn changed(&self, _key: &str) {}
     fn pushes_missed(&self, _connection: Option<u64>) {}
     fn granted(&self, grant: Grant) {
@@ -27,7 +27,7 @@ impl PushListener for Told {
 
 struct Fixture {
     clock: Clock,
-    told: Arc<Told>,
+    grants: Arc<GrantRecorder>,
     memory: Memory,
     key: Arc<Key>,
     count: Mutex<u32>,
@@ -48,13 +48,13 @@ fn permits(count: u64, limit: u64) -> Kind {
 
 impl Fixture {
     fn new() -> Self {
-        let (clock, told) = (Clock::manual(), Arc::new(Told::default()));
+        let (clock, grants) = (Clock::manual(), Arc::new(GrantRecorder::default()));
         let memory = Memory::new(clock.clone());
-        memory.add_locker(Arc::downgrade(&told) as _);
+        memory.add_locker(Arc::downgrade(&grants) as _);
         Self {
             memory,
             clock,
-            told,
+            grants,
             key: Arc::new(Key::new("", "k".to_owned())),
             count: Mutex::default(),
         }
@@ -67,7 +67,7 @@ impl Fixture {
     fn claim_for(&self, kind: Kind, ttl: Duration) -> Arc<Claim> {
         let mut count = self.count.lock();
         *count += 1;
-        let value = format!("{}{count}", kind.word());
+        let value = format!("{}{count}", kind.value_prefix());
         let key = Arc::clone(&self.key);
         Arc::new(Claim::new(key, value.into(), kind, ttl))
     }
@@ -93,13 +93,13 @@ impl Fixture {
         self.held(kind).0
     }
 
-    fn beat(&self, claim: &Arc<Claim>) -> HeartbeatReply {
+    fn heartbeat(&self, claim: &Arc<Claim>) -> HeartbeatReply {
         now(self.memory.enqueue(claim, Fences::floor(1), NOW)).unwrap()
     }
 
     fn waiter(&self, kind: Kind) -> Arc<Claim> {
         let claim = self.claim(kind);
-        assert!(matches!(self.beat(&claim), HeartbeatReply::Waiting(_)));
+        assert!(matches!(self.heartbeat(&claim), HeartbeatReply::Waiting(_)));
         claim
     }
 
@@ -144,14 +144,14 @@ impl Fixture {
     }
 
     /// Returns the values that were granted the lock since the last call, in order.
-    fn told(&self) -> Vec<String> {
-        let told = std::mem::take(&mut *self.told.0.lock());
-        told.into_iter().map(|grant| grant.value).collect()
+    fn grants(&self) -> Vec<String> {
+        let grants = std::mem::take(&mut *self.grants.0.lock());
+        grants.into_iter().map(|grant| grant.value).collect()
     }
 
-    fn assert_told(&self, claims: &[&Arc<Claim>]) {
+    fn assert_granted(&self, claims: &[&Arc<Claim>]) {
         let values: Vec<_> = claims.iter().map(|c| c.value.to_string()).collect();
-        assert_eq!(self.told(), values);
+        assert_eq!(self.grants(), values);
     }
 
     fn assert_nothing_left(&self) {
@@ -160,7 +160,7 @@ impl Fixture {
 }
 
 #[test]
-fn readers_share_and_a_writer_is_alone() {
+fn readers_share_the_lock_and_a_writer_is_exclusive() {
     let f = Fixture::new();
     let readers = [f.holder(Kind::Reader), f.holder(Kind::Reader)];
     assert!(!f.is_granted(&f.claim(Kind::Writer)), "P1");
@@ -175,7 +175,7 @@ fn readers_share_and_a_writer_is_alone() {
 }
 
 #[test]
-fn a_writer_behind_readers_is_next_and_readers_behind_it_wait() {
+fn a_waiting_writer_goes_before_later_readers() {
     let f = Fixture::new();
     let readers = [f.holder(Kind::Reader), f.holder(Kind::Reader)];
     let writer = f.waiter(Kind::Writer);
@@ -185,17 +185,17 @@ fn a_writer_behind_readers_is_next_and_readers_behind_it_wait() {
         "nobody passes a waiter"
     );
     f.release(&readers[0]);
-    f.assert_told(&[]);
+    f.assert_granted(&[]);
     f.release(&readers[1]);
-    f.assert_told(&[&writer]);
+    f.assert_granted(&[&writer]);
     assert!(f.is_held_by(&[&writer]));
     f.release(&writer);
-    f.assert_told(&[&late]);
+    f.assert_granted(&[&late]);
     assert!(f.is_held_by(&[&late]));
 }
 
 #[test]
-fn a_reader_gets_the_number_of_the_last_writer() {
+fn a_reader_gets_the_last_writers_fencing_token() {
     let f = Fixture::new();
     let (reader, first) = f.held(Kind::Reader);
     f.release(&reader);
@@ -222,7 +222,7 @@ fn a_reader_gets_the_number_of_the_last_writer() {
 }
 
 #[test]
-fn p8_a_number_is_given_back_once() {
+fn p8_unused_tokens_are_given_back_only_once() {
     let f = Fixture::new();
     let writer = f.claim(Kind::Writer);
     let three = Fences { first: 0, count: 3 };
@@ -249,7 +249,7 @@ fn p8_a_number_is_given_back_once() {
 }
 
 #[test]
-fn p8_numbers_given_back_at_one_key_are_not_below_a_readers_at_another() {
+fn p8_giving_back_tokens_does_not_reuse_a_readers_token_on_another_key() {
     let many = Fences { first: 0, count: 9 };
     for reads_before in [true, false] {
         let f = Fixture::new();
@@ -283,7 +283,7 @@ fn p8_numbers_given_back_at_one_key_are_not_below_a_readers_at_another() {
 }
 
 #[test]
-fn a_downgrade_lets_readers_in_and_no_writer() {
+fn a_downgrade_admits_readers_but_not_writers() {
     let f = Fixture::new();
     let writer = f.holder(Kind::Writer);
     let (reader, other) = (f.waiter(Kind::Reader), f.waiter(Kind::Writer));
@@ -295,18 +295,18 @@ fn a_downgrade_lets_readers_in_and_no_writer() {
         };
         assert_eq!(deadline, Some(writer.deadline(f.clock.now())));
     }
-    f.assert_told(&[&reader]);
+    f.assert_granted(&[&reader]);
     let holders = f.holders(Kind::Reader).holders;
     assert_eq!(holders.len(), 2);
     assert!(holders.iter().all(|holder| holder.holds == Holds::Reader));
     f.release(&reader);
-    f.assert_told(&[]);
+    f.assert_granted(&[]);
     f.release(&writer);
-    f.assert_told(&[&other]);
+    f.assert_granted(&[&other]);
 }
 
 #[test]
-fn a_writer_that_is_gone_is_not_downgraded() {
+fn an_expired_writer_cannot_downgrade() {
     let f = Fixture::new();
     let writer = f.holder(Kind::Writer);
     f.clock.advance(TTL);
@@ -316,7 +316,7 @@ fn a_writer_that_is_gone_is_not_downgraded() {
 }
 
 #[test]
-fn a_writer_keeps_the_lock_unless_somebody_waits() {
+fn a_writer_keeps_the_lock_unless_there_are_waiters() {
     let f = Fixture::new();
     let writer = f.holder(Kind::Writer);
     f.clock.advance(TTL / 2);
@@ -324,12 +324,12 @@ fn a_writer_keeps_the_lock_unless_somebody_waits() {
     f.clock.advance(TTL / 2);
     let readers = [f.waiter(Kind::Reader), f.waiter(Kind::Reader)];
     assert!(matches!(f.keep(&writer), KeepReply::PassedOn));
-    f.assert_told(&[&readers[0], &readers[1]]);
+    f.assert_granted(&[&readers[0], &readers[1]]);
     assert!(matches!(f.keep(&writer), KeepReply::NotOurs));
 }
 
 #[test]
-fn kinds_do_not_mix_under_one_key() {
+fn incompatible_lock_kinds_cannot_share_a_key() {
     let kinds = [Kind::Mutex, Kind::Reader, permits(1, 8)];
     for (there, what) in kinds
         .into_iter()
@@ -366,7 +366,7 @@ fn kinds_do_not_mix_under_one_key() {
 }
 
 #[test]
-fn a_waiter_of_another_kind_is_not_let_in_beside_holders() {
+fn a_waiter_is_refused_once_the_key_holds_another_kind_of_lock() {
     let f = Fixture::new();
     let writer = f.holder(Kind::Writer);
     let reader = f.waiter(Kind::Reader);
@@ -374,7 +374,7 @@ fn a_waiter_of_another_kind_is_not_let_in_beside_holders() {
         .advance(reader.waiter_ttl() - Duration::from_millis(1));
     // The reader is granted the lock, the grant expires, and the key becomes a semaphore.
     now(f.memory.force_release(&f.key, Kind::Writer, NOW)).unwrap();
-    f.assert_told(&[&reader]);
+    f.assert_granted(&[&reader]);
     assert_eq!(f.release(&writer), Freed::NotOurs);
     f.clock.advance(Duration::from_millis(1));
     let _permit = f.holder(permits(1, 1));
@@ -383,12 +383,12 @@ fn a_waiter_of_another_kind_is_not_let_in_beside_holders() {
 }
 
 #[test]
-fn a_lock_that_is_taken_away_goes_to_all_who_fit() {
+fn force_release_grants_the_lock_to_all_waiters_that_fit() {
     let f = Fixture::new();
     let holder = f.holder(Kind::Writer);
     let readers = [f.waiter(Kind::Reader), f.waiter(Kind::Reader)];
     assert!(now(f.memory.force_release(&f.key, Kind::Writer, NOW)).unwrap());
-    f.assert_told(&[&readers[0], &readers[1]]);
+    f.assert_granted(&[&readers[0], &readers[1]]);
     assert!(matches!(
         f.renew(&holder),
         LeaseStatus::Lost(LostReason::Removed)
@@ -399,7 +399,7 @@ fn a_lock_that_is_taken_away_goes_to_all_who_fit() {
 }
 
 #[test]
-fn an_acquire_that_is_repeated_is_one_holder() {
+fn a_repeated_acquire_counts_as_one_holder() {
     let f = Fixture::new();
     let claim = f.holder(permits(2, 3));
     assert!(f.is_granted(&claim));
@@ -408,7 +408,7 @@ fn an_acquire_that_is_repeated_is_one_holder() {
 }
 
 #[test]
-fn a_lock_that_is_to_be_held_for_longer_is_kept_by_its_release() {
+fn a_released_lock_stays_taken_until_its_minimum_hold_ends() {
     let f = Fixture::new();
     let start = f.clock.now();
     let holder = f.holder(Kind::Mutex);
@@ -416,19 +416,22 @@ fn a_lock_that_is_to_be_held_for_longer_is_kept_by_its_release() {
     let waiter = f.waiter(Kind::Mutex);
     for way in [Fixture::release, Fixture::leave] {
         assert_eq!(way(&f, &holder), Freed::Freed);
-        f.assert_told(&[]);
+        f.assert_granted(&[]);
     }
-    assert_eq!(rest_of(&f), 2 * TTL);
+    assert_eq!(remaining_ttl(&f), 2 * TTL);
     f.clock.advance(2 * TTL - Duration::from_nanos(1));
     assert!(
-        matches!(f.beat(&waiter), HeartbeatReply::Waiting(s) if s.ttl == Some(Duration::from_nanos(1)))
+        matches!(f.heartbeat(&waiter), HeartbeatReply::Waiting(s) if s.ttl == Some(Duration::from_nanos(1)))
     );
     f.clock.advance(Duration::from_nanos(1));
-    assert!(matches!(f.beat(&waiter), HeartbeatReply::Granted { .. }));
+    assert!(matches!(
+        f.heartbeat(&waiter),
+        HeartbeatReply::Granted { .. }
+    ));
 }
 
 #[test]
-fn a_release_after_the_time_to_hold_frees_at_once() {
+fn a_release_after_the_minimum_hold_frees_the_lock_immediately() {
     let f = Fixture::new();
     let start: Moment = f.clock.now();
     let holder = f.holder(permits(2, 2));
@@ -438,6 +441,6 @@ fn a_release_after_the_time_to_hold_frees_at_once() {
     f.assert_nothing_left();
 }
 
-fn rest_of(f: &Fixture) -> Duration {
+fn remaining_ttl(f: &Fixture) -> Duration {
     f.holders(Kind::Mutex).holders[0].ttl.unwrap()
 }

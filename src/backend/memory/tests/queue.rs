@@ -1,24 +1,24 @@
 use super::*;
 
 #[test]
-fn readers_in_a_row_are_granted_by_one_release() {
+fn one_release_grants_the_lock_to_consecutive_readers() {
     let f = Fixture::new();
     let writer = f.holder(Kind::Writer);
     let first = [f.waiter(Kind::Reader), f.waiter(Kind::Reader)];
     let (next, last) = (f.waiter(Kind::Writer), f.waiter(Kind::Reader));
     f.release(&writer);
-    f.assert_told(&[&first[0], &first[1]]);
+    f.assert_granted(&[&first[0], &first[1]]);
     assert!(f.is_held_by(&[&first[0], &first[1]]));
     assert_eq!(f.holders(Kind::Reader).waiting, 2);
     f.release(&first[0]);
     f.release(&first[1]);
-    f.assert_told(&[&next]);
+    f.assert_granted(&[&next]);
     f.release(&next);
-    f.assert_told(&[&last]);
+    f.assert_granted(&[&last]);
 }
 
 #[test]
-fn permits_weigh_what_was_asked_for_and_each_is_judged_by_its_own_limit() {
+fn permits_are_weighted_and_checked_against_each_claims_own_limit() {
     let f = Fixture::new();
     let five = f.holder(permits(5, 8));
     assert!(!f.is_granted(&f.claim(permits(4, 8))), "P1");
@@ -40,26 +40,26 @@ fn permits_weigh_what_was_asked_for_and_each_is_judged_by_its_own_limit() {
 }
 
 #[test]
-fn a_head_that_does_not_fit_holds_up_those_behind_it() {
+fn a_first_waiter_that_does_not_fit_blocks_the_queue() {
     let f = Fixture::new();
     let held = [f.holder(permits(2, 3)), f.holder(permits(1, 3))];
     let (big, small) = (f.waiter(permits(3, 3)), f.waiter(permits(1, 3)));
     f.release(&held[1]);
-    f.assert_told(&[]);
+    f.assert_granted(&[]);
     assert!(!f.is_granted(&f.claim(permits(1, 3))));
     f.release(&held[0]);
-    f.assert_told(&[&big]);
+    f.assert_granted(&[&big]);
     f.release(&big);
-    f.assert_told(&[&small]);
+    f.assert_granted(&[&small]);
 }
 
 #[test]
-fn a_head_that_leaves_unblocks_those_behind_it() {
+fn the_queue_is_unblocked_when_the_first_waiter_leaves() {
     let f = Fixture::new();
     let held = f.holder(permits(2, 3));
     let (big, small) = (f.waiter(permits(3, 3)), f.waiter(permits(1, 3)));
     assert_eq!(f.leave(&big), Freed::NotOurs);
-    f.assert_told(&[&small]);
+    f.assert_granted(&[&small]);
     assert!(f.is_held_by(&[&held, &small]));
     assert_eq!(f.leave(&small), Freed::Freed);
     f.release(&held);
@@ -67,7 +67,7 @@ fn a_head_that_leaves_unblocks_those_behind_it() {
 }
 
 #[test]
-fn a_dead_waiter_is_passed_over_and_is_not_counted() {
+fn a_dead_waiter_is_skipped_and_not_counted() {
     let f = Fixture::new();
     let writer = f.holder(Kind::Writer);
     let dead = f.waiter(Kind::Writer);
@@ -77,11 +77,11 @@ fn a_dead_waiter_is_passed_over_and_is_not_counted() {
     f.clock.advance(dead.waiter_ttl() / 2);
     assert_eq!(f.holders(Kind::Writer).waiting, 2);
     f.release(&writer);
-    f.assert_told(&[&live[0], &live[1]]);
+    f.assert_granted(&[&live[0], &live[1]]);
 }
 
 #[test]
-fn a_dead_waiter_in_the_middle_is_passed_over() {
+fn a_dead_waiter_in_the_middle_of_the_queue_is_skipped() {
     let f = Fixture::new();
     let writer = f.holder(Kind::Writer);
     let (first, dead, last) = (
@@ -90,15 +90,15 @@ fn a_dead_waiter_in_the_middle_is_passed_over() {
         f.waiter(Kind::Reader),
     );
     f.clock.advance(dead.waiter_ttl() * 2 / 3);
-    f.beat(&first);
-    f.beat(&last);
+    f.heartbeat(&first);
+    f.heartbeat(&last);
     f.clock.advance(dead.waiter_ttl() * 2 / 3);
     f.release(&writer);
-    f.assert_told(&[&first, &last]);
+    f.assert_granted(&[&first, &last]);
 }
 
 #[test]
-fn a_holder_whose_lease_is_over_does_not_count() {
+fn an_expired_holder_no_longer_holds_the_lock() {
     let f = Fixture::new();
     let dead = f.holder(Kind::Reader);
     f.clock.advance(TTL / 2);
@@ -116,48 +116,51 @@ fn a_holder_whose_lease_is_over_does_not_count() {
     assert_eq!(f.release(&dead), Freed::NotOurs);
     let writer = f.waiter(Kind::Writer);
     f.release(&live);
-    f.assert_told(&[&writer]);
+    f.assert_granted(&[&writer]);
 }
 
 #[test]
-fn a_waiter_watches_the_first_lease_that_ends() {
+fn a_heartbeat_reports_the_ttl_of_the_first_lease_to_expire() {
     let f = Fixture::new();
     let _first = f.holder(Kind::Reader);
     f.clock.advance(TTL / 2);
     let _second = f.holder(Kind::Reader);
     let writer = f.claim(Kind::Writer);
-    let HeartbeatReply::Waiting(standing) = f.beat(&writer) else {
+    let HeartbeatReply::Waiting(position) = f.heartbeat(&writer) else {
         panic!("P1");
     };
-    assert!(standing.first);
-    assert_eq!(standing.ttl, Some(TTL / 2));
+    assert!(position.first);
+    assert_eq!(position.ttl, Some(TTL / 2));
     f.clock.advance(TTL / 2);
-    let HeartbeatReply::Waiting(standing) = f.beat(&writer) else {
+    let HeartbeatReply::Waiting(position) = f.heartbeat(&writer) else {
         panic!("P1");
     };
-    assert_eq!(standing.ttl, Some(TTL / 2));
+    assert_eq!(position.ttl, Some(TTL / 2));
     f.clock.advance(TTL / 2);
     assert!(matches!(
-        f.beat(&writer),
-        HeartbeatReply::Granted { told: false, .. }
+        f.heartbeat(&writer),
+        HeartbeatReply::Granted {
+            by_release: false,
+            ..
+        }
     ));
 }
 
 #[test]
-fn a_grant_lasts_for_the_rest_of_its_waiters_life_from_the_last_heartbeat() {
+fn a_grant_expires_one_waiter_ttl_after_the_last_heartbeat() {
     let f = Fixture::new();
     let holder = f.holder(Kind::Writer);
     let waiter = f.waiter(Kind::Writer);
     f.clock.advance(Duration::from_secs(1));
-    f.beat(&waiter);
-    let beat = f.clock.now();
+    f.heartbeat(&waiter);
+    let heartbeat = f.clock.now();
     f.clock.advance(Duration::from_secs(1));
     f.release(&holder);
-    let grant = f.told.0.lock().pop().unwrap();
+    let grant = f.grants.0.lock().pop().unwrap();
     assert_eq!(grant.key, "k");
-    assert_eq!(grant.stamp, beat);
+    assert_eq!(grant.stamp, heartbeat);
     assert_eq!(grant.life, waiter.waiter_ttl());
-    let end = beat + waiter.waiter_ttl();
+    let end = heartbeat + waiter.waiter_ttl();
     let deadline = |check| match check {
         LeaseStatus::Ours {
             deadline: Some(deadline),
@@ -167,7 +170,7 @@ fn a_grant_lasts_for_the_rest_of_its_waiters_life_from_the_last_heartbeat() {
     let check = || deadline(now(f.memory.check(slice::from_ref(&waiter), NOW).only()).unwrap());
     assert_eq!(check(), end);
     // The waiter's lease must end before the key expires (G2).
-    assert!(waiter.lease_of(&grant, f.clock.now()).unwrap() < end);
+    assert!(waiter.deadline_of_grant(&grant, f.clock.now()).unwrap() < end);
     // The waiter received the grant, and renews it for the full TTL.
     assert!(matches!(f.renew(&waiter), LeaseStatus::Ours { .. }));
     assert_eq!(check(), f.clock.now() + TTL);
@@ -178,25 +181,28 @@ fn a_grant_lasts_no_longer_than_the_ttl() {
     let f = Fixture::new();
     let holder = f.holder(permits(1, 1));
     let waiter = f.claim_for(permits(1, 1), Duration::from_millis(100));
-    assert!(matches!(f.beat(&waiter), HeartbeatReply::Waiting(_)));
+    assert!(matches!(f.heartbeat(&waiter), HeartbeatReply::Waiting(_)));
     f.release(&holder);
-    f.assert_told(&[&waiter]);
+    f.assert_granted(&[&waiter]);
     f.clock.advance(Duration::from_millis(100));
     assert!(f.values(permits(1, 1)).is_empty());
 }
 
 #[test]
-fn a_heartbeat_finds_a_grant_that_was_not_heard_and_keeps_the_place() {
+fn a_heartbeat_keeps_the_queue_position_and_finds_a_missed_grant() {
     let f = Fixture::new();
     let holder = f.holder(Kind::Mutex);
     let (first, second) = (f.waiter(Kind::Mutex), f.waiter(Kind::Mutex));
-    f.beat(&second);
-    f.beat(&first);
+    f.heartbeat(&second);
+    f.heartbeat(&first);
     f.release(&holder);
-    f.assert_told(&[&first]);
+    f.assert_granted(&[&first]);
     assert!(matches!(
-        f.beat(&first),
-        HeartbeatReply::Granted { told: true, .. }
+        f.heartbeat(&first),
+        HeartbeatReply::Granted {
+            by_release: true,
+            ..
+        }
     ));
-    assert!(matches!(f.beat(&second), HeartbeatReply::Waiting(_)));
+    assert!(matches!(f.heartbeat(&second), HeartbeatReply::Waiting(_)));
 }

@@ -17,18 +17,18 @@ impl Wake for Panics {
 }
 
 #[tokio::test(start_paused = true)]
-async fn p10_a_waker_that_panics_keeps_no_request_in_flight() {
+async fn p10_ending_a_claim_cancels_all_requests_even_if_a_waker_panics() {
     let f = Fixture::new(3);
     f.stores
         .iter()
-        .for_each(|store| store.always(Some(Trouble::RunLate)));
+        .for_each(|store| store.always(Some(InjectedFault::RunLate)));
     let claim = f.claim("a");
     let mut acquire = Box::pin(f.acquire(&claim));
     let waker = Waker::from(Arc::new(Panics));
     let begun = acquire.as_mut().poll(&mut Context::from_waker(&waker));
     assert!(begun.is_pending());
-    let behind = f.quorum.disown(&claim).unwrap();
-    assert_eq!(behind.len(), 3);
+    let follow_ups = f.quorum.release_in_doubt(&claim).unwrap();
+    assert_eq!(follow_ups.len(), 3);
 }
 
 /// The watchdog's thread ends claims, so doing that must never block on a `tracing` subscriber.

@@ -8,7 +8,7 @@ use tracing::subscriber::set_default;
 use super::*;
 
 #[tokio::test(start_paused = true)]
-async fn different_numbers_are_reported_only_if_the_servers_granted_them() {
+async fn a_write_back_is_logged_only_if_the_servers_granted_different_tokens() {
     let f = Fixture::new(3);
     let reports = Arc::new(AtomicUsize::new(0));
     let count = Arc::clone(&reports);

@@ -1,7 +1,7 @@
 use super::*;
 
 #[tokio::test(start_paused = true)]
-async fn p13_a_holder_that_a_silent_member_could_confirm_is_unknown() {
+async fn p13_the_holder_query_fails_if_the_result_depends_on_a_failed_member() {
     let f = Fixture::new(3);
     let claim = f.granted("a").await;
     let holder = f.quorum.holder(&f.key, TIMEOUT).await.unwrap();
@@ -12,7 +12,7 @@ async fn p13_a_holder_that_a_silent_member_could_confirm_is_unknown() {
         .only()
         .await
         .unwrap();
-    f.stores[2].always(Some(Trouble::Fail));
+    f.stores[2].always(Some(InjectedFault::Fail));
     assert!(f.quorum.holder(&f.key, TIMEOUT).await.is_err());
     f.stores[0]
         .memory

@@ -12,7 +12,7 @@ use std::slice;
 
 use super::majority::{majority_deadline, nth_smallest_ttl};
 use super::*;
-use crate::backend::faulty::{Faulty, Trouble};
+use crate::backend::faulty::{Faulty, InjectedFault};
 use crate::backend::{Grant, PushListener};
 use crate::error::LostReason;
 use crate::util::clock::{Clock, Moment};
@@ -22,9 +22,9 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Ignores all notifications.
 #[derive(Debug)]
-struct Nobody;
+struct NoopListener;
 
-impl PushListener for Nobody {
+impl PushListener for NoopListener {
     fn changed(&self, _key: &str) {}
     fn pushes_missed(&self, _connection: Option<u64>) {}
     fn granted(&self, _grant: Grant) {}
@@ -46,7 +46,7 @@ impl Fixture {
         Self {
             quorum: Quorum::new(
                 members.collect(),
-                &QuorumPushListener::new(Arc::new(Nobody)),
+                &QuorumPushListener::new(Arc::new(NoopListener)),
             ),
             stores,
             key: Arc::new(Key::new("", "k".to_owned())),
@@ -66,7 +66,7 @@ impl Fixture {
         self.quorum.acquire(claim, Fences::floor(1), TIMEOUT).await
     }
 
-    async fn beat(&self, claim: &Arc<Claim>) -> Result<HeartbeatReply, Fault> {
+    async fn heartbeat(&self, claim: &Arc<Claim>) -> Result<HeartbeatReply, Fault> {
         self.quorum.enqueue(claim, Fences::floor(1), TIMEOUT).await
     }
 
@@ -80,8 +80,8 @@ impl Fixture {
 
     /// Cleans up a claim that was not granted, as the watchdog would. Returns whether that was
     /// needed.
-    async fn give_up(&self, claim: &Arc<Claim>) -> bool {
-        if self.quorum.disown(claim).is_none() {
+    async fn clean_up_claim(&self, claim: &Arc<Claim>) -> bool {
+        if self.quorum.release_in_doubt(claim).is_none() {
             return false;
         }
         self.quorum.release_one(claim, TIMEOUT).await.unwrap();
@@ -101,7 +101,7 @@ impl Fixture {
     }
 
     /// Makes one member lose the key.
-    fn forget(&self, member: usize) {
+    fn remove_key_at(&self, member: usize) {
         assert!(self.stores[member].memory.remove(&self.key));
     }
 
@@ -123,9 +123,9 @@ async fn settle() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_silent_member_is_not_waited_for() {
+async fn an_unresponsive_member_does_not_delay_acquire_renew_or_release() {
     let f = Fixture::new(3);
-    f.stores[0].always(Some(Trouble::Freeze));
+    f.stores[0].always(Some(InjectedFault::Freeze));
     let start = Instant::now();
     let claim = f.granted("a").await;
     let renewal = f
@@ -142,16 +142,16 @@ async fn a_silent_member_is_not_waited_for() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn p10_a_late_grant_is_kept_while_it_is_held_and_undone_when_it_is_not() {
+async fn p10_a_late_vote_is_kept_only_while_the_lock_is_held() {
     let f = Fixture::new(3);
-    f.stores[0].always(Some(Trouble::Freeze));
+    f.stores[0].always(Some(InjectedFault::Freeze));
     let _kept = f.granted("a").await;
     f.stores[0].always(None);
     settle().await;
     assert_eq!(f.value_at(0).await.as_deref(), Some("a"));
 
     let f = Fixture::new(3);
-    f.stores[0].always(Some(Trouble::Freeze));
+    f.stores[0].always(Some(InjectedFault::Freeze));
     let claim = f.granted("a").await;
     f.quorum.release_one(&claim, TIMEOUT).await.unwrap();
     f.stores[0].always(None);
@@ -161,16 +161,16 @@ async fn p10_a_late_grant_is_kept_while_it_is_held_and_undone_when_it_is_not() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_split_vote_does_not_wait_for_a_silent_member() {
+async fn a_split_vote_does_not_wait_for_an_unresponsive_member() {
     let f = Fixture::new(3);
     f.taken_at(1, "other").await;
-    f.stores[2].always(Some(Trouble::Freeze));
+    f.stores[2].always(Some(InjectedFault::Freeze));
     let start = Instant::now();
     let claim = f.claim("a");
     let attempt = f.acquire(&claim).await.unwrap();
     assert!(matches!(attempt, Attempt::NotGranted { ttl: Some(_), .. }));
     assert!(start.elapsed() < TIMEOUT / 10);
-    assert!(f.quorum.disown(&claim).is_some());
+    assert!(f.quorum.release_in_doubt(&claim).is_some());
     f.quorum.release_one(&claim, TIMEOUT).await.unwrap();
     settle().await;
     f.stores[2].always(None);
@@ -178,34 +178,37 @@ async fn a_split_vote_does_not_wait_for_a_silent_member() {
     for member in [0, 2] {
         assert_eq!(f.value_at(member).await, None);
     }
-    assert!(!f.give_up(&claim).await, "there is nothing left to do");
+    assert!(
+        !f.clean_up_claim(&claim).await,
+        "there is nothing left to do"
+    );
 }
 
 /// How long we wait for a slow member depends on its own usual reply time, not on the others'.
 #[tokio::test(start_paused = true)]
-async fn a_distant_member_can_tip_the_balance() {
+async fn a_consistently_slow_member_can_complete_a_majority() {
     let f = Fixture::new(3);
     f.taken_at(1, "other").await;
-    f.stores[2].always(Some(Trouble::Lag(Duration::from_millis(200))));
+    f.stores[2].always(Some(InjectedFault::Lag(Duration::from_millis(200))));
     for attempt in 0..5 {
         let claim = f.claim(&format!("attempt {attempt}"));
         if let Attempt::Granted { .. } = f.acquire(&claim).await.unwrap() {
             return;
         }
-        f.give_up(&claim).await;
+        f.clean_up_claim(&claim).await;
     }
     panic!("two of three servers are free");
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_a_majority_that_does_not_reply_is_a_fault() {
+async fn requests_fail_only_if_a_majority_of_members_fail() {
     let f = Fixture::new(5);
-    f.stores[0].always(Some(Trouble::Fail));
-    f.stores[1].always(Some(Trouble::Fail));
+    f.stores[0].always(Some(InjectedFault::Fail));
+    f.stores[1].always(Some(InjectedFault::Fail));
     let first = f.granted("a").await;
     let attempt = f.acquire(&f.claim("b")).await.unwrap();
     assert!(matches!(attempt, Attempt::NotGranted { .. }));
-    f.stores[2].always(Some(Trouble::Fail));
+    f.stores[2].always(Some(InjectedFault::Fail));
     assert!(f.acquire(&f.claim("c")).await.is_err());
     assert!(
         f.quorum
@@ -222,7 +225,7 @@ async fn p7_a_member_that_lost_the_key_is_repaired() {
     let claim = f.granted("a").await;
     // Covers members that reply both before and after the majority.
     for lost in 0..3 {
-        f.forget(lost);
+        f.remove_key_at(lost);
         f.quorum
             .renew_one(&claim, Listen::Yes, TIMEOUT)
             .await
@@ -260,7 +263,7 @@ async fn a_member_that_refused_gets_the_key_when_it_is_free() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_member_that_goes_on_to_refuse_is_left_alone_in_the_end() {
+async fn a_repair_gives_up_on_a_member_that_keeps_refusing() {
     let f = Fixture::new(3);
     let (claim, _loser) = granted_by_a_bare_majority(&f).await;
     tokio::time::sleep(TTL / 3).await;
@@ -291,7 +294,7 @@ async fn p10_a_member_that_refused_does_not_get_the_key_after_the_release() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lost_race_is_undone_where_it_was_granted() {
+async fn a_failed_acquire_is_released_only_on_members_that_voted_for_it() {
     let f = Fixture::new(3);
     for member in 1..3 {
         f.taken_at(member, "other").await;
@@ -306,13 +309,13 @@ async fn a_lost_race_is_undone_where_it_was_granted() {
         .map(|store| store.calls("release"))
         .collect();
     assert_eq!(releases, [1, 0, 0], "S3");
-    assert!(f.quorum.disown(&claim).is_none());
+    assert!(f.quorum.release_in_doubt(&claim).is_none());
 }
 
 #[tokio::test(start_paused = true)]
-async fn p10_an_acquire_that_runs_after_the_release_finds_another_release_behind_it() {
+async fn p10_an_acquire_that_runs_after_the_release_is_followed_by_another_release() {
     let f = Fixture::new(3);
-    f.stores[0].always(Some(Trouble::RunLate));
+    f.stores[0].always(Some(InjectedFault::RunLate));
     let claim = f.granted("a").await;
     f.quorum.release_one(&claim, TIMEOUT).await.unwrap();
     settle().await;
@@ -321,11 +324,11 @@ async fn p10_an_acquire_that_runs_after_the_release_finds_another_release_behind
 }
 
 #[tokio::test(start_paused = true)]
-async fn p10_a_repair_that_runs_after_the_release_finds_another_release_behind_it() {
+async fn p10_a_repair_that_runs_after_the_release_is_followed_by_another_release() {
     let f = Fixture::new(3);
     let claim = f.granted("a").await;
-    f.forget(0);
-    f.stores[0].always(Some(Trouble::RunLate));
+    f.remove_key_at(0);
+    f.stores[0].always(Some(InjectedFault::RunLate));
     f.quorum
         .renew_one(&claim, Listen::Yes, TIMEOUT)
         .await
@@ -338,10 +341,10 @@ async fn p10_a_repair_that_runs_after_the_release_finds_another_release_behind_i
 }
 
 #[tokio::test(start_paused = true)]
-async fn p7_without_a_majority_nothing_is_repaired_and_the_rest_is_given_up() {
+async fn p7_a_lock_lost_on_a_majority_is_released_instead_of_repaired() {
     let f = Fixture::new(3);
     let claim = f.granted("a").await;
-    (0..2).for_each(|member| f.forget(member));
+    (0..2).for_each(|member| f.remove_key_at(member));
     let renewal = f
         .quorum
         .renew_one(&claim, Listen::Yes, TIMEOUT)
@@ -359,9 +362,9 @@ async fn p7_without_a_majority_nothing_is_repaired_and_the_rest_is_given_up() {
 async fn p10_no_repair_begins_after_the_release() {
     let f = Fixture::new(3);
     let claim = f.granted("a").await;
-    f.forget(0);
+    f.remove_key_at(0);
     // Delay the renewal on the first member until the others have renewed and released.
-    f.stores[0].always(Some(Trouble::Freeze));
+    f.stores[0].always(Some(InjectedFault::Freeze));
     f.quorum
         .renew_one(&claim, Listen::Yes, TIMEOUT)
         .await
@@ -375,16 +378,16 @@ async fn p10_no_repair_begins_after_the_release() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn p10_a_repair_under_way_does_not_outlive_the_release() {
+async fn p10_an_in_flight_repair_does_not_outlive_the_release() {
     let f = Fixture::new(3);
     let claim = f.granted("a").await;
-    f.forget(0);
+    f.remove_key_at(0);
     f.quorum
         .renew_one(&claim, Listen::Yes, TIMEOUT)
         .await
         .unwrap();
     // The repair has started in the background. Delay its request.
-    f.stores[0].always(Some(Trouble::Freeze));
+    f.stores[0].always(Some(InjectedFault::Freeze));
     settle().await;
     f.quorum.release_one(&claim, TIMEOUT).await.unwrap();
     f.stores[0].always(None);
@@ -396,11 +399,11 @@ async fn p10_a_repair_under_way_does_not_outlive_the_release() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_release_that_is_tried_again_remembers_what_it_freed() {
+async fn a_retried_release_counts_keys_freed_by_the_earlier_attempt() {
     let f = Fixture::new(3);
     let claim = f.granted("a").await;
-    f.stores[1].always(Some(Trouble::Fail));
-    f.stores[2].always(Some(Trouble::Fail));
+    f.stores[1].always(Some(InjectedFault::Fail));
+    f.stores[2].always(Some(InjectedFault::Fail));
     assert!(f.quorum.release_one(&claim, TIMEOUT).await.is_err());
     f.stores[1].always(None);
     assert_eq!(
@@ -410,10 +413,10 @@ async fn a_release_that_is_tried_again_remembers_what_it_freed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_release_reaches_a_member_that_failed_meanwhile() {
+async fn a_release_is_retried_on_a_failed_member_until_it_recovers() {
     let f = Fixture::new(3);
     let claim = f.granted("a").await;
-    f.stores[2].always(Some(Trouble::Fail));
+    f.stores[2].always(Some(InjectedFault::Fail));
     f.quorum.release_one(&claim, TIMEOUT).await.unwrap();
     settle().await;
     f.stores[2].always(None);
@@ -422,7 +425,7 @@ async fn a_release_reaches_a_member_that_failed_meanwhile() {
 }
 
 #[test]
-fn p3_the_lease_ends_with_the_majority() {
+fn p3_the_lease_lasts_as_long_as_a_majority_keeps_the_key() {
     let deadlines = [5, 9, 7].map(Moment::from_nanos);
     assert_eq!(
         majority_deadline(deadlines.into_iter(), 2),
@@ -439,7 +442,7 @@ fn a_key_without_a_ttl_is_the_last_to_become_free() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_check_tells_what_the_majority_has_and_whether_a_renewal_has_something_to_mend() {
+async fn a_check_reports_the_majority_status_and_whether_a_repair_is_needed() {
     let f = Fixture::new(3);
     let claim = f.granted("a").await;
     let check = async || f.quorum.check_one(&claim, TIMEOUT).await;
@@ -447,7 +450,7 @@ async fn a_check_tells_what_the_majority_has_and_whether_a_renewal_has_something
         check().await,
         Ok(LeaseStatus::Ours { deadline: Some(_) })
     ));
-    f.stores[0].always(Some(Trouble::Freeze));
+    f.stores[0].always(Some(InjectedFault::Freeze));
     let start = Instant::now();
     assert!(matches!(
         check().await,
@@ -456,12 +459,12 @@ async fn a_check_tells_what_the_majority_has_and_whether_a_renewal_has_something
     let waited = start.elapsed();
     assert!(waited < TIMEOUT / 10, "a silent one is not waited for");
     f.stores[0].always(None);
-    f.forget(0);
+    f.remove_key_at(0);
     assert!(matches!(
         check().await,
         Ok(LeaseStatus::Ours { deadline: None })
     ));
-    f.forget(1);
+    f.remove_key_at(1);
     let check = check().await;
     assert!(matches!(check, Ok(LeaseStatus::Lost(LostReason::Removed))));
     settle().await;

@@ -31,7 +31,7 @@ async fn several_locks_are_renewed_by_one_request_to_each_member() {
     };
     assert_eq!(renew().await, [3, 0]);
     // A lock that is missing on one member is renewed individually, which repairs it.
-    f.forget(0);
+    f.remove_key_at(0);
     assert_eq!(renew().await, [6, 3]);
     assert_eq!(f.value_at(0).await.as_deref(), Some("b"));
 }
@@ -45,8 +45,8 @@ async fn p2_locks_that_are_renewed_together_are_repaired_at_a_slow_member() {
         ..f
     };
     let claims = [first, f.granted("b").await];
-    f.forget(2);
-    f.stores[2].always(Some(Trouble::Lag(Duration::from_millis(200))));
+    f.remove_key_at(2);
+    f.stores[2].always(Some(InjectedFault::Lag(Duration::from_millis(200))));
     f.quorum.renew(&claims, Listen::Yes, TIMEOUT).count().await;
     tokio::time::sleep(TIMEOUT).await;
     assert_eq!(f.value_at(2).await.as_deref(), Some("b"));
@@ -54,22 +54,22 @@ async fn p2_locks_that_are_renewed_together_are_repaired_at_a_slow_member() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn p2_a_check_without_an_outcome_has_a_member_repaired() {
+async fn p2_an_inconclusive_check_repairs_a_member_that_lost_the_key() {
     let f = Fixture::new(3);
     let claim = f.granted("a").await;
-    f.forget(2);
-    f.stores[1].always(Some(Trouble::Fail));
+    f.remove_key_at(2);
+    f.stores[1].always(Some(InjectedFault::Fail));
     assert!(f.quorum.check_one(&claim, TIMEOUT).await.is_err());
     settle().await;
     assert_eq!(f.value_at(2).await.as_deref(), Some("a"));
 }
 
 #[tokio::test(start_paused = true)]
-async fn p2_a_renewal_does_not_wait_for_a_silent_member_before_it_repairs_another() {
+async fn p2_a_renewal_starts_repairs_without_waiting_for_an_unresponsive_member() {
     let f = Fixture::new(3);
     let claim = f.granted("a").await;
-    f.forget(2);
-    f.stores[1].always(Some(Trouble::Freeze));
+    f.remove_key_at(2);
+    f.stores[1].always(Some(InjectedFault::Freeze));
     let renewal = f.quorum.renew_one(&claim, Listen::Yes, TIMEOUT);
     assert!(tokio::time::timeout(TIMEOUT / 2, renewal).await.is_err());
     assert_eq!(f.value_at(2).await.as_deref(), Some("a"));
@@ -77,7 +77,7 @@ async fn p2_a_renewal_does_not_wait_for_a_silent_member_before_it_repairs_anothe
 
 /// On the other members, a contender may have overwritten the marker left by `force_release`.
 #[tokio::test(start_paused = true)]
-async fn p4_a_claim_that_one_member_has_revoked_repairs_no_other() {
+async fn p4_a_claim_revoked_on_one_member_is_not_repaired_on_the_others() {
     let f = Fixture::new(5);
     let claim = f.granted("a").await;
     let forced = f.stores[0].force_release(&f.key, Kind::Mutex, TIMEOUT);
@@ -87,7 +87,7 @@ async fn p4_a_claim_that_one_member_has_revoked_repairs_no_other() {
         .await
         .unwrap();
     settle().await;
-    f.forget(1);
+    f.remove_key_at(1);
     f.quorum
         .renew_one(&claim, Listen::Yes, TIMEOUT)
         .await

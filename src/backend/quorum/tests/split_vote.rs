@@ -20,7 +20,7 @@ async fn p13_the_earlier_call_keeps_its_vote_until_the_later_one_yields() {
     let f = Fixture::new(3);
     let [ours, later] = ranked_values();
     let later = f.taken_at(1, &later).await;
-    f.stores[2].always(Some(Trouble::Freeze));
+    f.stores[2].always(Some(InjectedFault::Freeze));
     let release = async {
         tokio::time::sleep(Duration::from_millis(100)).await;
         assert_eq!(f.value_at(0).await.as_deref(), Some(&*ours));
@@ -37,7 +37,7 @@ async fn the_later_call_releases_its_vote_after_one_round() {
     for rival in [&*earlier, "a value without a rank"] {
         let f = Fixture::new(3);
         f.taken_at(1, rival).await;
-        f.stores[2].always(Some(Trouble::Fail));
+        f.stores[2].always(Some(InjectedFault::Fail));
         assert!(!is_granted(&f, &ours).await);
         assert_eq!(f.stores[1].calls("acquire"), 1);
         assert_eq!(f.value_at(0).await, None);
@@ -57,7 +57,7 @@ async fn a_holder_with_a_bare_majority_is_reported_after_one_round() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn p13_successive_claims_of_one_call_are_not_taken_for_a_holder() {
+async fn p13_successive_claims_of_one_call_are_not_mistaken_for_a_holder() {
     let f = Fixture::new(3);
     let [ours, first] = ranked_values();
     let rank = Rank::of(first.as_bytes()).unwrap();
@@ -66,17 +66,17 @@ async fn p13_successive_claims_of_one_call_are_not_taken_for_a_holder() {
     f.taken_at(2, &second).await;
     let release = async {
         tokio::time::sleep(Duration::from_millis(100)).await;
-        f.forget(1);
+        f.remove_key_at(1);
     };
     assert!(tokio::join!(is_granted(&f, &ours), release).0);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_later_call_that_has_crashed_is_not_waited_for_long() {
+async fn the_wait_for_a_crashed_later_call_is_bounded() {
     let f = Fixture::new(3);
     let [ours, crashed] = ranked_values();
     f.taken_at(1, &crashed).await;
-    f.stores[2].always(Some(Trouble::Fail));
+    f.stores[2].always(Some(InjectedFault::Fail));
     let start = Instant::now();
     assert!(!is_granted(&f, &ours).await);
     assert!(start.elapsed() < TTL / 4);
@@ -85,12 +85,12 @@ async fn a_later_call_that_has_crashed_is_not_waited_for_long() {
 
 /// The slow member's vote arrives after the round has ended, while the other vote is being released.
 #[tokio::test(start_paused = true)]
-async fn p13_a_call_that_yields_asks_again_after_a_late_vote() {
+async fn p13_a_call_that_yields_retries_after_a_late_vote() {
     let f = Fixture::new(3);
     let [earlier, ours] = ranked_values();
     f.taken_at(1, &earlier).await;
-    f.stores[0].always(Some(Trouble::Lag(Duration::from_millis(10))));
-    f.stores[2].always(Some(Trouble::Lag(Duration::from_millis(57))));
+    f.stores[0].always(Some(InjectedFault::Lag(Duration::from_millis(10))));
+    f.stores[2].always(Some(InjectedFault::Lag(Duration::from_millis(57))));
     assert!(is_granted(&f, &ours).await);
     assert_eq!(f.stores[0].calls("release"), 1);
 }

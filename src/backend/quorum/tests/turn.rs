@@ -2,13 +2,13 @@ use super::*;
 
 /// Heartbeats for several keys that fail during the same outage count as a single failure.
 #[tokio::test(start_paused = true)]
-async fn a_queue_that_fails_many_at_once_rests_as_for_one() {
+async fn concurrent_heartbeat_failures_pause_the_queue_only_once() {
     let f = Fixture::new(3);
-    f.stores[0].always(Some(Trouble::Freeze));
-    f.stores[1].always(Some(Trouble::Fail));
-    f.stores[2].always(Some(Trouble::Fail));
+    f.stores[0].always(Some(InjectedFault::Freeze));
+    f.stores[1].always(Some(InjectedFault::Fail));
+    f.stores[2].always(Some(InjectedFault::Fail));
     let (one, other) = (f.claim("a"), f.claim("b"));
-    let (one, other) = tokio::join!(f.beat(&one), f.beat(&other));
+    let (one, other) = tokio::join!(f.heartbeat(&one), f.heartbeat(&other));
     assert!(one.is_err() && other.is_err());
     assert!(!f.quorum.servers[0].may_queue(Instant::now()));
     tokio::time::advance(Duration::from_secs(1)).await;
@@ -18,37 +18,37 @@ async fn a_queue_that_fails_many_at_once_rests_as_for_one() {
 /// The claim has to leave the first server's queue. A `leave` can be sent twice, and may run so
 /// late that it would remove a vote.
 #[tokio::test(start_paused = true)]
-async fn p2_a_claim_is_not_used_again_after_its_queue_has_moved() {
+async fn p2_a_claim_is_not_reused_after_its_queue_has_moved() {
     let f = Fixture::new(3);
     f.granted("other").await;
     let claim = f.claim("a");
     assert!(matches!(
-        f.beat(&claim).await,
+        f.heartbeat(&claim).await,
         Ok(HeartbeatReply::Waiting(_))
     ));
     assert!(!f.quorum.is_spent(&claim));
-    f.stores[0].always(Some(Trouble::Freeze));
+    f.stores[0].always(Some(InjectedFault::Freeze));
     assert!(matches!(
-        f.beat(&claim).await,
+        f.heartbeat(&claim).await,
         Ok(HeartbeatReply::Waiting(_))
     ));
     assert!(f.quorum.is_spent(&claim));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_vote_that_arrives_late_counts_and_is_not_asked_for_again() {
+async fn a_late_vote_counts_and_is_not_requested_again() {
     let f = Fixture::new(3);
     f.taken_at(1, "other").await;
-    f.stores[2].always(Some(Trouble::Freeze));
+    f.stores[2].always(Some(InjectedFault::Freeze));
     let claim = f.claim("a");
     assert!(matches!(
-        f.beat(&claim).await,
+        f.heartbeat(&claim).await,
         Ok(HeartbeatReply::Waiting(_))
     ));
     f.stores[2].always(None);
     settle().await;
     assert!(matches!(
-        f.beat(&claim).await,
+        f.heartbeat(&claim).await,
         Ok(HeartbeatReply::Granted { .. })
     ));
     assert_eq!(f.stores[2].calls("acquire"), 1);
@@ -56,7 +56,7 @@ async fn a_vote_that_arrives_late_counts_and_is_not_asked_for_again() {
 
 /// The unanswered release may still run, and would then remove a later vote.
 #[tokio::test(start_paused = true)]
-async fn p2_a_claim_is_not_used_again_after_the_release_of_a_vote_had_no_reply() {
+async fn p2_a_claim_is_not_reused_after_releasing_a_vote_fails() {
     let f = Fixture::new(5);
     for member in 2..5 {
         f.taken_at(member, "other").await;
@@ -65,42 +65,42 @@ async fn p2_a_claim_is_not_used_again_after_the_release_of_a_vote_had_no_reply()
     let fail = async {
         // This member has already voted, and the others are being asked again.
         tokio::time::sleep(Duration::from_millis(1)).await;
-        f.stores[1].always(Some(Trouble::Fail));
+        f.stores[1].always(Some(InjectedFault::Fail));
     };
-    let (beat, ()) = tokio::join!(f.beat(&claim), fail);
-    assert!(matches!(beat, Ok(HeartbeatReply::Waiting(_))));
+    let (heartbeat, ()) = tokio::join!(f.heartbeat(&claim), fail);
+    assert!(matches!(heartbeat, Ok(HeartbeatReply::Waiting(_))));
     assert!(f.quorum.is_spent(&claim));
 }
 
 /// If the unresponsive member also has the old key, it could belong to a holder. This is still not
 /// an outage, because a majority has replied.
 #[tokio::test(start_paused = true)]
-async fn p13_waiting_for_a_silent_member_is_no_outage() {
+async fn p13_one_unresponsive_member_is_not_an_outage_for_a_waiter() {
     let f = Fixture::new(3);
     f.taken_at(0, "old").await;
-    f.stores[2].always(Some(Trouble::Freeze));
+    f.stores[2].always(Some(InjectedFault::Freeze));
     let claim = f.claim("a");
     assert!(matches!(
-        f.beat(&claim).await,
+        f.heartbeat(&claim).await,
         Ok(HeartbeatReply::Waiting(_))
     ));
     // Advance past the time that waiters will go without a reply from a majority.
     tokio::time::advance(2 * TIMEOUT).await;
     let start = Instant::now();
-    let beat = f.beat(&claim).await;
-    assert!(matches!(beat, Ok(HeartbeatReply::Waiting(_))));
+    let heartbeat = f.heartbeat(&claim).await;
+    assert!(matches!(heartbeat, Ok(HeartbeatReply::Waiting(_))));
     assert!(start.elapsed() < TIMEOUT / 10, "it waited for the member");
 }
 
 #[tokio::test(start_paused = true)]
-async fn p11_a_waiter_learns_to_wait_for_a_member_that_has_become_slow() {
+async fn p11_a_waiter_adapts_to_a_member_that_has_become_slow() {
     const LAG: Duration = Duration::from_millis(200);
     let f = Fixture::new(3);
     f.taken_at(0, "old").await;
-    f.stores[2].always(Some(Trouble::Lag(LAG)));
+    f.stores[2].always(Some(InjectedFault::Lag(LAG)));
     let claim = f.claim("a");
     for _ in 0..10 {
-        if let HeartbeatReply::Granted { .. } = f.beat(&claim).await.unwrap() {
+        if let HeartbeatReply::Granted { .. } = f.heartbeat(&claim).await.unwrap() {
             return;
         }
         tokio::time::sleep(2 * LAG).await;
@@ -111,21 +111,21 @@ async fn p11_a_waiter_learns_to_wait_for_a_member_that_has_become_slow() {
 /// Cancels the heartbeat that is releasing the vote. The release may still run, and would then
 /// remove a key that a renewal has counted.
 #[tokio::test(start_paused = true)]
-async fn p2_a_claim_is_not_granted_while_a_vote_of_it_is_being_released() {
+async fn p2_a_claim_is_not_granted_while_one_of_its_votes_is_being_released() {
     const LATE: Duration = Duration::from_millis(100);
     let f = Fixture::new(3);
     let (old, claim) = (f.taken_at(0, "old").await, f.claim("a"));
-    f.stores[2].always(Some(Trouble::Lag(LATE)));
+    f.stores[2].always(Some(InjectedFault::Lag(LATE)));
     // On the second pass the claim asks for votes, because its turn has been announced.
-    for is_called in [false, true] {
-        assert!(!is_called || f.quorum.waiters.call(&claim.value));
+    for is_notified in [false, true] {
+        assert!(!is_notified || f.quorum.waiters.notify(&claim.value));
         assert!(matches!(
-            f.beat(&claim).await,
+            f.heartbeat(&claim).await,
             Ok(HeartbeatReply::Waiting(_))
         ));
     }
     tokio::time::sleep(2 * LATE).await;
-    let cancelled = tokio::time::timeout(LATE / 2, f.beat(&claim)).await;
+    let cancelled = tokio::time::timeout(LATE / 2, f.heartbeat(&claim)).await;
     assert!(cancelled.is_err());
     assert_eq!(f.stores[2].calls("release"), 1);
     f.stores[0]
@@ -134,9 +134,9 @@ async fn p2_a_claim_is_not_granted_while_a_vote_of_it_is_being_released() {
         .only()
         .await
         .unwrap();
-    assert!(f.quorum.waiters.call(&claim.value));
+    assert!(f.quorum.waiters.notify(&claim.value));
     assert!(matches!(
-        f.beat(&claim).await,
+        f.heartbeat(&claim).await,
         Ok(HeartbeatReply::Waiting(_))
     ));
     assert!(f.quorum.is_spent(&claim));
@@ -149,19 +149,19 @@ async fn a_turn_that_is_announced_before_the_first_reply_is_not_reported_as_miss
         let f = Fixture::new(3);
         let holder = f.granted("other").await;
         let claim = f.claim("a");
-        f.stores[0].always(Some(Trouble::Lag(Duration::from_millis(10))));
+        f.stores[0].always(Some(InjectedFault::Lag(Duration::from_millis(10))));
         let announce = async {
             tokio::time::sleep(Duration::from_millis(5)).await;
             for _ in 0..announcements {
-                f.quorum.waiters.call(&claim.value);
+                f.quorum.waiters.notify(&claim.value);
             }
         };
-        let (beat, ()) = tokio::join!(f.beat(&claim), announce);
-        assert!(matches!(beat, Ok(HeartbeatReply::Waiting(_))));
+        let (heartbeat, ()) = tokio::join!(f.heartbeat(&claim), announce);
+        assert!(matches!(heartbeat, Ok(HeartbeatReply::Waiting(_))));
         f.quorum.release_one(&holder, TIMEOUT).await.unwrap();
         tokio::time::sleep(Duration::from_millis(20)).await;
         assert!(matches!(
-            f.beat(&claim).await,
+            f.heartbeat(&claim).await,
             Ok(HeartbeatReply::Granted { .. })
         ));
         assert_eq!(f.stores[0].calls("missed grant"), missed);
@@ -169,16 +169,16 @@ async fn a_turn_that_is_announced_before_the_first_reply_is_not_reported_as_miss
 }
 
 #[tokio::test(start_paused = true)]
-async fn p15_a_kept_vote_that_has_run_out_does_not_count_although_its_key_is_back() {
+async fn p15_an_expired_vote_does_not_count_even_if_its_key_reappears() {
     let f = Fixture::new(3);
     for member in 1..3 {
         f.taken_at(member, "other").await;
     }
     let claim = f.claim("a");
-    f.beat(&claim).await.unwrap();
+    f.heartbeat(&claim).await.unwrap();
     tokio::time::advance(2 * TTL).await;
     f.taken_at(0, "a").await;
     f.taken_at(1, "other").await;
-    let reply = f.beat(&claim).await;
+    let reply = f.heartbeat(&claim).await;
     assert!(matches!(reply, Ok(HeartbeatReply::Waiting(_))), "{reply:?}");
 }

@@ -32,12 +32,12 @@ impl SlotMap {
         }
     }
 
-    /// Parses a `CLUSTER SLOTS` reply from the server at `asked_host`. Returns `None` if the reply
+    /// Parses a `CLUSTER SLOTS` reply from the server at `queried_host`. Returns `None` if the reply
     /// is malformed.
     ///
     /// If a master's host is unknown (reported as `?`), its slots are left unassigned. We do not
     /// fall back to the replicas listed after it, because replicas do not serve slots.
-    pub(super) fn parse(reply: &Value, asked_host: &str) -> Option<Self> {
+    pub(super) fn parse(reply: &Value, queried_host: &str) -> Option<Self> {
         let Value::Array(ranges) = reply else {
             return None;
         };
@@ -59,7 +59,7 @@ impl SlotMap {
             if slots.is_empty() || *slots.end() >= SLOTS {
                 return None;
             }
-            parsed.push((slots, parse_address(master, asked_host)?));
+            parsed.push((slots, parse_address(master, queried_host)?));
         }
         // Servers may list the same ranges in different orders. Sort them so that the maps compare
         // equal.
@@ -82,7 +82,7 @@ impl SlotMap {
             .count()
     }
 
-    pub(super) fn is_whole(&self) -> bool {
+    pub(super) fn is_complete(&self) -> bool {
         self.covered() == SLOTS
     }
 
@@ -123,10 +123,10 @@ impl SlotMap {
     }
 }
 
-/// Parses the address of a master. An empty host means that the master is on `asked_host`.
+/// Parses the address of a master. An empty host means that the master is on `queried_host`.
 ///
 /// Returns `Some(None)` if the host is unknown, and `None` if the entry is malformed.
-fn parse_address(entry: &[Value], asked_host: &str) -> Option<Option<Address>> {
+fn parse_address(entry: &[Value], queried_host: &str) -> Option<Option<Address>> {
     let [host, Value::Int(port), ..] = entry else {
         return None;
     };
@@ -139,7 +139,7 @@ fn parse_address(entry: &[Value], asked_host: &str) -> Option<Option<Address>> {
     let port = u16::try_from(*port).ok()?;
     let host = match host {
         "?" => return Some(None),
-        "" => asked_host,
+        "" => queried_host,
         host => host,
     };
     Some(Some(Address {
@@ -184,7 +184,7 @@ mod tests {
             range(100, 16_383, &[(text("h"), 2)]),
         ]);
         let map = SlotMap::parse(&reply, "asked").unwrap();
-        assert!(map.is_whole());
+        assert!(map.is_complete());
         assert_eq!(master_of(&map, 0), Some(&at(1)));
         assert_eq!(master_of(&map, 99), Some(&at(1)));
         assert_eq!(master_of(&map, 100), Some(&at(2)));
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn a_master_without_a_host_has_that_of_the_server_that_was_asked() {
+    fn a_master_without_a_host_uses_the_host_of_the_queried_server() {
         for host in [Value::Nil, text("")] {
             let reply = Value::Array(vec![range(0, 16_383, &[(host, 1)])]);
             let map = SlotMap::parse(&reply, "h").unwrap();
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_does_not_stand_in_for_a_master_that_is_unknown() {
+    fn slots_stay_unassigned_if_their_master_has_an_unknown_host() {
         let reply = Value::Array(vec![range(0, 9, &[(text("?"), 1), (text("h"), 4)])]);
         let map = SlotMap::parse(&reply, "asked").unwrap();
         assert_eq!(map.covered(), 0);
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_reply_is_none() {
+    fn malformed_slot_replies_are_rejected() {
         for reply in [
             Value::Okay,
             Value::Array(vec![Value::Nil]),
@@ -227,7 +227,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn each_slot_is_with_the_master_of_the_range_that_has_it(
+        fn each_slot_maps_to_the_master_of_its_range_unless_reassigned(
             ends in proptest::collection::btree_set(1..SLOTS, 0..20),
             moved in 0..SLOTS,
         ) {

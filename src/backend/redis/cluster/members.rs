@@ -13,7 +13,7 @@ pub(super) struct Members(HashSet<String>);
 
 impl Members {
     /// Collects the IDs of the masters and replicas in a `CLUSTER SLOTS` reply.
-    pub(super) fn with_slots(reply: &Value) -> Self {
+    pub(super) fn from_slots_reply(reply: &Value) -> Self {
         let ranges = reply.as_sequence().unwrap_or_default().iter();
         let nodes = ranges.filter_map(Value::as_sequence).flatten();
         let ids = nodes.filter_map(|node| node.as_sequence()?.get(2));
@@ -35,7 +35,7 @@ impl Members {
     }
 
     /// Returns `true` if `others` could belong to the same cluster as these nodes.
-    pub(super) fn may_be_with(&self, others: &Self) -> bool {
+    pub(super) fn may_be_same_cluster(&self, others: &Self) -> bool {
         self.is_empty() || !self.0.is_disjoint(&others.0)
     }
 }

@@ -34,7 +34,7 @@ use crate::backend::redis::cluster::shard::Shard;
 use crate::backend::redis::connection::failure::Redirection;
 use crate::backend::redis::pool::Connections;
 use crate::backend::redis::pool::endpoint::{Endpoint, with_same_tls};
-use crate::backend::redis::pool::settings::OpeningOptions;
+use crate::backend::redis::pool::settings::ConnectOptions;
 use crate::backend::redis::router::ClusterServers;
 use crate::backend::{BackendFuture, PushListener};
 use crate::error::Fault;
@@ -46,7 +46,7 @@ const WAIT_FOR_OTHER_SERVERS: Duration = Duration::from_millis(250);
 
 /// How long to keep idle connections to a server that owns no slots. While slots are being migrated
 /// to that server, more requests are likely to follow.
-const MAX_GUEST_IDLE: Duration = Duration::from_secs(10);
+const MAX_REDIRECT_TARGET_IDLE: Duration = Duration::from_secs(10);
 
 /// A cluster's slot map and the connections to its servers.
 pub(crate) struct Cluster {
@@ -58,10 +58,10 @@ pub(crate) struct Cluster {
     /// were last opened, which limits how often we reconnect (C3).
     seed_connections: OnceLock<Vec<Arc<Connections>>>,
     listener: Arc<dyn PushListener>,
-    options: OpeningOptions,
+    options: ConnectOptions,
     topology: RwLock<Topology>,
     /// Servers that own no slots, but to which individual requests have been redirected.
-    guests: Mutex<HashMap<Address, Guest>>,
+    redirect_targets: Mutex<HashMap<Address, RedirectTarget>>,
     /// Signaled when the slot map changes or a refresh finishes.
     changes: watch::Sender<()>,
     /// The error from the last refresh, if it failed.
@@ -81,7 +81,7 @@ struct Topology {
 }
 
 /// A server that owns no slots, but to which individual requests have been redirected.
-struct Guest {
+struct RedirectTarget {
     connections: Arc<Connections>,
     last_used: Instant,
 }
@@ -100,7 +100,7 @@ impl Cluster {
     pub(crate) fn new(
         seeds: Vec<ConnectionInfo>,
         listener: Arc<dyn PushListener>,
-        options: OpeningOptions,
+        options: ConnectOptions,
     ) -> Arc<Self> {
         let names: Vec<_> = seeds.iter().map(|seed| seed.addr().to_string()).collect();
         let name = names.join(", ").into();
@@ -115,7 +115,7 @@ impl Cluster {
                 members: Members::default(),
                 connections: Vec::new(),
             }),
-            guests: Mutex::default(),
+            redirect_targets: Mutex::default(),
             changes: watch::Sender::new(()),
             fault: Mutex::default(),
             refresh_needed: Notify::new(),
@@ -181,35 +181,41 @@ impl Cluster {
         drop(topology);
         // Dropping the old topology closes unused connections, so do that after releasing the lock.
         drop(before);
-        let mut guests = self.guests.lock();
-        guests.retain(|_, guest| guest.last_used.elapsed() < MAX_GUEST_IDLE);
+        let mut redirect_targets = self.redirect_targets.lock();
+        redirect_targets.retain(|_, redirect_target| {
+            redirect_target.last_used.elapsed() < MAX_REDIRECT_TARGET_IDLE
+        });
     }
 
     /// Closes all connections when we switch to another cluster. The new cluster may announce the
     /// same host names, while the open connections still lead to the old one.
     fn close_connections(&self) {
         let masters = self.topology.read().connections.clone();
-        let guests = std::mem::take(&mut *self.guests.lock());
-        let guests = guests.into_values().map(|guest| guest.connections);
-        for connections in masters.into_iter().chain(guests) {
+        let redirect_targets = std::mem::take(&mut *self.redirect_targets.lock());
+        let redirect_targets = redirect_targets
+            .into_values()
+            .map(|redirect_target| redirect_target.connections);
+        for connections in masters.into_iter().chain(redirect_targets) {
             connections.close();
         }
     }
 
     /// Returns the connections to a server that a request has been redirected to.
-    fn guest(&self, address: Address) -> Arc<Connections> {
+    fn redirect_target(&self, address: Address) -> Arc<Connections> {
         let topology = self.topology.read();
         if let Some(index) = topology.slots.position(&address) {
             return Arc::clone(&topology.connections[index]);
         }
         drop(topology);
-        let mut guests = self.guests.lock();
-        let guest = guests.entry(address).or_insert_with_key(|address| Guest {
-            connections: self.connections_to(address),
-            last_used: Instant::now(),
-        });
-        guest.last_used = Instant::now();
-        Arc::clone(&guest.connections)
+        let mut redirect_targets = self.redirect_targets.lock();
+        let redirect_target = redirect_targets
+            .entry(address)
+            .or_insert_with_key(|address| RedirectTarget {
+                connections: self.connections_to(address),
+                last_used: Instant::now(),
+            });
+        redirect_target.last_used = Instant::now();
+        Arc::clone(&redirect_target.connections)
     }
 
     /// Assigns `slot` to `master`. Returns `false` if that master already owned it.
@@ -293,7 +299,7 @@ impl ClusterServers for Cluster {
         &self.name
     }
 
-    fn signals(&self) -> &Arc<dyn PushListener> {
+    fn push_listener(&self) -> &Arc<dyn PushListener> {
         &self.listener
     }
 
@@ -316,7 +322,7 @@ impl ClusterServers for Cluster {
     fn any(&self, key: &str) -> Option<Arc<Connections>> {
         let all = self.topology.read().connections.clone();
         let mut candidates = self.owner_of(key).ok().into_iter().chain(all);
-        candidates.find(|known| known.replying().is_some())
+        candidates.find(|known| known.responsive().is_some())
     }
 
     fn changes(&self) -> watch::Receiver<()> {
@@ -340,7 +346,7 @@ impl ClusterServers for Cluster {
             self.notify_of_change();
             self.refresh();
         }
-        self.guest(address)
+        self.redirect_target(address)
     }
 }
 
@@ -393,9 +399,9 @@ mod tests {
     }
 
     #[test]
-    fn p13_a_waker_that_panics_ends_no_request_that_is_redirected() {
+    fn p13_a_panicking_waker_does_not_fail_a_redirected_request() {
         let seed = "redis://127.0.0.1/".into_connection_info().expect("a url");
-        let options = OpeningOptions {
+        let options = ConnectOptions {
             command_timeout: Duration::from_secs(1),
             credentials: None,
             tls: Arc::new(Tls::new(&Certificates::default()).expect("no certificates")),

@@ -44,10 +44,10 @@ struct Report {
 /// The reports collected in one refresh. Reports that cover no slots are left out.
 #[derive(Default)]
 struct Reports {
-    of_masters: Vec<Report>,
-    of_seeds: Vec<Report>,
+    from_masters: Vec<Report>,
+    from_seeds: Vec<Report>,
     /// Reports from seeds that know none of our nodes.
-    of_strangers: Vec<Report>,
+    from_foreign_seeds: Vec<Report>,
     /// Whether more than half of the masters have reported.
     has_majority: bool,
     /// The error from a server that failed to report, if any.
@@ -68,7 +68,7 @@ impl Cluster {
     async fn refresh_on_demand(self: Arc<Self>) {
         loop {
             self.refresh_needed.notified().await;
-            let outcome = self.apply(self.ask_servers().await);
+            let outcome = self.apply(self.query_servers().await);
             *self.fault.lock() = outcome.err();
             self.notify_of_change();
             sleep(MIN_REFRESH_INTERVAL).await;
@@ -77,18 +77,18 @@ impl Cluster {
 
     /// Replaces the slot map with the one reported by the most servers that have a vote.
     fn apply(&self, reports: Reports) -> Result<(), Fault> {
-        let mut counted = Vec::from_iter(&reports.of_masters);
+        let mut counted = Vec::from_iter(&reports.from_masters);
         if !reports.has_majority {
-            if reports.show_another_cluster(self.seeds.len()) {
+            if reports.indicate_replaced_cluster(self.seeds.len()) {
                 self.close_connections();
-                counted = Vec::from_iter(&reports.of_strangers);
+                counted = Vec::from_iter(&reports.from_foreign_seeds);
             } else {
                 // Either the masters or the seeds may be stale, so all seeds together get a single
                 // vote, the same as one master.
-                counted.extend(most_agreed(&reports.of_seeds));
+                counted.extend(most_common(&reports.from_seeds));
             }
         }
-        let Some(report) = most_agreed(counted) else {
+        let Some(report) = most_common(counted) else {
             return Err(reports.fault.unwrap_or_else(|| self.no_map_fault()));
         };
         self.update(report.slots.clone(), report.members.clone());
@@ -96,7 +96,7 @@ impl Cluster {
     }
 
     /// Queries the servers for their slot maps.
-    async fn ask_servers(&self) -> Reports {
+    async fn query_servers(&self) -> Reports {
         let masters = self.topology.read().connections.clone();
         let members = self.topology.read().members.clone();
         let is_first = masters.is_empty();
@@ -108,7 +108,9 @@ impl Cluster {
         let mut deadline = Instant::now() + timeout;
         let mut requests = FanOut::new();
         let master_count = masters.len();
-        let live = masters.iter().filter(|master| master.replying().is_some());
+        let live = masters
+            .iter()
+            .filter(|master| master.responsive().is_some());
         if 2 * live.count() <= master_count {
             for (number, seed) in self.seed_connections().iter().enumerate() {
                 let request = fetch_from_seed(Arc::clone(seed), deadline);
@@ -122,17 +124,19 @@ impl Cluster {
         while let Ok(Some((number, reply))) = timeout_at(deadline, requests.next()).await {
             match reply {
                 Ok(report) if report.slots.covered() == 0 => {}
-                Ok(report) if number < master_count => reports.of_masters.push(report),
-                Ok(report) if members.may_be_with(&report.members) => reports.of_seeds.push(report),
-                Ok(report) => reports.of_strangers.push(report),
+                Ok(report) if number < master_count => reports.from_masters.push(report),
+                Ok(report) if members.may_be_same_cluster(&report.members) => {
+                    reports.from_seeds.push(report)
+                }
+                Ok(report) => reports.from_foreign_seeds.push(report),
                 // A permanent error is more useful to report than a timeout.
                 Err(fault) if fault.permanent => reports.fault = Some(fault),
                 Err(fault) => {
                     reports.fault.get_or_insert(fault);
                 }
             }
-            reports.has_majority = 2 * reports.of_masters.len() > master_count;
-            if reports.are_enough() {
+            reports.has_majority = 2 * reports.from_masters.len() > master_count;
+            if reports.are_sufficient() {
                 deadline = deadline.min(Instant::now() + WAIT_FOR_OTHER_MAPS);
             }
         }
@@ -149,20 +153,20 @@ impl Reports {
     /// As long as one of our masters replies, seeds that do not reply are counted as belonging to
     /// our cluster. This keeps a single reused address from pulling us away from a cluster that is
     /// only degraded.
-    fn show_another_cluster(&self, seed_count: usize) -> bool {
-        let strangers = self.of_strangers.len();
-        if self.of_masters.is_empty() {
-            strangers > self.of_seeds.len()
+    fn indicate_replaced_cluster(&self, seed_count: usize) -> bool {
+        let foreign_seeds = self.from_foreign_seeds.len();
+        if self.from_masters.is_empty() {
+            foreign_seeds > self.from_seeds.len()
         } else {
-            2 * strangers > seed_count
+            2 * foreign_seeds > seed_count
         }
     }
 
     /// Returns `true` if we have a complete map and know that our cluster has not been replaced.
-    fn are_enough(&self) -> bool {
-        let mut ours = self.of_masters.iter().chain(&self.of_seeds);
-        (self.has_majority || !self.of_seeds.is_empty())
-            && ours.any(|report| report.slots.is_whole())
+    fn are_sufficient(&self) -> bool {
+        let mut ours = self.from_masters.iter().chain(&self.from_seeds);
+        (self.has_majority || !self.from_seeds.is_empty())
+            && ours.any(|report| report.slots.is_complete())
     }
 }
 
@@ -185,7 +189,7 @@ async fn fetch_from(connections: Arc<Connections>, deadline: Instant) -> Result<
     let slots = SlotMap::parse(&reply, host_of(connection.server()));
     Ok(Report {
         slots: slots.ok_or_else(|| connection.unexpected(&reply))?,
-        members: Members::with_slots(&reply),
+        members: Members::from_slots_reply(&reply),
     })
 }
 
@@ -209,13 +213,13 @@ async fn fetch_from_seed(seed: Arc<Connections>, deadline: Instant) -> Result<Re
 
 /// Returns a report with the most commonly reported slot map, preferring maps that cover all slots.
 /// Ties are broken randomly, so that a stale map cannot win every refresh.
-fn most_agreed<'a>(reports: impl IntoIterator<Item = &'a Report>) -> Option<&'a Report> {
+fn most_common<'a>(reports: impl IntoIterator<Item = &'a Report>) -> Option<&'a Report> {
     let mut votes: HashMap<&SlotMap, (usize, &Report)> = HashMap::new();
     for report in reports {
         votes.entry(&report.slots).or_insert((0, report)).0 += 1;
     }
     let rank = |&(votes, report): &(usize, &Report)| {
-        (report.slots.is_whole(), votes, report.slots.covered())
+        (report.slots.is_complete(), votes, report.slots.covered())
     };
     let most = votes.into_values().max_by_key(rank);
     most.map(|(_, report)| report)

@@ -10,11 +10,11 @@ use crate::backend::redis::cluster::Cluster;
 use crate::backend::redis::cluster::map::Address;
 use crate::backend::redis::cluster::members::Members;
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::error_class::{declines, server_error};
+use crate::backend::redis::connection::error_class::{is_rejection, server_error};
 use crate::backend::redis::connection::server_error::ServerError;
 use crate::backend::redis::pool::endpoint::Endpoint;
 use crate::error::Fault;
-use crate::types::key::number_in;
+use crate::types::key::tag_for_slot;
 
 /// A single server in a cluster.
 pub(super) struct Shard {
@@ -63,7 +63,7 @@ impl Endpoint for Shard {
     fn tag(&self) -> Option<String> {
         let cluster = self.cluster.upgrade()?;
         let slot = cluster.topology.read().slots.slot_of(&self.address)?;
-        Some(number_in(slot).to_string())
+        Some(tag_for_slot(slot).to_string())
     }
 
     fn on_moved_tag(&self) {
@@ -79,12 +79,14 @@ async fn knows_one_of(
     connection: &Connection,
     deadline: Instant,
 ) -> Result<bool, Fault> {
-    let ask = async |what: &str| {
+    let query = async |what: &str| {
         let command = redis::cmd("CLUSTER").arg(what).take();
         connection.request(&command, deadline).await
     };
-    match ask("SLOTS").await {
-        Ok(slots) if members.may_be_with(&Members::with_slots(&slots)) => return Ok(true),
+    match query("SLOTS").await {
+        Ok(slots) if members.may_be_same_cluster(&Members::from_slots_reply(&slots)) => {
+            return Ok(true);
+        }
         // A node that has been reset has no slots, but may have kept its ID.
         Ok(Value::Array(ranges)) if ranges.is_empty() => return Ok(false),
         Ok(_) => {}
@@ -100,9 +102,9 @@ async fn knows_one_of(
     }
     // All slots may have moved to new masters, so check the full node list. We only use
     // `CLUSTER NODES` as a fallback because the user may not be allowed to run it.
-    match ask("NODES").await {
-        Ok(nodes) => Ok(members.may_be_with(&Members::all(&nodes))),
-        Err(fault) if declines(&fault) => Ok(false),
+    match query("NODES").await {
+        Ok(nodes) => Ok(members.may_be_same_cluster(&Members::all(&nodes))),
+        Err(fault) if is_rejection(&fault) => Ok(false),
         Err(fault) => Err(fault),
     }
 }

@@ -167,7 +167,7 @@ impl Batches {
             // sends the requests, so that their callers get an error.
             let batches = scopeguard::guard(Arc::clone(self), |batches| batches.send_collected());
             self.transport.spawn_for_any_worker(async move {
-                let_others_run().await;
+                yield_to_ready_tasks().await;
                 let deliveries = ScopeGuard::into_inner(batches).send_batches();
                 join_all(deliveries).await;
             });
@@ -226,9 +226,9 @@ impl Batches {
         let keys = batch_keys(callers);
         let arguments = batch_arguments(callers);
         let command = if self.is_script_unknown.swap(false, Ordering::Relaxed) {
-            script.in_full(&keys, &arguments, NO_CHANNEL)
+            script.eval(&keys, &arguments, NO_CHANNEL)
         } else {
-            script.by_digest(&keys, &arguments, NO_CHANNEL)
+            script.evalsha(&keys, &arguments, NO_CHANNEL)
         };
         self.transport.submit(command)
     }
@@ -236,7 +236,7 @@ impl Batches {
     /// Submits the release that undoes a cancelled request. That request has either been submitted
     /// already or never will be (R3). The collected requests are not flushed, because their callers
     /// may be about to cancel too.
-    pub(super) fn submit_clean_up(&self, command: Cmd) -> Request {
+    pub(super) fn submit_cleanup(&self, command: Cmd) -> Request {
         let _sending = self.sending.lock();
         self.transport.submit(command)
     }
@@ -317,10 +317,10 @@ fn claims(callers: &[Caller]) -> impl Iterator<Item = &Arc<Claim>> {
 fn batch_keys(callers: &[Caller]) -> Vec<&str> {
     let (acquires, releases) = callers.split_at(count_acquires(callers));
     let mut keys = match callers[0].mode {
-        ServerMode::Quorum => by_kind(claims(acquires), Key::quorum_keys),
-        ServerMode::Standalone => by_kind(claims(acquires), Key::with_queue),
+        ServerMode::Quorum => keys_by_type(claims(acquires), Key::quorum_keys),
+        ServerMode::Standalone => keys_by_type(claims(acquires), Key::mutex_keys),
     };
-    keys.extend(by_kind(claims(releases), Key::with_queue));
+    keys.extend(keys_by_type(claims(releases), Key::mutex_keys));
     keys
 }
 
@@ -345,7 +345,7 @@ fn batch_arguments(callers: &[Caller]) -> Vec<Argument<'_>> {
 ///
 /// We avoid tokio's `yield_now`, because only the current thread could resume the task afterwards,
 /// and that thread may be blocked.
-async fn let_others_run() {
+async fn yield_to_ready_tasks() {
     let mut has_waited = false;
     poll_fn(|context| {
         if mem::replace(&mut has_waited, true) {
@@ -360,7 +360,7 @@ async fn let_others_run() {
 /// Orders the keys of several locks the way `batch.lua` and `acquire_all.lua` expect: all lock
 /// keys, then all fencing counters, and so on. This lets a script pass all keys of one kind to a
 /// single command.
-pub(crate) fn by_kind<'a, const KINDS: usize>(
+pub(crate) fn keys_by_type<'a, const KINDS: usize>(
     claims: impl Iterator<Item = &'a Arc<Claim>>,
     keys: fn(&'a Key) -> [&'a str; KINDS],
 ) -> Vec<&'a str> {
@@ -406,7 +406,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn p10_what_was_collected_is_written_first_and_releases_before_acquires() {
+    async fn p10_batched_releases_then_acquires_are_written_before_a_later_request() {
         let (connection, mut written) = connection().await;
         let deadline = Instant::now() + LIMIT;
         let mut calls = Vec::new();

@@ -46,10 +46,13 @@ pub(crate) async fn connect(
 }
 
 /// Opens a connection for subscriptions.
-pub(crate) async fn listen(info: ConnectionInfo, handshake: &Handshake) -> RedisResult<PubSub> {
+pub(crate) async fn connect_pubsub(
+    info: ConnectionInfo,
+    handshake: &Handshake,
+) -> RedisResult<PubSub> {
     match handshake.dial(&info).await? {
         Some(stream) => PubSub::new(info.redis_settings(), stream).await,
-        None => listen_through_client(info).await,
+        None => connect_pubsub_via_client(info).await,
     }
 }
 
@@ -57,7 +60,7 @@ pub(crate) async fn listen(info: ConnectionInfo, handshake: &Handshake) -> Redis
 ///
 /// redis-rs does not accept a custom resolver for pub/sub, and its built-in one panics if it cannot
 /// spawn a thread, so we resolve the host first.
-async fn listen_through_client(info: ConnectionInfo) -> RedisResult<PubSub> {
+async fn connect_pubsub_via_client(info: ConnectionInfo) -> RedisResult<PubSub> {
     let open = |info| Box::pin(async { Client::open(info)?.get_async_pubsub().await });
     match info.addr() {
         ConnectionAddr::Tcp(host, port) => {

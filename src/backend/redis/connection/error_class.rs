@@ -98,7 +98,7 @@ impl Resp3Refusal {
 }
 
 /// Returns `true` if a connection attempt that failed with this error would fail again.
-pub(crate) fn ends_opening(error: &RedisError) -> bool {
+pub(crate) fn is_permanent_connect_error(error: &RedisError) -> bool {
     if was_cut_off(error) {
         return false;
     }
@@ -122,12 +122,12 @@ pub(crate) fn fault_of(is_permanent: bool, server: &Arc<str>, error: RedisError)
 
 /// Returns `true` if the server replied with an error that does not indicate a temporary state. In
 /// that case, the request was not executed.
-pub(crate) fn declines(fault: &Fault) -> bool {
-    let may_pass = matches!(
+pub(crate) fn is_rejection(fault: &Fault) -> bool {
+    let is_temporary = matches!(
         server_error(fault),
         ServerError::NotMaster | ServerError::Temporary(_)
     );
-    fault.is_error_reply() && !may_pass
+    fault.is_error_reply() && !is_temporary
 }
 
 /// Returns `true` if the user is not allowed to run the command, or the server does not have it.
@@ -157,18 +157,18 @@ pub(crate) fn lacks_permission(fault: &Fault) -> bool {
 }
 
 /// Returns `true` if the user can run the command but cannot access one of its keys.
-pub(crate) fn is_about_a_key(fault: &Fault) -> bool {
+pub(crate) fn is_key_forbidden(fault: &Fault) -> bool {
     server_error(fault) == ServerError::NoPermission(Permission::Key)
 }
 
 /// Returns `true` if the server refused a request because its keys span several slots.
-pub(crate) fn is_about_slots(fault: &Fault) -> bool {
+pub(crate) fn is_cross_slot(fault: &Fault) -> bool {
     server_error(fault) == ServerError::CrossSlot
 }
 
 /// Returns `true` if a request's keys are split between two cluster nodes because their slot is
 /// being migrated.
-pub(crate) fn are_apart(fault: &Fault) -> bool {
+pub(crate) fn is_split_by_migration(fault: &Fault) -> bool {
     server_error(fault) == ServerError::Temporary(TemporaryState::SlotMoving)
 }
 
@@ -188,13 +188,13 @@ pub(crate) fn lacks_replicas(fault: &Fault) -> bool {
 }
 
 /// Returns `true` if the server refused a write because it is not a master.
-pub(crate) fn is_from_no_master(fault: &Fault) -> bool {
+pub(crate) fn is_not_master(fault: &Fault) -> bool {
     fault.is_error_reply() && server_error(fault) == ServerError::NotMaster
 }
 
 /// Returns `true` if the server closed the connection or sent data that could not be parsed. Either
 /// can mean that it speaks a different protocol.
-pub(crate) fn is_not_understood(fault: &Fault) -> bool {
+pub(crate) fn is_protocol_mismatch(fault: &Fault) -> bool {
     redis_error(fault).is_some_and(|error| {
         was_cut_off(error) || error.kind() == ErrorKind::Parse || tls::is_not_tls(error)
     })
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_retry_helps_against_is_permanent() {
+    fn unrecoverable_errors_are_permanent() {
         for line in [
             "NOAUTH Authentication required.",
             "WRONGPASS invalid username-password pair or user is disabled.",
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_known_to_last_is_tried_again() {
+    fn temporary_and_unknown_errors_are_retried() {
         for line in [
             "upstream failure",
             "no upstream host",
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_that_cannot_be_called_in_a_script_is_told_from_other_trouble() {
+    fn forbidden_commands_in_scripts_are_distinguished_from_other_errors() {
         for line in [
             "ERR Unknown Redis command called from script script: f_0, on @user_script:1.",
             "ERR Unknown command called from script script: f_0, on @user_script:1.",
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_is_no_master_is_left() {
+    fn not_master_errors_cause_a_reconnect() {
         for line in [
             "READONLY You can't write against a read only replica.",
             "MASTERDOWN Link with MASTER is down and replica-serve-stale-data is set to 'no'.",
@@ -382,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_that_ends_is_replaced_and_one_that_is_forbidden_is_not() {
+    fn io_errors_cause_a_reconnect_except_for_permission_denied() {
         for (kind, class, refusal) in [
             (
                 io::ErrorKind::BrokenPipe,
@@ -411,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn p13_a_network_that_forbids_the_connection_may_allow_it_later() {
+    fn p13_eperm_from_the_network_causes_a_reconnect() {
         let error = RedisError::from(io::Error::from_raw_os_error(EPERM));
         assert_eq!(ErrorClass::on_request(&error), ErrorClass::Reopen);
     }
@@ -434,7 +434,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_reply_that_is_cut_off_is_told_from_one_that_makes_no_sense() {
+    async fn a_truncated_reply_is_distinguished_from_a_malformed_one() {
         let cut_off = error_after(b"$5\r\nab").await;
         assert_eq!(cut_off.kind(), ErrorKind::Parse, "{cut_off}");
         assert!(was_cut_off(&cut_off), "{cut_off}");
@@ -444,10 +444,10 @@ mod tests {
     }
 
     #[test]
-    fn p13_a_host_without_an_address_may_get_one() {
+    fn p13_a_host_without_addresses_is_not_a_permanent_error() {
         let error = RedisError::from(at_least_one(Vec::new()).unwrap_err());
-        assert!(!ends_opening(&error));
+        assert!(!is_permanent_connect_error(&error));
         let error = RedisError::from((ErrorKind::InvalidClientConfig, "Invalid database number"));
-        assert!(ends_opening(&error));
+        assert!(is_permanent_connect_error(&error));
     }
 }

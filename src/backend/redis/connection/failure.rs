@@ -15,7 +15,7 @@ pub(crate) enum Failure {
     /// The server redirected the request to another cluster node.
     Redirected(Redirection, Fault),
     /// The cluster is temporarily unable to serve the keys. No part of the request was executed.
-    NotNow(Fault),
+    ClusterUnavailable(Fault),
     /// A key holds a value of the wrong type.
     WrongType(Fault),
 }
@@ -35,7 +35,7 @@ impl Failure {
         match ServerError::parse(error) {
             ServerError::WrongType => Self::WrongType(fault),
             ServerError::Temporary(TemporaryState::ClusterDown | TemporaryState::SlotMoving) => {
-                Self::NotNow(fault)
+                Self::ClusterUnavailable(fault)
             }
             _ => Self::Fault(fault),
         }
@@ -53,7 +53,7 @@ impl From<Failure> for Fault {
         match failure {
             Failure::Fault(fault)
             | Failure::NoScript(fault)
-            | Failure::NotNow(fault)
+            | Failure::ClusterUnavailable(fault)
             | Failure::Redirected(_, fault)
             | Failure::WrongType(fault) => fault,
         }
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn the_server_that_is_named_is_read_from_the_reply() {
+    fn redirection_targets_are_parsed_from_moved_and_ask() {
         for (line, host, is_ask) in [
             ("MOVED 3999 127.0.0.1:6381", "127.0.0.1", false),
             ("ASK 3999 127.0.0.1:6381", "127.0.0.1", true),
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn what_names_no_server_is_no_redirection() {
+    fn errors_without_a_valid_target_are_not_redirections() {
         for line in [
             "MOVED 1",
             "MOVED 1 nowhere",

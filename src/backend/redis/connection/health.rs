@@ -15,13 +15,13 @@ use crate::backend::redis::connection::error_class::{
 };
 use crate::backend::redis::connection::failure::Failure;
 use crate::backend::redis::connection::login::Login;
-use crate::backend::timeout::sleep_past_pauses;
+use crate::backend::timeout::pause_aware_sleep;
 use crate::config::tls;
 use crate::error::Fault;
 use crate::telemetry::events::{emit_debug, event};
 
 /// The number of consecutive timeouts after which a connection is considered dead.
-const MAX_TIMEOUTS_IN_A_ROW: u64 = 2;
+const MAX_CONSECUTIVE_TIMEOUTS: u64 = 2;
 /// The minimum request timeout grows with the round-trip time, up to this limit.
 const MIN_TIMEOUT_CAP: Duration = Duration::from_millis(500);
 /// The timeout for requests on an abandoned connection. It is just long enough to send a clean-up,
@@ -41,7 +41,7 @@ pub(crate) struct Health {
     /// The server's name, for error and log messages.
     pub(crate) server: Arc<str>,
     /// The connection's ID, which is unique within the process.
-    pub(super) number: u64,
+    pub(super) id: u64,
     pub(crate) login: Login,
     /// The first fault that broke the connection.
     broken_by: OnceLock<Fault>,
@@ -50,14 +50,14 @@ pub(crate) struct Health {
     /// Whether the `connection_closed` event has been emitted.
     is_close_reported: AtomicBool,
     /// Whether a ping is in flight to check that the connection is alive.
-    pub(super) is_probed: AtomicBool,
+    pub(super) is_probing: AtomicBool,
     /// Set once replies may be matched to the wrong requests. Holds the reason.
-    out_of_step: OnceLock<&'static str>,
+    out_of_sync: OnceLock<&'static str>,
     /// Set once a message on the connection's channel has arrived as a push.
     pub(crate) first_message: SetOnce<()>,
     /// Whether the master was found to have no replicas, in which case they may have switched to a
     /// new master (C7).
-    may_be_deposed: AtomicBool,
+    may_be_demoted: AtomicBool,
     /// Whether the user lacks a permission and the credentials provider may now return a different
     /// user.
     has_outdated_login: AtomicBool,
@@ -72,7 +72,7 @@ struct Outcomes {
     /// The number of replies and counted timeouts.
     count: u64,
     /// The number of timeouts since the last reply.
-    timeouts_in_a_row: u64,
+    consecutive_timeouts: u64,
     last_reply: Option<Instant>,
     /// When the last reply arrived, or `None` if a request has been sent since. This uses the wall
     /// clock so that it includes time during which the machine was suspended.
@@ -110,10 +110,10 @@ impl Snapshot {
 
 impl Health {
     /// Creates the state for a new connection.
-    pub(crate) fn new(server: Arc<str>, number: u64, login: Login) -> Self {
+    pub(crate) fn new(server: Arc<str>, id: u64, login: Login) -> Self {
         Self {
             server,
-            number,
+            id,
             login,
             ..Self::default()
         }
@@ -152,7 +152,7 @@ impl Health {
     pub(super) async fn timed_out(&self, sent: Instant, deadline: Instant) {
         let mut wake_at = deadline;
         loop {
-            sleep_past_pauses(wake_at).await;
+            pause_aware_sleep(wake_at).await;
             let outcomes = *self.outcomes.lock();
             let Some(last_reply) = outcomes.last_reply else {
                 return;
@@ -168,7 +168,7 @@ impl Health {
     /// Records that a request ended without a reply, and returns the fault to report. `before` is
     /// the snapshot taken when the request was sent.
     pub(super) fn give_up(&self, before: Snapshot) -> Fault {
-        if let Some(why) = self.out_of_step.get() {
+        if let Some(why) = self.out_of_sync.get() {
             return self.no_reply(why);
         }
         if let Some(why) = self.abandoned.get() {
@@ -193,8 +193,8 @@ impl Health {
     }
 
     /// Returns `true` if a request has timed out since the last reply.
-    pub(crate) fn is_silent(&self) -> bool {
-        self.outcomes.lock().timeouts_in_a_row > 0
+    pub(crate) fn is_unresponsive(&self) -> bool {
+        self.outcomes.lock().consecutive_timeouts > 0
     }
 
     /// Returns `true` if the connection has been idle for at least [`MAX_IDLE`].
@@ -260,12 +260,12 @@ impl Health {
         self.set_broken_by(Fault::temporary(&self.server, cause));
     }
 
-    pub(crate) fn may_be_deposed(&self) -> bool {
-        self.may_be_deposed.load(Ordering::Relaxed)
+    pub(crate) fn may_be_demoted(&self) -> bool {
+        self.may_be_demoted.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn set_may_be_deposed(&self, may_be_deposed: bool) {
-        self.may_be_deposed.store(may_be_deposed, Ordering::Relaxed);
+    pub(crate) fn set_may_be_demoted(&self, may_be_demoted: bool) {
+        self.may_be_demoted.store(may_be_demoted, Ordering::Relaxed);
     }
 
     /// Marks the connection as unusable, and fails all requests in flight (C5, C8).
@@ -276,14 +276,14 @@ impl Health {
 
     /// Records that redis-rs mistook something else for a reply. From now on any request could
     /// receive another request's reply, so all replies are discarded.
-    pub(crate) fn set_out_of_step(&self, why: &'static str) {
-        let _ = self.out_of_step.set(why);
+    pub(crate) fn set_out_of_sync(&self, why: &'static str) {
+        let _ = self.out_of_sync.set(why);
         self.set_broken(why);
     }
 
     pub(crate) fn report_opened(&self) {
         let server = Arc::clone(&self.server);
-        let connection = self.number;
+        let connection = self.id;
         emit_debug(move || {
             event!(
                 debug,
@@ -307,7 +307,7 @@ impl Health {
             return None;
         }
         let server = Arc::clone(&self.server);
-        let connection = self.number;
+        let connection = self.id;
         // There is no cause if the connection was closed because it is no longer needed.
         let cause = self.broken_by().map(|fault| fault.cause.clone());
         Some(scopeguard::guard(cause, move |cause| {
@@ -327,7 +327,7 @@ impl Health {
 
     /// Classifies the result of a request, and updates the connection's state accordingly.
     fn classify(&self, reply: RedisResult<Value>, sent: Instant) -> Result<Value, Failure> {
-        if let Some(why) = self.out_of_step.get() {
+        if let Some(why) = self.out_of_sync.get() {
             return Err(self.no_reply(why).into());
         }
         match reply {
@@ -350,7 +350,7 @@ impl Health {
             return Failure::Fault(self.on_lost_login(fault));
         }
         if lacks_replicas(&fault) {
-            self.set_may_be_deposed(true);
+            self.set_may_be_demoted(true);
         }
         match class {
             ErrorClass::Reopen => self.set_broken_by(fault.clone()),
@@ -393,7 +393,7 @@ impl Health {
         let now = Instant::now();
         let mut outcomes = self.outcomes.lock();
         outcomes.count += 1;
-        outcomes.timeouts_in_a_row = 0;
+        outcomes.consecutive_timeouts = 0;
         outcomes.last_reply = Some(now);
         outcomes.idle_since = Some(SystemTime::now());
         outcomes.is_overdue = false;
@@ -409,8 +409,8 @@ impl Health {
             return;
         }
         outcomes.count += 1;
-        outcomes.timeouts_in_a_row += 1;
-        if outcomes.timeouts_in_a_row >= MAX_TIMEOUTS_IN_A_ROW {
+        outcomes.consecutive_timeouts += 1;
+        if outcomes.consecutive_timeouts >= MAX_CONSECUTIVE_TIMEOUTS {
             self.set_broken("no answer in time, several times in a row");
         }
     }
@@ -421,7 +421,7 @@ impl Health {
 }
 
 /// Emits the event for a failed connection attempt.
-pub(crate) fn report_not_opened(fault: Fault) {
+pub(crate) fn report_connect_failure(fault: Fault) {
     emit_debug(move || {
         event!(
             debug,
@@ -438,7 +438,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn silence_after_silence_is_the_end() {
+    fn two_consecutive_timeouts_break_the_connection() {
         let health = Health::default();
         let first = health.snapshot();
         health.on_timeout(first);
@@ -449,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_that_were_sent_together_count_once() {
+    fn timeouts_of_requests_sent_together_count_once() {
         let health = Health::default();
         let seen = health.snapshot();
         for _ in 0..1000 {
@@ -459,7 +459,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_replies_to_something_is_slow_not_gone() {
+    fn timeouts_do_not_break_a_connection_that_gets_other_replies() {
         let health = Health::default();
         for _ in 0..10 {
             let seen = health.snapshot();
@@ -470,13 +470,13 @@ mod tests {
     }
 
     #[test]
-    fn a_reply_ends_the_silence() {
+    fn a_reply_resets_the_consecutive_timeouts() {
         let health = Health::default();
         for _ in 0..10 {
             health.on_timeout(health.snapshot());
-            assert!(health.is_silent());
+            assert!(health.is_unresponsive());
             health.on_reply(Instant::now());
-            assert!(!health.is_silent());
+            assert!(!health.is_unresponsive());
         }
         assert!(!health.is_broken());
     }
@@ -503,7 +503,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn p13_a_request_waits_behind_a_backlog_but_not_for_ever() {
+    async fn p13_a_backlog_extends_the_request_timeout_up_to_a_limit() {
         let second = Duration::from_secs(1);
         assert_eq!(time_to_fail_behind(Duration::ZERO).await, TIMEOUT);
         assert_eq!(time_to_fail_behind(second).await, second + MAX_REPLY_GAP);

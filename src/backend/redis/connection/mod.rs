@@ -35,7 +35,7 @@ use crate::backend::redis::connection::failure::Failure;
 use crate::backend::redis::connection::health::Health;
 use crate::backend::redis::connection::replicas::RequiredReplicas;
 use crate::backend::redis::connection::transport::{Transport, reply_to};
-use crate::backend::redis::script::SentInFull;
+use crate::backend::redis::script::ScriptLoads;
 use crate::error::Fault;
 
 /// A connection and its health.
@@ -49,14 +49,14 @@ pub(crate) struct Connection {
     pub(super) channel: String,
     pub(super) speaks_resp3: bool,
     /// Whether client tracking works, so that the server can notify us when a key changes.
-    pub(super) tracks: bool,
+    pub(super) has_tracking: bool,
     /// Whether the server sends grants over this connection.
-    pub(super) gets_grants: bool,
+    pub(super) receives_grants: bool,
     /// Whether reconnecting later might give a more capable connection. This is the case if the
     /// refusal of RESP3 may have been temporary, if the channel's slot has moved, or if the server
     /// was too low on memory to subscribe.
     pub(super) is_provisional: bool,
-    pub(super) sent_in_full: SentInFull,
+    pub(super) script_loads: ScriptLoads,
     data_age: DataAge,
     /// When the server may start granting locks (P15), or `None` if `restart_grace` is not set.
     pub(super) grace_end: Option<Instant>,
@@ -83,10 +83,10 @@ impl Connection {
             health,
             channel,
             speaks_resp3,
-            tracks: false,
-            gets_grants: false,
+            has_tracking: false,
+            receives_grants: false,
             is_provisional: false,
-            sent_in_full: SentInFull::default(),
+            script_loads: ScriptLoads::default(),
             data_age: DataAge::of_new_connection(),
             grace_end: None,
             required_replicas: None,
@@ -100,8 +100,8 @@ impl Connection {
     }
 
     /// Returns the connection's ID, which is unique within this process and never 0.
-    pub(crate) fn number(&self) -> u64 {
-        self.health.number
+    pub(crate) fn id(&self) -> u64 {
+        self.health.id
     }
 
     pub(crate) fn is_broken(&self) -> bool {
@@ -134,12 +134,12 @@ impl Connection {
 
     /// Sends a release to undo a cancelled request. The release is queued on the connection before
     /// this function returns, so its position does not depend on when the future is polled.
-    pub(crate) fn send_clean_up(
+    pub(crate) fn send_cleanup(
         self: &Arc<Self>,
         cmd: Cmd,
         timeout: Duration,
     ) -> impl Future<Output = Result<Value, Failure>> + Send + use<> {
-        let reply = reply_to(self.batches.submit_clean_up(cmd));
+        let reply = reply_to(self.batches.submit_cleanup(cmd));
         let connection = Arc::clone(self);
         async move {
             let before = connection.health.snapshot();
@@ -188,11 +188,11 @@ impl Connection {
     /// Pings an unresponsive connection in the background. If the connection is dead, the ping's
     /// timeout counts towards replacing it.
     pub(super) fn probe(self: &Arc<Self>, timeout: Duration) {
-        if !self.health.is_probed.swap(true, Ordering::AcqRel) {
+        if !self.health.is_probing.swap(true, Ordering::AcqRel) {
             let connection = Arc::clone(self);
             self.transport.runtime.spawn(async move {
                 let _ = connection.ping(Instant::now() + timeout).await;
-                connection.health.is_probed.store(false, Ordering::Release);
+                connection.health.is_probing.store(false, Ordering::Release);
             });
         }
     }

@@ -36,7 +36,7 @@ impl AsyncPushSender for PushReceiver {
             PushKind::Unsubscribe | PushKind::PUnsubscribe | PushKind::SUnsubscribe => {
                 let why = "the reply was lost because the server gave up cluster slots, for \
                            example in a failover";
-                self.health.set_out_of_step(why);
+                self.health.set_out_of_sync(why);
             }
             PushKind::Message | PushKind::SMessage => {
                 let _ = self.health.first_message.set(());
@@ -64,7 +64,7 @@ impl PushReceiver {
                 }
             }
             // There is no key list after a `FLUSHALL`, or if the tracking table was full.
-            _ => self.listener.pushes_missed(Some(self.health.number)),
+            _ => self.listener.pushes_missed(Some(self.health.id)),
         }
     }
 }
@@ -75,7 +75,7 @@ impl Drop for PushReceiver {
             .set_broken("the connection's tokio runtime has shut down");
         // If connection setup never completed, no keys were being tracked.
         if self.health.was_opened() {
-            self.listener.pushes_missed(Some(self.health.number));
+            self.listener.pushes_missed(Some(self.health.id));
         }
         self.health.report_closed();
     }
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn a_grant_is_read_from_its_message() {
+    fn a_grant_is_parsed_from_its_message() {
         let grant =
             parse("1795000000000001\n3\n12345\n3000\nuuid:host/1\nkey\nwith break").unwrap();
         let fences = Fences {
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_a_grant_is_left_alone() {
+    fn malformed_grant_messages_are_ignored() {
         for message in ["", "hello", "1\n2\n3", "1\n2\nx\n4\nv\nk"] {
             assert!(parse(message).is_none(), "{message:?}");
         }

@@ -21,7 +21,7 @@ use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
 use crate::error::{Fault, TooFewReplicas};
-use crate::telemetry::metrics::fact::Fact;
+use crate::telemetry::metrics::measurement::Measurement;
 use crate::telemetry::metrics::record;
 use crate::util::panic::catch_panic;
 
@@ -77,8 +77,8 @@ impl Connection {
         deadline: Instant,
     ) -> Outcome {
         let before = self.health.snapshot();
-        let asked = Instant::now();
-        let deadline = deadline.max(before.extend_deadline(asked) + required.max_block());
+        let requested_at = Instant::now();
+        let deadline = deadline.max(before.extend_deadline(requested_at) + required.max_block());
         let callers = self.replica_callers.get_or_init(|| {
             let (sender, callers) = mpsc::unbounded_channel();
             let task = serve_callers(Arc::downgrade(self), required, callers);
@@ -94,7 +94,7 @@ impl Connection {
                 let why = "the connection's tokio runtime has shut down";
                 outcome.unwrap_or_else(|_| Err(self.health.no_reply(why)))
             }
-            () = self.health.timed_out(asked, deadline) => Err(self.health.give_up(before)),
+            () = self.health.timed_out(requested_at, deadline) => Err(self.health.give_up(before)),
         }
     }
 
@@ -110,8 +110,8 @@ impl Connection {
         match self.request(&wait, now + required.command_timeout).await? {
             Value::Int(confirmed) if confirmed >= required.count.into() => Ok(()),
             Value::Int(confirmed) => {
-                record(Fact::TooFewReplicas);
-                self.health.set_may_be_deposed(confirmed == 0);
+                record(Measurement::TooFewReplicas);
+                self.health.set_may_be_demoted(confirmed == 0);
                 let cause = TooFewReplicas {
                     confirmed,
                     required: required.count,
@@ -129,10 +129,10 @@ impl Connection {
 async fn serve_callers(
     connection: Weak<Connection>,
     required: RequiredReplicas,
-    mut asking: mpsc::UnboundedReceiver<oneshot::Sender<Outcome>>,
+    mut requests: mpsc::UnboundedReceiver<oneshot::Sender<Outcome>>,
 ) {
     let mut callers = Vec::new();
-    while asking.recv_many(&mut callers, usize::MAX).await > 0 {
+    while requests.recv_many(&mut callers, usize::MAX).await > 0 {
         callers.retain(|caller| !caller.is_closed());
         if callers.is_empty() {
             continue;

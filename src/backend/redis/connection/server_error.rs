@@ -6,7 +6,7 @@ use redis::RedisError;
 use crate::error::RefusalReason;
 
 /// Errors from a server that is no longer a master, or from a replica that has lost its master.
-const NO_MASTER: [&str; 2] = ["READONLY", "MASTERDOWN"];
+const NOT_MASTER: [&str; 2] = ["READONLY", "MASTERDOWN"];
 
 /// Errors that indicate a temporary state, although some need an operator to resolve them.
 ///
@@ -158,7 +158,7 @@ impl ServerError {
     /// Temporary states are checked first, because "commands are disabled" after a failed save to
     /// disk does not mean that a command is missing.
     fn parse_text(error: &RedisError) -> Self {
-        if mentions_any(error, &NO_MASTER) {
+        if mentions_any(error, &NOT_MASTER) {
             Self::NotMaster
         } else if mentions(error, "cluster is down") {
             Self::Temporary(TemporaryState::ClusterDown)
@@ -233,8 +233,9 @@ pub(crate) fn lacks_permission_in_script(error: &RedisError) -> bool {
 /// Returns `true` if an error from a command inside a script means that the user is not allowed to
 /// run the command, or that the server does not have it.
 pub(crate) fn is_forbidden_in_script(error: &str) -> bool {
-    let says_any = |phrases: &[&str]| phrases.iter().any(|words| contains_words(error, words));
-    (says_any(&MISSING_PERMISSION) || says_any(&MISSING_COMMAND)) && !says_any(&TEMPORARY)
+    let contains_any = |phrases: &[&str]| phrases.iter().any(|words| contains_words(error, words));
+    (contains_any(&MISSING_PERMISSION) || contains_any(&MISSING_COMMAND))
+        && !contains_any(&TEMPORARY)
 }
 
 /// Strips the arguments from an `AUTH` or `HELLO` error. A server that does not know the command

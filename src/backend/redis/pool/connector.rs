@@ -43,7 +43,7 @@ use uuid::Uuid;
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::dial::connect;
 use crate::backend::redis::connection::error_class::{
-    Resp3Refusal, ends_opening, fault_of, is_login_refused, is_not_understood,
+    Resp3Refusal, fault_of, is_login_refused, is_permanent_connect_error, is_protocol_mismatch,
 };
 use crate::backend::redis::connection::health::Health;
 use crate::backend::redis::connection::login::{Login, LoginRefusals};
@@ -51,7 +51,7 @@ use crate::backend::redis::connection::push::{MissingPush, PushReceiver, PushWar
 use crate::backend::redis::connection::server_error::ServerError;
 use crate::backend::redis::pool::auth::log_in;
 use crate::backend::redis::pool::endpoint::{self, Endpoint};
-use crate::backend::redis::pool::settings::{OpeningOptions, await_provider};
+use crate::backend::redis::pool::settings::{ConnectOptions, await_provider};
 use crate::backend::redis::pool::subscribe::Publish;
 use crate::backend::redis::pool::{role, scheme};
 use crate::backend::{MIN_FIRST_CONNECT_TIMEOUT, PushListener};
@@ -82,7 +82,7 @@ const EXTRA_ATTEMPT_INTERVAL: Duration = Duration::from_millis(125);
 
 /// The most recently assigned connection ID. IDs are unique within the process, because claims use
 /// them to refer to connections.
-static LAST_NUMBER: AtomicU64 = AtomicU64::new(0);
+static LAST_CONNECTION_ID: AtomicU64 = AtomicU64::new(0);
 
 /// Opens connections to one server.
 pub(crate) struct Connector {
@@ -92,10 +92,10 @@ pub(crate) struct Connector {
     /// The server's name, for messages. If the server can change, this is the initial name.
     pub(super) server: Arc<str>,
     pub(crate) listener: Arc<dyn PushListener>,
-    pub(super) options: OpeningOptions,
+    pub(super) options: ConnectOptions,
     /// An attempt that takes longer than this is probably hanging. This is `None` until the first
     /// successful connection.
-    hangs_after: Mutex<Option<Duration>>,
+    hang_threshold: Mutex<Option<Duration>>,
     /// Until this time, the server is assumed not to support RESP3.
     resp2_until: Mutex<Option<Instant>>,
     /// Whether pub/sub pushes were dropped in transit, or arrived as ordinary replies.
@@ -112,7 +112,7 @@ struct Target {
     info: ConnectionInfo,
     handshake: Handshake,
     /// When the credentials were requested.
-    asked_at: Instant,
+    requested_at: Instant,
 }
 
 /// The reason a RESP3 connection could not be opened.
@@ -144,7 +144,7 @@ impl Connector {
         info: ConnectionInfo,
         endpoint: Box<dyn Endpoint>,
         listener: Arc<dyn PushListener>,
-        options: OpeningOptions,
+        options: ConnectOptions,
     ) -> Self {
         let settings = info
             .tcp_settings()
@@ -162,7 +162,7 @@ impl Connector {
             endpoint,
             listener,
             options,
-            hangs_after: Mutex::default(),
+            hang_threshold: Mutex::default(),
             resp2_until: Mutex::default(),
             drops_pushes: AtomicBool::new(false),
             push_warnings: PushWarnings::default(),
@@ -179,7 +179,7 @@ impl Connector {
 
     /// Returns `true` if the current server can be replaced by another. In that case, we only
     /// accept a server that is a master.
-    pub(crate) fn may_move(&self) -> bool {
+    pub(crate) fn can_fail_over(&self) -> bool {
         self.endpoint.current_server().is_some()
     }
 
@@ -198,7 +198,10 @@ impl Connector {
     pub(super) async fn open(&self) -> Result<Connection, Fault> {
         let began = Instant::now();
         let deadline = began + self.options.command_timeout.max(MIN_FIRST_CONNECT_TIMEOUT);
-        let mut pause = self.hangs_after.lock().unwrap_or(MIN_FIRST_CONNECT_TIMEOUT);
+        let mut pause = self
+            .hang_threshold
+            .lock()
+            .unwrap_or(MIN_FIRST_CONNECT_TIMEOUT);
         let mut wait = pause;
         let mut attempts = FuturesUnordered::new();
         attempts.push(self.attempt(deadline));
@@ -223,7 +226,7 @@ impl Connector {
     async fn attempt(&self, deadline: Instant) -> Result<Connection, Fault> {
         let began = Instant::now();
         let target = self.target(deadline).await?;
-        let was_reached = self.hangs_after.lock().is_some();
+        let was_reached = self.hang_threshold.lock().is_some();
         let opening = self.open_and_admit(&target, deadline);
         let opened = if was_reached {
             opening.await
@@ -232,7 +235,7 @@ impl Connector {
         };
         let mut fault = match opened {
             Ok(connection) => {
-                *self.hangs_after.lock() = Some(MIN_HANG_TIME.max(3 * began.elapsed()));
+                *self.hang_threshold.lock() = Some(MIN_HANG_TIME.max(3 * began.elapsed()));
                 return Ok(connection);
             }
             Err(fault) => fault,
@@ -255,8 +258,8 @@ impl Connector {
         target: &Target,
         deadline: Instant,
     ) -> Result<Connection, Fault> {
-        let mut connection = self.open_by_protocol(target, deadline).await?;
-        if self.may_move() {
+        let mut connection = self.open_with_best_protocol(target, deadline).await?;
+        if self.can_fail_over() {
             role::ensure_master(&connection, deadline).await?;
         }
         connection.required_replicas = self.options.required_replicas;
@@ -268,12 +271,12 @@ impl Connector {
     }
 
     fn login(&self, target: &Target) -> Login {
-        Login::new(&self.login_refusals, target.asked_at)
+        Login::new(&self.login_refusals, target.requested_at)
     }
 
     /// Determines the address, credentials and certificates to connect with.
     async fn target(&self, deadline: Instant) -> Result<Target, Fault> {
-        let asked_at = Instant::now();
+        let requested_at = Instant::now();
         let given = self.info.redis_settings();
         let settings = self.options.with_credentials(given, &self.server, deadline);
         let info = self.info.clone().set_redis_settings(settings.await?);
@@ -289,12 +292,12 @@ impl Connector {
             server,
             info,
             handshake,
-            asked_at,
+            requested_at,
         })
     }
 
     /// Opens a connection with the best protocol that the server supports.
-    async fn open_by_protocol(
+    async fn open_with_best_protocol(
         &self,
         target: &Target,
         deadline: Instant,
@@ -366,7 +369,7 @@ impl Connector {
                 // Reconnect, this time without subscribing.
                 Ok(SubscribeOutcome::Dropped) => {}
                 Ok(_) => return Ok(connection),
-                Err(fault) if is_not_understood(&fault) => {
+                Err(fault) if is_protocol_mismatch(&fault) => {
                     return Err(Resp3Error::Refused(Resp3Refusal::Other));
                 }
                 Err(fault) => return Err(fault.into()),
@@ -406,9 +409,9 @@ impl Connector {
         settings: RedisConnectionInfo,
         deadline: Instant,
     ) -> Result<Result<Connection, RedisError>, Fault> {
-        let number = LAST_NUMBER.fetch_add(1, Ordering::Relaxed) + 1;
+        let id = LAST_CONNECTION_ID.fetch_add(1, Ordering::Relaxed) + 1;
         let server = Arc::clone(&target.server);
-        let health = Arc::new(Health::new(server, number, self.login(target)));
+        let health = Arc::new(Health::new(server, id, self.login(target)));
         let mut config = AsyncConnectionConfig::new()
             .set_connection_timeout(None)
             .set_response_timeout(None)
@@ -436,7 +439,7 @@ impl Connector {
 
     /// Converts a redis-rs error during connection setup into a `Fault`.
     fn fault(&self, mut error: RedisError) -> Fault {
-        let is_permanent = ends_opening(&error);
+        let is_permanent = is_permanent_connect_error(&error);
         if ServerError::parse(&error) == ServerError::NotLoggedIn {
             let text = format!("a password is needed, as in redis://:PASSWORD@HOST/ ({error})");
             error = redis::make_extension_error("NOAUTH".to_owned(), Some(text));

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use crate::backend::BackendFuture;
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::error_class::declines;
+use crate::backend::redis::connection::error_class::is_rejection;
 use crate::backend::redis::connection::health::Health;
 use crate::backend::redis::pool::endpoint::Endpoint;
 use crate::error::Fault;
@@ -22,9 +22,9 @@ const RUN_ID_LENGTH: usize = 40;
 /// The error for a quorum member that turns out to be the same server as another member.
 #[derive(Debug, thiserror::Error)]
 #[error("the server is already in this quorum under another name")]
-pub(crate) struct SecondName;
+pub(crate) struct DuplicateServer;
 
-impl SecondName {
+impl DuplicateServer {
     pub(crate) fn fault(server: &Arc<str>) -> Fault {
         Fault::permanent(server, Self)
     }
@@ -62,7 +62,7 @@ impl Endpoint for DistinctServers {
             let same_server = connections.iter().filter(|other| other.run_id == run_id);
             let mut names = same_server.filter_map(Admitted::name);
             if names.any(|name| name != *connection.server()) {
-                return Err(SecondName::fault(connection.server()));
+                return Err(DuplicateServer::fault(connection.server()));
             }
             let health = Arc::downgrade(&connection.health);
             connections.push(Admitted { run_id, health });
@@ -79,7 +79,7 @@ async fn run_id(connection: &Connection, deadline: Instant) -> Result<Option<Str
     }
     let command = redis::cmd("INFO").arg("server").take();
     let reply = match connection.request(&command, deadline).await {
-        Err(fault) if declines(&fault) => return Ok(None),
+        Err(fault) if is_rejection(&fault) => return Ok(None),
         reply => reply?,
     };
     let info: Option<InfoDict> = redis::from_redis_value(reply).ok();

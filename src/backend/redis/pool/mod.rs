@@ -55,12 +55,14 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use crate::backend::PushListener;
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::health::report_not_opened;
+use crate::backend::redis::connection::health::report_connect_failure;
 use crate::backend::redis::pool::connector::Connector;
 use crate::backend::redis::pool::endpoint::Endpoint;
-use crate::backend::redis::pool::per_runtime::{Found, Opening, RuntimeConnection, reopen_after};
-use crate::backend::redis::pool::settings::OpeningOptions;
-use crate::backend::timeout::timeout_past_pauses;
+use crate::backend::redis::pool::per_runtime::{
+    Lookup, PendingConnection, RuntimeConnection, reopen_after,
+};
+use crate::backend::redis::pool::settings::ConnectOptions;
+use crate::backend::timeout::pause_aware_timeout;
 use crate::error::Fault;
 use crate::util::panic::catch_panic;
 
@@ -79,19 +81,19 @@ pub(crate) struct Connections {
     pub(super) connector: Arc<Connector>,
     by_runtime: Mutex<HashMap<runtime::Id, Weak<RuntimeConnection>>>,
     /// Signals that the server has been replaced, which restarts any connection attempts.
-    pub(super) moves: watch::Sender<()>,
+    pub(super) server_changes: watch::Sender<()>,
     /// The delay before the next check that all connections go to the same server (C6). It grows as
     /// long as the checks keep replacing connections.
     check_pause: Mutex<Duration>,
 }
 
 /// The reason the current runtime has no connection.
-enum NotOpened {
+enum OpenError {
     /// Connecting failed or timed out.
     Failed(Fault),
     /// The reconnect backoff lasts until this instant (C3). The fault is what ended the last
     /// connection.
-    TooEarly(Instant, Fault),
+    BackingOff(Instant, Fault),
 }
 
 impl Connections {
@@ -99,12 +101,12 @@ impl Connections {
         info: ConnectionInfo,
         endpoint: Box<dyn Endpoint>,
         listener: Arc<dyn PushListener>,
-        options: OpeningOptions,
+        options: ConnectOptions,
     ) -> Self {
         Self {
             connector: Arc::new(Connector::new(info, endpoint, listener, options)),
             by_runtime: Mutex::default(),
-            moves: watch::Sender::default(),
+            server_changes: watch::Sender::default(),
             check_pause: Mutex::default(),
         }
     }
@@ -121,7 +123,7 @@ impl Connections {
 
     /// Abandons connections to a server that the endpoint has replaced, even if that server is
     /// still responding (C5).
-    pub(crate) fn abandon_former_server(&self) {
+    pub(crate) fn abandon_old_server(&self) {
         self.abandon(|connection| !self.connector.is_current(connection));
     }
 
@@ -141,13 +143,13 @@ impl Connections {
     pub(in crate::backend) fn ready(self: &Arc<Self>) -> Option<Arc<Connection>> {
         self.usable()
             .filter(|own| reopen_after(own, &self.connector).is_none())
-            .inspect(|own| self.check_after_idle_time(own))
+            .inspect(|own| self.probe_if_idle(own))
     }
 
     /// Returns the current runtime's connection, unless it is broken or its requests are timing
     /// out.
-    pub(in crate::backend) fn replying(&self) -> Option<Arc<Connection>> {
-        self.usable().filter(|own| !own.health.is_silent())
+    pub(in crate::backend) fn responsive(&self) -> Option<Arc<Connection>> {
+        self.usable().filter(|own| !own.health.is_unresponsive())
     }
 
     /// Returns the current runtime's connection, opening a new one if necessary.
@@ -168,24 +170,24 @@ impl Connections {
         deadline: Instant,
         timeout: Duration,
     ) -> Result<Arc<Connection>, Fault> {
-        if self.lender().is_none() {
+        if self.borrowable().is_none() {
             return self.open_after_backoff(deadline, timeout).await;
         }
         let now = Instant::now();
         let halfway = now + (deadline - now) / 2;
         let own = match self.try_open(halfway, timeout).await {
-            Ok(own) if !own.health.is_silent() => return Ok(own),
-            Ok(silent) => Ok(silent),
-            Err(NotOpened::Failed(fault) | NotOpened::TooEarly(_, fault)) => Err(fault),
+            Ok(own) if !own.health.is_unresponsive() => return Ok(own),
+            Ok(unresponsive) => Ok(unresponsive),
+            Err(OpenError::Failed(fault) | OpenError::BackingOff(_, fault)) => Err(fault),
         };
-        let Some(lender) = self.lender() else {
+        let Some(borrowable) = self.borrowable() else {
             return own;
         };
-        if let Ok(silent) = own {
-            silent.probe(self.connector.options.command_timeout);
+        if let Ok(unresponsive) = own {
+            unresponsive.probe(self.connector.options.command_timeout);
         }
-        self.check_after_idle_time(&lender);
-        Ok(lender)
+        self.probe_if_idle(&borrowable);
+        Ok(borrowable)
     }
 
     /// Ensures that both the current runtime and the watchdog's runtime have a connection on which
@@ -224,17 +226,19 @@ impl Connections {
         deadline: Instant,
         timeout: Duration,
     ) -> Result<Arc<Connection>, Fault> {
-        let mut moves = self.moves.subscribe();
+        let mut server_changes = self.server_changes.subscribe();
         loop {
-            moves.borrow_and_update();
+            server_changes.borrow_and_update();
             let allowed_at = match self.try_open(deadline, timeout).await {
                 Ok(connection) => return Ok(connection),
-                Err(NotOpened::TooEarly(next, fault)) if !fault.permanent && next < deadline => {
+                Err(OpenError::BackingOff(next, fault)) if !fault.permanent && next < deadline => {
                     next
                 }
-                Err(NotOpened::Failed(fault) | NotOpened::TooEarly(_, fault)) => return Err(fault),
+                Err(OpenError::Failed(fault) | OpenError::BackingOff(_, fault)) => {
+                    return Err(fault);
+                }
             };
-            let _ = timeout_at(allowed_at, moves.changed()).await;
+            let _ = timeout_at(allowed_at, server_changes.changed()).await;
         }
     }
 
@@ -247,40 +251,40 @@ impl Connections {
         self: &Arc<Self>,
         deadline: Instant,
         timeout: Duration,
-    ) -> Result<Arc<Connection>, NotOpened> {
+    ) -> Result<Arc<Connection>, OpenError> {
         let own = self.own();
         loop {
-            let mut opening = match own.find(&self.connector, timeout, || self.begin_opening(&own))
+            let mut opening = match own.find(&self.connector, timeout, || self.spawn_connect(&own))
             {
-                Found::Connection(connection) => {
-                    self.check_after_idle_time(&connection);
+                Lookup::Connection(connection) => {
+                    self.probe_if_idle(&connection);
                     return Ok(connection);
                 }
-                Found::Opening(opening) => opening,
-                Found::TooEarly(next, fault) => return Err(NotOpened::TooEarly(next, fault)),
+                Lookup::PendingConnection(opening) => opening,
+                Lookup::BackingOff(next, fault) => return Err(OpenError::BackingOff(next, fault)),
             };
-            let opened = timeout_past_pauses(deadline, opening.wait_for(Option::is_some));
+            let opened = pause_aware_timeout(deadline, opening.wait_for(Option::is_some));
             let Some(opened) = opened.await else {
                 let fault = Fault::no_reply(self.server(), "no connection in time");
-                return Err(NotOpened::Failed(fault));
+                return Err(OpenError::Failed(fault));
             };
             // The sender is dropped without a result if its runtime is shutting down.
             if let Some(outcome) = opened.ok().and_then(|opened| opened.clone()) {
-                return outcome.map_err(NotOpened::Failed);
+                return outcome.map_err(OpenError::Failed);
             }
         }
     }
 
     /// Called before a connection is used. If it has been idle, this spawns a task that opens a
     /// replacement unless a reply arrives in time (C8).
-    fn check_after_idle_time(self: &Arc<Self>, connection: &Connection) {
+    fn probe_if_idle(self: &Arc<Self>, connection: &Connection) {
         if !connection.health.is_idle_for_long() {
             return;
         }
         let timeout = self.connector.options.command_timeout;
         let due = FIRST_REPLY_DUE.min(timeout / 4);
         let due = due.max(2 * connection.health.round_trip());
-        let (this, number, sent) = (Arc::downgrade(self), connection.number(), Instant::now());
+        let (this, id, sent) = (Arc::downgrade(self), connection.id(), Instant::now());
         connection.transport.runtime.spawn(async move {
             // There is no need to allow for a pause of this process. A reply that is waiting in the
             // socket will still be read before a new connection is ready.
@@ -288,7 +292,7 @@ impl Connections {
             let Some(this) = this.upgrade() else {
                 return;
             };
-            let Some(connection) = this.usable().filter(|own| own.number() == number) else {
+            let Some(connection) = this.usable().filter(|own| own.id() == id) else {
                 return;
             };
             connection.health.expect_reply_after(sent);
@@ -296,36 +300,36 @@ impl Connections {
                 // The caller may have stopped waiting for its reply, so send a request of our own.
                 connection.probe(timeout);
                 let own = this.own();
-                own.find(&this.connector, timeout, || this.begin_opening(&own));
+                own.find(&this.connector, timeout, || this.spawn_connect(&own));
             }
         });
     }
 
     /// Spawns a task to open the current runtime's connection, so that connecting does not depend
     /// on any caller being polled (C1).
-    fn begin_opening(self: &Arc<Self>, own: &Arc<RuntimeConnection>) -> Opening {
+    fn spawn_connect(self: &Arc<Self>, own: &Arc<RuntimeConnection>) -> PendingConnection {
         let (sender, opening) = watch::channel(None);
         let own = Arc::clone(own);
         let connector = Arc::clone(&self.connector);
-        let moves = self.moves.subscribe();
+        let server_changes = self.server_changes.subscribe();
         let connections = Arc::downgrade(self);
         tokio::spawn(async move {
-            let former = own.usable().map(|former| former.number());
-            let opened = own.open(&connector, moves).await;
+            let old = own.usable().map(|old| old.id());
+            let opened = own.open(&connector, server_changes).await;
             // Wakers may run user code. The same-server check below must run even if one panics.
             catch_panic(|| sender.send(Some(opened.clone())));
             // The check below can outlive the locker, so this task must not keep a connection open.
             drop((own, connector, sender));
             match opened {
                 // The new connection was no better, so the old one was kept (C7, C8).
-                Ok(kept) if Some(kept.number()) == former => {}
+                Ok(kept) if Some(kept.id()) == old => {}
                 Ok(connection) => {
                     connection.health.report_opened();
                     let newest = Arc::downgrade(&connection);
                     drop(connection);
                     Self::check_same_server(connections, newest).await;
                 }
-                Err(fault) => report_not_opened(fault),
+                Err(fault) => report_connect_failure(fault),
             }
         });
         opening
@@ -352,11 +356,11 @@ impl Connections {
         runtimes.insert(id, Arc::downgrade(&own));
         drop(runtimes);
         let owned = Arc::clone(&own);
-        let mut moves = self.moves.subscribe();
+        let mut server_changes = self.server_changes.subscribe();
         tokio::spawn(async move {
             // `changed` fails when `Connections` is dropped. Until then, this task keeps the entry
             // alive.
-            while moves.changed().await.is_ok() {}
+            while server_changes.changed().await.is_ok() {}
             drop(owned);
         });
         own
@@ -375,8 +379,8 @@ impl Connections {
     }
 
     /// Returns the most recently active connection of another runtime that is not timing out.
-    fn lender(&self) -> Option<Arc<Connection>> {
-        self.latest_other(|connection| !connection.health.is_silent())
+    fn borrowable(&self) -> Option<Arc<Connection>> {
+        self.latest_other(|connection| !connection.health.is_unresponsive())
     }
 
     /// Returns the most recently active connection of another runtime that satisfies `matches`.
@@ -388,22 +392,21 @@ impl Connections {
         others
             .filter_map(|(_, other)| other.usable())
             .filter(matches)
-            .max_by_key(|other| (!other.health.is_silent(), other.health.last_reply()))
+            .max_by_key(|other| (!other.health.is_unresponsive(), other.health.last_reply()))
     }
 
     /// Abandons the connections to an old server, even if that server is still responding (C5).
-    fn abandon(&self, is_former: impl Fn(&Connection) -> bool) {
+    fn abandon(&self, is_old: impl Fn(&Connection) -> bool) {
         for (_, runtime) in self.all() {
-            if let Some(former) = runtime.take_former(&is_former) {
+            if let Some(old) = runtime.take_if_old(&is_old) {
                 // This wakes the requests in flight, and their wakers may run user code.
                 catch_panic(|| {
-                    former
-                        .health
+                    old.health
                         .set_abandoned("the server is no longer the master")
                 });
             }
         }
-        catch_panic(|| self.moves.send_replace(()));
+        catch_panic(|| self.server_changes.send_replace(()));
         // The new server may be missing the keys of leases that the old one granted.
         self.connector.listener.pushes_missed(None);
     }
@@ -427,7 +430,7 @@ impl Connections {
             Comparison::SameServer => *this.check_pause.lock() = Duration::ZERO,
             Comparison::AnotherMaster => {
                 *this.check_pause.lock() = (pause * 2).clamp(FIRST_CHECK_PAUSE, MAX_CHECK_PAUSE);
-                this.abandon(|connection| connection.number() != newest.number());
+                this.abandon(|connection| connection.id() != newest.id());
             }
             Comparison::Unknown => {}
         }
@@ -441,7 +444,7 @@ impl Connections {
     async fn compare_servers(&self, newest: &Connection) -> Comparison {
         // Skip cluster connections. Cluster nodes redirect requests, and a channel's slot can move.
         let is_comparable =
-            |other: &Arc<Connection>| other.gets_grants && !other.channel.contains('{');
+            |other: &Arc<Connection>| other.receives_grants && !other.channel.contains('{');
         let Some(other) = self.latest_other(is_comparable) else {
             return Comparison::Unknown;
         };

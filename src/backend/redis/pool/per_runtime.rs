@@ -27,7 +27,7 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) fn reopen_after(connection: &Connection, connector: &Connector) -> Option<Duration> {
     // Sentinel and Cluster announce the new master's address, so there is no need to poll for it.
     let health = &connection.health;
-    let may_have_moved = health.may_be_deposed() && !connector.is_announced();
+    let may_have_moved = health.may_be_demoted() && !connector.is_announced();
     if may_have_moved || health.has_outdated_login() || health.is_overdue() {
         Some(RECHECK_INTERVAL)
     } else {
@@ -45,22 +45,22 @@ pub(super) struct RuntimeConnection {
 struct State {
     current: Option<Arc<Connection>>,
     /// The result of the current or most recent connection attempt.
-    opening: Option<Opening>,
+    opening: Option<PendingConnection>,
     backoff: ReconnectBackoff,
     disconnects: DisconnectCounter,
 }
 
 /// Receives the result of a connection attempt. The value is `None` while it is in progress.
-pub(super) type Opening = watch::Receiver<Option<Result<Arc<Connection>, Fault>>>;
+pub(super) type PendingConnection = watch::Receiver<Option<Result<Arc<Connection>, Fault>>>;
 
 /// The result of asking for a connection.
-pub(super) enum Found {
+pub(super) enum Lookup {
     Connection(Arc<Connection>),
     /// A connection is being opened.
-    Opening(Opening),
+    PendingConnection(PendingConnection),
     /// The reconnect backoff lasts until this instant (C3). The fault explains why there is no
     /// connection.
-    TooEarly(Instant, Fault),
+    BackingOff(Instant, Fault),
 }
 
 impl RuntimeConnection {
@@ -76,47 +76,47 @@ impl RuntimeConnection {
 
     /// Removes the connection if it goes to an old server, and resets the reconnect backoff. The
     /// caller must abandon the requests on the returned connection (C5).
-    pub(super) fn take_former(
+    pub(super) fn take_if_old(
         &self,
-        is_former: impl FnOnce(&Connection) -> bool,
+        is_old: impl FnOnce(&Connection) -> bool,
     ) -> Option<Arc<Connection>> {
         let mut state = self.state.lock();
         state.backoff = ReconnectBackoff::default();
-        state.take_if(is_former)
+        state.take_if(is_old)
     }
 
-    /// Returns the connection, or what the caller has to wait for. Calls `begin_opening` if a new
+    /// Returns the connection, or what the caller has to wait for. Calls `spawn_connect` if a new
     /// connection is needed, none is being opened, and the backoff has elapsed (C2, C3).
     pub(super) fn find(
         &self,
         connector: &Connector,
         timeout: Duration,
-        begin_opening: impl FnOnce() -> Opening,
-    ) -> Found {
+        spawn_connect: impl FnOnce() -> PendingConnection,
+    ) -> Lookup {
         let now = Instant::now();
         let mut state = self.state.lock();
         let usable = state.usable();
         if let Some(connection) = &usable {
             let is_due_for_replacement = reopen_after(connection, connector)
-                .is_some_and(|time| state.backoff.had_no_opening_for(now, time));
+                .is_some_and(|time| state.backoff.had_no_attempt_for(now, time));
             if !is_due_for_replacement {
-                return Found::Connection(Arc::clone(connection));
+                return Lookup::Connection(Arc::clone(connection));
             }
         }
         let found = if let Some(opening) = &state.opening
-            && is_under_way(opening)
+            && is_in_progress(opening)
         {
-            Found::Opening(opening.clone())
+            Lookup::PendingConnection(opening.clone())
         } else if let Some(next) = state.backoff.paused_until(now, timeout) {
-            Found::TooEarly(next, state.last_fault(&connector.server))
+            Lookup::BackingOff(next, state.last_fault(&connector.server))
         } else {
             state.backoff.begin(now);
-            let opening = begin_opening();
+            let opening = spawn_connect();
             state.opening = Some(opening.clone());
-            Found::Opening(opening)
+            Lookup::PendingConnection(opening)
         };
         // Keep using a connection that is due for replacement until the new one is open.
-        usable.map_or(found, Found::Connection)
+        usable.map_or(found, Lookup::Connection)
     }
 
     /// Opens a connection and replaces the previous one, unless the new one is no better (C7, C8).
@@ -124,36 +124,36 @@ impl RuntimeConnection {
     pub(super) async fn open(
         &self,
         connector: &Connector,
-        mut moves: watch::Receiver<()>,
+        mut server_changes: watch::Receiver<()>,
     ) -> Result<Arc<Connection>, Fault> {
         loop {
             let connection = tokio::select! {
                 biased;
                 opened = connector.open() => Arc::new(opened?),
-                Ok(()) = moves.changed() => continue,
+                Ok(()) = server_changes.changed() => continue,
             };
-            if let Some(kept) = self.keep_beside(&connection, connector).await {
+            if let Some(kept) = self.keep_instead_of(&connection, connector).await {
                 return Ok(kept);
             }
             let mut state = self.state.lock();
             if connector.is_current(&connection) {
                 connection.health.set_opened();
-                let former = state.current.replace(Arc::clone(&connection));
-                let broken_by = former.as_ref().and_then(|former| former.health.broken_by());
+                let old = state.current.replace(Arc::clone(&connection));
+                let broken_by = old.as_ref().and_then(|old| old.health.broken_by());
                 if let Some(fault) = broken_by.cloned()
                     && let Some(time) = state.disconnects.add(Instant::now())
                 {
                     tokio::spawn(async move { report_disconnects(time, fault) });
                 }
                 drop(state);
-                if let Some(former) = former
-                    && former.health.is_overdue()
-                    && !former.is_broken()
+                if let Some(old) = old
+                    && old.health.is_overdue()
+                    && !old.is_broken()
                 {
                     // This wakes the requests in flight, and their wakers may run user code.
                     let why = "no answer on a connection that had been idle; it may have been \
                                silently dropped";
-                    catch_panic(|| former.health.set_abandoned(why));
+                    catch_panic(|| old.health.set_abandoned(why));
                 }
                 return Ok(connection);
             }
@@ -166,7 +166,7 @@ impl RuntimeConnection {
     ///
     /// Switching needlessly would be harmful. An acquire on the new connection could overtake the
     /// release of its previous attempt, and wrongly find the lock taken (P13).
-    async fn keep_beside(
+    async fn keep_instead_of(
         &self,
         new: &Connection,
         connector: &Connector,
@@ -181,7 +181,7 @@ impl RuntimeConnection {
         }
         let deadline = Instant::now() + connector.options.command_timeout;
         let is_same_server = new.shares_server_with(&current, deadline).await?;
-        current.health.set_may_be_deposed(!is_same_server);
+        current.health.set_may_be_demoted(!is_same_server);
         (is_same_server && !current.is_broken()).then_some(current)
     }
 }
@@ -197,7 +197,7 @@ impl State {
     fn take_if(&mut self, predicate: impl FnOnce(&Connection) -> bool) -> Option<Arc<Connection>> {
         let taken = self.current.take_if(|own| predicate(own))?;
         // The result of the last attempt also holds the connection, and would keep it open.
-        self.opening.take_if(|opening| !is_under_way(opening));
+        self.opening.take_if(|opening| !is_in_progress(opening));
         Some(taken)
     }
 
@@ -214,7 +214,7 @@ impl State {
     }
 }
 
-fn is_under_way(opening: &Opening) -> bool {
+fn is_in_progress(opening: &PendingConnection) -> bool {
     // The sender is dropped if the connecting task ended without a result.
     opening.borrow().is_none() && opening.has_changed().is_ok()
 }

@@ -45,13 +45,13 @@ impl ReconnectBackoff {
         (now < end).then_some(end)
     }
 
-    pub(super) fn had_no_opening_for(&self, now: Instant, time: Duration) -> bool {
+    pub(super) fn had_no_attempt_for(&self, now: Instant, time: Duration) -> bool {
         self.last.is_none_or(|last| now >= last + time)
     }
 
     /// Records the start of a connection attempt.
     pub(super) fn begin(&mut self, now: Instant) {
-        if self.had_no_opening_for(now, BACKOFF_RESET_AFTER) {
+        if self.had_no_attempt_for(now, BACKOFF_RESET_AFTER) {
             self.pauses = None;
         }
         let pauses = self
@@ -110,15 +110,15 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     /// Counts the connection attempts allowed within `time` for a caller that retries constantly.
-    fn openings(pace: &mut ReconnectBackoff, time: Duration, timeout: Duration) -> usize {
+    fn count_attempts(backoff: &mut ReconnectBackoff, time: Duration, timeout: Duration) -> usize {
         let begin = Instant::now();
         let step = Duration::from_millis(1);
         let steps = u32::try_from(time.as_millis()).expect("a short time");
         let moments = (0..steps).map(|number| begin + step * number);
         let moments = moments.filter(|&now| {
-            let allows = pace.paused_until(now, timeout).is_none();
+            let allows = backoff.paused_until(now, timeout).is_none();
             if allows {
-                pace.begin(now);
+                backoff.begin(now);
             }
             allows
         });
@@ -126,29 +126,29 @@ mod tests {
     }
 
     #[test]
-    fn openings_that_follow_each_other_are_spaced_out() {
-        let count = openings(&mut ReconnectBackoff::default(), 10 * SECOND, SECOND);
+    fn consecutive_connection_attempts_back_off() {
+        let count = count_attempts(&mut ReconnectBackoff::default(), 10 * SECOND, SECOND);
         assert!((15..50).contains(&count), "{count}");
     }
 
     #[test]
-    fn a_caller_in_a_hurry_waits_less() {
-        let hurry = Duration::from_millis(20);
-        let count = openings(&mut ReconnectBackoff::default(), 10 * SECOND, hurry);
+    fn a_short_timeout_shortens_the_reconnect_backoff() {
+        let short_timeout = Duration::from_millis(20);
+        let count = count_attempts(&mut ReconnectBackoff::default(), 10 * SECOND, short_timeout);
         assert!((150..210).contains(&count), "{count}");
     }
 
     #[test]
-    fn losses_that_follow_each_other_are_told_once() {
+    fn a_burst_of_disconnects_is_reported_once() {
         let mut disconnects = DisconnectCounter::default();
         let mut now = Instant::now();
         for _ in 0..3 {
-            let mut told = Vec::new();
+            let mut warnings = Vec::new();
             for _ in 0..10 * DISCONNECTS_TO_WARN {
                 now += SECOND;
-                told.extend(disconnects.add(now));
+                warnings.extend(disconnects.add(now));
             }
-            assert_eq!(told, [(DISCONNECTS_TO_WARN - 1) * SECOND]);
+            assert_eq!(warnings, [(DISCONNECTS_TO_WARN - 1) * SECOND]);
             now += DISCONNECT_RESET_AFTER;
         }
         for _ in 0..10 * DISCONNECTS_TO_WARN {
@@ -158,13 +158,13 @@ mod tests {
     }
 
     #[test]
-    fn after_a_time_of_calm_the_first_opening_and_the_one_behind_it_come_at_once() {
-        let mut pace = ReconnectBackoff::default();
-        openings(&mut pace, 10 * SECOND, SECOND);
+    fn the_reconnect_backoff_resets_after_a_quiet_period() {
+        let mut backoff = ReconnectBackoff::default();
+        count_attempts(&mut backoff, 10 * SECOND, SECOND);
         let now = Instant::now() + 20 * SECOND;
-        assert_eq!(pace.paused_until(now, SECOND), None);
-        pace.begin(now);
-        let end = pace.paused_until(now, SECOND).expect("a pause");
+        assert_eq!(backoff.paused_until(now, SECOND), None);
+        backoff.begin(now);
+        let end = backoff.paused_until(now, SECOND).expect("a pause");
         assert!(end <= now + FIRST_RECONNECT_PAUSE * 3 / 2);
     }
 }

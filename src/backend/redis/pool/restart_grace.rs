@@ -20,7 +20,7 @@ use redis::InfoDict;
 use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::error_class::{is_forbidden, is_not_understood};
+use crate::backend::redis::connection::error_class::{is_forbidden, is_protocol_mismatch};
 use crate::error::Fault;
 use crate::telemetry::events::{emit, event};
 use crate::types::options::margin;
@@ -90,7 +90,7 @@ impl RestartGrace {
                 "but the server does not support it or does not allow this user to run it: {}",
                 fault.cause
             )),
-            Err(fault) if may_lack_info && is_not_understood(&fault) => {
+            Err(fault) if may_lack_info && is_protocol_mismatch(&fault) => {
                 refuse("but sending it closed the connection, which happens with some proxies")
             }
             Err(fault) => Err(fault),

@@ -11,7 +11,7 @@ use crate::error::{Fault, RefusalReason};
 /// stale data could make a held lock look lost (P13).
 pub(super) async fn ensure_master(connection: &Connection, deadline: Instant) -> Result<(), Fault> {
     let is_master = match connection.request(&redis::cmd("ROLE"), deadline).await {
-        Ok(reply) => names_role(&reply, "master"),
+        Ok(reply) => reports_role(&reply, "master"),
         Err(fault) if is_forbidden(&fault) => is_master_by_info(connection, deadline).await?,
         Err(fault) => return Err(fault),
     };
@@ -31,7 +31,7 @@ pub(crate) async fn refuse_sentinel(
     deadline: Instant,
 ) -> Result<(), Fault> {
     let reply = connection.request(&redis::cmd("ROLE"), deadline).await;
-    if !reply.is_ok_and(|reply| names_role(&reply, "sentinel")) {
+    if !reply.is_ok_and(|reply| reports_role(&reply, "sentinel")) {
         return Ok(());
     }
     let text = "the server is a sentinel, which keeps no keys: connect with `Locker::sentinel` or \
@@ -42,7 +42,7 @@ pub(crate) async fn refuse_sentinel(
 }
 
 /// Returns `true` if a `ROLE` reply reports the given role.
-fn names_role(reply: &Value, role: &str) -> bool {
+fn reports_role(reply: &Value, role: &str) -> bool {
     let Value::Array(fields) = reply else {
         return false;
     };

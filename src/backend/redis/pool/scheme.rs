@@ -18,13 +18,13 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use crate::backend::redis::connection::error_class::is_not_understood;
+use crate::backend::redis::connection::error_class::is_protocol_mismatch;
 use crate::error::{Fault, RefusalReason};
 use crate::util::dns::addresses_of;
 
 /// The scheme is checked if connecting takes longer than this or half the timeout, whichever is
 /// shorter.
-const SLOW_OPENING: Duration = Duration::from_millis(500);
+const SLOW_CONNECT_THRESHOLD: Duration = Duration::from_millis(500);
 /// The header of a 257-byte TLS record, followed by the header of a 16 MB `ClientHello`.
 const OVERSIZED_HELLO: [u8; 9] = [0x16, 3, 1, 1, 1, 1, 0xff, 0xff, 0xff];
 /// The number of bytes needed to complete that record.
@@ -48,8 +48,8 @@ pub(crate) async fn check<T>(
 ) -> Result<T, Fault> {
     let now = Instant::now();
     let mistake_if_slow = async {
-        sleep_until(now + SLOW_OPENING.min((deadline - now) / 2)).await;
-        match find_mistake(address).await {
+        sleep_until(now + SLOW_CONNECT_THRESHOLD.min((deadline - now) / 2)).await;
+        match detect_wrong_scheme(address).await {
             Some(mistake) => mistake,
             None => pending().await,
         }
@@ -57,12 +57,12 @@ pub(crate) async fn check<T>(
     let fault = tokio::select! {
         biased;
         opened = opening => match opened {
-            Err(fault) if is_not_understood(&fault) => fault,
+            Err(fault) if is_protocol_mismatch(&fault) => fault,
             opened => return opened,
         },
         mistake = mistake_if_slow => return Err(refusal(server, mistake, "no answer".to_owned())),
     };
-    match timeout_at(deadline, find_mistake(address)).await {
+    match timeout_at(deadline, detect_wrong_scheme(address)).await {
         Ok(Some(mistake)) => Err(refusal(server, mistake, fault.cause.to_string())),
         _ if fault.permanent => Err(refusal(server, NOT_REDIS, fault.cause.to_string())),
         _ => Err(fault),
@@ -71,7 +71,7 @@ pub(crate) async fn check<T>(
 
 /// Probes with the other protocol. If the reply proves that the URL is wrong, returns a description
 /// of the mistake.
-async fn find_mistake(address: &ConnectionAddr) -> Option<&'static str> {
+async fn detect_wrong_scheme(address: &ConnectionAddr) -> Option<&'static str> {
     match address {
         ConnectionAddr::Tcp(host, port) => {
             let reply = first_bytes_of_reply(host, *port, &bad_handshake())

@@ -16,7 +16,7 @@ use crate::error::{Cause, Fault};
 
 /// The settings shared by all of a locker's connections.
 #[derive(Clone)]
-pub(crate) struct OpeningOptions {
+pub(crate) struct ConnectOptions {
     /// The timeout for a command. Opening a connection may take longer.
     pub(crate) command_timeout: Duration,
     /// Provides the credentials. If set, the credentials in the URL are not used.
@@ -28,7 +28,7 @@ pub(crate) struct OpeningOptions {
     pub(crate) required_replicas: Option<RequiredReplicas>,
 }
 
-impl OpeningOptions {
+impl ConnectOptions {
     /// Returns a copy of the given settings with the current credentials.
     pub(super) async fn with_credentials(
         &self,

@@ -9,11 +9,11 @@ use redis::Value;
 use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::error_class::{declines, is_out_of_memory};
+use crate::backend::redis::connection::error_class::{is_out_of_memory, is_rejection};
 use crate::backend::redis::connection::failure::Failure;
 use crate::backend::redis::connection::push::MissingPush;
 use crate::backend::redis::pool::connector::{Connector, SubscribeOutcome, new_channel};
-use crate::backend::timeout::timeout_past_pauses;
+use crate::backend::timeout::pause_aware_timeout;
 use crate::error::Fault;
 
 /// How long a message may arrive after the reply to its `PUBLISH`. Some servers deliver messages on
@@ -54,7 +54,7 @@ impl Connector {
     ) -> Result<SubscribeOutcome, Fault> {
         let tracking = self.track(connection, deadline);
         let subscribing = self.subscribe(connection, when, deadline);
-        let (tracks, grants) = tokio::join!(tracking, subscribing);
+        let (has_tracking, grants) = tokio::join!(tracking, subscribing);
         let grants = grants?;
         if grants.subscription == SubscribeOutcome::Dropped {
             self.drops_pushes.store(true, Ordering::Relaxed);
@@ -62,8 +62,8 @@ impl Connector {
             self.push_warnings.warn(&self.server, MissingPush::All, why);
             return Ok(SubscribeOutcome::Dropped);
         }
-        connection.tracks = tracks? && !self.drops_pushes.load(Ordering::Relaxed);
-        connection.gets_grants = grants.subscription == SubscribeOutcome::Confirmed;
+        connection.has_tracking = has_tracking? && !self.drops_pushes.load(Ordering::Relaxed);
+        connection.receives_grants = grants.subscription == SubscribeOutcome::Confirmed;
         connection.channel = grants.name;
         connection.is_provisional = grants.is_provisional;
         Ok(grants.subscription)
@@ -83,7 +83,7 @@ impl Connector {
         );
         match tracking.and(caching) {
             Ok(_) => Ok(true),
-            Err(Failure::Fault(fault)) if !declines(&fault) => Err(fault),
+            Err(Failure::Fault(fault)) if !is_rejection(&fault) => Err(fault),
             Err(_) => {
                 let why = "the server refuses CLIENT TRACKING or CLIENT CACHING";
                 self.push_warnings
@@ -184,7 +184,7 @@ impl Connector {
             }
         };
         match published {
-            Some(Value::Int(_)) if gets_message(connection).await => {
+            Some(Value::Int(_)) if receives_test_message(connection).await => {
                 grants.subscription = SubscribeOutcome::Confirmed;
             }
             Some(_) => grants.subscription = SubscribeOutcome::Dropped,
@@ -211,8 +211,8 @@ impl Connector {
             Err(Failure::Fault(fault)) if is_out_of_memory(&fault) => {
                 grants.is_provisional = true;
             }
-            Err(Failure::Fault(fault)) if !declines(&fault) => return Err(fault),
-            Err(Failure::Redirected(..) | Failure::NotNow(_)) => {
+            Err(Failure::Fault(fault)) if !is_rejection(&fault) => return Err(fault),
+            Err(Failure::Redirected(..) | Failure::ClusterUnavailable(_)) => {
                 grants.is_provisional = true;
                 self.endpoint.on_moved_tag();
             }
@@ -223,8 +223,8 @@ impl Connector {
 }
 
 /// Returns `true` if the message just published to the connection's channel arrives as a push.
-async fn gets_message(connection: &Connection) -> bool {
+async fn receives_test_message(connection: &Connection) -> bool {
     let message = connection.health.first_message.wait();
     let deadline = Instant::now() + MAX_MESSAGE_DELAY;
-    timeout_past_pauses(deadline, message).await.is_some()
+    pause_aware_timeout(deadline, message).await.is_some()
 }

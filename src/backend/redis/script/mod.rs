@@ -110,13 +110,13 @@ pub(crate) struct Code {
 
 impl Code {
     /// Builds an `EVALSHA` command, which is the usual way to call a script.
-    pub(crate) fn by_digest(&self, keys: &[&str], arguments: &[Argument], channel: &str) -> Cmd {
+    pub(crate) fn evalsha(&self, keys: &[&str], arguments: &[Argument], channel: &str) -> Cmd {
         call("EVALSHA", &self.digest, keys, arguments, channel)
     }
 
     /// Builds an `EVAL` command, for a server that has not cached the script, for example after a
     /// restart or a `SCRIPT FLUSH`. This also adds the script to the server's cache.
-    pub(crate) fn in_full(&self, keys: &[&str], arguments: &[Argument], channel: &str) -> Cmd {
+    pub(crate) fn eval(&self, keys: &[&str], arguments: &[Argument], channel: &str) -> Cmd {
         call("EVAL", &self.text, keys, arguments, channel)
     }
 }
@@ -155,9 +155,9 @@ fn call(command: &str, script: &str, keys: &[&str], arguments: &[Argument], chan
 
 /// Records when each script's source was last sent on a connection after a `NOSCRIPT` error.
 #[derive(Default)]
-pub(crate) struct SentInFull(Mutex<HashMap<Script, Moment>>);
+pub(crate) struct ScriptLoads(Mutex<HashMap<Script, Moment>>);
 
-impl SentInFull {
+impl ScriptLoads {
     /// Returns `true` if the caller should send the source of a script that was not cached at time
     /// `called`. Returns `false` if another caller has sent it since.
     pub(crate) fn begin(&self, script: Script, called: Moment, now: Moment) -> bool {
@@ -176,7 +176,7 @@ mod tests {
     use crate::types::options::COUNTER_TTL;
 
     #[test]
-    fn the_lifetime_of_the_counter_is_part_of_a_script() {
+    fn the_counter_ttl_is_embedded_in_every_script() {
         let usual = Scripts::new(COUNTER_TTL);
         let usual = usual.get(Script::Acquire);
         assert!(usual.text.starts_with("local COUNTER_TTL = '3600000'\n"));

@@ -15,7 +15,9 @@ use tokio::time::Instant;
 
 use crate::backend::fan_out::FanOut;
 use crate::backend::redis::connection::dial;
-use crate::backend::redis::connection::error_class::{ends_opening, fault_of, reason_of};
+use crate::backend::redis::connection::error_class::{
+    fault_of, is_permanent_connect_error, reason_of,
+};
 use crate::backend::redis::connection::server_error::{ServerError, without_arguments};
 use crate::backend::redis::pool::scheme;
 use crate::config::tls::{Handshake, Tls};
@@ -38,7 +40,7 @@ pub(super) struct Sentinel {
     pub(super) name: Arc<str>,
     /// Whether the sentinel failed to reply before a round ended. If so, the next round does not
     /// wait for it.
-    is_silent: AtomicBool,
+    is_unresponsive: AtomicBool,
     /// Whether the sentinel has ever replied, which proves that its URL has the right scheme.
     was_reached: AtomicBool,
 }
@@ -53,7 +55,7 @@ pub(crate) struct MasterAddress {
 }
 
 /// The master reported by one sentinel, or chosen by a round.
-pub(crate) struct NamedMaster {
+pub(crate) struct ReportedMaster {
     pub(super) address: MasterAddress,
     /// How many sentinels gave this reply.
     pub(super) votes: usize,
@@ -62,7 +64,7 @@ pub(crate) struct NamedMaster {
 }
 
 /// The requests that were still pending when a round ended.
-pub(super) type OutstandingReplies = FanOut<Result<NamedMaster, LookupError>>;
+pub(super) type OutstandingReplies = FanOut<Result<ReportedMaster, LookupError>>;
 
 /// The reason a sentinel did not report a master.
 #[derive(Debug, thiserror::Error)]
@@ -90,27 +92,27 @@ impl Sentinel {
             name: info.addr().to_string().into(),
             info,
             tls: Arc::clone(tls),
-            is_silent: AtomicBool::new(false),
+            is_unresponsive: AtomicBool::new(false),
             was_reached: AtomicBool::new(false),
         }
     }
 
-    pub(super) fn is_silent(&self) -> bool {
-        self.is_silent.load(Ordering::Relaxed)
+    pub(super) fn is_unresponsive(&self) -> bool {
+        self.is_unresponsive.load(Ordering::Relaxed)
     }
 
-    pub(super) fn on_silence(&self) {
-        self.is_silent.store(true, Ordering::Relaxed);
+    pub(super) fn mark_unresponsive(&self) {
+        self.is_unresponsive.store(true, Ordering::Relaxed);
     }
 
     pub(super) fn on_reply(&self) {
-        self.is_silent.store(false, Ordering::Relaxed);
+        self.is_unresponsive.store(false, Ordering::Relaxed);
     }
 
     /// Opens a pub/sub connection.
-    pub(super) async fn listen(&self) -> RedisResult<PubSub> {
+    pub(super) async fn connect_pubsub(&self) -> RedisResult<PubSub> {
         let (info, handshake) = self.prepare(self.info.clone()).await?;
-        dial::listen(info, &handshake).await
+        dial::connect_pubsub(info, &handshake).await
     }
 
     async fn prepare(&self, info: ConnectionInfo) -> RedisResult<(ConnectionInfo, Handshake)> {
@@ -127,10 +129,10 @@ impl Sentinel {
         &self,
         master: &str,
         deadline: Instant,
-    ) -> Result<NamedMaster, LookupError> {
+    ) -> Result<ReportedMaster, LookupError> {
         let request = async {
             let replies = self.request(master).await;
-            replies.map_err(|error| fault_of(ends_opening(&error), &self.name, error))
+            replies.map_err(|error| fault_of(is_permanent_connect_error(&error), &self.name, error))
         };
         let replies = if self.was_reached.load(Ordering::Relaxed) {
             request.await
@@ -186,7 +188,7 @@ impl Sentinel {
     }
 
     /// Parses the replies to [`request_once`](Self::request_once).
-    fn parse(&self, replies: Vec<Value>) -> Result<NamedMaster, LookupError> {
+    fn parse(&self, replies: Vec<Value>) -> Result<ReportedMaster, LookupError> {
         let mut replies = replies.into_iter();
         let mut next_reply = || replies.next().unwrap_or(Value::Nil);
         if self.info.redis_settings().password().is_some() {
@@ -207,7 +209,7 @@ impl Sentinel {
             .get("config-epoch")
             .and_then(|epoch| epoch.parse().ok());
         let step = state.get("failover-state").map(String::as_str);
-        Ok(NamedMaster {
+        Ok(ReportedMaster {
             address: MasterAddress { host, port, epoch },
             votes: 1,
             is_failing_over: step.is_some_and(|step| STEPS_BEFORE_SWITCH.contains(&step)),
@@ -217,14 +219,14 @@ impl Sentinel {
 
 /// Picks the reply with the highest epoch. If several replies have that epoch, the most common one
 /// wins.
-pub(super) fn best(named: Vec<(usize, NamedMaster)>) -> Option<NamedMaster> {
+pub(super) fn best(named: Vec<(usize, ReportedMaster)>) -> Option<ReportedMaster> {
     let replies = || named.iter().map(|(_, reply)| reply);
     let votes =
         |address: &MasterAddress| replies().filter(|other| other.address == *address).count();
     let addresses = named.iter().map(|(number, reply)| (number, &reply.address));
     let (_, address) = addresses
         .max_by_key(|&(number, address)| (address.epoch, votes(address), Reverse(number)))?;
-    Some(NamedMaster {
+    Some(ReportedMaster {
         address: address.clone(),
         votes: votes(address),
         is_failing_over: replies().any(|reply| reply.is_failing_over && reply.address == *address),
@@ -235,7 +237,7 @@ impl LookupError {
     pub(super) fn is_permanent(&self) -> bool {
         match self {
             Self::UnknownMaster | Self::NotLoggedIn => true,
-            Self::Redis(error) => ends_opening(error),
+            Self::Redis(error) => is_permanent_connect_error(error),
             Self::NotReached(fault) => fault.permanent,
             Self::TimedOut => false,
         }
@@ -265,7 +267,7 @@ mod tests {
     }
 
     fn best_of(replies: &[MasterAddress]) -> Option<u16> {
-        let replies = replies.iter().map(|address| NamedMaster {
+        let replies = replies.iter().map(|address| ReportedMaster {
             address: address.clone(),
             votes: 1,
             is_failing_over: false,
@@ -275,14 +277,14 @@ mod tests {
     }
 
     #[test]
-    fn the_highest_epoch_wins_whoever_is_more() {
+    fn the_highest_epoch_wins_even_against_a_majority() {
         let (old, new) = (named(1, Some(9)), named(2, Some(10)));
         assert_eq!(best_of(&[old.clone(), old.clone(), new.clone()]), Some(2));
         assert_eq!(best_of(&[new, old.clone(), old]), Some(2));
     }
 
     #[test]
-    fn without_epochs_most_win_and_of_as_many_the_first() {
+    fn without_epochs_the_most_common_reply_wins_and_ties_go_to_the_first() {
         let (one, other) = (named(1, None), named(2, None));
         assert_eq!(
             best_of(&[one.clone(), other.clone(), other.clone()]),

@@ -43,10 +43,10 @@ impl Sentinels {
 /// Waits for the first round to start, then subscribes to every sentinel and runs a new round after
 /// each hint. Never returns.
 async fn listen(sentinels: Arc<Sentinels>) {
-    sentinels.has_begun.wait().await;
+    sentinels.first_round_started.wait().await;
     let listeners = sentinels.all.iter();
     let listeners = listeners.map(|sentinel| listen_to(&sentinels, sentinel));
-    let query_at_hints = async {
+    let query_on_hints = async {
         loop {
             sentinels.hint.notified().await;
             // Errors can be ignored, because the next connection attempt runs another round.
@@ -55,7 +55,7 @@ async fn listen(sentinels: Arc<Sentinels>) {
                 .await;
         }
     };
-    tokio::join!(join_all(listeners), query_at_hints);
+    tokio::join!(join_all(listeners), query_on_hints);
 }
 
 /// Listens to one sentinel, reconnecting whenever the connection fails. Never returns.
@@ -73,7 +73,7 @@ async fn listen_to(sentinels: &Sentinels, sentinel: &Sentinel) {
 /// subscribed.
 async fn listen_once(sentinels: &Sentinels, sentinel: &Sentinel) -> bool {
     let subscribe = async {
-        let mut connection = sentinel.listen().await?;
+        let mut connection = sentinel.connect_pubsub().await?;
         let subscribed = connection.subscribe(SWITCH).await;
         if subscribed.as_ref().is_err_and(is_refusal) {
             // The user is not allowed to subscribe. Fall back to polling by running a round after
@@ -92,7 +92,7 @@ async fn listen_once(sentinels: &Sentinels, sentinel: &Sentinel) -> bool {
     };
     // A failover may have been announced before we subscribed, so run a round now.
     sentinels.hint.notify_one();
-    let mut has_heard = false;
+    let mut has_received = false;
     loop {
         sentinel.on_reply();
         let is_alive = tokio::select! {
@@ -110,9 +110,9 @@ async fn listen_once(sentinels: &Sentinels, sentinel: &Sentinel) -> bool {
             }
         };
         if !is_alive {
-            return has_heard;
+            return has_received;
         }
-        has_heard = true;
+        has_received = true;
     }
 }
 

@@ -7,7 +7,7 @@
 //!    because while the sentinels disagree, both servers claim to be the master. A reply that
 //!    arrives after the round has ended can still correct the result. An epoch lower than the one
 //!    we already know comes from a stale sentinel, or from sentinels that were reinstalled (see
-//!    [`Known::keep`]).
+//!    [`KnownMaster::keep`]).
 //! 2. Once the connection is open, the server must confirm that it is a master.
 //! 3. The watchdog subscribes to `+switch-master` on *every* sentinel (see [`listen`]), and starts
 //!    a new round after each message and each time it connects or reconnects. Messages are only
@@ -43,9 +43,9 @@ use tokio::time::{Instant, timeout_at};
 use crate::backend::fan_out::FanOut;
 use crate::backend::redis::pool::Connections;
 use crate::backend::redis::pool::endpoint::{Endpoint, FoundServer, with_same_tls};
-use crate::backend::redis::pool::settings::OpeningOptions;
+use crate::backend::redis::pool::settings::ConnectOptions;
 use crate::backend::redis::sentinel::client::{
-    LookupError, MasterAddress, NamedMaster, OutstandingReplies, Sentinel, best,
+    LookupError, MasterAddress, OutstandingReplies, ReportedMaster, Sentinel, best,
 };
 use crate::backend::{BackendFuture, PushListener};
 use crate::error::Fault;
@@ -74,14 +74,14 @@ pub(crate) struct Sentinels {
     /// How the master is named in errors and logs until its address is known.
     name: Arc<str>,
     /// How the sentinels are named in errors and logs.
-    announcers: Arc<str>,
+    sentinel_names: Arc<str>,
     /// Provides the TLS settings for the master's address.
     template: ConnectionAddr,
     command_timeout: Duration,
-    known: Mutex<Option<Known>>,
+    known: Mutex<Option<KnownMaster>>,
     connections: OnceLock<Weak<Connections>>,
     /// Set when the first round starts.
-    has_begun: SetOnce<()>,
+    first_round_started: SetOnce<()>,
     /// Notified when the master may have changed.
     hint: Notify,
 }
@@ -93,12 +93,12 @@ struct Master {
 }
 
 /// The master we are currently using.
-struct Known {
+struct KnownMaster {
     master: Master,
     /// The start of the round that reported this master.
     round_began: Instant,
     /// When the last round ended.
-    asked_at: Instant,
+    round_ended: Instant,
     /// A master with a lower epoch that a majority of the sentinels reported in the last round.
     fallback: Option<Master>,
     /// Throttles the warning that sentinels report a different master with a lower epoch.
@@ -107,12 +107,12 @@ struct Known {
     failover_began: Option<Instant>,
 }
 
-impl Known {
+impl KnownMaster {
     fn new(master: Master, round_began: Instant) -> Self {
         Self {
             master,
             round_began,
-            asked_at: Instant::now(),
+            round_ended: Instant::now(),
             fallback: None,
             stale_warning: Throttle::once(),
             failover_began: None,
@@ -125,7 +125,7 @@ impl Known {
     /// only switch to `fallback` if a later connection attempt fails. Earlier failures do not
     /// count, because that outage may already be over.
     fn keep(&mut self, fallback: Option<Master>) -> FoundServer {
-        self.asked_at = Instant::now();
+        self.round_ended = Instant::now();
         self.fallback = fallback;
         self.master.server.clone()
     }
@@ -136,24 +136,24 @@ impl Sentinels {
     pub(crate) fn new(
         deployment: Deployment,
         listener: Arc<dyn PushListener>,
-        options: OpeningOptions,
+        options: ConnectOptions,
     ) -> (Arc<Self>, Arc<Connections>) {
         let master_name = deployment.master;
         let template = deployment.template;
         let sentinel = |info| Arc::new(Sentinel::new(info, &options.tls));
         let all: Vec<_> = deployment.sentinels.into_iter().map(sentinel).collect();
         let names: Vec<_> = all.iter().map(|sentinel| &*sentinel.name).collect();
-        let announcers = format!("the sentinels {}", names.join(", "));
+        let sentinel_names = format!("the sentinels {}", names.join(", "));
         let this = Arc::new(Self {
-            name: format!("{master_name} (of {announcers})").into(),
-            announcers: announcers.into(),
+            name: format!("{master_name} (of {sentinel_names})").into(),
+            sentinel_names: sentinel_names.into(),
             template: template.addr().clone(),
             all,
             master_name,
             command_timeout: options.command_timeout,
             known: Mutex::default(),
             connections: OnceLock::new(),
-            has_begun: SetOnce::new(),
+            first_round_started: SetOnce::new(),
             hint: Notify::new(),
         });
         let endpoint = Box::new(Arc::clone(&this));
@@ -164,18 +164,18 @@ impl Sentinels {
     }
 
     /// Returns the master if a round finished within the last [`ROUND_REUSE_WINDOW`].
-    fn recently_named(&self) -> Option<FoundServer> {
+    fn recently_reported(&self) -> Option<FoundServer> {
         let known = self.known.lock();
         let fresh = known
             .as_ref()
-            .filter(|known| known.asked_at.elapsed() < ROUND_REUSE_WINDOW);
+            .filter(|known| known.round_ended.elapsed() < ROUND_REUSE_WINDOW);
         fresh.map(|known| known.master.server.clone())
     }
 
     /// Queries the sentinels for the master and returns the server to use.
     async fn query_master(self: &Arc<Self>, deadline: Instant) -> Result<FoundServer, Fault> {
         let began = Instant::now();
-        let _ = self.has_begun.set(());
+        let _ = self.first_round_started.set(());
         let known_epoch = self
             .known
             .lock()
@@ -210,7 +210,7 @@ impl Sentinels {
 
     /// Applies the result of a round, unless the result is stale or a later round has already
     /// finished. Returns the server to use.
-    fn update(&self, round_began: Instant, named: &NamedMaster) -> FoundServer {
+    fn update(&self, round_began: Instant, named: &ReportedMaster) -> FoundServer {
         let master = self.master_at(&named.address);
         let server = master.server.clone();
         let mut known = self.known.lock();
@@ -234,9 +234,9 @@ impl Sentinels {
             }
             failover_began = current.failover_began.filter(|_| is_same_server);
         }
-        let next = Known {
+        let next = KnownMaster {
             failover_began,
-            ..Known::new(master, round_began)
+            ..KnownMaster::new(master, round_began)
         };
         self.replace(known, next);
         server
@@ -261,7 +261,7 @@ impl Sentinels {
 
     /// Records `next` as the current master. If it is a different server, closes the connections to
     /// the old one.
-    fn replace(&self, mut known: MutexGuard<'_, Option<Known>>, next: Known) {
+    fn replace(&self, mut known: MutexGuard<'_, Option<KnownMaster>>, next: KnownMaster) {
         let to = Arc::clone(&next.master.server.name);
         let previous = known.replace(next);
         drop(known);
@@ -270,7 +270,7 @@ impl Sentinels {
             return;
         };
         if let Some(connections) = self.connections.get().and_then(Weak::upgrade) {
-            connections.abandon_former_server();
+            connections.abandon_old_server();
         }
         emit(move || {
             event!(info, "master_changed", %from, %to, "the sentinels name another master");
@@ -287,7 +287,7 @@ impl Sentinels {
         &self,
         known_epoch: Option<u64>,
         deadline: Instant,
-    ) -> Result<(NamedMaster, OutstandingReplies), Fault> {
+    ) -> Result<(ReportedMaster, OutstandingReplies), Fault> {
         let halfway = Instant::now() + deadline.saturating_duration_since(Instant::now()) / 2;
         let mut fan_out = FanOut::new();
         for (number, sentinel) in self.all.iter().enumerate() {
@@ -299,7 +299,7 @@ impl Sentinels {
         }
         let mut round_ends = deadline;
         let mut may_all_be_stale = true;
-        let mut named: Vec<(usize, NamedMaster)> = Vec::new();
+        let mut named: Vec<(usize, ReportedMaster)> = Vec::new();
         let mut errors: Vec<_> = self.all.iter().map(|_| LookupError::TimedOut).collect();
         while let Ok(Some((number, reply))) = timeout_at(round_ends, fan_out.next()).await {
             self.all[number].on_reply();
@@ -316,13 +316,13 @@ impl Sentinels {
                 }
                 Err(error) => errors[number] = error,
             }
-            let is_silent = |number: usize| self.all[number].is_silent();
-            if !may_all_be_stale && fan_out.servers().all(is_silent) {
+            let is_unresponsive = |number: usize| self.all[number].is_unresponsive();
+            if !may_all_be_stale && fan_out.servers().all(is_unresponsive) {
                 break;
             }
         }
         for number in fan_out.servers() {
-            self.all[number].on_silence();
+            self.all[number].mark_unresponsive();
         }
         match best(named) {
             Some(reply) => Ok((reply, fan_out)),
@@ -361,7 +361,7 @@ impl Endpoint for Arc<Sentinels> {
     /// Queries the sentinels, unless a round has just finished.
     fn find(&self, deadline: Instant) -> BackendFuture<'_, Option<FoundServer>> {
         Box::pin(async move {
-            match self.recently_named() {
+            match self.recently_reported() {
                 Some(server) => Ok(Some(server)),
                 None => self.query_master(deadline).await.map(Some),
             }
@@ -374,7 +374,7 @@ impl Endpoint for Arc<Sentinels> {
             && *current.master.server.name == *server
             && let Some(fallback) = current.fallback.take()
         {
-            let next = Known::new(fallback, current.round_began);
+            let next = KnownMaster::new(fallback, current.round_began);
             self.replace(known, next);
         }
     }
@@ -393,7 +393,7 @@ impl Endpoint for Arc<Sentinels> {
     }
 
     fn announced_by(&self) -> Option<Arc<str>> {
-        Some(Arc::clone(&self.announcers))
+        Some(Arc::clone(&self.sentinel_names))
     }
 }
 
@@ -409,9 +409,9 @@ mod tests {
 
     /// Counts how many times the leases have to be verified on a new server.
     #[derive(Debug, Default)]
-    struct Moves(AtomicU64);
+    struct ServerChanges(AtomicU64);
 
-    impl PushListener for Moves {
+    impl PushListener for ServerChanges {
         fn changed(&self, _key: &str) {}
 
         fn pushes_missed(&self, _connection: Option<u64>) {
@@ -422,10 +422,10 @@ mod tests {
     }
 
     #[test]
-    fn only_another_master_than_the_first_is_a_move() {
+    fn only_a_newer_round_with_a_different_master_changes_the_server() {
         let parse = |url: &str| Ok(url.into_connection_info().expect("a url"));
         let deployment = Deployment::new(["redis://127.0.0.1/"], "mymaster", parse);
-        let options = OpeningOptions {
+        let options = ConnectOptions {
             command_timeout: Duration::from_secs(1),
             credentials: None,
             tls: Arc::new(Tls::new(&Certificates::default()).expect("no certificates")),
@@ -433,8 +433,8 @@ mod tests {
             restart_grace: None,
             required_replicas: None,
         };
-        let moves = Arc::new(Moves::default());
-        let listener = Arc::clone(&moves) as _;
+        let server_changes = Arc::new(ServerChanges::default());
+        let listener = Arc::clone(&server_changes) as _;
         let deployment = deployment.expect("a deployment");
         let (sentinels, connections) = Sentinels::new(deployment, listener, options);
         let start = Instant::now();
@@ -443,14 +443,14 @@ mod tests {
             let host = "127.0.0.1".to_owned();
             let epoch = None;
             let address = MasterAddress { host, port, epoch };
-            let named = NamedMaster {
+            let named = ReportedMaster {
                 address,
                 votes: 1,
                 is_failing_over: false,
             };
             sentinels.update(began, &named);
             let server = connections.current_server().to_string();
-            (server, moves.0.load(Ordering::Relaxed))
+            (server, server_changes.0.load(Ordering::Relaxed))
         };
         let server = |port| format!("mymaster at 127.0.0.1:{port}");
         assert_eq!(name(1, 1), (server(1), 0), "it is the first");

@@ -5,7 +5,7 @@ use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::error_class::{
-    declines, is_about_a_key, is_forbidden, is_login_refused,
+    is_forbidden, is_key_forbidden, is_login_refused, is_rejection,
 };
 use crate::backend::redis::connection::failure::Failure;
 use crate::backend::redis::connection::server_error::is_forbidden_in_script;
@@ -33,15 +33,15 @@ impl Server {
             ServerMode::Quorum => &[Argument::Text(unused_key)],
         };
         let code = self.scripts.get(Script::Probe);
-        let by_digest = |keys: &[&str]| code.by_digest(keys, arguments, "");
+        let evalsha = |keys: &[&str]| code.evalsha(keys, arguments, "");
         // Check `EVAL` too. We need it after a `SCRIPT FLUSH` or a restart, and to undo a cancelled
         // acquire (P10).
-        let in_full = |keys: &[&str]| code.in_full(keys, arguments, "");
-        let (by_digest, in_full) = tokio::join!(
-            self.probe(connection, unused_key, by_digest, deadline),
-            self.probe(connection, unused_key, in_full, deadline),
+        let eval = |keys: &[&str]| code.eval(keys, arguments, "");
+        let (evalsha, eval) = tokio::join!(
+            self.probe(connection, unused_key, evalsha, deadline),
+            self.probe(connection, unused_key, eval, deadline),
         );
-        let outcome = by_digest.and(in_full);
+        let outcome = evalsha.and(eval);
         if outcome.as_ref().is_err_and(is_forbidden) {
             refuse_sentinel(connection, deadline).await?;
         }
@@ -58,11 +58,13 @@ impl Server {
         deadline: Instant,
     ) -> Result<(), Fault> {
         let mut outcome = connection.send(&command(&[unused_key]), deadline).await;
-        if let Err(Failure::Fault(_) | Failure::NotNow(_) | Failure::Redirected(..)) = outcome {
+        if let Err(Failure::Fault(_) | Failure::ClusterUnavailable(_) | Failure::Redirected(..)) =
+            outcome
+        {
             // The user may not have access to this key, or it may be on another cluster node, so
             // try again without it.
             let is_key_refused =
-                matches!(&outcome, Err(Failure::Fault(fault)) if is_about_a_key(fault));
+                matches!(&outcome, Err(Failure::Fault(fault)) if is_key_forbidden(fault));
             outcome = connection.send(&command(&[]), deadline).await;
             if is_key_refused && outcome.as_ref().is_err_and(may_need_keys) {
                 // A server that requires keys uses them to pick a shard. The sharding check needs
@@ -103,7 +105,7 @@ impl Server {
 /// Returns `true` if a script may have been refused because it declares no keys. We cannot match on
 /// the message, because every server words it differently.
 fn may_need_keys(failure: &Failure) -> bool {
-    matches!(failure, Failure::Fault(fault) if declines(fault) && !is_login_refused(fault))
+    matches!(failure, Failure::Fault(fault) if is_rejection(fault) && !is_login_refused(fault))
 }
 
 /// Extracts the forbidden or unsupported commands from the reply of `probe.lua`.
@@ -115,13 +117,13 @@ fn missing_commands(reply: &Value) -> Vec<String> {
 
 /// If a call failed because the user cannot access a key, finds out which keys are affected, since
 /// the server's error does not say. Any other failure is returned unchanged.
-pub(super) async fn name_refused_keys(
+pub(super) async fn explain_forbidden_keys(
     connection: &Connection,
     keys: &[&str],
     failure: Failure,
     deadline: Instant,
 ) -> Failure {
-    if !matches!(&failure, Failure::Fault(fault) if is_about_a_key(fault)) {
+    if !matches!(&failure, Failure::Fault(fault) if is_key_forbidden(fault)) {
         return failure;
     }
     let mut refused = Vec::new();
@@ -130,7 +132,7 @@ pub(super) async fn name_refused_keys(
         let mut command = redis::cmd("EVAL");
         command.arg("return 1").arg(1).arg(key);
         if let Err(Failure::Fault(fault)) = connection.send(&command, deadline).await
-            && is_about_a_key(&fault)
+            && is_key_forbidden(&fault)
         {
             refused.push(key);
         }

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::batch::BatchOp;
-use crate::backend::redis::pool::distinct_servers::SecondName;
+use crate::backend::redis::pool::distinct_servers::DuplicateServer;
 use crate::backend::redis::router::ConnectionChoice;
 use crate::backend::redis::script::{Argument, Script, ServerMode};
 use crate::backend::redis::server::Server;
@@ -38,7 +38,7 @@ impl Server {
         // Also declare the keys that only the release uses, so that a user who couldn't release the
         // lock can't acquire it either.
         let (script, keys): (_, &[_]) = match self.mode {
-            ServerMode::Standalone => (Script::Acquire, &claim.key.with_queue()),
+            ServerMode::Standalone => (Script::Acquire, &claim.key.mutex_keys()),
             ServerMode::Quorum => (Script::AcquireMember, &claim.key.quorum_keys()),
         };
         let all_arguments = [
@@ -70,7 +70,7 @@ impl Server {
             Some(reply) => reply,
             None => {
                 let call = ScriptCall::new(script, keys, arguments);
-                self.create_over(connection, &mut request, call, deadline)
+                self.send_acquire_on(connection, &mut request, call, deadline)
                     .await?
             }
         };
@@ -103,7 +103,9 @@ impl Server {
             takes_data_age: claim.kind == Kind::Reader,
             ..ScriptCall::new(Script::SharedAcquire, &keys, &arguments)
         };
-        let (reply, request) = self.create(slice::from_ref(claim), call, timeout).await?;
+        let (reply, request) = self
+            .send_acquire(slice::from_ref(claim), call, timeout)
+            .await?;
         if let [Value::Int(WEIGHT_LOST), _] = reply.items() {
             let fault = self.refuse_grant_without_weight(&reply.connection, claim, timeout);
             return Err(fault.await);
@@ -114,7 +116,7 @@ impl Server {
     /// Calls a script that may set the keys of one or more locks of the same kind.
     ///
     /// The request stays in doubt until the caller has parsed the reply and called `mark_replied`.
-    pub(in crate::backend) async fn create<'a>(
+    pub(in crate::backend) async fn send_acquire<'a>(
         &'a self,
         claims: &'a [Arc<Claim>],
         call: ScriptCall<'_>,
@@ -125,13 +127,13 @@ impl Server {
         let connection = self.router.get(call.keys[0], choice, deadline).await?;
         let mut request = self.in_doubt.begin(claims);
         let reply = self
-            .create_over(connection, &mut request, call, deadline)
+            .send_acquire_on(connection, &mut request, call, deadline)
             .await?;
         Ok((reply, request))
     }
 
-    /// Like [`create`](Self::create), but uses the given connection.
-    pub(super) async fn create_over(
+    /// Like [`send_acquire`](Self::send_acquire), but uses the given connection.
+    pub(super) async fn send_acquire_on(
         &self,
         connection: Arc<Connection>,
         request: &mut InDoubtRequest<'_>,
@@ -146,7 +148,7 @@ impl Server {
             CallProgress::Replied => {}
         };
         let choice = ConnectionChoice::Own;
-        let called = self.call_over(connection, choice, call, deadline, on_progress);
+        let called = self.call_on(connection, choice, call, deadline, on_progress);
         match called.await {
             Ok(reply) => Ok(reply),
             Err(failure) => {
@@ -198,7 +200,7 @@ fn parse_refusal(reply: &Reply, claim: &Claim) -> Result<Attempt, Fault> {
                 _ => None,
             },
         }),
-        [Value::Int(SECOND_NAME), _] => Err(SecondName::fault(reply.connection.server())),
+        [Value::Int(SECOND_NAME), _] => Err(DuplicateServer::fault(reply.connection.server())),
         [Value::Int(BAD_COUNTER), _] => Err(reply.bad_counter(claim)),
         _ => Err(reply.unexpected()),
     }

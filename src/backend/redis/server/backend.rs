@@ -12,11 +12,11 @@ use redis::Pipeline;
 use tokio::runtime::Handle;
 
 use crate::backend::redis::server::Server;
-use crate::backend::reply::{Committed, Taken, WatchReply};
+use crate::backend::reply::{Committed, MultiKeyReply, WatchReply};
 use crate::backend::{
-    Adoption, Attempt, Backend, BackendFuture, Claim, Feature, Fences, Freed, HeartbeatReply,
-    IfTaken, KeepReply, LeaseStatus, Listen, Listing, MAX_KEYS_PER_REQUEST, MAX_LEASES_PER_REQUEST,
-    Replies, SentBehind,
+    Adoption, Attempt, Backend, BackendFuture, Claim, Feature, Fences, FollowUpRelease, Freed,
+    HeartbeatReply, IfTaken, KeepReply, LeaseStatus, Listen, Listing, MAX_KEYS_PER_REQUEST,
+    MAX_LEASES_PER_REQUEST, Replies,
 };
 use crate::types::holder::Holders;
 use crate::types::key::Key;
@@ -31,8 +31,8 @@ impl Backend for Server {
         Ok(())
     }
 
-    fn held_back_for(&self) -> Duration {
-        self.router.failover_left().unwrap_or_default()
+    fn max_failover_delay(&self) -> Duration {
+        self.router.failover_time_left().unwrap_or_default()
     }
 
     fn connect<'a>(&'a self, watchdog: &'a Handle, timeout: Duration) -> BackendFuture<'a, ()> {
@@ -62,7 +62,7 @@ impl Backend for Server {
         floor: u64,
         if_taken: IfTaken,
         timeout: Duration,
-    ) -> BackendFuture<'a, Taken> {
+    ) -> BackendFuture<'a, MultiKeyReply> {
         Box::pin(self.acquire_all(claims, floor, if_taken, timeout))
     }
 
@@ -84,9 +84,9 @@ impl Backend for Server {
         )
     }
 
-    fn disown(&self, claim: &Arc<Claim>) -> Option<Vec<SentBehind>> {
+    fn release_in_doubt(&self, claim: &Arc<Claim>) -> Option<Vec<FollowUpRelease>> {
         let connections = self.in_doubt.take(claim)?.into_iter();
-        let releases = connections.map(|connection| self.release_behind(connection, claim));
+        let releases = connections.map(|connection| self.release_in_doubt_on(connection, claim));
         Some(releases.collect())
     }
 
@@ -140,7 +140,7 @@ impl Backend for Server {
             |group| async move { self.release_many(&group, timeout).await },
             move |claim| match self.min_hold_millis(claim) {
                 None => Box::pin(self.release_one(claim, timeout)),
-                Some(millis) => Box::pin(self.retire(claim, millis, timeout)),
+                Some(millis) => Box::pin(self.release_with_min_hold(claim, millis, timeout)),
             },
         )
     }
@@ -155,9 +155,9 @@ impl Backend for Server {
     }
 
     fn leave<'a>(&'a self, claims: &'a [Arc<Claim>], timeout: Duration) -> Replies<'a, Freed> {
-        Replies::singly(claims, |claim| match self.min_hold_millis(claim) {
+        Replies::individually(claims, |claim| match self.min_hold_millis(claim) {
             None => Box::pin(self.leave_one(claim, timeout)),
-            Some(millis) => Box::pin(self.retire(claim, millis, timeout)),
+            Some(millis) => Box::pin(self.release_with_min_hold(claim, millis, timeout)),
         })
     }
 

@@ -1,7 +1,7 @@
 //! Calls scripts on the server that owns their keys.
 //!
 //! The methods differ in how they handle a missing reply. [`Server::call`] retries, and
-//! [`Server::call_unrepeated`] leaves retrying to its caller. [`Server::call_at_most_once`] does
+//! [`Server::call_without_retry`] leaves retrying to its caller. [`Server::call_at_most_once`] does
 //! not retry either, and checks that the connection works before it sends the script.
 
 use std::sync::Arc;
@@ -16,13 +16,13 @@ use crate::backend::Claim;
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::batch::{BatchOp, Caller, is_refusal};
 use crate::backend::redis::connection::error_class::{
-    are_apart, is_about_a_key, is_about_slots, is_from_no_master, is_login_refused,
+    is_cross_slot, is_key_forbidden, is_login_refused, is_not_master, is_split_by_migration,
 };
 use crate::backend::redis::connection::failure::{Failure, Redirection};
 use crate::backend::redis::router::ConnectionChoice;
 use crate::backend::redis::script::{Argument, Script};
 use crate::backend::redis::server::Server;
-use crate::backend::redis::server::acl::name_refused_keys;
+use crate::backend::redis::server::acl::explain_forbidden_keys;
 use crate::backend::redis::server::reply::Reply;
 use crate::error::Fault;
 use crate::util::clock::Moment;
@@ -45,10 +45,10 @@ pub(in crate::backend) struct ScriptCall<'a> {
     pub(super) keys: &'a [&'a str],
     pub(super) arguments: &'a [Argument<'a>],
     /// Whether to ask the server to notify us when the keys change.
-    pub(super) listens: bool,
+    pub(super) wants_tracking: bool,
     /// Whether the caller can fall back to calls with fewer keys. This is needed during a slot
     /// migration, when a cluster refuses a multi-key script unless one node has all of the keys.
-    pub(super) has_substitute: bool,
+    pub(super) has_fallback: bool,
     /// Whether to append the age of the server's data to the arguments. The caller cannot do that
     /// itself, because the age depends on the connection.
     pub(super) takes_data_age: bool,
@@ -65,8 +65,8 @@ impl<'a> ScriptCall<'a> {
             script,
             keys,
             arguments,
-            listens: false,
-            has_substitute: false,
+            wants_tracking: false,
+            has_fallback: false,
             takes_data_age: false,
         }
     }
@@ -171,7 +171,7 @@ impl Server {
             tries_left -= 1;
             let connection = self.router.get(call.keys[0], choice, deadline).await?;
             let used = Arc::clone(&connection);
-            let called = self.call_over(used, choice, call, deadline, &on_progress);
+            let called = self.call_on(used, choice, call, deadline, &on_progress);
             match called.await {
                 Err(Failure::Fault(_)) if tries_left > 0 && connection.is_broken() => {}
                 outcome => return outcome,
@@ -181,7 +181,7 @@ impl Server {
 
     /// Calls a script without retrying if the reply is lost. Use this when the reply to a retry
     /// would not reveal what the first attempt did.
-    pub(super) async fn call_unrepeated(
+    pub(super) async fn call_without_retry(
         &self,
         call: ScriptCall<'_>,
         timeout: Duration,
@@ -189,7 +189,7 @@ impl Server {
         let deadline = Instant::now() + timeout;
         let choice = ConnectionChoice::Any { timeout };
         let connection = self.router.get(call.keys[0], choice, deadline).await?;
-        let called = self.call_over(connection, choice, call, deadline, |_| ());
+        let called = self.call_on(connection, choice, call, deadline, |_| ());
         Ok(called.await?)
     }
 
@@ -206,7 +206,7 @@ impl Server {
     ) -> Result<Reply, Failure> {
         let deadline = Instant::now() + timeout;
         let choice = ConnectionChoice::Any { timeout };
-        let was_not_run = |fault: &Fault| is_from_no_master(fault) || is_login_refused(fault);
+        let was_not_run = |fault: &Fault| is_not_master(fault) || is_login_refused(fault);
         let mut tries_left = MAX_CONNECTIONS_TRIED;
         loop {
             tries_left -= 1;
@@ -220,7 +220,7 @@ impl Server {
                 }
                 connection = self.router.get(call.keys[0], choice, deadline).await?;
             }
-            let called = self.call_over(connection, choice, call, deadline, |_| ());
+            let called = self.call_on(connection, choice, call, deadline, |_| ());
             match called.await {
                 Err(Failure::Fault(fault)) if tries_left > 0 && was_not_run(&fault) => {}
                 outcome => return outcome,
@@ -230,7 +230,7 @@ impl Server {
 
     /// Calls a script on `connection`. If the server does not run it and the error is recoverable,
     /// retries on another connection.
-    pub(super) async fn call_over(
+    pub(super) async fn call_on(
         &self,
         connection: Arc<Connection>,
         choice: ConnectionChoice,
@@ -297,7 +297,9 @@ impl Server {
         }
         match failure {
             // Retries would keep failing until the migration is complete.
-            Failure::NotNow(fault) if state.call.has_substitute && are_apart(&fault) => {
+            Failure::ClusterUnavailable(fault)
+                if state.call.has_fallback && is_split_by_migration(&fault) =>
+            {
                 Err(Failure::Fault(Fault {
                     permanent: true,
                     ..fault
@@ -307,7 +309,7 @@ impl Server {
                 on_refused();
                 self.follow_redirection(state, &to).await
             }
-            Failure::Redirected(..) | Failure::NotNow(_) => {
+            Failure::Redirected(..) | Failure::ClusterUnavailable(_) => {
                 on_refused();
                 self.back_off(state, failure).await
             }
@@ -332,7 +334,7 @@ impl Server {
         let next = self.router.replacement_of(old, key, state.choice, limit);
         let next = next.await?;
         // The server checks the keys before it runs a script, so any call can be repeated.
-        if is_about_a_key(fault) {
+        if is_key_forbidden(fault) {
             return Some(next);
         }
         // Part of the script has already run, so it can't be resent here. Marking the connection as
@@ -374,11 +376,11 @@ impl Server {
     async fn explain(&self, state: &CallState<'_>, failure: Failure) -> Failure {
         let (connection, keys) = (&state.connection, state.call.keys);
         if let Failure::Fault(fault) = &failure
-            && let Err(refusal) = self.learn_of_slots(connection, keys, fault)
+            && let Err(refusal) = self.on_cross_slot_error(connection, keys, fault)
         {
             return refusal.into();
         }
-        name_refused_keys(connection, keys, failure, state.deadline).await
+        explain_forbidden_keys(connection, keys, failure, state.deadline).await
     }
 
     /// Acquires or releases a mutex as part of a batch. Returns `None` if the caller has to fall
@@ -417,7 +419,7 @@ impl Server {
                 value,
             })),
             Err(fault) if is_refusal(&fault) || (may_run_twice && fault.is_error_reply()) => {
-                if is_about_slots(&fault) {
+                if is_cross_slot(&fault) {
                     self.has_slots.store(true, Ordering::Relaxed);
                 }
                 Ok(None)
@@ -453,7 +455,7 @@ impl Server {
                 // `CLIENT CACHING` must also come directly before the call, so we can't request a
                 // change notification at the same time.
                 Some(redis::cmd("ASKING"))
-            } else if call.listens && connection.tracks {
+            } else if call.wants_tracking && connection.has_tracking {
                 Some(redis::cmd("CLIENT").arg("CACHING").arg("YES").take())
             } else {
                 None
@@ -462,18 +464,18 @@ impl Server {
         };
         let code = self.scripts.get(call.script);
         let channel = &connection.channel;
-        let by_digest = || code.by_digest(call.keys, call.arguments, channel);
-        let mut outcome = send(by_digest()).await;
+        let evalsha = || code.evalsha(call.keys, call.arguments, channel);
+        let mut outcome = send(evalsha()).await;
         if matches!(outcome, Err(Failure::NoScript(_))) {
             let now = self.clock.now();
-            let is_first = connection.sent_in_full.begin(call.script, sent, now);
+            let is_first = connection.script_loads.begin(call.script, sent, now);
             if !is_first {
                 // Another caller has loaded the script in the meantime.
-                outcome = send(by_digest()).await;
+                outcome = send(evalsha()).await;
             }
         }
         if matches!(outcome, Err(Failure::NoScript(_))) {
-            outcome = send(code.in_full(call.keys, call.arguments, channel)).await;
+            outcome = send(code.eval(call.keys, call.arguments, channel)).await;
         }
         if outcome.is_ok() {
             connection.health.login.on_script_run();

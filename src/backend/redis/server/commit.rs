@@ -29,7 +29,7 @@ use crate::types::key::{Key, hashed_part};
 /// Lua can unpack slightly fewer than 8000 values from a table at once.
 const MAX_WORDS: usize = 7900;
 /// Lua may round integers of this size or larger.
-const FIRST_ROUNDED: u64 = 1 << 53;
+const MIN_INEXACT_INTEGER: u64 = 1 << 53;
 
 // Reply codes of `commit.lua`.
 const RUN: i64 = 1;
@@ -49,16 +49,16 @@ impl Server {
         timeout: Duration,
     ) -> Result<Committed, Fault> {
         if let Some(problem) = pipeline_problem(pipeline) {
-            return Ok(Committed::Unfit(problem));
+            return Ok(Committed::Invalid(problem));
         }
         if let Some(problem) = self.proxy_problem(claims) {
-            return Ok(Committed::Unfit(problem.to_owned()));
+            return Ok(Committed::Invalid(problem.to_owned()));
         }
         let slot = self.slot(&claims[0].key);
         if claims.iter().any(|claim| self.slot(&claim.key) != slot) {
             let problem = "the lock's keys are in several slots of the cluster, but a commit \
                            needs them in one: give them a common hash tag";
-            return Ok(Committed::Unfit(problem.to_owned()));
+            return Ok(Committed::Invalid(problem.to_owned()));
         }
         loop {
             let deadline = Instant::now() + timeout;
@@ -91,9 +91,9 @@ impl Server {
     /// Returns a reason to refuse the commit if a proxy could route it to a server that does not
     /// have its keys.
     fn proxy_problem(&self, claims: &[Arc<Claim>]) -> Option<&'static str> {
-        let has_its_tag = |key: &Key| hashed_part(key.name().as_bytes()) == key.tag().as_bytes();
+        let uses_own_tag = |key: &Key| hashed_part(key.name().as_bytes()) == key.tag().as_bytes();
         match (self.sharding.get()?, claims) {
-            (Sharding::ByHashTag, [claim]) if has_its_tag(&claim.key) => None,
+            (Sharding::ByHashTag, [claim]) if uses_own_tag(&claim.key) => None,
             (Sharding::ByHashTag, _) => Some(
                 "a proxy spreads the keys over several servers, so a commit needs a lock on a \
                  single key whose name contains no braces other than a hash tag",
@@ -221,7 +221,9 @@ fn parse_commit(
     if has_run(&reply)
         && let Value::Array(items) = &mut reply.value
     {
-        return Ok(Committed::Run(items.drain(1..).map(mark_rounded).collect()));
+        return Ok(Committed::Executed(
+            items.drain(1..).map(mark_rounded).collect(),
+        ));
     }
     let [Value::Int(outcome), Value::Int(position), more @ ..] = reply.items() else {
         return Err(reply.unexpected());
@@ -235,7 +237,7 @@ fn parse_commit(
         (INVALID, [Value::BulkString(error)]) => {
             let error = String::from_utf8_lossy(error);
             let problem = format!("{} cannot be run: {error}", command());
-            Ok(Committed::Unfit(problem))
+            Ok(Committed::Invalid(problem))
         }
         (FORBIDDEN, []) => {
             let text = format!(
@@ -254,7 +256,7 @@ fn parse_commit(
                  hash tag of the lock, {{{tag}}}",
                 command()
             );
-            Ok(Committed::Unfit(problem))
+            Ok(Committed::Invalid(problem))
         }
         (OWN_KEY, [Value::BulkString(key)]) => {
             let problem = format!(
@@ -263,7 +265,7 @@ fn parse_commit(
                 command(),
                 String::from_utf8_lossy(key)
             );
-            Ok(Committed::Unfit(problem))
+            Ok(Committed::Invalid(problem))
         }
         _ => Err(reply.unexpected()),
     }
@@ -281,7 +283,7 @@ fn command_name(pipeline: &Pipeline, index: usize) -> String {
 /// be parsed as an integer, so the caller won't mistake it for an exact value.
 fn mark_rounded(value: Value) -> Value {
     match value {
-        Value::Int(number) if number.unsigned_abs() >= FIRST_ROUNDED => {
+        Value::Int(number) if number.unsigned_abs() >= MIN_INEXACT_INTEGER => {
             Value::BulkString(format!("{number}.0").into_bytes())
         }
         Value::Array(items) => Value::Array(items.into_iter().map(mark_rounded).collect()),

@@ -9,10 +9,10 @@ use uuid::Uuid;
 
 use crate::backend::redis::connection::Connection;
 use crate::backend::redis::connection::error_class::{
-    declines, is_not_understood, is_wait_on_a_replica,
+    is_protocol_mismatch, is_rejection, is_wait_on_a_replica,
 };
 use crate::backend::redis::server::Server;
-use crate::backend::redis::server::suitability::Dangers;
+use crate::backend::redis::server::suitability::Risks;
 use crate::error::{Fault, RefusalReason};
 
 impl Server {
@@ -26,10 +26,10 @@ impl Server {
         }
         let unused_key = self.unused_key();
         let connection = self.router.any(&unused_key, deadline).await?;
-        let (permissions, slots, dangers, may_have_shards) = tokio::join!(
+        let (permissions, slots, risks, may_have_shards) = tokio::join!(
             self.check_permissions(&connection, &unused_key, deadline),
             self.check_slots(&connection, deadline),
-            Dangers::of(&connection, deadline),
+            Risks::of(&connection, deadline),
             self.may_have_shards(&connection, deadline),
         );
         slots?;
@@ -41,7 +41,7 @@ impl Server {
         // Check this last, because a proxy may respond by closing the connection.
         self.check_wait(&connection, deadline).await?;
         if !self.is_checked.swap(true, Ordering::Relaxed) {
-            dangers.warn(connection.server());
+            risks.warn(connection.server());
         }
         Ok(())
     }
@@ -66,9 +66,9 @@ impl Server {
         let Err(fault) = connection.request(&wait, deadline).await else {
             return Ok(());
         };
-        if declines(&fault) && fault.permanent {
+        if is_rejection(&fault) && fault.permanent {
             refuse(&format!("it is refused: {}", fault.cause))
-        } else if !connection.speaks_resp3 && is_not_understood(&fault) {
+        } else if !connection.speaks_resp3 && is_protocol_mismatch(&fault) {
             refuse("sending it closed the connection, which happens with some proxies")
         } else if is_wait_on_a_replica(&fault) {
             // The replica may be promoted later.

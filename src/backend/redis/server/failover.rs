@@ -22,7 +22,7 @@ impl Server {
             // This includes checks. A successful check would tell a caller queued behind other
             // tasks in this process that the lock is taken, when those tasks are really just being
             // held back (P13).
-            _ => self.router.failover_left().is_some(),
+            _ => self.router.failover_time_left().is_some(),
         }
     }
 
@@ -38,7 +38,7 @@ impl Server {
             Script::Enqueue | Script::SharedEnqueue => Duration::ZERO,
             Script::Raise | Script::RaiseAll => Duration::ZERO,
             Script::Check | Script::CheckMany | Script::SharedCheck => Duration::ZERO,
-            _ => self.router.failover_left().unwrap_or_default(),
+            _ => self.router.failover_time_left().unwrap_or_default(),
         }
     }
 }

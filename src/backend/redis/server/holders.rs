@@ -26,7 +26,7 @@ impl Server {
         let keys = &key.shared()[..family.keys];
         // The mutex script ignores the first argument.
         let arguments = [
-            Argument::Text(kind.word()),
+            Argument::Text(kind.value_prefix()),
             Argument::Number(max_waiters as u64),
         ];
         let failure = match self.call(family.holder, keys, &arguments, timeout).await {
@@ -45,7 +45,7 @@ impl Server {
         timeout: Duration,
     ) -> Result<bool, Fault> {
         let family = script::family(kind);
-        let (keys, mode) = self.keys_to_force(key, kind);
+        let (keys, mode) = self.force_release_keys(key, kind);
         let arguments = mode.map(Argument::Text);
         let call = ScriptCall::new(family.force_release, &keys, arguments.as_slice());
         let max_idle = Duration::ZERO;
@@ -64,7 +64,7 @@ impl Server {
         timeout: Duration,
     ) -> Result<bool, Fault> {
         let family = script::family(kind);
-        let (keys, mode) = self.keys_to_force(key, kind);
+        let (keys, mode) = self.force_release_keys(key, kind);
         let arguments = [mode.unwrap_or_default(), owner].map(Argument::Text);
         let call = ScriptCall::new(family.force_release_owner, &keys, &arguments);
         let max_idle = Duration::ZERO;
@@ -79,7 +79,11 @@ impl Server {
     /// Returns the keys for the force-release scripts, plus an extra argument for a quorum member.
     /// That argument makes the script leave a marker, which stops the holder from restoring its
     /// key.
-    fn keys_to_force<'a>(&self, key: &'a Key, kind: Kind) -> (Vec<&'a str>, Option<&'static str>) {
+    fn force_release_keys<'a>(
+        &self,
+        key: &'a Key,
+        kind: Kind,
+    ) -> (Vec<&'a str>, Option<&'static str>) {
         match self.mode {
             ServerMode::Standalone => (key.shared()[..script::family(kind).keys].to_vec(), None),
             ServerMode::Quorum => {

@@ -11,14 +11,14 @@ use futures_util::future::try_join_all;
 use redis::{Cmd, FromRedisValue};
 use tokio::time::Instant;
 
-use crate::backend::redis::connection::error_class::{is_about_a_key, is_forbidden};
+use crate::backend::redis::connection::error_class::{is_forbidden, is_key_forbidden};
 use crate::backend::redis::connection::failure::Failure;
 use crate::backend::redis::router::Router;
 use crate::backend::redis::script::{self, Argument};
 use crate::backend::redis::server::Server;
 use crate::backend::redis::server::holders::parse_holders;
 use crate::backend::redis::server::masters::ConnectedMaster;
-use crate::backend::{Listing, MAX_KEYS_LISTED_AT_ONCE};
+use crate::backend::{LIST_BATCH_SIZE, Listing};
 use crate::error::{Fault, RefusalReason};
 use crate::types::holder::Holders;
 use crate::types::key::Key;
@@ -112,7 +112,7 @@ impl Scan<'_> {
             command.arg(&cursor).arg("MATCH").arg(&pattern);
             command.arg("COUNT").arg(SCAN_COUNT);
             let (next, names): (String, Vec<Vec<u8>>) = self.query(&command).await?;
-            for names in names.chunks(MAX_KEYS_LISTED_AT_ONCE) {
+            for names in names.chunks(LIST_BATCH_SIZE) {
                 // Lock names are always valid UTF-8.
                 let names = names.iter().filter_map(|name| str::from_utf8(name).ok());
                 let names = names.filter(|name| self.master.serves(name));
@@ -140,7 +140,7 @@ impl Scan<'_> {
             // The key has been replaced since, or is a sorted set that also has other members.
             Err(Failure::WrongType(_)) => Ok(None),
             // `SCAN` also returns keys that the user is not allowed to access.
-            Err(Failure::Fault(fault)) if is_about_a_key(&fault) => Ok(None),
+            Err(Failure::Fault(fault)) if is_key_forbidden(&fault) => Ok(None),
             Err(failure) => Err(failure.into()),
         }
     }
@@ -179,7 +179,7 @@ impl Scan<'_> {
         // A companion key or application data can contain values in our format, but it won't have a
         // fencing counter. We only check that in doubtful cases, because a real lock's counter can
         // expire during a long hold.
-        let is_doubtful = key.may_be_companion_with_values(kind)
+        let is_doubtful = key.is_companion_resembling_lock(kind)
             || self.query::<i64>(redis::cmd("PTTL").arg(name)).await? < 0;
         if is_doubtful
             && !self
@@ -190,7 +190,7 @@ impl Scan<'_> {
         }
         let family = script::family(kind);
         let keys = &key.shared()[..family.keys];
-        let arguments = [Argument::Text(kind.word())];
+        let arguments = [Argument::Text(kind.value_prefix())];
         let call = self
             .server
             .call(family.holder, keys, &arguments, self.timeout);
@@ -204,7 +204,7 @@ impl Scan<'_> {
         let connection = &self.master.connection;
         let deadline = Instant::now() + self.timeout;
         let reply = match connection.send(command, deadline).await {
-            Err(Failure::Fault(fault)) if is_forbidden(&fault) && !is_about_a_key(&fault) => {
+            Err(Failure::Fault(fault)) if is_forbidden(&fault) && !is_key_forbidden(&fault) => {
                 let cause = fault.cause;
                 let text = format!("listing locks needs SCAN, TYPE and GETRANGE: {cause}");
                 return Err(connection

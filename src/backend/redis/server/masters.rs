@@ -13,33 +13,33 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::error_class::declines;
-use crate::backend::redis::router::{ConnectionChoice, Router, one_of_a_cluster};
+use crate::backend::redis::connection::error_class::is_rejection;
+use crate::backend::redis::router::{ConnectionChoice, Router, cluster_node_fault};
 use crate::backend::redis::server::Server;
 use crate::backend::redis::server::call::MAX_CONNECTIONS_TRIED;
 use crate::error::Fault;
-use crate::types::key::{SLOTS, number_in, slot};
+use crate::types::key::{SLOTS, slot, tag_for_slot};
 
 /// A master to scan. A scan has to stay on one connection, because its cursor is not valid on
 /// another server or after a restart.
 pub(super) struct ConnectedMaster {
     pub(super) connection: Arc<Connection>,
     /// `None` outside a cluster, or if the only server does not report its slots.
-    share: Option<Share>,
+    owned_slots: Option<OwnedSlots>,
 }
 
 impl ConnectedMaster {
     /// Returns `true` if this master serves the key. An aborted slot migration can leave keys on a
     /// master that does not serve them, where no client can use them.
     pub(super) fn serves(&self, key: &str) -> bool {
-        let share = self.share.as_ref();
-        share.is_none_or(|share| share.has(slot(key)))
+        let owned_slots = self.owned_slots.as_ref();
+        owned_slots.is_none_or(|owned_slots| owned_slots.has(slot(key)))
     }
 }
 
 /// What a cluster master reports about its own slots.
 #[derive(Debug, PartialEq, Eq)]
-struct Share {
+struct OwnedSlots {
     /// The config epoch. It usually increases when the master gains a slot, which lets us detect a
     /// slot that moved away and came back.
     epoch: String,
@@ -53,8 +53,11 @@ impl Server {
     pub(super) async fn masters(&self, timeout: Duration) -> Result<Vec<ConnectedMaster>, Fault> {
         if let Router::One(_) = self.router {
             let connection = self.live_connection("", timeout).await?;
-            let share = self.share_of_only_server(&connection, timeout).await?;
-            return Ok(vec![ConnectedMaster { connection, share }]);
+            let owned_slots = self.slots_of_single_server(&connection, timeout).await?;
+            return Ok(vec![ConnectedMaster {
+                connection,
+                owned_slots,
+            }]);
         }
         let deadline = Instant::now() + timeout;
         loop {
@@ -72,63 +75,65 @@ impl Server {
         timeout: Duration,
     ) -> Result<(), Fault> {
         let connection = &master.connection;
-        match &master.share {
+        match &master.owned_slots {
             None if self.router.current_server() != *connection.server() => Err(incomplete(
                 connection,
                 "another server has become the master",
             )),
-            Some(before) if *before != Share::fetch(connection, timeout).await? => Err(incomplete(
-                connection,
-                "the slots of the server have changed",
-            )),
+            Some(before) if *before != OwnedSlots::fetch(connection, timeout).await? => Err(
+                incomplete(connection, "the slots of the server have changed"),
+            ),
             _ => Ok(()),
         }
     }
 
     /// Returns the slots of a single-server locker's server. Fails if that server is one of several
     /// masters, which can happen if the cluster has grown since the locker connected.
-    async fn share_of_only_server(
+    async fn slots_of_single_server(
         &self,
         connection: &Connection,
         timeout: Duration,
-    ) -> Result<Option<Share>, Fault> {
+    ) -> Result<Option<OwnedSlots>, Fault> {
         if !self.has_slots.load(Ordering::Relaxed) || self.sharding.get().is_some() {
             return Ok(None);
         }
-        let share = match Share::fetch(connection, timeout).await {
+        let owned_slots = match OwnedSlots::fetch(connection, timeout).await {
             // Either the user lacks permission, or the server has slots but is not part of a
             // cluster.
-            Err(fault) if fault.permanent || declines(&fault) => {
+            Err(fault) if fault.permanent || is_rejection(&fault) => {
                 self.check_slots(connection, Instant::now() + timeout)
                     .await?;
                 return Ok(None);
             }
-            share => share?,
+            owned_slots => owned_slots?,
         };
-        if !(0..SLOTS).all(|slot| share.has(slot)) {
-            return Err(one_of_a_cluster(connection));
+        if !(0..SLOTS).all(|slot| owned_slots.has(slot)) {
+            return Err(cluster_node_fault(connection));
         }
-        share.ensure_stable(connection)?;
-        Ok(Some(share))
+        owned_slots.ensure_stable(connection)?;
+        Ok(Some(owned_slots))
     }
 
     async fn masters_of_cluster(&self, timeout: Duration) -> Result<Vec<ConnectedMaster>, Fault> {
         let mut masters = Vec::new();
         let mut is_covered = vec![false; SLOTS];
         while let Some(slot) = is_covered.iter().position(|is_covered| !is_covered) {
-            let key = number_in(slot).to_string();
+            let key = tag_for_slot(slot).to_string();
             let connection = self.live_connection(&key, timeout).await?;
-            let share = Share::fetch(&connection, timeout).await?;
-            for slots in &share.slots {
+            let owned_slots = OwnedSlots::fetch(&connection, timeout).await?;
+            for slots in &owned_slots.slots {
                 is_covered[slots.clone()].fill(true);
             }
-            share.ensure_stable(&connection)?;
+            owned_slots.ensure_stable(&connection)?;
             if !is_covered[slot] {
                 let why = format!("the server no longer has slot {slot}");
                 return Err(incomplete(&connection, &why));
             }
-            let share = Some(share);
-            masters.push(ConnectedMaster { connection, share });
+            let owned_slots = Some(owned_slots);
+            masters.push(ConnectedMaster {
+                connection,
+                owned_slots,
+            });
         }
         Ok(masters)
     }
@@ -154,14 +159,14 @@ impl Server {
     }
 }
 
-impl Share {
+impl OwnedSlots {
     async fn fetch(connection: &Connection, timeout: Duration) -> Result<Self, Fault> {
         let command = redis::cmd("CLUSTER").arg("NODES").take();
         let deadline = Instant::now() + timeout;
         let reply = connection.request(&command, deadline).await?;
         let nodes: Option<String> = redis::from_redis_value_ref(&reply).ok();
-        let share = nodes.and_then(|nodes| nodes.lines().find_map(Self::parse));
-        share.ok_or_else(|| connection.unexpected(&reply))
+        let owned_slots = nodes.and_then(|nodes| nodes.lines().find_map(Self::parse));
+        owned_slots.ok_or_else(|| connection.unexpected(&reply))
     }
 
     fn has(&self, slot: usize) -> bool {

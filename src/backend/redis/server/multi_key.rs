@@ -7,13 +7,13 @@ use redis::Value;
 use tokio::time::Instant;
 
 use crate::backend::grouping::GroupReply;
-use crate::backend::redis::connection::batch::by_kind;
+use crate::backend::redis::connection::batch::keys_by_type;
 use crate::backend::redis::script::{Argument, Script};
 use crate::backend::redis::server::Server;
 use crate::backend::redis::server::call::ScriptCall;
 use crate::backend::redis::server::release::release_outcome;
 use crate::backend::redis::server::reply::Reply;
-use crate::backend::reply::Taken;
+use crate::backend::reply::MultiKeyReply;
 use crate::backend::{Claim, Freed, IfTaken};
 use crate::error::Fault;
 use crate::types::key::{Key, slot};
@@ -43,9 +43,9 @@ impl Server {
         floor: u64,
         if_taken: IfTaken,
         timeout: Duration,
-    ) -> Result<Taken, Fault> {
+    ) -> Result<MultiKeyReply, Fault> {
         let deadline = Instant::now() + timeout;
-        let keys = by_kind(claims.iter(), Key::with_queue);
+        let keys = keys_by_type(claims.iter(), Key::mutex_keys);
         let is_all_or_none = if_taken == IfTaken::TakeNone;
         let first_arguments = [
             Argument::Number(claims[0].ttl_millis()),
@@ -54,18 +54,18 @@ impl Server {
         ];
         let arguments = with_values(&first_arguments, claims);
         let call = ScriptCall::new(Script::AcquireAll, &keys, &arguments);
-        let (reply, request) = self.create(claims, call, timeout).await?;
+        let (reply, request) = self.send_acquire(claims, call, timeout).await?;
         let taken = match reply.pair()? {
             (BAD_COUNTER, position) => Err(bad_counter_at(&reply, claims, position)),
             (count, fence) => match usize::try_from(count) {
-                Ok(0) => Ok(Taken {
+                Ok(0) => Ok(MultiKeyReply {
                     count: 0,
                     fence: 0,
                     deadline: reply.sent,
                 }),
                 Ok(count) if count <= claims.len() => {
                     let confirmed = reply.confirm(deadline).await?;
-                    Ok(Taken {
+                    Ok(MultiKeyReply {
                         count,
                         fence: fence.unsigned_abs(),
                         deadline: confirmed.lease_deadline(&claims[0]),
@@ -86,15 +86,15 @@ impl Server {
         claims: &[Arc<Claim>],
         timeout: Duration,
     ) -> GroupReply<Freed> {
-        let keys = by_kind(claims.iter(), Key::with_queue);
+        let keys = keys_by_type(claims.iter(), Key::mutex_keys);
         // This batch has no acquires, and therefore no TTL.
         let first_arguments = [Argument::Number(0), Argument::Number(0), Argument::Channel];
         let arguments = with_values(&first_arguments, claims);
         let call = ScriptCall {
-            has_substitute: true,
+            has_fallback: true,
             ..ScriptCall::new(Script::Batch, &keys, &arguments)
         };
-        let reply = match self.call_unrepeated(call, timeout).await {
+        let reply = match self.call_without_retry(call, timeout).await {
             // A proxy may reject this many keys with an error that looks temporary.
             Err(fault) if fault.is_error_reply() => return Ok(vec![None; claims.len()]),
             reply => reply?,

@@ -71,10 +71,10 @@ impl Server {
         key: &Key,
         timeout: Duration,
     ) -> Result<(), Fault> {
-        let Some(other) = key.other_lock() else {
+        let Some(other) = key.colliding_lock() else {
             return Ok(());
         };
-        let keys = key.with_queue();
+        let keys = key.mutex_keys();
         let Ok(reply) = Box::pin(self.call(Script::Holder, &keys, &[], timeout)).await else {
             return Ok(());
         };
@@ -182,7 +182,7 @@ impl Content {
 /// Returns a hint to append to a wrong-type error. It names the lock that the key probably belongs
 /// to, judging by the key's name.
 fn conflict_hint(key: &Key) -> String {
-    match key.other_lock() {
+    match key.colliding_lock() {
         Some(other) => {
             format!(": the lock {other:?} uses this key internally, so rename one of the two")
         }

@@ -41,13 +41,13 @@ impl Server {
         let arguments = self.heartbeat_arguments(claim, fences);
         let call = ScriptCall {
             // Waiters for a shared lock don't need change notifications.
-            listens: claim.kind == Kind::Mutex,
+            wants_tracking: claim.kind == Kind::Mutex,
             takes_data_age: matches!(claim.kind, Kind::Reader | Kind::Writer),
             ..ScriptCall::new(family.enqueue, keys, &arguments)
         };
         let mut request = self.in_doubt.begin(slice::from_ref(claim));
         let reply = self
-            .create_over(connection, &mut request, call, deadline)
+            .send_acquire_on(connection, &mut request, call, deadline)
             .await?;
         let connection = &reply.connection;
         let outcome = match reply.items() {
@@ -58,12 +58,13 @@ impl Server {
                 let confirmed = reply.confirm(deadline).await?;
                 // If the grant was published to this same connection, its message should have
                 // arrived before this reply.
-                let is_same_connection = claim.pushes.replace_heard_on(0) == connection.number();
-                let was_published = *granted == GRANTED_EARLIER && connection.gets_grants;
+                let is_same_connection =
+                    claim.pushes.replace_grant_connection(0) == connection.id();
+                let was_published = *granted == GRANTED_EARLIER && connection.receives_grants;
                 Ok(HeartbeatReply::Granted {
                     fences: fences.granted_from(*first),
                     deadline: confirmed.lease_deadline(claim),
-                    told: was_published && is_same_connection,
+                    by_release: was_published && is_same_connection,
                 })
             }
             [
@@ -75,12 +76,12 @@ impl Server {
                 if claim.kind == Kind::Mutex {
                     self.ensure_not_a_counter(&claim.key, timeout).await?;
                 }
-                claim.pushes.replace_heard_on(connection.number());
+                claim.pushes.replace_grant_connection(connection.id());
                 Ok(HeartbeatReply::Waiting(QueuePosition {
                     first: *is_first == 1,
                     first_arrival: arrived.unsigned_abs(),
                     ttl: remaining(*ttl),
-                    tells: self.push_support(connection, claim.kind),
+                    push_support: self.push_support(connection, claim.kind),
                 }))
             }
             [Value::Int(BAD_COUNTER), _] => Err(reply.bad_counter(claim)),
@@ -118,11 +119,11 @@ impl Server {
         // The disconnect may have been reported before the claim recorded this connection's ID, in
         // which case the waiter missed it and must not rely on pushes (P11).
         let is_broken = connection.is_broken();
-        if is_broken || !connection.gets_grants || self.missing_pushes.are_unreliable() {
+        if is_broken || !connection.receives_grants || self.missing_pushes.are_unreliable() {
             return PushSupport::Nothing;
         }
         // Grants are the only notifications that shared locks use.
-        if connection.tracks || kind != Kind::Mutex {
+        if connection.has_tracking || kind != Kind::Mutex {
             PushSupport::All
         } else {
             PushSupport::Grants

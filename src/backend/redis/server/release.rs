@@ -16,7 +16,7 @@ use crate::backend::redis::script::{self, Argument};
 use crate::backend::redis::server::Server;
 use crate::backend::redis::server::call::ScriptCall;
 use crate::backend::redis::server::reply::Reply;
-use crate::backend::{Claim, Freed, SentBehind};
+use crate::backend::{Claim, FollowUpRelease, Freed};
 use crate::error::Fault;
 use crate::types::kind::Kind;
 
@@ -53,7 +53,7 @@ impl Server {
         // Every argument costs server time, so pass only the ones that the script needs.
         let arguments: &[_] = if claim.weight() > 1 {
             &[value, channel, used, reserved, weight]
-        } else if has_unused_tokens || self.keeps_shared_keys_for_long(claim) {
+        } else if has_unused_tokens || self.may_prolong_shared_keys(claim) {
             &[value, channel, used, reserved]
         } else if claim.has_waited() {
             // If we had to wait, others are probably waiting too, and the script then needs the
@@ -63,13 +63,13 @@ impl Server {
             &[value]
         };
         let call = ScriptCall::new(family.release, keys, arguments);
-        let called = self.call_over(connection, choice, call, deadline, |_| ());
+        let called = self.call_on(connection, choice, call, deadline, |_| ());
         self.on_release_reply(claim, &called.await?)
     }
 
     /// Returns `true` if this lease may be keeping a shared lock's keys alive long after all other
     /// leases have expired.
-    fn keeps_shared_keys_for_long(&self, claim: &Claim) -> bool {
+    fn may_prolong_shared_keys(&self, claim: &Claim) -> bool {
         claim.kind != Kind::Mutex && self.renewal_ttl(claim) > MAX_SURPLUS
     }
 
@@ -85,7 +85,7 @@ impl Server {
 
     /// Releases a lock but keeps it taken for another `min_hold_millis`. Also removes the claim
     /// from the queue.
-    pub(super) async fn retire(
+    pub(super) async fn release_with_min_hold(
         &self,
         claim: &Arc<Claim>,
         min_hold_millis: u64,
@@ -104,11 +104,11 @@ impl Server {
         ];
         let call = ScriptCall::new(family.retire, keys, &arguments);
         // Leave retries to the caller, so that it knows an earlier attempt may have freed the key.
-        let reply = self.call_unrepeated(call, timeout).await;
+        let reply = self.call_without_retry(call, timeout).await;
         if claim.kind == Kind::Mutex {
             // The first waiter needs to fetch the new expiry. Notify it ourselves, because the
             // server does not report our own writes.
-            self.router.signals().changed(claim.key.name());
+            self.router.push_listener().changed(claim.key.name());
         }
         let reply = reply?;
         let freed = self.on_release_reply(claim, &reply)?;
@@ -133,7 +133,7 @@ impl Server {
         ];
         let call = ScriptCall::new(family.leave, keys, &arguments);
         // Leave retries to the caller, so that it knows an earlier attempt may have freed the key.
-        let reply = self.call_unrepeated(call, timeout).await?;
+        let reply = self.call_without_retry(call, timeout).await?;
         self.on_release_reply(claim, &reply)
     }
 
@@ -141,13 +141,13 @@ impl Server {
     ///
     /// The release is sent on the same connection as that request, so it is guaranteed to run after
     /// it. Reserved fencing tokens are not given back.
-    pub(super) fn release_behind(
+    pub(super) fn release_in_doubt_on(
         &self,
         connection: Arc<Connection>,
         claim: &Arc<Claim>,
-    ) -> SentBehind {
+    ) -> FollowUpRelease {
         let Some(min_hold_millis) = self.min_hold_millis(claim) else {
-            return self.leave_behind(connection, claim);
+            return self.leave_in_background(connection, claim);
         };
         let family = script::family(claim.kind);
         let keys = &claim.key.shared()[..family.keys];
@@ -156,16 +156,20 @@ impl Server {
             Argument::Number(min_hold_millis),
         ];
         let code = self.scripts.get(family.retire);
-        send_behind(connection, code.in_full(keys, &arguments, ""), claim.ttl)
+        send_release_now(connection, code.eval(keys, &arguments, ""), claim.ttl)
     }
 
-    /// Like [`release_behind`](Self::release_behind), but ignores any minimum hold time.
-    pub(super) fn leave_behind(&self, connection: Arc<Connection>, claim: &Claim) -> SentBehind {
+    /// Like [`release_in_doubt_on`](Self::release_in_doubt_on), but ignores any minimum hold time.
+    pub(super) fn leave_in_background(
+        &self,
+        connection: Arc<Connection>,
+        claim: &Claim,
+    ) -> FollowUpRelease {
         let family = script::family(claim.kind);
         let keys = &claim.key.shared()[..family.keys];
         let arguments = [Argument::Text(&claim.value)];
         let code = self.scripts.get(family.leave);
-        send_behind(connection, code.in_full(keys, &arguments, ""), claim.ttl)
+        send_release_now(connection, code.eval(keys, &arguments, ""), claim.ttl)
     }
 
     /// Returns how many milliseconds the lock has to stay taken if it is released now. Returns
@@ -196,10 +200,10 @@ pub(super) fn release_outcome(number: i64) -> Freed {
 /// Sends a release immediately, so that the caller's next attempt does not find the lock taken by
 /// its previous one (P13). The command includes the script's source, so it cannot fail with
 /// `NOSCRIPT` and need a second request.
-fn send_behind(connection: Arc<Connection>, command: Cmd, ttl: Duration) -> SentBehind {
+fn send_release_now(connection: Arc<Connection>, command: Cmd, ttl: Duration) -> FollowUpRelease {
     // Wait for up to a TTL. A hung server may still run the acquire when it recovers, and the key
     // would then live that long.
-    let reply = connection.send_clean_up(command, ttl);
+    let reply = connection.send_cleanup(command, ttl);
     let runtime = connection.transport.runtime.clone();
     runtime.spawn(async move {
         // This fails if the slot has moved. As with any failure, the watchdog then retries the

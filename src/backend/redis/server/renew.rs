@@ -38,13 +38,13 @@ impl Server {
         let ttl = self.renewal_ttl(claim);
         let arguments = value_and_ttl(claim, ttl);
         let call = ScriptCall {
-            listens: listen == Listen::Yes,
+            wants_tracking: listen == Listen::Yes,
             ..ScriptCall::new(Script::Renew, &keys, &arguments)
         };
         let claims = slice::from_ref(claim);
         let on_progress = |progress: CallProgress<'_>| {
             count_renewal(claims, progress);
-            if call.listens {
+            if call.wants_tracking {
                 record_tracking(claims, progress);
             }
         };
@@ -64,8 +64,8 @@ impl Server {
         let ttls = self.renewal_ttls(claims);
         let arguments = values_and_ttls(claims, &ttls);
         let call = ScriptCall {
-            listens: true,
-            has_substitute: true,
+            wants_tracking: true,
+            has_fallback: true,
             ..ScriptCall::new(Script::RenewMany, &keys, &arguments)
         };
         let on_progress = |progress: CallProgress<'_>| {
@@ -147,7 +147,7 @@ impl Server {
         let keys = [&**claim.key.name()];
         let arguments = [Argument::Text(&claim.value)];
         let call = ScriptCall {
-            listens: true,
+            wants_tracking: true,
             ..ScriptCall::new(Script::Check, &keys, &arguments)
         };
         let claims = slice::from_ref(claim);
@@ -166,8 +166,8 @@ impl Server {
         let values = claims.iter().map(|claim| Argument::Text(&claim.value));
         let arguments: Vec<_> = values.collect();
         let call = ScriptCall {
-            listens: true,
-            has_substitute: true,
+            wants_tracking: true,
+            has_fallback: true,
             ..ScriptCall::new(Script::CheckMany, &keys, &arguments)
         };
         let on_progress = |progress: CallProgress<'_>| record_tracking(claims, progress);
@@ -271,7 +271,7 @@ pub(super) fn count_renewal(claims: &[Arc<Claim>], progress: CallProgress<'_>) {
 fn record_tracking(claims: &[Arc<Claim>], progress: CallProgress<'_>) {
     if let CallProgress::Sending(connection) = progress {
         for claim in claims {
-            claim.pushes.set_tracked_on(connection.number());
+            claim.pushes.set_tracked_on(connection.id());
         }
     }
 }

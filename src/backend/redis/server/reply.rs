@@ -120,7 +120,7 @@ impl Reply {
     /// request, so this also marks the connection as unusable.
     pub(super) fn unexpected(&self) -> Fault {
         let why = "the server sent a reply that does not match the request";
-        self.connection.health.set_out_of_step(why);
+        self.connection.health.set_out_of_sync(why);
         self.connection.unexpected(&self.value)
     }
 }

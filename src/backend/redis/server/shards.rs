@@ -47,7 +47,7 @@ impl Server {
             return Ok(false);
         }
         let code = self.scripts.get(Script::Identity);
-        let identify = || code.in_full(&[&self.unused_key()], &[], "");
+        let identify = || code.eval(&[&self.unused_key()], &[], "");
         let identities = visit(connection, identify, deadline).await?;
         Ok(identities.iter().any(|one| *one != identities[0]))
     }
@@ -93,7 +93,7 @@ impl Server {
         } else {
             [Argument::Key(count_key.as_bytes()), visits]
         };
-        let count = || code.in_full(&[&new_key()], &arguments, "");
+        let count = || code.eval(&[&new_key()], &arguments, "");
         let counts = visit(connection, count, deadline).await?;
         Ok(counts.contains(&Value::Int(VISITS.into())))
     }

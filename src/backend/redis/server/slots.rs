@@ -9,12 +9,12 @@ use std::sync::atomic::Ordering;
 use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::error_class::is_about_slots;
+use crate::backend::redis::connection::error_class::is_cross_slot;
 use crate::backend::redis::connection::failure::Failure;
-use crate::backend::redis::router::{Router, one_of_a_cluster};
+use crate::backend::redis::router::{Router, cluster_node_fault};
 use crate::backend::redis::server::Server;
 use crate::error::Fault;
-use crate::types::key::{slot, spread};
+use crate::types::key::{probe_keys, slot};
 
 impl Server {
     /// Returns `true` if the keys of a script are restricted, either to one slot or, behind a
@@ -35,13 +35,15 @@ impl Server {
         if let Router::Cluster(_) = self.router {
             return Ok(());
         }
-        let [first, middle, last] = &spread(&self.prefix);
+        let [first, middle, last] = &probe_keys(&self.prefix);
         let ensure_served = async |key: &str| {
             let outcome = connection
                 .send(redis::cmd("EXISTS").arg(key), deadline)
                 .await;
             match outcome {
-                Err(Failure::Redirected(to, _)) if !to.is_ask => Err(one_of_a_cluster(connection)),
+                Err(Failure::Redirected(to, _)) if !to.is_ask => {
+                    Err(cluster_node_fault(connection))
+                }
                 // Any other error will be reported by the permission check or by an acquire.
                 _ => Ok(()),
             }
@@ -52,7 +54,7 @@ impl Server {
             script.arg("return 1").arg(2).arg(first).arg(last);
             match connection.send(&script, deadline).await {
                 Err(Failure::Fault(fault)) => {
-                    self.learn_of_slots(connection, &[first, last], &fault)
+                    self.on_cross_slot_error(connection, &[first, last], &fault)
                 }
                 _ => Ok(()),
             }
@@ -71,13 +73,13 @@ impl Server {
     ///
     /// Fails if Redis Cluster would put all of these keys in one slot, which means that the server
     /// hashes keys differently.
-    pub(super) fn learn_of_slots(
+    pub(super) fn on_cross_slot_error(
         &self,
         connection: &Connection,
         keys: &[&str],
         fault: &Fault,
     ) -> Result<(), Fault> {
-        if !is_about_slots(fault) {
+        if !is_cross_slot(fault) {
             return Ok(());
         }
         if keys.iter().any(|key| slot(key) != slot(keys[0])) {

@@ -7,7 +7,7 @@ use redis::{InfoDict, Value};
 use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::error_class::declines;
+use crate::backend::redis::connection::error_class::is_rejection;
 use crate::backend::redis::server::Server;
 use crate::error::Fault;
 use crate::telemetry::events::{emit, event};
@@ -15,7 +15,7 @@ use crate::types::options::CLOCK_TOLERANCE;
 
 /// The risks to locks on a server, as far as the user has permission to see them.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Dangers {
+pub(super) struct Risks {
     /// The `maxmemory-policy`, if the server may evict locks.
     eviction: Option<String>,
     is_writable_replica: bool,
@@ -24,7 +24,7 @@ pub(super) struct Dangers {
     clock: Option<(&'static str, Duration)>,
 }
 
-impl Dangers {
+impl Risks {
     /// Queries the server's settings and clock. Settings that the server does not reveal are
     /// assumed to be safe.
     pub(super) async fn of(connection: &Connection, deadline: Instant) -> Self {
@@ -48,11 +48,11 @@ impl Dangers {
         let (memory, replication, clock) = tokio::join!(info("memory"), info("replication"), clock);
         Self {
             clock,
-            ..Self::in_settings(&memory, &replication)
+            ..Self::from_info(&memory, &replication)
         }
     }
 
-    fn in_settings(memory: &InfoDict, replication: &InfoDict) -> Self {
+    fn from_info(memory: &InfoDict, replication: &InfoDict) -> Self {
         let limit: Option<String> = memory.get("maxmemory");
         let policy: Option<String> = memory.get("maxmemory_policy");
         let role: Option<String> = replication.get("role");
@@ -135,7 +135,7 @@ impl Server {
         let text = |text: &str| Value::BulkString(text.into());
         match connection.request(&hello, deadline).await {
             Ok(Value::Map(fields)) => Ok(fields.contains(&(text("role"), text("replica")))),
-            Err(fault) if !declines(&fault) => Err(fault),
+            Err(fault) if !is_rejection(&fault) => Err(fault),
             _ => Ok(false),
         }
     }
@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_server_with_a_limit_and_a_policy_evicts() {
+    fn eviction_is_reported_only_with_a_memory_limit_and_an_eviction_policy() {
         for (memory, policy) in [
             ("maxmemory:0\r\nmaxmemory_policy:allkeys-lru\r\n", None),
             ("maxmemory:100\r\nmaxmemory_policy:noeviction\r\n", None),
@@ -160,27 +160,27 @@ mod tests {
             ),
             ("", None),
         ] {
-            let dangers = Dangers::in_settings(&InfoDict::new(memory), &InfoDict::new(""));
-            assert_eq!(dangers.eviction.as_deref(), policy, "{memory}");
-            assert!(!dangers.is_writable_replica);
+            let risks = Risks::from_info(&InfoDict::new(memory), &InfoDict::new(""));
+            assert_eq!(risks.eviction.as_deref(), policy, "{memory}");
+            assert!(!risks.is_writable_replica);
         }
     }
 
     #[test]
-    fn only_a_replica_that_is_not_read_only_takes_writes() {
+    fn only_a_replica_that_is_not_read_only_is_reported_as_writable() {
         for (replication, is_writable) in [
             ("role:slave\r\nslave_read_only:0\r\n", true),
             ("role:slave\r\nslave_read_only:1\r\n", false),
             ("role:master\r\n", false),
             ("", false),
         ] {
-            let dangers = Dangers::in_settings(&InfoDict::new(""), &InfoDict::new(replication));
-            assert_eq!(dangers.is_writable_replica, is_writable, "{replication}");
+            let risks = Risks::from_info(&InfoDict::new(""), &InfoDict::new(replication));
+            assert_eq!(risks.is_writable_replica, is_writable, "{replication}");
         }
     }
 
     #[test]
-    fn clocks_may_differ_by_a_minute_and_the_time_of_the_request() {
+    fn clock_skew_is_tolerated_up_to_a_minute_plus_the_round_trip() {
         let second = Duration::from_secs(1);
         let sent = SystemTime::now();
         let replied = sent + 10 * second;

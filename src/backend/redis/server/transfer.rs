@@ -43,7 +43,7 @@ impl Server {
             Argument::Number(claim.weight()),
         ]);
         let call = ScriptCall::new(family.keep, keys, &arguments);
-        let reply = self.call_unrepeated(call, timeout).await?;
+        let reply = self.call_without_retry(call, timeout).await?;
         match reply.pair()? {
             (KEPT, first) => Ok(KeepReply::Ours {
                 fences: fences.granted_from(first),
@@ -77,7 +77,9 @@ impl Server {
             Argument::Number(claim.weight()),
         ];
         let call = ScriptCall::new(family.adopt, keys, &arguments);
-        let (reply, request) = self.create(slice::from_ref(claim), call, timeout).await?;
+        let (reply, request) = self
+            .send_acquire(slice::from_ref(claim), call, timeout)
+            .await?;
         let adoption = match reply.pair()? {
             (ADOPTED, first) => Ok(Adoption::Adopted {
                 fences: fences.granted_from(first),

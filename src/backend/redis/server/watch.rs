@@ -26,7 +26,7 @@ impl Server {
         let keys = key.shared();
         let call = match kind {
             Kind::Mutex => ScriptCall {
-                listens: true,
+                wants_tracking: true,
                 ..ScriptCall::new(Script::Watch, &keys[..1], &[])
             },
             // Don't track shared locks. Every renewal by any holder would make the guards in this
@@ -48,8 +48,8 @@ impl Server {
         };
         Ok(WatchReply {
             holders: parse_holders(&reply)?,
-            is_tracked: call.listens
-                && reply.connection.tracks
+            is_tracked: call.wants_tracking
+                && reply.connection.has_tracking
                 && !was_redirected.into_inner()
                 && !self.missing_pushes.are_unreliable(),
         })
@@ -68,7 +68,7 @@ impl Server {
         let connection = self
             .router
             .get(key.name(), choice, Instant::now() + timeout);
-        if connection.await?.tracks {
+        if connection.await?.has_tracking {
             self.call(Script::Unwatch, &[key.name()], &[], timeout)
                 .await?;
         }

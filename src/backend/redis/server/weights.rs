@@ -15,7 +15,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::backend::redis::connection::Connection;
-use crate::backend::redis::connection::error_class::are_apart;
+use crate::backend::redis::connection::error_class::is_split_by_migration;
 use crate::backend::redis::connection::failure::Failure;
 use crate::backend::redis::script::{Argument, Script};
 use crate::backend::redis::server::Server;
@@ -44,12 +44,14 @@ impl Server {
             arguments.truncate(before_weights);
             arguments.extend(claims.iter().map(|claim| Argument::Number(claim.weight())));
             let call = ScriptCall {
-                has_substitute: true,
+                has_fallback: true,
                 ..ScriptCall::new(script, &keys, &arguments)
             };
             let reply = match self.call_with(call, timeout, on_progress).await {
-                Err(Failure::Fault(fault)) if claims.len() == 1 && are_apart(&fault) => {
-                    let keys = keys_while_slot_moves(&claims[0]);
+                Err(Failure::Fault(fault))
+                    if claims.len() == 1 && is_split_by_migration(&fault) =>
+                {
+                    let keys = keys_during_migration(&claims[0]);
                     let call = ScriptCall::new(script, &keys, &arguments);
                     self.call_with(call, timeout, on_progress).await?
                 }
@@ -105,7 +107,7 @@ impl Server {
     ) {
         let is_removed = matches!(status, LeaseStatus::Lost(LostReason::Removed));
         if is_removed && claim.weight() > 1 && claim.was_held() {
-            self.leave_behind(Arc::clone(connection), claim);
+            self.leave_in_background(Arc::clone(connection), claim);
         }
     }
 
@@ -132,7 +134,7 @@ impl Server {
 /// Returns the keys for a renewal or a check during a slot migration, when every declared key has
 /// to exist. The lock key is substituted for the optional keys. As a result, the fencing counter is
 /// not extended, but that can wait.
-fn keys_while_slot_moves(claim: &Claim) -> [&str; 5] {
+fn keys_during_migration(claim: &Claim) -> [&str; 5] {
     let [lock, _, _, _, weights] = claim.key.shared();
     let last = if claim.weight() > 1 { weights } else { lock };
     [lock, lock, lock, lock, last]

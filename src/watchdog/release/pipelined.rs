@@ -29,7 +29,7 @@ use futures_util::future::BoxFuture;
 use smallvec::SmallVec;
 
 use crate::backend::Feature;
-use crate::backend::clean_up_plan::Event;
+use crate::backend::cleanup_plan::Event;
 use crate::table::Requester;
 use crate::types::key::Key;
 use crate::types::kind::Kind;
@@ -44,13 +44,13 @@ use crate::watchdog::release::queue::{Action, PendingRelease};
 const MAX_ATTEMPTS: usize = 128;
 
 /// The releases that are pipelined with one acquisition, if any.
-pub(crate) struct ReleaseAhead {
+pub(crate) struct PipelinedRelease {
     /// `None` once the attempt has finished.
     attempt: Option<BoxFuture<'static, ()>>,
     has_releases: bool,
 }
 
-impl ReleaseAhead {
+impl PipelinedRelease {
     /// Takes over the releases that an acquisition of these keys would otherwise wait for. Their
     /// holders lose their turns.
     pub(crate) fn take(
@@ -65,11 +65,11 @@ impl ReleaseAhead {
             && options.kind != Kind::Reader
             && !options.handover_for.is_zero()
             && core.attempts.len() < MAX_ATTEMPTS
-            && core.backend.supports(Feature::ReleaseAhead).is_ok()
+            && core.backend.supports(Feature::PipelinedRelease).is_ok()
         {
             let take = |key: &Arc<Key>| core.table.take_dropped(key, options.kind);
             for dropped in keys.iter().filter_map(take) {
-                core.follow_plan(&dropped.claim, Event::TakenAlong);
+                core.handle_cleanup_event(&dropped.claim, Event::Pipelined);
                 let release = PendingRelease::new(dropped.claim, Action::Release);
                 pending.push(release.ending_turn_of(Some(dropped.holder)));
             }
@@ -89,7 +89,7 @@ impl ReleaseAhead {
     }
 
     /// Runs an acquisition, making sure that the releases are sent before its requests.
-    pub(crate) fn precede<T>(
+    pub(crate) fn poll_alongside<T>(
         &mut self,
         mut acquisition: Pin<&mut impl Future<Output = T>>,
     ) -> impl Future<Output = T> {

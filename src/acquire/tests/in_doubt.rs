@@ -17,14 +17,15 @@ async fn p10_an_acquire_dropped_at_any_await_point_leaves_nothing() {
             .await
             .unwrap();
         f.store.next([
-            Trouble::Dawdle,
-            Trouble::HangAfter,
-            Trouble::LoseReply,
-            Trouble::Fail,
+            InjectedFault::YieldOnce,
+            InjectedFault::RunThenHang,
+            InjectedFault::LoseReply,
+            InjectedFault::Fail,
         ]);
         let free = async {
             tokio::time::sleep(TIMEOUT * 3 / 2).await;
-            f.store.next([Trouble::HangAfter, Trouble::Dawdle]);
+            f.store
+                .next([InjectedFault::RunThenHang, InjectedFault::YieldOnce]);
             f.store
                 .force_release(&f.key, Kind::Mutex, TIMEOUT)
                 .await
@@ -49,12 +50,12 @@ async fn p10_an_acquire_dropped_at_any_await_point_leaves_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn p10_a_doubt_outlasts_a_reply_that_came_another_way() {
+async fn p10_a_request_in_doubt_is_undone_even_if_its_retry_gets_a_reply() {
     let f = Fixture::new();
-    let other = f.beside();
+    let other = f.other_process();
     let lock = other.acquire(Wait::TryOnce).await.unwrap();
     // The first request is still in flight when the second one gets its reply.
-    f.store.next([Trouble::Hang]);
+    f.store.next([InjectedFault::Hang]);
     let limit = Instant::now() + 2 * TIMEOUT;
     assert!(f.acquire(Wait::Until(limit)).await.unwrap().is_none());
     f.settled().await;
@@ -63,9 +64,9 @@ async fn p10_a_doubt_outlasts_a_reply_that_came_another_way() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn p10_a_doubt_outlasts_a_guard_that_was_lost() {
+async fn p10_a_request_in_doubt_is_undone_even_if_the_lease_is_lost() {
     let f = Fixture::new();
-    f.store.next([Trouble::Hang]);
+    f.store.next([InjectedFault::Hang]);
     let lock = f.acquire(Wait::TryOnce).await.unwrap().expect("a lock");
     lock.lease().lose(LostReason::Removed);
     drop(lock);

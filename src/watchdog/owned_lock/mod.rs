@@ -1,9 +1,9 @@
 //! What a guard owns: the lock on one key or on several. The code that releases it is in
 //! `release/`.
 
-mod give_away;
 pub(crate) mod multi_key;
 pub(crate) mod single_key;
+mod transfer;
 
 use std::slice;
 use std::sync::Arc;
@@ -16,26 +16,26 @@ use crate::backend::reply::Committed;
 use crate::backend::{Claim, Feature};
 use crate::error::{Error, Lost};
 use crate::lease::Lease;
-use crate::table::{HeldLease, Requester};
+use crate::table::{LeaseRef, Requester};
 use crate::types::kind::Kind;
 use crate::types::options::margin;
 use crate::watchdog::LockerCore;
-use crate::watchdog::held::multi_key::HeldKeys;
-use crate::watchdog::held::single_key::HeldLock;
+use crate::watchdog::owned_lock::multi_key::MultiKeyLock;
+use crate::watchdog::owned_lock::single_key::SingleKeyLock;
 
 /// One or more locks that share a lease. Dropping this releases them.
 #[derive(Debug)]
-pub(crate) enum Held {
-    One(HeldLock),
-    Several(Box<HeldKeys>),
+pub(crate) enum OwnedLock {
+    SingleKey(SingleKeyLock),
+    MultiKey(Box<MultiKeyLock>),
 }
 
-impl Held {
+impl OwnedLock {
     /// Returns the common lease, paired with the claim on each key.
-    pub(crate) fn leases(&self) -> &[HeldLease] {
+    pub(crate) fn leases(&self) -> &[LeaseRef] {
         match self {
-            Self::One(lock) => slice::from_ref(&lock.held),
-            Self::Several(keys) => &keys.leases,
+            Self::SingleKey(lock) => slice::from_ref(&lock.held),
+            Self::MultiKey(keys) => &keys.leases,
         }
     }
 
@@ -53,8 +53,8 @@ impl Held {
 
     fn core(&self) -> &Arc<LockerCore> {
         match self {
-            Self::One(lock) => &lock.core,
-            Self::Several(keys) => &keys.core,
+            Self::SingleKey(lock) => &lock.core,
+            Self::MultiKey(keys) => &keys.core,
         }
     }
 
@@ -62,8 +62,8 @@ impl Held {
     /// thread.
     pub(crate) fn renew(&self) -> impl Future<Output = Result<(), Error>> + Send + use<> {
         let renewal = match self {
-            Self::One(lock) => Either::Left(lock.renew()),
-            Self::Several(keys) => Either::Right(Box::pin(keys.renew())),
+            Self::SingleKey(lock) => Either::Left(lock.renew()),
+            Self::MultiKey(keys) => Either::Right(Box::pin(keys.renew())),
         };
         let (core, leases) = (Arc::clone(self.core()), self.leases().to_vec());
         async move {
@@ -106,7 +106,7 @@ impl Held {
     /// watchdog's thread.
     pub(crate) fn downgrade(&self) -> impl Future<Output = Result<(), Error>> + Send + use<> {
         let downgrade = match self {
-            Self::One(lock) if lock.claim().kind == Kind::Writer => Ok(lock.downgrade()),
+            Self::SingleKey(lock) if lock.claim().kind == Kind::Writer => Ok(lock.downgrade()),
             _ => Err(Error::invalid(
                 Some(self.name()),
                 "only the guard of a writer can be downgraded",
@@ -120,10 +120,10 @@ impl Held {
     /// # Cancel safety
     ///
     /// If the future is dropped, the lock is released in the background.
-    pub(crate) async fn give_away(self) -> Result<Arc<Claim>, Error> {
+    pub(crate) async fn transfer(self) -> Result<Arc<Claim>, Error> {
         match self {
-            Self::One(lock) => lock.give_away().await,
-            Self::Several(keys) => {
+            Self::SingleKey(lock) => lock.transfer().await,
+            Self::MultiKey(keys) => {
                 let name = keys.leases[0].claim.key.name();
                 let problem = "a guard for several keys cannot be moved to another process";
                 Err(Error::invalid(Some(name), problem))
@@ -139,8 +139,8 @@ impl Held {
     /// If the future is dropped, the release continues in the background.
     pub(crate) async fn release(self) -> Result<(), Error> {
         match self {
-            Self::One(lock) => lock.release().await,
-            Self::Several(keys) => Box::pin(keys.release()).await,
+            Self::SingleKey(lock) => lock.release().await,
+            Self::MultiKey(keys) => Box::pin(keys.release()).await,
         }
     }
 
@@ -180,8 +180,8 @@ impl Held {
                 core.table.end_commit(held);
             }
             match committed {
-                Committed::Run(replies) => Ok(replies),
-                Committed::Unfit(problem) => Err(Error::invalid(Some(key), problem)),
+                Committed::Executed(replies) => Ok(replies),
+                Committed::Invalid(problem) => Err(Error::invalid(Some(key), problem)),
                 // The campaign's own release overtook the commit.
                 Committed::NotOurs(..) if lease.was_released() => Err(lease.released().into()),
                 Committed::NotOurs(index, reason) => {

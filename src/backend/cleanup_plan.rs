@@ -1,4 +1,4 @@
-//! Defines `CleanUpPlan`, which tracks whether a claim may still have a key after its release, and
+//! Defines `CleanupPlan`, which tracks whether a claim may still have a key after its release, and
 //! decides when to release it again.
 //!
 //! This is a pure state machine with no locking, I/O or clock, so that the model checker in
@@ -21,7 +21,7 @@
 //! |---|---|---|
 //! | a renewal finishes after the release was sent | a lock that was left taken gets a full TTL | once both have finished |
 //! | a renewal gets no reply | the same, but at any later time | at the end of the minimum hold |
-//! | the connection breaks while an acquire is unanswered | the acquire may set the key at any later time | immediately, and after each of [`PAUSES`] |
+//! | the connection breaks while an acquire is unanswered | the acquire may set the key at any later time | immediately, and after each of [`REPEAT_DELAYS`] |
 //! | the caller's runtime shuts down before every quorum server has replied | it remains on those servers | immediately |
 //! | we gave up retrying the release | it remains | on `close` |
 //! | the release was pipelined with the next acquire, which has no reply yet | it remains if that runtime is blocked | after a short head start |
@@ -36,7 +36,7 @@ use std::time::Duration;
 /// The delays between repeated releases. There is no way to know when a proxy or the network has
 /// finally dropped a request. Because the delays double, a stray key survives for about as long as
 /// its acquire was delayed, up to half a minute.
-pub(crate) const PAUSES: [Duration; 6] = [
+pub(crate) const REPEAT_DELAYS: [Duration; 6] = [
     Duration::from_millis(500),
     Duration::from_secs(1),
     Duration::from_secs(2),
@@ -56,13 +56,13 @@ pub(crate) enum Event {
     RenewalEnded,
     /// The release is being pipelined with the next acquire of the key. It also remains in the
     /// release queue.
-    TakenAlong,
+    Pipelined,
     /// A release is about to be sent.
     ReleaseSent,
     /// A release has received a reply.
     ReleaseReplied {
         /// The remaining minimum hold, if the release was sent before it ended. May be zero.
-        left_taken_for: Option<Duration>,
+        remaining_min_hold: Option<Duration>,
     },
     /// We have stopped retrying a release.
     GivenUp {
@@ -70,14 +70,14 @@ pub(crate) enum Event {
         was_held: bool,
     },
     /// A release that was sent to follow an unanswered acquire will never get a reply.
-    ReleaseBehindLost,
+    FollowUpReleaseLost,
     /// A majority has replied to a caller's release. The remaining requests depend on the caller's
     /// runtime.
     ServersOutstanding,
     /// Those remaining requests have finished.
     AllServersReplied,
     /// The caller's runtime has shut down, or may do so soon.
-    CallerEnding,
+    CallerShuttingDown,
     /// The locker is being closed.
     Closing,
     /// The delay of a [`Next::LeaveAfter`] has elapsed.
@@ -114,15 +114,15 @@ pub(crate) enum Dispatch {
 pub(crate) struct Timer(u8);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) struct CleanUpPlan {
+pub(crate) struct CleanupPlan {
     stage: Stage,
     head_start: HeadStart,
     /// The number of renewals that were sent but not answered. Any of them may still run.
     renewals_in_doubt: u32,
     /// Whether a renewal may have run after the last release.
     has_late_renewal: bool,
-    /// How many of the [`PAUSES`] remain.
-    pauses_left: u8,
+    /// How many of the [`REPEAT_DELAYS`] remain.
+    repeats_left: u8,
     has_outstanding_servers: bool,
     has_warned: bool,
     timer: Timer,
@@ -145,14 +145,14 @@ enum Stage {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 enum HeadStart {
     #[default]
-    NotAskedFor,
+    NotRequested,
     Due,
     /// The head start is given only once, so that a series of blocked callers cannot delay the
     /// release forever (P9).
     Given,
 }
 
-impl CleanUpPlan {
+impl CleanupPlan {
     /// Records an event, and returns what the watchdog should do next.
     pub(crate) fn on(&mut self, event: Event) -> Next {
         match event {
@@ -166,31 +166,33 @@ impl CleanUpPlan {
                 return Next::Leave;
             }
             Event::RenewalEnded => self.has_late_renewal |= self.stage != Stage::InUse,
-            Event::TakenAlong if self.head_start == HeadStart::NotAskedFor => {
+            Event::Pipelined if self.head_start == HeadStart::NotRequested => {
                 self.head_start = HeadStart::Due;
             }
             Event::ReleaseSent if self.stage == Stage::InUse => self.stage = Stage::Releasing,
-            Event::ReleaseReplied { left_taken_for } => return self.on_reply(left_taken_for),
+            Event::ReleaseReplied { remaining_min_hold } => {
+                return self.on_reply(remaining_min_hold);
+            }
             Event::GivenUp { was_held } => return self.on_given_up(was_held),
-            Event::ReleaseBehindLost => {
-                self.pauses_left = PAUSES.len() as u8;
+            Event::FollowUpReleaseLost => {
+                self.repeats_left = REPEAT_DELAYS.len() as u8;
                 return Next::Leave;
             }
             Event::ServersOutstanding => self.has_outstanding_servers = true,
             Event::AllServersReplied => self.has_outstanding_servers = false,
-            Event::CallerEnding | Event::Closing if self.has_outstanding_servers => {
+            Event::CallerShuttingDown | Event::Closing if self.has_outstanding_servers => {
                 self.has_outstanding_servers = false;
                 return Next::Leave;
             }
             // Whatever caused the release to be refused may have been fixed by now.
             Event::Closing if self.stage == Stage::GivenUp => return Next::Release,
             Event::TimerFired(timer) if timer == self.timer => {
-                self.pauses_left = self.pauses_left.saturating_sub(1);
+                self.repeats_left = self.repeats_left.saturating_sub(1);
                 return Next::Leave;
             }
-            Event::TakenAlong
+            Event::Pipelined
             | Event::ReleaseSent
-            | Event::CallerEnding
+            | Event::CallerShuttingDown
             | Event::Closing
             | Event::TimerFired(_) => {}
         }
@@ -201,7 +203,7 @@ impl CleanUpPlan {
     /// queue.
     pub(crate) fn dispatch(&mut self) -> Dispatch {
         match self.head_start {
-            HeadStart::NotAskedFor => Dispatch::Send,
+            HeadStart::NotRequested => Dispatch::Send,
             _ if self.has_reply() => Dispatch::Skip,
             HeadStart::Given => Dispatch::Send,
             HeadStart::Due => {
@@ -227,18 +229,18 @@ impl CleanUpPlan {
         matches!(self.stage, Stage::LeftTaken | Stage::Freed)
     }
 
-    fn on_reply(&mut self, left_taken_for: Option<Duration>) -> Next {
-        let left_taken_for = left_taken_for.filter(|_| self.stage != Stage::Freed);
-        self.stage = match left_taken_for {
+    fn on_reply(&mut self, remaining_min_hold: Option<Duration>) -> Next {
+        let remaining_min_hold = remaining_min_hold.filter(|_| self.stage != Stage::Freed);
+        self.stage = match remaining_min_hold {
             Some(_) => Stage::LeftTaken,
             None => Stage::Freed,
         };
         if mem::take(&mut self.has_late_renewal) && self.stage == Stage::LeftTaken {
             return Next::Leave;
         }
-        let min_hold = left_taken_for.filter(|_| self.renewals_in_doubt > 0);
-        let pause = PAUSES.get(PAUSES.len() - usize::from(self.pauses_left));
-        let Some(wait) = min_hold.into_iter().chain(pause.copied()).min() else {
+        let min_hold = remaining_min_hold.filter(|_| self.renewals_in_doubt > 0);
+        let delay = REPEAT_DELAYS.get(REPEAT_DELAYS.len() - usize::from(self.repeats_left));
+        let Some(wait) = min_hold.into_iter().chain(delay.copied()).min() else {
             return Next::Nothing;
         };
         self.timer = Timer(self.timer.0.wrapping_add(1));

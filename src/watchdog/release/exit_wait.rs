@@ -12,9 +12,9 @@ use parking_lot::Mutex;
 use crate::backend::Claim;
 use crate::util::fork::Process;
 
-/// The awaited claims, keyed by address, each with a count of its [`Awaited`] guards.
+/// The awaited claims, keyed by address, each with a count of its [`ExitWaitGuard`] guards.
 #[derive(Debug)]
-pub(crate) struct AwaitedReleases {
+pub(crate) struct ExitWaitSet {
     claims: Mutex<BTreeMap<usize, (Arc<Claim>, usize)>>,
     process: Process,
 }
@@ -23,12 +23,12 @@ pub(crate) struct AwaitedReleases {
 /// dropped.
 #[derive(Debug)]
 #[must_use]
-pub(crate) struct Awaited {
-    releases: Arc<AwaitedReleases>,
+pub(crate) struct ExitWaitGuard {
+    releases: Arc<ExitWaitSet>,
     address: usize,
 }
 
-impl AwaitedReleases {
+impl ExitWaitSet {
     pub(in crate::watchdog) fn new() -> Arc<Self> {
         Arc::new(Self {
             claims: Mutex::default(),
@@ -36,13 +36,13 @@ impl AwaitedReleases {
         })
     }
 
-    pub(crate) fn add(self: &Arc<Self>, claim: &Arc<Claim>) -> Awaited {
+    pub(crate) fn add(self: &Arc<Self>, claim: &Arc<Claim>) -> ExitWaitGuard {
         let address = address_of(claim);
         let mut claims = self.claims.lock();
         let entry = claims.entry(address);
         let (_, steps) = entry.or_insert_with(|| (Arc::clone(claim), 0));
         *steps += 1;
-        Awaited {
+        ExitWaitGuard {
             releases: Arc::clone(self),
             address,
         }
@@ -60,7 +60,7 @@ impl AwaitedReleases {
     }
 }
 
-impl Drop for Awaited {
+impl Drop for ExitWaitGuard {
     fn drop(&mut self) {
         // In a forked child, the mutex may stay locked forever.
         if self.releases.process.is_forked() {

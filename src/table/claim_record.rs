@@ -13,7 +13,7 @@ use crate::util::clock::{Clock, Moment};
 
 /// A lease, together with its claim and the state of its key.
 #[derive(Clone, Debug)]
-pub(crate) struct HeldLease {
+pub(crate) struct LeaseRef {
     pub(crate) state: Arc<KeyState>,
     pub(crate) claim: Arc<Claim>,
     pub(crate) lease: Arc<Lease>,
@@ -21,7 +21,7 @@ pub(crate) struct HeldLease {
 
 /// A claim and its current lease. Each local handover starts a new lease on the same claim.
 #[derive(Debug)]
-pub(crate) struct HeldClaim {
+pub(crate) struct ClaimRecord {
     pub(crate) lease: Arc<Lease>,
     pub(crate) claim: Arc<Claim>,
     /// The user that holds the current lease.
@@ -59,12 +59,12 @@ pub(crate) struct GrantedClaim {
 /// A renewal or check that the watchdog needs to send.
 #[derive(Debug)]
 pub(crate) struct DueRequest {
-    pub(crate) held: HeldLease,
+    pub(crate) held: LeaseRef,
     pub(crate) request: LeaseRequest,
     pub(crate) timeout: Duration,
 }
 
-impl HeldClaim {
+impl ClaimRecord {
     pub(super) fn new(
         granted: GrantedClaim,
         holder: &Arc<LocalUser>,
@@ -118,8 +118,8 @@ impl HeldClaim {
     }
 
     /// Returns the current lease.
-    pub(crate) fn held_lease(&self) -> HeldLease {
-        HeldLease {
+    pub(crate) fn lease_ref(&self) -> LeaseRef {
+        LeaseRef {
             state: Arc::clone(&self.holder.key_state),
             claim: Arc::clone(&self.claim),
             lease: Arc::clone(&self.lease),
@@ -175,7 +175,7 @@ impl HeldClaim {
     ) -> Option<DueRequest> {
         let request = self.plan.due(now)?;
         let group_link = self.group_link.as_ref();
-        if group_link.is_some_and(|group_link| !group_link.is_to_be_renewed(now)) {
+        if group_link.is_some_and(|group_link| !group_link.should_renew(now)) {
             // The acquisition is waiting for other keys but is no longer being polled, so it must
             // not keep this key alive (P9). Try again later, in case polling resumes.
             self.plan.postpone(now);
@@ -183,7 +183,7 @@ impl HeldClaim {
         }
         self.plan.sent();
         Some(DueRequest {
-            held: self.held_lease(),
+            held: self.lease_ref(),
             request,
             // A request may hang, so its timeout leaves room for two more attempts within the
             // lease.

@@ -1,4 +1,4 @@
-//! Repeats a release in cases where one may not be enough. `CleanUpPlan` lists those cases and
+//! Repeats a release in cases where one may not be enough. `CleanupPlan` lists those cases and
 //! makes the decisions. This module reports events to the plan and performs the actions it returns.
 
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use scopeguard::ScopeGuard;
 use tokio::time::{Instant, sleep};
 
 use crate::backend::Claim;
-use crate::backend::clean_up_plan::{Event, Next};
+use crate::backend::cleanup_plan::{Event, Next};
 use crate::error::Fault;
 use crate::table::Requester;
 use crate::util::clock::Moment;
@@ -17,7 +17,7 @@ use crate::watchdog::LockerCore;
 impl LockerCore {
     /// Called when a renewal has finished or been abandoned.
     pub(in crate::watchdog) fn after_renewal(self: &Arc<Self>, claim: &Arc<Claim>) {
-        self.follow_plan(claim, Event::RenewalEnded);
+        self.handle_cleanup_event(claim, Event::RenewalEnded);
     }
 
     /// Called on the requester's runtime when a release that was sent at `sent` gets its reply.
@@ -32,9 +32,9 @@ impl LockerCore {
         self.send_behind(claim);
         self.await_outstanding_servers(claim, requester);
         let min_hold_left = |_| claim.min_hold_left(self.clock.now()).unwrap_or_default();
-        let left_taken_for = claim.min_hold_left(sent).map(min_hold_left);
+        let remaining_min_hold = claim.min_hold_left(sent).map(min_hold_left);
         // Do this last, because `close` may return as soon as the plan knows about the reply.
-        self.follow_plan(claim, Event::ReleaseReplied { left_taken_for });
+        self.handle_cleanup_event(claim, Event::ReleaseReplied { remaining_min_hold });
     }
 
     /// Called when a release that began at `began` will no longer be retried.
@@ -56,7 +56,7 @@ impl LockerCore {
     /// Resends the releases that depend on a caller's runtime, so that they count as pending.
     pub(super) fn take_over_unfinished(self: &Arc<Self>) {
         for claim in self.unfinished.claims() {
-            self.follow_plan(&claim, Event::CallerEnding);
+            self.handle_cleanup_event(&claim, Event::CallerShuttingDown);
         }
     }
 
@@ -70,26 +70,26 @@ impl LockerCore {
             return;
         };
         if requester == Requester::Watchdog {
-            let is_awaited = self.awaited.contains(claim);
-            let awaited = is_awaited.then(|| self.awaited.add(claim));
-            let pending = (self.releases.enter(), awaited);
+            let is_awaited = self.exit_wait.contains(claim);
+            let exit_wait = is_awaited.then(|| self.exit_wait.add(claim));
+            let pending = (self.releases.enter(), exit_wait);
             return self.spawn(async move {
                 remaining_replies.await;
                 drop(pending);
             });
         }
-        self.follow_plan(claim, Event::ServersOutstanding);
+        self.handle_cleanup_event(claim, Event::ServersOutstanding);
         if self.table.is_closed() {
-            return self.follow_plan(claim, Event::CallerEnding);
+            return self.handle_cleanup_event(claim, Event::CallerShuttingDown);
         }
         let owned = (Arc::clone(self), Arc::clone(claim));
         let if_runtime_ends = scopeguard::guard(owned, |(core, claim)| {
-            core.follow_plan(&claim, Event::CallerEnding);
+            core.handle_cleanup_event(&claim, Event::CallerShuttingDown);
         });
         tokio::spawn(async move {
             remaining_replies.await;
             let (core, claim) = ScopeGuard::into_inner(if_runtime_ends);
-            core.follow_plan(&claim, Event::AllServersReplied);
+            core.handle_cleanup_event(&claim, Event::AllServersReplied);
         });
     }
 }
@@ -98,7 +98,11 @@ impl LockerCore {
 impl LockerCore {
     /// Records an event and performs the resulting action. Does nothing in a forked child, where
     /// the plan's mutex may stay locked forever.
-    pub(in crate::watchdog) fn follow_plan(self: &Arc<Self>, claim: &Arc<Claim>, event: Event) {
+    pub(in crate::watchdog) fn handle_cleanup_event(
+        self: &Arc<Self>,
+        claim: &Arc<Claim>,
+        event: Event,
+    ) {
         if self.is_forked() {
             return;
         }
@@ -110,7 +114,7 @@ impl LockerCore {
                 let (core, claim) = (Arc::clone(self), Arc::clone(claim));
                 self.spawn(async move {
                     sleep(wait).await;
-                    core.follow_plan(&claim, Event::TimerFired(timer));
+                    core.handle_cleanup_event(&claim, Event::TimerFired(timer));
                 });
             }
         }
@@ -119,7 +123,7 @@ impl LockerCore {
     /// Records an event, and adds the claim to or removes it from the unfinished releases as its
     /// plan requires.
     fn record(&self, claim: &Arc<Claim>, event: Event) -> Next {
-        let mut plan = claim.clean_up.lock();
+        let mut plan = claim.cleanup.lock();
         let was_unfinished = plan.is_unfinished();
         let next = plan.on(event);
         match (was_unfinished, plan.is_unfinished()) {

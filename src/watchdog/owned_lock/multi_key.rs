@@ -5,24 +5,24 @@ use std::sync::Arc;
 
 use crate::backend::Claim;
 use crate::error::Error;
-use crate::table::{Group, HeldLease};
+use crate::table::{Group, LeaseRef};
 use crate::types::options::CheckedOptions;
 use crate::watchdog::LockerCore;
-use crate::watchdog::held::single_key::HeldLock;
+use crate::watchdog::owned_lock::single_key::SingleKeyLock;
 
 /// The locks of a multi-key acquisition. Dropping this releases them in the background. They are
 /// never handed over to a local waiter.
 #[derive(Debug)]
-pub(crate) struct HeldKeys {
+pub(crate) struct MultiKeyLock {
     pub(in crate::watchdog) core: Arc<LockerCore>,
     pub(in crate::watchdog) group: Arc<Group>,
     /// The lease on each key, sorted by key name. Once all keys are acquired, they share one lease.
-    pub(crate) leases: Vec<HeldLease>,
+    pub(crate) leases: Vec<LeaseRef>,
     /// Whether all keys are acquired.
     pub(in crate::watchdog) is_joined: bool,
 }
 
-impl HeldKeys {
+impl MultiKeyLock {
     pub(crate) fn new(core: &Arc<LockerCore>, group: &Arc<Group>) -> Self {
         Self {
             core: Arc::clone(core),
@@ -32,7 +32,7 @@ impl HeldKeys {
         }
     }
 
-    pub(crate) fn push(&mut self, lock: HeldLock) {
+    pub(crate) fn push(&mut self, lock: SingleKeyLock) {
         let held = lock.into_held();
         self.core.table.enter_group(&self.group, &held);
         self.leases.push(held);

@@ -6,7 +6,7 @@ use std::mem;
 use std::sync::Arc;
 
 use crate::backend::Claim;
-use crate::table::HeldClaim;
+use crate::table::ClaimRecord;
 use crate::util::clock::Moment;
 
 /// The address of a claim, which is unique for as long as the claim is held.
@@ -17,24 +17,24 @@ fn id_of(claim: &Arc<Claim>) -> Id {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct HeldClaims {
+pub(super) struct ClaimRecords {
     /// Most keys have a single holder, so one claim is stored inline to avoid an allocation.
-    inline: Option<HeldClaim>,
-    others: BTreeMap<Id, HeldClaim>,
+    inline: Option<ClaimRecord>,
+    others: BTreeMap<Id, ClaimRecord>,
     /// When each of the `others` needs attention.
     wakes: BTreeSet<(Moment, Id)>,
 }
 
-impl HeldClaims {
+impl ClaimRecords {
     pub(super) fn is_empty(&self) -> bool {
         self.inline.is_none() && self.others.is_empty()
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = &HeldClaim> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = &ClaimRecord> {
         self.inline.iter().chain(self.others.values())
     }
 
-    pub(super) fn into_all(self) -> impl Iterator<Item = HeldClaim> {
+    pub(super) fn into_all(self) -> impl Iterator<Item = ClaimRecord> {
         self.inline.into_iter().chain(self.others.into_values())
     }
 
@@ -45,13 +45,13 @@ impl HeldClaims {
         of_inline.into_iter().chain(of_others).min()
     }
 
-    pub(super) fn get(&self, claim: &Arc<Claim>) -> Option<&HeldClaim> {
+    pub(super) fn get(&self, claim: &Arc<Claim>) -> Option<&ClaimRecord> {
         let id = id_of(claim);
         let inline = self.inline.as_ref().filter(|held| id_of(&held.claim) == id);
         inline.or_else(|| self.others.get(&id))
     }
 
-    pub(super) fn push(&mut self, mut held: HeldClaim) {
+    pub(super) fn push(&mut self, mut held: ClaimRecord) {
         held.wake = held.next_wake();
         if self.inline.is_none() {
             self.inline = Some(held);
@@ -62,7 +62,7 @@ impl HeldClaims {
         }
     }
 
-    pub(super) fn take(&mut self, claim: &Arc<Claim>) -> Option<HeldClaim> {
+    pub(super) fn take(&mut self, claim: &Arc<Claim>) -> Option<ClaimRecord> {
         self.remove(id_of(claim))
     }
 
@@ -70,7 +70,7 @@ impl HeldClaims {
     pub(super) fn change<T>(
         &mut self,
         claim: &Arc<Claim>,
-        change: impl FnOnce(&mut HeldClaim) -> T,
+        change: impl FnOnce(&mut ClaimRecord) -> T,
     ) -> Option<T> {
         let mut held = self.take(claim)?;
         let changed = change(&mut held);
@@ -78,38 +78,38 @@ impl HeldClaims {
         Some(changed)
     }
 
-    pub(super) fn change_all(&mut self, mut change: impl FnMut(&mut HeldClaim)) {
+    pub(super) fn change_all(&mut self, mut change: impl FnMut(&mut ClaimRecord)) {
         for mut held in mem::take(self).into_all() {
             change(&mut held);
             self.push(held);
         }
     }
 
-    /// Calls `attend` once for each claim that needs attention by `deadline`. `attend` returns
+    /// Calls `process` once for each claim that needs attention by `deadline`. `process` returns
     /// whether the claim is still held; the other claims are removed and returned.
-    pub(super) fn attend(
+    pub(super) fn process_due(
         &mut self,
         deadline: Moment,
-        mut attend: impl FnMut(&mut HeldClaim) -> bool,
-    ) -> Vec<HeldClaim> {
+        mut process: impl FnMut(&mut ClaimRecord) -> bool,
+    ) -> Vec<ClaimRecord> {
         let mut due = Vec::from_iter(self.inline.take_if(|held| held.wake <= deadline));
         while let Some(&(wake, id)) = self.wakes.first()
             && wake <= deadline
         {
             due.extend(self.remove(id));
         }
-        let mut over = Vec::new();
+        let mut ended = Vec::new();
         for mut held in due {
-            if attend(&mut held) {
+            if process(&mut held) {
                 self.push(held);
             } else {
-                over.push(held);
+                ended.push(held);
             }
         }
-        over
+        ended
     }
 
-    fn remove(&mut self, id: Id) -> Option<HeldClaim> {
+    fn remove(&mut self, id: Id) -> Option<ClaimRecord> {
         if let Some(held) = self.inline.take_if(|held| id_of(&held.claim) == id) {
             return Some(held);
         }
@@ -142,7 +142,7 @@ mod tests {
     struct Fixture {
         clock: Clock,
         key: Arc<Key>,
-        held: HeldClaims,
+        held: ClaimRecords,
         /// The end of each claim's grant. Nothing is renewed automatically, so this is also when
         /// the claim needs attention.
         ends: HashMap<Arc<str>, Moment>,
@@ -154,7 +154,7 @@ mod tests {
             Self {
                 clock: Clock::manual(),
                 key: Arc::new(Key::new("", "k".to_owned())),
-                held: HeldClaims::default(),
+                held: ClaimRecords::default(),
                 ends: HashMap::new(),
                 claims: Vec::new(),
             }
@@ -178,7 +178,7 @@ mod tests {
             let state = Arc::new(KeyState::new(&self.key));
             let options = options.check(None, KIND).unwrap();
             let waiter = LocalUser::new(&state, UserStage::Contending, &options);
-            let held = HeldClaim::new(granted, &waiter, &self.clock, now);
+            let held = ClaimRecord::new(granted, &waiter, &self.clock, now);
             self.held.push(held);
             self.ends.insert(value, now + life);
             self.claims.push(claim);
@@ -186,14 +186,14 @@ mod tests {
 
         fn extend(&mut self, claim: &Arc<Claim>, life: Duration) {
             let now = self.clock.now();
-            let renew = |held: &mut HeldClaim| held.renewed(now + life, Requester::Watchdog, now);
+            let renew = |held: &mut ClaimRecord| held.renewed(now + life, Requester::Watchdog, now);
             self.held.change(claim, renew).expect("it is held");
             // A renewal never shortens a lease (P7).
             let end = self.ends.get_mut(&claim.value).expect("it was granted");
             *end = (now + life).max(*end);
         }
 
-        fn assert_filed(&self) {
+        fn assert_consistent(&self) {
             for claim in &self.claims {
                 let held = self.held.get(claim).expect("it is found");
                 assert_eq!(held.next_wake(), self.ends[&claim.value]);
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn each_claim_is_found_and_attended_to_in_time_whatever_happens() {
+    fn lookups_and_wake_times_stay_correct_under_random_operations() {
         for seed in 0..50 {
             let mut random = fastrand::Rng::with_seed(seed);
             let mut f = Fixture::new();
@@ -227,26 +227,26 @@ mod tests {
                     }
                     _ => {
                         let deadline = f.clock.now() + life / 2 + Duration::from_millis(500);
-                        let (mut due, mut over) = (Vec::new(), Vec::new());
-                        let removed = f.held.attend(deadline, |held| {
+                        let (mut due, mut ended) = (Vec::new(), Vec::new());
+                        let removed = f.held.process_due(deadline, |held| {
                             due.push(Arc::clone(&held.claim.value));
                             let is_still_held = random.bool();
-                            over.extend((!is_still_held).then(|| Arc::clone(&held.claim.value)));
+                            ended.extend((!is_still_held).then(|| Arc::clone(&held.claim.value)));
                             is_still_held
                         });
                         let removed = removed.iter().map(|held| &held.claim.value);
-                        assert!(removed.eq(&over));
+                        assert!(removed.eq(&ended));
                         let mut expected = f.claims.iter().map(|claim| &claim.value);
                         let is_due = |value: &&Arc<str>| f.ends[*value] <= deadline;
                         assert_eq!(expected.clone().filter(is_due).count(), due.len());
                         assert!(expected.all(|value| is_due(&value) == due.contains(value)));
-                        f.claims.retain(|claim| !over.contains(&claim.value));
+                        f.claims.retain(|claim| !ended.contains(&claim.value));
                     }
                 }
-                f.assert_filed();
+                f.assert_consistent();
             }
             f.held.change_all(|_| {});
-            f.assert_filed();
+            f.assert_consistent();
         }
     }
 }

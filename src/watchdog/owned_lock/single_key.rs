@@ -5,21 +5,21 @@ use std::sync::Arc;
 use crate::backend::Claim;
 use crate::error::Error;
 use crate::lease::Lease;
-use crate::table::HeldLease;
+use crate::table::LeaseRef;
 use crate::watchdog::LockerCore;
 
 /// A held lock. When dropped, it is handed over to a local waiter or released in the background.
 #[derive(Debug)]
-pub(crate) struct HeldLock {
+pub(crate) struct SingleKeyLock {
     pub(in crate::watchdog) core: Arc<LockerCore>,
-    pub(in crate::watchdog) held: HeldLease,
+    pub(in crate::watchdog) held: LeaseRef,
     /// Whether responsibility for the claim has moved elsewhere, in which case dropping this does
     /// nothing.
     pub(in crate::watchdog) has_ended: bool,
 }
 
-impl HeldLock {
-    pub(crate) fn new(core: &Arc<LockerCore>, held: HeldLease) -> Self {
+impl SingleKeyLock {
+    pub(crate) fn new(core: &Arc<LockerCore>, held: LeaseRef) -> Self {
         Self {
             core: Arc::clone(core),
             held,
@@ -36,7 +36,7 @@ impl HeldLock {
     }
 
     /// Returns the lease. The caller becomes responsible for releasing it.
-    pub(super) fn into_held(mut self) -> HeldLease {
+    pub(super) fn into_held(mut self) -> LeaseRef {
         self.has_ended = true;
         self.held.clone()
     }

@@ -13,14 +13,14 @@ use crate::error::{Error, Lost};
 use crate::table::ReleaseStep;
 use crate::types::kind::Kind;
 use crate::types::value::Owner;
-use crate::watchdog::held::single_key::HeldLock;
+use crate::watchdog::owned_lock::single_key::SingleKeyLock;
 
 /// The longest pause between two attempts at a transfer. It is short because `close` waits until
 /// the transfer notices that the locker is closed. No request is sent during a restart grace
 /// period.
 const MAX_TRANSFER_PAUSE: Duration = Duration::from_millis(100);
 
-impl HeldLock {
+impl SingleKeyLock {
     /// Transfers the lock to a new claim with a full TTL, and returns that claim.
     ///
     /// The old claim then ends as if it had been released. Its value no longer matches the key, so
@@ -29,7 +29,7 @@ impl HeldLock {
     /// # Cancel safety
     ///
     /// If the future is dropped, the lock is released in the background.
-    pub(crate) async fn give_away(self) -> Result<Arc<Claim>, Error> {
+    pub(crate) async fn transfer(self) -> Result<Arc<Claim>, Error> {
         self.lease().ensure_held()?;
         // This is dropped after the lock, which is released in the background if this call fails or
         // is cancelled.
@@ -58,7 +58,7 @@ impl HeldLock {
         let value = Owner::new(old.owner().to_owned()).fresh_value(kind);
         let new = Arc::new(Claim::new(Arc::clone(&old.key), value, kind, old.ttl));
         // Do this before the request, so that it also applies if the new claim has to be released.
-        new.take_over_from(old);
+        new.inherit_from(old);
         self.transfer_to(&new, outage_limit).await?;
         self.core.backend.forget(&new);
         release.set_passed_on();
@@ -70,12 +70,12 @@ impl HeldLock {
     async fn transfer_to(&self, claim: &Arc<Claim>, outage_limit: Duration) -> Result<(), Error> {
         let core = &self.core;
         let name = claim.key.name();
-        let support = core.backend.supports(Feature::GiveAway);
+        let support = core.backend.supports(Feature::Transfer);
         support.map_err(|why| Error::invalid(Some(name), why))?;
         // The new claim may hold the lock even if this call fails or is cancelled.
         let undo = scopeguard::guard(Arc::clone(claim), |claim| core.queue_release(claim));
         let lease_end = Instant::now() + self.lease().remaining();
-        let mut budget = RetryBudget::for_caller(outage_limit).ending_by(Some(lease_end));
+        let mut budget = RetryBudget::for_caller(outage_limit).with_deadline(Some(lease_end));
         loop {
             let timeout = budget.begin_request(core.settings.command_timeout);
             let fault = match core

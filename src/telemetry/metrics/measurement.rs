@@ -11,7 +11,7 @@ use crate::types::kind::Kind;
     not(feature = "metrics"),
     expect(dead_code, reason = "no metrics are recorded")
 )]
-pub(crate) enum Fact {
+pub(crate) enum Measurement {
     /// A call started acquiring a lock.
     CallBegan(Kind),
     /// A call finished, whether or not it acquired the lock.
@@ -32,7 +32,7 @@ pub(crate) enum Fact {
         kind: Kind,
         held: Duration,
     },
-    HandedOver(Through),
+    HandedOver(HandoverPath),
     /// The watchdog received a reply to a renewal.
     Renewed {
         took: Duration,
@@ -46,16 +46,16 @@ pub(crate) enum Fact {
 
 /// How a lock was passed directly from one holder to the next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Through {
+pub(crate) enum HandoverPath {
     /// Within the process.
     Process,
     /// Through the queue in Redis.
     Redis,
 }
 
-impl Through {
+impl HandoverPath {
     /// Returns the value of the `through` event field and metric label.
-    pub(crate) fn in_words(self) -> &'static str {
+    pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::Process => "process",
             Self::Redis => "redis",
