@@ -14,13 +14,13 @@ fn main() {
 const HAND_OVERS: usize = 1_000;
 
 /// A lock in memory, and the runtime that it is used on.
-struct Setting {
+struct Fixture {
     // Dropped before the runtime.
     lock: Lock,
     runtime: Runtime,
 }
 
-impl Setting {
+impl Fixture {
     fn new() -> Self {
         let mut builder = tokio::runtime::Builder::new_current_thread();
         Self {
@@ -36,10 +36,10 @@ impl Setting {
 
 #[divan::bench]
 fn acquire_and_release(bencher: Bencher<'_, '_>) {
-    let setting = Setting::new();
+    let fixture = Fixture::new();
     bencher.bench_local(|| {
-        setting.runtime.block_on(async {
-            let guard = setting.lock.lock().await.expect("a guard");
+        fixture.runtime.block_on(async {
+            let guard = fixture.lock.lock().await.expect("a guard");
             guard.unlock().await.expect("a release")
         })
     });
@@ -47,10 +47,10 @@ fn acquire_and_release(bencher: Bencher<'_, '_>) {
 
 #[divan::bench]
 fn try_lock_of_a_key_that_is_held_here(bencher: Bencher<'_, '_>) {
-    let setting = Setting::new();
-    let _guard = setting.acquire();
+    let fixture = Fixture::new();
+    let _guard = fixture.acquire();
     bencher.bench_local(|| {
-        let refused = setting.runtime.block_on(setting.lock.try_lock());
+        let refused = fixture.runtime.block_on(fixture.lock.try_lock());
         assert!(refused.expect("an answer").is_none());
     });
 }
@@ -58,13 +58,13 @@ fn try_lock_of_a_key_that_is_held_here(bencher: Bencher<'_, '_>) {
 /// One task releases, the next one in line has the lock: `HAND_OVERS` times.
 #[divan::bench(args = [2, 64])]
 fn hand_over(bencher: Bencher<'_, '_>, tasks: usize) {
-    let setting = Setting::new();
+    let fixture = Fixture::new();
     bencher
         .counter(divan::counter::ItemsCount::new(HAND_OVERS))
         .bench_local(|| {
-            setting.runtime.block_on(async {
+            fixture.runtime.block_on(async {
                 let contenders: Vec<_> = (0..tasks)
-                    .map(|_| tokio::spawn(contend(setting.lock.clone(), HAND_OVERS / tasks)))
+                    .map(|_| tokio::spawn(contend(fixture.lock.clone(), HAND_OVERS / tasks)))
                     .collect();
                 for contender in contenders {
                     contender.await.expect("no panic");
@@ -84,22 +84,22 @@ async fn contend(lock: Lock, times: usize) {
 
 #[divan::bench]
 fn is_lost(bencher: Bencher<'_, '_>) {
-    let setting = Setting::new();
-    let guard = setting.acquire();
+    let fixture = Fixture::new();
+    let guard = fixture.acquire();
     bencher.bench_local(|| black_box(&guard).is_lost());
 }
 
 #[divan::bench]
 fn ensure_held(bencher: Bencher<'_, '_>) {
-    let setting = Setting::new();
-    let guard = setting.acquire();
+    let fixture = Fixture::new();
+    let guard = fixture.acquire();
     bencher.bench_local(|| black_box(&guard).ensure_held().is_ok());
 }
 
 /// A renewal asked for by the holder: the lease is extended.
 #[divan::bench]
 fn renew(bencher: Bencher<'_, '_>) {
-    let setting = Setting::new();
-    let guard = setting.acquire();
-    bencher.bench_local(|| setting.runtime.block_on(guard.renew()).expect("a renewal"));
+    let fixture = Fixture::new();
+    let guard = fixture.acquire();
+    bencher.bench_local(|| fixture.runtime.block_on(guard.renew()).expect("a renewal"));
 }

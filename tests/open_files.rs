@@ -56,7 +56,7 @@ fn lock_from_many(locker: &Locker) {
 #[test]
 fn ended_runtimes_leave_no_file_open() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     proxy.refuse_hello();
     let resp2 = format!("{}?protocol=resp2", server.url());
     let servers = Servers::start(3);

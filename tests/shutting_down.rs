@@ -123,7 +123,7 @@ fn exit_leaves_the_key_to_its_ttl_and_after_close_it_is_free() {
 fn p12_the_exit_waits_for_releases_although_a_handle_of_the_locker_is_left() {
     let server = Server::start();
     // A process that does not wait ends before its release has passed.
-    let link = Proxy::before(server.port);
+    let link = Proxy::in_front_of(server.port);
     link.set(Mode::Delay(Duration::from_millis(100)), Mode::Pass);
     for part in [
         "thread",

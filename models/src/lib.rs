@@ -3,7 +3,7 @@
 
 #![cfg(test)]
 
-mod clean_up_model;
+mod cleanup_model;
 mod progress;
 mod queue_model;
 mod quorum_holding_model;

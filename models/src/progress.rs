@@ -10,7 +10,7 @@ use stateright::Model;
 /// there is a way out of everything, though nothing else ever happen.
 pub(crate) fn stuck<M>(
     model: &M,
-    is_owed: impl Fn(&M::State, &M::Action) -> bool,
+    is_guaranteed: impl Fn(&M::State, &M::Action) -> bool,
     is_over: impl Fn(&M::State) -> bool,
 ) -> Option<M::State>
 where
@@ -21,24 +21,24 @@ where
     let mut states = model.init_states();
     let mut numbers: HashMap<M::State, u32> = states.iter().cloned().zip(0..).collect();
     // For each state those from which a step that is owed leads to it.
-    let mut before: Vec<Vec<u32>> = vec![Vec::new(); states.len()];
+    let mut predecessors: Vec<Vec<u32>> = vec![Vec::new(); states.len()];
     let mut next = 0;
     let mut steps = Vec::new();
     while next < states.len() {
         let state = states[next].clone();
         model.actions(&state, &mut steps);
         for step in steps.drain(..) {
-            let is_owed = is_owed(&state, &step);
+            let is_guaranteed = is_guaranteed(&state, &step);
             let Some(after) = model.next_state(&state, step) else {
                 continue;
             };
             let number = *numbers.entry(after).or_insert_with_key(|after| {
                 states.push(after.clone());
-                before.push(Vec::new());
+                predecessors.push(Vec::new());
                 states.len() as u32 - 1
             });
-            if is_owed {
-                before[number as usize].push(next as u32);
+            if is_guaranteed {
+                predecessors[number as usize].push(next as u32);
             }
         }
         next += 1;
@@ -48,7 +48,7 @@ where
     let mut reaches = vec![false; states.len()];
     while let Some(number) = open.pop() {
         if !std::mem::replace(&mut reaches[number as usize], true) {
-            open.extend(&before[number as usize]);
+            open.extend(&predecessors[number as usize]);
         }
     }
     println!("{} states in {:?}", states.len(), start.elapsed());

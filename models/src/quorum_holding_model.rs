@@ -42,7 +42,7 @@ struct Rules {
     /// The replies of a server count once, however many names it has.
     servers_count_once: bool,
     /// `force_release` leaves a mark, by which a server refuses the repair.
-    marks: bool,
+    leaves_marker: bool,
     /// A repair does not wait until a majority has confirmed the renewal.
     repairs_in_doubt: bool,
 }
@@ -80,10 +80,10 @@ enum Key {
 enum Action {
     Renew(usize),
     Repair(usize),
-    Force(usize),
-    Take(usize),
-    GiveUp,
-    Step,
+    ForceRelease(usize),
+    ContenderAcquire(usize),
+    ContenderRelease,
+    Tick,
 }
 
 impl Model for Deployment {
@@ -103,7 +103,7 @@ impl Model for Deployment {
         };
         let states = (0..1 << SERVERS).map(with_keys);
         // Votes count once in any case: a server refuses the second.
-        let is_granted = |state: &State| state.is_majority(self.holder, Server::is_holders);
+        let is_granted = |state: &State| state.is_majority(self.holder, Server::has_holders_key);
         let needs_repair = |state: &State| {
             self.down.is_none_or(|down| {
                 let mut others = *state;
@@ -126,12 +126,12 @@ impl Model for Deployment {
                 actions.push(Action::Repair(index));
             }
             if self.contender.is_none() && server.forced.is_none() {
-                actions.push(Action::Force(index));
+                actions.push(Action::ForceRelease(index));
             }
         }
         let contender = reachable(self.contender.unwrap_or_default());
-        actions.extend(contender.map(|&index| Action::Take(index)));
-        actions.extend([Action::GiveUp, Action::Step]);
+        actions.extend(contender.map(|&index| Action::ContenderAcquire(index)));
+        actions.extend([Action::ContenderRelease, Action::Tick]);
     }
 
     fn next_state(&self, last: &State, action: Action) -> Option<State> {
@@ -139,14 +139,16 @@ impl Model for Deployment {
         match action {
             Action::Renew(index) => state.servers[index].renew(),
             Action::Repair(index) => state.servers[index].repair(self.rules),
-            Action::Force(index) => state.servers[index].force(),
-            Action::Take(index) => state.servers[index].replace(Key::Free, Key::Contender),
-            Action::GiveUp => {
+            Action::ForceRelease(index) => state.servers[index].force_release(),
+            Action::ContenderAcquire(index) => {
+                state.servers[index].replace(Key::Free, Key::Contender)
+            }
+            Action::ContenderRelease => {
                 for server in &mut state.servers {
                     server.replace(Key::Contender, Key::Free);
                 }
             }
-            Action::Step => {
+            Action::Tick => {
                 state.is_held &= self.is_renewed(last);
                 for server in &mut state.servers {
                     server.replace(Key::Expiring, Key::Free);
@@ -166,7 +168,7 @@ impl Model for Deployment {
             }),
             Property::always(FORCED, |model: &Self, state: &State| {
                 !state.is_majority(model.holder, |at| at.forced == Some(true))
-                    || !state.is_majority(model.holder, Server::is_holders)
+                    || !state.is_majority(model.holder, Server::has_holders_key)
             }),
             Property::sometimes(RENEWED, |model: &Self, state: &State| {
                 model.is_renewed(state)
@@ -196,7 +198,7 @@ impl State {
 
 /// The scripts.
 impl Server {
-    fn is_holders(&self) -> bool {
+    fn has_holders_key(&self) -> bool {
         matches!(self.key, Key::Expiring | Key::Fresh)
     }
 
@@ -208,27 +210,27 @@ impl Server {
 
     fn renew(&mut self) {
         self.replace(Key::Expiring, Key::Fresh);
-        self.has_confirmed |= self.is_holders();
+        self.has_confirmed |= self.has_holders_key();
         self.needs_repair |= self.key == Key::Free;
     }
 
     fn repair(&mut self, rules: Rules) {
         self.needs_repair = false;
-        let is_marked = rules.marks && self.forced == Some(true);
+        let is_marked = rules.leaves_marker && self.forced == Some(true);
         if self.key == Key::Free && !is_marked {
             self.key = Key::Fresh;
         }
     }
 
-    fn force(&mut self) {
-        self.forced = Some(self.is_holders());
+    fn force_release(&mut self) {
+        self.forced = Some(self.has_holders_key());
         self.key = Key::Free;
     }
 }
 
-const ALL: Rules = Rules {
+const ALL_RULES: Rules = Rules {
     servers_count_once: true,
-    marks: true,
+    leaves_marker: true,
     repairs_in_doubt: true,
 };
 const THREE: List = &[0, 1, 2];
@@ -236,12 +238,12 @@ const FOUR: List = &[0, 1, 2, 3];
 const FIVE: List = &[0, 1, 2, 3, 4];
 const ONE_REPLACED: List = &[0, 1, 3];
 
-fn beside(holder: List, contender: List) -> Deployment {
+fn with_server_lists(holder: List, contender: List) -> Deployment {
     Deployment {
         holder,
         contender: Some(contender),
         down: None,
-        rules: ALL,
+        rules: ALL_RULES,
     }
 }
 
@@ -252,44 +254,44 @@ fn finds(deployment: Deployment, property: &'static str) -> bool {
 }
 
 #[test]
-fn p2_lists_that_differ_by_one_server_at_most_exclude_each_other() {
-    assert!(!finds(beside(THREE, THREE), EXCLUSIVE));
+fn p2_exclusion_holds_if_server_lists_differ_by_at_most_one_server() {
+    assert!(!finds(with_server_lists(THREE, THREE), EXCLUSIVE));
     for (shorter, longer) in [(THREE, FOUR), (FOUR, FIVE), (ONE_REPLACED, FOUR)] {
-        assert!(!finds(beside(shorter, longer), EXCLUSIVE));
-        assert!(!finds(beside(longer, shorter), EXCLUSIVE));
+        assert!(!finds(with_server_lists(shorter, longer), EXCLUSIVE));
+        assert!(!finds(with_server_lists(longer, shorter), EXCLUSIVE));
     }
 }
 
 #[test]
-fn p2_lists_that_differ_by_two_steps_have_two_holders() {
-    assert!(finds(beside(THREE, FIVE), EXCLUSIVE));
-    assert!(finds(beside(THREE, ONE_REPLACED), EXCLUSIVE));
+fn p2_server_lists_that_differ_by_two_changes_allow_two_holders() {
+    assert!(finds(with_server_lists(THREE, FIVE), EXCLUSIVE));
+    assert!(finds(with_server_lists(THREE, ONE_REPLACED), EXCLUSIVE));
 }
 
 #[test]
 fn p2_a_server_under_two_names_must_count_once_in_renewals() {
-    let mut deployment = beside(&[0, 1, 0], THREE);
+    let mut deployment = with_server_lists(&[0, 1, 0], THREE);
     assert!(!finds(deployment, EXCLUSIVE));
     deployment.rules.servers_count_once = false;
     assert!(finds(deployment, EXCLUSIVE));
 }
 
 #[test]
-fn p4_only_the_mark_keeps_a_repair_from_undoing_force_release() {
+fn p4_only_the_marker_keeps_a_repair_from_undoing_force_release() {
     let mut deployment = Deployment {
         contender: None,
-        ..beside(THREE, THREE)
+        ..with_server_lists(THREE, THREE)
     };
     assert!(!finds(deployment, FORCED));
-    deployment.rules.marks = false;
+    deployment.rules.leaves_marker = false;
     assert!(finds(deployment, FORCED));
 }
 
 #[test]
-fn p2_while_a_server_is_down_only_a_repair_in_doubt_saves_the_lease() {
+fn p2_renewal_with_a_server_down_needs_repairs_before_a_majority_confirms() {
     let mut deployment = Deployment {
         down: Some(1),
-        ..beside(THREE, THREE)
+        ..with_server_lists(THREE, THREE)
     };
     assert!(finds(deployment, RENEWED));
     deployment.rules.repairs_in_doubt = false;

@@ -69,13 +69,13 @@ struct Server<const A: usize> {
     counter: u8,
     owner: Option<u8>,
     /// Its queue has given the lock to somebody.
-    gave: bool,
-    with: [With; A],
+    has_granted_from_queue: bool,
+    exchange: [Exchange; A],
 }
 
 /// What is under way between an attempt and a server.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
-struct With {
+struct Exchange {
     /// How often the acquire can still be carried out.
     acquires: u8,
     granted: Option<u8>,
@@ -89,14 +89,14 @@ struct Attempt {
     /// As long as it matters.
     floor: u8,
     /// The largest token granted before this attempt began.
-    before: u8,
+    previous_max_token: u8,
     token: u8,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 enum Phase {
     Idle,
-    Asking,
+    Acquiring,
     WritingBack,
     Granted,
 }
@@ -107,11 +107,11 @@ enum Action {
         attempt: u8,
         floor: u8,
     },
-    /// `heard`: this reply may arrive.
+    /// `reply_arrives`: this reply may arrive.
     Acquire {
         attempt: u8,
         server: u8,
-        heard: bool,
+        reply_arrives: bool,
     },
     /// The replies of these servers, as bits, have arrived first.
     Count {
@@ -129,11 +129,11 @@ enum Action {
         attempt: u8,
         server: u8,
     },
-    Give {
+    GrantFromQueue {
         attempt: u8,
         server: u8,
     },
-    Vanish {
+    Expire {
         server: u8,
     },
 }
@@ -161,13 +161,13 @@ impl<const N: usize, const A: usize> Model for Protocol<N, A> {
                 holder: None,
                 counter,
                 owner: None,
-                gave: !self.queues,
-                with: [With::default(); A],
+                has_granted_from_queue: !self.queues,
+                exchange: [Exchange::default(); A],
             }),
             attempts: [Attempt {
                 phase: Phase::Idle,
                 floor: 0,
-                before: 0,
+                previous_max_token: 0,
                 token: 0,
             }; A],
         };
@@ -175,7 +175,7 @@ impl<const N: usize, const A: usize> Model for Protocol<N, A> {
     }
 
     fn actions(&self, state: &Self::State, actions: &mut Vec<Action>) {
-        if !state.can_still_break() {
+        if !state.can_still_violate() {
             return;
         }
         for (index, Attempt { phase, .. }) in state.attempts.iter().enumerate() {
@@ -185,42 +185,42 @@ impl<const N: usize, const A: usize> Model for Protocol<N, A> {
                 actions.extend((0..=self.floors).map(|floor| Action::Begin { attempt, floor }));
                 break;
             }
-            if *phase == Phase::Asking {
+            if *phase == Phase::Acquiring {
                 let all = 0..1_u8 << N;
                 let majorities = all.filter(|servers| servers.count_ones() as usize == N / 2 + 1);
-                let heard = majorities.filter(|servers| {
+                let replied = majorities.filter(|servers| {
                     let mut members = (0..N).filter(|server| servers & (1 << server) != 0);
-                    members.all(|server| state.servers[server].with[index].granted.is_some())
+                    members.all(|server| state.servers[server].exchange[index].granted.is_some())
                 });
-                actions.extend(heard.map(|servers| Action::Count { attempt, servers }));
+                actions.extend(replied.map(|servers| Action::Count { attempt, servers }));
             }
             if *phase == Phase::WritingBack {
                 actions.push(Action::CountAccepted { attempt });
             }
             for (server, at) in state.servers.iter().enumerate() {
-                let (server, with) = (server as u8, &at.with[index]);
-                if with.acquires > 0 {
-                    let heard = true;
+                let (server, exchange) = (server as u8, &at.exchange[index]);
+                if exchange.acquires > 0 {
+                    let reply_arrives = true;
                     actions.push(Action::Acquire {
                         attempt,
                         server,
-                        heard,
+                        reply_arrives,
                     });
                     // Without a first reply, one that is not heard is one that is not counted.
-                    if with.granted.is_some() {
-                        let heard = false;
+                    if exchange.granted.is_some() {
+                        let reply_arrives = false;
                         actions.push(Action::Acquire {
                             attempt,
                             server,
-                            heard,
+                            reply_arrives,
                         });
                     }
                 }
-                if with.raises {
+                if exchange.raises {
                     actions.push(Action::Raise { attempt, server });
                 }
-                if !at.gave && at.holder.is_none() {
-                    actions.push(Action::Give { attempt, server });
+                if !at.has_granted_from_queue && at.holder.is_none() {
+                    actions.push(Action::GrantFromQueue { attempt, server });
                 }
                 if *phase == Phase::Granted && at.holder.is_none() {
                     actions.push(Action::Repair { attempt, server });
@@ -230,7 +230,7 @@ impl<const N: usize, const A: usize> Model for Protocol<N, A> {
         for (server, at) in state.servers.iter().enumerate() {
             if at.holder.is_some() {
                 let server = server as u8;
-                actions.push(Action::Vanish { server });
+                actions.push(Action::Expire { server });
             }
         }
     }
@@ -244,13 +244,13 @@ impl<const N: usize, const A: usize> Model for Protocol<N, A> {
             Action::Acquire {
                 attempt,
                 server,
-                heard,
+                reply_arrives,
             } => {
                 let Attempt { phase, floor, .. } = state.attempts[attempt as usize];
                 let at = &mut state.servers[server as usize];
                 let number = at.acquire(attempt, floor);
-                if phase == Phase::Asking && heard {
-                    at.with[attempt as usize].granted = number;
+                if phase == Phase::Acquiring && reply_arrives {
+                    at.exchange[attempt as usize].granted = number;
                 }
             }
             Action::Count { attempt, servers } => {
@@ -260,21 +260,21 @@ impl<const N: usize, const A: usize> Model for Protocol<N, A> {
                 let Attempt { phase, token, .. } = state.attempts[attempt as usize];
                 let at = &mut state.servers[server as usize];
                 let accepted = at.raise(attempt, token, self.rules);
-                at.with[attempt as usize].accepted |= accepted && phase == Phase::WritingBack;
+                at.exchange[attempt as usize].accepted |= accepted && phase == Phase::WritingBack;
             }
             Action::CountAccepted { attempt } => state.count_accepted(attempt),
             Action::Repair { attempt, server } => {
                 let token = state.attempts[attempt as usize].token;
                 state.servers[server as usize].repair(attempt, token);
             }
-            Action::Give { attempt, server } => {
+            Action::GrantFromQueue { attempt, server } => {
                 let at = &mut state.servers[server as usize];
-                (at.gave, at.holder) = (true, Some(attempt));
+                (at.has_granted_from_queue, at.holder) = (true, Some(attempt));
                 at.counter += 1;
             }
-            Action::Vanish { server } => state.servers[server as usize].holder = None,
+            Action::Expire { server } => state.servers[server as usize].holder = None,
         }
-        state.tidy();
+        state.normalise();
         (state != *last).then_some(state)
     }
 
@@ -289,7 +289,9 @@ impl<const N: usize, const A: usize> Model for Protocol<N, A> {
             }),
             Property::always(ORDERED, |_, state: &State<N, A>| {
                 let mut attempts = state.attempts.iter();
-                attempts.all(|attempt| !attempt.is_granted() || attempt.token > attempt.before)
+                attempts.all(|attempt| {
+                    !attempt.is_granted() || attempt.token > attempt.previous_max_token
+                })
             }),
         ]
     }
@@ -298,15 +300,15 @@ impl<const N: usize, const A: usize> Model for Protocol<N, A> {
 impl<const N: usize, const A: usize> State<N, A> {
     fn begin(&mut self, number: u8, floor: u8, acquires: u8) {
         let granted = self.attempts.iter().filter(|attempt| attempt.is_granted());
-        let before = granted.map(|attempt| attempt.token).max().unwrap_or(0);
+        let previous_max_token = granted.map(|attempt| attempt.token).max().unwrap_or(0);
         self.attempts[number as usize] = Attempt {
-            phase: Phase::Asking,
+            phase: Phase::Acquiring,
             floor,
-            before,
+            previous_max_token,
             token: 0,
         };
         for server in &mut self.servers {
-            server.with[number as usize].acquires = acquires;
+            server.exchange[number as usize].acquires = acquires;
         }
     }
 
@@ -316,7 +318,7 @@ impl<const N: usize, const A: usize> State<N, A> {
         let counted = |server: usize| servers & (1 << server) != 0;
         let grants = self.servers.iter().enumerate();
         let grants = grants.filter(|(server, _)| counted(*server));
-        let numbers: Vec<_> = grants.map(|(_, at)| at.with[index].granted).collect();
+        let numbers: Vec<_> = grants.map(|(_, at)| at.exchange[index].granted).collect();
         let token = numbers.iter().flatten().max().copied().unwrap_or(0);
         let agreed = numbers.iter().all(|number| *number == Some(token));
         let attempt = &mut self.attempts[index];
@@ -327,61 +329,67 @@ impl<const N: usize, const A: usize> State<N, A> {
             Phase::WritingBack
         };
         for (server, at) in self.servers.iter_mut().enumerate() {
-            let with = &mut at.with[index];
+            let exchange = &mut at.exchange[index];
             if attempt.phase == Phase::WritingBack {
-                with.accepted = counted(server) && with.granted == Some(token);
-                with.raises = !with.accepted;
+                exchange.accepted = counted(server) && exchange.granted == Some(token);
+                exchange.raises = !exchange.accepted;
             }
-            with.granted = None;
+            exchange.granted = None;
         }
     }
 
     fn count_accepted(&mut self, number: u8) {
         let index = number as usize;
-        let accepted = self.servers.iter().filter(|at| at.with[index].accepted);
+        let accepted = self.servers.iter().filter(|at| at.exchange[index].accepted);
         if accepted.count() > N / 2 {
             self.attempts[index].phase = Phase::Granted;
             for server in &mut self.servers {
-                server.with[index].accepted = false;
+                server.exchange[index].accepted = false;
             }
         }
     }
 
     /// Whether two attempts can be granted, not both of which are yet.
-    fn can_still_break(&self) -> bool {
+    fn can_still_violate(&self) -> bool {
         let granted = self.attempts.iter().filter(|attempt| attempt.is_granted());
-        let hopeful = (0..A).filter(|&index| self.is_hopeful(index));
-        hopeful.clone().count() > 0 && granted.count() + hopeful.count() > 1
+        let grantable = (0..A).filter(|&index| self.can_be_granted(index));
+        grantable.clone().count() > 0 && granted.count() + grantable.count() > 1
     }
 
     /// Whether an attempt can yet be granted.
-    fn is_hopeful(&self, index: usize) -> bool {
-        let hopes = |hope: fn(&With) -> bool| {
+    fn can_be_granted(&self, index: usize) -> bool {
+        let has_majority = |predicate: fn(&Exchange) -> bool| {
             let servers = self.servers.iter();
-            servers.filter(|at| hope(&at.with[index])).count() > N / 2
+            servers.filter(|at| predicate(&at.exchange[index])).count() > N / 2
         };
         match self.attempts[index].phase {
             Phase::Idle => true,
-            Phase::Asking => hopes(|with| with.acquires > 0 || with.granted.is_some()),
-            Phase::WritingBack => hopes(|with| with.raises || with.accepted),
+            Phase::Acquiring => {
+                has_majority(|exchange| exchange.acquires > 0 || exchange.granted.is_some())
+            }
+            Phase::WritingBack => has_majority(|exchange| exchange.raises || exchange.accepted),
             Phase::Granted => false,
         }
     }
 
     /// Makes states equal that differ in nothing that matters.
-    fn tidy(&mut self) {
+    fn normalise(&mut self) {
         for index in 0..A {
-            if self.servers.iter().all(|at| at.with[index].acquires == 0) {
+            if self
+                .servers
+                .iter()
+                .all(|at| at.exchange[index].acquires == 0)
+            {
                 self.attempts[index].floor = 0;
             }
-            let hopeful = self.is_hopeful(index);
+            let grantable = self.can_be_granted(index);
             for at in &mut self.servers {
-                let with = &mut at.with[index];
-                if !hopeful {
-                    with.granted = None;
-                    with.accepted = false;
+                let exchange = &mut at.exchange[index];
+                if !grantable {
+                    exchange.granted = None;
+                    exchange.accepted = false;
                 }
-                let may_raise = with.raises || self.attempts[index].phase == Phase::Asking;
+                let may_raise = exchange.raises || self.attempts[index].phase == Phase::Acquiring;
                 if at.owner == Some(index as u8) && !may_raise {
                     at.owner = None;
                 }
@@ -400,7 +408,7 @@ impl Attempt {
 /// The scripts.
 impl<const A: usize> Server<A> {
     fn acquire(&mut self, number: u8, floor: u8) -> Option<u8> {
-        self.with[number as usize].acquires -= 1;
+        self.exchange[number as usize].acquires -= 1;
         if self.holder.is_some_and(|holder| holder != number) {
             return None;
         }
@@ -411,7 +419,7 @@ impl<const A: usize> Server<A> {
     }
 
     fn raise(&mut self, number: u8, token: u8, rules: Rules) -> bool {
-        self.with[number as usize].raises = false;
+        self.exchange[number as usize].raises = false;
         if self.counter >= token {
             let ours = self.holder == Some(number) && self.owner == Some(number);
             return (ours || !rules.owner_check) && (self.counter == token || !rules.upper_bound);
@@ -433,23 +441,23 @@ impl<const A: usize> Server<A> {
     }
 }
 
-const ALL: Rules = Rules {
+const ALL_RULES: Rules = Rules {
     owner_check: true,
     upper_bound: true,
     write_back: true,
 };
 
-fn whole<const N: usize, const A: usize>() -> Protocol<N, A> {
+fn full_protocol<const N: usize, const A: usize>() -> Protocol<N, A> {
     Protocol {
         counters: 2,
         floors: 2,
         duplicates: false,
         queues: false,
-        rules: ALL,
+        rules: ALL_RULES,
     }
 }
 
-fn holds<const N: usize, const A: usize>(protocol: Protocol<N, A>) {
+fn assert_properties_hold<const N: usize, const A: usize>(protocol: Protocol<N, A>) {
     let start = Instant::now();
     let checker = protocol.checker().threads(2).spawn_bfs().join();
     checker.assert_properties();
@@ -461,7 +469,10 @@ fn holds<const N: usize, const A: usize>(protocol: Protocol<N, A>) {
     );
 }
 
-fn is_broken<const N: usize, const A: usize>(protocol: Protocol<N, A>, property: &'static str) {
+fn assert_violates<const N: usize, const A: usize>(
+    protocol: Protocol<N, A>,
+    property: &'static str,
+) {
     let search = protocol.checker().threads(2);
     let search = search.finish_when(HasDiscoveries::AnyOf([property].into()));
     let found = search.spawn_bfs().join().discovery(property);
@@ -473,38 +484,38 @@ fn is_deep() -> bool {
 }
 
 #[test]
-fn p8_tokens_are_unique_and_grow_whatever_is_late_lost_or_expired() {
-    holds::<3, 2>(whole());
-    holds::<3, 2>(Protocol {
+fn p8_tokens_are_unique_and_increasing_despite_delays_losses_and_expiry() {
+    assert_properties_hold::<3, 2>(full_protocol());
+    assert_properties_hold::<3, 2>(Protocol {
         counters: 0,
         floors: 0,
         queues: true,
-        ..whole()
+        ..full_protocol()
     });
     if is_deep() {
-        holds::<3, 2>(Protocol {
+        assert_properties_hold::<3, 2>(Protocol {
             counters: 1,
             floors: 1,
             queues: true,
-            ..whole()
+            ..full_protocol()
         });
-        holds::<3, 2>(Protocol {
+        assert_properties_hold::<3, 2>(Protocol {
             counters: 3,
             floors: 4,
-            ..whole()
+            ..full_protocol()
         });
         let (counters, floors, duplicates) = (0, 0, true);
-        holds::<3, 2>(Protocol {
+        assert_properties_hold::<3, 2>(Protocol {
             counters,
             floors,
             duplicates,
-            ..whole()
+            ..full_protocol()
         });
         let (counters, floors) = (0, 1);
-        holds::<3, 3>(Protocol {
+        assert_properties_hold::<3, 3>(Protocol {
             counters,
             floors,
-            ..whole()
+            ..full_protocol()
         });
     }
 }
@@ -513,25 +524,43 @@ fn p8_tokens_are_unique_and_grow_whatever_is_late_lost_or_expired() {
 fn p8_without_the_owner_check_two_holders_get_the_same_token() {
     let rules = Rules {
         owner_check: false,
-        ..ALL
+        ..ALL_RULES
     };
-    is_broken::<3, 2>(Protocol { rules, ..whole() }, UNIQUE);
+    assert_violates::<3, 2>(
+        Protocol {
+            rules,
+            ..full_protocol()
+        },
+        UNIQUE,
+    );
 }
 
 #[test]
-fn p8_a_larger_number_of_a_late_grant_is_no_agreement() {
+fn p8_without_the_upper_bound_a_late_grant_causes_a_duplicate_token() {
     let rules = Rules {
         upper_bound: false,
-        ..ALL
+        ..ALL_RULES
     };
-    is_broken::<3, 2>(Protocol { rules, ..whole() }, UNIQUE);
+    assert_violates::<3, 2>(
+        Protocol {
+            rules,
+            ..full_protocol()
+        },
+        UNIQUE,
+    );
 }
 
 #[test]
-fn p8_without_the_write_back_tokens_do_not_grow() {
+fn p8_without_the_write_back_tokens_do_not_increase() {
     let rules = Rules {
         write_back: false,
-        ..ALL
+        ..ALL_RULES
     };
-    is_broken::<3, 2>(Protocol { rules, ..whole() }, ORDERED);
+    assert_violates::<3, 2>(
+        Protocol {
+            rules,
+            ..full_protocol()
+        },
+        ORDERED,
+    );
 }

@@ -29,19 +29,19 @@ const SERVERS: usize = 3;
 const MAJORITY: u32 = 2;
 const EXCLUSION: &str = "at most one holds";
 /// Nobody's, and never gone by itself: a key that a server had before, or that others wrote.
-const OLD_KEY: u8 = u8::MAX;
+const ORPHANED_KEY: u8 = u8::MAX;
 
 #[derive(Clone, Copy, Debug)]
 struct Setup {
     contenders: usize,
-    mishaps: u8,
+    failures: u8,
     /// Whether servers may come back empty.
-    may_forget: bool,
+    may_lose_data: bool,
     /// Every other contender names the servers the other way round.
-    disagree: bool,
+    server_orders_differ: bool,
     /// The first server has a key that no majority has. It is the one that does not count, so no
     /// other fails.
-    has_old_key: bool,
+    has_orphaned_key: bool,
     rules: Rules,
 }
 
@@ -51,31 +51,31 @@ struct Rules {
     /// T1: the queue's word is no lock.
     votes_decide: bool,
     /// A heartbeat finds a grant, and a free key.
-    heartbeats_look: bool,
+    heartbeats_check_key: bool,
     /// A server that does not answer is passed over.
-    next_serves: bool,
+    skips_down_servers: bool,
     /// What a dead waiter has, its place or a grant, is gone after a while.
-    dead_expire: bool,
+    dead_waiters_expire: bool,
     /// A contender that has its turn, but cannot get the lock, gives the turn up.
-    vain_gives_up: bool,
+    gives_up_failed_turn: bool,
     /// The first of the queue asks all servers who the holder is.
-    first_asks_all: bool,
+    head_checks_all_servers: bool,
 }
 
-const ALL: Rules = Rules {
+const ALL_RULES: Rules = Rules {
     votes_decide: true,
-    heartbeats_look: true,
-    next_serves: true,
-    dead_expire: true,
-    vain_gives_up: true,
-    first_asks_all: true,
+    heartbeats_check_key: true,
+    skips_down_servers: true,
+    dead_waiters_expire: true,
+    gives_up_failed_turn: true,
+    head_checks_all_servers: true,
 };
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct State {
     servers: [Server; SERVERS],
     contenders: Vec<Contender>,
-    mishaps: u8,
+    failures: u8,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -89,9 +89,9 @@ struct Server {
 struct Contender {
     phase: Phase,
     /// Whose queue it is in.
-    place: Option<u8>,
+    queued_at: Option<u8>,
     /// Servers as bits.
-    asked: u8,
+    requested: u8,
     votes: u8,
 }
 
@@ -99,8 +99,8 @@ struct Contender {
 enum Phase {
     Waiting,
     /// It asks for votes: in its turn, or at random.
-    Asking,
-    Random,
+    Voting,
+    RandomRetry,
     Holding,
     Releasing,
     Done,
@@ -109,29 +109,29 @@ enum Phase {
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Action {
-    Beat(u8),
-    Ask(u8, u8),
+    Heartbeat(u8),
+    RequestVote(u8, u8),
     /// Nothing came of it: all votes but that of the queue's server are released.
-    GiveBack(u8),
-    GiveUp(u8),
-    AskAtRandom(u8),
-    Return(u8),
+    ReleaseVotes(u8),
+    GiveUpTurn(u8),
+    RetryAtRandom(u8),
+    RejoinQueue(u8),
     Release(u8),
     ReleaseAt(u8, u8),
     Expire(u8),
-    Drop(u8),
+    DropDeadWaiter(u8),
     // Mishaps.
-    Fall(u8),
-    Rise(u8),
-    Forget(u8),
-    Die(u8),
+    Crash(u8),
+    Restart(u8),
+    LoseData(u8),
+    CrashContender(u8),
 }
 
 impl Action {
-    fn is_mishap(self) -> bool {
+    fn is_failure(self) -> bool {
         matches!(
             self,
-            Self::Fall(_) | Self::Rise(_) | Self::Forget(_) | Self::Die(_)
+            Self::Crash(_) | Self::Restart(_) | Self::LoseData(_) | Self::CrashContender(_)
         )
     }
 }
@@ -145,7 +145,7 @@ impl State {
     fn pass_on(&mut self, server: u8, rules: Rules) {
         let contenders = &self.contenders;
         let server = &mut self.servers[server as usize];
-        if rules.dead_expire {
+        if rules.dead_waiters_expire {
             let lives = |c: &u8| contenders[*c as usize].phase != Phase::Dead;
             server.queue.retain(lives);
         }
@@ -174,16 +174,20 @@ impl State {
     /// Whether the key is nobody's who lives, or of one that has forgotten it.
     fn is_stale(&self, server: u8) -> bool {
         let key = self.servers[server as usize].key;
-        let Some(c) = key.filter(|key| *key != OLD_KEY) else {
+        let Some(c) = key.filter(|key| *key != ORPHANED_KEY) else {
             return false;
         };
         let contender = &self.contenders[c as usize];
         match contender.phase {
             Phase::Dead | Phase::Done => true,
-            Phase::Waiting => contender.place != Some(server),
-            Phase::Asking => contender.place != Some(server) && contender.votes & bit(server) == 0,
+            Phase::Waiting => contender.queued_at != Some(server),
+            Phase::Voting => {
+                contender.queued_at != Some(server) && contender.votes & bit(server) == 0
+            }
             // A grant of a queue that it has left, or a vote that it did not hear of.
-            Phase::Random | Phase::Holding | Phase::Releasing => contender.votes & bit(server) == 0,
+            Phase::RandomRetry | Phase::Holding | Phase::Releasing => {
+                contender.votes & bit(server) == 0
+            }
         }
     }
 
@@ -195,18 +199,18 @@ impl State {
         up.len() as u32 >= MAJORITY && keys().all(|key| (at(key) as u32) < MAJORITY)
     }
 
-    fn beat(&mut self, c: u8, setup: &Setup) {
+    fn heartbeat(&mut self, c: u8, setup: &Setup) {
         let rules = setup.rules;
         let mut order: Vec<u8> = (0..SERVERS as u8).collect();
-        if setup.disagree && c % 2 == 1 {
+        if setup.server_orders_differ && c % 2 == 1 {
             order.reverse();
         }
-        let serves = |s: &u8| !self.servers[*s as usize].is_down || !rules.next_serves;
+        let serves = |s: &u8| !self.servers[*s as usize].is_down || !rules.skips_down_servers;
         let server = order.into_iter().find(serves).expect("two are up");
         if self.servers[server as usize].is_down {
             return;
         }
-        let before = self.contenders[c as usize].place.replace(server);
+        let before = self.contenders[c as usize].queued_at.replace(server);
         if let Some(before) = before.filter(|before| *before != server) {
             self.release(c, before, rules);
         }
@@ -214,7 +218,7 @@ impl State {
         if at.key != Some(c) && !at.queue.contains(&c) {
             at.queue.push(c);
         }
-        if !rules.heartbeats_look {
+        if !rules.heartbeats_check_key {
             return;
         }
         if at.key.is_none() {
@@ -223,27 +227,31 @@ impl State {
         if self.servers[server as usize].key == Some(c) {
             let contender = &mut self.contenders[c as usize];
             contender.phase = if rules.votes_decide {
-                Phase::Asking
+                Phase::Voting
             } else {
                 Phase::Holding
             };
             contender.votes = bit(server);
-            contender.asked = bit(server);
+            contender.requested = bit(server);
             return;
         }
         let is_first = self.servers[server as usize].queue.first() == Some(&c);
-        if rules.first_asks_all && before == Some(server) && is_first && self.has_no_holder() {
+        if rules.head_checks_all_servers
+            && before == Some(server)
+            && is_first
+            && self.has_no_holder()
+        {
             let contender = &mut self.contenders[c as usize];
-            contender.phase = Phase::Asking;
+            contender.phase = Phase::Voting;
             contender.votes = 0;
-            contender.asked = 0;
+            contender.requested = 0;
         }
     }
 
-    fn ask(&mut self, c: u8, server: u8) {
+    fn request_vote(&mut self, c: u8, server: u8) {
         let at = &mut self.servers[server as usize];
         let contender = &mut self.contenders[c as usize];
-        contender.asked |= bit(server);
+        contender.requested |= bit(server);
         if !at.is_down && (at.key.is_none() || at.key == Some(c)) {
             at.key = Some(c);
             contender.votes |= bit(server);
@@ -260,7 +268,7 @@ impl State {
         }
         let contender = &mut self.contenders[c as usize];
         contender.votes &= kept;
-        contender.asked = contender.votes;
+        contender.requested = contender.votes;
     }
 }
 
@@ -271,16 +279,16 @@ impl Model for Setup {
     fn init_states(&self) -> Vec<State> {
         let contender = Contender {
             phase: Phase::Waiting,
-            place: None,
-            asked: 0,
+            queued_at: None,
+            requested: 0,
             votes: 0,
         };
         let mut servers: [Server; SERVERS] = Default::default();
-        servers[0].key = self.has_old_key.then_some(OLD_KEY);
+        servers[0].key = self.has_orphaned_key.then_some(ORPHANED_KEY);
         vec![State {
             servers,
             contenders: vec![contender; self.contenders],
-            mishaps: 0,
+            failures: 0,
         }]
     }
 
@@ -288,37 +296,37 @@ impl Model for Setup {
         let all = bit(SERVERS as u8) - 1;
         for (c, contender) in (0..).zip(&state.contenders) {
             match contender.phase {
-                Phase::Waiting => actions.push(Action::Beat(c)),
-                Phase::Asking if contender.asked == all => {
-                    actions.push(Action::GiveBack(c));
-                    if self.rules.vain_gives_up {
-                        actions.push(Action::GiveUp(c));
+                Phase::Waiting => actions.push(Action::Heartbeat(c)),
+                Phase::Voting if contender.requested == all => {
+                    actions.push(Action::ReleaseVotes(c));
+                    if self.rules.gives_up_failed_turn {
+                        actions.push(Action::GiveUpTurn(c));
                     }
                 }
-                Phase::Asking => {
-                    let open = (0..SERVERS as u8).filter(|s| contender.asked & bit(*s) == 0);
-                    actions.extend(open.map(|s| Action::Ask(c, s)));
+                Phase::Voting => {
+                    let open = (0..SERVERS as u8).filter(|s| contender.requested & bit(*s) == 0);
+                    actions.extend(open.map(|s| Action::RequestVote(c, s)));
                 }
-                Phase::Random => {
-                    let open = (0..SERVERS as u8).filter(|s| contender.asked & bit(*s) == 0);
-                    actions.extend(open.map(|s| Action::Ask(c, s)));
-                    if contender.asked == all {
-                        actions.push(Action::AskAtRandom(c));
+                Phase::RandomRetry => {
+                    let open = (0..SERVERS as u8).filter(|s| contender.requested & bit(*s) == 0);
+                    actions.extend(open.map(|s| Action::RequestVote(c, s)));
+                    if contender.requested == all {
+                        actions.push(Action::RetryAtRandom(c));
                     }
-                    if contender.asked == 0 {
-                        actions.push(Action::Return(c));
+                    if contender.requested == 0 {
+                        actions.push(Action::RejoinQueue(c));
                     }
                 }
                 Phase::Holding => actions.push(Action::Release(c)),
                 Phase::Releasing => {
-                    let open = (0..SERVERS as u8).filter(|s| contender.asked & bit(*s) != 0);
+                    let open = (0..SERVERS as u8).filter(|s| contender.requested & bit(*s) != 0);
                     actions.extend(open.map(|s| Action::ReleaseAt(c, s)));
                 }
                 Phase::Done | Phase::Dead => {}
             }
             let lives = !matches!(contender.phase, Phase::Done | Phase::Dead);
-            if lives && state.mishaps < self.mishaps {
-                actions.push(Action::Die(c));
+            if lives && state.failures < self.failures {
+                actions.push(Action::CrashContender(c));
             }
         }
         let is_down = state.servers.iter().any(|server| server.is_down);
@@ -327,26 +335,27 @@ impl Model for Setup {
                 let contender = state.contenders.get(usize::from(*c));
                 contender.is_some_and(|contender| contender.phase == Phase::Dead)
             };
-            let may_expire = self.rules.dead_expire || !server.key.as_ref().is_some_and(is_dead);
+            let may_expire =
+                self.rules.dead_waiters_expire || !server.key.as_ref().is_some_and(is_dead);
             if state.is_stale(s) && !server.is_down && may_expire {
                 actions.push(Action::Expire(s));
             }
             let first = server.queue.first();
             let is_dead = |c: &u8| {
                 let contender = &state.contenders[*c as usize];
-                contender.phase == Phase::Dead || contender.place != Some(s)
+                contender.phase == Phase::Dead || contender.queued_at != Some(s)
             };
-            if self.rules.dead_expire && !server.is_down && first.is_some_and(is_dead) {
-                actions.push(Action::Drop(s));
+            if self.rules.dead_waiters_expire && !server.is_down && first.is_some_and(is_dead) {
+                actions.push(Action::DropDeadWaiter(s));
             }
             if server.is_down {
-                actions.push(Action::Rise(s));
-            } else if state.mishaps < self.mishaps {
-                if !is_down && !self.has_old_key {
-                    actions.push(Action::Fall(s));
+                actions.push(Action::Restart(s));
+            } else if state.failures < self.failures {
+                if !is_down && !self.has_orphaned_key {
+                    actions.push(Action::Crash(s));
                 }
-                if self.may_forget && (server.key.is_some() || !server.queue.is_empty()) {
-                    actions.push(Action::Forget(s));
+                if self.may_lose_data && (server.key.is_some() || !server.queue.is_empty()) {
+                    actions.push(Action::LoseData(s));
                 }
             }
         }
@@ -356,52 +365,52 @@ impl Model for Setup {
         let mut state = last.clone();
         let rules = self.rules;
         match action {
-            Action::Beat(c) => state.beat(c, self),
-            Action::Ask(c, s) => state.ask(c, s),
-            Action::GiveBack(c) => {
-                let place = state.contenders[c as usize].place;
-                state.release_votes(c, place.map_or(0, bit), rules);
+            Action::Heartbeat(c) => state.heartbeat(c, self),
+            Action::RequestVote(c, s) => state.request_vote(c, s),
+            Action::ReleaseVotes(c) => {
+                let queued_at = state.contenders[c as usize].queued_at;
+                state.release_votes(c, queued_at.map_or(0, bit), rules);
             }
-            Action::GiveUp(c) => {
+            Action::GiveUpTurn(c) => {
                 state.release_votes(c, 0, rules);
-                if let Some(place) = state.contenders[c as usize].place.take() {
-                    state.release(c, place, rules);
+                if let Some(queued_at) = state.contenders[c as usize].queued_at.take() {
+                    state.release(c, queued_at, rules);
                 }
-                state.contenders[c as usize].phase = Phase::Random;
+                state.contenders[c as usize].phase = Phase::RandomRetry;
             }
-            Action::AskAtRandom(c) => state.release_votes(c, 0, rules),
-            Action::Return(c) => state.contenders[c as usize].phase = Phase::Waiting,
+            Action::RetryAtRandom(c) => state.release_votes(c, 0, rules),
+            Action::RejoinQueue(c) => state.contenders[c as usize].phase = Phase::Waiting,
             Action::Release(c) => {
                 let contender = &mut state.contenders[c as usize];
                 contender.phase = Phase::Releasing;
-                contender.asked = bit(SERVERS as u8) - 1;
+                contender.requested = bit(SERVERS as u8) - 1;
             }
             Action::ReleaseAt(c, s) => {
                 state.release(c, s, rules);
                 let contender = &mut state.contenders[c as usize];
-                contender.asked &= !bit(s);
+                contender.requested &= !bit(s);
                 contender.votes &= !bit(s);
-                if contender.asked == 0 {
+                if contender.requested == 0 {
                     contender.phase = Phase::Done;
-                    contender.place = None;
+                    contender.queued_at = None;
                 }
             }
             Action::Expire(s) => state.servers[s as usize].key = None,
-            Action::Drop(s) => {
+            Action::DropDeadWaiter(s) => {
                 state.servers[s as usize].queue.remove(0);
             }
-            Action::Fall(s) => {
+            Action::Crash(s) => {
                 state.servers[s as usize].is_down = true;
-                state.mishaps += 1;
+                state.failures += 1;
             }
-            Action::Rise(s) => state.servers[s as usize].is_down = false,
-            Action::Forget(s) => {
+            Action::Restart(s) => state.servers[s as usize].is_down = false,
+            Action::LoseData(s) => {
                 state.servers[s as usize] = Server::default();
-                state.mishaps += 1;
+                state.failures += 1;
             }
-            Action::Die(c) => {
+            Action::CrashContender(c) => {
                 state.contenders[c as usize].phase = Phase::Dead;
-                state.mishaps += 1;
+                state.failures += 1;
             }
         }
         (state != *last).then_some(state)
@@ -417,38 +426,38 @@ impl Model for Setup {
 
 /// A state from which no steps lead to the end, if there is one.
 fn stuck(setup: Setup) -> Option<State> {
-    let is_owed = |_: &State, action: &Action| !action.is_mishap();
-    progress::stuck(&setup, is_owed, State::is_done)
+    let is_guaranteed = |_: &State, action: &Action| !action.is_failure();
+    progress::stuck(&setup, is_guaranteed, State::is_done)
 }
 
-fn whole() -> Setup {
+fn default_setup() -> Setup {
     let is_deep = std::env::var("QUORUM_MODEL").is_ok_and(|depth| depth == "deep");
     Setup {
         contenders: 2 + usize::from(is_deep),
-        mishaps: 2,
-        may_forget: false,
-        disagree: false,
-        has_old_key: false,
-        rules: ALL,
+        failures: 2,
+        may_lose_data: false,
+        server_orders_differ: false,
+        has_orphaned_key: false,
+        rules: ALL_RULES,
     }
 }
 
 /// As many setups as there are opinions and losses of data.
 fn setups() -> Vec<Setup> {
     let mut setups = Vec::new();
-    for may_forget in [false, true] {
-        setups.extend([false, true].map(|disagree| Setup {
-            may_forget,
-            disagree,
-            ..whole()
+    for may_lose_data in [false, true] {
+        setups.extend([false, true].map(|server_orders_differ| Setup {
+            may_lose_data,
+            server_orders_differ,
+            ..default_setup()
         }));
     }
     setups
 }
 
 #[test]
-fn p1_two_never_hold_whatever_the_queue_says() {
-    for setup in setups().into_iter().filter(|setup| !setup.may_forget) {
+fn p1_exclusion_holds_regardless_of_queue_grants() {
+    for setup in setups().into_iter().filter(|setup| !setup.may_lose_data) {
         let checker = setup.checker().threads(2).spawn_bfs().join();
         println!("{} states", checker.unique_state_count());
         checker.assert_properties();
@@ -456,7 +465,7 @@ fn p1_two_never_hold_whatever_the_queue_says() {
 }
 
 #[test]
-fn p11_nobody_waits_for_ever() {
+fn p11_no_waiter_is_stuck_forever() {
     for setup in setups() {
         let stuck = stuck(setup);
         assert!(stuck.is_none(), "{setup:?}: {stuck:?}");
@@ -464,30 +473,30 @@ fn p11_nobody_waits_for_ever() {
 }
 
 #[test]
-fn p11_an_old_key_at_one_server_keeps_nobody_waiting() {
+fn p11_an_orphaned_key_on_one_server_blocks_no_waiter() {
     let setup = Setup {
-        has_old_key: true,
-        ..whole()
+        has_orphaned_key: true,
+        ..default_setup()
     };
     let stuck_in = stuck(setup);
     assert!(stuck_in.is_none(), "{stuck_in:?}");
     let rules = Rules {
-        first_asks_all: false,
-        ..ALL
+        head_checks_all_servers: false,
+        ..ALL_RULES
     };
     assert!(stuck(Setup { rules, ..setup }).is_some());
 }
 
 #[test]
-fn p1_a_queue_whose_word_is_taken_for_the_lock_is_found() {
+fn p1_detects_a_queue_grant_being_treated_as_the_lock() {
     let rules = Rules {
         votes_decide: false,
-        ..ALL
+        ..ALL_RULES
     };
     let setup = Setup {
-        disagree: true,
+        server_orders_differ: true,
         rules,
-        ..whole()
+        ..default_setup()
     };
     let checker = setup.checker().spawn_bfs().join();
     assert!(checker.discovery(EXCLUSION).is_some());
@@ -499,33 +508,33 @@ fn is_stuck(rules: Rules) -> bool {
 }
 
 #[test]
-fn p11_waiters_that_rely_on_messages_are_found() {
+fn p11_detects_waiters_that_rely_on_grant_messages() {
     assert!(is_stuck(Rules {
-        heartbeats_look: false,
-        ..ALL
+        heartbeats_check_key: false,
+        ..ALL_RULES
     }));
 }
 
 #[test]
-fn p11_a_queue_that_ends_with_its_server_is_found() {
+fn p11_detects_a_queue_that_does_not_fail_over_to_the_next_server() {
     assert!(is_stuck(Rules {
-        next_serves: false,
-        ..ALL
+        skips_down_servers: false,
+        ..ALL_RULES
     }));
 }
 
 #[test]
-fn p11_dead_waiters_that_keep_what_they_have_are_found() {
+fn p11_detects_dead_waiters_whose_entries_and_grants_never_expire() {
     assert!(is_stuck(Rules {
-        dead_expire: false,
-        ..ALL
+        dead_waiters_expire: false,
+        ..ALL_RULES
     }));
 }
 
 #[test]
-fn p11_contenders_that_insist_on_their_turns_are_found() {
+fn p11_detects_contenders_that_never_give_up_their_turn() {
     assert!(is_stuck(Rules {
-        vain_gives_up: false,
-        ..ALL
+        gives_up_failed_turn: false,
+        ..ALL_RULES
     }));
 }

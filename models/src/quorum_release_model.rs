@@ -26,13 +26,13 @@ struct Rules {
     /// S2: a release is sent again behind the requests that were under way on other connections.
     release_again: bool,
     /// S2: the release that is sent at once stands for one behind a request only on its connection.
-    connections_are_told_apart: bool,
+    distinguishes_connections: bool,
     /// S3: a refusal speaks for its own request alone.
     refusals_are_counted: bool,
     /// The release that is sent at once goes into the backlog if it fails.
-    backlog_takes_the_release: bool,
+    retries_failed_release: bool,
     /// So does a release behind a request.
-    backlog_takes_releases_behind: bool,
+    retries_failed_follow_ups: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -41,7 +41,7 @@ struct State {
     foreign: bool,
     ended: bool,
     /// The release that is sent at once goes the way of the acquire, or of the repair.
-    behind: Way,
+    release_connection: SharedConnection,
     /// Requests that may have set the key, or may yet, as the client knows.
     possible_grants: u8,
     acquire: Request,
@@ -50,8 +50,8 @@ struct State {
     /// The release that is sent at once, on any connection.
     release: Request,
     /// The one behind an acquire, on its connection.
-    behind_acquire: Request,
-    behind_repair: Request,
+    acquire_follow_up: Request,
+    repair_follow_up: Request,
     /// The backlog has a release. One that fails again stays there, which changes no state.
     is_in_backlog: bool,
 }
@@ -67,7 +67,7 @@ enum Request {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-enum Way {
+enum SharedConnection {
     #[default]
     Other,
     Acquire,
@@ -88,20 +88,20 @@ enum Action {
     Acquire,
     SendRenewal,
     Renew,
-    HearOfRenewal,
+    ReceiveRenewalReply,
     Repair,
-    HearOfRefusedAcquire,
-    HearOfRefusedRepair,
-    ForeignLeaves,
-    End,
+    ReceiveAcquireRefusal,
+    ReceiveRepairRefusal,
+    ForeignRelease,
+    EndClaim,
     Release,
-    ReleaseBehindAcquire,
-    ReleaseBehindRepair,
+    RunAcquireFollowUp,
+    RunRepairFollowUp,
     FailRelease,
-    FailBehindAcquire,
-    FailBehindRepair,
+    FailAcquireFollowUp,
+    FailRepairFollowUp,
     ReleaseFromBacklog,
-    Vanish,
+    Expire,
 }
 
 impl Model for Rules {
@@ -110,12 +110,17 @@ impl Model for Rules {
 
     fn init_states(&self) -> Vec<State> {
         let mut states = Vec::new();
-        for behind in [Way::Other, Way::Acquire, Way::Repair, Way::Both] {
+        for release_connection in [
+            SharedConnection::Other,
+            SharedConnection::Acquire,
+            SharedConnection::Repair,
+            SharedConnection::Both,
+        ] {
             states.extend([false, true].map(|foreign| State {
                 acquire: Request::Sent,
                 possible_grants: 1,
                 foreign,
-                behind,
+                release_connection,
                 ..State::default()
             }));
         }
@@ -136,48 +141,50 @@ impl Model for Rules {
         can(state.renewal == Renewal::Sent, Action::Renew);
         can(
             state.renewal == Renewal::FoundNothing,
-            Action::HearOfRenewal,
+            Action::ReceiveRenewalReply,
         );
         can(state.repair == Request::Sent, Action::Repair);
         // What was under way at the end is cut short, so nobody hears.
         can(
             state.acquire == Request::Refused && !state.ended,
-            Action::HearOfRefusedAcquire,
+            Action::ReceiveAcquireRefusal,
         );
         can(
             state.repair == Request::Refused && !state.ended,
-            Action::HearOfRefusedRepair,
+            Action::ReceiveRepairRefusal,
         );
-        can(state.foreign, Action::ForeignLeaves);
-        can(!state.ended, Action::End);
+        can(state.foreign, Action::ForeignRelease);
+        can(!state.ended, Action::EndClaim);
         can(
             state.release == Request::Sent
-                && !(state.behind.is_acquires() && state.acquire == Request::Sent)
-                && !(state.behind.is_repairs() && state.repair == Request::Sent),
+                && !(state.release_connection.is_shared_with_acquire()
+                    && state.acquire == Request::Sent)
+                && !(state.release_connection.is_shared_with_repair()
+                    && state.repair == Request::Sent),
             Action::Release,
         );
-        let behind = |first: Request, second: Request| {
+        let can_follow = |first: Request, second: Request| {
             matches!(first, Request::Done | Request::Refused) && second == Request::Sent
         };
         can(
-            behind(state.acquire, state.behind_acquire),
-            Action::ReleaseBehindAcquire,
+            can_follow(state.acquire, state.acquire_follow_up),
+            Action::RunAcquireFollowUp,
         );
         can(
-            behind(state.repair, state.behind_repair),
-            Action::ReleaseBehindRepair,
+            can_follow(state.repair, state.repair_follow_up),
+            Action::RunRepairFollowUp,
         );
         can(state.release == Request::Sent, Action::FailRelease);
         can(
-            state.behind_acquire == Request::Sent,
-            Action::FailBehindAcquire,
+            state.acquire_follow_up == Request::Sent,
+            Action::FailAcquireFollowUp,
         );
         can(
-            state.behind_repair == Request::Sent,
-            Action::FailBehindRepair,
+            state.repair_follow_up == Request::Sent,
+            Action::FailRepairFollowUp,
         );
         can(state.is_in_backlog, Action::ReleaseFromBacklog);
-        can(state.ours, Action::Vanish);
+        can(state.ours, Action::Expire);
     }
 
     fn next_state(&self, last: &State, action: Action) -> Option<State> {
@@ -192,73 +199,79 @@ impl Model for Rules {
                     Renewal::FoundNothing
                 };
             }
-            Action::HearOfRenewal => {
+            Action::ReceiveRenewalReply => {
                 state.renewal = Renewal::None;
                 self.begin_repair(&mut state);
             }
             Action::Repair => state.repair = state.set(),
-            Action::HearOfRefusedAcquire => {
+            Action::ReceiveAcquireRefusal => {
                 state.acquire = Request::Done;
                 self.count_refusal(&mut state);
                 self.begin_repair(&mut state);
             }
-            Action::HearOfRefusedRepair => {
+            Action::ReceiveRepairRefusal => {
                 state.repair = Request::Done;
                 self.count_refusal(&mut state);
                 self.begin_repair(&mut state);
             }
-            Action::ForeignLeaves => state.foreign = false,
-            Action::End => {
+            Action::ForeignRelease => state.foreign = false,
+            Action::EndClaim => {
                 state.ended = true;
                 if state.possible_grants > 0 {
                     state.release = Request::Sent;
                 }
-                let alike = !self.connections_are_told_apart;
+                let alike = !self.distinguishes_connections;
                 let again = |request, is_behind: bool| {
                     self.release_again && request == Request::Sent && !is_behind && !alike
                 };
-                if again(state.acquire, state.behind.is_acquires()) {
-                    state.behind_acquire = Request::Sent;
+                if again(
+                    state.acquire,
+                    state.release_connection.is_shared_with_acquire(),
+                ) {
+                    state.acquire_follow_up = Request::Sent;
                 }
-                if again(state.repair, state.behind.is_repairs()) {
-                    state.behind_repair = Request::Sent;
+                if again(
+                    state.repair,
+                    state.release_connection.is_shared_with_repair(),
+                ) {
+                    state.repair_follow_up = Request::Sent;
                 }
             }
             Action::Release => {
                 state.release = Request::Done;
                 state.ours = false;
             }
-            Action::ReleaseBehindAcquire => {
-                state.behind_acquire = Request::Done;
+            Action::RunAcquireFollowUp => {
+                state.acquire_follow_up = Request::Done;
                 state.ours = false;
             }
-            Action::ReleaseBehindRepair => {
-                state.behind_repair = Request::Done;
+            Action::RunRepairFollowUp => {
+                state.repair_follow_up = Request::Done;
                 state.ours = false;
             }
             Action::FailRelease => {
                 state.release = Request::Done;
-                if state.behind.is_acquires() {
+                if state.release_connection.is_shared_with_acquire() {
                     state.acquire = Request::Done;
                 }
-                if state.behind.is_repairs() {
+                if state.release_connection.is_shared_with_repair() {
                     state.repair = Request::Done;
                 }
-                state.is_in_backlog |= self.backlog_takes_the_release;
+                state.is_in_backlog |= self.retries_failed_release;
             }
-            Action::FailBehindAcquire => {
-                (state.acquire, state.behind_acquire) = (Request::Done, Request::Done);
-                state.is_in_backlog |= self.backlog_takes_releases_behind;
+            Action::FailAcquireFollowUp => {
+                (state.acquire, state.acquire_follow_up) = (Request::Done, Request::Done);
+                state.is_in_backlog |= self.retries_failed_follow_ups;
             }
-            Action::FailBehindRepair => {
-                (state.repair, state.behind_repair) = (Request::Done, Request::Done);
-                state.is_in_backlog |= self.backlog_takes_releases_behind;
+            Action::FailRepairFollowUp => {
+                (state.repair, state.repair_follow_up) = (Request::Done, Request::Done);
+                state.is_in_backlog |= self.retries_failed_follow_ups;
             }
             Action::ReleaseFromBacklog => {
                 state.is_in_backlog = false;
                 state.ours = false;
             }
-            Action::Vanish => state.ours = false,
+            Action::Expire => state.ours = false,
         }
         Some(state)
     }
@@ -266,19 +279,23 @@ impl Model for Rules {
     fn properties(&self) -> Vec<Property<Self>> {
         vec![Property::always(RELEASED, |_, state: &State| {
             let waits = |release: Request| release == Request::Sent;
-            let releases = [state.release, state.behind_acquire, state.behind_repair];
-            let is_owed = state.is_in_backlog || releases.into_iter().any(waits);
-            !state.ended || !state.ours || is_owed
+            let releases = [
+                state.release,
+                state.acquire_follow_up,
+                state.repair_follow_up,
+            ];
+            let is_release_pending = state.is_in_backlog || releases.into_iter().any(waits);
+            !state.ended || !state.ours || is_release_pending
         })]
     }
 }
 
-impl Way {
-    fn is_acquires(self) -> bool {
+impl SharedConnection {
+    fn is_shared_with_acquire(self) -> bool {
         matches!(self, Self::Acquire | Self::Both)
     }
 
-    fn is_repairs(self) -> bool {
+    fn is_shared_with_repair(self) -> bool {
         matches!(self, Self::Repair | Self::Both)
     }
 }
@@ -315,13 +332,13 @@ impl Rules {
     }
 }
 
-const ALL: Rules = Rules {
+const ALL_RULES: Rules = Rules {
     no_repair_after_the_end: true,
     release_again: true,
-    connections_are_told_apart: true,
+    distinguishes_connections: true,
     refusals_are_counted: true,
-    backlog_takes_the_release: true,
-    backlog_takes_releases_behind: true,
+    retries_failed_release: true,
+    retries_failed_follow_ups: true,
 };
 
 fn is_broken(rules: Rules) -> bool {
@@ -331,53 +348,53 @@ fn is_broken(rules: Rules) -> bool {
 
 #[test]
 fn p10_no_repair_and_no_late_acquire_outlives_the_release() {
-    assert!(!is_broken(ALL));
+    assert!(!is_broken(ALL_RULES));
 }
 
 #[test]
-fn p10_a_repair_that_begins_after_the_end_is_found() {
+fn p10_detects_a_repair_that_starts_after_the_claim_has_ended() {
     assert!(is_broken(Rules {
         no_repair_after_the_end: false,
-        ..ALL
+        ..ALL_RULES
     }));
 }
 
 #[test]
-fn p10_a_release_that_is_sent_only_once_is_found() {
+fn p10_detects_a_missing_follow_up_release() {
     assert!(is_broken(Rules {
         release_again: false,
-        ..ALL
+        ..ALL_RULES
     }));
 }
 
 #[test]
-fn p10_a_release_on_another_connection_that_is_taken_for_one_behind_a_request_is_found() {
+fn p10_detects_a_release_on_another_connection_being_mistaken_for_a_follow_up() {
     assert!(is_broken(Rules {
-        connections_are_told_apart: false,
-        ..ALL
+        distinguishes_connections: false,
+        ..ALL_RULES
     }));
 }
 
 #[test]
-fn p10_a_refusal_that_is_taken_for_an_answer_to_all_is_found() {
+fn p10_detects_one_refusal_being_applied_to_all_requests() {
     assert!(is_broken(Rules {
         refusals_are_counted: false,
-        ..ALL
+        ..ALL_RULES
     }));
 }
 
 #[test]
-fn p9_a_failed_release_that_is_not_repeated_is_found() {
+fn p9_detects_a_failed_release_that_is_not_retried() {
     assert!(is_broken(Rules {
-        backlog_takes_the_release: false,
-        ..ALL
+        retries_failed_release: false,
+        ..ALL_RULES
     }));
 }
 
 #[test]
-fn p10_a_failed_release_behind_a_request_that_is_not_repeated_is_found() {
+fn p10_detects_a_failed_follow_up_release_that_is_not_retried() {
     assert!(is_broken(Rules {
-        backlog_takes_releases_behind: false,
-        ..ALL
+        retries_failed_follow_ups: false,
+        ..ALL_RULES
     }));
 }

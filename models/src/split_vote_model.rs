@@ -45,8 +45,8 @@ struct Setup {
 #[derive(Clone, Copy, Debug)]
 enum Yields {
     LaterCalls,
-    Nobody,
-    Everybody,
+    NoCaller,
+    EveryCaller,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -69,9 +69,9 @@ struct Call {
 enum Phase {
     /// The first round of a call whose time limit has not expired yet.
     FirstRound,
-    Asking,
+    Voting,
     Releasing {
-        asks_again: bool,
+        retries: bool,
     },
     Won,
     Refused,
@@ -79,7 +79,7 @@ enum Phase {
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Action {
-    Ask(Rank, usize),
+    RequestVote(Rank, usize),
     EndRound(Rank),
     Release(Rank, usize),
     EndRelease(Rank),
@@ -97,14 +97,14 @@ impl Setup {
 
     /// The call's votes, and those that it expects other calls to release.
     fn expected_votes(&self, call: &Call) -> usize {
-        let may_ask_again = call.phase == Phase::Asking && !self.shows_holder(call);
+        let may_retry = call.phase == Phase::Voting && !self.shows_holder(call);
         let yields = |rank: Rank| match self.yields {
             Yields::LaterCalls => call.value.rank < rank,
-            Yields::Nobody => false,
-            Yields::Everybody => true,
+            Yields::NoCaller => false,
+            Yields::EveryCaller => true,
         };
         let is_expected =
-            |value: &&Value| **value == call.value || (may_ask_again && yields(value.rank));
+            |value: &&Value| **value == call.value || (may_retry && yields(value.rank));
         call.replies.iter().flatten().filter(is_expected).count()
     }
 
@@ -122,19 +122,19 @@ impl Setup {
                 reply.take_if(|value| *value != call.value);
             }
         } else {
-            let asks_again = call.phase == Phase::FirstRound && !self.shows_holder(call);
-            call.phase = Phase::Releasing { asks_again };
+            let retries = call.phase == Phase::FirstRound && !self.shows_holder(call);
+            call.phase = Phase::Releasing { retries };
         }
     }
 
-    fn ask(&self, call: &mut Call, key: &mut Option<Value>, server: usize) {
+    fn request_vote(&self, call: &mut Call, key: &mut Option<Value>, server: usize) {
         call.replies[server] = Some(*key.get_or_insert(call.value));
         let votes = call
             .replies
             .iter()
             .filter(|reply| **reply == Some(call.value));
-        let is_asking = matches!(call.phase, Phase::FirstRound | Phase::Asking);
-        if is_asking && votes.count() >= self.majority() {
+        let is_voting = matches!(call.phase, Phase::FirstRound | Phase::Voting);
+        if is_voting && votes.count() >= self.majority() {
             call.phase = Phase::Won;
         }
     }
@@ -151,7 +151,7 @@ impl Model for Setup {
             value: Value { rank, claim: 0 },
             phase: match self.has_short_limit {
                 true => Phase::FirstRound,
-                false => Phase::Asking,
+                false => Phase::Voting,
             },
             replies: vec![None; keys.len()],
         };
@@ -162,11 +162,11 @@ impl Model for Setup {
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
         for (rank, call) in (1..).zip(&state.calls) {
             let servers = || 0..state.keys.len();
-            let unasked = servers().filter(|server| call.replies[*server].is_none());
-            let asks = unasked.map(|server| Action::Ask(rank, server));
+            let pending = servers().filter(|server| call.replies[*server].is_none());
+            let requests = pending.map(|server| Action::RequestVote(rank, server));
             match call.phase {
-                Phase::FirstRound | Phase::Asking => {
-                    actions.extend(asks);
+                Phase::FirstRound | Phase::Voting => {
+                    actions.extend(requests);
                     if self.can_end_round(call) {
                         actions.push(Action::EndRound(rank));
                     }
@@ -174,12 +174,13 @@ impl Model for Setup {
                 Phase::Releasing { .. } => {
                     let before = actions.len();
                     let votes = servers().filter(|server| state.keys[*server] == Some(call.value));
-                    actions.extend(asks.chain(votes.map(|server| Action::Release(rank, server))));
+                    actions
+                        .extend(requests.chain(votes.map(|server| Action::Release(rank, server))));
                     if actions.len() == before {
                         actions.push(Action::EndRelease(rank));
                     }
                 }
-                Phase::Won => actions.extend(asks),
+                Phase::Won => actions.extend(requests),
                 Phase::Refused => {}
             }
         }
@@ -187,20 +188,22 @@ impl Model for Setup {
 
     fn next_state(&self, last: &State, action: Action) -> Option<State> {
         let mut state = last.clone();
-        let (Action::Ask(rank, _)
+        let (Action::RequestVote(rank, _)
         | Action::EndRound(rank)
         | Action::Release(rank, _)
         | Action::EndRelease(rank)) = action;
         let call = &mut state.calls[usize::from(rank) - 1];
         match action {
-            Action::Ask(_, server) => self.ask(call, &mut state.keys[server], server),
+            Action::RequestVote(_, server) => {
+                self.request_vote(call, &mut state.keys[server], server)
+            }
             Action::EndRound(_) => self.end_round(call),
             Action::Release(_, server) => state.keys[server] = None,
             Action::EndRelease(_) => {
                 call.replies.fill(None);
                 call.value.claim += 1;
                 call.phase = match call.phase {
-                    Phase::Releasing { asks_again: true } => Phase::Asking,
+                    Phase::Releasing { retries: true } => Phase::Voting,
                     _ => Phase::Refused,
                 };
             }
@@ -267,9 +270,9 @@ fn p13_exactly_one_call_wins() {
 }
 
 #[test]
-fn p13_calls_that_all_give_up_after_one_round_are_found() {
+fn p13_detects_calls_that_all_give_up_after_one_round() {
     let setup = Setup {
-        yields: Yields::Nobody,
+        yields: Yields::NoCaller,
         ..THREE
     };
     let checker = setup.checker().spawn_bfs().join();
@@ -277,9 +280,9 @@ fn p13_calls_that_all_give_up_after_one_round_are_found() {
 }
 
 #[test]
-fn p13_calls_that_all_keep_their_votes_are_found() {
+fn p13_detects_calls_that_all_keep_their_votes() {
     let setup = Setup {
-        yields: Yields::Everybody,
+        yields: Yields::EveryCaller,
         ..THREE
     };
     assert!(stuck(&setup).is_some());

@@ -10,7 +10,7 @@ use std::process::Command;
 /// # Errors
 ///
 /// What git says, for instance of a commit that a shallow clone lacks.
-pub fn files_of_commit(commit: &str, folder: &Path) -> io::Result<()> {
+pub fn export_commit(commit: &str, folder: &Path) -> io::Result<()> {
     std::fs::create_dir_all(folder)?;
     let repository = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
     let archive = folder.join("archive.tar");

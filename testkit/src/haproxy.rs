@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tempfile::TempDir;
 
-use crate::process::end;
+use crate::process::kill_and_wait;
 
 /// A haproxy in TCP mode on a free loopback port; ends with the value.
 #[derive(Debug)]
@@ -22,7 +22,7 @@ pub struct HaProxy {
 impl HaProxy {
     /// Stands in front of the server at a loopback port, and closes connections that were idle for
     /// so long. Panics with the line that installs it if there is no haproxy.
-    pub fn before(server: u16, idle: Duration) -> Self {
+    pub fn in_front_of(server: u16, idle: Duration) -> Self {
         let folder = tempfile::tempdir().expect("a folder");
         // Handed over as the standard input, so that nobody else can take the port meanwhile.
         let listener = TcpListener::bind(("127.0.0.1", 0)).expect("a free port");
@@ -71,6 +71,6 @@ impl HaProxy {
 
 impl Drop for HaProxy {
     fn drop(&mut self) {
-        end(&mut self.child);
+        kill_and_wait(&mut self.child);
     }
 }

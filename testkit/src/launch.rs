@@ -17,7 +17,7 @@ use tempfile::TempDir;
 
 use crate::kvrocks;
 use crate::network::Network;
-use crate::process::end;
+use crate::process::kill_and_wait;
 use crate::tls::Tls;
 use crate::wait::DEADLINE;
 
@@ -32,7 +32,7 @@ pub(crate) const SOCKET: &str = "redis.sock";
 const PORTS: (u16, u16) = (10_000, 10_000);
 
 /// The bus of a cluster is so far above the port.
-pub(crate) const BUS: u16 = 10_000;
+pub(crate) const BUS_PORT_OFFSET: u16 = 10_000;
 /// How many ports are tried.
 pub(crate) const ATTEMPTS: usize = 10;
 
@@ -120,12 +120,12 @@ impl Launch {
     }
 
     /// Starts the server again and waits until it answers; none if it ended.
-    pub(crate) fn start_again(&self, port: u16, folder: &TempDir) -> io::Result<Option<Child>> {
+    pub(crate) fn respawn(&self, port: u16, folder: &TempDir) -> io::Result<Option<Child>> {
         let mut child = self.spawn(port, folder.path())?;
-        if comes_up(&mut child, folder.path())? {
+        if wait_until_up(&mut child, folder.path())? {
             return Ok(Some(child));
         }
-        end(&mut child);
+        kill_and_wait(&mut child);
         Ok(None)
     }
 
@@ -163,7 +163,7 @@ impl Launch {
         }
         if self.network.is_some() {
             assert!(!self.has_tls(), "a network cannot tell who calls with TLS");
-            command.args(self.announcing(second_port(port)));
+            command.args(self.announce_arguments(second_port(port)));
         }
         command
             .args(&self.arguments)
@@ -190,8 +190,8 @@ impl Launch {
     }
 
     /// The arguments by which the server tells others that it is at this port.
-    fn announcing(&self, port: u16) -> Vec<String> {
-        let bus = port + BUS;
+    fn announce_arguments(&self, port: u16) -> Vec<String> {
+        let bus = port + BUS_PORT_OFFSET;
         let arguments = if self.is_sentinel() {
             format!("--sentinel announce-port {port}")
         } else {
@@ -231,8 +231,8 @@ impl Port {
             let ports = [
                 number,
                 second_port(number),
-                number + BUS,
-                second_port(number) + BUS,
+                number + BUS_PORT_OFFSET,
+                second_port(number) + BUS_PORT_OFFSET,
             ];
             let free = |&port| TcpListener::bind(("127.0.0.1", port)).is_ok();
             if is_ours && ports.iter().all(free) {
@@ -249,11 +249,11 @@ impl Port {
 /// Waits until the server answers, or has ended. An answer of any kind will do: it may want a
 /// password. It is asked on its unix socket, where no other server can answer in its place; it
 /// opens this one last.
-pub(crate) fn comes_up(child: &mut Child, folder: &Path) -> io::Result<bool> {
+pub(crate) fn wait_until_up(child: &mut Child, folder: &Path) -> io::Result<bool> {
     let socket = folder.join(SOCKET);
     let until = Instant::now() + DEADLINE;
     while Instant::now() < until && child.try_wait()?.is_none() {
-        if answers(&socket) {
+        if responds_to_ping(&socket) {
             return Ok(true);
         }
         thread::sleep(Duration::from_millis(5));
@@ -261,7 +261,7 @@ pub(crate) fn comes_up(child: &mut Child, folder: &Path) -> io::Result<bool> {
     Ok(false)
 }
 
-fn answers(socket: &Path) -> bool {
+fn responds_to_ping(socket: &Path) -> bool {
     let answer = UnixStream::connect(socket).and_then(|mut stream| {
         stream.set_read_timeout(Some(Duration::from_secs(1)))?;
         stream.write_all(b"PING\r\n")?;

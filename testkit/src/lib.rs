@@ -13,7 +13,7 @@
     reason = "a panic is how a test says what went wrong"
 )]
 
-mod abilities;
+mod capabilities;
 mod cluster;
 mod commit;
 mod haproxy;
@@ -32,14 +32,14 @@ mod tls;
 mod twemproxy;
 mod wait;
 
-pub use abilities::{left_out, repeated};
+pub use capabilities::{report_retry, report_skip};
 pub use cluster::{Cluster, ClusterOptions, Move};
-pub use commit::{files_of_commit, run};
+pub use commit::{export_commit, run};
 pub use haproxy::HaProxy;
 pub use launch::Launch;
 pub use network::Network;
 pub use process::{freeze, thaw};
-pub use proxy::{Judge, Messages, Mode, Proxy, ShardingProxy, runtime};
+pub use proxy::{Messages, Mode, Proxy, RequestFilter, ShardingProxy, runtime};
 pub use replicated::Replicated;
 pub use replication::Switch;
 pub use sentinels::{MASTER, SentinelOptions, Sentinels};

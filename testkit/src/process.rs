@@ -36,7 +36,7 @@ pub(crate) fn terminate(child: &mut Child) {
 }
 
 /// Ends a process for good.
-pub(crate) fn end(child: &mut Child) {
+pub(crate) fn kill_and_wait(child: &mut Child) {
     let _ = child.kill();
     let _ = child.wait();
 }

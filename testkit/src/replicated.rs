@@ -43,7 +43,7 @@ impl Replicated {
     pub async fn replicated(&self, master: usize) {
         let master = &self.servers[master];
         let others = self.servers.iter().filter(|one| one.port != master.port);
-        let running: Vec<_> = others.filter(|one| one.runs()).collect();
+        let running: Vec<_> = others.filter(|one| one.is_running()).collect();
         replicated(master, &running).await;
     }
 }

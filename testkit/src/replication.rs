@@ -20,7 +20,7 @@ pub struct Switch {
 impl Server {
     /// Makes it a replica of another server.
     pub fn replicate(&self, master: &Self) {
-        let port = master.known_port().to_string();
+        let port = master.announced_port().to_string();
         self.command(&["REPLICAOF", "127.0.0.1", &port])
     }
 
@@ -35,12 +35,12 @@ impl Server {
     }
 
     /// Whether it is a replica that follows its master.
-    pub fn follows(&self) -> bool {
-        self.followed().is_some()
+    pub fn is_replicating(&self) -> bool {
+        self.master_port().is_some()
     }
 
     /// The port of the master that it follows.
-    pub(crate) fn followed(&self) -> Option<u16> {
+    pub(crate) fn master_port(&self) -> Option<u16> {
         match &self.role()[..] {
             [_, _, port, state, ..] if state == "connected" => port.parse().ok(),
             _ => None,
@@ -66,7 +66,7 @@ pub(crate) async fn replicated(master: &Server, replicas: &[&Server]) {
     let written = master.offset().expect("the offset of a master");
     eventually("the replicas have what the master wrote", || {
         let mut replicas = replicas.iter();
-        replicas.all(|replica| replica.follows() && replica.offset() >= Some(written))
+        replicas.all(|replica| replica.is_replicating() && replica.offset() >= Some(written))
     })
     .await;
 }

@@ -7,13 +7,13 @@ use crate::kvrocks;
 use crate::launch::Launch;
 use crate::replication::{Switch, replicated};
 use crate::server::Server;
-use crate::wait::{eventually_agreed, eventually_all, eventually_blocking};
+use crate::wait::{eventually_blocking, eventually_converged, eventually_converged_fast};
 
 /// The name by which the sentinels know the master.
 pub const MASTER: &str = "mymaster";
 
 /// How long a failover takes that comes to something. One that does not is not begun anew by itself.
-const ATTEMPT: Duration = Duration::from_secs(25);
+const FAILOVER_RETRY_INTERVAL: Duration = Duration::from_secs(25);
 
 /// Who the sentinels and the replicas are to a server: users of their own, so that these can be
 /// shut out while all others still reach it.
@@ -72,14 +72,14 @@ impl Sentinels {
     pub fn with(options: &SentinelOptions) -> Self {
         let servers = start_servers(options);
         let sentinels = start_sentinels(options, &servers[0]);
-        Self::of(servers, sentinels)
+        Self::from_started(servers, sentinels)
     }
 
     /// Starts a master, 2 replicas and 3 sentinels, all [plain](Launch::plain). The servers have this
     /// configuration, and the sentinels these settings for the master, each as `name value`.
     pub fn plain(configuration: &str, settings: &[&str]) -> Self {
         let servers = Launch::start_all(vec![Launch::plain(configuration); 3]);
-        follow_the_first(&servers);
+        replicate_from_first(&servers);
         let port = servers[0].port;
         let mut configuration = format!("sentinel monitor {MASTER} 127.0.0.1 {port} 2\n");
         for setting in settings {
@@ -87,10 +87,10 @@ impl Sentinels {
             configuration += &format!("sentinel {name} {MASTER} {value}\n");
         }
         let launch = Launch::plain(&configuration).and(&["--sentinel"]);
-        Self::of(servers, Launch::start_all(vec![launch; 3]))
+        Self::from_started(servers, Launch::start_all(vec![launch; 3]))
     }
 
-    fn of(servers: Vec<Server>, sentinels: Vec<Server>) -> Self {
+    fn from_started(servers: Vec<Server>, sentinels: Vec<Server>) -> Self {
         let started = Self { servers, sentinels };
         started.introduce();
         eventually_blocking("the sentinels know all others", || started.is_settled());
@@ -107,7 +107,7 @@ impl Sentinels {
     pub fn master(&self) -> usize {
         let mut master = None;
         eventually_blocking("all sentinels name a master", || {
-            master = self.agreed(&self.named());
+            master = self.agreed_master(&self.reported_masters());
             master.is_some()
         });
         master.expect("it was waited for")
@@ -122,7 +122,7 @@ impl Sentinels {
     /// Waits until the running replicas have all that the master has written by now.
     pub async fn replicated(&self) {
         let replicas: Vec<_> = self.replicas().iter().map(|&n| &self.servers[n]).collect();
-        let running: Vec<_> = replicas.into_iter().filter(|r| r.runs()).collect();
+        let running: Vec<_> = replicas.into_iter().filter(|r| r.is_running()).collect();
         replicated(&self.servers[self.master()], &running).await;
     }
 
@@ -132,7 +132,7 @@ impl Sentinels {
         self.replicated().await;
         let replicas = self.replicas();
         let replicas = replicas.iter().map(|&number| &self.servers[number]);
-        for replica in replicas.filter(|replica| replica.runs()) {
+        for replica in replicas.filter(|replica| replica.is_running()) {
             replica.command::<()>(&["DEL", key]);
         }
     }
@@ -141,16 +141,18 @@ impl Sentinels {
     /// the sentinels make it a replica some seconds later.
     pub async fn failover(&self, from: usize) -> Switch {
         let mut sentinels = self.sentinels.iter();
-        let sentinel = sentinels.find(|sentinel| sentinel.runs());
+        let sentinel = sentinels.find(|sentinel| sentinel.is_running());
         let sentinel = sentinel.expect("a sentinel that runs");
-        let mut asked: Option<Instant> = None;
-        let ask = || {
-            if asked.is_none_or(|asked| asked.elapsed() > ATTEMPT) {
+        let mut requested_at: Option<Instant> = None;
+        let request_failover = || {
+            if requested_at
+                .is_none_or(|requested_at| requested_at.elapsed() > FAILOVER_RETRY_INTERVAL)
+            {
                 let answer = sentinel.query::<()>(&["SENTINEL", "FAILOVER", MASTER]);
-                asked = answer.ok().map(|()| Instant::now());
+                requested_at = answer.ok().map(|()| Instant::now());
             }
         };
-        self.switched_by(from, ask).await
+        self.poll_until_switched(from, request_failover).await
     }
 
     /// [`Self::failover`] to a master that lacks a key, as if that had not reached it in time.
@@ -165,20 +167,24 @@ impl Sentinels {
     /// Waits until all running sentinels name another master than this one, and it says that it is
     /// one. The moment is that at which the first sentinel named it.
     pub async fn switched(&self, from: usize) -> Switch {
-        self.switched_by(from, || ()).await
+        self.poll_until_switched(from, || ()).await
     }
 
     /// The same, with something to be done until then.
-    async fn switched_by(&self, from: usize, mut act: impl FnMut()) -> Switch {
+    async fn poll_until_switched(&self, from: usize, mut act: impl FnMut()) -> Switch {
         let mut at = None;
         let mut master = from;
-        eventually_agreed("the sentinels name another master", || {
+        eventually_converged_fast("the sentinels name another master", || {
             act();
-            let named = self.named();
-            if named.iter().flatten().any(|&number| number != from) {
+            let reported_masters = self.reported_masters();
+            if reported_masters
+                .iter()
+                .flatten()
+                .any(|&number| number != from)
+            {
                 at.get_or_insert_with(Instant::now);
             }
-            master = self.agreed(&named).unwrap_or(from);
+            master = self.agreed_master(&reported_masters).unwrap_or(from);
             master != from
         })
         .await;
@@ -189,7 +195,7 @@ impl Sentinels {
     /// Waits until all servers and sentinels run, and each knows all others in their roles: a
     /// demoted master is a replica by then.
     pub async fn settled(&self) {
-        eventually_all("the sentinels know all others", || self.is_settled()).await;
+        eventually_converged("the sentinels know all others", || self.is_settled()).await;
     }
 
     /// Shuts the sentinels and the other servers out of a server, which they take for down then.
@@ -220,49 +226,60 @@ impl Sentinels {
     }
 
     /// What each running sentinel names as master.
-    fn named(&self) -> Vec<Option<usize>> {
-        let named = |sentinel: &Server| {
+    fn reported_masters(&self) -> Vec<Option<usize>> {
+        let reported_masters = |sentinel: &Server| {
             let words = ["SENTINEL", "get-master-addr-by-name", MASTER];
             let (_, port): (String, u16) = sentinel.query(&words).ok()?;
-            self.number(port)
+            self.index_of(port)
         };
-        let running = self.sentinels.iter().filter(|sentinel| sentinel.runs());
-        running.map(named).collect()
+        let running = self
+            .sentinels
+            .iter()
+            .filter(|sentinel| sentinel.is_running());
+        running.map(reported_masters).collect()
     }
 
     /// The master that all of these name, if it says that it is one.
-    fn agreed(&self, named: &[Option<usize>]) -> Option<usize> {
-        let master = (*named.first()?)?;
-        let agreed = named.iter().all(|&number| number == Some(master));
+    fn agreed_master(&self, reported_masters: &[Option<usize>]) -> Option<usize> {
+        let master = (*reported_masters.first()?)?;
+        let agreed_master = reported_masters
+            .iter()
+            .all(|&number| number == Some(master));
         let server = &self.servers[master];
-        (agreed && server.runs() && server.is_master()).then_some(master)
+        (agreed_master && server.is_running() && server.is_master()).then_some(master)
     }
 
-    fn number(&self, port: u16) -> Option<usize> {
+    fn index_of(&self, port: u16) -> Option<usize> {
         self.servers
             .iter()
-            .position(|server| server.known_port() == port)
+            .position(|server| server.announced_port() == port)
     }
 
     /// What [`Self::settled`] waits for.
     pub fn is_settled(&self) -> bool {
         let mut all = self.servers.iter().chain(&self.sentinels);
-        let all_run = all.all(Server::runs);
-        let Some(master) = self.agreed(&self.named()).filter(|_| all_run) else {
+        let all_run = all.all(Server::is_running);
+        let Some(master) = self
+            .agreed_master(&self.reported_masters())
+            .filter(|_| all_run)
+        else {
             return false;
         };
-        let port = self.servers[master].known_port();
-        let mut replicas = self.servers.iter().filter(|one| one.known_port() != port);
-        replicas.all(|replica| replica.followed() == Some(port))
+        let port = self.servers[master].announced_port();
+        let mut replicas = self
+            .servers
+            .iter()
+            .filter(|one| one.announced_port() != port);
+        replicas.all(|replica| replica.master_port() == Some(port))
             && self
                 .sentinels
                 .iter()
-                .all(|sentinel| self.is_known_to(sentinel))
+                .all(|sentinel| self.knows_all_peers(sentinel))
     }
 
     /// Whether a sentinel knows all others, and finds fault with none. What it says of a replica's
     /// link can be 10 s old, and what it says that other sentinels say (`master_down`) older.
-    fn is_known_to(&self, sentinel: &Server) -> bool {
+    fn knows_all_peers(&self, sentinel: &Server) -> bool {
         let others = |what: &str| -> Vec<HashMap<String, String>> {
             let answer = sentinel.query(&["SENTINEL", what, MASTER]);
             answer.unwrap_or_default()
@@ -283,9 +300,9 @@ impl Sentinels {
 
     /// Makes the sentinels known to each other at once; they tell each other every 2 s only.
     fn introduce(&self) {
-        let master = self.servers[0].known_port();
+        let master = self.servers[0].announced_port();
         for sentinel in &self.sentinels {
-            let port = sentinel.known_port();
+            let port = sentinel.announced_port();
             let id: String = sentinel.command(&["SENTINEL", "MYID"]);
             let hello = format!("127.0.0.1,{port},{id},0,{MASTER},127.0.0.1,{master},0");
             let others = self
@@ -304,7 +321,7 @@ fn start_servers(options: &SentinelOptions) -> Vec<Server> {
     if kvrocks::is_selected() {
         let launch = options.launch.clone().configuration("");
         let servers = Launch::start_all(vec![launch; options.replicas + 1]);
-        follow_the_first(&servers);
+        replicate_from_first(&servers);
         return servers;
     }
     let launch = options.launch.clone().configuration("").and(&[
@@ -323,12 +340,12 @@ fn start_servers(options: &SentinelOptions) -> Vec<Server> {
         server.command::<()>(&["CONFIG", "SET", "masteruser", "replica"]);
         server.command::<()>(&["CONFIG", "SET", "masterauth", "pw"]);
     }
-    follow_the_first(&servers);
+    replicate_from_first(&servers);
     servers
 }
 
 /// Makes the other servers replicas of the first, also after a restart.
-fn follow_the_first(servers: &[Server]) {
+fn replicate_from_first(servers: &[Server]) {
     let (master, replicas) = servers.split_first().expect("a master");
     for replica in replicas {
         replica.replicate(master);
@@ -338,7 +355,7 @@ fn follow_the_first(servers: &[Server]) {
     }
     // A sentinel that finds replicas at its first look need not wait for the next, 10 s later.
     eventually_blocking("the replicas follow", || {
-        replicas.iter().all(Server::follows)
+        replicas.iter().all(Server::is_replicating)
     });
 }
 
@@ -348,7 +365,7 @@ fn start_sentinels(options: &SentinelOptions, master: &Server) -> Vec<Server> {
         failover_timeout,
         ..
     } = options;
-    let port = master.known_port();
+    let port = master.announced_port();
     let quorum = options.sentinels / 2 + 1;
     let configuration = format!(
         "sentinel monitor {MASTER} 127.0.0.1 {port} {quorum}\n\

@@ -10,9 +10,9 @@ use std::time::Instant;
 
 use tempfile::TempDir;
 
-use crate::launch::{ATTEMPTS, Launch, Port, SOCKET, comes_up, second_port};
+use crate::launch::{ATTEMPTS, Launch, Port, SOCKET, second_port, wait_until_up};
 use crate::network::{Network, Relay};
-use crate::process::{end, freeze, terminate, thaw};
+use crate::process::{freeze, kill_and_wait, terminate, thaw};
 use crate::wait::DEADLINE;
 
 /// A server on a free loopback port and a unix socket, with a folder of its own; ends with the
@@ -27,7 +27,7 @@ pub struct Server {
     folder: TempDir,
     launch: Box<Launch>,
     /// It is neither frozen nor killed.
-    runs: AtomicBool,
+    is_running: AtomicBool,
 }
 
 impl Server {
@@ -45,7 +45,7 @@ impl Server {
             _reserved: port,
             folder,
             launch: Box::new(launch),
-            runs: AtomicBool::new(true),
+            is_running: AtomicBool::new(true),
         }
     }
 
@@ -61,7 +61,7 @@ impl Server {
 
     pub(crate) fn launch(launch: Launch) -> io::Result<Self> {
         let server = launch.start()?;
-        server.introduce();
+        server.report_version();
         Ok(server)
     }
 
@@ -82,7 +82,7 @@ impl Server {
     }
 
     /// The port by which other servers, sentinels and clients of a cluster know it.
-    pub fn known_port(&self) -> u16 {
+    pub fn announced_port(&self) -> u16 {
         if self.launch.has_tls() || self.network().is_some() {
             second_port(self.port)
         } else {
@@ -207,31 +207,31 @@ impl Server {
     }
 
     /// Whether it is neither frozen nor killed.
-    pub fn runs(&self) -> bool {
-        self.runs.load(Ordering::SeqCst)
+    pub fn is_running(&self) -> bool {
+        self.is_running.load(Ordering::SeqCst)
     }
 
     /// Stops the server's process in its tracks until [`Self::thaw`].
     pub fn freeze(&self) {
-        self.runs.store(false, Ordering::SeqCst);
+        self.is_running.store(false, Ordering::SeqCst);
         freeze(&self.child);
     }
 
     /// Lets a frozen server go on.
     pub fn thaw(&self) {
         thaw(&self.child);
-        self.runs.store(true, Ordering::SeqCst);
+        self.is_running.store(true, Ordering::SeqCst);
     }
 
     /// Kills the server; what it saved stays in its folder.
     pub fn kill(&mut self) {
-        self.runs.store(false, Ordering::SeqCst);
-        end(&mut self.child);
+        self.is_running.store(false, Ordering::SeqCst);
+        kill_and_wait(&mut self.child);
     }
 
     /// Ends the server as a service manager does, by `SIGTERM`.
     pub fn shut_down(&mut self) {
-        self.runs.store(false, Ordering::SeqCst);
+        self.is_running.store(false, Ordering::SeqCst);
         terminate(&mut self.child);
     }
 
@@ -241,10 +241,10 @@ impl Server {
         self.kill();
         let until = Instant::now() + DEADLINE;
         while Instant::now() < until {
-            let child = self.launch.start_again(self.port, &self.folder);
+            let child = self.launch.respawn(self.port, &self.folder);
             if let Some(child) = child.expect("it was started before") {
                 self.child = child;
-                self.runs.store(true, Ordering::SeqCst);
+                self.is_running.store(true, Ordering::SeqCst);
                 return;
             }
         }
@@ -279,16 +279,16 @@ impl Launch {
             let port = Port::free()?;
             self.configure(folder.path())?;
             let relay = self.network.as_ref();
-            let relay = relay.map(|network| Relay::before(port.number, network));
+            let relay = relay.map(|network| Relay::in_front_of(port.number, network));
             let relay = match relay.transpose() {
                 Err(error) if error.kind() == io::ErrorKind::AddrInUse => continue,
                 relay => relay?,
             };
             let mut child = self.spawn(port.number, folder.path())?;
-            if comes_up(&mut child, folder.path())? {
+            if wait_until_up(&mut child, folder.path())? {
                 return Ok(Server::new(child, port, relay, folder, self));
             }
-            end(&mut child);
+            kill_and_wait(&mut child);
         }
         let arguments = self.arguments;
         Err(io::Error::other(format!(
@@ -310,7 +310,7 @@ impl Launch {
             .map(|end| end.expect("no panic"))
             .collect();
         let servers = servers.unwrap_or_else(|error| panic!("{error}"));
-        servers.iter().for_each(Server::introduce);
+        servers.iter().for_each(Server::report_version);
         servers
     }
 }

@@ -24,7 +24,7 @@ impl Servers {
     /// links delay each direction by `one_way`.
     pub fn links_from(&self, near: usize, one_way: Duration) -> Vec<Proxy> {
         let link = |(index, server): (usize, &Server)| {
-            let link = Proxy::before(server.known_port());
+            let link = Proxy::in_front_of(server.announced_port());
             if index != near {
                 link.set(Mode::Delay(one_way), Mode::Delay(one_way));
             }

@@ -45,14 +45,14 @@ impl Tls {
 
     /// Clients need a certificate of the same authority.
     #[must_use]
-    pub fn with_clients_certificates(mut self) -> Self {
+    pub fn with_client_auth(mut self) -> Self {
         self.options.extend(["--tls-auth-clients", "yes"]);
         self
     }
 
     /// The newest version of TLS is 1.2.
     #[must_use]
-    pub fn at_most_1_2(mut self) -> Self {
+    pub fn max_tls_1_2(mut self) -> Self {
         self.options.extend(["--tls-protocols", "TLSv1.2"]);
         self
     }

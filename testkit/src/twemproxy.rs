@@ -9,7 +9,7 @@ use std::process::{Child, Command, Stdio};
 
 use tempfile::TempDir;
 
-use crate::process::end;
+use crate::process::kill_and_wait;
 use crate::wait::eventually_blocking;
 
 /// A twemproxy on a free loopback port; ends with the value.
@@ -22,7 +22,7 @@ pub struct Twemproxy {
 
 impl Twemproxy {
     /// Spreads keys over the servers at these loopback ports, by the whole key.
-    pub fn before(servers: &[u16]) -> Self {
+    pub fn in_front_of(servers: &[u16]) -> Self {
         Self::start(servers, "")
     }
 
@@ -53,7 +53,7 @@ impl Twemproxy {
                 port,
                 _folder: folder,
             };
-            if proxy.comes_up() {
+            if proxy.wait_until_up() {
                 return proxy;
             }
         }
@@ -61,7 +61,7 @@ impl Twemproxy {
     }
 
     /// Waits until it listens, or has ended.
-    fn comes_up(&mut self) -> bool {
+    fn wait_until_up(&mut self) -> bool {
         let mut has_ended = false;
         eventually_blocking("twemproxy listens or ends", || {
             has_ended = self.child.try_wait().expect("our own child").is_some();
@@ -73,7 +73,7 @@ impl Twemproxy {
 
 impl Drop for Twemproxy {
     fn drop(&mut self) {
-        end(&mut self.child);
+        kill_and_wait(&mut self.child);
     }
 }
 

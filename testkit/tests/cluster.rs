@@ -80,7 +80,7 @@ async fn a_slot_moves_step_by_step() {
     step.import();
     step.migrate();
     assert_eq!(from.get(&first).as_deref(), Some("x"));
-    step.move_these(&[&first]);
+    step.migrate_keys(&[&first]);
     assert_eq!(error_code(from, &["GET", &first]), "ASK");
     let mut asking = to.client();
     redis::cmd("ASKING").exec(&mut asking).expect("an answer");
@@ -109,7 +109,7 @@ async fn a_slot_move_can_be_aborted() {
     step.import();
     step.migrate();
     assert_eq!(error_code(&cluster.nodes[0], &["GET", &key]), "ASK");
-    step.give_up();
+    step.abort();
     assert_eq!(cluster.nodes[0].get(&key), None);
     cluster.settled().await;
     assert_eq!(cluster.master_of_slot(200), 0);

@@ -70,7 +70,7 @@ async fn a_frozen_master_is_replaced_while_a_sentinel_is_down() {
     set.sentinels[0].kill();
     set.servers[0].freeze();
     let switch = set.switched(0).await;
-    assert!(!set.servers[0].runs() && set.servers[switch.master].runs());
+    assert!(!set.servers[0].is_running() && set.servers[switch.master].is_running());
 
     set.servers[0].thaw();
     set.sentinels[0].restart();

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
 use redlease::Error;
-use testkit::repeated;
+use testkit::report_retry;
 
 /// The repetitions that any program has: enough for a server that does not run for two seconds.
 const FREE_REPETITIONS: usize = 20;
@@ -65,5 +65,5 @@ fn count_repetition(error: &Error) {
         count <= FREE_REPETITIONS + answered / WAITS_PER_REPETITION,
         "P13: in this program, {count} waits were unavailable and {answered} were answered: {error:?}"
     );
-    repeated("a wait was unavailable");
+    report_retry("a wait was unavailable");
 }

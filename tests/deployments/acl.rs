@@ -674,7 +674,7 @@ async fn prefix_patterns_cover_all_locks_with_that_prefix() {
 async fn cluster_grants_use_plain_channels_if_either_sharded_command_is_denied() {
     let nodes = Nodes::start();
     if !nodes.has_shards {
-        return left_out("the server has no sharded channels");
+        return report_skip("the server has no sharded channels");
     }
     let mut rule = nodes.rule();
     rule.extend(["+subscribe".to_owned(), "+publish".to_owned()]);
@@ -720,8 +720,8 @@ async fn the_error_names_the_key_that_the_user_may_not_access() {
 #[tokio::test]
 async fn a_server_that_refuses_keyless_scripts_works_with_and_without_probe_keys() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
-    proxy.judge(|words| {
+    let proxy = Proxy::in_front_of(server.port);
+    proxy.set_filter(|words| {
         let refusal = "ERR Lua scripts without any input keys are not supported";
         matches!(words, ["EVAL" | "EVALSHA", _, "0", ..]).then(|| refusal.to_owned())
     });

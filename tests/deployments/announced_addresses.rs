@@ -87,7 +87,7 @@ async fn a_panic_of_the_address_map_is_an_error() {
 #[tokio::test]
 async fn the_address_map_applies_to_a_sentinel_master() {
     let set = Sentinels::start();
-    let proxy = Proxy::before(set.servers[set.master()].port);
+    let proxy = Proxy::in_front_of(set.servers[set.master()].port);
     let port = proxy.port();
     let builder = Locker::builder().address_map(move |host, _| (host.to_owned(), port));
     let locker = builder.sentinel(set.urls(), MASTER).await.expect("reached");
@@ -99,5 +99,5 @@ async fn the_address_map_applies_to_a_sentinel_master() {
         .unlock()
         .await
         .unwrap();
-    assert_ne!(proxy.taken(), 0, "it went elsewhere");
+    assert_ne!(proxy.accepted(), 0, "it went elsewhere");
 }

@@ -164,7 +164,7 @@ fn a_waker_may_drop_the_campaign() {
 #[tokio::test]
 async fn a_commit_overtaken_by_step_down_fails_with_released() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let builder = Locker::builder().command_timeout(4 * DEADLINE).ttl(DAY);
     let locker = builder.connect(proxy.url()).await.unwrap();
     let campaign = locker.mutex("leader").campaign();
@@ -180,7 +180,7 @@ async fn a_commit_overtaken_by_step_down_fails_with_released() {
         eventually("the commit is under way", || proxy.waiting() == 1).await;
         campaign.step_down();
         next.elected().await.unwrap();
-        proxy.let_go(0);
+        proxy.resume_connection(0);
     };
     let (committed, ()) = tokio::join!(term.commit::<()>(&write), overtake);
     let Err(redlease::Error::Lost(lost)) = committed else {

@@ -72,7 +72,7 @@ fn trust_clients_of(server: &Server, authority: &Authority) {
 #[tokio::test]
 async fn p13_rotating_the_client_certificate_loses_no_lock() {
     let (first, second) = (Authority::new(), Authority::new());
-    let tls = Tls::new(&first, first.server()).with_clients_certificates();
+    let tls = Tls::new(&first, first.server()).with_client_auth();
     let Some(server) = Server::with_tls(tls) else {
         return;
     };
@@ -108,7 +108,7 @@ async fn p13_rotating_the_client_certificate_loses_no_lock() {
 #[tokio::test]
 async fn p13_a_certificate_that_cannot_be_used_yet_is_an_outage() {
     let authority = Authority::new();
-    let tls = Tls::new(&authority, authority.server()).with_clients_certificates();
+    let tls = Tls::new(&authority, authority.server()).with_client_auth();
     let Some(server) = Server::with_tls(tls) else {
         return;
     };
@@ -140,7 +140,7 @@ async fn p13_a_certificate_that_cannot_be_used_yet_is_an_outage() {
 #[tokio::test]
 async fn the_client_certificate_is_sent_to_sentinels_and_their_master() {
     let authority = Authority::new();
-    let tls = Tls::new(&authority, authority.server()).with_clients_certificates();
+    let tls = Tls::new(&authority, authority.server()).with_client_auth();
     let Some(launch) = Launch::with_tls(tls) else {
         return;
     };
@@ -163,7 +163,7 @@ async fn the_client_certificate_is_sent_to_sentinels_and_their_master() {
 #[test]
 fn the_blocking_api_accepts_a_certificate_provider() {
     let authority = Authority::new();
-    let tls = Tls::new(&authority, authority.server()).with_clients_certificates();
+    let tls = Tls::new(&authority, authority.server()).with_client_auth();
     let Some(server) = Server::with_tls(tls) else {
         return;
     };

@@ -147,7 +147,7 @@ async fn a_hand_over_sends_a_message_to_one_server_only() {
     let cluster = three_masters();
     let known: Vec<redis::Value> = cluster.nodes[0].command(&["COMMAND", "INFO", "spublish"]);
     if known == [redis::Value::Nil] {
-        return testkit::left_out("the server has no sharded channels");
+        return testkit::report_skip("the server has no sharded channels");
     }
     let (one, other) = (locker(&cluster).await, locker(&cluster).await);
     let key = cluster.key_at(1);
@@ -236,7 +236,7 @@ async fn p13_no_shared_lock_is_lost_while_its_slot_moves() {
     moving.import();
     moving.migrate();
     longer_than_a_lease().await;
-    moving.move_these(&[&key("readers"), &key("one")]);
+    moving.migrate_keys(&[&key("readers"), &key("one")]);
     longer_than_a_lease().await;
     moving.move_keys();
     longer_than_a_lease().await;
@@ -271,7 +271,7 @@ async fn p13_no_guard_is_lost_while_its_slot_moves() {
     assert!(keys.len() >= 100);
     for some in keys.chunks(40) {
         let some: Vec<&str> = some.iter().map(String::as_str).collect();
-        moving.move_these(&some);
+        moving.migrate_keys(&some);
         pause().await;
     }
     moving.move_keys();

@@ -166,7 +166,7 @@ async fn no_guard_is_lost_by_an_atomic_slot_migration() {
     let known = ["COMMAND", "INFO", "CLUSTER|MIGRATESLOTS"];
     let known: Vec<redis::Value> = cluster.nodes[0].command(&known);
     if known == [redis::Value::Nil] {
-        return testkit::left_out("the server does not move whole slots");
+        return testkit::report_skip("the server does not move whole slots");
     }
     let locker = locker(&cluster).await;
     let ttl = Duration::from_secs(3);

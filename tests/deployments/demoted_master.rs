@@ -26,7 +26,7 @@ struct Failover {
 impl Failover {
     async fn begin() -> Self {
         let (old, new) = (Server::start(), Server::start());
-        let proxy = Proxy::before(old.port);
+        let proxy = Proxy::in_front_of(old.port);
         let (elsewhere, mut tasks) = mpsc::unbounded_channel();
         let (connected, locker) = oneshot::channel();
         let url = proxy.url();
@@ -59,7 +59,7 @@ impl Failover {
     /// From now on the new server is the master.
     fn switch_master(&self) {
         self.old.command::<()>(&["REPLICAOF", "127.0.0.1", "1"]);
-        self.proxy.lead_to(self.new.port);
+        self.proxy.redirect_to(self.new.port);
     }
 
     /// Runs a future on the runtime that is connected to the old master.

@@ -103,7 +103,7 @@ impl Election {
     fn add_candidate(&mut self) {
         self.started += 1;
         let name = format!("candidate-{}", self.started);
-        let link = Proxy::before(self.server.port);
+        let link = Proxy::in_front_of(self.server.port);
         let order = format!("{name} {} {}", link.url(), self.log.display());
         let mut command = child_process(module_path!());
         command.env(CHILD, order);

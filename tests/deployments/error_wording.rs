@@ -84,8 +84,8 @@ async fn the_message_of_a_refusal_names_its_cause_in_each_deployment() {
 #[tokio::test]
 async fn p10_valkeys_unknown_command_error_is_recognized_on_connecting() {
     let server = Server::with(&["--rename-command", "ZPOPMIN", ""]);
-    let proxy = Proxy::before(server.port);
-    proxy.reword("Unknown Redis command called", "Unknown command called");
+    let proxy = Proxy::in_front_of(server.port);
+    proxy.rewrite_replies("Unknown Redis command called", "Unknown command called");
     let error = Locker::connect(proxy.url())
         .await
         .expect_err("it lacks a command");
@@ -102,7 +102,7 @@ async fn a_service_that_rejects_our_scripts_is_refused_immediately() {
         "ERR EVAL is not supported",
         "ERR command 'EVAL' is disabled",
     ] {
-        let proxy = Proxy::before(server.port);
+        let proxy = Proxy::in_front_of(server.port);
         proxy.answer("EVAL", words);
         server.command::<()>(&["SCRIPT", "FLUSH"]);
         let refused = Locker::connect(proxy.url()).await;

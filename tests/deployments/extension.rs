@@ -127,7 +127,7 @@ async fn p9_the_release_of_an_extended_lock_is_retried_beyond_its_ttl() {
 #[tokio::test]
 async fn an_extension_that_arrives_after_the_release_has_no_effect() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let locker = Locker::connect(proxy.url()).await.unwrap();
     let lock = locker.mutex("job").ttl(TTL);
     let lock = lock.hold_at_least(Duration::from_secs(2));
@@ -143,6 +143,6 @@ async fn an_extension_that_arrives_after_the_release_has_no_effect() {
     drop(guard);
     let is_released = || server.command::<i64>(&["PTTL", "job"]) <= 2001;
     eventually("it is released", is_released).await;
-    proxy.let_go(0);
+    proxy.resume_connection(0);
     eventually("it is free", || !server.exists("job")).await;
 }

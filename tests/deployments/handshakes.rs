@@ -28,9 +28,9 @@ async fn two_lockers(url: &str) -> [Locker; 2] {
 #[tokio::test]
 async fn waiters_poll_on_a_server_like_garnet_which_is_not_asked_to_subscribe_again() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     proxy.answer("PUBLISH", HANG_UP);
-    proxy.reword(">3\r\n$9\r\nsubscribe", "*3\r\n$9\r\nsubscribe");
+    proxy.rewrite_replies(">3\r\n$9\r\nsubscribe", "*3\r\n$9\r\nsubscribe");
     let lockers = two_lockers(&proxy.url()).await;
     hand_over(&server, &lockers).await;
     let subscriptions = server.calls("subscribe");
@@ -43,7 +43,7 @@ async fn waiters_poll_on_a_server_like_garnet_which_is_not_asked_to_subscribe_ag
 async fn waiters_poll_on_a_server_that_hangs_up_when_it_is_asked_for_pushes() {
     let server = Server::start();
     for command in ["PUBLISH", "SUBSCRIBE"] {
-        let proxy = Proxy::before(server.port);
+        let proxy = Proxy::in_front_of(server.port);
         proxy.answer(command, HANG_UP);
         hand_over(&server, &two_lockers(&proxy.url()).await).await;
     }
@@ -53,8 +53,8 @@ async fn waiters_poll_on_a_server_that_hangs_up_when_it_is_asked_for_pushes() {
 async fn a_connection_that_breaks_once_while_it_subscribes_does_not_cost_the_pushes() {
     static HAS_BROKEN: AtomicBool = AtomicBool::new(false);
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
-    proxy.judge(|words| {
+    let proxy = Proxy::in_front_of(server.port);
+    proxy.set_filter(|words| {
         let breaks = words[0] == "PUBLISH" && !HAS_BROKEN.swap(true, Ordering::SeqCst);
         breaks.then(|| HANG_UP.to_owned())
     });
@@ -72,7 +72,7 @@ async fn the_password_is_sent_by_auth_if_a_proxy_answers_hello_with_noauth() {
     let server = Server::start();
     server.add_user("ann", &["~*", "&*", "+@all"]);
     server.command::<()>(&["CONFIG", "SET", "requirepass", "secret"]);
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     proxy.answer("HELLO", "NOAUTH Authentication required.");
     let connect = |login: &str| Locker::connect(format!("redis://{login}{}/", proxy.server()));
     for login in [":secret@", "ann:pw@"] {

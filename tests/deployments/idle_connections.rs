@@ -35,10 +35,10 @@ async fn p13_the_first_call_after_a_silent_drop_succeeds() {
     let server = Server::start();
     let calls = ["try_lock_for", "many", "holder", "unlock", "commit", "list"];
     let first_call = async |call: &str, query: &str| {
-        let proxy = Proxy::before(server.port);
+        let proxy = Proxy::in_front_of(server.port);
         let locker = Locker::connect(proxy.url() + query).await?;
         let guard = hold_until_idle(&locker).await;
-        proxy.forget_connections();
+        proxy.blackhole_connections();
         let try_for_a_second = async |lock: redlease::Lock| {
             let guard = lock.try_lock_for(SECOND).await?;
             guard.expect("it is free").unlock().await
@@ -72,10 +72,10 @@ async fn p13_the_first_call_after_a_silent_drop_succeeds() {
 async fn p13_the_first_blocking_call_after_a_silent_drop_succeeds() {
     let server = Server::start();
     in_one_of_three_runs(async || {
-        let proxy = Proxy::before(server.port);
+        let proxy = Proxy::in_front_of(server.port);
         let locker = blocking::Locker::from(Locker::connect(proxy.url()).await?);
         sleep(IDLE).await;
-        proxy.forget_connections();
+        proxy.blackhole_connections();
         let call = move || locker.mutex(unique_key()).try_lock_for(SECOND);
         let guard = done(tokio::task::spawn_blocking(call)).await?;
         assert!(guard.is_some(), "it is free");
@@ -100,14 +100,14 @@ async fn child() {
 #[test]
 fn p12_a_guard_that_is_dropped_at_the_end_of_main_is_released_after_a_silent_drop() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let mut child = child_process(module_path!());
     child.env(URL, proxy.url());
     child.stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut child = child.spawn().expect("this program runs");
     let mut said = BufReader::new(child.stdout.take().expect("a pipe")).lines();
     let key = said.find_map(|line| Some(line.ok()?.strip_prefix("held ")?.to_owned()));
-    proxy.forget_connections();
+    proxy.blackhole_connections();
     assert!(child.wait().unwrap().success());
     assert!(!server.exists(&key.expect("it held a lock")));
 }
@@ -115,18 +115,18 @@ fn p12_a_guard_that_is_dropped_at_the_end_of_main_is_released_after_a_silent_dro
 #[tokio::test]
 async fn p10_an_acquire_that_arrives_after_its_connection_was_replaced_is_undone() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let builder = Locker::builder().command_timeout(2 * DEADLINE);
     let locker = builder.connect(proxy.url()).await.unwrap();
     let lock = locker.mutex(unique_key()).ttl(DAY);
     sleep(IDLE).await;
-    let idle = 0..proxy.taken();
+    let idle = 0..proxy.accepted();
     idle.clone().for_each(|idle| proxy.hold_connection(idle));
     let guard = within(DEADLINE, "a new connection", lock.lock()).await;
     guard.unwrap().unlock().await.unwrap();
     let counter = format!("{{{}}}:fence", lock.key());
     let before = server.get(&counter);
-    idle.for_each(|idle| proxy.let_go(idle));
+    idle.for_each(|idle| proxy.resume_connection(idle));
     eventually("the late acquire runs", || server.get(&counter) != before).await;
     eventually("it is undone", || !server.exists(lock.key())).await;
 }
@@ -135,7 +135,7 @@ async fn p10_an_acquire_that_arrives_after_its_connection_was_replaced_is_undone
 #[tokio::test]
 async fn p13_an_idle_connection_is_kept_if_the_server_is_slow_on_all_connections() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let builder = Locker::builder().command_timeout(DEADLINE);
     let locker = builder.connect(proxy.url()).await.unwrap();
     let subscribers = || {
@@ -169,7 +169,7 @@ async fn p13_an_idle_connection_is_kept_if_the_server_is_slow_on_all_connections
 #[tokio::test]
 async fn a_consistently_slow_link_opens_no_extra_connection() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let builder = Locker::builder().command_timeout(DEADLINE);
     let locker = builder.connect(proxy.url()).await.unwrap();
     let lock = locker.mutex(unique_key());
@@ -177,9 +177,9 @@ async fn a_consistently_slow_link_opens_no_extra_connection() {
     proxy.set(Mode::Delay(SECOND), Mode::Pass);
     lock.holder().await.unwrap();
     sleep(IDLE).await;
-    let before = proxy.taken();
+    let before = proxy.accepted();
     lock.holder().await.unwrap();
-    assert_eq!(proxy.taken(), before);
+    assert_eq!(proxy.accepted(), before);
 }
 
 /// Over RESP2, a new connection opens during the pause, while the commit waits on the old one.

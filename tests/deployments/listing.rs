@@ -119,7 +119,7 @@ async fn scanning_is_incremental_and_skips_keys_with_another_prefix() {
 async fn a_scan_may_take_longer_than_the_command_timeout_but_a_broken_one_is_an_error() {
     let server = Server::start();
     fill(&server, 30_000);
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let builder = Locker::builder().command_timeout(Duration::from_secs(1));
     let locker = builder.connect(proxy.url()).await.unwrap();
     let _guard = hold(&locker, "job").await;
@@ -199,7 +199,7 @@ async fn list_fails_rather_than_omit_a_lock_that_the_user_cannot_inspect() {
 #[tokio::test]
 async fn a_sharding_proxy_is_refused_even_by_a_lazy_locker() {
     let servers = [Server::start(), Server::start()];
-    let proxy = ShardingProxy::before(&[servers[0].port, servers[1].port]);
+    let proxy = ShardingProxy::in_front_of(&[servers[0].port, servers[1].port]);
     let locker = Locker::builder().connect_lazily(proxy.url()).unwrap();
     let error = locker.list("").await.unwrap_err();
     assert!(rules::why(&error).contains("proxy"), "{error:?}");
@@ -270,7 +270,7 @@ async fn an_open_slot_is_named_in_the_error_and_its_leftover_key_is_ignored() {
     slot_move.migrate();
     slot_move.move_keys();
     let error = locker.list("").await.unwrap_err();
-    slot_move.give_up();
+    slot_move.abort();
     assert_eq!(names(&locker, "").await, [held]);
 
     let why = std::error::Error::source(&error).unwrap().to_string();

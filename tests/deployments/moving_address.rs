@@ -17,7 +17,7 @@ async fn assert_leases_move(builder: Builder, min_replicas: &str) {
         unreachable!()
     };
     old.command::<()>(&["CONFIG", "SET", "min-replicas-to-write", min_replicas]);
-    let address = Proxy::before(old.port);
+    let address = Proxy::in_front_of(old.port);
     let builder = builder.ttl(DAY).renew_every(Duration::from_millis(300));
     let builder = builder.outage_limit(DEADLINE);
     let locker = builder.connect(address.url()).await.unwrap();
@@ -28,12 +28,12 @@ async fn assert_leases_move(builder: Builder, min_replicas: &str) {
     new.promote();
     replica.replicate(new);
     // The address moves late: the first new connections still lead to the former master.
-    let opened = address.taken();
+    let opened = address.accepted();
     eventually("the locker looks for another master", || {
-        address.taken() > opened
+        address.accepted() > opened
     })
     .await;
-    address.lead_to(new.port);
+    address.redirect_to(new.port);
 
     // The former master confirms no renewal any more.
     let end_of = |guard: &LockGuard| Instant::now() + guard.remaining();
@@ -56,7 +56,7 @@ async fn p13_leases_move_to_the_new_master_when_no_replica_confirms_the_old_one(
 
 #[tokio::test]
 async fn p13_leases_move_to_the_new_master_when_the_old_one_returns_noreplicas() {
-    if Server::that_needs_replicas().is_some() {
+    if Server::with_min_replicas_check().is_some() {
         assert_leases_move(Locker::builder(), "1").await;
     }
 }
@@ -64,16 +64,16 @@ async fn p13_leases_move_to_the_new_master_when_the_old_one_returns_noreplicas()
 #[tokio::test]
 async fn a_master_without_replicas_gets_few_new_connections() {
     let master = Server::with(&["--hz", "100"]);
-    let address = Proxy::before(master.port);
+    let address = Proxy::in_front_of(master.port);
     let builder = Locker::builder().wait_for_replicas(1);
     let builder = builder.outage_limit(Duration::from_secs(3));
     let locker = builder.connect(address.url()).await.unwrap();
-    let (began, opened) = (Instant::now(), address.taken());
+    let (began, opened) = (Instant::now(), address.accepted());
     let locks: Vec<_> = (0..50).map(|key| locker.mutex(key.to_string())).collect();
     for outcome in join_all(locks.iter().map(Lock::lock)).await {
         assert!(matches!(outcome, Err(Error::Unavailable { .. })));
     }
-    let opened = (address.taken() - opened) as u64;
+    let opened = (address.accepted() - opened) as u64;
     // One a second for each of two runtimes, and as many again if openings seem to hang.
     assert!(opened <= 4 * (began.elapsed().as_secs() + 1), "{opened}");
 }
@@ -90,12 +90,12 @@ struct Demoted {
 impl Demoted {
     async fn start(url_options: &str) -> Self {
         let (old, new) = (Server::start(), Server::start());
-        let address = Proxy::before(old.port);
+        let address = Proxy::in_front_of(old.port);
         let builder = Locker::builder().command_timeout(DEADLINE).ttl(DAY);
         let reader = builder.clone().connect(address.url() + url_options).await;
         let reader = reader.unwrap();
         old.command::<()>(&["REPLICAOF", "127.0.0.1", "1"]);
-        address.lead_to(new.port);
+        address.redirect_to(new.port);
         let leader = builder.owner("leader").connect(new.url()).await.unwrap();
         let guards = join_all(each_kind(&leader).iter().map(Lock::lock)).await;
         Self {
@@ -159,7 +159,7 @@ async fn p13_a_replica_reports_holders_only_while_its_master_link_is_up() {
     assert_eq!(reader.list("").await.unwrap().len(), 1);
 
     set.servers[0].kill();
-    eventually("the link is down", || !set.servers[1].follows()).await;
+    eventually("the link is down", || !set.servers[1].is_replicating()).await;
     let errors = [
         reader.mutex("k").holder().await.unwrap_err(),
         reader.list("").await.unwrap_err(),
@@ -172,7 +172,7 @@ async fn p13_a_replica_reports_holders_only_while_its_master_link_is_up() {
 #[tokio::test]
 async fn connecting_does_not_stall_behind_a_sidecar_that_hangs_up_while_it_starts() {
     let server = Server::start();
-    let sidecar = Proxy::before(server.port);
+    let sidecar = Proxy::in_front_of(server.port);
     // A server with TLS hangs up, too. The request that finds out about that reaches Redis.
     let first_commands = ["HELLO", "PING"];
     for command in first_commands {
@@ -185,10 +185,10 @@ async fn connecting_does_not_stall_behind_a_sidecar_that_hangs_up_while_it_start
 
     let builder = builder.outage_limit(2 * DEADLINE);
     let lock = builder.connect_lazily(sidecar.url()).unwrap().mutex("k");
-    let (locking, closed) = (wait_for(&lock), sidecar.taken());
-    eventually("the locker tries", || sidecar.taken() >= closed + 3).await;
+    let (locking, closed) = (wait_for(&lock), sidecar.accepted());
+    eventually("the locker tries", || sidecar.accepted() >= closed + 3).await;
     for command in first_commands {
-        sidecar.let_pass(command);
+        sidecar.unblock_command(command);
     }
     let _guard = within(DEADLINE / 2, "it locks", locking).await.unwrap();
 }
@@ -206,11 +206,11 @@ fn documented_kill_commands() -> Vec<Vec<&'static str>> {
 async fn p1_the_documented_client_kill_commands_move_lockers_off_the_old_master() {
     for options in ["", "?protocol=resp2"] {
         let (old, new) = (Server::start(), Server::start());
-        let address = Proxy::before(old.port);
+        let address = Proxy::in_front_of(old.port);
         let builder = Locker::builder().command_timeout(DEADLINE).ttl(DAY);
         let earlier = builder.clone().connect(address.url() + options).await;
         let earlier = earlier.unwrap();
-        address.lead_to(new.port);
+        address.redirect_to(new.port);
         for kill in documented_kill_commands() {
             old.command::<i64>(&kill);
         }

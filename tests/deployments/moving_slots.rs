@@ -206,7 +206,7 @@ fn begin_move(cluster: &Cluster, moving: &Move<'_>, has_moved: fn(&str) -> bool)
     let keys = keys.iter().map(String::as_str);
     let moved: Vec<_> = keys.filter(|key| has_moved(key)).collect();
     if !moved.is_empty() {
-        moving.move_these(&moved);
+        moving.migrate_keys(&moved);
     }
 }
 

@@ -52,7 +52,7 @@ async fn all_take_turns(urls: &[String]) {
 async fn p1_locks_are_exclusive_if_pubsub_messages_are_not_sent_as_pushes() {
     let server = Server::start();
     for messages in [Messages::Plain, Messages::Swallowed] {
-        let proxy = Proxy::before(server.port);
+        let proxy = Proxy::in_front_of(server.port);
         proxy.send_messages(messages);
         all_take_turns(&vec![proxy.url(); 3]).await;
     }
@@ -63,7 +63,7 @@ async fn p1_locks_are_exclusive_if_pubsub_messages_are_not_sent_as_pushes() {
 async fn p1_a_user_who_may_not_publish_gets_no_message_among_its_replies() {
     let server = Server::start();
     server.add_user("ann", &["~*", "&*", "+@all", "-publish"]);
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     proxy.send_messages(Messages::Plain);
     let as_ann = proxy.url().replace("//", "//ann:pw@");
     all_take_turns(&[as_ann, server.url(), server.url()]).await;
@@ -72,14 +72,14 @@ async fn p1_a_user_who_may_not_publish_gets_no_message_among_its_replies() {
 #[tokio::test]
 async fn a_connection_is_discarded_after_an_unexpected_reply() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let locker = Locker::connect(proxy.url()).await.unwrap();
     let lock = locker.mutex(unique_key());
-    let before = proxy.taken();
+    let before = proxy.accepted();
     proxy.replace("EVALSHA", &["ECHO", "for somebody else"]);
     let error = lock.try_lock().await.unwrap_err();
     assert!(why(&error).contains("unexpected reply"), "{error:?}");
-    proxy.let_pass("EVALSHA");
+    proxy.unblock_command("EVALSHA");
     lock.lock().await.unwrap().unlock().await.unwrap();
-    assert!(proxy.taken() > before, "the connection was kept");
+    assert!(proxy.accepted() > before, "the connection was kept");
 }

@@ -56,7 +56,7 @@ fn with_escaped_line_breaks(text: &str) -> Vec<u8> {
 #[tokio::test]
 async fn a_pem_works_however_an_editor_or_a_shell_saved_it() {
     let (authority, other) = (Authority::new(), Authority::new());
-    let tls = Tls::new(&authority, authority.server()).with_clients_certificates();
+    let tls = Tls::new(&authority, authority.server()).with_client_auth();
     let Some(server) = Server::with_tls(tls) else {
         return;
     };

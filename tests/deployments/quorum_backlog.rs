@@ -15,7 +15,10 @@ fn held_at(server: &Server) -> usize {
 }
 
 async fn connect_by_links(servers: &Servers) -> (Locker, Vec<Proxy>) {
-    let links = servers.0.iter().map(|server| Proxy::before(server.port));
+    let links = servers
+        .0
+        .iter()
+        .map(|server| Proxy::in_front_of(server.port));
     let links: Vec<_> = links.collect();
     let builder = Locker::builder().ttl(DAY).command_timeout(DEADLINE);
     let locker = builder.quorum(links.iter().map(Proxy::url)).await;
@@ -34,9 +37,9 @@ async fn p9_a_server_that_returns_after_the_majority_gets_all_releases_and_close
     eventually("the keys are everywhere", everywhere).await;
 
     links.iter().for_each(Proxy::refuse);
-    let tries = links[2].taken();
+    let tries = links[2].accepted();
     drop(guards);
-    eventually("the releases fail", || links[2].taken() > tries + 2).await;
+    eventually("the releases fail", || links[2].accepted() > tries + 2).await;
     links[..2].iter().for_each(Proxy::pass);
     eventually("the majority has released", || {
         servers.0[..2].iter().all(|server| held_at(server) == 0)
@@ -68,7 +71,7 @@ async fn p9_a_server_that_refuses_releases_for_a_while_gets_them_afterwards() {
     let early = locker.close(Duration::from_millis(500)).await;
     assert!(matches!(early, Err(Error::Unavailable { .. })), "{early:?}");
     for command in commands {
-        links[2].let_pass(command);
+        links[2].unblock_command(command);
     }
     locker.close(DEADLINE).await.unwrap();
     assert_eq!(held_at(&servers.0[2]), 0);

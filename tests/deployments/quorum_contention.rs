@@ -55,7 +55,7 @@ async fn assert_no_handover_waits_for_a_silent_server(url_options: &str) {
     };
     let builder = Locker::builder().flush_timeout(Duration::ZERO);
     let key = unique_key();
-    let link = Proxy::before(queue.known_port());
+    let link = Proxy::in_front_of(queue.announced_port());
     let urls = [link.url(), other.url(), silent.url()];
     let holder = builder.clone().quorum(urls).await.unwrap();
     let guard = holder.mutex(&key).ttl(TTL).lock().await.unwrap();

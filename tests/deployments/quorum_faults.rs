@@ -137,7 +137,7 @@ async fn p2_a_frozen_server_is_not_waited_for() {
 #[tokio::test]
 async fn p2_a_server_that_is_cut_off_is_not_waited_for() {
     let servers = Servers::start(3);
-    let hole = Proxy::before(servers.0[0].port);
+    let hole = Proxy::in_front_of(servers.0[0].port);
     let urls = [hole.url(), servers.0[1].url(), servers.0[2].url()];
     let builder = Locker::builder().command_timeout(Duration::from_secs(60));
     let locker = builder.quorum(urls).await.unwrap();
@@ -282,7 +282,7 @@ fn release_on_a_short_runtime(guard: LockGuard) {
 /// Three servers that have the key, and a proxy before the last.
 fn held_behind_a_proxy() -> (Servers, Proxy, blocking::Locker, LockGuard) {
     let servers = Servers::start(3);
-    let proxy = Proxy::before(servers.0[2].port);
+    let proxy = Proxy::in_front_of(servers.0[2].port);
     let mut urls = servers.urls();
     urls[2] = proxy.url();
     let builder = blocking::Locker::builder().command_timeout(DEADLINE);
@@ -341,7 +341,7 @@ async fn p10_a_release_reaches_a_frozen_server_after_it_resumes() {
 #[tokio::test]
 async fn p10_a_cancelled_acquire_whose_connection_is_dead_leaves_no_key() {
     let servers = Servers::start(3);
-    let proxy = Proxy::before(servers.0[0].port);
+    let proxy = Proxy::in_front_of(servers.0[0].port);
     let urls = [proxy.url(), servers.0[1].url(), servers.0[2].url()];
     // A clean-up that began only when a command timed out would be too late for `eventually`.
     let locker = connect_within(2 * DEADLINE, urls).await;
@@ -354,7 +354,7 @@ async fn p10_a_cancelled_acquire_whose_connection_is_dead_leaves_no_key() {
     for server in &servers.0[1..] {
         server.freeze();
     }
-    proxy.go_silent_behind(&key);
+    proxy.go_silent_after(&key);
     let waiting = tokio::spawn(async move { lock.lock().await.map(drop) });
     eventually("the first server has granted", || {
         servers.0[0].get(&key).is_some()

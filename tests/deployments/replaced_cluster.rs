@@ -41,9 +41,9 @@ impl Connected {
     }
 
     async fn with_options(cluster: &Cluster, url_options: &str) -> Self {
-        let name = Proxy::before(cluster.nodes[0].port);
+        let name = Proxy::in_front_of(cluster.nodes[0].port);
         let ports = || cluster.nodes.iter().map(|node| node.port);
-        let addresses: Vec<_> = ports().map(Proxy::before).collect();
+        let addresses: Vec<_> = ports().map(Proxy::in_front_of).collect();
         let map: HashMap<_, _> = ports().zip(addresses.iter().map(Proxy::port)).collect();
         let map = move |host: &str, port| (host.to_owned(), *map.get(&port).unwrap_or(&port));
         let locker = builder()
@@ -60,14 +60,14 @@ impl Connected {
     /// Leads the name to another server, or to none.
     fn move_name(&self, to: Option<&Server>) {
         match to {
-            Some(server) => self.name.lead_to(server.port),
+            Some(server) => self.name.redirect_to(server.port),
             None => self.name.refuse(),
         }
     }
 
     /// Gives the address of a master to another server.
     fn reuse(&self, master: usize, server: &Server) {
-        self.addresses[master].lead_to(server.port);
+        self.addresses[master].redirect_to(server.port);
         self.addresses[master].cut();
     }
 
@@ -87,7 +87,7 @@ async fn a_new_cluster_is_found_although_one_old_master_is_still_up() {
     for old in [2, 3].into_iter().map(masters) {
         let connected = Connected::to(&old).await;
         let held = connected.locker.mutex(old.key_at(0)).lock().await.unwrap();
-        connected.name.lead_to(new.nodes[0].port);
+        connected.name.redirect_to(new.nodes[0].port);
         connected.addresses[1..].iter().for_each(Proxy::refuse);
         connected.assert_excluded_in(16_383).await;
         connected.assert_excluded_in(0).await;
@@ -105,7 +105,7 @@ async fn a_new_cluster_is_found_although_an_empty_node_has_an_old_address() {
     // The locker meets the empty node before the name leads anywhere.
     let lock = connected.locker.mutex("k");
     lock.try_lock_for(Duration::from_secs(1)).await.unwrap_err();
-    connected.name.lead_to(new.nodes[0].port);
+    connected.name.redirect_to(new.nodes[0].port);
     connected.name.pass();
     connected.assert_excluded_in(0).await;
 }
@@ -115,7 +115,7 @@ async fn a_new_cluster_is_found_after_the_old_master_was_reset() {
     let (old, new) = (masters(1), masters(1));
     // A connection with RESP3 may end when the slot of its channel goes. This one stays open.
     let connected = Connected::with_options(&old, "?protocol=resp2").await;
-    connected.name.lead_to(new.nodes[0].port);
+    connected.name.redirect_to(new.nodes[0].port);
     old.nodes[0].command::<()>(&["CLUSTER", "RESET"]);
     connected.assert_excluded_in(0).await;
 }
@@ -131,7 +131,7 @@ async fn p1_an_unrelated_server_at_a_masters_address_gets_no_request() {
         let lock = connected.locker.mutex("k");
         let tried = lock.try_lock_for(Duration::from_secs(1)).await;
         assert!(matches!(tried, Err(Error::Unavailable { .. })), "{tried:?}");
-        connected.name.lead_to(new.nodes[0].port);
+        connected.name.redirect_to(new.nodes[0].port);
         connected.name.pass();
         connected.assert_excluded_in(0).await;
         assert_eq!(stranger.calls("evalsha"), 0);
@@ -163,11 +163,11 @@ async fn a_cluster_is_kept_through_a_full_outage_if_the_seed_has_no_other_cluste
         let connected = Connected::to(&cluster).await;
         let lock = connected.locker.mutex(cluster.key_at(0));
         let held = lock.lock().await.unwrap();
-        let asked = connected.name.taken();
+        let asked = connected.name.accepted();
         connected.move_name(seed);
         connected.addresses.iter().for_each(Proxy::refuse);
         let holder = tokio::spawn(async move { lock.holder().await });
-        eventually("the name is asked", || connected.name.taken() > asked).await;
+        eventually("the name is asked", || connected.name.accepted() > asked).await;
         connected.addresses.iter().for_each(Proxy::pass);
         holder.abort();
         let lock = connected.locker.mutex(cluster.key_at(1));
@@ -181,7 +181,7 @@ async fn a_recovered_master_is_found_again_although_the_seed_is_stale() {
     let (cluster, empty) = (masters(2), empty_node());
     let connected = Connected::to(&cluster).await;
     let [present, former] = [&cluster.nodes[1], &empty].map(|node| format!(":{}\r", node.port));
-    connected.name.reword(&present, &former);
+    connected.name.rewrite_replies(&present, &former);
     let lock = |master| connected.locker.mutex(cluster.key_at(master));
     let held = lock(0).lock().await.unwrap();
     connected.addresses[1].refuse();
@@ -218,17 +218,17 @@ async fn moving_all_slots_to_a_new_master_is_followed_without_the_seed() {
 #[tokio::test]
 async fn p1_one_stale_seed_does_not_lead_away_from_a_cluster_that_still_replies() {
     let (cluster, other) = (masters(3), masters(1));
-    let stale = Proxy::before(cluster.nodes[2].port);
+    let stale = Proxy::in_front_of(cluster.nodes[2].port);
     let seeds = [cluster.nodes[0].url(), cluster.nodes[1].url(), stale.url()];
     let locker = builder().cluster(seeds).await.unwrap();
-    stale.lead_to(other.nodes[0].port);
+    stale.redirect_to(other.nodes[0].port);
     stale.cut();
     let lock = locker.mutex(cluster.key_at(0));
-    let asked = stale.taken();
+    let asked = stale.accepted();
     cluster.nodes[..2].iter().for_each(Server::freeze);
     // A refresh of the slot map has ended when the next one begins.
     let waiter = wait_for(&lock);
-    let has_refreshed = || waiter.is_finished() || stale.taken() > asked + 1;
+    let has_refreshed = || waiter.is_finished() || stale.accepted() > asked + 1;
     eventually("the seeds were asked", has_refreshed).await;
     cluster.nodes[..2].iter().for_each(Server::thaw);
     let guard = done(waiter).await;

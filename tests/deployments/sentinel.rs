@@ -296,5 +296,5 @@ async fn a_locker_fails_over_promptly_when_the_master_is_demoted() {
 async fn a_locker_fails_over_promptly_when_the_master_is_cut_off_from_its_sentinels() {
     let mut set = Sentinels::start();
     fail_over(&mut set, Some(|set, old| set.cut_off(old))).await;
-    assert!(set.servers.iter().all(Server::runs));
+    assert!(set.servers.iter().all(Server::is_running));
 }

@@ -89,7 +89,7 @@ async fn the_highest_epoch_wins_if_sentinels_disagree() {
 async fn a_slow_sentinel_with_a_higher_epoch_is_followed() {
     let (old, new) = (Server::start(), Server::start());
     let (near, far) = (sentinel_of(&old, 5), sentinel_of(&new, 6));
-    let far = Proxy::before(far.port);
+    let far = Proxy::in_front_of(far.port);
     far.answer("SUBSCRIBE", "NOPERM no permissions");
     far.hold();
     let locker = builder().sentinel([near.url(), far.url()], MASTER).await;
@@ -111,13 +111,13 @@ async fn a_slow_sentinel_with_a_higher_epoch_is_followed() {
     }
     // It is waited for, now that a higher epoch is known than that of the other.
     far.hold();
-    let before = far.taken();
+    let before = far.accepted();
     for kind in ["normal", "pubsub"] {
         new.command::<i64>(&["CLIENT", "KILL", "TYPE", kind]);
     }
     let key = unique_key();
     let (guard, ()) = tokio::join!(lock(&locker, &key), async {
-        eventually("the far sentinel is asked", || far.taken() > before).await;
+        eventually("the far sentinel is asked", || far.accepted() > before).await;
         // Time in which the near one's reply must not be followed.
         sleep(SECOND / 10).await;
         far.pass();

@@ -67,7 +67,10 @@ async fn assert_locks_are_exclusive(url: &str) {
 #[tokio::test]
 async fn p1_locks_exclude_behind_twemproxy() {
     let (_servers, ports) = shards();
-    for proxy in [Twemproxy::before(&ports), Twemproxy::with_hash_tags(&ports)] {
+    for proxy in [
+        Twemproxy::in_front_of(&ports),
+        Twemproxy::with_hash_tags(&ports),
+    ] {
         assert_locks_are_exclusive(&proxy.url()).await;
     }
 }
@@ -78,7 +81,7 @@ async fn p1_locks_exclude_behind_a_proxy_with_resp3_whose_user_may_not_run_info(
     for server in &servers {
         server.command::<()>(&["ACL", "SETUSER", "default", "-info"]);
     }
-    assert_locks_are_exclusive(&ShardingProxy::before(&ports).url()).await;
+    assert_locks_are_exclusive(&ShardingProxy::in_front_of(&ports).url()).await;
 }
 
 /// The proxy refuses scripts without keys, so no check on connecting can run.
@@ -88,7 +91,7 @@ async fn p1_locks_exclude_behind_a_proxy_whose_user_may_not_access_the_probe_key
     for server in &servers {
         server.add_user("ann", &["~[^r]*", "&*", "+@all"]);
     }
-    let proxy = ShardingProxy::before(&ports);
+    let proxy = ShardingProxy::in_front_of(&ports);
     let url = proxy.url().replace("//", "//ann:pw@");
     assert_locks_are_exclusive(&url).await;
     let locker = Locker::connect(url).await.unwrap();
@@ -135,7 +138,7 @@ async fn a_commit_accepts_only_keys_on_the_shard_of_its_lock() {
     assert!(matches!(refused, Error::Invalid { .. }), "{refused:?}");
     assert!(refused.to_string().contains("hash tag"), "{refused}");
 
-    let proxy = Twemproxy::before(&ports);
+    let proxy = Twemproxy::in_front_of(&ports);
     let locker = Locker::connect(proxy.url()).await.unwrap();
     let guard = locker.mutex("l").ttl(TTL).lock().await.unwrap();
     let refused = guard.commit::<()>(&set("{l}:state")).await.unwrap_err();
@@ -148,8 +151,8 @@ async fn a_single_server_is_detected_as_unsharded_and_the_probe_leaves_no_keys()
     let server = Server::start();
     server.add_user("ann", &["~app:*", "~{app:*", "&*", "+@all", "-info"]);
     server.add_user("bob", &["~app:k", "~{app:k}:*", "~app:data", "&*", "+@all"]);
-    let haproxy = HaProxy::before(server.port, DEADLINE);
-    let twemproxy = Twemproxy::before(&[server.port]);
+    let haproxy = HaProxy::in_front_of(server.port, DEADLINE);
+    let twemproxy = Twemproxy::in_front_of(&[server.port]);
     let as_user = |name: &str| server.url().replace("//", &format!("//{name}:pw@"));
     let urls = [server.url(), haproxy.url(), twemproxy.url()];
     for url in urls.into_iter().chain(["ann", "bob"].map(as_user)) {

@@ -134,8 +134,8 @@ fn by_standard_policy(words: &[&str]) -> Option<String> {
 #[tokio::test]
 async fn a_key_that_the_standard_hashing_policy_would_split_is_refused() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
-    proxy.judge(by_standard_policy);
+    let proxy = Proxy::in_front_of(server.port);
+    proxy.set_filter(by_standard_policy);
     let locker = Locker::connect(proxy.url()).await.unwrap();
     let keys: Vec<_> = (0..10).map(|_| unique_key()).collect();
     assert_multi_key_lock_works(&server, &locker, &keys).await;
@@ -162,8 +162,8 @@ async fn a_key_that_the_standard_hashing_policy_would_split_is_refused() {
 #[tokio::test]
 async fn crossslot_errors_with_other_wording_are_recognized() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
-    proxy.judge(|words| {
+    let proxy = Proxy::in_front_of(server.port);
+    proxy.set_filter(|words| {
         by_standard_policy(words).map(|_| "ERR 'EVAL' command keys must in same slot".to_owned())
     });
     let locker = Locker::connect(proxy.url()).await.unwrap();
@@ -198,7 +198,7 @@ async fn a_commit_never_writes_to_the_wrong_shard_behind_a_single_endpoint() {
         grant(server, &words, "");
     }
     let ports = [servers.0[0].port, servers.0[1].port];
-    let service = ShardingProxy::with_judge(&ports, by_slots);
+    let service = ShardingProxy::with_filter(&ports, by_slots);
     for url in [service.url(), service.url().replace("//", "//ann:pw@")] {
         let locker = Locker::connect(&url).await.unwrap();
         for lock in [locker.mutex("k"), locker.writer("k")] {
@@ -220,7 +220,7 @@ async fn a_commit_never_writes_to_the_wrong_shard_behind_a_single_endpoint() {
 async fn a_commit_takes_any_key_where_one_server_has_all_slots() {
     let cluster = one_master();
     let only_shard = Server::start();
-    let service = ShardingProxy::with_judge(&[only_shard.port], by_slots);
+    let service = ShardingProxy::with_filter(&[only_shard.port], by_slots);
     let master = &cluster.nodes[0];
     for (url, server) in [(master.url(), master), (service.url(), &only_shard)] {
         let locker = Locker::connect(&url).await.unwrap();

@@ -34,10 +34,10 @@ async fn p1_a_healthy_master_is_not_abandoned_for_one_from_an_earlier_epoch() {
     let (old, new) = (Server::start(), Server::start());
     let (stale, current) = (sentinel_of(&old, 5), sentinel_of(&new, 6));
     // One address for several sentinels, as behind a load balancer.
-    let balancer = Proxy::before(current.port);
+    let balancer = Proxy::in_front_of(current.port);
     let locker = Locker::sentinel([balancer.url()], MASTER).await.unwrap();
     let held = locker.mutex(unique_key()).lock().await.unwrap();
-    balancer.lead_to(stale.port);
+    balancer.redirect_to(stale.port);
     balancer.cut();
     reconnect(&new).await;
     assert!(locks_on(&locker, &new).await);
@@ -48,14 +48,14 @@ async fn p1_a_healthy_master_is_not_abandoned_for_one_from_an_earlier_epoch() {
 async fn p1_a_past_outage_does_not_cause_a_fallback_to_an_earlier_epoch() {
     let (old, mut new) = (Server::start(), Server::start());
     let (stale, current) = (sentinel_of(&old, 5), sentinel_of(&new, 6));
-    let balancer = Proxy::before(current.port);
+    let balancer = Proxy::in_front_of(current.port);
     let locker = Locker::sentinel([balancer.url()], MASTER).await.unwrap();
     new.kill();
     // `holder` leaves no clean-up behind that would reconnect in the background.
     let lock = locker.mutex(unique_key());
     lock.holder().await.expect_err("the master is down");
     new.restart();
-    balancer.lead_to(stale.port);
+    balancer.redirect_to(stale.port);
     balancer.cut();
     reconnect(&new).await;
     assert!(locks_on(&locker, &new).await);
@@ -65,7 +65,7 @@ async fn p1_a_past_outage_does_not_cause_a_fallback_to_an_earlier_epoch() {
 async fn p1_a_stale_minority_of_sentinels_is_ignored_while_the_master_is_down() {
     let (old, mut new) = (Server::start(), Server::start());
     let (stale, current) = (sentinel_of(&old, 5), sentinel_of(&new, 6));
-    let proxies = [&stale, &current, &current].map(|sentinel| Proxy::before(sentinel.port));
+    let proxies = [&stale, &current, &current].map(|sentinel| Proxy::in_front_of(sentinel.port));
     // Otherwise the stale sentinel could be the only one that replies in time.
     proxies[0].refuse();
     let urls = proxies.iter().map(Proxy::url);
@@ -84,9 +84,9 @@ async fn p1_a_stale_minority_of_sentinels_is_ignored_while_the_master_is_down() 
 async fn rebuilt_sentinels_are_followed_once_the_old_master_is_gone() {
     let (mut former, next) = (Server::start(), Server::start());
     let (before, after) = (sentinel_of(&former, 6), sentinel_of(&next, 0));
-    let address = Proxy::before(before.port);
+    let address = Proxy::in_front_of(before.port);
     let locker = Locker::sentinel([address.url()], MASTER).await.unwrap();
-    address.lead_to(after.port);
+    address.redirect_to(after.port);
     address.cut();
     former.kill();
     assert!(locks_on(&locker, &next).await);

@@ -116,9 +116,9 @@ fn the_blocking_api_works_over_tls() {
 
 #[tokio::test]
 async fn a_trusted_client_certificate_is_accepted() {
-    for tls in [|tls: Tls| tls, Tls::at_most_1_2] {
+    for tls in [|tls: Tls| tls, Tls::max_tls_1_2] {
         let authority = Authority::new();
-        let tls = tls(Tls::new(&authority, authority.server()).with_clients_certificates());
+        let tls = tls(Tls::new(&authority, authority.server()).with_client_auth());
         let server = server!(tls);
         let builder = with_client(trusting(&authority), &authority.client());
         let locker = builder.connect(server.tls_url()).await.expect("known");
@@ -157,7 +157,7 @@ async fn a_server_whose_certificate_is_expired_is_refused() {
 #[tokio::test]
 async fn a_missing_client_certificate_is_refused() {
     let authority = Authority::new();
-    let tls = Tls::new(&authority, authority.server()).with_clients_certificates();
+    let tls = Tls::new(&authority, authority.server()).with_client_auth();
     let server = server!(tls.clone());
     let resp2 = format!("{}?protocol=resp2", server.tls_url());
     for _ in 0..5 {
@@ -165,15 +165,15 @@ async fn a_missing_client_certificate_is_refused() {
             assert_refused(trusting(&authority), url, "CertificateRequired").await;
         }
     }
-    let server = server!(tls.at_most_1_2());
+    let server = server!(tls.max_tls_1_2());
     assert_refused(trusting(&authority), &server.tls_url(), "HandshakeFailure").await;
 }
 
 #[tokio::test]
 async fn a_client_certificate_from_an_unknown_ca_is_refused() {
     let (authority, other) = (Authority::new(), Authority::new());
-    let tls = Tls::new(&authority, authority.server()).with_clients_certificates();
-    for tls in [tls.clone(), tls.at_most_1_2()] {
+    let tls = Tls::new(&authority, authority.server()).with_client_auth();
+    for tls in [tls.clone(), tls.max_tls_1_2()] {
         let server = server!(tls);
         let builder = with_client(trusting(&authority), &other.client());
         for _ in 0..5 {
@@ -187,7 +187,7 @@ async fn a_client_certificate_from_an_unknown_ca_is_refused() {
 async fn a_plain_url_for_a_tls_server_is_refused_with_a_hint() {
     let authority = Authority::new();
     let tls = Tls::new(&authority, authority.server());
-    for tls in [tls.clone(), tls.with_clients_certificates()] {
+    for tls in [tls.clone(), tls.with_client_auth()] {
         let server = server!(tls);
         let url = server.tls_url().replace("rediss://", "redis://");
         let with_password = url.replace("redis://", "redis://:pw@");
@@ -253,7 +253,7 @@ async fn a_waiter_is_notified_over_tls() {
 #[tokio::test]
 async fn a_quorum_works_over_tls() {
     let authority = Authority::new();
-    let tls = Tls::new(&authority, authority.server()).with_clients_certificates();
+    let tls = Tls::new(&authority, authority.server()).with_client_auth();
     let servers = [server!(tls.clone()), server!(tls.clone()), server!(tls)];
     let urls = servers.each_ref().map(Server::tls_url);
     let builder = with_client(trusting(&authority), &authority.client());
@@ -275,7 +275,7 @@ async fn a_quorum_works_over_tls() {
 #[tokio::test]
 async fn a_user_supplied_client_keeps_its_certificates() {
     let authority = Authority::new();
-    let tls = Tls::new(&authority, authority.server()).with_clients_certificates();
+    let tls = Tls::new(&authority, authority.server()).with_client_auth();
     let server = server!(tls);
     let identity = authority.client();
     let certificates = TlsCertificates {

@@ -84,8 +84,8 @@ async fn reconnects_resume_tls_sessions() {
 #[tokio::test]
 async fn p13_a_rejected_session_resumption_falls_back_to_a_full_handshake() {
     let authority = Authority::new();
-    let tls = Tls::new(&authority, authority.server()).with_clients_certificates();
-    let Some(server) = Server::with_tls(tls.at_most_1_2()) else {
+    let tls = Tls::new(&authority, authority.server()).with_client_auth();
+    let Some(server) = Server::with_tls(tls.max_tls_1_2()) else {
         return;
     };
     server.command::<()>(&["CONFIG", "SET", "tls-session-caching", "no"]);
@@ -139,7 +139,7 @@ async fn certificate_name_applies_to_servers_reached_by_ip_address() {
 #[tokio::test]
 async fn a_ca_certificate_used_by_a_server_is_refused_with_a_fix() {
     let authority = Authority::new();
-    let Some(server) = Server::with_tls(Tls::new(&authority, authority.server_that_may_issue()))
+    let Some(server) = Server::with_tls(Tls::new(&authority, authority.server_with_ca_flag()))
     else {
         return;
     };

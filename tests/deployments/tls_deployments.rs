@@ -95,7 +95,7 @@ async fn a_cluster_whose_certificate_is_expired_is_refused() {
 #[tokio::test]
 async fn a_cluster_works_with_mutual_tls() {
     let authority = Authority::new();
-    let tls = Tls::new(&authority, authority.server()).with_clients_certificates();
+    let tls = Tls::new(&authority, authority.server()).with_client_auth();
     let Some(launch) = Launch::with_tls(tls) else {
         return;
     };
@@ -139,7 +139,7 @@ async fn a_sentinel_certificate_for_another_name_is_refused() {
 #[tokio::test]
 async fn sentinels_work_with_mutual_tls() {
     let authority = Authority::new();
-    let tls = Tls::new(&authority, authority.server()).with_clients_certificates();
+    let tls = Tls::new(&authority, authority.server()).with_client_auth();
     let Some(launch) = Launch::with_tls(tls) else {
         return;
     };

@@ -142,7 +142,7 @@ async fn keys_that_were_watched_leave_nothing_in_the_tracking_table() {
 #[tokio::test]
 async fn a_guard_is_checked_when_a_watch_does_not_see_it() {
     let server = Server::start();
-    let without_pushes = Proxy::before(server.port);
+    let without_pushes = Proxy::in_front_of(server.port);
     without_pushes.refuse_hello();
     let over_resp2 = Locker::connect(without_pushes.url()).await.unwrap();
     let (locker, operator) = (connect(&server).await, connect(&server).await);
@@ -224,7 +224,7 @@ async fn a_watch_notices_an_expiry_before_redis_deletes_the_key() {
 #[tokio::test]
 async fn a_watch_continues_after_a_reconnect() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let locker = Locker::connect(proxy.url()).await.unwrap();
     let key = unique_key();
     let mut watch = locker.mutex(&key).watch();
@@ -236,12 +236,12 @@ async fn a_watch_continues_after_a_reconnect() {
 #[tokio::test]
 async fn a_watch_replaces_a_link_that_went_silent() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let locker = Locker::connect(proxy.url()).await.unwrap();
     let key = unique_key();
     let mut watch = locker.mutex(&key).outage_limit(DEADLINE).watch();
     until_owner(&mut watch, None).await;
-    proxy.forget_connections();
+    proxy.blackhole_connections();
     set_holder(&server, &key, "next");
     until_owner(&mut watch, Some("next")).await;
     assert_follows(&mut watch, &server, &key, || ()).await;
@@ -252,7 +252,7 @@ async fn a_watch_polls_where_nothing_is_pushed() {
     let server = Server::start();
     let without_tracking = |proxy: &Proxy| proxy.answer("CLIENT", "NOPERM no right to CLIENT");
     for restrict in [Proxy::swallow_pushes, Proxy::refuse_hello, without_tracking] {
-        let proxy = Proxy::before(server.port);
+        let proxy = Proxy::in_front_of(server.port);
         restrict(&proxy);
         let locker = Locker::connect(proxy.url()).await.unwrap();
         let key = unique_key();

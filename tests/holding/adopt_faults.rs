@@ -9,7 +9,7 @@ use crate::common::waiters::*;
 
 /// A locker behind a proxy, whose server knows the scripts.
 async fn behind_a_proxy(server: &Server) -> (Proxy, Locker) {
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let locker = Locker::connect(proxy.url()).await.unwrap();
     let lock = locker.mutex(unique_key());
     let lease = lock.lock().await.unwrap().into_lease().await.unwrap();
@@ -20,12 +20,12 @@ async fn behind_a_proxy(server: &Server) -> (Proxy, Locker) {
 
 /// Breaks the connections, and waits until a later release in the background has gone over a new one.
 async fn cut_and_clean_up(server: &Server, proxy: &Proxy, locker: &Locker) {
-    let before = proxy.taken();
+    let before = proxy.accepted();
     proxy.cut();
     let marker = locker.mutex(unique_key()).ttl(TTL);
     drop(marker.lock().await.unwrap());
     eventually("it is released", || !server.exists(marker.key())).await;
-    assert!(proxy.taken() > before);
+    assert!(proxy.accepted() > before);
 }
 
 #[tokio::test]
@@ -46,7 +46,7 @@ async fn p6_a_renewal_that_runs_late_does_not_reach_the_lock() {
     let guard = adopter.adopt(lease).await.unwrap();
     let () = server.command(&["PEXPIRE", lock.key(), "20000"]);
     let before = scripts(&server);
-    proxy.let_go(1);
+    proxy.resume_connection(1);
     eventually("it has run", || scripts(&server) > before).await;
     giver.close(DEADLINE).await.unwrap();
     let pttl: u64 = server.command(&["PTTL", lock.key()]);
@@ -63,12 +63,12 @@ async fn p13_a_reply_that_is_lost_costs_neither_side_the_lock() {
     let lock = locker.mutex(unique_key()).ttl(TTL);
     let guard = lock.lock().await.unwrap();
     let token = guard.fencing_token();
-    proxy.go_silent_behind(lock.key());
+    proxy.go_silent_after(lock.key());
     let lease = within(DEADLINE, "it is given away", guard.into_lease()).await;
     let lease = lease.unwrap();
     // What is cleaned up behind the lost requests leaves the lock alone.
     cut_and_clean_up(&server, &proxy, &locker).await;
-    proxy.go_silent_behind(lock.key());
+    proxy.go_silent_after(lock.key());
     let guard = within(DEADLINE, "it is adopted", locker.adopt(&lease)).await;
     let guard = guard.unwrap();
     assert!(guard.fencing_token() > token, "P8");
@@ -86,7 +86,7 @@ async fn a_request_whose_reply_was_lost_does_not_end_what_stays_taken() {
     let giver = connect(&server).await;
     let lock = giver.mutex(unique_key()).ttl(TTL);
     let lease = lock.lock().await.unwrap().into_lease().await.unwrap();
-    proxy.go_silent_behind(lock.key());
+    proxy.go_silent_after(lock.key());
     let guard = within(DEADLINE, "it is adopted", locker.adopt(&lease)).await;
     guard.unwrap().unlock_after(TTL * 10).await.unwrap();
     let before = scripts(&server);
@@ -112,7 +112,7 @@ async fn p10_a_cancelled_call_leaves_no_key_behind() {
         let guard = lock.lock().await.unwrap();
         let value = guard.value().to_owned();
         if gives {
-            proxy.go_silent_behind(&key);
+            proxy.go_silent_after(&key);
             let mut giving = Box::pin(guard.into_lease());
             begin(&mut giving);
             let is_done = || server.get(&key).is_some_and(|now| now != value);
@@ -125,7 +125,7 @@ async fn p10_a_cancelled_call_leaves_no_key_behind() {
         } else {
             let lease = guard.into_lease().await.unwrap();
             let between = server.get(&key);
-            proxy.go_silent_behind(&key);
+            proxy.go_silent_after(&key);
             let mut adopting = Box::pin(locker.adopt(lease));
             begin(&mut adopting);
             let was_done = eventually("it was carried out", || server.get(&key) != between);
@@ -147,7 +147,7 @@ async fn a_cancelled_call_does_not_cut_hold_at_least_short() {
     let lock = locker.mutex(unique_key()).ttl(TTL).hold_at_least(TTL * 10);
     let guard = lock.lock().await.unwrap();
     let value = guard.value().to_owned();
-    proxy.go_silent_behind(lock.key());
+    proxy.go_silent_after(lock.key());
     let mut giving = Box::pin(guard.into_lease());
     begin(&mut giving);
     let is_done = || server.get(lock.key()).is_some_and(|now| now != value);
@@ -183,11 +183,11 @@ async fn a_server_that_is_away_is_no_loss() {
     let giver = connect(&server).await;
     let lock = giver.mutex(unique_key()).ttl(TTL);
     let lease = lock.lock().await.unwrap().into_lease().await.unwrap();
-    let before = proxy.taken();
+    let before = proxy.accepted();
     proxy.refuse();
     let adopt = locker.adopt(&lease);
     let come_back = async {
-        eventually("connections are refused", || proxy.taken() > before + 2).await;
+        eventually("connections are refused", || proxy.accepted() > before + 2).await;
         proxy.pass();
     };
     let (guard, ()) = within(DEADLINE, "it is adopted", async {

@@ -405,7 +405,7 @@ async fn a_server_that_stops_answering_is_put_up_with_for_the_time_told() {
 #[tokio::test]
 async fn a_server_that_takes_connections_and_never_answers_is_put_up_with_for_the_time_told() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let builder = Locker::builder().command_timeout(Duration::from_millis(500));
     let locker = builder.connect(proxy.url()).await.unwrap();
     let limit = Duration::from_millis(300);

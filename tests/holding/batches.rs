@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use redlease::{Error, Lock, LockGuard, Locker};
-use testkit::{DEADLINE, Mode, Proxy, Server, Servers, eventually, left_out, unique_key};
+use testkit::{DEADLINE, Mode, Proxy, Server, Servers, eventually, report_skip, unique_key};
 
 use crate::common::rules::{grant, url_of_ann};
 use crate::common::waiters::*;
@@ -144,7 +144,7 @@ async fn a_lock_that_cannot_be_had_keeps_no_other_from_being_acquired() {
 #[tokio::test]
 async fn a_lock_that_the_user_could_not_release_keeps_no_other_from_being_acquired() {
     let Some(server) = Server::with_command("ACL") else {
-        return left_out("the server has no users");
+        return report_skip("the server has no users");
     };
     // All but the waiters of this lock.
     let rule = [
@@ -250,7 +250,7 @@ async fn p9_a_server_that_forgets_the_scripts_releases_what_was_polled_once() {
 #[tokio::test]
 async fn p9_a_lock_that_may_not_be_acquired_keeps_no_other_from_being_released() {
     let Some(server) = Server::with_command("ACL") else {
-        return left_out("the server has no users");
+        return report_skip("the server has no users");
     };
     let rule = ["~test:*", "~{test:*", "&*", "+@all"];
     grant(&server, &rule.map(str::to_owned), "");
@@ -504,7 +504,7 @@ async fn p13_a_server_that_forgets_the_scripts_learns_them_again() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn p13_locks_are_acquired_while_connections_break() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let locker = Locker::connect(proxy.url()).await.unwrap();
     let tasks = locks(&locker, MANY).into_iter().map(|lock| {
         tokio::spawn(async move {
@@ -531,13 +531,13 @@ async fn p13_locks_are_acquired_while_connections_break() {
 #[tokio::test]
 async fn p13_an_error_of_a_proxy_after_a_batch_has_run_is_no_loss() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let builder = Locker::builder().command_timeout(DEADLINE);
     let locker = builder.connect(proxy.url()).await.unwrap();
     teach(&locker).await;
     let guards = acquire(&locks(&locker, MANY)).await;
     // The reply that all were released becomes an error.
-    proxy.reword(":1\r\n", "-E\r\n");
+    proxy.rewrite_replies(":1\r\n", "-E\r\n");
     release(guards).await;
     assert_eq!(lock_keys(&server), 0);
 }

@@ -112,7 +112,7 @@ fn run_checked_returns_what_the_routine_returns_unless_the_lease_was_lost() {
 #[test]
 fn run_checked_returns_the_result_although_the_release_is_not_answered() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let locker = Locker::connect(proxy.url()).unwrap();
     let lock = locker.mutex(unique_key()).ttl(10 * DEADLINE);
     lock.run_checked(|_| proxy.refuse()).unwrap();

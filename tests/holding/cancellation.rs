@@ -135,7 +135,7 @@ async fn p10_a_cancelled_local_waiter_lets_the_next_one_through() {
 #[tokio::test]
 async fn p10_an_acquire_whose_reply_never_comes_leaves_no_key() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let locker = locker(&server, &proxy.url()).await;
     let key = unique_key();
     let lock = locker.mutex(&key).ttl(TTL);
@@ -159,7 +159,7 @@ async fn p10_an_acquire_whose_reply_never_comes_leaves_no_key() {
 #[tokio::test]
 async fn p10_a_cancelled_request_that_arrives_late_leaves_no_key() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let locker = locker(&server, &proxy.url()).await;
     let key = unique_key();
     let lock = locker.mutex(&key).ttl(TTL);
@@ -180,7 +180,7 @@ async fn p10_a_cancelled_request_that_arrives_late_leaves_no_key() {
 #[tokio::test]
 async fn p10_a_limited_wait_for_a_dead_line_leaves_no_key() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let locker = locker(&server, &proxy.url()).await;
     let key = unique_key();
     let lock = locker.mutex(&key).ttl(TTL);
@@ -201,11 +201,11 @@ async fn p10_a_limited_wait_for_a_dead_line_leaves_no_key() {
 #[tokio::test]
 async fn p10_a_cancelled_acquire_whose_connection_is_dead_leaves_no_key() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let locker = locker_within(NO_TIMEOUT, &server, &proxy.url()).await;
     let key = unique_key();
     let lock = locker.mutex(&key).ttl(TTL);
-    proxy.go_silent_behind(&key);
+    proxy.go_silent_after(&key);
     let waiting = tokio::spawn(async move { lock.lock().await.map(drop) });
     eventually("the server has the request", || server.exists(&key)).await;
     waiting.abort();
@@ -215,11 +215,11 @@ async fn p10_a_cancelled_acquire_whose_connection_is_dead_leaves_no_key() {
 #[tokio::test]
 async fn p10_an_acquire_that_times_out_on_a_dead_connection_leaves_no_key() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let locker = locker_within(NO_TIMEOUT, &server, &proxy.url()).await;
     let key = unique_key();
     let lock = locker.mutex(&key).ttl(TTL);
-    proxy.go_silent_behind(&key);
+    proxy.go_silent_after(&key);
     let outcome = lock.try_lock_for(Duration::from_millis(200)).await;
     assert!(
         matches!(outcome, Err(Error::Unavailable { .. })),
@@ -231,7 +231,7 @@ async fn p10_an_acquire_that_times_out_on_a_dead_connection_leaves_no_key() {
 #[test]
 fn p10_an_acquire_that_ends_with_its_runtime_leaves_no_key() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let locker = runtime.block_on(locker(&server, &proxy.url()));
     let key = unique_key();
@@ -250,12 +250,12 @@ fn p10_an_acquire_that_ends_with_its_runtime_leaves_no_key() {
 #[test]
 fn p10_a_clean_up_that_ends_with_its_runtime_is_sent_again() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let locker = runtime.block_on(locker(&server, &proxy.url()));
     let key = unique_key();
     let lock = locker.mutex(&key).ttl(TTL);
-    proxy.go_silent_behind(&key);
+    proxy.go_silent_after(&key);
     let waiting = runtime.spawn(async move { lock.lock().await.map(drop) });
     let mut value = None;
     eventually_blocking("the server has the request", || {

@@ -45,7 +45,7 @@ fn refuse_scripts(proxy: &Proxy) {
 async fn a_release_that_redis_refuses_is_an_error_and_is_repeated_by_the_next_close() {
     let server = Server::start();
     in_both_apis(async |api| {
-        let proxy = Proxy::before(server.port);
+        let proxy = Proxy::in_front_of(server.port);
         let locker = Locker::connect(proxy.url()).await.unwrap();
         let lock = locker.mutex(unique_key()).ttl(TTL);
         let guard = lock.lock().await.unwrap();
@@ -55,7 +55,7 @@ async fn a_release_that_redis_refuses_is_an_error_and_is_repeated_by_the_next_cl
         assert!(matches!(closed, Err(Error::Refused { .. })), "{closed:?}");
         assert!(server.exists(lock.key()));
 
-        proxy.let_pass("EVALSHA");
+        proxy.unblock_command("EVALSHA");
         api.close(&locker, DEADLINE).await.unwrap();
         assert!(!server.exists(lock.key()));
     })
@@ -65,7 +65,7 @@ async fn a_release_that_redis_refuses_is_an_error_and_is_repeated_by_the_next_cl
 #[tokio::test]
 async fn a_refused_release_is_no_error_once_the_key_has_expired() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let locker = Locker::connect(proxy.url()).await.unwrap();
     let lock = locker.mutex(unique_key()).ttl(Duration::from_secs(1));
     let guard = lock.lock().await.unwrap();
@@ -77,7 +77,7 @@ async fn a_refused_release_is_no_error_once_the_key_has_expired() {
 #[tokio::test]
 async fn an_acquire_that_redis_refused_is_no_error_of_close() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let locker = Locker::connect(proxy.url()).await.unwrap();
     refuse_scripts(&proxy);
     let refused = locker.mutex(unique_key()).ttl(TTL).lock().await;
@@ -130,7 +130,7 @@ async fn a_second_close_waits_for_the_releases_of_the_first() {
 async fn close_waits_for_into_lease() {
     let server = Server::start();
     in_both_apis(async |api| {
-        let proxy = Proxy::before(server.port);
+        let proxy = Proxy::in_front_of(server.port);
         let builder = Locker::builder().command_timeout(DEADLINE);
         let locker = builder.connect(proxy.url()).await.unwrap();
         let lock = locker.mutex(unique_key()).ttl(TTL);
@@ -152,7 +152,7 @@ async fn close_waits_for_into_lease() {
 #[tokio::test]
 async fn close_ends_the_retries_of_into_lease() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let locker = Locker::connect(proxy.url()).await.unwrap();
     let lock = locker.mutex(unique_key()).ttl(TTL).outage_limit(TTL);
     let guard = lock.lock().await.unwrap();

@@ -107,7 +107,7 @@ async fn nothing_is_written_when_the_key_has_expired() {
 #[tokio::test]
 async fn a_commit_without_a_reply_is_in_doubt_and_not_repeated() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let builder = Locker::builder().command_timeout(Duration::from_millis(300));
     let locker = builder.connect(proxy.url()).await.unwrap();
     let guard = locker.mutex(unique_key()).ttl(TTL).lock().await.unwrap();
@@ -139,14 +139,14 @@ async fn a_commit_without_a_reply_is_in_doubt_and_not_repeated() {
 #[tokio::test]
 async fn p13_a_connection_that_died_unnoticed_does_not_leave_a_commit_in_doubt() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let locker = Locker::connect(proxy.url()).await.unwrap();
     let guard = locker.mutex(unique_key()).ttl(TTL).lock().await.unwrap();
     // As long as it takes until nobody knows any more whether the connection works.
     tokio::time::sleep(Duration::from_millis(1_500)).await;
     proxy.hold_connection(0);
     guard.commit::<()>(pipe().incr("a", 1)).await.unwrap();
-    proxy.let_go(0);
+    proxy.resume_connection(0);
     assert_eq!(server.get("a").as_deref(), Some("1"));
 }
 
@@ -159,7 +159,7 @@ async fn a_commit_that_arrives_late_does_not_land_under_the_next_holder() {
         return;
     };
     for end in ["unanswered", "cancelled", "forgotten"] {
-        let proxy = Proxy::before(server.port);
+        let proxy = Proxy::in_front_of(server.port);
         let builder = Locker::builder().command_timeout(Duration::from_millis(300));
         let locker = builder.connect(proxy.url()).await.unwrap();
         let lock = locker.mutex(unique_key()).ttl(TTL).handover_for(TTL / 3);
@@ -190,7 +190,7 @@ async fn a_commit_that_arrives_late_does_not_land_under_the_next_holder() {
         drop(guard);
         let heir = done(heir).await;
         assert_ne!(heir.value(), value);
-        proxy.let_go(0);
+        proxy.resume_connection(0);
         eventually("what was held up arrives", || proxy.waiting() == 0).await;
         heir.commit::<()>(&pipe()).await.unwrap();
         assert!(!server.exists("late"), "{end}");

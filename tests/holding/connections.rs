@@ -101,7 +101,7 @@ async fn p13_a_future_that_nobody_polls_keeps_nobody_from_a_connection() {
 #[tokio::test]
 async fn p13_a_caller_that_gives_up_does_not_end_the_opening() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     // A request that times out on a slow machine would open a further connection.
     let builder = Locker::builder().command_timeout(DEADLINE);
     let url = proxy.url();
@@ -221,7 +221,7 @@ async fn p13_a_renewal_goes_over_the_callers_connection_if_the_watchdogs_cannot_
 #[tokio::test]
 async fn p13_a_renewal_goes_over_the_callers_connection_if_the_watchdogs_is_silent() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let builder = Locker::builder().command_timeout(Duration::from_millis(300));
     let locker = builder.connect(proxy.url()).await.unwrap();
     let ttl = Duration::from_secs(3);
@@ -234,7 +234,7 @@ async fn p13_a_renewal_goes_over_the_callers_connection_if_the_watchdogs_is_sile
     let lock = locker.mutex(unique_key());
     if lock.holder().await.is_err() {
         proxy.hold_connection(0);
-        proxy.let_go(1);
+        proxy.resume_connection(1);
         while lock.holder().await.is_err() {}
     }
     let until = Instant::now() + 2 * ttl;
@@ -250,7 +250,7 @@ async fn p13_a_renewal_goes_over_the_callers_connection_if_the_watchdogs_is_sile
 #[tokio::test]
 async fn p13_an_opening_that_hangs_costs_no_lease() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let builder = Locker::builder().command_timeout(DEADLINE);
     let (url, ttl) = (proxy.url(), Duration::from_secs(3));
     // The caller's runtime ends, so the watchdog has no other connection than its own.
@@ -286,7 +286,7 @@ async fn a_server_that_does_not_take_hello_is_used_with_resp2() {
         // It hangs up.
         "",
     ] {
-        let proxy = Proxy::before(server.port);
+        let proxy = Proxy::in_front_of(server.port);
         proxy.answer("HELLO", error);
         // Nor does such a server know what came after RESP3.
         proxy.answer("CLIENT", error);
@@ -319,7 +319,7 @@ async fn what_hello_says_of_the_user_or_the_servers_state_is_believed() {
         ("MASTERDOWN Link with MASTER is down", false),
         ("ERR max number of clients reached", false),
     ] {
-        let proxy = Proxy::before(server.port);
+        let proxy = Proxy::in_front_of(server.port);
         proxy.answer("HELLO", error);
         let fault = Locker::connect(proxy.url()).await.expect_err("an error");
         assert_eq!(
@@ -338,10 +338,10 @@ async fn what_hello_says_of_the_user_or_the_servers_state_is_believed() {
 async fn a_passing_refusal_of_resp3_is_forgotten() {
     let server = Server::start();
     for error in ["upstream failure", ""] {
-        let proxy = Proxy::before(server.port);
+        let proxy = Proxy::in_front_of(server.port);
         proxy.answer("HELLO", error);
         let locker = Locker::connect(proxy.url()).await.unwrap();
-        proxy.let_pass("HELLO");
+        proxy.unblock_command("HELLO");
         let before = server.calls("hello");
         let locker = elsewhere(async move {
             drop(locker.mutex(unique_key()).lock().await.unwrap());
@@ -416,7 +416,7 @@ async fn a_user_without_the_right_to_ping_can_lock() {
         "ACL", "SETUSER", "ann", "on", ">pw", "~*", "&*", "+@all", "-ping",
     ];
     server.command::<()>(&user);
-    let silent = Proxy::before(server.port);
+    let silent = Proxy::in_front_of(server.port);
     silent.swallow_pushes();
     for place in [
         server.url(),
@@ -537,7 +537,7 @@ async fn p13_what_a_proxy_says_in_words_of_its_own_is_tried_again() {
         "ERR no server connection available",
         "ERR Connection timed out",
     ] {
-        let proxy = Proxy::before(server.port);
+        let proxy = Proxy::in_front_of(server.port);
         let locker = Locker::connect(proxy.url()).await.unwrap();
         let lock = locker
             .mutex(unique_key())
@@ -561,7 +561,7 @@ async fn p13_what_a_proxy_says_in_words_of_its_own_is_tried_again() {
         let are_refused = || proxy.refused(other.key()) > 1 && proxy.refused(guard.key()) > 0;
         eventually("the waiter and the holder are refused", are_refused).await;
         for command in ["EVALSHA", "EVAL"] {
-            proxy.let_pass(command);
+            proxy.unblock_command(command);
         }
         drop(done(waiter).await);
         assert!(!guard.is_lost(), "{error}");

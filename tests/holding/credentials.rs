@@ -86,7 +86,7 @@ fn set_token(server: &Server, token: &str) {
     let password = format!(">{token}");
     let mut words = vec!["ACL", "SETUSER", "ann", "on", "resetpass", &password];
     words.extend(["~*", "+@all"]);
-    if server.has_channel_rights() {
+    if server.has_channel_acls() {
         words.push("&*");
     }
     server.command::<()>(&words);
@@ -167,7 +167,7 @@ async fn credentials_are_asked_for_at_each_opening_and_not_in_between() {
         drop(locker.mutex(unique_key()).lock().await.unwrap());
     }
     assert_eq!(service.asked(), 2);
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     proxy.refuse_hello();
     service.builder().connect(proxy.url()).await.unwrap();
     assert_eq!(service.asked(), 4, "once, though RESP2 is the second try");

@@ -15,7 +15,7 @@ const LEASE: Duration = Duration::from_secs(3);
 
 /// Stands in front of a server, and is as far away as the other side of the world.
 fn far_from(port: u16, round_trip: Duration) -> Proxy {
-    let proxy = Proxy::before(port);
+    let proxy = Proxy::in_front_of(port);
     proxy.set(Mode::Delay(round_trip / 2), Mode::Delay(round_trip / 2));
     proxy
 }
@@ -77,7 +77,7 @@ async fn a_caller_in_a_hurry_does_not_keep_others_from_connecting() {
     drop(done(hurry).await);
     guard.unlock().await.unwrap();
     // One for each of two runtimes, and one more if the machine is busy.
-    assert!(proxy.taken() <= 4, "{} connections", proxy.taken());
+    assert!(proxy.accepted() <= 4, "{} connections", proxy.accepted());
 }
 
 #[tokio::test]

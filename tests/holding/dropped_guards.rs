@@ -216,10 +216,10 @@ async fn p6_locks_that_are_dropped_together_each_end_in_their_own_way() {
 #[tokio::test]
 async fn releases_go_singly_if_a_script_with_many_keys_is_refused() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let locker = patient().connect(proxy.url()).await.unwrap();
     let guards = hold_new(&locker, 300).await;
-    proxy.judge(|words| {
+    proxy.set_filter(|words| {
         let is_script = words[0].to_uppercase().starts_with("EVAL");
         (is_script && words[2].parse::<u32>().unwrap() > 4).then(|| "ERR too many keys".to_owned())
     });
@@ -231,7 +231,7 @@ async fn releases_go_singly_if_a_script_with_many_keys_is_refused() {
 #[tokio::test]
 async fn p13_guards_that_are_dropped_in_an_outage_are_released_after_it() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let locker = patient().connect(proxy.url()).await.unwrap();
     let held = locker.mutex("held").lock().await.unwrap();
     let guards = hold_new(&locker, 3_000).await;

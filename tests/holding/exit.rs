@@ -31,7 +31,7 @@ static LOST_AT: OnceLock<Instant> = OnceLock::new();
 fn the_exit_does_not_wait_for_an_expired_lease() {
     let server = Server::start();
     for part in ["lost, last handle", "over"] {
-        let link = Proxy::before(server.port);
+        let link = Proxy::in_front_of(server.port);
         let process = Process::start(&link, part);
         link.hold();
         process.finish();
@@ -62,7 +62,7 @@ fn an_exit_right_after_a_loss_warns_about_the_keys_that_remain() {
 fn p12_an_exit_soon_after_an_outage_releases_a_lock_that_survived_it() {
     for part in ["survivor", "survivor, last handle"] {
         let server = Server::start();
-        let link = Proxy::before(server.port);
+        let link = Proxy::in_front_of(server.port);
         let mut process = Process::start(&link, part);
         link.hold();
         process.go_on_until("lost");
@@ -75,7 +75,7 @@ fn p12_an_exit_soon_after_an_outage_releases_a_lock_that_survived_it() {
 #[test]
 fn p12_a_loss_on_one_server_leaves_no_key_on_another() {
     let (server, other) = (Server::start(), Server::start());
-    let (link, other_link) = (Proxy::before(server.port), slow_link(&other));
+    let (link, other_link) = (Proxy::in_front_of(server.port), slow_link(&other));
     let process = Process::with_two_links(&link, &other_link, "survivor, other locker");
     link.hold();
     process.finish();
@@ -87,7 +87,7 @@ fn p12_a_loss_on_one_server_leaves_no_key_on_another() {
 #[test]
 fn the_exit_leaves_the_processor_to_the_releases() {
     let server = Server::start();
-    let link = Proxy::before(server.port);
+    let link = Proxy::in_front_of(server.port);
     let process = Process::start(&link, "many guards");
     link.hold();
     let spent = reported(&process.finish(), "processor time");
@@ -107,7 +107,7 @@ fn p12_the_exit_waits_for_a_key_that_a_lost_guard_still_has() {
 #[test]
 fn p12_the_exit_waits_for_a_lock_that_was_acquired_after_an_outage() {
     let server = Server::start();
-    let link = Proxy::before(server.port);
+    let link = Proxy::in_front_of(server.port);
     let mut process = Process::start(&link, "healed");
     link.hold();
     process.go_on_until("lost");
@@ -119,7 +119,7 @@ fn p12_the_exit_waits_for_a_lock_that_was_acquired_after_an_outage() {
 #[test]
 fn the_exit_does_not_wait_for_a_renewal() {
     let server = Server::start();
-    let link = Proxy::before(server.port);
+    let link = Proxy::in_front_of(server.port);
     let process = Process::start(&link, "renewing");
     link.hold_connection(0);
     eventually_blocking("a renewal is under way", || link.waiting() == 1);
@@ -137,7 +137,7 @@ fn the_exit_does_not_wait_for_guards_that_are_dropped_after_it_began() {
 #[test]
 fn all_lockers_share_one_wait_and_report_what_is_left() {
     let server = Server::start();
-    let link = Proxy::before(server.port);
+    let link = Proxy::in_front_of(server.port);
     let process = Process::start(&link, "many lockers");
     link.hold();
     let said = process.finish();
@@ -147,7 +147,7 @@ fn all_lockers_share_one_wait_and_report_what_is_left() {
 #[test]
 fn the_last_handle_reports_a_release_that_it_waited_for_in_vain() {
     let server = Server::start();
-    let link = Proxy::before(server.port);
+    let link = Proxy::in_front_of(server.port);
     let process = Process::start(&link, "last handle");
     link.hold();
     let said = process.finish();
@@ -158,7 +158,7 @@ fn the_last_handle_reports_a_release_that_it_waited_for_in_vain() {
 #[test]
 fn p12_a_leader_that_steps_down_and_exits_leaves_no_key() {
     let server = Server::start();
-    let link = Proxy::before(server.port);
+    let link = Proxy::in_front_of(server.port);
     // Longer than a candidate pauses before it stands again.
     link.set(Mode::Pass, Mode::Delay(Duration::from_millis(200)));
     for _ in 0..3 {
@@ -172,7 +172,7 @@ fn p12_a_leader_that_steps_down_and_exits_leaves_no_key() {
 fn assert_in_one_of_three_runs(server: &Server, part: &str, is_expected: impl Fn(&str) -> bool) {
     let mut outputs = Vec::new();
     for _ in 0..3 {
-        let link = Proxy::before(server.port);
+        let link = Proxy::in_front_of(server.port);
         let process = Process::start(&link, part);
         link.hold();
         let output = process.finish();
@@ -191,7 +191,7 @@ fn reported(output: &str, name: &str) -> Duration {
 }
 
 fn slow_link(server: &Server) -> Proxy {
-    let link = Proxy::before(server.port);
+    let link = Proxy::in_front_of(server.port);
     link.set(SLOW, Mode::Pass);
     link
 }

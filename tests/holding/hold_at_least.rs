@@ -290,7 +290,7 @@ async fn every_server_of_a_quorum_keeps_the_key() {
 async fn a_renewal_that_runs_behind_the_release_does_not_lengthen_it() {
     let server = Server::start();
     for kind in ["mutex", "reader"] {
-        let proxy = Proxy::before(server.port);
+        let proxy = Proxy::in_front_of(server.port);
         let locker = Locker::connect(proxy.url()).await.unwrap();
         let key = unique_key();
         let lock = match kind {
@@ -307,7 +307,7 @@ async fn a_renewal_that_runs_behind_the_release_does_not_lengthen_it() {
         guard.unlock().await.unwrap();
         assert_kept(&server, &key, taken, TTL);
         let before = server.calls("pexpire");
-        proxy.let_go(1);
+        proxy.resume_connection(1);
         eventually("it has run", || server.calls("pexpire") > before).await;
         locker.close(DEADLINE).await.unwrap();
         assert_kept(&server, &key, taken, TTL);
@@ -317,14 +317,14 @@ async fn a_renewal_that_runs_behind_the_release_does_not_lengthen_it() {
 #[tokio::test]
 async fn a_request_whose_reply_was_lost_does_not_end_it() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let locker = Locker::connect(proxy.url()).await.unwrap();
     let lock = locker.mutex(unique_key()).ttl(TTL).hold_at_least(LONG);
     // So that the server knows the scripts.
     let other = locker.mutex(unique_key());
     other.lock().await.unwrap().unlock().await.unwrap();
     let taken = clock(&server);
-    proxy.go_silent_behind(lock.key());
+    proxy.go_silent_after(lock.key());
     let waiter = wait_for(&lock);
     done(waiter).await.unlock().await.unwrap();
     // What was sent behind the lost request fails, and is sent again.
@@ -338,7 +338,7 @@ async fn a_request_whose_reply_was_lost_does_not_end_it() {
 #[tokio::test]
 async fn what_is_sent_behind_an_unanswered_request_does_not_end_it() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let locker = Locker::connect(proxy.url()).await.unwrap();
     let other = locker.mutex(unique_key());
     other.lock().await.unwrap().unlock().await.unwrap();

@@ -67,7 +67,7 @@ async fn p13_a_connection_that_was_logged_out_is_replaced() {
     let admin = Client::open(format!("redis://:pw@127.0.0.1:{}/", server.port));
     let mut admin = admin.unwrap().get_connection().unwrap();
     for query in ["", "?protocol=2"] {
-        let proxy = Proxy::before(server.port);
+        let proxy = Proxy::in_front_of(server.port);
         let url = format!("redis://:pw@{}/{query}", proxy.server());
         let locker = Locker::connect(url).await.unwrap();
         let lock = locker.mutex(unique_key());

@@ -20,10 +20,10 @@ async fn all_connections_follow_the_first_that_leads_to_another_server() {
     // The caller's is the first to break, or the watchdog's.
     for first in [0, 1] {
         let (former, present) = (Server::start(), Server::start());
-        let proxy = Proxy::before(former.port);
+        let proxy = Proxy::in_front_of(former.port);
         let locker = Locker::connect(proxy.url()).await.unwrap();
         let before = locker.mutex(unique_key()).ttl(TTL).lock().await.unwrap();
-        proxy.lead_to(present.port);
+        proxy.redirect_to(present.port);
         let known = clients(&former);
         assert_eq!(known.len(), 2, "{known:?}");
         former.command::<i64>(&["CLIENT", "KILL", "ID", &known[first]]);

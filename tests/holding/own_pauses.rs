@@ -61,7 +61,7 @@ async fn block_during_calls(locker: Locker) {
 #[tokio::test]
 async fn p13_a_blocked_runtime_fails_no_call() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let locker = Locker::connect(proxy.url()).await.unwrap();
     proxy.set(Mode::Pass, Mode::Delay(Duration::from_millis(10)));
     block_during_calls(locker).await;
@@ -91,7 +91,7 @@ async fn child() {
 async fn p13_a_waiter_whose_process_was_stopped_goes_on_waiting() {
     let server = Server::start();
     server.command::<()>(&["SET", CHILD_KEY, "foreign"]);
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     proxy.set(DELAY, DELAY);
     let mut command = child_process(module_path!());
     let child = command.env(CHILD_URL, proxy.url()).spawn().unwrap();
@@ -186,7 +186,7 @@ async fn p13_a_taken_lock_is_taken_over_a_link_that_has_become_slow() {
     let key = unique_key();
     server.command::<()>(&["SET", &key, "foreign"]);
     in_one_of_three_runs(async || {
-        let proxy = Proxy::before(server.port);
+        let proxy = Proxy::in_front_of(server.port);
         let locker = Locker::connect(proxy.url()).await.unwrap();
         proxy.set(DELAY, DELAY);
         assert!(locker.mutex(&key).try_lock_for(PAUSE).await?.is_none());

@@ -38,7 +38,7 @@ async fn end_beside_a_renewal<T>(
     new_lock: NewLock,
     end: impl AsyncFnOnce(LockGuard) -> Result<T, Error>,
 ) -> Result<T, Error> {
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let locker = patient_locker(&proxy).await;
     let lock = new_lock(&locker)
         .renew_every(Duration::from_millis(20))
@@ -49,12 +49,12 @@ async fn end_beside_a_renewal<T>(
     proxy.hold_connection(CALLER);
     let reorder = async {
         eventually("the call is held up", || proxy.waiting() == 2).await;
-        proxy.let_go(WATCHDOG);
+        proxy.resume_connection(WATCHDOG);
         // Whatever the watchdog sends after the renewal has run when these round trips are over.
         let other = blocking::Lock::from(MUTEX(&locker));
         let round_trips = move || (0..6).for_each(|_| drop(other.holder().unwrap()));
         done(spawn_blocking(round_trips)).await;
-        proxy.let_go(CALLER);
+        proxy.resume_connection(CALLER);
     };
     tokio::join!(end(guard), reorder).0
 }
@@ -80,7 +80,11 @@ async fn p13_into_lease_beside_a_renewal_is_no_loss() {
 
 /// Has an acquire run at each server after its connection was closed and its claim was released.
 async fn acquire_late(locker: &Locker, servers: &[Server], proxies: &[Proxy]) {
-    let is_connected = || proxies.iter().all(|proxy| proxy.taken() == SECOND_RUNTIME);
+    let is_connected = || {
+        proxies
+            .iter()
+            .all(|proxy| proxy.accepted() == SECOND_RUNTIME)
+    };
     eventually("both connections are open", is_connected).await;
     let lock = MUTEX(locker).ttl(TTL);
     let calls = |command| servers.iter().map(move |server| server.calls(command));
@@ -110,7 +114,7 @@ async fn acquire_late(locker: &Locker, servers: &[Server], proxies: &[Proxy]) {
     }
     let before: Vec<_> = calls("set").collect();
     for proxy in proxies {
-        proxy.let_go(SECOND_RUNTIME);
+        proxy.resume_connection(SECOND_RUNTIME);
     }
     let has_run = || calls("set").zip(&before).any(|(now, before)| now > *before);
     eventually_blocking("the acquire has run", has_run);
@@ -121,7 +125,7 @@ async fn acquire_late(locker: &Locker, servers: &[Server], proxies: &[Proxy]) {
 #[tokio::test]
 async fn p10_an_acquire_that_runs_after_its_connection_was_closed_is_undone() {
     let servers = [Server::start()];
-    let proxies = [Proxy::before(servers[0].port)];
+    let proxies = [Proxy::in_front_of(servers[0].port)];
     let locker = patient_locker(&proxies[0]).await;
     acquire_late(&locker, &servers, &proxies).await;
 }
@@ -130,7 +134,7 @@ async fn p10_an_acquire_that_runs_after_its_connection_was_closed_is_undone() {
 async fn p10_votes_that_are_granted_after_their_connections_were_closed_are_undone() {
     let servers = Servers::start(3);
     let ports = servers.0.iter().map(|server| server.port);
-    let proxies: Vec<_> = ports.map(Proxy::before).collect();
+    let proxies: Vec<_> = ports.map(Proxy::in_front_of).collect();
     let builder = Locker::builder().command_timeout(DEADLINE);
     let locker = builder.quorum(proxies.iter().map(Proxy::url)).await;
     acquire_late(&locker.unwrap(), &servers.0, &proxies).await;
@@ -143,7 +147,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 async fn p9_a_cancelled_renewal_that_runs_behind_unlock_after_does_not_keep_the_lock() {
     let server = Server::start();
     let cases = [MUTEX, WRITER, TWO_KEYS].map(async |new_lock| {
-        let proxy = Proxy::before(server.port);
+        let proxy = Proxy::in_front_of(server.port);
         let locker = patient_locker(&proxy).await;
         let lock = new_lock(&locker);
         let guard = lock.lock().await.unwrap();
@@ -158,7 +162,7 @@ async fn p9_a_cancelled_renewal_that_runs_behind_unlock_after_does_not_keep_the_
         let guard = blocking::LockGuard::from(guard);
         let unlocking = spawn_blocking(|| guard.unlock_after(PAUSE));
         done(unlocking).await.unwrap();
-        proxy.let_go(CALLER);
+        proxy.resume_connection(CALLER);
         drop(done(wait_for(&lock)).await);
     });
     join_all(cases).await;
@@ -167,7 +171,7 @@ async fn p9_a_cancelled_renewal_that_runs_behind_unlock_after_does_not_keep_the_
 #[tokio::test]
 async fn p9_a_renewal_that_timed_out_and_runs_behind_unlock_after_does_not_keep_the_lock() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let locker = Locker::connect(proxy.url()).await.unwrap();
     let often = Duration::from_millis(20);
     let lock = MUTEX(&locker).ttl(TTL).renew_every(often);
@@ -181,7 +185,7 @@ async fn p9_a_renewal_that_timed_out_and_runs_behind_unlock_after_does_not_keep_
     guard.unlock_after(PAUSE).await.unwrap();
     // Not behind the release that follows a renewal in flight.
     tokio::time::sleep(PAUSE / 4).await;
-    proxy.let_go(WATCHDOG);
+    proxy.resume_connection(WATCHDOG);
     drop(done(wait_for(&lock)).await);
 }
 
@@ -189,7 +193,7 @@ async fn p9_a_renewal_that_timed_out_and_runs_behind_unlock_after_does_not_keep_
 #[tokio::test]
 async fn p9_a_cancelled_renewal_does_not_keep_the_lock_if_the_reply_to_unlock_after_is_late() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let locker = patient_locker(&proxy).await;
     let lock = MUTEX(&locker).ttl(TTL);
     // The server learns the scripts.
@@ -208,7 +212,7 @@ async fn p9_a_cancelled_renewal_does_not_keep_the_lock_if_the_reply_to_unlock_af
     let unlocking = spawn_blocking(|| guard.unlock_after(PAUSE));
     let left = || server.command::<i64>(&["PTTL", lock.key()]);
     eventually("it is released", || left() <= PAUSE.as_millis() as i64).await;
-    proxy.let_go(CALLER);
+    proxy.resume_connection(CALLER);
     tokio::time::sleep(PAUSE).await;
     proxy.pass();
     done(unlocking).await.unwrap();

@@ -112,7 +112,7 @@ async fn a_release_that_is_not_answered_is_an_error_and_goes_on_in_the_backgroun
 #[tokio::test]
 async fn a_cancelled_release_goes_on_in_the_background() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let locker = Locker::connect(proxy.url()).await.unwrap();
     let guard = held(&locker).await;
     let key = guard.key().to_owned();

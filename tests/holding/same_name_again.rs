@@ -60,7 +60,7 @@ fn holders(server: &Server, lock: &Lock) -> Vec<String> {
 #[tokio::test]
 async fn the_same_name_again_takes_one_round_trip() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let locker = connect(proxy.url()).await;
     let permit = locker.permit(unique_key(), 2);
     for lock in exclusive_locks(&locker).into_iter().chain([permit]) {
@@ -95,7 +95,7 @@ async fn the_same_name_again_takes_one_round_trip() {
 #[test]
 fn the_same_name_again_takes_one_round_trip_in_the_blocking_api() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let builder = blocking::Locker::builder().command_timeout(4 * DEADLINE);
     let locker = builder.ttl(TTL).connect(proxy.url()).unwrap();
     let lock = locker.mutex(unique_key());
@@ -140,7 +140,7 @@ async fn no_release_is_sent_more_than_twice() {
 async fn a_batch_releases_a_lock_before_it_takes_it_again() {
     const LOCKS: usize = 100;
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let locker = connect(proxy.url()).await;
     let locks: Vec<_> = (0..LOCKS).map(|_| locker.mutex(unique_key())).collect();
     let hold_all = || futures_util::future::join_all(locks.iter().map(hold));
@@ -160,7 +160,7 @@ async fn a_batch_releases_a_lock_before_it_takes_it_again() {
         eventually("it is granted before any reply", is_granted).await;
     }
     proxy.pass();
-    proxy.let_go(WATCHDOG);
+    proxy.resume_connection(WATCHDOG);
     for guard in futures_util::future::join_all(again).await {
         // P6: the watchdog's releases, which come late, do not free the next lease.
         guard.unwrap().unlock().await.unwrap();
@@ -201,7 +201,7 @@ async fn p11_a_waiter_of_another_process_comes_first() {
 #[tokio::test]
 async fn an_acquire_in_a_quorum_waits_for_the_release() {
     let servers = Servers::start(3);
-    let proxies = [0, 1, 2].map(|index| Proxy::before(servers.0[index].port));
+    let proxies = [0, 1, 2].map(|index| Proxy::in_front_of(servers.0[index].port));
     let builder = Locker::builder().command_timeout(4 * DEADLINE).ttl(TTL);
     let locker = builder.quorum(proxies.iter().map(Proxy::url)).await;
     let locker = locker.unwrap();
@@ -223,7 +223,7 @@ async fn an_acquire_in_a_quorum_waits_for_the_release() {
 #[tokio::test]
 async fn without_handover_the_lock_is_free_until_the_release_has_its_reply() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let locker = connect(proxy.url()).await;
     for lock in exclusive_locks(&locker) {
         let lock = lock.handover_for(Duration::ZERO);
@@ -243,7 +243,7 @@ async fn without_handover_the_lock_is_free_until_the_release_has_its_reply() {
 #[tokio::test]
 async fn no_release_is_pipelined_while_128_acquires_are_in_flight() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let locker = connect(proxy.url()).await;
     let lock = locker.writer(unique_key());
     let guard = hold(&lock).await;
@@ -280,7 +280,7 @@ async fn an_acquire_of_permits_waits_for_a_release_that_it_does_not_pipeline() {
     use Obstacle::*;
     for obstacle in [NoHandover, OtherCount, ManyAcquires, NewServer] {
         let server = Server::start();
-        let proxy = Proxy::before(server.port);
+        let proxy = Proxy::in_front_of(server.port);
         let locker = connect(proxy.url()).await;
         let lock = locker.permit(unique_key(), 4);
         let mut guard = lock.lock().await.unwrap();
@@ -311,7 +311,7 @@ async fn an_acquire_of_permits_waits_for_a_release_that_it_does_not_pipeline() {
         assert_eq!(holders(&server, &lock), before, "{obstacle:?}");
 
         proxy.pass();
-        proxy.let_go(WATCHDOG);
+        proxy.resume_connection(WATCHDOG);
         let guard = within(DEADLINE, "the guard", again).await.unwrap().unwrap();
         assert_eq!(holders(&server, &lock), [guard.value()], "{obstacle:?}");
     }
@@ -320,7 +320,7 @@ async fn an_acquire_of_permits_waits_for_a_release_that_it_does_not_pipeline() {
 #[tokio::test]
 async fn only_the_first_release_of_permits_of_a_locker_is_not_pipelined() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let locker = connect(proxy.url()).await;
     let first = locker.permit(unique_key(), 4);
     let _guard = relock(&first, first.lock().await.unwrap()).await;
@@ -330,13 +330,13 @@ async fn only_the_first_release_of_permits_of_a_locker_is_not_pipelined() {
     proxy.hold_connection(WATCHDOG);
     let guard = within(DEADLINE, "the guard", relock(&lock, guard)).await;
     assert_eq!(holders(&server, &lock), [guard.value()]);
-    proxy.let_go(WATCHDOG);
+    proxy.resume_connection(WATCHDOG);
 }
 
 #[tokio::test]
 async fn an_acquire_of_permits_follows_the_release_of_a_cancelled_unlock() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let locker = connect(proxy.url()).await;
     let lock = locker.permit(unique_key(), 2);
     let guard = relock(&lock, hold(&lock).await).await;
@@ -352,13 +352,13 @@ async fn an_acquire_of_permits_follows_the_release_of_a_cancelled_unlock() {
     });
     let guard = within(DEADLINE, "the guard", lock.lock()).await.unwrap();
     assert_eq!(holders(&server, &lock), [guard.value()]);
-    proxy.let_go(WATCHDOG);
+    proxy.resume_connection(WATCHDOG);
 }
 
 #[tokio::test]
 async fn p13_an_acquire_of_permits_does_not_wait_forever_for_the_watchdog() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let locker = connect(proxy.url()).await;
     let lock = locker.permit(unique_key(), 2);
     let guard = lock.lock().await.unwrap();
@@ -368,7 +368,7 @@ async fn p13_an_acquire_of_permits_does_not_wait_forever_for_the_watchdog() {
     let again = within(DEADLINE, "the attempt", again).await;
     // The limit is over by then, and the last request may be too short for a loaded machine.
     assert!(!matches!(again, Ok(None)), "a permit is free");
-    proxy.let_go(WATCHDOG);
+    proxy.resume_connection(WATCHDOG);
 }
 
 /// Returns a guard, and a waiter of another process for its lock.
@@ -405,7 +405,7 @@ async fn p9_the_release_does_not_depend_on_a_caller_that_is_blocked() {
 #[tokio::test]
 async fn p9_the_release_does_not_depend_on_a_caller_that_is_cancelled_or_not_polled() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let (locker, other) = (connect(proxy.url()).await, connect(server.url()).await);
     for round in 0..2 * ROUNDS {
         let lock = locker.mutex(unique_key());
@@ -418,7 +418,7 @@ async fn p9_the_release_does_not_depend_on_a_caller_that_is_cancelled_or_not_pol
         let _not_polled = (round % 2 == 0).then_some(again);
         let theirs = spawn_blocking(move || granted.recv_timeout(DEADLINE));
         drop(done(theirs).await.expect("it is granted"));
-        proxy.let_go(CALLER);
+        proxy.resume_connection(CALLER);
     }
 }
 
@@ -426,7 +426,7 @@ async fn p9_the_release_does_not_depend_on_a_caller_that_is_cancelled_or_not_pol
 async fn p12_close_waits_for_a_release_that_was_taken_along() {
     let server = Server::start();
     for _ in 0..ROUNDS {
-        let proxy = Proxy::before(server.port);
+        let proxy = Proxy::in_front_of(server.port);
         let locker = connect(proxy.url()).await;
         let lock = locker.mutex(unique_key());
         let guard = hold(&lock).await;
@@ -442,7 +442,7 @@ async fn p12_close_waits_for_a_release_that_was_taken_along() {
 #[tokio::test]
 async fn p13_a_release_that_its_acquire_overtakes_does_not_make_the_lock_taken() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let locker = connect(proxy.url()).await;
     proxy.hold_connection(WATCHDOG);
     for limit in [None, Some(Duration::ZERO), Some(Duration::from_micros(200))] {
@@ -461,13 +461,13 @@ async fn p13_a_release_that_its_acquire_overtakes_does_not_make_the_lock_taken()
             }
         }
     }
-    proxy.let_go(WATCHDOG);
+    proxy.resume_connection(WATCHDOG);
 }
 
 #[tokio::test]
 async fn p13_a_cancelled_acquire_leaves_the_release_to_the_next() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let locker = connect(proxy.url()).await;
     proxy.hold_connection(WATCHDOG);
     for lock in exclusive_locks(&locker) {
@@ -477,5 +477,5 @@ async fn p13_a_cancelled_acquire_leaves_the_release_to_the_next() {
         let again = within(DEADLINE, "the attempt", lock.try_lock()).await;
         again.unwrap().expect("it is free").unlock().await.unwrap();
     }
-    proxy.let_go(WATCHDOG);
+    proxy.resume_connection(WATCHDOG);
 }

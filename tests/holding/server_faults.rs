@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use redlease::{Error, LockGuard, Locker};
-use testkit::{DEADLINE, Server, eventually, left_out, unique_key};
+use testkit::{DEADLINE, Server, eventually, report_skip, unique_key};
 use tokio::time::timeout;
 
 /// Long enough for any of the troubles on a slow machine.
@@ -193,7 +193,7 @@ async fn p13_a_server_that_went_is_unavailable_and_never_taken() {
 #[tokio::test]
 async fn p13_a_loading_server_is_waited_for() {
     if !Server::start().has_parameter("key-load-delay") {
-        return left_out("the server cannot be made to load slowly");
+        return report_skip("the server cannot be made to load slowly");
     }
     // It answers whenever it has read two more MB.
     let slow = ["--key-load-delay", "100", "--rdbcompression", "no"];

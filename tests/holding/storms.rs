@@ -51,21 +51,21 @@ async fn many_first_calls_send_each_script_once() {
 async fn many_lockers_that_reconnect_at_once_do_not_multiply_their_attempts() {
     const LOCKERS: usize = 50;
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let mut guards = Vec::new();
     for _ in 0..LOCKERS {
         let locker = Locker::connect(proxy.url()).await.unwrap();
         guards.push(locker.mutex(unique_key()).lock().await.unwrap());
     }
-    let before = proxy.taken();
+    let before = proxy.accepted();
     proxy.hold();
     proxy.cut();
-    eventually("all reconnect", || proxy.taken() >= before + LOCKERS).await;
+    eventually("all reconnect", || proxy.accepted() >= before + LOCKERS).await;
     // Within the time that one attempt gets, each would begin several more.
     tokio::time::sleep(Duration::from_secs(3)).await;
-    let taken = proxy.taken() - before;
+    let accepted = proxy.accepted() - before;
     proxy.pass();
-    assert!(taken < 3 * LOCKERS, "{taken} connections");
+    assert!(accepted < 3 * LOCKERS, "{accepted} connections");
     for guard in guards {
         guard.unlock().await.unwrap();
     }
@@ -74,22 +74,25 @@ async fn many_lockers_that_reconnect_at_once_do_not_multiply_their_attempts() {
 #[tokio::test]
 async fn p13_servers_that_hang_do_not_keep_others_from_a_second_attempt() {
     let server = Server::start();
-    let (hanging, proxy) = (Proxy::before(server.port), Proxy::before(server.port));
+    let (hanging, proxy) = (
+        Proxy::in_front_of(server.port),
+        Proxy::in_front_of(server.port),
+    );
     let builder = Locker::builder().command_timeout(10 * DEADLINE);
     let mut lockers = Vec::new();
     for _ in 0..10 {
         lockers.push(builder.clone().connect(hanging.url()).await.unwrap());
     }
     let locker = builder.connect(proxy.url()).await.unwrap();
-    let before = hanging.taken();
+    let before = hanging.accepted();
     hanging.hold();
     hanging.cut();
     let waiting: Vec<_> = lockers.iter().map(|locker| locker.mutex("k")).collect();
     let waiting = waiting.iter().map(|lock| async { drop(lock.lock().await) });
     let working = async {
-        eventually("they try it again", || hanging.taken() >= before + 18).await;
+        eventually("they try it again", || hanging.accepted() >= before + 18).await;
         // The first connection of each runtime hangs.
-        let next = proxy.taken();
+        let next = proxy.accepted();
         (next..next + 2).for_each(|number| proxy.hold_connection(number));
         proxy.cut();
         let lock = locker.mutex(unique_key()).outage_limit(DEADLINE);

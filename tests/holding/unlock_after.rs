@@ -95,7 +95,7 @@ async fn a_guard_that_is_lost_keeps_nothing() {
 #[tokio::test]
 async fn p13_a_reply_that_is_lost_until_the_time_is_over_is_no_loss() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let builder = Locker::builder().command_timeout(DEADLINE).ttl(TTL * 10);
     let locker = builder.connect(proxy.url()).await.unwrap();
     let new_locks = || {

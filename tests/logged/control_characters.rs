@@ -158,7 +158,7 @@ async fn the_errors_of_a_commit_are_escaped() {
 async fn an_error_reply_is_escaped_and_can_still_be_downcast() {
     said::listen();
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let locker = Locker::connect(proxy.url()).await.unwrap();
     let lock = locker.mutex(unique_key()).ttl(Duration::from_secs(3));
     let _guard = lock.lock().await.unwrap();

@@ -57,7 +57,7 @@ async fn one_of_the_calls_that_wait_for_a_key_asks_who_has_it() {
 #[tokio::test]
 async fn the_locks_that_an_outage_costs_are_a_line_and_a_number() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let locker = locker(&proxy.url(), "outage").await;
     let mut guards = Vec::new();
     for _ in 0..30 {
@@ -82,7 +82,7 @@ async fn the_locks_that_an_outage_costs_are_a_line_and_a_number() {
 #[tokio::test]
 async fn a_release_that_is_not_confirmed_is_one_line() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let locker = locker(&proxy.url(), "unconfirmed").await;
     let lock = locker.mutex(unique_key()).ttl(Duration::from_secs(1));
     // The answer to the last request that may have taken the lock was lost.

@@ -54,7 +54,7 @@ async fn take_turns(server: &Server, url: &str, name: &str) {
 async fn waiters_get_their_turns_on_a_server_that_speaks_resp2_only() {
     said::listen();
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     proxy.refuse_hello();
     take_turns(&server, &proxy.url(), &proxy.server()).await;
     assert_eq!(
@@ -69,7 +69,7 @@ async fn waiters_get_their_turns_on_a_server_that_speaks_resp2_only() {
 async fn waiters_get_their_turns_although_a_proxy_swallows_every_push() {
     said::listen();
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     proxy.swallow_pushes();
     take_turns(&server, &proxy.url(), &proxy.server()).await;
     assert_eq!(
@@ -86,7 +86,7 @@ async fn p11_pushes_that_stop_to_come_are_noticed() {
     let Some(server) = Server::with_command("HELLO") else {
         return;
     };
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let there = connect(&server).await;
     let here = Locker::connect(proxy.url()).await.unwrap();
     let key = unique_key();
@@ -116,10 +116,10 @@ async fn waiters_get_their_turns_without_the_rights_for_pushes() {
         // Before Redis 7 no single subcommand can be taken away.
         ("notrack", &["&*", "+@all", "-client"]),
     ];
-    if server.has_channel_rights() {
+    if server.has_channel_acls() {
         users.push(("nochannels", &["resetchannels", "+@all"]));
     } else {
-        left_out("a user without a channel: the server has no rights to channels");
+        report_skip("a user without a channel: the server has no rights to channels");
     }
     for (user, rights) in users {
         server.add_user(user, &[&["~*"], rights].concat());
@@ -248,7 +248,7 @@ async fn a_cut_during_hello_is_not_taken_for_a_server_without_resp3() {
     if !server.has_hello() {
         return;
     }
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     proxy.hold_connection(0);
     let cut = async {
         eventually("HELLO is on its way", || proxy.waiting() == 1).await;

@@ -358,7 +358,7 @@ async fn an_outage_is_told_once_for_all_who_wait() {
 #[tokio::test]
 async fn an_outage_is_told_while_a_lock_is_held() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let locker = locker(&proxy.url(), "holding").await;
     let often = Duration::from_millis(100);
     let lock = locker.mutex(unique_key()).ttl(TTL).renew_every(often);
@@ -372,7 +372,7 @@ async fn an_outage_is_told_while_a_lock_is_held() {
 #[tokio::test]
 async fn a_server_that_refuses_to_write_is_not_told_to_be_silent() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let locker = locker(&proxy.url(), "refused").await;
     let refusal = "MISCONF Redis is configured to save RDB snapshots, but it's currently unable to \
                    persist to disk. Commands that may modify the data set are disabled";
@@ -382,7 +382,7 @@ async fn a_server_that_refuses_to_write_is_not_told_to_be_silent() {
     line(&["WARN", "redis is refusing writes", "MISCONF", &name]).await;
     let silence = said::lines(&["is not responding", &name]);
     assert_eq!(silence, Vec::<String>::new());
-    proxy.let_pass("EVALSHA");
+    proxy.unblock_command("EVALSHA");
     drop(done(waiter).await);
 }
 
@@ -432,7 +432,7 @@ async fn a_campaign_with_an_invalid_option_says_so_although_nobody_awaits_it() {
 #[tokio::test]
 async fn a_short_outage_is_not_told() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let locker = locker(&proxy.url(), "patient").await;
     proxy.refuse();
     let waiter = wait_for(&locker.mutex(unique_key()));

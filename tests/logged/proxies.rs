@@ -26,7 +26,7 @@ fn taken(server: &Server) -> u64 {
 async fn p13_a_proxy_that_closes_idle_connections_costs_no_lease_and_no_turn() {
     said::listen();
     let server = Server::start();
-    let proxy = HaProxy::before(server.port, IDLE);
+    let proxy = HaProxy::in_front_of(server.port, IDLE);
     for query in ["", "?protocol=2"] {
         let url = format!("{}{query}", proxy.url());
         let (a, b) = (Locker::connect(&url).await, Locker::connect(&url).await);
@@ -69,7 +69,7 @@ async fn p13_a_proxy_that_closes_idle_connections_costs_no_lease_and_no_turn() {
 async fn p13_a_firewall_that_forgets_connections_costs_no_lease_and_no_turn() {
     let check = async |query: &str| {
         let server = Server::start();
-        let proxy = Proxy::before(server.port);
+        let proxy = Proxy::in_front_of(server.port);
         let url = format!("{}{query}", proxy.url());
         let (a, b) = (Locker::connect(&url).await, Locker::connect(&url).await);
         let (a, b) = (a.unwrap(), b.unwrap());
@@ -79,16 +79,16 @@ async fn p13_a_firewall_that_forgets_connections_costs_no_lease_and_no_turn() {
         let lost = guard.lost();
         let waiter = wait_for(&lock(&b));
         until_queued(&server, &key, 1).await;
-        let before = proxy.taken();
-        proxy.forget_connections();
+        let before = proxy.accepted();
+        proxy.blackhole_connections();
         let began = Instant::now();
         while began.elapsed() < LEASE * 3 {
             assert!(!guard.is_lost() && !lost.is_cancelled(), "{query}: P13");
             sleep(Duration::from_millis(20)).await;
         }
-        assert!(proxy.taken() > before, "{query}: it was noticed");
+        assert!(proxy.accepted() > before, "{query}: it was noticed");
         assert_eq!(queued(&server, &key), 1, "{query}: it waits");
-        proxy.forget_connections();
+        proxy.blackhole_connections();
         // It may not hear in time what became of it.
         match guard.unlock().await {
             Ok(()) | Err(Error::Unavailable { .. }) => {}
@@ -106,7 +106,7 @@ async fn p13_a_firewall_that_forgets_connections_costs_no_lease_and_no_turn() {
 async fn p13_a_proxy_that_refuses_hello_in_its_own_words_is_waited_and_held_behind() {
     let server = Server::start();
     let check = async |words: &'static str| {
-        let proxy = Proxy::before(server.port);
+        let proxy = Proxy::in_front_of(server.port);
         proxy.answer("HELLO", words);
         let connect = || Locker::connect(proxy.url());
         let (a, b) = (connect().await.unwrap(), connect().await.unwrap());

@@ -179,7 +179,7 @@ async fn a_clock_that_differs_from_that_of_the_server_is_warned_of() {
         (now.as_secs() - 7200, "ahead"),
         (now.as_secs() + 7200, "behind"),
     ] {
-        let proxy = Proxy::before(server.port);
+        let proxy = Proxy::in_front_of(server.port);
         let time = format!("return {{'{there}', '0'}}");
         proxy.replace("TIME", &["EVAL", &time, "0"]);
         let locker = Locker::connect(proxy.url()).await.unwrap();

@@ -343,7 +343,7 @@ async fn a_user_without_a_password_logs_in_as_that_user() {
 async fn a_server_without_users_takes_one_without_a_password_and_a_warning_says_so() {
     said::listen();
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     // As Redis 5 does.
     proxy.refuse_hello();
     proxy.answer("AUTH", "ERR wrong number of arguments for 'auth' command");

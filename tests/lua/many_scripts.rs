@@ -233,7 +233,7 @@ fn p13_a_replica_answers_nobody() {
 /// Another master may have taken its place.
 #[test]
 fn p13_a_master_that_lost_its_replicas_answers_nobody() {
-    let Some(server) = Server::that_needs_replicas() else {
+    let Some(server) = Server::with_min_replicas_check() else {
         return;
     };
     let states = ["1", "0"].map(|count| ["CONFIG", "SET", "min-replicas-to-write", count]);

@@ -88,7 +88,7 @@ async fn p8_a_process_that_connects_later_gets_the_token_of_the_readers_that_hol
         .info(&["INFO", "persistence"], "rdb_last_load_keys_loaded")
         .is_none()
     {
-        return left_out("the server does not tell that it has started without data");
+        return report_skip("the server does not tell that it has started without data");
     }
     let first = read(&connect(&server).await).await;
     let second = read(&connect(&server).await).await;

@@ -111,7 +111,7 @@ fn p13_no_script_answers_anything_on_a_replica() {
 
 #[test]
 fn p13_no_script_answers_anything_on_a_master_that_lost_its_replicas() {
-    let Some(server) = Server::that_needs_replicas() else {
+    let Some(server) = Server::with_min_replicas_check() else {
         return;
     };
     let wants = |count| ["CONFIG", "SET", "min-replicas-to-write", count];

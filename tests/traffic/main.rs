@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use redis::{Commands, Connection};
 use redlease::{LockGuard, Locker, LostReason};
-use testkit::{DEADLINE, Server, eventually, left_out, unique_key};
+use testkit::{DEADLINE, Server, eventually, report_skip, unique_key};
 
 use crate::common::waiters::scripts;
 
@@ -141,7 +141,7 @@ async fn an_uncontended_cycle_of_a_mutex_is_six_commands() {
     let server = Server::start();
     let mut connection = server.client();
     if !server.version().unwrap().starts_with("redis 7.") {
-        return left_out("the commands of the scripts depend on the version");
+        return report_skip("the commands of the scripts depend on the version");
     }
     let locker = locker(&server).await;
     let lock = locker.mutex(unique_key()).ttl(Duration::from_secs(60));
@@ -362,7 +362,7 @@ async fn a_thousand_guards_are_held_and_renewed_in_batches() {
         let reads = after - before;
         assert!(reads * 2 < requests, "{requests} requests in {reads} reads");
     } else {
-        left_out("reads from sockets: the server does not count them");
+        report_skip("reads from sockets: the server does not count them");
     }
     for guard in guards {
         guard.unlock().await.unwrap();

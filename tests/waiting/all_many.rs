@@ -14,7 +14,7 @@ fn keys(count: usize) -> Vec<String> {
 }
 
 fn far_away(server: &Server) -> Proxy {
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     proxy.set(Mode::Delay(DELAY), Mode::Pass);
     proxy
 }

@@ -207,7 +207,7 @@ async fn p1_a_release_cancelled_while_redis_is_asked_leaves_the_lock_to_one() {
     let Some(server) = Server::with_command("HELLO") else {
         return;
     };
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let here = Locker::connect(proxy.url()).await.unwrap();
     let there = connect(&server).await;
     let key = unique_key();
@@ -227,7 +227,7 @@ async fn p1_a_release_cancelled_while_redis_is_asked_leaves_the_lock_to_one() {
     let arrived = || foreign.is_finished() || queued(&server, &key) == 1;
     eventually("somebody else is there", arrived).await;
     // Now the question of before reaches the server.
-    proxy.let_go(0);
+    proxy.resume_connection(0);
     if local.is_finished() {
         let local = done(local).await;
         if let Ok(foreign) = timeout(TTL / 20, foreign).await {
@@ -245,7 +245,7 @@ async fn p10_a_heartbeat_that_the_grant_overtook_takes_nothing_for_nobody() {
     let Some(server) = Server::with_command("HELLO") else {
         return;
     };
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let here = Locker::connect(proxy.url()).await.unwrap();
     let (holder, there) = (connect(&server).await, connect(&server).await);
     let key = unique_key();
@@ -265,7 +265,7 @@ async fn p10_a_heartbeat_that_the_grant_overtook_takes_nothing_for_nobody() {
     drop(second);
     done(foreign).await.unlock().await.unwrap();
     let start = Instant::now();
-    proxy.let_go(0);
+    proxy.resume_connection(0);
     drop(done(local).await);
     assert!(start.elapsed() < TTL / 3, "the lock was free");
     drop((here, holder, there));
@@ -280,7 +280,7 @@ async fn p1_a_release_cut_short_is_not_followed_by_a_local_hand_over() {
     let Some(server) = Server::with_command("HELLO") else {
         return;
     };
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let locker = Locker::connect(proxy.url()).await.unwrap();
     let key = unique_key();
     // A handover window that is over at once, so that each release asks whether to keep the lock.
@@ -295,7 +295,7 @@ async fn p1_a_release_cut_short_is_not_followed_by_a_local_hand_over() {
         .is_err();
     assert!(is_cut_short);
     eventually("the lock is given up", || server.get(&key).is_none()).await;
-    proxy.let_go(0);
+    proxy.resume_connection(0);
     let guard = timeout(DEADLINE, next).await.unwrap().unwrap();
     guard.renew().await.unwrap();
     assert!(!guard.is_lost());

@@ -541,7 +541,7 @@ async fn p10_one_that_is_dropped_at_any_await_point_leaves_nothing() {
 #[tokio::test]
 async fn p10_a_request_whose_reply_never_comes_leaves_nothing() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     let locker = Locker::connect(proxy.url()).await.unwrap();
     let all = locker.all(keys::<3>()).ttl(Duration::from_secs(600));
     all.lock().await.unwrap().unlock().await.unwrap();

@@ -58,7 +58,7 @@ impl Clock {
 
     /// The process is about to start again; its clock makes no step by that.
     pub fn begin(&mut self) -> io::Result<()> {
-        self.offset = self.ahead();
+        self.offset = self.current_offset();
         self.since = now();
         self.write()
     }
@@ -85,7 +85,7 @@ impl Clock {
         (now() - self.since) as f64 / 1e9
     }
 
-    fn ahead(&self) -> f64 {
+    fn current_offset(&self) -> f64 {
         self.offset + (self.rate - 1.0) * self.elapsed()
     }
 

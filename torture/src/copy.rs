@@ -9,7 +9,7 @@ use std::process::Command;
 use std::time::SystemTime;
 
 use rustix::fs::{FlockOperation, flock};
-use testkit::files_of_commit;
+use testkit::export_commit;
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
@@ -33,7 +33,7 @@ pub struct Copy {
 
 impl Copy {
     /// The workspace as it is now.
-    pub fn of_today() -> Result<Self> {
+    pub fn of_working_tree() -> Result<Self> {
         let copy = Self::empty("today")?;
         copy_folder(&workspace()?, &copy.folder)?;
         Ok(copy)
@@ -42,7 +42,7 @@ impl Copy {
     /// The workspace as it was at a commit, with this program as it is now.
     fn of_commit(commit: &str) -> Result<Self> {
         let (copy, workspace) = (Self::empty(commit)?, workspace()?);
-        files_of_commit(commit, &copy.folder)?;
+        export_commit(commit, &copy.folder)?;
         // The files have the time of the commit, so cargo could take another copy's build for theirs.
         File::open(copy.folder.join("src/lib.rs"))?.set_modified(SystemTime::now())?;
         for member in ["testkit", "torture"] {

@@ -11,11 +11,11 @@ use tokio::time::{Instant, sleep};
 
 use crate::history::now;
 use crate::primitive::TERM_TTL;
-use crate::worker::{Worker, tell};
+use crate::worker::{Worker, emit};
 
 /// How often a leader asks whether its term has ended.
-const ASK_EVERY: Duration = Duration::from_millis(10);
-const AFTER_ERROR: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// On a thread of its own: faults block the runtime of the tasks, and nothing may delay that of the witness.
 pub fn begin(worker: Arc<Worker>) -> io::Result<()> {
@@ -31,20 +31,20 @@ async fn run(worker: &Worker) {
     tokio::select! {
         biased; // the locker is closed after the stop
         () = worker.stop.cancelled() => {}
-        () = stand(&lock, fastrand::Rng::with_seed(seed)) => {}
-        () = follow(&lock) => {}
+        () = run_campaigns(&lock, fastrand::Rng::with_seed(seed)) => {}
+        () = watch_leader(&lock) => {}
     }
 }
 
 /// A campaign ends only when its leader has had enough. It has to get over each fault and each loss by itself.
-async fn stand(lock: &Lock, mut random: fastrand::Rng) {
+async fn run_campaigns(lock: &Lock, mut random: fastrand::Rng) {
     loop {
         let campaign = lock.campaign();
         loop {
             match campaign.elected().await {
                 Ok(term) if lead(&term, TERM_TTL.mul_f64(4.0 * random.f64())).await => break,
                 Ok(_) => {}
-                Err(error) => tell_refusal("a campaign", &error).await,
+                Err(error) => report_refusal("a campaign", &error).await,
             }
         }
         if random.bool() {
@@ -61,30 +61,30 @@ async fn lead(term: &Term, time: Duration) -> bool {
         if term.has_ended() {
             return false;
         }
-        tell(&format!("leads {elected} {asked}"));
-        sleep(ASK_EVERY).await;
+        emit(&format!("leads {elected} {asked}"));
+        sleep(POLL_INTERVAL).await;
     }
     true
 }
 
-async fn follow(lock: &Lock) {
+async fn watch_leader(lock: &Lock) {
     let mut watch = lock.watch();
     loop {
         match watch.changed().await {
             Ok(seen) => match seen.holders.first().and_then(|one| one.owner.as_ref()) {
-                Some(leader) => tell(&format!("sees {} {leader}", now())),
-                None => tell(&format!("sees {}", now())),
+                Some(leader) => emit(&format!("sees {} {leader}", now())),
+                None => emit(&format!("sees {}", now())),
             },
-            Err(Error::Unavailable { .. }) => tell("error unavailable"),
-            Err(error) => tell_refusal("a watch", &error).await,
+            Err(Error::Unavailable { .. }) => emit("error unavailable"),
+            Err(error) => report_refusal("a watch", &error).await,
         }
     }
 }
 
-async fn tell_refusal(to: &str, error: &Error) {
+async fn report_refusal(to: &str, error: &Error) {
     let cause = error
         .source()
         .map_or(error.to_string(), ToString::to_string);
-    tell(&format!("error refused: {to}: {cause}").replace('\n', " "));
-    sleep(AFTER_ERROR).await;
+    emit(&format!("error refused: {to}: {cause}").replace('\n', " "));
+    sleep(RETRY_DELAY).await;
 }

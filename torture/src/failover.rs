@@ -37,7 +37,7 @@ impl Replicas {
             replica.replicate(master);
         }
         let written = master.offset();
-        let has_all = |replica: &Server| replica.follows() && replica.offset() >= written;
+        let has_all = |replica: &Server| replica.is_replicating() && replica.offset() >= written;
         eventually("the replicas follow", || self.servers.iter().all(has_all)).await;
     }
 
@@ -58,7 +58,7 @@ impl Target {
     /// a replica.
     pub async fn partition(&self, scope: &Scope, random: &mut fastrand::Rng) -> Outcome {
         let (mut master, mut replicas) = self.master_and_replicas().await?;
-        self.leave_behind(&master, scope, random).await;
+        self.cut_off_replicas(&master, scope, random).await;
         let old = std::mem::replace(&mut *master, replicas.promote());
         self.lead_others_to(&master, &old, scope);
         // Until the leases that the replica knows of have run out, and longer.
@@ -70,14 +70,14 @@ impl Target {
     /// The master dies with writes that no replica has. Some workers hear nothing of that.
     pub async fn kill_master(&self, scope: &Scope, random: &mut fastrand::Rng) -> Outcome {
         let (mut master, mut replicas) = self.master_and_replicas().await?;
-        self.leave_behind(&master, scope, random).await;
-        let links = self.hold(&scope.lanes).await;
+        self.cut_off_replicas(&master, scope, random).await;
+        let links = self.isolate_holders(&scope.lanes).await;
         master.kill();
         let mut old = std::mem::replace(&mut *master, replicas.promote());
         self.lead_others_to(&master, &old, scope);
         sleep(scope.length).await;
         old.restart()?;
-        self.calm(&links);
+        self.restore_links(&links);
         self.rejoin(old, &master, &mut replicas).await;
         Ok(())
     }
@@ -98,7 +98,7 @@ impl Target {
 
     /// Cuts the replicas off. The workers of the scope keep the locks that they had before, or those
     /// that they got after.
-    async fn leave_behind(&self, master: &Server, scope: &Scope, random: &mut fastrand::Rng) {
+    async fn cut_off_replicas(&self, master: &Server, scope: &Scope, random: &mut fastrand::Rng) {
         if random.bool() {
             self.linger(&scope.lanes);
             sleep(HEAD_START).await;
@@ -112,10 +112,10 @@ impl Target {
     /// Leads all workers to the new master, but for those of the scope.
     fn lead_others_to(&self, master: &Server, old: &Server, scope: &Scope) {
         let links = &self.nodes[0].links;
-        links.lead_to(master.port);
+        links.redirect_to(master.port);
         for lane in 0..self.workers.count() {
             if scope.lanes.contains(&lane) {
-                links.lane(lane).lead_to(old.port);
+                links.lane(lane).redirect_to(old.port);
             } else {
                 links.lane(lane).cut();
             }
@@ -125,7 +125,7 @@ impl Target {
     /// Makes the old master a replica. Its workers find out by themselves.
     async fn rejoin(&self, old: Server, master: &Server, replicas: &mut Replicas) {
         self.network.heal();
-        self.nodes[0].links.lead_to(master.port);
+        self.nodes[0].links.redirect_to(master.port);
         replicas.servers.push(old);
         replicas.follow(master).await;
     }

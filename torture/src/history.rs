@@ -59,7 +59,7 @@ pub struct Guard {
     /// What `hold_at_least` and `unlock_after` asked for: a reading before the time began, and its length.
     pub keeps: Vec<(u64, u64)>,
     /// Whether `unlock_after` has succeeded.
-    pub is_keep_confirmed: bool,
+    pub is_min_hold_confirmed: bool,
 }
 
 /// The time in which a campaign certainly led.
@@ -140,8 +140,8 @@ pub struct Record {
     /// How often each error was seen, by workers of this version and of an earlier one.
     pub errors: HashMap<String, [u64; 2]>,
     /// Those who were said to hold a key at one moment, and cannot.
-    pub crowds: Vec<String>,
-    pub misunderstood: Vec<String>,
+    pub overfull_holder_lists: Vec<String>,
+    pub unparsable: Vec<String>,
     /// The claims of each call, the first and how many.
     index: HashMap<(usize, usize, u64), (usize, usize)>,
 }
@@ -158,17 +158,17 @@ impl History {
     }
 
     /// Enters a line that a worker wrote.
-    pub fn enter(&self, lane: usize, life: usize, line: &str) {
+    pub fn apply_line(&self, lane: usize, life: usize, line: &str) {
         self.with(|record| {
-            if record.enter(lane, life, line).is_none() {
-                record.misunderstood.push(line.to_owned());
+            if record.apply_line(lane, life, line).is_none() {
+                record.unparsable.push(line.to_owned());
             }
         });
     }
 }
 
 impl Record {
-    fn enter(&mut self, lane: usize, life: usize, line: &str) -> Option<()> {
+    fn apply_line(&mut self, lane: usize, life: usize, line: &str) -> Option<()> {
         let (kind, rest) = line.split_once(' ')?;
         let mut words = rest.split(' ');
         if kind == "pause" {
@@ -201,7 +201,7 @@ impl Record {
             return Some(());
         }
         if kind == "crowd" {
-            self.crowds.push(rest.to_owned());
+            self.overfull_holder_lists.push(rest.to_owned());
             return Some(());
         }
         let id = (lane, life, number(&mut words)?);
@@ -224,14 +224,18 @@ impl Record {
         }
         let &(first, count) = self.index.get(&id)?;
         for claim in &mut self.claims[first..first + count] {
-            claim.enter(kind, words.clone())?;
+            claim.apply_line(kind, words.clone())?;
         }
         Some(())
     }
 }
 
 impl Claim {
-    fn enter<'a>(&mut self, kind: &str, mut words: impl Iterator<Item = &'a str>) -> Option<()> {
+    fn apply_line<'a>(
+        &mut self,
+        kind: &str,
+        mut words: impl Iterator<Item = &'a str>,
+    ) -> Option<()> {
         let words = &mut words;
         if kind == "none" {
             self.gave_up = Some(number(words)?);
@@ -262,7 +266,7 @@ impl Claim {
             "fired" => guard.fired = Some(number(words)?),
             "downgrade" => guard.downgraded = Some(number(words)?),
             "keeps" => guard.keeps.push((number(words)?, number(words)?)),
-            "confirmed" => guard.is_keep_confirmed = true,
+            "confirmed" => guard.is_min_hold_confirmed = true,
             "over" => guard.over = Some(number(words)?),
             "end" => guard.ended = Some((number(words)?, words.next()?.to_owned())),
             _ => return None,
@@ -285,7 +289,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_lines_of_a_worker_make_a_claim() {
+    fn worker_lines_are_parsed_into_a_claim() {
         let mut record = Record::default();
         for line in [
             "call 7 2 100 lock writer",
@@ -299,7 +303,7 @@ mod tests {
             "over 7 405",
             "pause 90 99",
         ] {
-            assert!(record.enter(3, 1, line).is_some(), "{line}");
+            assert!(record.apply_line(3, 1, line).is_some(), "{line}");
         }
         let claim = &record.claims[0];
         assert_eq!((claim.lane, claim.life, claim.key), (3, 1, 2));
@@ -313,14 +317,14 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_on_several_keys_is_a_claim_on_each() {
+    fn a_multi_key_lock_is_recorded_as_one_claim_per_key() {
         let mut record = Record::default();
         for line in [
             "call 7 2+5 100 lock all",
             "got 7 110 41 v",
             "end 7 200 dropped",
         ] {
-            assert!(record.enter(3, 1, line).is_some(), "{line}");
+            assert!(record.apply_line(3, 1, line).is_some(), "{line}");
         }
         let keys: Vec<_> = record.claims.iter().map(|claim| claim.key).collect();
         assert_eq!(keys, [2, 5]);
@@ -332,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lines_of_a_candidate_make_terms_and_reports() {
+    fn candidate_lines_are_parsed_into_terms_and_watch_reports() {
         let mut record = Record::default();
         for line in [
             "sees 5",
@@ -341,7 +345,7 @@ mod tests {
             "leads 10 20",
             "leads 30 31",
         ] {
-            assert!(record.enter(3, 1, line).is_some(), "{line}");
+            assert!(record.apply_line(3, 1, line).is_some(), "{line}");
         }
         let terms: Vec<_> = record.terms.iter().map(|t| (t.from, t.until)).collect();
         assert_eq!(terms, [(10, 20), (30, 31)]);
@@ -352,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_understood_is_kept() {
+    fn unparsable_lines_are_recorded() {
         let history = History::default();
         for line in [
             "",
@@ -361,8 +365,8 @@ mod tests {
             "call 7 2 100 lock me",
             "what 1",
         ] {
-            history.enter(0, 0, line);
+            history.apply_line(0, 0, line);
         }
-        history.with(|record| assert_eq!(record.misunderstood.len(), 5));
+        history.with(|record| assert_eq!(record.unparsable.len(), 5));
     }
 }

@@ -21,10 +21,13 @@ impl Links {
         };
         let mut links: Vec<Self> = servers.iter().map(target).collect();
         for _ in 0..lanes {
-            let mut lane: Vec<_> = servers.iter().map(|&port| Proxy::before(port)).collect();
+            let mut lane: Vec<_> = servers
+                .iter()
+                .map(|&port| Proxy::in_front_of(port))
+                .collect();
             lane.sort_by_key(Proxy::server);
             for ((proxy, links), &server) in lane.into_iter().zip(&mut links).zip(servers) {
-                proxy.lead_to(server);
+                proxy.redirect_to(server);
                 links.lanes.push(proxy);
             }
         }
@@ -36,9 +39,9 @@ impl Links {
     }
 
     /// Leads new connections to another server; those that are there stay.
-    pub fn lead_to(&self, server: u16) {
+    pub fn redirect_to(&self, server: u16) {
         self.target.store(server, Ordering::SeqCst);
-        self.lanes.iter().for_each(|lane| lane.lead_to(server));
+        self.lanes.iter().for_each(|lane| lane.redirect_to(server));
     }
 
     /// Breaks the connections of all lanes.

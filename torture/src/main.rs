@@ -2,7 +2,6 @@
 
 #![allow(unreachable_pub, reason = "the modules of a program")]
 
-mod acts;
 mod checker;
 mod clock;
 mod copy;
@@ -15,17 +14,18 @@ mod engine;
 mod failover;
 mod faults;
 mod history;
+mod inject;
 mod links;
 mod majority;
 mod minority;
 mod mutations;
 mod observer;
+mod pause_monitor;
 mod peer;
 mod plan;
 mod primitive;
 mod probe;
 mod protection;
-mod pulse;
 mod report;
 mod resource;
 mod rolling;
@@ -201,13 +201,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_arguments_are_sound() {
+    fn the_clap_definitions_are_valid() {
         Arguments::command().debug_assert();
     }
 
     #[test]
-    fn a_worker_is_told_all_that_it_needs() {
-        let told = worker::Arguments {
+    fn worker_arguments_round_trip_through_the_command_line() {
+        let arguments = worker::Arguments {
             engine: Engine::Quorum,
             primitives: vec![Primitive::All, Primitive::Permits],
             protection: Protection {
@@ -221,10 +221,11 @@ mod tests {
             seed: 6,
         };
         let words = ["torture", "worker"].map(str::to_owned);
-        let heard = Arguments::try_parse_from(words.into_iter().chain(told.to_words())).unwrap();
-        let Some(Role::Worker(heard)) = heard.role else {
+        let parsed =
+            Arguments::try_parse_from(words.into_iter().chain(arguments.to_args())).unwrap();
+        let Some(Role::Worker(parsed)) = parsed.role else {
             panic!("it is a worker");
         };
-        assert_eq!(format!("{heard:?}"), format!("{told:?}"));
+        assert_eq!(format!("{parsed:?}"), format!("{arguments:?}"));
     }
 }

@@ -1,7 +1,7 @@
 //! What a majority of the servers had in a key, from what each of them had.
 
 use crate::history::MS;
-use crate::observer::Run;
+use crate::observer::ValueRun;
 
 /// A server may be looked at so long after another one.
 const SKEW: u64 = 50 * MS;
@@ -12,7 +12,7 @@ const SKEW: u64 = 50 * MS;
 /// keys, counted from the last. `None` means that no value had a majority: the key was free, or
 /// the servers were at odds. A run is followed by a change only if its expiry is certain, whatever
 /// the servers did that could not be looked at.
-pub fn of(servers: &[Vec<Run>]) -> Vec<Run> {
+pub fn of(servers: &[Vec<ValueRun>]) -> Vec<ValueRun> {
     if let [only] = servers {
         return only.clone();
     }
@@ -24,7 +24,7 @@ pub fn of(servers: &[Vec<Run>]) -> Vec<Run> {
     let mut ends: Vec<u64> = ends.collect();
     ends.sort_unstable();
     ends.dedup();
-    let mut merged: Vec<Run> = Vec::new();
+    let mut merged: Vec<ValueRun> = Vec::new();
     let mut places = vec![0; servers.len()];
     for span in ends.windows(2) {
         let (from, until) = (span[0], span[1] - 1);
@@ -46,7 +46,7 @@ pub fn of(servers: &[Vec<Run>]) -> Vec<Run> {
             {
                 run.last = until;
             }
-            _ => merged.push(Run {
+            _ => merged.push(ValueRun {
                 value,
                 shared: Vec::new(),
                 first: (from, from),
@@ -69,7 +69,7 @@ pub fn of(servers: &[Vec<Run>]) -> Vec<Run> {
 }
 
 /// The value that a majority has for certain, `None` in it if none can; `None` if that is open.
-fn agreed(seen: &[&Run], servers: usize, majority: usize) -> Option<Option<String>> {
+fn agreed(seen: &[&ValueRun], servers: usize, majority: usize) -> Option<Option<String>> {
     let values = seen.iter().filter_map(|run| run.value.as_ref());
     let count = |value| {
         seen.iter()
@@ -90,8 +90,8 @@ fn agreed(seen: &[&Run], servers: usize, majority: usize) -> Option<Option<Strin
 
 /// When the majority-th key with the run's value expires, at the latest; `None` if that depends
 /// on servers that could not be looked at.
-fn expiry(servers: &[Vec<Run>], run: &Run, majority: usize) -> Option<u64> {
-    let at_one = |runs: &Vec<Run>| {
+fn expiry(servers: &[Vec<ValueRun>], run: &ValueRun, majority: usize) -> Option<u64> {
+    let at_one = |runs: &Vec<ValueRun>| {
         let place = runs.iter().rposition(|other| other.value == run.value);
         match place.map(|place| (&runs[place], runs.get(place + 1))) {
             Some((last, Some(next))) if next.is_change => last.expires,
@@ -106,7 +106,7 @@ fn expiry(servers: &[Vec<Run>], run: &Run, majority: usize) -> Option<u64> {
 }
 
 /// Whether a server could not be looked at for a part of the time.
-fn is_blind(runs: &[Run], from: u64, until: u64) -> bool {
+fn is_blind(runs: &[ValueRun], from: u64, until: u64) -> bool {
     let mut last = 0;
     for run in runs {
         if !run.is_change && last < until && run.first.1 > from {
@@ -125,11 +125,11 @@ mod tests {
     const B: Option<&str> = Some("b");
 
     /// Runs that follow each other: value, first and last look; a gap of 100 ms is blindness.
-    fn server(runs: &[(Option<&str>, u64, u64)]) -> Vec<Run> {
+    fn server(runs: &[(Option<&str>, u64, u64)]) -> Vec<ValueRun> {
         let mut last = None;
         let mut entered = Vec::new();
         for &(value, from, until) in runs {
-            entered.push(Run {
+            entered.push(ValueRun {
                 value: value.map(str::to_owned),
                 shared: Vec::new(),
                 first: (from * MS, from * MS),
@@ -142,7 +142,7 @@ mod tests {
         entered
     }
 
-    fn spans(runs: &[Run]) -> Vec<(Option<&str>, u64, u64)> {
+    fn spans(runs: &[ValueRun]) -> Vec<(Option<&str>, u64, u64)> {
         let spans = runs.iter();
         spans
             .map(|r| (r.value.as_deref(), r.first.0.div_ceil(MS), r.last / MS))
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_is_there_while_a_majority_has_it() {
+    fn a_value_counts_as_present_while_a_majority_has_it() {
         let merged = of(&[
             server(&[(None, 0, 10), (A, 20, 100), (None, 110, 200)]),
             server(&[(None, 0, 15), (A, 25, 60), (None, 70, 200)]),
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn servers_at_odds_have_no_value() {
+    fn a_split_vote_yields_no_value() {
         let merged = of(&[
             server(&[(A, 0, 100)]),
             server(&[(B, 0, 100)]),
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn two_servers_out_of_sight_leave_it_open() {
+    fn the_value_is_unknown_while_a_majority_is_unobserved() {
         let merged = of(&[
             server(&[(A, 0, 40), (A, 190, 300), (None, 310, 400)]),
             server(&[(A, 0, 50), (A, 180, 300), (None, 310, 400)]),
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn the_expiry_is_open_if_it_depends_on_a_server_out_of_sight() {
+    fn the_expiry_is_unknown_if_it_depends_on_an_unobserved_server() {
         let seen = server(&[(A, 0, 100), (None, 110, 400)]);
         let blind = server(&[(A, 0, 50), (None, 390, 400)]);
         let merged = of(&[seen.clone(), seen.clone(), blind.clone()]);

@@ -4,19 +4,19 @@
 use std::collections::BTreeMap;
 
 use crate::history::{MS, Record};
-use crate::target::Trouble;
+use crate::target::Outage;
 
 /// How long after a trouble of a majority nothing is asked of the locks.
 const RECOVERY: u64 = 1500 * MS;
 /// How long a trouble must last to say something. All keys may be held for long by chance, and who
 /// comes next comes at random.
-const LONG: u64 = 1000 * MS;
+const MIN_OUTAGE: u64 = 1000 * MS;
 
 /// What was seen while a majority worked all the time.
 #[derive(Debug, Default)]
 pub struct Minority {
     /// The troubles that could be judged.
-    pub troubles: usize,
+    pub outages: usize,
     pub holds: usize,
     /// Leases that ran out although their process was not paused.
     pub losses: usize,
@@ -24,21 +24,21 @@ pub struct Minority {
     pub violations: Vec<String>,
 }
 
-pub fn check(record: &Record, troubles: &[Trouble], overlaps: &[u64]) -> Minority {
+pub fn check(record: &Record, outages: &[Outage], overlaps: &[u64]) -> Minority {
     let mut seen = Minority::default();
-    for (index, trouble) in troubles.iter().enumerate() {
-        let (from, until) = (trouble.from, trouble.until);
-        let is_alone = troubles.iter().enumerate().all(|(other_index, other)| {
+    for (index, outage) in outages.iter().enumerate() {
+        let (from, until) = (outage.from, outage.until);
+        let is_alone = outages.iter().enumerate().all(|(other_index, other)| {
             let recovered = match other.spares_a_majority {
                 true => other.until,
                 false => other.until + RECOVERY,
             };
             other_index == index || other.from > until || recovered < from
         });
-        if !trouble.spares_a_majority || !is_alone || until - from < LONG {
+        if !outage.spares_a_majority || !is_alone || until - from < MIN_OUTAGE {
             continue;
         }
-        seen.troubles += 1;
+        seen.outages += 1;
         let during = |at: u64| (from..until).contains(&at);
         let guards = record
             .claims
@@ -51,7 +51,7 @@ pub fn check(record: &Record, troubles: &[Trouble], overlaps: &[u64]) -> Minorit
         seen.holds += holds;
         seen.overlaps += overlaps.iter().filter(|&&from| during(from)).count();
         let length = until - from;
-        if holds == 0 && length > LONG + paused(record, from, until) {
+        if holds == 0 && length > MIN_OUTAGE + paused(record, from, until) {
             let length = length / MS;
             let text = format!("P2: nothing was locked for {length} ms, with a majority at work");
             seen.violations.push(text);

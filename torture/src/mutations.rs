@@ -39,11 +39,11 @@ pub fn run(only: &[String]) -> Result<()> {
     // Before the copy is made: it keeps every other build waiting, also one of this process.
     let earlier = mutations.iter().map(Mutation::earlier_program);
     let earlier = earlier.collect::<Result<Vec<_>>>()?;
-    let copy = Copy::of_today()?;
+    let copy = Copy::of_working_tree()?;
     let mut missed = Vec::new();
     for (mutation, earlier) in mutations.into_iter().zip(earlier) {
         println!("{}: {}", mutation.name, mutation.what);
-        let program = copy.broken(&mutation, || copy.build(&mutation.name))??;
+        let program = copy.with_mutation(&mutation, || copy.build(&mutation.name))??;
         match catch(&program, earlier.as_deref(), &mutation)? {
             Some((after, violation)) => {
                 println!("  caught after {:.0} s: {violation}", after.as_secs_f64());
@@ -64,11 +64,11 @@ pub fn run(only: &[String]) -> Result<()> {
 
 /// Applies and compiles each; an error names those with which that fails.
 pub fn check() -> Result<()> {
-    let copy = Copy::of_today()?;
+    let copy = Copy::of_working_tree()?;
     let mut stale = Vec::new();
     for mutation in named(&[])? {
         let outcome = copy
-            .broken(&mutation, || copy.cargo(&["check", "-p", "redlease"]))
+            .with_mutation(&mutation, || copy.cargo(&["check", "-p", "redlease"]))
             .and_then(|compiled| compiled);
         match outcome {
             Ok(()) => println!("{}: applies and compiles", mutation.name),
@@ -139,7 +139,7 @@ impl Mutation {
 
 impl Copy {
     /// Does something while the copy has the fault.
-    fn broken<T>(&self, mutation: &Mutation, f: impl FnOnce() -> T) -> Result<T> {
+    fn with_mutation<T>(&self, mutation: &Mutation, f: impl FnOnce() -> T) -> Result<T> {
         self.apply(mutation, &[])?;
         let outcome = f();
         self.apply(mutation, &["--reverse"])?;

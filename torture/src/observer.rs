@@ -8,16 +8,16 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use crate::history::{MS, key, now};
-use crate::primitive::{HEAVIEST, Keys, LIMIT, Primitive};
+use crate::primitive::{Keys, LIMIT, MAX_WEIGHT, Primitive};
 use crate::server::connect;
 
-const EVERY: Duration = Duration::from_millis(4);
+const POLL_INTERVAL: Duration = Duration::from_millis(4);
 /// Looks that are further apart, because the machine is busy, leave open what was in between.
 pub const LONGEST_GAP: u64 = 25 * MS;
 
 /// Looks in a row that found the same value in a key.
 #[derive(Clone, Debug)]
-pub struct Run {
+pub struct ValueRun {
     /// The value of a mutex; `None`: no such key. Of a shared lock `None` if whoever waits could
     /// get in.
     pub value: Option<String>,
@@ -33,7 +33,7 @@ pub struct Run {
     pub is_change: bool,
 }
 
-impl Run {
+impl ValueRun {
     /// Whether the value was there.
     pub fn has(&self, value: &str) -> bool {
         self.value.as_deref() == Some(value) || self.shared.iter().any(|(one, _)| one == value)
@@ -41,21 +41,21 @@ impl Run {
 }
 
 /// What can be seen at one instant.
-pub struct Look {
+pub struct Snapshot {
     pub seen: Vec<Seen>,
     /// It is not the server that the last look was at: what is different need not be new.
-    pub is_elsewhere: bool,
+    pub server_changed: bool,
 }
 
 /// From where some keys are looked at.
 pub trait View: Send + 'static {
     /// What is in them, if that can be told.
-    fn look(&mut self) -> Option<Look>;
+    fn snapshot(&mut self) -> Option<Snapshot>;
 }
 
 /// Watches one server, or one key; a frozen server blinds only its own.
 pub struct Observer {
-    runs: Arc<Mutex<Vec<Vec<Run>>>>,
+    runs: Arc<Mutex<Vec<Vec<ValueRun>>>>,
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
@@ -79,18 +79,24 @@ impl Observer {
             let mut is_blind = true;
             let mut previous = 0;
             while !stopped.load(Ordering::Relaxed) {
-                std::thread::sleep(EVERY);
+                std::thread::sleep(POLL_INTERVAL);
                 let before = now();
-                let look = view.look();
+                let snapshot = view.snapshot();
                 let after = now();
                 is_blind |= after - previous > LONGEST_GAP;
                 previous = before;
-                match (look, all.lock()) {
-                    (Some(Look { seen, is_elsewhere }), Ok(mut runs)) => {
-                        is_blind |= is_elsewhere;
+                match (snapshot, all.lock()) {
+                    (
+                        Some(Snapshot {
+                            seen,
+                            server_changed,
+                        }),
+                        Ok(mut runs),
+                    ) => {
+                        is_blind |= server_changed;
                         runs.resize(seen.len(), Vec::new());
                         for (runs, seen) in runs.iter_mut().zip(seen) {
-                            enter(runs, seen, (before, after), is_blind);
+                            record_snapshot(runs, seen, (before, after), is_blind);
                         }
                         is_blind = false;
                     }
@@ -106,7 +112,7 @@ impl Observer {
     }
 
     /// Ends the observation; the runs of each key that was watched.
-    pub fn finish(mut self) -> Vec<Vec<Run>> {
+    pub fn finish(mut self) -> Vec<Vec<ValueRun>> {
         self.stop.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
@@ -128,7 +134,7 @@ pub enum Seen {
 
 /// The commands that show what is in a key with this on it. Those of a shared lock are to be
 /// carried out at one moment.
-pub fn questions(primitive: Primitive, index: usize) -> Vec<Vec<String>> {
+pub fn read_commands(primitive: Primitive, index: usize) -> Vec<Vec<String>> {
     let key = key(index);
     let words = |words: &[&str]| words.iter().map(|&word| word.to_owned()).collect();
     match primitive.is_shared() {
@@ -164,7 +170,7 @@ impl Seen {
     }
 
     /// What stands for it in a run, and by when it is over.
-    fn told(self, after: u64) -> (Option<String>, Vec<(String, u64)>, u64) {
+    fn summary(self, after: u64) -> (Option<String>, Vec<(String, u64)>, u64) {
         let expires = |ttl: i64| after + (ttl.max(0) as u64 + 1) * MS;
         match self {
             Self::Plain(value, ttl) => {
@@ -176,7 +182,7 @@ impl Seen {
                 let is_semaphore = holders
                     .iter()
                     .any(|(value, ..)| value.starts_with("permit:"));
-                let is_free = used == 0 || is_semaphore && used + HEAVIEST <= LIMIT;
+                let is_free = used == 0 || is_semaphore && used + MAX_WEIGHT <= LIMIT;
                 let shared = holders.into_iter();
                 let mut shared: Vec<_> = shared.map(|(v, left, _)| (v, expires(left))).collect();
                 shared.sort_unstable();
@@ -194,18 +200,21 @@ struct OneServer {
 }
 
 impl View for OneServer {
-    fn look(&mut self) -> Option<Look> {
+    fn snapshot(&mut self) -> Option<Snapshot> {
         let target = self.port.load(Ordering::SeqCst);
-        let is_elsewhere = self.connected_to != target;
-        if is_elsewhere {
+        let server_changed = self.connected_to != target;
+        if server_changed {
             self.connection = None;
         }
         if self.connection.is_none() {
             self.connected_to = target;
             self.connection = connect(target).ok();
         }
-        match look(self.connection.as_mut()?, &self.keys) {
-            Ok(seen) => Some(Look { seen, is_elsewhere }),
+        match snapshot(self.connection.as_mut()?, &self.keys) {
+            Ok(seen) => Some(Snapshot {
+                seen,
+                server_changed,
+            }),
             Err(_) => {
                 self.connection = None;
                 None
@@ -214,14 +223,14 @@ impl View for OneServer {
     }
 }
 
-fn look(connection: &mut redis::Connection, keys: &Keys) -> redis::RedisResult<Vec<Seen>> {
+fn snapshot(connection: &mut redis::Connection, keys: &Keys) -> redis::RedisResult<Vec<Seen>> {
     let mut pipe = redis::pipe();
     pipe.atomic();
     let mut counts = Vec::new();
     for (index, &primitive) in keys.iter().enumerate() {
-        let questions = questions(primitive, index);
-        counts.push((primitive, questions.len()));
-        for words in questions {
+        let read_commands = read_commands(primitive, index);
+        counts.push((primitive, read_commands.len()));
+        for words in read_commands {
             pipe.cmd(&words[0]).arg(&words[1..]);
         }
     }
@@ -236,9 +245,14 @@ fn look(connection: &mut redis::Connection, keys: &Keys) -> redis::RedisResult<V
     Ok(seen)
 }
 
-fn enter(runs: &mut Vec<Run>, seen: Seen, (before, after): (u64, u64), was_blind: bool) {
-    let (value, shared, expires) = seen.told(after);
-    let is_same = |run: &Run| {
+fn record_snapshot(
+    runs: &mut Vec<ValueRun>,
+    seen: Seen,
+    (before, after): (u64, u64),
+    was_blind: bool,
+) {
+    let (value, shared, expires) = seen.summary(after);
+    let is_same = |run: &ValueRun| {
         let (old, new) = (run.shared.iter(), shared.iter());
         run.value == value && old.map(|(value, _)| value).eq(new.map(|(value, _)| value))
     };
@@ -251,7 +265,7 @@ fn enter(runs: &mut Vec<Run>, seen: Seen, (before, after): (u64, u64), was_blind
         run.shared = shared;
         return;
     }
-    runs.push(Run {
+    runs.push(ValueRun {
         value,
         shared,
         first: (before, after),
@@ -274,41 +288,41 @@ mod tests {
     }
 
     /// At 5.7 s of the server's clock.
-    fn told(members: &[&str], weights: &[&str]) -> (bool, Vec<(String, u64)>) {
+    fn summary(members: &[&str], weights: &[&str]) -> (bool, Vec<(String, u64)>) {
         let answers = [texts(&["5", "700999"]), texts(members), texts(weights)];
         let seen = Seen::read(Primitive::Permits, &answers).unwrap();
-        let (value, shared, _) = seen.told(100 * MS);
+        let (value, shared, _) = seen.summary(100 * MS);
         (value.is_none(), shared)
     }
 
     #[test]
-    fn who_shares_a_lock_is_seen_with_the_end_of_its_lease() {
-        let (is_free, shared) = told(&["reader:b", "5900", "reader:a", "5800"], &[]);
+    fn shared_holders_are_observed_with_their_expiry_times() {
+        let (is_free, shared) = summary(&["reader:b", "5900", "reader:a", "5800"], &[]);
         let ends = [("reader:a", 201 * MS), ("reader:b", 301 * MS)];
         assert_eq!(shared, ends.map(|(value, end)| (value.to_owned(), end)));
         assert!(!is_free);
     }
 
     #[test]
-    fn a_lease_that_is_over_is_nobodys() {
-        assert_eq!(told(&["reader:a", "5700"], &[]), (true, Vec::new()));
-        assert_eq!(told(&[], &[]), (true, Vec::new()));
+    fn an_expired_lease_does_not_count_as_a_holder() {
+        assert_eq!(summary(&["reader:a", "5700"], &[]), (true, Vec::new()));
+        assert_eq!(summary(&[], &[]), (true, Vec::new()));
     }
 
     #[test]
-    fn a_semaphore_is_free_if_the_heaviest_could_get_in() {
+    fn a_semaphore_counts_as_free_if_the_largest_request_fits() {
         let one = ["permit:a", "5800"];
-        assert!(told(&one, &[]).0);
-        assert!(!told(&one, &["permit:a", "1", "", "1"]).0);
+        assert!(summary(&one, &[]).0);
+        assert!(!summary(&one, &["permit:a", "1", "", "1"]).0);
         // What another was said to weigh is not there any more.
-        assert!(told(&one, &["permit:b", "2", "", "2"]).0);
+        assert!(summary(&one, &["permit:b", "2", "", "2"]).0);
     }
 
     #[test]
-    fn a_mutex_is_seen_as_its_value() {
+    fn a_mutex_is_observed_with_its_value_and_expiry() {
         let answers = [text("v"), redis::Value::Int(30)];
         let seen = Seen::read(Primitive::Mutex, &answers).unwrap();
-        let told = seen.told(100 * MS);
-        assert_eq!(told, (Some("v".to_owned()), Vec::new(), 131 * MS));
+        let summary = seen.summary(100 * MS);
+        assert_eq!(summary, (Some("v".to_owned()), Vec::new(), 131 * MS));
     }
 }

@@ -19,10 +19,10 @@ use tokio::time::{sleep, timeout};
 
 use crate::engine::Engine;
 use crate::primitive::Part;
-use crate::worker::{connect, release, tell};
+use crate::worker::{connect, emit, release};
 
 /// Longer than anything takes on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(15);
+const TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Args, Debug)]
 pub struct Arguments {
@@ -40,9 +40,9 @@ pub fn run(arguments: &Arguments) -> Result<(), Box<dyn Error>> {
         let mut guard = None;
         for line in std::io::stdin().lines() {
             let line = line?;
-            let answer = timeout(PATIENCE, obey(&line, &locker, &mut guard)).await;
+            let answer = timeout(TIMEOUT, execute(&line, &locker, &mut guard)).await;
             let answer = answer.unwrap_or_else(|late| Err(late.into()));
-            tell(
+            emit(
                 &answer.unwrap_or_else(|error| format!("error {line}: {error}").replace('\n', " ")),
             );
         }
@@ -50,7 +50,7 @@ pub fn run(arguments: &Arguments) -> Result<(), Box<dyn Error>> {
     })
 }
 
-async fn obey(
+async fn execute(
     order: &str,
     locker: &Locker,
     guard: &mut Option<LockGuard>,

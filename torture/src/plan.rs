@@ -20,7 +20,7 @@ pub struct Plan {
     pub seed: u64,
     pub faults: Vec<Fault>,
     /// How many faults may be under way at once.
-    pub at_once: u64,
+    pub concurrent_faults: u64,
     pub title: String,
     /// What half of the workers are, if they are not all this program.
     pub beside: Option<PathBuf>,
@@ -37,7 +37,7 @@ impl Plan {
             protection: Protection::default(),
             seed: 7,
             faults: named(title, engine)?,
-            at_once: if title == "mix" { 2 } else { 1 },
+            concurrent_faults: if title == "mix" { 2 } else { 1 },
             title: title.to_owned(),
             beside: None,
         })
@@ -67,7 +67,7 @@ impl Plan {
     }
 
     pub fn keys(&self) -> Keys {
-        primitive::deal(&self.primitives)
+        primitive::assign_keys(&self.primitives)
     }
 
     pub fn needs_clocks(&self) -> bool {
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn each_fault_is_in_the_mix_of_its_class_of_each_engine_that_it_suits() {
+    fn the_mix_and_unsafe_presets_contain_the_applicable_faults_of_their_class() {
         for engine in ENGINES {
             let (safe, others) = (faults("mix", engine), faults("unsafe", engine));
             for &fault in Fault::ALL {
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn an_option_makes_safe_only_the_faults_that_it_covers() {
+    fn a_protection_option_only_makes_the_faults_it_covers_safe() {
         let is_safe = |title, engine, replicas, restart_grace| {
             let protection = Protection {
                 replicas,

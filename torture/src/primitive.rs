@@ -9,9 +9,9 @@ use crate::engine::Engine;
 
 /// How many permits a semaphore has here, and how many are taken at once at most.
 pub const LIMIT: u64 = 4;
-pub const HEAVIEST: u64 = 3;
+pub const MAX_WEIGHT: u64 = 3;
 /// What a writer takes: more than there can be readers.
-const WHOLE: u64 = 1 << 40;
+const WRITER_WEIGHT: u64 = 1 << 40;
 /// The keys of a run, and the TTL of each in milliseconds.
 pub const TTLS: [u64; 6] = [300, 400, 500, 650, 800, 1000];
 pub const LONGEST_TTL: Duration = Duration::from_millis(TTLS[TTLS.len() - 1]);
@@ -34,12 +34,12 @@ pub enum Primitive {
 pub type Keys = [Primitive; TTLS.len()];
 
 /// Deals the keys out among some primitives, one after another.
-pub fn deal(primitives: &[Primitive]) -> Keys {
+pub fn assign_keys(primitives: &[Primitive]) -> Keys {
     std::array::from_fn(|key| primitives[key % primitives.len()])
 }
 
 /// The keys of which several can be taken as one.
-pub fn takes_several(keys: &Keys) -> Vec<usize> {
+pub fn multi_key_candidates(keys: &Keys) -> Vec<usize> {
     let is_plain = |key: &usize| !keys[*key].is_shared();
     (0..keys.len()).filter(is_plain).collect()
 }
@@ -117,7 +117,7 @@ impl Part {
     pub fn weight(self) -> u64 {
         match self {
             Self::Mutex | Self::OneOfSeveral | Self::Reader => 1,
-            Self::Writer => WHOLE,
+            Self::Writer => WRITER_WEIGHT,
             Self::Permits(count) => count,
         }
     }
@@ -126,7 +126,7 @@ impl Part {
     pub fn limit(self) -> u64 {
         match self {
             Self::Mutex | Self::OneOfSeveral => 1,
-            Self::Reader | Self::Writer => WHOLE,
+            Self::Reader | Self::Writer => WRITER_WEIGHT,
             Self::Permits(_) => LIMIT,
         }
     }
@@ -136,7 +136,7 @@ impl Part {
     }
 
     /// Whether it has a fencing number of its own, and not that of the last writer.
-    pub fn takes_number(self) -> bool {
+    pub fn has_own_token(self) -> bool {
         self != Self::Reader
     }
 
@@ -151,17 +151,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_primitive_has_keys_and_all_has_several() {
+    fn every_primitive_gets_keys_and_multi_key_locks_get_several() {
         let all = Primitive::value_variants();
         for primitives in [all, &all[1..], &all[3..]] {
-            let keys = deal(primitives);
+            let keys = assign_keys(primitives);
             assert!(primitives.iter().all(|one| keys.contains(one)));
-            assert!(takes_several(&keys).len() > 1, "{keys:?}");
+            assert!(multi_key_candidates(&keys).len() > 1, "{keys:?}");
         }
     }
 
     #[test]
-    fn a_part_is_read_back_from_its_word() {
+    fn a_part_round_trips_through_its_name() {
         use Part::{Mutex, OneOfSeveral, Permits, Reader, Writer};
         for part in [Mutex, Reader, Writer, Permits(3), OneOfSeveral] {
             assert_eq!(Part::parse(&part.to_word()), Some(part));

@@ -60,7 +60,7 @@ impl Protection {
     }
 
     /// As on the command line.
-    pub fn to_words(self) -> Vec<String> {
+    pub fn to_args(self) -> Vec<String> {
         let replicas = (self.replicas > 0).then(|| format!("--replicas={}", self.replicas));
         let grace = self.restart_grace.then(|| "--restart-grace".to_owned());
         replicas.into_iter().chain(grace).collect()

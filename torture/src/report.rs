@@ -12,16 +12,16 @@ use crate::versions::{self, Shares};
 use crate::workers::Usage;
 
 /// How much a worker may grow in a run.
-const MORE_THREADS: u64 = 8;
-const MORE_DESCRIPTORS: u64 = 40;
-const MORE_KILOBYTES: u64 = 64 * 1024;
+const MAX_THREAD_GROWTH: u64 = 8;
+const MAX_DESCRIPTOR_GROWTH: u64 = 40;
+const MAX_KILOBYTE_GROWTH: u64 = 64 * 1024;
 
 /// How many holds a run must have, and how many of them after the last fault that loses keys.
 const MIN_HOLDS: usize = 100;
 const MIN_HOLDS_AFTER: usize = 20;
 
 /// What the release `6bdd33f` takes for a refusal, and later versions for an outage of a cluster.
-const ONCE_REFUSED: [&str; 3] = ["cluster is down", "slot not served", "non local key"];
+const REFUSED_BY_OLD_RELEASE: [&str; 3] = ["cluster is down", "slot not served", "non local key"];
 
 /// So ends what is said of a run that shows neither a fault nor that there is none.
 const NOTHING_PROVEN: &str = "nothing is proven";
@@ -53,7 +53,9 @@ impl Outcome {
             problems.push(format!("fencing: {} lost updates", self.tally.lost_fenced));
         }
         for (error, &[this, earlier]) in &self.errors {
-            let is_known = ONCE_REFUSED.iter().any(|text| error.contains(text));
+            let is_known = REFUSED_BY_OLD_RELEASE
+                .iter()
+                .any(|text| error.contains(text));
             let is_mended = self.shares.is_some() && is_known;
             let count = if is_mended { this } else { this + earlier };
             // No fault here is one that somebody has to mend first.
@@ -83,7 +85,7 @@ impl Outcome {
         let Findings {
             holds,
             holds_after,
-            unsafe_faults_met,
+            unsafe_faults_during_holds,
             ..
         } = self.findings;
         let is_covered = plan.loses_keys() && plan.class() == Class::Safe;
@@ -91,7 +93,7 @@ impl Outcome {
             Some(format!("only {holds} holds"))
         } else if self.findings.leaders.terms == 0 {
             Some("nobody has led".to_owned())
-        } else if is_covered && unsafe_faults_met == 0 {
+        } else if is_covered && unsafe_faults_during_holds == 0 {
             Some("no fault that loses keys met a holder".to_owned())
         } else if is_covered && holds_after < MIN_HOLDS_AFTER {
             Some(format!("only {holds_after} holds after the last fault"))
@@ -120,7 +122,7 @@ impl Outcome {
             ),
             ("servers", servers),
             ("primitives", primitives.join(", ")),
-            ("options", plan.protection.to_words().join(" ")),
+            ("options", plan.protection.to_args().join(" ")),
             (
                 "length",
                 format!("{seconds:.1} s, {} disturbances", self.disturbances),
@@ -132,7 +134,7 @@ impl Outcome {
                 findings.handovers.to_string(),
             ),
             ("holds longer than the TTL", findings.long_holds.to_string()),
-            ("locks left taken, judged", findings.left_taken.to_string()),
+            ("locks left taken, judged", findings.min_holds.to_string()),
             ("overlaps", findings.overlaps.len().to_string()),
             ("losses", findings.losses.to_string()),
             (
@@ -165,7 +167,7 @@ impl Outcome {
             ),
             (
                 "long waits in shared queues",
-                format!("{}, {} judged", findings.long_waits, findings.judged_waits),
+                format!("{}, {} judged", findings.long_waits, findings.checked_waits),
             ),
             (
                 "longest pause of a process",
@@ -177,7 +179,7 @@ impl Outcome {
         }
         self.print_faults(plan);
         self.print_leaders();
-        self.print_by_way();
+        self.print_breakdown();
         let mut errors: Vec<_> = self.errors.iter().collect();
         errors.sort();
         for (error, [this, earlier]) in errors {
@@ -202,12 +204,15 @@ impl Outcome {
             let seen = &self.minority;
             let text = format!(
                 "{} times, {} holds, {} losses, {} overlaps",
-                seen.troubles, seen.holds, seen.losses, seen.overlaps
+                seen.outages, seen.holds, seen.losses, seen.overlaps
             );
             println!("{:34} {text}", "only a minority in trouble");
         }
         if plan.loses_keys() {
-            let (met, after) = (self.findings.unsafe_faults_met, self.findings.holds_after);
+            let (met, after) = (
+                self.findings.unsafe_faults_during_holds,
+                self.findings.holds_after,
+            );
             let text = format!("{met} met a holder, {after} holds after the last");
             println!("{:34} {text}", "faults that lose keys");
         }
@@ -220,12 +225,12 @@ impl Outcome {
             seen.terms,
             seen.overlaps,
             seen.longest_vacancy / MS,
-            seen.judged_reports
+            seen.checked_reports
         );
     }
 
     /// The guards, by how their acquisitions waited, and what of a lock they were.
-    fn print_by_way(&self) {
+    fn print_breakdown(&self) {
         let findings = &self.findings;
         let waits = findings.waits.iter();
         let waits = waits.map(|(way, (count, guards))| format!("{way} {guards}/{count}"));
@@ -239,8 +244,11 @@ impl Outcome {
             "guards of kinds: {parts}; {} became readers",
             findings.downgrades
         );
-        if findings.open_readers > 0 {
-            println!("numbers of readers left open: {}", findings.open_readers);
+        if findings.inconclusive_reader_tokens > 0 {
+            println!(
+                "numbers of readers left open: {}",
+                findings.inconclusive_reader_tokens
+            );
         }
         if let Some(shares) = &self.shares {
             let shares = shares.iter();
@@ -253,9 +261,9 @@ impl Outcome {
 }
 
 fn has_grown(first: &Usage, last: &Usage) -> bool {
-    last.threads > first.threads + MORE_THREADS
-        || last.descriptors > first.descriptors + MORE_DESCRIPTORS
-        || last.kilobytes > first.kilobytes + MORE_KILOBYTES
+    last.threads > first.threads + MAX_THREAD_GROWTH
+        || last.descriptors > first.descriptors + MAX_DESCRIPTOR_GROWTH
+        || last.kilobytes > first.kilobytes + MAX_KILOBYTE_GROWTH
 }
 
 /// Whether a key beside the lock keys should not be there when nobody holds or waits, with so many
@@ -313,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn growth_of_each_kind_is_found_beyond_its_bound() {
+    fn growth_in_threads_descriptors_or_memory_beyond_the_limit_is_reported() {
         let grown = |threads, descriptors, kilobytes| {
             problem(|outcome| {
                 outcome.usage.push((
@@ -326,11 +334,11 @@ mod tests {
                 ));
             })
         };
-        let (threads, descriptors) = (MORE_THREADS, MORE_DESCRIPTORS);
-        assert_eq!(grown(threads, descriptors, MORE_KILOBYTES), "");
+        let (threads, descriptors) = (MAX_THREAD_GROWTH, MAX_DESCRIPTOR_GROWTH);
+        assert_eq!(grown(threads, descriptors, MAX_KILOBYTE_GROWTH), "");
         assert!(grown(threads + 1, 0, 0).starts_with("a worker grew"));
         assert!(grown(0, descriptors + 1, 0).starts_with("a worker grew"));
-        assert!(grown(0, 0, MORE_KILOBYTES + 1).starts_with("a worker grew"));
+        assert!(grown(0, 0, MAX_KILOBYTE_GROWTH + 1).starts_with("a worker grew"));
     }
 
     #[test]
@@ -343,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_else_went_wrong_is_a_problem() {
+    fn leftover_keys_hung_workers_lost_updates_and_lack_of_progress_are_reported() {
         let left = problem(|o| o.left.push("torture:1".to_owned()));
         assert_eq!(left, "P10: torture:1 is left on the server");
         let hung = problem(|o| o.hung.push("worker 1 does not end".to_owned()));
@@ -373,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn a_covered_run_needs_a_fault_that_met_a_holder_and_holds_after_it() {
+    fn a_covered_run_needs_a_fault_during_a_hold_and_enough_holds_afterwards() {
         let protection = Protection {
             replicas: 1,
             ..Protection::default()
@@ -381,7 +389,7 @@ mod tests {
         let plan = plan("partition").protected_by(protection).unwrap();
         let problems = |met, after| {
             let mut outcome = good();
-            outcome.findings.unsafe_faults_met = met;
+            outcome.findings.unsafe_faults_during_holds = met;
             outcome.findings.holds_after = after;
             outcome.problems(&plan).join(", ")
         };
@@ -391,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unsafe_run_without_an_overlap_means_that_the_checker_is_blind() {
+    fn an_unsafe_run_without_an_overlap_is_reported_as_a_checker_failure() {
         let mut outcome = good();
         assert!(outcome.problems(&plan("unsafe"))[0].ends_with("the checker is blind"));
         outcome.findings.overlaps.push(0);

@@ -40,12 +40,12 @@ impl Resource {
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 let (resource, history) = (Arc::clone(&resource), Arc::clone(&history));
-                tokio::spawn(async move { resource.talk(stream, &history).await });
+                tokio::spawn(async move { resource.serve_connection(stream, &history).await });
             }
         });
     }
 
-    async fn talk(&self, stream: UnixStream, history: &History) -> io::Result<()> {
+    async fn serve_connection(&self, stream: UnixStream, history: &History) -> io::Result<()> {
         let (reader, mut writer) = stream.into_split();
         let mut lines = BufReader::new(reader).lines();
         while let Some(line) = lines.next_line().await? {
@@ -56,7 +56,7 @@ impl Resource {
                     let key = *key as usize;
                     // In one step, so that the history has the writes in the order of their effects.
                     let answer = history.with(|record| {
-                        let (answer, noted) = self.carry_out(verb, key, *token, *value);
+                        let (answer, noted) = self.execute(verb, key, *token, *value);
                         if noted {
                             record.writes.push(Write {
                                 key,
@@ -77,7 +77,7 @@ impl Resource {
     }
 
     /// The answer, `None` for a token that is too old; and whether this is a write under a token.
-    fn carry_out(&self, verb: &str, key: usize, token: u64, value: u64) -> (Option<u64>, bool) {
+    fn execute(&self, verb: &str, key: usize, token: u64, value: u64) -> (Option<u64>, bool) {
         let (Ok(mut keys), Ok(mut tally)) = (self.keys.lock(), self.tally.lock()) else {
             return (None, false);
         };
@@ -122,19 +122,19 @@ mod tests {
     #[test]
     fn a_smaller_token_than_the_largest_seen_is_refused() {
         let resource = Resource::default();
-        assert_eq!(resource.carry_out("log", 0, 5, 0), (Some(0), true));
-        assert_eq!(resource.carry_out("log", 0, 4, 0), (None, true));
-        assert_eq!(resource.carry_out("log", 1, 4, 0), (Some(0), true));
+        assert_eq!(resource.execute("log", 0, 5, 0), (Some(0), true));
+        assert_eq!(resource.execute("log", 0, 4, 0), (None, true));
+        assert_eq!(resource.execute("log", 1, 4, 0), (Some(0), true));
         assert_eq!(resource.tally.lock().unwrap().refused, 1);
     }
 
     #[test]
-    fn a_reader_shuts_out_older_writers() {
+    fn a_read_fences_off_writes_with_older_tokens() {
         let resource = Resource::default();
-        assert_eq!(resource.carry_out("read", 0, 4, 0), (Some(0), false));
-        assert_eq!(resource.carry_out("read", 0, 5, 0), (Some(0), false));
-        assert_eq!(resource.carry_out("write", 0, 4, 1), (None, true));
-        assert_eq!(resource.carry_out("write", 0, 5, 1), (Some(1), true));
+        assert_eq!(resource.execute("read", 0, 4, 0), (Some(0), false));
+        assert_eq!(resource.execute("read", 0, 5, 0), (Some(0), false));
+        assert_eq!(resource.execute("write", 0, 4, 1), (None, true));
+        assert_eq!(resource.execute("write", 0, 5, 1), (Some(1), true));
         assert_eq!(resource.tally.lock().unwrap().lost_fenced, 0);
     }
 
@@ -142,8 +142,8 @@ mod tests {
     fn a_lost_update_of_either_counter_is_counted() {
         let resource = Resource::default();
         for verb in ["write", "write-unfenced"] {
-            resource.carry_out(verb, 0, 5, 1);
-            resource.carry_out(verb, 0, 5, 1);
+            resource.execute(verb, 0, 5, 1);
+            resource.execute(verb, 0, 5, 1);
         }
         let tally = *resource.tally.lock().unwrap();
         assert_eq!((tally.lost_fenced, tally.lost_unfenced), (1, 1));

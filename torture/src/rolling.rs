@@ -13,7 +13,7 @@ use crate::primitive::{LIMIT, Part};
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
 /// What three processes take of a key, one after the other: none fits beside the one before.
-const ORDERS: [[Part; 3]; 5] = {
+const SEQUENCES: [[Part; 3]; 5] = {
     use Part::{Mutex, OneOfSeveral, Permits, Reader, Writer};
     [
         [Mutex, Mutex, Mutex],
@@ -27,9 +27,9 @@ const ORDERS: [[Part; 3]; 5] = {
 /// So long that a waiter asks again by itself only every second.
 const TTL: Duration = Duration::from_secs(5);
 /// That of a holder that crashes.
-const SHORT: Duration = Duration::from_millis(300);
+const SHORT_TTL: Duration = Duration::from_millis(300);
 /// Less than that second.
-const AT_ONCE: Duration = Duration::from_millis(500);
+const MAX_GRANT_DELAY: Duration = Duration::from_millis(500);
 
 /// Lets processes of this program and of an earlier version follow each other, until that fails.
 pub fn run(engine: Engine, ports: &[u16], earlier: &Path) -> Result<()> {
@@ -42,21 +42,21 @@ pub fn run(engine: Engine, ports: &[u16], earlier: &Path) -> Result<()> {
         [earlier, earlier, this],
     ];
     for (number, programs) in orders.into_iter().enumerate() {
-        for parts in ORDERS {
+        for parts in SEQUENCES {
             if engine == Engine::Quorum && parts[0].is_shared() {
                 continue;
             }
             let peers = programs.map(|program| Peer::start(program, engine, ports));
             let [holder, next, last] = peers;
             let key = format!("torture:rolling:{number}:{}", parts[0].to_word());
-            follow(engine, &key, parts, [holder?, next?, last?])
+            run_sequence(engine, &key, parts, [holder?, next?, last?])
                 .map_err(|error| format!("{parts:?} of {programs:?}: {error}"))?;
         }
     }
     Ok(())
 }
 
-fn follow(engine: Engine, key: &str, parts: [Part; 3], peers: [Peer; 3]) -> Result<()> {
+fn run_sequence(engine: Engine, key: &str, parts: [Part; 3], peers: [Peer; 3]) -> Result<()> {
     let [mut holder, mut next, mut last] = peers;
     let lock = |index: usize, ttl: Duration| {
         let part: Part = parts[index];
@@ -73,21 +73,21 @@ fn follow(engine: Engine, key: &str, parts: [Part; 3], peers: [Peer; 3]) -> Resu
         };
         format!("queue {} {key} {count}", part.to_word())
     };
-    let mut tokens = vec![holder.tell(&lock(0, TTL))?.token()?];
-    next.tell(&lock(1, TTL))?;
-    holder.ask(&queue(1), "queued")?;
-    last.tell(&lock(2, TTL))?;
-    holder.ask(&queue(2), "queued")?;
-    tokens.push(holder.pass_on(&mut next)?);
-    tokens.push(next.pass_on(&mut last)?);
+    let mut tokens = vec![holder.send(&lock(0, TTL))?.token()?];
+    next.send(&lock(1, TTL))?;
+    holder.request(&queue(1), "queued")?;
+    last.send(&lock(2, TTL))?;
+    holder.request(&queue(2), "queued")?;
+    tokens.push(holder.release_to(&mut next)?);
+    tokens.push(next.release_to(&mut last)?);
     // There is no lease to give away of several keys, nor over a quorum.
     if engine != Engine::Quorum && parts[2] != Part::OneOfSeveral {
-        let lease = last.ask("give", "lease ")?;
-        tokens.push(holder.tell(&format!("adopt {lease}"))?.token()?);
+        let lease = last.request("give", "lease ")?;
+        tokens.push(holder.send(&format!("adopt {lease}"))?.token()?);
         std::mem::swap(&mut holder, &mut last);
     }
-    last.ask("release", "released")?;
-    let is_in_order = |index: usize| match parts[index.min(2)].takes_number() {
+    last.request("release", "released")?;
+    let is_in_order = |index: usize| match parts[index.min(2)].has_own_token() {
         true => tokens[index] > tokens[index - 1],
         false => tokens[index] >= tokens[index - 1],
     };
@@ -95,12 +95,12 @@ fn follow(engine: Engine, key: &str, parts: [Part; 3], peers: [Peer; 3]) -> Resu
         return Err(format!("the tokens were {tokens:?}").into());
     }
 
-    holder.tell(&lock(0, SHORT))?.token()?;
-    last.tell(&lock(1, TTL))?;
-    holder.ask(&queue(1), "queued")?;
+    holder.send(&lock(0, SHORT_TTL))?.token()?;
+    last.send(&lock(1, TTL))?;
+    holder.request(&queue(1), "queued")?;
     holder.child.kill()?;
     last.token()?;
-    last.ask("release", "released")?;
+    last.request("release", "released")?;
     Ok(())
 }
 
@@ -134,7 +134,7 @@ impl Peer {
         })
     }
 
-    fn tell(&mut self, order: &str) -> Result<&mut Self> {
+    fn send(&mut self, order: &str) -> Result<&mut Self> {
         let orders = self
             .child
             .stdin
@@ -151,8 +151,8 @@ impl Peer {
         Ok(rest.ok_or(answer)?)
     }
 
-    fn ask(&mut self, order: &str, beginning: &str) -> Result<String> {
-        self.tell(order)?.answer(beginning)
+    fn request(&mut self, order: &str, beginning: &str) -> Result<String> {
+        self.send(order)?.answer(beginning)
     }
 
     /// Waits for the guard; returns its fencing token.
@@ -161,12 +161,12 @@ impl Peer {
     }
 
     /// Releases the lock, which the next one has to get at once; returns its fencing token.
-    fn pass_on(&mut self, next: &mut Self) -> Result<u64> {
+    fn release_to(&mut self, next: &mut Self) -> Result<u64> {
         let released = Instant::now();
-        self.tell("release")?;
+        self.send("release")?;
         let token = next.token()?;
         let late = released.elapsed();
-        if late > AT_ONCE {
+        if late > MAX_GRANT_DELAY {
             return Err(format!("the next one got the lock {} ms late", late.as_millis()).into());
         }
         self.answer("released")?;

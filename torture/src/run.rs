@@ -17,11 +17,11 @@ use crate::links::Links;
 use crate::majority;
 use crate::minority::{self, Minority};
 use crate::observer::{self, Observer};
+use crate::pause_monitor;
 use crate::plan::Plan;
 use crate::primitive::TTLS;
 use crate::probe;
 use crate::protection::PAST_GRACE;
-use crate::pulse;
 use crate::report::{self, Outcome};
 use crate::resource::Resource;
 use crate::rolling;
@@ -32,9 +32,9 @@ use crate::workers::Workers;
 
 const WORKERS: usize = 8;
 /// The end of a run is without faults, so that the checker sees everything recover.
-const CALM: u64 = 3000 * MS;
+const FAULT_FREE_TAIL: u64 = 3000 * MS;
 /// How long the workers may take to end: an unreachable server is put up with for this long.
-const PATIENCE: Duration = Duration::from_secs(20);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub async fn run(plan: &Plan) -> Result<Outcome, Box<dyn Error>> {
     let folder = tempfile::tempdir()?;
@@ -42,7 +42,7 @@ pub async fn run(plan: &Plan) -> Result<Outcome, Box<dyn Error>> {
     let resource = Arc::new(Resource::default());
     let socket = folder.path().join("resource");
     resource.serve(tokio::net::UnixListener::bind(&socket)?, &history);
-    testkit::runtime().spawn(pulse::of_traffic(Arc::clone(&history)));
+    testkit::runtime().spawn(pause_monitor::monitor_proxies(Arc::clone(&history)));
     let network = Network::new();
     let launch = launch(plan, &network);
     let nodes = start_nodes(plan, &launch)?;
@@ -77,15 +77,15 @@ pub async fn run(plan: &Plan) -> Result<Outcome, Box<dyn Error>> {
         protection: plan.protection,
         workers: Arc::clone(&workers),
         history: Arc::clone(&history),
-        troubles: std::sync::Mutex::default(),
+        outages: std::sync::Mutex::default(),
     };
-    workers.at_work().await;
+    workers.wait_until_active().await;
     let from = now();
     let probed = disturb(plan, &target, from + plan.seconds * 1000 * MS).await?;
     let end = now();
     let usage = workers.measure();
     let finishing = Arc::clone(&workers);
-    let hung = tokio::task::spawn_blocking(move || finishing.finish(PATIENCE)).await?;
+    let hung = tokio::task::spawn_blocking(move || finishing.finish(SHUTDOWN_TIMEOUT)).await?;
     // What was forgotten, or left by a killed worker, is gone after a TTL and a waiter's life.
     tokio::time::sleep(Duration::from_millis(2500)).await;
     let mut left = Vec::new();
@@ -157,7 +157,7 @@ fn start_nodes(plan: &Plan, launch: &Launch) -> io::Result<Vec<Node>> {
 }
 
 /// For each key, the runs of each server, or of its master, whichever that was.
-fn seen_by(plan: &Plan, observers: Vec<Observer>) -> Vec<Vec<Vec<observer::Run>>> {
+fn seen_by(plan: &Plan, observers: Vec<Observer>) -> Vec<Vec<Vec<observer::ValueRun>>> {
     let finished: Vec<_> = observers.into_iter().map(Observer::finish).collect();
     if plan.engine == Engine::Cluster {
         return finished;
@@ -173,14 +173,14 @@ fn seen_by(plan: &Plan, observers: Vec<Observer>) -> Vec<Vec<Vec<observer::Run>>
 
 /// Carries out the faults of the plan; returns what the probe found meanwhile.
 async fn disturb(plan: &Plan, target: &Target, until: u64) -> Result<Vec<String>, Box<dyn Error>> {
-    let calm_from = until.saturating_sub(CALM).max(now());
+    let calm_from = until.saturating_sub(FAULT_FREE_TAIL).max(now());
     let measure = async {
         while now() < until {
             tokio::time::sleep(Duration::from_secs(1)).await;
             target.workers.measure();
         }
     };
-    let second = match plan.at_once {
+    let second = match plan.concurrent_faults {
         1 => &[][..],
         _ => &plan.faults,
     };
@@ -202,7 +202,7 @@ async fn disturb(plan: &Plan, target: &Target, until: u64) -> Result<Vec<String>
     if target.deployment.is_some() || plan.loses_keys() {
         // The last fault may have gone on into the calm time.
         let ends = |record: &mut Record| record.disturbances.iter().map(|d| d.until).max();
-        let calm_until = target.history.with(ends).unwrap_or(0) + CALM;
+        let calm_until = target.history.with(ends).unwrap_or(0) + FAULT_FREE_TAIL;
         tokio::time::sleep(Duration::from_nanos(calm_until.saturating_sub(now()))).await;
     }
     Ok(probed)
@@ -212,7 +212,7 @@ async fn disturb(plan: &Plan, target: &Target, until: u64) -> Result<Vec<String>
 fn check(
     plan: &Plan,
     target: &Target,
-    seen: &[Vec<Vec<observer::Run>>],
+    seen: &[Vec<Vec<observer::ValueRun>>],
     end: u64,
 ) -> Result<(Findings, Minority), Box<dyn Error>> {
     let history = &target.history;
@@ -225,15 +225,15 @@ fn check(
         });
     }
     if plan.engine.is_deployment() {
-        let told = history.with(|record| checker::failed_over(record, &runs, plan.class(), end));
-        findings.violations.extend(told);
+        let violations =
+            history.with(|record| checker::failed_over(record, &runs, plan.class(), end));
+        findings.violations.extend(violations);
     }
-    let troubles = match target.troubles.lock() {
-        Ok(troubles) => troubles.clone(),
+    let outages = match target.outages.lock() {
+        Ok(outages) => outages.clone(),
         Err(_) => return Err("the faults have failed".into()),
     };
-    let mut minority =
-        history.with(|record| minority::check(record, &troubles, &findings.overlaps));
+    let mut minority = history.with(|record| minority::check(record, &outages, &findings.overlaps));
     if plan.class() == Class::Unsafe {
         minority.violations.clear();
     }
@@ -241,7 +241,7 @@ fn check(
 }
 
 /// P10 at each server of a quorum by itself.
-fn leaks(history: &History, seen: &[Vec<Vec<observer::Run>>], end: u64) -> Vec<String> {
+fn leaks(history: &History, seen: &[Vec<Vec<observer::ValueRun>>], end: u64) -> Vec<String> {
     let mut violations = Vec::new();
     for server in 0..seen[0].len() {
         let runs: Vec<_> = seen.iter().map(|servers| servers[server].clone()).collect();

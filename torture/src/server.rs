@@ -19,7 +19,7 @@ pub const PERSISTENT: [&str; 6] = [
     "0",
 ];
 /// How long a server is waited for over a connection that passes no proxy.
-const PATIENCE: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(1);
 
 pub struct Server {
     process: testkit::Server,
@@ -79,15 +79,15 @@ impl Deref for Server {
 }
 
 /// Removes what a server has saved; fails if it has saved nothing. Before Redis 7, that is one file.
-pub fn forget_data(server: &testkit::Server) -> io::Result<()> {
+pub fn delete_data(server: &testkit::Server) -> io::Result<()> {
     std::fs::remove_dir_all(server.folder().join("appendonlydir"))
         .or_else(|_| std::fs::remove_file(server.folder().join("appendonly.aof")))
 }
 
 pub fn connect(port: u16) -> redis::RedisResult<redis::Connection> {
     let client = redis::Client::open(format!("redis://127.0.0.1:{port}/"))?;
-    let connection = client.get_connection_with_timeout(PATIENCE)?;
-    connection.set_read_timeout(Some(PATIENCE))?;
+    let connection = client.get_connection_with_timeout(TIMEOUT)?;
+    connection.set_read_timeout(Some(TIMEOUT))?;
     Ok(connection)
 }
 

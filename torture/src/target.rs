@@ -19,9 +19,9 @@ use crate::workers::Workers;
 /// How long it takes until workers that were told to keep their locks have some.
 pub const HEAD_START: Duration = Duration::from_millis(100);
 /// For how long locks are left alone after a failover, so that the next one finds them at work.
-const REST: Duration = Duration::from_secs(1);
+const PAUSE_AFTER_FAILOVER: Duration = Duration::from_secs(1);
 /// How long a leader is waited for after a fault: longer than the checker allows.
-const ELECTION: Duration = Duration::from_secs(6);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// A server, and the ways that lead to it.
 pub struct Node {
@@ -42,12 +42,12 @@ pub struct Target {
     pub protection: Protection,
     pub workers: Arc<Workers>,
     pub history: Arc<History>,
-    pub troubles: Mutex<Vec<Trouble>>,
+    pub outages: Mutex<Vec<Outage>>,
 }
 
 /// What a fault meant to the quorum.
 #[derive(Clone, Copy, Debug)]
-pub struct Trouble {
+pub struct Outage {
     pub from: u64,
     pub until: u64,
     /// Every worker reached a majority of servers that worked.
@@ -75,30 +75,30 @@ impl Target {
         while !faults.is_empty() && now() < until {
             let fault = faults[random.usize(..faults.len())];
             // What one fault draws in its course does not change the next.
-            self.carry_out(fault, random.fork(), until).await?;
+            self.run_fault(fault, random.fork(), until).await?;
             let rest = if fault.is_failover() {
-                REST
+                PAUSE_AFTER_FAILOVER
             } else {
                 Duration::ZERO
             };
             tokio::join!(
                 tokio::time::sleep(rest + pause(&mut random)),
-                self.until_led()
+                self.wait_for_leader()
             );
         }
         Ok(())
     }
 
     /// Waits until somebody leads. Otherwise the next fault would excuse that nobody did after this one.
-    async fn until_led(&self) {
+    async fn wait_for_leader(&self) {
         let since = now();
         let is_led = |record: &mut Record| record.terms.iter().any(|term| term.until > since);
-        while !self.history.with(is_led) && Duration::from_nanos(now() - since) < ELECTION {
+        while !self.history.with(is_led) && Duration::from_nanos(now() - since) < ELECTION_TIMEOUT {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
 
-    async fn carry_out(&self, fault: Fault, mut random: fastrand::Rng, until: u64) -> Outcome {
+    async fn run_fault(&self, fault: Fault, mut random: fastrand::Rng, until: u64) -> Outcome {
         let scope = self.scope(fault, &mut random);
         let deployment = self.deployment_for(fault).await;
         let from = now();
@@ -106,16 +106,19 @@ impl Target {
             return Ok(());
         }
         match deployment {
-            Some(mut deployment) => self.act_on(&mut deployment, fault, &scope, random).await?,
-            None => self.act(fault, &scope, &mut random).await?,
+            Some(mut deployment) => {
+                self.inject_into_deployment(&mut deployment, fault, &scope, random)
+                    .await?
+            }
+            None => self.inject(fault, &scope, &mut random).await?,
         }
         if self.protection.restart_grace && fault.starts_a_master() {
             // The fault lasts for as long as the server may grant nothing.
             tokio::time::sleep(PAST_GRACE).await;
         }
         let until = now();
-        if let Ok(mut troubles) = self.troubles.lock() {
-            troubles.push(Trouble {
+        if let Ok(mut outages) = self.outages.lock() {
+            outages.push(Outage {
                 from,
                 until,
                 spares_a_majority: self.spares_a_majority(fault, &scope),
@@ -146,7 +149,7 @@ impl Target {
         }
     }
 
-    async fn act_on(
+    async fn inject_into_deployment(
         &self,
         deployment: &mut Deployment,
         fault: Fault,
@@ -161,7 +164,7 @@ impl Target {
             lanes: &scope.lanes,
         };
         deployment
-            .act(fault, scope.length, &side, &mut random)
+            .inject(fault, scope.length, &side, &mut random)
             .await
     }
 
@@ -192,7 +195,7 @@ impl Target {
             _ if is_small => random.usize(1..=minority),
             all => random.usize(minority + 1..=all),
         };
-        let nodes = self.some(hit, random);
+        let nodes = self.random_nodes(hit, random);
         // Half of the time a worker loses all servers, else only some.
         let lost = match self.nodes.len() {
             count if count > 1 && (fault == Fault::CutLinks || random.bool()) => {
@@ -217,12 +220,16 @@ impl Target {
     ) -> Vec<(usize, usize)> {
         let mut links = Vec::new();
         for &lane in lanes {
-            links.extend(self.some(lost, random).into_iter().map(|node| (lane, node)));
+            links.extend(
+                self.random_nodes(lost, random)
+                    .into_iter()
+                    .map(|node| (lane, node)),
+            );
         }
         links
     }
 
-    fn some(&self, count: usize, random: &mut fastrand::Rng) -> Vec<usize> {
+    fn random_nodes(&self, count: usize, random: &mut fastrand::Rng) -> Vec<usize> {
         let mut nodes: Vec<usize> = (0..self.nodes.len()).collect();
         random.shuffle(&mut nodes);
         nodes.truncate(count);
@@ -258,7 +265,7 @@ impl Target {
         self.change(links, |proxy| proxy.set(requests, replies));
     }
 
-    pub fn calm(&self, links: &[(usize, usize)]) {
+    pub fn restore_links(&self, links: &[(usize, usize)]) {
         self.change(links, Proxy::pass);
     }
 }

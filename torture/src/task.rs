@@ -12,10 +12,12 @@ use tokio::net::UnixStream;
 use tokio::time::{sleep, timeout};
 
 use crate::history::{key, now};
-use crate::primitive::{HEAVIEST, Keys, Part, Primitive, TTLS, deal, takes_several};
+use crate::primitive::{
+    Keys, MAX_WEIGHT, Part, Primitive, TTLS, assign_keys, multi_key_candidates,
+};
 #[allow(unused_imports, reason = "only the first release needs it")]
 use crate::worker::EarlierGuard;
-use crate::worker::{Arguments, Slot, Worker, release, tell};
+use crate::worker::{Arguments, Slot, Worker, emit, release};
 
 pub async fn run(worker: Arc<Worker>, index: usize) {
     let arguments = &worker.arguments;
@@ -26,66 +28,66 @@ pub async fn run(worker: Arc<Worker>, index: usize) {
     };
     while !worker.stop.is_cancelled() {
         let number = worker.next_number();
-        let goal = Goal::choose(arguments, &mut random);
-        let ttl = goal.ttl();
-        let lock = goal.lock(&worker).ttl(ttl);
+        let choice = LockChoice::choose(arguments, &mut random);
+        let ttl = choice.ttl();
+        let lock = choice.lock(&worker).ttl(ttl);
         // One that will be forgotten must end by itself.
         let is_forgotten = random.u32(..600) == 0;
-        let at_least = time_to_keep(ttl, &mut random).filter(|_| !is_forgotten);
+        let at_least = random_min_hold(ttl, &mut random).filter(|_| !is_forgotten);
         let lock = match at_least {
             Some(time) => lock.hold_at_least(time),
             None if is_forgotten => lock.max_hold(ttl),
             None => lock,
         };
-        let way = Way::choose(&mut random);
-        let (keys, part) = (goal.names(), goal.part.to_word());
+        let mode = WaitMode::choose(&mut random);
+        let (keys, part) = (choice.names(), choice.part.to_word());
         let called = now();
-        tell(&format!(
+        emit(&format!(
             "call {number} {keys} {called} {} {part}",
-            way.name()
+            mode.name()
         ));
-        if goal.part.is_shared() && random.u32(..100) == 0 {
-            count_holders(&worker, &lock, &goal).await;
+        if choice.part.is_shared() && random.u32(..100) == 0 {
+            count_holders(&worker, &lock, &choice).await;
         }
-        let guard = wait(&worker, lock, way, &mut random).await;
+        let guard = wait(&worker, lock, mode, &mut random).await;
         let Some(guard) = guard else {
-            tell(&format!("none {number} {}", now()));
+            emit(&format!("none {number} {}", now()));
             continue;
         };
         let slot = worker.observe(number, guard);
         if let Some(time) = at_least {
-            tell(&format!("keeps {number} {called} {}", time.as_nanos()));
+            emit(&format!("keeps {number} {called} {}", time.as_nanos()));
         }
         let section = Section {
             worker: &worker,
             slot: &slot,
             number,
-            goal: &goal,
+            choice: &choice,
         };
         section.work(&mut resource, &mut random, ttl).await;
         if is_forgotten {
             std::mem::forget(worker.take(&slot, "forgotten"));
         } else {
-            match time_to_keep(ttl, &mut random) {
+            match random_min_hold(ttl, &mut random) {
                 Some(time) => unlock_after(&worker, &slot, time).await,
-                None => give_up(&worker, &slot, &mut random).await,
+                None => release_randomly(&worker, &slot, &mut random).await,
             }
-            tell(&format!("over {number} {}", now()));
+            emit(&format!("over {number} {}", now()));
         }
         sleep(Duration::from_micros(random.u64(..8_000))).await;
     }
 }
 
 /// What to lock.
-struct Goal {
+struct LockChoice {
     /// In the order in which they are named; only of one that takes several there is more than one.
     keys: Vec<usize>,
     part: Part,
 }
 
-impl Goal {
+impl LockChoice {
     fn choose(arguments: &Arguments, random: &mut fastrand::Rng) -> Self {
-        let keys = deal(&arguments.primitives);
+        let keys = assign_keys(&arguments.primitives);
         let chosen = random.usize(..keys.len());
         let one = |part| Self {
             keys: vec![chosen],
@@ -94,7 +96,7 @@ impl Goal {
         match keys[chosen] {
             Primitive::ReadersWriters if random.u32(..4) == 0 => one(Part::Writer),
             Primitive::ReadersWriters => one(Part::Reader),
-            Primitive::Permits => one(Part::Permits(random.u64(1..=HEAVIEST))),
+            Primitive::Permits => one(Part::Permits(random.u64(1..=MAX_WEIGHT))),
             Primitive::All if random.bool() => Self::several(&keys, chosen, random),
             Primitive::Mutex | Primitive::All => one(Part::Mutex),
         }
@@ -102,7 +104,7 @@ impl Goal {
 
     /// That key and one or two others, in any order.
     fn several(keys: &Keys, chosen: usize, random: &mut fastrand::Rng) -> Self {
-        let mut others = takes_several(keys);
+        let mut others = multi_key_candidates(keys);
         others.retain(|&other| other != chosen);
         random.shuffle(&mut others);
         others.truncate(random.usize(1..=2));
@@ -132,7 +134,7 @@ impl Goal {
 }
 
 /// Asks who holds the lock: all of them at one moment, so they must fit beside each other.
-async fn count_holders(worker: &Worker, lock: &Lock, goal: &Goal) {
+async fn count_holders(worker: &Worker, lock: &Lock, choice: &LockChoice) {
     let answer = tokio::select! {
         answer = lock.holders() => answer,
         () = worker.stop.cancelled() => return,
@@ -144,10 +146,10 @@ async fn count_holders(worker: &Worker, lock: &Lock, goal: &Goal) {
         _ => Part::Writer.weight(),
     };
     let used: u64 = answer.holders.iter().map(|one| weight(one.holds)).sum();
-    if used > goal.part.limit() {
-        tell(&format!(
+    if used > choice.part.limit() {
+        emit(&format!(
             "crowd {} {used} of {:?}",
-            goal.names(),
+            choice.names(),
             answer.holders
         ));
     }
@@ -155,7 +157,7 @@ async fn count_holders(worker: &Worker, lock: &Lock, goal: &Goal) {
 
 /// A way to wait for a lock.
 #[derive(Clone, Copy)]
-enum Way {
+enum WaitMode {
     Lock,
     TryLockFor,
     TryLock,
@@ -166,7 +168,7 @@ enum Way {
     OwnRuntime,
 }
 
-impl Way {
+impl WaitMode {
     fn choose(random: &mut fastrand::Rng) -> Self {
         match random.u32(..200) {
             0..90 => Self::Lock,
@@ -193,25 +195,27 @@ impl Way {
 async fn wait(
     worker: &Worker,
     lock: Lock,
-    way: Way,
+    mode: WaitMode,
     random: &mut fastrand::Rng,
 ) -> Option<LockGuard> {
     let millis = Duration::from_millis;
     let limit = Duration::from_micros(random.u64(..300_000));
     let attempt = async {
-        match way {
-            Way::Lock => lock.lock().await.map(Some),
-            Way::TryLockFor => lock.try_lock_for(limit).await,
-            Way::TryLock => {
+        match mode {
+            WaitMode::Lock => lock.lock().await.map(Some),
+            WaitMode::TryLockFor => lock.try_lock_for(limit).await,
+            WaitMode::TryLock => {
                 let answer = lock.try_lock().await;
                 if matches!(answer, Ok(None)) {
                     sleep(millis(2)).await;
                 }
                 answer
             }
-            Way::CancelEarly => Ok(timeout(limit / 100, lock.lock()).await.ok().transpose()?),
-            Way::Cancel => Ok(timeout(limit, lock.lock()).await.ok().transpose()?),
-            Way::OwnRuntime => Ok(on_a_runtime_of_its_own(lock.clone()).await),
+            WaitMode::CancelEarly => {
+                Ok(timeout(limit / 100, lock.lock()).await.ok().transpose()?)
+            }
+            WaitMode::Cancel => Ok(timeout(limit, lock.lock()).await.ok().transpose()?),
+            WaitMode::OwnRuntime => Ok(acquire_on_own_runtime(lock.clone()).await),
         }
     };
     let answer = tokio::select! {
@@ -227,14 +231,14 @@ async fn wait(
                 Error::Invalid { .. } => format!("refused: {error}"),
                 _ => error.to_string(),
             };
-            tell(&format!("error {}", kind.replace('\n', " ")));
+            emit(&format!("error {}", kind.replace('\n', " ")));
             sleep(millis(20)).await;
             None
         }
     }
 }
 
-async fn on_a_runtime_of_its_own(lock: Lock) -> Option<LockGuard> {
+async fn acquire_on_own_runtime(lock: Lock) -> Option<LockGuard> {
     let work = move || {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -247,7 +251,7 @@ async fn on_a_runtime_of_its_own(lock: Lock) -> Option<LockGuard> {
 }
 
 /// Now and then, for how long a lock is to stay taken: mostly briefly, at times for longer than its TTL.
-fn time_to_keep(ttl: Duration, random: &mut fastrand::Rng) -> Option<Duration> {
+fn random_min_hold(ttl: Duration, random: &mut fastrand::Rng) -> Option<Duration> {
     match random.u32(..1000) {
         0 => Some(ttl.mul_f64(0.5 + random.f64())),
         1..10 => Some(Duration::from_millis(random.u64(1..100))),
@@ -260,21 +264,21 @@ async fn unlock_after(worker: &Worker, slot: &Slot, time: Duration) {
         return;
     };
     // Beforehand, because the process can be killed during the call.
-    tell(&format!(
+    emit(&format!(
         "keeps {} {} {}",
         slot.number,
         now(),
         time.as_nanos()
     ));
     if guard.unlock_after(time).await.is_ok() {
-        tell(&format!("confirmed {}", slot.number));
+        emit(&format!("confirmed {}", slot.number));
     }
 }
 
-async fn give_up(worker: &Arc<Worker>, slot: &Arc<Slot>, random: &mut fastrand::Rng) {
+async fn release_randomly(worker: &Arc<Worker>, slot: &Arc<Slot>, random: &mut fastrand::Rng) {
     match random.u32(..3000) {
         0 => {
-            tell(&format!("end {} {} aborted", slot.number, now()));
+            emit(&format!("end {} {} aborted", slot.number, now()));
             std::process::abort();
         }
         1..1200 => {
@@ -305,14 +309,14 @@ struct Section<'a> {
     worker: &'a Worker,
     slot: &'a Slot,
     number: u64,
-    goal: &'a Goal,
+    choice: &'a LockChoice,
 }
 
 impl Section<'_> {
     async fn work(&self, resource: &mut Resource, random: &mut fastrand::Rng, ttl: Duration) {
         // Mostly short, so that the lock often changes hands; now and then up to three TTLs. These
         // few take a third of the time of all keys. Of readers, who can do it together, more do so.
-        let often = match self.goal.part {
+        let often = match self.choice.part {
             Part::Reader => 935,
             _ => 950,
         };
@@ -321,19 +325,19 @@ impl Section<'_> {
             drawn if drawn < often + 46 => Duration::from_micros(random.u64(..60_000)),
             _ => ttl.mul_f64(3.0 * random.f64()),
         };
-        match self.goal.part {
+        match self.choice.part {
             // Others read beside it, under the same number.
             Part::Reader => {
-                self.ask(resource, "read", 0).await;
-                self.stay(length).await;
+                self.request(resource, "read", 0).await;
+                self.hold_for(length).await;
             }
             // Others work beside it, each under a number of its own.
-            Part::Permits(_) => self.stay(length).await,
+            Part::Permits(_) => self.hold_for(length).await,
             Part::Writer if random.u32(..4) == 0 => {
                 self.write(resource, length / 2).await;
                 self.downgrade(random).await;
-                self.ask(resource, "read", 0).await;
-                self.stay(length).await;
+                self.request(resource, "read", 0).await;
+                self.hold_for(length).await;
             }
             Part::Mutex | Part::Writer | Part::OneOfSeveral => self.write(resource, length).await,
         }
@@ -342,28 +346,28 @@ impl Section<'_> {
     /// What only one may do at a time.
     async fn write(&self, resource: &mut Resource, length: Duration) {
         self.log(resource).await;
-        let unfenced = self.ask(resource, "read-unfenced", 0).await;
-        let fenced = self.ask(resource, "read", 0).await;
-        self.stay(length).await;
+        let unfenced = self.request(resource, "read-unfenced", 0).await;
+        let fenced = self.request(resource, "read", 0).await;
+        self.hold_for(length).await;
         if let Some(value) = fenced {
             // A careless holder: it does not ask whether it is lost. The token stops it.
-            self.ask(resource, "write", value + 1).await;
+            self.request(resource, "write", value + 1).await;
         }
         if let Some(value) = unfenced
             && self.slot.is_held()
         {
-            self.ask(resource, "write-unfenced", value + 1).await;
+            self.request(resource, "write-unfenced", value + 1).await;
         }
         self.log(resource).await;
     }
 
     async fn log(&self, resource: &mut Resource) {
-        for &key in &self.goal.keys {
-            self.ask_of(key, resource, "log", 0).await;
+        for &key in &self.choice.keys {
+            self.request_for_key(key, resource, "log", 0).await;
         }
     }
 
-    async fn stay(&self, length: Duration) {
+    async fn hold_for(&self, length: Duration) {
         tokio::select! {
             () = sleep(length) => self.linger().await,
             () = self.worker.stop.cancelled() => {}
@@ -375,7 +379,7 @@ impl Section<'_> {
         let Some(guard) = self.slot.share() else {
             return;
         };
-        tell(&format!("downgrade {} {}", self.number, now()));
+        emit(&format!("downgrade {} {}", self.number, now()));
         let limit = Duration::from_micros(match random.u32(..8) {
             0 => random.u64(..2_000),
             _ => 300_000,
@@ -389,7 +393,7 @@ impl Section<'_> {
                     Error::Refused { source, .. } => source.to_string(),
                     _ => error.to_string(),
                 };
-                tell(&format!("error refused: a downgrade: {cause}").replace('\n', " "));
+                emit(&format!("error refused: a downgrade: {cause}").replace('\n', " "));
             }
         }
     }
@@ -401,11 +405,12 @@ impl Section<'_> {
         }
     }
 
-    async fn ask(&self, resource: &mut Resource, verb: &str, value: u64) -> Option<u64> {
-        self.ask_of(self.goal.keys[0], resource, verb, value).await
+    async fn request(&self, resource: &mut Resource, verb: &str, value: u64) -> Option<u64> {
+        self.request_for_key(self.choice.keys[0], resource, verb, value)
+            .await
     }
 
-    async fn ask_of(
+    async fn request_for_key(
         &self,
         key: usize,
         resource: &mut Resource,
@@ -417,7 +422,7 @@ impl Section<'_> {
         let token = self.slot.token;
         let (lane, life) = (arguments.lane, arguments.life);
         let line = format!("{verb} {key} {token} {value} {lane} {life} {number}\n");
-        resource.ask(&line).await
+        resource.request(&line).await
     }
 }
 
@@ -435,7 +440,7 @@ impl Resource {
         })
     }
 
-    async fn ask(&mut self, line: &str) -> Option<u64> {
+    async fn request(&mut self, line: &str) -> Option<u64> {
         self.writer.write_all(line.as_bytes()).await.ok()?;
         self.lines.next_line().await.ok()??.parse().ok()
     }

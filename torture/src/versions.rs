@@ -7,7 +7,7 @@ use crate::history::{Record, is_earlier};
 /// Half of the workers are of each, so this is half of what one gets on average.
 const LEAST_SHARE: f64 = 0.25;
 /// Of fewer guards, a share says nothing.
-const FEW: usize = 200;
+const MIN_GUARDS: usize = 200;
 
 /// How many guards of each part of a lock the workers of this version and of the earlier one got.
 pub type Shares = BTreeMap<String, [usize; 2]>;
@@ -26,7 +26,7 @@ pub fn starved(shares: &Shares) -> Vec<String> {
     let mut violations = Vec::new();
     for (kind, &[this, earlier]) in shares {
         let all = this + earlier;
-        if all >= FEW && (this.min(earlier) as f64) < all as f64 * LEAST_SHARE {
+        if all >= MIN_GUARDS && (this.min(earlier) as f64) < all as f64 * LEAST_SHARE {
             violations.push(format!(
                 "P11: of {kind}, this version got {this} guards and the earlier one {earlier}"
             ));
@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn p11_a_version_that_gets_less_than_half_of_its_share_is_found() {
+    fn p11_a_version_that_gets_less_than_half_of_its_share_is_reported() {
         let starved = |this, earlier| {
             let shares = Shares::from([("mutex".to_owned(), [this, earlier])]);
             starved(&shares).len()

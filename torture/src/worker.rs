@@ -18,7 +18,7 @@ use crate::engine::Engine;
 use crate::history::{MS, now};
 use crate::primitive::Primitive;
 use crate::protection::Protection;
-use crate::{pulse, task};
+use crate::{pause_monitor, task};
 
 const SAMPLE_EVERY: Duration = Duration::from_millis(2);
 /// How often a "no" of `is_lost` is written down; the last one before another answer always is.
@@ -50,7 +50,7 @@ pub struct Arguments {
 }
 
 impl Arguments {
-    pub fn to_words(&self) -> Vec<String> {
+    pub fn to_args(&self) -> Vec<String> {
         let ports: Vec<_> = self.ports.iter().map(u16::to_string).collect();
         let primitives: Vec<_> = self.primitives.iter().map(|one| one.name()).collect();
         let mut words = vec![
@@ -62,7 +62,7 @@ impl Arguments {
             format!("--life={}", self.life),
             format!("--seed={}", self.seed),
         ];
-        words.extend(self.protection.to_words());
+        words.extend(self.protection.to_args());
         words
     }
 }
@@ -102,7 +102,7 @@ pub fn run(arguments: Arguments) -> Result<(), Box<dyn Error>> {
     let sampling = Arc::clone(&worker);
     std::thread::spawn(move || sampling.sample());
     let witnessing = worker.witness.clone();
-    std::thread::spawn(move || pulse::of_worker(&witnessing));
+    std::thread::spawn(move || pause_monitor::monitor_worker(&witnessing));
     #[cfg(feature = "campaigns")]
     crate::election::begin(Arc::clone(&worker))?;
     runtime.block_on(async {
@@ -220,7 +220,7 @@ impl EarlierGuard for LockGuard {
 }
 
 /// Writes a line of history at once: a killed process must not take it along.
-pub fn tell(line: &str) {
+pub fn emit(line: &str) {
     let mut output = std::io::stdout().lock();
     if output.write_all(format!("{line}\n").as_bytes()).is_err() {
         // The driver has gone.
@@ -236,7 +236,7 @@ impl Worker {
     /// Puts a guard under observation.
     pub fn observe(self: &Arc<Self>, number: u64, guard: LockGuard) -> Arc<Slot> {
         let got = now();
-        tell(&format!(
+        emit(&format!(
             "got {number} {got} {} {}",
             guard.fencing_token(),
             guard.value()
@@ -258,7 +258,7 @@ impl Worker {
                 }
             };
             tokio::select! {
-                () = lost.cancelled() => tell(&format!("fired {number} {}", now())),
+                () = lost.cancelled() => emit(&format!("fired {number} {}", now())),
                 () = given_up => {}
             }
         });
@@ -268,7 +268,7 @@ impl Worker {
     /// Ends the observation and gives the guard back.
     pub fn take(&self, slot: &Slot, how: &str) -> Option<LockGuard> {
         let guard = slot.take();
-        tell(&format!("end {} {} {how}", slot.number, now()));
+        emit(&format!("end {} {} {how}", slot.number, now()));
         guard
     }
 
@@ -284,7 +284,7 @@ impl Worker {
             };
             for slot in slots {
                 let sample = last.entry(slot.number).or_default();
-                if sample.ask(&slot) {
+                if sample.poll(&slot) {
                     if let Ok(mut slots) = self.slots.lock() {
                         slots.remove(&slot.number);
                     }
@@ -326,7 +326,7 @@ struct Sample {
 
 impl Sample {
     /// Asks once; says whether the guard has gone.
-    fn ask(&mut self, slot: &Slot) -> bool {
+    fn poll(&mut self, slot: &Slot) -> bool {
         let Ok(guard) = slot.guard.lock() else {
             return true;
         };
@@ -350,7 +350,7 @@ impl Sample {
                 Some(LostReason::MaxHold) => "max-hold",
                 _ => "closed",
             };
-            tell(&format!("lost {} {before} {after} {reason}", slot.number));
+            emit(&format!("lost {} {before} {after} {reason}", slot.number));
             return false;
         }
         // The clock may only have been read at `before`, so no later moment is certain; the
@@ -369,7 +369,7 @@ impl Sample {
     fn note(&mut self, number: u64) {
         if self.held > self.noted {
             self.noted = self.held;
-            tell(&format!("held {number} {} {}", self.held, self.deadline));
+            emit(&format!("held {number} {} {}", self.held, self.deadline));
         }
     }
 }

@@ -16,7 +16,7 @@ use crate::protection::Protection;
 use crate::worker::Arguments;
 
 /// How long a process has until what it uses is compared: on a busy machine it takes time to start.
-const YOUTH: Duration = Duration::from_secs(2);
+const WARM_UP: Duration = Duration::from_secs(2);
 
 pub struct Workers {
     engine: Engine,
@@ -38,7 +38,7 @@ struct Lane {
     began: Option<Instant>,
     reader: Option<JoinHandle<()>>,
     /// What the present process used at its first measurement, and at the last.
-    use_of: Option<(Usage, Usage)>,
+    first_and_last_usage: Option<(Usage, Usage)>,
 }
 
 /// What a process has of the system.
@@ -74,13 +74,13 @@ impl Workers {
             beside: plan.beside.clone(),
         });
         for lane in 0..workers.count() {
-            workers.begin(lane)?;
+            workers.spawn_worker(lane)?;
         }
         Ok(workers)
     }
 
     /// Waits until each has asked for a lock: a fault before that would meet nobody.
-    pub async fn at_work(&self) {
+    pub async fn wait_until_active(&self) {
         let has_called = |lane| {
             self.history
                 .with(|record| record.claims.iter().any(|claim| claim.lane == lane))
@@ -123,13 +123,13 @@ impl Workers {
         for lane in 0..self.count() {
             let pid = self.pid(lane);
             self.in_lane(lane, |lane| {
-                if lane.began.is_none_or(|began| began.elapsed() < YOUTH) {
+                if lane.began.is_none_or(|began| began.elapsed() < WARM_UP) {
                     return;
                 }
                 let Some(usage) = pid.and_then(usage) else {
                     return;
                 };
-                let (first, last) = lane.use_of.get_or_insert((usage, usage));
+                let (first, last) = lane.first_and_last_usage.get_or_insert((usage, usage));
                 *last = usage;
                 all.push((*first, *last));
             });
@@ -138,12 +138,12 @@ impl Workers {
     }
 
     /// Ends all workers; names those that do not end by themselves.
-    pub fn finish(&self, patience: Duration) -> Vec<String> {
+    pub fn finish(&self, timeout: Duration) -> Vec<String> {
         self.ending.store(true, Ordering::SeqCst);
         for lane in 0..self.count() {
             self.order(lane, "stop");
         }
-        let until = Instant::now() + patience;
+        let until = Instant::now() + timeout;
         let mut hung = Vec::new();
         for lane in 0..self.count() {
             while self.pid(lane).is_some() {
@@ -161,7 +161,7 @@ impl Workers {
         hung
     }
 
-    fn begin(self: &Arc<Self>, number: usize) -> io::Result<()> {
+    fn spawn_worker(self: &Arc<Self>, number: usize) -> io::Result<()> {
         let workers = Arc::clone(self);
         self.in_lane(number, |lane| {
             let arguments = Arguments {
@@ -180,7 +180,7 @@ impl Workers {
             };
             let mut child = Command::new(program)
                 .arg("worker")
-                .args(arguments.to_words())
+                .args(arguments.to_args())
                 .stdin(Stdio::piped())
                 .stdout(Stdio::piped())
                 .spawn()?;
@@ -189,7 +189,7 @@ impl Workers {
             };
             lane.child = Some((child, input));
             lane.began = Some(Instant::now());
-            lane.use_of = None;
+            lane.first_and_last_usage = None;
             let life = lane.lives;
             lane.lives += 1;
             lane.reader = Some(std::thread::spawn(move || {
@@ -201,7 +201,7 @@ impl Workers {
                     record.lives.len() - 1
                 });
                 for line in BufReader::new(output).lines().map_while(Result::ok) {
-                    workers.history.enter(number, life, &line);
+                    workers.history.apply_line(number, life, &line);
                 }
                 let child = workers.in_lane(number, |lane| lane.child.take());
                 if let Some((mut child, _)) = child {
@@ -211,7 +211,7 @@ impl Workers {
                     .history
                     .with(|record| record.lives[index].until = Some(now()));
                 if !workers.ending.load(Ordering::SeqCst) {
-                    let _ = workers.begin(number);
+                    let _ = workers.spawn_worker(number);
                 }
             }));
             Ok(())

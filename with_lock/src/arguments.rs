@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::error::ErrorKind;
 use clap::{Command, CommandFactory, Parser};
 
-use crate::exit::{Failure, say};
+use crate::exit::{Failure, print_diagnostic};
 use crate::manual::Manual;
 use crate::server::Server;
 use crate::warnings::Warnings;
@@ -302,7 +302,7 @@ impl Task {
                 words.remove(1);
                 Release::try_parse_from(words).map(Self::Release)
             }
-            Some(word) if Manual::is_asked_for_by(word) => {
+            Some(word) if Manual::is_requested_by(word) => {
                 Manual::try_parse_from(words).map(Self::Manual)
             }
             _ => Run::try_parse_from(words).map(|run| Self::Run(Box::new(run))),
@@ -332,13 +332,13 @@ impl Task {
             && let Some(word) = run.key.word()
             && let Some(form) = usage::safe_form(word)
         {
-            say(format_args!(
+            print_diagnostic(format_args!(
                 "warning: what follows -- is run as a command, under the lock {word:?}. If you \
                  intended that, write --key={word}; for the subcommand, write {form}"
             ));
         }
         if stray::has_invisible(key) {
-            say(format_args!(
+            print_diagnostic(format_args!(
                 "warning: the key {key:?} has a control character or a byte order mark, perhaps \
                  from a file with CRLF line endings. Without that character, it would name a \
                  different lock"

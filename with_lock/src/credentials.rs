@@ -26,7 +26,7 @@ pub(crate) struct Choice {
     /// The credentials to use in place of those in the URLs, if those of the environment count.
     pub(crate) credentials: Option<Credentials>,
     /// What looks wrong about the user or the password, to be said if Redis refuses them.
-    pub(crate) suspicion: Option<String>,
+    pub(crate) hint: Option<String>,
 }
 
 /// Chooses between the URLs and the environment. `is_explicit` says that the URLs are arguments.
@@ -50,11 +50,11 @@ pub(crate) fn resolve(urls: &[String], is_explicit: bool) -> Result<Choice, Fail
     }
     Ok(match choose(in_urls.clone(), environment, is_explicit) {
         Some(login) => Choice {
-            suspicion: login.suspicion(place),
+            hint: login.hint(place),
             credentials: login.into_credentials(),
         },
         None => Choice {
-            suspicion: in_urls.suspicion("the URL"),
+            hint: in_urls.hint("the URL"),
             credentials: None,
         },
     })
@@ -70,11 +70,11 @@ impl Login {
     }
 
     /// `place` is where the password comes from.
-    fn suspicion(&self, place: &str) -> Option<String> {
-        if let Some(flaw) = self.password.as_deref().and_then(stray::around) {
+    fn hint(&self, place: &str) -> Option<String> {
+        if let Some(flaw) = self.password.as_deref().and_then(stray::describe_flaw) {
             return Some(format!("the password in {place} {flaw}"));
         }
-        let flaw = stray::around(self.user.as_deref()?)?;
+        let flaw = stray::describe_flaw(self.user.as_deref()?)?;
         Some(format!("the user name {flaw}"))
     }
 }

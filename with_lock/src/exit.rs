@@ -122,7 +122,7 @@ pub(crate) fn check_output(written: io::Result<()>) -> Result<(), Failure> {
 }
 
 /// Writes one line to stderr. One that is closed is no reason to stop.
-pub(crate) fn say(message: impl fmt::Display) {
+pub(crate) fn print_diagnostic(message: impl fmt::Display) {
     let message = message.to_string().replace(char::is_control, " ");
     // After `stty tostop`, a process in the background that catches `SIGTTOU` would retry for ever.
     let mask = SigSet::from(Signal::SIGTTOU).thread_swap_mask(SigmaskHow::SIG_BLOCK);

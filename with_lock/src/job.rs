@@ -36,8 +36,8 @@ impl Job {
         children: Children,
     ) -> io::Result<Self> {
         // If the watcher dies, the job is then found below this process.
-        tree::keep_orphans();
-        let inherited = tree::below(getpid(), |_| false).unwrap_or_default();
+        tree::become_subreaper();
+        let inherited = tree::descendants(getpid(), |_| false).unwrap_or_default();
         let (mut channel, socket) = Channel::open()?;
         channel.send_lease_end(LeaseEnd::of(guard));
 
@@ -112,18 +112,18 @@ impl Job {
 
     /// Stops all processes, first with `SIGTSTP`. Returns `false` if one goes on running.
     pub(crate) async fn suspend(&self) -> bool {
-        self.processes.pass_on(Signal::TSTP);
+        self.processes.forward_signal(Signal::TSTP);
         let deadline = Instant::now() + SUSPEND_GRACE;
         loop {
             sleep(POLL_INTERVAL).await;
-            if !self.processes.any_runs() || Instant::now() >= deadline {
+            if !self.processes.any_running() || Instant::now() >= deadline {
                 return self.processes.freeze();
             }
         }
     }
 
     /// Ends the watcher. What is left of the job goes on.
-    pub(crate) fn dismiss(self) {
+    pub(crate) fn kill_watcher(self) {
         let Some(watcher) = self.watcher else {
             return;
         };

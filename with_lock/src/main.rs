@@ -40,9 +40,9 @@ use clap::{CommandFactory, Parser};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGPIPE, SIGTERM};
 
 use crate::arguments::{Run, Task};
-use crate::exit::{Failure, INTERNAL, check_output, say};
+use crate::exit::{Failure, INTERNAL, check_output, print_diagnostic};
 use crate::launcher::Launcher;
-use crate::run::Ended;
+use crate::run::Exit;
 use crate::watcher::Watcher;
 
 fn main() -> ExitCode {
@@ -53,21 +53,21 @@ fn main() -> ExitCode {
         _ => Task::parse(words).and_then(|task| block_on(do_task(task))),
     };
     let status = match ended {
-        Ok(Ended::With(status)) => status,
-        Ok(Ended::By(signal)) => {
-            end_by(signal);
+        Ok(Exit::Code(status)) => status,
+        Ok(Exit::Signal(signal)) => {
+            reraise(signal);
             // As shells say it.
             u8::try_from(128 + signal).unwrap_or(INTERNAL)
         }
         Err(failure) => {
-            say(failure.message);
+            print_diagnostic(failure.message);
             failure.status
         }
     };
     ExitCode::from(status)
 }
 
-fn block_on(work: impl Future<Output = Result<Ended, Failure>>) -> Result<Ended, Failure> {
+fn block_on(work: impl Future<Output = Result<Exit, Failure>>) -> Result<Exit, Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -78,7 +78,7 @@ fn block_on(work: impl Future<Output = Result<Ended, Failure>>) -> Result<Ended,
     ended
 }
 
-async fn do_task(task: Task) -> Result<Ended, Failure> {
+async fn do_task(task: Task) -> Result<Exit, Failure> {
     task.show_warnings();
     match task {
         Task::Run(run) => return run.run().await,
@@ -88,12 +88,12 @@ async fn do_task(task: Task) -> Result<Ended, Failure> {
         Task::Manual(manual) => manual.print(Run::command(), arguments::subcommands())?,
         Task::Print(page) => check_output(page.print())?,
     }
-    Ok(Ended::With(0))
+    Ok(Exit::Code(0))
 }
 
-async fn watch(watcher: Watcher) -> Result<Ended, Failure> {
+async fn watch(watcher: Watcher) -> Result<Exit, Failure> {
     match watcher.run().await {
-        Ok(()) => Ok(Ended::With(0)),
+        Ok(()) => Ok(Exit::Code(0)),
         Err(error) => Err(Failure::new(
             INTERNAL,
             format!("the watcher failed: {error}"),
@@ -104,7 +104,7 @@ async fn watch(watcher: Watcher) -> Result<Ended, Failure> {
 /// Dies of the signals for which that differs from an exit status of 128 + n. After Ctrl-C a shell
 /// goes on with its script, unless the program died of it, too; and systemd counts death by one of
 /// these four as a clean end. The first process of a container cannot die of a signal.
-fn end_by(signal: i32) {
+fn reraise(signal: i32) {
     let is_clean = matches!(signal, SIGHUP | SIGINT | SIGPIPE | SIGTERM);
     if is_clean && !rustix::process::getpid().is_init() {
         // If that fails, the exit status tells.

@@ -78,7 +78,7 @@ pub(crate) struct Manual {
 impl Manual {
     /// Whether the first word of a command line asks for the page or the completions. These are
     /// options, because any other word can be the name of a lock.
-    pub(crate) fn is_asked_for_by(word: &str) -> bool {
+    pub(crate) fn is_requested_by(word: &str) -> bool {
         let option = word.split('=').next();
         matches!(option, Some("--man-page" | "--completions"))
     }

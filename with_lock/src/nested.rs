@@ -13,14 +13,14 @@ pub(crate) const VARIABLE: &str = "REDLEASE_HELD";
 
 /// The value of [`VARIABLE`] for a command that runs with `guard`.
 pub(crate) fn held_with(guard: &LockGuard) -> String {
-    let mut held = held_around();
+    let mut held = outer_locks();
     held.push((guard.key().to_owned(), guard.value().to_owned()));
     serde_json::json!(held).to_string()
 }
 
 /// How many holders of `lock` are waiting for this process to end.
 pub(crate) async fn outer_holders(lock: &Lock, key: &str) -> u64 {
-    let mut held = held_around();
+    let mut held = outer_locks();
     held.retain(|(outer_key, _)| outer_key == key);
     if held.is_empty() {
         return 0;
@@ -32,7 +32,7 @@ pub(crate) async fn outer_holders(lock: &Lock, key: &str) -> u64 {
     outer.count() as u64
 }
 
-fn held_around() -> Vec<(String, String)> {
+fn outer_locks() -> Vec<(String, String)> {
     let text = env::var(VARIABLE).unwrap_or_default();
     serde_json::from_str(&text).unwrap_or_default()
 }

@@ -6,7 +6,7 @@ use redlease::redis::RedisError;
 use redlease::{Error, Holders, Holds, Lock, Locker};
 
 use crate::arguments::{List, Release, Status};
-use crate::exit::{Failure, REFUSED, check_output, say};
+use crate::exit::{Failure, REFUSED, check_output, print_diagnostic};
 use crate::report::{self, in_one_line, shortened};
 
 impl Status {
@@ -56,7 +56,7 @@ impl Release {
                     Err(_) => "not held by that owner".to_owned(),
                 };
                 // The exit status is 0, and scripts often discard stdout.
-                say(format_args!(
+                print_diagnostic(format_args!(
                     "lock {:?}: nothing was released: it is {state}",
                     self.key
                 ));
@@ -90,7 +90,7 @@ impl Release {
         // Not on stdout, which scripts compare with the one word.
         if !holders.holders.is_empty() {
             let holders = in_one_line(&holders);
-            say(format_args!("lock {:?}: was {holders}", self.key));
+            print_diagnostic(format_args!("lock {:?}: was {holders}", self.key));
         }
         print("released")
     }
@@ -137,7 +137,7 @@ async fn holders_at_any(members: &[Locker], key: &str) -> Result<Holders, Error>
     for member in members {
         let found = match member.mutex(key).holders().await {
             Ok(found) => found,
-            Err(error) if is_about_the_data(&error) => return Err(error),
+            Err(error) if is_wrong_type(&error) => return Err(error),
             // Releasing fails at that server, too, and a majority is enough.
             Err(_) => continue,
         };
@@ -151,7 +151,7 @@ async fn holders_at_any(members: &[Locker], key: &str) -> Result<Holders, Error>
 }
 
 /// Whether a refusal says that the key holds other data, in the words of the server or of the library.
-pub(crate) fn is_about_the_data(error: &Error) -> bool {
+pub(crate) fn is_wrong_type(error: &Error) -> bool {
     let Error::Refused { source, .. } = error else {
         return false;
     };

@@ -39,7 +39,7 @@ impl Group {
         let streams = [tcgetpgrp(stdin()), tcgetpgrp(stdout()), tcgetpgrp(stderr())];
         if is_in_foreground() {
             Self::Foreground
-        } else if streams.iter().any(Result::is_ok) && tree::is_known() {
+        } else if streams.iter().any(Result::is_ok) && tree::is_supported() {
             Self::Background
         } else {
             // Where the processes cannot be listed, only a group of its own lets us stop the whole job.
@@ -48,7 +48,7 @@ impl Group {
     }
 
     /// Whether the command gets the signals that are typed at a terminal.
-    fn gets_typed_signals(self) -> bool {
+    fn gets_terminal_signals(self) -> bool {
         match self {
             Self::Own => false,
             // Not asked again: if Ctrl-C ends a script around with_lock, the shell takes the terminal
@@ -72,7 +72,7 @@ pub(crate) struct Processes {
     /// The job consists of the descendants of this process.
     root: Pid,
     /// Descendants of the root that are no part of the job.
-    strangers: Vec<Pid>,
+    excluded: Vec<Pid>,
 }
 
 impl Processes {
@@ -82,7 +82,7 @@ impl Processes {
             has_command_ended: false,
             group,
             root: watcher,
-            strangers: Vec::new(),
+            excluded: Vec::new(),
         }
     }
 
@@ -102,10 +102,10 @@ impl Processes {
         self.has_command_ended = true;
     }
 
-    /// From now on the job is what descends from this process, except for `strangers`.
-    pub(crate) fn adopt(&mut self, strangers: Vec<Pid>) {
+    /// From now on the job is what descends from this process, except for `excluded`.
+    pub(crate) fn adopt(&mut self, excluded: Vec<Pid>) {
         self.root = getpid();
-        self.strangers = strangers;
+        self.excluded = excluded;
     }
 
     pub(crate) fn any_exists(&self) -> bool {
@@ -119,7 +119,7 @@ impl Processes {
     }
 
     /// Whether a process is known to be neither stopped nor ended.
-    pub(crate) fn any_runs(&self) -> bool {
+    pub(crate) fn any_running(&self) -> bool {
         let found = self.find().unwrap_or_default();
         found.iter().any(|process| process.is_running)
     }
@@ -131,7 +131,7 @@ impl Processes {
 
     /// Asks all processes to end.
     pub(crate) fn terminate(&self) {
-        self.pass_on(Signal::TERM);
+        self.forward_signal(Signal::TERM);
         // A stopped process would not act on the signal.
         self.send(Signal::CONT);
     }
@@ -152,7 +152,7 @@ impl Processes {
     }
 
     /// Sends a signal to all processes that do not get it from somebody else.
-    pub(crate) fn pass_on(&self, signal: Signal) {
+    pub(crate) fn forward_signal(&self, signal: Signal) {
         // Their meaning is the program's own. They end the processes that give them none.
         if matches!(signal, Signal::USR1 | Signal::USR2) {
             return self.send_to_command(signal);
@@ -162,11 +162,11 @@ impl Processes {
             return self.send_without_search(signal);
         }
         // A nested with_lock passes the signal on to its own job.
-        let found = tree::below(self.root, |pid| {
-            self.strangers.contains(&pid) || tree::is_named(pid, WATCHER)
+        let found = tree::descendants(self.root, |pid| {
+            self.excluded.contains(&pid) || tree::is_named(pid, WATCHER)
         });
         let is_typed = matches!(signal, Signal::INT | Signal::QUIT | Signal::TSTP);
-        if is_typed && self.group.gets_typed_signals() {
+        if is_typed && self.group.gets_terminal_signals() {
             // The terminal has sent it to the members of the group.
             send_outside(getpgrp(), &found.unwrap_or_default(), signal);
         } else {
@@ -208,7 +208,7 @@ impl Processes {
     }
 
     fn find(&self) -> Option<Vec<Process>> {
-        tree::below(self.root, |pid| self.strangers.contains(&pid))
+        tree::descendants(self.root, |pid| self.excluded.contains(&pid))
     }
 
     /// `found` is `None` if there is no list of the processes.

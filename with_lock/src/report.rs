@@ -86,7 +86,7 @@ pub(crate) fn in_one_line(holders: &Holders) -> String {
 }
 
 /// Why waiting for a key may be in vain, if it may. The line shows no value, as in [`in_one_line`].
-pub(crate) fn suspicion(holders: &Holders) -> Option<&'static str> {
+pub(crate) fn key_warning(holders: &Holders) -> Option<&'static str> {
     let mut holders = holders.holders.iter();
     holders.find_map(|holder| match (&holder.owner, holder.ttl) {
         (Some(_), Some(_)) => None,
@@ -112,12 +112,12 @@ pub(crate) fn shortened(holder: &Holder) -> String {
     }
 }
 
-/// `stranger` is what to call the holder if it has no owner label.
-fn line_of(holder: &Holder, stranger: &str) -> String {
+/// `fallback_owner` is what to call the holder if it has no owner label.
+fn line_of(holder: &Holder, fallback_owner: &str) -> String {
     let owner = holder
         .owner
         .as_deref()
-        .map_or_else(|| stranger.to_owned(), escaped);
+        .map_or_else(|| fallback_owner.to_owned(), escaped);
     let holds = match holder.holds {
         Holds::Permits(count) => format!("permits: {count}"),
         other => word(other).to_owned(),

@@ -12,7 +12,9 @@ use tokio::time::{sleep, timeout};
 
 use crate::arguments::Run;
 use crate::children::Children;
-use crate::exit::{Failure, INTERNAL, LOST, NOT_ACQUIRED, NOT_FOUND, USAGE, say, with_causes};
+use crate::exit::{
+    Failure, INTERNAL, LOST, NOT_ACQUIRED, NOT_FOUND, USAGE, print_diagnostic, with_causes,
+};
 use crate::job::Job;
 use crate::launcher::{self, Launch};
 use crate::processes::Group;
@@ -23,7 +25,7 @@ use crate::watcher::Watcher;
 use crate::{nested, operator, report, script};
 
 /// How long Redis may take to say who has a lock that was not acquired.
-const ANSWER: Duration = Duration::from_secs(1);
+const HOLDERS_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a run waits before it asks who has the lock, unless it is verbose. So a free lock costs no
 /// such request.
 const LONG_WAIT: Duration = Duration::from_secs(1);
@@ -33,40 +35,40 @@ const KIND_HINT: &str = "choose another key, or use the same kind of lock in eve
                          use --shared, the others need --exclusive)";
 
 /// How with_lock is to end.
-pub(crate) enum Ended {
+pub(crate) enum Exit {
     /// With this exit status.
-    With(u8),
+    Code(u8),
     /// As ended by this signal: the command was, or with_lock while it waited.
-    By(i32),
+    Signal(i32),
 }
 
-impl From<ExitStatus> for Ended {
+impl From<ExitStatus> for Exit {
     fn from(status: ExitStatus) -> Self {
         let code = status.code().and_then(|code| u8::try_from(code).ok());
         match (code, status.signal()) {
-            (Some(code), _) => Self::With(code),
-            (None, Some(signal)) => Self::By(signal),
-            (None, None) => Self::With(INTERNAL),
+            (Some(code), _) => Self::Code(code),
+            (None, Some(signal)) => Self::Signal(signal),
+            (None, None) => Self::Code(INTERNAL),
         }
     }
 }
 
 impl Run {
-    pub(crate) async fn run(&self) -> Result<Ended, Failure> {
+    pub(crate) async fn run(&self) -> Result<Exit, Failure> {
         // While signals still end this process: reading a file can block.
         let client = self.server.client_from(self.builder())?;
         let cannot_catch = |error| Failure::new(INTERNAL, format!("cannot catch signals: {error}"));
-        let mut signals = Signals::catch_ending().map_err(cannot_catch)?;
+        let mut signals = Signals::catch_terminating().map_err(cannot_catch)?;
         let mut children = Children::new().map_err(cannot_catch)?;
         // With an inherited mask, neither a signal to pass on nor the end of a child might arrive.
         signals::unblock_all().map_err(cannot_catch)?;
         let guard = tokio::select! {
             guard = self.acquire(&client) => guard?,
-            signal = signals.next() => return Ok(Ended::By(signal.as_raw())),
+            signal = signals.next() => return Ok(Exit::Signal(signal.as_raw())),
             never = children.reap() => match never {},
         };
         let Some(guard) = guard else {
-            return Ok(Ended::With(self.not_acquired()));
+            return Ok(Exit::Code(self.not_acquired()));
         };
         match self.start(&guard, &mut signals, children).await {
             Ok(job) => Ok(self.supervise(job, guard, &mut signals).await),
@@ -111,7 +113,7 @@ impl Run {
     async fn acquire(&self, client: &Client) -> Result<Option<LockGuard>, Failure> {
         let start = Instant::now();
         let lock = &self.lock(&client.locker);
-        self.tell(|| format!("lock {:?}: acquiring it", self.key));
+        self.log_verbose(|| format!("lock {:?}: acquiring it", self.key));
         // Waiting is in vain then. A reader can still join an outer one, unless a writer is queued.
         let outer_holders = nested::outer_holders(lock, &self.key).await;
         let is_nested = outer_holders > 0 && outer_holders >= self.permits.unwrap_or(1);
@@ -124,15 +126,15 @@ impl Run {
                 None => lock.lock().await.map(Some),
             }
         };
-        let guard = self.acquire_and_tell(lock, acquiring).await;
+        let guard = self.acquire_and_report(lock, acquiring).await;
         let guard = guard.map_err(|error| {
-            let hint = operator::is_about_the_data(&error).then_some(KIND_HINT);
+            let hint = operator::is_wrong_type(&error).then_some(KIND_HINT);
             client.explain(error).with_hint(hint)
         })?;
         if guard.is_none() && is_nested {
             return Err(self.nested_failure());
         }
-        self.tell(|| match &guard {
+        self.log_verbose(|| match &guard {
             Some(guard) => format!(
                 "lock {:?}: acquired after {:.3?}, with fencing token {}",
                 self.key,
@@ -160,39 +162,39 @@ impl Run {
     }
 
     /// Acquires the lock, and reports on its holders if it is refused or the wait is long.
-    async fn acquire_and_tell(
+    async fn acquire_and_report(
         &self,
         lock: &Lock,
         acquiring: impl Future<Output = Result<Option<LockGuard>, Error>>,
     ) -> Result<Option<LockGuard>, Error> {
         let mut acquiring = pin!(acquiring);
-        let telling = async {
+        let reporting = async {
             if !self.verbose {
                 sleep(LONG_WAIT).await;
             }
-            self.tell_of_holders(lock).await;
+            self.report_holders(lock).await;
         };
         let outcome = tokio::select! {
             biased;
             outcome = &mut acquiring => outcome,
-            () = telling => return acquiring.await,
+            () = reporting => return acquiring.await,
         };
         if matches!(outcome, Ok(None)) {
-            let _ = timeout(ANSWER, self.tell_of_holders(lock)).await;
+            let _ = timeout(HOLDERS_TIMEOUT, self.report_holders(lock)).await;
         }
         outcome
     }
 
     /// Says who has the lock, if verbose. Always warns of a key that may be no lock: cron would skip
     /// every run, and nobody would know.
-    async fn tell_of_holders(&self, lock: &Lock) {
+    async fn report_holders(&self, lock: &Lock) {
         // An error is met in acquiring the lock, too, and is reported then.
         let holders = lock.holders().await.unwrap_or_default();
         if !holders.holders.is_empty() {
-            self.tell(|| format!("lock {:?}: {}", self.key, report::in_one_line(&holders)));
+            self.log_verbose(|| format!("lock {:?}: {}", self.key, report::in_one_line(&holders)));
         }
-        if let Some(suspicion) = report::suspicion(&holders) {
-            say(format_args!("warning: lock {:?}: {suspicion}", self.key));
+        if let Some(key_warning) = report::key_warning(&holders) {
+            print_diagnostic(format_args!("warning: lock {:?}: {key_warning}", self.key));
         }
     }
 
@@ -221,13 +223,13 @@ impl Run {
     }
 
     /// Waits for the job or stops it, and then releases the lock.
-    async fn supervise(&self, mut job: Job, guard: LockGuard, signals: &mut Signals) -> Ended {
+    async fn supervise(&self, mut job: Job, guard: LockGuard, signals: &mut Signals) -> Exit {
         let mut supervisor = Supervisor::new(&mut job, &guard, signals, self.ttl);
         let interruption = match supervisor.wait(self.max_hold).await {
             Ok(status) => {
-                job.dismiss();
+                job.kill_watcher();
                 if !self.release(guard).await {
-                    return Ended::With(LOST);
+                    return Exit::Code(LOST);
                 }
                 self.explain_shell_failure(status);
                 return status.into();
@@ -236,24 +238,24 @@ impl Run {
         };
         // The message comes afterwards: it can take long, if nobody reads it.
         let how = supervisor.stop(self.grace).await;
-        job.dismiss();
+        job.kill_watcher();
         let (status, cause) = match interruption {
             Interruption::Lost => {
                 if let Err(lost) = guard.ensure_held() {
                     let lost = with_causes(&lost.into());
-                    say(format_args!("{lost}; the command was {how}"));
+                    print_diagnostic(format_args!("{lost}; the command was {how}"));
                 }
-                return Ended::With(LOST);
+                return Exit::Code(LOST);
             }
             Interruption::MaxHold(limit) => (LOST, format!("--max-hold of {limit:?} has passed")),
             Interruption::WatcherDied => (INTERNAL, "the watcher process has died".to_owned()),
         };
         self.release(guard).await;
-        say(format_args!(
+        print_diagnostic(format_args!(
             "lock {:?}: {cause}; the command was {how}",
             self.key
         ));
-        Ended::With(status)
+        Exit::Code(status)
     }
 
     /// The shell of `-c ./script` says "not found" also of a script that is there.
@@ -263,7 +265,7 @@ impl Run {
             && let Some(program) = line.and_then(|line| line.split_whitespace().next())
             && let Err(failure) = script::check(program.as_ref())
         {
-            say(failure.message);
+            print_diagnostic(failure.message);
         }
     }
 
@@ -271,19 +273,19 @@ impl Run {
     async fn release(&self, guard: LockGuard) -> bool {
         match guard.unlock().await {
             Err(Error::Lost(_)) => {
-                say(format_args!(
+                print_diagnostic(format_args!(
                     "lock {:?}: it was lost before the command ended",
                     self.key
                 ));
                 false
             }
             Ok(()) => {
-                self.tell(|| format!("lock {:?}: released", self.key));
+                self.log_verbose(|| format!("lock {:?}: released", self.key));
                 true
             }
             Err(error) => {
                 let error = with_causes(&error);
-                say(format_args!(
+                print_diagnostic(format_args!(
                     "{error}; the lock is free in {:?} at the latest",
                     self.ttl.max(self.hold_at_least.unwrap_or_default())
                 ));
@@ -292,9 +294,9 @@ impl Run {
         }
     }
 
-    fn tell(&self, message: impl FnOnce() -> String) {
+    fn log_verbose(&self, message: impl FnOnce() -> String) {
         if self.verbose {
-            say(message());
+            print_diagnostic(message());
         }
     }
 }

@@ -63,7 +63,7 @@ pub(crate) struct Client {
     /// For each server of a quorum, its URL and how to connect to it. Otherwise empty.
     quorum: Vec<(String, Builder)>,
     /// What looks wrong about the credentials. They are tried anyway: a password can be anything.
-    suspicion: Option<String>,
+    hint: Option<String>,
 }
 
 impl Client {
@@ -76,11 +76,8 @@ impl Client {
     }
 
     pub(crate) fn explain(&self, error: Error) -> Failure {
-        let suspicion = self
-            .suspicion
-            .as_ref()
-            .filter(|_| self.is_login_refused(&error));
-        Failure::from(error).with_hint(suspicion)
+        let hint = self.hint.as_ref().filter(|_| self.is_login_refused(&error));
+        Failure::from(error).with_hint(hint)
     }
 
     fn is_login_refused(&self, error: &Error) -> bool {
@@ -130,9 +127,9 @@ impl Server {
             Ok(locker) => Ok(Client {
                 locker,
                 quorum,
-                suspicion: login.suspicion,
+                hint: login.hint,
             }),
-            Err(failure) => Err(failure.with_hint(self.suspicion_about_urls())),
+            Err(failure) => Err(failure.with_hint(self.url_hint())),
         }
     }
 
@@ -157,15 +154,16 @@ impl Server {
         Err(Failure::new(USAGE, message))
     }
 
-    fn suspicion_about_urls(&self) -> Option<String> {
+    fn url_hint(&self) -> Option<String> {
         if self.urls.is_empty() {
             let urls = env::var("REDIS_URL").unwrap_or_default();
             // Spaces and line breaks at its ends are dropped.
             let urls = urls.trim();
-            let flaw = stray::around(urls).or_else(|| urls.split(' ').find_map(stray::around))?;
+            let flaw = stray::describe_flaw(urls)
+                .or_else(|| urls.split(' ').find_map(stray::describe_flaw))?;
             return Some(format!("REDIS_URL {flaw}"));
         }
-        let flaw = self.urls.iter().find_map(|url| stray::around(url))?;
+        let flaw = self.urls.iter().find_map(|url| stray::describe_flaw(url))?;
         Some(format!("the URL {flaw}"))
     }
 

@@ -17,7 +17,7 @@ pub(crate) const STOPPING: [Signal; 3] = [Signal::TSTP, Signal::TTIN, Signal::TT
 ///
 /// `SIGPIPE` is missing because with_lock's own sockets raise it. `SIGSEGV`, `SIGBUS`, `SIGILL` and
 /// `SIGFPE` are missing because a process cannot go on after such a fault.
-const ENDING: [Signal; 14] = [
+const TERMINATING: [Signal; 14] = [
     Signal::HUP,
     Signal::INT,
     Signal::QUIT,
@@ -58,11 +58,11 @@ pub(crate) struct Signals(Vec<(Signal, unix::Signal)>);
 
 impl Signals {
     /// Catches the signals that would end this process.
-    pub(crate) fn catch_ending() -> io::Result<Self> {
+    pub(crate) fn catch_terminating() -> io::Result<Self> {
         let mut signals = Self(Vec::new());
-        signals.catch(&ENDING)?;
+        signals.catch(&TERMINATING)?;
         #[cfg(target_os = "linux")]
-        signals.catch(&ending_on_linux())?;
+        signals.catch(&terminating_on_linux())?;
         Ok(signals)
     }
 
@@ -103,7 +103,7 @@ impl Signals {
 }
 
 #[cfg(target_os = "linux")]
-fn ending_on_linux() -> Vec<Signal> {
+fn terminating_on_linux() -> Vec<Signal> {
     use rustix_libc_wrappers::process::SignalExt;
 
     let mut signals = vec![Signal::IO, Signal::POWER];

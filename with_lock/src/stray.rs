@@ -5,7 +5,7 @@ const BYTE_ORDER_MARK: char = '\u{feff}';
 const QUOTES: [char; 7] = ['"', '\'', '`', '“', '”', '‘', '’'];
 
 /// What is suspicious about a password or a URL, in words that show none of it.
-pub(crate) fn around(text: &str) -> Option<&'static str> {
+pub(crate) fn describe_flaw(text: &str) -> Option<&'static str> {
     if text.contains(BYTE_ORDER_MARK) {
         Some("has a byte order mark")
     } else if text.starts_with(QUOTES) && text.trim_end().ends_with(QUOTES) {

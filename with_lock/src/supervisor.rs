@@ -11,7 +11,7 @@ use rustix::process::{Signal, getpid, kill_process};
 use tokio::time::{Interval, MissedTickBehavior, interval, sleep, timeout};
 
 use crate::channel::heartbeat_interval;
-use crate::exit::say;
+use crate::exit::print_diagnostic;
 use crate::job::Job;
 use crate::processes::Group;
 use crate::signals::{STOPPING, Signals};
@@ -38,7 +38,7 @@ pub(crate) struct Supervisor<'a> {
     is_signalled: bool,
     /// Since when the lock is held only for what the command has left.
     leftovers_since: Option<Instant>,
-    has_named_leftover: bool,
+    has_reported_leftover: bool,
 }
 
 impl<'a> Supervisor<'a> {
@@ -57,7 +57,7 @@ impl<'a> Supervisor<'a> {
             heartbeat,
             is_signalled: false,
             leftovers_since: None,
-            has_named_leftover: false,
+            has_reported_leftover: false,
         }
     }
 
@@ -94,13 +94,13 @@ impl<'a> Supervisor<'a> {
                     if !self.guard.is_lost() {
                         self.job.send_heartbeat(self.guard);
                     }
-                    self.name_leftover();
+                    self.report_leftover();
                 }
                 signal = self.signals.next() => {
                     if STOPPING.contains(&signal) {
                         self.suspend().await;
                     } else {
-                        self.pass_on(signal);
+                        self.forward_signal(signal);
                     }
                 }
                 () = self.job.changed() => {}
@@ -122,23 +122,23 @@ impl<'a> Supervisor<'a> {
         }
         // Ctrl-C reaches the command and with_lock together, and the command may have been faster.
         while let Ok(signal) = timeout(SIGNAL_DELIVERY, self.signals.next()).await {
-            self.pass_on(signal);
+            self.forward_signal(signal);
         }
         (!self.is_signalled).then_some(status)
     }
 
     /// Says once why with_lock goes on after the end of the command: a process that ignores the
     /// signal can keep the lock for ever.
-    fn name_leftover(&mut self) {
-        if self.has_named_leftover || self.job.status().is_none() {
+    fn report_leftover(&mut self) {
+        if self.has_reported_leftover || self.job.status().is_none() {
             return;
         }
         let since = self.leftovers_since.get_or_insert_with(Instant::now);
         if since.elapsed() >= LEFTOVER_NOTICE_DELAY
             && let Some(pid) = self.job.processes.first()
         {
-            self.has_named_leftover = true;
-            say(format_args!(
+            self.has_reported_leftover = true;
+            print_diagnostic(format_args!(
                 "lock {:?}: the command has exited, but the lock is held until the processes it started have exited too, such as process {pid}",
                 self.guard.key()
             ));
@@ -162,17 +162,17 @@ impl<'a> Supervisor<'a> {
         while !self.job.has_ended() {
             tokio::select! {
                 _ = self.heartbeat.tick() => self.job.send_heartbeat(self.guard),
-                signal = self.signals.next() => self.pass_on(signal),
+                signal = self.signals.next() => self.forward_signal(signal),
                 () = self.job.changed() => {}
             }
         }
     }
 
-    fn pass_on(&mut self, signal: Signal) {
+    fn forward_signal(&mut self, signal: Signal) {
         if signal == Signal::CONT || STOPPING.contains(&signal) {
             return;
         }
-        self.job.processes.pass_on(signal);
+        self.job.processes.forward_signal(signal);
         // These do not ask the job to end. If the command dies of one, its status tells.
         if !matches!(signal, Signal::WINCH | Signal::USR1 | Signal::USR2) {
             self.is_signalled = true;

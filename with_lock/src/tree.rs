@@ -15,8 +15,8 @@ pub(crate) struct Process {
     pub(crate) is_running: bool,
 }
 
-/// Makes this process the parent of the orphans among its descendants, so that [`below`] finds them.
-pub(crate) fn keep_orphans() {
+/// Makes this process the parent of the orphans among its descendants, so that [`descendants`] finds them.
+pub(crate) fn become_subreaper() {
     // If that fails, orphans are still reached through their process group.
     #[cfg(target_os = "linux")]
     let _ = rustix::process::set_child_subreaper(Some(getpid()));
@@ -24,7 +24,7 @@ pub(crate) fn keep_orphans() {
 
 /// The descendants of `root`, parents first, without those that are `excluded` and their descendants.
 /// `None` if the system does not tell.
-pub(crate) fn below(root: Pid, excluded: impl Fn(Pid) -> bool) -> Option<Vec<Process>> {
+pub(crate) fn descendants(root: Pid, excluded: impl Fn(Pid) -> bool) -> Option<Vec<Process>> {
     let mut others = all()?;
     let mut found = Vec::new();
     let mut parents = vec![root];
@@ -40,7 +40,7 @@ pub(crate) fn below(root: Pid, excluded: impl Fn(Pid) -> bool) -> Option<Vec<Pro
 }
 
 /// Whether the system tells the descendants of a process.
-pub(crate) fn is_known() -> bool {
+pub(crate) fn is_supported() -> bool {
     all().is_some()
 }
 

@@ -7,10 +7,10 @@ use tracing::level_filters::LevelFilter;
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Metadata, Subscriber};
 
-use crate::exit::say;
+use crate::exit::print_diagnostic;
 
 /// The names of the warnings which mean that the lock may not exclude.
-const ENDANGER_EXCLUSION: [&str; 2] = ["eviction_possible", "writable_replica"];
+const EXCLUSION_WARNINGS: [&str; 2] = ["eviction_possible", "writable_replica"];
 
 /// Which warnings to show.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -29,7 +29,7 @@ impl Warnings {
 impl Subscriber for Warnings {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         let is_warning = metadata.is_event() && *metadata.level() <= Level::WARN;
-        let is_wanted = *self == Self::All || ENDANGER_EXCLUSION.contains(&metadata.name());
+        let is_wanted = *self == Self::All || EXCLUSION_WARNINGS.contains(&metadata.name());
         metadata.target() == "redlease" && is_warning && is_wanted
     }
 
@@ -41,7 +41,7 @@ impl Subscriber for Warnings {
         let mut line = Line::default();
         event.record(&mut line);
         let Line { message, fields } = line;
-        say(format_args!("warning: {message}{fields}"));
+        print_diagnostic(format_args!("warning: {message}{fields}"));
     }
 
     // No span is enabled.

@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use crate::channel::{Channel, LeaseEnd, Report, heartbeat_interval};
 use crate::children::Children;
-use crate::exit::say;
+use crate::exit::print_diagnostic;
 use crate::launcher::Launch;
 use crate::processes::{Group, Processes, WATCHER};
 use crate::signals::{self, STOPPING, Signals};
@@ -68,7 +68,7 @@ impl Watcher {
         #[cfg(target_os = "linux")]
         let _ = std::fs::write("/proc/self/comm", WATCHER);
         let with_lock = getppid();
-        let mut signals = Signals::catch_ending()?;
+        let mut signals = Signals::catch_terminating()?;
         signals.catch(&STOPPING)?;
         let children = Children::new()?;
         // with_lock has blocked them, so that none could end or stop this process until now.
@@ -110,7 +110,7 @@ impl Watcher {
         if !job.has_ended {
             // The other half is for `SIGKILL` to take effect.
             let how = job.end(self.grace.min(lease_end.remaining() / 2)).await;
-            say(format_args!(
+            print_diagnostic(format_args!(
                 "died while the command ran; the command was {how}"
             ));
         }
@@ -118,7 +118,7 @@ impl Watcher {
     }
 
     fn start(&self, stdin: OwnedFd) -> io::Result<Processes> {
-        tree::keep_orphans();
+        tree::become_subreaper();
         let mut command = self.launch.launcher(&self.own_program);
         if self.group == Group::Own {
             command.process_group(0);

@@ -87,8 +87,8 @@ impl Sample {
 #[derive(Clone, Copy, Debug)]
 pub struct Spread {
     pub median: f64,
-    pub least: f64,
-    pub most: f64,
+    pub min: f64,
+    pub max: f64,
 }
 
 impl Spread {
@@ -101,8 +101,8 @@ impl Spread {
         };
         Self {
             median,
-            least: figures[0],
-            most: figures[figures.len() - 1],
+            min: figures[0],
+            max: figures[figures.len() - 1],
         }
     }
 }
@@ -149,13 +149,13 @@ mod tests {
     }
 
     #[test]
-    fn jains_index_is_one_for_equal_shares_and_a_share_for_one_who_takes_all() {
+    fn jains_index_is_one_for_equal_shares_and_one_over_n_for_a_monopoly() {
         assert_eq!(sample(&[5, 5, 5, 5]).fairness(), 1.0);
         assert_eq!(sample(&[8, 0, 0, 0]).fairness(), 0.25);
     }
 
     #[test]
-    fn figures_count_cycles_and_acquisitions() {
+    fn rates_and_costs_are_computed_from_the_sample_counts() {
         let sample = sample(&[4, 6]);
         assert_eq!(sample.cycles_per_second(), 5.0);
         assert_eq!(sample.requests_per_acquisition(), 3.0);
@@ -179,14 +179,14 @@ mod tests {
     }
 
     #[test]
-    fn a_spread_has_the_middle_and_both_ends() {
+    fn a_spread_has_the_median_minimum_and_maximum() {
         let odd = Spread::of(vec![3.0, 1.0, 2.0]);
-        assert_eq!((odd.least, odd.median, odd.most), (1.0, 2.0, 3.0));
+        assert_eq!((odd.min, odd.median, odd.max), (1.0, 2.0, 3.0));
         assert_eq!(Spread::of(vec![4.0, 1.0, 2.0, 3.0]).median, 2.5);
     }
 
     #[test]
-    fn figures_have_two_digits_and_groups() {
+    fn figures_have_two_significant_digits_and_thousands_separators() {
         for (figure, expected) in [
             (0.0, "0"),
             (0.0824, "0.082"),

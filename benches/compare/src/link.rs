@@ -24,7 +24,7 @@ pub struct Link {
 
 impl Link {
     /// Leads to a loopback port. Each direction takes `delay`, and what the machine adds.
-    pub fn before(port: u16, delay: Duration) -> io::Result<Self> {
+    pub fn in_front_of(port: u16, delay: Duration) -> io::Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0")?;
         let link = Self {
             address: listener.local_addr()?,
@@ -38,8 +38,8 @@ impl Link {
                     return Ok(());
                 }
                 let server = TcpStream::connect(("127.0.0.1", port))?;
-                pass_on(client.try_clone()?, server.try_clone()?, delay)?;
-                pass_on(server, client, delay)?;
+                forward(client.try_clone()?, server.try_clone()?, delay)?;
+                forward(server, client, delay)?;
             }
         });
         Ok(link)
@@ -71,9 +71,9 @@ impl Drop for Link {
 
 /// Passes one direction on, until its sender hangs up. One thread reads and another writes, so that
 /// bytes that wait do not delay those behind them.
-fn pass_on(mut from: TcpStream, mut to: TcpStream, delay: Duration) -> io::Result<()> {
+fn forward(mut from: TcpStream, mut to: TcpStream, delay: Duration) -> io::Result<()> {
     to.set_nodelay(true)?;
-    let (sender, under_way) = mpsc::channel();
+    let (sender, in_flight) = mpsc::channel();
     thread::spawn(move || {
         let mut bytes = vec![0; BUFFER];
         while let Ok(count @ 1..) = from.read(&mut bytes) {
@@ -81,7 +81,7 @@ fn pass_on(mut from: TcpStream, mut to: TcpStream, delay: Duration) -> io::Resul
         }
     });
     thread::spawn(move || -> io::Result<()> {
-        for (due, bytes) in under_way {
+        for (due, bytes) in in_flight {
             thread::sleep(due.saturating_duration_since(Instant::now()));
             to.write_all(&bytes)?;
         }

@@ -126,7 +126,7 @@ fn main() -> Result<()> {
     for scenario in scenarios {
         for mut entry in scenario.entries(scale) {
             if let Some(program) = &other_build {
-                entry = entry.beside(program);
+                entry = entry.compared_with_build(program);
             }
             let samples = measure::run(&entry.case)
                 .with_context(|| format!("{}: {}", scenario.title(), entry.label))?;
@@ -178,7 +178,7 @@ fn setting(scale: Scale, contenders: &'static [Contender]) -> Result<Setting> {
         run.push_str("; a debug build: the figures say nothing");
     }
     let server = Launch::default().start()?;
-    let link = Link::before(server.port, ONE_WAY_NEARBY)?;
+    let link = Link::in_front_of(server.port, ONE_WAY_NEARBY)?;
     Ok(Setting {
         contenders,
         round_trip_millis: link.round_trip_millis()?,

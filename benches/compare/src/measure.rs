@@ -79,7 +79,7 @@ pub fn run(case: &Case) -> Result<Samples> {
     // A replica is neither used nor counted.
     let servers = &servers[..case.servers];
     let links = case.delay.map(|delay| {
-        let links = servers.iter().map(|one| Link::before(one.port, delay));
+        let links = servers.iter().map(|one| Link::in_front_of(one.port, delay));
         links.collect::<io::Result<Vec<_>>>()
     });
     let links = links.transpose()?;

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use testkit::{files_of_commit, run};
+use testkit::{export_commit, run};
 
 /// The program that was named, or that of the commit that was, which is built if it is not there yet.
 pub fn program(build: &str) -> Result<PathBuf> {
@@ -35,7 +35,7 @@ pub fn program(build: &str) -> Result<PathBuf> {
 fn build_commit(commit: &str, folder: &Path, program: &Path) -> Result<()> {
     let source = folder.join(format!("source-{commit}"));
     let target = folder.join("target");
-    files_of_commit(commit, &source)?;
+    export_commit(commit, &source)?;
     let mut cargo = Command::new("cargo");
     cargo.args(["build", "--locked", "-p", "compare", "--manifest-path"]);
     cargo.arg(source.join("Cargo.toml"));

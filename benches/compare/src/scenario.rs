@@ -117,7 +117,7 @@ const WAITING_QUORUM: [Contender; 3] = [Redlease, Rslock, RslockEager];
 
 const NO_TIME: Duration = Duration::ZERO;
 const SECTION: Duration = Duration::from_millis(5);
-const REST: Duration = Duration::from_millis(10);
+const PAUSE: Duration = Duration::from_millis(10);
 /// Half of a round trip over a slow link.
 const ONE_WAY: Duration = Duration::from_millis(10);
 /// What a link within a data centre adds in each direction. Sleeping and passing on take longer still.
@@ -190,7 +190,7 @@ impl Scenario {
             }
             Self::HandOff => {
                 let mut load = timed(cycles(4, Some("hand-off")));
-                (load.section, load.pause) = (SECTION, REST);
+                (load.section, load.pause) = (SECTION, PAUSE);
                 let case = scale.longer(2).one_server(4, load, &WAITING);
                 let gap = figure("mean hand-off, ms", Sample::hand_off_millis, Some(Rslock));
                 vec![entry("4 processes × 4", case, [gap, FAIRNESS])]
@@ -239,7 +239,7 @@ impl Scenario {
 
 impl Entry {
     /// Compares with another build of the crate, in the place of other libraries.
-    pub fn beside(mut self, program: &Path) -> Self {
+    pub fn compared_with_build(mut self, program: &Path) -> Self {
         self.case.contenders = Contender::BUILDS
             .into_iter()
             .filter(|one| *one == OtherBuild || self.case.contenders.contains(one))

@@ -144,19 +144,19 @@ fn cells(row: &Row) -> Option<String> {
         other.name(),
         text(row.median(other)?),
         text(ratio.median),
-        text(ratio.least),
-        text(ratio.most),
-        standing(ratio),
+        text(ratio.min),
+        text(ratio.max),
+        verdict(ratio),
         row.median(Contender::AsyncRedisLock)
             .map(text)
             .unwrap_or_default(),
     ))
 }
 
-fn standing(ratio: Spread) -> &'static str {
-    if ratio.least > 1.0 {
+fn verdict(ratio: Spread) -> &'static str {
+    if ratio.min > 1.0 {
         "ahead"
-    } else if ratio.most < 1.0 {
+    } else if ratio.max < 1.0 {
         "behind"
     } else {
         "even"

@@ -80,8 +80,8 @@ impl Row {
             let _ = write!(line, " {median} |");
         }
         let ratio = self.ratio.map(|(other, ratio)| {
-            let (median, least, most) = (text(ratio.median), text(ratio.least), text(ratio.most));
-            format!("**{median}** × {} ({least} … {most})", other.name())
+            let (median, min, max) = (text(ratio.median), text(ratio.min), text(ratio.max));
+            format!("**{median}** × {} ({min} … {max})", other.name())
         });
         let _ = write!(line, " {} |", ratio.unwrap_or_default());
         line

@@ -20,7 +20,7 @@ use crate::peers::{AsyncRedisLock, Rslock, RslockEager};
 use crate::scoped::{self, Scoped};
 
 /// What takes this much longer than its slice is stuck.
-const PATIENCE: Duration = Duration::from_secs(60);
+const STUCK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Cycles on a key of its own, before the load: so that scripts are known and connections open.
 const WARM_UP: usize = 50;
@@ -65,7 +65,7 @@ impl Worker {
             .spawn()?;
         let output = BufReader::new(child.stdout.take().context("no output")?);
         let mut worker = Self { child, output };
-        worker.say(task)?;
+        worker.send(task)?;
         Ok(worker)
     }
 
@@ -77,7 +77,7 @@ impl Worker {
     }
 
     pub fn go(&mut self, slice: Slice) -> Result<()> {
-        self.say(&slice)
+        self.send(&slice)
     }
 
     pub fn collect(mut self) -> Result<Report> {
@@ -88,7 +88,7 @@ impl Worker {
         Ok(report)
     }
 
-    fn say(&mut self, what: &impl Serialize) -> Result<()> {
+    fn send(&mut self, what: &impl Serialize) -> Result<()> {
         let mut line = serde_json::to_string(what)?;
         line.push('\n');
         let input = self.child.stdin.as_mut().context("no input")?;
@@ -106,7 +106,7 @@ impl Drop for Worker {
 
 /// What a worker process does.
 pub fn main() -> Result<()> {
-    let task: Task = hear()?;
+    let task: Task = receive()?;
     let report = match task.load {
         Load::Blocking(scoped) => run_blocking(&task, scoped)?,
         _ => run_async(&task)?,
@@ -174,7 +174,7 @@ async fn cycles<C: Client>(task: &Task) -> Result<Report> {
             Load::Hold(_) | Load::Blocking(_) => bail!("this load has no async cycles"),
         }
     };
-    let limit = length + PATIENCE;
+    let limit = length + STUCK_TIMEOUT;
     tokio::time::timeout(limit, run)
         .await
         .context("it is stuck")?
@@ -195,10 +195,10 @@ fn block_until_slice() -> Result<Slice> {
     let mut output = stdout();
     output.write_all(b"ready\n")?;
     output.flush()?;
-    hear()
+    receive()
 }
 
-fn hear<T: DeserializeOwned>() -> Result<T> {
+fn receive<T: DeserializeOwned>() -> Result<T> {
     Ok(serde_json::from_str(&read_line(&mut stdin().lock())?)?)
 }
 

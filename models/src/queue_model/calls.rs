@@ -1,11 +1,11 @@
 //! The scripts of `src/lua` that touch the lock key or the queue: one function a script, with the
 //! same cases in the same order. A script runs at one instant.
 //!
-//! Those of mutexes do the same as those of shared locks, but for what `is_of_mutex` tells.
-//! `same_steps.rs` runs the same steps through these functions and through the scripts.
+//! Those of mutexes do the same as those of shared locks, but for what `is_mutex` tells.
+//! `differential/` runs the same steps through these functions and through the scripts.
 
 use super::fault::Fault;
-use super::server::{Answer, Demand, Holder, Message, Name, Number, Place, Server, Tick};
+use super::server::{Demand, Holder, Message, Name, QueueEntry, Reply, Server, Tick, Token};
 
 /// One call of a script.
 pub(crate) struct Call<'a> {
@@ -18,104 +18,104 @@ pub(crate) struct Call<'a> {
 }
 
 impl Call<'_> {
-    pub(crate) fn acquire(&mut self, value: Name, demand: Demand) -> Answer {
-        self.drop_ended();
-        if !self.server.is_of_kind(demand) {
-            return Answer::OtherKind;
+    pub(crate) fn acquire(&mut self, value: Name, demand: Demand) -> Reply {
+        self.drop_expired_holders();
+        if !self.server.matches_kind(demand) {
+            return Reply::OtherKind;
         }
         if self.server.holder(value).is_some() {
             self.extend(value);
             if self.fault == Fault::RetryCountsTwice {
                 self.server.sum += demand.weight - 1;
             }
-            return Answer::Granted(self.number_of_holder(value, demand));
+            return Reply::Granted(self.token_for_holder(value, demand));
         }
         // A mutex that expired, or was deleted, goes to who asks first.
-        let asks_queue = !demand.is_of_mutex();
-        if asks_queue {
-            self.drop_dead();
+        let respects_queue = !demand.is_mutex();
+        if respects_queue {
+            self.drop_dead_waiters();
         }
-        let is_behind = asks_queue && !self.server.queue.is_empty();
-        let is_blocked = is_behind && self.fault != Fault::AcquirePassesTheQueue;
+        let is_behind = respects_queue && !self.server.queue.is_empty();
+        let is_blocked = is_behind && self.fault != Fault::AcquireBypassesTheQueue;
         if is_blocked || !self.server.fits(demand) {
-            return Answer::Waiting {
+            return Reply::Waiting {
                 is_first: false,
-                rest: self.server.first_end(),
+                remaining: self.server.earliest_expiry(),
             };
         }
-        if asks_queue {
-            self.let_in(value, demand, self.ttl);
+        if respects_queue {
+            self.grant_to(value, demand, self.ttl);
         } else {
-            self.enter(value, demand, self.ttl);
+            self.add_holder(value, demand, self.ttl);
         }
-        Answer::Granted(self.number(demand))
+        Reply::Granted(self.token(demand))
     }
 
-    pub(crate) fn enqueue(&mut self, value: Name, demand: Demand, stamp: Tick) -> Answer {
-        self.drop_ended();
-        if !self.server.is_of_kind(demand) {
+    pub(crate) fn enqueue(&mut self, value: Name, demand: Demand, stamp: Tick) -> Reply {
+        self.drop_expired_holders();
+        if !self.server.matches_kind(demand) {
             self.server.leave_queue(value);
-            return Answer::OtherKind;
+            return Reply::OtherKind;
         }
         if let Some(at) = self.position(value) {
             self.server.leave_queue(value);
             self.extend(value);
             if self.fault == Fault::HeartbeatRestoresTheWeight {
                 let holder = &mut self.server.holders[at];
-                self.server.sum += demand.weight - 1 - holder.extra;
-                holder.extra = demand.weight - 1;
+                self.server.sum += demand.weight - 1 - holder.extra_weight;
+                holder.extra_weight = demand.weight - 1;
             }
-            return Answer::Told(self.number_of_holder(value, demand));
+            return Reply::AlreadyGranted(self.token_for_holder(value, demand));
         }
-        self.take_place(value, demand, stamp);
-        if self.fault != Fault::HeartbeatPassesNothingOn
-            && let Some(number) = self.pass_on(Some(value))
+        self.upsert_waiter(value, demand, stamp);
+        if self.fault != Fault::HeartbeatSkipsGrants
+            && let Some(token) = self.pass_on(Some(value))
         {
             self.extend(value);
-            return Answer::Granted(number);
+            return Reply::Granted(token);
         }
-        self.drop_dead();
-        Answer::Waiting {
+        self.drop_dead_waiters();
+        Reply::Waiting {
             is_first: self.server.queue.first().is_some_and(|p| p.value == value),
-            rest: self.server.first_end(),
+            remaining: self.server.earliest_expiry(),
         }
     }
 
     /// Only a sole holder keeps its lock: that of a mutex, or a writer.
-    pub(crate) fn keep(&mut self, value: Name, demand: Demand) -> Answer {
-        let Some(&holder) = self.server.holder(value).filter(|h| h.rest > 0) else {
-            return Answer::NotOurs;
+    pub(crate) fn keep(&mut self, value: Name, demand: Demand) -> Reply {
+        let Some(&holder) = self.server.holder(value).filter(|h| h.remaining > 0) else {
+            return Reply::NotOurs;
         };
         self.server.remove(value);
         self.pass_on(None);
         if !self.messages.is_empty() {
-            return Answer::PassedOn;
+            return Reply::PassedOn;
         }
         self.server.holders.push(holder);
-        self.server.sum += holder.extra;
+        self.server.sum += holder.extra_weight;
         self.extend(value);
-        Answer::Granted(self.number(demand))
+        Reply::Granted(self.token(demand))
     }
 
-    pub(crate) fn leave(&mut self, value: Name) -> Answer {
+    pub(crate) fn leave(&mut self, value: Name) -> Reply {
         let was_waiting = self.server.queue.iter().any(|p| p.value == value);
         self.server.leave_queue(value);
-        if self.fault == Fault::LeaverKeepsItsGrant {
-            return Answer::Done(self.server.holder(value).is_some());
+        if self.fault == Fault::LeaveKeepsItsGrant {
+            return Reply::Done(self.server.holder(value).is_some());
         }
         let held = self.server.remove(value);
         let passes_on = match self.fault {
-            Fault::LeaverFreesItsGrant => !held,
-            Fault::LeaverPassesNothingOn => held || !was_waiting,
+            Fault::LeaveDiscardsItsGrant => !held,
+            Fault::LeaveSkipsGrants => held || !was_waiting,
             _ => true,
         };
         if passes_on {
             self.pass_on(None);
         }
-        Answer::Done(held)
+        Reply::Done(held)
     }
 
-    pub(crate) fn release(&mut self, value: Name, demand: Demand) -> Answer {
+    pub(crate) fn release(&mut self, value: Name, demand: Demand) -> Reply {
         let held = self.server.remove(value);
         if held {
             if !self.server.queue.is_empty() {
@@ -124,89 +124,89 @@ impl Call<'_> {
         } else if self.fault == Fault::ReleaseCountsTwice {
             self.server.sum = self.server.sum.saturating_sub(demand.weight - 1);
         }
-        Answer::Done(held)
+        Reply::Done(held)
     }
 
-    pub(crate) fn force_release(&mut self) -> Answer {
+    pub(crate) fn force_release(&mut self) -> Reply {
         let held = !self.server.holders.is_empty();
-        self.server.forget_holders();
+        self.server.clear_holders();
         self.pass_on(None);
-        Answer::Done(held)
+        Reply::Done(held)
     }
 
-    /// Leaves it taken for `rest`, by nobody who would renew it.
-    pub(crate) fn retire(&mut self, value: Name, rest: Tick) -> Answer {
+    /// Leaves it taken for `remaining`, by nobody who would renew it.
+    pub(crate) fn retire(&mut self, value: Name, remaining: Tick) -> Reply {
         self.server.leave_queue(value);
         let mut holders = self.server.holders.iter_mut();
-        let Some(holder) = holders.find(|h| h.value == value && h.rest > 0) else {
-            return Answer::Done(false);
+        let Some(holder) = holders.find(|h| h.value == value && h.remaining > 0) else {
+            return Reply::Done(false);
         };
-        (holder.rest, holder.own) = (rest, rest);
-        self.server.expire_with_last();
-        Answer::Done(true)
+        (holder.remaining, holder.own_remaining) = (remaining, remaining);
+        self.server.update_expiry();
+        Reply::Done(true)
     }
 
-    pub(crate) fn look(&self, value: Name) -> Answer {
-        let holder = self.server.holder(value).filter(|h| h.rest > 0);
-        holder.map_or(Answer::NotOurs, |holder| Answer::Lasts(holder.rest))
+    pub(crate) fn check(&self, value: Name) -> Reply {
+        let holder = self.server.holder(value).filter(|h| h.remaining > 0);
+        holder.map_or(Reply::NotOurs, |holder| Reply::Remaining(holder.remaining))
     }
 
     /// Tells who has it, and how many wait.
-    pub(crate) fn holders(&self, demand: Demand) -> Answer {
-        let live = self.server.holders.iter().filter(|h| h.rest > 0);
+    pub(crate) fn holders(&self, demand: Demand) -> Reply {
+        let live = self.server.holders.iter().filter(|h| h.remaining > 0);
         if live.clone().any(|h| h.demand.kind != demand.kind) {
-            return Answer::OtherKind;
+            return Reply::OtherKind;
         }
-        Answer::Used {
-            weight: live.map(|holder| holder.extra + 1).sum(),
-            waiting: self.server.queue.iter().filter(|p| p.rest > 0).count(),
+        Reply::Used {
+            weight: live.map(|holder| holder.extra_weight + 1).sum(),
+            waiting: self.server.queue.iter().filter(|p| p.remaining > 0).count(),
         }
     }
 
-    pub(crate) fn renew(&mut self, value: Name, demand: Demand) -> Answer {
-        let least = Tick::from(self.fault != Fault::RenewalReenters);
+    pub(crate) fn renew(&mut self, value: Name, demand: Demand) -> Reply {
+        let least = Tick::from(self.fault != Fault::RenewalRevivesExpiredHolder);
         let Some(at) = self.position(value) else {
-            if self.fault == Fault::RenewalReenters {
-                self.let_in(value, demand, self.ttl);
-                return Answer::Done(true);
+            if self.fault == Fault::RenewalRevivesExpiredHolder {
+                self.grant_to(value, demand, self.ttl);
+                return Reply::Done(true);
             }
-            return Answer::NotOurs;
+            return Reply::NotOurs;
         };
-        if self.server.holders[at].rest < least {
-            return Answer::NotOurs;
+        if self.server.holders[at].remaining < least {
+            return Reply::NotOurs;
         }
         self.extend(value);
         match self.fault {
-            Fault::RenewalKeepsAll => {
+            Fault::RenewalExtendsAllHolders => {
                 for holder in &mut self.server.holders {
-                    holder.rest = holder.rest.max(self.ttl);
+                    holder.remaining = holder.remaining.max(self.ttl);
                 }
             }
-            Fault::RenewalForgetsTheWeight => self.lessen(at),
+            Fault::RenewalForgetsTheWeight => self.reset_weight_to_one(at),
             _ => {}
         }
-        Answer::Done(true)
+        Reply::Done(true)
     }
 
-    pub(crate) fn downgrade(&mut self, value: Name) -> Answer {
+    pub(crate) fn downgrade(&mut self, value: Name) -> Reply {
         let at = self.position(value);
-        let Some(at) = at.filter(|&at| self.server.holders[at].rest > 0) else {
-            return Answer::NotOurs;
+        let Some(at) = at.filter(|&at| self.server.holders[at].remaining > 0) else {
+            return Reply::NotOurs;
         };
-        self.lessen(at);
+        self.reset_weight_to_one(at);
         self.server.holders[at].demand = Demand::READER;
         self.extend(value);
-        if self.fault != Fault::DowngradePassesNothingOn {
+        if self.fault != Fault::DowngradeSkipsGrants {
             self.pass_on(None);
         }
-        Answer::Done(true)
+        Reply::Done(true)
     }
 
     /// Notes whether the script that has run left somebody standing without need.
-    pub(crate) fn judge(&mut self) {
+    pub(crate) fn record_missed_grant(&mut self) {
         let server = &mut *self.server;
-        let first = server.queue.iter().find(|place| place.rest > 0);
-        server.seen.left_standing |= first.is_some_and(|place| server.should_fit(place.demand));
+        let first = server.queue.iter().find(|place| place.remaining > 0);
+        server.history.missed_grant |= first.is_some_and(|place| server.should_fit(place.demand));
     }
 
     fn position(&self, value: Name) -> Option<usize> {
@@ -214,11 +214,15 @@ impl Call<'_> {
     }
 
     /// Takes those away whose lease is over.
-    fn drop_ended(&mut self) {
-        if self.fault == Fault::EndedCount {
+    fn drop_expired_holders(&mut self) {
+        if self.fault == Fault::ExpiredHoldersCount {
             return;
         }
-        let ended = self.server.holders.iter().filter(|holder| holder.rest == 0);
+        let ended = self
+            .server
+            .holders
+            .iter()
+            .filter(|holder| holder.remaining == 0);
         let ended: Vec<Name> = ended.map(|holder| holder.value).collect();
         for value in ended {
             self.server.remove(value);
@@ -226,20 +230,20 @@ impl Call<'_> {
     }
 
     /// Takes those away that stand dead before the first that lives.
-    fn drop_dead(&mut self) {
-        while let Some(&first) = self.server.queue.first().filter(|p| p.rest == 0) {
-            if self.fault == Fault::DeadBlocks {
+    fn drop_dead_waiters(&mut self) {
+        while let Some(&first) = self.server.queue.first().filter(|p| p.remaining == 0) {
+            if self.fault == Fault::DeadWaiterBlocksTheQueue {
                 break;
             }
             self.server.leave_queue(first.value);
         }
     }
 
-    fn take_place(&mut self, value: Name, demand: Demand, stamp: Tick) {
-        let place = Place {
+    fn upsert_waiter(&mut self, value: Name, demand: Demand, stamp: Tick) {
+        let place = QueueEntry {
             value,
             demand,
-            rest: self.life,
+            remaining: self.life,
             stamp,
         };
         let queue = &mut self.server.queue;
@@ -251,23 +255,23 @@ impl Call<'_> {
             Some(at) => queue[at] = place,
             None => {
                 queue.push(place);
-                self.server.seen.arrivals.push(value);
+                self.server.history.arrivals.push(value);
             }
         }
     }
 
     /// Lets in from the head of the queue, for as long as the head lives and fits; the number of
     /// the caller, if it was among them.
-    fn pass_on(&mut self, caller: Option<Name>) -> Option<Number> {
-        self.drop_ended();
-        let mut number = None;
+    fn pass_on(&mut self, caller: Option<Name>) -> Option<Token> {
+        self.drop_expired_holders();
+        let mut token = None;
         let mut at = 0;
         while let Some(&waiter) = self.server.queue.get(at) {
-            if self.fault == Fault::DeadBlocks && waiter.rest == 0 {
+            if self.fault == Fault::DeadWaiterBlocksTheQueue && waiter.remaining == 0 {
                 break;
             }
             // Of another kind: its heartbeat hears of it.
-            if waiter.rest == 0 || !self.server.is_of_kind(waiter.demand) {
+            if waiter.remaining == 0 || !self.server.matches_kind(waiter.demand) {
                 self.server.leave_queue(waiter.value);
                 continue;
             }
@@ -278,103 +282,110 @@ impl Call<'_> {
                 }
                 break;
             }
-            let lease = waiter.rest.min(self.ttl);
-            self.let_in(waiter.value, waiter.demand, lease);
+            let lease = waiter.remaining.min(self.ttl);
+            self.grant_to(waiter.value, waiter.demand, lease);
             if self.fault == Fault::GrantForgetsTheWeight {
-                self.lessen(self.server.holders.len() - 1);
+                self.reset_weight_to_one(self.server.holders.len() - 1);
             }
-            let granted = if self.fault == Fault::GrantRepeatsTheNumber {
-                self.note_number(waiter.demand, self.server.fence.unwrap_or(1))
+            let granted = if self.fault == Fault::GrantRepeatsTheToken {
+                self.record_token(waiter.demand, self.server.fence.unwrap_or(1))
             } else {
-                self.number(waiter.demand)
+                self.token(waiter.demand)
             };
             if caller == Some(waiter.value) {
-                number = Some(granted);
+                token = Some(granted);
             } else {
                 self.messages.push(Message {
                     to: waiter.value,
-                    number: granted,
+                    token: granted,
                     stamp: waiter.stamp,
-                    life: self.life - waiter.rest + lease,
-                    robbed: false,
+                    life: self.life - waiter.remaining + lease,
+                    key_deleted: false,
                 });
             }
-            if waiter.demand.is_of_mutex() || self.fault == Fault::GrantsOneAtATime {
+            if waiter.demand.is_mutex() || self.fault == Fault::GrantsOneAtATime {
                 break;
             }
         }
-        number
+        token
     }
 
-    fn let_in(&mut self, value: Name, demand: Demand, lease: Tick) {
+    fn grant_to(&mut self, value: Name, demand: Demand, lease: Tick) {
         let server = &mut *self.server;
-        let arrived = server.seen.arrivals.iter().position(|&name| name == value);
-        let before = &server.seen.arrivals[..arrived.unwrap_or(server.seen.arrivals.len())];
-        server.seen.overtaken |= before.iter().any(|&name| server.lives(name));
+        let arrived = server
+            .history
+            .arrivals
+            .iter()
+            .position(|&name| name == value);
+        let before = &server.history.arrivals[..arrived.unwrap_or(server.history.arrivals.len())];
+        server.history.overtaken |= before.iter().any(|&name| server.is_live_waiter(name));
         server.leave_queue(value);
-        self.enter(value, demand, lease);
+        self.add_holder(value, demand, lease);
     }
 
-    fn enter(&mut self, value: Name, demand: Demand, lease: Tick) {
+    fn add_holder(&mut self, value: Name, demand: Demand, lease: Tick) {
         let server = &mut *self.server;
         server.holders.push(Holder {
             value,
-            rest: lease,
-            extra: demand.weight - 1,
+            remaining: lease,
+            extra_weight: demand.weight - 1,
             demand,
-            own: lease,
+            own_remaining: lease,
         });
         server.sum += demand.weight - 1;
-        server.expire_with_last();
+        server.update_expiry();
     }
 
     /// At a holder's own request.
     fn extend(&mut self, value: Name) {
         let mut holders = self.server.holders.iter_mut();
         let holder = holders.find(|h| h.value == value).expect("a holder");
-        holder.rest = holder.rest.max(self.ttl);
-        holder.own = holder.own.max(self.ttl);
-        self.server.expire_with_last();
+        holder.remaining = holder.remaining.max(self.ttl);
+        holder.own_remaining = holder.own_remaining.max(self.ttl);
+        self.server.update_expiry();
     }
 
     /// Notes a weight of one.
-    fn lessen(&mut self, at: usize) {
+    fn reset_weight_to_one(&mut self, at: usize) {
         let holder = &mut self.server.holders[at];
-        self.server.sum = self.server.sum.saturating_sub(holder.extra);
-        holder.extra = 0;
+        self.server.sum = self.server.sum.saturating_sub(holder.extra_weight);
+        holder.extra_weight = 0;
     }
 
     /// The fencing number of one that is let in, or is told so.
-    fn number(&mut self, demand: Demand) -> Number {
-        let takes = demand.takes_number() || self.fault == Fault::ReadersTakeNumbers;
-        let number = match self.server.fence {
-            Some(last) => last + Number::from(takes),
+    fn token(&mut self, demand: Demand) -> Token {
+        let takes = demand.takes_new_token() || self.fault == Fault::ReadersTakeTokens;
+        let token = match self.server.fence {
+            Some(last) => last + Token::from(takes),
             None => 1,
         };
-        self.server.fence = Some(number);
-        self.note_number(demand, number)
+        self.server.fence = Some(token);
+        self.record_token(demand, token)
     }
 
     /// The number of one that is a holder already. A writer that is a reader by now takes none: it
     /// would be larger than that of the readers beside it.
-    fn number_of_holder(&mut self, value: Name, demand: Demand) -> Number {
-        let is_light = self.server.holder(value).is_some_and(|h| h.extra == 0);
+    fn token_for_holder(&mut self, value: Name, demand: Demand) -> Token {
+        let is_light = self
+            .server
+            .holder(value)
+            .is_some_and(|h| h.extra_weight == 0);
         let is_reader = is_light && demand == Demand::WRITER;
-        if is_reader && self.fault != Fault::LateWriterTakesNumber {
-            return self.number(Demand::READER);
+        if is_reader && self.fault != Fault::LateWriterTakesToken {
+            return self.token(Demand::READER);
         }
-        self.server.seen.misnumbered |= is_reader;
-        self.number(demand)
+        self.server.history.has_wrong_token |= is_reader;
+        self.token(demand)
     }
 
-    fn note_number(&mut self, demand: Demand, number: Number) -> Number {
-        let seen = &mut self.server.seen;
-        let is_right = match demand.takes_number() {
-            true => number > seen.given,
-            false => number == seen.given || seen.given == 0,
+    fn record_token(&mut self, demand: Demand, token: Token) -> Token {
+        let history = &mut self.server.history;
+        let is_right = match demand.takes_new_token() {
+            true => token > history.max_token,
+            false => token == history.max_token || history.max_token == 0,
         };
-        seen.misnumbered |= !is_right;
-        seen.given = seen.given.max(number);
-        number
+        history.has_wrong_token |= !is_right;
+        history.max_token = history.max_token.max(token);
+        token
     }
 }

@@ -5,15 +5,15 @@
 pub(crate) enum Fault {
     None,
     /// `acquire` does not look whether somebody waits.
-    AcquirePassesTheQueue,
+    AcquireBypassesTheQueue,
     /// `acquire` of a value that is a holder already counts its weight again.
     RetryCountsTwice,
     /// A value that is no holder any more gives its weight back once more.
     ReleaseCountsTwice,
     /// `renew` makes all holders last.
-    RenewalKeepsAll,
+    RenewalExtendsAllHolders,
     /// `renew` takes back in who is over.
-    RenewalReenters,
+    RenewalRevivesExpiredHolder,
     /// `renew` notes a weight of one.
     RenewalForgetsTheWeight,
     /// `pass_on` notes a weight of one.
@@ -23,35 +23,35 @@ pub(crate) enum Fault {
     /// `pass_on` stops behind the first that it grants.
     GrantsOneAtATime,
     /// `pass_on` stops at a waiter that is dead.
-    DeadBlocks,
+    DeadWaiterBlocksTheQueue,
     /// A holder that is over counts until it lets go.
-    EndedCount,
+    ExpiredHoldersCount,
     /// A place in the queue that is given up is passed on to nobody.
-    LeaverPassesNothingOn,
+    LeaveSkipsGrants,
     /// `leave` frees what was granted meanwhile, and passes it on to nobody.
-    LeaverFreesItsGrant,
+    LeaveDiscardsItsGrant,
     /// `leave` does not touch what was granted meanwhile.
-    LeaverKeepsItsGrant,
+    LeaveKeepsItsGrant,
     /// `downgrade` passes on to nobody.
-    DowngradePassesNothingOn,
+    DowngradeSkipsGrants,
     /// A heartbeat passes on to nobody: waiters rely on messages.
-    HeartbeatPassesNothingOn,
+    HeartbeatSkipsGrants,
     /// A heartbeat of a holder notes the weight that it asks for.
     HeartbeatRestoresTheWeight,
     /// `enqueue` moves a waiter to the end of the queue.
     HeartbeatLosesItsPlace,
     /// A writer that was downgraded takes another number when its request runs late.
-    LateWriterTakesNumber,
+    LateWriterTakesToken,
     /// A reader takes a number of its own.
-    ReadersTakeNumbers,
+    ReadersTakeTokens,
     /// A waiter that `pass_on` grants the lock to gets the last number again, not a new one.
-    GrantRepeatsTheNumber,
+    GrantRepeatsTheToken,
     /// A grant's lease is counted from the message's arrival.
     LeaseFromArrival,
     /// A grant's lease is counted from the last heartbeat that was answered.
-    LeaseFromLastAnswered,
+    LeaseFromLastAcked,
     /// A grant's lease is counted from the last heartbeat that was sent.
     LeaseFromLastSent,
     /// A message that comes to a holder is taken for one that nobody waits for.
-    HolderPassesOn,
+    HolderReturnsItsGrant,
 }

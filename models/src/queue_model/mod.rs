@@ -8,7 +8,7 @@
 //!
 //! * The scripts of `src/lua` that let in, renew, pass on and let go, case by case, in `calls.rs`:
 //!   holders with the end of their lease and what they weigh, the queue by arrival, the fencing
-//!   counter. `same_steps.rs` ties these functions to the scripts: random steps through both.
+//!   counter. `differential/` ties these functions to the scripts: random steps through both.
 //! * The clients in `client.rs`: one acquisition each, from the first try (or the heartbeat that
 //!   goes before it) through grants, renewals, keeping and a downgrade to the release, or to
 //!   giving up, also with a grant on its way: what was granted to one who has left is passed on.
@@ -44,17 +44,17 @@
 //!
 //! Time has no bound: ages are counted only up to where they make no difference, and of fencing
 //! numbers only the order, so the states are finite. How many requests and messages are under way
-//! at once is bounded, and so is the number of mishaps (`Setup::mishaps`).
+//! at once is bounded, and so is the number of mishaps (`Setup::failures`).
 //! `REDLEASE_MODEL_DEPTH=n` adds n mishaps to every check, and from 1 on room for two requests of
 //! each of three mutexes' clients; the default is 0.
 
 mod calls;
 mod client;
+mod differential;
 mod fault;
 mod mutexes;
-mod normal;
+mod normalise;
 mod promises;
-mod same_steps;
 mod server;
 mod setup;
 mod shared;
@@ -83,7 +83,7 @@ fn depth() -> u8 {
 fn check(setup: Setup) {
     let start = Instant::now();
     let setup = Setup {
-        mishaps: setup.mishaps + depth(),
+        failures: setup.failures + depth(),
         ..setup
     };
     let checker = setup.checker().spawn_bfs().join();
@@ -96,7 +96,7 @@ fn check(setup: Setup) {
 }
 
 /// Searches until each of these properties is found broken.
-fn finds(setup: Setup, broken: &[&'static str]) {
+fn assert_finds_violations(setup: Setup, broken: &[&'static str]) {
     let until = stateright::HasDiscoveries::AllOf(broken.iter().copied().collect());
     let checker = setup.checker().finish_when(until).spawn_bfs().join();
     for name in broken {
@@ -111,21 +111,21 @@ fn finds(setup: Setup, broken: &[&'static str]) {
 fn stuck(setup: Setup) -> Option<World> {
     let setup = Setup {
         requests: 1,
-        mishaps: depth(),
+        failures: depth(),
         crashes: 1,
         ..setup
     };
-    let is_owed = |world: &World, step: &Step| step.is_owed(world);
-    progress::stuck(&setup, is_owed, World::is_over)
+    let is_guaranteed = |world: &World, step: &Step| step.is_guaranteed(world);
+    progress::stuck(&setup, is_guaranteed, World::is_over)
 }
 
 /// Tests that the fault breaks these promises.
-macro_rules! found {
+macro_rules! fault_tests {
     ($($name:ident: $fault:ident in $setup:expr, $broken:expr;)+) => {$(
         #[test]
         fn $name() {
-            finds(Setup { fault: Fault::$fault, ..$setup }, &$broken);
+            assert_finds_violations(Setup { fault: Fault::$fault, ..$setup }, &$broken);
         }
     )+};
 }
-use found;
+use fault_tests;

@@ -1,60 +1,65 @@
 //! Checks of mutexes.
 
 use super::fault::Fault;
-use super::promises::{COVERED, LIMIT, ORDER, STANDING, WASTED_SHORTLY};
+use super::promises::{BOUNDED_WASTED_TIME, LEASE_WITHIN_TTL, LIMIT, NO_MISSED_GRANT, ORDER};
 use super::setup::{Network, Role, Setup};
-use super::{check, depth, finds, found, stuck};
+use super::{assert_finds_violations, check, depth, fault_tests, stuck};
 
 const TWO: &[Role] = &[Role::MUTEX; 2];
 const THREE: &[Role] = &[Role::MUTEX; 3];
 
-const WILD: Setup = Setup {
+const UNRELIABLE: Setup = Setup {
     roles: TWO,
-    has_foreigner: true,
+    has_foreign_client: true,
     ..Setup::SMALL
 }
-.with_room();
+.with_more_in_flight();
 
 const TIMELY: Setup = Setup {
-    network: Network::Timely { told: false },
+    network: Network::Timely {
+        instant_messages: false,
+    },
     ttl: 3,
     life: 3,
-    mishaps: 0,
-    ..WILD
+    failures: 0,
+    ..UNRELIABLE
 };
 
 #[test]
-fn p1_two_clients_never_both_hold_on_a_wild_network() {
-    check(Setup { mishaps: 2, ..WILD });
+fn p1_two_clients_exclude_each_other_on_an_unreliable_network() {
+    check(Setup {
+        failures: 2,
+        ..UNRELIABLE
+    });
 }
 
 #[test]
-fn a_waiter_may_live_longer_than_the_ttl() {
+fn invariants_hold_if_a_queue_entry_lasts_longer_than_the_ttl() {
     check(Setup {
         life: 3,
         requests: 2,
-        ..WILD
+        ..UNRELIABLE
     });
 }
 
 #[test]
-fn a_waiter_may_live_shorter_than_the_ttl() {
+fn invariants_hold_if_a_queue_entry_expires_sooner_than_the_ttl() {
     check(Setup {
         ttl: 3,
         requests: 2,
-        ..WILD
+        ..UNRELIABLE
     });
 }
 
 #[test]
-fn p1_three_clients_never_both_hold_and_keep_their_order_on_a_wild_network() {
+fn p1_three_clients_keep_exclusion_and_fifo_order_on_an_unreliable_network() {
     let room = if depth() > 0 { 2 } else { 1 };
     check(Setup {
         roles: THREE,
         requests_each: room,
         requests: room + 1,
         messages: room,
-        ..WILD
+        ..UNRELIABLE
     });
 }
 
@@ -72,18 +77,18 @@ fn p11_three_waiters_get_a_free_lock_although_every_message_is_lost() {
 }
 
 #[test]
-fn p11_nobody_waits_for_ever() {
+fn p11_no_waiter_is_stuck_forever() {
     let stuck = stuck(Setup {
         roles: THREE,
-        ..WILD
+        ..UNRELIABLE
     });
     assert!(stuck.is_none(), "{stuck:?}");
 }
 
 #[test]
-fn p9_a_crash_a_stop_and_a_deletion_cost_a_bounded_time() {
+fn p9_a_crash_a_pause_and_a_deletion_cause_a_bounded_delay() {
     check(Setup {
-        mishaps: 1,
+        failures: 1,
         crashes: 1,
         stops: 1,
         ..TIMELY
@@ -91,7 +96,7 @@ fn p9_a_crash_a_stop_and_a_deletion_cost_a_bounded_time() {
 }
 
 #[test]
-fn p9_a_waiter_that_dies_among_three_costs_a_bounded_time() {
+fn p9_a_crash_of_one_of_three_waiters_causes_a_bounded_delay() {
     check(Setup {
         roles: THREE,
         crashes: 1,
@@ -100,29 +105,31 @@ fn p9_a_waiter_that_dies_among_three_costs_a_bounded_time() {
 }
 
 #[test]
-fn grants_that_are_told_need_no_more_time() {
+fn delays_stay_bounded_if_grant_messages_arrive_immediately() {
     check(Setup {
-        network: Network::Timely { told: true },
+        network: Network::Timely {
+            instant_messages: true,
+        },
         ..TIMELY
     });
 }
 
-found! {
-    a_lease_counted_from_the_arrival_is_found:
-        LeaseFromArrival in WILD, [LIMIT, COVERED];
-    a_lease_counted_from_the_last_heartbeat_sent_is_found:
-        LeaseFromLastSent in WILD, [LIMIT, COVERED];
-    a_lease_counted_from_the_last_heartbeat_answered_is_found:
-        LeaseFromLastAnswered in WILD, [LIMIT, COVERED];
-    a_leaver_that_keeps_what_it_was_granted_is_found:
-        LeaverKeepsItsGrant in Setup {
-            network: Network::Timely { told: true },
+fault_tests! {
+    detects_a_lease_counted_from_the_arrival_of_the_grant:
+        LeaseFromArrival in UNRELIABLE, [LIMIT, LEASE_WITHIN_TTL];
+    detects_a_lease_counted_from_the_last_sent_heartbeat:
+        LeaseFromLastSent in UNRELIABLE, [LIMIT, LEASE_WITHIN_TTL];
+    detects_a_lease_counted_from_the_last_acknowledged_heartbeat:
+        LeaseFromLastAcked in UNRELIABLE, [LIMIT, LEASE_WITHIN_TTL];
+    detects_a_leaving_waiter_that_keeps_its_grant:
+        LeaveKeepsItsGrant in Setup {
+            network: Network::Timely { instant_messages: true },
             ..TIMELY
-        }, [WASTED_SHORTLY];
-    a_leaver_that_frees_what_it_was_granted_is_found:
-        LeaverFreesItsGrant in WILD, [STANDING];
-    a_heartbeat_that_loses_its_place_is_found:
-        HeartbeatLosesItsPlace in WILD, [ORDER];
-    a_holder_that_passes_its_own_grant_on_is_found:
-        HolderPassesOn in WILD, [LIMIT];
+        }, [BOUNDED_WASTED_TIME];
+    detects_a_leaving_waiter_that_does_not_pass_its_grant_on:
+        LeaveDiscardsItsGrant in UNRELIABLE, [NO_MISSED_GRANT];
+    detects_a_heartbeat_that_loses_the_queue_position:
+        HeartbeatLosesItsPlace in UNRELIABLE, [ORDER];
+    detects_a_holder_that_returns_its_own_grant:
+        HolderReturnsItsGrant in UNRELIABLE, [LIMIT];
 }

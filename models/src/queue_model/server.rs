@@ -4,10 +4,10 @@ pub(crate) type Name = u8;
 /// A length of time. The model's clock is as coarse as the cases that are to be told apart.
 pub(crate) type Tick = u8;
 /// A fencing number.
-pub(crate) type Number = u16;
+pub(crate) type Token = u16;
 
 /// A program that is not one of the model's clients.
-pub(crate) const FOREIGNER: Name = Name::MAX;
+pub(crate) const FOREIGN_CLIENT: Name = Name::MAX;
 
 /// The limit of a read-write lock, all of which a writer takes.
 pub(crate) const ALL: u64 = 1 << 40;
@@ -45,11 +45,11 @@ impl Demand {
         }
     }
 
-    pub(crate) fn is_of_mutex(self) -> bool {
+    pub(crate) fn is_mutex(self) -> bool {
         self.kind == Kind::Mutex
     }
 
-    pub(crate) fn takes_number(self) -> bool {
+    pub(crate) fn takes_new_token(self) -> bool {
         self != Self::READER
     }
 }
@@ -63,46 +63,46 @@ pub(crate) struct Server {
     /// How long the lock key and the hash still live.
     pub(crate) expiry: Tick,
     /// The queue and its records: their entries come and go together.
-    pub(crate) queue: Vec<Place>,
-    pub(crate) fence: Option<Number>,
-    pub(crate) seen: Seen,
+    pub(crate) queue: Vec<QueueEntry>,
+    pub(crate) fence: Option<Token>,
+    pub(crate) history: History,
 }
 
 /// What the model keeps, to judge the scripts by.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) struct Seen {
+pub(crate) struct History {
     /// Who waits, by the first heartbeat that ran.
     pub(crate) arrivals: Vec<Name>,
     /// The largest fencing number that was given out.
-    pub(crate) given: Number,
+    pub(crate) max_token: Token,
     /// Somebody was let in although one who lived had arrived before.
     pub(crate) overtaken: bool,
     /// A script left a waiter standing who lived, was the first, and fitted.
-    pub(crate) left_standing: bool,
+    pub(crate) missed_grant: bool,
     /// A writer's or a permit's number did not grow, or a reader's was not that of the last writer.
-    pub(crate) misnumbered: bool,
+    pub(crate) has_wrong_token: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct Holder {
     pub(crate) value: Name,
     /// How long its lease still lasts; at zero it is over, and stays until somebody counts.
-    pub(crate) rest: Tick,
+    pub(crate) remaining: Tick,
     /// Its weight less one, as noted.
-    pub(crate) extra: u64,
+    pub(crate) extra_weight: u64,
     /// What it was let in with, or was downgraded to: kept by the model.
     pub(crate) demand: Demand,
     /// How long its lease lasts by its own requests and its grant alone: kept by the model.
-    pub(crate) own: Tick,
+    pub(crate) own_remaining: Tick,
 }
 
 /// A waiter's record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) struct Place {
+pub(crate) struct QueueEntry {
     pub(crate) value: Name,
     pub(crate) demand: Demand,
     /// How long it still lives: `beat + life - now`.
-    pub(crate) rest: Tick,
+    pub(crate) remaining: Tick,
     /// How long ago it sent the last heartbeat that ran: `now - stamp`.
     pub(crate) stamp: Tick,
 }
@@ -111,30 +111,30 @@ pub(crate) struct Place {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct Message {
     pub(crate) to: Name,
-    pub(crate) number: Number,
+    pub(crate) token: Token,
     pub(crate) stamp: Tick,
     /// How long after the stamp, at least, the server keeps the lease.
     pub(crate) life: Tick,
     /// Others deleted the lock key after this grant.
-    pub(crate) robbed: bool,
+    pub(crate) key_deleted: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Answer {
-    Granted(Number),
+pub(crate) enum Reply {
+    Granted(Token),
     /// Had been let in by another's script.
-    Told(Number),
+    AlreadyGranted(Token),
     Waiting {
         is_first: bool,
         /// Until the first lease ends.
-        rest: Tick,
+        remaining: Tick,
     },
     /// Held as something else: permits where there are readers and writers, or the other way.
     OtherKind,
     NotOurs,
     PassedOn,
     /// How long the lease lasts.
-    Lasts(Tick),
+    Remaining(Tick),
     /// How much is held, and how many wait.
     Used {
         weight: u64,
@@ -143,26 +143,26 @@ pub(crate) enum Answer {
     Done(bool),
 }
 
-impl Answer {
+impl Reply {
     /// Whether the lock was the caller's.
-    pub(crate) fn is_of_holder(self) -> bool {
+    pub(crate) fn caller_was_holder(self) -> bool {
         matches!(self, Self::Granted(_) | Self::PassedOn | Self::Done(true))
     }
 }
 
 impl Server {
     /// Held by no client of the model: a program that takes the lock with a plain `SET … NX PX`.
-    pub(crate) fn held_by_foreigner(rest: Tick) -> Self {
-        let foreigner = Holder {
-            value: FOREIGNER,
-            rest,
-            extra: 0,
+    pub(crate) fn held_by_foreign_client(remaining: Tick) -> Self {
+        let foreign_holder = Holder {
+            value: FOREIGN_CLIENT,
+            remaining,
+            extra_weight: 0,
             demand: Demand::MUTEX,
-            own: rest,
+            own_remaining: remaining,
         };
         Self {
-            holders: vec![foreigner],
-            expiry: rest,
+            holders: vec![foreign_holder],
+            expiry: remaining,
             ..Self::default()
         }
     }
@@ -171,44 +171,46 @@ impl Server {
         self.holders.iter().find(|holder| holder.value == value)
     }
 
-    pub(crate) fn lives(&self, value: Name) -> bool {
-        self.queue.iter().any(|p| p.value == value && p.rest > 0)
+    pub(crate) fn is_live_waiter(&self, value: Name) -> bool {
+        self.queue
+            .iter()
+            .any(|p| p.value == value && p.remaining > 0)
     }
 
-    pub(crate) fn pass_time(&mut self, oldest: Tick) {
+    pub(crate) fn pass_time(&mut self, max_age: Tick) {
         for holder in &mut self.holders {
-            holder.rest = holder.rest.saturating_sub(1);
-            holder.own = holder.own.saturating_sub(1);
+            holder.remaining = holder.remaining.saturating_sub(1);
+            holder.own_remaining = holder.own_remaining.saturating_sub(1);
         }
         self.expiry = self.expiry.saturating_sub(1);
         if self.expiry == 0 {
-            self.forget_holders();
+            self.clear_holders();
         }
         for place in &mut self.queue {
-            place.rest = place.rest.saturating_sub(1);
-            place.stamp = oldest.min(place.stamp + 1);
+            place.remaining = place.remaining.saturating_sub(1);
+            place.stamp = max_age.min(place.stamp + 1);
         }
     }
 
     /// The keys of the queue live longer than any waiter.
-    pub(crate) fn can_forget_queue(&self) -> bool {
-        !self.queue.is_empty() && self.queue.iter().all(|place| place.rest == 0)
+    pub(crate) fn can_expire_queue(&self) -> bool {
+        !self.queue.is_empty() && self.queue.iter().all(|place| place.remaining == 0)
     }
 
-    pub(crate) fn forget_queue(&mut self) {
+    pub(crate) fn clear_queue(&mut self) {
         self.queue.clear();
-        self.seen.arrivals.clear();
+        self.history.arrivals.clear();
     }
 
-    pub(crate) fn forget_holders(&mut self) {
+    pub(crate) fn clear_holders(&mut self) {
         self.holders.clear();
         self.sum = 0;
         self.expiry = 0;
     }
 
     /// The set and the hash live as long as the last lease.
-    pub(crate) fn expire_with_last(&mut self) {
-        let last = self.holders.iter().map(|holder| holder.rest).max();
+    pub(crate) fn update_expiry(&mut self) {
+        let last = self.holders.iter().map(|holder| holder.remaining).max();
         self.expiry = last.unwrap_or(0);
     }
 
@@ -217,17 +219,17 @@ impl Server {
     }
 
     pub(crate) fn fits(&self, demand: Demand) -> bool {
-        self.is_of_kind(demand) && self.used().saturating_add(demand.weight) <= demand.limit
+        self.matches_kind(demand) && self.used().saturating_add(demand.weight) <= demand.limit
     }
 
-    pub(crate) fn is_of_kind(&self, demand: Demand) -> bool {
+    pub(crate) fn matches_kind(&self, demand: Demand) -> bool {
         let mut holders = self.holders.iter();
         holders.all(|holder| holder.demand.kind == demand.kind)
     }
 
     /// Whether the waiter would fit if all were counted right.
     pub(crate) fn should_fit(&self, demand: Demand) -> bool {
-        let mut live = self.holders.iter().filter(|holder| holder.rest > 0);
+        let mut live = self.holders.iter().filter(|holder| holder.remaining > 0);
         let weight: u64 = live.clone().map(|holder| holder.demand.weight).sum();
         live.all(|holder| holder.demand.kind == demand.kind)
             && weight + demand.weight <= demand.limit
@@ -235,7 +237,7 @@ impl Server {
 
     pub(crate) fn leave_queue(&mut self, value: Name) {
         self.queue.retain(|place| place.value != value);
-        self.seen.arrivals.retain(|&name| name != value);
+        self.history.arrivals.retain(|&name| name != value);
     }
 
     pub(crate) fn remove(&mut self, value: Name) -> bool {
@@ -243,15 +245,15 @@ impl Server {
             return false;
         };
         let holder = self.holders.remove(at);
-        self.sum = self.sum.saturating_sub(holder.extra);
+        self.sum = self.sum.saturating_sub(holder.extra_weight);
         if self.holders.is_empty() {
-            self.forget_holders();
+            self.clear_holders();
         }
         true
     }
 
     /// Until the first lease ends.
-    pub(crate) fn first_end(&self) -> Tick {
-        self.holders.iter().map(|h| h.rest).min().unwrap_or(0)
+    pub(crate) fn earliest_expiry(&self) -> Tick {
+        self.holders.iter().map(|h| h.remaining).min().unwrap_or(0)
     }
 }

@@ -59,11 +59,11 @@ impl Role {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Network {
     /// Everything arrives at any time, in any order, or never; nobody need ever act.
-    Wild,
+    Unreliable,
     /// Requests run in time and are answered; clients that run do in time what they owe.
     Timely {
         /// All messages arrive at once; else at any time, or never.
-        told: bool,
+        instant_messages: bool,
     },
 }
 
@@ -73,7 +73,7 @@ pub(crate) struct Setup {
     pub(crate) roles: &'static [Role],
     pub(crate) network: Network,
     /// Others hold the lock at the start, perhaps, and delete its key at any moment.
-    pub(crate) has_foreigner: bool,
+    pub(crate) has_foreign_client: bool,
     pub(crate) fault: Fault,
     /// The TTL of the lock.
     pub(crate) ttl: Tick,
@@ -86,7 +86,7 @@ pub(crate) struct Setup {
     pub(crate) messages: usize,
     /// How often an answer is lost or comes too late, a request runs twice, or others delete the
     /// lock key.
-    pub(crate) mishaps: u8,
+    pub(crate) failures: u8,
     pub(crate) crashes: u8,
     pub(crate) stops: u8,
 }
@@ -94,27 +94,27 @@ pub(crate) struct Setup {
 impl Setup {
     /// The distance of heartbeats, and how long a request is under way, in a timely network. Both
     /// together are shorter than a waiter's life, or no heartbeat would find a grant in time.
-    pub(crate) const BEAT: Tick = 1;
+    pub(crate) const HEARTBEAT_INTERVAL: Tick = 1;
     pub(crate) const DELAY: Tick = 1;
     /// How long a client holds the lock, in a timely network.
     pub(crate) const HOLD: Tick = 1;
 
     pub(crate) const SMALL: Self = Self {
         roles: &[],
-        network: Network::Wild,
-        has_foreigner: false,
+        network: Network::Unreliable,
+        has_foreign_client: false,
         fault: Fault::None,
         ttl: 2,
         life: 2,
         requests_each: 1,
         requests: 2,
         messages: 1,
-        mishaps: 1,
+        failures: 1,
         crashes: 0,
         stops: 0,
     };
 
-    pub(crate) const fn with_room(self) -> Self {
+    pub(crate) const fn with_more_in_flight(self) -> Self {
         Self {
             requests_each: 2,
             requests: 3,
@@ -131,29 +131,30 @@ impl Setup {
     }
 
     /// An age that no lease outlives.
-    pub(crate) fn oldest(&self) -> Tick {
+    pub(crate) fn max_age(&self) -> Tick {
         self.ttl.max(self.life)
     }
 
     pub(crate) fn is_timely(&self) -> bool {
-        self.network != Network::Wild
+        self.network != Network::Unreliable
     }
 
-    pub(crate) fn counts_beats(&self) -> bool {
+    pub(crate) fn tracks_heartbeat_age(&self) -> bool {
         self.is_timely() || self.fault == Fault::LeaseFromLastSent
     }
 
     /// For how long, at most, the lock is free while somebody waits.
     pub(crate) fn longest_free(&self) -> Tick {
-        Self::BEAT + Self::DELAY
+        Self::HEARTBEAT_INTERVAL + Self::DELAY
     }
 
     /// For how long, at most, somebody waits while nobody has the lock: each client that is
     /// granted it, and gives up before its heartbeat tells it so, costs a heartbeat; each deletion
     /// costs one; and each client that dies or stops costs what its lease lasts.
     pub(crate) fn longest_wasted(&self) -> Tick {
-        let beats = self.roles.len() as Tick + self.mishaps;
+        let heartbeats = self.roles.len() as Tick + self.failures;
         let deaths = self.crashes + self.stops;
-        beats * (Self::BEAT + Self::DELAY) + deaths * (self.oldest() + Self::DELAY)
+        heartbeats * (Self::HEARTBEAT_INTERVAL + Self::DELAY)
+            + deaths * (self.max_age() + Self::DELAY)
     }
 }

@@ -2,10 +2,11 @@
 
 use super::fault::Fault;
 use super::promises::{
-    ALONE, COVERED, FENCE, LIMIT, NUMBERS, ORDER, OWN_LEASE, ROOM, STANDING, WEIGHTS,
+    FENCE, LEASE_WITHIN_TTL, LIMIT, NO_MISSED_GRANT, ORDER, OWN_LEASE, SERVER_LIMIT, UNIQUE_TOKENS,
+    WEIGHTS, WRITER_IS_EXCLUSIVE,
 };
 use super::setup::{Role, Setup};
-use super::{check, finds, found, stuck};
+use super::{assert_finds_violations, check, fault_tests, stuck};
 
 /// Two readers, and a writer that may give up.
 const READERS: Setup = Setup {
@@ -22,7 +23,7 @@ const PERMITS: Setup = Setup {
 /// A writer that may go on as a reader, with a reader and a writer.
 const DOWNGRADE: Setup = Setup {
     roles: &[Role::READER, Role::WRITER, Role::DOWNGRADER],
-    mishaps: 0,
+    failures: 0,
     ..Setup::SMALL
 };
 
@@ -31,50 +32,50 @@ const fn pair(roles: &'static [Role]) -> Setup {
         roles,
         ..Setup::SMALL
     }
-    .with_room()
+    .with_more_in_flight()
 }
 
 #[test]
-fn p1_two_readers_and_a_writer_that_may_give_up() {
+fn p1_invariants_hold_for_two_readers_and_a_cancellable_writer() {
     check(READERS);
 }
 
 #[test]
-fn p1_permits_of_different_weight_that_may_be_given_up() {
+fn p1_invariants_hold_for_cancellable_permits_of_different_weights() {
     check(PERMITS);
 }
 
 #[test]
-fn p1_a_writer_that_downgrades_with_a_reader_and_a_writer() {
+fn p1_invariants_hold_for_a_downgrading_writer_a_reader_and_a_writer() {
     check(DOWNGRADE);
 }
 
 #[test]
-fn p1_a_reader_and_a_writer_on_a_wilder_network() {
+fn p1_invariants_hold_for_a_reader_and_a_writer_with_more_in_flight() {
     check(pair(&[Role::CANCELLING_READER, Role::CANCELLING_WRITER]));
 }
 
 #[test]
-fn p1_one_permit_and_two_on_a_wilder_network() {
+fn p1_invariants_hold_for_weights_one_and_two_with_more_in_flight() {
     check(pair(&[Role::CANCELLING_PERMIT, Role::TWO_PERMITS]));
 }
 
 #[test]
-fn p1_a_reader_and_a_writer_that_downgrades_on_a_wilder_network() {
+fn p1_invariants_hold_for_a_reader_and_a_downgrading_writer_with_more_in_flight() {
     check(pair(&[Role::READER, Role::DOWNGRADER]));
 }
 
 #[test]
-fn p1_a_reader_and_a_writer_that_keeps_its_lease_on_a_wilder_network() {
+fn p1_invariants_hold_for_a_writer_that_keeps_its_lease_with_more_in_flight() {
     check(pair(&[Role::READER, Role::KEEPER]));
 }
 
 #[test]
-fn p9_one_that_dies_among_three_does_not_break_anything() {
+fn p9_invariants_hold_if_one_of_three_clients_crashes() {
     for roles in [READERS.roles, PERMITS.roles] {
         check(Setup {
             roles,
-            mishaps: 0,
+            failures: 0,
             crashes: 1,
             ..Setup::SMALL
         });
@@ -82,7 +83,7 @@ fn p9_one_that_dies_among_three_does_not_break_anything() {
 }
 
 #[test]
-fn p11_nobody_waits_for_ever() {
+fn p11_no_waiter_is_stuck_forever() {
     for setup in [READERS, PERMITS, DOWNGRADE] {
         let stuck = stuck(setup);
         assert!(stuck.is_none(), "{setup:?}: {stuck:?}");
@@ -94,56 +95,56 @@ fn is_stuck(fault: Fault, setup: Setup) -> bool {
 }
 
 #[test]
-fn p11_waiters_that_rely_on_messages_are_found() {
+fn p11_detects_waiters_that_rely_on_grant_messages() {
     let setup = pair(&[Role::READER, Role::WRITER]);
-    assert!(is_stuck(Fault::HeartbeatPassesNothingOn, setup));
+    assert!(is_stuck(Fault::HeartbeatSkipsGrants, setup));
 }
 
 #[test]
-fn p11_a_dead_waiter_that_blocks_those_behind_it_is_found() {
-    assert!(is_stuck(Fault::DeadBlocks, READERS));
+fn p11_detects_a_dead_waiter_that_blocks_the_queue() {
+    assert!(is_stuck(Fault::DeadWaiterBlocksTheQueue, READERS));
 }
 
-found! {
-    a_dead_reader_that_is_kept_by_the_renewals_of_another_is_found:
-        RenewalKeepsAll in pair(&[Role::READER, Role::READER]), [OWN_LEASE];
-    a_late_reader_that_is_let_in_before_a_writer_that_waits_is_found:
-        AcquirePassesTheQueue in READERS, [ORDER];
-    a_retry_that_counts_its_weight_again_is_found:
+fault_tests! {
+    detects_a_renewal_that_extends_another_readers_lease:
+        RenewalExtendsAllHolders in pair(&[Role::READER, Role::READER]), [OWN_LEASE];
+    detects_a_late_reader_that_overtakes_a_waiting_writer:
+        AcquireBypassesTheQueue in READERS, [ORDER];
+    detects_a_retry_that_counts_its_weight_twice:
         RetryCountsTwice in pair(&[Role::PERMIT, Role::TWO_PERMITS]), [WEIGHTS];
-    a_release_that_takes_its_weight_out_again_is_found:
+    detects_a_release_that_subtracts_its_weight_twice:
         ReleaseCountsTwice in Setup {
             roles: &[Role::PERMIT, Role::TWO_PERMITS, Role::TWO_PERMITS],
             ..Setup::SMALL
-        }, [WEIGHTS, ROOM, LIMIT];
-    a_renewal_that_forgets_the_weight_is_found:
-        RenewalForgetsTheWeight in pair(&[Role::READER, Role::WRITER]), [WEIGHTS, LIMIT, ALONE];
-    a_grant_that_forgets_the_weight_is_found:
-        GrantForgetsTheWeight in pair(&[Role::READER, Role::WRITER]), [WEIGHTS, LIMIT, ALONE];
-    a_grant_beyond_a_first_that_does_not_fit_is_found:
+        }, [WEIGHTS, SERVER_LIMIT, LIMIT];
+    detects_a_renewal_that_loses_the_weight:
+        RenewalForgetsTheWeight in pair(&[Role::READER, Role::WRITER]), [WEIGHTS, LIMIT, WRITER_IS_EXCLUSIVE];
+    detects_a_grant_that_loses_the_weight:
+        GrantForgetsTheWeight in pair(&[Role::READER, Role::WRITER]), [WEIGHTS, LIMIT, WRITER_IS_EXCLUSIVE];
+    detects_a_grant_that_skips_the_head_of_the_queue:
         GrantSkipsTheFirst in READERS, [ORDER];
-    a_grant_that_stops_behind_the_first_is_found:
-        GrantsOneAtATime in READERS, [STANDING];
-    a_lease_counted_from_the_arrival_of_the_message_is_found:
-        LeaseFromArrival in pair(&[Role::READER, Role::WRITER]), [LIMIT, ALONE, COVERED];
-    a_first_that_leaves_and_passes_nothing_on_is_found:
-        LeaverPassesNothingOn in READERS, [STANDING];
-    a_holder_that_is_over_and_enters_by_renewal_is_found:
-        RenewalReenters in pair(&[Role::READER, Role::WRITER]), [ROOM];
-    a_holder_that_is_over_and_counts_is_found:
-        EndedCount in READERS, [STANDING];
-    a_downgrade_that_passes_nothing_on_is_found:
-        DowngradePassesNothingOn in pair(&[Role::READER, Role::DOWNGRADER]), [STANDING];
-    a_heartbeat_that_undoes_a_downgrade_is_found:
-        HeartbeatRestoresTheWeight in pair(&[Role::READER, Role::DOWNGRADER]), [WEIGHTS, STANDING];
-    a_heartbeat_that_loses_its_place_is_found:
+    detects_granting_that_stops_after_the_first_waiter:
+        GrantsOneAtATime in READERS, [NO_MISSED_GRANT];
+    detects_a_lease_counted_from_the_arrival_of_the_message:
+        LeaseFromArrival in pair(&[Role::READER, Role::WRITER]), [LIMIT, WRITER_IS_EXCLUSIVE, LEASE_WITHIN_TTL];
+    detects_a_missing_grant_after_the_first_waiter_leaves:
+        LeaveSkipsGrants in READERS, [NO_MISSED_GRANT];
+    detects_a_renewal_that_revives_an_expired_holder:
+        RenewalRevivesExpiredHolder in pair(&[Role::READER, Role::WRITER]), [SERVER_LIMIT];
+    detects_an_expired_holder_that_counts_against_the_limit:
+        ExpiredHoldersCount in READERS, [NO_MISSED_GRANT];
+    detects_a_missing_grant_after_a_downgrade:
+        DowngradeSkipsGrants in pair(&[Role::READER, Role::DOWNGRADER]), [NO_MISSED_GRANT];
+    detects_a_heartbeat_that_undoes_a_downgrade:
+        HeartbeatRestoresTheWeight in pair(&[Role::READER, Role::DOWNGRADER]), [WEIGHTS, NO_MISSED_GRANT];
+    detects_a_heartbeat_that_loses_the_queue_position:
         HeartbeatLosesItsPlace in READERS, [ORDER];
-    a_downgraded_writer_that_takes_a_number_is_found:
-        LateWriterTakesNumber in pair(&[Role::READER, Role::DOWNGRADER]), [FENCE];
-    a_reader_that_takes_a_number_is_found:
-        ReadersTakeNumbers in pair(&[Role::READER, Role::READER]), [FENCE];
-    a_grant_that_repeats_the_number_is_found:
-        GrantRepeatsTheNumber in pair(&[Role::PERMIT, Role::PERMIT]), [FENCE, NUMBERS];
-    a_holder_that_passes_its_own_grant_on_is_found:
-        HolderPassesOn in pair(&[Role::READER, Role::WRITER]), [COVERED];
+    detects_a_downgraded_writer_that_takes_a_new_token:
+        LateWriterTakesToken in pair(&[Role::READER, Role::DOWNGRADER]), [FENCE];
+    detects_a_reader_that_takes_a_new_token:
+        ReadersTakeTokens in pair(&[Role::READER, Role::READER]), [FENCE];
+    detects_a_grant_that_reuses_a_token:
+        GrantRepeatsTheToken in pair(&[Role::PERMIT, Role::PERMIT]), [FENCE, UNIQUE_TOKENS];
+    detects_a_holder_that_returns_its_own_grant:
+        HolderReturnsItsGrant in pair(&[Role::READER, Role::WRITER]), [LEASE_WITHIN_TTL];
 }

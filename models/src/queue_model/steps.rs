@@ -22,9 +22,9 @@ pub(crate) enum Step {
     Run(Request, bool),
     /// The server runs a request that is sent again, since no answer came.
     RunAndRepeat(Request),
-    Hear(Message),
+    Deliver(Message),
     /// The keys of a queue expire in which all are dead.
-    ForgetQueue,
+    ExpireQueue,
     /// Others delete the lock key.
     Delete,
     Crash(Name),
@@ -35,15 +35,17 @@ pub(crate) enum Step {
 impl Step {
     /// Whether it has to happen in the end, if nothing else does: all messages may be lost. Time
     /// passes for those who do what they must.
-    pub(crate) fn is_owed(self, world: &World) -> bool {
+    pub(crate) fn is_guaranteed(self, world: &World) -> bool {
         match self {
-            Self::Tick => world.is_prompt(),
-            Self::Join(_) | Self::ForgetQueue | Self::Continue(_) => true,
+            Self::Tick => world.is_caught_up(),
+            Self::Join(_) | Self::ExpireQueue | Self::Continue(_) => true,
             Self::Send(name, script) => world.awaited(name, script).is_none(),
-            Self::Run(request, heard) => heard || !world.can_hear(&request),
+            Self::Run(request, reply_arrives) => {
+                reply_arrives || !world.can_receive_reply(&request)
+            }
             Self::GiveUp(_)
             | Self::RunAndRepeat(_)
-            | Self::Hear(_)
+            | Self::Deliver(_)
             | Self::Delete
             | Self::Crash(_)
             | Self::Stop(_) => false,
@@ -57,8 +59,8 @@ impl Model for Setup {
 
     fn init_states(&self) -> Vec<World> {
         let mut servers = vec![Server::default()];
-        if self.has_foreigner {
-            servers.push(Server::held_by_foreigner(1));
+        if self.has_foreign_client {
+            servers.push(Server::held_by_foreign_client(1));
         }
         servers
             .into_iter()
@@ -67,14 +69,14 @@ impl Model for Setup {
     }
 
     fn actions(&self, world: &World, steps: &mut Vec<Step>) {
-        let is_wild = !self.is_timely();
-        if world.may_pass(self) {
+        let is_unreliable = !self.is_timely();
+        if world.can_time_pass(self) {
             steps.push(Step::Tick);
         }
         for name in world.names() {
             let client = &world.clients[usize::from(name)];
-            if client.runs() {
-                world.deeds(name, self, steps);
+            if client.is_running() {
+                world.client_steps(name, self, steps);
                 if world.crashes > 0 && !matches!(client.phase, Phase::Idle | Phase::Done) {
                     steps.push(Step::Crash(name));
                 }
@@ -87,31 +89,31 @@ impl Model for Setup {
         }
         for (at, &request) in world.requests.iter().enumerate() {
             let is_behind = |other: &Request| other.from == request.from;
-            if !is_wild && world.requests[..at].iter().any(is_behind) {
+            if !is_unreliable && world.requests[..at].iter().any(is_behind) {
                 continue;
             }
-            let can_hear = world.can_hear(&request);
-            if can_hear {
+            let can_receive_reply = world.can_receive_reply(&request);
+            if can_receive_reply {
                 steps.push(Step::Run(request, true));
             }
-            if !can_hear || world.mishaps > 0 && is_wild {
+            if !can_receive_reply || world.failures > 0 && is_unreliable {
                 steps.push(Step::Run(request, false));
             }
             let is_last = matches!(request.script, Script::Leave | Script::Release);
-            if is_last && world.mishaps > 0 && is_wild {
+            if is_last && world.failures > 0 && is_unreliable {
                 steps.push(Step::RunAndRepeat(request));
             }
         }
         for &message in &world.messages {
-            if world.clients[usize::from(message.to)].runs() {
-                steps.push(Step::Hear(message));
+            if world.clients[usize::from(message.to)].is_running() {
+                steps.push(Step::Deliver(message));
             }
         }
-        if self.has_foreigner && world.mishaps > 0 && !world.server.holders.is_empty() {
+        if self.has_foreign_client && world.failures > 0 && !world.server.holders.is_empty() {
             steps.push(Step::Delete);
         }
-        if world.server.can_forget_queue() {
-            steps.push(Step::ForgetQueue);
+        if world.server.can_expire_queue() {
+            steps.push(Step::ExpireQueue);
         }
     }
 
@@ -121,7 +123,7 @@ impl Model for Setup {
             Step::Tick => world.pass_time(self),
             Step::Send(name, script) => {
                 if world.awaited(name, script).is_some() {
-                    world.mishaps -= 1;
+                    world.failures -= 1;
                 }
                 let client = world.client(name);
                 match script {
@@ -129,7 +131,7 @@ impl Model for Setup {
                     Script::Keep => client.phase = Phase::Keeping,
                     Script::Downgrade => client.is_downgraded = true,
                     Script::Release | Script::Leave => client.end(),
-                    Script::Enqueue => client.sent = 0,
+                    Script::Enqueue => client.heartbeat_age = 0,
                     Script::Renew => {}
                 }
                 world.send(name, script);
@@ -139,27 +141,27 @@ impl Model for Setup {
                 world.client(name).end();
                 world.send(name, Script::Leave);
             }
-            Step::Run(request, heard) => {
-                if !heard && world.can_hear(&request) {
-                    world.mishaps -= 1;
+            Step::Run(request, reply_arrives) => {
+                if !reply_arrives && world.can_receive_reply(&request) {
+                    world.failures -= 1;
                 }
                 world.take(&request);
-                world.run(request, heard, self);
+                world.run(request, reply_arrives, self);
             }
             Step::RunAndRepeat(request) => {
-                world.mishaps -= 1;
+                world.failures -= 1;
                 world.run(request, false, self);
             }
-            Step::Hear(message) => {
-                let reaction = world.client(message.to).told(&message, self);
+            Step::Deliver(message) => {
+                let reaction = world.client(message.to).on_message(&message, self);
                 world.take_message(&message);
                 if let Some(script) = reaction {
                     world.send(message.to, script);
                 }
             }
-            Step::ForgetQueue => world.server.forget_queue(),
+            Step::ExpireQueue => world.server.clear_queue(),
             Step::Delete => {
-                world.mishaps -= 1;
+                world.failures -= 1;
                 world.delete();
             }
             Step::Crash(name) => {
@@ -182,42 +184,43 @@ impl Model for Setup {
 }
 
 impl World {
-    fn can_hear(&self, request: &Request) -> bool {
-        request.awaited && self.clients[usize::from(request.from)].runs()
+    fn can_receive_reply(&self, request: &Request) -> bool {
+        request.awaited && self.clients[usize::from(request.from)].is_running()
     }
 
     /// Whether a timely network and timely clients have done what they must before time passes.
-    fn may_pass(&self, setup: &Setup) -> bool {
-        let Network::Timely { told } = setup.network else {
+    fn can_time_pass(&self, setup: &Setup) -> bool {
+        let Network::Timely { instant_messages } = setup.network else {
             return true;
         };
-        let hears = |name: Name| self.clients[usize::from(name)].runs();
+        let is_listening = |name: Name| self.clients[usize::from(name)].is_running();
         self.requests
             .iter()
             .all(|request| request.age < Setup::DELAY)
-            && !(told && self.messages.iter().any(|message| hears(message.to)))
+            && !(instant_messages && self.messages.iter().any(|message| is_listening(message.to)))
             && self.names().all(|name| self.has_acted(name))
     }
 
     fn has_acted(&self, name: Name) -> bool {
         let client = &self.clients[usize::from(name)];
-        if !client.runs() {
+        if !client.is_running() {
             return true;
         }
         match client.phase {
-            Phase::Waiting => !self.is_beat_due(name),
+            Phase::Waiting => !self.is_heartbeat_due(name),
             Phase::Holding => client.lease > 0 && client.held < Setup::HOLD,
             _ => true,
         }
     }
 
-    fn is_beat_due(&self, name: Name) -> bool {
+    fn is_heartbeat_due(&self, name: Name) -> bool {
         let client = &self.clients[usize::from(name)];
-        client.sent >= Setup::BEAT && self.awaited(name, Script::Enqueue).is_none()
+        client.heartbeat_age >= Setup::HEARTBEAT_INTERVAL
+            && self.awaited(name, Script::Enqueue).is_none()
     }
 
     /// What a client can do of its own accord.
-    fn deeds(&self, name: Name, setup: &Setup, steps: &mut Vec<Step>) {
+    fn client_steps(&self, name: Name, setup: &Setup, steps: &mut Vec<Step>) {
         let client = &self.clients[usize::from(name)];
         let role = &setup.roles[usize::from(name)];
         let mine = self.requests.iter().filter(|r| r.from == name).count();
@@ -225,7 +228,7 @@ impl World {
         // It does not give up on an answer within the tick.
         let is_free = |script| {
             let known = self.awaited(name, script);
-            known.is_none_or(|r| r.age > 0 && self.mishaps > 0 && !setup.is_timely())
+            known.is_none_or(|r| r.age > 0 && self.failures > 0 && !setup.is_timely())
         };
         let mut send = |script| {
             // Letting go needs no room: it comes once.
@@ -239,7 +242,7 @@ impl World {
                 steps.push(Step::Join(name));
             }
             Phase::Trying => send(Script::Acquire),
-            Phase::Waiting if !setup.is_timely() || self.is_beat_due(name) => {
+            Phase::Waiting if !setup.is_timely() || self.is_heartbeat_due(name) => {
                 send(Script::Enqueue);
             }
             Phase::Holding => {

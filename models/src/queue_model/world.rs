@@ -2,7 +2,7 @@
 
 use super::calls::Call;
 use super::client::{Client, Phase, Request, Script};
-use super::server::{FOREIGNER, Message, Name, Server, Tick};
+use super::server::{FOREIGN_CLIENT, Message, Name, Server, Tick};
 use super::setup::Setup;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -16,7 +16,7 @@ pub(crate) struct World {
     /// For how long the lock has been free although somebody waited who lives.
     pub(crate) free: Tick,
     /// How many of these may yet be.
-    pub(crate) mishaps: u8,
+    pub(crate) failures: u8,
     pub(crate) crashes: u8,
     pub(crate) stops: u8,
 }
@@ -30,7 +30,7 @@ impl World {
             messages: Vec::new(),
             wasted: 0,
             free: 0,
-            mishaps: setup.mishaps,
+            failures: setup.failures,
             crashes: setup.crashes,
             stops: setup.stops,
         }
@@ -49,14 +49,18 @@ impl World {
     }
 
     /// Those that count themselves as holders, but for those whose lock others deleted.
-    pub(crate) fn believers(&self) -> impl Iterator<Item = (Name, &Client)> {
+    pub(crate) fn believed_holders(&self) -> impl Iterator<Item = (Name, &Client)> {
         let all = self.names().zip(&self.clients);
-        all.filter(|(_, client)| client.believes() && !client.robbed)
+        all.filter(|(_, client)| client.believes_it_holds() && !client.key_deleted)
     }
 
     /// Whether a client in this phase has the lock in the server.
     pub(crate) fn is_held_in(&self, phase: Phase) -> bool {
-        let live = self.server.holders.iter().filter(|holder| holder.rest > 0);
+        let live = self
+            .server
+            .holders
+            .iter()
+            .filter(|holder| holder.remaining > 0);
         let mut clients = live.filter_map(|holder| self.clients.get(usize::from(holder.value)));
         clients.any(|client| client.phase == phase)
     }
@@ -80,7 +84,7 @@ impl World {
     }
 
     /// All who wait have sent a heartbeat within the tick, and all that was sent has run.
-    pub(crate) fn is_prompt(&self) -> bool {
+    pub(crate) fn is_caught_up(&self) -> bool {
         let mut waiting = self
             .names()
             .filter(|&name| self.phase(name) == Phase::Waiting);
@@ -121,7 +125,7 @@ impl World {
         self.messages.remove(at.expect("under way"));
     }
 
-    pub(crate) fn run(&mut self, request: Request, heard: bool, setup: &Setup) {
+    pub(crate) fn run(&mut self, request: Request, reply_arrives: bool, setup: &Setup) {
         let mut call = Call {
             server: &mut self.server,
             fault: setup.fault,
@@ -131,7 +135,7 @@ impl World {
         };
         let name = request.from;
         let demand = setup.roles[usize::from(name)].demand;
-        let answer = match request.script {
+        let reply = match request.script {
             Script::Acquire => call.acquire(name, demand),
             Script::Enqueue => call.enqueue(name, demand, request.age),
             Script::Keep => call.keep(name, demand),
@@ -143,10 +147,10 @@ impl World {
         let passes_on = match request.script {
             Script::Acquire | Script::Renew => false,
             Script::Enqueue | Script::Leave => true,
-            Script::Keep | Script::Release | Script::Downgrade => answer.is_of_holder(),
+            Script::Keep | Script::Release | Script::Downgrade => reply.caller_was_holder(),
         };
         if passes_on {
-            call.judge();
+            call.record_missed_grant();
         }
         let messages = call.messages;
         let room = setup.messages.saturating_sub(self.messages.len());
@@ -154,8 +158,8 @@ impl World {
         if !self.server.holders.is_empty() {
             self.free = 0;
         }
-        if heard {
-            let reaction = self.client(name).answered(&request, answer, setup);
+        if reply_arrives {
+            let reaction = self.client(name).on_reply(&request, reply, setup);
             if let Some(script) = reaction {
                 self.send(name, script);
             }
@@ -166,39 +170,44 @@ impl World {
     pub(crate) fn delete(&mut self) {
         for holder in &self.server.holders {
             if let Some(client) = self.clients.get_mut(usize::from(holder.value)) {
-                client.robbed = client.lease > 0;
+                client.key_deleted = client.lease > 0;
             }
             for message in self.messages.iter_mut().filter(|m| m.to == holder.value) {
-                message.robbed = true;
+                message.key_deleted = true;
             }
         }
-        self.server.forget_holders();
+        self.server.clear_holders();
     }
 
     pub(crate) fn pass_time(&mut self, setup: &Setup) {
         if setup.is_timely() {
             self.count_waste();
         }
-        let oldest = setup.oldest();
-        self.server.pass_time(oldest);
+        let max_age = setup.max_age();
+        self.server.pass_time(max_age);
         for client in &mut self.clients {
             client.pass_time(setup);
         }
         for request in &mut self.requests {
-            request.age = oldest.min(request.age + 1);
+            request.age = max_age.min(request.age + 1);
         }
         for message in &mut self.messages {
-            message.stamp = oldest.min(message.stamp + 1);
+            message.stamp = max_age.min(message.stamp + 1);
         }
     }
 
     fn count_waste(&mut self) {
         let is_waiting = self.names().any(|name| {
             let client = &self.clients[usize::from(name)];
-            client.runs() && client.phase == Phase::Waiting && self.server.lives(name)
+            client.is_running()
+                && client.phase == Phase::Waiting
+                && self.server.is_live_waiter(name)
         });
-        let is_used = self.server.holder(FOREIGNER).is_some()
-            || self.clients.iter().any(|c| c.believes() && c.runs());
+        let is_used = self.server.holder(FOREIGN_CLIENT).is_some()
+            || self
+                .clients
+                .iter()
+                .any(|c| c.believes_it_holds() && c.is_running());
         let count = |so_far: Tick, goes_on: bool| match goes_on {
             true => so_far.saturating_add(1),
             false => 0,

@@ -76,7 +76,7 @@ impl Authority {
 
     /// A certificate for a server on the loopback interface that is also one of an authority, as a
     /// plain `openssl req -x509` makes it.
-    pub fn server_that_may_issue(&self) -> Identity {
+    pub fn server_with_ca_flag(&self) -> Identity {
         let mut params = params(&LOOPBACK, "redlease test server and authority");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         self.issue(params)

@@ -1,6 +1,6 @@
 //! A Redis Cluster.
 
-mod moving;
+mod migration;
 mod quick_start;
 mod view;
 
@@ -13,14 +13,14 @@ use crate::launch::Launch;
 use crate::replication::{Switch, replicated};
 use crate::server::Server;
 use crate::slots::{SLOTS, key_in, slot_of};
-use crate::wait::{eventually_agreed, eventually_all, eventually_blocking};
+use crate::wait::{eventually_blocking, eventually_converged, eventually_converged_fast};
 
-pub use moving::Move;
-use view::{Agreed, Line, agreement, view};
+pub use migration::Move;
+use view::{NodeLine, NodeSummary, summarize, view};
 
 /// How long a node tries to take over when it is told to; it may come to nothing. It begins anew
 /// when it is told again.
-const ATTEMPT: Duration = Duration::from_secs(5);
+const FAILOVER_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// What a cluster is made of.
 #[derive(Clone, Debug)]
@@ -68,13 +68,13 @@ impl Cluster {
     /// The same, of other sizes.
     pub fn with(options: &ClusterOptions) -> Self {
         if kvrocks::is_selected() {
-            return Self::of_kvrocks(options);
+            return Self::start_kvrocks(options);
         }
         let (nodes, masters) = (start_nodes(options), usize::from(options.masters));
-        for (node, slots) in nodes.iter().zip(equal_shares(masters)) {
+        for (node, slots) in nodes.iter().zip(split_slots(masters)) {
             quick_start::promote(node, slots);
         }
-        let cluster = Self::of(nodes, masters);
+        let cluster = Self::from_started(nodes, masters);
         if options.full_coverage {
             let masters = cluster.nodes[..masters].iter();
             masters.for_each(quick_start::require_full_coverage);
@@ -82,28 +82,28 @@ impl Cluster {
         cluster
     }
 
-    fn of_kvrocks(options: &ClusterOptions) -> Self {
+    fn start_kvrocks(options: &ClusterOptions) -> Self {
         assert_eq!(options.replicas, 0, "nothing would promote a replica");
         let launch = options.launch.clone().and(&["--cluster-enabled", "yes"]);
         let nodes = Launch::start_all(vec![launch; options.masters.into()]);
-        let ids = kvrocks::form_cluster(&nodes, equal_shares(nodes.len()));
+        let ids = kvrocks::form_cluster(&nodes, split_slots(nodes.len()));
         Self { nodes, ids }
     }
 
     /// Starts 3 masters with 2 replicas each, all [plain](Launch::plain) and with this configuration.
     pub fn plain(configuration: &str) -> Self {
         let nodes = Launch::start_all(vec![plain_node(configuration); 9]);
-        for (node, slots) in nodes.iter().zip(equal_shares(3)) {
+        for (node, slots) in nodes.iter().zip(split_slots(3)) {
             node.own_slots(slots);
         }
-        Self::of(nodes, 3)
+        Self::from_started(nodes, 3)
     }
 
-    fn of(nodes: Vec<Server>, masters: usize) -> Self {
+    fn from_started(nodes: Vec<Server>, masters: usize) -> Self {
         let id = |node: &Server| node.command(&["CLUSTER", "MYID"]);
         let ids = nodes.iter().map(id).collect();
         let started = Self { nodes, ids };
-        started.found(masters);
+        started.bootstrap(masters);
         eventually_blocking("the cluster serves all slots", || started.is_settled());
         started
     }
@@ -151,7 +151,7 @@ impl Cluster {
 
     /// The slots that a node has as master, by what it says itself.
     pub fn slots_of(&self, node: usize) -> Vec<u16> {
-        let line = self.itself(node).filter(Line::is_master);
+        let line = self.own_line(node).filter(NodeLine::is_master);
         let ranges = line.into_iter().flat_map(|line| line.slots);
         ranges.flatten().collect()
     }
@@ -159,7 +159,7 @@ impl Cluster {
     /// The running replicas of a node, by what they say themselves.
     pub fn replicas_of(&self, master: usize) -> Vec<usize> {
         let follows = |&node: &usize| {
-            let line = self.itself(node);
+            let line = self.own_line(node);
             line.is_some_and(|line| line.master == self.ids[master])
         };
         (0..self.nodes.len()).filter(follows).collect()
@@ -174,11 +174,13 @@ impl Cluster {
 
     /// Makes a replica the master in place of its master, which stays up (`CLUSTER FAILOVER`).
     pub async fn failover(&self, replica: usize) -> Switch {
-        let mut asked: Option<Instant> = None;
-        eventually_agreed("the replica takes over", || {
-            if asked.is_none_or(|asked| asked.elapsed() > ATTEMPT) {
+        let mut requested_at: Option<Instant> = None;
+        eventually_converged_fast("the replica takes over", || {
+            if requested_at
+                .is_none_or(|requested_at| requested_at.elapsed() > FAILOVER_RETRY_INTERVAL)
+            {
                 let answer = self.nodes[replica].query::<()>(&["CLUSTER", "FAILOVER"]);
-                asked = answer.ok().map(|()| Instant::now());
+                requested_at = answer.ok().map(|()| Instant::now());
             }
             !self.slots_of(replica).is_empty()
         })
@@ -192,7 +194,7 @@ impl Cluster {
     /// Waits until another running node than this one is master of a slot, and serves it.
     pub async fn switched(&self, slot: u16, from: usize) -> Switch {
         let mut master = from;
-        eventually_agreed("another node serves the slot", || {
+        eventually_converged_fast("another node serves the slot", || {
             master = self.owner(slot).unwrap_or(from);
             master != from && self.serves(master)
         })
@@ -206,19 +208,19 @@ impl Cluster {
     /// Waits until all running nodes agree on who has which slot, all slots are served, and each
     /// replica follows its master.
     pub async fn settled(&self) {
-        eventually_all("the cluster serves all slots", || self.is_settled()).await;
+        eventually_converged("the cluster serves all slots", || self.is_settled()).await;
     }
 
     /// The master of a slot, as [`Self::master_of_slot`].
     fn owner(&self, slot: u16) -> Option<usize> {
-        let own = (0..self.nodes.len()).filter_map(|node| Some((self.itself(node)?, node)));
+        let own = (0..self.nodes.len()).filter_map(|node| Some((self.own_line(node)?, node)));
         let owners = own.filter(|(line, _)| line.is_master() && line.has(slot));
         let last = owners.max_by_key(|(line, _)| line.epoch);
         last.map(|(_, node)| node)
     }
 
     /// What a running node says about itself.
-    fn itself(&self, node: usize) -> Option<Line> {
+    fn own_line(&self, node: usize) -> Option<NodeLine> {
         let mut lines = view(&self.nodes[node]).into_iter();
         lines.find(|line| line.flags.contains("myself"))
     }
@@ -231,28 +233,30 @@ impl Cluster {
     /// What [`Self::settled`] waits for.
     pub fn is_settled(&self) -> bool {
         let numbers = 0..self.nodes.len();
-        let running: Vec<_> = numbers.filter(|&node| self.nodes[node].runs()).collect();
+        let running: Vec<_> = numbers
+            .filter(|&node| self.nodes[node].is_running())
+            .collect();
         let views = running
             .iter()
-            .map(|&node| agreement(view(&self.nodes[node])));
+            .map(|&node| summarize(view(&self.nodes[node])));
         let views: HashSet<_> = views.collect();
-        let is_whole = |view: &Vec<Agreed>| {
+        let is_complete = |view: &Vec<NodeSummary>| {
             let slots = view
                 .iter()
                 .flat_map(|(_, _, slots)| slots.clone())
                 .flatten();
             view.len() == running.len() && slots.count() == usize::from(SLOTS)
         };
-        let is_in_order = |&node: &usize| {
+        let is_healthy = |&node: &usize| {
             let server = &self.nodes[node];
-            self.serves(node) && (server.is_master() || server.follows())
+            self.serves(node) && (server.is_master() || server.is_replicating())
         };
-        views.len() == 1 && views.iter().all(is_whole) && running.iter().all(is_in_order)
+        views.len() == 1 && views.iter().all(is_complete) && running.iter().all(is_healthy)
     }
 
     /// Joins separate nodes into a cluster, faster than redis-cli would. The first `masters` nodes
     /// must already have their slots.
-    fn found(&self, masters: usize) {
+    fn bootstrap(&self, masters: usize) {
         for (number, node) in self.nodes.iter().enumerate() {
             let epoch = (number + 1).to_string();
             node.command::<()>(&["CLUSTER", "SET-CONFIG-EPOCH", &epoch]);
@@ -280,13 +284,15 @@ impl Cluster {
         }
         eventually_blocking("the nodes know each other", || {
             let mut views = self.nodes.iter().map(view);
-            views.all(|view| view.len() == self.nodes.len() && view.iter().all(Line::is_met))
+            views.all(|view| {
+                view.len() == self.nodes.len() && view.iter().all(NodeLine::is_connected)
+            })
         });
     }
 }
 
 /// Divides the slots among this many masters.
-fn equal_shares(masters: usize) -> impl Iterator<Item = RangeInclusive<u16>> {
+fn split_slots(masters: usize) -> impl Iterator<Item = RangeInclusive<u16>> {
     let share = usize::from(SLOTS).div_ceil(masters);
     (0..masters).map(move |number| {
         let end = usize::from(SLOTS).min((number + 1) * share);
@@ -296,7 +302,7 @@ fn equal_shares(masters: usize) -> impl Iterator<Item = RangeInclusive<u16>> {
 }
 
 fn introduce(node: &Server, other: &Server) {
-    let port = other.known_port().to_string();
+    let port = other.announced_port().to_string();
     node.command(&["CLUSTER", "MEET", "127.0.0.1", &port])
 }
 

@@ -6,7 +6,7 @@ use crate::server::Server;
 
 /// One node, as one of them knows it.
 #[derive(Debug)]
-pub(super) struct Line {
+pub(super) struct NodeLine {
     pub(super) id: String,
     pub(super) flags: String,
     /// The name of its master, or `-`.
@@ -17,26 +17,26 @@ pub(super) struct Line {
 }
 
 /// What nodes have to agree on: the name of a node, that of its master, and its slots.
-pub(super) type Agreed = (String, String, Vec<RangeInclusive<u16>>);
+pub(super) type NodeSummary = (String, String, Vec<RangeInclusive<u16>>);
 
 /// What a node knows of all nodes; nothing if it does not run.
-pub(super) fn view(node: &Server) -> Vec<Line> {
-    if !node.runs() {
+pub(super) fn view(node: &Server) -> Vec<NodeLine> {
+    if !node.is_running() {
         return Vec::new();
     }
     let answer: String = node.query(&["CLUSTER", "NODES"]).unwrap_or_default();
-    answer.lines().map(Line::parse).collect()
+    answer.lines().map(NodeLine::parse).collect()
 }
 
 /// What there is to agree on, in an order that is the same for all.
-pub(super) fn agreement(view: Vec<Line>) -> Vec<Agreed> {
+pub(super) fn summarize(view: Vec<NodeLine>) -> Vec<NodeSummary> {
     let up = view.into_iter().filter(|line| !line.has_flag("fail"));
     let mut agreed: Vec<_> = up.map(|line| (line.id, line.master, line.slots)).collect();
     agreed.sort_unstable_by(|one, other| one.0.cmp(&other.0));
     agreed
 }
 
-impl Line {
+impl NodeLine {
     /// Reads `id address flags master ping pong epoch link slot slot …`.
     fn parse(line: &str) -> Self {
         let words: Vec<&str> = line.split_whitespace().collect();
@@ -61,7 +61,7 @@ impl Line {
     }
 
     /// Whether it is more than an address that was heard of.
-    pub(super) fn is_met(&self) -> bool {
+    pub(super) fn is_connected(&self) -> bool {
         !self.has_flag("handshake") && self.link == "connected"
     }
 

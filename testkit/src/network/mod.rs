@@ -98,30 +98,31 @@ impl Network {
             server.network().is_some_and(is_this),
             "the server was not launched in this network"
         );
-        server.known_port()
+        server.announced_port()
     }
 }
 
 impl Side {
-    /// Whether bytes pass between a server and the caller whose connection began with `opening`.
-    fn lets_pass(&self, server: u16, opening: &[u8]) -> bool {
-        self.servers.contains(&server) == self.has_caller(opening)
+    /// Whether bytes pass between a server and the caller whose connection began with `first_bytes`.
+    fn allows_traffic(&self, server: u16, first_bytes: &[u8]) -> bool {
+        self.servers.contains(&server) == self.has_caller(first_bytes)
     }
 
-    fn has_caller(&self, opening: &[u8]) -> bool {
-        if let Some(port) = sender_on_the_bus(opening) {
+    fn has_caller(&self, first_bytes: &[u8]) -> bool {
+        if let Some(port) = bus_sender_port(first_bytes) {
             return self.servers.contains(&port);
         }
-        let opening = String::from_utf8_lossy(opening);
-        let is_client = |password| opening.contains(&format!("\r\n{password}\r\n"));
-        let is_replica = |port| opening.contains(&format!("listening-port\r\n$5\r\n{port}\r\n"));
+        let first_bytes = String::from_utf8_lossy(first_bytes);
+        let is_client = |password| first_bytes.contains(&format!("\r\n{password}\r\n"));
+        let is_replica =
+            |port| first_bytes.contains(&format!("listening-port\r\n$5\r\n{port}\r\n"));
         self.clients.iter().any(is_client) || self.servers.iter().any(is_replica)
     }
 }
 
 /// The port of the node that sent a message on the bus of a cluster. It follows the signature, the
 /// length and the version.
-fn sender_on_the_bus(message: &[u8]) -> Option<u16> {
+fn bus_sender_port(message: &[u8]) -> Option<u16> {
     let port = message.strip_prefix(b"RCmb")?.get(6..8)?;
     Some(u16::from_be_bytes([port[0], port[1]]))
 }

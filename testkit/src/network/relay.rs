@@ -8,12 +8,12 @@ use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
-use crate::launch::{BUS, second_port};
+use crate::launch::{BUS_PORT_OFFSET, second_port};
 use crate::network::Network;
 use crate::proxy::runtime;
 
 /// A caller has said who it is within so many bytes.
-const MAX_OPENING: usize = 512;
+const MAX_FIRST_BYTES: usize = 512;
 
 /// Listens at the ports that a server announces: for requests, and for the bus of a cluster. Ends
 /// with the value.
@@ -23,10 +23,13 @@ pub(crate) struct Relay {
 }
 
 impl Relay {
-    pub(crate) fn before(server: u16, network: &Network) -> io::Result<Self> {
+    pub(crate) fn in_front_of(server: u16, network: &Network) -> io::Result<Self> {
         let announced = second_port(server);
         let mut listeners = JoinSet::new();
-        for (front, back) in [(announced, server), (announced + BUS, server + BUS)] {
+        for (front, back) in [
+            (announced, server),
+            (announced + BUS_PORT_OFFSET, server + BUS_PORT_OFFSET),
+        ] {
             let listener = std::net::TcpListener::bind(("127.0.0.1", front))?;
             listener.set_nonblocking(true)?;
             let accepting = accept(listener, back, announced, network.clone());
@@ -46,7 +49,7 @@ async fn accept(listener: std::net::TcpListener, target: u16, server: u16, netwo
         let link = Link {
             network: network.clone(),
             server,
-            opening: Mutex::default(),
+            first_bytes: Mutex::default(),
         };
         links.spawn(link.serve(caller, target));
         while links.try_join_next().is_some() {}
@@ -59,7 +62,7 @@ struct Link {
     /// The port that the server announces.
     server: u16,
     /// The first bytes of the caller.
-    opening: Mutex<Vec<u8>>,
+    first_bytes: Mutex<Vec<u8>>,
 }
 
 impl Link {
@@ -67,34 +70,34 @@ impl Link {
         caller.set_nodelay(true)?;
         let (mut from_caller, to_caller) = caller.into_split();
         // Across a partition, a caller does not even learn that the server is down.
-        let mut first = vec![0; MAX_OPENING];
+        let mut first = vec![0; MAX_FIRST_BYTES];
         let length = from_caller.read(&mut first).await?;
-        self.note(&first[..length]);
-        self.until_open().await;
+        self.record_first_bytes(&first[..length]);
+        self.wait_until_reachable().await;
 
         let mut server = TcpStream::connect(("127.0.0.1", target)).await?;
         server.set_nodelay(true)?;
         server.write_all(&first[..length]).await?;
         let (from_server, to_server) = server.into_split();
         tokio::select! {
-            end = self.pass(from_caller, to_server, |bytes| self.note(bytes)) => end,
-            end = self.pass(from_server, to_caller, |_| ()) => end,
+            end = self.forward(from_caller, to_server, |bytes| self.record_first_bytes(bytes)) => end,
+            end = self.forward(from_server, to_caller, |_| ()) => end,
         }
     }
 
-    /// Passes bytes on in one direction, and shows them to `see` first.
-    async fn pass(
+    /// Passes bytes on in one direction, and shows them to `inspect` first.
+    async fn forward(
         &self,
         mut from: OwnedReadHalf,
         mut to: OwnedWriteHalf,
-        see: impl Fn(&[u8]),
+        inspect: impl Fn(&[u8]),
     ) -> io::Result<()> {
         let mut buffer = vec![0; 16 * 1024];
         loop {
             let length = from.read(&mut buffer).await.unwrap_or(0);
-            see(&buffer[..length]);
+            inspect(&buffer[..length]);
             // The end of a connection does not cross a partition either.
-            self.until_open().await;
+            self.wait_until_reachable().await;
             if length == 0 {
                 return Ok(());
             }
@@ -102,16 +105,17 @@ impl Link {
         }
     }
 
-    fn note(&self, bytes: &[u8]) {
-        let mut opening = self.opening.lock().expect("no panic");
-        let room = MAX_OPENING - opening.len();
-        opening.extend(bytes.iter().take(room));
+    fn record_first_bytes(&self, bytes: &[u8]) {
+        let mut first_bytes = self.first_bytes.lock().expect("no panic");
+        let room = MAX_FIRST_BYTES - first_bytes.len();
+        first_bytes.extend(bytes.iter().take(room));
     }
 
-    async fn until_open(&self) {
+    async fn wait_until_reachable(&self) {
         let mut cut_off = self.network.cut_off.subscribe();
-        let open = cut_off
-            .wait_for(|side| side.lets_pass(self.server, &self.opening.lock().expect("no panic")));
+        let open = cut_off.wait_for(|side| {
+            side.allows_traffic(self.server, &self.first_bytes.lock().expect("no panic"))
+        });
         open.await.expect("the link has the network");
     }
 }

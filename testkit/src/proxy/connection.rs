@@ -17,8 +17,8 @@ use super::resp::Frames;
 use super::{Messages, Mode, Rules, State};
 
 /// What [`Mode::Drip`] lets through at a time.
-const DROP: usize = 7;
-const BETWEEN_DROPS: Duration = Duration::from_millis(3);
+const DRIP_BYTES: usize = 7;
+const DRIP_INTERVAL: Duration = Duration::from_millis(3);
 
 /// Something that was read, and when; `None` is the end.
 type Item = Option<(Instant, Vec<u8>)>;
@@ -46,7 +46,7 @@ pub(super) async fn accept(state: Arc<State>, listener: StdListener) {
             tokio::spawn(connection.serve(client));
         }
         number += 1;
-        state.taken.store(number, Ordering::SeqCst);
+        state.accepted.store(number, Ordering::SeqCst);
     }
 }
 
@@ -69,7 +69,7 @@ impl Connection {
         server.set_nodelay(true)?;
         let (from_client, to_client) = client.into_split();
         let (from_server, to_server) = server.into_split();
-        let (requests, asked) = unbounded_channel();
+        let (requests, request_receiver) = unbounded_channel();
         let (replies, answered) = unbounded_channel();
         let reading = async {
             tokio::join!(
@@ -81,13 +81,13 @@ impl Connection {
         };
         tokio::select! {
             _ = reading => Ok(()),
-            forth = self.pass_requests(asked, to_server, &replies) => forth,
-            back = self.pass_replies(answered, to_client) => back,
+            result = self.forward_requests(request_receiver, to_server, &replies) => result,
+            result = self.forward_replies(answered, to_client) => result,
             _ = rules.wait_for(|rules| rules.epoch != epoch || rules.is_closed) => Ok(()),
         }
     }
 
-    async fn pass_requests(
+    async fn forward_requests(
         &self,
         mut requests: UnboundedReceiver<Item>,
         mut to: OwnedWriteHalf,
@@ -101,9 +101,9 @@ impl Connection {
             if self.is_silent() {
                 continue;
             }
-            self.hear(&request);
-            let request = self.in_place_of(&request).unwrap_or(request);
-            match self.answer_to(&request) {
+            self.check_silence_trigger(&request);
+            let request = self.replacement_for(&request).unwrap_or(request);
+            match self.error_reply_for(&request) {
                 None => deliver(arrived, &request, &mut to, &mut rules, |r| r.requests).await?,
                 Some(error) if error.is_empty() => return Ok(()),
                 Some(error) => {
@@ -117,10 +117,10 @@ impl Connection {
             }
             before += 1;
         }
-        self.hide_end(&mut rules).await
+        self.hide_close_if_silent(&mut rules).await
     }
 
-    async fn pass_replies(
+    async fn forward_replies(
         &self,
         mut replies: UnboundedReceiver<Item>,
         mut to: OwnedWriteHalf,
@@ -128,13 +128,13 @@ impl Connection {
         let mut rules = self.state.rules.subscribe();
         while let Some(Some((arrived, mut reply))) = replies.recv().await {
             let is_push = reply[0] == b'>';
-            if !is_push || has(&reply, "\nsubscribe") || has(&reply, "\nssubscribe") {
+            if !is_push || contains(&reply, "\nsubscribe") || contains(&reply, "\nssubscribe") {
                 self.answered.send_modify(|answered| *answered += 1);
             }
             if self.is_silent() || is_push && self.state.rules.borrow().swallows_pushes {
                 continue;
             }
-            if is_push && has(&reply, "message\r\n") {
+            if is_push && contains(&reply, "message\r\n") {
                 let messages = self.state.rules.borrow().messages;
                 match messages {
                     Messages::Pushed => {}
@@ -142,14 +142,14 @@ impl Connection {
                     Messages::Swallowed => continue,
                 }
             }
-            let reply = self.reworded(reply);
+            let reply = self.rewrite_reply(reply);
             deliver(arrived, &reply, &mut to, &mut rules, |r| r.replies).await?;
         }
-        self.hide_end(&mut rules).await
+        self.hide_close_if_silent(&mut rules).await
     }
 
     /// One end has closed a connection: if that is silent, the other does not hear of it.
-    async fn hide_end(&self, rules: &mut watch::Receiver<Rules>) -> io::Result<()> {
+    async fn hide_close_if_silent(&self, rules: &mut watch::Receiver<Rules>) -> io::Result<()> {
         if self.is_silent() {
             let _ = rules.wait_for(|rules| rules.is_closed).await;
         }
@@ -169,28 +169,30 @@ impl Connection {
     }
 
     /// If this request has the last words, the connection is silent from now on.
-    fn hear(&self, request: &[u8]) {
+    fn check_silence_trigger(&self, request: &[u8]) {
         self.state.rules.send_if_modified(|rules| {
-            let words = rules.last_words.take_if(|words| has(request, words));
+            let words = rules
+                .silence_trigger
+                .take_if(|words| contains(request, words));
             words.is_some() && rules.silent.insert(self.number)
         });
     }
 
-    fn answer_to(&self, request: &[u8]) -> Option<String> {
+    fn error_reply_for(&self, request: &[u8]) -> Option<String> {
         let rules = self.state.rules.borrow();
-        if rules.answers.is_empty() && rules.judge.is_none() {
+        if rules.answers.is_empty() && rules.filter.is_none() {
             return None;
         }
         // Behind the number of the words, each stands behind its length.
         let request = String::from_utf8_lossy(request);
         let words: Vec<&str> = request.split("\r\n").skip(2).step_by(2).collect();
         let answer = rules.answers.get(*words.first()?).cloned();
-        answer.or_else(|| rules.judge?(&words))
+        answer.or_else(|| rules.filter?(&words))
     }
 
-    fn reworded(&self, reply: Vec<u8>) -> Vec<u8> {
+    fn rewrite_reply(&self, reply: Vec<u8>) -> Vec<u8> {
         match (
-            &self.state.rules.borrow().rewording,
+            &self.state.rules.borrow().reply_rewrite,
             std::str::from_utf8(&reply),
         ) {
             (Some((words, others)), Ok(text)) => text.replace(words, others).into_bytes(),
@@ -198,7 +200,7 @@ impl Connection {
         }
     }
 
-    fn in_place_of(&self, request: &[u8]) -> Option<Vec<u8>> {
+    fn replacement_for(&self, request: &[u8]) -> Option<Vec<u8>> {
         let command = command_of(request)?;
         self.state.rules.borrow().replaced.get(command).cloned()
     }
@@ -225,7 +227,7 @@ impl Drop for Waiting<'_> {
     }
 }
 
-fn has(request: &[u8], words: &str) -> bool {
+fn contains(request: &[u8], words: &str) -> bool {
     let words = words.as_bytes();
     request.windows(words.len()).any(|window| window == words)
 }
@@ -268,10 +270,10 @@ async fn deliver(
                 }
             }
             Mode::Drip => {
-                let (drop, rest) = bytes.split_at(bytes.len().min(DROP));
+                let (drop, rest) = bytes.split_at(bytes.len().min(DRIP_BYTES));
                 to.write_all(drop).await?;
                 bytes = rest;
-                sleep(BETWEEN_DROPS).await;
+                sleep(DRIP_INTERVAL).await;
             }
             Mode::Reset => {
                 to.write_all(&bytes[..bytes.len() / 2]).await?;

@@ -51,8 +51,8 @@ pub struct Proxy {
 struct State {
     rules: watch::Sender<Rules>,
     /// How many connections were taken.
-    taken: AtomicUsize,
-    /// How many connections have a request that waits for [`Proxy::let_go`].
+    accepted: AtomicUsize,
+    /// How many connections have a request that waits for [`Proxy::resume_connection`].
     waiting: AtomicUsize,
     /// The requests that were answered from here, with an error.
     refused: Mutex<Vec<String>>,
@@ -76,13 +76,13 @@ struct Rules {
     /// Commands in whose place the server gets another request.
     replaced: HashMap<String, Vec<u8>>,
     /// What is answered to the words of a request, if it does not reach the server.
-    judge: Option<Judge>,
+    filter: Option<RequestFilter>,
     /// Words that the server says, and what reaches the client in their place.
-    rewording: Option<(String, String)>,
+    reply_rewrite: Option<(String, String)>,
     /// Connections whose requests wait.
     held: HashSet<usize>,
     /// The connection that carries these bytes next goes silent behind them.
-    last_words: Option<String>,
+    silence_trigger: Option<String>,
     /// Connections on which nothing passes any more, either way.
     silent: HashSet<usize>,
 }
@@ -100,7 +100,7 @@ pub enum Messages {
 }
 
 /// Says with which error a request is refused, if it is.
-pub type Judge = fn(&[&str]) -> Option<String>;
+pub type RequestFilter = fn(&[&str]) -> Option<String>;
 
 /// Where the proxies run: apart from the runtimes of those who use them, which tests block.
 pub fn runtime() -> &'static Handle {
@@ -114,7 +114,7 @@ pub fn runtime() -> &'static Handle {
 
 impl Proxy {
     /// Stands in front of the server at a loopback port.
-    pub fn before(server: u16) -> Self {
+    pub fn in_front_of(server: u16) -> Self {
         let listener = TcpListener::bind(("127.0.0.1", 0)).expect("a free port");
         listener.set_nonblocking(true).expect("a listener");
         let port = listener.local_addr().expect("its address").port();
@@ -124,7 +124,7 @@ impl Proxy {
         };
         let state = Arc::new(State {
             rules: watch::Sender::new(rules),
-            taken: AtomicUsize::new(0),
+            accepted: AtomicUsize::new(0),
             waiting: AtomicUsize::new(0),
             refused: Mutex::default(),
         });
@@ -148,7 +148,7 @@ impl Proxy {
     }
 
     /// Leads new connections to the server at another port; those that are there stay.
-    pub fn lead_to(&self, server: u16) {
+    pub fn redirect_to(&self, server: u16) {
         self.change(|rules| rules.server = server);
     }
 
@@ -224,20 +224,20 @@ impl Proxy {
     }
 
     /// From now on requests are refused as this says.
-    pub fn judge(&self, judge: Judge) {
-        self.change(|rules| rules.judge = Some(judge));
+    pub fn set_filter(&self, filter: RequestFilter) {
+        self.change(|rules| rules.filter = Some(filter));
     }
 
     /// From now on the server says something in other words, which must not be longer.
-    pub fn reword(&self, words: &str, others: &str) {
+    pub fn rewrite_replies(&self, words: &str, others: &str) {
         // Of the same length, as what stands around them tells how long the text is.
         let others = format!("{others:width$}", width = words.len());
         assert_eq!(others.len(), words.len(), "{others:?} is longer");
-        self.change(|rules| rules.rewording = Some((words.to_owned(), others)));
+        self.change(|rules| rules.reply_rewrite = Some((words.to_owned(), others)));
     }
 
     /// From now on a command reaches the server again.
-    pub fn let_pass(&self, command: &str) {
+    pub fn unblock_command(&self, command: &str) {
         self.change(|rules| {
             rules.answers.remove(command);
             rules.replaced.remove(command);
@@ -252,7 +252,7 @@ impl Proxy {
     }
 
     /// Lets the requests of a connection go on.
-    pub fn let_go(&self, connection: usize) {
+    pub fn resume_connection(&self, connection: usize) {
         self.change(|rules| {
             rules.held.remove(&connection);
         });
@@ -265,20 +265,20 @@ impl Proxy {
 
     /// The connection that carries the next request with `words` goes silent: the server gets that
     /// request, but its reply and all that follows vanish, without an end of the connection.
-    pub fn go_silent_behind(&self, words: &str) {
-        self.change(|rules| rules.last_words = Some(words.to_owned()));
+    pub fn go_silent_after(&self, words: &str) {
+        self.change(|rules| rules.silence_trigger = Some(words.to_owned()));
     }
 
     /// Forgets the connections that are there, as a firewall does: nothing passes on them any more,
     /// either way, and neither end is told. New ones are taken.
-    pub fn forget_connections(&self) {
-        let taken = self.taken();
-        self.change(|rules| rules.silent.extend(0..taken));
+    pub fn blackhole_connections(&self) {
+        let accepted = self.accepted();
+        self.change(|rules| rules.silent.extend(0..accepted));
     }
 
     /// How many connections it has taken so far.
-    pub fn taken(&self) -> usize {
-        self.state.taken.load(Ordering::SeqCst)
+    pub fn accepted(&self) -> usize {
+        self.state.accepted.load(Ordering::SeqCst)
     }
 
     /// How many requests with these words it has answered itself, with an error.

@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_are_found_however_the_bytes_are_cut() {
+    fn frames_are_reassembled_from_chunks_of_any_size() {
         let values: [&[u8]; 8] = [
             b"+OK\r\n",
             b"$5\r\na\r\nb\n\r\n",
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_that_is_not_resp_passes_as_it_comes() {
+    fn a_non_resp_stream_is_passed_through_unchanged() {
         let mut frames = Frames::default();
         assert_eq!(
             frames.push(b"+OK\r\n\x16\x03"),

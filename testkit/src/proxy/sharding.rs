@@ -7,7 +7,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinHandle, JoinSet};
 
 use crate::proxy::resp::Frames;
-use crate::proxy::{Judge, runtime};
+use crate::proxy::{RequestFilter, runtime};
 use crate::slots::slot_of;
 
 /// Sends each command to the server of its first key, by its hash tag. It refuses commands that ask
@@ -20,12 +20,12 @@ pub struct ShardingProxy {
 
 impl ShardingProxy {
     /// Stands in front of the servers at these loopback ports.
-    pub fn before(servers: &[u16]) -> Self {
-        Self::with_judge(servers, |_| None)
+    pub fn in_front_of(servers: &[u16]) -> Self {
+        Self::with_filter(servers, |_| None)
     }
 
-    /// Like [`before`](Self::before), but refuses requests as `judge` says.
-    pub fn with_judge(servers: &[u16], judge: Judge) -> Self {
+    /// Like [`in_front_of`](Self::in_front_of), but refuses requests as `filter` says.
+    pub fn with_filter(servers: &[u16], filter: RequestFilter) -> Self {
         let listener = std::net::TcpListener::bind(("127.0.0.1", 0)).expect("a free port");
         listener.set_nonblocking(true).expect("a socket of our own");
         let port = listener.local_addr().expect("its address").port();
@@ -34,7 +34,7 @@ impl ShardingProxy {
             let listener = TcpListener::from_std(listener).expect("a runtime");
             let mut clients = JoinSet::new();
             while let Ok((client, _)) = listener.accept().await {
-                clients.spawn(serve(client, servers.clone(), judge));
+                clients.spawn(serve(client, servers.clone(), filter));
             }
         });
         Self { port, task }
@@ -58,7 +58,7 @@ impl Drop for ShardingProxy {
 }
 
 /// Passes on the requests of one client, one after the other.
-async fn serve(mut client: TcpStream, ports: Vec<u16>, judge: Judge) -> io::Result<()> {
+async fn serve(mut client: TcpStream, ports: Vec<u16>, filter: RequestFilter) -> io::Result<()> {
     client.set_nodelay(true)?;
     let mut servers = Vec::new();
     for port in ports {
@@ -70,7 +70,7 @@ async fn serve(mut client: TcpStream, ports: Vec<u16>, judge: Judge) -> io::Resu
             let parsed = redis::parse_redis_value(&request).map_err(io::Error::other)?;
             let words: Vec<String> = redis::from_redis_value(parsed).map_err(io::Error::other)?;
             let words: Vec<&str> = words.iter().map(String::as_str).collect();
-            if let Some(error) = judge(&words) {
+            if let Some(error) = filter(&words) {
                 client.write_all(format!("-{error}\r\n").as_bytes()).await?;
                 continue;
             }

@@ -12,7 +12,7 @@ const TTL: Duration = Duration::from_secs(600);
 /// A proxy in front of each server, and a locker that uses the proxies.
 async fn through_proxies(servers: &[&Server]) -> (Vec<Proxy>, Locker) {
     let ports = servers.iter().map(|server| server.port);
-    let proxies: Vec<_> = ports.map(Proxy::before).collect();
+    let proxies: Vec<_> = ports.map(Proxy::in_front_of).collect();
     let locker = connect_with_long_timeout(proxies.iter().map(Proxy::url)).await;
     (proxies, locker)
 }
@@ -113,12 +113,12 @@ async fn p2_a_name_that_moves_to_another_server_of_the_quorum_no_longer_counts()
         servers.with_key(guard.key()) == 3
     })
     .await;
-    links[2].lead_to(servers.0[0].port);
+    links[2].redirect_to(servers.0[0].port);
     links[2].cut();
     assert_lost_without(&links[1], &guard).await;
 
     // Both names count again when they lead to servers of their own.
-    links[2].lead_to(servers.0[2].port);
+    links[2].redirect_to(servers.0[2].port);
     links[2].cut();
     links[0].cut();
     let lock = locker.mutex(unique_key()).outage_limit(DEADLINE);

@@ -11,7 +11,7 @@ const TTL: Duration = Duration::from_secs(600);
 
 fn proxies(servers: &Servers) -> Vec<Proxy> {
     let ports = servers.0.iter().map(|server| server.port);
-    ports.map(Proxy::before).collect()
+    ports.map(Proxy::in_front_of).collect()
 }
 
 async fn until_everywhere(servers: &Servers, guard: &LockGuard) {

@@ -60,7 +60,7 @@ async fn p14_an_acquire_that_finds_its_own_value_on_a_new_connection_is_not_conf
     // Each kind of lock has its own master, because one lock's write would cover the others.
     let pairs = [(); 5].map(|()| Pair::start());
     let check = async |(kind, pair): (usize, &Pair)| {
-        let proxy = Proxy::before(pair.master.port);
+        let proxy = Proxy::in_front_of(pair.master.port);
         let builder = builder().outage_limit(Duration::from_secs(2));
         let locker = builder.connect(proxy.url()).await.unwrap();
         pair.replica.freeze();
@@ -236,7 +236,7 @@ async fn p14_a_delayed_release_waits_for_replicas_and_a_plain_release_does_not()
 #[tokio::test]
 async fn p14_an_unconfirmed_commit_is_in_doubt_and_not_repeated() {
     let pair = Pair::start();
-    let proxy = Proxy::before(pair.master.port);
+    let proxy = Proxy::in_front_of(pair.master.port);
     let locker = builder().connect(proxy.url()).await.unwrap();
     let guard = locker.mutex("k").lock().await.unwrap();
     let count = redis::pipe().incr("count", 1).clone();
@@ -258,7 +258,7 @@ async fn p14_an_unconfirmed_commit_is_in_doubt_and_not_repeated() {
 #[tokio::test]
 async fn p14_a_repeated_commit_that_changes_nothing_is_not_confirmed() {
     let pair = Pair::start();
-    let proxy = Proxy::before(pair.master.port);
+    let proxy = Proxy::in_front_of(pair.master.port);
     let locker = builder().connect(proxy.url()).await.unwrap();
     let guards = [
         locker.mutex("mutex").lock().await.unwrap(),

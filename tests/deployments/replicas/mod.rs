@@ -100,9 +100,9 @@ async fn a_server_that_rejects_wait_is_refused_by_eager_and_lazy_lockers() {
     let rights = ["on", ">pw", "~*", "&*", "+@all", "-wait"];
     server.command::<()>(&[&["ACL", "SETUSER", "ann"], &rights[..]].concat());
     let renamed = Server::with(&["--rename-command", "WAIT", ""]);
-    let service = Proxy::before(server.port);
+    let service = Proxy::in_front_of(server.port);
     service.answer("WAIT", "ERR unsupported command 'WAIT'");
-    let twemproxy = Twemproxy::before(&[server.port]);
+    let twemproxy = Twemproxy::in_front_of(&[server.port]);
     let urls = [
         url_of_ann(&server),
         renamed.url(),
@@ -124,7 +124,7 @@ async fn a_server_that_rejects_wait_is_refused_by_eager_and_lazy_lockers() {
 #[tokio::test]
 async fn p13_an_unknown_error_from_wait_makes_connecting_fail_with_unavailable() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     proxy.answer("WAIT", "ERR upstream failure");
     let error = builder().connect(proxy.url()).await.unwrap_err();
     assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");

@@ -30,7 +30,7 @@ fn with_grace(grace: Duration) -> Builder {
 
 /// A proxy through which a server seems to have been up for a year.
 fn seemingly_old(server: &Server) -> Proxy {
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     tell_uptime(&proxy, YEAR);
     proxy
 }

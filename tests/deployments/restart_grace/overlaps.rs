@@ -32,7 +32,7 @@ async fn overlaps(earlier: &LockGuard, lock: Lock) -> bool {
 
 async fn behind_a_silent_link(first: Builder, second: Builder, lock: fn(&Locker) -> Lock) -> bool {
     let mut server = Server::start();
-    let link = Proxy::before(server.port);
+    let link = Proxy::in_front_of(server.port);
     let first = first.flush_timeout(Duration::ZERO).connect(link.url());
     let guard = lock(&first.await.unwrap()).lock().await.unwrap();
     let second = second.connect(server.url()).await.unwrap();
@@ -135,7 +135,7 @@ async fn p15_no_overlap_if_a_cluster_master_restarts() {
 async fn p15_no_overlap_if_a_server_of_a_bare_majority_restarts() {
     assert_grace_ends_overlap(SHORT, async |first, second| {
         let mut servers = Servers::start(3);
-        let links = [0, 1, 2].map(|number| Proxy::before(servers.0[number].port));
+        let links = [0, 1, 2].map(|number| Proxy::in_front_of(servers.0[number].port));
         links[2].refuse();
         // The server that the holder does not reach is past its grace, and votes at once.
         let old = super::seemingly_old(&servers.0[2]);

@@ -69,13 +69,13 @@ async fn the_grace_period_needs_the_documented_permissions() {
 #[tokio::test]
 async fn a_server_that_does_not_report_its_uptime_is_refused() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     for info in ["redis_version:7.0.15", "uptime_in_seconds:long", ""] {
         proxy.replace("INFO", &["ECHO", info]);
         let outcome = with_grace(DAY).connect(proxy.url()).await;
         assert_refused(outcome, "uptime_in_seconds");
     }
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     proxy.answer("INFO", "ERR unknown command 'INFO'");
     assert_refused(with_grace(DAY).connect(proxy.url()).await, "INFO");
 }
@@ -83,7 +83,7 @@ async fn a_server_that_does_not_report_its_uptime_is_refused() {
 #[tokio::test]
 async fn a_proxy_that_hangs_up_on_info_is_refused() {
     let server = Server::start();
-    let twemproxy = Twemproxy::before(&[server.port]);
+    let twemproxy = Twemproxy::in_front_of(&[server.port]);
     assert_refused(with_grace(DAY).connect(twemproxy.url()).await, "INFO");
     let lazy = with_grace(DAY).connect_lazily(twemproxy.url()).unwrap();
     assert_refused(lazy.mutex("k").lock().await, "INFO");
@@ -92,16 +92,16 @@ async fn a_proxy_that_hangs_up_on_info_is_refused() {
 #[tokio::test]
 async fn p13_a_disconnect_on_info_after_an_earlier_success_is_unavailable() {
     let server = Server::start();
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::in_front_of(server.port);
     proxy.refuse_hello();
     let locker = with_grace(DAY).connect(proxy.url()).await.unwrap();
     proxy.answer("INFO", "");
     proxy.cut();
-    let before = proxy.taken();
+    let before = proxy.accepted();
     let lock = locker.mutex("k");
     let attempts = async {
         // Until some new connections were closed.
-        while proxy.taken() < before + 4 {
+        while proxy.accepted() < before + 4 {
             let outcome = lock.holder().await;
             assert!(
                 matches!(outcome, Err(Error::Unavailable { .. })),
@@ -115,8 +115,8 @@ async fn p13_a_disconnect_on_info_after_an_earlier_success_is_unavailable() {
 /// Two servers behind a proxy that spreads the keys, and tells an uptime of its own.
 fn sharded() -> (Proxy, impl Sized) {
     let servers = [Server::start(), Server::start()];
-    let sharding = ShardingProxy::before(&[servers[0].port, servers[1].port]);
-    let proxy = Proxy::before(sharding.port());
+    let sharding = ShardingProxy::in_front_of(&[servers[0].port, servers[1].port]);
+    let proxy = Proxy::in_front_of(sharding.port());
     let script = format!("return 'uptime_in_seconds:{YEAR}'");
     proxy.replace("INFO", &["EVAL", &script, "1", "k"]);
     (proxy, (sharding, servers))

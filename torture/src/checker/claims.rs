@@ -43,7 +43,7 @@ impl Checker<'_> {
                         claim.lane,
                         (overlap_end - from) as f64 / MS as f64,
                         from / MS,
-                        beside(claim.part, other.part, used),
+                        describe_overlap(claim.part, other.part, used),
                     ));
                 }
                 self.findings.overlaps.push(from);
@@ -53,19 +53,19 @@ impl Checker<'_> {
     }
 
     /// P1: those who were said to hold a key at one moment fit beside each other.
-    pub(super) fn crowds(&mut self) {
+    pub(super) fn overfull_holder_lists(&mut self) {
         if self.class == Class::Safe {
-            for crowd in &self.record.crowds {
-                self.findings
-                    .violations
-                    .push(format!("P1: key {crowd} were said to hold it"));
+            for overfull_holder_list in &self.record.overfull_holder_lists {
+                self.findings.violations.push(format!(
+                    "P1: key {overfull_holder_list} were said to hold it"
+                ));
             }
         }
     }
 
     /// P8: the tokens of all but readers are unique, and grow in real time.
     pub(super) fn tokens(&mut self, key: usize, by_got: &[&Claim]) {
-        let numbered = || by_got.iter().filter(|claim| claim.part.takes_number());
+        let numbered = || by_got.iter().filter(|claim| claim.part.has_own_token());
         let guards = || numbered().filter_map(|c| Some((*c, c.guard.as_ref()?)));
         let mut seen: HashMap<u64, &Claim> = HashMap::new();
         for (claim, guard) in guards() {
@@ -96,7 +96,7 @@ impl Checker<'_> {
 
     /// P8: a reader's token is not smaller than that of a writer that came before it, and smaller
     /// than that of one that comes after it.
-    pub(super) fn readers(&mut self, key: usize, by_got: &[&Claim]) {
+    pub(super) fn reader_tokens(&mut self, key: usize, by_got: &[&Claim]) {
         let of = |part| {
             by_got
                 .iter()
@@ -133,7 +133,7 @@ impl Checker<'_> {
                         "P8: key {key}: token {token} of reader {lane} came after {largest}"
                     ));
                 } else {
-                    self.findings.open_readers += 1;
+                    self.findings.inconclusive_reader_tokens += 1;
                 }
             }
             let next = after.partition_point(|&(called, _)| called <= reader.got);
@@ -149,7 +149,7 @@ impl Checker<'_> {
 
     /// Fencing: a token that was accepted belongs to one claim, and none is accepted after a
     /// larger one.
-    pub(super) fn log(&mut self) {
+    pub(super) fn fenced_writes(&mut self) {
         let mut owners = HashMap::new();
         let mut largest: HashMap<usize, u64> = HashMap::new();
         for write in self.record.writes.iter().filter(|write| write.accepted) {
@@ -193,7 +193,7 @@ impl Checker<'_> {
 }
 
 /// As what two held a shared lock.
-fn beside(one: Part, other: Part, used: u64) -> String {
+fn describe_overlap(one: Part, other: Part, used: u64) -> String {
     let (one_is, other_is) = (one.to_word(), other.to_word());
     match one {
         Part::Permits(_) => format!(", {one_is} beside {other_is}: {used} of {}", one.limit()),
@@ -204,131 +204,137 @@ fn beside(one: Part, other: Part, used: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use crate::checker::story::{Story, hold};
+    use crate::checker::scenario::{Scenario, hold};
     use crate::primitive::Part::{OneOfSeveral, Permits, Reader, Writer};
 
     #[test]
-    fn p1_readers_beside_each_other_are_fine_and_a_writer_beside_one_is_found() {
+    fn p1_readers_may_overlap_but_an_overlapping_writer_is_reported() {
         let readers = |writer: (u64, u64)| {
-            let story = Story::new().claim(hold(0, 1, (100, 300)).of(Reader));
-            let story = story.claim(hold(1, 1, (150, 250)).of(Reader));
-            story.claim(hold(1, 2, writer).of(Writer))
+            let scenario = Scenario::new().claim(hold(0, 1, (100, 300)).of(Reader));
+            let scenario = scenario.claim(hold(1, 1, (150, 250)).of(Reader));
+            scenario.claim(hold(1, 2, writer).of(Writer))
         };
-        readers((300, 400)).is_fine();
-        readers((299, 400)).shows("P1: key 0 was held by workers 0 and 1 at once for 1.000 ms");
-        let story = Story::new().claim(hold(0, 1, (100, 200)).of(Writer));
-        let story = story.claim(hold(1, 2, (199, 300)).of(Writer));
-        story.shows("P1: key 0");
+        readers((300, 400)).assert_no_violation();
+        readers((299, 400))
+            .assert_violation("P1: key 0 was held by workers 0 and 1 at once for 1.000 ms");
+        let scenario = Scenario::new().claim(hold(0, 1, (100, 200)).of(Writer));
+        let scenario = scenario.claim(hold(1, 2, (199, 300)).of(Writer));
+        scenario.assert_violation("P1: key 0");
     }
 
     #[test]
-    fn p1_a_writer_that_became_a_reader_lets_readers_in_and_no_writer() {
+    fn p1_a_downgraded_writer_may_overlap_readers_but_not_writers() {
         let downgraded = |part, token, from| {
             let writer = hold(0, 1, (100, 300)).of(Writer).downgraded(200);
-            Story::new()
+            Scenario::new()
                 .claim(writer)
                 .claim(hold(1, token, (from, 400)).of(part))
         };
-        downgraded(Reader, 1, 200).is_fine();
-        downgraded(Reader, 1, 199).shows("P1: key 0");
-        downgraded(Writer, 2, 299).shows("P1: key 0");
-        downgraded(Writer, 2, 300).is_fine();
+        downgraded(Reader, 1, 200).assert_no_violation();
+        downgraded(Reader, 1, 199).assert_violation("P1: key 0");
+        downgraded(Writer, 2, 299).assert_violation("P1: key 0");
+        downgraded(Writer, 2, 300).assert_no_violation();
     }
 
     #[test]
-    fn p1_more_permits_than_there_are_are_found() {
+    fn p1_exceeding_the_permit_limit_is_reported() {
         let permits = |count, until| {
-            let story = Story::new().claim(hold(0, 1, (100, 200)).of(Permits(1)));
-            let story = story.claim(hold(1, 2, (150, until)).of(Permits(1)));
-            story.claim(hold(0, 3, (180, 400)).of(Permits(count)))
+            let scenario = Scenario::new().claim(hold(0, 1, (100, 200)).of(Permits(1)));
+            let scenario = scenario.claim(hold(1, 2, (150, until)).of(Permits(1)));
+            scenario.claim(hold(0, 3, (180, 400)).of(Permits(count)))
         };
-        permits(2, 300).is_fine();
+        permits(2, 300).assert_no_violation();
         // Until one of them has gone.
-        permits(3, 300).shows("P1: key 0 was held by workers 1 and 0 at once for 20.000 ms");
-        permits(3, 180).is_fine();
+        permits(3, 300)
+            .assert_violation("P1: key 0 was held by workers 1 and 0 at once for 20.000 ms");
+        permits(3, 180).assert_no_violation();
     }
 
     #[test]
-    fn p1_holders_that_are_said_to_be_too_many_are_found() {
-        Story::new()
-            .crowd("0 5 of …")
-            .shows("P1: key 0 5 of … were said");
-        let story = Story::new().under_unsafe_faults().crowd("0 5 of …");
-        story.is_fine();
+    fn p1_a_holder_list_over_the_limit_is_reported_unless_faults_are_unsafe() {
+        Scenario::new()
+            .overfull_holder_list("0 5 of …")
+            .assert_violation("P1: key 0 5 of … were said");
+        let scenario = Scenario::new()
+            .under_unsafe_faults()
+            .overfull_holder_list("0 5 of …");
+        scenario.assert_no_violation();
     }
 
     #[test]
-    fn p1_a_lock_on_several_keys_excludes_the_holder_of_one() {
-        let story = |until| {
-            let story = Story::new().claim(hold(0, 1, (100, until)));
-            story.claim(hold(1, 2, (200, 300)).of(OneOfSeveral))
+    fn p1_a_multi_key_lock_that_overlaps_a_single_key_lock_is_reported() {
+        let scenario = |until| {
+            let scenario = Scenario::new().claim(hold(0, 1, (100, until)));
+            scenario.claim(hold(1, 2, (200, 300)).of(OneOfSeveral))
         };
-        story(200).is_fine();
-        story(201).shows("P1: key 0");
+        scenario(200).assert_no_violation();
+        scenario(201).assert_violation("P1: key 0");
     }
 
     #[test]
     fn p8_readers_share_the_token_of_the_last_writer() {
-        let story = |token| {
-            let story = Story::new().claim(hold(0, 7, (100, 200)).of(Writer));
-            let story = story.claim(hold(1, token, (300, 400)).of(Reader));
-            let story = story.claim(hold(0, 7, (350, 450)).of(Reader));
-            story.claim(hold(1, 9, (500, 600)).of(Writer))
+        let scenario = |token| {
+            let scenario = Scenario::new().claim(hold(0, 7, (100, 200)).of(Writer));
+            let scenario = scenario.claim(hold(1, token, (300, 400)).of(Reader));
+            let scenario = scenario.claim(hold(0, 7, (350, 450)).of(Reader));
+            scenario.claim(hold(1, 9, (500, 600)).of(Writer))
         };
-        story(7).is_fine();
-        story(8).is_fine();
-        story(6).shows("P8: key 0: token 6 of reader 1 came after 7");
-        story(9).shows("P8: key 0: writer's token 9 came after 9 of reader 1");
+        scenario(7).assert_no_violation();
+        scenario(8).assert_no_violation();
+        scenario(6).assert_violation("P8: key 0: token 6 of reader 1 came after 7");
+        scenario(9).assert_violation("P8: key 0: writer's token 9 came after 9 of reader 1");
     }
 
     #[test]
-    fn p8_a_reader_that_called_before_the_writer_came_may_have_the_smaller_token() {
-        let story = Story::new().claim(hold(0, 7, (100, 200)).of(Writer));
-        story
+    fn p8_tokens_of_concurrent_reader_and_writer_acquires_may_be_in_any_order() {
+        let scenario = Scenario::new().claim(hold(0, 7, (100, 200)).of(Writer));
+        scenario
             .claim(hold(1, 6, (250, 300)).called(100).of(Reader))
-            .is_fine();
-        let story = Story::new().claim(hold(0, 7, (100, 200)).of(Reader));
-        story
+            .assert_no_violation();
+        let scenario = Scenario::new().claim(hold(0, 7, (100, 200)).of(Reader));
+        scenario
             .claim(hold(1, 7, (250, 300)).called(100).of(Writer))
-            .is_fine();
+            .assert_no_violation();
     }
 
     #[test]
-    fn p8_a_counter_that_an_unsafe_fault_took_is_counted_and_no_violation() {
-        let story = Story::new().claim(hold(0, 7, (100, 200)).of(Writer));
-        let story = story.claim(hold(1, 6, (300, 400)).of(Reader));
-        let story = story
+    fn p8_a_counter_lost_in_an_unsafe_fault_is_counted_but_not_a_violation() {
+        let scenario = Scenario::new().claim(hold(0, 7, (100, 200)).of(Writer));
+        let scenario = scenario.claim(hold(1, 6, (300, 400)).of(Reader));
+        let scenario = scenario
             .under_unsafe_faults()
             .fault("promote", None, (150, 250));
-        story.is_fine();
-        assert_eq!(story.findings().open_readers, 1);
+        scenario.assert_no_violation();
+        assert_eq!(scenario.findings().inconclusive_reader_tokens, 1);
     }
 
     #[test]
-    fn p8_tokens_of_permits_are_unique_and_grow() {
-        let story = Story::new().claim(hold(0, 7, (100, 200)).of(Permits(1)));
-        let equal = story.claim(hold(1, 7, (150, 300)).called(50).of(Permits(1)));
-        equal.shows("P8: key 0: two tokens 7");
-        let story = Story::new().claim(hold(0, 7, (100, 200)).of(Permits(1)));
-        let smaller = story.claim(hold(1, 6, (150, 300)).called(101).of(Permits(1)));
-        smaller.shows("P8: key 0: token 6 of worker 1 came after 7");
+    fn p8_permit_tokens_must_be_unique_and_increasing() {
+        let scenario = Scenario::new().claim(hold(0, 7, (100, 200)).of(Permits(1)));
+        let equal = scenario.claim(hold(1, 7, (150, 300)).called(50).of(Permits(1)));
+        equal.assert_violation("P8: key 0: two tokens 7");
+        let scenario = Scenario::new().claim(hold(0, 7, (100, 200)).of(Permits(1)));
+        let smaller = scenario.claim(hold(1, 6, (150, 300)).called(101).of(Permits(1)));
+        smaller.assert_violation("P8: key 0: token 6 of worker 1 came after 7");
     }
 
     #[test]
-    fn p1_two_certain_claims_at_once_are_found() {
-        let story = Story::new().claim(hold(0, 1, (100, 200)));
-        story.claim(hold(1, 2, (199, 300))).shows("P1: key 0");
+    fn p1_overlapping_holds_are_reported() {
+        let scenario = Scenario::new().claim(hold(0, 1, (100, 200)));
+        scenario
+            .claim(hold(1, 2, (199, 300)))
+            .assert_violation("P1: key 0");
     }
 
     #[test]
-    fn p1_claims_that_touch_are_fine() {
-        let story = Story::new().claim(hold(0, 1, (100, 200)));
-        story.claim(hold(1, 2, (200, 300))).is_fine();
+    fn p1_adjacent_holds_are_allowed() {
+        let scenario = Scenario::new().claim(hold(0, 1, (100, 200)));
+        scenario.claim(hold(1, 2, (200, 300))).assert_no_violation();
     }
 
     #[test]
-    fn p1_a_claim_overlaps_one_that_came_long_before_others() {
-        let long = Story::new().claim(hold(0, 1, (100, 900)));
+    fn p1_every_overlap_with_a_long_hold_is_counted() {
+        let long = Scenario::new().claim(hold(0, 1, (100, 900)));
         let findings = long
             .claim(hold(1, 2, (300, 310)))
             .claim(hold(1, 3, (800, 810)))
@@ -337,105 +343,116 @@ mod tests {
     }
 
     #[test]
-    fn p1_a_guard_that_was_never_asked_claims_nothing() {
+    fn p1_a_guard_that_was_never_sampled_as_held_causes_no_overlap() {
         // Paused between the guard's coming and the first question, by which it was lost.
-        let story = Story::new().claim(hold(0, 1, (900, 900)).called(100));
-        story.claim(hold(1, 2, (800, 1000)).called(100)).is_fine();
+        let scenario = Scenario::new().claim(hold(0, 1, (900, 900)).called(100));
+        scenario
+            .claim(hold(1, 2, (800, 1000)).called(100))
+            .assert_no_violation();
     }
 
     #[test]
-    fn p1_under_an_unsafe_fault_an_overlap_is_counted_and_no_violation() {
-        let story = Story::new()
+    fn p1_an_overlap_under_an_unsafe_fault_is_counted_but_not_a_violation() {
+        let scenario = Scenario::new()
             .under_unsafe_faults()
             .fault("flushall", None, (50, 60))
             .claim(hold(0, 1, (100, 200)))
             .claim(hold(1, 2, (199, 300)));
-        story.is_fine();
-        assert_eq!(story.findings().overlaps.len(), 1);
+        scenario.assert_no_violation();
+        assert_eq!(scenario.findings().overlaps.len(), 1);
     }
 
     #[test]
-    fn p8_two_equal_tokens_are_found() {
+    fn p8_duplicate_tokens_are_reported() {
         // Both were called before either came, so that their order says nothing.
-        let story = Story::new().claim(hold(0, 7, (100, 200)));
-        let story = story.claim(hold(1, 7, (250, 300)).called(50));
-        story.shows("P8: key 0: two tokens 7");
+        let scenario = Scenario::new().claim(hold(0, 7, (100, 200)));
+        let scenario = scenario.claim(hold(1, 7, (250, 300)).called(50));
+        scenario.assert_violation("P8: key 0: two tokens 7");
     }
 
     #[test]
-    fn p8_a_smaller_token_after_a_larger_one_is_found() {
-        let story = Story::new().claim(hold(0, 7, (100, 200)));
-        let story = story.claim(hold(1, 6, (250, 300)).called(101));
-        story.shows("P8: key 0: token 6 of worker 1 came after 7");
+    fn p8_a_smaller_token_after_a_larger_one_is_reported() {
+        let scenario = Scenario::new().claim(hold(0, 7, (100, 200)));
+        let scenario = scenario.claim(hold(1, 6, (250, 300)).called(101));
+        scenario.assert_violation("P8: key 0: token 6 of worker 1 came after 7");
     }
 
     #[test]
-    fn p8_who_called_before_the_other_came_may_have_the_smaller_token() {
-        let story = Story::new().claim(hold(0, 7, (100, 200)));
-        story.claim(hold(1, 6, (250, 300)).called(100)).is_fine();
+    fn p8_tokens_of_concurrent_acquires_may_be_in_any_order() {
+        let scenario = Scenario::new().claim(hold(0, 7, (100, 200)));
+        scenario
+            .claim(hold(1, 6, (250, 300)).called(100))
+            .assert_no_violation();
     }
 
     #[test]
-    fn fencing_an_accepted_token_of_two_claims_is_found() {
-        let story = Story::new().write(1, 5).write(2, 5);
-        story.shows("fencing: (0, 0, 2) and (0, 0, 1) share a token");
+    fn fencing_a_token_accepted_from_two_claims_is_reported() {
+        let scenario = Scenario::new().write(1, 5).write(2, 5);
+        scenario.assert_violation("fencing: (0, 0, 2) and (0, 0, 1) share a token");
     }
 
     #[test]
-    fn fencing_a_stale_token_that_is_accepted_is_found() {
-        Story::new()
+    fn fencing_an_accepted_stale_token_is_reported() {
+        Scenario::new()
             .write(1, 6)
             .write(2, 5)
-            .shows("fencing: 5 was accepted after 6");
+            .assert_violation("fencing: 5 was accepted after 6");
     }
 
     #[test]
-    fn fencing_several_writes_of_one_claim_are_fine() {
-        Story::new().write(1, 5).write(1, 5).write(2, 6).is_fine();
+    fn fencing_several_writes_by_one_claim_are_allowed() {
+        Scenario::new()
+            .write(1, 5)
+            .write(1, 5)
+            .write(2, 6)
+            .assert_no_violation();
     }
 
     #[test]
-    fn p6_a_lock_that_is_taken_away_before_its_deadline_is_found() {
+    fn p6_a_lock_removed_or_stolen_before_its_deadline_is_reported() {
         for reason in ["removed", "stolen"] {
             let taken = hold(0, 1, (100, 200)).deadline(400).lost(399, reason);
-            let story = Story::new().claim(taken);
-            story.shows(&format!("P6: key 0 of worker 0 was {reason} 1.0 ms"));
+            let scenario = Scenario::new().claim(taken);
+            scenario.assert_violation(&format!("P6: key 0 of worker 0 was {reason} 1.0 ms"));
         }
     }
 
     #[test]
-    fn p14_a_failover_that_is_covered_explains_no_overlap_no_loss_and_no_token() {
-        let after = |name| Story::new().fault(name, None, (150, 350));
+    fn p14_a_covered_failover_does_not_excuse_overlaps_losses_or_stale_tokens() {
+        let after = |name| Scenario::new().fault(name, None, (150, 350));
         let first = || hold(0, 7, (100, 200));
         let overlap = |name| after(name).claim(first()).claim(hold(1, 8, (199, 300)));
-        overlap("partition").shows("P1: key 0");
-        overlap("restart-empty").shows("P1: key 0");
+        overlap("partition").assert_violation("P1: key 0");
+        overlap("restart-empty").assert_violation("P1: key 0");
         let taken = |name| after(name).claim(first().deadline(400).lost(300, "removed"));
-        taken("partition").shows("P6");
-        taken("restart-empty").is_fine();
+        taken("partition").assert_violation("P6");
+        taken("restart-empty").assert_no_violation();
         let reader = hold(1, 6, (300, 400)).of(Reader);
-        let story = after("partition").claim(first().of(Writer));
-        story.claim(reader).shows("P8");
+        let scenario = after("partition").claim(first().of(Writer));
+        scenario.claim(reader).assert_violation("P8");
     }
 
     #[test]
-    fn p6_what_is_taken_after_the_deadline_or_expires_is_fine() {
+    fn p6_expiry_and_removal_after_the_deadline_are_allowed() {
         let late = hold(0, 1, (100, 200)).deadline(400).lost(400, "removed");
         let expired = hold(1, 2, (500, 600)).deadline(700).lost(690, "expired");
-        Story::new().claim(late).claim(expired).is_fine();
+        Scenario::new()
+            .claim(late)
+            .claim(expired)
+            .assert_no_violation();
     }
 
     #[test]
-    fn p6_only_what_an_unsafe_fault_met_may_be_taken_away() {
+    fn p6_early_removal_is_only_excused_by_an_unsafe_fault_during_the_hold() {
         let taken = || hold(0, 1, (100, 200)).deadline(400).lost(300, "removed");
-        let story = Story::new().under_unsafe_faults();
-        let story = story.fault("flushall", None, (250, 350)).claim(taken());
-        story.is_fine();
-        let story = Story::new().under_unsafe_faults();
-        let story = story.fault("flushall", None, (301, 350)).claim(taken());
-        story.shows("P6");
-        let story = Story::new().under_unsafe_faults();
-        let story = story.fault("freeze", None, (250, 350)).claim(taken());
-        story.shows("P6");
+        let scenario = Scenario::new().under_unsafe_faults();
+        let scenario = scenario.fault("flushall", None, (250, 350)).claim(taken());
+        scenario.assert_no_violation();
+        let scenario = Scenario::new().under_unsafe_faults();
+        let scenario = scenario.fault("flushall", None, (301, 350)).claim(taken());
+        scenario.assert_violation("P6");
+        let scenario = Scenario::new().under_unsafe_faults();
+        let scenario = scenario.fault("freeze", None, (250, 350)).claim(taken());
+        scenario.assert_violation("P6");
     }
 }

@@ -2,16 +2,16 @@
 
 use crate::faults::{Class, Fault};
 use crate::history::{MS, Record};
-use crate::observer::{LONGEST_GAP, Run};
+use crate::observer::{LONGEST_GAP, ValueRun};
 
 /// How long after a fault its after-effects may last: retries back off for half a second.
 pub const RECOVERY: u64 = 1500 * MS;
 /// A pause that is shorter makes no request time out, and so has no after-effects.
-const HARMLESS: u64 = 100 * MS;
+const MIN_HARMFUL_PAUSE: u64 = 100 * MS;
 /// One that is shorter than half the life of a waiter does not cost it its place in a queue.
-const LONG: u64 = 250 * MS;
+const LONG_PAUSE: u64 = 250 * MS;
 /// A request that a fault has kept is carried out this soon after the fault.
-const DELIVERY: u64 = 100 * MS;
+const DELIVERY_DELAY: u64 = 100 * MS;
 
 /// From, until.
 pub type Span = (u64, u64);
@@ -19,14 +19,14 @@ pub type Span = (u64, u64);
 pub struct Disruptions {
     lanes: Vec<Lane>,
     /// Those under which Redis forgets a lock.
-    pub unsafe_ones: Vec<(Fault, Span)>,
+    pub unsafe_faults: Vec<(Fault, Span)>,
 }
 
 /// What was done to a lane or to all, in order and merged.
 #[derive(Default)]
 struct Lane {
     /// With the time of recovery.
-    unrest: Vec<Span>,
+    disturbed_spans: Vec<Span>,
     /// What can keep a request, as long as it is kept.
     delays: Vec<Span>,
     /// What can cost a waiter its place: each fault, and long pauses.
@@ -34,14 +34,14 @@ struct Lane {
 }
 
 impl Disruptions {
-    pub fn new(record: &Record, runs: &[Vec<Run>]) -> Self {
+    pub fn new(record: &Record, runs: &[Vec<ValueRun>]) -> Self {
         // Where a server did not answer beside the faults, it answered nobody.
         let gaps = runs.iter().flat_map(|runs| runs.windows(2));
         let gaps = gaps.map(|pair| (pair[0].last, pair[1].first.1));
         let gaps = gaps.filter(|(from, until)| until - from > LONGEST_GAP);
         let mut all: Vec<Span> = gaps.chain(record.starved.iter().copied()).collect();
         let mut of_lanes = Vec::new();
-        let mut unsafe_ones = Vec::new();
+        let mut unsafe_faults = Vec::new();
         for fault in &record.disturbances {
             let span = (fault.from, fault.until);
             match fault.lane {
@@ -49,7 +49,7 @@ impl Disruptions {
                 None => all.push(span),
             }
             let is_unsafe = |f: &&Fault| f.name() == fault.name && f.class() == Class::Unsafe;
-            unsafe_ones.extend(Fault::ALL.iter().find(is_unsafe).map(|&f| (f, span)));
+            unsafe_faults.extend(Fault::ALL.iter().find(is_unsafe).map(|&f| (f, span)));
         }
         for life in &record.lives {
             of_lanes.extend(life.until.map(|until| (life.lane, (until, until))));
@@ -68,25 +68,36 @@ impl Disruptions {
             let hit = hit.filter(|(lane, _)| fault.lane.is_none_or(|only| only == *lane));
             hit.for_each(|(_, lane)| lane.breaks.push((fault.from, fault.until)));
         }
-        Self { lanes, unsafe_ones }
+        Self {
+            lanes,
+            unsafe_faults,
+        }
     }
 
     /// Whether no fault that is unsafe came between.
-    pub fn spare(&self, from: u64, until: u64) -> bool {
+    pub fn no_unsafe_fault_between(&self, from: u64, until: u64) -> bool {
         self.between(from, until).next().is_none()
     }
 
     /// The unsafe faults that came between.
     pub fn between(&self, from: u64, until: u64) -> impl Iterator<Item = Fault> {
-        let all = self.unsafe_ones.iter();
+        let all = self.unsafe_faults.iter();
         let between = all.filter(move |&&(_, (began, ended))| from <= ended && began <= until);
         between.map(|&(fault, _)| fault)
     }
 
     /// The times from `from` to `until` in which `lane`, or what it needs, was disturbed or had not
     /// recovered, in order.
-    pub fn unrest(&self, lane: usize, from: u64, until: u64) -> impl Iterator<Item = Span> {
-        let spans = self.lanes.get(lane).map_or(&[][..], |lane| &lane.unrest);
+    pub fn disturbed_spans(
+        &self,
+        lane: usize,
+        from: u64,
+        until: u64,
+    ) -> impl Iterator<Item = Span> {
+        let spans = self
+            .lanes
+            .get(lane)
+            .map_or(&[][..], |lane| &lane.disturbed_spans);
         let first = spans.partition_point(|&(_, ended)| ended < from);
         let spans = spans[first..].iter().copied();
         spans.take_while(move |&(began, _)| began <= until)
@@ -109,14 +120,16 @@ impl Disruptions {
         let spans = self.lanes.get(lane).map_or(&[][..], |lane| &lane.delays);
         let first = spans.partition_point(|&(_, until)| until + RECOVERY < at);
         let mut kept = spans[first..].iter().filter(|&&(from, _)| from <= by);
-        kept.next_back().map(|&(_, until)| until.max(at) + DELIVERY)
+        kept.next_back()
+            .map(|&(_, until)| until.max(at) + DELIVERY_DELAY)
     }
 }
 
 impl Lane {
     fn new(mut spans: Vec<Span>) -> Self {
         spans.sort_unstable();
-        let is_harmful = |&&(from, until): &&Span| from == until || until - from >= HARMLESS;
+        let is_harmful =
+            |&&(from, until): &&Span| from == until || until - from >= MIN_HARMFUL_PAUSE;
         let mut lane = Self::default();
         for &(from, until) in &spans {
             let recovery = if is_harmful(&&(from, until)) {
@@ -124,12 +137,12 @@ impl Lane {
             } else {
                 0
             };
-            add(&mut lane.unrest, (from, until + recovery), 0);
+            add(&mut lane.disturbed_spans, (from, until + recovery), 0);
         }
-        let is_break = |&&(from, until): &&Span| from == until || until - from >= LONG;
+        let is_break = |&&(from, until): &&Span| from == until || until - from >= LONG_PAUSE;
         lane.breaks.extend(spans.iter().filter(is_break));
         for &span in spans.iter().filter(is_harmful) {
-            add(&mut lane.delays, span, DELIVERY);
+            add(&mut lane.delays, span, DELIVERY_DELAY);
         }
         lane
     }

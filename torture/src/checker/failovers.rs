@@ -1,24 +1,24 @@
 //! What must hold even where a master is replaced by one that lacks its last writes.
 
 use crate::checker::disruptions::RECOVERY;
-use crate::checker::idle::{LONGEST_IDLE, waiting_for_one};
+use crate::checker::idle::{LONGEST_IDLE, single_key_claims};
 use crate::checker::{Checker, SLACK};
 use crate::faults::{Class, Fault};
 use crate::history::{Claim, MS};
-use crate::observer::{LONGEST_GAP, Run};
+use crate::observer::{LONGEST_GAP, ValueRun};
 use crate::primitive::{Part, TTLS};
 
 impl Checker<'_> {
     /// P4: a guard whose key is gone, or somebody else's, is told within its TTL. Nothing extends
     /// its lease any more, unless it is renewed where nobody else looks.
-    pub(super) fn unreported(&mut self, key: usize, claims: &[&Claim], runs: &[Run]) {
+    pub(super) fn unnoticed_losses(&mut self, key: usize, claims: &[&Claim], runs: &[ValueRun]) {
         for claim in claims {
             let (Some(guard), Some((got, held))) = (&claim.guard, claim.certain()) else {
                 continue;
             };
             // A guard of several keys tells the value of one.
-            let is_told = |run: &Run| run.has(&guard.value);
-            if claim.part == Part::OneOfSeveral && !runs.iter().any(is_told) {
+            let has_value = |run: &ValueRun| run.has(&guard.value);
+            if claim.part == Part::OneOfSeveral && !runs.iter().any(has_value) {
                 continue;
             }
             // Without replicas to wait for, a master that is cut off goes on renewing.
@@ -27,7 +27,7 @@ impl Checker<'_> {
             {
                 continue;
             }
-            let there = got.max(last_there(&guard.value, runs, held));
+            let there = got.max(last_possibly_present(&guard.value, runs, held));
             let limit = there + TTLS[key] * MS + SLACK;
             if held > limit {
                 self.violation(format!(
@@ -42,7 +42,7 @@ impl Checker<'_> {
 
     /// P13: once all have recovered from the last fault, a lock that somebody waits for is held
     /// again. The others may all wait for other locks.
-    pub(super) fn not_recovered(&mut self, key: usize, claims: &[&Claim], runs: &[Run]) {
+    pub(super) fn not_recovered(&mut self, key: usize, claims: &[&Claim], runs: &[ValueRun]) {
         let faults = self.record.disturbances.iter();
         let from = faults
             .map(|fault| fault.until + RECOVERY)
@@ -65,7 +65,7 @@ impl Checker<'_> {
         if is_taken && several.any(|claim| waited(&claim) > 0) {
             return;
         }
-        let waits = waiting_for_one(claims).filter(|claim| claim.guard.is_none());
+        let waits = single_key_claims(claims).filter(|claim| claim.guard.is_none());
         let waited = waits.map(|claim| waited(&claim)).max().unwrap_or(0);
         if waited > LONGEST_IDLE {
             let waited = waited / MS;
@@ -80,10 +80,10 @@ impl Checker<'_> {
     pub(super) fn progress(&mut self) {
         let holds = self.record.claims.iter().filter_map(Claim::certain);
         let holds: Vec<_> = holds.collect();
-        let faults = &self.disruptions.unsafe_ones;
+        let faults = &self.disruptions.unsafe_faults;
         let is_held_at = |at| holds.iter().any(|&(from, until)| from <= at && at < until);
         let met = faults.iter().filter(|&&(_, (began, _))| is_held_at(began));
-        self.findings.unsafe_faults_met = met.count();
+        self.findings.unsafe_faults_during_holds = met.count();
         let last = faults
             .iter()
             .map(|&(_, (_, ended))| ended)
@@ -95,8 +95,8 @@ impl Checker<'_> {
 }
 
 /// The last moment before `by` at which the key can have had a value, by what was seen.
-fn last_there(value: &str, runs: &[Run], by: u64) -> u64 {
-    let (mut last, mut looked) = (0, 0);
+fn last_possibly_present(value: &str, runs: &[ValueRun], by: u64) -> u64 {
+    let (mut last, mut observed_until) = (0, 0);
     for run in runs.iter().take_while(|run| run.first.0 <= by) {
         if run.has(value) {
             last = run.last;
@@ -104,9 +104,9 @@ fn last_there(value: &str, runs: &[Run], by: u64) -> u64 {
             // In the gap before it, anything may have been there.
             last = run.first.1;
         }
-        looked = run.last;
+        observed_until = run.last;
     }
-    match looked + LONGEST_GAP < by {
+    match observed_until + LONGEST_GAP < by {
         true => by,
         false => last,
     }
@@ -114,17 +114,17 @@ fn last_there(value: &str, runs: &[Run], by: u64) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use crate::checker::story::{END, Story, hold, value, wait};
+    use crate::checker::scenario::{END, Scenario, hold, value, wait};
     use crate::primitive::Part;
 
     /// The guard says that it is held until then; its value is seen until 400.
-    fn held_until(until: u64) -> Story {
-        let story = Story::new().claim(hold(0, 1, (100, until)));
-        story.sees(Some(value(0, 1)), (100, 400))
+    fn held_until(until: u64) -> Scenario {
+        let scenario = Scenario::new().claim(hold(0, 1, (100, until)));
+        scenario.sees(Some(value(0, 1)), (100, 400))
     }
 
     #[test]
-    fn p4_a_guard_that_outlives_its_key_by_more_than_a_ttl_is_found() {
+    fn p4_a_guard_that_outlives_its_key_by_more_than_a_ttl_is_reported() {
         let gone = |until| held_until(until).sees(None, (404, 5000));
         assert_eq!(gone(1100).failed_over(), [""; 0]);
         let found = gone(1101).failed_over();
@@ -137,15 +137,15 @@ mod tests {
     }
 
     #[test]
-    fn p4_only_an_unprotected_guard_outlives_its_key_behind_a_partition() {
-        let story = held_until(3000).sees(None, (404, 5000));
-        let story = story.fault("partition", None, (300, 4000));
-        assert_eq!(story.failed_over().len(), 1);
-        assert_eq!(story.under_unsafe_faults().failed_over(), [""; 0]);
+    fn p4_only_an_unprotected_guard_may_outlive_its_key_during_a_partition() {
+        let scenario = held_until(3000).sees(None, (404, 5000));
+        let scenario = scenario.fault("partition", None, (300, 4000));
+        assert_eq!(scenario.failed_over().len(), 1);
+        assert_eq!(scenario.under_unsafe_faults().failed_over(), [""; 0]);
     }
 
     #[test]
-    fn p4_a_key_that_was_out_of_sight_may_have_been_there() {
+    fn p4_a_key_is_assumed_to_exist_while_it_is_not_observed() {
         let gap = |until| held_until(until).sees(None, (2000, 5000));
         assert_eq!(gap(2700).failed_over(), [""; 0]);
         assert_eq!(gap(2701).failed_over().len(), 1);
@@ -154,56 +154,58 @@ mod tests {
     }
 
     #[test]
-    fn p4_a_guard_that_came_after_the_last_look_has_its_ttl() {
-        let story = || Story::new().sees(None, (100, 5000));
-        let late = |until| story().claim(hold(0, 1, (1000, until)));
+    fn p4_a_guard_whose_value_was_never_observed_gets_a_full_ttl() {
+        let scenario = || Scenario::new().sees(None, (100, 5000));
+        let late = |until| scenario().claim(hold(0, 1, (1000, until)));
         assert_eq!(late(1700).failed_over(), [""; 0]);
         assert_eq!(late(1701).failed_over().len(), 1);
     }
 
     #[test]
-    fn p4_a_guard_of_several_keys_is_judged_by_the_key_whose_value_it_tells() {
-        let story = |seen| {
-            let story = Story::new().claim(hold(0, 1, (100, 1200)).of(Part::OneOfSeveral));
-            story.sees(Some(seen), (100, 400)).sees(None, (404, 5000))
+    fn p4_a_multi_key_guard_is_only_checked_against_the_key_with_its_value() {
+        let scenario = |seen| {
+            let scenario = Scenario::new().claim(hold(0, 1, (100, 1200)).of(Part::OneOfSeveral));
+            scenario
+                .sees(Some(seen), (100, 400))
+                .sees(None, (404, 5000))
         };
-        assert_eq!(story(value(0, 1)).failed_over().len(), 1);
-        assert_eq!(story(value(0, 2)).failed_over(), [""; 0]);
+        assert_eq!(scenario(value(0, 1)).failed_over().len(), 1);
+        assert_eq!(scenario(value(0, 2)).failed_over(), [""; 0]);
     }
 
     #[test]
-    fn p13_a_lock_that_a_waiter_does_not_get_after_the_last_fault_is_found() {
-        let story = |held, from| {
-            let story = Story::new().fault("takeover", None, (9000, 10_000));
-            let story = story.claim(hold(0, 1, (8000, held)));
-            story.claim(wait(1, (from, from + 1000)))
+    fn p13_a_lock_that_is_never_granted_after_the_last_fault_is_reported() {
+        let scenario = |held, from| {
+            let scenario = Scenario::new().fault("takeover", None, (9000, 10_000));
+            let scenario = scenario.claim(hold(0, 1, (8000, held)));
+            scenario.claim(wait(1, (from, from + 1000)))
         };
         // All have recovered by 11 500.
         let lost = "P13: key 0 was not held again, and a worker waited for 734 ms";
-        assert_eq!(story(11_499, 11_234).failed_over(), [lost]);
-        assert_eq!(story(11_499, 11_233).failed_over(), [""; 0]);
-        assert_eq!(story(11_500, 11_234).failed_over(), [""; 0]);
-        assert_eq!(story(11_499, END - 733).failed_over(), [""; 0]);
+        assert_eq!(scenario(11_499, 11_234).failed_over(), [lost]);
+        assert_eq!(scenario(11_499, 11_233).failed_over(), [""; 0]);
+        assert_eq!(scenario(11_500, 11_234).failed_over(), [""; 0]);
+        assert_eq!(scenario(11_499, END - 733).failed_over(), [""; 0]);
     }
 
     #[test]
-    fn p13_a_lock_that_is_taken_for_one_who_waits_for_another_is_not_lost() {
-        let story = |seen| {
-            let story = Story::new().fault("takeover", None, (9000, 10_000));
+    fn p13_a_key_held_by_a_pending_multi_key_acquire_counts_as_recovered() {
+        let scenario = |seen| {
+            let scenario = Scenario::new().fault("takeover", None, (9000, 10_000));
             let several = wait(0, (12_000, 18_000)).of(Part::OneOfSeveral);
-            let story = story.claim(several).claim(wait(1, (12_000, 18_000)));
-            story.sees(seen, (12_000, 18_000)).failed_over()
+            let scenario = scenario.claim(several).claim(wait(1, (12_000, 18_000)));
+            scenario.sees(seen, (12_000, 18_000)).failed_over()
         };
-        assert_eq!(story(Some(value(0, 1))), [""; 0]);
-        assert_eq!(story(None).len(), 1);
+        assert_eq!(scenario(Some(value(0, 1))), [""; 0]);
+        assert_eq!(scenario(None).len(), 1);
     }
 
     #[test]
-    fn only_a_fault_that_loses_keys_and_begins_during_a_hold_counts() {
+    fn only_unsafe_faults_that_begin_during_a_hold_are_counted() {
         let met = |name, began| {
-            let story = Story::new().claim(hold(0, 1, (100, 200)));
-            let findings = story.fault(name, None, (began, 300)).findings();
-            findings.unsafe_faults_met
+            let scenario = Scenario::new().claim(hold(0, 1, (100, 200)));
+            let findings = scenario.fault(name, None, (began, 300)).findings();
+            findings.unsafe_faults_during_holds
         };
         assert_eq!(met("partition", 150), 1);
         assert_eq!(met("partition", 200), 0);
@@ -212,9 +214,9 @@ mod tests {
 
     #[test]
     fn holds_count_from_the_end_of_the_last_fault_that_loses_keys() {
-        let story = Story::new().fault("restart-empty", None, (150, 300));
-        let story = story.claim(hold(0, 1, (250, 260)));
-        let story = story.claim(hold(0, 2, (350, 360)));
-        assert_eq!(story.findings().holds_after, 1);
+        let scenario = Scenario::new().fault("restart-empty", None, (150, 300));
+        let scenario = scenario.claim(hold(0, 1, (250, 260)));
+        let scenario = scenario.claim(hold(0, 2, (350, 360)));
+        assert_eq!(scenario.findings().holds_after, 1);
     }
 }

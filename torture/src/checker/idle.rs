@@ -3,7 +3,7 @@
 use crate::checker::disruptions::{RECOVERY, Span};
 use crate::checker::{Checker, SLACK};
 use crate::history::{Claim, MS};
-use crate::observer::Run;
+use crate::observer::ValueRun;
 use crate::primitive::Part;
 
 /// How long a lock may stay free with somebody waiting: the slowest heartbeat is 333 ms.
@@ -11,17 +11,18 @@ pub(super) const LONGEST_IDLE: u64 = 333 * MS + SLACK;
 
 impl Checker<'_> {
     /// A waiter that is not disturbed asks for a free lock by itself, whatever the others do.
-    pub(super) fn idle(&mut self, key: usize, claims: &[&Claim], runs: &[Run]) {
+    pub(super) fn idle(&mut self, key: usize, claims: &[&Claim], runs: &[ValueRun]) {
         let got = |claim: &Claim| claim.guard.as_ref().map(|guard| guard.got);
         let taken: Vec<u64> = claims.iter().copied().filter_map(got).collect();
         for run in runs.iter().filter(|run| run.value.is_none()) {
             let mut longest = (0, 0);
-            for claim in waiting_for_one(claims) {
+            for claim in single_key_claims(claims) {
                 let end = got(claim).or(claim.gave_up);
                 let from = run.first.1.max(claim.called);
                 let until = run.last.min(end.unwrap_or_else(|| self.life_end(claim)));
                 if from < until {
-                    longest = longest.max(self.calm(claim.lane, from, until, &taken));
+                    longest =
+                        longest.max(self.longest_undisturbed(claim.lane, from, until, &taken));
                 }
             }
             let (idle, at) = longest;
@@ -37,14 +38,14 @@ impl Checker<'_> {
 
     /// A waiter that asks takes a lock that is free, or gives it to one before it: then it is not
     /// free again and again, for others to take.
-    pub(super) fn passed_over(&mut self, key: usize, claims: &[&Claim], runs: &[Run]) {
-        for claim in waiting_for_one(claims) {
+    pub(super) fn passed_over(&mut self, key: usize, claims: &[&Claim], runs: &[ValueRun]) {
+        for claim in single_key_claims(claims) {
             let end = claim.guard.as_ref().map(|guard| guard.got);
             let end = end.or(claim.gave_up);
             let until = end.unwrap_or_else(|| self.life_end(claim));
             let free = match until.saturating_sub(claim.called) {
                 0..=LONGEST_IDLE => 0,
-                _ => self.free_in(claim.lane, claim.called, until, runs),
+                _ => self.free_time(claim.lane, claim.called, until, runs),
             };
             if free > LONGEST_IDLE {
                 let (waited, free) = ((until - claim.called) / MS, free / MS);
@@ -58,14 +59,17 @@ impl Checker<'_> {
     }
 
     /// For how long in all the lock was free, at most between two disturbances of `lane`.
-    fn free_in(&self, lane: usize, from: u64, until: u64, runs: &[Run]) -> u64 {
-        let mut unrest: Vec<_> = self.disruptions.unrest(lane, from, until).collect();
-        unrest.push((until, until + RECOVERY));
+    fn free_time(&self, lane: usize, from: u64, until: u64, runs: &[ValueRun]) -> u64 {
+        let mut disturbed_spans: Vec<_> = self
+            .disruptions
+            .disturbed_spans(lane, from, until)
+            .collect();
+        disturbed_spans.push((until, until + RECOVERY));
         let first = runs.partition_point(|run| run.last < from);
         let free = runs[first..].iter().filter(|run| run.value.is_none());
         let free: Vec<_> = free.map(|run| (run.first.1, run.last)).collect();
         let (mut longest, mut sum, mut calm_from) = (0, 0, from);
-        for (began, ended) in unrest {
+        for (began, ended) in disturbed_spans {
             let within =
                 |&(since, to): &(u64, u64)| to.min(began).saturating_sub(since.max(calm_from));
             sum += free.iter().map(within).sum::<u64>();
@@ -81,11 +85,11 @@ impl Checker<'_> {
 
     /// The longest stretch in which `lane` was not disturbed and nobody got the lock, for a moment
     /// between two looks; and its beginning.
-    fn calm(&self, lane: usize, from: u64, until: u64, taken: &[u64]) -> (u64, u64) {
+    fn longest_undisturbed(&self, lane: usize, from: u64, until: u64, taken: &[u64]) -> (u64, u64) {
         let first = taken.partition_point(|&at| at < from);
         let taken = taken[first..].iter().take_while(|&&at| at <= until);
         let mut breaks: Vec<_> = taken.map(|&at| (at, at)).collect();
-        breaks.extend(self.disruptions.unrest(lane, from, until));
+        breaks.extend(self.disruptions.disturbed_spans(lane, from, until));
         longest_between(breaks, from, until)
     }
 }
@@ -104,109 +108,111 @@ pub(super) fn longest_between(mut breaks: Vec<Span>, from: u64, until: u64) -> (
 }
 
 /// Those who certainly wait for the key: one that takes several may be waiting for another of them.
-pub(super) fn waiting_for_one<'c>(claims: &[&'c Claim]) -> impl Iterator<Item = &'c Claim> {
+pub(super) fn single_key_claims<'c>(claims: &[&'c Claim]) -> impl Iterator<Item = &'c Claim> {
     let claims = claims.iter().copied();
     claims.filter(|claim| claim.part != Part::OneOfSeveral)
 }
 
 #[cfg(test)]
 mod tests {
-    use crate::checker::story::{Story, hold, value, wait};
+    use crate::checker::scenario::{Scenario, hold, value, wait};
     use crate::history::MS;
     use crate::primitive::Part::{OneOfSeveral, Permits};
 
     /// Somebody of worker 0 waits all the time; the key is free so long from 5000.
-    fn free_for(length: u64) -> Story {
-        let story = Story::new().claim(wait(0, (1000, 19_000)));
-        story.sees(None, (5000, 5000 + length))
+    fn free_for(length: u64) -> Scenario {
+        let scenario = Scenario::new().claim(wait(0, (1000, 19_000)));
+        scenario.sees(None, (5000, 5000 + length))
     }
 
     #[test]
-    fn p11_a_free_lock_with_a_waiter_is_found() {
-        free_for(734).shows("P11: key 0 was free for 734 ms");
+    fn p11_a_lock_that_stays_free_despite_a_waiter_is_reported() {
+        free_for(734).assert_violation("P11: key 0 was free for 734 ms");
     }
 
     #[test]
-    fn p11_a_heartbeat_may_take_its_time() {
-        free_for(733).is_fine();
+    fn p11_a_lock_may_stay_free_for_one_heartbeat_interval() {
+        free_for(733).assert_no_violation();
         assert_eq!(free_for(733).findings().longest_idle, 733 * MS);
     }
 
     #[test]
     fn p11_without_a_waiter_a_lock_may_stay_free() {
-        let story = Story::new().claim(wait(0, (1000, 5000)));
-        let story = story.claim(wait(1, (8000, 8700)));
-        story.sees(None, (5000, 9000)).is_fine();
+        let scenario = Scenario::new().claim(wait(0, (1000, 5000)));
+        let scenario = scenario.claim(wait(1, (8000, 8700)));
+        scenario.sees(None, (5000, 9000)).assert_no_violation();
     }
 
     #[test]
-    fn p11_a_hold_that_the_observer_missed_ends_the_stretch() {
+    fn p11_a_hold_that_the_observer_missed_ends_the_idle_period() {
         let missed = |at| free_for(1400).claim(hold(1, 1, (at, at + 2)).ended(at + 2, "dropped"));
-        missed(5700).is_fine();
-        missed(5600).shows("P11: key 0 was free for 800 ms");
+        missed(5700).assert_no_violation();
+        missed(5600).assert_violation("P11: key 0 was free for 800 ms");
     }
 
     #[test]
-    fn p11_a_waiter_that_is_disturbed_proves_nothing() {
-        free_for(1400).fault("cut", Some(0), (5100, 6000)).is_fine();
-        free_for(1400).pause(0, (5700, 5710)).is_fine();
-        free_for(1400).starved((5700, 5710)).is_fine();
+    fn p11_idle_time_is_excused_while_the_waiter_is_disturbed() {
+        free_for(1400)
+            .fault("cut", Some(0), (5100, 6000))
+            .assert_no_violation();
+        free_for(1400).pause(0, (5700, 5710)).assert_no_violation();
+        free_for(1400).starved((5700, 5710)).assert_no_violation();
     }
 
     #[test]
-    fn p11_a_short_pause_has_no_after_effects() {
-        let story = free_for(1600).pause(0, (5100, 5110));
-        story.shows("P11: key 0 was free for 1490 ms");
+    fn p11_a_short_pause_gets_no_recovery_time() {
+        let scenario = free_for(1600).pause(0, (5100, 5110));
+        scenario.assert_violation("P11: key 0 was free for 1490 ms");
     }
 
     #[test]
-    fn p11_the_fault_of_another_excuses_nobody() {
-        let story = free_for(1400).fault("cut", Some(1), (5100, 6000));
-        story.shows("P11");
+    fn p11_a_fault_of_another_worker_does_not_excuse_idle_time() {
+        let scenario = free_for(1400).fault("cut", Some(1), (5100, 6000));
+        scenario.assert_violation("P11");
     }
 
     #[test]
-    fn p11_a_waiter_recovers_in_a_bounded_time() {
+    fn p11_a_waiter_must_recover_within_a_bounded_time() {
         let after = |length| free_for(length).fault("freeze", None, (4000, 6000));
-        after(1000 + 1500 + 733).is_fine();
-        after(1000 + 1500 + 734).shows("P11");
+        after(1000 + 1500 + 733).assert_no_violation();
+        after(1000 + 1500 + 734).assert_violation("P11");
     }
 
     #[test]
-    fn p11_one_that_takes_several_may_wait_for_another_of_them() {
-        let story = Story::new().claim(wait(0, (1000, 19_000)).of(OneOfSeveral));
-        story.sees(None, (5000, 9000)).is_fine();
+    fn p11_a_key_may_stay_free_while_a_multi_key_acquire_waits() {
+        let scenario = Scenario::new().claim(wait(0, (1000, 19_000)).of(OneOfSeveral));
+        scenario.sees(None, (5000, 9000)).assert_no_violation();
     }
 
     #[test]
-    fn p11_a_shared_lock_with_room_for_a_waiter_is_found() {
+    fn p11_a_shared_lock_with_unused_room_for_a_waiter_is_reported() {
         let room = |is_free| {
-            let story = Story::new().claim(wait(0, (1000, 19_000)).of(Permits(2)));
+            let scenario = Scenario::new().claim(wait(0, (1000, 19_000)).of(Permits(2)));
             let holder = hold(1, 1, (4000, 9000)).called(900).of(Permits(1));
             let seen = [(value(1, 1), 9500)];
-            story
+            scenario
                 .claim(holder)
                 .sees_shared(&seen, is_free, (5000, 5734))
         };
-        room(true).shows("P11: key 0 was free for 734 ms");
-        room(false).is_fine();
+        room(true).assert_violation("P11: key 0 was free for 734 ms");
+        room(false).assert_no_violation();
     }
 
     /// Somebody of worker 0 waits all the time; the key is free, and taken by others, by turns.
-    fn by_turns(turns: u64) -> Story {
-        let story = Story::new().claim(wait(0, (1000, 19_000)));
-        (0..turns).fold(story, |story, turn| {
+    fn alternating_holds(turns: u64) -> Scenario {
+        let scenario = Scenario::new().claim(wait(0, (1000, 19_000)));
+        (0..turns).fold(scenario, |scenario, turn| {
             let at = 5000 + 200 * turn;
             let taken = hold(1, turn + 1, (at + 100, at + 190)).ended(at + 190, "dropped");
-            let story = story.sees(None, (at, at + 98)).claim(taken);
-            story.sees(Some(value(1, turn + 1)), (at + 102, at + 188))
+            let scenario = scenario.sees(None, (at, at + 98)).claim(taken);
+            scenario.sees(Some(value(1, turn + 1)), (at + 102, at + 188))
         })
     }
 
     #[test]
-    fn p11_a_waiter_that_others_pass_over_again_and_again_is_found() {
-        assert!(by_turns(7).passed_over().is_empty());
-        let found = by_turns(8).passed_over();
+    fn p11_a_waiter_that_is_repeatedly_passed_over_is_reported() {
+        assert!(alternating_holds(7).passed_over().is_empty());
+        let found = alternating_holds(8).passed_over();
         assert_eq!(
             found,
             ["P11: key 0 was free for 784 ms of the 18000 ms until 19000 that worker 0 waited"]
@@ -214,18 +220,18 @@ mod tests {
     }
 
     #[test]
-    fn p11_who_is_passed_over_while_it_is_disturbed_proves_nothing() {
-        let cut = by_turns(8).fault("cut", Some(0), (5700, 5900));
+    fn p11_passing_over_a_waiter_is_excused_by_a_fault_but_not_by_a_short_pause() {
+        let cut = alternating_holds(8).fault("cut", Some(0), (5700, 5900));
         assert!(cut.passed_over().is_empty());
-        let paused = by_turns(9).pause(0, (5700, 5710));
+        let paused = alternating_holds(9).pause(0, (5700, 5710));
         assert_eq!(paused.passed_over().len(), 1);
     }
 
     #[test]
-    fn p11_what_the_observer_did_not_see_is_left_open() {
-        let story = free_for(700).sees(None, (5800, 6500));
-        story.is_fine();
-        let story = free_for(700).sees(Some(value(1, 1)), (5704, 5708));
-        story.sees(None, (5712, 6400)).is_fine();
+    fn p11_gaps_in_the_observation_do_not_count_as_idle_time() {
+        let scenario = free_for(700).sees(None, (5800, 6500));
+        scenario.assert_no_violation();
+        let scenario = free_for(700).sees(Some(value(1, 1)), (5704, 5708));
+        scenario.sees(None, (5712, 6400)).assert_no_violation();
     }
 }

@@ -4,32 +4,32 @@ use std::collections::BTreeMap;
 
 use crate::checker::{Checker, SLACK};
 use crate::history::{Claim, Guard, MS};
-use crate::observer::Run;
+use crate::observer::ValueRun;
 use crate::primitive::{Part, TTLS};
 
 /// The rest of an unsafe fault: a replica's, or a ghost's, lease.
-const STALE: u64 = 1000 * MS;
+const STALE_LEASE: u64 = 1000 * MS;
 /// What the clocks of a server and of the machine, and the time of a look, are apart by.
-const READINGS: u64 = 100 * MS;
+const CLOCK_TOLERANCE: u64 = 100 * MS;
 /// The shortest life of a waiter in the queue: for so long it may be granted a lock.
-pub(super) const WAITER: u64 = 500 * MS;
+pub(super) const WAITER_TTL: u64 = 500 * MS;
 
 impl<'a> Checker<'a> {
     /// P3, P4, P9, P10: what each value's time in the key says.
-    pub(super) fn values(&mut self, key: usize, runs: &[Run]) {
-        for (run, later) in stays(runs) {
+    pub(super) fn values(&mut self, key: usize, runs: &[ValueRun]) {
+        for (run, later) in value_lifetimes(runs) {
             self.leak(key, &run);
-            self.kept_for_the_dead(key, &run);
+            self.extended_after_exit(key, &run);
             self.lateness(key, &run, later);
         }
     }
 
-    pub(super) fn leak(&mut self, key: usize, run: &Run) {
+    pub(super) fn leak(&mut self, key: usize, run: &ValueRun) {
         let Some(value) = run.value.as_deref() else {
             return;
         };
         let limit = self.must_be_gone(key, value, run.first.0);
-        if run.last > limit && self.is_spared(key, value, run) {
+        if run.last > limit && self.is_unaffected(key, value, run) {
             self.violation(format!(
                 "P9, P10: key {key}: {value} was there {} ms too long, at {}",
                 (run.last - limit) / MS,
@@ -39,7 +39,7 @@ impl<'a> Checker<'a> {
     }
 
     /// P9: when its process has ended, nobody extends a holder's lease on a shared lock.
-    fn kept_for_the_dead(&mut self, key: usize, run: &Run) {
+    fn extended_after_exit(&mut self, key: usize, run: &ValueRun) {
         let value = run.value.as_deref().unwrap_or_default();
         let claims = self.claims_of(key, value);
         let dead = claims
@@ -52,7 +52,7 @@ impl<'a> Checker<'a> {
             });
         if let Some((claim, last)) = dead {
             let lane = claim.lane;
-            let limit = last + (TTLS[key] * MS).max(claim.longest_keep()) + READINGS;
+            let limit = last + (TTLS[key] * MS).max(claim.longest_min_hold()) + CLOCK_TOLERANCE;
             if run.expires > limit {
                 self.violation(format!(
                     "P9: key {key}: the lease of worker {lane}, which has ended, was extended by \
@@ -78,8 +78,8 @@ impl<'a> Checker<'a> {
         let lane = claims().next().map(|claim| claim.lane).or(lane_of(value));
         let delivered = lane.and_then(|lane| self.disruptions.delivery(lane, end, limit));
         let longest = claims()
-            .map(Claim::longest_keep)
-            .fold(ttl.max(WAITER), u64::max);
+            .map(Claim::longest_min_hold)
+            .fold(ttl.max(WAITER_TTL), u64::max);
         delivered.map_or(limit, |at| limit.max(at + longest + SLACK))
     }
 
@@ -128,14 +128,15 @@ impl<'a> Checker<'a> {
     }
 
     /// Whether no unsafe fault has to do with the value.
-    fn is_spared(&self, key: usize, value: &str, run: &Run) -> bool {
+    fn is_unaffected(&self, key: usize, value: &str, run: &ValueRun) -> bool {
         let claims = self.claims_of(key, value);
         let called = claims.map(|claim| claim.called).min();
-        let from = called.unwrap_or(run.first.0.saturating_sub(STALE));
-        self.disruptions.spare(from.min(run.first.0), run.last)
+        let from = called.unwrap_or(run.first.0.saturating_sub(STALE_LEASE));
+        self.disruptions
+            .no_unsafe_fault_between(from.min(run.first.0), run.last)
     }
 
-    fn lateness(&mut self, key: usize, run: &Run, later: &[Run]) {
+    fn lateness(&mut self, key: usize, run: &ValueRun, later: &[ValueRun]) {
         let Some(value) = run.value.as_deref() else {
             return;
         };
@@ -147,8 +148,10 @@ impl<'a> Checker<'a> {
             };
             let noticed = guard.fired.unwrap_or(*lost).max(*lost);
             // A key that was renewed after the last look, and then forgotten, tells nothing.
-            let is_spared = self.disruptions.spare(claim.called, noticed);
-            if reason != "expired" || !is_spared || !is_gone_until(noticed, value, later) {
+            let is_unaffected = self
+                .disruptions
+                .no_unsafe_fault_between(claim.called, noticed);
+            if reason != "expired" || !is_unaffected || !is_gone_until(noticed, value, later) {
                 continue;
             }
             self.findings.false_losses += usize::from(run.last > lost + margin(key));
@@ -195,7 +198,7 @@ impl<'a> Checker<'a> {
             let Some(noticed) = guard.fired.or(given_up) else {
                 continue;
             };
-            let machine = UNSEEN + self.pause_around(claim.lane, lost, noticed);
+            let machine = UNDETECTED_DELAY + self.pause_around(claim.lane, lost, noticed);
             let allowed = lost + margin(claim.key) + machine;
             if noticed > allowed {
                 let (key, late) = (claim.key, millis((noticed - allowed) as i64));
@@ -213,7 +216,7 @@ impl<'a> Checker<'a> {
         // On a busy machine each thread is late in its turn: its like shortly before and after count.
         let mut around = 0;
         for &(paused, began, ended) in &self.record.pauses {
-            if paused != lane || began > until + AROUND || ended + AROUND < moment {
+            if paused != lane || began > until + PAUSE_WINDOW || ended + PAUSE_WINDOW < moment {
                 continue;
             }
             if (began..ended).contains(&moment) {
@@ -227,10 +230,10 @@ impl<'a> Checker<'a> {
 }
 
 /// Each value's time in the key, with the looks after it.
-fn stays(runs: &[Run]) -> Vec<(Run, &[Run])> {
+fn value_lifetimes(runs: &[ValueRun]) -> Vec<(ValueRun, &[ValueRun])> {
     let mut all = Vec::new();
     // Of those who share the key, who is there.
-    let mut present: BTreeMap<&str, Run> = BTreeMap::new();
+    let mut present: BTreeMap<&str, ValueRun> = BTreeMap::new();
     for (index, run) in runs.iter().enumerate() {
         if run.value.as_ref().is_some_and(|value| !value.is_empty()) {
             all.push((run.clone(), &runs[index + 1..]));
@@ -241,7 +244,7 @@ fn stays(runs: &[Run]) -> Vec<(Run, &[Run])> {
         present.extend(there);
         all.extend(gone.into_iter().map(|(_, stay)| (stay, &runs[index..])));
         for (value, expires) in &run.shared {
-            let stay = present.entry(value).or_insert_with(|| Run {
+            let stay = present.entry(value).or_insert_with(|| ValueRun {
                 value: Some(value.clone()),
                 shared: Vec::new(),
                 ..run.clone()
@@ -253,14 +256,14 @@ fn stays(runs: &[Run]) -> Vec<(Run, &[Run])> {
     all
 }
 
-const AROUND: u64 = 50 * MS;
+const PAUSE_WINDOW: u64 = 50 * MS;
 /// The control notes no pause that is shorter than a beat, and the fall of a token takes two
 /// threads: the watchdog's and the witness'.
-const UNSEEN: u64 = 10 * MS;
+const UNDETECTED_DELAY: u64 = 10 * MS;
 
 /// Whether a value did not come back by `noticed`, so that the last look before tells when its key
 /// expired. One that did not hear of its grant may be granted the lock again under the same value.
-fn is_gone_until(noticed: u64, value: &str, later: &[Run]) -> bool {
+fn is_gone_until(noticed: u64, value: &str, later: &[ValueRun]) -> bool {
     let Some(end) = later.iter().position(|run| run.last >= noticed) else {
         return false;
     };
@@ -285,7 +288,7 @@ fn millis(nanos: i64) -> f64 {
 
 #[cfg(test)]
 mod tests {
-    use crate::checker::story::{END, Story, hold, value, wait};
+    use crate::checker::scenario::{END, Scenario, hold, value, wait};
     use crate::primitive::Part::{Mutex, OneOfSeveral, Permits, Reader};
 
     fn expired(until: u64) -> crate::history::Claim {
@@ -294,293 +297,308 @@ mod tests {
     }
 
     /// The value is seen until 400, when it expires at the latest.
-    fn seen(claim: crate::history::Claim) -> Story {
-        let story = Story::new().claim(claim);
-        let story = story.sees_until(Some(value(0, 1)), (100, 400), 400);
-        story.sees(None, (404, 1000))
+    fn seen(claim: crate::history::Claim) -> Scenario {
+        let scenario = Scenario::new().claim(claim);
+        let scenario = scenario.sees_until(Some(value(0, 1)), (100, 400), 400);
+        scenario.sees(None, (404, 1000))
     }
 
     #[test]
-    fn p3_a_claim_that_outlives_its_key_is_found() {
-        seen(expired(401)).shows("P3: key 0: is_lost was 1.0 ms late");
+    fn p3_a_claim_that_outlives_its_key_is_reported() {
+        seen(expired(401)).assert_violation("P3: key 0: is_lost was 1.0 ms late");
     }
 
     #[test]
-    fn p3_a_claim_that_ends_with_its_key_is_fine() {
-        seen(expired(400)).is_fine();
+    fn p3_a_claim_that_ends_with_its_key_is_allowed() {
+        seen(expired(400)).assert_no_violation();
         assert_eq!(seen(expired(390)).findings().least_margin, Some(10_000_000));
     }
 
     #[test]
-    fn p3_when_the_guard_came_is_no_answer_of_is_lost() {
+    fn p3_a_guard_that_arrives_already_expired_is_allowed() {
         let paused = hold(0, 1, (500, 500)).called(90).lost(501, "expired");
-        seen(paused.ended(502, "dropped")).is_fine();
+        seen(paused.ended(502, "dropped")).assert_no_violation();
     }
 
     #[test]
-    fn p3_an_expiry_that_the_observer_did_not_see_says_nothing() {
+    fn p3_an_expiry_that_the_observer_missed_is_not_checked() {
         // It may have been renewed after the last look.
-        let story = Story::new().claim(expired(700));
-        let story = story.sees_until(Some(value(0, 1)), (100, 400), 400);
-        story.sees(None, (750, 1000)).is_fine();
+        let scenario = Scenario::new().claim(expired(700));
+        let scenario = scenario.sees_until(Some(value(0, 1)), (100, 400), 400);
+        scenario.sees(None, (750, 1000)).assert_no_violation();
     }
 
     #[test]
-    fn p3_a_value_that_comes_back_has_a_later_expiry() {
+    fn p3_a_value_that_is_granted_again_is_not_checked_against_its_first_expiry() {
         let granted_again = || {
-            let story = Story::new().claim(expired(700));
-            let story = story.sees_until(Some(value(0, 1)), (100, 400), 400);
-            let story = story.sees(None, (404, 450));
-            story.sees_until(Some(value(0, 1)), (454, 690), 750)
+            let scenario = Scenario::new().claim(expired(700));
+            let scenario = scenario.sees_until(Some(value(0, 1)), (100, 400), 400);
+            let scenario = scenario.sees(None, (404, 450));
+            scenario.sees_until(Some(value(0, 1)), (454, 690), 750)
         };
-        granted_again().sees(None, (694, 1000)).is_fine();
+        granted_again()
+            .sees(None, (694, 1000))
+            .assert_no_violation();
         // Out of sight it may have come back again.
-        granted_again().sees(None, (694, 695)).is_fine();
-        let story = Story::new().claim(expired(700));
-        let story = story.sees_until(Some(value(0, 1)), (100, 400), 400);
-        story
+        granted_again().sees(None, (694, 695)).assert_no_violation();
+        let scenario = Scenario::new().claim(expired(700));
+        let scenario = scenario.sees_until(Some(value(0, 1)), (100, 400), 400);
+        scenario
             .sees(None, (404, 700))
             .sees(None, (750, 1000))
-            .is_fine();
+            .assert_no_violation();
     }
 
     #[test]
-    fn p3_a_key_that_an_unsafe_fault_took_does_not_tell_its_expiry() {
+    fn p3_the_expiry_of_a_key_lost_in_an_unsafe_fault_is_not_checked() {
         let late = || seen(expired(500)).under_unsafe_faults();
-        late().fault("flushall", None, (402, 450)).is_fine();
-        late().fault("flushall", None, (502, 550)).shows("P3");
+        late()
+            .fault("flushall", None, (402, 450))
+            .assert_no_violation();
+        late()
+            .fault("flushall", None, (502, 550))
+            .assert_violation("P3");
     }
 
     #[test]
-    fn p4_a_token_after_the_expiry_is_found() {
+    fn p4_a_token_cancelled_after_the_key_expires_is_reported() {
         let late = expired(395).deadline(395).lost(401, "expired");
-        seen(late.fired(401)).shows("P4: key 0: the token was 1.0 ms late, 1.0 ms of it by itself");
+        seen(late.fired(401))
+            .assert_violation("P4: key 0: the token was 1.0 ms late, 1.0 ms of it by itself");
     }
 
     #[test]
-    fn p4_a_token_at_the_expiry_is_fine() {
-        seen(expired(395).deadline(395).fired(400)).is_fine();
+    fn p4_a_token_cancelled_as_the_key_expires_is_allowed() {
+        seen(expired(395).deadline(395).fired(400)).assert_no_violation();
     }
 
     #[test]
-    fn p4_a_pause_of_the_worker_explains_so_much_and_no_more() {
+    fn p4_a_worker_pause_only_excuses_a_delay_of_its_own_length() {
         let late = || {
             let late = expired(395).deadline(395).lost(460, "expired");
             seen(late.fired(460))
         };
-        late().pause(0, (300, 455)).is_fine();
-        late().pause(0, (300, 454)).shows("P4");
-        late().pause(1, (300, 455)).shows("P4");
+        late().pause(0, (300, 455)).assert_no_violation();
+        late().pause(0, (300, 454)).assert_violation("P4");
+        late().pause(1, (300, 455)).assert_violation("P4");
         // A moment later, or before, all were as late.
-        late().pause(0, (396, 456)).is_fine();
-        late().pause(0, (396, 455)).shows("P4");
-        late().pause(0, (280, 345)).is_fine();
-        late().pause(0, (280, 344)).shows("P4");
+        late().pause(0, (396, 456)).assert_no_violation();
+        late().pause(0, (396, 455)).assert_violation("P4");
+        late().pause(0, (280, 345)).assert_no_violation();
+        late().pause(0, (280, 344)).assert_violation("P4");
         let findings = late().pause(0, (300, 456)).findings();
         assert_eq!(findings.latest_token, Some(60_000_000));
         assert_eq!(findings.latest_token_net, Some(-1_000_000));
     }
 
     #[test]
-    fn p4_a_token_that_falls_after_the_loss_is_found() {
+    fn p4_a_token_cancelled_too_long_after_the_loss_is_reported() {
         let lost = |reason| hold(0, 1, (100, 290)).lost(300, reason);
         for reason in ["expired", "removed", "max-hold"] {
-            let fired = |at| Story::new().claim(lost(reason).fired(at));
-            fired(315).is_fine();
-            fired(316).shows("P4: key 0: the lease was lost, and the token fell 1.0 ms too late");
-            fired(316).pause(0, (290, 296)).is_fine();
+            let fired = |at| Scenario::new().claim(lost(reason).fired(at));
+            fired(315).assert_no_violation();
+            fired(316).assert_violation(
+                "P4: key 0: the lease was lost, and the token fell 1.0 ms too late",
+            );
+            fired(316).pause(0, (290, 296)).assert_no_violation();
         }
     }
 
     #[test]
-    fn p4_a_token_that_never_falls_is_found() {
+    fn p4_a_token_that_is_never_cancelled_is_reported() {
         let lost = || hold(0, 1, (100, 290)).lost(300, "expired");
-        let given_up = |at| Story::new().claim(lost().ended(at, "dropped"));
-        given_up(315).is_fine();
-        given_up(316).shows("P4");
+        let given_up = |at| Scenario::new().claim(lost().ended(at, "dropped"));
+        given_up(315).assert_no_violation();
+        given_up(316).assert_violation("P4");
         // Its process may have been killed.
-        Story::new().claim(lost()).is_fine();
+        Scenario::new().claim(lost()).assert_no_violation();
     }
 
     #[test]
-    fn p9_a_value_that_stays_after_the_release_is_found() {
-        let story = || Story::new().claim(hold(0, 1, (100, 200)).ended(200, "dropped"));
-        let stays = |until| story().sees(Some(value(0, 1)), (100, until));
-        stays(601).shows("P9, P10");
-        stays(600).is_fine();
+    fn p9_a_value_that_remains_after_the_release_is_reported() {
+        let scenario = || Scenario::new().claim(hold(0, 1, (100, 200)).ended(200, "dropped"));
+        let stays = |until| scenario().sees(Some(value(0, 1)), (100, until));
+        stays(601).assert_violation("P9, P10");
+        stays(600).assert_no_violation();
     }
 
     #[test]
     fn p9_the_bound_counts_from_the_end_of_the_release() {
         let mut claim = hold(0, 1, (100, 200)).ended(200, "released");
         claim.guard.as_mut().unwrap().over = Some(250_000_000);
-        let story = Story::new().claim(claim);
-        let story = story.sees(Some(value(0, 1)), (100, 650));
-        story.is_fine();
+        let scenario = Scenario::new().claim(claim);
+        let scenario = scenario.sees(Some(value(0, 1)), (100, 650));
+        scenario.assert_no_violation();
     }
 
     #[test]
-    fn p9_a_lost_and_a_forgotten_guard_have_their_ttls() {
+    fn p9_a_value_may_remain_one_ttl_after_a_loss_and_two_if_the_guard_is_forgotten() {
         let lost = hold(0, 1, (100, 200)).lost(201, "expired");
         let forgotten = hold(0, 1, (100, 200)).ended(201, "forgotten");
         for (claim, limit) in [(lost, 201 + 300 + 400), (forgotten, 201 + 600 + 400)] {
             let stays = |until| {
-                let story = Story::new().claim(claim.clone());
-                story.sees(Some(value(0, 1)), (100, until))
+                let scenario = Scenario::new().claim(claim.clone());
+                scenario.sees(Some(value(0, 1)), (100, until))
             };
-            stays(limit).is_fine();
-            stays(limit + 1).shows("P9, P10");
+            stays(limit).assert_no_violation();
+            stays(limit + 1).assert_violation("P9, P10");
         }
     }
 
     #[test]
-    fn p9_a_dead_holders_value_goes_after_a_ttl() {
+    fn p9_a_dead_holders_value_must_expire_after_a_ttl() {
         let stays = |until| {
-            let story = Story::new().claim(hold(0, 1, (END - 100, END)));
+            let scenario = Scenario::new().claim(hold(0, 1, (END - 100, END)));
             // The worker's end counts as a fault that may have kept a request.
-            story.sees(Some(value(0, 1)), (END - 100, until))
+            scenario.sees(Some(value(0, 1)), (END - 100, until))
         };
-        stays(END + 300 + 400).is_fine();
-        stays(END + 300 + 100 + 500 + 401).shows("P9, P10");
+        stays(END + 300 + 400).assert_no_violation();
+        stays(END + 300 + 100 + 500 + 401).assert_violation("P9, P10");
         // Even if it would have kept the lock on purpose.
         let forgotten = hold(0, 1, (END - 100, END)).ended(END - 10, "forgotten");
-        let story = Story::new().claim(forgotten);
+        let scenario = Scenario::new().claim(forgotten);
         let until = END + 300 + 100 + 500 + 401;
-        let story = story.sees(Some(value(0, 1)), (END - 100, until));
-        story.shows("P9, P10");
+        let scenario = scenario.sees(Some(value(0, 1)), (END - 100, until));
+        scenario.assert_violation("P9, P10");
     }
 
     #[test]
-    fn p9_a_lost_reader_that_others_keep_is_found() {
-        let story = |until| {
+    fn p9_a_lost_reader_kept_alive_by_other_readers_is_reported() {
+        let scenario = |until| {
             let lost = hold(0, 1, (100, 200)).lost(201, "expired").of(Reader);
-            let story = Story::new().claim(lost);
-            let story = story.claim(hold(1, 2, (100, 5000)).of(Reader));
+            let scenario = Scenario::new().claim(lost);
+            let scenario = scenario.claim(hold(1, 2, (100, 5000)).of(Reader));
             let (lost, other) = ((value(0, 1), until + 300), (value(1, 2), until + 300));
             let both = [lost, other.clone()];
-            story.sees_shared(&both, false, (100, until)).sees_shared(
-                &[other],
-                false,
-                (until + 4, 5000),
-            )
+            scenario
+                .sees_shared(&both, false, (100, until))
+                .sees_shared(&[other], false, (until + 4, 5000))
         };
-        story(201 + 300 + 400).is_fine();
-        story(201 + 300 + 401).shows("P9, P10: key 0: 1:worker-0.0 was there 1 ms too long");
+        scenario(201 + 300 + 400).assert_no_violation();
+        scenario(201 + 300 + 401)
+            .assert_violation("P9, P10: key 0: 1:worker-0.0 was there 1 ms too long");
     }
 
     #[test]
-    fn p9_a_dead_readers_lease_that_is_extended_is_found() {
-        let story = |part, expires| {
+    fn p9_extending_a_dead_readers_lease_is_reported() {
+        let scenario = |part, expires| {
             let dead = hold(0, 1, (4000, 5000)).of(part);
-            let story = Story::new().life_of(0, 5000).claim(dead);
-            story.sees_shared(&[(value(0, 1), expires)], false, (4500, 5150))
+            let scenario = Scenario::new().life_of(0, 5000).claim(dead);
+            scenario.sees_shared(&[(value(0, 1), expires)], false, (4500, 5150))
         };
         let limit = 5000 + 100 + 300 + 100;
-        story(Reader, limit).is_fine();
-        story(Reader, limit + 1).shows("P9: key 0: the lease of worker 0");
-        story(Permits(1), limit + 1).shows("P9: key 0: the lease of worker 0");
+        scenario(Reader, limit).assert_no_violation();
+        scenario(Reader, limit + 1).assert_violation("P9: key 0: the lease of worker 0");
+        scenario(Permits(1), limit + 1).assert_violation("P9: key 0: the lease of worker 0");
     }
 
     #[test]
-    fn p9_a_value_that_stays_among_others_is_found() {
-        let story = |until| {
-            let story = Story::new().claim(hold(0, 1, (100, 200)).ended(200, "dropped").of(Reader));
-            let story = story.claim(hold(1, 2, (50, 5000)).of(Reader));
+    fn p9_a_released_reader_that_remains_among_other_holders_is_reported() {
+        let scenario = |until| {
+            let scenario =
+                Scenario::new().claim(hold(0, 1, (100, 200)).ended(200, "dropped").of(Reader));
+            let scenario = scenario.claim(hold(1, 2, (50, 5000)).of(Reader));
             let (gone, other) = ((value(0, 1), until), (value(1, 2), 5000));
-            story
+            scenario
                 .sees_shared(std::slice::from_ref(&other), false, (50, 96))
                 .sees_shared(&[gone.clone(), other.clone()], false, (100, 300))
                 .sees_shared(&[gone, other, (value(1, 3), 900)], false, (304, until))
         };
-        story(600).is_fine();
-        story(601).shows("P9, P10");
+        scenario(600).assert_no_violation();
+        scenario(601).assert_violation("P9, P10");
     }
 
     #[test]
-    fn p3_a_shared_lease_is_judged_by_its_own_end() {
-        let story = |until| {
-            let story = Story::new().claim(expired(until).of(Permits(1)));
-            let story = story.claim(hold(1, 2, (100, 5000)).of(Permits(1)));
+    fn p3_a_shared_lease_is_checked_against_its_own_expiry() {
+        let scenario = |until| {
+            let scenario = Scenario::new().claim(expired(until).of(Permits(1)));
+            let scenario = scenario.claim(hold(1, 2, (100, 5000)).of(Permits(1)));
             let (mine, other) = ((value(0, 1), 400), (value(1, 2), 9000));
-            story
+            scenario
                 .sees_shared(&[mine, other.clone()], true, (100, 396))
                 .sees_shared(&[other], true, (404, 5000))
         };
-        story(400).is_fine();
-        story(401).shows("P3: key 0: is_lost was 1.0 ms late");
+        scenario(400).assert_no_violation();
+        scenario(401).assert_violation("P3: key 0: is_lost was 1.0 ms late");
     }
 
     #[test]
-    fn p10_a_key_that_one_of_several_has_while_it_waits_is_fine() {
-        let story = |part| {
-            let story = Story::new().claim(wait(0, (90, 5000)).of(part));
-            story.sees(Some(value(0, 9)), (100, 5000))
+    fn p10_a_multi_key_acquire_may_hold_one_key_while_it_waits() {
+        let scenario = |part| {
+            let scenario = Scenario::new().claim(wait(0, (90, 5000)).of(part));
+            scenario.sees(Some(value(0, 9)), (100, 5000))
         };
-        story(OneOfSeveral).is_fine();
-        story(Mutex).shows("P9, P10");
+        scenario(OneOfSeveral).assert_no_violation();
+        scenario(Mutex).assert_violation("P9, P10");
         let guard = hold(0, 1, (5000, 5100)).called(90).ended(5100, "dropped");
         let stays = |until| {
-            let story = Story::new().claim(guard.clone().of(OneOfSeveral));
-            story.sees(Some(value(0, 9)), (100, until))
+            let scenario = Scenario::new().claim(guard.clone().of(OneOfSeveral));
+            scenario.sees(Some(value(0, 9)), (100, until))
         };
-        stays(5500).is_fine();
-        stays(5501).shows("P9, P10");
+        stays(5500).assert_no_violation();
+        stays(5501).assert_violation("P9, P10");
     }
 
     #[test]
-    fn p10_the_value_of_a_cancelled_acquire_that_stays_is_found() {
-        let story = || Story::new().claim(wait(0, (90, 101)));
-        let stays = |until| story().sees(Some(value(0, 1)), (100, until));
-        stays(502).shows("P9, P10");
-        stays(501).is_fine();
+    fn p10_a_value_left_by_a_cancelled_acquire_is_reported() {
+        let scenario = || Scenario::new().claim(wait(0, (90, 101)));
+        let stays = |until| scenario().sees(Some(value(0, 1)), (100, until));
+        stays(502).assert_violation("P9, P10");
+        stays(501).assert_no_violation();
     }
 
     #[test]
-    fn p10_a_grant_is_that_of_a_waiter_until_he_is_cancelled() {
-        let story = || Story::new().claim(wait(0, (90, 350)));
-        let stays = |until| story().sees(Some(value(0, 1)), (100, until));
-        stays(751).shows("P9, P10");
-        stays(750).is_fine();
+    fn p10_a_grant_belongs_to_its_waiter_until_the_waiter_is_cancelled() {
+        let scenario = || Scenario::new().claim(wait(0, (90, 350)));
+        let stays = |until| scenario().sees(Some(value(0, 1)), (100, until));
+        stays(751).assert_violation("P9, P10");
+        stays(750).assert_no_violation();
     }
 
     #[test]
-    fn p10_a_fault_that_keeps_the_release_gives_it_a_ttl_and_no_more() {
+    fn p10_a_fault_that_delays_the_release_only_excuses_one_more_ttl() {
         let stays = |until| {
-            let story = Story::new().claim(wait(0, (90, 101)));
-            story.sees(Some(value(0, 1)), (100, until))
+            let scenario = Scenario::new().claim(wait(0, (90, 101)));
+            scenario.sees(Some(value(0, 1)), (100, until))
         };
         let limit = 500 + 100 + 500 + 400;
-        stays(limit).fault("cut", Some(0), (50, 500)).is_fine();
+        stays(limit)
+            .fault("cut", Some(0), (50, 500))
+            .assert_no_violation();
         stays(limit + 1)
             .fault("cut", Some(0), (50, 500))
-            .shows("P9, P10");
+            .assert_violation("P9, P10");
         // Another worker's fault, or one that begins when all is over, explains nothing.
-        stays(502).fault("cut", Some(1), (50, 500)).shows("P9, P10");
+        stays(502)
+            .fault("cut", Some(1), (50, 500))
+            .assert_violation("P9, P10");
         stays(5000)
             .fault("freeze", None, (502, 4900))
-            .shows("P9, P10");
+            .assert_violation("P9, P10");
     }
 
     #[test]
-    fn p10_in_a_row_of_faults_each_gives_no_more_time() {
-        let mut story = Story::new().claim(hold(0, 1, (100, 200)).ended(200, "dropped"));
+    fn p10_consecutive_faults_do_not_keep_extending_the_bound() {
+        let mut scenario = Scenario::new().claim(hold(0, 1, (100, 200)).ended(200, "dropped"));
         for beginning in (150..4000).step_by(400) {
-            story = story.fault("freeze", None, (beginning, beginning + 200));
+            scenario = scenario.fault("freeze", None, (beginning, beginning + 200));
         }
-        story.sees(Some(value(0, 1)), (100, 4000)).shows("P9, P10");
+        scenario
+            .sees(Some(value(0, 1)), (100, 4000))
+            .assert_violation("P9, P10");
     }
 
     #[test]
-    fn p10_what_an_unsafe_fault_has_to_do_with_is_not_judged_and_the_rest_is() {
+    fn p10_only_values_affected_by_an_unsafe_fault_are_excused() {
         let stays = |fault| {
-            let story = Story::new().under_unsafe_faults();
-            let story = story.fault("promote", None, fault);
-            let story = story.claim(hold(0, 1, (5000, 5100)).ended(5100, "dropped"));
-            story.sees(Some(value(0, 1)), (5000, 5700))
+            let scenario = Scenario::new().under_unsafe_faults();
+            let scenario = scenario.fault("promote", None, fault);
+            let scenario = scenario.claim(hold(0, 1, (5000, 5100)).ended(5100, "dropped"));
+            scenario.sees(Some(value(0, 1)), (5000, 5700))
         };
-        stays((3000, 3400)).shows("P9, P10");
-        stays((4000, 5000)).is_fine();
-        stays((5700, 5800)).is_fine();
-        stays((5701, 5800)).shows("P9, P10");
+        stays((3000, 3400)).assert_violation("P9, P10");
+        stays((4000, 5000)).assert_no_violation();
+        stays((5700, 5800)).assert_no_violation();
+        stays((5701, 5800)).assert_violation("P9, P10");
     }
 }

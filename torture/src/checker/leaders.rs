@@ -2,14 +2,14 @@
 
 use crate::checker::Checker;
 use crate::checker::idle::{LONGEST_IDLE, longest_between};
-use crate::checker::keys::WAITER;
+use crate::checker::keys::WAITER_TTL;
 use crate::history::{MS, Term};
 use crate::primitive::TERM_TTL;
 use crate::worker::owner_label;
 
 /// How long nobody may lead while nobody is disturbed: the key of a leader that has gone runs out, then that of a
 /// waiter that has gone, and then the next one asks.
-const LONGEST_VACANCY: u64 = TERM_TTL.as_nanos() as u64 + WAITER + LONGEST_IDLE;
+const LONGEST_VACANCY: u64 = TERM_TTL.as_nanos() as u64 + WAITER_TTL + LONGEST_IDLE;
 
 /// What was seen of the election.
 #[derive(Debug, Default)]
@@ -18,7 +18,7 @@ pub struct Leaders {
     pub overlaps: usize,
     /// The longest time between two terms, with the faults in it.
     pub longest_vacancy: u64,
-    pub judged_reports: usize,
+    pub checked_reports: usize,
 }
 
 impl Checker<'_> {
@@ -63,8 +63,9 @@ impl Checker<'_> {
         let longest = &mut self.findings.leaders.longest_vacancy;
         *longest = until.saturating_sub(from).max(*longest);
         let lanes = self.record.lives.iter().map(|life| life.lane);
-        let unrest = lanes.flat_map(|lane| self.disruptions.unrest(lane, from, until));
-        let (calm, at) = longest_between(unrest.collect(), from, until);
+        let disturbed_spans =
+            lanes.flat_map(|lane| self.disruptions.disturbed_spans(lane, from, until));
+        let (calm, at) = longest_between(disturbed_spans.collect(), from, until);
         if calm > LONGEST_VACANCY {
             let (calm, at) = (calm / MS, at / MS);
             self.violation(format!(
@@ -76,7 +77,10 @@ impl Checker<'_> {
     /// By the end of a term, each watch that has had the time to hear of it names the leader.
     fn watches(&mut self, term: &Term) {
         let (since, until) = (term.until.saturating_sub(LONGEST_IDLE), term.until);
-        if since < term.from || until > self.end || !self.disruptions.spare(term.from, until) {
+        if since < term.from
+            || until > self.end
+            || !self.disruptions.no_unsafe_fault_between(term.from, until)
+        {
             return;
         }
         let leader = owner_label(term.lane, term.life);
@@ -86,7 +90,7 @@ impl Checker<'_> {
             if !has_begun || is_disturbed || self.end_of_life(lane, life) < until {
                 continue;
             }
-            self.findings.leaders.judged_reports += 1;
+            self.findings.leaders.checked_reports += 1;
             let last = reports.iter().rfind(|&&(at, _)| at <= until);
             let named = last.and_then(|(_, named)| named.as_deref());
             if named != Some(&leader) {
@@ -102,44 +106,48 @@ impl Checker<'_> {
 
 #[cfg(test)]
 mod tests {
-    use crate::checker::story::{END, Story};
+    use crate::checker::scenario::{END, Scenario};
 
     #[test]
-    fn p1_two_leaders_are_found_unless_a_fault_is_unsafe() {
-        let next = |from| Story::new().term(0, (100, 900)).term(1, (from, END));
-        next(900).is_fine();
-        next(899).shows("P1: workers 0 and 1 led at once for 1.000 ms");
-        let story = next(899)
+    fn p1_two_leaders_are_reported_unless_a_fault_is_unsafe() {
+        let next = |from| Scenario::new().term(0, (100, 900)).term(1, (from, END));
+        next(900).assert_no_violation();
+        next(899).assert_violation("P1: workers 0 and 1 led at once for 1.000 ms");
+        let scenario = next(899)
             .under_unsafe_faults()
             .fault("flushall", None, (800, 850));
-        story.is_fine();
-        assert_eq!(story.findings().leaders.overlaps, 1);
+        scenario.assert_no_violation();
+        assert_eq!(scenario.findings().leaders.overlaps, 1);
     }
 
     #[test]
-    fn p13_somebody_has_to_lead_again_after_each_fault() {
+    fn p13_a_leader_must_be_elected_after_each_fault() {
         let next = |from| {
-            let story = Story::new().term(0, (100, 1000)).term(1, (from, END));
-            story.fault("cut", Some(1), (1000, 3000))
+            let scenario = Scenario::new().term(0, (100, 1000)).term(1, (from, END));
+            scenario.fault("cut", Some(1), (1000, 3000))
         };
-        next(3000 + 1500 + 1733).is_fine();
-        next(3000 + 1500 + 1734).shows("P13: nobody led for 1734 ms");
+        next(3000 + 1500 + 1733).assert_no_violation();
+        next(3000 + 1500 + 1734).assert_violation("P13: nobody led for 1734 ms");
         // A later fault excuses nothing.
-        let story = next(9000).fault("freeze", None, (7000, 8000));
-        story.shows("P13: nobody led for 2500 ms");
-        Story::new()
+        let scenario = next(9000).fault("freeze", None, (7000, 8000));
+        scenario.assert_violation("P13: nobody led for 2500 ms");
+        Scenario::new()
             .term(0, (100, 1000))
-            .shows("P13: nobody led for 19000 ms");
+            .assert_violation("P13: nobody led for 19000 ms");
     }
 
     #[test]
-    fn a_watch_that_is_not_disturbed_has_to_name_the_leader() {
-        let stale = |from| Story::new().term(0, (from, 19_000)).watches(1, 0, None);
-        stale(100).shows("watch: worker 1 named None");
-        stale(100).watches(1, 19_000, Some(0)).is_fine();
-        stale(100).watches(1, 200, Some(1)).shows("watch");
-        stale(19_000 - 732).is_fine();
-        stale(100).fault("cut", Some(1), (16_000, 17_000)).is_fine();
-        stale(100).life_of(1, 50).is_fine();
+    fn an_undisturbed_watch_must_name_the_leader() {
+        let stale = |from| Scenario::new().term(0, (from, 19_000)).watches(1, 0, None);
+        stale(100).assert_violation("watch: worker 1 named None");
+        stale(100).watches(1, 19_000, Some(0)).assert_no_violation();
+        stale(100)
+            .watches(1, 200, Some(1))
+            .assert_violation("watch");
+        stale(19_000 - 732).assert_no_violation();
+        stale(100)
+            .fault("cut", Some(1), (16_000, 17_000))
+            .assert_no_violation();
+        stale(100).life_of(1, 50).assert_no_violation();
     }
 }

@@ -2,18 +2,18 @@
 //!
 //! Readings are compared only where the program's order says which came first: a process may be
 //! paused between any two steps. What is late is told apart from what the machine made late by a
-//! control (`pulse.rs`), and what the faults explain is left out for as long as they can.
+//! control (`pause_monitor.rs`), and what the faults explain is left out for as long as they can.
 
 mod claims;
 mod disruptions;
 mod failovers;
 mod idle;
-mod kept;
 mod keys;
 mod leaders;
+mod min_hold;
 mod order;
 #[cfg(test)]
-mod story;
+mod scenario;
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -22,7 +22,7 @@ pub use leaders::Leaders;
 
 use crate::faults::{Class, Fault};
 use crate::history::{Claim, MS, Record};
-use crate::observer::Run;
+use crate::observer::ValueRun;
 use crate::primitive::TTLS;
 
 /// What scheduling alone may add to a bound: the machine may be busy.
@@ -40,7 +40,7 @@ pub struct Findings {
     /// Holds for longer than a TTL, which only renewals make possible.
     pub long_holds: usize,
     /// The faults that lose keys and began while a lock was held, and the holds after the last one.
-    pub unsafe_faults_met: usize,
+    pub unsafe_faults_during_holds: usize,
     pub holds_after: usize,
     pub losses: usize,
     pub false_losses: usize,
@@ -57,11 +57,11 @@ pub struct Findings {
     pub longest_pause: u64,
     /// Waits so long that others could have passed them by, and those of them that were judged.
     pub long_waits: usize,
-    pub judged_waits: usize,
+    pub checked_waits: usize,
     /// Readers whose token was too small, with a fault before that can have taken the counter.
-    pub open_readers: usize,
+    pub inconclusive_reader_tokens: usize,
     /// The locks that were left taken, and could be judged.
-    pub left_taken: usize,
+    pub min_holds: usize,
     pub leaders: Leaders,
     /// How often each kind of lock was waited for and got, and how many writers became readers.
     pub parts: BTreeMap<String, (usize, usize)>,
@@ -71,7 +71,7 @@ pub struct Findings {
     pub ends: BTreeMap<String, usize>,
 }
 
-pub fn check(record: &Record, runs: &[Vec<Run>], class: Class, end: u64) -> Findings {
+pub fn check(record: &Record, runs: &[Vec<ValueRun>], class: Class, end: u64) -> Findings {
     let mut checker = Checker::new(record, runs, class, end);
     for (key, runs) in runs.iter().enumerate() {
         let mut claims: Vec<&Claim> = record.claims.iter().filter(|c| c.key == key).collect();
@@ -79,30 +79,30 @@ pub fn check(record: &Record, runs: &[Vec<Run>], class: Class, end: u64) -> Find
         checker.count(&claims);
         checker.overlaps(key, &claims);
         checker.tokens(key, &claims);
-        checker.readers(key, &claims);
+        checker.reader_tokens(key, &claims);
         checker.order(key, &claims);
         checker.losses(&claims);
-        checker.left_taken(key, &claims);
+        checker.min_holds(key, &claims);
         checker.tokens_at_loss(&claims);
         checker.values(key, runs);
         checker.idle(key, &claims, runs);
     }
-    checker.crowds();
-    checker.log();
+    checker.overfull_holder_lists();
+    checker.fenced_writes();
     checker.leaders();
     checker.progress();
     let pauses = record.pauses.iter().map(|&(_, from, until)| (from, until));
     let pauses = pauses.chain(record.starved.iter().copied());
     let longest = pauses.map(|(from, until)| until - from).max();
     checker.findings.longest_pause = longest.unwrap_or(0);
-    for line in &record.misunderstood {
+    for line in &record.unparsable {
         checker.violation(format!("a worker said {line:?}"));
     }
     checker.findings
 }
 
 /// P9, P10: values that stayed too long in the keys of one server, of several.
-pub fn leaks(record: &Record, runs: &[Vec<Run>], end: u64) -> Vec<String> {
+pub fn leaks(record: &Record, runs: &[Vec<ValueRun>], end: u64) -> Vec<String> {
     let mut checker = Checker::new(record, runs, Class::Safe, end);
     for (key, runs) in runs.iter().enumerate() {
         runs.iter().for_each(|run| checker.leak(key, run));
@@ -112,7 +112,7 @@ pub fn leaks(record: &Record, runs: &[Vec<Run>], end: u64) -> Vec<String> {
 
 /// P11: waiters on one server that others passed over again and again. The servers of a quorum are
 /// at odds for moments, in which the lock is not free.
-pub fn passed_over(record: &Record, runs: &[Vec<Run>], end: u64) -> Vec<String> {
+pub fn passed_over(record: &Record, runs: &[Vec<ValueRun>], end: u64) -> Vec<String> {
     let mut checker = Checker::new(record, runs, Class::Safe, end);
     for (key, runs) in runs.iter().enumerate() {
         let claims: Vec<&Claim> = record.claims.iter().filter(|c| c.key == key).collect();
@@ -123,11 +123,11 @@ pub fn passed_over(record: &Record, runs: &[Vec<Run>], end: u64) -> Vec<String> 
 
 /// P4, P13: guards that outlived their keys, and locks that nobody got again after the last fault.
 /// Where masters replace each other, the keys were seen at the one that was appointed.
-pub fn failed_over(record: &Record, runs: &[Vec<Run>], class: Class, end: u64) -> Vec<String> {
+pub fn failed_over(record: &Record, runs: &[Vec<ValueRun>], class: Class, end: u64) -> Vec<String> {
     let mut checker = Checker::new(record, runs, class, end);
     for (key, runs) in runs.iter().enumerate() {
         let claims: Vec<&Claim> = record.claims.iter().filter(|c| c.key == key).collect();
-        checker.unreported(key, &claims, runs);
+        checker.unnoticed_losses(key, &claims, runs);
         checker.not_recovered(key, &claims, runs);
     }
     checker.findings.violations
@@ -143,7 +143,7 @@ struct Checker<'a> {
 }
 
 impl<'a> Checker<'a> {
-    fn new(record: &'a Record, runs: &[Vec<Run>], class: Class, end: u64) -> Self {
+    fn new(record: &'a Record, runs: &[Vec<ValueRun>], class: Class, end: u64) -> Self {
         let mut by_value: HashMap<&str, Vec<&Claim>> = HashMap::new();
         for claim in &record.claims {
             if let Some(guard) = &claim.guard {
@@ -166,7 +166,7 @@ impl<'a> Checker<'a> {
 
     /// Whether nothing in the run explains two holders.
     fn must_exclude(&self) -> bool {
-        self.class == Class::Safe || self.disruptions.unsafe_ones.is_empty()
+        self.class == Class::Safe || self.disruptions.unsafe_faults.is_empty()
     }
 
     /// Whether Redis must still have, at `until`, what it had confirmed since `from`. In a safe run a

@@ -10,9 +10,9 @@ use crate::checker::{Checker, MS, SLACK};
 use crate::history::Claim;
 
 /// By then a call stands in the queue, however slow the machine is.
-const ARRIVAL: u64 = SLACK;
+const MAX_ENQUEUE_DELAY: u64 = SLACK;
 /// How long one may not know of its grant: until its next heartbeat, if it was not told.
-const NEWS: u64 = LONGEST_IDLE;
+const MAX_GRANT_DELAY: u64 = LONGEST_IDLE;
 
 impl Checker<'_> {
     pub(super) fn order(&mut self, key: usize, by_got: &[&Claim]) {
@@ -22,25 +22,34 @@ impl Checker<'_> {
             let end = claim.guard.as_ref().map(|guard| guard.got);
             let end = end.or(claim.gave_up);
             let until = end.unwrap_or_else(|| self.life_end(claim));
-            let (came, news) = (claim.called + ARRIVAL, until.saturating_sub(NEWS));
-            if news <= came {
+            let (came, earliest_grant) = (
+                claim.called + MAX_ENQUEUE_DELAY,
+                until.saturating_sub(MAX_GRANT_DELAY),
+            );
+            if earliest_grant <= came {
                 continue;
             }
             self.findings.long_waits += 1;
             let is_disturbed = self
                 .disruptions
                 .is_disturbed(claim.lane, claim.called, until);
-            if is_disturbed || !self.disruptions.spare(claim.called, until) {
+            if is_disturbed
+                || !self
+                    .disruptions
+                    .no_unsafe_fault_between(claim.called, until)
+            {
                 continue;
             }
-            if claim.part.takes_turns() && has_another(claim, until, by_got) {
+            if claim.part.takes_turns() && has_local_competitor(claim, until, by_got) {
                 continue;
             }
-            self.findings.judged_waits += 1;
+            self.findings.checked_waits += 1;
             let first = guards.partition_point(|&(got, _)| got <= came);
-            let meanwhile = guards[first..].iter().take_while(|&&(got, _)| got < news);
+            let meanwhile = guards[first..]
+                .iter()
+                .take_while(|&&(got, _)| got < earliest_grant);
             // Those to whom a lease is handed on take the place of the first who had it.
-            let passed = meanwhile.filter(|(_, other)| self.place(other) > came);
+            let passed = meanwhile.filter(|(_, other)| self.first_called_at(other) > came);
             let (count, last) = passed.fold((0, None), |(count, _), &(_, other)| {
                 (count + 1, Some(other))
             });
@@ -59,7 +68,7 @@ impl Checker<'_> {
     }
 
     /// When the lease that a claim got was first asked for.
-    fn place(&self, claim: &Claim) -> u64 {
+    fn first_called_at(&self, claim: &Claim) -> u64 {
         let value = claim.guard.as_ref().map(|guard| guard.value.as_str());
         let same = value.and_then(|value| self.by_value.get(value));
         let called = same.into_iter().flatten().map(|claim| claim.called);
@@ -77,7 +86,7 @@ fn queues(claim: &Claim) -> bool {
 }
 
 /// Whether another of its process took turns with it, and may have been before it.
-fn has_another(claim: &Claim, until: u64, claims: &[&Claim]) -> bool {
+fn has_local_competitor(claim: &Claim, until: u64, claims: &[&Claim]) -> bool {
     claims.iter().any(|other| {
         let guard = other.guard.as_ref();
         let over = guard.map(|guard| match (&guard.ended, guard.over) {
@@ -95,53 +104,53 @@ fn has_another(claim: &Claim, until: u64, claims: &[&Claim]) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use crate::checker::story::{Story, hold, value, wait, waited};
+    use crate::checker::scenario::{Scenario, hold, value, wait, waited};
     use crate::primitive::Part::{Mutex, Permits, Reader, Writer};
 
     /// A writer of worker 0 waits from 1000 to 3000 for a reader that was there before it; a reader
     /// of worker 1 is called then, and gets in then.
-    fn passed(called: u64, got: u64) -> Story {
-        let story = Story::new().claim(hold(1, 1, (500, 2900)).of(Reader));
+    fn passed(called: u64, got: u64) -> Scenario {
+        let scenario = Scenario::new().claim(hold(1, 1, (500, 2900)).of(Reader));
         // Under the same number, and a value of its own.
         let late = waited(1, 1, called, got).with_value("late".to_owned());
-        let story = story.claim(late.of(Reader));
-        story.claim(waited(0, 2, 1000, 3000).of(Writer))
+        let scenario = scenario.claim(late.of(Reader));
+        scenario.claim(waited(0, 2, 1000, 3000).of(Writer))
     }
 
     #[test]
-    fn a_late_reader_before_a_waiting_writer_is_found() {
+    fn a_reader_that_overtakes_a_waiting_writer_is_reported() {
         let found = "order: key 0: writer of worker 0 waited 2000 ms until 3000, and 1 that came \
                      later passed it, such as reader of worker 1";
-        passed(1401, 1500).shows(found);
-        passed(1401, 2266).shows(found);
-        assert_eq!(passed(1401, 1500).findings().judged_waits, 1);
+        passed(1401, 1500).assert_violation(found);
+        passed(1401, 2266).assert_violation(found);
+        assert_eq!(passed(1401, 1500).findings().checked_waits, 1);
     }
 
     #[test]
-    fn what_can_be_seen_in_another_order_than_it_was_is_fine() {
+    fn apparent_overtaking_within_the_timing_margins_is_allowed() {
         // It may have been in the queue before.
-        passed(1400, 1500).is_fine();
+        passed(1400, 1500).assert_no_violation();
         // The writer may have had its turn before, and not know.
-        passed(1401, 2267).is_fine();
+        passed(1401, 2267).assert_no_violation();
     }
 
     #[test]
-    fn light_permits_that_pass_a_heavy_one_are_found() {
-        let story = |called| {
-            let story = Story::new().claim(hold(1, 1, (500, 2900)).of(Permits(2)));
-            let story = story.claim(waited(1, 3, called, 1500).of(Permits(1)));
-            story.claim(wait(0, (1000, 3000)).of(Permits(3)))
+    fn a_small_permit_request_that_overtakes_a_large_one_is_reported() {
+        let scenario = |called| {
+            let scenario = Scenario::new().claim(hold(1, 1, (500, 2900)).of(Permits(2)));
+            let scenario = scenario.claim(waited(1, 3, called, 1500).of(Permits(1)));
+            scenario.claim(wait(0, (1000, 3000)).of(Permits(3)))
         };
-        story(1401).shows("order: key 0: permits-3 of worker 0");
-        story(1400).is_fine();
+        scenario(1401).assert_violation("order: key 0: permits-3 of worker 0");
+        scenario(1400).assert_no_violation();
     }
 
     #[test]
-    fn who_was_disturbed_is_counted_and_not_judged() {
-        let open = |story: Story| {
-            story.is_fine();
-            let findings = story.findings();
-            assert_eq!((findings.long_waits, findings.judged_waits), (1, 0));
+    fn a_disturbed_waiter_is_counted_but_its_order_is_not_checked() {
+        let open = |scenario: Scenario| {
+            scenario.assert_no_violation();
+            let findings = scenario.findings();
+            assert_eq!((findings.long_waits, findings.checked_waits), (1, 0));
         };
         open(passed(1401, 1500).fault("cut", Some(0), (1500, 1550)));
         open(passed(1401, 1500).fault("reset", None, (500, 500)));
@@ -149,43 +158,45 @@ mod tests {
         // Others' faults, and what keeps nobody from a heartbeat.
         passed(1401, 1500)
             .fault("cut", Some(1), (1500, 1600))
-            .shows("order");
-        passed(1401, 1500).pause(0, (1500, 1749)).shows("order");
+            .assert_violation("order");
+        passed(1401, 1500)
+            .pause(0, (1500, 1749))
+            .assert_violation("order");
     }
 
     #[test]
-    fn one_to_whom_a_lease_is_handed_on_has_the_place_of_the_first() {
+    fn a_handover_inherits_the_queue_position_of_the_first_holder() {
         let handed = |first: u64| {
-            let story = Story::new().claim(waited(1, 1, first, 1405).of(Writer));
+            let scenario = Scenario::new().claim(waited(1, 1, first, 1405).of(Writer));
             let next = waited(1, 2, 1450, 1460).of(Writer);
-            let story = story.claim(next.with_value(value(1, 1)));
-            story.claim(waited(0, 3, 1000, 3000).of(Reader))
+            let scenario = scenario.claim(next.with_value(value(1, 1)));
+            scenario.claim(waited(0, 3, 1000, 3000).of(Reader))
         };
-        handed(1100).is_fine();
-        handed(1401).shows("order: key 0: reader of worker 0");
+        handed(1100).assert_no_violation();
+        handed(1401).assert_violation("order: key 0: reader of worker 0");
     }
 
     #[test]
-    fn who_waits_behind_another_of_its_process_is_not_judged() {
-        let story = |lane| {
+    fn order_is_not_checked_for_a_waiter_behind_another_in_its_process() {
+        let scenario = |lane| {
             let another = wait(lane, (900, 1010)).of(Writer);
             passed(1401, 1500).claim(another)
         };
-        story(0).is_fine();
-        story(1).shows("order");
+        scenario(0).assert_no_violation();
+        scenario(1).assert_violation("order");
     }
 
     #[test]
-    fn mutexes_and_those_who_do_not_queue_are_not_judged() {
-        let story = |part, how: &str| {
+    fn order_is_not_checked_for_mutexes_or_calls_that_do_not_queue() {
+        let scenario = |part, how: &str| {
             let mut late = wait(0, (1000, 3000)).of(part);
             late.how = how.to_owned();
-            let story = Story::new().claim(waited(1, 1, 1401, 1500).of(part));
-            story.claim(late)
+            let scenario = Scenario::new().claim(waited(1, 1, 1401, 1500).of(part));
+            scenario.claim(late)
         };
-        story(Mutex, "lock").is_fine();
-        story(Permits(1), "try-lock").is_fine();
-        story(Permits(1), "own-runtime").is_fine();
-        story(Permits(1), "lock").shows("order");
+        scenario(Mutex, "lock").assert_no_violation();
+        scenario(Permits(1), "try-lock").assert_no_violation();
+        scenario(Permits(1), "own-runtime").assert_no_violation();
+        scenario(Permits(1), "lock").assert_violation("order");
     }
 }

@@ -5,10 +5,10 @@
 //! and the servers the settings of the guide.
 
 mod commits;
-mod figures;
 mod operator;
 mod routines;
 mod setup;
+mod stats;
 mod work;
 
 use std::error::Error;
@@ -17,9 +17,9 @@ use std::time::Duration;
 use clap::Args;
 use testkit::{Cluster, Launch, Proxy, Sentinels, Server};
 
-use figures::Figures;
 use operator::Operator;
 use setup::Setup;
+use stats::StepStats;
 use work::Work;
 
 #[derive(Args)]
@@ -41,10 +41,10 @@ pub fn run(arguments: &Arguments) -> Result<(), Box<dyn Error>> {
         .enable_all()
         .build()?;
     let absence = Duration::from_millis(arguments.absence);
-    let figures = runtime.block_on(carry_out(arguments.setup, absence))?;
-    figures::print(&figures);
+    let stats = runtime.block_on(run_setup(arguments.setup, absence))?;
+    stats::print(&stats);
     println!("load average: {}", load_average());
-    let problems: Vec<_> = figures.iter().flat_map(Figures::problems).collect();
+    let problems: Vec<_> = stats.iter().flat_map(StepStats::problems).collect();
     for problem in &problems {
         println!("VIOLATION {problem}");
     }
@@ -55,7 +55,7 @@ pub fn run(arguments: &Arguments) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-async fn carry_out(setup: Setup, absence: Duration) -> Result<Vec<Figures>, Box<dyn Error>> {
+async fn run_setup(setup: Setup, absence: Duration) -> Result<Vec<StepStats>, Box<dyn Error>> {
     let configuration = setup.configuration();
     let start = || Launch::plain(&configuration).start();
     let begin = async |scheme: &str, hosts: String, server: &Server| {
@@ -80,15 +80,15 @@ async fn carry_out(setup: Setup, absence: Duration) -> Result<Vec<Figures>, Box<
                 .await
         }
         Setup::Sentinel => {
-            let mut set = Sentinels::plain(&configuration, setup.of_sentinels());
+            let mut set = Sentinels::plain(&configuration, setup.sentinel_settings());
             let hosts = format!("{}/{}", hosts(&set.sentinels), testkit::MASTER);
             let mut operator = begin("redis+sentinel", hosts, &set.servers[0]).await?;
             routines::sentinel(&mut operator, &mut set).await;
             operator.finish(|_| &set.servers[set.master()]).await
         }
         Setup::OneAddress => {
-            let mut set = Sentinels::plain(&configuration, setup.of_sentinels());
-            let address = Proxy::before(set.servers[0].port);
+            let mut set = Sentinels::plain(&configuration, setup.sentinel_settings());
+            let address = Proxy::in_front_of(set.servers[0].port);
             let mut operator = begin("redis", address.server(), &set.servers[0]).await?;
             routines::one_address(&mut operator, &mut set, &address).await;
             operator.finish(|_| &set.servers[set.master()]).await

@@ -6,15 +6,15 @@ use testkit::{DEADLINE, Server};
 use tokio::time::sleep;
 
 use crate::day::commits::read_back;
-use crate::day::figures::{self, Cost, Figures, Step};
 use crate::day::setup::TTL;
+use crate::day::stats::{self, Cost, Step, StepStats};
 use crate::day::work::Work;
 use crate::history::now;
 
 /// Long enough for each lease to be renewed.
-const REST: Duration = Duration::from_millis(3500);
+const RECOVERY_TIME: Duration = Duration::from_millis(3500);
 /// Each look at the servers opens a dozen connections, and must not be what slows them down.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub struct Operator {
     work: Work,
@@ -35,7 +35,7 @@ impl Operator {
     /// Begins a step, once the work has recovered from the one before. All that happens until the next step
     /// begins is counted against it.
     pub async fn begin(&mut self, name: &'static str, cost: Cost) {
-        self.rest(REST).await;
+        self.let_work_recover(RECOVERY_TIME).await;
         self.steps.push(Step {
             name,
             cost,
@@ -70,17 +70,17 @@ impl Operator {
 
     /// Ends the day a TTL after the last step, by when a lease that is no longer renewed has run out.
     /// `master_of` finds the server that has a key then.
-    pub async fn finish<'a>(mut self, master_of: impl Fn(&str) -> &'a Server) -> Vec<Figures> {
-        self.rest(TTL).await;
+    pub async fn finish<'a>(mut self, master_of: impl Fn(&str) -> &'a Server) -> Vec<StepStats> {
+        self.let_work_recover(TTL).await;
         let (mut record, end) = (self.work.end(), now());
         read_back(&mut record.commits, master_of);
-        figures::of(self.steps, &record, end)
+        stats::of(self.steps, &record, end)
     }
 
-    async fn rest(&mut self, time: Duration) {
+    async fn let_work_recover(&mut self, time: Duration) {
         sleep(time).await;
         let since = now();
-        comes_true(|| self.work.stuck_since(since).is_empty()).await;
+        poll_until(|| self.work.stuck_since(since).is_empty()).await;
         let stuck = self.work.stuck_since(since);
         match self.steps.last_mut() {
             Some(step) => step.stuck = stuck,
@@ -91,17 +91,17 @@ impl Operator {
 
 /// Waits for the servers; panics if they do not get there.
 pub async fn until(what: &str, is_done: impl FnMut() -> bool) {
-    assert!(comes_true(is_done).await, "never: {what}");
+    assert!(poll_until(is_done).await, "never: {what}");
 }
 
-async fn comes_true(mut is_done: impl FnMut() -> bool) -> bool {
+async fn poll_until(mut is_done: impl FnMut() -> bool) -> bool {
     // A sentinel that was not given its time takes no part for as long as one deadline.
     let end = Instant::now() + 2 * DEADLINE;
     while !is_done() {
         if Instant::now() > end {
             return false;
         }
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
     true
 }

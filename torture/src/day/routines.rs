@@ -4,12 +4,12 @@
 
 use std::time::Duration;
 
-use testkit::{Cluster, MASTER, Proxy, Sentinels, Server, left_out};
+use testkit::{Cluster, MASTER, Proxy, Sentinels, Server, report_skip};
 use tokio::time::sleep;
 
-use crate::day::figures::Cost;
 use crate::day::operator::{Operator, until};
 use crate::day::setup::{Setup, TTL};
+use crate::day::stats::Cost;
 use crate::day::work::{FIRST_SLOTS, SLOTS_EACH};
 
 /// How long a master takes no writes before a failover, in milliseconds: until its replicas have left it.
@@ -18,7 +18,7 @@ const WRITE_PAUSE: &str = "5000";
 const GRACE: Duration = Duration::from_secs(TTL.as_secs() + 2);
 const PAUSED: &str = "the former master takes no write until the lockers can have left it";
 /// The types of clients whose connections are closed at a former master. With RESP3, a locker is a subscriber.
-const KILLED: [&str; 2] = ["normal", "pubsub"];
+const KILLED_CLIENT_TYPES: [&str; 2] = ["normal", "pubsub"];
 /// Sentinels try to reconnect once a second, so they can take an absence of one second for a failure.
 const REPLACED: &str = "restart the master, which is then replaced";
 
@@ -86,7 +86,7 @@ pub async fn sentinel(operator: &mut Operator, set: &mut Sentinels) {
     until("the former master follows", || set.is_settled()).await;
 
     if !has_coordinated_failover(&set.sentinels[0]) {
-        return left_out("SENTINEL FAILOVER COORDINATED needs Valkey 9");
+        return report_skip("SENTINEL FAILOVER COORDINATED needs Valkey 9");
     }
     operator
         .begin("SENTINEL FAILOVER COORDINATED", Cost::Pause)
@@ -109,7 +109,7 @@ pub async fn one_address(operator: &mut Operator, set: &mut Sentinels, address: 
         .await;
     operator.restart(&mut set.servers[next]).await;
     until("the replicas follow", || {
-        address.lead_to(set.servers[set.master()].port);
+        address.redirect_to(set.servers[set.master()].port);
         set.is_settled()
     })
     .await;
@@ -193,7 +193,7 @@ fn pause_writes(master: &Server) -> Option<u64> {
 }
 
 fn move_address(operator: &mut Operator, address: &Proxy, master: &Server) {
-    address.lead_to(master.port);
+    address.redirect_to(master.port);
     let port = || -> redis::RedisResult<Option<u16>> {
         let mut connection = redis::Client::open(address.url())?.get_connection()?;
         let info: redis::InfoDict = redis::cmd("INFO").query(&mut connection)?;
@@ -206,7 +206,7 @@ fn move_address(operator: &mut Operator, address: &Proxy, master: &Server) {
 fn close_connections(operator: &mut Operator, master: &Server) {
     let before = connections_of_lockers(master);
     operator.check("lockers are at the former master", before > 0);
-    for kind in KILLED {
+    for kind in KILLED_CLIENT_TYPES {
         master.command::<i64>(&["CLIENT", "KILL", "TYPE", kind]);
     }
     let left = connections_of_lockers(master);
@@ -240,11 +240,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_commands_for_clients_are_those_of_the_guide() {
+    fn client_commands_match_the_guide() {
         let code = include_str!("../../../docs/deployments.md").split('`');
         let in_guide: Vec<_> = code.filter(|code| code.starts_with("CLIENT ")).collect();
         let mut sent = vec![format!("CLIENT PAUSE {WRITE_PAUSE} WRITE")];
-        sent.extend(KILLED.map(|kind| format!("CLIENT KILL TYPE {kind}")));
+        sent.extend(KILLED_CLIENT_TYPES.map(|kind| format!("CLIENT KILL TYPE {kind}")));
         assert_eq!(in_guide, sent);
     }
 }

@@ -8,8 +8,8 @@ use redlease::{Builder, Locker};
 /// The default TTL, for which the set-ups are.
 pub const TTL: Duration = Duration::from_secs(10);
 
-const EVERYWHERE: &str = "maxmemory-policy noeviction";
-const LOGGED: [&str; 2] = ["appendonly yes", "appendfsync always"];
+const COMMON_SETTING: &str = "maxmemory-policy noeviction";
+const AOF_SETTINGS: [&str; 2] = ["appendonly yes", "appendfsync always"];
 const NO_DELAY: &str = "repl-diskless-sync-delay 0";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -43,10 +43,10 @@ impl Setup {
 
     /// The configuration file of each server.
     pub fn configuration(self) -> String {
-        format!("{EVERYWHERE}\n{}\n", self.of_servers().join("\n"))
+        format!("{COMMON_SETTING}\n{}\n", self.server_settings().join("\n"))
     }
 
-    pub fn of_sentinels(self) -> &'static [&'static str] {
+    pub fn sentinel_settings(self) -> &'static [&'static str] {
         match self {
             Self::Sentinel | Self::OneAddress => &["down-after-milliseconds 2000"],
             _ => &[],
@@ -67,16 +67,16 @@ impl Setup {
         }
     }
 
-    fn of_servers(self) -> Vec<&'static str> {
+    fn server_settings(self) -> Vec<&'static str> {
         let cluster = [
             "cluster-node-timeout 2000",
             "cluster-require-full-coverage no",
         ];
         match self {
-            Self::Persistent => LOGGED.to_vec(),
+            Self::Persistent => AOF_SETTINGS.to_vec(),
             Self::Volatile | Self::Quorum => vec!["save \"\""],
-            Self::Sentinel | Self::OneAddress => [&LOGGED[..], &[NO_DELAY]].concat(),
-            Self::Cluster => [&cluster[..], &LOGGED, &[NO_DELAY]].concat(),
+            Self::Sentinel | Self::OneAddress => [&AOF_SETTINGS[..], &[NO_DELAY]].concat(),
+            Self::Cluster => [&cluster[..], &AOF_SETTINGS, &[NO_DELAY]].concat(),
         }
     }
 }
@@ -101,14 +101,14 @@ mod tests {
     }
 
     #[test]
-    fn the_set_ups_are_those_of_the_guide() {
-        assert!(GUIDE.contains(&format!("Set `{EVERYWHERE}` in all of them")));
+    fn setups_match_the_table_in_the_guide() {
+        assert!(GUIDE.contains(&format!("Set `{COMMON_SETTING}` in all of them")));
         assert!(GUIDE.contains(&format!("for the default TTL of {} s", TTL.as_secs())));
         let (rows, setups) = (rows(), Setup::value_variants());
         assert_eq!(rows.len(), setups.len());
         for (row, setup) in rows.iter().zip(setups) {
             assert_eq!(row[0], setup.name());
-            let settings = [setup.of_sentinels(), &setup.of_servers()].concat();
+            let settings = [setup.sentinel_settings(), &setup.server_settings()].concat();
             let mut documented = code_in(row[1]);
             if row[1].starts_with("the same as for Sentinel") {
                 let sentinel = rows.iter().find(|row| row[0] == Setup::Sentinel.name());

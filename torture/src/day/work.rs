@@ -21,7 +21,7 @@ const JOBS: usize = 2;
 const JOB_TIME: Duration = Duration::from_millis(900);
 const CONTENDED_TIME: Duration = Duration::from_millis(300);
 /// How often a holder asks whether its lease is lost.
-const ASK_EVERY: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The keys are in the lowest slots of each of a cluster's three masters, which redis-cli moves first.
 pub const FIRST_SLOTS: [u16; 3] = [0, 5462, 10_924];
@@ -98,8 +98,8 @@ impl Work {
             purpose,
         };
         let watched = lockers[LOCKERS].mutex(key("leader", 0));
-        tasks.spawn(time_the_machine(log.clone()));
-        tasks.spawn(follow(log.clone(), watched));
+        tasks.spawn(measure_timer_delays(log.clone()));
+        tasks.spawn(watch_leader(log.clone(), watched));
         for (number, locker) in lockers[..LOCKERS].iter().enumerate() {
             tasks.spawn(user(number, Purpose::Leader).lead(locker.mutex(key("leader", 0))));
             // One at each master of a cluster.
@@ -120,7 +120,7 @@ impl Work {
         for number in 0..LONG_LEASES {
             for locker in [number % LOCKERS, (number + 1) % LOCKERS] {
                 let lock = lockers[locker].mutex(key(&format!("long-{number}"), number));
-                tasks.spawn(user(locker, Purpose::Long).keep(lock));
+                tasks.spawn(user(locker, Purpose::Long).hold_forever(lock));
             }
             sleep((TTL / 3).div_f64(LONG_LEASES as f64)).await;
         }
@@ -151,7 +151,7 @@ impl Work {
 }
 
 impl User {
-    async fn keep(self, lock: Lock) {
+    async fn hold_forever(self, lock: Lock) {
         loop {
             let (call, guard) = self.acquire(&lock).await;
             self.hold(call, Duration::MAX, || guard.is_lost()).await;
@@ -243,7 +243,7 @@ impl User {
                 Ok(got) => return (call, got),
                 Err(error) => self.log.fail(&error),
             }
-            sleep(ASK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -253,7 +253,7 @@ impl User {
         let note = |until| self.log.with(|r| r.calls[call].hold = Some((got, until)));
         note(got);
         while Duration::from_nanos(now() - got) < time {
-            sleep(ASK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
             let asked = now();
             if is_lost() {
                 return self.log.lose(call);
@@ -263,7 +263,7 @@ impl User {
     }
 }
 
-async fn follow(log: Log, lock: Lock) {
+async fn watch_leader(log: Log, lock: Lock) {
     let mut watch = lock.watch();
     loop {
         match watch.changed().await {
@@ -273,17 +273,17 @@ async fn follow(log: Log, lock: Lock) {
             }
             Err(error) => {
                 log.fail(&error);
-                sleep(ASK_EVERY).await;
+                sleep(POLL_INTERVAL).await;
             }
         }
     }
 }
 
 /// A control: a standstill that comes with a timer as late says nothing about the locks.
-async fn time_the_machine(log: Log) {
+async fn measure_timer_delays(log: Log) {
     loop {
-        let due = now() + ASK_EVERY.as_nanos() as u64;
-        sleep(ASK_EVERY).await;
+        let due = now() + POLL_INTERVAL.as_nanos() as u64;
+        sleep(POLL_INTERVAL).await;
         log.with(|record| record.late_timers.push((due, now().saturating_sub(due))));
     }
 }

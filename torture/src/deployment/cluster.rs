@@ -6,15 +6,17 @@ use testkit::{Cluster, Server, slot_of};
 use tokio::time::sleep;
 
 use crate::deployment::Side;
-use crate::deployment::steps::{Error, SILENCE, freeze, leave_behind, one_of, restart, thaw};
+use crate::deployment::steps::{
+    Error, MAX_FREEZE, cut_off_replicas, freeze, one_of, restart, thaw,
+};
 use crate::faults::Fault;
 use crate::history::key;
 use crate::primitive::{LONGEST_TTL, TTLS};
 
 /// How many slots redis-cli moves at most, one after another.
-const MOST_SLOTS: usize = 100;
+const MAX_SLOTS: usize = 100;
 
-pub(super) async fn act(
+pub(super) async fn inject(
     cluster: &mut Cluster,
     fault: Fault,
     length: Duration,
@@ -46,7 +48,7 @@ pub(super) async fn act(
             let hung = others(&masters, &[master, to]);
             let hung = servers(cluster, &hung);
             hung.iter().for_each(|server| server.freeze());
-            move_slot(cluster, index, to, length.min(SILENCE) / 2, random).await;
+            move_slot(cluster, index, to, length.min(MAX_FREEZE) / 2, random).await;
             thaw(&hung);
         }
         Fault::Reshard => reshard(cluster, &masters, random).await,
@@ -57,7 +59,7 @@ pub(super) async fn act(
         Fault::Takeover => {
             let replicas = cluster.replicas_of(master);
             let replicas = servers(cluster, &replicas);
-            leave_behind(&cluster.nodes[master], &replicas).await?;
+            cut_off_replicas(&cluster.nodes[master], &replicas).await?;
             thaw(&replicas);
             // It catches up as soon as it has connected again, within a second.
             replicas[0].query::<()>(&["CLUSTER", "FAILOVER", "TAKEOVER"])?;
@@ -81,7 +83,7 @@ pub(super) async fn act(
             let replicas = cluster.replicas_of(master);
             let is_behind = random.bool();
             if is_behind {
-                leave_behind(&cluster.nodes[master], &servers(cluster, &replicas)).await?;
+                cut_off_replicas(&cluster.nodes[master], &servers(cluster, &replicas)).await?;
             }
             if fault == Fault::KillMaster {
                 cluster.nodes[master].kill();
@@ -143,8 +145,8 @@ async fn move_slot(
     step.migrate();
     sleep(pause).await;
     match random.u32(..3) {
-        0 => step.move_these(&[&key]),
-        1 => step.move_these(&[&format!("{{{key}}}:fence")]),
+        0 => step.migrate_keys(&[&key]),
+        1 => step.migrate_keys(&[&format!("{{{key}}}:fence")]),
         _ => {}
     }
     sleep(pause).await;
@@ -160,7 +162,7 @@ async fn reshard(cluster: &Cluster, masters: &[usize], random: &mut fastrand::Rn
         for &master in masters {
             let slots = cluster.slots_of(master);
             let lower = slots.iter().filter(|&&other| other < slot).count();
-            if lower < MOST_SLOTS {
+            if lower < MAX_SLOTS {
                 places.push((slot, master, lower + 1));
             }
         }

@@ -23,8 +23,8 @@ pub use steps::Side;
 
 /// How long a master may be silent until another is appointed: longer than any safe fault on a
 /// busy machine; and in a run whose faults wait for that, about as long as a TTL.
-const SAFE: Duration = Duration::from_secs(3);
-const UNSAFE: Duration = Duration::from_secs(1);
+const SAFE_FAILURE_TIMEOUT: Duration = Duration::from_secs(3);
+const UNSAFE_FAILURE_TIMEOUT: Duration = Duration::from_secs(1);
 /// After an election that came to nothing, sentinels wait twice as long.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(4);
 
@@ -36,11 +36,15 @@ pub enum Deployment {
 impl Deployment {
     /// That of a plan; none if its servers do not know each other.
     pub fn start(plan: &Plan, launch: &Launch) -> Option<Self> {
-        let patience = if plan.loses_keys() { UNSAFE } else { SAFE };
+        let failure_timeout = if plan.loses_keys() {
+            UNSAFE_FAILURE_TIMEOUT
+        } else {
+            SAFE_FAILURE_TIMEOUT
+        };
         match plan.engine {
             Engine::Server | Engine::Quorum => None,
             Engine::Sentinel => Some(Self::Sentinels(Sentinels::with(&SentinelOptions {
-                down_after: patience,
+                down_after: failure_timeout,
                 failover_timeout: FAILOVER_TIMEOUT,
                 replicas: REPLICAS.into(),
                 launch: launch.clone(),
@@ -48,7 +52,7 @@ impl Deployment {
             }))),
             Engine::Cluster => {
                 let cluster = Cluster::with(&ClusterOptions {
-                    node_timeout: patience,
+                    node_timeout: failure_timeout,
                     full_coverage: false,
                     replicas: REPLICAS,
                     launch: launch.clone(),
@@ -67,7 +71,7 @@ impl Deployment {
             Self::Sentinels(sentinels) => &sentinels.sentinels,
             Self::Cluster(cluster) => &cluster.nodes,
         };
-        servers.iter().map(Server::known_port).collect()
+        servers.iter().map(Server::announced_port).collect()
     }
 
     /// For each key, what watches it at its master, whichever that is.
@@ -106,7 +110,7 @@ impl Deployment {
     }
 
     /// Does what a fault does, and waits until the servers have got over it.
-    pub async fn act(
+    pub async fn inject(
         &mut self,
         fault: Fault,
         length: Duration,
@@ -117,14 +121,14 @@ impl Deployment {
         match self {
             _ if fault == Fault::ClientKill => {
                 for kind in ["normal", "pubsub"] {
-                    self.tell(&["CLIENT", "KILL", "TYPE", kind, "SKIPME", "yes"])?;
+                    self.send_to_masters(&["CLIENT", "KILL", "TYPE", kind, "SKIPME", "yes"])?;
                 }
             }
-            _ if fault == Fault::ScriptFlush => self.tell(&["SCRIPT", "FLUSH"])?,
+            _ if fault == Fault::ScriptFlush => self.send_to_masters(&["SCRIPT", "FLUSH"])?,
             Self::Sentinels(sentinels) => {
-                sentinels::act(sentinels, fault, length, side, random).await?
+                sentinels::inject(sentinels, fault, length, side, random).await?
             }
-            Self::Cluster(cluster) => cluster::act(cluster, fault, length, side, random).await?,
+            Self::Cluster(cluster) => cluster::inject(cluster, fault, length, side, random).await?,
         }
         self.settled().await;
         let is_meant = fault.class() == Class::Unsafe || fault == Fault::ClusterFailover;
@@ -141,7 +145,7 @@ impl Deployment {
         self.masters().iter().map(|server| server.port).collect()
     }
 
-    fn tell(&self, words: &[&str]) -> redis::RedisResult<()> {
+    fn send_to_masters(&self, words: &[&str]) -> redis::RedisResult<()> {
         self.masters()
             .iter()
             .try_for_each(|server| server.query::<redis::Value>(words).map(drop))

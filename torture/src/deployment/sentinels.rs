@@ -10,15 +10,15 @@ use testkit::{MASTER, Sentinels, Server};
 use tokio::time::sleep;
 
 use crate::deployment::Side;
-use crate::deployment::steps::{Error, freeze, leave_behind, one_of, restart, thaw};
+use crate::deployment::steps::{Error, cut_off_replicas, freeze, one_of, restart, thaw};
 use crate::faults::Fault;
 use crate::primitive::LONGEST_TTL;
 use crate::server::connect;
 
 /// How often the sentinels are asked for the master.
-const EVERY: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long a sentinel may take to answer.
-const PATIENCE: Duration = Duration::from_millis(50);
+const TIMEOUT: Duration = Duration::from_millis(50);
 
 /// The port of the server that most sentinels name as the master, from now on to the end of the
 /// program.
@@ -41,7 +41,7 @@ pub(super) fn follow_master(sentinels: Vec<u16>) -> Arc<AtomicU16> {
             {
                 followed.store(port, Ordering::SeqCst);
             }
-            std::thread::sleep(EVERY);
+            std::thread::sleep(POLL_INTERVAL);
         }
     });
     master
@@ -55,7 +55,7 @@ fn named(
         Entry::Occupied(open) => open.into_mut(),
         Entry::Vacant(missing) => {
             let connection = connect(sentinel)?;
-            connection.set_read_timeout(Some(PATIENCE))?;
+            connection.set_read_timeout(Some(TIMEOUT))?;
             missing.insert(connection)
         }
     };
@@ -65,7 +65,7 @@ fn named(
     Ok(port)
 }
 
-pub(super) async fn act(
+pub(super) async fn inject(
     deployment: &mut Sentinels,
     fault: Fault,
     length: Duration,
@@ -106,7 +106,7 @@ pub(super) async fn act(
             let is_behind = random.bool();
             if is_behind {
                 let behind = servers(deployment, &replicas);
-                leave_behind(&deployment.servers[master], &behind).await?;
+                cut_off_replicas(&deployment.servers[master], &behind).await?;
             }
             if fault == Fault::KillMaster {
                 deployment.servers[master].kill();

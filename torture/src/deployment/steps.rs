@@ -6,11 +6,11 @@ use testkit::{Network, Server};
 use tokio::time::sleep;
 
 use crate::primitive::LONGEST_TTL;
-use crate::server::forget_data;
+use crate::server::delete_data;
 use crate::worker::client_name;
 
 /// For how long a safe fault silences a master at most.
-pub const SILENCE: Duration = Duration::from_millis(1500);
+pub const MAX_FREEZE: Duration = Duration::from_millis(1500);
 /// How long a server is away that comes back; it takes time to start.
 const ABSENCE: Duration = Duration::from_millis(900);
 /// What replicas lack of a master's last writes.
@@ -40,7 +40,7 @@ impl Side<'_> {
     ) -> Result<(), Error> {
         self.cut_off_with(&[]);
         master.kill();
-        forget_data(master)?;
+        delete_data(master)?;
         master.restart();
         // A replica that has copied the empty master must not be promoted while leases last.
         sleep(length.max(LONGEST_TTL)).await;
@@ -56,7 +56,7 @@ pub fn one_of(numbers: &[usize], random: &mut fastrand::Rng) -> usize {
 /// Stops servers for a while.
 pub async fn freeze(servers: &[&Server], length: Duration) {
     servers.iter().for_each(|server| server.freeze());
-    sleep(length.min(SILENCE)).await;
+    sleep(length.min(MAX_FREEZE)).await;
     servers.iter().for_each(|server| server.thaw());
 }
 
@@ -72,7 +72,7 @@ pub async fn restart(server: &mut Server, length: Duration) {
 }
 
 /// Stops the replicas of a master, which lack what is written from now on.
-pub async fn leave_behind(master: &Server, replicas: &[&Server]) -> Result<(), Error> {
+pub async fn cut_off_replicas(master: &Server, replicas: &[&Server]) -> Result<(), Error> {
     replicas.iter().for_each(|replica| replica.freeze());
     // What was sent already waits for them in the system's buffers.
     master.query::<i64>(&["CLIENT", "KILL", "TYPE", "replica"])?;

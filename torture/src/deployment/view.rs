@@ -3,7 +3,7 @@
 use redis::{ErrorKind, ServerErrorKind};
 
 use crate::history::key;
-use crate::observer::{Look, Seen, View, questions};
+use crate::observer::{Seen, Snapshot, View, read_commands};
 use crate::primitive::Primitive;
 use crate::server::connect;
 
@@ -11,7 +11,7 @@ use crate::server::connect;
 const REDIRECTIONS: usize = 3;
 
 pub(super) struct Slot {
-    look: redis::Cmd,
+    snapshot_command: redis::Cmd,
     primitive: Primitive,
     ports: Vec<u16>,
     at: u16,
@@ -21,7 +21,7 @@ pub(super) struct Slot {
 impl Slot {
     pub(super) fn new(index: usize, primitive: Primitive, ports: Vec<u16>) -> Self {
         Self {
-            look: look(primitive, index),
+            snapshot_command: snapshot_command(primitive, index),
             primitive,
             at: ports[0],
             ports,
@@ -29,45 +29,48 @@ impl Slot {
         }
     }
 
-    fn go_to(&mut self, port: u16) {
+    fn switch_to(&mut self, port: u16) {
         self.at = port;
         self.connection = None;
     }
 
     /// The server is away or of no use: the next one will name the master.
-    fn go_on(&mut self) {
+    fn switch_to_next(&mut self) {
         let place = self.ports.iter().position(|&port| port == self.at);
         let next = place.map_or(0, |place| (place + 1) % self.ports.len());
-        self.go_to(self.ports[next]);
+        self.switch_to(self.ports[next]);
     }
 
-    fn ask(&mut self) -> redis::RedisResult<Seen> {
+    fn read_key(&mut self) -> redis::RedisResult<Seen> {
         if self.connection.is_none() {
             self.connection = Some(connect(self.at)?);
         }
         let connection = self.connection.as_mut().expect("it is open");
-        Seen::read(self.primitive, &self.look.query::<Vec<_>>(connection)?)
+        Seen::read(
+            self.primitive,
+            &self.snapshot_command.query::<Vec<_>>(connection)?,
+        )
     }
 
     /// Looks at another server for this time.
-    fn ask_once(&self, port: u16) -> redis::RedisResult<Seen> {
+    fn read_redirected(&self, port: u16) -> redis::RedisResult<Seen> {
         let mut pipe = redis::pipe();
         pipe.cmd("ASKING").ignore();
-        pipe.add_command(self.look.clone());
+        pipe.add_command(self.snapshot_command.clone());
         let (answers,): (Vec<_>,) = pipe.query(&mut connect(port)?)?;
         Seen::read(self.primitive, &answers)
     }
 }
 
 impl View for Slot {
-    fn look(&mut self) -> Option<Look> {
+    fn snapshot(&mut self) -> Option<Snapshot> {
         let before = self.at;
         for _ in 0..REDIRECTIONS {
-            let error = match self.ask() {
+            let error = match self.read_key() {
                 Ok(seen) => {
-                    return Some(Look {
+                    return Some(Snapshot {
                         seen: vec![seen],
-                        is_elsewhere: self.at != before,
+                        server_changed: self.at != before,
                     });
                 }
                 Err(error) => error,
@@ -76,16 +79,16 @@ impl View for Slot {
                 .redirect_node()
                 .and_then(|(address, _)| port_in(address));
             match (error.kind(), port) {
-                (ErrorKind::Server(ServerErrorKind::Moved), Some(port)) => self.go_to(port),
+                (ErrorKind::Server(ServerErrorKind::Moved), Some(port)) => self.switch_to(port),
                 (ErrorKind::Server(ServerErrorKind::Ask), Some(port)) => {
-                    let seen = self.ask_once(port).ok()?;
-                    return Some(Look {
+                    let seen = self.read_redirected(port).ok()?;
+                    return Some(Snapshot {
                         seen: vec![seen],
-                        is_elsewhere: true,
+                        server_changed: true,
                     });
                 }
                 _ => {
-                    self.go_on();
+                    self.switch_to_next();
                     return None;
                 }
             }
@@ -95,12 +98,15 @@ impl View for Slot {
 }
 
 /// All in one script, so that it is answered, or redirected, while the slot moves.
-fn look(primitive: Primitive, index: usize) -> redis::Cmd {
-    let questions = questions(primitive, index).into_iter().map(|words| {
+fn snapshot_command(primitive: Primitive, index: usize) -> redis::Cmd {
+    let read_commands = read_commands(primitive, index).into_iter().map(|words| {
         let words: Vec<_> = words.iter().map(|word| format!("'{word}'")).collect();
         format!("redis.call({})", words.join(", "))
     });
-    let script = format!("return {{{}}}", questions.collect::<Vec<_>>().join(", "));
+    let script = format!(
+        "return {{{}}}",
+        read_commands.collect::<Vec<_>>().join(", ")
+    );
     let mut command = redis::cmd("EVAL");
     command.arg(script).arg(1).arg(key(index));
     command

@@ -5,7 +5,7 @@
 use std::process::{Command, Stdio};
 
 use rustix::process::{Signal, kill_process_group};
-use testkit::{Server, left_out};
+use testkit::{Server, report_skip};
 
 use crate::common::{End, PROGRAM, Running, ask, on_server};
 
@@ -20,7 +20,7 @@ fn without_proc(server: &Server, shell: &str) -> Option<Running> {
     };
     let trial = hiding_proc().arg("true").stderr(Stdio::null()).status();
     if !trial.is_ok_and(|status| status.success()) {
-        left_out("no mount namespace of our own is permitted");
+        report_skip("no mount namespace of our own is permitted");
         return None;
     }
     let mut command = on_server(server, hiding_proc());
@@ -37,7 +37,7 @@ fn start_as_pid_1(server: &Server, line: &str, shell: &str) -> Option<Running> {
     };
     let trial = unshare().arg("true").stderr(Stdio::null()).status();
     if !trial.is_ok_and(|status| status.success()) {
-        left_out("no process namespace of our own is permitted");
+        report_skip("no process namespace of our own is permitted");
         return None;
     }
     let mut command = on_server(server, unshare());

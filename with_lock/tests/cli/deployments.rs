@@ -69,7 +69,7 @@ fn a_cluster_is_reached_by_any_of_its_servers() {
 
 /// Runs over a link with a round trip of 250 ms, which takes less than 3 s.
 fn run_with_latency(port: u16, server: &Server, scheme: &str, options: &str) {
-    let proxy = Proxy::before(port);
+    let proxy = Proxy::in_front_of(port);
     let one_way = Mode::Delay(Duration::from_millis(125));
     proxy.set(one_way, one_way);
     let line = format!("--url {scheme}://{} {options} job -- true", proxy.server());

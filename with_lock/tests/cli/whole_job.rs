@@ -9,7 +9,7 @@ use std::process::Command;
 use std::thread;
 
 use rustix::process::{Signal, geteuid, kill_process, kill_process_group};
-use testkit::{Server, eventually_blocking, left_out};
+use testkit::{Server, eventually_blocking, report_skip};
 
 use crate::common::{PROGRAM, Running, as_pid, keys_left, lives, shell, state, write_script};
 use crate::terminal::terminal;
@@ -193,7 +193,7 @@ fn p1_a_job_that_ignores_signals_is_killed_within_the_lease_after_a_group_kill()
 #[test]
 fn p1_a_job_that_has_dropped_root_ends_when_with_lock_is_killed() {
     if !geteuid().is_root() {
-        return left_out("only root can become another user");
+        return report_skip("only root can become another user");
     }
     let scene = Scene::new("-- setpriv --reuid 65534 --regid 65534 --clear-groups ./script");
     let mut chmod = Command::new("chmod");

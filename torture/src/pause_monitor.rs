@@ -13,15 +13,15 @@ use tokio::runtime::{self, Handle};
 use tokio::time::sleep;
 
 use crate::history::{History, now};
-use crate::worker::tell;
+use crate::worker::emit;
 
-const BEAT: Duration = Duration::from_millis(3);
+const TICK: Duration = Duration::from_millis(3);
 /// A beat takes this long when nothing is in the way: timers are rounded up to a millisecond.
-const USUAL: Duration = Duration::from_millis(5);
+const MAX_NORMAL_TICK: Duration = Duration::from_millis(5);
 
 /// Notes the pauses of a worker. The way from the timer of a background thread over a token to a
 /// task of the `witness` is that of the tokens of the locks.
-pub fn of_worker(witness: &Handle) {
+pub fn monitor_worker(witness: &Handle) {
     let Ok(runtime) = runtime::Builder::new_current_thread().enable_time().build() else {
         return;
     };
@@ -29,16 +29,16 @@ pub fn of_worker(witness: &Handle) {
         let mut began = now();
         loop {
             let token = CancellationToken::new();
-            let fall = token.clone();
+            let token_clone = token.clone();
             let witnessed = witness.spawn(async move {
-                fall.cancelled().await;
+                token_clone.cancelled().await;
                 now()
             });
-            sleep(BEAT).await;
+            sleep(TICK).await;
             token.cancel();
             let Ok(noticed) = witnessed.await else { return };
             if is_late(began, noticed) {
-                tell(&format!("pause {began} {noticed}"));
+                emit(&format!("pause {began} {noticed}"));
             }
             began = noticed;
         }
@@ -46,10 +46,10 @@ pub fn of_worker(witness: &Handle) {
 }
 
 /// Notes when the runtime on which it is spawned, that of the proxies, did not run.
-pub async fn of_traffic(history: Arc<History>) {
+pub async fn monitor_proxies(history: Arc<History>) {
     let mut began = now();
     loop {
-        sleep(BEAT).await;
+        sleep(TICK).await;
         let noticed = now();
         if is_late(began, noticed) {
             history.with(|record| record.starved.push((began, noticed)));
@@ -59,5 +59,5 @@ pub async fn of_traffic(history: Arc<History>) {
 }
 
 fn is_late(began: u64, noticed: u64) -> bool {
-    Duration::from_nanos(noticed - began) > USUAL
+    Duration::from_nanos(noticed - began) > MAX_NORMAL_TICK
 }

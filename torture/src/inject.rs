@@ -10,24 +10,24 @@ use tokio::time::sleep;
 use crate::faults::Fault;
 use crate::history::{key, now};
 use crate::primitive::{LONGEST_TTL, TTLS};
-use crate::server::{Server, forget_data, signal_to};
+use crate::server::{Server, delete_data, signal_to};
 use crate::target::{HEAD_START, Outcome, Scope, Target};
 
 /// By how much a server that forgot its keys comes back after the last of them has expired.
-const LATE: Duration = Duration::from_millis(100);
+const RESTART_MARGIN: Duration = Duration::from_millis(100);
 /// How far a clock may be off in one part of a million: P1 allows 1 %.
 const DRIFT: i32 = 9_000;
 /// How long locks are taken without the servers that are to be asked later.
 const ABSENCE: Duration = Duration::from_millis(400);
-const AHEAD: Duration = Duration::from_secs(3600);
+const CLOCK_LEAD: Duration = Duration::from_secs(3600);
 
 impl Target {
-    pub async fn act(&self, fault: Fault, scope: &Scope, random: &mut fastrand::Rng) -> Outcome {
+    pub async fn inject(&self, fault: Fault, scope: &Scope, random: &mut fastrand::Rng) -> Outcome {
         let &Scope { length, .. } = scope;
         let Scope { lanes, links, .. } = scope;
         match fault {
             Fault::Freeze => {
-                let servers = self.take(&scope.nodes).await;
+                let servers = self.lock_servers(&scope.nodes).await;
                 servers.iter().for_each(|server| server.freeze());
                 sleep(length).await;
                 servers.iter().for_each(|server| server.thaw());
@@ -51,13 +51,13 @@ impl Target {
             }
             Fault::Restart => self.restart(&scope.nodes, length, false).await?,
             Fault::RestartEmptyLate => {
-                let delay = LONGEST_TTL + LATE + length / 4;
+                let delay = LONGEST_TTL + RESTART_MARGIN + length / 4;
                 self.restart(&scope.nodes, delay, true).await?;
             }
             Fault::Cut => self.cut(links, length, Mode::Hold, Mode::Hold).await,
             Fault::CutRequests => self.cut(links, length, Mode::Hold, Mode::Pass).await,
             Fault::CutReplies => self.cut(links, length, Mode::Pass, Mode::Hold).await,
-            Fault::CutLinks => self.cut_here_and_there(scope, random).await,
+            Fault::CutLinks => self.cut_intermittently(scope, random).await,
             Fault::Delay => self.delay(scope, random).await,
             Fault::Drip => self.cut(links, length, Mode::Drip, Mode::Drip).await,
             Fault::Reset => {
@@ -67,31 +67,33 @@ impl Target {
             Fault::Refuse => {
                 self.change(links, Proxy::refuse);
                 sleep(length).await;
-                self.calm(links);
+                self.restore_links(links);
             }
             Fault::ClientKill => {
-                let servers = self.take(&scope.nodes).await;
+                let servers = self.lock_servers(&scope.nodes).await;
                 for kind in ["normal", "pubsub"] {
-                    tell(&servers, &["CLIENT", "KILL", "TYPE", kind, "SKIPME", "yes"])?;
+                    send_to_all(&servers, &["CLIENT", "KILL", "TYPE", kind, "SKIPME", "yes"])?;
                 }
             }
             Fault::ClientPause => {
                 let kind = if random.bool() { "ALL" } else { "WRITE" };
                 let millis = length.as_millis().to_string();
                 // Kept: a server that pauses answers nobody else's orders, either.
-                let servers = self.take(&scope.nodes).await;
-                tell(&servers, &["CLIENT", "PAUSE", &millis, kind])?;
+                let servers = self.lock_servers(&scope.nodes).await;
+                send_to_all(&servers, &["CLIENT", "PAUSE", &millis, kind])?;
                 sleep(length).await;
             }
-            Fault::ScriptFlush => tell(&self.take(&scope.nodes).await, &["SCRIPT", "FLUSH"])?,
+            Fault::ScriptFlush => {
+                send_to_all(&self.lock_servers(&scope.nodes).await, &["SCRIPT", "FLUSH"])?
+            }
             Fault::OutOfMemory => {
-                let servers = self.take(&scope.nodes).await;
-                tell(&servers, &["CONFIG", "SET", "maxmemory", "1"])?;
+                let servers = self.lock_servers(&scope.nodes).await;
+                send_to_all(&servers, &["CONFIG", "SET", "maxmemory", "1"])?;
                 sleep(length).await;
-                tell(&servers, &["CONFIG", "SET", "maxmemory", "0"])?;
+                send_to_all(&servers, &["CONFIG", "SET", "maxmemory", "0"])?;
             }
             Fault::ClockRate => {
-                let mut servers = self.take(&scope.nodes).await;
+                let mut servers = self.lock_servers(&scope.nodes).await;
                 for server in &mut servers {
                     let drift = f64::from(random.i32(-DRIFT..=DRIFT)) / 1e6;
                     server.clock()?.run_at(1.0 + drift)?;
@@ -102,13 +104,13 @@ impl Target {
                 }
             }
             Fault::RestartEmpty => {
-                self.forget(fault, scope, random).await?;
+                self.lose_keys(fault, scope, random).await?;
                 // A replica that has copied the empty master must not be promoted while leases last.
                 sleep(LONGEST_TTL.saturating_sub(length)).await;
                 self.restore_replicas().await;
             }
             Fault::FlushAll | Fault::Evict | Fault::ClockStep => {
-                self.forget(fault, scope, random).await?;
+                self.lose_keys(fault, scope, random).await?;
             }
             Fault::Promote => {
                 self.promote(scope).await?;
@@ -123,7 +125,7 @@ impl Target {
     }
 
     /// The servers, for nobody else meanwhile.
-    async fn take(&self, nodes: &[usize]) -> Vec<MutexGuard<'_, Server>> {
+    async fn lock_servers(&self, nodes: &[usize]) -> Vec<MutexGuard<'_, Server>> {
         let mut servers = Vec::new();
         // Ascending, so that two that take several do not wait for each other.
         for &node in nodes {
@@ -146,7 +148,7 @@ impl Target {
     async fn cut(&self, links: &[(usize, usize)], length: Duration, requests: Mode, replies: Mode) {
         self.set(links, requests, replies);
         sleep(length).await;
-        self.calm(links);
+        self.restore_links(links);
     }
 
     async fn delay(&self, scope: &Scope, random: &mut fastrand::Rng) {
@@ -165,7 +167,7 @@ impl Target {
 
     /// Short cuts, each time of other ways, and each in one direction or both: they fall between
     /// the requests of one acquisition.
-    async fn cut_here_and_there(&self, scope: &Scope, random: &mut fastrand::Rng) {
+    async fn cut_intermittently(&self, scope: &Scope, random: &mut fastrand::Rng) {
         let cuts = random.u32(1..20);
         for _ in 0..cuts {
             let lost = random.usize(1..self.nodes.len());
@@ -179,16 +181,16 @@ impl Target {
                 self.set(&[*link], requests, replies);
             }
             sleep(scope.length / cuts).await;
-            self.calm(&links);
+            self.restore_links(&links);
         }
     }
 
     async fn restart(&self, nodes: &[usize], delay: Duration, empty: bool) -> Outcome {
-        let mut servers = self.take(nodes).await;
+        let mut servers = self.lock_servers(nodes).await;
         for server in &mut servers {
             server.kill();
             if empty {
-                forget_data(server)?;
+                delete_data(server)?;
             }
         }
         sleep(delay).await;
@@ -201,21 +203,21 @@ impl Target {
     /// The servers forget while some holders are cut off and cannot hear of it. Where they are a
     /// minority, locks are held by just so many servers more as make a majority: the others were
     /// not there when they were taken, and know nothing of them.
-    async fn forget(&self, fault: Fault, scope: &Scope, random: &mut fastrand::Rng) -> Outcome {
-        let mut servers = self.take(&scope.nodes).await;
+    async fn lose_keys(&self, fault: Fault, scope: &Scope, random: &mut fastrand::Rng) -> Outcome {
+        let mut servers = self.lock_servers(&scope.nodes).await;
         let absent = self.absent(&scope.nodes);
-        let away = ways(0..self.workers.count(), &absent);
+        let away = links_between(0..self.workers.count(), &absent);
         if !away.is_empty() {
             self.set(&away, Mode::Hold, Mode::Hold);
             sleep(ABSENCE).await;
         }
-        let links = self.hold(&scope.lanes).await;
+        let links = self.isolate_holders(&scope.lanes).await;
         match fault {
-            Fault::FlushAll => tell(&servers, &["FLUSHALL"])?,
+            Fault::FlushAll => send_to_all(&servers, &["FLUSHALL"])?,
             Fault::RestartEmpty => {
                 for server in &mut servers {
                     server.kill();
-                    forget_data(server)?;
+                    delete_data(server)?;
                     server.restart()?;
                 }
             }
@@ -232,9 +234,9 @@ impl Target {
         }
         // What the holders sent to the absent ones stays where it is.
         let back = away.iter().filter(|way| !links.contains(way));
-        self.calm(&back.copied().collect::<Vec<_>>());
+        self.restore_links(&back.copied().collect::<Vec<_>>());
         sleep(scope.length).await;
-        self.calm(&links);
+        self.restore_links(&links);
         Ok(())
     }
 
@@ -248,9 +250,9 @@ impl Target {
     }
 
     /// Cuts lanes off, and has those of their tasks that hold a lock go on with it.
-    pub async fn hold(&self, lanes: &[usize]) -> Vec<(usize, usize)> {
+    pub async fn isolate_holders(&self, lanes: &[usize]) -> Vec<(usize, usize)> {
         let everywhere: Vec<usize> = (0..self.nodes.len()).collect();
-        let links = ways(lanes.iter().copied(), &everywhere);
+        let links = links_between(lanes.iter().copied(), &everywhere);
         for &lane in lanes {
             self.workers.order(lane, "linger 500");
         }
@@ -264,7 +266,7 @@ impl Target {
     /// all the time, and locks change hands in the middle of an acquisition.
     async fn lag(&self, scope: &Scope, random: &mut fastrand::Rng) -> Outcome {
         let everywhere: Vec<usize> = (0..self.nodes.len()).collect();
-        let servers = self.take(&everywhere).await;
+        let servers = self.lock_servers(&everywhere).await;
         let mut connections = Vec::new();
         for server in &servers {
             connections.push(server.connect()?);
@@ -278,7 +280,7 @@ impl Target {
         }
         let until = now() + u64::try_from(scope.length.as_nanos())?;
         while now() < until {
-            let number = (SystemTime::now().duration_since(UNIX_EPOCH)? + AHEAD).as_micros();
+            let number = (SystemTime::now().duration_since(UNIX_EPOCH)? + CLOCK_LEAD).as_micros();
             for connection in &mut connections {
                 raise_counters(connection, number)?;
             }
@@ -287,13 +289,13 @@ impl Target {
                 sleep(Duration::from_millis(1)).await;
             }
         }
-        self.calm(&links);
+        self.restore_links(&links);
         Ok(())
     }
 
     /// Replicas take over that lack what was written last.
     async fn promote(&self, scope: &Scope) -> Outcome {
-        let mut masters = self.take(&scope.nodes).await;
+        let mut masters = self.lock_servers(&scope.nodes).await;
         let mut replicas = Vec::new();
         for master in &masters {
             replicas.push(replica(master, &self.launch).await?);
@@ -303,10 +305,10 @@ impl Target {
         }
         // Long enough for locks to change hands at the old masters.
         sleep(Duration::from_millis(300)).await;
-        let links = self.hold(&scope.lanes).await;
+        let links = self.isolate_holders(&scope.lanes).await;
         for (&node, replica) in scope.nodes.iter().zip(&replicas) {
             let to_node = &self.nodes[node].links;
-            to_node.lead_to(replica.port);
+            to_node.redirect_to(replica.port);
             for lane in (0..self.workers.count()).filter(|lane| !scope.lanes.contains(lane)) {
                 to_node.lane(lane).cut();
             }
@@ -316,12 +318,12 @@ impl Target {
             self.nodes[node].links.cut();
             **master = replica;
         }
-        self.calm(&links);
+        self.restore_links(&links);
         Ok(())
     }
 }
 
-fn ways(lanes: impl Iterator<Item = usize>, nodes: &[usize]) -> Vec<(usize, usize)> {
+fn links_between(lanes: impl Iterator<Item = usize>, nodes: &[usize]) -> Vec<(usize, usize)> {
     let to_all = |lane| nodes.iter().map(move |&node| (lane, node));
     lanes.flat_map(to_all).collect()
 }
@@ -351,7 +353,7 @@ fn raise_counters(connection: &mut redis::Connection, number: u128) -> redis::Re
     pipe.exec(connection)
 }
 
-fn tell(servers: &[MutexGuard<'_, Server>], words: &[&str]) -> redis::RedisResult<()> {
+fn send_to_all(servers: &[MutexGuard<'_, Server>], words: &[&str]) -> redis::RedisResult<()> {
     servers
         .iter()
         .try_for_each(|server| server.query::<redis::Value>(words).map(drop))

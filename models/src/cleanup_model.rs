@@ -20,8 +20,8 @@ use plan::{CleanupPlan, Dispatch, Event, Next, REPEAT_DELAYS, Timer};
 
 const NO_KEY_IS_LEFT: &str = "when the process has nothing left to do, the key is gone";
 const NO_FALSE_LOSS: &str = "the holder's first release finds its key";
-const CLOSE_IS_TRUE: &str = "when close returns Ok, only a request in doubt can leave a key";
-const CLOSE_REPEATS: &str = "close fails only if a release was refused after it began";
+const CLOSE_OK_IS_ACCURATE: &str = "when close returns Ok, only a request in doubt can leave a key";
+const CLOSE_RETRIES: &str = "close fails only if a release was refused after it began";
 
 /// How many releases are lost or refused at most.
 const MAX_FAULTS: u8 = 2;
@@ -34,10 +34,10 @@ const MIN_HOLD: Duration = Duration::from_secs(3);
 enum Rule {
     RepeatAfterLateRenewal,
     RepeatAfterMinHold,
-    JudgeMinHoldWhenSent,
+    CheckMinHoldAtSendTime,
     RepeatOnlyAfterReply,
-    RepeatIfReleaseBehindIsLost,
-    RepeatAfterPauses,
+    RepeatIfFollowUpReleaseIsLost,
+    RepeatAfterDelays,
     RepeatIfCallerEnds,
     TrackOutstandingServers,
     RecordRefusal,
@@ -45,7 +45,7 @@ enum Rule {
     EndHeadStart,
 }
 
-struct CleanUp {
+struct Cleanup {
     without: Option<Rule>,
 }
 
@@ -61,7 +61,7 @@ struct State {
     /// An acquire that was sent and has not run.
     is_acquire_in_flight: bool,
     /// A release follows that acquire on its connection.
-    has_release_behind: bool,
+    has_follow_up_release: bool,
     /// The release queue, sorted: releases overtake each other.
     queue: Vec<Queued>,
     /// Sorted.
@@ -70,10 +70,10 @@ struct State {
     timer: Option<(Timer, bool)>,
     timers_fired: usize,
     /// The release of a dropped guard has no reply, and no acquire has taken it along yet.
-    can_be_taken_along: bool,
+    can_be_pipelined: bool,
     /// A request to the slower server is in flight on the caller's runtime, or on the watchdog's.
-    has_callers_straggler: bool,
-    has_watchdogs_straggler: bool,
+    has_caller_straggler: bool,
+    has_watchdog_straggler: bool,
     is_closing: bool,
     faults: u8,
     was_refused: bool,
@@ -123,7 +123,7 @@ enum Queued {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 struct Request {
     sender: Sender,
-    leaves_taken: bool,
+    sent_during_min_hold: bool,
     has_run: bool,
 }
 
@@ -138,33 +138,33 @@ enum Sender {
 enum Action {
     RunAcquire,
     CancelAcquire,
-    RunReleaseBehind,
+    RunFollowUpRelease,
     BreakConnection,
     BeginRenewal,
     SendRenewal,
     RunRenewal,
-    HearOfRenewal,
-    GiveUpRenewal,
+    ReceiveRenewalReply,
+    AbandonRenewal,
     Unlock,
     Drop,
-    TakeAlong,
+    PipelineRelease,
     Close,
     /// These have an index into the queue, or into the requests in flight.
     Dequeue(usize),
     Run(usize),
-    Hear(usize),
-    HearFromMajority(usize),
+    ReceiveReply(usize),
+    ReceiveMajorityReplies(usize),
     /// The request fails, or its caller is cancelled.
     Lose(usize),
     Refuse(usize),
-    RunCallersStraggler,
-    EndCallersRuntime,
-    RunWatchdogsStraggler,
+    RunCallerStraggler,
+    ShutDownCallerRuntime,
+    RunWatchdogStraggler,
     EndMinHold,
     FireTimer,
 }
 
-impl Model for CleanUp {
+impl Model for Cleanup {
     type State = State;
     type Action = Action;
 
@@ -197,10 +197,10 @@ impl Model for CleanUp {
         can(state.is_acquire_in_flight, Action::RunAcquire);
         can(state.owner == Owner::Acquiring, Action::CancelAcquire);
         can(
-            state.has_release_behind && !state.is_acquire_in_flight,
-            Action::RunReleaseBehind,
+            state.has_follow_up_release && !state.is_acquire_in_flight,
+            Action::RunFollowUpRelease,
         );
-        can(state.has_release_behind, Action::BreakConnection);
+        can(state.has_follow_up_release, Action::BreakConnection);
         can(
             is_holding && renewal == Renewal::NotBegun,
             Action::BeginRenewal,
@@ -210,16 +210,16 @@ impl Model for CleanUp {
             matches!(renewal, Renewal::Sent | Renewal::InDoubt),
             Action::RunRenewal,
         );
-        can(renewal == Renewal::Run, Action::HearOfRenewal);
+        can(renewal == Renewal::Run, Action::ReceiveRenewalReply);
         can(
             matches!(renewal, Renewal::Sent | Renewal::Run),
-            Action::GiveUpRenewal,
+            Action::AbandonRenewal,
         );
         can(is_holding, Action::Unlock);
         can(is_holding, Action::Drop);
         can(
-            state.can_be_taken_along && !state.is_in_min_hold,
-            Action::TakeAlong,
+            state.can_be_pipelined && !state.is_in_min_hold,
+            Action::PipelineRelease,
         );
         can(!state.is_closing, Action::Close);
         for index in 0..state.queue.len() {
@@ -227,22 +227,22 @@ impl Model for CleanUp {
         }
         for (index, request) in state.in_flight.iter().enumerate() {
             let may_fail = state.faults < MAX_FAULTS;
-            let is_watchdogs = matches!(request.sender, Sender::Watchdog(_));
+            let is_from_watchdog = matches!(request.sender, Sender::Watchdog(_));
             can(!request.has_run, Action::Run(index));
-            can(request.has_run, Action::Hear(index));
+            can(request.has_run, Action::ReceiveReply(index));
             can(
                 request.has_run && state.has_minority_key,
-                Action::HearFromMajority(index),
+                Action::ReceiveMajorityReplies(index),
             );
             can(may_fail, Action::Lose(index));
             can(
-                may_fail && is_watchdogs && !request.has_run,
+                may_fail && is_from_watchdog && !request.has_run,
                 Action::Refuse(index),
             );
         }
-        can(state.has_callers_straggler, Action::RunCallersStraggler);
-        can(state.has_callers_straggler, Action::EndCallersRuntime);
-        can(state.has_watchdogs_straggler, Action::RunWatchdogsStraggler);
+        can(state.has_caller_straggler, Action::RunCallerStraggler);
+        can(state.has_caller_straggler, Action::ShutDownCallerRuntime);
+        can(state.has_watchdog_straggler, Action::RunWatchdogStraggler);
         can(state.is_in_min_hold, Action::EndMinHold);
         let is_due = |(_, awaits_min_hold)| !(awaits_min_hold && state.is_in_min_hold);
         can(state.timer.is_some_and(is_due), Action::FireTimer);
@@ -257,14 +257,14 @@ impl Model for CleanUp {
                 state.key = Key::ForTtl;
             }
             Action::CancelAcquire => state.cancel_acquire(),
-            Action::RunReleaseBehind => {
-                state.has_release_behind = false;
+            Action::RunFollowUpRelease => {
+                state.has_follow_up_release = false;
                 state.key = Key::Absent;
             }
             Action::BreakConnection => {
-                state.has_release_behind = false;
+                state.has_follow_up_release = false;
                 self.report_if(
-                    Rule::RepeatIfReleaseBehindIsLost,
+                    Rule::RepeatIfFollowUpReleaseIsLost,
                     state,
                     Event::FollowUpReleaseLost,
                 );
@@ -275,51 +275,51 @@ impl Model for CleanUp {
                 self.report(state, Event::RenewalSent);
             }
             Action::RunRenewal => state.run_renewal(),
-            Action::HearOfRenewal => {
+            Action::ReceiveRenewalReply => {
                 self.report(state, Event::RenewalReplied);
                 self.end_renewal(state, Renewal::Over);
             }
-            Action::GiveUpRenewal if state.renewal == Renewal::Sent => {
+            Action::AbandonRenewal if state.renewal == Renewal::Sent => {
                 self.end_renewal(state, Renewal::InDoubt);
             }
-            Action::GiveUpRenewal => self.end_renewal(state, Renewal::Over),
+            Action::AbandonRenewal => self.end_renewal(state, Renewal::Over),
             Action::Unlock => {
                 state.owner = Owner::Gone;
                 self.send(state, Sender::Holder);
             }
             Action::Drop => {
                 state.owner = Owner::Gone;
-                state.leave_to_watchdog();
+                state.queue_background_release();
             }
-            Action::TakeAlong => {
-                state.can_be_taken_along = false;
+            Action::PipelineRelease => {
+                state.can_be_pipelined = false;
                 self.report(state, Event::Pipelined);
                 self.send(state, Sender::NextAcquire);
             }
             Action::Close => self.close(state),
             Action::Dequeue(index) => self.dequeue(state, index),
             Action::Run(index) => state.run_release(index),
-            Action::Hear(index) => {
+            Action::ReceiveReply(index) => {
                 state.has_minority_key = false;
-                self.hear(state, index);
+                self.receive_reply(state, index);
             }
-            Action::HearFromMajority(index) => {
-                self.leave_straggler(state, state.in_flight[index].sender);
-                self.hear(state, index);
+            Action::ReceiveMajorityReplies(index) => {
+                self.record_straggler(state, state.in_flight[index].sender);
+                self.receive_reply(state, index);
             }
             Action::Lose(index) => self.lose(state, index),
             Action::Refuse(index) => self.refuse(state, index),
-            Action::RunCallersStraggler => {
-                state.has_callers_straggler = false;
+            Action::RunCallerStraggler => {
+                state.has_caller_straggler = false;
                 state.has_minority_key = false;
                 self.report(state, Event::AllServersReplied);
             }
-            Action::EndCallersRuntime => {
-                state.has_callers_straggler = false;
+            Action::ShutDownCallerRuntime => {
+                state.has_caller_straggler = false;
                 self.report_if(Rule::RepeatIfCallerEnds, state, Event::CallerShuttingDown);
             }
-            Action::RunWatchdogsStraggler => {
-                state.has_watchdogs_straggler = false;
+            Action::RunWatchdogStraggler => {
+                state.has_watchdog_straggler = false;
                 state.has_minority_key = false;
             }
             Action::EndMinHold => {
@@ -346,17 +346,17 @@ impl Model for CleanUp {
                 let is_over = state.is_idle()
                     && state.timer.is_none()
                     && !state.is_in_min_hold
-                    && !state.has_callers_straggler;
+                    && !state.has_caller_straggler;
                 !is_over || state.was_refused || !state.has_key_for_ttl()
             }),
             Property::always(NO_FALSE_LOSS, |_, state: &State| !state.has_false_loss),
-            Property::always(CLOSE_IS_TRUE, |_, state: &State| {
+            Property::always(CLOSE_OK_IS_ACCURATE, |_, state: &State| {
                 let is_ok = state.has_close_returned() && !state.plan.is_given_up();
                 // A timer is left only for a request in doubt.
                 let is_excused = state.timer.is_some() || state.was_leave_refused;
                 !is_ok || is_excused || !state.has_key_for_ttl()
             }),
-            Property::always(CLOSE_REPEATS, |_, state: &State| {
+            Property::always(CLOSE_RETRIES, |_, state: &State| {
                 let has_failed = state.has_close_returned() && state.plan.is_given_up();
                 !has_failed || state.was_refused_while_closing
             }),
@@ -365,7 +365,7 @@ impl Model for CleanUp {
 }
 
 // What the process does around the plan.
-impl CleanUp {
+impl Cleanup {
     fn has(&self, rule: Rule) -> bool {
         self.without != Some(rule)
     }
@@ -386,15 +386,15 @@ impl CleanUp {
                 let rule = if awaits_min_hold {
                     Rule::RepeatAfterMinHold
                 } else {
-                    Rule::RepeatAfterPauses
+                    Rule::RepeatAfterDelays
                 };
                 state.timer = self.has(rule).then_some((timer, awaits_min_hold));
             }
         }
     }
 
-    fn end_renewal(&self, state: &mut State, rest: Renewal) {
-        state.renewal = rest;
+    fn end_renewal(&self, state: &mut State, next_phase: Renewal) {
+        state.renewal = next_phase;
         self.report_if(Rule::RepeatAfterLateRenewal, state, Event::RenewalEnded);
         if !self.has(Rule::RepeatOnlyAfterReply) && state.owner == Owner::Gone {
             state.queue.push(Queued::Leave);
@@ -430,29 +430,29 @@ impl CleanUp {
         self.report(state, Event::ReleaseSent);
         state.in_flight.push(Request {
             sender,
-            leaves_taken: state.is_in_min_hold,
+            sent_during_min_hold: state.is_in_min_hold,
             has_run: false,
         });
     }
 
-    fn hear(&self, state: &mut State, index: usize) {
+    fn receive_reply(&self, state: &mut State, index: usize) {
         let request = state.in_flight.remove(index);
-        state.can_be_taken_along = false;
+        state.can_be_pipelined = false;
         let remaining_min_hold = if state.is_in_min_hold {
             Some(MIN_HOLD)
         } else {
-            let counts = request.leaves_taken && self.has(Rule::JudgeMinHoldWhenSent);
+            let counts = request.sent_during_min_hold && self.has(Rule::CheckMinHoldAtSendTime);
             counts.then_some(Duration::ZERO)
         };
         self.report(state, Event::ReleaseReplied { remaining_min_hold });
     }
 
-    fn leave_straggler(&self, state: &mut State, sender: Sender) {
+    fn record_straggler(&self, state: &mut State, sender: Sender) {
         if let Sender::Watchdog(_) = sender {
-            state.has_watchdogs_straggler = true;
+            state.has_watchdog_straggler = true;
             return;
         }
-        state.has_callers_straggler = true;
+        state.has_caller_straggler = true;
         self.report_if(
             Rule::TrackOutstandingServers,
             state,
@@ -466,7 +466,7 @@ impl CleanUp {
     fn lose(&self, state: &mut State, index: usize) {
         state.faults += 1;
         match state.in_flight.remove(index).sender {
-            Sender::Holder | Sender::NextAcquire => state.leave_to_watchdog(),
+            Sender::Holder | Sender::NextAcquire => state.queue_background_release(),
             watchdog @ Sender::Watchdog(_) => self.send(state, watchdog),
         }
     }
@@ -484,13 +484,13 @@ impl CleanUp {
 impl State {
     fn cancel_acquire(&mut self) {
         self.owner = Owner::Gone;
-        self.has_release_behind = true;
+        self.has_follow_up_release = true;
         self.queue.push(Queued::Leave);
     }
 
-    fn leave_to_watchdog(&mut self) {
+    fn queue_background_release(&mut self) {
         self.queue.push(Queued::Release);
-        self.can_be_taken_along = true;
+        self.can_be_pipelined = true;
     }
 
     fn run_renewal(&mut self) {
@@ -522,8 +522,8 @@ impl State {
             && self.queue.is_empty()
             && senders.all(|sender| sender == Sender::NextAcquire)
             && !matches!(self.renewal, Renewal::Begun | Renewal::Sent | Renewal::Run)
-            && !self.has_release_behind
-            && !self.has_watchdogs_straggler
+            && !self.has_follow_up_release
+            && !self.has_watchdog_straggler
     }
 
     fn has_close_returned(&self) -> bool {
@@ -537,8 +537,8 @@ impl State {
 
 /// Asserts that the model without a rule has a state that breaks a property.
 #[track_caller]
-fn assert_needed(rule: Rule, property: &'static str) {
-    let model = CleanUp {
+fn assert_rule_is_needed(rule: Rule, property: &'static str) {
+    let model = Cleanup {
         without: Some(rule),
     };
     let checker = model.checker().spawn_bfs().join();
@@ -547,62 +547,62 @@ fn assert_needed(rule: Rule, property: &'static str) {
 
 #[test]
 fn p10_no_key_outlives_its_claim() {
-    let checker = CleanUp { without: None }.checker().spawn_bfs().join();
+    let checker = Cleanup { without: None }.checker().spawn_bfs().join();
     println!("{} states", checker.unique_state_count());
     checker.assert_properties();
 }
 
 #[test]
-fn p9_a_late_renewal_without_another_release_is_found() {
-    assert_needed(Rule::RepeatAfterLateRenewal, NO_KEY_IS_LEFT);
+fn p9_detects_a_missing_release_after_a_late_renewal() {
+    assert_rule_is_needed(Rule::RepeatAfterLateRenewal, NO_KEY_IS_LEFT);
 }
 
 #[test]
-fn p9_a_renewal_in_doubt_without_a_release_after_the_minimum_hold_is_found() {
-    assert_needed(Rule::RepeatAfterMinHold, NO_KEY_IS_LEFT);
+fn p9_detects_a_missing_release_after_the_minimum_hold_with_a_renewal_in_doubt() {
+    assert_rule_is_needed(Rule::RepeatAfterMinHold, NO_KEY_IS_LEFT);
 }
 
 #[test]
-fn p9_a_reply_after_the_minimum_hold_that_is_taken_for_a_freed_key_is_found() {
-    assert_needed(Rule::JudgeMinHoldWhenSent, NO_KEY_IS_LEFT);
+fn p9_detects_a_reply_after_the_minimum_hold_being_mistaken_for_a_freed_key() {
+    assert_rule_is_needed(Rule::CheckMinHoldAtSendTime, NO_KEY_IS_LEFT);
 }
 
 #[test]
-fn p13_a_repetition_that_overtakes_the_holders_release_is_found() {
-    assert_needed(Rule::RepeatOnlyAfterReply, NO_FALSE_LOSS);
+fn p13_detects_a_repeated_release_that_overtakes_the_holders_release() {
+    assert_rule_is_needed(Rule::RepeatOnlyAfterReply, NO_FALSE_LOSS);
 }
 
 #[test]
-fn p10_a_lost_release_behind_an_acquire_that_is_not_repeated_is_found() {
-    assert_needed(Rule::RepeatIfReleaseBehindIsLost, NO_KEY_IS_LEFT);
+fn p10_detects_a_lost_follow_up_release_that_is_not_retried() {
+    assert_rule_is_needed(Rule::RepeatIfFollowUpReleaseIsLost, NO_KEY_IS_LEFT);
 }
 
 #[test]
-fn p10_a_late_acquire_without_releases_after_pauses_is_found() {
-    assert_needed(Rule::RepeatAfterPauses, NO_KEY_IS_LEFT);
+fn p10_detects_missing_delayed_releases_after_a_late_acquire() {
+    assert_rule_is_needed(Rule::RepeatAfterDelays, NO_KEY_IS_LEFT);
 }
 
 #[test]
-fn p12_a_runtime_that_ends_before_all_servers_have_replied_is_found() {
-    assert_needed(Rule::RepeatIfCallerEnds, NO_KEY_IS_LEFT);
+fn p12_detects_a_key_leaked_by_a_runtime_shutdown_before_all_servers_reply() {
+    assert_rule_is_needed(Rule::RepeatIfCallerEnds, NO_KEY_IS_LEFT);
 }
 
 #[test]
-fn p12_a_close_that_does_not_know_of_outstanding_servers_is_found() {
-    assert_needed(Rule::TrackOutstandingServers, CLOSE_IS_TRUE);
+fn p12_detects_a_close_that_ignores_outstanding_servers() {
+    assert_rule_is_needed(Rule::TrackOutstandingServers, CLOSE_OK_IS_ACCURATE);
 }
 
 #[test]
-fn a_close_that_does_not_know_of_a_refusal_is_found() {
-    assert_needed(Rule::RecordRefusal, CLOSE_IS_TRUE);
+fn detects_a_close_that_ignores_a_refused_release() {
+    assert_rule_is_needed(Rule::RecordRefusal, CLOSE_OK_IS_ACCURATE);
 }
 
 #[test]
-fn a_close_that_does_not_repeat_a_refused_release_is_found() {
-    assert_needed(Rule::RepeatOnClose, CLOSE_REPEATS);
+fn detects_a_close_that_does_not_retry_a_refused_release() {
+    assert_rule_is_needed(Rule::RepeatOnClose, CLOSE_RETRIES);
 }
 
 #[test]
-fn p9_a_release_that_is_left_to_a_blocked_acquire_is_found() {
-    assert_needed(Rule::EndHeadStart, NO_KEY_IS_LEFT);
+fn p9_detects_a_release_that_is_stuck_in_a_blocked_acquire() {
+    assert_rule_is_needed(Rule::EndHeadStart, NO_KEY_IS_LEFT);
 }

@@ -33,7 +33,7 @@ pub struct Step {
 }
 
 /// What happened from the beginning of a step to that of the next.
-pub struct Figures {
+pub struct StepStats {
     step: Step,
     holds: usize,
     /// For how long there were two holders, each time.
@@ -44,70 +44,70 @@ pub struct Figures {
     failures: Vec<String>,
     commits: Vec<Commit>,
     /// The longest time in which somebody waited for a lock that nobody held, and its key.
-    standstill: (u64, String),
+    stall: (u64, String),
     latest_timer: u64,
 }
 
 /// The figures of each step of a day that ended at `end`.
-pub fn of(steps: Vec<Step>, record: &Record, end: u64) -> Vec<Figures> {
-    let mut day = Day(steps.into_iter().map(Figures::new).collect());
+pub fn of(steps: Vec<Step>, record: &Record, end: u64) -> Vec<StepStats> {
+    let mut day = Day(steps.into_iter().map(StepStats::new).collect());
     let mut by_key: BTreeMap<&str, Vec<&Call>> = BTreeMap::new();
     for call in &record.calls {
         by_key.entry(&call.key).or_default().push(call);
-        if let Some(figures) = call.lost.and_then(|at| day.at(at)) {
+        if let Some(stats) = call.lost.and_then(|at| day.at(at)) {
             match call.purpose {
-                Purpose::Long | Purpose::Leader => figures.long_lost += 1,
-                Purpose::Contended | Purpose::Job => figures.short_lost += 1,
+                Purpose::Long | Purpose::Leader => stats.long_lost += 1,
+                Purpose::Contended | Purpose::Job => stats.short_lost += 1,
             }
         }
     }
     for (at, text) in &record.failures {
-        if let Some(figures) = day.at(*at) {
-            figures.failures.push(text.clone());
+        if let Some(stats) = day.at(*at) {
+            stats.failures.push(text.clone());
         }
     }
     for commit in &record.commits {
-        if let Some(figures) = day.at(commit.at) {
-            figures.commits.push(commit.clone());
+        if let Some(stats) = day.at(commit.at) {
+            stats.commits.push(commit.clone());
         }
     }
     for &(at, late) in &record.late_timers {
-        if let Some(figures) = day.at(at) {
-            figures.latest_timer = late.max(figures.latest_timer);
+        if let Some(stats) = day.at(at) {
+            stats.latest_timer = late.max(stats.latest_timer);
         }
     }
     for calls in by_key.into_values() {
-        day.enter_key(calls, end);
+        day.add_key(calls, end);
     }
     day.0
 }
 
-struct Day(Vec<Figures>);
+struct Day(Vec<StepStats>);
 
 impl Day {
     /// Those of the step that was under way; none before the first.
-    fn at(&mut self, moment: u64) -> Option<&mut Figures> {
+    fn at(&mut self, moment: u64) -> Option<&mut StepStats> {
         self.0.iter_mut().rfind(|one| one.step.from <= moment)
     }
 
     /// Counts the holds, overlaps and standstills of one key. A call that still waits counts as granted at `end`.
-    fn enter_key(&mut self, mut calls: Vec<&Call>, end: u64) {
+    fn add_key(&mut self, mut calls: Vec<&Call>, end: u64) {
         let hold = |call: &Call| call.hold.unwrap_or((end, end));
         calls.sort_by_key(|call| hold(call));
         let mut held_until = 0;
         for (place, call) in calls.iter().enumerate() {
             let (got, until) = hold(call);
             let waiting = calls[place..].iter().map(|call| call.called);
-            let stands_since = held_until.max(waiting.min().unwrap_or(got));
-            if let Some(figures) = self.at(got) {
-                figures.holds += usize::from(call.hold.is_some());
+            let stalled_since = held_until.max(waiting.min().unwrap_or(got));
+            if let Some(stats) = self.at(got) {
+                stats.holds += usize::from(call.hold.is_some());
                 let both_until = until.min(held_until);
-                figures
+                stats
                     .overlaps
                     .extend((got < both_until).then(|| both_until - got));
-                let standstill = got.saturating_sub(stands_since);
-                if standstill > figures.standstill.0 {
-                    figures.standstill = (standstill, call.key.clone());
+                let stall = got.saturating_sub(stalled_since);
+                if stall > stats.stall.0 {
+                    stats.stall = (stall, call.key.clone());
                 }
             }
             held_until = held_until.max(until);
@@ -116,7 +116,7 @@ impl Day {
 }
 
 impl Cost {
-    fn longest_standstill(self) -> u64 {
+    fn longest_stall(self) -> u64 {
         let seconds = match self {
             Self::Pause => 3,
             Self::Restart => 4,
@@ -129,7 +129,7 @@ impl Cost {
     }
 }
 
-impl Figures {
+impl StepStats {
     fn new(step: Step) -> Self {
         Self {
             step,
@@ -139,7 +139,7 @@ impl Figures {
             short_lost: 0,
             failures: Vec::new(),
             commits: Vec::new(),
-            standstill: (0, String::new()),
+            stall: (0, String::new()),
             latest_timer: 0,
         }
     }
@@ -194,9 +194,9 @@ impl Figures {
         for effect in &self.step.missing_effects {
             problems.push(format!("not so: {effect}"));
         }
-        let (standstill, key) = &self.standstill;
-        if *standstill > cost.longest_standstill() {
-            problems.push(format!("{key} stood for {}", seconds(*standstill)));
+        let (stall, key) = &self.stall;
+        if *stall > cost.longest_stall() {
+            problems.push(format!("{key} stood for {}", seconds(*stall)));
         }
         if !self.step.stuck.is_empty() {
             problems.push(format!("{:?} did not recover", self.step.stuck));
@@ -209,7 +209,7 @@ impl Figures {
     }
 }
 
-pub fn print(day: &[Figures]) {
+pub fn print(day: &[StepStats]) {
     println!(
         "{:44}  holds  overlaps (longest)  lost: long short  failed  commits: ok in doubt lost  standstill  \
          latest timer",
@@ -229,7 +229,7 @@ pub fn print(day: &[Figures]) {
             one.commits_with(Outcome::Written).count(),
             one.commits_with(Outcome::InDoubt).count(),
             one.lost_commits().count(),
-            seconds(one.standstill.0),
+            seconds(one.stall.0),
             seconds(one.latest_timer),
         );
     }
@@ -276,29 +276,32 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_stands_from_the_end_of_a_hold_or_from_the_first_call_after_it() {
-        let stands = |called, got, cost| {
+    fn a_stall_is_measured_from_the_end_of_a_hold_or_the_first_call_after_it() {
+        let problems_with_stall = |called, got, cost| {
             let first = call(Purpose::Contended, 0, Some((0, 2000)));
             // It waits longest, and is not the next.
             let passed = call(Purpose::Contended, called, Some((got + 10, got + 20)));
             let next = call(Purpose::Contended, got - 1, Some((got, got + 10)));
             problems(&[first, passed, next], cost)
         };
-        assert_eq!(stands(0, 5000, Cost::Pause), "");
-        assert_eq!(stands(0, 5010, Cost::Pause), "step: k stood for 3.01 s");
-        assert_eq!(stands(0, 6000, Cost::Restart), "");
-        assert_eq!(stands(2010, 5010, Cost::Pause), "");
+        assert_eq!(problems_with_stall(0, 5000, Cost::Pause), "");
+        assert_eq!(
+            problems_with_stall(0, 5010, Cost::Pause),
+            "step: k stood for 3.01 s"
+        );
+        assert_eq!(problems_with_stall(0, 6000, Cost::Restart), "");
+        assert_eq!(problems_with_stall(2010, 5010, Cost::Pause), "");
     }
 
     #[test]
-    fn a_call_that_is_never_granted_stands_until_the_end() {
+    fn a_call_that_is_never_granted_counts_as_stalled_until_the_end() {
         let held = call(Purpose::Long, 0, Some((1000, 15_000)));
         let calls = [held, call(Purpose::Long, 0, None)];
         assert_eq!(problems(&calls, Cost::Pause), "step: k stood for 5.00 s");
     }
 
     #[test]
-    fn two_holders_are_found_and_holds_that_touch_are_fine() {
+    fn overlapping_holds_are_reported_but_adjacent_holds_are_not() {
         let first = call(Purpose::Job, 0, Some((0, 2000)));
         let with = |got| [first.clone(), call(Purpose::Job, 0, Some((got, 3000)))];
         assert_eq!(problems(&with(2000), Cost::Pause), "");
@@ -307,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn a_step_may_lose_only_the_leases_that_its_cost_names() {
+    fn a_step_may_only_lose_the_leases_that_its_cost_allows() {
         let loses = |purpose, cost| {
             let mut lost = call(purpose, 1000, Some((1000, 2000)));
             lost.lost = Some(2050 * MS);
@@ -319,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn a_commit_is_there_or_not_as_its_caller_was_told() {
+    fn stored_commits_must_match_their_reported_outcomes() {
         let is_fine = |outcome, is_there, at: u64, cost| {
             let commit = Commit {
                 set: "s".to_owned(),
@@ -349,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_call_and_a_step_without_holds_are_found() {
+    fn failed_calls_and_steps_without_holds_are_reported() {
         let mut record = Record::default();
         record.failures.push((2000 * MS, "down".to_owned()));
         let found = problems_in(&record, Cost::AllLeases);

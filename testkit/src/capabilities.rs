@@ -17,7 +17,7 @@ impl Server {
         if known != [Value::Nil] {
             return Some(server);
         }
-        left_out(&format!("the server has no {command}"));
+        report_skip(&format!("the server has no {command}"));
         None
     }
 
@@ -30,7 +30,7 @@ impl Server {
 
     /// A master that refuses the writes of scripts while it lacks replicas (`min-replicas-to-write`).
     /// Where it does not, none, and the test says that it is left out.
-    pub fn that_needs_replicas() -> Option<Self> {
+    pub fn with_min_replicas_check() -> Option<Self> {
         let server = Self::start();
         server.command::<()>(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
         let write = ["EVAL", "return redis.call('DEL', KEYS[1])", "1", "k"];
@@ -39,7 +39,7 @@ impl Server {
         if refused {
             return Some(server);
         }
-        left_out("the server lets scripts write without replicas");
+        report_skip("the server lets scripts write without replicas");
         None
     }
 
@@ -48,7 +48,7 @@ impl Server {
         let known: Vec<Value> = self.command(&["COMMAND", "INFO", "HELLO"]);
         let has = known != [Value::Nil];
         if !has {
-            left_out("the server has no HELLO");
+            report_skip("the server has no HELLO");
         }
         has
     }
@@ -60,7 +60,7 @@ impl Server {
     }
 
     /// Whether users have rights to channels.
-    pub fn has_channel_rights(&self) -> bool {
+    pub fn has_channel_acls(&self) -> bool {
         self.has_parameter("acl-pubsub-default")
     }
 
@@ -69,14 +69,14 @@ impl Server {
     pub fn add_user(&self, name: &str, rights: &[&str]) {
         let mut words = vec!["ACL", "SETUSER", name, "on", ">pw"];
         words.extend(rights);
-        if !self.has_channel_rights() {
+        if !self.has_channel_acls() {
             words.retain(|word| !word.starts_with('&'));
         }
         self.command(&words)
     }
 
     /// Says once a program which server its tests run on.
-    pub(crate) fn introduce(&self) {
+    pub(crate) fn report_version(&self) {
         static DONE: AtomicBool = AtomicBool::new(false);
         if DONE.swap(true, Ordering::SeqCst) {
             return;
@@ -85,7 +85,7 @@ impl Server {
         let Ok(version) = self.version() else {
             return DONE.store(false, Ordering::SeqCst);
         };
-        say(&format!("tested on {version}"));
+        print_uncaptured(&format!("tested on {version}"));
     }
 }
 
@@ -99,27 +99,27 @@ impl Launch {
         if answer.is_err_and(|error| error.to_string().contains("TLS configuration")) {
             return Some(Self::default().tls(tls));
         }
-        left_out("the server is built without TLS");
+        report_skip("the server is built without TLS");
         None
     }
 }
 
 /// Says that the running test, or a part of it, is left out.
-pub fn left_out(why: &str) {
-    say_of_test("left out", why);
+pub fn report_skip(why: &str) {
+    print_for_test("left out", why);
 }
 
 /// Says that the running test repeats a step.
-pub fn repeated(why: &str) {
-    say_of_test("repeated", why);
+pub fn report_retry(why: &str) {
+    print_for_test("repeated", why);
 }
 
-fn say_of_test(what: &str, why: &str) {
+fn print_for_test(what: &str, why: &str) {
     let thread = std::thread::current();
-    say(&format!("{what}: {}: {why}", thread.name().unwrap_or("?")));
+    print_uncaptured(&format!("{what}: {}: {why}", thread.name().unwrap_or("?")));
 }
 
 /// Says something even if the test passes: what it prints with `println!` is kept back then.
-fn say(what: &str) {
+fn print_uncaptured(what: &str) {
     writeln!(stderr(), "{what}").expect("standard error");
 }

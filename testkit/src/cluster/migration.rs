@@ -56,7 +56,7 @@ impl Cluster {
 
     /// Runs `redis-cli --cluster` to its end; panics with what it says if it fails.
     async fn redis_cli(&self, job: &str, arguments: &[&str]) {
-        let node = self.nodes.iter().find(|node| node.runs());
+        let node = self.nodes.iter().find(|node| node.is_running());
         let node = node.expect("a node that runs");
         let output = node.folder().join("redis-cli.out");
         let file = File::create(&output).expect("a file in the node's folder");
@@ -64,7 +64,7 @@ impl Cluster {
             .args([
                 "--cluster",
                 job,
-                &format!("127.0.0.1:{}", node.known_port()),
+                &format!("127.0.0.1:{}", node.announced_port()),
             ])
             .args(arguments)
             .args(tls_arguments(node))
@@ -80,10 +80,10 @@ impl Cluster {
             status.is_some()
         })
         .await;
-        let said = std::fs::read_to_string(output).unwrap_or_default();
+        let output_text = std::fs::read_to_string(output).unwrap_or_default();
         assert!(
             status.is_some_and(|s| s.success()),
-            "redis-cli {job}: {said}"
+            "redis-cli {job}: {output_text}"
         );
     }
 }
@@ -100,9 +100,9 @@ impl Move<'_> {
     }
 
     /// Moves some keys.
-    pub fn move_these(&self, keys: &[&str]) {
+    pub fn migrate_keys(&self, keys: &[&str]) {
         let (from, to) = (&self.cluster.nodes[self.from], &self.cluster.nodes[self.to]);
-        let port = to.known_port().to_string();
+        let port = to.announced_port().to_string();
         let words = ["MIGRATE", "127.0.0.1", &port, "", "0", "5000", "KEYS"];
         from.command(&[&words[..], keys].concat())
     }
@@ -116,7 +116,7 @@ impl Move<'_> {
             if keys.is_empty() {
                 return;
             }
-            self.move_these(&keys.iter().map(String::as_str).collect::<Vec<_>>());
+            self.migrate_keys(&keys.iter().map(String::as_str).collect::<Vec<_>>());
         }
     }
 
@@ -137,7 +137,7 @@ impl Move<'_> {
 
     /// Ends a move that was begun without making it: the old master keeps the slot. Keys that were
     /// moved stay at the new one.
-    pub fn give_up(&self) {
+    pub fn abort(&self) {
         self.set(self.from, &["STABLE"]);
         self.set(self.to, &["STABLE"]);
     }
@@ -152,7 +152,7 @@ impl Move<'_> {
 /// How redis-cli reaches a node where nodes reach each other with TLS: with the node's own
 /// certificate.
 fn tls_arguments(node: &Server) -> Vec<String> {
-    if node.known_port() == node.port {
+    if node.announced_port() == node.port {
         return Vec::new();
     }
     let file = |name: &str| -> String {

@@ -4,7 +4,7 @@
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use super::client::{Phase, Script};
-use super::server::{FOREIGNER, Name, Number};
+use super::server::{FOREIGN_CLIENT, Name, Token};
 use super::setup::Setup;
 use super::world::World;
 
@@ -12,7 +12,7 @@ impl World {
     /// Forgets what makes no difference any more, and names clients of one role in an order of
     /// their own.
     pub(crate) fn normalise(&mut self, setup: &Setup) {
-        let oldest = setup.oldest();
+        let max_age = setup.max_age();
         for request in &mut self.requests {
             let phase = self.clients[usize::from(request.from)].phase;
             request.awaited &= match request.script {
@@ -25,7 +25,7 @@ impl World {
             };
             let is_stamp = request.script == Script::Enqueue && phase == Phase::Waiting;
             if !setup.is_timely() && !request.awaited && !is_stamp {
-                request.age = oldest;
+                request.age = max_age;
             }
         }
         let is_over = |name: Name| {
@@ -33,18 +33,18 @@ impl World {
             matches!(phase, Phase::Done | Phase::Dead)
         };
         for place in &mut self.server.queue {
-            if place.rest == 0 || is_over(place.value) {
-                place.stamp = oldest;
+            if place.remaining == 0 || is_over(place.value) {
+                place.stamp = max_age;
             }
         }
         self.messages
             .retain(|message| self.clients[usize::from(message.to)].phase != Phase::Dead);
         for message in self.messages.iter_mut().filter(|m| is_over(m.to)) {
-            (message.stamp, message.life) = (oldest, oldest);
-            (message.number, message.robbed) = (0, false);
+            (message.stamp, message.life) = (max_age, max_age);
+            (message.token, message.key_deleted) = (0, false);
         }
         self.rename(setup);
-        self.renumber();
+        self.normalise_tokens();
         if setup.is_timely() {
             // What one client sent stays in order.
             self.requests.sort_by_key(|request| request.from);
@@ -56,25 +56,25 @@ impl World {
     }
 
     /// Of fencing numbers only the order counts.
-    fn renumber(&mut self) {
+    fn normalise_tokens(&mut self) {
         for client in &mut self.clients {
-            if !client.believes() {
-                client.number = 0;
+            if !client.believes_it_holds() {
+                client.token = 0;
             }
         }
-        let clients = self.clients.iter_mut().map(|client| &mut client.number);
-        let messages = self.messages.iter_mut().map(|message| &mut message.number);
-        let mut all: Vec<&mut Number> = clients.chain(messages).collect();
+        let clients = self.clients.iter_mut().map(|client| &mut client.token);
+        let messages = self.messages.iter_mut().map(|message| &mut message.token);
+        let mut all: Vec<&mut Token> = clients.chain(messages).collect();
         all.extend(&mut self.server.fence);
-        all.push(&mut self.server.seen.given);
-        all.retain(|number| **number > 0);
+        all.push(&mut self.server.history.max_token);
+        all.retain(|token| **token > 0);
         all.sort_unstable();
         let (mut old, mut new) = (0, 0);
-        for number in all {
-            if *number > old {
-                (old, new) = (*number, new + 1);
+        for token in all {
+            if *token > old {
+                (old, new) = (*token, new + 1);
             }
-            *number = new;
+            *token = new;
         }
     }
 
@@ -83,8 +83,8 @@ impl World {
             let role = &setup.roles[usize::from(name)];
             setup.roles.iter().position(|known| known == role)
         };
-        let sights = self.names().map(|n| (class(n), self.sight(n), n));
-        let mut order: Vec<_> = sights.collect();
+        let fingerprints = self.names().map(|n| (class(n), self.fingerprint(n), n));
+        let mut order: Vec<_> = fingerprints.collect();
         order.sort_unstable();
         let mut names = [0; 4];
         for (new, &(_, _, old)) in (0..).zip(&order) {
@@ -95,9 +95,9 @@ impl World {
             .iter()
             .map(|&(_, _, old)| self.clients[usize::from(old)])
             .collect();
-        self.server.seen.arrivals.iter_mut().for_each(rename);
+        self.server.history.arrivals.iter_mut().for_each(rename);
         let holders = self.server.holders.iter_mut();
-        for holder in holders.filter(|holder| holder.value != FOREIGNER) {
+        for holder in holders.filter(|holder| holder.value != FOREIGN_CLIENT) {
             rename(&mut holder.value);
         }
         for place in &mut self.server.queue {
@@ -112,24 +112,36 @@ impl World {
     }
 
     /// All that concerns one client, whatever its name.
-    fn sight(&self, name: Name) -> u64 {
+    fn fingerprint(&self, name: Name) -> u64 {
         let mut hash = DefaultHasher::new();
         self.clients[usize::from(name)].hash(&mut hash);
         for holder in self.server.holders.iter().filter(|h| h.value == name) {
-            (holder.rest, holder.extra, holder.demand, holder.own).hash(&mut hash);
+            (
+                holder.remaining,
+                holder.extra_weight,
+                holder.demand,
+                holder.own_remaining,
+            )
+                .hash(&mut hash);
         }
-        let arrivals = &self.server.seen.arrivals;
+        let arrivals = &self.server.history.arrivals;
         arrivals.iter().position(|&n| n == name).hash(&mut hash);
         for (at, place) in self.server.queue.iter().enumerate() {
             if place.value == name {
-                (at, place.rest, place.stamp).hash(&mut hash);
+                (at, place.remaining, place.stamp).hash(&mut hash);
             }
         }
         for request in self.requests.iter().filter(|r| r.from == name) {
             (request.script, request.age, request.awaited).hash(&mut hash);
         }
         for message in self.messages.iter().filter(|m| m.to == name) {
-            (message.stamp, message.life, message.number, message.robbed).hash(&mut hash);
+            (
+                message.stamp,
+                message.life,
+                message.token,
+                message.key_deleted,
+            )
+                .hash(&mut hash);
         }
         hash.finish()
     }

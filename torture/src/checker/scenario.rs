@@ -3,14 +3,14 @@
 use crate::checker::{Findings, check, failed_over, passed_over};
 use crate::faults::Class;
 use crate::history::{Claim, Disturbance, Guard, Life, MS, Record, Term, Write};
-use crate::observer::Run;
+use crate::observer::ValueRun;
 use crate::primitive::Part;
 use crate::worker::owner_label;
 
 /// A history of two workers and key 0, whose TTL is 300 ms, up to second 20.
-pub(super) struct Story {
+pub(super) struct Scenario {
     record: Record,
-    runs: Vec<Run>,
+    runs: Vec<ValueRun>,
     class: Class,
 }
 
@@ -87,7 +87,7 @@ impl Claim {
     }
 
     pub(super) fn confirmed(self) -> Self {
-        self.with(|guard| guard.is_keep_confirmed = true)
+        self.with(|guard| guard.is_min_hold_confirmed = true)
     }
 
     pub(super) fn fired(self, at: u64) -> Self {
@@ -106,7 +106,7 @@ impl Claim {
     }
 }
 
-impl Story {
+impl Scenario {
     pub(super) fn new() -> Self {
         let mut record = Record::default();
         record.lives.extend((0..2).map(|lane| Life {
@@ -144,7 +144,7 @@ impl Story {
         expires: u64,
     ) -> Self {
         let previous = self.runs.last().map(|run| run.last / MS);
-        self.runs.push(Run {
+        self.runs.push(ValueRun {
             value,
             shared: Vec::new(),
             first: (from * MS, from * MS),
@@ -189,8 +189,10 @@ impl Story {
         self
     }
 
-    pub(super) fn crowd(mut self, crowd: &str) -> Self {
-        self.record.crowds.push(crowd.to_owned());
+    pub(super) fn overfull_holder_list(mut self, overfull_holder_list: &str) -> Self {
+        self.record
+            .overfull_holder_lists
+            .push(overfull_holder_list.to_owned());
         self
     }
 
@@ -252,7 +254,7 @@ impl Story {
     }
 
     /// Exactly one violation, which begins like this.
-    pub(super) fn shows(&self, promise: &str) {
+    pub(super) fn assert_violation(&self, promise: &str) {
         let violations = self.findings().violations;
         assert!(
             violations.len() == 1 && violations[0].starts_with(promise),
@@ -260,7 +262,7 @@ impl Story {
         );
     }
 
-    pub(super) fn is_fine(&self) {
+    pub(super) fn assert_no_violation(&self) {
         let violations = self.findings().violations;
         assert!(violations.is_empty(), "{violations:?}");
     }

@@ -7,17 +7,20 @@ use crate::primitive::Part;
 
 impl Checker<'_> {
     /// Nobody gets what was left taken before its time is over.
-    pub(super) fn left_taken(&mut self, key: usize, by_got: &[&Claim]) {
+    pub(super) fn min_holds(&mut self, key: usize, by_got: &[&Claim]) {
         for (place, claim) in by_got.iter().enumerate() {
             let Some(until) = claim.kept_at_least() else {
                 continue;
             };
-            if !self.disruptions.spare(claim.called, until) {
+            if !self
+                .disruptions
+                .no_unsafe_fault_between(claim.called, until)
+            {
                 continue;
             }
             // While the guard lives, the check proves nothing about the time.
             let outlasts_guard = claim.guard.as_ref().is_some_and(|guard| guard.held < until);
-            self.findings.left_taken += usize::from(outlasts_guard);
+            self.findings.min_holds += usize::from(outlasts_guard);
             let is_reader = claim.guard.as_ref().is_some_and(|g| g.downgraded.is_some());
             let part = if is_reader { Part::Reader } else { claim.part };
             let later = by_got[place + 1..].iter();
@@ -39,7 +42,7 @@ impl Checker<'_> {
 
 impl Claim {
     /// The longest time that it was to stay taken for.
-    pub(super) fn longest_keep(&self) -> u64 {
+    pub(super) fn longest_min_hold(&self) -> u64 {
         let keeps = self.guard.iter().flat_map(|guard| &guard.keeps);
         keeps.map(|&(_, time)| time).max().unwrap_or(0)
     }
@@ -68,7 +71,7 @@ impl Claim {
             .iter()
             .map(|&(since, time)| since + time - time / 100);
         let until = ends.max()?.saturating_sub(margin(self.key));
-        Some(match guard.is_keep_confirmed {
+        Some(match guard.is_min_hold_confirmed {
             true => until,
             false => until.min(guard.deadline),
         })
@@ -77,7 +80,7 @@ impl Claim {
 
 #[cfg(test)]
 mod tests {
-    use crate::checker::story::{Story, hold, value};
+    use crate::checker::scenario::{Scenario, hold, value};
     use crate::history::Claim;
     use crate::primitive::Part::{Permits, Reader, Writer};
 
@@ -87,50 +90,55 @@ mod tests {
         held.keeps(100, 1000)
     }
 
-    fn next(kept: Claim, got: u64) -> Story {
-        Story::new().claim(kept).claim(hold(1, 2, (got, got + 10)))
+    fn next(kept: Claim, got: u64) -> Scenario {
+        Scenario::new()
+            .claim(kept)
+            .claim(hold(1, 2, (got, got + 10)))
     }
 
     #[test]
-    fn a_lock_that_is_got_before_its_time_is_over_is_found() {
-        next(kept().confirmed(), 1085).is_fine();
-        next(kept().confirmed(), 1084).shows("left taken: key 0: worker 1 got it 1.0 ms before");
+    fn a_lock_acquired_before_the_minimum_hold_ends_is_reported() {
+        next(kept().confirmed(), 1085).assert_no_violation();
+        next(kept().confirmed(), 1084)
+            .assert_violation("left taken: key 0: worker 1 got it 1.0 ms before");
     }
 
     #[test]
-    fn without_a_confirmation_only_the_lease_is_certain() {
-        next(kept(), 400).is_fine();
-        next(kept(), 399).shows("left taken");
+    fn an_unconfirmed_minimum_hold_only_counts_until_the_lease_deadline() {
+        next(kept(), 400).assert_no_violation();
+        next(kept(), 399).assert_violation("left taken");
     }
 
     #[test]
-    fn a_loss_and_an_unsafe_fault_end_it_early() {
-        next(kept().lost(201, "expired"), 300).is_fine();
-        let story = next(kept().confirmed(), 500).under_unsafe_faults();
-        story.fault("flushall", None, (300, 350)).is_fine();
+    fn a_loss_or_an_unsafe_fault_may_end_a_minimum_hold_early() {
+        next(kept().lost(201, "expired"), 300).assert_no_violation();
+        let scenario = next(kept().confirmed(), 500).under_unsafe_faults();
+        scenario
+            .fault("flushall", None, (300, 350))
+            .assert_no_violation();
     }
 
     #[test]
-    fn a_share_that_is_left_taken_keeps_out_only_what_does_not_fit() {
+    fn a_minimum_hold_on_a_shared_lock_only_excludes_conflicting_claims() {
         let beside = |kept: Claim, part, token| {
-            Story::new()
+            Scenario::new()
                 .claim(kept)
                 .claim(hold(1, token, (300, 310)).of(part))
         };
-        beside(kept().of(Permits(2)), Permits(2), 2).is_fine();
-        beside(kept().of(Permits(2)), Permits(3), 2).shows("left taken");
-        beside(kept().of(Writer), Reader, 1).shows("left taken");
-        beside(kept().of(Writer).downgraded(150), Reader, 1).is_fine();
+        beside(kept().of(Permits(2)), Permits(2), 2).assert_no_violation();
+        beside(kept().of(Permits(2)), Permits(3), 2).assert_violation("left taken");
+        beside(kept().of(Writer), Reader, 1).assert_violation("left taken");
+        beside(kept().of(Writer).downgraded(150), Reader, 1).assert_no_violation();
     }
 
     #[test]
-    fn p9_a_value_that_stays_beyond_its_time_is_found() {
+    fn p9_a_value_that_outlasts_its_minimum_hold_is_reported() {
         let stays = |until| {
-            Story::new()
+            Scenario::new()
                 .claim(kept())
                 .sees(Some(value(0, 1)), (100, until))
         };
-        stays(100 + 1000 + 400).is_fine();
-        stays(100 + 1000 + 401).shows("P9, P10");
+        stays(100 + 1000 + 400).assert_no_violation();
+        stays(100 + 1000 + 401).assert_violation("P9, P10");
     }
 }

@@ -8,9 +8,7 @@ use std::time::SystemTime;
 
 use redis::{Cmd, Connection, FromRedisValue, PubSub, RedisResult, Value};
 
-use super::{
-    Answer, CHANNEL, Demand, Message, Name, Number, RETIRED, Run, State, Step, TICK, Tick,
-};
+use super::{CHANNEL, Demand, Message, Name, RETIRED, Reply, Run, State, Step, TICK, Tick, Token};
 
 const END: &str = "end";
 
@@ -68,13 +66,13 @@ return {holders, queue, noted, sum, tonumber(redis.call('GET', KEYS[2]) or 0)}";
 #[derive(Debug)]
 struct Grant {
     to: Name,
-    number: u64,
+    token: u64,
     stamp: u64,
     life: u64,
 }
 
 /// What a step on the server told.
-pub(super) type Told = (Option<Answer>, Vec<Message>, State);
+pub(super) type Observation = (Option<Reply>, Vec<Message>, State);
 
 pub(super) struct Real<'a, 'b> {
     connection: &'a mut Connection,
@@ -84,10 +82,10 @@ pub(super) struct Real<'a, 'b> {
     /// How many ticks have passed: the clock of the stamps.
     ticks: u64,
     /// All fencing numbers that were told: the model counts them.
-    numbers: BTreeSet<u64>,
+    tokens: BTreeSet<u64>,
 }
 
-fn named(text: &str) -> Name {
+fn parse_name(text: &str) -> Name {
     let digit = text.bytes().last().expect("a value");
     digit - b'0'
 }
@@ -118,12 +116,12 @@ impl<'a, 'b> Real<'a, 'b> {
             ],
             run,
             ticks: 0,
-            numbers: BTreeSet::new(),
+            tokens: BTreeSet::new(),
         }
     }
 
-    fn is_of_mutex(&self) -> bool {
-        self.run.demands[0].is_of_mutex()
+    fn is_mutex(&self) -> bool {
+        self.run.demands[0].is_mutex()
     }
 
     fn value(&self, name: Name) -> String {
@@ -156,7 +154,7 @@ impl<'a, 'b> Real<'a, 'b> {
         };
         let (script, arguments) = match step {
             Step::Acquire(name) => {
-                let fences = texts(if self.is_of_mutex() { &[] } else { &["1"] });
+                let fences = texts(if self.is_mutex() { &[] } else { &["1"] });
                 let all = [value(name), texts(&[ttl, floor]), fences, demand(name)];
                 ("acquire", all.concat())
             }
@@ -178,13 +176,13 @@ impl<'a, 'b> Real<'a, 'b> {
                 ("keep", [value(name), rest].concat())
             }
             Step::Retire(name) => ("retire", [value(name), vec![millis(RETIRED)]].concat()),
-            Step::Look(name) => ("check", value(name)),
+            Step::Check(name) => ("check", value(name)),
             Step::Holders(name) => ("holder", value(name)),
             Step::ForceRelease => ("force_release", Vec::new()),
             Step::Delete => return self.eval("return redis.call('DEL', KEYS[1]) and nil", &[]),
             Step::Tick => return self.eval(ADVANCE, &[TICK.to_string()]),
         };
-        let family = if self.is_of_mutex() { "" } else { "shared_" };
+        let family = if self.is_mutex() { "" } else { "shared_" };
         let counter_ttl_millis = 3_600_000;
         let text = lua::text(&format!("{family}{script}"), counter_ttl_millis);
         self.eval(&text, &arguments)
@@ -200,26 +198,26 @@ impl<'a, 'b> Real<'a, 'b> {
                 return grants;
             }
             let fields: Vec<&str> = text.split('\n').collect();
-            let [number, "1", stamp, life, value, key] = fields[..] else {
+            let [token, "1", stamp, life, value, key] = fields[..] else {
                 panic!("{text:?}");
             };
             assert_eq!(key, self.keys[0]);
             let number_of = |text: &str| text.parse().expect("a number");
             grants.push(Grant {
-                to: named(value),
-                number: number_of(number),
+                to: parse_name(value),
+                token: number_of(token),
                 stamp: number_of(stamp),
                 life: number_of(life),
             });
         }
     }
 
-    fn number(&self, real: u64) -> Number {
-        self.numbers.range(..=real).count() as Number
+    fn token(&self, real: u64) -> Token {
+        self.tokens.range(..=real).count() as Token
     }
 
     /// What each of the steps told, which are all sent together.
-    pub(super) fn run(&mut self, steps: &[Step]) -> Vec<Told> {
+    pub(super) fn run(&mut self, steps: &[Step]) -> Vec<Observation> {
         let since_epoch = SystemTime::UNIX_EPOCH.elapsed().expect("a wall clock");
         let floor = since_epoch.as_micros() as u64;
         let mut all = redis::pipe();
@@ -233,15 +231,21 @@ impl<'a, 'b> Real<'a, 'b> {
         let replies: Vec<RedisResult<Value>> = replies.expect("replies");
         let mut replies = replies.into_iter();
         self.ticks = 0;
-        let told = steps.iter().map(|&step| {
-            let (answer, state) = (replies.next(), replies.next());
+        let observed = steps.iter().map(|&step| {
+            let (reply, state) = (replies.next(), replies.next());
             let state = state.expect("a reply").expect("a state");
-            self.told(step, answer.expect("a reply"), state, floor)
+            self.observe(step, reply.expect("a reply"), state, floor)
         });
-        told.collect()
+        observed.collect()
     }
 
-    fn told(&mut self, step: Step, answer: RedisResult<Value>, state: Value, floor: u64) -> Told {
+    fn observe(
+        &mut self,
+        step: Step,
+        reply: RedisResult<Value>,
+        state: Value,
+        floor: u64,
+    ) -> Observation {
         self.ticks += u64::from(matches!(step, Step::Tick));
         let grants = self.grants();
         type Entries = Vec<(String, i64, u64)>;
@@ -251,101 +255,104 @@ impl<'a, 'b> Real<'a, 'b> {
         assert_eq!(noted, sum, "{holders:?}");
         // A grant for no time has the first waiter ask again: a hint, which the model does without.
         let grants: Vec<_> = grants.into_iter().filter(|grant| grant.life > 0).collect();
-        self.numbers.extend(grants.iter().map(|grant| grant.number));
-        self.numbers.extend((counter > 0).then_some(counter));
-        let answer = self.answer(step, answer, floor);
+        self.tokens.extend(grants.iter().map(|grant| grant.token));
+        self.tokens.extend((counter > 0).then_some(counter));
+        let reply = self.reply(step, reply, floor);
         let message = |grant: Grant| Message {
             to: grant.to,
-            number: self.number(grant.number),
+            token: self.token(grant.token),
             stamp: (self.ticks - grant.stamp) as Tick,
             life: whole_ticks(grant.life as i64),
-            robbed: false,
+            key_deleted: false,
         };
         let messages = grants.into_iter().map(message).collect();
         let live = |entries: Entries| {
             let entries = entries.into_iter();
-            let entries = entries.map(|(value, rest, n)| (named(&value), whole_ticks(rest), n));
-            entries.filter(|(_, rest, _)| *rest > 0).collect::<Vec<_>>()
+            let entries = entries
+                .map(|(value, remaining, n)| (parse_name(&value), whole_ticks(remaining), n));
+            entries
+                .filter(|(_, remaining, _)| *remaining > 0)
+                .collect::<Vec<_>>()
         };
         let mut holders = live(holders);
         holders.sort_unstable();
-        let ages = |(name, rest, stamp)| (name, rest, (self.ticks - stamp) as Tick);
+        let ages = |(name, remaining, stamp)| (name, remaining, (self.ticks - stamp) as Tick);
         let state = State {
             holders,
             queue: live(queue).into_iter().map(ages).collect(),
-            fence: self.number(counter),
+            fence: self.token(counter),
         };
-        (answer, messages, state)
+        (reply, messages, state)
     }
 
-    fn answer(&mut self, step: Step, answer: RedisResult<Value>, floor: u64) -> Option<Answer> {
-        let answer = match answer {
-            Ok(answer) => answer,
+    fn reply(&mut self, step: Step, reply: RedisResult<Value>, floor: u64) -> Option<Reply> {
+        let reply = match reply {
+            Ok(reply) => reply,
             Err(error) if error.to_string().contains("another kind of lock") => {
-                return Some(Answer::OtherKind);
+                return Some(Reply::OtherKind);
             }
             Err(error) => panic!("{step:?}: {error}"),
         };
         if let Step::Holders(_) = step {
-            return Some(self.holders(answer));
+            return Some(self.holders(reply));
         }
-        let numbers = match &answer {
+        let numbers = match &reply {
             Value::Array(items) => items.iter().map(as_number).collect(),
             Value::Nil => Vec::new(),
             one => vec![as_number(one)],
         };
         if let [1 | 2 | 4, fence] = numbers[..] {
-            self.numbers.insert(fence as u64);
+            self.tokens.insert(fence as u64);
         }
-        let number = |fence: i64| self.number(fence as u64);
+        let token = |fence: i64| self.token(fence as u64);
         Some(match (step, &numbers[..]) {
             (Step::Tick | Step::Delete, []) => return None,
             (Step::Acquire(_), [1]) => {
-                self.numbers.insert(floor);
-                Answer::Granted(self.number(floor))
+                self.tokens.insert(floor);
+                Reply::Granted(self.token(floor))
             }
             (Step::Acquire(_) | Step::Enqueue(_) | Step::Keep(_), &[1, fence]) => {
-                Answer::Granted(number(fence))
+                Reply::Granted(token(fence))
             }
             // 4: the request of a writer that was downgraded since. Nobody reads that reply.
-            (Step::Acquire(_), &[4, fence]) => Answer::Granted(number(fence)),
-            (Step::Enqueue(_), &[2 | 4, fence]) => Answer::Told(number(fence)),
-            (Step::Acquire(_), &[0, rest]) => Answer::Waiting {
+            (Step::Acquire(_), &[4, fence]) => Reply::Granted(token(fence)),
+            (Step::Enqueue(_), &[2 | 4, fence]) => Reply::AlreadyGranted(token(fence)),
+            (Step::Acquire(_), &[0, remaining]) => Reply::Waiting {
                 is_first: false,
-                rest: whole_ticks(rest),
+                remaining: whole_ticks(remaining),
             },
-            (Step::Enqueue(_), &[0, first, rest, _]) => Answer::Waiting {
+            (Step::Enqueue(_), &[0, first, remaining, _]) => Reply::Waiting {
                 is_first: first == 1,
-                rest: whole_ticks(rest),
+                remaining: whole_ticks(remaining),
             },
-            (Step::Keep(_), [0, 0]) => Answer::PassedOn,
+            (Step::Keep(_), [0, 0]) => Reply::PassedOn,
             (Step::Keep(_), [-1, 0])
             | (Step::Renew(_), [-1 | 0])
             | (Step::Downgrade(_), [-1])
-            | (Step::Look(_), [-2 | -3]) => Answer::NotOurs,
-            (Step::Look(_), &[rest]) => Answer::Lasts(whole_ticks(rest)),
-            (Step::Renew(_) | Step::Downgrade(_), [1]) => Answer::Done(true),
+            | (Step::Check(_), [-2 | -3]) => Reply::NotOurs,
+            (Step::Check(_), &[remaining]) => Reply::Remaining(whole_ticks(remaining)),
+            (Step::Renew(_) | Step::Downgrade(_), [1]) => Reply::Done(true),
             (
                 Step::Release(_) | Step::Leave(_) | Step::Retire(_) | Step::ForceRelease,
                 &[had @ 0..=1],
-            ) => Answer::Done(had == 1),
+            ) => Reply::Done(had == 1),
             other => panic!("{other:?}"),
         })
     }
 
-    fn holders(&self, answer: Value) -> Answer {
-        let Value::Array(items) = answer else {
-            panic!("{answer:?}");
+    fn holders(&self, reply: Value) -> Reply {
+        let Value::Array(items) = reply else {
+            panic!("{reply:?}");
         };
         let weights = items[1..].chunks(3).map(|holder| match holder {
             [Value::BulkString(_), Value::Int(weight), Value::Int(_)] => *weight as u64,
-            [Value::BulkString(_), Value::Int(_), _since] if self.is_of_mutex() => 1,
+            [Value::BulkString(_), Value::Int(_), _since] if self.is_mutex() => 1,
             other => panic!("{other:?}"),
         });
         let Value::Array(waiters) = &items[0] else {
             panic!("{items:?}");
         };
-        Answer::Used {
+        Reply::Used {
             weight: weights.sum(),
             waiting: as_number(&waiters[0]) as usize,
         }

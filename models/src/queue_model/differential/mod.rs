@@ -17,12 +17,12 @@ use redis::{Connection, PubSub};
 
 use super::calls::Call;
 use super::fault::Fault;
-use super::server::{Answer, Demand, Message, Name, Number, Server, Tick};
+use super::server::{Demand, Message, Name, Reply, Server, Tick, Token};
 use real::Real;
 
 const TICK: u64 = 1000;
 /// How long a run may take for its ticks to be told apart.
-const LONGEST_RUN: Duration = Duration::from_millis(TICK / 2 - 100);
+const MAX_RUN_TIME: Duration = Duration::from_millis(TICK / 2 - 100);
 /// For how long a lock that is retired stays taken.
 const RETIRED: Tick = 1;
 /// So many ticks after the last heartbeat the queue expires.
@@ -31,7 +31,7 @@ const CASES: u32 = 300;
 /// Of the random steps, unless `PROPTEST_RNG_SEED` has another.
 const SEED: u64 = 21;
 /// How often a run is made that takes too long.
-const MOST_TRIES: u32 = 100;
+const MAX_ATTEMPTS: u32 = 100;
 const CHANNEL: &str = "redlease:tie";
 
 #[derive(Clone, Copy, Debug)]
@@ -44,7 +44,7 @@ enum Step {
     Downgrade(Name),
     Keep(Name),
     Retire(Name),
-    Look(Name),
+    Check(Name),
     /// Asks who has the lock, as one that wants what this value wants.
     Holders(Name),
     ForceRelease,
@@ -85,7 +85,7 @@ fn step() -> impl Strategy<Value = Step> {
         2 => name().prop_map(Step::Downgrade),
         1 => name().prop_map(Step::Keep),
         1 => name().prop_map(Step::Retire),
-        1 => name().prop_map(Step::Look),
+        1 => name().prop_map(Step::Check),
         1 => name().prop_map(Step::Holders),
         4 => Just(Step::Tick),
         1 => prop_oneof![
@@ -112,7 +112,7 @@ struct State {
     holders: Vec<(Name, Tick, u64)>,
     /// In its order: how long each lives, and how long ago it sent its heartbeat.
     queue: Vec<(Name, Tick, Tick)>,
-    fence: Number,
+    fence: Token,
 }
 
 struct Model {
@@ -131,7 +131,7 @@ impl Model {
         }
     }
 
-    fn apply(&mut self, step: Step) -> (Option<Answer>, Vec<Message>) {
+    fn apply(&mut self, step: Step) -> (Option<Reply>, Vec<Message>) {
         let mut call = Call {
             server: &mut self.server,
             fault: Fault::None,
@@ -140,7 +140,7 @@ impl Model {
             messages: Vec::new(),
         };
         let demand = |name: Name| self.run.demands[usize::from(name)];
-        let answer = match step {
+        let reply = match step {
             Step::Acquire(name) => call.acquire(name, demand(name)),
             Step::Enqueue(name) => {
                 self.quiet = 0;
@@ -152,33 +152,35 @@ impl Model {
             Step::Downgrade(name) => call.downgrade(name),
             Step::Keep(name) => call.keep(name, demand(name)),
             Step::Retire(name) => call.retire(name, RETIRED),
-            Step::Look(name) => call.look(name),
+            Step::Check(name) => call.check(name),
             Step::Holders(name) => call.holders(demand(name)),
             Step::ForceRelease => call.force_release(),
             Step::Delete => {
-                self.server.forget_holders();
+                self.server.clear_holders();
                 return (None, Vec::new());
             }
             Step::Tick => {
                 self.quiet += 1;
                 self.server.pass_time(Tick::MAX);
                 if self.quiet >= QUEUE_TTL {
-                    self.server.forget_queue();
+                    self.server.clear_queue();
                 }
                 return (None, Vec::new());
             }
         };
-        (Some(answer), call.messages)
+        (Some(reply), call.messages)
     }
 
     fn state(&self) -> State {
-        let holders = self.server.holders.iter().filter(|h| h.rest > 0);
-        let mut holders: Vec<_> = holders.map(|h| (h.value, h.rest, h.extra)).collect();
+        let holders = self.server.holders.iter().filter(|h| h.remaining > 0);
+        let mut holders: Vec<_> = holders
+            .map(|h| (h.value, h.remaining, h.extra_weight))
+            .collect();
         holders.sort_unstable();
-        let queue = self.server.queue.iter().filter(|p| p.rest > 0);
+        let queue = self.server.queue.iter().filter(|p| p.remaining > 0);
         State {
             holders,
-            queue: queue.map(|p| (p.value, p.rest, p.stamp)).collect(),
+            queue: queue.map(|p| (p.value, p.remaining, p.stamp)).collect(),
             fence: self.server.fence.unwrap_or(0),
         }
     }
@@ -186,14 +188,14 @@ impl Model {
 
 /// Whether the crate may ask for this: only writers downgrade, and only a holder that is alone keeps
 /// its lease.
-fn is_asked(step: Step, model: &Model) -> bool {
+fn is_allowed(step: Step, model: &Model) -> bool {
     let demand = |name: Name| model.run.demands[usize::from(name)];
     match step {
         Step::Downgrade(name) => demand(name) == Demand::WRITER,
         Step::Keep(name) => {
             let holder = model.server.holder(name);
             let holds = holder.map_or(demand(name), |holder| holder.demand);
-            demand(name).is_of_mutex() || holds == Demand::WRITER
+            demand(name).is_mutex() || holds == Demand::WRITER
         }
         _ => true,
     }
@@ -209,38 +211,41 @@ fn difference(
     let mut model = Model::new(run);
     let (mut steps, mut expected) = (Vec::new(), Vec::new());
     for &step in &run.steps {
-        if is_asked(step, &model) {
-            let (answer, messages) = model.apply(step);
+        if is_allowed(step, &model) {
+            let (reply, messages) = model.apply(step);
             steps.push(step);
-            expected.push((answer, messages, model.state()));
+            expected.push((reply, messages, model.state()));
         }
     }
     let start = Instant::now();
-    let told = Real::new(connection, channel, key, run).run(&steps);
-    if start.elapsed() > LONGEST_RUN {
+    let observed = Real::new(connection, channel, key, run).run(&steps);
+    if start.elapsed() > MAX_RUN_TIME {
         return None;
     }
-    let differs = told.iter().zip(&expected).position(|(told, it)| told != it);
+    let differs = observed
+        .iter()
+        .zip(&expected)
+        .position(|(observed, it)| observed != it);
     Some(match differs {
         None => Ok(()),
         Some(at) => Err(format!(
             "step {at} of {steps:?}: {:?}, the model: {:?}",
-            told[at], expected[at]
+            observed[at], expected[at]
         )),
     })
 }
 
 #[test]
-fn the_scripts_of_mutexes_do_what_the_model_does() {
-    same_steps(Just(vec![Demand::MUTEX; 5]));
+fn the_mutex_scripts_match_the_model() {
+    assert_scripts_match_model(Just(vec![Demand::MUTEX; 5]));
 }
 
 #[test]
-fn the_scripts_of_shared_locks_do_what_the_model_does() {
-    same_steps(shared());
+fn the_shared_lock_scripts_match_the_model() {
+    assert_scripts_match_model(shared());
 }
 
-fn same_steps(demands: impl Strategy<Value = Vec<Demand>>) {
+fn assert_scripts_match_model(demands: impl Strategy<Value = Vec<Demand>>) {
     let server = testkit::Server::start();
     let mut listener = server.client();
     let mut channel = listener.as_pubsub();
@@ -263,7 +268,7 @@ fn same_steps(demands: impl Strategy<Value = Vec<Demand>>) {
     let both = RefCell::new((&mut connection, &mut channel, &mut number));
     let outcome = TestRunner::new(config).run(&run(demands), |run| {
         let (connection, channel, number) = &mut *both.borrow_mut();
-        for _ in 0..MOST_TRIES {
+        for _ in 0..MAX_ATTEMPTS {
             **number += 1;
             let key = format!("k{number}");
             if let Some(same) = difference(connection, channel, &key, &run) {
@@ -271,7 +276,7 @@ fn same_steps(demands: impl Strategy<Value = Vec<Demand>>) {
             }
         }
         panic!(
-            "{} steps never took less than {LONGEST_RUN:?}",
+            "{} steps never took less than {MAX_RUN_TIME:?}",
             run.steps.len()
         );
     });
