@@ -22,11 +22,11 @@ use crate::common::waiters::*;
 const LEASE: Duration = Duration::from_millis(900);
 
 /// Does to an event what the key in it says; the subscriber of this process.
-struct Hostile;
+struct FaultySubscriber;
 
-static HEARD: Mutex<Vec<String>> = Mutex::new(Vec::new());
+static WARNED_KEYS: Mutex<Vec<String>> = Mutex::new(Vec::new());
 static STALLED: Mutex<bool> = Mutex::new(true);
-static GO_ON: Condvar = Condvar::new();
+static RESUME: Condvar = Condvar::new();
 
 /// The text of the field `lock` of an event.
 #[derive(Default)]
@@ -40,7 +40,7 @@ impl Visit for LockField {
     }
 }
 
-impl Subscriber for Hostile {
+impl Subscriber for FaultySubscriber {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         metadata.target().starts_with("redlease")
     }
@@ -50,11 +50,11 @@ impl Subscriber for Hostile {
         event.record(&mut lock);
         let is_warning = *event.metadata().level() == Level::WARN;
         if is_warning {
-            HEARD.lock().push(lock.0.clone());
+            WARNED_KEYS.lock().push(lock.0.clone());
         }
         if is_warning && lock.0.starts_with("stall") {
             let mut stalled = STALLED.lock();
-            GO_ON.wait_while_for(&mut stalled, |stalled| *stalled, DEADLINE);
+            RESUME.wait_while_for(&mut stalled, |stalled| *stalled, DEADLINE);
         }
         assert!(!lock.0.starts_with("panic"), "on purpose");
     }
@@ -69,21 +69,21 @@ impl Subscriber for Hostile {
     }
 
     fn record(&self, id: &Id, _: &Record<'_>) {
-        meet("record", id);
+        on_span_step("record", id);
     }
 
     fn record_follows_from(&self, _: &Id, _: &Id) {}
 
     fn enter(&self, id: &Id) {
-        meet("enter", id);
+        on_span_step("enter", id);
     }
 
     fn exit(&self, id: &Id) {
-        meet("exit", id);
+        on_span_step("exit", id);
     }
 
     fn try_close(&self, id: Id) -> bool {
-        meet("close", &id);
+        on_span_step("close", &id);
         true
     }
 }
@@ -97,12 +97,12 @@ static PANICS: Mutex<Vec<&str>> = Mutex::new(Vec::new());
 static STUCK: Mutex<Option<bool>> = Mutex::new(None);
 
 /// Panics if the key of a span begins with the step that it takes.
-fn meet(step: &'static str, id: &Id) {
+fn on_span_step(step: &'static str, id: &Id) {
     let key = SPANS.lock()[id.into_u64() as usize - 1].clone();
     if key.starts_with("stuck") {
         let mut stuck = STUCK.lock();
         *stuck = stuck.or(Some(true));
-        GO_ON.wait_while_for(&mut stuck, |stuck| *stuck == Some(true), DEADLINE);
+        RESUME.wait_while_for(&mut stuck, |stuck| *stuck == Some(true), DEADLINE);
     }
     if key.starts_with(step) {
         PANICS.lock().push(step);
@@ -112,20 +112,22 @@ fn meet(step: &'static str, id: &Id) {
 
 fn subscribe() {
     static SUBSCRIBED: Once = Once::new();
-    SUBSCRIBED.call_once(|| tracing::subscriber::set_global_default(Hostile).expect("the first"));
+    SUBSCRIBED.call_once(|| {
+        tracing::subscriber::set_global_default(FaultySubscriber).expect("the first")
+    });
 }
 
-fn was_heard(key: &str) -> bool {
-    HEARD.lock().iter().any(|heard| heard == key)
+fn has_warning(key: &str) -> bool {
+    WARNED_KEYS.lock().iter().any(|heard| heard == key)
 }
 
-async fn until_heard(key: &str) {
-    eventually("the event", || was_heard(key)).await;
+async fn until_warning(key: &str) {
+    eventually("the event", || has_warning(key)).await;
 }
 
 /// A key whose events are dealt with as its first word says.
-fn key(manner: &str) -> String {
-    format!("{manner}:{}", unique_key())
+fn key(behaviour: &str) -> String {
+    format!("{behaviour}:{}", unique_key())
 }
 
 async fn hold(locker: &Locker, key: &str, ttl: Duration) -> LockGuard {
@@ -134,7 +136,7 @@ async fn hold(locker: &Locker, key: &str, ttl: Duration) -> LockGuard {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn p4_a_subscriber_that_stalls_delays_no_renewal_and_no_token() {
+async fn p4_a_stalled_subscriber_delays_neither_renewals_nor_the_lost_token() {
     subscribe();
     let server = Server::start();
     let locker = connect(&server).await;
@@ -143,7 +145,7 @@ async fn p4_a_subscriber_that_stalls_delays_no_renewal_and_no_token() {
     let guard = hold(&locker, &key("quiet"), LEASE).await;
     let () = server.command(&["DEL", &stolen]);
     within(DEADLINE, "the token", victim.lost().cancelled()).await;
-    until_heard(&stolen).await;
+    until_warning(&stolen).await;
     // The subscriber stands still, for longer than the lease lasts.
     tokio::time::sleep(LEASE * 2).await;
     assert!(!guard.is_lost(), "{:?}", guard.lost_reason());
@@ -161,11 +163,11 @@ async fn p4_a_subscriber_that_stalls_delays_no_renewal_and_no_token() {
     server.thaw();
     assert!(late < LEASE, "{late:?} late");
     *STALLED.lock() = false;
-    GO_ON.notify_all();
+    RESUME.notify_all();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn p4_a_subscriber_that_stalls_in_a_span_holds_up_only_that_call() {
+async fn p4_a_subscriber_that_stalls_in_a_span_blocks_only_that_call() {
     subscribe();
     let server = Server::start();
     let locker = connect(&server).await;
@@ -177,12 +179,12 @@ async fn p4_a_subscriber_that_stalls_in_a_span_holds_up_only_that_call() {
     drop(hold(&locker, &key("quiet"), LEASE).await);
     assert_eq!(*STUCK.lock(), Some(true), "it is stuck still");
     *STUCK.lock() = Some(false);
-    GO_ON.notify_all();
+    RESUME.notify_all();
     drop(done(stuck).await);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn p4_a_subscriber_that_panics_costs_no_other_lease() {
+async fn p4_a_panicking_subscriber_does_not_affect_other_leases() {
     subscribe();
     let server = Server::start();
     let locker = connect(&server).await;
@@ -191,7 +193,7 @@ async fn p4_a_subscriber_that_panics_costs_no_other_lease() {
     let guard = hold(&locker, &key("panic"), LEASE).await;
     let () = server.command(&["DEL", &stolen]);
     within(DEADLINE, "the token", victim.lost().cancelled()).await;
-    until_heard(&stolen).await;
+    until_warning(&stolen).await;
     tokio::time::sleep(LEASE * 2).await;
     assert!(!guard.is_lost(), "{:?}", guard.lost_reason());
     let next = hold(&locker, &stolen, TTL).await;
@@ -200,7 +202,7 @@ async fn p4_a_subscriber_that_panics_costs_no_other_lease() {
 }
 
 #[tokio::test]
-async fn p12_a_subscriber_that_panics_makes_no_drop_panic() {
+async fn p12_a_panicking_subscriber_does_not_make_drop_panic() {
     subscribe();
     let server = Server::start();
     let locker = connect(&server).await;
@@ -213,17 +215,17 @@ async fn p12_a_subscriber_that_panics_makes_no_drop_panic() {
         }
         drop(guard);
     }
-    until_heard(lock.key()).await;
+    until_warning(lock.key()).await;
     eventually("the drop", || !server.exists(lock.key())).await;
     let guard = hold(&locker, &key("panic"), TTL).await;
     let () = server.command(&["SET", guard.key(), "thief"]);
     assert!(matches!(guard.renew().await, Err(Error::Lost(_))));
     assert!(guard.lost().is_cancelled());
-    until_heard(guard.key()).await;
+    until_warning(guard.key()).await;
 }
 
 #[tokio::test]
-async fn p12_a_subscriber_that_panics_in_a_span_costs_only_the_span() {
+async fn p12_locks_keep_working_if_the_subscriber_panics_in_a_span() {
     subscribe();
     let server = Server::start();
     let locker = connect(&server).await;
@@ -245,7 +247,7 @@ async fn p12_a_subscriber_that_panics_in_a_span_costs_only_the_span() {
 }
 
 #[tokio::test]
-async fn p12_a_routine_that_panics_in_a_span_that_does_unwinds_and_releases() {
+async fn p12_a_panicking_job_unwinds_and_releases_even_if_its_span_panics_too() {
     subscribe();
     let server = Server::start();
     let lock = connect(&server).await.mutex(key("exit")).ttl(TTL);
@@ -257,7 +259,7 @@ async fn p12_a_routine_that_panics_in_a_span_that_does_unwinds_and_releases() {
 }
 
 #[tokio::test]
-async fn a_subscriber_that_panics_leaves_no_guard_of_a_closed_locker_held() {
+async fn close_releases_all_guards_even_if_the_subscriber_panics() {
     subscribe();
     let server = Server::start();
     let locker = connect(&server).await;
@@ -274,39 +276,39 @@ async fn a_subscriber_that_panics_leaves_no_guard_of_a_closed_locker_held() {
 }
 
 /// A waker of the caller's own, which runs on the locker's thread when a lease is lost.
-struct Bomb;
+struct PanickingWaker;
 
-impl Bomb {
-    fn put_under<F: Future>(future: &mut Pin<Box<F>>) {
+impl PanickingWaker {
+    fn register_with<F: Future>(future: &mut Pin<Box<F>>) {
         let waker = Arc::new(Self).into();
         let first = future.as_mut().poll(&mut Context::from_waker(&waker));
         assert!(first.is_pending());
     }
 }
 
-impl Wake for Bomb {
+impl Wake for PanickingWaker {
     fn wake(self: Arc<Self>) {
         panic!("on purpose");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn p4_a_waker_that_panics_costs_nobody_else_anything() {
+async fn p4_a_panicking_waker_does_not_affect_other_guards_or_waiters() {
     subscribe();
     let server = Server::start();
     let locker = connect(&server).await;
     let held = hold(&locker, &key("quiet"), TTL).await;
     let waiter = wait_for(&locker.mutex(held.key()).ttl(TTL));
     let short = |name: String| locker.mutex(name).ttl(TTL).max_hold(LEASE);
-    let bombed = short(key("quiet")).lock().await.unwrap();
+    let with_bad_waker = short(key("quiet")).lock().await.unwrap();
     let other = short(key("quiet")).lock().await.unwrap();
-    let behind = wait_for(&locker.mutex(bombed.key()).ttl(TTL));
-    let mut lost = Box::pin(bombed.lost().cancelled_owned());
-    Bomb::put_under(&mut lost);
+    let behind = wait_for(&locker.mutex(with_bad_waker.key()).ttl(TTL));
+    let mut lost = Box::pin(with_bad_waker.lost().cancelled_owned());
+    PanickingWaker::register_with(&mut lost);
     within(DEADLINE, "the other token", other.lost().cancelled()).await;
-    eventually("its own", || bombed.lost().is_cancelled()).await;
+    eventually("its own", || with_bad_waker.lost().is_cancelled()).await;
     drop(lost);
-    drop(bombed);
+    drop(with_bad_waker);
     assert!(!done(behind).await.is_lost(), "the turn has gone on");
     held.renew().await.unwrap();
     drop(held);

@@ -21,7 +21,7 @@ const QUORUM_ACQUIRE: &str = "evalsha 1, get 1, set 3";
 const RELEASE: &str = "del 1, evalsha 1, exists 1, get 1";
 
 /// The commands of an acquire on this server. Before Redis 7, a script reads each key that it sets.
-fn on(server: &Server, acquire: &'static str) -> &'static str {
+fn acquire_commands(server: &Server, acquire: &'static str) -> &'static str {
     match (server.version().unwrap().starts_with("redis 6."), acquire) {
         (true, ACQUIRE) => "evalsha 1, get 2, set 2",
         (true, QUORUM_ACQUIRE) => "evalsha 1, get 3, set 3",
@@ -34,7 +34,7 @@ async fn cycle(lock: &Lock) {
     guard.unlock().await.unwrap();
 }
 
-async fn warm(lock: &Lock) {
+async fn warm_up(lock: &Lock) {
     for _ in 0..WARM_UP {
         cycle(lock).await;
     }
@@ -55,7 +55,7 @@ fn calls(connection: &mut Connection) -> Calls {
 }
 
 /// What `server` was asked between two counts: `del 1, evalsha 2, …`.
-fn between(before: &Calls, after: &Calls) -> String {
+fn calls_between(before: &Calls, after: &Calls) -> String {
     let counts = after.iter().filter_map(|(name, count)| {
         let spent = count - before.get(name).copied().unwrap_or_default();
         (spent > 0).then(|| format!("{name} {spent}"))
@@ -64,18 +64,18 @@ fn between(before: &Calls, after: &Calls) -> String {
 }
 
 #[tokio::test]
-async fn the_commands_of_each_script_are_these() {
+async fn acquire_renew_and_release_run_the_expected_commands() {
     let server = Server::start();
     let mut counting = server.client();
     let locker = Locker::connect(server.url()).await.unwrap();
     let lock = locker.mutex(unique_key());
-    warm(&lock).await;
+    warm_up(&lock).await;
     let guard = lock.lock().await.unwrap();
     guard.renew().await.unwrap();
     guard.unlock().await.unwrap();
 
     let expected = [
-        on(&server, ACQUIRE),
+        acquire_commands(&server, ACQUIRE),
         "evalsha 1, exists 1, get 1, pexpire 1, pttl 1",
         RELEASE,
     ];
@@ -87,22 +87,22 @@ async fn the_commands_of_each_script_are_these() {
         let renewed = calls(&mut counting);
         guard.unlock().await.unwrap();
         [
-            between(&before, &acquired),
-            between(&acquired, &renewed),
-            between(&renewed, &calls(&mut counting)),
+            calls_between(&before, &acquired),
+            calls_between(&acquired, &renewed),
+            calls_between(&renewed, &calls(&mut counting)),
         ]
     })
     .await;
 }
 
 #[tokio::test]
-async fn a_guard_that_is_dropped_costs_the_same_commands_as_one_that_is_unlocked() {
+async fn drop_runs_the_same_commands_as_unlock() {
     let server = Server::start();
     let mut counting = server.client();
     let locker = Locker::connect(server.url()).await.unwrap();
     let lock = locker.mutex(unique_key());
-    warm(&lock).await;
-    assert_counted([on(&server, ACQUIRE), RELEASE], async || {
+    warm_up(&lock).await;
+    assert_counted([acquire_commands(&server, ACQUIRE), RELEASE], async || {
         let before = calls(&mut counting);
         let guard = lock.lock().await.unwrap();
         let acquired = calls(&mut counting);
@@ -112,7 +112,10 @@ async fn a_guard_that_is_dropped_costs_the_same_commands_as_one_that_is_unlocked
         let released = calls(&mut counting);
         // So that the next try begins after the reply.
         cycle(&lock).await;
-        [between(&before, &acquired), between(&acquired, &released)]
+        [
+            calls_between(&before, &acquired),
+            calls_between(&acquired, &released),
+        ]
     })
     .await;
 }
@@ -131,7 +134,7 @@ async fn assert_counted<const N: usize>(
 }
 
 #[tokio::test]
-async fn a_quorum_asks_each_server_twice_a_cycle_and_the_commands_are_these() {
+async fn a_quorum_cycle_runs_two_scripts_with_the_expected_commands_on_each_server() {
     let servers = Servers::start(3);
     let mut counting: Vec<_> = servers.0.iter().map(Server::client).collect();
     let locker = Locker::quorum(servers.urls()).await.unwrap();
@@ -141,27 +144,27 @@ async fn a_quorum_asks_each_server_twice_a_cycle_and_the_commands_are_these() {
         let before = calls_of(&mut counting);
         let began = Instant::now();
         let guard = lock.lock().await.unwrap();
-        let acquired = answered(&mut counting, &before).await;
+        let acquired = calls_after_all_replies(&mut counting, &before).await;
         guard.unlock().await.unwrap();
         let in_time = began.elapsed() < FIRST_CHECK_AFTER;
-        let released = answered(&mut counting, &acquired).await;
+        let released = calls_after_all_replies(&mut counting, &acquired).await;
         if round >= WARM_UP && in_time {
             for server in 0..counting.len() {
-                spent.push(between(&before[server], &acquired[server]));
-                spent.push(between(&acquired[server], &released[server]));
+                spent.push(calls_between(&before[server], &acquired[server]));
+                spent.push(calls_between(&acquired[server], &released[server]));
             }
             break;
         }
     }
     assert!(!spent.is_empty(), "no cycle in time");
     for pair in spent.chunks(2) {
-        assert_eq!(pair[0], on(&servers.0[0], QUORUM_ACQUIRE));
+        assert_eq!(pair[0], acquire_commands(&servers.0[0], QUORUM_ACQUIRE));
         assert_eq!(pair[1], RELEASE);
     }
 }
 
 #[tokio::test]
-async fn a_release_that_overtakes_the_answers_of_a_minority_costs_no_second_one() {
+async fn a_quorum_release_is_not_repeated_if_it_overtakes_the_replies_of_a_minority() {
     // A server that the machine stops for a few milliseconds falls many cycles behind. A second release for
     // each cycle would show in every run.
     let mut excess = Vec::new();
@@ -178,8 +181,8 @@ async fn count_releases_in_a_quorum() -> Result<(), String> {
     let mut counting: Vec<_> = servers.0.iter().map(Server::client).collect();
     let locker = Locker::quorum(servers.urls()).await.unwrap();
     let lock = locker.mutex(unique_key());
-    warm(&lock).await;
-    let before = answered(&mut counting, &[]).await;
+    warm_up(&lock).await;
+    let before = calls_after_all_replies(&mut counting, &[]).await;
     for _ in 0..CYCLES {
         cycle(&lock).await;
     }
@@ -196,7 +199,7 @@ async fn count_releases_in_a_quorum() -> Result<(), String> {
         let few = CYCLES / 20;
         let most = 2 * CYCLES + spent("pttl") + few;
         if spent("evalsha") > most || spent("eval") > few {
-            return Err(between(before, &after));
+            return Err(calls_between(before, &after));
         }
     }
     Ok(())
@@ -207,7 +210,7 @@ fn calls_of(servers: &mut [Connection]) -> Vec<Calls> {
 }
 
 /// Waits for the minority, which a guard does not. Returns the counts after it.
-async fn answered(servers: &mut [Connection], before: &[Calls]) -> Vec<Calls> {
+async fn calls_after_all_replies(servers: &mut [Connection], before: &[Calls]) -> Vec<Calls> {
     let scripts = |calls: &Calls| calls.get("evalsha").copied();
     loop {
         let after = calls_of(servers);
@@ -231,23 +234,23 @@ fn reads(connection: &mut Connection) -> u64 {
 }
 
 #[test]
-fn requests_of_tasks_that_are_ready_together_are_written_together() {
+fn concurrent_requests_share_socket_writes() {
     // More than a task of tokio may do at a time.
     const TASKS: usize = 400;
     const CYCLES: usize = 20;
-    const PATIENCE: Duration = Duration::from_secs(60);
+    const LONG_TIMEOUT: Duration = Duration::from_secs(60);
     let server = Server::start();
     let mut counting = server.client();
     // Where a task that is woken by another runs right after that one.
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     let runtime = builder.worker_threads(1).enable_all().build().unwrap();
     let before = runtime.block_on(async {
-        let builder = Locker::builder().command_timeout(PATIENCE);
+        let builder = Locker::builder().command_timeout(LONG_TIMEOUT);
         let locker = builder.connect(server.url()).await.unwrap();
-        warm(&locker.mutex(unique_key())).await;
+        warm_up(&locker.mutex(unique_key())).await;
         let before = reads(&mut counting);
         let tasks = (0..TASKS).map(|_| {
-            let lock = locker.mutex(unique_key()).ttl(PATIENCE);
+            let lock = locker.mutex(unique_key()).ttl(LONG_TIMEOUT);
             tokio::spawn(async move {
                 for _ in 0..CYCLES {
                     cycle(&lock).await;
@@ -270,7 +273,7 @@ fn requests_of_tasks_that_are_ready_together_are_written_together() {
 /// Allocations of the caller's thread, which does the whole of a cycle; the watchdog sleeps.
 fn allocations_of_a_cycle(runtime: &tokio::runtime::Runtime, lock: &Lock) -> u64 {
     const CYCLES: u64 = 1_000;
-    runtime.block_on(warm(lock));
+    runtime.block_on(warm_up(lock));
     let counted = allocation_counter::measure(|| {
         runtime.block_on(async {
             for _ in 0..CYCLES {
@@ -287,7 +290,7 @@ fn runtime() -> tokio::runtime::Runtime {
 }
 
 #[test]
-fn a_cycle_allocates_no_more_than_this() {
+fn a_cycle_stays_within_its_allocation_budget() {
     let server = Server::start();
     let runtime = runtime();
     let locker = runtime.block_on(Locker::connect(server.url())).unwrap();
@@ -297,7 +300,7 @@ fn a_cycle_allocates_no_more_than_this() {
 
 /// Counts the caller's thread, from which the release has to reach the watchdog.
 #[test]
-fn dropping_a_guard_allocates_no_more_than_this() {
+fn dropping_a_guard_stays_within_its_allocation_budget() {
     const GUARDS: u64 = 100;
     let server = Server::start();
     let runtime = runtime();
@@ -310,7 +313,7 @@ fn dropping_a_guard_allocates_no_more_than_this() {
 }
 
 #[test]
-fn a_cycle_of_a_quorum_allocates_no_more_than_this() {
+fn a_quorum_cycle_stays_within_its_allocation_budget() {
     let servers = Servers::start(3);
     let runtime = runtime();
     let locker = runtime.block_on(Locker::quorum(servers.urls())).unwrap();
@@ -319,14 +322,14 @@ fn a_cycle_of_a_quorum_allocates_no_more_than_this() {
 }
 
 #[test]
-fn a_cycle_in_memory_allocates_no_more_than_this() {
+fn an_in_memory_cycle_stays_within_its_allocation_budget() {
     let runtime = runtime();
     let count = allocations_of_a_cycle(&runtime, &Locker::in_memory().mutex(unique_key()));
     assert!(count <= 8, "{count} allocations");
 }
 
 #[test]
-fn the_future_of_a_call_is_no_larger_than_this() {
+fn the_lock_future_stays_within_its_size_budget() {
     let size = size_of_val(&Locker::in_memory().mutex("k").lock());
     assert!(size <= 1_700, "{size} bytes");
 }

@@ -23,7 +23,7 @@ use crate::common::waiters::*;
 use crate::common::watching::DAY;
 
 /// The tests measure the memory and the processor time of the whole process, so they take turns.
-static ALONE: Mutex<()> = Mutex::const_new(());
+static SERIAL: Mutex<()> = Mutex::const_new(());
 
 const PARTS: usize = 5;
 
@@ -71,8 +71,8 @@ async fn lock_each(locker: &Locker, name: &str, count: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn distinct_keys_leave_only_expiring_counters_and_nothing_in_the_process() {
-    let _alone = ALONE.lock().await;
+async fn distinct_keys_leave_only_expiring_counters_and_leak_no_memory() {
+    let _serial = SERIAL.lock().await;
     let server = Server::start();
     let locker = connect(&server).await;
     let part = keys() / PARTS;
@@ -111,11 +111,11 @@ const ONE_OF_FEW_PERMITS: NewLock = |locker, name| locker.permit(name, 8);
 const TWO_KEYS: NewLock = |locker, name| locker.all([name, &format!("{name}:2")]);
 
 #[tokio::test]
-async fn dropping_many_holders_of_one_key_costs_each_the_same() {
+async fn dropping_many_holders_of_one_key_scales_linearly() {
     for new_lock in [READER, PERMIT] {
         assert_linear(2_000, async |locker, _, count| {
             let guards = hold(&new_lock(locker, "key"), count).await;
-            processor_time(async {
+            cpu_time(async {
                 drop(guards);
                 locker.close(10 * DEADLINE).await.unwrap();
             })
@@ -126,7 +126,7 @@ async fn dropping_many_holders_of_one_key_costs_each_the_same() {
 }
 
 #[tokio::test]
-async fn taking_a_key_again_beside_many_holders_and_releases_costs_each_the_same() {
+async fn relocking_a_key_with_many_holders_scales_linearly() {
     for new_lock in [READER, PERMIT] {
         assert_linear(300, async |locker, _, count| {
             let lock = new_lock(locker, "key");
@@ -141,14 +141,14 @@ async fn taking_a_key_again_beside_many_holders_and_releases_costs_each_the_same
                     }
                 })
             });
-            processor_time(async { try_join_all(tasks).await.unwrap() }).await
+            cpu_time(async { try_join_all(tasks).await.unwrap() }).await
         })
         .await;
     }
 }
 
 #[tokio::test]
-async fn many_waiters_of_one_key_in_the_process_cost_each_the_same() {
+async fn serving_many_local_waiters_of_one_key_scales_linearly() {
     for new_lock in [MUTEX, WRITER, ONE_OF_FEW_PERMITS, TWO_KEYS] {
         assert_linear(200, async |locker, _, count| {
             let lock = new_lock(locker, "key");
@@ -156,21 +156,21 @@ async fn many_waiters_of_one_key_in_the_process_cost_each_the_same() {
                 let lock = lock.clone();
                 tokio::spawn(async move { drop(lock.lock().await.unwrap()) })
             });
-            processor_time(async { try_join_all(tasks).await.unwrap() }).await
+            cpu_time(async { try_join_all(tasks).await.unwrap() }).await
         })
         .await;
     }
 }
 
 #[tokio::test]
-async fn granting_a_key_to_many_waiters_in_redis_costs_each_the_same() {
+async fn granting_a_key_to_many_waiters_in_redis_scales_linearly() {
     assert_linear(300, async |locker, server, count| {
         let other = connect(server).await;
         let writer = other.writer("key").ttl(DAY).lock().await.unwrap();
         let lock = locker.reader("key");
         let readers: Vec<_> = (0..count).map(|_| wait_for(&lock)).collect();
         until_queued(server, "key", count as u64).await;
-        processor_time(async {
+        cpu_time(async {
             writer.unlock().await.unwrap();
             try_join_all(readers).await.unwrap()
         })
@@ -186,7 +186,7 @@ async fn hold(lock: &Lock, count: usize) -> Vec<LockGuard> {
 
 /// How long all threads of this process compute for some work. Unlike the time by the clock, that hardly
 /// depends on what else the machine does. The output of the work is dropped afterwards.
-async fn processor_time(work: impl Future) -> Duration {
+async fn cpu_time(work: impl Future) -> Duration {
     let now = || Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap();
     let began = now();
     let _output = work.await;
@@ -196,7 +196,7 @@ async fn processor_time(work: impl Future) -> Duration {
 /// Panics if a load of `10 * count` costs more than twice as much for each as a load of `count`, three times in
 /// a row. A scan of the others would cost each ten times as much.
 async fn assert_linear(count: usize, load: impl AsyncFn(&Locker, &Server, usize) -> Duration) {
-    let _alone = ALONE.lock().await;
+    let _serial = SERIAL.lock().await;
     let cost_of_each = async |count| {
         let server = Server::start();
         let builder = Locker::builder().ttl(DAY).command_timeout(4 * DEADLINE);

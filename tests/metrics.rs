@@ -21,27 +21,27 @@ static PROMETHEUS: LazyLock<PrometheusHandle> = LazyLock::new(|| {
 });
 
 /// The figures are those of the process: one test at a time.
-async fn alone() -> MutexGuard<'static, ()> {
-    static ALONE: Mutex<()> = Mutex::const_new(());
+async fn serial() -> MutexGuard<'static, ()> {
+    static SERIAL: Mutex<()> = Mutex::const_new(());
     LazyLock::force(&PROMETHEUS);
-    ALONE.lock().await
+    SERIAL.lock().await
 }
 
 /// A figure by its name and labels; zero if there is none yet.
-fn figure(name: &str) -> f64 {
+fn metric_value(name: &str) -> f64 {
     let text = PROMETHEUS.render();
     let mut lines = text.lines().filter_map(|line| line.rsplit_once(' '));
-    let figure = lines.find(|(known, _)| *known == name);
-    figure.map_or(0.0, |(_, figure)| figure.parse().unwrap())
+    let metric_value = lines.find(|(known, _)| *known == name);
+    metric_value.map_or(0.0, |(_, metric_value)| metric_value.parse().unwrap())
 }
 
 /// Waits until a figure has grown by this since it was `before`.
-async fn until_grown(name: &str, before: f64, by: f64) {
-    eventually(name, || figure(name) == before + by).await;
+async fn until_increased(name: &str, before: f64, by: f64) {
+    eventually(name, || metric_value(name) == before + by).await;
 }
 
 /// What a lock shows from the call to the release; both APIs count the same.
-async fn follow(locker: &Locker) {
+async fn check_lifecycle_metrics(locker: &Locker) {
     const NAMES: [&str; 5] = [
         "redlease_acquired_total{kind=\"mutex\"}",
         "redlease_wait_seconds_count{kind=\"mutex\"}",
@@ -51,27 +51,27 @@ async fn follow(locker: &Locker) {
     ];
     const HELD: &str = "redlease_held{kind=\"mutex\"}";
     const WAITING: &str = "redlease_waiting{kind=\"mutex\"}";
-    let before = NAMES.map(figure);
-    let grown = |by: [f64; 5]| {
+    let before = NAMES.map(metric_value);
+    let increased_by = |by: [f64; 5]| {
         let after: Vec<f64> = before
             .iter()
             .zip(by)
             .map(|(before, by)| before + by)
             .collect();
-        eventually("the figures", move || NAMES.map(figure) == *after)
+        eventually("the figures", move || NAMES.map(metric_value) == *after)
     };
     let lock = locker.mutex(unique_key());
     let guard = lock.lock().await.unwrap();
-    grown([1.0, 1.0, 0.0, 0.0, 0.0]).await;
-    until_grown(HELD, 0.0, 1.0).await;
+    increased_by([1.0, 1.0, 0.0, 0.0, 0.0]).await;
+    until_increased(HELD, 0.0, 1.0).await;
     assert!(lock.try_lock().await.unwrap().is_none());
     let waiter = wait_for(&lock);
-    until_grown(WAITING, 0.0, 1.0).await;
+    until_increased(WAITING, 0.0, 1.0).await;
     waiter.abort();
-    until_grown(WAITING, 0.0, 0.0).await;
+    until_increased(WAITING, 0.0, 0.0).await;
     drop(guard);
-    until_grown(HELD, 0.0, 0.0).await;
-    grown([1.0, 1.0, 1.0, 1.0, 0.0]).await;
+    until_increased(HELD, 0.0, 0.0).await;
+    increased_by([1.0, 1.0, 1.0, 1.0, 0.0]).await;
 
     let twin = blocking::Locker::from(locker.clone()).mutex(unique_key());
     let cycle = move || {
@@ -81,9 +81,9 @@ async fn follow(locker: &Locker) {
         assert!(twin.clone().ttl(Duration::ZERO).lock().is_err());
     };
     tokio::task::spawn_blocking(cycle).await.unwrap();
-    grown([2.0, 2.0, 2.0, 2.0, 1.0]).await;
-    until_grown(HELD, 0.0, 0.0).await;
-    until_grown(WAITING, 0.0, 0.0).await;
+    increased_by([2.0, 2.0, 2.0, 2.0, 1.0]).await;
+    until_increased(HELD, 0.0, 0.0).await;
+    until_increased(WAITING, 0.0, 0.0).await;
 }
 
 /// What the background thread counts.
@@ -91,66 +91,70 @@ async fn renew_and_lose(server: &Server, locker: &Locker) {
     const RENEWED: &str = "redlease_renewals_total{outcome=\"renewed\"}";
     const UNANSWERED: &str = "redlease_renewals_total{outcome=\"unanswered\"}";
     const REMOVED: &str = "redlease_lost_total{reason=\"removed\"}";
-    let (renewed, unanswered, removed) = (figure(RENEWED), figure(UNANSWERED), figure(REMOVED));
+    let (renewed, unanswered, removed) = (
+        metric_value(RENEWED),
+        metric_value(UNANSWERED),
+        metric_value(REMOVED),
+    );
     let often = locker
         .mutex(unique_key())
         .renew_every(Duration::from_millis(50));
     let guard = often.lock().await.unwrap();
-    eventually(RENEWED, || figure(RENEWED) >= renewed + 2.0).await;
-    assert!(figure("redlease_renewal_seconds_count") >= 2.0);
+    eventually(RENEWED, || metric_value(RENEWED) >= renewed + 2.0).await;
+    assert!(metric_value("redlease_renewal_seconds_count") >= 2.0);
     server.freeze();
-    eventually(UNANSWERED, || figure(UNANSWERED) > unanswered).await;
+    eventually(UNANSWERED, || metric_value(UNANSWERED) > unanswered).await;
     server.thaw();
     let () = server.command(&["DEL", often.key()]);
     within(DEADLINE, "the loss", guard.lost().cancelled()).await;
-    until_grown(REMOVED, removed, 1.0).await;
+    until_increased(REMOVED, removed, 1.0).await;
 }
 
 /// The server has no replica.
 async fn miss_a_replica(server: &Server) {
     const SHORTFALLS: &str = "redlease_replica_shortfalls_total";
-    let before = figure(SHORTFALLS);
+    let before = metric_value(SHORTFALLS);
     let builder = Locker::builder().wait_for_replicas(1);
     let locker = builder.connect(server.url()).await.unwrap();
     let once = locker.mutex(unique_key()).outage_limit(Duration::ZERO);
     once.lock().await.unwrap_err();
-    eventually(SHORTFALLS, || figure(SHORTFALLS) > before).await;
+    eventually(SHORTFALLS, || metric_value(SHORTFALLS) > before).await;
 }
 
 async fn hand_over(server: &Server, locker: &Locker) {
     const IN_PROCESS: &str = "redlease_handovers_total{through=\"process\"}";
     const BY_REDIS: &str = "redlease_handovers_total{through=\"redis\"}";
-    let (in_process, by_redis) = (figure(IN_PROCESS), figure(BY_REDIS));
+    let (in_process, by_redis) = (metric_value(IN_PROCESS), metric_value(BY_REDIS));
     let lock = locker.mutex(unique_key()).handover_for(DEADLINE);
     let guard = lock.lock().await.unwrap();
     let waiter = wait_for(&lock);
     eventually("it waits", || {
-        figure("redlease_waiting{kind=\"mutex\"}") == 1.0
+        metric_value("redlease_waiting{kind=\"mutex\"}") == 1.0
     })
     .await;
     drop(guard);
     let guard = done(waiter).await;
-    until_grown(IN_PROCESS, in_process, 1.0).await;
+    until_increased(IN_PROCESS, in_process, 1.0).await;
     let other = connect(server).await;
     let waiter = wait_for(&other.mutex(lock.key()));
     until_queued(server, lock.key(), 1).await;
     drop(guard);
     drop(done(waiter).await);
-    until_grown(BY_REDIS, by_redis, 1.0).await;
-    assert_eq!(figure(IN_PROCESS), in_process + 1.0);
+    until_increased(BY_REDIS, by_redis, 1.0).await;
+    assert_eq!(metric_value(IN_PROCESS), in_process + 1.0);
 }
 
 #[tokio::test]
 async fn a_lock_is_counted_from_the_call_to_the_release() {
-    let _alone = alone().await;
+    let _serial = serial().await;
     let server = Server::start();
-    follow(&connect(&server).await).await;
-    follow(&Locker::in_memory()).await;
+    check_lifecycle_metrics(&connect(&server).await).await;
+    check_lifecycle_metrics(&Locker::in_memory()).await;
 }
 
 #[tokio::test]
-async fn renewals_losses_and_hand_overs_are_counted() {
-    let _alone = alone().await;
+async fn renewals_losses_and_handovers_are_counted() {
+    let _serial = serial().await;
     let server = Server::start();
     let locker = connect(&server).await;
     renew_and_lose(&server, &locker).await;
@@ -159,7 +163,7 @@ async fn renewals_losses_and_hand_overs_are_counted() {
 
 #[tokio::test]
 async fn each_kind_of_lock_has_its_label() {
-    let _alone = alone().await;
+    let _serial = serial().await;
     let locker = Locker::in_memory();
     for (lock, kind) in [
         (locker.mutex("m"), "mutex"),
@@ -169,19 +173,19 @@ async fn each_kind_of_lock_has_its_label() {
         (locker.all(["a", "b"]), "mutex"),
     ] {
         let name = format!("redlease_acquired_total{{kind=\"{kind}\"}}");
-        let before = figure(&name);
+        let before = metric_value(&name);
         drop(lock.lock().await.unwrap());
-        assert_eq!(figure(&name), before + 1.0, "{kind}");
+        assert_eq!(metric_value(&name), before + 1.0, "{kind}");
     }
 }
 
 /// Type, labels and description are what the chapter says and Prometheus gets.
 #[tokio::test]
-async fn the_chapter_tells_the_type_and_the_label_of_each_metric() {
-    let _alone = alone().await;
+async fn each_metric_has_its_documented_type_and_label() {
+    let _serial = serial().await;
     let server = Server::start();
     let locker = connect(&server).await;
-    follow(&locker).await;
+    check_lifecycle_metrics(&locker).await;
     renew_and_lose(&server, &locker).await;
     hand_over(&server, &locker).await;
     miss_a_replica(&server).await;
@@ -211,9 +215,9 @@ async fn the_chapter_tells_the_type_and_the_label_of_each_metric() {
     assert!(count > 5, "the metrics were not found");
 }
 
-struct Hostile;
+struct PanickingRecorder;
 
-impl Recorder for Hostile {
+impl Recorder for PanickingRecorder {
     fn describe_counter(&self, _: KeyName, _: Option<Unit>, _: SharedString) {
         panic!("on purpose");
     }
@@ -235,9 +239,9 @@ impl Recorder for Hostile {
 }
 
 #[tokio::test]
-async fn p12_a_recorder_that_panics_costs_no_lock() {
-    let _alone = alone().await;
-    let _hostile = metrics::set_default_local_recorder(&Hostile);
+async fn p12_locks_keep_working_if_the_recorder_panics() {
+    let _serial = serial().await;
+    let _recorder = metrics::set_default_local_recorder(&PanickingRecorder);
     let locker = Locker::in_memory();
     let lock = locker.mutex("k");
     let guard = lock.lock().await.unwrap();
@@ -248,27 +252,27 @@ async fn p12_a_recorder_that_panics_costs_no_lock() {
 }
 
 #[tokio::test]
-async fn an_adopted_lease_is_an_acquired_lock() {
+async fn an_adopted_lease_is_counted_as_acquired() {
     const NAMES: [&str; 4] = [
         "redlease_acquired_total{kind=\"writer\"}",
         "redlease_refused_total{kind=\"writer\"}",
         "redlease_failed_total{kind=\"writer\"}",
         "redlease_held{kind=\"writer\"}",
     ];
-    let _alone = alone().await;
+    let _serial = serial().await;
     let locker = Locker::in_memory();
     let guard = locker.writer(unique_key()).lock().await.unwrap();
-    let before = NAMES.map(figure);
+    let before = NAMES.map(metric_value);
     let lease = guard.into_lease().await.unwrap();
     let _guard = locker.adopt(&lease).await.unwrap();
     assert!(locker.adopt(&lease).await.is_err());
     let after = [before[0] + 1.0, before[1] + 1.0, before[2], before[3]];
-    assert_eq!(NAMES.map(figure), after);
+    assert_eq!(NAMES.map(metric_value), after);
 }
 
 /// There, no thread of the locker begins that could do it.
 #[tokio::test(start_paused = true)]
-async fn the_metrics_are_described_in_paused_time_too() {
+async fn metrics_are_described_even_with_a_paused_clock() {
     let recorder = PrometheusBuilder::new().build_recorder();
     let _local = metrics::set_default_local_recorder(&recorder);
     drop(Locker::in_memory().mutex("k").lock().await.unwrap());

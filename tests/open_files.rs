@@ -27,7 +27,7 @@ fn open_files() -> usize {
 }
 
 /// Uses locks from many runtimes, some of which end in the middle of something.
-fn lock_from_many(locker: &Locker) {
+fn lock_from_many_runtimes(locker: &Locker) {
     for number in 0..RUNTIMES {
         let lock = locker.mutex(unique_key());
         let thread = thread::spawn(move || {
@@ -54,7 +54,7 @@ fn lock_from_many(locker: &Locker) {
 
 // One test in this program, so that no other one opens files meanwhile.
 #[test]
-fn ended_runtimes_leave_no_file_open() {
+fn dropped_runtimes_leak_no_file_descriptors() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
     proxy.refuse_hello();
@@ -72,7 +72,7 @@ fn ended_runtimes_leave_no_file_open() {
         let locker = locker.unwrap();
         let before = open_files();
         assert!(before > 0 || !cfg!(target_os = "linux"), "none is found");
-        lock_from_many(&locker);
+        lock_from_many_runtimes(&locker);
         eventually_blocking(&format!("the files are closed: {urls:?}"), || {
             open_files() < before + SLACK
         });

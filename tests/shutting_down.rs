@@ -20,7 +20,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::common::child::child_process;
 
 const URL: &str = "REDLEASE_TEST_URL";
-const PART: &str = "REDLEASE_TEST_PART";
+const SCENARIO: &str = "REDLEASE_TEST_PART";
 /// Longer than the test takes: a key that is gone was released.
 const TTL: Duration = Duration::from_secs(600);
 
@@ -30,17 +30,17 @@ static LOCKER: OnceLock<Locker> = OnceLock::new();
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "the main of a child process"]
 async fn child() {
-    let (Ok(url), Ok(part)) = (std::env::var(URL), std::env::var(PART)) else {
+    let (Ok(url), Ok(scenario)) = (std::env::var(URL), std::env::var(SCENARIO)) else {
         return;
     };
     let mut terminate =
-        (part != "unhandled signal").then(|| signal(SignalKind::terminate()).unwrap());
+        (scenario != "unhandled signal").then(|| signal(SignalKind::terminate()).unwrap());
     let builder = Locker::builder().command_timeout(DEADLINE);
     let builder = builder.flush_timeout(DEADLINE);
     let locker = builder.connect(url).await.unwrap();
     let guard = locker.mutex("child").ttl(TTL).lock().await.unwrap();
     println!("\nheld");
-    match (part.as_str(), &mut terminate) {
+    match (scenario.as_str(), &mut terminate) {
         ("exit", _) => std::process::exit(0),
         ("close and exit", _) => {
             locker.close(DEADLINE).await.unwrap();
@@ -82,27 +82,31 @@ async fn work(_guard: LockGuard) {
 }
 
 /// A process that holds the lock `child`.
-fn start(url: String, part: &str) -> Child {
+fn start(url: String, scenario: &str) -> Child {
     let mut child = child_process(module_path!())
         .env(URL, url)
-        .env(PART, part)
+        .env(SCENARIO, scenario)
         .stdout(Stdio::piped())
         .spawn()
         .expect("this program runs");
-    let mut said = BufReader::new(child.stdout.as_mut().expect("a pipe"));
+    let mut stdout_pipe = BufReader::new(child.stdout.as_mut().expect("a pipe"));
     let mut line = String::new();
     while line != "held\n" {
         line.clear();
-        assert_ne!(said.read_line(&mut line).unwrap(), 0, "{part}: it ended");
+        assert_ne!(
+            stdout_pipe.read_line(&mut line).unwrap(),
+            0,
+            "{scenario}: it ended"
+        );
     }
     child
 }
 
-fn end(mut child: Child) -> ExitStatus {
+fn wait_for_exit(mut child: Child) -> ExitStatus {
     // Until it has ended: what it prints has to go somewhere.
     let mut rest = Vec::new();
-    let mut said = child.stdout.take().expect("a pipe");
-    said.read_to_end(&mut rest).unwrap();
+    let mut stdout_pipe = child.stdout.take().expect("a pipe");
+    stdout_pipe.read_to_end(&mut rest).unwrap();
     child.wait().unwrap()
 }
 
@@ -111,41 +115,44 @@ fn terminate(child: &Child) {
 }
 
 #[test]
-fn exit_leaves_the_key_to_its_ttl_and_after_close_it_is_free() {
+fn process_exit_leaves_a_held_key_unless_the_locker_was_closed() {
     let server = Server::start();
-    assert!(end(start(server.url(), "close and exit")).success());
+    assert!(wait_for_exit(start(server.url(), "close and exit")).success());
     assert!(!server.exists("child"));
-    assert!(end(start(server.url(), "exit")).success());
+    assert!(wait_for_exit(start(server.url(), "exit")).success());
     assert!(server.exists("child"));
 }
 
 #[test]
-fn p12_the_exit_waits_for_releases_although_a_handle_of_the_locker_is_left() {
+fn p12_exit_waits_for_releases_even_if_a_locker_handle_is_still_alive() {
     let server = Server::start();
     // A process that does not wait ends before its release has passed.
     let link = Proxy::in_front_of(server.port);
     link.set(Mode::Delay(Duration::from_millis(100)), Mode::Pass);
-    for part in [
+    for scenario in [
         "thread",
         "last handle in a thread",
         "static",
         "drop and exit",
     ] {
-        assert!(end(start(link.url(), part)).success(), "{part}");
+        assert!(
+            wait_for_exit(start(link.url(), scenario)).success(),
+            "{scenario}"
+        );
         let keys = ["child", "leader"];
-        assert!(!keys.iter().any(|key| server.exists(key)), "{part}");
+        assert!(!keys.iter().any(|key| server.exists(key)), "{scenario}");
     }
 }
 
 #[test]
-fn a_signal_that_is_handled_frees_the_key_and_one_that_is_not_leaves_it() {
+fn a_handled_signal_frees_the_key_and_an_unhandled_one_does_not() {
     let server = Server::start();
     let handles = start(server.url(), "signal");
     terminate(&handles);
-    assert!(end(handles).success());
+    assert!(wait_for_exit(handles).success());
     assert!(!server.exists("child"));
     let dies = start(server.url(), "unhandled signal");
     terminate(&dies);
-    assert!(!end(dies).success());
+    assert!(!wait_for_exit(dies).success());
     assert!(server.exists("child"));
 }

@@ -3,9 +3,9 @@
 #![allow(dead_code, unreachable_pub, reason = "each test program uses its part")]
 
 pub mod child;
+pub mod logs;
 pub mod lua;
 pub mod rules;
-pub mod said;
 pub mod short_waits;
 pub mod waiters;
 pub mod watching;

@@ -56,7 +56,7 @@ pub fn allows(word: &str) -> bool {
 }
 
 /// Makes the user `ann` anew, with a rule of the docs but for one word.
-pub fn grant(server: &Server, rule: &[String], missing: &str) {
+pub fn set_acl_rule(server: &Server, rule: &[String], missing: &str) {
     let words = rule.iter().filter(|word| *word != missing);
     let mut all = vec!["ACL", "SETUSER", "ann", "reset", "on", ">pw"];
     all.extend(words.map(String::as_str));
@@ -82,12 +82,13 @@ pub fn refused(server: &Server) -> Vec<(String, String)> {
 }
 
 /// Whether the server refused what a word of a rule would have allowed.
-pub fn refused_for_want_of(server: &Server, word: &str) -> bool {
+pub fn refused_for_missing_right(server: &Server, word: &str) -> bool {
     let (sign, rest) = word.split_at(1);
     let matches = |(kind, object): &(String, String)| match sign {
         "+" => {
             kind == "command"
-                && (object == rest || rest.split('|').next() == Some(object) && is_old(server))
+                && (object == rest
+                    || rest.split('|').next() == Some(object) && is_before_redis_7(server))
         }
         "&" => kind == "channel" && object.starts_with(rest.trim_end_matches('*')),
         _ => match rest.strip_suffix('*') {
@@ -100,13 +101,13 @@ pub fn refused_for_want_of(server: &Server, word: &str) -> bool {
 
 /// Whether it is older than version 7: it has no sharded channels, and names a subcommand by its
 /// command alone where it refuses or counts it.
-pub fn is_old(server: &Server) -> bool {
+pub fn is_before_redis_7(server: &Server) -> bool {
     let known: Vec<Value> = server.command(&["COMMAND", "INFO", "spublish"]);
     known == [Value::Nil]
 }
 
 /// What the server said, of an error that a retry cannot help.
-pub fn why(error: &Error) -> String {
+pub fn refusal_cause(error: &Error) -> String {
     assert!(matches!(error, Error::Refused { .. }), "{error:?}");
     error.source().expect("a cause").to_string()
 }

@@ -20,7 +20,10 @@ static ANSWERED: AtomicUsize = AtomicUsize::new(0);
 static REPETITIONS: AtomicUsize = AtomicUsize::new(0);
 
 /// Returns the outcome of the first wait that the server replied to. Asserts that it lasted for `limit`.
-pub async fn answered<T, Wait>(limit: Duration, wait: impl Fn() -> Wait) -> Result<T, Error>
+pub async fn retry_if_unavailable<T, Wait>(
+    limit: Duration,
+    wait: impl Fn() -> Wait,
+) -> Result<T, Error>
 where
     Wait: Future<Output = Result<T, Error>>,
 {
@@ -37,17 +40,17 @@ where
     }
 }
 
-/// [`answered`] for the blocking API.
-pub fn answered_blocking<T>(
+/// [`retry_if_unavailable`] for the blocking API.
+pub fn retry_if_unavailable_blocking<T>(
     limit: Duration,
     wait: impl Fn() -> Result<T, Error>,
 ) -> Result<T, Error> {
-    let outcome = answered(limit, || std::future::ready(wait())).now_or_never();
+    let outcome = retry_if_unavailable(limit, || std::future::ready(wait())).now_or_never();
     outcome.expect("a blocking wait is never pending")
 }
 
 /// Runs a case whose wait cannot be repeated alone. One of three runs has to get its replies.
-pub async fn in_one_of_three_runs(case: impl AsyncFn() -> Result<(), Error>) {
+pub async fn retry_case_if_unavailable(case: impl AsyncFn() -> Result<(), Error>) {
     for _ in 0..2 {
         match case().await {
             Err(error @ Error::Unavailable { .. }) => count_repetition(&error),

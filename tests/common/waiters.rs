@@ -87,23 +87,23 @@ pub fn tracked(server: &Server) -> u64 {
 }
 
 /// Polls a future once; panics if it is ready.
-pub fn begin<F: Future>(future: &mut Pin<Box<F>>) {
+pub fn poll_pending<F: Future>(future: &mut Pin<Box<F>>) {
     let mut context = Context::from_waker(Waker::noop());
     assert!(future.as_mut().poll(&mut context).is_pending(), "it waits");
 }
 
 /// Polls a call for the first time when the task has used up its budget in tokio, and another call
 /// after that. Panics unless the first one gets the lock first.
-pub async fn assert_first_without_budget_is_first(lock: &Lock) {
+pub async fn assert_call_without_budget_keeps_its_place(lock: &Lock) {
     let holder = lock.lock().await.unwrap();
     while coop::has_budget_remaining() {
         coop::consume_budget().await;
     }
     let mut first = Box::pin(lock.lock());
-    begin(&mut first);
+    poll_pending(&mut first);
     yield_now().await;
     let mut second = Box::pin(lock.lock());
-    begin(&mut second);
+    poll_pending(&mut second);
     drop(holder);
     tokio::select! {
         guard = first => drop(guard.unwrap()),

@@ -96,12 +96,12 @@ trait Deployment: Sync {
         let servers = self.servers();
         servers
             .iter()
-            .any(|server| refused_for_want_of(server, word))
+            .any(|server| refused_for_missing_right(server, word))
     }
 
-    fn grant(&self, rule: &[String], missing: &str) {
+    fn set_acl_rule(&self, rule: &[String], missing: &str) {
         for server in self.servers() {
-            grant(server, rule, missing);
+            set_acl_rule(server, rule, missing);
         }
     }
 
@@ -169,7 +169,7 @@ impl Nodes {
             replicas: 0,
             ..ClusterOptions::default()
         });
-        let has_shards = !is_old(&cluster.nodes[0]);
+        let has_shards = !is_before_redis_7(&cluster.nodes[0]);
         Self {
             cluster,
             has_shards,
@@ -258,10 +258,10 @@ impl Watched {
         };
         let (servers, sentinels) = (&watched.set.servers, &watched.set.sentinels);
         for server in servers {
-            grant(server, &rule(OF_A_MASTER), "");
+            set_acl_rule(server, &rule(OF_A_MASTER), "");
         }
         for sentinel in sentinels {
-            grant(sentinel, &rule(OF_A_SENTINEL), "");
+            set_acl_rule(sentinel, &rule(OF_A_SENTINEL), "");
         }
         watched
     }
@@ -360,7 +360,7 @@ async fn exercise_all_operations(deployment: &impl Deployment, a: &Locker, b: &L
     // An acquire that is cut short.
     let wanted = lock(a);
     let mut cancelled = Box::pin(wanted.lock());
-    begin(&mut cancelled);
+    poll_pending(&mut cancelled);
     drop(cancelled);
     drop(within(TTL / 2, "free", lock(b).lock()).await.unwrap());
     // Connections that end.
@@ -452,14 +452,17 @@ async fn check_missing(
     word: &str,
     without: Without,
 ) -> Result<(), String> {
-    deployment.grant(rule, word);
+    deployment.set_acl_rule(rule, word);
     let says = |error: &Error| {
-        let why = why(error).to_lowercase();
+        let refusal_cause = refusal_cause(error).to_lowercase();
         let name = &word[1..];
         // Servers before version 7 name the command alone.
         let command = name.split('|').next().unwrap_or_default();
         let whole = [name, &name.replace('|', " "), command];
-        assert!(whole.iter().any(|name| why.contains(name)), "{word}: {why}");
+        assert!(
+            whole.iter().any(|name| refusal_cause.contains(name)),
+            "{word}: {refusal_cause}"
+        );
     };
     let a = match (deployment.locker().await, without) {
         (Err(error), NoLocker) => {
@@ -523,7 +526,7 @@ async fn check_rule(deployment: &impl Deployment) {
 /// the check of the rights.
 async fn check_suffices(deployment: &impl Deployment) {
     let rule = deployment.rule();
-    deployment.grant(&rule, "");
+    deployment.set_acl_rule(&rule, "");
     let a = deployment.locker().await.unwrap();
     let b = deployment.locker().await.unwrap();
     for server in deployment.servers() {
@@ -531,7 +534,10 @@ async fn check_suffices(deployment: &impl Deployment) {
     }
     exercise_all_operations(deployment, &a, &b).await;
     deployment.exercise_extra_operations(&a).await;
-    let knows_subcommands = deployment.servers().iter().all(|server| !is_old(server));
+    let knows_subcommands = deployment
+        .servers()
+        .iter()
+        .all(|server| !is_before_redis_7(server));
     for word in rule.iter().filter(|word| word.starts_with('+')) {
         let whole = &word[1..];
         let command = whole.split('|').next().unwrap_or_default();
@@ -601,7 +607,7 @@ async fn each_documented_permission_is_needed_on_a_sentinel() {
 async fn a_failover_is_followed_without_permission_to_subscribe_to_sentinels() {
     for missing in ["+subscribe", "&+switch-master"] {
         let watched = Watched::start(true);
-        watched.grant(&watched.rule(), missing);
+        watched.set_acl_rule(&watched.rule(), missing);
         let locker = watched.locker().await.unwrap();
         let lock = locker.mutex(KEY).ttl(TTL);
         drop(lock.lock().await.unwrap());
@@ -651,7 +657,7 @@ async fn prefix_patterns_cover_all_locks_with_that_prefix() {
     let mut rule = rule("One server");
     rule.retain(|word| !word.starts_with('~'));
     rule.extend(["~lock:*".to_owned(), "~{lock:*".to_owned()]);
-    grant(&server, &rule, "");
+    set_acl_rule(&server, &rule, "");
     let locker = Locker::builder().prefix("lock:");
     let locker = locker.connect(url_of_ann(&server)).await.unwrap();
     for key in ["a", "invoice:42", "x:y"] {
@@ -665,7 +671,7 @@ async fn prefix_patterns_cover_all_locks_with_that_prefix() {
     );
     locker.close(DEADLINE).await.unwrap();
     let other = Locker::connect(url_of_ann(&server)).await.unwrap();
-    why(&other.mutex("a").try_lock().await.unwrap_err());
+    refusal_cause(&other.mutex("a").try_lock().await.unwrap_err());
 }
 
 /// `SPUBLISH` and `SSUBSCRIBE` must be used together or not at all, because a message on a sharded
@@ -679,7 +685,7 @@ async fn cluster_grants_use_plain_channels_if_either_sharded_command_is_denied()
     let mut rule = nodes.rule();
     rule.extend(["+subscribe".to_owned(), "+publish".to_owned()]);
     for (missing, sharded) in [("", true), ("+spublish", false), ("+ssubscribe", false)] {
-        nodes.grant(&rule, missing);
+        nodes.set_acl_rule(&rule, missing);
         let (a, b) = (nodes.locker().await.unwrap(), nodes.locker().await.unwrap());
         let master = nodes.master();
         let first = a.mutex(KEY).ttl(TTL).lock().await.unwrap();
@@ -705,15 +711,24 @@ async fn cluster_grants_use_plain_channels_if_either_sharded_command_is_denied()
 async fn the_error_names_the_key_that_the_user_may_not_access() {
     let server = Server::start();
     let rule = rule("One server");
-    grant(&server, &rule, "~{lock:invoice:42}:lock-queue");
+    set_acl_rule(&server, &rule, "~{lock:invoice:42}:lock-queue");
     let locker = connect_as_ann(&server).await.unwrap();
     let error = locker.mutex(KEY).try_lock().await.unwrap_err();
-    let why = why(&error);
-    assert!(why.contains(": {lock:invoice:42}:lock-queue"), "{why}");
-    assert!(!why.contains("fence"), "only what is missing: {why}");
+    let refusal_cause = refusal_cause(&error);
+    assert!(
+        refusal_cause.contains(": {lock:invoice:42}:lock-queue"),
+        "{refusal_cause}"
+    );
+    assert!(
+        !refusal_cause.contains("fence"),
+        "only what is missing: {refusal_cause}"
+    );
     // Also by a user who only takes locks away.
     let error = locker.mutex(KEY).force_release().await.unwrap_err();
-    assert!(rules::why(&error).contains("lock-queue"), "{error:?}");
+    assert!(
+        rules::refusal_cause(&error).contains("lock-queue"),
+        "{error:?}"
+    );
 }
 
 /// ElastiCache Serverless is such a server.
@@ -726,7 +741,7 @@ async fn a_server_that_refuses_keyless_scripts_works_with_and_without_probe_keys
         matches!(words, ["EVAL" | "EVALSHA", _, "0", ..]).then(|| refusal.to_owned())
     });
     for missing in ["", PROBES] {
-        grant(&server, &rule("One server"), missing);
+        set_acl_rule(&server, &rule("One server"), missing);
         let url = proxy.url().replace("//", "//ann:pw@");
         let locker = patient().connect(url).await.expect(missing);
         let guard = locker.mutex(KEY).lock().await.unwrap();
@@ -743,7 +758,7 @@ fn needed() -> impl Iterator<Item = &'static str> {
 }
 
 fn grant_all_except(server: &Server, command: &str) {
-    grant(server, &rule("One server"), &format!("+{command}"));
+    set_acl_rule(server, &rule("One server"), &format!("+{command}"));
 }
 
 #[tokio::test]
@@ -754,8 +769,11 @@ async fn p10_a_lazy_locker_acquires_nothing_while_a_command_is_denied() {
         let locker = Locker::builder().connect_lazily(url_of_ann(&server));
         let lock = locker.unwrap().mutex(KEY).ttl(TTL);
         for outcome in [lock.lock().await.map(Some), lock.try_lock().await] {
-            let why = why(&outcome.expect_err(command)).to_lowercase();
-            assert!(why.contains(command), "{command}: {why}");
+            let refusal_cause = refusal_cause(&outcome.expect_err(command)).to_lowercase();
+            assert!(
+                refusal_cause.contains(command),
+                "{command}: {refusal_cause}"
+            );
         }
         assert_eq!(server.command::<i64>(&["DBSIZE"]), 0, "{command}");
         grant_all_except(&server, "");
@@ -773,8 +791,11 @@ async fn a_denied_command_is_detected_for_a_user_with_all_keys() {
         grant_all_except(&server, command);
         server.command::<()>(&["ACL", "SETUSER", "ann", "~*"]);
         let error = connect_as_ann(&server).await.expect_err(command);
-        let why = why(&error).to_lowercase();
-        assert!(why.contains(command), "{command}: {why}");
+        let refusal_cause = refusal_cause(&error).to_lowercase();
+        assert!(
+            refusal_cause.contains(command),
+            "{command}: {refusal_cause}"
+        );
     }
     grant_all_except(&server, "");
     server.command::<()>(&["ACL", "SETUSER", "ann", "~*"]);
@@ -836,7 +857,7 @@ async fn p11_a_waiter_fails_if_a_queue_command_is_revoked() {
         server.command::<i64>(&["DEL", KEY]);
         let error = within(TTL / 2, "an answer", waiter).await.unwrap();
         let error = error.expect_err(command);
-        why(&error);
+        refusal_cause(&error);
     }
 }
 
@@ -867,6 +888,6 @@ async fn a_waiter_fails_if_a_queue_key_has_the_wrong_type() {
         let place = format!("{{{key}}}:{what}");
         server.command::<i64>(&["LPUSH", &place, "x"]);
         let outcome = within(DEADLINE, "an answer", locker.mutex(&key).lock()).await;
-        why(&outcome.expect_err(what));
+        refusal_cause(&outcome.expect_err(what));
     }
 }

@@ -12,7 +12,7 @@ use testkit::{Cluster, ClusterOptions, DEADLINE, eventually, key_in, slot_of};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::timeout;
 
-use crate::common::waiters::begin;
+use crate::common::waiters::poll_pending;
 
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -490,7 +490,7 @@ async fn p13_a_key_pending_on_a_silent_master_is_unavailable_rather_than_taken()
     cluster.nodes[silent].freeze();
     let last = locker.mutex(last);
     let mut other_call = Box::pin(last.lock());
-    begin(&mut other_call);
+    poll_pending(&mut other_call);
     let outcome = both.try_lock_for(Duration::ZERO).await;
     assert!(
         matches!(outcome, Err(Error::Unavailable { .. })),

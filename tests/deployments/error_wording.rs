@@ -3,14 +3,14 @@
 use redlease::{Error, Locker};
 use testkit::*;
 
-use crate::common::rules::why;
+use crate::common::rules::refusal_cause;
 
 /// Asserts that the error's own message ends with `reason`, and shows neither its source nor a password.
 fn assert_names(error: &Error, reason: &str) {
     let message = error.to_string();
     let end = format!("refuses the request: {reason}");
     assert!(message.ends_with(&end), "{message} ({error:?})");
-    assert!(!message.contains(&why(error)), "{message}");
+    assert!(!message.contains(&refusal_cause(error)), "{message}");
     assert!(!message.contains("hunter"), "{message}");
 }
 
@@ -89,7 +89,7 @@ async fn p10_valkeys_unknown_command_error_is_recognized_on_connecting() {
     let error = Locker::connect(proxy.url())
         .await
         .expect_err("it lacks a command");
-    assert!(why(&error).contains("ZPOPMIN"), "{error:?}");
+    assert!(refusal_cause(&error).contains("ZPOPMIN"), "{error:?}");
 }
 
 #[tokio::test]

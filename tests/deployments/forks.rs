@@ -12,7 +12,7 @@ use std::process::exit;
 use std::time::{Duration, Instant};
 
 use crate::common::child::child_process;
-use crate::common::waiters::{begin, within};
+use crate::common::waiters::{poll_pending, within};
 use crate::conformance::stores::{self, Backend};
 use fork::{Fork, fork, waitpid_nohang};
 use redlease::{Error, Lock, LockGuard, Locker, LostReason, blocking};
@@ -92,8 +92,8 @@ fn fork_while_locks_are_held(runtime: &Runtime, backend: &Backend) {
     // One waits in this process, the other in the store.
     let (mut here, mut there) = (Box::pin(lock.lock()), Box::pin(other.lock()));
     runtime.block_on(async {
-        begin(&mut here);
-        begin(&mut there);
+        poll_pending(&mut here);
+        poll_pending(&mut there);
     });
 
     let mut inherited = Some((here, there, guard, of_several));

@@ -26,7 +26,7 @@ async fn two_lockers(url: &str) -> [Locker; 2] {
 
 /// Garnet before 2.1 also confirms a subscription with an array instead of a push.
 #[tokio::test]
-async fn waiters_poll_on_a_server_like_garnet_which_is_not_asked_to_subscribe_again() {
+async fn waiters_poll_on_a_garnet_like_server_and_do_not_subscribe_again() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
     proxy.answer("PUBLISH", HANG_UP);
@@ -40,7 +40,7 @@ async fn waiters_poll_on_a_server_like_garnet_which_is_not_asked_to_subscribe_ag
 }
 
 #[tokio::test]
-async fn waiters_poll_on_a_server_that_hangs_up_when_it_is_asked_for_pushes() {
+async fn waiters_poll_if_the_server_disconnects_on_publish_or_subscribe() {
     let server = Server::start();
     for command in ["PUBLISH", "SUBSCRIBE"] {
         let proxy = Proxy::in_front_of(server.port);
@@ -50,7 +50,7 @@ async fn waiters_poll_on_a_server_that_hangs_up_when_it_is_asked_for_pushes() {
 }
 
 #[tokio::test]
-async fn a_connection_that_breaks_once_while_it_subscribes_does_not_cost_the_pushes() {
+async fn pushes_stay_enabled_if_a_connection_breaks_once_while_subscribing() {
     static HAS_BROKEN: AtomicBool = AtomicBool::new(false);
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
@@ -68,7 +68,7 @@ async fn a_connection_that_breaks_once_while_it_subscribes_does_not_cost_the_pus
 
 /// Older versions of Envoy accept no command but `AUTH` before the login.
 #[tokio::test]
-async fn the_password_is_sent_by_auth_if_a_proxy_answers_hello_with_noauth() {
+async fn the_password_is_sent_with_auth_if_a_proxy_answers_hello_with_noauth() {
     let server = Server::start();
     server.add_user("ann", &["~*", "&*", "+@all"]);
     server.command::<()>(&["CONFIG", "SET", "requirepass", "secret"]);
@@ -79,10 +79,10 @@ async fn the_password_is_sent_by_auth_if_a_proxy_answers_hello_with_noauth() {
         let lock = connect(login).await.unwrap().mutex(unique_key());
         lock.lock().await.unwrap().unlock().await.unwrap();
     }
-    for (login, says_no_password) in [(":wrong@", false), ("", true)] {
+    for (login, expects_hint) in [(":wrong@", false), ("", true)] {
         let error = connect(login).await.unwrap_err();
         assert!(matches!(error, Error::Refused { .. }), "{error:?}");
-        let said = error.to_string().contains("no password was given");
-        assert_eq!(said, says_no_password, "{error}");
+        let has_hint = error.to_string().contains("no password was given");
+        assert_eq!(has_hint, expects_hint, "{error}");
     }
 }

@@ -11,7 +11,7 @@ use testkit::*;
 use tokio::time::sleep;
 
 use crate::common::child::child_process;
-use crate::common::short_waits::in_one_of_three_runs;
+use crate::common::short_waits::retry_case_if_unavailable;
 use crate::common::waiters::*;
 
 /// After this long, the connections count as idle, also the one that checks a new lease.
@@ -59,7 +59,7 @@ async fn p13_the_first_call_after_a_silent_drop_succeeds() {
     let runs = cases
         .chain([("unlock", "?protocol=resp2")])
         .map(async |(call, query)| {
-            in_one_of_three_runs(async || {
+            retry_case_if_unavailable(async || {
                 let outcome = first_call(call, query).await;
                 outcome.inspect_err(|error| println!("{call}{query}: {error:?}"))
             })
@@ -71,7 +71,7 @@ async fn p13_the_first_call_after_a_silent_drop_succeeds() {
 #[tokio::test]
 async fn p13_the_first_blocking_call_after_a_silent_drop_succeeds() {
     let server = Server::start();
-    in_one_of_three_runs(async || {
+    retry_case_if_unavailable(async || {
         let proxy = Proxy::in_front_of(server.port);
         let locker = blocking::Locker::from(Locker::connect(proxy.url()).await?);
         sleep(IDLE).await;

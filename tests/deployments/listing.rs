@@ -153,13 +153,16 @@ async fn list_respects_key_permissions_and_names_a_missing_command() {
     let server = Server::start();
     let admin = connect(&server).await;
     let _guards = [hold(&admin, rules::KEY).await, hold(&admin, "other").await];
-    rules::grant(&server, &rules::rule("One server"), "");
+    rules::set_acl_rule(&server, &rules::rule("One server"), "");
     let locker = Locker::connect(rules::url_of_ann(&server)).await.unwrap();
     let holder = locker.mutex(rules::KEY).holder().await.unwrap().unwrap();
     assert!(holder.since.is_some());
     for right in ["+scan", "+type", "+getrange"] {
-        let why = rules::why(&locker.list("").await.unwrap_err());
-        assert!(why.contains(&format!("'{}'", &right[1..])), "{why}");
+        let refusal_cause = rules::refusal_cause(&locker.list("").await.unwrap_err());
+        assert!(
+            refusal_cause.contains(&format!("'{}'", &right[1..])),
+            "{refusal_cause}"
+        );
         server.command::<()>(&["ACL", "SETUSER", "ann", right]);
     }
     assert_eq!(names(&locker, "").await, [rules::KEY]);
@@ -178,7 +181,7 @@ async fn the_documented_acl_rule_can_list_a_shared_lock_with_waiters() {
     let _guard = admin.reader(rules::KEY).lock().await.unwrap();
     let _waiter = wait_for(&connect(&server).await.writer(rules::KEY));
     until_queued(&server, rules::KEY, 1).await;
-    rules::grant(&server, &rules::rule("Listing locks"), "");
+    rules::set_acl_rule(&server, &rules::rule("Listing locks"), "");
     let locker = Locker::connect(rules::url_of_ann(&server)).await.unwrap();
     assert_eq!(names(&locker, "").await, [rules::KEY]);
 }
@@ -192,8 +195,8 @@ async fn list_fails_rather_than_omit_a_lock_that_the_user_cannot_inspect() {
     let rights = ["on", ">pw", "~job*", "+@all"];
     server.command::<()>(&[&["ACL", "SETUSER", "ann"], &rights[..]].concat());
     let locker = Locker::connect(rules::url_of_ann(&server)).await.unwrap();
-    let why = rules::why(&locker.list("").await.unwrap_err());
-    assert!(why.contains("{job}"), "{why}");
+    let refusal_cause = rules::refusal_cause(&locker.list("").await.unwrap_err());
+    assert!(refusal_cause.contains("{job}"), "{refusal_cause}");
 }
 
 #[tokio::test]
@@ -202,7 +205,7 @@ async fn a_sharding_proxy_is_refused_even_by_a_lazy_locker() {
     let proxy = ShardingProxy::in_front_of(&[servers[0].port, servers[1].port]);
     let locker = Locker::builder().connect_lazily(proxy.url()).unwrap();
     let error = locker.list("").await.unwrap_err();
-    assert!(rules::why(&error).contains("proxy"), "{error:?}");
+    assert!(rules::refusal_cause(&error).contains("proxy"), "{error:?}");
 }
 
 #[tokio::test]
@@ -273,9 +276,15 @@ async fn an_open_slot_is_named_in_the_error_and_its_leftover_key_is_ignored() {
     slot_move.abort();
     assert_eq!(names(&locker, "").await, [held]);
 
-    let why = std::error::Error::source(&error).unwrap().to_string();
-    assert!(why.contains(&format!("slot {} ", slot_of(&stray))), "{why}");
-    assert!(why.contains("redis-cli --cluster fix"), "{why}");
+    let refusal_cause = std::error::Error::source(&error).unwrap().to_string();
+    assert!(
+        refusal_cause.contains(&format!("slot {} ", slot_of(&stray))),
+        "{refusal_cause}"
+    );
+    assert!(
+        refusal_cause.contains("redis-cli --cluster fix"),
+        "{refusal_cause}"
+    );
 }
 
 #[tokio::test]
@@ -302,7 +311,7 @@ async fn a_cluster_of_one_master_is_refused_once_it_has_grown() {
     first.command::<()>(&["CLUSTER", "MEET", "127.0.0.1", &second.port.to_string()]);
     let is_up = |node: &Server| node.info(&["CLUSTER", "INFO"], "cluster_state").unwrap() == "ok";
     eventually("both are up", || is_up(&first) && is_up(&second)).await;
-    rules::grant(&first, &rules::rule("Listing locks"), "");
+    rules::set_acl_rule(&first, &rules::rule("Listing locks"), "");
     first.command::<()>(&["ACL", "SETUSER", "ann", "allkeys", "-cluster"]);
     let locker = connect(&first).await;
     let without_the_right = Locker::connect(rules::url_of_ann(&first)).await.unwrap();
@@ -316,8 +325,11 @@ async fn a_cluster_of_one_master_is_refused_once_it_has_grown() {
         for node in [&second, &first] {
             node.command::<()>(&["CLUSTER", "SETSLOT", slot, "NODE", &id]);
         }
-        let why = rules::why(&locker.list("").await.unwrap_err());
-        assert!(why.contains("redis+cluster://"), "{why}");
+        let refusal_cause = rules::refusal_cause(&locker.list("").await.unwrap_err());
+        assert!(
+            refusal_cause.contains("redis+cluster://"),
+            "{refusal_cause}"
+        );
     }
 }
 
@@ -325,7 +337,7 @@ async fn a_cluster_of_one_master_is_refused_once_it_has_grown() {
 async fn until_scanning(server: &Server, listing: &mut Pin<Box<impl Future>>) {
     let scans = server.calls("scan");
     while server.calls("scan") == scans {
-        begin(listing);
+        poll_pending(listing);
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
 }

@@ -8,7 +8,7 @@ use redlease::{Builder, Error, Lock, LockGuard, Locker};
 use testkit::{DEADLINE, MASTER, SentinelOptions, Sentinels, Server, eventually};
 use tokio::time::sleep;
 
-use crate::common::waiters::{begin, each_kind, within};
+use crate::common::waiters::{each_kind, poll_pending, within};
 use crate::common::watching::DAY;
 
 /// For how long requests are held back at most.
@@ -142,7 +142,7 @@ async fn p13_a_stalled_failover_loses_no_lease_and_reports_no_free_lock_as_taken
 
     let free = locker.mutex("free");
     let mut first = Box::pin(free.lock());
-    begin(&mut first);
+    poll_pending(&mut first);
     match free.try_lock_for(Duration::from_millis(50)).await {
         Err(Error::Unavailable { .. }) => {}
         // On a slow machine, the first call has had its turn by now.

@@ -6,7 +6,7 @@ use redis::{Value, pipe};
 use redlease::{Error, Lock, Locker};
 use testkit::*;
 
-use crate::common::rules::why;
+use crate::common::rules::refusal_cause;
 use crate::common::waiters::*;
 
 const KEY: &str = "users";
@@ -24,8 +24,11 @@ fn shared_locks(locker: &Locker) -> [Lock; 4] {
 /// Calls everything that takes a lock or asks about it.
 async fn assert_each_call_is_refused(lock: &Lock) {
     let assert_refused = |call: &str, outcome: Result<(), Error>| {
-        let why = why(&outcome.expect_err(call));
-        assert!(why.contains("holds"), "{call}, {lock:?}: {why}");
+        let refusal_cause = refusal_cause(&outcome.expect_err(call));
+        assert!(
+            refusal_cause.contains("holds"),
+            "{call}, {lock:?}: {refusal_cause}"
+        );
     };
     assert_refused("try_lock", lock.try_lock().await.map(drop));
     assert_refused("lock", lock.lock().await.map(drop));
@@ -86,9 +89,12 @@ async fn a_quorum_refuses_a_hash_at_the_lock_key_or_the_fence_owner_key() {
         for server in &servers.0 {
             server.command::<()>(&["HSET", key, "ann", "1"]);
         }
-        let why = why(&locker.mutex(name).lock().await.expect_err(key));
-        assert!(why.contains("hash"), "{why}");
-        assert!(key == name || why.contains(key), "{why}");
+        let refusal_cause = refusal_cause(&locker.mutex(name).lock().await.expect_err(key));
+        assert!(refusal_cause.contains("hash"), "{refusal_cause}");
+        assert!(
+            key == name || refusal_cause.contains(key),
+            "{refusal_cause}"
+        );
         for server in &servers.0 {
             assert_eq!(server.command::<u8>(&["HGET", key, "ann"]), 1);
         }

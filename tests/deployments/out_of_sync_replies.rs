@@ -10,7 +10,7 @@ use redlease::{Error, Lock, Locker};
 use testkit::*;
 use tokio::time::sleep;
 
-use crate::common::rules::why;
+use crate::common::rules::refusal_cause;
 use crate::common::waiters::*;
 
 /// Takes a lock a few times. `is_held` is shared by all who take it.
@@ -78,7 +78,10 @@ async fn a_connection_is_discarded_after_an_unexpected_reply() {
     let before = proxy.accepted();
     proxy.replace("EVALSHA", &["ECHO", "for somebody else"]);
     let error = lock.try_lock().await.unwrap_err();
-    assert!(why(&error).contains("unexpected reply"), "{error:?}");
+    assert!(
+        refusal_cause(&error).contains("unexpected reply"),
+        "{error:?}"
+    );
     proxy.unblock_command("EVALSHA");
     lock.lock().await.unwrap().unlock().await.unwrap();
     assert!(proxy.accepted() > before, "the connection was kept");

@@ -8,7 +8,7 @@ use testkit::{DEADLINE, Servers, eventually, unique_key};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-use crate::common::waiters::begin;
+use crate::common::waiters::poll_pending;
 
 /// So long that nothing expires while a test looks.
 const TTL: Duration = Duration::from_secs(600);
@@ -394,7 +394,7 @@ async fn p8_tokens_for_local_waiters_are_also_reserved_on_a_server_whose_vote_wa
             guard.unlock().await.unwrap();
         });
         // The first poll puts the call into the local queue.
-        begin(&mut call);
+        poll_pending(&mut call);
         tokio::spawn(call)
     };
     let turn = wait();

@@ -48,7 +48,7 @@ async fn a_refused_campaign_retries_slowly_and_can_be_elected() {
     replace.atomic().del("leader").set("leader", "another");
     replace.exec(&mut server.client()).unwrap();
     let mut elected = Box::pin(campaign.elected());
-    begin(&mut elected);
+    poll_pending(&mut elected);
     until_queued(&server, "leader", 1).await;
     server.command::<()>(&["DEL", "leader"]);
     within(DEADLINE, "the election", elected).await.unwrap();

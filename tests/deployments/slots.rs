@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use redlease::{Error, LockGuard, Locker};
 use testkit::*;
 
-use crate::common::rules::{additions, grant, rule, why};
+use crate::common::rules::{additions, refusal_cause, rule, set_acl_rule};
 
 const TTL: Duration = Duration::from_secs(3);
 
@@ -146,16 +146,19 @@ async fn a_key_that_the_standard_hashing_policy_would_split_is_refused() {
             locker.mutex(key).lock().await.map(Some),
             locker.mutex(key).try_lock().await,
         ] {
-            let why = why(&outcome.expect_err(key));
-            assert!(why.contains("\"standard\"") && why.contains(key), "{why}");
+            let refusal_cause = refusal_cause(&outcome.expect_err(key));
+            assert!(
+                refusal_cause.contains("\"standard\"") && refusal_cause.contains(key),
+                "{refusal_cause}"
+            );
         }
     }
     let refused = Locker::builder()
         .prefix("{app}:")
         .connect(proxy.url())
         .await;
-    let why = why(&refused.expect_err("a tag in the prefix"));
-    assert!(why.contains("\"standard\""), "{why}");
+    let refusal_cause = refusal_cause(&refused.expect_err("a tag in the prefix"));
+    assert!(refusal_cause.contains("\"standard\""), "{refusal_cause}");
 }
 
 /// Each hosted service words this error differently.
@@ -195,7 +198,7 @@ async fn a_commit_never_writes_to_the_wrong_shard_behind_a_single_endpoint() {
     words.extend(additions("Commits"));
     words.extend(["~k*", "~{k*", "~state"].map(str::to_owned));
     for server in &servers.0 {
-        grant(server, &words, "");
+        set_acl_rule(server, &words, "");
     }
     let ports = [servers.0[0].port, servers.0[1].port];
     let service = ShardingProxy::with_filter(&ports, by_slots);

@@ -20,7 +20,7 @@ fn dropped_key(number: usize) -> String {
 
 /// Drops guards. The background work shares the thread of the test, so none is released yet when this
 /// returns.
-async fn fall_behind(locker: &Locker, count: usize) {
+async fn build_release_backlog(locker: &Locker, count: usize) {
     let mut guards = Vec::new();
     for number in 0..count {
         let lock = locker.mutex(dropped_key(number)).ttl(TTL);
@@ -47,7 +47,7 @@ async fn every_way_to_acquire_waits_until_releases_have_caught_up() {
         let locker = Locker::in_memory();
         let given = locker.mutex("given").lock().await.unwrap();
         let lease = given.into_lease().await.unwrap();
-        fall_behind(&locker, DROPPED).await;
+        build_release_backlog(&locker, DROPPED).await;
         assert_eq!(unreleased(&locker), DROPPED);
         let guard = match way {
             "mutex" => locker.mutex("k").lock().await.map(Some),
@@ -66,10 +66,10 @@ async fn every_way_to_acquire_waits_until_releases_have_caught_up() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn callers_are_admitted_in_the_order_of_their_arrival() {
+async fn callers_are_admitted_in_fifo_order() {
     const CALLERS: usize = 500;
     let locker = Locker::in_memory();
-    fall_behind(&locker, DROPPED).await;
+    build_release_backlog(&locker, DROPPED).await;
     let order = Arc::new(Mutex::new(Vec::new()));
     let callers = (0..CALLERS).map(|number| {
         let (lock, order) = (locker.mutex(format!("k{number}")), Arc::clone(&order));
@@ -83,9 +83,9 @@ async fn callers_are_admitted_in_the_order_of_their_arrival() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn p9_callers_that_are_not_polled_do_not_block_the_line() {
+async fn p9_unpolled_callers_do_not_block_the_admission_queue() {
     let locker = Locker::in_memory();
-    fall_behind(&locker, DROPPED).await;
+    build_release_backlog(&locker, DROPPED).await;
     let lock = locker.mutex("parked");
     let mut parked: Vec<_> = (0..500).map(|_| Box::pin(lock.lock())).collect();
     for call in &mut parked {
@@ -96,12 +96,12 @@ async fn p9_callers_that_are_not_polled_do_not_block_the_line() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn p13_the_time_in_line_counts_towards_the_limits_in_an_outage() {
+async fn p13_waiting_for_admission_counts_towards_the_limits_in_an_outage() {
     const LONG: Duration = Duration::from_secs(2);
     const SHORT: Duration = Duration::from_millis(200);
     let store = InMemory::new();
     let locker = store.locker();
-    fall_behind(&locker, DROPPED_IN_OUTAGE).await;
+    build_release_backlog(&locker, DROPPED_IN_OUTAGE).await;
     store.hang_next(usize::MAX);
     let began = Instant::now();
     let calls = [
@@ -127,10 +127,10 @@ async fn p13_the_time_in_line_counts_towards_the_limits_in_an_outage() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn closing_ends_the_wait_in_line_at_once() {
+async fn close_immediately_fails_callers_waiting_for_admission() {
     let store = InMemory::new();
     let locker = store.locker();
-    fall_behind(&locker, DROPPED_IN_OUTAGE).await;
+    build_release_backlog(&locker, DROPPED_IN_OUTAGE).await;
     store.hang_next(usize::MAX);
     let lock = locker.mutex("k");
     let mut call = pin!(lock.lock());

@@ -21,7 +21,7 @@ fn reason(adopted: Result<LockGuard, Error>) -> LostReason {
     }
 }
 
-fn problem<T: std::fmt::Debug>(result: Result<T, Error>) -> String {
+fn invalid_message<T: std::fmt::Debug>(result: Result<T, Error>) -> String {
     match result {
         Err(error @ Error::Invalid { .. }) => error.to_string(),
         other => panic!("{other:?}"),
@@ -33,7 +33,7 @@ fn pttl(server: &Server, key: &str) -> Duration {
 }
 
 #[tokio::test]
-async fn p6_p8_the_adopter_has_the_lock_with_a_new_value_and_a_larger_number() {
+async fn p6_p8_adopting_gives_the_lock_a_new_value_and_a_larger_fencing_token() {
     let server = Server::start();
     let (giver, adopter) = (connect(&server).await, connect(&server).await);
     let lock = giver.mutex(unique_key()).ttl(TTL);
@@ -67,7 +67,7 @@ async fn p6_p8_the_adopter_has_the_lock_with_a_new_value_and_a_larger_number() {
 }
 
 #[tokio::test]
-async fn only_the_first_adopts_a_lease() {
+async fn only_one_of_several_adopters_gets_the_lease() {
     let server = Server::start();
     let key = unique_key();
     let giver = connect(&server).await;
@@ -98,7 +98,7 @@ async fn only_the_first_adopts_a_lease() {
 }
 
 #[tokio::test]
-async fn p9_a_lease_that_nobody_adopts_ends_with_its_ttl() {
+async fn p9_an_unadopted_lease_expires_after_its_ttl() {
     let server = Server::start();
     let (giver, other) = (connect(&server).await, connect(&server).await);
     let short = Duration::from_millis(300);
@@ -116,7 +116,7 @@ async fn p9_a_lease_that_nobody_adopts_ends_with_its_ttl() {
 }
 
 #[tokio::test]
-async fn it_is_extended_a_last_time_and_renewed_no_more() {
+async fn into_lease_extends_the_ttl_once_and_stops_renewing() {
     let server = Server::start();
     let locker = connect(&server).await;
     let often = Duration::from_millis(20);
@@ -140,7 +140,7 @@ async fn it_is_extended_a_last_time_and_renewed_no_more() {
 }
 
 #[tokio::test]
-async fn neither_a_close_nor_the_last_handle_releases_what_was_given_away() {
+async fn a_transferred_lease_survives_close_and_dropping_the_last_handle() {
     let server = Server::start();
     let adopter = connect(&server).await;
     for closes in [true, false] {
@@ -158,7 +158,7 @@ async fn neither_a_close_nor_the_last_handle_releases_what_was_given_away() {
 }
 
 #[tokio::test]
-async fn those_who_wait_go_on_waiting_and_are_served_in_order() {
+async fn waiters_keep_waiting_during_a_transfer_and_are_served_in_order() {
     let server = Server::start();
     let (giver, adopter, third) = (
         connect(&server).await,
@@ -191,7 +191,7 @@ async fn those_who_wait_go_on_waiting_and_are_served_in_order() {
 }
 
 #[tokio::test]
-async fn a_guard_that_is_lost_gives_nothing_away() {
+async fn into_lease_fails_on_a_lost_guard() {
     let server = Server::start();
     let locker = connect(&server).await;
     let lock = locker.mutex(unique_key()).ttl(TTL);
@@ -205,7 +205,7 @@ async fn a_guard_that_is_lost_gives_nothing_away() {
 }
 
 #[tokio::test]
-async fn what_is_no_lease_is_refused_in_words() {
+async fn adopt_rejects_invalid_text_with_a_clear_message() {
     let locker = Locker::in_memory();
     let lease = locker.mutex("k").lock().await.unwrap().into_lease().await;
     let lease = lease.unwrap();
@@ -217,15 +217,15 @@ async fn what_is_no_lease_is_refused_in_words() {
         (&lease.replace(".10000.", ".1."), "ttl must be at least"),
         (&lease.replace("mutex", "permits-3-2"), "exceed the limit"),
     ] {
-        let said = problem(locker.adopt(text).await);
-        assert!(said.contains(words), "{text}: {said}");
+        let message = invalid_message(locker.adopt(text).await);
+        assert!(message.contains(words), "{text}: {message}");
     }
     drop(locker.adopt(lease).await.unwrap());
 }
 
 /// The owner label is the last part of the text, and any beginning of a label is a label.
 #[tokio::test]
-async fn a_lease_that_was_cut_short_anywhere_is_damaged_and_not_lost() {
+async fn a_truncated_lease_is_reported_as_damaged_not_lost() {
     let server = Server::start();
     for locker in [connect(&server).await, Locker::in_memory()] {
         for lock in [
@@ -237,8 +237,11 @@ async fn a_lease_that_was_cut_short_anywhere_is_damaged_and_not_lost() {
             let guard = lock.ttl(DEADLINE).lock().await.unwrap();
             let lease = guard.into_lease().await.unwrap();
             for length in "redlease1.".len()..lease.len() {
-                let said = problem(locker.adopt(&lease[..length]).await);
-                assert!(said.contains("damaged"), "{length} of {lease}: {said}");
+                let message = invalid_message(locker.adopt(&lease[..length]).await);
+                assert!(
+                    message.contains("damaged"),
+                    "{length} of {lease}: {message}"
+                );
             }
             let guard = locker.adopt(&lease).await.expect("the whole text");
             guard.unlock().await.unwrap();
@@ -247,12 +250,12 @@ async fn a_lease_that_was_cut_short_anywhere_is_damaged_and_not_lost() {
 }
 
 #[tokio::test]
-async fn several_keys_and_a_quorum_are_refused_and_free() {
+async fn into_lease_fails_and_releases_for_multi_key_locks_and_quorums() {
     let server = Server::start();
     let locker = connect(&server).await;
     let both = locker.all([unique_key(), unique_key()]).ttl(TTL);
     let refused = both.lock().await.unwrap().into_lease().await;
-    assert!(problem(refused).contains("several keys"));
+    assert!(invalid_message(refused).contains("several keys"));
     let free = within(DEADLINE, "they are free", both.lock()).await;
     drop(free.unwrap());
 
@@ -260,15 +263,15 @@ async fn several_keys_and_a_quorum_are_refused_and_free() {
     let quorum = Locker::quorum(servers.urls()).await.unwrap();
     let lock = quorum.mutex(unique_key()).ttl(TTL);
     let refused = lock.lock().await.unwrap().into_lease().await;
-    assert!(problem(refused).contains("quorum"));
+    assert!(invalid_message(refused).contains("quorum"));
     drop(within(DEADLINE, "it is free", lock.lock()).await.unwrap());
     let given = locker.mutex(unique_key()).lock().await.unwrap();
     let given = given.into_lease().await.unwrap();
-    assert!(problem(quorum.adopt(&given).await).contains("quorum"));
+    assert!(invalid_message(quorum.adopt(&given).await).contains("quorum"));
 }
 
 #[test]
-fn both_apis_have_it() {
+fn into_lease_and_adopt_work_in_the_blocking_api() {
     let locker = blocking::Locker::in_memory();
     let lock = locker.mutex("k");
     let lease = lock.lock().unwrap().into_lease().unwrap();
@@ -301,7 +304,7 @@ fn child() {
 }
 
 #[tokio::test]
-async fn p9_a_process_adopts_a_lease_renews_it_and_frees_it_by_its_death() {
+async fn p9_another_process_renews_an_adopted_lease_until_it_is_killed() {
     let server = Server::start();
     let ttl = Duration::from_secs(3);
     let giver = connect(&server).await;

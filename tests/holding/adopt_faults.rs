@@ -19,7 +19,7 @@ async fn behind_a_proxy(server: &Server) -> (Proxy, Locker) {
 }
 
 /// Breaks the connections, and waits until a later release in the background has gone over a new one.
-async fn cut_and_clean_up(server: &Server, proxy: &Proxy, locker: &Locker) {
+async fn cut_and_wait_for_cleanup(server: &Server, proxy: &Proxy, locker: &Locker) {
     let before = proxy.accepted();
     proxy.cut();
     let marker = locker.mutex(unique_key()).ttl(TTL);
@@ -29,7 +29,7 @@ async fn cut_and_clean_up(server: &Server, proxy: &Proxy, locker: &Locker) {
 }
 
 #[tokio::test]
-async fn p6_a_renewal_that_runs_late_does_not_reach_the_lock() {
+async fn p6_a_late_renewal_does_not_extend_an_adopted_lock() {
     let server = Server::start();
     let (proxy, giver) = behind_a_proxy(&server).await;
     // So that whatever extends the lock is the giver's.
@@ -56,7 +56,7 @@ async fn p6_a_renewal_that_runs_late_does_not_reach_the_lock() {
 }
 
 #[tokio::test]
-async fn p13_a_reply_that_is_lost_costs_neither_side_the_lock() {
+async fn p13_into_lease_and_adopt_survive_a_lost_reply() {
     let server = Server::start();
     let (proxy, locker) = behind_a_proxy(&server).await;
     let other = connect(&server).await;
@@ -67,12 +67,12 @@ async fn p13_a_reply_that_is_lost_costs_neither_side_the_lock() {
     let lease = within(DEADLINE, "it is given away", guard.into_lease()).await;
     let lease = lease.unwrap();
     // What is cleaned up behind the lost requests leaves the lock alone.
-    cut_and_clean_up(&server, &proxy, &locker).await;
+    cut_and_wait_for_cleanup(&server, &proxy, &locker).await;
     proxy.go_silent_after(lock.key());
     let guard = within(DEADLINE, "it is adopted", locker.adopt(&lease)).await;
     let guard = guard.unwrap();
     assert!(guard.fencing_token() > token, "P8");
-    cut_and_clean_up(&server, &proxy, &locker).await;
+    cut_and_wait_for_cleanup(&server, &proxy, &locker).await;
     guard.renew().await.unwrap();
     assert!(matches!(other.adopt(&lease).await, Err(Error::Lost(_))));
     guard.unlock().await.unwrap();
@@ -80,7 +80,7 @@ async fn p13_a_reply_that_is_lost_costs_neither_side_the_lock() {
 }
 
 #[tokio::test]
-async fn a_request_whose_reply_was_lost_does_not_end_what_stays_taken() {
+async fn cleanup_after_a_lost_adopt_reply_does_not_cut_unlock_after_short() {
     let server = Server::start();
     let (proxy, locker) = behind_a_proxy(&server).await;
     let giver = connect(&server).await;
@@ -98,7 +98,7 @@ async fn a_request_whose_reply_was_lost_does_not_end_what_stays_taken() {
 }
 
 #[tokio::test]
-async fn p10_a_cancelled_call_leaves_no_key_behind() {
+async fn p10_a_cancelled_into_lease_or_adopt_leaves_no_key() {
     let server = Server::start();
     let (proxy, locker) = behind_a_proxy(&server).await;
     let giver = connect(&server).await;
@@ -114,7 +114,7 @@ async fn p10_a_cancelled_call_leaves_no_key_behind() {
         if gives {
             proxy.go_silent_after(&key);
             let mut giving = Box::pin(guard.into_lease());
-            begin(&mut giving);
+            poll_pending(&mut giving);
             let is_done = || server.get(&key).is_some_and(|now| now != value);
             let was_done = eventually("it was carried out", is_done);
             tokio::select! {
@@ -127,7 +127,7 @@ async fn p10_a_cancelled_call_leaves_no_key_behind() {
             let between = server.get(&key);
             proxy.go_silent_after(&key);
             let mut adopting = Box::pin(locker.adopt(lease));
-            begin(&mut adopting);
+            poll_pending(&mut adopting);
             let was_done = eventually("it was carried out", || server.get(&key) != between);
             tokio::select! {
                 adopted = &mut adopting => panic!("{adopted:?}"),
@@ -141,7 +141,7 @@ async fn p10_a_cancelled_call_leaves_no_key_behind() {
 
 /// The release in the background is one as any other: the lock stays taken for as long as it was to.
 #[tokio::test]
-async fn a_cancelled_call_does_not_cut_hold_at_least_short() {
+async fn a_cancelled_into_lease_does_not_cut_hold_at_least_short() {
     let server = Server::start();
     let (proxy, locker) = behind_a_proxy(&server).await;
     let lock = locker.mutex(unique_key()).ttl(TTL).hold_at_least(TTL * 10);
@@ -149,7 +149,7 @@ async fn a_cancelled_call_does_not_cut_hold_at_least_short() {
     let value = guard.value().to_owned();
     proxy.go_silent_after(lock.key());
     let mut giving = Box::pin(guard.into_lease());
-    begin(&mut giving);
+    poll_pending(&mut giving);
     let is_done = || server.get(lock.key()).is_some_and(|now| now != value);
     let was_done = eventually("it was carried out", is_done);
     tokio::select! {
@@ -163,7 +163,7 @@ async fn a_cancelled_call_does_not_cut_hold_at_least_short() {
 }
 
 #[tokio::test]
-async fn a_server_without_memory_hinders_neither_side() {
+async fn into_lease_and_adopt_work_when_the_server_is_out_of_memory() {
     let server = Server::start();
     let locker = connect(&server).await;
     for lock in [locker.mutex(unique_key()), locker.writer(unique_key())] {
@@ -177,7 +177,7 @@ async fn a_server_without_memory_hinders_neither_side() {
 }
 
 #[tokio::test]
-async fn a_server_that_is_away_is_no_loss() {
+async fn adopt_retries_until_the_server_is_reachable_again() {
     let server = Server::start();
     let (proxy, locker) = behind_a_proxy(&server).await;
     let giver = connect(&server).await;

@@ -14,7 +14,7 @@ use testkit::*;
 use crate::common::waiters::*;
 
 /// Waits that no clock can add up, and some that it only just can.
-const ENDLESS: [Duration; 5] = [
+const HUGE_DURATIONS: [Duration; 5] = [
     Duration::MAX,
     Duration::from_secs(u64::MAX),
     Duration::from_secs(i64::MAX as u64),
@@ -23,7 +23,7 @@ const ENDLESS: [Duration; 5] = [
 ];
 
 /// The waits that end just before a clock does.
-fn almost_endless() -> impl Iterator<Item = Duration> {
+fn durations_near_clock_overflow() -> impl Iterator<Item = Duration> {
     let age = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic).tv_sec;
     let left = Duration::from_secs(i64::MAX as u64 - age as u64);
     (0..3).map(move |less| left - Duration::from_millis(400) * less)
@@ -33,7 +33,10 @@ fn almost_endless() -> impl Iterator<Item = Duration> {
 async fn a_limit_too_long_for_the_clock_still_waits_for_the_lock() {
     let server = Server::start();
     for locker in [connect(&server).await, Locker::in_memory()] {
-        for limit in ENDLESS.into_iter().chain(almost_endless()) {
+        for limit in HUGE_DURATIONS
+            .into_iter()
+            .chain(durations_near_clock_overflow())
+        {
             let lock = locker.mutex(unique_key());
             let guard = lock.try_lock_for(limit).await.unwrap().expect("it is free");
             let waiter = lock.clone();
@@ -49,7 +52,10 @@ async fn a_limit_too_long_for_the_clock_still_waits_for_the_lock() {
 #[test]
 fn a_limit_too_long_for_the_clock_still_waits_in_the_blocking_api() {
     let locker = blocking::Locker::in_memory();
-    for limit in ENDLESS.into_iter().chain(almost_endless()) {
+    for limit in HUGE_DURATIONS
+        .into_iter()
+        .chain(durations_near_clock_overflow())
+    {
         let lock = locker.mutex(unique_key());
         let guard = lock.try_lock_for(limit).unwrap().expect("it is free");
         let waiter = lock.clone();
@@ -57,13 +63,16 @@ fn a_limit_too_long_for_the_clock_still_waits_in_the_blocking_api() {
         drop(guard);
         assert!(waiter.join().unwrap().unwrap().is_some(), "{limit:?}");
     }
-    for limit in ENDLESS.into_iter().chain(almost_endless()) {
+    for limit in HUGE_DURATIONS
+        .into_iter()
+        .chain(durations_near_clock_overflow())
+    {
         locker.close(limit).unwrap();
     }
 }
 
 #[tokio::test]
-async fn an_endless_close_outlasts_a_day() {
+async fn close_with_the_maximum_timeout_does_not_time_out() {
     let server = Server::start();
     let locker = connect(&server).await;
     let guard = locker.mutex(unique_key()).lock().await.unwrap();
@@ -90,7 +99,7 @@ async fn an_endless_close_outlasts_a_day() {
 }
 
 #[tokio::test]
-async fn cancelling_a_lost_token_touches_nobody_elses() {
+async fn cancelling_a_lost_token_does_not_affect_other_tokens_or_the_guard() {
     let locker = Locker::in_memory();
     let lock = locker.mutex(unique_key());
     let guard = lock.lock().await.unwrap();
@@ -106,49 +115,49 @@ async fn cancelling_a_lost_token_touches_nobody_elses() {
 }
 
 #[test]
-fn handles_and_errors_go_anywhere() {
-    fn goes_anywhere<T: Send + Sync + Unpin + UnwindSafe + RefUnwindSafe + 'static>() {}
-    fn is_a_value<T: Clone + Debug + Eq + Hash>() {}
-    fn is_an_error<T: std::error::Error + Clone + Into<redlease::Error>>() {}
-    goes_anywhere::<redlease::Builder>();
-    goes_anywhere::<redlease::InMemory>();
-    goes_anywhere::<redlease::Locker>();
-    goes_anywhere::<redlease::Lock>();
-    goes_anywhere::<redlease::LockGuard>();
-    goes_anywhere::<blocking::Builder>();
-    goes_anywhere::<blocking::Locker>();
-    goes_anywhere::<blocking::Lock>();
-    goes_anywhere::<blocking::LockGuard>();
-    goes_anywhere::<redlease::Watch>();
-    goes_anywhere::<redlease::Campaign>();
-    goes_anywhere::<redlease::Term>();
-    goes_anywhere::<blocking::Watch>();
-    goes_anywhere::<blocking::Campaign>();
-    goes_anywhere::<blocking::Term>();
-    goes_anywhere::<redlease::CancellationToken>();
-    goes_anywhere::<redlease::Credentials>();
-    goes_anywhere::<redlease::Cause>();
-    goes_anywhere::<redlease::Error>();
-    goes_anywhere::<redlease::Holders>();
-    goes_anywhere::<redlease::Lost>();
-    is_an_error::<redlease::Error>();
-    is_an_error::<redlease::Lost>();
-    is_a_value::<redlease::Holder>();
-    is_a_value::<redlease::Holders>();
-    is_a_value::<redlease::Holds>();
-    is_a_value::<redlease::LostReason>();
-    is_a_value::<redlease::Released>();
+fn public_types_implement_the_expected_traits() {
+    fn assert_auto_traits<T: Send + Sync + Unpin + UnwindSafe + RefUnwindSafe + 'static>() {}
+    fn assert_value_traits<T: Clone + Debug + Eq + Hash>() {}
+    fn assert_error_traits<T: std::error::Error + Clone + Into<redlease::Error>>() {}
+    assert_auto_traits::<redlease::Builder>();
+    assert_auto_traits::<redlease::InMemory>();
+    assert_auto_traits::<redlease::Locker>();
+    assert_auto_traits::<redlease::Lock>();
+    assert_auto_traits::<redlease::LockGuard>();
+    assert_auto_traits::<blocking::Builder>();
+    assert_auto_traits::<blocking::Locker>();
+    assert_auto_traits::<blocking::Lock>();
+    assert_auto_traits::<blocking::LockGuard>();
+    assert_auto_traits::<redlease::Watch>();
+    assert_auto_traits::<redlease::Campaign>();
+    assert_auto_traits::<redlease::Term>();
+    assert_auto_traits::<blocking::Watch>();
+    assert_auto_traits::<blocking::Campaign>();
+    assert_auto_traits::<blocking::Term>();
+    assert_auto_traits::<redlease::CancellationToken>();
+    assert_auto_traits::<redlease::Credentials>();
+    assert_auto_traits::<redlease::Cause>();
+    assert_auto_traits::<redlease::Error>();
+    assert_auto_traits::<redlease::Holders>();
+    assert_auto_traits::<redlease::Lost>();
+    assert_error_traits::<redlease::Error>();
+    assert_error_traits::<redlease::Lost>();
+    assert_value_traits::<redlease::Holder>();
+    assert_value_traits::<redlease::Holders>();
+    assert_value_traits::<redlease::Holds>();
+    assert_value_traits::<redlease::LostReason>();
+    assert_value_traits::<redlease::Released>();
 }
 
 #[test]
-fn futures_go_to_other_threads() {
-    fn goes<T: Send + 'static>(_: T) {}
+fn futures_are_send() {
+    fn assert_send<T: Send + 'static>(_: T) {}
     let builder = Locker::builder;
-    goes(builder().connect("redis://127.0.0.1:1/"));
-    goes(builder().quorum(vec!["redis://127.0.0.1:1/".to_owned()]));
+    assert_send(builder().connect("redis://127.0.0.1:1/"));
+    assert_send(builder().quorum(vec!["redis://127.0.0.1:1/".to_owned()]));
     let locker = Locker::in_memory();
     let lock = locker.mutex(unique_key());
-    goes({
+    assert_send({
         let (lock, adopter) = (lock.clone(), locker.clone());
         async move {
             let guard = lock.lock().await?;
@@ -170,7 +179,7 @@ fn futures_go_to_other_threads() {
             lock.force_release().await
         }
     });
-    goes(async move { locker.close(Duration::ZERO).await });
+    assert_send(async move { locker.close(Duration::ZERO).await });
 }
 
 #[tokio::test]
@@ -233,7 +242,7 @@ fn public_functions(modules: &[&str]) -> BTreeSet<String> {
 }
 
 #[test]
-fn each_call_has_a_twin_without_async() {
+fn each_async_method_has_a_blocking_counterpart() {
     let here = public_functions(&["blocking"]);
     let mut there = public_functions(&["guard", "lock", "locker"]);
     // A closure cannot be interrupted.
@@ -251,7 +260,7 @@ fn each_call_has_a_twin_without_async() {
 
 #[test]
 #[expect(deprecated, reason = "that is what is tested")]
-fn former_names_make_the_same_locks() {
+fn deprecated_names_create_the_same_locks() {
     let locker = blocking::Locker::in_memory();
     let twin = Locker::from(locker.clone());
     let limit = Duration::from_secs(1);
@@ -292,9 +301,9 @@ async fn shared_locks_are_the_same_in_both_apis() {
         guard.downgrade().unwrap();
         let holders = reader.holders().await.unwrap().holders;
         assert_eq!(holders[0].holds, Holds::Reader);
-        let beside = reader.try_lock().await.unwrap().expect("a reader fits");
+        let other_reader = reader.try_lock().await.unwrap().expect("a reader fits");
         redlease::LockGuard::from(guard).unlock().await.unwrap();
-        let not_a_writer = beside.downgrade().await.unwrap_err().to_string();
+        let not_a_writer = other_reader.downgrade().await.unwrap_err().to_string();
         assert!(not_a_writer.contains("of a writer"), "{not_a_writer}");
 
         let key = unique_key();
@@ -312,7 +321,7 @@ async fn shared_locks_are_the_same_in_both_apis() {
 }
 
 #[tokio::test]
-async fn defaults_of_the_builder_hold_for_each_lock_that_names_no_other() {
+async fn builder_defaults_apply_unless_a_lock_overrides_them() {
     let server = Server::start();
     let second = Duration::from_secs(1);
     let builder = Locker::builder()
@@ -359,7 +368,7 @@ async fn defaults_of_the_builder_hold_for_each_lock_that_names_no_other() {
 }
 
 #[tokio::test]
-async fn a_guard_is_lost_by_the_default_of_the_builder() {
+async fn max_hold_and_auto_renew_on_the_builder_apply_to_guards() {
     let short = Duration::from_millis(60);
     let locker = Locker::builder().max_hold(short).in_memory().unwrap();
     let guard = locker.mutex(unique_key()).lock().await.unwrap();
@@ -372,7 +381,7 @@ async fn a_guard_is_lost_by_the_default_of_the_builder() {
 }
 
 #[test]
-fn bad_defaults_are_refused_when_the_locker_is_made() {
+fn invalid_defaults_are_rejected_when_the_locker_is_created() {
     let builder = Locker::builder;
     let second = Duration::from_secs(1);
     let bad = [
@@ -415,7 +424,7 @@ fn bad_defaults_are_refused_when_the_locker_is_made() {
 }
 
 #[tokio::test]
-async fn debug_shows_what_a_person_looks_for() {
+async fn debug_output_shows_useful_fields_and_no_password() {
     let server = Server::with(&["--requirepass", "secret"]);
     let url = format!("redis://:secret@127.0.0.1:{}/", server.port);
     let builder = Locker::builder().owner("billing").prefix("locks:");
@@ -469,7 +478,7 @@ async fn debug_shows_what_a_person_looks_for() {
 }
 
 #[test]
-fn a_client_of_the_crates_own_redis_will_do() {
+fn connect_client_accepts_a_client_from_the_reexported_redis_crate() {
     let server = Server::start();
     let client = redlease::redis::Client::open(server.url()).unwrap();
     let locker = blocking::Locker::builder().connect_client(client).unwrap();
@@ -478,7 +487,7 @@ fn a_client_of_the_crates_own_redis_will_do() {
 }
 
 #[tokio::test]
-async fn errors_are_one_clause_that_names_the_key() {
+async fn error_messages_name_the_key_and_the_problem() {
     let server = Server::start();
     let locker = connect(&server).await;
     let key = unique_key();

@@ -14,7 +14,7 @@ async fn locker(server: &Server) -> Locker {
 }
 
 /// Every way to acquire ends with an error of this kind; returns its text.
-async fn refused(lock: &Lock, kind: fn(&Error) -> bool) -> Vec<String> {
+async fn assert_acquires_fail(lock: &Lock, kind: fn(&Error) -> bool) -> Vec<String> {
     let outcomes = [
         lock.lock().await.map(Some),
         lock.try_lock().await,
@@ -41,12 +41,12 @@ fn is_unavailable(error: &Error) -> bool {
 }
 
 #[tokio::test]
-async fn an_empty_key_is_refused_behind_a_prefix_too() {
+async fn an_empty_key_is_invalid_even_with_a_prefix() {
     let server = Server::start();
     let builder = Locker::builder().prefix("app:");
     let locker = builder.connect(server.url()).await.unwrap();
     let lock = locker.mutex("");
-    for text in refused(&lock, is_invalid).await {
+    for text in assert_acquires_fail(&lock, is_invalid).await {
         assert!(text.contains("key must not be empty"), "{text}");
     }
     assert!(lock.holder().await.is_err_and(|error| is_invalid(&error)));
@@ -56,7 +56,7 @@ async fn an_empty_key_is_refused_behind_a_prefix_too() {
 }
 
 #[tokio::test]
-async fn options_out_of_range_are_named_and_nothing_is_written() {
+async fn out_of_range_options_are_named_in_the_error_and_nothing_is_written() {
     let server = Server::start();
     let locker = locker(&server).await;
     let scripts = || server.calls("evalsha") + server.calls("eval");
@@ -80,7 +80,7 @@ async fn options_out_of_range_are_named_and_nothing_is_written() {
         ("outage_limit", lock().outage_limit(Duration::MAX)),
     ];
     for (name, lock) in bad {
-        for text in refused(&lock, is_invalid).await {
+        for text in assert_acquires_fail(&lock, is_invalid).await {
             assert!(text.contains(name), "{text}");
         }
         assert!(lock.holder().await.is_err_and(|error| is_invalid(&error)));
@@ -96,7 +96,7 @@ async fn options_out_of_range_are_named_and_nothing_is_written() {
 }
 
 #[tokio::test]
-async fn the_longest_options_work() {
+async fn the_maximum_option_values_work() {
     let server = Server::start();
     let locker = locker(&server).await;
     let century = Duration::from_secs(100 * 365 * 24 * 60 * 60);
@@ -110,7 +110,7 @@ async fn the_longest_options_work() {
 }
 
 #[tokio::test]
-async fn settings_out_of_range_are_named() {
+async fn out_of_range_settings_are_named_in_the_error() {
     let server = Server::start();
     let bad = [
         (
@@ -141,7 +141,7 @@ async fn settings_out_of_range_are_named() {
 }
 
 #[tokio::test]
-async fn a_url_that_is_not_one_is_invalid() {
+async fn a_malformed_url_is_invalid() {
     for url in [
         "",
         "redis",
@@ -250,7 +250,7 @@ async fn a_wrong_password_is_refused_and_not_shown() {
 }
 
 #[tokio::test]
-async fn a_user_without_the_right_to_scripts_is_refused() {
+async fn a_user_without_permission_to_run_scripts_is_refused() {
     let Some(server) = Server::with_command("ACL") else {
         return;
     };
@@ -262,25 +262,25 @@ async fn a_user_without_the_right_to_scripts_is_refused() {
 }
 
 #[tokio::test]
-async fn a_user_without_the_right_to_the_key_is_refused() {
+async fn a_user_without_permission_for_the_key_is_refused() {
     let Some(server) = Server::with_command("ACL") else {
         return;
     };
     server.add_user("ann", &["~mine:*", "&*", "+@all"]);
     let url = format!("redis://ann:pw@127.0.0.1:{}/", server.port);
     let locker = Locker::connect(url).await.unwrap();
-    refused(&locker.mutex("yours"), is_refused).await;
+    assert_acquires_fail(&locker.mutex("yours"), is_refused).await;
     assert_eq!(server.command::<i64>(&["DBSIZE"]), 0);
 }
 
 #[tokio::test]
-async fn a_key_that_holds_a_hash_is_refused_and_stays() {
+async fn a_key_that_holds_a_hash_is_refused_and_left_unchanged() {
     let server = Server::start();
     let locker = locker(&server).await;
     let key = unique_key();
     server.command::<i64>(&["HSET", &key, "redisson", "1"]);
     let lock = locker.mutex(&key).outage_limit(10 * DEADLINE);
-    for text in refused(&lock, is_refused).await {
+    for text in assert_acquires_fail(&lock, is_refused).await {
         assert!(text.contains(&key), "{text}");
     }
     assert!(lock.holder().await.is_err_and(|error| is_refused(&error)));
@@ -291,10 +291,10 @@ async fn a_key_that_holds_a_hash_is_refused_and_stays() {
 }
 
 #[tokio::test]
-async fn what_others_put_beside_a_key_does_not_keep_its_holder_from_letting_go() {
+async fn unlock_succeeds_despite_foreign_data_in_the_queue_keys() {
     let server = Server::start();
     let locker = locker(&server).await;
-    let beside = |key: &str, what: &str| format!("{{{key}}}:{what}");
+    let auxiliary_key = |key: &str, what: &str| format!("{{{key}}}:{what}");
     for (kind, queue, waiters) in [
         ("a queue of another type", "LPUSH %q x", ""),
         ("records of another type", "ZADD %q 1 x", "LPUSH %w x"),
@@ -308,8 +308,8 @@ async fn what_others_put_beside_a_key_does_not_keep_its_holder_from_letting_go()
             let behind = tokio::spawn(async move { behind.lock().await.unwrap() });
             tokio::task::yield_now().await;
             for words in [queue, waiters].iter().filter(|words| !words.is_empty()) {
-                let words = words.replace("%q", &beside(lock.key(), "lock-queue"));
-                let words = words.replace("%w", &beside(lock.key(), "lock-waiters"));
+                let words = words.replace("%q", &auxiliary_key(lock.key(), "lock-queue"));
+                let words = words.replace("%w", &auxiliary_key(lock.key(), "lock-waiters"));
                 let words: Vec<&str> = words.split(' ').collect();
                 server.command::<i64>(&words);
             }
@@ -325,7 +325,7 @@ async fn what_others_put_beside_a_key_does_not_keep_its_holder_from_letting_go()
 }
 
 #[tokio::test]
-async fn a_counter_of_another_type_keeps_no_holder_from_letting_go() {
+async fn unlock_succeeds_if_the_fencing_counter_has_the_wrong_type() {
     let server = Server::start();
     let (here, there) = (locker(&server).await, locker(&server).await);
     let key = unique_key();
@@ -347,7 +347,7 @@ async fn a_counter_of_another_type_keeps_no_holder_from_letting_go() {
 }
 
 #[tokio::test]
-async fn any_key_has_its_neighbours_in_its_cluster_slot() {
+async fn auxiliary_keys_share_the_cluster_slot_of_any_lock_key() {
     let server = Server::with(&["--cluster-enabled", "yes"]);
     server.own_all_slots();
     eventually("the cluster is up", || {
@@ -371,7 +371,7 @@ fn silent_server() -> (TcpListener, String) {
 }
 
 #[tokio::test]
-async fn connecting_to_a_server_that_never_answers_ends_after_the_command_timeout() {
+async fn connecting_to_a_silent_server_times_out() {
     let (_listener, url) = silent_server();
     let limit = Duration::from_millis(300);
     let began = Instant::now();
@@ -385,7 +385,7 @@ async fn connecting_to_a_server_that_never_answers_ends_after_the_command_timeou
 }
 
 #[tokio::test]
-async fn a_server_that_stops_answering_is_put_up_with_for_the_time_told() {
+async fn acquire_fails_after_the_outage_limit_if_the_server_stops_replying() {
     let server = Server::start();
     let builder = Locker::builder().command_timeout(Duration::from_millis(500));
     let locker = builder.connect(server.url()).await.unwrap();
@@ -403,7 +403,7 @@ async fn a_server_that_stops_answering_is_put_up_with_for_the_time_told() {
 }
 
 #[tokio::test]
-async fn a_server_that_takes_connections_and_never_answers_is_put_up_with_for_the_time_told() {
+async fn acquire_fails_after_the_outage_limit_if_new_connections_get_no_reply() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
     let builder = Locker::builder().command_timeout(Duration::from_millis(500));

@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use redlease::{Error, Lock, LockGuard, Locker};
 use testkit::{DEADLINE, Mode, Proxy, Server, Servers, eventually, report_skip, unique_key};
 
-use crate::common::rules::{grant, url_of_ann};
+use crate::common::rules::{set_acl_rule, url_of_ann};
 use crate::common::waiters::*;
 
 /// So long that no key goes by itself while a test looks.
@@ -20,12 +20,12 @@ const MANY: usize = 40;
 
 async fn locker(server: &Server) -> Locker {
     let locker = connect(server).await;
-    teach(&locker).await;
+    load_scripts(&locker).await;
     locker
 }
 
 /// Has the server learn the scripts.
-async fn teach(locker: &Locker) {
+async fn load_scripts(locker: &Locker) {
     for _ in 0..2 {
         release(acquire(&locks(locker, MANY)).await).await;
     }
@@ -54,42 +54,42 @@ fn is_held(server: &Server, lock: &Lock) -> bool {
 }
 
 #[tokio::test]
-async fn what_is_ready_together_goes_in_few_scripts() {
+async fn concurrent_acquires_and_releases_are_batched() {
     let server = Server::start();
     let locker = locker(&server).await;
-    let looks = server.calls("pttl");
+    let checks = server.calls("pttl");
     let guard = locks(&locker, 1)[0].lock().await.unwrap();
     eventually("the server knows the script that looks", || {
-        server.calls("pttl") > looks
+        server.calls("pttl") > checks
     })
     .await;
     drop(guard);
     // Each lock that is held for 50 ms is looked at.
-    let asked = || scripts(&server) as i64 - tracked(&server) as i64;
+    let requests_sent = || scripts(&server) as i64 - tracked(&server) as i64;
     let locks = locks(&locker, MANY);
-    let (before, looks) = (asked(), server.calls("pttl"));
+    let (before, checks) = (requests_sent(), server.calls("pttl"));
     let guards = acquire(&locks).await;
     // Not between one count and the other.
     eventually("each is looked at", || {
-        server.calls("pttl") == looks + MANY as u64
+        server.calls("pttl") == checks + MANY as u64
     })
     .await;
-    let acquired = asked();
+    let acquired = requests_sent();
     assert!(acquired - before < MANY as i64 / 4, "{}", acquired - before);
     assert!(locks.iter().all(|lock| is_held(&server, lock)));
     release(guards).await;
-    let released = asked() - acquired;
+    let released = requests_sent() - acquired;
     assert!(released < MANY as i64 / 4, "{released}");
     assert!(!locks.iter().any(|lock| is_held(&server, lock)));
 }
 
 #[tokio::test]
-async fn two_tasks_have_a_script_for_each_request() {
+async fn requests_of_only_two_tasks_are_not_batched() {
     const CYCLES: u64 = 50;
     let server = Server::start();
     let locker = locker(&server).await;
     let before = server.calls("evalsha");
-    let looked = server.calls("pttl");
+    let checks_before = server.calls("pttl");
     let tasks = locks(&locker, 2).into_iter().map(|lock| async move {
         for _ in 0..CYCLES {
             lock.lock().await.unwrap().unlock().await.unwrap();
@@ -97,16 +97,16 @@ async fn two_tasks_have_a_script_for_each_request() {
     });
     join_all(tasks).await;
     // Both can be looked at in one request.
-    let looks = server.calls("pttl") - looked;
-    let asked = server.calls("evalsha") - before;
+    let checks = server.calls("pttl") - checks_before;
+    let requests_sent = server.calls("evalsha") - before;
     assert!(
-        (4 * CYCLES..=4 * CYCLES + looks).contains(&asked),
-        "{asked}"
+        (4 * CYCLES..=4 * CYCLES + checks).contains(&requests_sent),
+        "{requests_sent}"
     );
 }
 
 #[tokio::test]
-async fn a_lock_that_cannot_be_had_keeps_no_other_from_being_acquired() {
+async fn a_failed_acquire_does_not_affect_the_rest_of_its_batch() {
     let server = Server::start();
     let locker = locker(&server).await;
     let locks = locks(&locker, MANY);
@@ -142,7 +142,7 @@ async fn a_lock_that_cannot_be_had_keeps_no_other_from_being_acquired() {
 }
 
 #[tokio::test]
-async fn a_lock_that_the_user_could_not_release_keeps_no_other_from_being_acquired() {
+async fn a_lock_with_partial_permissions_does_not_affect_the_rest_of_its_batch() {
     let Some(server) = Server::with_command("ACL") else {
         return report_skip("the server has no users");
     };
@@ -156,9 +156,9 @@ async fn a_lock_that_the_user_could_not_release_keeps_no_other_from_being_acquir
         "&*",
         "+@all",
     ];
-    grant(&server, &rule.map(str::to_owned), "");
+    set_acl_rule(&server, &rule.map(str::to_owned), "");
     let locker = Locker::connect(url_of_ann(&server)).await.unwrap();
-    teach(&locker).await;
+    load_scripts(&locker).await;
     let mut locks = locks(&locker, MANY);
     locks.insert(5, locker.mutex("half"));
     let answers = join_all(locks.iter().map(Lock::lock)).await;
@@ -172,7 +172,7 @@ async fn a_lock_that_the_user_could_not_release_keeps_no_other_from_being_acquir
 }
 
 #[tokio::test]
-async fn p6_a_release_frees_what_is_ours_and_passes_on_what_others_wait_for() {
+async fn p6_a_batched_release_frees_only_our_keys_and_grants_them_to_waiters() {
     let server = Server::start();
     let (locker, other) = (locker(&server).await, connect(&server).await);
     let locks = locks(&locker, MANY);
@@ -195,7 +195,7 @@ async fn p6_a_release_frees_what_is_ours_and_passes_on_what_others_wait_for() {
 }
 
 #[tokio::test]
-async fn p8_a_lock_that_is_passed_on_keeps_its_counter_for_as_long_as_the_locker_says() {
+async fn p8_a_grant_by_a_batched_release_uses_the_configured_fencing_counter_ttl() {
     const DAY: Duration = Duration::from_secs(24 * 60 * 60);
     let server = Server::start();
     let connect = async || {
@@ -203,7 +203,7 @@ async fn p8_a_lock_that_is_passed_on_keeps_its_counter_for_as_long_as_the_locker
         builder.connect(server.url()).await.unwrap()
     };
     let (locker, other) = (connect().await, connect().await);
-    teach(&locker).await;
+    load_scripts(&locker).await;
     let locks = locks(&locker, MANY);
     let guards = acquire(&locks).await;
     let wanted = locks[MANY / 2].key();
@@ -217,7 +217,7 @@ async fn p8_a_lock_that_is_passed_on_keeps_its_counter_for_as_long_as_the_locker
 }
 
 #[tokio::test]
-async fn p3_locks_of_different_ttls_that_are_acquired_together_keep_theirs() {
+async fn p3_locks_in_one_batch_keep_their_own_ttls() {
     let server = Server::start();
     let locker = locker(&server).await;
     let ttls = [TTL, TTL / 2].repeat(MANY / 2);
@@ -233,14 +233,14 @@ async fn p3_locks_of_different_ttls_that_are_acquired_together_keep_theirs() {
 }
 
 #[tokio::test]
-async fn p9_releases_that_are_polled_once_pass_on_what_others_wait_for() {
+async fn p9_batched_releases_grant_to_waiters_even_if_polled_only_once() {
     let server = Server::start();
     let locker = locker(&server).await;
     release_polled_once(&server, &locker, || {}).await;
 }
 
 #[tokio::test]
-async fn p9_a_server_that_forgets_the_scripts_releases_what_was_polled_once() {
+async fn p9_batched_releases_polled_only_once_survive_script_flush() {
     let server = Server::start();
     let locker = locker(&server).await;
     let forget = || server.command(&["SCRIPT", "FLUSH"]);
@@ -248,17 +248,17 @@ async fn p9_a_server_that_forgets_the_scripts_releases_what_was_polled_once() {
 }
 
 #[tokio::test]
-async fn p9_a_lock_that_may_not_be_acquired_keeps_no_other_from_being_released() {
+async fn p9_a_forbidden_acquire_does_not_block_the_releases_in_its_batch() {
     let Some(server) = Server::with_command("ACL") else {
         return report_skip("the server has no users");
     };
     let rule = ["~test:*", "~{test:*", "&*", "+@all"];
-    grant(&server, &rule.map(str::to_owned), "");
+    set_acl_rule(&server, &rule.map(str::to_owned), "");
     let locker = Locker::connect(url_of_ann(&server)).await.unwrap();
-    teach(&locker).await;
+    load_scripts(&locker).await;
     let forbidden = locker.mutex("forbidden");
     let mut acquiring = Box::pin(forbidden.lock());
-    release_polled_once(&server, &locker, || begin(&mut acquiring)).await;
+    release_polled_once(&server, &locker, || poll_pending(&mut acquiring)).await;
 }
 
 /// Releases locks of which one is wanted, and calls `before_sending` when they are collected. Whoever
@@ -273,7 +273,7 @@ async fn release_polled_once(server: &Server, locker: &Locker, before_sending: i
     let unlock = |guard: LockGuard| Box::pin(guard.unlock());
     let mut unlocking: Vec<_> = guards.into_iter().map(unlock).collect();
     // The only thread of the runtime: nothing is sent meanwhile.
-    unlocking.iter_mut().for_each(begin);
+    unlocking.iter_mut().for_each(poll_pending);
     before_sending();
     assert!(!done(waiter).await.is_lost());
     for released in join_all(unlocking).await {
@@ -283,11 +283,11 @@ async fn release_polled_once(server: &Server, locker: &Locker, before_sending: i
 
 /// A proxy that speaks only RESP2 may send a script to the server of its first key.
 #[tokio::test]
-async fn over_resp2_each_lock_has_a_script_of_its_own() {
+async fn requests_are_not_batched_over_resp2() {
     let server = Server::start();
     let url = format!("{}?protocol=resp2", server.url());
     let locker = Locker::connect(url).await.unwrap();
-    teach(&locker).await;
+    load_scripts(&locker).await;
     let locks = locks(&locker, MANY);
     let before = scripts(&server);
     release(acquire(&locks).await).await;
@@ -295,14 +295,14 @@ async fn over_resp2_each_lock_has_a_script_of_its_own() {
 }
 
 #[tokio::test]
-async fn p10_who_gives_up_before_a_batch_is_sent_is_not_in_it() {
+async fn p10_acquires_cancelled_before_their_batch_is_sent_are_left_out() {
     let server = Server::start();
     let locker = locker(&server).await;
     let locks = locks(&locker, MANY);
     let before = server.calls("set");
-    let mut asking: Vec<_> = locks.iter().map(|lock| Box::pin(lock.lock())).collect();
-    asking.iter_mut().for_each(begin);
-    drop(asking);
+    let mut acquires: Vec<_> = locks.iter().map(|lock| Box::pin(lock.lock())).collect();
+    acquires.iter_mut().for_each(poll_pending);
+    drop(acquires);
     locker.close(DEADLINE).await.unwrap();
     assert_eq!(lock_keys(&server), 0);
     // The key and the counter: of those that waited for no others.
@@ -310,18 +310,18 @@ async fn p10_who_gives_up_before_a_batch_is_sent_is_not_in_it() {
 }
 
 #[tokio::test]
-async fn p10_who_gives_up_while_a_batch_is_under_way_leaves_no_key() {
+async fn p10_acquires_cancelled_while_their_batch_is_in_flight_leave_no_key() {
     let server = Server::start();
     let locker = locker(&server).await;
     for linger in 0..10 {
         let locks = locks(&locker, MANY);
-        let mut asking: Vec<_> = locks.iter().map(|lock| Box::pin(lock.lock())).collect();
+        let mut acquires: Vec<_> = locks.iter().map(|lock| Box::pin(lock.lock())).collect();
         server.freeze();
-        asking.iter_mut().for_each(begin);
+        acquires.iter_mut().for_each(poll_pending);
         for _ in 0..linger {
             tokio::task::yield_now().await;
         }
-        drop(asking);
+        drop(acquires);
         server.thaw();
         eventually("no key is left", || lock_keys(&server) == 0).await;
     }
@@ -355,7 +355,7 @@ async fn p10_no_release_overtakes_the_acquire_of_a_slow_server_of_a_quorum() {
 }
 
 #[tokio::test]
-async fn p3_a_lease_counts_from_before_its_request_waited_for_others() {
+async fn p3_time_spent_waiting_for_a_batch_counts_against_the_lease() {
     // More than the margin by which a lease ends before its key.
     const TTL: Duration = Duration::from_secs(10);
     const PAUSE: Duration = Duration::from_millis(500);
@@ -363,38 +363,38 @@ async fn p3_a_lease_counts_from_before_its_request_waited_for_others() {
     let locker = locker(&server).await;
     let locks = locks(&locker, MANY).into_iter().map(|lock| lock.ttl(TTL));
     let locks: Vec<_> = locks.collect();
-    let mut asking: Vec<_> = locks.iter().map(|lock| Box::pin(lock.lock())).collect();
-    asking.iter_mut().for_each(begin);
+    let mut acquires: Vec<_> = locks.iter().map(|lock| Box::pin(lock.lock())).collect();
+    acquires.iter_mut().for_each(poll_pending);
     // The only thread of the runtime: nothing is sent meanwhile.
     std::thread::sleep(PAUSE);
-    for guard in join_all(asking).await {
+    for guard in join_all(acquires).await {
         assert!(guard.unwrap().remaining() < TTL - PAUSE);
     }
 }
 
 #[tokio::test]
-async fn p13_each_has_its_own_limit_when_the_server_does_not_answer() {
+async fn p13_each_acquire_in_an_unanswered_batch_has_its_own_time_limit() {
     let server = Server::start();
     let builder = Locker::builder().command_timeout(DEADLINE);
     let locker = builder.connect(server.url()).await.unwrap();
-    teach(&locker).await;
+    load_scripts(&locker).await;
     let locks = locks(&locker, MANY);
     server.freeze();
     let began = Instant::now();
-    let asking = locks.iter().enumerate().map(async |(number, lock)| {
+    let acquires = locks.iter().enumerate().map(async |(number, lock)| {
         let limit = Duration::from_millis(50 + 10 * number as u64);
         let answer = lock.try_lock_for(limit).await;
         assert!(!matches!(answer, Ok(Some(_))), "{answer:?}");
         assert!(began.elapsed() >= limit);
     });
-    join_all(asking).await;
+    join_all(acquires).await;
     assert!(began.elapsed() < DEADLINE / 3);
     server.thaw();
     eventually("no key is left", || lock_keys(&server) == 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn p13_a_thread_that_is_blocked_while_it_holds_a_lock_delays_nobody() {
+async fn p13_a_thread_blocked_while_holding_a_lock_does_not_delay_other_tasks() {
     const BLOCK: Duration = Duration::from_secs(2);
     let server = Server::start();
     let builder = Locker::builder().command_timeout(DEADLINE);
@@ -434,7 +434,7 @@ async fn longest_cycle(lock: Lock, blocked: Arc<AtomicBool>) -> Duration {
 
 /// It may take the connection along, for a time-out.
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
-async fn p13_a_thread_that_is_blocked_while_it_acquires_delays_others_no_longer_than_a_time_out() {
+async fn p13_a_thread_blocked_while_acquiring_delays_other_tasks_by_at_most_a_timeout() {
     const BLOCK: Duration = Duration::from_secs(8);
     let server = Arc::new(Server::start());
     let locker = locker(&server).await;
@@ -445,9 +445,9 @@ async fn p13_a_thread_that_is_blocked_while_it_acquires_delays_others_no_longer_
     let frozen = Arc::clone(&server);
     let blocking = tokio::spawn(async move {
         let locks = locks(&locker, 8);
-        let mut asking: Vec<_> = locks.iter().map(|lock| Box::pin(lock.lock())).collect();
+        let mut acquires: Vec<_> = locks.iter().map(|lock| Box::pin(lock.lock())).collect();
         frozen.freeze();
-        asking.iter_mut().for_each(begin);
+        acquires.iter_mut().for_each(poll_pending);
         frozen.thaw();
         std::thread::sleep(BLOCK);
         blocked.store(false, Ordering::Relaxed);
@@ -460,22 +460,22 @@ async fn p13_a_thread_that_is_blocked_while_it_acquires_delays_others_no_longer_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
-async fn p13_a_thread_that_is_blocked_after_it_began_a_batch_delays_nobody() {
+async fn p13_a_thread_blocked_after_starting_a_batch_does_not_delay_other_tasks() {
     let server = Server::start();
     let builder = Locker::builder().command_timeout(2 * DEADLINE);
     let locker = builder.connect(server.url()).await.unwrap();
-    teach(&locker).await;
+    load_scripts(&locker).await;
     let [one, two, first, second] = locks(&locker, 4).try_into().unwrap();
     // Otherwise another worker can read a reply before the first poll of a call has ended.
     server.freeze();
     // While these two are in flight, further requests are collected.
     let mut in_flight = [Box::pin(one.lock()), Box::pin(two.lock())];
-    in_flight.iter_mut().for_each(begin);
+    in_flight.iter_mut().for_each(poll_pending);
     let (has_begun, begun) = mpsc::channel();
     let (unblock, unblocked) = mpsc::channel();
     let blocking = tokio::spawn(async move {
         let mut acquiring = Box::pin(first.lock());
-        begin(&mut acquiring);
+        poll_pending(&mut acquiring);
         has_begun.send(()).unwrap();
         unblocked.recv_timeout(DEADLINE)
     });
@@ -488,7 +488,7 @@ async fn p13_a_thread_that_is_blocked_after_it_began_a_batch_delays_nobody() {
 }
 
 #[tokio::test]
-async fn p13_a_server_that_forgets_the_scripts_learns_them_again() {
+async fn p13_batching_resumes_after_script_flush() {
     let server = Server::start();
     let locker = locker(&server).await;
     let locks = locks(&locker, MANY);
@@ -529,12 +529,12 @@ async fn p13_locks_are_acquired_while_connections_break() {
 }
 
 #[tokio::test]
-async fn p13_an_error_of_a_proxy_after_a_batch_has_run_is_no_loss() {
+async fn p13_a_proxy_error_after_a_batch_has_run_is_not_reported_as_a_loss() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
     let builder = Locker::builder().command_timeout(DEADLINE);
     let locker = builder.connect(proxy.url()).await.unwrap();
-    teach(&locker).await;
+    load_scripts(&locker).await;
     let guards = acquire(&locks(&locker, MANY)).await;
     // The reply that all were released becomes an error.
     proxy.rewrite_replies(":1\r\n", "-E\r\n");
@@ -543,37 +543,37 @@ async fn p13_an_error_of_a_proxy_after_a_batch_has_run_is_no_loss() {
 }
 
 /// A waker of the caller's own, which panics, or begins to acquire another lock.
-struct Waking {
+struct MisbehavingWaker {
     locker: Option<Locker>,
     wakes: AtomicUsize,
 }
 
-impl Wake for Waking {
+impl Wake for MisbehavingWaker {
     fn wake(self: Arc<Self>) {
         self.wakes.fetch_add(1, Ordering::Relaxed);
         let locker = self.locker.as_ref().expect("on purpose");
         let lock = locker.mutex(unique_key());
-        begin(&mut Box::pin(lock.lock()));
+        poll_pending(&mut Box::pin(lock.lock()));
     }
 }
 
 #[tokio::test]
-async fn a_waker_that_panics_or_asks_for_more_costs_nobody_else_anything() {
+async fn a_panicking_or_reentrant_waker_does_not_affect_the_rest_of_its_batch() {
     let server = Server::start();
     // tokio lets a panic of such a waker pass when a time-out wakes it.
     let builder = Locker::builder().command_timeout(DEADLINE);
     let locker = builder.connect(server.url()).await.unwrap();
-    teach(&locker).await;
+    load_scripts(&locker).await;
     let locks = locks(&locker, MANY);
-    let mut asking: Vec<_> = locks.iter().map(|lock| Box::pin(lock.lock())).collect();
-    asking.iter_mut().for_each(begin);
+    let mut acquires: Vec<_> = locks.iter().map(|lock| Box::pin(lock.lock())).collect();
+    acquires.iter_mut().for_each(poll_pending);
     let mut wakers = Vec::new();
-    for (number, one) in asking
+    for (number, one) in acquires
         .iter_mut()
         .enumerate()
         .filter(|(number, _)| number % 5 == 4)
     {
-        let waking = Arc::new(Waking {
+        let waking = Arc::new(MisbehavingWaker {
             locker: (number % 2 == 0).then(|| locker.clone()),
             wakes: AtomicUsize::new(0),
         });
@@ -585,7 +585,7 @@ async fn a_waker_that_panics_or_asks_for_more_costs_nobody_else_anything() {
                 .is_pending()
         );
     }
-    let (odd, quiet): (Vec<_>, Vec<_>) = asking
+    let (odd, quiet): (Vec<_>, Vec<_>) = acquires
         .into_iter()
         .enumerate()
         .partition(|(number, _)| number % 5 == 4);

@@ -11,14 +11,14 @@ use redlease::blocking::{LockGuard, Locker};
 use redlease::{Error, LostReason};
 use testkit::{DEADLINE, Proxy, Server, eventually_blocking, unique_key};
 
-use crate::common::short_waits::answered_blocking;
+use crate::common::short_waits::retry_if_unavailable_blocking;
 
 fn locker(server: &Server) -> Locker {
     Locker::connect(server.url()).expect("a locker")
 }
 
 #[test]
-fn a_scope_holds_the_lock() {
+fn a_guard_holds_the_lock_until_the_end_of_its_scope() {
     let server = Server::start();
     let (one, other) = (locker(&server), locker(&server));
     let key = unique_key();
@@ -56,7 +56,7 @@ fn p1_threads_exclude_each_other() {
 }
 
 #[test]
-fn a_guard_outlives_its_ttl_and_tells_of_its_loss() {
+fn a_guard_outlives_its_ttl_and_reports_its_loss() {
     let server = Server::start();
     let locker = locker(&server);
     let key = unique_key();
@@ -80,20 +80,20 @@ fn a_guard_outlives_its_ttl_and_tells_of_its_loss() {
 }
 
 #[test]
-fn a_limited_wait_ends() {
+fn try_lock_for_returns_none_if_the_lock_stays_taken() {
     let server = Server::start();
     let (one, other) = (locker(&server), locker(&server));
     let guard = one.mutex(unique_key()).lock().unwrap();
     let limit = Duration::from_millis(100);
     for lock in [one.mutex(guard.key()), other.mutex(guard.key())] {
-        let outcome = answered_blocking(limit, || lock.try_lock_for(limit));
+        let outcome = retry_if_unavailable_blocking(limit, || lock.try_lock_for(limit));
         assert!(outcome.unwrap().is_none());
     }
     guard.unlock().unwrap();
 }
 
 #[test]
-fn run_checked_returns_what_the_routine_returns_unless_the_lease_was_lost() {
+fn run_checked_returns_the_result_of_the_job_unless_the_lease_was_lost() {
     let server = Server::start();
     let lock = locker(&server).mutex(unique_key());
     assert!(lock.run_checked(LockGuard::fencing_token).unwrap() > 0);
@@ -150,7 +150,7 @@ fn run_checked_reports_the_loss_if_the_watchdog_has_ended() {
 
 #[test]
 #[expect(deprecated, reason = "it is what is tested")]
-fn run_returns_what_the_routine_returns() {
+fn run_returns_the_result_of_the_job_even_if_the_lease_was_lost() {
     let server = Server::start();
     let locker = locker(&server);
     let lock = locker.mutex(unique_key());
@@ -165,7 +165,7 @@ fn run_returns_what_the_routine_returns() {
 }
 
 #[test]
-fn it_works_inside_a_runtime() {
+fn the_blocking_api_works_inside_a_runtime() {
     let server = Server::start();
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -213,40 +213,40 @@ fn force_release_and_options_reach_redis() {
 }
 
 /// Calls the blocking API on the thread that wakes it.
-struct Caller {
+struct ReentrantWaker {
     locker: Locker,
     other: Locker,
     guard: Mutex<Option<LockGuard>>,
     outcomes: mpsc::Sender<(&'static str, Result<(), Error>)>,
 }
 
-impl Wake for Caller {
+impl Wake for ReentrantWaker {
     fn wake(self: Arc<Self>) {
-        let tell = |what, outcome| self.outcomes.send((what, outcome)).unwrap();
+        let report = |what, outcome| self.outcomes.send((what, outcome)).unwrap();
         let free = self.locker.mutex(unique_key());
         let guard = self.guard.lock().unwrap().take().expect("woken once");
         let key = guard.key().to_owned();
-        tell("lock", free.lock().map(drop));
-        tell("try_lock", free.try_lock().map(drop));
-        tell("try_lock_for", free.try_lock_for(DEADLINE).map(drop));
-        tell("run", free.run_checked(|_| ()));
-        tell("holder", free.holder().map(drop));
-        tell("force_release", free.force_release().map(drop));
-        tell("renew", guard.renew());
-        tell("release", guard.unlock().map(drop));
-        tell("close", self.locker.close(DEADLINE));
-        tell("another locker", self.other.mutex(key).lock().map(drop));
+        report("lock", free.lock().map(drop));
+        report("try_lock", free.try_lock().map(drop));
+        report("try_lock_for", free.try_lock_for(DEADLINE).map(drop));
+        report("run", free.run_checked(|_| ()));
+        report("holder", free.holder().map(drop));
+        report("force_release", free.force_release().map(drop));
+        report("renew", guard.renew());
+        report("release", guard.unlock().map(drop));
+        report("close", self.locker.close(DEADLINE));
+        report("another locker", self.other.mutex(key).lock().map(drop));
     }
 }
 
 #[test]
-fn a_call_on_the_background_thread_is_an_error_and_no_deadlock() {
+fn a_call_on_the_background_thread_fails_instead_of_deadlocking() {
     let server = Server::start();
     let locker = locker(&server);
     let held = locker.mutex(unique_key()).lock().unwrap();
     let held_key = held.key().to_owned();
     let (sender, outcomes) = mpsc::channel();
-    let caller = Caller {
+    let caller = ReentrantWaker {
         locker: locker.clone(),
         other: Locker::in_memory(),
         guard: Mutex::new(Some(held)),

@@ -40,11 +40,11 @@ async fn poll_times<F: Future>(future: F, times: usize, linger: Duration) -> Opt
 
 /// A locker whose server knows the scripts: a request that it has carried out has set the key.
 async fn locker(server: &Server, url: &str) -> Locker {
-    locker_within(Duration::from_millis(500), server, url).await
+    locker_with_timeout(Duration::from_millis(500), server, url).await
 }
 
 /// As [`locker`], with a time-out of its own.
-async fn locker_within(command_timeout: Duration, server: &Server, url: &str) -> Locker {
+async fn locker_with_timeout(command_timeout: Duration, server: &Server, url: &str) -> Locker {
     let builder = Locker::builder().command_timeout(command_timeout);
     let locker = builder.connect(url).await.expect("a locker");
     let guard = locker.mutex(unique_key()).lock().await.unwrap();
@@ -112,7 +112,7 @@ async fn p10_a_waiter_dropped_at_any_await_point_leaves_no_key() {
 }
 
 #[tokio::test]
-async fn p10_a_cancelled_local_waiter_lets_the_next_one_through() {
+async fn p10_a_cancelled_local_waiter_does_not_block_the_next() {
     let server = Server::start();
     let locker = Locker::connect(server.url()).await.unwrap();
     let lock = locker.mutex(unique_key()).ttl(TTL);
@@ -178,7 +178,7 @@ async fn p10_a_cancelled_request_that_arrives_late_leaves_no_key() {
 }
 
 #[tokio::test]
-async fn p10_a_limited_wait_for_a_dead_line_leaves_no_key() {
+async fn p10_try_lock_for_on_a_stalled_connection_leaves_no_key() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
     let locker = locker(&server, &proxy.url()).await;
@@ -202,7 +202,7 @@ async fn p10_a_limited_wait_for_a_dead_line_leaves_no_key() {
 async fn p10_a_cancelled_acquire_whose_connection_is_dead_leaves_no_key() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
-    let locker = locker_within(NO_TIMEOUT, &server, &proxy.url()).await;
+    let locker = locker_with_timeout(NO_TIMEOUT, &server, &proxy.url()).await;
     let key = unique_key();
     let lock = locker.mutex(&key).ttl(TTL);
     proxy.go_silent_after(&key);
@@ -216,7 +216,7 @@ async fn p10_a_cancelled_acquire_whose_connection_is_dead_leaves_no_key() {
 async fn p10_an_acquire_that_times_out_on_a_dead_connection_leaves_no_key() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
-    let locker = locker_within(NO_TIMEOUT, &server, &proxy.url()).await;
+    let locker = locker_with_timeout(NO_TIMEOUT, &server, &proxy.url()).await;
     let key = unique_key();
     let lock = locker.mutex(&key).ttl(TTL);
     proxy.go_silent_after(&key);
@@ -229,7 +229,7 @@ async fn p10_an_acquire_that_times_out_on_a_dead_connection_leaves_no_key() {
 }
 
 #[test]
-fn p10_an_acquire_that_ends_with_its_runtime_leaves_no_key() {
+fn p10_an_acquire_dropped_by_runtime_shutdown_leaves_no_key() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
     let runtime = tokio::runtime::Runtime::new().unwrap();
@@ -248,7 +248,7 @@ fn p10_an_acquire_that_ends_with_its_runtime_leaves_no_key() {
 /// What was to go behind the request is lost with its runtime, and the request may have run after
 /// the release that was sent at once.
 #[test]
-fn p10_a_clean_up_that_ends_with_its_runtime_is_sent_again() {
+fn p10_a_cleanup_dropped_by_runtime_shutdown_is_sent_again() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
     let runtime = tokio::runtime::Runtime::new().unwrap();
@@ -271,7 +271,7 @@ fn p10_a_clean_up_that_ends_with_its_runtime_is_sent_again() {
 }
 
 #[test]
-fn p10_a_cancelled_acquire_does_not_hold_up_the_end_of_a_small_runtime() {
+fn p10_a_cancelled_acquire_does_not_delay_the_end_of_a_current_thread_runtime() {
     let server = Server::start();
     let key = unique_key();
     let runtime = tokio::runtime::Builder::new_current_thread()

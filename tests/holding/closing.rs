@@ -8,12 +8,12 @@ use redlease::{Error, Locker, blocking};
 use testkit::{DEADLINE, Proxy, Server, eventually, unique_key};
 use tokio::task::spawn_blocking;
 
-use crate::common::waiters::{begin, connect, done, queued};
+use crate::common::waiters::{connect, done, poll_pending, queued};
 
 /// So long that no key expires while a test runs.
 const TTL: Duration = Duration::from_secs(600);
 /// For a `close` that is expected to time out.
-const MOMENT: Duration = Duration::from_millis(100);
+const SHORT_TIMEOUT: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Copy, Debug)]
 enum Api {
@@ -42,7 +42,7 @@ fn refuse_scripts(proxy: &Proxy) {
 }
 
 #[tokio::test]
-async fn a_release_that_redis_refuses_is_an_error_and_is_repeated_by_the_next_close() {
+async fn close_fails_on_a_refused_release_and_the_next_close_retries_it() {
     let server = Server::start();
     in_both_apis(async |api| {
         let proxy = Proxy::in_front_of(server.port);
@@ -63,7 +63,7 @@ async fn a_release_that_redis_refuses_is_an_error_and_is_repeated_by_the_next_cl
 }
 
 #[tokio::test]
-async fn a_refused_release_is_no_error_once_the_key_has_expired() {
+async fn close_ignores_a_refused_release_once_the_key_has_expired() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
     let locker = Locker::connect(proxy.url()).await.unwrap();
@@ -75,7 +75,7 @@ async fn a_refused_release_is_no_error_once_the_key_has_expired() {
 }
 
 #[tokio::test]
-async fn an_acquire_that_redis_refused_is_no_error_of_close() {
+async fn close_succeeds_after_a_refused_acquire() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
     let locker = Locker::connect(proxy.url()).await.unwrap();
@@ -86,15 +86,15 @@ async fn an_acquire_that_redis_refused_is_no_error_of_close() {
 }
 
 /// A waker that stops the thread that wakes it, until the test lets it go on.
-struct Stop {
+struct BlockingWaker {
     stopped: mpsc::Sender<()>,
-    go_on: Mutex<mpsc::Receiver<()>>,
+    resume: Mutex<mpsc::Receiver<()>>,
 }
 
-impl Wake for Stop {
+impl Wake for BlockingWaker {
     fn wake(self: Arc<Self>) {
         let _ = self.stopped.send(());
-        let _ = self.go_on.lock().unwrap().recv_timeout(DEADLINE);
+        let _ = self.resume.lock().unwrap().recv_timeout(DEADLINE);
     }
 }
 
@@ -106,9 +106,9 @@ async fn a_second_close_waits_for_the_releases_of_the_first() {
     let guard = lock.lock().await.unwrap();
     // The first `close` stops where it tells the guard of its loss.
     let (stopped, has_stopped) = mpsc::channel();
-    let (let_go_on, go_on) = mpsc::channel();
-    let go_on = Mutex::new(go_on);
-    let waker = Waker::from(Arc::new(Stop { stopped, go_on }));
+    let (resume_sender, resume) = mpsc::channel();
+    let resume = Mutex::new(resume);
+    let waker = Waker::from(Arc::new(BlockingWaker { stopped, resume }));
     let mut lost = Box::pin(guard.lost().cancelled_owned());
     let polled = lost.as_mut().poll(&mut Context::from_waker(&waker));
     assert!(polled.is_pending());
@@ -117,10 +117,10 @@ async fn a_second_close_waits_for_the_releases_of_the_first() {
     has_stopped.recv_timeout(DEADLINE).unwrap();
 
     for api in [Api::Async, Api::Blocking] {
-        let closed = api.close(&locker, MOMENT).await;
+        let closed = api.close(&locker, SHORT_TIMEOUT).await;
         assert!(closed.is_err() || !server.exists(lock.key()), "{api:?}");
     }
-    drop(let_go_on);
+    drop(resume_sender);
     locker.close(DEADLINE).await.unwrap();
     assert!(!server.exists(lock.key()));
     done(first).await.unwrap();
@@ -137,8 +137,8 @@ async fn close_waits_for_into_lease() {
         let guard = lock.lock().await.unwrap();
         proxy.hold();
         let mut giving = Box::pin(guard.into_lease());
-        begin(&mut giving);
-        let closed = api.close(&locker, MOMENT).await;
+        poll_pending(&mut giving);
+        let closed = api.close(&locker, SHORT_TIMEOUT).await;
         assert!(matches!(closed, Err(Error::Unavailable { .. })), "{api:?}");
 
         proxy.pass();
@@ -158,9 +158,9 @@ async fn close_ends_the_retries_of_into_lease() {
     let guard = lock.lock().await.unwrap();
     proxy.refuse();
     let mut giving = Box::pin(guard.into_lease());
-    begin(&mut giving);
+    poll_pending(&mut giving);
     let giving = tokio::spawn(giving);
-    let closed = locker.close(MOMENT).await;
+    let closed = locker.close(SHORT_TIMEOUT).await;
     assert!(
         matches!(closed, Err(Error::Unavailable { .. })),
         "{closed:?}"
@@ -182,14 +182,14 @@ async fn patient_locker(server: &Server) -> Locker {
 }
 
 #[tokio::test]
-async fn a_waiter_for_permits_that_is_not_polled_is_no_outage() {
+async fn close_succeeds_despite_an_unpolled_waiter_for_permits() {
     let server = Server::start();
     in_both_apis(async |api| {
         let locker = patient_locker(&server).await;
         let permit = locker.permit(unique_key(), 1);
         let _guard = permit.lock().await.unwrap();
         let mut parked = Box::pin(permit.lock());
-        begin(&mut parked);
+        poll_pending(&mut parked);
         api.close(&locker, TIMEOUT).await.unwrap();
         assert!(!server.exists(permit.key()));
         assert_eq!(queued(&server, permit.key()), 0);
@@ -199,7 +199,7 @@ async fn a_waiter_for_permits_that_is_not_polled_is_no_outage() {
 }
 
 #[tokio::test]
-async fn close_releases_what_was_granted_to_calls_that_are_not_polled() {
+async fn close_releases_locks_granted_to_unpolled_calls() {
     let server = Server::start();
     in_both_apis(async |api| {
         let locker = patient_locker(&server).await;
@@ -214,7 +214,7 @@ async fn close_releases_what_was_granted_to_calls_that_are_not_polled() {
             lock.lock().await.unwrap().unlock().await.unwrap();
         }
         let mut parked: Vec<_> = locks.iter().map(|lock| Box::pin(lock.lock())).collect();
-        parked.iter_mut().for_each(begin);
+        parked.iter_mut().for_each(poll_pending);
         let keys = || locks.iter().flat_map(|lock| lock.keys());
         eventually("all are granted", || keys().all(|key| server.exists(key))).await;
         api.close(&locker, TIMEOUT).await.unwrap();

@@ -12,7 +12,7 @@ use crate::common::rules::*;
 use crate::common::waiters::*;
 
 /// Some data of every kind, the same each time.
-fn fill(server: &Server) {
+fn reset_sample_data(server: &Server) {
     server.command::<()>(&["FLUSHALL"]);
     for words in [
         &["SET", "text", "hello"][..],
@@ -28,10 +28,14 @@ fn fill(server: &Server) {
 }
 
 /// Checks that a commit returns just what the pipeline itself returns.
-async fn same<T: FromRedisValue + Debug + PartialEq>(locker: &Locker, on: &Server, p: &Pipeline) {
-    fill(on);
+async fn assert_same_result<T: FromRedisValue + Debug + PartialEq>(
+    locker: &Locker,
+    on: &Server,
+    p: &Pipeline,
+) {
+    reset_sample_data(on);
     let expected: RedisResult<T> = p.query(&mut on.client());
-    fill(on);
+    reset_sample_data(on);
     let guard = locker.mutex(unique_key()).lock().await.unwrap();
     let returned = guard.commit::<T>(p).await;
     match (expected, returned) {
@@ -46,7 +50,7 @@ async fn same<T: FromRedisValue + Debug + PartialEq>(locker: &Locker, on: &Serve
 }
 
 #[tokio::test]
-async fn the_result_is_that_of_the_pipeline_itself() {
+async fn commit_returns_the_same_result_as_the_plain_pipeline() {
     type Scores = Vec<(String, f64)>;
     type Stream = Vec<(String, Vec<(String, String)>)>;
     let server = Server::start();
@@ -54,16 +58,22 @@ async fn the_result_is_that_of_the_pipeline_itself() {
         let url = format!("{}{query}", server.url());
         let locker = &Locker::connect(url).await.unwrap();
         let at = &server;
-        same::<()>(locker, at, pipe().set("a", 1)).await;
-        same::<(i64,)>(locker, at, pipe().set("a", 1).ignore().incr("number", 1)).await;
-        same::<(String, i64)>(locker, at, pipe().set("a", 1).incr("number", 1)).await;
-        same::<(Option<String>, bool)>(locker, at, pipe().get("none").exists("text")).await;
-        let several = ["text", "none", "number"];
-        same::<(Vec<Option<String>>,)>(locker, at, pipe().mget(&several[..])).await;
-        same::<(BTreeMap<String, i64>,)>(locker, at, pipe().hgetall("hash")).await;
-        same::<(BTreeSet<String>, bool)>(locker, at, pipe().smembers("set").sismember("set", "x"))
+        assert_same_result::<()>(locker, at, pipe().set("a", 1)).await;
+        assert_same_result::<(i64,)>(locker, at, pipe().set("a", 1).ignore().incr("number", 1))
             .await;
-        same::<(f64, Scores)>(
+        assert_same_result::<(String, i64)>(locker, at, pipe().set("a", 1).incr("number", 1)).await;
+        assert_same_result::<(Option<String>, bool)>(locker, at, pipe().get("none").exists("text"))
+            .await;
+        let several = ["text", "none", "number"];
+        assert_same_result::<(Vec<Option<String>>,)>(locker, at, pipe().mget(&several[..])).await;
+        assert_same_result::<(BTreeMap<String, i64>,)>(locker, at, pipe().hgetall("hash")).await;
+        assert_same_result::<(BTreeSet<String>, bool)>(
+            locker,
+            at,
+            pipe().smembers("set").sismember("set", "x"),
+        )
+        .await;
+        assert_same_result::<(f64, Scores)>(
             locker,
             at,
             pipe()
@@ -71,14 +81,15 @@ async fn the_result_is_that_of_the_pipeline_itself() {
                 .zrange_withscores("scores", 0, -1),
         )
         .await;
-        same::<(Stream,)>(
+        assert_same_result::<(Stream,)>(
             locker,
             at,
             pipe().cmd("XRANGE").arg("stream").arg("-").arg("+"),
         )
         .await;
-        same::<(Vec<i64>,)>(locker, at, pipe().del("text").del("none").atomic()).await;
-        same::<Vec<i64>>(locker, at, pipe().del("text").del("none").atomic()).await;
+        assert_same_result::<(Vec<i64>,)>(locker, at, pipe().del("text").del("none").atomic())
+            .await;
+        assert_same_result::<Vec<i64>>(locker, at, pipe().del("text").del("none").atomic()).await;
         // One fails, and the others are run: whether it is ignored or not, and with `ignore_errors`.
         let failing = || {
             let mut pipe = pipe();
@@ -86,18 +97,18 @@ async fn the_result_is_that_of_the_pipeline_itself() {
             pipe.llen("hash").incr("number", 1);
             pipe
         };
-        same::<(i64, i64)>(locker, at, &failing()).await;
+        assert_same_result::<(i64, i64)>(locker, at, &failing()).await;
         assert_eq!(server.get("number").as_deref(), Some("42"));
-        same::<(i64, i64)>(locker, at, failing().atomic()).await;
+        assert_same_result::<(i64, i64)>(locker, at, failing().atomic()).await;
         let each = failing().ignore_errors().clone();
-        same::<Vec<RedisResult<i64>>>(locker, at, &each).await;
+        assert_same_result::<Vec<RedisResult<i64>>>(locker, at, &each).await;
         // The reply is of another type.
-        same::<(i64,)>(locker, at, pipe().get("text")).await;
+        assert_same_result::<(i64,)>(locker, at, pipe().get("text")).await;
     }
 }
 
 #[tokio::test]
-async fn keys_and_values_are_any_bytes() {
+async fn keys_and_values_are_binary_safe() {
     let server = Server::start();
     let locker = connect(&server).await;
     let guard = locker.mutex(unique_key()).lock().await.unwrap();
@@ -118,7 +129,7 @@ async fn keys_and_values_are_any_bytes() {
 }
 
 #[tokio::test]
-async fn a_number_that_lua_would_round_is_no_integer() {
+async fn a_number_that_lua_would_round_is_not_returned_as_an_integer() {
     let server = Server::start();
     let locker = connect(&server).await;
     let guard = locker.mutex(unique_key()).lock().await.unwrap();
@@ -141,7 +152,7 @@ async fn a_number_that_lua_would_round_is_no_integer() {
 }
 
 #[tokio::test]
-async fn a_large_pipeline_is_run_as_one() {
+async fn a_large_pipeline_runs_in_one_commit() {
     const COMMANDS: usize = 20_000;
     let server = Server::start();
     let builder = Locker::builder().command_timeout(DEADLINE);
@@ -184,7 +195,7 @@ async fn problem(guard: &LockGuard, pipeline: &Pipeline) -> String {
 }
 
 #[tokio::test]
-async fn nothing_is_run_of_a_pipeline_with_a_command_that_cannot_be() {
+async fn nothing_runs_if_the_pipeline_has_an_invalid_command() {
     let server = Server::start();
     let locker = connect(&server).await;
     let guard = locker.mutex(unique_key()).lock().await.unwrap();
@@ -207,7 +218,7 @@ async fn nothing_is_run_of_a_pipeline_with_a_command_that_cannot_be() {
 }
 
 #[tokio::test]
-async fn nothing_is_run_of_a_pipeline_that_writes_a_key_of_its_lock() {
+async fn nothing_runs_if_the_pipeline_writes_a_key_of_its_lock() {
     let server = Server::start();
     for lock in each_kind(&connect(&server).await) {
         let guard = lock.lock().await.unwrap();
@@ -238,7 +249,7 @@ async fn nothing_is_run_of_a_pipeline_that_writes_a_key_of_its_lock() {
 }
 
 #[tokio::test]
-async fn nothing_is_run_if_the_server_has_no_memory_left() {
+async fn nothing_runs_if_the_server_is_out_of_memory() {
     let server = Server::start();
     let locker = connect(&server).await;
     let guard = locker.mutex(unique_key()).lock().await.unwrap();
@@ -270,10 +281,10 @@ fn rule_with(heading: &str) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn a_user_needs_the_rights_that_the_pipeline_needs() {
+async fn a_commit_needs_the_permissions_that_its_pipeline_needs() {
     const COUNT: &str = "{lock:invoice:42}:count";
     let server = Server::start();
-    grant(&server, &rule_with("One server"), "");
+    set_acl_rule(&server, &rule_with("One server"), "");
     let locker = Locker::connect(url_of_ann(&server)).await.unwrap();
     let guard = locker.mutex(KEY).lock().await.unwrap();
     guard.commit::<()>(pipe().incr(COUNT, 1)).await.unwrap();
@@ -282,7 +293,7 @@ async fn a_user_needs_the_rights_that_the_pipeline_needs() {
         pipe().incr(COUNT, 1).get("other"),
     ] {
         let outcome = guard.commit::<()>(forbidden).await;
-        if is_old(&server) {
+        if is_before_redis_7(&server) {
             assert!(
                 matches!(outcome, Err(Error::Pipeline { .. })),
                 "{outcome:?}"
@@ -302,20 +313,20 @@ async fn a_user_needs_the_rights_that_the_pipeline_needs() {
 }
 
 #[tokio::test]
-async fn a_cluster_tells_its_keys_to_a_user_who_may_ask() {
+async fn a_commit_on_a_cluster_needs_permission_for_command_getkeys() {
     let cluster = three_masters();
     let server = &cluster.nodes[cluster.master_of(KEY)];
     let mut words = rule_with("A server of a cluster");
     words.extend(additions("Commits"));
     for node in &cluster.nodes {
-        grant(node, &words, "");
+        set_acl_rule(node, &words, "");
     }
     let locker = Locker::cluster([url_of_ann(server)]).await.unwrap();
     let guard = locker.mutex(KEY).lock().await.unwrap();
     let mut count = pipe();
     count.incr("{lock:invoice:42}:count", 1);
     guard.commit::<()>(&count).await.unwrap();
-    grant(server, &words, "+command|getkeys");
+    set_acl_rule(server, &words, "+command|getkeys");
     let refused = guard.commit::<()>(&count).await;
     let Err(Error::Refused { source, .. }) = refused else {
         panic!("{refused:?}");
@@ -324,7 +335,7 @@ async fn a_cluster_tells_its_keys_to_a_user_who_may_ask() {
 }
 
 #[tokio::test]
-async fn the_connection_stays_what_it_was() {
+async fn a_commit_cannot_change_the_state_of_the_connection() {
     let server = Server::start();
     let locker = connect(&server).await;
     let guard = locker.mutex(unique_key()).lock().await.unwrap();
@@ -360,7 +371,7 @@ async fn a_commit_is_one_request() {
 }
 
 #[tokio::test]
-async fn a_cluster_runs_what_is_in_the_slot_of_the_lock() {
+async fn a_commit_on_a_cluster_only_accepts_keys_in_the_slot_of_the_lock() {
     let cluster = three_masters();
     let locker = Locker::cluster(cluster.urls()).await.unwrap();
     let lock = cluster.key_at(0);
@@ -447,7 +458,7 @@ async fn a_commit_waits_for_a_slot_that_is_moving() {
 }
 
 #[tokio::test]
-async fn stores_without_one_server_say_so() {
+async fn commit_is_rejected_on_a_quorum_and_in_memory() {
     let servers = Servers::start(3);
     let quorum = Locker::quorum(servers.urls()).await.unwrap();
     for (locker, words) in [
@@ -461,7 +472,7 @@ async fn stores_without_one_server_say_so() {
 }
 
 #[test]
-fn the_blocking_twin_does_the_same() {
+fn commit_works_in_the_blocking_api() {
     let server = Server::start();
     let locker = blocking::Locker::connect(server.url()).unwrap();
     let lock = locker.mutex(unique_key());

@@ -82,7 +82,7 @@ async fn nothing_is_written_after_an_operator_took_the_lock() {
 
 /// The entry of a reader or a permit stays after its lease: others keep the key alive.
 #[tokio::test]
-async fn nothing_is_written_when_the_lease_of_a_share_is_over_on_the_server() {
+async fn nothing_is_written_when_a_shared_lease_has_expired_on_the_server() {
     let server = Server::start();
     let locker = connect(&server).await;
     for lock in &each_kind(&locker)[1..4] {
@@ -153,7 +153,7 @@ async fn p13_a_connection_that_died_unnoticed_does_not_leave_a_commit_in_doubt()
 /// The value in Redis stays the same when a lease goes to the next of the process. So it must not go
 /// there while a commit of the last holder is still on its way.
 #[tokio::test]
-async fn a_commit_that_arrives_late_does_not_land_under_the_next_holder() {
+async fn a_late_commit_is_not_applied_once_the_next_holder_has_the_lock() {
     // Where HELLO is refused, other connections are opened than are counted on here.
     let Some(server) = Server::with_command("HELLO") else {
         return;
@@ -173,7 +173,7 @@ async fn a_commit_that_arrives_late_does_not_land_under_the_next_holder() {
         pipeline.set("late", 1);
         let mut commit = Box::pin(guard.commit::<()>(&pipeline));
         if end != "unanswered" {
-            begin(&mut commit);
+            poll_pending(&mut commit);
             eventually("it is under way", || proxy.waiting() == 1).await;
         } else {
             let unknown = commit.as_mut().await;
@@ -225,9 +225,9 @@ async fn a_commit_goes_to_the_new_master() {
 }
 
 /// Ends the tasks of a test, also when it fails.
-struct Over(Arc<AtomicBool>);
+struct StopOnDrop(Arc<AtomicBool>);
 
-impl Drop for Over {
+impl Drop for StopOnDrop {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
@@ -237,15 +237,15 @@ impl Drop for Over {
 /// writes what it has read, and counts: a write by anybody but the holder would undo another's, and the
 /// sum would be too small.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn no_write_of_a_former_holder_lands() {
+async fn no_write_of_a_stale_holder_is_applied() {
     const LOCKERS: usize = 8;
     const LOSSES: u64 = 25;
     let server = Server::start();
     let key = unique_key();
     let counter = || Arc::new(AtomicU64::new(0));
     let (holds, written, lost) = (counter(), counter(), counter());
-    let is_over = Arc::new(AtomicBool::new(false));
-    let over = Over(Arc::clone(&is_over));
+    let should_stop = Arc::new(AtomicBool::new(false));
+    let stop_on_drop = StopOnDrop(Arc::clone(&should_stop));
     let mut tasks = Vec::new();
     for number in 0..LOCKERS {
         // Some share a process, and hand leases on.
@@ -254,9 +254,9 @@ async fn no_write_of_a_former_holder_lands() {
         for _ in 0..=number % 2 {
             let (lock, mut client) = (lock.clone(), server.client());
             let (holds, written) = (Arc::clone(&holds), Arc::clone(&written));
-            let (lost, is_over) = (Arc::clone(&lost), Arc::clone(&is_over));
+            let (lost, should_stop) = (Arc::clone(&lost), Arc::clone(&should_stop));
             tasks.push(tokio::spawn(async move {
-                while !is_over.load(Ordering::Relaxed) {
+                while !should_stop.load(Ordering::Relaxed) {
                     let guard = lock.lock().await.unwrap();
                     let read: Option<u64> =
                         redis::cmd("GET").arg("sum").query(&mut client).unwrap();
@@ -265,7 +265,7 @@ async fn no_write_of_a_former_holder_lands() {
                         let forget = redis::cmd("DEL").arg(guard.key()).exec(&mut client);
                         forget.unwrap();
                         let others_wrote = || written.load(Ordering::Relaxed) > before;
-                        while !others_wrote() && !is_over.load(Ordering::Relaxed) {
+                        while !others_wrote() && !should_stop.load(Ordering::Relaxed) {
                             tokio::time::sleep(Duration::from_millis(1)).await;
                         }
                     }
@@ -281,7 +281,7 @@ async fn no_write_of_a_former_holder_lands() {
     }
     let enough = || lost.load(Ordering::Relaxed) >= LOSSES;
     eventually("enough losses", enough).await;
-    drop(over);
+    drop(stop_on_drop);
     for task in tasks {
         done(task).await;
     }

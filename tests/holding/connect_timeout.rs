@@ -7,7 +7,7 @@ use testkit::{Cluster, ClusterOptions, DEADLINE, Sentinels, Server, Servers};
 use tokio::time::timeout;
 
 /// What a server is waited for that has never answered.
-const FIRST_ANSWER: Duration = Duration::from_secs(5);
+const FIRST_REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longer than a command may take here, and much shorter than that.
 const SLOW: Duration = Duration::from_millis(700);
 const COMMAND_TIMEOUT: Duration = Duration::from_millis(200);
@@ -30,7 +30,7 @@ async fn connects_slowly(servers: &[Server], connect: impl Future<Output = Resul
 }
 
 #[tokio::test]
-async fn a_server_that_is_slow_to_answer_first_is_waited_for() {
+async fn connect_waits_for_a_slow_first_reply() {
     let servers = [Server::start()];
     let url = servers[0].url();
     connects_slowly(&servers, builder().connect(&url)).await;
@@ -39,7 +39,7 @@ async fn a_server_that_is_slow_to_answer_first_is_waited_for() {
 }
 
 #[tokio::test]
-async fn each_deployment_is_waited_for() {
+async fn connect_waits_for_slow_quorums_clusters_and_sentinels() {
     let quorum = Servers::start(3);
     connects_slowly(&quorum.0, builder().quorum(quorum.urls())).await;
     let cluster = Cluster::with(&ClusterOptions {
@@ -53,7 +53,7 @@ async fn each_deployment_is_waited_for() {
 }
 
 #[test]
-fn a_blocking_locker_waits_as_long() {
+fn blocking_connect_waits_for_a_slow_first_reply() {
     let server = Server::start();
     server.freeze();
     std::thread::scope(|scope| {
@@ -73,15 +73,18 @@ async fn a_server_that_hangs_is_unavailable_after_five_seconds() {
     let server = Server::start();
     server.freeze();
     let began = Instant::now();
-    let connect = timeout(FIRST_ANSWER + DEADLINE, builder().connect(server.url()));
+    let connect = timeout(
+        FIRST_REPLY_TIMEOUT + DEADLINE,
+        builder().connect(server.url()),
+    );
     let error = connect.await.expect("it ends").expect_err("it hangs");
     assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
-    assert!(began.elapsed() >= FIRST_ANSWER);
+    assert!(began.elapsed() >= FIRST_REPLY_TIMEOUT);
 }
 
 /// Where one can tell at once, nobody waits for the others.
 #[tokio::test]
-async fn who_cannot_connect_hears_at_once() {
+async fn connect_does_not_wait_for_a_closed_port_or_a_hanging_minority() {
     let quorum = Servers::start(3);
     let gone = {
         let server = Server::start();
@@ -94,5 +97,9 @@ async fn who_cannot_connect_hears_at_once() {
     assert!(matches!(none, Error::Unavailable { .. }), "{none:?}");
     let none = Locker::cluster([&gone]).await.expect_err("nobody is there");
     assert!(matches!(none, Error::Unavailable { .. }), "{none:?}");
-    assert!(began.elapsed() < FIRST_ANSWER, "{:?}", began.elapsed());
+    assert!(
+        began.elapsed() < FIRST_REPLY_TIMEOUT,
+        "{:?}",
+        began.elapsed()
+    );
 }

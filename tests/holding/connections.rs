@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::common::waiters::*;
 
 /// Runs a future on a runtime of its own that ends with it.
-fn elsewhere<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static) -> T {
+fn on_other_runtime<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static) -> T {
     let thread = std::thread::spawn(|| {
         let runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = { runtime }.enable_all().build().expect("a runtime");
@@ -25,9 +25,9 @@ fn elsewhere<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static
 }
 
 /// A locker without a connection for the present runtime.
-fn locker_from_elsewhere(url: String) -> Locker {
+fn locker_from_other_runtime(url: String) -> Locker {
     let builder = Locker::builder().command_timeout(Duration::from_millis(500));
-    elsewhere(async move { builder.connect(url).await.expect("a locker") })
+    on_other_runtime(async move { builder.connect(url).await.expect("a locker") })
 }
 
 fn is_unavailable(error: &Error) -> bool {
@@ -41,7 +41,7 @@ fn run<T: redis::FromRedisValue>(connection: &mut redis::Connection, words: &[&s
 }
 
 /// How many connections a server has taken.
-fn taken(connection: &mut redis::Connection) -> u64 {
+fn accepted(connection: &mut redis::Connection) -> u64 {
     let stats: String = run(connection, &["INFO", "stats"]);
     let prefix = "total_connections_received:";
     let line = stats.lines().find_map(|line| line.strip_prefix(prefix));
@@ -78,17 +78,17 @@ fn clients(connection: &mut redis::Connection) -> Vec<(String, String)> {
 }
 
 #[tokio::test]
-async fn p13_a_future_that_nobody_polls_keeps_nobody_from_a_connection() {
+async fn p13_an_unpolled_future_does_not_keep_other_calls_from_connecting() {
     let server = Server::start();
-    let locker = locker_from_elsewhere(server.url());
+    let locker = locker_from_other_runtime(server.url());
     let held = {
         let lock = locker.mutex(unique_key());
-        elsewhere(async move { lock.lock().await.unwrap() })
+        on_other_runtime(async move { lock.lock().await.unwrap() })
     };
     let lock = |key: String| locker.mutex(key).outage_limit(Duration::from_secs(2));
     let unpolled = lock(unique_key());
     let mut unpolled = Box::pin(unpolled.lock());
-    begin(&mut unpolled);
+    poll_pending(&mut unpolled);
     let other = lock(unique_key());
     assert!(other.holder().await.unwrap().is_none());
     let guard = other.lock().await.unwrap();
@@ -99,23 +99,23 @@ async fn p13_a_future_that_nobody_polls_keeps_nobody_from_a_connection() {
 }
 
 #[tokio::test]
-async fn p13_a_caller_that_gives_up_does_not_end_the_opening() {
+async fn p13_a_cancelled_call_does_not_abort_the_connection_attempt() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
     // A request that times out on a slow machine would open a further connection.
     let builder = Locker::builder().command_timeout(DEADLINE);
     let url = proxy.url();
-    let locker = elsewhere(async move { builder.connect(url).await.expect("a locker") });
+    let locker = on_other_runtime(async move { builder.connect(url).await.expect("a locker") });
     let mut control = server.client();
-    let before = taken(&mut control);
+    let before = accepted(&mut control);
     let lock = locker.mutex(unique_key());
     for _ in 0..20 {
         let mut impatient = Box::pin(lock.lock());
-        begin(&mut impatient);
+        poll_pending(&mut impatient);
     }
     lock.lock().await.unwrap().unlock().await.unwrap();
     // All callers share one opening, which makes another attempt if the first one takes 250 ms.
-    let opened = taken(&mut control) - before;
+    let opened = accepted(&mut control) - before;
     assert!((1..=4).contains(&opened), "{opened} connections");
 }
 
@@ -155,7 +155,7 @@ async fn p4_connecting_needs_a_connection_for_the_watchdog_too() {
 }
 
 #[tokio::test]
-async fn p4_a_quorum_needs_a_majority_that_takes_both_connections() {
+async fn p4_a_quorum_needs_a_majority_that_accepts_both_connections() {
     let servers: Vec<Server> = (0..3).map(|_| Server::start()).collect();
     let mut controls: Vec<_> = servers.iter().map(Server::client).collect();
     let urls: Vec<String> = servers.iter().map(Server::url).collect();
@@ -248,13 +248,13 @@ async fn p13_a_renewal_goes_over_the_callers_connection_if_the_watchdogs_is_sile
 }
 
 #[tokio::test]
-async fn p13_an_opening_that_hangs_costs_no_lease() {
+async fn p13_a_lease_survives_a_connection_attempt_that_hangs() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
     let builder = Locker::builder().command_timeout(DEADLINE);
     let (url, ttl) = (proxy.url(), Duration::from_secs(3));
     // The caller's runtime ends, so the watchdog has no other connection than its own.
-    let guard = elsewhere(async move {
+    let guard = on_other_runtime(async move {
         let locker = builder.connect(url).await.unwrap();
         locker.mutex(unique_key()).ttl(ttl).lock().await.unwrap()
     });
@@ -271,7 +271,7 @@ async fn p13_an_opening_that_hangs_costs_no_lease() {
 }
 
 #[tokio::test]
-async fn a_server_that_does_not_take_hello_is_used_with_resp2() {
+async fn connections_fall_back_to_resp2_if_the_server_rejects_hello() {
     let server = Server::start();
     for error in [
         "ERR unknown command 'HELLO'",
@@ -299,7 +299,7 @@ async fn a_server_that_does_not_take_hello_is_used_with_resp2() {
 }
 
 #[tokio::test]
-async fn what_hello_says_of_the_user_or_the_servers_state_is_believed() {
+async fn auth_and_server_state_errors_from_hello_are_reported() {
     let server = Server::start();
     for (error, is_refused) in [
         (
@@ -328,14 +328,14 @@ async fn what_hello_says_of_the_user_or_the_servers_state_is_believed() {
             "{fault:?}"
         );
         assert_eq!(is_unavailable(&fault), !is_refused, "{fault:?}");
-        let said = fault.source().expect("what the server said").to_string();
+        let message = fault.source().expect("what the server said").to_string();
         let word = error.split(' ').next_back().expect("a word");
-        assert!(said.contains(word), "{said}");
+        assert!(message.contains(word), "{message}");
     }
 }
 
 #[tokio::test]
-async fn a_passing_refusal_of_resp3_is_forgotten() {
+async fn resp3_is_tried_again_after_a_transient_hello_failure() {
     let server = Server::start();
     for error in ["upstream failure", ""] {
         let proxy = Proxy::in_front_of(server.port);
@@ -343,7 +343,7 @@ async fn a_passing_refusal_of_resp3_is_forgotten() {
         let locker = Locker::connect(proxy.url()).await.unwrap();
         proxy.unblock_command("HELLO");
         let before = server.calls("hello");
-        let locker = elsewhere(async move {
+        let locker = on_other_runtime(async move {
             drop(locker.mutex(unique_key()).lock().await.unwrap());
             locker
         });
@@ -410,7 +410,7 @@ async fn a_url_with_resp2_keeps_its_user_password_and_database() {
 }
 
 #[tokio::test]
-async fn a_user_without_the_right_to_ping_can_lock() {
+async fn a_user_without_permission_to_ping_can_lock() {
     let server = Server::start();
     let user = [
         "ACL", "SETUSER", "ann", "on", ">pw", "~*", "&*", "+@all", "-ping",
@@ -441,7 +441,7 @@ async fn a_user_without_the_right_to_ping_can_lock() {
 }
 
 #[tokio::test]
-async fn a_member_that_became_a_replica_is_reopened_with_rests() {
+async fn reconnects_back_off_if_a_quorum_server_becomes_a_replica() {
     let servers: Vec<Server> = (0..3).map(|_| Server::start()).collect();
     let urls: Vec<String> = servers.iter().map(Server::url).collect();
     let locker = Locker::quorum(&urls).await.unwrap();
@@ -452,7 +452,7 @@ async fn a_member_that_became_a_replica_is_reopened_with_rests() {
     let mut control = servers[2].client();
     let port = servers[0].port.to_string();
     run::<()>(&mut control, &["REPLICAOF", "127.0.0.1", &port]);
-    let before = taken(&mut control);
+    let before = accepted(&mut control);
     let until = Instant::now() + Duration::from_secs(5);
     while Instant::now() < until {
         let guard = locker.mutex(unique_key()).lock().await.unwrap();
@@ -460,19 +460,19 @@ async fn a_member_that_became_a_replica_is_reopened_with_rests() {
         sleep(Duration::from_millis(20)).await;
     }
     assert!(!held.is_lost());
-    let taken = taken(&mut control) - before;
-    assert!(taken > 0, "it is looked after");
+    let accepted = accepted(&mut control) - before;
+    assert!(accepted > 0, "it is looked after");
     // For each of two runtimes: six that come closer together, and then some two a second.
-    assert!(taken <= 60, "{taken} connections to a replica in 5 s");
+    assert!(accepted <= 60, "{accepted} connections to a replica in 5 s");
 }
 
 #[tokio::test]
-async fn a_server_that_hangs_up_at_once_is_reopened_with_rests() {
+async fn reconnects_back_off_if_the_server_closes_immediately() {
     let server = Server::start();
     let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
     let url = format!("redis://{}/", listener.local_addr().unwrap());
-    let taken = Arc::new(AtomicUsize::new(0));
-    let counter = Arc::clone(&taken);
+    let accepted = Arc::new(AtomicUsize::new(0));
+    let counter = Arc::clone(&accepted);
     std::thread::spawn(move || {
         for stream in listener.incoming() {
             drop(stream);
@@ -489,12 +489,12 @@ async fn a_server_that_hangs_up_at_once_is_reopened_with_rests() {
         sleep(Duration::from_millis(20)).await;
     }
     // Each opening tries it without RESP3 as well.
-    let taken = taken.load(Ordering::SeqCst);
-    assert!(taken <= 150, "{taken} connections in 5 s");
+    let accepted = accepted.load(Ordering::SeqCst);
+    assert!(accepted <= 150, "{accepted} connections in 5 s");
 }
 
 #[tokio::test]
-async fn p13_a_request_over_a_connection_that_was_closed_while_idle_is_sent_again() {
+async fn p13_a_request_is_retried_if_its_connection_was_closed_while_idle() {
     let server = Server::start();
     for query in ["", "?protocol=resp2"] {
         let url = format!("{}{query}", server.url());
@@ -530,7 +530,7 @@ async fn p13_a_request_over_a_connection_that_was_closed_while_idle_is_sent_agai
 }
 
 #[tokio::test]
-async fn p13_what_a_proxy_says_in_words_of_its_own_is_tried_again() {
+async fn p13_requests_are_retried_after_proxy_specific_errors() {
     let server = Server::start();
     for error in [
         "upstream failure",
@@ -589,41 +589,41 @@ async fn p13_a_connection_that_breaks_while_it_is_opened_is_not_a_refusal() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
-async fn p13_a_blocked_thread_of_the_runtime_delays_no_requests_of_the_others() {
+async fn p13_a_blocked_worker_thread_does_not_stall_requests_on_other_threads() {
     const BLOCK: Duration = Duration::from_secs(8);
     let server = Server::start();
     let locker = Locker::connect(server.url()).await.unwrap();
-    let asked = Arc::new(AtomicUsize::new(0));
-    let asking = (0..4).map(|_| {
-        let (locker, asked) = (locker.clone(), Arc::clone(&asked));
+    let completed = Arc::new(AtomicUsize::new(0));
+    let callers = (0..4).map(|_| {
+        let (locker, completed) = (locker.clone(), Arc::clone(&completed));
         tokio::spawn(async move {
             let lock = locker.mutex(unique_key());
             let mut longest = Duration::ZERO;
-            while asked.load(Ordering::Relaxed) < usize::MAX / 2 {
+            while completed.load(Ordering::Relaxed) < usize::MAX / 2 {
                 let began = Instant::now();
                 // A thread that is blocked may take the connection along, for a time-out.
                 let _ = lock.holder().await;
                 longest = longest.max(began.elapsed());
-                asked.fetch_add(1, Ordering::Relaxed);
+                completed.fetch_add(1, Ordering::Relaxed);
             }
             longest
         })
     });
-    let asking: Vec<_> = asking.collect();
-    eventually("some answers", || asked.load(Ordering::Relaxed) > 100).await;
+    let callers: Vec<_> = callers.collect();
+    eventually("some answers", || completed.load(Ordering::Relaxed) > 100).await;
     // A task that begins requests and goes on in the same breath, as with `join!`.
-    let end = Arc::clone(&asked);
+    let end = Arc::clone(&completed);
     let blocks = tokio::spawn(async move {
         let locks: Vec<_> = (0..8).map(|_| locker.mutex(unique_key())).collect();
         let mut requests: Vec<_> = locks.iter().map(|lock| Box::pin(lock.holder())).collect();
         for request in &mut requests {
-            begin(request);
+            poll_pending(request);
         }
         std::thread::sleep(BLOCK);
         end.store(usize::MAX / 2, Ordering::Relaxed);
     });
     blocks.await.unwrap();
-    for task in asking {
+    for task in callers {
         let longest = task.await.unwrap();
         assert!(longest < BLOCK * 3 / 4, "{longest:?}");
     }

@@ -38,25 +38,25 @@ impl std::error::Error for NoToken {}
 
 /// A service that issues tokens for the user `ann`.
 #[derive(Clone)]
-struct Service {
+struct TokenService {
     behaviour: Arc<Mutex<Behaviour>>,
-    asked: Arc<AtomicUsize>,
+    calls: Arc<AtomicUsize>,
 }
 
-impl Service {
+impl TokenService {
     fn issuing(token: &str) -> Self {
         Self {
             behaviour: Arc::new(Mutex::new(Behaviour::Issue(token.to_owned()))),
-            asked: Arc::default(),
+            calls: Arc::default(),
         }
     }
 
-    fn becomes(&self, behaviour: Behaviour) {
+    fn set_behaviour(&self, behaviour: Behaviour) {
         *self.behaviour.lock() = behaviour;
     }
 
-    fn asked(&self) -> usize {
-        self.asked.load(Ordering::SeqCst)
+    fn calls(&self) -> usize {
+        self.calls.load(Ordering::SeqCst)
     }
 
     fn builder(&self) -> Builder {
@@ -65,7 +65,7 @@ impl Service {
     }
 
     async fn token(self) -> Result<Credentials, NoToken> {
-        self.asked.fetch_add(1, Ordering::SeqCst);
+        self.calls.fetch_add(1, Ordering::SeqCst);
         // It takes its time, on the runtime of the connection.
         tokio::time::sleep(Duration::from_millis(1)).await;
         let behaviour = self.behaviour.lock().clone();
@@ -111,12 +111,12 @@ fn cause(error: &Error) -> &(dyn std::error::Error + 'static) {
 }
 
 #[tokio::test]
-async fn p13_a_token_that_changes_while_the_locker_lives_costs_no_guard() {
+async fn p13_guards_and_waiters_survive_token_rotation() {
     let (Some(resp3), Some(resp2)) = (server_with("first"), server_with("first")) else {
         return;
     };
     let check = async |server: Server, query: &str| {
-        let service = Service::issuing("first");
+        let service = TokenService::issuing("first");
         let url = format!("redis://127.0.0.1:{}/{query}", server.port);
         let locker = service.builder().connect(&url).await.unwrap();
         let ttl = Duration::from_secs(10);
@@ -127,12 +127,12 @@ async fn p13_a_token_that_changes_while_the_locker_lives_costs_no_guard() {
         let waiter = wait_for(&lock(other.key().to_owned()));
         until_queued(&server, other.key(), 1).await;
         for token in ["second", "third"] {
-            let before = service.asked();
+            let before = service.calls();
             set_token(&server, token);
-            service.becomes(Behaviour::Issue(token.to_owned()));
+            service.set_behaviour(Behaviour::Issue(token.to_owned()));
             kill_connections(&server);
             let killed = Instant::now();
-            eventually("both runtimes ask again", || service.asked() >= before + 2).await;
+            eventually("both runtimes ask again", || service.calls() >= before + 2).await;
             // Longer than the lease lasts without a renewal.
             eventually("a lease later", || killed.elapsed() > ttl + ttl / 5).await;
             assert!(
@@ -152,34 +152,34 @@ async fn p13_a_token_that_changes_while_the_locker_lives_costs_no_guard() {
 }
 
 #[tokio::test]
-async fn credentials_are_asked_for_at_each_opening_and_not_in_between() {
+async fn credentials_are_fetched_once_per_connection() {
     let Some(server) = server_with("token") else {
         return;
     };
-    let service = Service::issuing("token");
+    let service = TokenService::issuing("token");
     let locker = service.builder().connect(server.url()).await.unwrap();
     assert_eq!(
-        service.asked(),
+        service.calls(),
         2,
         "the caller's connection and the watchdog's"
     );
     for _ in 0..10 {
         drop(locker.mutex(unique_key()).lock().await.unwrap());
     }
-    assert_eq!(service.asked(), 2);
+    assert_eq!(service.calls(), 2);
     let proxy = Proxy::in_front_of(server.port);
     proxy.refuse_hello();
     service.builder().connect(proxy.url()).await.unwrap();
-    assert_eq!(service.asked(), 4, "once, though RESP2 is the second try");
+    assert_eq!(service.calls(), 4, "once, though RESP2 is the second try");
 }
 
 #[tokio::test]
-async fn what_the_provider_says_counts_not_the_url() {
+async fn credentials_from_the_provider_override_the_url() {
     let Some(server) = server_with("token") else {
         return;
     };
     server.command::<()>(&["ACL", "SETUSER", "default", "resetpass", ">secret"]);
-    let service = Service::issuing("token");
+    let service = TokenService::issuing("token");
     for query in ["", "?protocol=2"] {
         let url = format!("redis://bob:wrong@127.0.0.1:{}/3{query}", server.port);
         let locker = service.builder().connect(&url).await.unwrap();
@@ -195,7 +195,7 @@ async fn what_the_provider_says_counts_not_the_url() {
 }
 
 #[tokio::test]
-async fn p13_a_provider_without_a_reply_is_an_outage() {
+async fn p13_a_provider_that_fails_panics_or_hangs_is_an_outage() {
     let Some(server) = server_with("token") else {
         return;
     };
@@ -204,60 +204,63 @@ async fn p13_a_provider_without_a_reply_is_an_outage() {
         (Behaviour::Panic, "on purpose"),
         (Behaviour::Hang, "in time"),
     ];
-    let check = async |(behaviour, says): (Behaviour, &str)| {
-        let service = Service::issuing("token");
-        service.becomes(behaviour);
+    let check = async |(behaviour, expected): (Behaviour, &str)| {
+        let service = TokenService::issuing("token");
+        service.set_behaviour(behaviour);
         let builder = || service.builder().command_timeout(SHORT);
-        let error = builder().connect(server.url()).await.expect_err(says);
+        let error = builder().connect(server.url()).await.expect_err(expected);
         let text = cause(&error).to_string();
-        assert!(text.contains(says), "{text}");
+        assert!(text.contains(expected), "{text}");
         let of_the_service = cause(&error).downcast_ref::<NoToken>();
-        assert_eq!(of_the_service.is_some(), says == "the service has no token");
+        assert_eq!(
+            of_the_service.is_some(),
+            expected == "the service has no token"
+        );
         let locker = builder().connect_lazily(server.url()).unwrap();
         let lock = locker.mutex(unique_key()).outage_limit(SHORT);
-        let error = lock.lock().await.expect_err(says);
+        let error = lock.lock().await.expect_err(expected);
         cause(&error);
         let waiter = wait_for(&locker.mutex(unique_key()).outage_limit(DEADLINE));
-        let before = service.asked();
-        eventually("it is asked again", || service.asked() > before + 1).await;
-        service.becomes(Behaviour::Issue("token".to_owned()));
+        let before = service.calls();
+        eventually("it is asked again", || service.calls() > before + 1).await;
+        service.set_behaviour(Behaviour::Issue("token".to_owned()));
         done(waiter).await.unlock().await.unwrap();
     };
     join_all(cases.map(check)).await;
 }
 
 #[tokio::test]
-async fn p4_a_provider_that_blocks_its_thread_delays_no_renewal_and_no_token() {
+async fn p4_a_blocking_provider_delays_neither_renewals_nor_the_lost_token() {
     let Some(server) = server_with("token") else {
         return;
     };
-    let service = Service::issuing("token");
+    let service = TokenService::issuing("token");
     let locker = service.builder().connect(server.url()).await.unwrap();
     let ttl = Duration::from_secs(3);
     let renewed = locker.mutex(unique_key()).ttl(ttl).lock().await.unwrap();
     let lock = locker.mutex(unique_key()).ttl(ttl / 2).auto_renew(false);
     let expiring = lock.lock().await.unwrap();
-    service.becomes(Behaviour::Block(ttl * 2));
-    let before = service.asked();
+    service.set_behaviour(Behaviour::Block(ttl * 2));
+    let before = service.calls();
     kill_connections(&server);
-    eventually("it blocks for the watchdog", || service.asked() > before).await;
+    eventually("it blocks for the watchdog", || service.calls() > before).await;
     eventually("the lease is over", || expiring.is_lost()).await;
     let over = Instant::now();
     eventually("the token", || expiring.lost().is_cancelled()).await;
     assert!(over.elapsed() < ttl / 4, "{:?}", over.elapsed());
-    service.becomes(Behaviour::Issue("token".to_owned()));
+    service.set_behaviour(Behaviour::Issue("token".to_owned()));
     let renewal = Instant::now();
     eventually("a lease later", || renewal.elapsed() > ttl).await;
     assert!(!renewed.is_lost(), "{:?}", renewed.lost_reason());
 }
 
 #[tokio::test]
-async fn every_server_of_a_quorum_gets_them() {
+async fn credentials_are_used_for_every_server_of_a_quorum() {
     let servers = Servers::start(3);
     if Server::with_command("ACL").is_none() {
         return;
     }
-    let service = Service::issuing("token");
+    let service = TokenService::issuing("token");
     for server in &servers.0 {
         set_token(server, "token");
         server.command::<()>(&["ACL", "SETUSER", "default", "resetpass", ">secret"]);
@@ -289,27 +292,27 @@ fn the_blocking_api_takes_a_provider_that_blocks() {
 }
 
 #[tokio::test]
-async fn a_runtime_ends_although_its_provider_hangs() {
+async fn a_hanging_provider_does_not_block_runtime_shutdown() {
     let Some(server) = server_with("token") else {
         return;
     };
-    let service = Service::issuing("token");
+    let service = TokenService::issuing("token");
     let builder = service.builder().command_timeout(Duration::from_secs(3600));
     let locker = builder.connect_lazily(server.url()).unwrap();
-    service.becomes(Behaviour::Hang);
-    let asked = service.clone();
+    service.set_behaviour(Behaviour::Hang);
+    let observed = service.clone();
     let thread = std::thread::spawn(move || {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let lock = locker.mutex(unique_key());
         runtime.spawn(async move { lock.lock().await.map(drop) });
-        eventually_blocking("it hangs", || asked.asked() > 0);
+        eventually_blocking("it hangs", || observed.calls() > 0);
         drop(runtime);
     });
     eventually("the runtime has ended", || thread.is_finished()).await;
 }
 
 #[test]
-fn no_password_is_shown() {
+fn debug_output_hides_the_password() {
     let credentials = Credentials::new("hidden").user("ann");
     let builder = Locker::builder().credentials(async || Err::<Credentials, _>("no"));
     let twin = blocking::Builder::from(builder.clone());

@@ -16,7 +16,7 @@ const TTL: Duration = Duration::from_secs(600);
 const SHORT_TTL: Duration = Duration::from_secs(3);
 
 /// A busy machine is no outage.
-fn patient() -> redlease::Builder {
+fn patient_builder() -> redlease::Builder {
     let builder = Locker::builder().command_timeout(DEADLINE);
     builder.outage_limit(DEADLINE).ttl(TTL)
 }
@@ -49,7 +49,7 @@ where
     /// One guard of each task, and what the queue and the requests in flight have, with room to spare.
     const MAX_TAKEN: usize = 5_000;
     let server = Server::start();
-    let locker = patient().connect(server.url()).await.unwrap();
+    let locker = patient_builder().connect(server.url()).await.unwrap();
     let held = (0..20).map(|number| locker.mutex(format!("held:{number}")).ttl(SHORT_TTL));
     let held = hold(held).await;
     let end = Instant::now() + SHORT_TTL;
@@ -71,7 +71,7 @@ where
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn tasks_that_lock_the_same_name_again_cost_no_other_lease() {
+async fn other_leases_survive_many_tasks_relocking_the_same_name() {
     assert_survives(|lock| async move {
         for _ in 0..3 {
             drop(lock.lock().await.unwrap());
@@ -81,18 +81,18 @@ async fn tasks_that_lock_the_same_name_again_cost_no_other_lease() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn tasks_that_drop_guards_cost_no_other_lease() {
+async fn other_leases_survive_many_tasks_dropping_guards() {
     assert_survives(|lock| async move { drop(lock.lock().await.unwrap()) }).await;
 }
 
 /// The clean-up of a cancelled call goes over the connection of that call, and not through the queue.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn clean_ups_of_cancelled_calls_do_not_fall_behind_without_bound() {
+async fn the_cleanup_backlog_of_cancelled_calls_is_bounded() {
     const TASKS: usize = 1_000;
     /// One for each task, and what the queue and the requests in flight have, with room to spare.
-    const MAX_BEHIND: usize = 10_000;
+    const MAX_BACKLOG: usize = 10_000;
     let server = Server::start();
-    let locker = patient().connect(server.url()).await.unwrap();
+    let locker = patient_builder().connect(server.url()).await.unwrap();
     let metrics = tokio::runtime::Handle::current().metrics();
     let end = Instant::now() + SHORT_TTL;
     let tasks = (0..TASKS).map(|_| {
@@ -109,11 +109,11 @@ async fn clean_ups_of_cancelled_calls_do_not_fall_behind_without_bound() {
     join_all(tasks).await;
     // Each clean-up is a task of this runtime until it has its reply.
     let behind = metrics.num_alive_tasks();
-    assert!(behind <= MAX_BEHIND, "{behind}");
+    assert!(behind <= MAX_BACKLOG, "{behind}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn p10_tasks_that_cancel_calls_cost_no_other_lease() {
+async fn p10_other_leases_survive_many_tasks_cancelling_calls() {
     assert_survives(|lock| async move {
         let mut call = Box::pin(lock.lock());
         // Sends the request, and lets the connection write it.
@@ -126,10 +126,10 @@ async fn p10_tasks_that_cancel_calls_cost_no_other_lease() {
 
 /// A request that had to wait for room in the connection could be overtaken by its clean-up.
 #[tokio::test]
-async fn p10_a_connection_takes_any_number_of_requests_at_their_first_poll() {
+async fn p10_a_connection_accepts_any_number_of_requests_at_their_first_poll() {
     const CALLS: usize = 5_000;
     let server = Server::start();
-    let locker = patient().connect(server.url()).await.unwrap();
+    let locker = patient_builder().connect(server.url()).await.unwrap();
     // The server learns the script, so that one poll is enough for a grant.
     let first = locker.writer("first").lock().await.unwrap();
     first.unlock().await.unwrap();
@@ -145,7 +145,7 @@ async fn p10_a_connection_takes_any_number_of_requests_at_their_first_poll() {
 }
 
 #[test]
-fn threads_that_make_blocking_calls_cost_no_other_lease() {
+fn other_leases_survive_many_threads_making_blocking_calls() {
     const THREADS: usize = 200;
     const MAX_TAKEN: usize = 3_000;
     let server = Server::start();
@@ -173,7 +173,7 @@ fn threads_that_make_blocking_calls_cost_no_other_lease() {
 async fn many_releases_share_a_request() {
     const KEYS: usize = 640;
     let server = Server::start();
-    let locker = patient().connect(server.url()).await.unwrap();
+    let locker = patient_builder().connect(server.url()).await.unwrap();
     // One guard, so that all releases are queued at the same moment.
     let guard = locker.all((0..KEYS).map(|_| new_name())).lock().await;
     let before = server.calls("del");
@@ -184,10 +184,10 @@ async fn many_releases_share_a_request() {
 }
 
 #[tokio::test]
-async fn p6_locks_that_are_dropped_together_each_end_in_their_own_way() {
+async fn p6_locks_dropped_together_are_each_released_according_to_their_state() {
     let server = Server::start();
-    let locker = patient().connect(server.url()).await.unwrap();
-    let other = patient().connect(server.url()).await.unwrap();
+    let locker = patient_builder().connect(server.url()).await.unwrap();
+    let other = patient_builder().connect(server.url()).await.unwrap();
     let locks = [
         locker.mutex("stolen"),
         locker.mutex("retyped"),
@@ -214,10 +214,10 @@ async fn p6_locks_that_are_dropped_together_each_end_in_their_own_way() {
 }
 
 #[tokio::test]
-async fn releases_go_singly_if_a_script_with_many_keys_is_refused() {
+async fn releases_are_sent_individually_if_a_script_with_many_keys_is_refused() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
-    let locker = patient().connect(proxy.url()).await.unwrap();
+    let locker = patient_builder().connect(proxy.url()).await.unwrap();
     let guards = hold_new(&locker, 300).await;
     proxy.set_filter(|words| {
         let is_script = words[0].to_uppercase().starts_with("EVAL");
@@ -232,7 +232,7 @@ async fn releases_go_singly_if_a_script_with_many_keys_is_refused() {
 async fn p13_guards_that_are_dropped_in_an_outage_are_released_after_it() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
-    let locker = patient().connect(proxy.url()).await.unwrap();
+    let locker = patient_builder().connect(proxy.url()).await.unwrap();
     let held = locker.mutex("held").lock().await.unwrap();
     let guards = hold_new(&locker, 3_000).await;
     proxy.refuse();
@@ -256,7 +256,7 @@ async fn p9_a_master_that_hangs_does_not_hold_up_the_releases_at_other_masters()
         ..ClusterOptions::default()
     });
     // No request to the master that hangs times out while the test waits.
-    let builder = patient().command_timeout(4 * DEADLINE);
+    let builder = patient_builder().command_timeout(4 * DEADLINE);
     let locker = builder.cluster(cluster.urls()).await.unwrap();
     // More of them go to that master than may be in flight.
     let guards = hold_new(&locker, 4_000).await;
@@ -274,7 +274,7 @@ async fn p9_a_master_that_hangs_does_not_hold_up_the_releases_at_other_masters()
 #[tokio::test]
 async fn many_dropped_guards_are_released_at_every_server_of_a_quorum() {
     let servers = Servers::start(3);
-    let locker = patient().quorum(servers.urls()).await.unwrap();
+    let locker = patient_builder().quorum(servers.urls()).await.unwrap();
     drop(hold_new(&locker, 1_500).await);
     let are_gone = || servers.0.iter().all(|server| taken(server) == 0);
     eventually("the keys go", are_gone).await;

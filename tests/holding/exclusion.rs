@@ -8,14 +8,14 @@ use redlease::{LockGuard, Locker};
 use testkit::{DEADLINE, Server, unique_key};
 use tokio::time::timeout;
 
-use crate::common::short_waits::answered;
+use crate::common::short_waits::retry_if_unavailable;
 
 async fn locker(server: &Server) -> Locker {
     Locker::connect(server.url()).await.expect("a locker")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn p1_one_at_a_time() {
+async fn p1_only_one_task_holds_a_mutex_at_a_time() {
     let server = Server::start();
     let key = unique_key();
     let inside = Arc::new(AtomicU32::new(0));
@@ -174,7 +174,7 @@ async fn a_foreign_key_without_a_ttl_is_waited_for() {
     let lock = locker.mutex(&key);
     server.command::<()>(&["SET", &key, "theirs"]);
     let limit = Duration::from_millis(50);
-    let outcome = answered(limit, || lock.try_lock_for(limit)).await;
+    let outcome = retry_if_unavailable(limit, || lock.try_lock_for(limit)).await;
     assert!(outcome.unwrap().is_none());
     let holder = lock.holder().await.unwrap().expect("a holder");
     assert_eq!(holder.ttl, None);
@@ -185,7 +185,7 @@ async fn a_foreign_key_without_a_ttl_is_waited_for() {
 }
 
 #[tokio::test]
-async fn a_holder_is_shown_with_its_label() {
+async fn holder_reports_the_owner_label() {
     let server = Server::start();
     let builder = Locker::builder().owner("billing").prefix("app:");
     let locker = builder.connect(server.url()).await.unwrap();
@@ -203,7 +203,7 @@ async fn a_holder_is_shown_with_its_label() {
 }
 
 #[tokio::test]
-async fn p6_every_acquisition_has_a_value_of_its_own() {
+async fn p6_every_acquisition_has_a_unique_value() {
     let server = Server::start();
     let locker = locker(&server).await;
     let lock = locker.mutex(unique_key());
@@ -261,7 +261,7 @@ async fn p8_tokens_grow_from_a_counter_that_is_ahead_of_the_clock() {
 }
 
 #[tokio::test]
-async fn a_limited_wait_ends_with_none_and_a_last_attempt() {
+async fn try_lock_for_makes_a_last_attempt_and_then_returns_none() {
     let server = Server::start();
     let locker = locker(&server).await;
     let key = unique_key();
@@ -269,7 +269,7 @@ async fn a_limited_wait_ends_with_none_and_a_last_attempt() {
     let limit = Duration::from_millis(200);
     let lock = locker.mutex(&key);
     for limit in [limit, Duration::ZERO] {
-        let outcome = answered(limit, || lock.try_lock_for(limit)).await;
+        let outcome = retry_if_unavailable(limit, || lock.try_lock_for(limit)).await;
         assert!(outcome.unwrap().is_none());
     }
     let try_free = || async {
@@ -278,7 +278,9 @@ async fn a_limited_wait_ends_with_none_and_a_last_attempt() {
             .try_lock_for(Duration::ZERO)
             .await
     };
-    let last = answered(Duration::ZERO, try_free).await.unwrap();
+    let last = retry_if_unavailable(Duration::ZERO, try_free)
+        .await
+        .unwrap();
     assert!(last.is_some(), "a wait of no length is one attempt");
 }
 
@@ -292,7 +294,7 @@ fn ahead(server: &Server, key: &str) -> Duration {
 /// Where others of the process wait, an acquisition reserves a number for each microsecond in which
 /// it may hand the lock over.
 #[tokio::test]
-async fn p8_numbers_that_were_reserved_and_not_used_are_given_back() {
+async fn p8_unused_reserved_fencing_tokens_are_returned() {
     const WINDOW: Duration = Duration::from_secs(1);
     let server = Server::start();
     let locker = locker(&server).await;

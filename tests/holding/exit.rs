@@ -17,7 +17,7 @@ use crate::common::watching::DAY;
 
 const URL: &str = "REDLEASE_TEST_URL";
 const OTHER_URL: &str = "REDLEASE_TEST_OTHER_URL";
-const PART: &str = "REDLEASE_TEST_PART";
+const SCENARIO: &str = "REDLEASE_TEST_PART";
 const SHORT_TTL: Duration = Duration::from_secs(2);
 /// A process that does not wait ends before its release has passed.
 const SLOW: Mode = Mode::Delay(Duration::from_millis(50));
@@ -30,9 +30,9 @@ static LOST_AT: OnceLock<Instant> = OnceLock::new();
 #[test]
 fn the_exit_does_not_wait_for_an_expired_lease() {
     let server = Server::start();
-    for part in ["lost, last handle", "over"] {
+    for scenario in ["lost, last handle", "over"] {
         let link = Proxy::in_front_of(server.port);
-        let process = Process::start(&link, part);
+        let process = Process::start(&link, scenario);
         link.hold();
         process.finish();
     }
@@ -41,8 +41,8 @@ fn the_exit_does_not_wait_for_an_expired_lease() {
 #[test]
 fn an_exit_right_after_a_loss_ends_before_the_next_holder_starts() {
     let server = Server::start();
-    for part in ["lost", "lost, stalled subscriber", "two locks, last handle"] {
-        assert_in_one_of_three_runs(&server, part, |output| {
+    for scenario in ["lost", "lost, stalled subscriber", "two locks, last handle"] {
+        assert_in_one_of_three_runs(&server, scenario, |output| {
             reported(output, "since the loss") < DEFAULT_MARGIN
         });
     }
@@ -51,8 +51,8 @@ fn an_exit_right_after_a_loss_ends_before_the_next_holder_starts() {
 #[test]
 fn an_exit_right_after_a_loss_warns_about_the_keys_that_remain() {
     let server = Server::start();
-    for (part, lockers) in [("lost", 2), ("two locks, last handle", 1)] {
-        assert_in_one_of_three_runs(&server, part, |output| {
+    for (scenario, lockers) in [("lost", 2), ("two locks, last handle", 1)] {
+        assert_in_one_of_three_runs(&server, scenario, |output| {
             output.matches("release_unconfirmed").count() == lockers
         });
     }
@@ -60,15 +60,15 @@ fn an_exit_right_after_a_loss_warns_about_the_keys_that_remain() {
 
 #[test]
 fn p12_an_exit_soon_after_an_outage_releases_a_lock_that_survived_it() {
-    for part in ["survivor", "survivor, last handle"] {
+    for scenario in ["survivor", "survivor, last handle"] {
         let server = Server::start();
         let link = Proxy::in_front_of(server.port);
-        let mut process = Process::start(&link, part);
+        let mut process = Process::start(&link, scenario);
         link.hold();
-        process.go_on_until("lost");
+        process.resume_until("lost");
         link.set(SLOW, Mode::Pass);
         process.finish();
-        assert!(!server.exists("dropped"), "{part}");
+        assert!(!server.exists("dropped"), "{scenario}");
     }
 }
 
@@ -85,7 +85,7 @@ fn p12_a_loss_on_one_server_leaves_no_key_on_another() {
 /// Processor time hardly depends on what else the machine does, unlike the number of keys that remain.
 #[cfg(unix)]
 #[test]
-fn the_exit_leaves_the_processor_to_the_releases() {
+fn the_exit_does_not_spin_while_it_waits_for_releases() {
     let server = Server::start();
     let link = Proxy::in_front_of(server.port);
     let process = Process::start(&link, "many guards");
@@ -98,9 +98,9 @@ fn the_exit_leaves_the_processor_to_the_releases() {
 fn p12_the_exit_waits_for_a_key_that_a_lost_guard_still_has() {
     let server = Server::start();
     let link = slow_link(&server);
-    for part in ["max hold", "one key gone"] {
-        Process::start(&link, part).finish();
-        assert!(!server.exists("dropped"), "{part}");
+    for scenario in ["max hold", "one key gone"] {
+        Process::start(&link, scenario).finish();
+        assert!(!server.exists("dropped"), "{scenario}");
     }
 }
 
@@ -110,7 +110,7 @@ fn p12_the_exit_waits_for_a_lock_that_was_acquired_after_an_outage() {
     let link = Proxy::in_front_of(server.port);
     let mut process = Process::start(&link, "healed");
     link.hold();
-    process.go_on_until("lost");
+    process.resume_until("lost");
     link.set(SLOW, Mode::Pass);
     process.finish();
     assert!(!server.exists("dropped"));
@@ -135,24 +135,32 @@ fn the_exit_does_not_wait_for_guards_that_are_dropped_after_it_began() {
 }
 
 #[test]
-fn all_lockers_share_one_wait_and_report_what_is_left() {
+fn all_lockers_share_one_exit_wait_and_warn_about_unconfirmed_releases() {
     let server = Server::start();
     let link = Proxy::in_front_of(server.port);
     let process = Process::start(&link, "many lockers");
     link.hold();
-    let said = process.finish();
-    assert_eq!(said.matches("release_unconfirmed").count(), 20, "{said}");
+    let printed = process.finish();
+    assert_eq!(
+        printed.matches("release_unconfirmed").count(),
+        20,
+        "{printed}"
+    );
 }
 
 #[test]
-fn the_last_handle_reports_a_release_that_it_waited_for_in_vain() {
+fn dropping_the_last_handle_warns_if_a_release_times_out() {
     let server = Server::start();
     let link = Proxy::in_front_of(server.port);
     let process = Process::start(&link, "last handle");
     link.hold();
-    let said = process.finish();
-    assert_eq!(said.matches("release_unconfirmed").count(), 1, "{said}");
-    assert!(said.contains("lock=dropped"), "{said}");
+    let printed = process.finish();
+    assert_eq!(
+        printed.matches("release_unconfirmed").count(),
+        1,
+        "{printed}"
+    );
+    assert!(printed.contains("lock=dropped"), "{printed}");
 }
 
 #[test]
@@ -169,11 +177,15 @@ fn p12_a_leader_that_steps_down_and_exits_leaves_no_key() {
 
 /// Runs a process whose link goes silent, and checks its output. A loaded machine can miss a deadline of
 /// milliseconds once.
-fn assert_in_one_of_three_runs(server: &Server, part: &str, is_expected: impl Fn(&str) -> bool) {
+fn assert_in_one_of_three_runs(
+    server: &Server,
+    scenario: &str,
+    is_expected: impl Fn(&str) -> bool,
+) {
     let mut outputs = Vec::new();
     for _ in 0..3 {
         let link = Proxy::in_front_of(server.port);
-        let process = Process::start(&link, part);
+        let process = Process::start(&link, scenario);
         link.hold();
         let output = process.finish();
         if is_expected(&output) {
@@ -181,7 +193,7 @@ fn assert_in_one_of_three_runs(server: &Server, part: &str, is_expected: impl Fn
         }
         outputs.push(output);
     }
-    panic!("{part}: {outputs:#?}");
+    panic!("{scenario}: {outputs:#?}");
 }
 
 /// Reads a time that the child process has printed with [`report`].
@@ -204,14 +216,14 @@ struct Process {
 
 impl Process {
     /// Returns when the process has its locks.
-    fn start(link: &Proxy, part: &str) -> Self {
-        Self::with_two_links(link, link, part)
+    fn start(link: &Proxy, scenario: &str) -> Self {
+        Self::with_two_links(link, link, scenario)
     }
 
-    fn with_two_links(link: &Proxy, other_link: &Proxy, part: &str) -> Self {
+    fn with_two_links(link: &Proxy, other_link: &Proxy, scenario: &str) -> Self {
         let mut command = child_process(module_path!());
         command.env(OTHER_URL, other_link.url());
-        command.env(URL, link.url()).env(PART, part);
+        command.env(URL, link.url()).env(SCENARIO, scenario);
         let command = command.stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.spawn().unwrap();
         let output = BufReader::new(child.stdout.take().unwrap());
@@ -220,7 +232,7 @@ impl Process {
         process
     }
 
-    fn go_on_until(&mut self, words: &str) {
+    fn resume_until(&mut self, words: &str) {
         drop(self.child.stdin.take());
         self.read_until(words);
     }
@@ -236,9 +248,9 @@ impl Process {
         let has_ended = || self.child.try_wait().unwrap().is_some();
         eventually_blocking("the process ends", has_ended);
         assert!(self.child.wait().unwrap().success());
-        let mut said = String::new();
-        self.output.read_to_string(&mut said).unwrap();
-        said
+        let mut printed = String::new();
+        self.output.read_to_string(&mut printed).unwrap();
+        printed
     }
 }
 
@@ -252,11 +264,11 @@ impl Drop for Process {
 #[test]
 #[ignore = "the main of a child process"]
 fn child() {
-    let (Ok(url), Ok(part)) = (std::env::var(URL), std::env::var(PART)) else {
+    let (Ok(url), Ok(scenario)) = (std::env::var(URL), std::env::var(SCENARIO)) else {
         return;
     };
     let subscriber = tracing_subscriber::fmt().with_max_level(tracing::Level::WARN);
-    let stalls = part == "lost, stalled subscriber";
+    let stalls = scenario == "lost, stalled subscriber";
     let this_thread = thread::current().id();
     let subscriber = subscriber.with_writer(move || {
         if stalls && thread::current().id() != this_thread {
@@ -271,14 +283,14 @@ fn child() {
     let builder = builder.flush_timeout(4 * DEADLINE);
     let connect = |builder: &Builder| builder.clone().connect(&url).unwrap();
     let impatient = builder.clone().flush_timeout(Duration::from_secs(2));
-    match &*part {
+    match &*scenario {
         "lost" | "lost, stalled subscriber" => {
             exit_after_a_loss(&connect(&builder), &connect(&builder));
         }
         "two locks, last handle" => {
             let locker = connect(&builder);
             let _guard = locker.mutex(unique_key()).lock().unwrap();
-            lose(locker.mutex(unique_key()).ttl(SHORT_TTL).lock().unwrap());
+            drop_when_lost(locker.mutex(unique_key()).ttl(SHORT_TTL).lock().unwrap());
         }
         "survivor" => {
             let locker = connect(&builder);
@@ -301,19 +313,19 @@ fn child() {
             wait_for_the_test();
             drop(guards);
             #[cfg(unix)]
-            TIME_BEFORE_EXIT.set(processor_time_of_thread()).unwrap();
+            TIME_BEFORE_EXIT.set(thread_cpu_time()).unwrap();
             process::exit(0);
         }
         "lost, last handle" => {
             let lock = connect(&builder).mutex(unique_key()).ttl(SHORT_TTL);
-            lose(lock.lock().unwrap());
+            drop_when_lost(lock.lock().unwrap());
         }
-        "healed" => exit_after_an_outage_that_is_over(&connect(&builder)),
+        "healed" => exit_after_recovering_from_an_outage(&connect(&builder)),
         "max hold" => exit_after_max_hold(&connect(&builder)),
         "one key gone" => exit_after_losing_one_of_two_keys(&connect(&builder)),
-        "over" => exit_after_the_end_of_a_lease(&connect(&builder)),
+        "over" => exit_after_lease_expiry(&connect(&builder)),
         "renewing" => exit_while_renewing(&connect(&builder)),
-        "busy" => exit_beside_busy_threads(&connect(&builder)),
+        "busy" => exit_while_other_threads_drop_guards(&connect(&builder)),
         "many lockers" => exit_after_drops(&[(); 20].map(|()| connect(&impatient))),
         "last handle" => {
             let _guard = connect(&impatient).mutex("dropped").lock().unwrap();
@@ -328,7 +340,7 @@ fn child() {
 static TIME_BEFORE_EXIT: OnceLock<Duration> = OnceLock::new();
 
 #[cfg(unix)]
-fn processor_time_of_thread() -> Duration {
+fn thread_cpu_time() -> Duration {
     use rustix::time::{ClockId, clock_gettime};
     Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap()
 }
@@ -339,7 +351,7 @@ extern "C" fn report_times() {
     }
     #[cfg(unix)]
     if let Some(before) = TIME_BEFORE_EXIT.get() {
-        report("processor time", processor_time_of_thread() - *before);
+        report("processor time", thread_cpu_time() - *before);
     }
 }
 
@@ -353,7 +365,7 @@ fn wait_for_the_test() {
 }
 
 /// Drops a guard when it is lost.
-fn lose(guard: LockGuard) {
+fn drop_when_lost(guard: LockGuard) {
     wait_for_the_test();
     eventually_blocking("the loss", || guard.is_lost());
     LOST_AT.set(Instant::now()).unwrap();
@@ -363,7 +375,7 @@ fn lose(guard: LockGuard) {
 /// Holds a lock for a day with `other`, loses a short one with `locker`, and finishes its job.
 fn outlive_a_loss(locker: &Locker, other: &Locker) {
     let _guard = other.mutex("dropped").lock().unwrap();
-    lose(locker.mutex(unique_key()).ttl(SHORT_TTL).lock().unwrap());
+    drop_when_lost(locker.mutex(unique_key()).ttl(SHORT_TTL).lock().unwrap());
     println!("lost");
     thread::sleep(Duration::from_secs(2));
 }
@@ -380,19 +392,19 @@ fn hold_many(locker: &Locker, count: usize) -> Vec<redlease::LockGuard> {
 fn exit_after_a_loss(locker: &Locker, other: &Locker) {
     let others = [locker, other].map(|locker| locker.mutex(unique_key()).lock().unwrap());
     let guard = locker.mutex(unique_key()).ttl(SHORT_TTL).lock().unwrap();
-    lose(guard);
+    drop_when_lost(guard);
     drop(others);
     process::exit(0);
 }
 
-fn exit_after_the_end_of_a_lease(locker: &Locker) {
+fn exit_after_lease_expiry(locker: &Locker) {
     let lock = locker.mutex(unique_key()).ttl(SHORT_TTL).auto_renew(false);
-    lose(lock.lock().unwrap());
+    drop_when_lost(lock.lock().unwrap());
     process::exit(0);
 }
 
-fn exit_after_an_outage_that_is_over(locker: &Locker) {
-    lose(locker.mutex(unique_key()).ttl(SHORT_TTL).lock().unwrap());
+fn exit_after_recovering_from_an_outage(locker: &Locker) {
+    drop_when_lost(locker.mutex(unique_key()).ttl(SHORT_TTL).lock().unwrap());
     println!("lost");
     drop(locker.mutex("dropped").lock().unwrap());
     process::exit(0);
@@ -400,14 +412,14 @@ fn exit_after_an_outage_that_is_over(locker: &Locker) {
 
 fn exit_after_max_hold(locker: &Locker) {
     let lock = locker.mutex("dropped").max_hold(SHORT_TTL / 2);
-    lose(lock.lock().unwrap());
+    drop_when_lost(lock.lock().unwrap());
     process::exit(0);
 }
 
 fn exit_after_losing_one_of_two_keys(locker: &Locker) {
     let guard = locker.all(["dropped", "gone"]).lock().unwrap();
     locker.mutex("gone").force_release().unwrap();
-    lose(guard);
+    drop_when_lost(guard);
     process::exit(0);
 }
 
@@ -418,7 +430,7 @@ fn exit_while_renewing(locker: &Locker) {
     process::exit(0);
 }
 
-fn exit_beside_busy_threads(locker: &Locker) {
+fn exit_while_other_threads_drop_guards(locker: &Locker) {
     let guard = locker.mutex("dropped").lock().unwrap();
     let guards = hold_many(locker, 4_000);
     wait_for_the_test();

@@ -27,28 +27,31 @@ fn clock(server: &Server) -> u64 {
 }
 
 /// When the key expires by the server's clock.
-fn end(server: &Server, key: &str) -> u64 {
+fn expiry(server: &Server, key: &str) -> u64 {
     let both = "local t = redis.call('TIME') return {t[1], t[2], redis.call('PTTL', KEYS[1])}";
-    let (seconds, micros, rest): (u64, u64, i64) = server.command(&["EVAL", both, "1", key]);
-    assert!(rest > 0, "the key is gone, or does not expire: {rest}");
-    seconds * 1000 + micros / 1000 + rest.unsigned_abs()
+    let (seconds, micros, remaining): (u64, u64, i64) = server.command(&["EVAL", both, "1", key]);
+    assert!(
+        remaining > 0,
+        "the key is gone, or does not expire: {remaining}"
+    );
+    seconds * 1000 + micros / 1000 + remaining.unsigned_abs()
 }
 
 /// The key was taken after `taken`, and stays until `time` after its holder knew, and no longer
 /// than from the present on.
 #[track_caller]
 fn assert_kept(server: &Server, key: &str, taken: u64, time: Duration) {
-    let end = end(server, key);
+    let expiry = expiry(server, key);
     // The server reads its clock more than once, in whole milliseconds.
-    assert!(end + 2 >= taken + millis(time), "it expires too early");
+    assert!(expiry + 2 >= taken + millis(time), "it expires too early");
     assert!(
-        end <= clock(server) + millis(time) + 2,
+        expiry <= clock(server) + millis(time) + 2,
         "it expires too late"
     );
 }
 
 #[tokio::test]
-async fn an_early_release_leaves_the_key_for_the_rest_of_the_time() {
+async fn an_early_release_keeps_the_key_until_the_minimum_hold_ends() {
     let server = Server::start();
     let locker = connect(&server).await;
     // Shorter and longer than the TTL.
@@ -65,7 +68,7 @@ async fn an_early_release_leaves_the_key_for_the_rest_of_the_time() {
 }
 
 #[tokio::test]
-async fn a_release_after_that_time_frees_the_key_at_once() {
+async fn a_release_after_the_minimum_hold_frees_the_key_immediately() {
     let server = Server::start();
     let locker = connect(&server).await;
     let time = Duration::from_millis(20);
@@ -77,7 +80,7 @@ async fn a_release_after_that_time_frees_the_key_at_once() {
 }
 
 #[tokio::test]
-async fn a_dropped_guard_a_closed_locker_and_the_last_handle_keep_it_as_well() {
+async fn the_minimum_hold_applies_to_drop_close_and_the_last_handle() {
     let server = Server::start();
     for way in ["guard", "close", "last handle"] {
         let locker = connect(&server).await;
@@ -98,8 +101,8 @@ async fn a_dropped_guard_a_closed_locker_and_the_last_handle_keep_it_as_well() {
             }
         }
         let is_longer = || -> bool {
-            let rest: i64 = server.command(&["PTTL", &key]);
-            rest > 0 && rest.unsigned_abs() > millis(TTL)
+            let remaining: i64 = server.command(&["PTTL", &key]);
+            remaining > 0 && remaining.unsigned_abs() > millis(TTL)
         };
         eventually(way, is_longer).await;
         assert_kept(&server, &key, taken, LONG);
@@ -124,14 +127,14 @@ async fn a_job_of_two_hosts_with_skewed_clocks_runs_once() {
 }
 
 /// The next waiter is in when the time is over, not before, and long before a TTL has passed.
-async fn the_next_is_in_at_that_time(holder: &Locker, other: &Locker) {
+async fn assert_waiter_acquires_after_min_hold(holder: &Locker, other: &Locker) {
     let key = unique_key();
     let first = holder.mutex(&key).ttl(TTL).hold_at_least(SHORT);
     let next = other.mutex(&key).ttl(TTL);
-    let asked = Instant::now();
+    let started = Instant::now();
     let guard = first.lock().await.unwrap();
     let mut waiter = Box::pin(next.lock());
-    begin(&mut waiter);
+    poll_pending(&mut waiter);
     let release = async {
         tokio::time::sleep(SHORT / 10).await;
         guard.unlock().await.unwrap();
@@ -142,21 +145,25 @@ async fn the_next_is_in_at_that_time(holder: &Locker, other: &Locker) {
     })
     .await;
     let guard = waited.unwrap();
-    assert!(asked.elapsed() >= SHORT, "too early: {:?}", asked.elapsed());
-    assert!(asked.elapsed() < TTL / 2, "{:?}", asked.elapsed());
+    assert!(
+        started.elapsed() >= SHORT,
+        "too early: {:?}",
+        started.elapsed()
+    );
+    assert!(started.elapsed() < TTL / 2, "{:?}", started.elapsed());
     // It did not ask for it.
     guard.unlock().await.unwrap();
     eventually_free(&next).await;
 }
 
 /// One that was let in by another's release keeps the lock as well, and an operator can take it.
-async fn one_that_waited_keeps_it(holder: &Locker, other: &Locker) {
+async fn assert_min_hold_applies_after_waiting(holder: &Locker, other: &Locker) {
     let key = unique_key();
     let plain = holder.mutex(&key).ttl(TTL);
     let guard = plain.lock().await.unwrap();
     let lock = other.mutex(&key).ttl(TTL).hold_at_least(LONG);
     let mut waiter = Box::pin(lock.lock());
-    begin(&mut waiter);
+    poll_pending(&mut waiter);
     let release = async {
         tokio::time::sleep(SHORT / 10).await;
         guard.unlock().await.unwrap();
@@ -179,7 +186,7 @@ async fn one_that_waited_keeps_it(holder: &Locker, other: &Locker) {
 }
 
 /// One that is cancelled never held it: nothing is kept for it (P10).
-async fn one_that_is_cancelled_leaves_nothing(holder: &Locker, other: &Locker) {
+async fn assert_cancelled_acquire_leaves_no_key(holder: &Locker, other: &Locker) {
     let key = unique_key();
     let lock = other.mutex(&key).ttl(TTL).hold_at_least(LONG);
     // Its request is on the way.
@@ -217,21 +224,21 @@ fn poll_once<F: Future>(future: &mut Pin<Box<F>>) -> Poll<F::Output> {
 /// Among two processes, and within one.
 async fn all_cases(one: &Locker, other: &Locker) {
     let check = async |other: &Locker| {
-        the_next_is_in_at_that_time(one, other).await;
-        one_that_waited_keeps_it(one, other).await;
-        one_that_is_cancelled_leaves_nothing(one, other).await;
+        assert_waiter_acquires_after_min_hold(one, other).await;
+        assert_min_hold_applies_after_waiting(one, other).await;
+        assert_cancelled_acquire_leaves_no_key(one, other).await;
     };
     tokio::join!(check(one), check(other));
 }
 
 #[tokio::test]
-async fn waiters_of_one_server_are_let_in_at_that_time() {
+async fn waiters_get_the_lock_after_the_minimum_hold_on_one_server() {
     let server = Server::start();
     all_cases(&connect(&server).await, &connect(&server).await).await;
 }
 
 #[tokio::test]
-async fn waiters_of_a_quorum_are_let_in_at_that_time() {
+async fn waiters_get_the_lock_after_the_minimum_hold_on_a_quorum() {
     let servers = Servers::start(3);
     let one = Locker::quorum(servers.urls()).await.unwrap();
     let other = Locker::quorum(servers.urls()).await.unwrap();
@@ -239,7 +246,7 @@ async fn waiters_of_a_quorum_are_let_in_at_that_time() {
 }
 
 #[tokio::test]
-async fn waiters_of_a_cluster_are_let_in_at_that_time() {
+async fn waiters_get_the_lock_after_the_minimum_hold_on_a_cluster() {
     let cluster = Cluster::with(&ClusterOptions {
         replicas: 0,
         ..ClusterOptions::default()
@@ -250,7 +257,7 @@ async fn waiters_of_a_cluster_are_let_in_at_that_time() {
 }
 
 #[tokio::test]
-async fn waiters_in_memory_are_let_in_at_that_time() {
+async fn waiters_get_the_lock_after_the_minimum_hold_in_memory() {
     let locker = Locker::in_memory();
     all_cases(&locker, &locker.clone()).await;
 }
@@ -287,7 +294,7 @@ async fn every_server_of_a_quorum_keeps_the_key() {
 }
 
 #[tokio::test]
-async fn a_renewal_that_runs_behind_the_release_does_not_lengthen_it() {
+async fn a_renewal_that_runs_after_the_release_does_not_extend_the_minimum_hold() {
     let server = Server::start();
     for kind in ["mutex", "reader"] {
         let proxy = Proxy::in_front_of(server.port);
@@ -315,7 +322,7 @@ async fn a_renewal_that_runs_behind_the_release_does_not_lengthen_it() {
 }
 
 #[tokio::test]
-async fn a_request_whose_reply_was_lost_does_not_end_it() {
+async fn cleanup_after_a_lost_reply_does_not_cut_the_minimum_hold_short() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
     let locker = Locker::connect(proxy.url()).await.unwrap();
@@ -336,7 +343,7 @@ async fn a_request_whose_reply_was_lost_does_not_end_it() {
 }
 
 #[tokio::test]
-async fn what_is_sent_behind_an_unanswered_request_does_not_end_it() {
+async fn cleanup_after_a_slow_reply_does_not_cut_the_minimum_hold_short() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
     let locker = Locker::connect(proxy.url()).await.unwrap();

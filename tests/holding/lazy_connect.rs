@@ -15,7 +15,7 @@ fn url_of(listener: &TcpListener) -> String {
 }
 
 /// Whether anybody has connected so far.
-fn was_called(listener: &TcpListener) -> bool {
+fn was_connected_to(listener: &TcpListener) -> bool {
     listener.set_nonblocking(true).expect("a socket");
     listener.accept().is_ok()
 }
@@ -27,7 +27,7 @@ fn clients(server: &Server) -> usize {
 }
 
 #[test]
-fn making_one_sends_nothing_and_needs_no_runtime() {
+fn creating_a_lazy_locker_sends_nothing_and_needs_no_runtime() {
     let listener = TcpListener::bind(("127.0.0.1", 0)).expect("a free port");
     let url = url_of(&listener);
     let others = ["redis://127.0.0.1:1/", "redis://127.0.0.1:2/", &url];
@@ -53,15 +53,15 @@ fn making_one_sends_nothing_and_needs_no_runtime() {
         drop(locker.mutex(unique_key()));
         drop(locker);
     }
-    assert!(!was_called(&listener));
+    assert!(!was_connected_to(&listener));
     // The listener would have told.
     let builder = blocking::Locker::builder().command_timeout(Duration::from_millis(20));
     assert!(builder.connect(&url).is_err());
-    assert!(was_called(&listener));
+    assert!(was_connected_to(&listener));
 }
 
 #[test]
-fn what_cannot_work_is_invalid_at_once() {
+fn invalid_urls_and_settings_are_rejected_immediately() {
     let url = "redis://127.0.0.1:1/";
     let good = Locker::builder;
     let bad: [(&str, Result<Locker, Error>); 7] = [
@@ -88,7 +88,7 @@ fn what_cannot_work_is_invalid_at_once() {
 }
 
 #[tokio::test]
-async fn the_first_acquire_waits_for_a_server_that_comes_later() {
+async fn the_first_acquire_waits_for_a_server_that_starts_later() {
     let mut server = Server::start();
     server.kill();
     let locker = Locker::builder().connect_lazily(server.url()).unwrap();
@@ -109,7 +109,7 @@ async fn the_first_acquire_waits_for_a_server_that_comes_later() {
 }
 
 #[tokio::test]
-async fn a_quorum_may_come_later_and_one_server_never() {
+async fn the_first_acquire_on_a_quorum_waits_until_a_majority_has_started() {
     let mut servers = Servers::start(3);
     servers.0.iter_mut().for_each(Server::kill);
     let urls: Vec<String> = servers.0.iter().map(Server::url).collect();
@@ -131,7 +131,7 @@ async fn a_quorum_may_come_later_and_one_server_never() {
 }
 
 #[test]
-fn a_blocking_one_waits_too() {
+fn the_first_blocking_acquire_waits_for_a_server_that_starts_later() {
     let mut server = Server::start();
     server.kill();
     let builder = blocking::Locker::builder().outage_limit(2 * DEADLINE);
@@ -149,7 +149,7 @@ fn a_blocking_one_waits_too() {
 }
 
 #[tokio::test]
-async fn p13_a_server_that_stays_away_is_unavailable_and_never_taken() {
+async fn p13_a_server_that_never_starts_is_reported_as_unavailable_not_taken() {
     let mut server = Server::start();
     server.kill();
     let builder = Locker::builder().outage_limit(SHORT);
@@ -171,7 +171,7 @@ async fn p13_a_server_that_stays_away_is_unavailable_and_never_taken() {
 }
 
 #[tokio::test]
-async fn close_ends_those_who_wait_for_the_first_connection() {
+async fn close_fails_callers_waiting_for_the_first_connection() {
     let mut server = Server::start();
     server.kill();
     let builder = Locker::builder().outage_limit(2 * DEADLINE);
@@ -192,7 +192,7 @@ async fn close_ends_those_who_wait_for_the_first_connection() {
 }
 
 /// How often a command was called that only the check of the rights calls.
-fn checks(server: &Server) -> u64 {
+fn permission_checks(server: &Server) -> u64 {
     server.calls("hdel")
 }
 
@@ -202,12 +202,12 @@ async fn cycle(locker: &Locker) {
 }
 
 #[tokio::test]
-async fn what_connecting_finds_out_is_found_out_once() {
+async fn the_permission_check_runs_only_once() {
     let server = Server::start();
     let locker = Locker::builder().connect_lazily(server.url()).unwrap();
-    let before = checks(&server);
+    let before = permission_checks(&server);
     cycle(&locker).await;
-    let checked = checks(&server);
+    let checked = permission_checks(&server);
     assert!(checked > before, "it is checked at the first acquire");
     eventually("the background thread has its connection, too", || {
         clients(&server) == 2
@@ -216,15 +216,19 @@ async fn what_connecting_finds_out_is_found_out_once() {
     for _ in 0..5 {
         cycle(&locker).await;
     }
-    assert_eq!(checks(&server), checked, "and not again");
+    assert_eq!(permission_checks(&server), checked, "and not again");
     let locker = connect(&server).await;
-    let checked = checks(&server);
+    let checked = permission_checks(&server);
     cycle(&locker).await;
-    assert_eq!(checks(&server), checked, "it was checked when it connected");
+    assert_eq!(
+        permission_checks(&server),
+        checked,
+        "it was checked when it connected"
+    );
 }
 
 #[tokio::test]
-async fn it_tells_who_holds_a_lock_before_it_ever_held_one() {
+async fn holder_and_force_release_work_before_the_first_acquire() {
     let server = Server::start();
     let guard = connect(&server)
         .await

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 
 const TTL: Duration = Duration::from_millis(900);
 /// More than any clock read can be off from the next.
-const BLINK: Duration = Duration::from_millis(1);
+const CLOCK_TOLERANCE: Duration = Duration::from_millis(1);
 
 async fn locker(server: &Server) -> Locker {
     Locker::connect(server.url()).await.expect("a locker")
@@ -33,14 +33,14 @@ async fn p3_the_local_deadline_is_before_the_keys_expiry() {
         let read = Instant::now();
         let ours = guard.remaining();
         // What the server says comes later, and less precisely, than what we read.
-        let theirs = pttl(&server, &key) + read.elapsed() + BLINK;
+        let theirs = pttl(&server, &key) + read.elapsed() + CLOCK_TOLERANCE;
         assert!(ours > Duration::ZERO);
         assert!(ours + TTL / 100 <= theirs, "{ours:?} of {theirs:?}");
     }
 }
 
 #[tokio::test]
-async fn p3_p4_a_frozen_server_costs_the_lease_at_its_deadline_and_not_before() {
+async fn p3_p4_a_lease_on_a_frozen_server_is_lost_at_its_deadline_and_not_before() {
     let server = Server::start();
     let locker = locker(&server).await;
     let guard = locker.mutex(unique_key()).ttl(TTL).lock().await.unwrap();
@@ -49,11 +49,11 @@ async fn p3_p4_a_frozen_server_costs_the_lease_at_its_deadline_and_not_before() 
     let watch = std::thread::spawn(move || {
         let mut deadline = Instant::now();
         loop {
-            let told = guard.lost().is_cancelled() || guard.lost_reason().is_some();
+            let is_signalled = guard.lost().is_cancelled() || guard.lost_reason().is_some();
             if guard.is_lost() {
                 break;
             }
-            assert!(!told, "neither is early");
+            assert!(!is_signalled, "neither is early");
             let remaining = guard.remaining();
             if remaining > Duration::ZERO {
                 deadline = Instant::now() + remaining;
@@ -61,13 +61,19 @@ async fn p3_p4_a_frozen_server_costs_the_lease_at_its_deadline_and_not_before() 
             std::thread::sleep(Duration::from_micros(500));
         }
         let lost_at = Instant::now();
-        assert!(lost_at + BLINK >= deadline, "not before the deadline");
+        assert!(
+            lost_at + CLOCK_TOLERANCE >= deadline,
+            "not before the deadline"
+        );
         (guard, deadline)
     });
     timeout(DEADLINE, token.cancelled()).await.expect("a token");
     let fired_at = Instant::now();
     let (guard, deadline) = watch.join().unwrap();
-    assert!(fired_at + BLINK >= deadline, "not before the deadline");
+    assert!(
+        fired_at + CLOCK_TOLERANCE >= deadline,
+        "not before the deadline"
+    );
     let late = fired_at.saturating_duration_since(deadline);
     assert!(late < Duration::from_secs(2), "{late:?} late");
     let lost = guard.ensure_held().unwrap_err();
@@ -85,7 +91,7 @@ async fn p3_p4_a_frozen_server_costs_the_lease_at_its_deadline_and_not_before() 
 }
 
 #[tokio::test]
-async fn a_server_that_thaws_before_the_deadline_costs_nothing() {
+async fn a_lease_survives_a_freeze_that_ends_before_its_deadline() {
     let server = Server::start();
     let locker = locker(&server).await;
     let key = unique_key();
@@ -162,7 +168,10 @@ fn p4_the_token_fires_although_the_runtime_is_blocked() {
             token.is_cancelled()
         });
         let fired_at = Instant::now();
-        assert!(fired_at + BLINK >= deadline, "not before the deadline");
+        assert!(
+            fired_at + CLOCK_TOLERANCE >= deadline,
+            "not before the deadline"
+        );
         let late = fired_at.saturating_duration_since(deadline);
         assert!(late < Duration::from_secs(2), "{late:?} late");
         server.thaw();
@@ -230,7 +239,7 @@ async fn p7_flushall_is_a_loss_and_leaves_nothing() {
 }
 
 #[tokio::test]
-async fn p6_a_thief_keeps_its_key() {
+async fn p6_a_stolen_key_is_neither_renewed_nor_deleted() {
     let (server, key, reason) = reason_after(|server, key| {
         server.command::<()>(&["SET", key, "thief", "PX", "50000"]);
     })
@@ -242,7 +251,7 @@ async fn p6_a_thief_keeps_its_key() {
 }
 
 #[tokio::test]
-async fn p6_a_key_of_another_type_is_a_theft_and_stays() {
+async fn p6_a_key_replaced_by_another_type_is_a_loss_and_is_left_unchanged() {
     let (server, key, reason) = reason_after(|server, key| {
         server.command::<()>(&["DEL", key]);
         server.command::<()>(&["HSET", key, "redisson", "1"]);
@@ -255,7 +264,7 @@ async fn p6_a_key_of_another_type_is_a_theft_and_stays() {
 }
 
 #[tokio::test]
-async fn p6_an_old_holder_cannot_touch_the_next_ones_key() {
+async fn p6_a_stale_holder_cannot_touch_the_key_of_the_next_holder() {
     let server = Server::start();
     let (old, new) = (locker(&server).await, locker(&server).await);
     let key = unique_key();
@@ -295,7 +304,7 @@ async fn p5_a_loss_that_renew_finds_is_final() {
 }
 
 #[tokio::test]
-async fn p7_a_renewal_never_shortens_the_keys_life() {
+async fn p7_a_renewal_never_shortens_the_ttl_of_the_key() {
     let server = Server::start();
     let locker = locker(&server).await;
     let key = unique_key();
@@ -368,7 +377,7 @@ async fn force_release_takes_the_lock_from_its_holder() {
 }
 
 #[tokio::test]
-async fn a_routine_is_dropped_when_the_lease_is_lost() {
+async fn run_drops_the_job_when_the_lease_is_lost() {
     struct Flag(Arc<AtomicBool>);
     impl Drop for Flag {
         fn drop(&mut self) {
@@ -397,7 +406,7 @@ async fn a_routine_is_dropped_when_the_lease_is_lost() {
 }
 
 #[tokio::test]
-async fn a_routine_that_ends_before_a_loss_is_noticed_is_told_of_it() {
+async fn run_reports_a_loss_even_if_the_job_ends_before_it_is_noticed() {
     let server = Server::start();
     let lock = locker(&server).await.mutex(unique_key());
     let outcome = lock

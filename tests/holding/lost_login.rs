@@ -13,7 +13,7 @@ use tokio::task::JoinHandle;
 
 use crate::common::waiters::*;
 
-const ALL_RIGHTS: [&str; 3] = ["~*", "&*", "+@all"];
+const ALL_PERMISSIONS: [&str; 3] = ["~*", "&*", "+@all"];
 
 /// A provider of credentials that names one user after another.
 #[derive(Clone)]
@@ -36,8 +36,8 @@ impl Provider {
 /// A server with the users `ann` and `bob`, and a locker whose provider names `ann`.
 async fn start() -> Option<(Server, Provider, Locker)> {
     let server = Server::with_command("ACL")?;
-    server.add_user("ann", &ALL_RIGHTS);
-    server.add_user("bob", &ALL_RIGHTS);
+    server.add_user("ann", &ALL_PERMISSIONS);
+    server.add_user("bob", &ALL_PERMISSIONS);
     let provider = Provider {
         user: Arc::new(Mutex::new("ann")),
         calls: Arc::default(),
@@ -84,7 +84,7 @@ async fn p13_a_connection_that_was_logged_out_is_replaced() {
 }
 
 #[tokio::test]
-async fn p13_a_user_that_was_switched_off_is_replaced_by_the_next() {
+async fn p13_connections_switch_to_new_credentials_when_the_user_is_disabled() {
     let Some((server, provider, locker)) = start().await else {
         return;
     };
@@ -102,8 +102,8 @@ async fn p13_a_user_that_was_switched_off_is_replaced_by_the_next() {
 }
 
 #[tokio::test]
-async fn p13_a_user_that_has_lost_a_right_is_replaced_by_the_next() {
-    async fn case(lost_right: &str, with_waiter: bool) {
+async fn p13_connections_switch_to_new_credentials_when_the_user_loses_a_permission() {
+    async fn case(lost_permission: &str, with_waiter: bool) {
         let Some((server, provider, locker)) = start().await else {
             return;
         };
@@ -117,10 +117,14 @@ async fn p13_a_user_that_has_lost_a_right_is_replaced_by_the_next() {
         let logged_in = Instant::now();
         eventually("a second later", || logged_in.elapsed().as_secs() >= 1).await;
         *provider.user.lock() = "bob";
-        server.command::<()>(&["ACL", "SETUSER", "ann", lost_right]);
+        server.command::<()>(&["ACL", "SETUSER", "ann", lost_permission]);
         let lost_at = Instant::now();
         eventually("a lease later", || lost_at.elapsed() > ttl).await;
-        assert!(!guard.is_lost(), "{lost_right}: {:?}", guard.lost_reason());
+        assert!(
+            !guard.is_lost(),
+            "{lost_permission}: {:?}",
+            guard.lost_reason()
+        );
         if let Some((key, waiter)) = waiting {
             server.command::<()>(&["DEL", &key]);
             done(waiter).await.unlock().await.unwrap();
@@ -131,7 +135,7 @@ async fn p13_a_user_that_has_lost_a_right_is_replaced_by_the_next() {
 }
 
 #[tokio::test]
-async fn a_key_that_no_user_may_access_is_refused_and_reconnects_at_a_pace() {
+async fn a_forbidden_key_is_refused_and_reconnects_are_rate_limited() {
     let Some((server, provider, locker)) = start().await else {
         return;
     };
@@ -150,7 +154,7 @@ async fn a_key_that_no_user_may_access_is_refused_and_reconnects_at_a_pace() {
 }
 
 #[tokio::test]
-async fn p13_a_forbidden_key_costs_no_other_lease_while_the_provider_is_down() {
+async fn p13_a_forbidden_key_does_not_affect_other_leases_while_the_provider_is_down() {
     let Some(server) = Server::with_command("ACL") else {
         return;
     };
@@ -175,7 +179,7 @@ async fn p13_a_forbidden_key_costs_no_other_lease_while_the_provider_is_down() {
 }
 
 #[tokio::test]
-async fn p13_a_provider_that_is_a_moment_late_ends_no_waiter() {
+async fn p13_waiters_survive_a_provider_that_briefly_returns_stale_credentials() {
     let deleted = ["ACL", "DELUSER", "ann"].as_slice();
     let switched_off = ["ACL", "SETUSER", "ann", "off", "-@all"].as_slice();
     for command in [deleted, switched_off] {
@@ -194,7 +198,7 @@ async fn p13_a_provider_that_is_a_moment_late_ends_no_waiter() {
 }
 
 #[tokio::test]
-async fn a_user_without_rights_is_refused_in_the_end_and_reconnects_at_a_pace() {
+async fn a_user_without_permissions_is_eventually_refused_and_reconnects_back_off() {
     let Some((server, provider, locker)) = start().await else {
         return;
     };

@@ -30,7 +30,7 @@ impl Workers {
         }
     }
 
-    async fn are_told(self, what: &str) {
+    async fn assert_notified(self, what: &str) {
         assert!(self.token.is_cancelled(), "the guard is gone: {what}");
         for task in self.tasks {
             done(task).await;
@@ -39,7 +39,7 @@ impl Workers {
 }
 
 /// How a lock is held whose guard is lost by the clock.
-fn ways(locker: &Locker) -> [(&'static str, Lock); 2] {
+fn expiring_locks(locker: &Locker) -> [(&'static str, Lock); 2] {
     [
         (
             "auto_renew(false)",
@@ -53,7 +53,7 @@ fn ways(locker: &Locker) -> [(&'static str, Lock); 2] {
 }
 
 /// Spins until the guard is lost, on a thread that does nothing else.
-fn spin(guard: &LockGuard) {
+fn spin_until_lost(guard: &LockGuard) {
     while !guard.is_lost() {
         std::hint::spin_loop();
     }
@@ -64,12 +64,12 @@ async fn p4_the_token_fires_if_the_guard_is_dropped_as_soon_as_it_is_lost() {
     let server = Server::start();
     let locker = connect(&server).await;
     for _ in 0..ROUNDS {
-        for (way, lock) in ways(&locker) {
+        for (way, lock) in expiring_locks(&locker) {
             let guard = lock.lock().await.unwrap();
             let workers = Workers::of(&guard);
-            spin(&guard);
+            spin_until_lost(&guard);
             drop(guard);
-            workers.are_told(way).await;
+            workers.assert_notified(way).await;
         }
     }
 }
@@ -79,19 +79,19 @@ async fn p4_the_token_fires_if_the_guard_is_released_as_soon_as_it_is_lost() {
     let server = Server::start();
     let locker = connect(&server).await;
     for _ in 0..ROUNDS {
-        for (way, lock) in ways(&locker) {
+        for (way, lock) in expiring_locks(&locker) {
             let guard = lock.lock().await.unwrap();
             let workers = Workers::of(&guard);
-            spin(&guard);
+            spin_until_lost(&guard);
             let released = guard.unlock().await;
             assert!(matches!(released, Err(Error::Lost(_))), "{way}");
-            workers.are_told(way).await;
+            workers.assert_notified(way).await;
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn p4_the_token_fires_before_a_waiter_of_the_process_has_the_lock() {
+async fn p4_the_token_fires_before_a_local_waiter_gets_the_lock() {
     let server = Server::start();
     let locker = connect(&server).await;
     for _ in 0..ROUNDS {
@@ -100,7 +100,7 @@ async fn p4_the_token_fires_before_a_waiter_of_the_process_has_the_lock() {
             let guard = lock.clone().max_hold(SHORT).lock().await.unwrap();
             let waiter = wait_for(&lock);
             let token = guard.lost();
-            spin(&guard);
+            spin_until_lost(&guard);
             if in_background {
                 drop(guard);
             } else {
@@ -114,13 +114,13 @@ async fn p4_the_token_fires_before_a_waiter_of_the_process_has_the_lock() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn p4_the_reason_of_a_guard_that_goes_as_soon_as_it_is_lost_is_the_clock() {
+async fn p4_a_guard_reports_expired_or_max_hold_as_soon_as_its_deadline_passes() {
     let server = Server::start();
     let locker = connect(&server).await;
-    for (way, lock) in ways(&locker) {
+    for (way, lock) in expiring_locks(&locker) {
         let guard = lock.lock().await.unwrap();
         let token = guard.lost();
-        spin(&guard);
+        spin_until_lost(&guard);
         let reason = guard.lost_reason();
         let fits = match way {
             "max_hold" => matches!(reason, Some(LostReason::MaxHold)),
@@ -141,7 +141,7 @@ async fn until_well_past_the_deadline() {
 }
 
 #[tokio::test]
-async fn p4_a_release_that_takes_longer_than_the_lease_fires_no_token() {
+async fn p4_a_release_that_outlasts_the_lease_does_not_fire_the_token() {
     let server = Server::start();
     let locker = connect(&server).await;
     for in_background in [false, true] {
@@ -155,7 +155,7 @@ async fn p4_a_release_that_takes_longer_than_the_lease_fires_no_token() {
             None
         } else {
             let mut release = Box::pin(guard.unlock());
-            begin(&mut release);
+            poll_pending(&mut release);
             Some(release)
         };
         until_well_past_the_deadline().await;
@@ -171,8 +171,7 @@ async fn p4_a_release_that_takes_longer_than_the_lease_fires_no_token() {
 
 /// The question whether anybody else waits is part of a release.
 #[tokio::test]
-async fn p4_a_request_at_the_end_of_a_handover_window_that_takes_longer_than_the_lease_fires_no_token()
- {
+async fn p4_a_request_after_the_handover_window_that_outlasts_the_lease_fires_no_token() {
     let server = Server::start();
     let locker = connect(&server).await;
     for (in_background, cut_short) in [(false, false), (false, true), (true, false)] {
@@ -189,7 +188,7 @@ async fn p4_a_request_at_the_end_of_a_handover_window_that_takes_longer_than_the
         if in_background {
             drop(guard);
         } else {
-            begin(release.insert(Box::pin(guard.unlock())));
+            poll_pending(release.insert(Box::pin(guard.unlock())));
         }
         until_well_past_the_deadline().await;
         if cut_short {

@@ -16,19 +16,19 @@ fn clients(server: &Server) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn all_connections_follow_the_first_that_leads_to_another_server() {
+async fn all_connections_move_once_one_of_them_reaches_a_different_server() {
     // The caller's is the first to break, or the watchdog's.
     for first in [0, 1] {
-        let (former, present) = (Server::start(), Server::start());
-        let proxy = Proxy::in_front_of(former.port);
+        let (old_server, new_server) = (Server::start(), Server::start());
+        let proxy = Proxy::in_front_of(old_server.port);
         let locker = Locker::connect(proxy.url()).await.unwrap();
         let before = locker.mutex(unique_key()).ttl(TTL).lock().await.unwrap();
-        proxy.redirect_to(present.port);
-        let known = clients(&former);
+        proxy.redirect_to(new_server.port);
+        let known = clients(&old_server);
         assert_eq!(known.len(), 2, "{known:?}");
-        former.command::<i64>(&["CLIENT", "KILL", "ID", &known[first]]);
+        old_server.command::<i64>(&["CLIENT", "KILL", "ID", &known[first]]);
         within(DEADLINE, "the former server is left", async {
-            while !clients(&former).is_empty() {
+            while !clients(&old_server).is_empty() {
                 let _ = locker.mutex(unique_key()).holder().await;
             }
         })
@@ -36,7 +36,7 @@ async fn all_connections_follow_the_first_that_leads_to_another_server() {
         within(DEADLINE, "the loss", before.lost().cancelled()).await;
         let lock = locker.mutex(unique_key()).ttl(TTL);
         let guard = lock.lock().await.unwrap();
-        assert_eq!(present.get(lock.key()).as_deref(), Some(guard.value()));
+        assert_eq!(new_server.get(lock.key()).as_deref(), Some(guard.value()));
         let lost = guard.lost();
         let is_lost = timeout(Duration::from_millis(500), lost.cancelled()).await;
         assert!(is_lost.is_err(), "{:?}", guard.lost_reason());

@@ -25,23 +25,23 @@ fn redis_py(server: &Server) -> Peer {
 }
 
 #[tokio::test]
-async fn redis_pys_lock_and_a_mutex_exclude_each_other() {
+async fn a_redis_py_lock_and_a_mutex_exclude_each_other() {
     let server = Server::start();
     let locker = Locker::connect(server.url()).await.unwrap();
     let mut python = redis_py(&server);
     let key = unique_key();
-    exclude_each_other(&locker.mutex(&key), &key, &mut python).await;
-    it_wakes_us(&locker.mutex(&key), &key, &mut python).await;
+    assert_mutual_exclusion(&locker.mutex(&key), &key, &mut python).await;
+    assert_release_wakes_us(&locker.mutex(&key), &key, &mut python).await;
 }
 
 #[tokio::test]
-async fn redis_pys_lock_and_one_of_several_keys_exclude_each_other() {
+async fn a_redis_py_lock_and_a_multi_key_lock_exclude_each_other() {
     let server = Server::start();
     let locker = Locker::connect(server.url()).await.unwrap();
     let mut python = redis_py(&server);
     let keys = [unique_key(), unique_key(), unique_key()];
     for key in &keys {
-        exclude_each_other(&locker.all(keys.clone()), key, &mut python).await;
-        it_wakes_us(&locker.all(keys.clone()), key, &mut python).await;
+        assert_mutual_exclusion(&locker.all(keys.clone()), key, &mut python).await;
+        assert_release_wakes_us(&locker.all(keys.clone()), key, &mut python).await;
     }
 }

@@ -23,7 +23,7 @@ async fn held(locker: &Locker) -> LockGuard {
 }
 
 #[tokio::test]
-async fn p9_a_released_lock_is_free_at_once() {
+async fn p9_a_released_lock_is_free_immediately() {
     let server = Server::start();
     let (one, other) = (locker(&server).await, locker(&server).await);
     let guard = held(&one).await;
@@ -73,7 +73,7 @@ async fn unlocking_after_a_loss_is_an_error_that_names_the_key_and_the_reason() 
 /// Programs that were written before `unlock` was there.
 #[tokio::test]
 #[expect(deprecated, reason = "it is what is tested")]
-async fn the_former_release_returns_the_outcome() {
+async fn the_deprecated_release_returns_the_outcome() {
     let server = Server::start();
     let locker = locker(&server).await;
     for after in [Duration::ZERO, Duration::from_millis(1)] {
@@ -93,7 +93,7 @@ async fn the_former_release_returns_the_outcome() {
 }
 
 #[tokio::test]
-async fn a_release_that_is_not_answered_is_an_error_and_goes_on_in_the_background() {
+async fn an_unanswered_release_fails_and_continues_in_the_background() {
     let server = Server::start();
     let builder = Locker::builder().command_timeout(Duration::from_millis(500));
     let locker = builder.connect(server.url()).await.unwrap();
@@ -110,7 +110,7 @@ async fn a_release_that_is_not_answered_is_an_error_and_goes_on_in_the_backgroun
 }
 
 #[tokio::test]
-async fn a_cancelled_release_goes_on_in_the_background() {
+async fn a_cancelled_release_continues_in_the_background() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
     let locker = Locker::connect(proxy.url()).await.unwrap();
@@ -166,7 +166,7 @@ fn p12_a_guard_dropped_on_a_plain_thread_and_after_the_runtime_frees_the_key() {
 }
 
 #[test]
-fn p12_a_guard_dropped_by_the_end_of_its_runtime_frees_the_key() {
+fn p12_a_guard_dropped_by_runtime_shutdown_frees_the_key() {
     let server = Server::start();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let locker = runtime.block_on(locker(&server));
@@ -205,7 +205,7 @@ fn p12_a_guard_dropped_while_unwinding_frees_the_key() {
 }
 
 #[test]
-fn p12_a_guard_dropped_with_its_threads_locals_frees_the_key() {
+fn p12_a_guard_dropped_by_a_thread_local_destructor_frees_the_key() {
     thread_local!(static GUARD: RefCell<Option<LockGuard>> = const { RefCell::new(None) });
     let server = Server::start();
     let runtime = tokio::runtime::Runtime::new().unwrap();
@@ -218,7 +218,7 @@ fn p12_a_guard_dropped_with_its_threads_locals_frees_the_key() {
 }
 
 #[test]
-fn p12_the_last_handle_waits_for_the_release_and_no_longer_than_told() {
+fn p12_the_last_handle_waits_for_the_release_up_to_the_flush_timeout() {
     let server = Server::start();
     let locker = blocking::Locker::connect(server.url()).unwrap();
     let guard = locker.mutex(unique_key()).ttl(TTL).lock().unwrap();
@@ -239,7 +239,7 @@ fn p12_the_last_handle_waits_for_the_release_and_no_longer_than_told() {
 }
 
 #[tokio::test]
-async fn close_fails_waiters_releases_guards_and_waits_for_it() {
+async fn close_fails_waiters_releases_guards_and_waits_for_the_releases() {
     let server = Server::start();
     let locker = locker(&server).await;
     let guard = held(&locker).await;
@@ -286,13 +286,13 @@ async fn close_takes_waiters_off_the_queue_in_redis() {
 
 /// Where the child finds its server, and what it is to do.
 const URL: &str = "REDLEASE_TEST_URL";
-const PART: &str = "REDLEASE_TEST_PART";
+const SCENARIO: &str = "REDLEASE_TEST_PART";
 
 /// Runs [`child`] in a process of its own; returns what it printed, and whether it ended well.
-fn run_child(server: &Server, part: &str) -> (String, bool) {
+fn run_child(server: &Server, scenario: &str) -> (String, bool) {
     let mut child = child_process(module_path!())
         .env(URL, server.url())
-        .env(PART, part)
+        .env(SCENARIO, scenario)
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
@@ -305,7 +305,7 @@ fn run_child(server: &Server, part: &str) -> (String, bool) {
 #[test]
 #[ignore = "the main of a child process"]
 fn child() {
-    let (Ok(url), Ok(part)) = (std::env::var(URL), std::env::var(PART)) else {
+    let (Ok(url), Ok(scenario)) = (std::env::var(URL), std::env::var(SCENARIO)) else {
         return;
     };
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -319,7 +319,7 @@ fn child() {
         println!("held");
         guard
     };
-    match part.as_str() {
+    match scenario.as_str() {
         "async" => runtime.block_on(async {
             let _guard = acquire.await;
         }),
@@ -358,27 +358,27 @@ fn child() {
 }
 
 #[test]
-fn p12_the_last_statement_of_main_frees_the_key() {
+fn p12_a_guard_dropped_at_the_end_of_main_frees_the_key() {
     let server = Server::start();
-    for part in [
+    for scenario in [
         "async",
         "after the runtime",
         "task",
         "one thread",
         "blocking",
     ] {
-        let (output, well) = run_child(&server, part);
-        assert!(output.contains("held"), "{part}: {output}");
-        assert!(well, "{part}: {output}");
-        assert!(!server.exists("child"), "{part}");
+        let (output, succeeded) = run_child(&server, scenario);
+        assert!(output.contains("held"), "{scenario}: {output}");
+        assert!(succeeded, "{scenario}: {output}");
+        assert!(!server.exists("child"), "{scenario}");
     }
 }
 
 #[test]
 fn p9_a_crashed_holders_lock_is_free_after_its_ttl() {
     let server = Server::start();
-    let (output, well) = run_child(&server, "crash");
-    assert!(output.contains("held") && !well, "{output}");
+    let (output, succeeded) = run_child(&server, "crash");
+    assert!(output.contains("held") && !succeeded, "{output}");
     let locker = blocking::Locker::connect(server.url()).unwrap();
     let granted = locker.mutex("child").try_lock_for(DEADLINE).unwrap();
     assert!(granted.is_some());

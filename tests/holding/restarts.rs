@@ -12,7 +12,7 @@ use crate::common::waiters::*;
 const LONG: Duration = Duration::from_secs(600);
 
 #[tokio::test]
-async fn a_server_that_comes_back_empty_costs_the_guard_and_somebody_else_gets_the_lock() {
+async fn a_restart_without_data_loses_the_lease_and_frees_the_lock() {
     let mut server = Server::start();
     let (ours, theirs) = (connect(&server).await, connect(&server).await);
     let lock = ours.mutex(unique_key()).ttl(LONG);
@@ -30,7 +30,7 @@ async fn a_server_that_comes_back_empty_costs_the_guard_and_somebody_else_gets_t
 }
 
 #[tokio::test]
-async fn a_waiter_outlasts_a_restart_with_the_data() {
+async fn a_waiter_survives_a_restart_with_the_data() {
     let mut server = Server::with(&["--appendonly", "yes", "--appendfsync", "always"]);
     let (ours, theirs) = (connect(&server).await, connect(&server).await);
     let guard = ours.mutex(unique_key()).ttl(LONG).lock().await.unwrap();

@@ -23,7 +23,7 @@ async fn held(server: &Server) -> (Locker, LockGuard) {
 }
 
 /// Waits until two renewals were granted: the second was sent after the call.
-async fn renewed(guard: &LockGuard) {
+async fn until_renewed(guard: &LockGuard) {
     for _ in 0..2 {
         let deadline = Instant::now() + guard.remaining();
         eventually("a renewal", || {
@@ -34,7 +34,7 @@ async fn renewed(guard: &LockGuard) {
 }
 
 async fn assert_survived(server: &Server, guard: LockGuard) {
-    renewed(&guard).await;
+    until_renewed(&guard).await;
     assert!(!guard.is_lost());
     assert!(!guard.lost().is_cancelled());
     let key = guard.key().to_owned();
@@ -69,7 +69,7 @@ async fn p13_a_guard_survives_broken_connections() {
     let (_locker, guard) = held(&server).await;
     for _ in 0..3 {
         server.command::<i64>(&["CLIENT", "KILL", "TYPE", "normal"]);
-        renewed(&guard).await;
+        until_renewed(&guard).await;
     }
     server.command::<i64>(&["CLIENT", "KILL", "TYPE", "normal"]);
     assert_survived(&server, guard).await;
@@ -90,7 +90,7 @@ async fn p13_a_guard_survives_a_restart_with_the_data() {
 }
 
 #[tokio::test]
-async fn p13_a_guard_survives_a_spell_as_a_replica() {
+async fn p13_a_guard_survives_a_temporary_demotion_to_replica() {
     let server = Server::start();
     let (_locker, guard) = held(&server).await;
     let rejected = server.calls("evalsha");
@@ -105,7 +105,7 @@ async fn p13_a_guard_survives_a_spell_as_a_replica() {
 }
 
 #[tokio::test]
-async fn p13_a_replica_is_unavailable_and_an_acquire_outlasts_it() {
+async fn p13_a_replica_is_unavailable_and_an_acquire_waits_for_its_promotion() {
     let server = Server::start();
     let locker = locker(&server).await;
     let lock = locker.mutex(unique_key()).ttl(TTL);
@@ -137,7 +137,7 @@ async fn p13_a_guard_survives_out_of_memory() {
     let (locker, guard) = held(&server).await;
     server.command::<()>(&["CONFIG", "SET", "maxmemory-policy", "noeviction"]);
     server.command::<()>(&["CONFIG", "SET", "maxmemory", "1"]);
-    renewed(&guard).await;
+    until_renewed(&guard).await;
     // A new lock is refused for now, which is no contention and not for good.
     let short = locker.mutex(unique_key()).ttl(TTL);
     let short = short.outage_limit(Duration::from_millis(100));
@@ -162,7 +162,7 @@ async fn p13_a_dropped_guard_is_released_although_the_connection_breaks() {
 }
 
 #[tokio::test]
-async fn p13_a_server_that_went_is_unavailable_and_never_taken() {
+async fn p13_a_dead_server_is_reported_as_unavailable_not_taken() {
     let mut server = Server::start();
     let locker = locker(&server).await;
     server.kill();

@@ -24,7 +24,7 @@ fn is_about(left: Duration, time: Duration) -> bool {
 }
 
 #[tokio::test]
-async fn any_time_will_do_and_zero_is_a_release() {
+async fn any_delay_is_accepted_and_zero_releases_immediately() {
     let server = Server::start();
     let locker = connect(&server).await;
     let century = Duration::from_secs(100 * 365 * 24 * 60 * 60);
@@ -50,7 +50,7 @@ async fn any_time_will_do_and_zero_is_a_release() {
 }
 
 #[tokio::test]
-async fn the_later_end_counts() {
+async fn the_later_of_unlock_after_and_hold_at_least_applies() {
     let server = Server::start();
     let locker = connect(&server).await;
     for (at_least, after, expected) in [
@@ -66,7 +66,7 @@ async fn the_later_end_counts() {
 }
 
 #[tokio::test]
-async fn all_keys_stay_and_the_process_may_end() {
+async fn all_keys_stay_locked_after_the_locker_is_closed() {
     let server = Server::start();
     let locker = connect(&server).await;
     let keys = [unique_key(), unique_key()];
@@ -80,7 +80,7 @@ async fn all_keys_stay_and_the_process_may_end() {
 }
 
 #[tokio::test]
-async fn a_guard_that_is_lost_keeps_nothing() {
+async fn unlock_after_on_a_lost_guard_fails_and_leaves_the_key_unchanged() {
     let server = Server::start();
     let locker = connect(&server).await;
     let lock = locker.mutex(unique_key()).ttl(TTL);
@@ -93,7 +93,7 @@ async fn a_guard_that_is_lost_keeps_nothing() {
 }
 
 #[tokio::test]
-async fn p13_a_reply_that_is_lost_until_the_time_is_over_is_no_loss() {
+async fn p13_no_loss_is_reported_if_replies_are_lost_until_the_delay_has_elapsed() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
     let builder = Locker::builder().command_timeout(DEADLINE).ttl(TTL * 10);
@@ -125,7 +125,7 @@ async fn p13_a_reply_that_is_lost_until_the_time_is_over_is_no_loss() {
 }
 
 /// A waiter of the same process, to which the lease would be handed on, gets it then and not before.
-async fn the_next_is_in_at_that_time(lock: &Lock) {
+async fn assert_waiter_acquires_after_delay(lock: &Lock) {
     let guard = lock.lock().await.unwrap();
     let next = wait_for(lock);
     tokio::task::yield_now().await;
@@ -138,18 +138,18 @@ async fn the_next_is_in_at_that_time(lock: &Lock) {
 }
 
 #[tokio::test]
-async fn it_is_not_handed_over_within_the_process() {
+async fn a_local_waiter_gets_the_lock_only_after_the_delay() {
     let server = Server::start();
     let locker = connect(&server).await;
-    the_next_is_in_at_that_time(&locker.mutex(unique_key()).ttl(TTL)).await;
+    assert_waiter_acquires_after_delay(&locker.mutex(unique_key()).ttl(TTL)).await;
     let memory = Locker::in_memory();
-    the_next_is_in_at_that_time(&memory.mutex(unique_key()).ttl(TTL)).await;
+    assert_waiter_acquires_after_delay(&memory.mutex(unique_key()).ttl(TTL)).await;
 }
 
 /// One of the same locker that waits in Redis: the server does not tell us of our own writes. The best
 /// of a few rounds counts, since the machine may be slow.
 #[tokio::test]
-async fn a_waiter_beside_an_adopted_lease_is_in_at_that_time() {
+async fn a_local_waiter_gets_an_adopted_lock_promptly_after_the_delay() {
     let server = Server::start();
     let locker = connect(&server).await;
     let mut best = DEADLINE;
@@ -168,14 +168,14 @@ async fn a_waiter_beside_an_adopted_lease_is_in_at_that_time() {
 }
 
 #[tokio::test]
-async fn a_quorum_keeps_it_as_well() {
+async fn unlock_after_works_on_a_quorum() {
     let servers = Servers::start(3);
     let locker = Locker::quorum(servers.urls()).await.unwrap();
-    the_next_is_in_at_that_time(&locker.mutex(unique_key()).ttl(TTL)).await;
+    assert_waiter_acquires_after_delay(&locker.mutex(unique_key()).ttl(TTL)).await;
 }
 
 #[test]
-fn the_blocking_api_has_it() {
+fn unlock_after_works_in_the_blocking_api() {
     let server = Server::start();
     let locker = blocking::Locker::connect(server.url()).unwrap();
     let lock = locker.mutex(unique_key()).ttl(TTL);

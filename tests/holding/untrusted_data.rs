@@ -21,21 +21,21 @@ fn waiter_of(server: &Server, key: &str) -> String {
 }
 
 /// Waits until scripts have run that were sent after the call.
-async fn until_later(server: &Server) {
+async fn until_two_heartbeats(server: &Server) {
     let before = scripts(server);
     eventually("two heartbeats", || scripts(server) > before + 1).await;
 }
 
-fn hold_by_a_foreigner(server: &Server, lock: &Lock) {
+fn set_foreign_holder(server: &Server, lock: &Lock) {
     server.command::<()>(&["SET", lock.key(), "foreign", "PX", "60000"]);
 }
 
 #[tokio::test]
-async fn p6_a_forged_grant_releases_nothing_of_others() {
+async fn p6_a_forged_grant_does_not_release_foreign_keys() {
     let server = Server::start();
     let locker = connect(&server).await;
     let lock = locker.mutex(unique_key()).ttl(TTL);
-    hold_by_a_foreigner(&server, &lock);
+    set_foreign_holder(&server, &lock);
     let waiter = wait_for(&lock);
     until_queued(&server, lock.key(), 1).await;
     let other = unique_key();
@@ -45,19 +45,19 @@ async fn p6_a_forged_grant_releases_nothing_of_others() {
         let message = format!("1\n1\n1\n3000\n{value}\n{key}");
         assert_eq!(server.command::<u64>(&["PUBLISH", &channel, &message]), 1);
     }
-    until_later(&server).await;
+    until_two_heartbeats(&server).await;
     assert_eq!(server.get(lock.key()).as_deref(), Some("foreign"));
     assert_eq!(server.get(&other).as_deref(), Some("theirs"));
     waiter.abort();
 }
 
 #[tokio::test]
-async fn p3_a_grant_from_the_future_or_for_years_is_not_believed() {
+async fn p3_a_grant_with_out_of_range_fields_is_ignored() {
     const YEARS: u64 = 9_000_000_000_000_000_000;
     let server = Server::start();
     let locker = connect(&server).await;
     let lock = locker.mutex(unique_key()).ttl(TTL);
-    hold_by_a_foreigner(&server, &lock);
+    set_foreign_holder(&server, &lock);
     let waiter = wait_for(&lock);
     until_queued(&server, lock.key(), 1).await;
     let (channel, value) = (
@@ -76,13 +76,13 @@ async fn p3_a_grant_from_the_future_or_for_years_is_not_believed() {
         let message = format!("{fence}\n{count}\n{stamp}\n{life}\n{value}\n{}", lock.key());
         assert_eq!(server.command::<u64>(&["PUBLISH", &channel, &message]), 1);
     }
-    until_later(&server).await;
+    until_two_heartbeats(&server).await;
     assert!(!waiter.is_finished(), "the lock is a foreigner's");
     waiter.abort();
 }
 
 #[tokio::test]
-async fn p3_a_record_with_a_forged_stamp_grants_no_more_than_there_is() {
+async fn p3_a_forged_timestamp_in_a_waiter_record_does_not_extend_the_lease() {
     let server = Server::start();
     let (here, there) = (connect(&server).await, connect(&server).await);
     let key = unique_key();
@@ -100,7 +100,7 @@ async fn p3_a_record_with_a_forged_stamp_grants_no_more_than_there_is() {
 }
 
 #[tokio::test]
-async fn p8_a_counter_of_no_use_is_named_and_gives_no_number() {
+async fn p8_an_invalid_fencing_counter_fails_the_acquire_and_is_named_in_the_error() {
     let server = Server::start();
     let (here, there) = (connect(&server).await, connect(&server).await);
     for counter in [
@@ -143,7 +143,7 @@ async fn p8_a_counter_of_no_use_is_named_and_gives_no_number() {
 }
 
 #[tokio::test]
-async fn p8_a_quorum_takes_no_number_from_counters_of_no_use() {
+async fn p8_a_quorum_takes_no_fencing_token_from_invalid_counters() {
     let servers = testkit::Servers::start(3);
     let locker = redlease::Locker::quorum(servers.urls()).await.unwrap();
     let key = unique_key();
@@ -165,7 +165,7 @@ async fn p8_a_quorum_takes_no_number_from_counters_of_no_use() {
 }
 
 #[tokio::test]
-async fn p9_a_waiter_gets_the_lock_behind_more_dead_ones_than_one_call_drops() {
+async fn p9_a_waiter_gets_the_lock_behind_more_dead_waiters_than_one_call_removes() {
     let server = Server::start();
     let (here, there) = (connect(&server).await, connect(&server).await);
     for held_while_they_are_dropped in [false, true] {
@@ -191,7 +191,7 @@ async fn p9_a_waiter_gets_the_lock_behind_more_dead_ones_than_one_call_drops() {
 }
 
 #[tokio::test]
-async fn p10_a_grant_to_one_of_ours_that_has_left_goes_on_at_once() {
+async fn p10_a_grant_to_a_cancelled_waiter_is_released_immediately() {
     let server = Server::start();
     let (here, there) = (connect(&server).await, connect(&server).await);
     let key = unique_key();

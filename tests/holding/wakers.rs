@@ -11,9 +11,9 @@ use testkit::eventually_blocking;
 
 const TOKENS: [fn(&LockGuard) -> CancellationToken; 2] = [LockGuard::lost, LockGuard::ended];
 
-struct Run<F>(F);
+struct FnWaker<F>(F);
 
-impl<F: Fn()> Wake for Run<F> {
+impl<F: Fn()> Wake for FnWaker<F> {
     fn wake(self: Arc<Self>) {
         self.0();
     }
@@ -26,7 +26,7 @@ fn p12_a_waker_may_use_and_drop_the_guard() {
         let guard = lock.lock().unwrap();
         let token = token_of(&guard);
         let guard = Mutex::new(Some(guard));
-        let waker = Waker::from(Arc::new(Run(move || {
+        let waker = Waker::from(Arc::new(FnWaker(move || {
             let guard = guard.lock().take().expect("one wake-up");
             assert!(token_of(&guard).is_cancelled());
         })));
@@ -43,11 +43,11 @@ fn p12_a_waker_may_use_and_drop_the_guard() {
 }
 
 #[test]
-fn p12_a_waker_that_panics_does_not_keep_a_dropped_guard_from_its_release() {
+fn p12_a_dropped_guard_is_released_even_if_a_waker_panics() {
     let lock = Locker::in_memory().mutex("k");
     let guard = lock.lock().unwrap();
     let ended = guard.ended();
-    let waker = Waker::from(Arc::new(Run(|| panic!("a waker, on purpose"))));
+    let waker = Waker::from(Arc::new(FnWaker(|| panic!("a waker, on purpose"))));
     let mut fired = pin!(ended.cancelled());
     let before = fired.as_mut().poll(&mut Context::from_waker(&waker));
     assert!(before.is_pending());

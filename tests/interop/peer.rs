@@ -18,14 +18,14 @@ pub const PYTHON: &str = include_str!("peers.py");
 const ROUNDS: usize = 5;
 
 /// Less than a waiter takes that Redis does not tell of the release: it looks every 200 ms.
-const AT_ONCE: Duration = Duration::from_millis(100);
+const MAX_WAKE_DELAY: Duration = Duration::from_millis(100);
 
 /// A process that carries out what it is told, line by line: `try`, `lock` or `release`, and a key.
 /// It answers `true` or `false`. Ends with the value.
 pub struct Peer {
     child: Child,
     commands: ChildStdin,
-    answers: BufReader<ChildStdout>,
+    replies: BufReader<ChildStdout>,
 }
 
 impl Peer {
@@ -37,18 +37,18 @@ impl Peer {
             .unwrap_or_else(|error| panic!("{command:?}: {error}"));
         Self {
             commands: child.stdin.take().expect("a pipe"),
-            answers: BufReader::new(child.stdout.take().expect("a pipe")),
+            replies: BufReader::new(child.stdout.take().expect("a pipe")),
             child,
         }
     }
 
-    pub fn tell(&mut self, word: &str, key: &str) {
+    pub fn send(&mut self, word: &str, key: &str) {
         writeln!(self.commands, "{word} {key}").expect("it reads");
     }
 
-    pub fn answer(&mut self) -> bool {
+    pub fn read_reply(&mut self) -> bool {
         let mut line = String::new();
-        self.answers.read_line(&mut line).expect("an answer");
+        self.replies.read_line(&mut line).expect("an answer");
         match line.trim() {
             "true" => true,
             "false" => false,
@@ -56,9 +56,9 @@ impl Peer {
         }
     }
 
-    pub fn ask(&mut self, word: &str, key: &str) -> bool {
-        self.tell(word, key);
-        self.answer()
+    pub fn request(&mut self, word: &str, key: &str) -> bool {
+        self.send(word, key);
+        self.read_reply()
     }
 }
 
@@ -70,14 +70,14 @@ impl Drop for Peer {
 }
 
 /// Checks that each of the two keeps the other out while it has the key, and no longer.
-pub async fn exclude_each_other(lock: &Lock, key: &str, peer: &mut Peer) {
+pub async fn assert_mutual_exclusion(lock: &Lock, key: &str, peer: &mut Peer) {
     let guard = lock.lock().await.unwrap();
-    assert!(!peer.ask("try", key), "P1: we have {key}");
-    peer.tell("lock", key);
+    assert!(!peer.request("try", key), "P1: we have {key}");
+    peer.send("lock", key);
     guard.unlock().await.unwrap();
-    assert!(peer.answer(), "our release lets it in");
+    assert!(peer.read_reply(), "our release lets it in");
     assert!(lock.try_lock().await.unwrap().is_none(), "P1: it has {key}");
-    assert!(peer.ask("release", key));
+    assert!(peer.request("release", key));
     // Its key would live for a minute.
     let guard = timeout(DEADLINE, lock.lock()).await;
     let guard = guard.expect("its release lets us in").unwrap();
@@ -85,19 +85,19 @@ pub async fn exclude_each_other(lock: &Lock, key: &str, peer: &mut Peer) {
 }
 
 /// A release of the peer wakes our waiter, which does not have to look for itself.
-pub async fn it_wakes_us(lock: &Lock, key: &str, peer: &mut Peer) {
+pub async fn assert_release_wakes_us(lock: &Lock, key: &str, peer: &mut Peer) {
     let mut waits = Vec::new();
     for _ in 0..ROUNDS {
-        assert!(peer.ask("try", key), "{key} is free");
-        waits.push(let_in(lock, key, peer).await);
+        assert!(peer.request("try", key), "{key} is free");
+        waits.push(measure_wake_delay(lock, key, peer).await);
     }
     // A busy machine may be slow; it is not early.
     let fastest = waits.iter().min().expect("some rounds");
-    assert!(*fastest < AT_ONCE, "woken after {waits:?}");
+    assert!(*fastest < MAX_WAKE_DELAY, "woken after {waits:?}");
 }
 
 /// The peer, which has the key, releases it while we wait; returns how long we waited from there.
-async fn let_in(lock: &Lock, key: &str, peer: &mut Peer) -> Duration {
+async fn measure_wake_delay(lock: &Lock, key: &str, peer: &mut Peer) -> Duration {
     let waiter = tokio::spawn({
         let lock = lock.clone();
         async move { lock.lock().await }
@@ -107,7 +107,7 @@ async fn let_in(lock: &Lock, key: &str, peer: &mut Peer) -> Duration {
         assert!(Instant::now() < until, "P1: it has {key}");
     }
     let start = Instant::now();
-    assert!(peer.ask("release", key));
+    assert!(peer.request("release", key));
     let guard = timeout(DEADLINE, waiter).await;
     let guard = guard.expect("its release lets us in").unwrap().unwrap();
     let waited = start.elapsed();

@@ -8,7 +8,7 @@ use redlease::redis::{self, RedisError};
 use redlease::{Error, Locker};
 use testkit::{Proxy, Server, eventually, unique_key};
 
-use crate::common::said;
+use crate::common::logs;
 use crate::common::waiters::{done, wait_for};
 
 const HOSTILE: &str = "a\r\nb\t\0\x1b[2J\x7f\u{85}\u{9b}\u{2028}\u{2029}\u{202e}\u{2066}";
@@ -38,12 +38,12 @@ fn check_error(error: &Error) -> String {
 }
 
 async fn expect_line(words: &[&str]) {
-    eventually(&format!("{words:?}"), || !said::lines(words).is_empty()).await;
+    eventually(&format!("{words:?}"), || !logs::lines(words).is_empty()).await;
 }
 
 /// Acquires, waits for, hands over and loses a lock that has `text` in its prefix and its name.
 async fn check_life_of_a_lock(text: &str, logged: &str) {
-    said::listen();
+    logs::capture();
     let server = Server::start();
     // The colon keeps this from being the start of another test's key.
     let id = format!("{}:", unique_key());
@@ -76,7 +76,7 @@ async fn check_life_of_a_lock(text: &str, logged: &str) {
     }
     expect_line(&["event=\"lease_lost\"", &field]).await;
     expect_line(&[&format!("try_lock{{{field}")]).await;
-    for line in said::lines(&[&id]) {
+    for line in logs::lines(&[&id]) {
         assert!(line.contains(&field), "{line:?}");
         assert_harmless(&line);
     }
@@ -94,7 +94,7 @@ async fn ordinary_names_are_logged_unchanged() {
 
 #[tokio::test]
 async fn an_invalid_owner_label_is_escaped() {
-    said::listen();
+    logs::capture();
     let lock = Locker::in_memory().mutex(unique_key()).owner(HOSTILE);
     let fields = format!("lock={} owner={ESCAPED}", lock.key());
     check_error(&lock.lock().await.expect_err("the label is invalid"));
@@ -105,7 +105,7 @@ async fn an_invalid_owner_label_is_escaped() {
 
 #[tokio::test]
 async fn an_owner_label_that_another_program_wrote_is_escaped() {
-    said::listen();
+    logs::capture();
     let server = Server::start();
     let locker = Locker::connect(server.url()).await.unwrap();
     let lock = locker.mutex(unique_key());
@@ -156,7 +156,7 @@ async fn the_errors_of_a_commit_are_escaped() {
 
 #[tokio::test]
 async fn an_error_reply_is_escaped_and_can_still_be_downcast() {
-    said::listen();
+    logs::capture();
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
     let locker = Locker::connect(proxy.url()).await.unwrap();
@@ -176,7 +176,7 @@ async fn an_error_reply_is_escaped_and_can_still_be_downcast() {
 #[cfg(unix)]
 #[tokio::test]
 async fn the_address_of_a_server_is_escaped() {
-    said::listen();
+    logs::capture();
     let folder = tempfile::tempdir().unwrap();
     let folder = folder.path().display();
     let outcome = Locker::connect(format!("unix://{folder}/a%0Ab%1B")).await;

@@ -5,14 +5,14 @@ use std::time::Duration;
 use redlease::{InMemory, Locker};
 use testkit::*;
 
-use crate::common::said;
+use crate::common::logs;
 use crate::common::waiters::*;
 
 /// Waits for lines with these words, and returns them.
 async fn lines(words: &[&str]) -> Vec<String> {
     let mut lines = Vec::new();
     eventually(&format!("{words:?}"), || {
-        lines = said::lines(words);
+        lines = logs::lines(words);
         !lines.is_empty()
     })
     .await;
@@ -20,13 +20,13 @@ async fn lines(words: &[&str]) -> Vec<String> {
 }
 
 async fn locker(url: &str, owner: &str) -> Locker {
-    said::listen();
+    logs::capture();
     let builder = Locker::builder().owner(owner).flush_timeout(Duration::ZERO);
     builder.connect(url).await.unwrap()
 }
 
 #[tokio::test]
-async fn one_of_the_calls_that_wait_for_a_key_asks_who_has_it() {
+async fn concurrent_waiters_for_a_key_log_its_holder_once() {
     let server = Server::start();
     let one = locker(&server.url(), "holding").await;
     let two = locker(&server.url(), "waiting").await;
@@ -45,17 +45,17 @@ async fn one_of_the_calls_that_wait_for_a_key_asks_who_has_it() {
     for writer in writers {
         done(writer).await.unlock().await.unwrap();
     }
-    assert_eq!(said::lines(&words).len(), 1);
+    assert_eq!(logs::lines(&words).len(), 1);
     // The next one that waits asks anew.
     let guard = reader.lock().await.unwrap();
     let writer = wait_for(&two.writer(guard.key()));
-    eventually("a line", || said::lines(&words).len() == 2).await;
+    eventually("a line", || logs::lines(&words).len() == 2).await;
     guard.unlock().await.unwrap();
     done(writer).await.unlock().await.unwrap();
 }
 
 #[tokio::test]
-async fn the_locks_that_an_outage_costs_are_a_line_and_a_number() {
+async fn leases_lost_in_an_outage_are_logged_as_one_warning_and_a_count() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
     let locker = locker(&proxy.url(), "outage").await;
@@ -75,12 +75,12 @@ async fn the_locks_that_an_outage_costs_are_a_line_and_a_number() {
         "count=29 ",
     ])
     .await;
-    let lost = said::lines(&["WARN", "the lease was lost", "owner=outage "]);
+    let lost = logs::lines(&["WARN", "the lease was lost", "owner=outage "]);
     assert_eq!((lost.len(), rest.len()), (1, 1), "{lost:?} {rest:?}");
 }
 
 #[tokio::test]
-async fn a_release_that_is_not_confirmed_is_one_line() {
+async fn an_unconfirmed_release_is_logged_once() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
     let locker = locker(&proxy.url(), "unconfirmed").await;
@@ -96,51 +96,54 @@ async fn a_release_that_is_not_confirmed_is_one_line() {
     ];
     lines(&words).await;
     tokio::time::sleep(Duration::from_secs(5)).await;
-    assert_eq!(said::lines(&words).len(), 1);
+    assert_eq!(logs::lines(&words).len(), 1);
     drop(locker);
-    let more = said::lines(&["more releases were not confirmed", lock.key()]);
+    let more = logs::lines(&["more releases were not confirmed", lock.key()]);
     assert!(more.is_empty(), "{more:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_wait_for_a_key_without_a_ttl_is_told_after_half_a_minute() {
-    said::listen();
+async fn waiting_for_a_key_without_a_ttl_is_logged_after_30_seconds_in_memory() {
+    logs::capture();
     let store = InMemory::new();
     let lock = store.locker().mutex(unique_key());
     store.steal(lock.key());
     let limit = Duration::from_secs(90);
     assert!(lock.try_lock_for(limit).await.unwrap().is_none());
     let words = ["no ttl", &format!("lock={} ", lock.key())];
-    let told = said::lines(&words);
-    assert_eq!(told.len(), 1, "{told:?}");
+    let logged = logs::lines(&words);
+    assert_eq!(logged.len(), 1, "{logged:?}");
     assert!(
-        told[0].contains("holder=\"som\"… of 13 bytes waited=3"),
-        "{told:?}"
+        logged[0].contains("holder=\"som\"… of 13 bytes waited=3"),
+        "{logged:?}"
     );
 }
 
 #[tokio::test]
-async fn what_another_program_left_without_a_ttl_is_told_after_half_a_minute() {
+async fn waiting_for_a_key_without_a_ttl_is_logged_after_30_seconds_on_a_server() {
     let server = Server::start();
     let lock = locker(&server.url(), "endless").await.mutex(unique_key());
     server.command::<()>(&["SET", lock.key(), "taken"]);
     let outcome = lock.try_lock_for(Duration::from_secs(32)).await;
     assert!(!matches!(outcome, Ok(Some(_))));
-    let told = lines(&["no ttl", &format!("lock={} ", lock.key())]).await;
-    assert_eq!(told.len(), 1, "{told:?}");
-    assert!(told[0].contains("holder=\"taken\" waited=3"), "{told:?}");
+    let logged = lines(&["no ttl", &format!("lock={} ", lock.key())]).await;
+    assert_eq!(logged.len(), 1, "{logged:?}");
+    assert!(
+        logged[0].contains("holder=\"taken\" waited=3"),
+        "{logged:?}"
+    );
 }
 
 /// A call whose wait is reported takes another way than one without a subscriber.
 #[tokio::test(start_paused = true)]
-async fn p11_a_reported_call_that_is_first_polled_without_budget_keeps_its_place() {
-    said::listen();
-    assert_first_without_budget_is_first(&Locker::in_memory().mutex("no budget")).await;
+async fn p11_a_logged_call_that_is_first_polled_without_budget_keeps_its_place() {
+    logs::capture();
+    assert_call_without_budget_keeps_its_place(&Locker::in_memory().mutex("no budget")).await;
 }
 
 #[tokio::test]
-async fn missing_replicas_are_reported_once_for_all_callers_and_not_as_silence() {
-    said::listen();
+async fn missing_replicas_cause_a_single_warning_for_all_callers() {
+    logs::capture();
     let server = Server::start();
     let builder = Locker::builder().wait_for_replicas(2);
     let locker = builder.connect(server.url()).await.unwrap();
@@ -151,5 +154,5 @@ async fn missing_replicas_are_reported_once_for_all_callers_and_not_as_silence()
     lines(&words).await;
     let waits = server.calls("wait");
     eventually("all try again", || server.calls("wait") > waits + 2).await;
-    assert_eq!(said::lines(&["WARN", &at]).len(), 1);
+    assert_eq!(logs::lines(&["WARN", &at]).len(), 1);
 }

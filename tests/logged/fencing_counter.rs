@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use redlease::{Builder, Error, Lock, Locker};
 use testkit::*;
 
-use crate::common::said;
+use crate::common::logs;
 use crate::common::waiters::*;
 
 const MINUTE: i64 = 60_000;
@@ -36,7 +36,7 @@ fn for_ten_minutes() -> Builder {
 }
 
 #[tokio::test]
-async fn the_counter_is_left_behind_for_an_hour_or_as_long_as_the_locker_says() {
+async fn the_counter_expires_after_an_hour_or_the_configured_ttl() {
     let server = Server::start();
     for (builder, longest) in [(Locker::builder(), HOUR), (for_ten_minutes(), 10 * MINUTE)] {
         let locker = builder.connect(server.url()).await.unwrap();
@@ -59,7 +59,7 @@ async fn the_counter_is_left_behind_for_an_hour_or_as_long_as_the_locker_says() 
 }
 
 #[tokio::test]
-async fn a_quorum_leaves_its_counters_for_as_long() {
+async fn the_counters_of_a_quorum_expire_after_the_configured_ttl() {
     let servers = Servers::start(3);
     let locker = for_ten_minutes().quorum(servers.urls()).await.unwrap();
     let key = unique_key();
@@ -83,7 +83,7 @@ async fn a_quorum_leaves_its_counters_for_as_long() {
 
 /// What a process of an older version left expires after seven days; its clock was ahead.
 #[tokio::test]
-async fn p8_a_token_is_larger_than_one_of_a_former_version() {
+async fn p8_tokens_continue_from_a_counter_left_by_an_older_version() {
     let server = Server::start();
     let locker = connect(&server).await;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
@@ -123,20 +123,20 @@ async fn p8_readers_without_a_writer_in_between_get_the_same_token() {
     assert!(ttl(&server, &counter) > HOUR, "each reader extends it");
 }
 
-fn why(error: &Error) -> String {
+fn refusal_text(error: &Error) -> String {
     assert!(matches!(error, Error::Refused { .. }), "{error:?}");
     format!("{error}: {}", error.source().expect("a cause"))
 }
 
 #[tokio::test]
-async fn something_else_in_the_place_of_the_counter_keeps_its_ttl() {
+async fn a_foreign_value_in_the_counter_key_is_refused_and_keeps_its_ttl() {
     let server = Server::start();
     let locker = connect(&server).await;
     for lock in each_kind(&locker) {
         let counter = counter_of(lock.keys().next().unwrap());
         server.command::<()>(&["SET", &counter, "mine", "PX", "20000"]);
         let error = lock.lock().await.unwrap_err();
-        assert!(why(&error).contains(&counter), "{error:?}");
+        assert!(refusal_text(&error).contains(&counter), "{error:?}");
         assert_eq!(server.get(&counter).as_deref(), Some("mine"), "{lock:?}");
         let left = ttl(&server, &counter);
         assert!(left > 0 && left <= 20_000, "{lock:?}: {left}");
@@ -144,7 +144,7 @@ async fn something_else_in_the_place_of_the_counter_keeps_its_ttl() {
 }
 
 #[tokio::test]
-async fn a_lock_that_has_the_name_of_anothers_counter_is_refused_while_that_is_there() {
+async fn a_clash_with_another_locks_counter_key_is_refused_and_names_both_locks() {
     let server = Server::start();
     let locker = connect(&server).await;
     let one = locker.mutex(unique_key());
@@ -152,7 +152,7 @@ async fn a_lock_that_has_the_name_of_anothers_counter_is_refused_while_that_is_t
 
     // The one that is held first keeps the lock, and the other hears at once of both.
     let guard = other.lock().await.unwrap();
-    names_both(&one.lock().await.unwrap_err(), &one, &other);
+    assert_names_both(&one.lock().await.unwrap_err(), &one, &other);
     guard.renew().await.unwrap();
     guard.unlock().await.unwrap();
 
@@ -163,19 +163,19 @@ async fn a_lock_that_has_the_name_of_anothers_counter_is_refused_while_that_is_t
         lock.map(Some),
         other.try_lock_for(TTL).await,
     ] {
-        names_both(&outcome.unwrap_err(), &one, &other);
+        assert_names_both(&outcome.unwrap_err(), &one, &other);
     }
 }
 
 /// Checks that an error names both locks.
-fn names_both(error: &Error, one: &Lock, other: &Lock) {
-    let error = why(error);
+fn assert_names_both(error: &Error, one: &Lock, other: &Lock) {
+    let error = refusal_text(error);
     let names = [one, other].map(|lock| format!("{:?}", lock.key()));
     assert!(names.iter().all(|name| error.contains(name)), "{error}");
 }
 
 #[tokio::test]
-async fn a_lock_that_has_the_name_of_anothers_queue_is_named_where_they_meet() {
+async fn a_clash_with_another_locks_queue_keys_is_refused_and_names_both_locks() {
     let server = Server::start();
     let (here, there) = (connect(&server).await, connect(&server).await);
     for what in ["lock-queue", "lock-waiters"] {
@@ -184,11 +184,11 @@ async fn a_lock_that_has_the_name_of_anothers_queue_is_named_where_they_meet() {
         // As long as nobody waits, both work.
         let (first, second) = (one.lock().await.unwrap(), other.lock().await.unwrap());
         let error = there.mutex(one.key()).lock().await.unwrap_err();
-        names_both(&error, &one, &other);
+        assert_names_both(&error, &one, &other);
         second.unlock().await.unwrap();
         let waiter = wait_for(&there.mutex(one.key()));
         until_queued(&server, one.key(), 1).await;
-        names_both(&other.lock().await.unwrap_err(), &one, &other);
+        assert_names_both(&other.lock().await.unwrap_err(), &one, &other);
         first.unlock().await.unwrap();
         done(waiter).await.unlock().await.unwrap();
         other.lock().await.unwrap().unlock().await.unwrap();
@@ -196,7 +196,7 @@ async fn a_lock_that_has_the_name_of_anothers_queue_is_named_where_they_meet() {
 }
 
 #[tokio::test]
-async fn a_lock_that_has_the_name_of_anothers_weights_is_named_where_they_meet() {
+async fn a_clash_with_another_locks_weights_key_is_refused_and_names_both_locks() {
     let server = Server::start();
     let locker = connect(&server).await;
     let two = locker.permits(unique_key(), 2, 3).ttl(TTL / 10);
@@ -204,9 +204,9 @@ async fn a_lock_that_has_the_name_of_anothers_weights_is_named_where_they_meet()
     let other = locker.mutex(format!("{{{}}}:lock-weights", two.key()));
 
     let guard = two.lock().await.unwrap();
-    names_both(&other.lock().await.unwrap_err(), &two, &other);
+    assert_names_both(&other.lock().await.unwrap_err(), &two, &other);
     let both = locker.all([other.key().to_owned(), unique_key()]);
-    names_both(&both.lock().await.unwrap_err(), &two, &other);
+    assert_names_both(&both.lock().await.unwrap_err(), &two, &other);
     guard.unlock().await.unwrap();
 
     // A holder of a single permit has no weight, so it does not affect the other lock.
@@ -216,15 +216,15 @@ async fn a_lock_that_has_the_name_of_anothers_weights_is_named_where_they_meet()
     assert!(ttl(&server, other.key()) > 5_000, "not that of the permits");
     light.unlock().await.unwrap();
     for lock in [&one, &two] {
-        names_both(&lock.lock().await.unwrap_err(), &two, &other);
+        assert_names_both(&lock.lock().await.unwrap_err(), &two, &other);
     }
     guard.unlock().await.unwrap();
     two.lock().await.unwrap().unlock().await.unwrap();
 }
 
 #[tokio::test]
-async fn a_name_like_that_of_another_locks_counter_is_warned_of_once() {
-    said::listen();
+async fn a_lock_named_like_a_counter_key_causes_one_warning() {
+    logs::capture();
     let server = Server::start();
     let key = unique_key();
     let lock = connect(&server).await.mutex(counter_of(&key));
@@ -236,7 +236,7 @@ async fn a_name_like_that_of_another_locks_counter_is_warned_of_once() {
         "rename one of them",
         &format!("lock={} ", lock.key()),
     ];
-    let told = said::lines(&words);
-    assert_eq!(told.len(), 1, "{told:?}");
-    assert!(told[0].contains(&format!("other={key:?}")), "{told:?}");
+    let logged = logs::lines(&words);
+    assert_eq!(logged.len(), 1, "{logged:?}");
+    assert!(logged[0].contains(&format!("other={key:?}")), "{logged:?}");
 }

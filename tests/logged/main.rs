@@ -10,7 +10,7 @@ mod no_pushes;
 mod observing;
 mod proxies;
 mod restart_grace;
+mod self_deadlock;
 mod suitability;
 mod url_typos;
 mod urls;
-mod waiting_for_oneself;

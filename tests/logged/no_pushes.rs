@@ -6,22 +6,22 @@ use redlease::Locker;
 use testkit::*;
 use tokio::time::sleep;
 
-use crate::common::said;
+use crate::common::logs;
 use crate::common::waiters::*;
 
 /// More than a heartbeat where pushes are counted on, far less than a renewal.
 const A_HEARTBEAT: Duration = Duration::from_secs(3);
 
 /// How often it was said that a server tells nothing.
-fn times_said(server: &str) -> usize {
-    said::times_said(server, "no pushes")
+fn no_push_warnings(server: &str) -> usize {
+    logs::count(server, "no pushes")
 }
 
 /// Two lockers give each other the lock, and a foreign client takes and gives it.
 async fn take_turns(server: &Server, url: &str, name: &str) {
     let a = Locker::connect(url).await.unwrap();
     let b = Locker::connect(url).await.unwrap();
-    let before = times_said(name);
+    let before = no_push_warnings(name);
     let key = unique_key();
     let mut guard = a.mutex(&key).ttl(TTL).lock().await.unwrap();
     for turn in 0..6 {
@@ -45,44 +45,44 @@ async fn take_turns(server: &Server, url: &str, name: &str) {
     assert!(!guard.is_lost());
     guard.unlock().await.unwrap();
     // For each of the two lockers once at most; what was said before is of earlier ones.
-    assert!(times_said(name) <= before + 2, "said more than once");
+    assert!(no_push_warnings(name) <= before + 2, "said more than once");
     drop((a, b));
     until_only_fences_are_left(server).await;
 }
 
 #[tokio::test]
-async fn waiters_get_their_turns_on_a_server_that_speaks_resp2_only() {
-    said::listen();
+async fn waiters_acquire_on_a_resp2_only_server() {
+    logs::capture();
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
     proxy.refuse_hello();
     take_turns(&server, &proxy.url(), &proxy.server()).await;
     assert_eq!(
-        times_said(&proxy.server()),
+        no_push_warnings(&proxy.server()),
         2,
         "once a locker: {:?}",
-        said::said(&proxy.server(), "no pushes")
+        logs::server_lines(&proxy.server(), "no pushes")
     );
 }
 
 #[tokio::test]
-async fn waiters_get_their_turns_although_a_proxy_swallows_every_push() {
-    said::listen();
+async fn waiters_acquire_although_a_proxy_drops_every_push() {
+    logs::capture();
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
     proxy.swallow_pushes();
     take_turns(&server, &proxy.url(), &proxy.server()).await;
     assert_eq!(
-        times_said(&proxy.server()),
+        no_push_warnings(&proxy.server()),
         2,
         "once a locker: {:?}",
-        said::said(&proxy.server(), "no pushes")
+        logs::server_lines(&proxy.server(), "no pushes")
     );
 }
 
 #[tokio::test]
-async fn p11_pushes_that_stop_to_come_are_noticed() {
-    said::listen();
+async fn p11_missing_pushes_are_detected() {
+    logs::capture();
     let Some(server) = Server::with_command("HELLO") else {
         return;
     };
@@ -100,13 +100,13 @@ async fn p11_pushes_that_stop_to_come_are_noticed() {
         first.unlock().await.unwrap();
         let second = within(A_HEARTBEAT, "the grant", waiter).await.unwrap();
         second.unlock().await.unwrap();
-        assert_eq!(times_said(&proxy.server()), usize::from(round > 0));
+        assert_eq!(no_push_warnings(&proxy.server()), usize::from(round > 0));
     }
 }
 
 #[tokio::test]
-async fn waiters_get_their_turns_without_the_rights_for_pushes() {
-    said::listen();
+async fn waiters_acquire_without_the_acl_rights_for_pushes() {
+    logs::capture();
     let Some(server) = Server::with_command("ACL") else {
         return;
     };
@@ -124,11 +124,11 @@ async fn waiters_get_their_turns_without_the_rights_for_pushes() {
     for (user, rights) in users {
         server.add_user(user, &[&["~*"], rights].concat());
         let name = format!("127.0.0.1:{}", server.port);
-        let before = times_said(&name);
+        let before = no_push_warnings(&name);
         let url = format!("redis://{user}:pw@{name}/");
         take_turns(&server, &url, &name).await;
-        let said = times_said(&name) - before;
-        assert!((1..=2).contains(&said), "{user}: said {said} times");
+        let logs = no_push_warnings(&name) - before;
+        assert!((1..=2).contains(&logs), "{user}: said {logs} times");
     }
 }
 
@@ -141,8 +141,8 @@ fn server_without_tracking() -> Option<(Server, String)> {
 }
 
 #[tokio::test]
-async fn without_tracking_a_lock_is_handed_over_at_once_and_waiters_ask_seldom() {
-    said::listen();
+async fn without_tracking_grants_are_prompt_and_waiters_rarely_poll() {
+    logs::capture();
     let Some((server, url)) = server_without_tracking() else {
         return;
     };
@@ -161,8 +161,8 @@ async fn without_tracking_a_lock_is_handed_over_at_once_and_waiters_ask_seldom()
     let time = Duration::from_secs(4);
     sleep(time).await;
     // The first asks five times a second, the other two once. Without grants, each asks 20 times.
-    let asked = scripts(&server) - before;
-    assert!(asked <= 48, "{asked} requests of three waiters in {time:?}");
+    let sent = scripts(&server) - before;
+    assert!(sent <= 48, "{sent} requests of three waiters in {time:?}");
     for waiter in waiters {
         guard.unlock().await.unwrap();
         guard = within(A_HEARTBEAT, "its turn", waiter).await.unwrap();
@@ -182,7 +182,7 @@ async fn without_tracking_a_lock_is_handed_over_at_once_and_waiters_ask_seldom()
     let median = times[times.len() / 2];
     assert!(median < Duration::from_millis(50), "{times:?}");
     let name = format!("127.0.0.1:{}", server.port);
-    let warnings = said::said(&name, "no pushes");
+    let warnings = logs::server_lines(&name, "no pushes");
     assert_eq!(warnings.len(), 4, "once a locker: {warnings:?}");
     for warning in warnings {
         let words = "a stolen lock is only detected at the next renewal";
@@ -213,11 +213,11 @@ async fn without_tracking_the_first_waiter_finds_a_key_that_a_foreign_holder_fre
 /// The first of those who wait for permits is told when to ask again. If that meets a heartbeat that
 /// is answered with a grant, the grant was delivered all the same.
 #[tokio::test]
-async fn waiters_that_are_told_when_to_ask_do_not_miss_their_grants() {
+async fn wake_up_hints_do_not_cause_a_false_no_pushes_warning() {
     const LIMIT: u64 = 10;
     const TASKS: usize = 60;
     const ROUNDS: usize = 15;
-    said::listen();
+    logs::capture();
     let server = Server::start();
     let name = format!("127.0.0.1:{}", server.port);
     let key = unique_key();
@@ -238,12 +238,12 @@ async fn waiters_that_are_told_when_to_ask_do_not_miss_their_grants() {
     for task in tasks {
         done(task).await;
     }
-    assert_eq!(times_said(&name), 0);
+    assert_eq!(no_push_warnings(&name), 0);
 }
 
 #[tokio::test]
-async fn a_cut_during_hello_is_not_taken_for_a_server_without_resp3() {
-    said::listen();
+async fn a_disconnect_during_hello_is_not_mistaken_for_missing_resp3() {
+    logs::capture();
     let server = Server::start();
     if !server.has_hello() {
         return;
@@ -259,5 +259,5 @@ async fn a_cut_during_hello_is_not_taken_for_a_server_without_resp3() {
     let lock = locker.mutex(unique_key());
     let (guard, ()) = tokio::join!(lock.lock(), cut);
     guard.unwrap().unlock().await.unwrap();
-    assert_eq!(said::said(&proxy.server(), "no pushes"), [""; 0]);
+    assert_eq!(logs::server_lines(&proxy.server(), "no pushes"), [""; 0]);
 }

@@ -9,7 +9,7 @@ use redlease::{InMemory, Locker, blocking};
 use testkit::*;
 use tracing::Instrument;
 
-use crate::common::said;
+use crate::common::logs;
 use crate::common::waiters::*;
 
 const CHAPTER: &str = include_str!("../../docs/observing.md");
@@ -44,7 +44,7 @@ fn joined(literal: &str) -> String {
     parts.fold(first, |text, part| text + part.trim_start())
 }
 
-fn events_of_the_source() -> BTreeSet<Event> {
+fn events_in_source() -> BTreeSet<Event> {
     let mut events = BTreeSet::new();
     for text in all_sources() {
         let text = text.replace("lease_event!(", "event!(lease ");
@@ -89,7 +89,7 @@ fn quoted(cell: &str) -> BTreeSet<String> {
 }
 
 #[test]
-fn the_chapter_lists_each_event_of_the_source_and_no_other() {
+fn the_guide_lists_exactly_the_events_in_the_source() {
     let levels = ["TRACE", "DEBUG", "INFO", "WARN", "ERROR"];
     let listed = rows().filter(|cells| levels.contains(&cells[0]));
     let listed: BTreeSet<Event> = listed
@@ -103,12 +103,12 @@ fn the_chapter_lists_each_event_of_the_source_and_no_other() {
             )
         })
         .collect();
-    let told = events_of_the_source();
-    assert!(told.len() > 20, "the events were not found");
-    let names: BTreeSet<_> = told.iter().map(|(_, name, ..)| name).collect();
-    assert_eq!(names.len(), told.len(), "two events have the same name");
-    let missing: Vec<_> = told.difference(&listed).collect();
-    let surplus: Vec<_> = listed.difference(&told).collect();
+    let logged = events_in_source();
+    assert!(logged.len() > 20, "the events were not found");
+    let names: BTreeSet<_> = logged.iter().map(|(_, name, ..)| name).collect();
+    assert_eq!(names.len(), logged.len(), "two events have the same name");
+    let missing: Vec<_> = logged.difference(&listed).collect();
+    let surplus: Vec<_> = listed.difference(&logged).collect();
     assert!(
         missing.is_empty() && surplus.is_empty(),
         "missing: {missing:#?}, surplus: {surplus:#?}"
@@ -116,7 +116,7 @@ fn the_chapter_lists_each_event_of_the_source_and_no_other() {
 }
 
 #[test]
-fn the_chapter_lists_each_span_of_the_source_and_no_other() {
+fn the_guide_lists_exactly_the_spans_in_the_source() {
     let section = CHAPTER.split("### Spans").nth(1).unwrap();
     let section = section.split("### ").next().unwrap();
     let listed = section.lines().filter(|line| line.starts_with("| `"));
@@ -133,7 +133,7 @@ fn the_chapter_lists_each_span_of_the_source_and_no_other() {
 }
 
 #[test]
-fn the_chapter_lists_each_metric_of_the_source_and_no_other() {
+fn the_guide_lists_exactly_the_metrics_in_the_source() {
     let listed = rows().filter(|cells| cells[0].starts_with("`redlease_"));
     let listed: BTreeSet<_> = listed.flat_map(|cells| quoted(cells[0])).collect();
     let named: BTreeSet<String> = all_sources()
@@ -146,7 +146,7 @@ fn the_chapter_lists_each_metric_of_the_source_and_no_other() {
 }
 
 async fn locker(url: &str, owner: &str) -> Locker {
-    said::listen();
+    logs::capture();
     let builder = Locker::builder().owner(owner);
     builder.connect(url).await.unwrap()
 }
@@ -155,7 +155,7 @@ async fn locker(url: &str, owner: &str) -> Locker {
 async fn line(words: &[&str]) -> String {
     let mut lines = Vec::new();
     eventually(&format!("{words:?}"), || {
-        lines = said::lines(words);
+        lines = logs::lines(words);
         !lines.is_empty()
     })
     .await;
@@ -163,7 +163,7 @@ async fn line(words: &[&str]) -> String {
 }
 
 #[tokio::test]
-async fn a_lock_is_followed_from_process_to_process() {
+async fn each_acquire_wait_handover_and_release_is_logged() {
     let server = Server::start();
     let one = locker(&server.url(), "one").await;
     let two = locker(&server.url(), "two").await;
@@ -232,13 +232,13 @@ async fn no_line_has_a_field_twice_and_all_have_one_target() {
     };
     work.instrument(request).await;
     line(&["run{", "close", &key]).await;
-    let told = said::lines(&[&format!("lock={key} ")]);
+    let logged = logs::lines(&[&format!("lock={key} ")]);
     let of_caller = format!("request{{id={key}}}");
     for words in ["the lock was acquired", "waiting for", "lock released"] {
-        let told = told.iter().find(|line| line.contains(words)).unwrap();
-        assert!(told.contains(&of_caller), "{told}");
+        let logged = logged.iter().find(|line| line.contains(words)).unwrap();
+        assert!(logged.contains(&of_caller), "{logged}");
     }
-    for line in &told {
+    for line in &logged {
         assert!(line.contains(" redlease: "), "{line}");
         for field in [" lock=", " owner=", " fence=", " waited="] {
             let times = line.replace('{', " ").matches(field).count();
@@ -248,8 +248,8 @@ async fn no_line_has_a_field_twice_and_all_have_one_target() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_long_wait_for_another_process_is_a_line_a_minute() {
-    said::listen();
+async fn a_long_wait_for_another_process_is_logged_once_a_minute() {
+    logs::capture();
     let store = InMemory::new();
     let (here, there) = (store.locker(), store.locker());
     let second = Duration::from_secs(1);
@@ -264,7 +264,7 @@ async fn a_long_wait_for_another_process_is_a_line_a_minute() {
         let mut lines = Vec::new();
         for wait in [4 * second, 3 * second, 55 * second, 5 * second] {
             tokio::time::sleep(wait).await;
-            lines.push(said::lines(&words).len());
+            lines.push(logs::lines(&words).len());
         }
         assert_eq!(lines, [0, 1, 1, 2], "{held:?}");
         for waiter in waiters {
@@ -274,7 +274,7 @@ async fn a_long_wait_for_another_process_is_a_line_a_minute() {
 }
 
 #[tokio::test]
-async fn the_renewals_of_a_lock_are_told() {
+async fn renewals_are_logged() {
     let server = Server::start();
     let locker = locker(&server.url(), "renewing").await;
     let lock = locker
@@ -293,23 +293,26 @@ async fn the_renewals_of_a_lock_are_told() {
 }
 
 #[tokio::test]
-async fn the_events_of_a_routine_are_in_the_span_of_its_lock() {
-    said::listen();
+async fn events_inside_run_are_in_the_span_of_its_lock() {
+    logs::capture();
     let lock = Locker::in_memory().mutex(unique_key());
     let token = async |guard: &redlease::LockGuard| {
         tracing::info!("working in async");
         guard.fencing_token()
     };
     let token = lock.run(token).await.unwrap();
-    let told = line(&["working in async"]).await;
+    let logged = line(&["working in async"]).await;
     let key = lock.key();
-    assert!(told.contains(&format!("run{{lock={key} ")), "{told}");
-    assert!(told.contains(&format!(" fence={token} waited=")), "{told}");
+    assert!(logged.contains(&format!("run{{lock={key} ")), "{logged}");
+    assert!(
+        logged.contains(&format!(" fence={token} waited=")),
+        "{logged}"
+    );
 }
 
 #[test]
 fn the_blocking_api_has_the_same_spans() {
-    said::listen();
+    logs::capture();
     let lock = blocking::Locker::in_memory().mutex(unique_key());
     let key = lock.key();
     let routine = |guard: &blocking::LockGuard| {
@@ -317,10 +320,10 @@ fn the_blocking_api_has_the_same_spans() {
         guard.fencing_token()
     };
     let token = lock.run_checked(routine).unwrap();
-    let told = said::lines(&["working in place", &format!("run{{lock={key} ")]);
+    let logged = logs::lines(&["working in place", &format!("run{{lock={key} ")]);
     assert!(
-        told[0].contains(&format!(" fence={token} waited=")),
-        "{told:?}"
+        logged[0].contains(&format!(" fence={token} waited=")),
+        "{logged:?}"
     );
     let guard = lock.lock().unwrap();
     assert!(lock.try_lock().unwrap().is_none());
@@ -331,13 +334,13 @@ fn the_blocking_api_has_the_same_spans() {
     );
     drop(guard);
     for span in ["lock", "try_lock", "try_lock_for"] {
-        let told = said::lines(&["close", &format!(" {span}{{lock={key} ")]);
-        assert_eq!(told.len(), 1, "{span}");
+        let logged = logs::lines(&["close", &format!(" {span}{{lock={key} ")]);
+        assert_eq!(logged.len(), 1, "{span}");
     }
 }
 
 #[tokio::test]
-async fn an_outage_is_told_once_for_all_who_wait() {
+async fn an_outage_is_logged_once_for_all_waiters() {
     let server = Server::start();
     let locker = locker(&server.url(), "patient").await;
     server.freeze();
@@ -348,7 +351,7 @@ async fn an_outage_is_told_once_for_all_who_wait() {
     let words = ["WARN", "redis is not responding", &name, "silent="];
     line(&words).await;
     tokio::time::sleep(Duration::from_secs(2)).await;
-    assert_eq!(said::lines(&words).len(), 1);
+    assert_eq!(logs::lines(&words).len(), 1);
     server.thaw();
     for waiter in waiters {
         drop(done(waiter).await);
@@ -356,7 +359,7 @@ async fn an_outage_is_told_once_for_all_who_wait() {
 }
 
 #[tokio::test]
-async fn an_outage_is_told_while_a_lock_is_held() {
+async fn an_outage_is_logged_while_a_lock_is_held() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
     let locker = locker(&proxy.url(), "holding").await;
@@ -370,7 +373,7 @@ async fn an_outage_is_told_while_a_lock_is_held() {
 }
 
 #[tokio::test]
-async fn a_server_that_refuses_to_write_is_not_told_to_be_silent() {
+async fn a_server_that_refuses_writes_is_not_logged_as_unresponsive() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
     let locker = locker(&proxy.url(), "refused").await;
@@ -380,14 +383,14 @@ async fn a_server_that_refuses_to_write_is_not_told_to_be_silent() {
     let waiter = wait_for(&locker.mutex(unique_key()));
     let name = format!("server={} ", proxy.server());
     line(&["WARN", "redis is refusing writes", "MISCONF", &name]).await;
-    let silence = said::lines(&["is not responding", &name]);
+    let silence = logs::lines(&["is not responding", &name]);
     assert_eq!(silence, Vec::<String>::new());
     proxy.unblock_command("EVALSHA");
     drop(done(waiter).await);
 }
 
 #[tokio::test]
-async fn a_campaign_that_is_refused_says_so_although_nobody_awaits_it() {
+async fn a_refused_campaign_warns_once_even_if_not_awaited() {
     let server = Server::start();
     let locker = locker(&server.url(), "candidate").await;
     let key = unique_key();
@@ -398,7 +401,7 @@ async fn a_campaign_that_is_refused_says_so_although_nobody_awaits_it() {
     line(&words).await;
     // Long enough for further attempts.
     tokio::time::sleep(Duration::from_millis(2500)).await;
-    assert_eq!(said::lines(&words).len(), 1);
+    assert_eq!(logs::lines(&words).len(), 1);
 }
 
 #[tokio::test]
@@ -415,8 +418,8 @@ async fn the_warning_of_a_refused_campaign_says_that_it_pauses() {
 }
 
 #[tokio::test]
-async fn a_campaign_with_an_invalid_option_says_so_although_nobody_awaits_it() {
-    said::listen();
+async fn a_campaign_with_an_invalid_option_warns_even_if_not_awaited() {
+    logs::capture();
     let key = unique_key();
     let _campaign = Locker::in_memory().mutex(&key).owner("web-1\n").campaign();
     line(&[
@@ -430,7 +433,7 @@ async fn a_campaign_with_an_invalid_option_says_so_although_nobody_awaits_it() {
 }
 
 #[tokio::test]
-async fn a_short_outage_is_not_told() {
+async fn a_short_outage_is_not_logged() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
     let locker = locker(&proxy.url(), "patient").await;
@@ -443,11 +446,11 @@ async fn a_short_outage_is_not_told() {
         "redis is not responding",
         &format!("server={} ", proxy.server()),
     ];
-    assert_eq!(said::lines(&words), Vec::<String>::new());
+    assert_eq!(logs::lines(&words), Vec::<String>::new());
 }
 
 #[tokio::test]
-async fn an_adoption_is_told() {
+async fn an_adoption_is_logged() {
     let server = Server::start();
     let one = locker(&server.url(), "giver").await;
     let two = locker(&server.url(), "adopter").await;
@@ -463,22 +466,22 @@ async fn an_adoption_is_told() {
 
 /// Also if the lease would have ended before the release was answered.
 #[tokio::test(start_paused = true)]
-async fn a_guard_that_lets_go_in_time_says_so() {
-    said::listen();
+async fn a_timely_unlock_with_a_slow_reply_is_logged_as_released_not_lost() {
+    logs::capture();
     let store = InMemory::new();
     let lock = store.locker().mutex(unique_key()).ttl(TTL / 100);
     let guard = lock.lock().await.unwrap();
     store.hang_next(1);
     guard.unlock().await.unwrap();
-    let told = said::lines(&["lock released", lock.key()]);
-    assert_eq!(told.len(), 1, "{told:?}");
-    let told = said::lines(&["the lease was lost", lock.key()]);
-    assert_eq!(told, Vec::<String>::new());
+    let logged = logs::lines(&["lock released", lock.key()]);
+    assert_eq!(logged.len(), 1, "{logged:?}");
+    let logged = logs::lines(&["the lease was lost", lock.key()]);
+    assert_eq!(logged, Vec::<String>::new());
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_hold_in_paused_time_is_as_long_as_its_test_takes_it_for() {
-    said::listen();
+async fn the_logged_hold_time_follows_the_paused_clock() {
+    logs::capture();
     let guard = Locker::in_memory().mutex(unique_key()).lock().await;
     let guard = guard.unwrap();
     let key = guard.key().to_owned();
@@ -489,7 +492,7 @@ async fn a_hold_in_paused_time_is_as_long_as_its_test_takes_it_for() {
 
 /// An exporter for another version of `metrics` receives nothing.
 #[test]
-fn the_chapter_names_the_exporter_that_fits() {
+fn the_guide_names_a_compatible_exporter_version() {
     let manifest = include_str!("../../Cargo.toml");
     let version = |name: &str| {
         let dependency = format!("\n{name} = {{ version = \"");

@@ -7,7 +7,7 @@ use redlease::{Error, Locker};
 use testkit::*;
 use tokio::time::sleep;
 
-use crate::common::said;
+use crate::common::logs;
 use crate::common::waiters::*;
 
 const LEASE: Duration = Duration::from_secs(6);
@@ -15,7 +15,7 @@ const LEASE: Duration = Duration::from_secs(6);
 const IDLE: Duration = Duration::from_millis(300);
 
 /// How many connections a server has taken, but for those of this function.
-fn taken(server: &Server) -> u64 {
+fn connections_received(server: &Server) -> u64 {
     let stats: String = server.command(&["INFO", "stats"]);
     let prefix = "total_connections_received:";
     let line = stats.lines().find_map(|line| line.strip_prefix(prefix));
@@ -23,8 +23,8 @@ fn taken(server: &Server) -> u64 {
 }
 
 #[tokio::test]
-async fn p13_a_proxy_that_closes_idle_connections_costs_no_lease_and_no_turn() {
-    said::listen();
+async fn p13_leases_and_waiters_survive_a_proxy_that_closes_idle_connections() {
+    logs::capture();
     let server = Server::start();
     let proxy = HaProxy::in_front_of(server.port, IDLE);
     for query in ["", "?protocol=2"] {
@@ -55,18 +55,18 @@ async fn p13_a_proxy_that_closes_idle_connections_costs_no_lease_and_no_turn() {
     }
     let server = proxy.server();
     let (opened, closed) = ("connection to redis was opened", "redis was closed");
-    assert!(said::times_said(&server, opened) > 4);
+    assert!(logs::count(&server, opened) > 4);
     eventually("each end is told", || {
-        said::times_said(&server, closed) == said::times_said(&server, opened)
+        logs::count(&server, closed) == logs::count(&server, opened)
     })
     .await;
     // For each protocol there are two lockers with two runtimes.
-    let warnings = said::times_said(&server, "keeps dropping connections");
+    let warnings = logs::count(&server, "keeps dropping connections");
     assert!((1..=8).contains(&warnings), "{warnings} warnings");
 }
 
 #[tokio::test]
-async fn p13_a_firewall_that_forgets_connections_costs_no_lease_and_no_turn() {
+async fn p13_leases_and_waiters_survive_a_firewall_that_silently_drops_connections() {
     let check = async |query: &str| {
         let server = Server::start();
         let proxy = Proxy::in_front_of(server.port);
@@ -103,7 +103,7 @@ async fn p13_a_firewall_that_forgets_connections_costs_no_lease_and_no_turn() {
 }
 
 #[tokio::test]
-async fn p13_a_proxy_that_refuses_hello_in_its_own_words_is_waited_and_held_behind() {
+async fn p13_locks_work_behind_a_proxy_that_rejects_hello_with_a_custom_error() {
     let server = Server::start();
     let check = async |words: &'static str| {
         let proxy = Proxy::in_front_of(server.port);
@@ -126,11 +126,11 @@ async fn p13_a_proxy_that_refuses_hello_in_its_own_words_is_waited_and_held_behi
 }
 
 #[tokio::test]
-async fn a_connection_is_told_of_when_it_opens_and_closes() {
-    said::listen();
+async fn opening_and_closing_a_connection_is_logged() {
+    logs::capture();
     let server = Server::start();
     let name = format!("127.0.0.1:{}", server.port);
-    let opened = || said::said(&name, "DEBUG redlease: a connection");
+    let opened = || logs::server_lines(&name, "DEBUG redlease: a connection");
     let with_resp3 = server.has_hello();
     let locker = connect(&server).await;
     eventually("both are told", || opened().len() == 2).await;
@@ -142,7 +142,7 @@ async fn a_connection_is_told_of_when_it_opens_and_closes() {
         server.command::<i64>(&["CLIENT", "KILL", "TYPE", kind]);
     }
     drop(locker.mutex(unique_key()).lock().await.unwrap());
-    let closed = || said::said(&name, "was closed");
+    let closed = || logs::server_lines(&name, "was closed");
     eventually("the ends are told", || {
         closed().len() > usize::from(with_resp3)
     })
@@ -152,10 +152,10 @@ async fn a_connection_is_told_of_when_it_opens_and_closes() {
     }
     drop(locker);
     eventually("all are told", || closed().len() * 2 == opened().len()).await;
-    assert_eq!(said::times_said(&name, " WARN "), 0);
+    assert_eq!(logs::count(&name, " WARN "), 0);
     let gone = Locker::connect("redis://127.0.0.1:1/").await;
     assert!(gone.is_err());
-    let failed = said::said("127.0.0.1:1", "could not be opened");
+    let failed = logs::server_lines("127.0.0.1:1", "could not be opened");
     assert!(
         failed.iter().any(|line| line.contains("refused")),
         "{failed:?}"
@@ -163,10 +163,10 @@ async fn a_connection_is_told_of_when_it_opens_and_closes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn connections_that_a_server_resets_again_and_again_are_rested_and_warned_of() {
+async fn repeated_connection_resets_cause_backoff_and_a_warning() {
     const WAITERS: u64 = 300;
     const BETWEEN_RESETS: Duration = Duration::from_millis(50);
-    said::listen();
+    logs::capture();
     let server = Server::start();
     let holder = connect(&server).await;
     let locker = connect(&server).await;
@@ -176,7 +176,7 @@ async fn connections_that_a_server_resets_again_and_again_are_rested_and_warned_
     for key in &keys {
         held.push(lock(&holder, key).lock().await.unwrap());
     }
-    let before = taken(&server);
+    let before = connections_received(&server);
     let began = Instant::now();
     let waiters: Vec<_> = keys
         .iter()
@@ -195,12 +195,15 @@ async fn connections_that_a_server_resets_again_and_again_are_rested_and_warned_
         drop(guard);
     }
     // Each reset came over a connection of its own.
-    let (count, time) = (taken(&server) - before - resets, began.elapsed());
+    let (count, time) = (
+        connections_received(&server) - before - resets,
+        began.elapsed(),
+    );
     // Six that come closer together, and then two a second, for each of two lockers' two runtimes.
     let most = 4 * (6 + 2 * (time.as_secs() + 1));
     assert!(count <= most, "{count} connections in {time:?}");
     let name = format!("127.0.0.1:{}", server.port);
-    let warnings = said::said(&name, "keeps dropping connections");
+    let warnings = logs::server_lines(&name, "keeps dropping connections");
     assert!(
         (1..=4).contains(&warnings.len()),
         "once a runtime: {warnings:?}"

@@ -5,13 +5,13 @@ use std::time::Duration;
 use redlease::Locker;
 use testkit::*;
 
-use crate::common::said;
+use crate::common::logs;
 
 const GRACE: &str = "redis has just started and grants no locks yet";
 
 #[tokio::test]
 async fn each_start_of_a_server_is_logged_once() {
-    said::listen();
+    logs::capture();
     let mut server = Server::start();
     let name = format!("127.0.0.1:{}", server.port);
     let builder = Locker::builder().restart_grace(Duration::from_secs(3600));
@@ -20,8 +20,8 @@ async fn each_start_of_a_server_is_logged_once() {
         for _ in 0..3 {
             lock.try_lock().await.unwrap_err();
         }
-        eventually("it is logged", || said::times_said(&name, GRACE) >= starts).await;
-        assert_eq!(said::times_said(&name, GRACE), starts);
+        eventually("it is logged", || logs::count(&name, GRACE) >= starts).await;
+        assert_eq!(logs::count(&name, GRACE), starts);
         server.restart();
         // Finds out that the connection is broken.
         lock.holder().await.unwrap();

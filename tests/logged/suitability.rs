@@ -8,7 +8,7 @@ use redlease::{Error, Locker, blocking};
 use testkit::*;
 
 use crate::common::waiters::*;
-use crate::common::{rules, said};
+use crate::common::{logs, rules};
 
 const EVICTION: &str = "may evict locks";
 const REPLICA: &str = "is a replica that takes writes";
@@ -49,7 +49,7 @@ fn assert_names_cluster(error: &Error) {
 }
 
 #[tokio::test]
-async fn a_server_of_a_cluster_with_several_masters_is_refused_when_connecting() {
+async fn connect_refuses_a_node_of_a_cluster_with_several_masters() {
     for shares in [
         [&[0..=8191][..], &[8192..=16383]],
         [&[0..=5000, 12000..=16383], &[5001..=11999]],
@@ -75,7 +75,7 @@ async fn a_server_of_a_cluster_with_several_masters_is_refused_when_connecting()
 }
 
 #[tokio::test]
-async fn a_server_of_a_cluster_that_has_all_keys_of_the_prefix_is_used() {
+async fn connect_accepts_a_cluster_node_that_owns_the_slot_of_the_prefix() {
     let servers = cluster(&[&[0..=8191], &[8192..=16383]]).await;
     let slot: u16 = servers[0].command(&["CLUSTER", "KEYSLOT", "{app}"]);
     let (with, without) = match slot {
@@ -96,8 +96,8 @@ fn name(server: &Server) -> String {
 }
 
 #[tokio::test]
-async fn a_server_that_may_evict_locks_is_warned_of_once() {
-    said::listen();
+async fn a_server_that_may_evict_locks_causes_one_warning() {
+    logs::capture();
     for (policy, limit, times) in [
         ("allkeys-lru", "100mb", 1),
         ("volatile-ttl", "100mb", 1),
@@ -117,24 +117,24 @@ async fn a_server_that_may_evict_locks_is_warned_of_once() {
             }
             drop(lock.lock().await.unwrap());
         }
-        let warnings = said::said(&name(&server), EVICTION);
+        let warnings = logs::server_lines(&name(&server), EVICTION);
         assert_eq!(warnings.len(), times, "{policy}, {limit}: {warnings:?}");
         let is_named = |warning: &String| warning.contains(policy) && warning.contains(" WARN ");
         assert!(warnings.iter().all(is_named), "{warnings:?}");
-        assert_eq!(said::times_said(&name(&server), REPLICA), 0);
+        assert_eq!(logs::count(&name(&server), REPLICA), 0);
         let lazily = Locker::builder().connect_lazily(server.url()).unwrap();
         drop(lazily.mutex(unique_key()).lock().await.unwrap());
         let info = server.calls("info");
         drop(lazily.mutex(unique_key()).lock().await.unwrap());
-        assert_eq!(said::times_said(&name(&server), EVICTION), 2 * times);
+        assert_eq!(logs::count(&name(&server), EVICTION), 2 * times);
         // Counting the calls is a call of `INFO`, too.
         assert_eq!(server.calls("info"), info + 1, "asked once a locker");
     }
 }
 
 #[tokio::test]
-async fn a_replica_that_takes_writes_is_warned_of() {
-    said::listen();
+async fn a_writable_replica_causes_a_warning() {
+    logs::capture();
     let master = Server::start();
     let replica = Server::start();
     if !replica.has_hello() {
@@ -144,16 +144,16 @@ async fn a_replica_that_takes_writes_is_warned_of() {
     replica.command::<()>(&["CONFIG", "SET", "replica-read-only", "no"]);
     replica.command::<()>(&["REPLICAOF", "127.0.0.1", &port]);
     let locker = connect(&replica).await;
-    let warnings = said::said(&name(&replica), REPLICA);
+    let warnings = logs::server_lines(&name(&replica), REPLICA);
     assert_eq!(warnings.len(), 1, "{warnings:?}");
     drop(locker);
     connect(&master).await;
-    assert_eq!(said::times_said(&name(&master), REPLICA), 0);
+    assert_eq!(logs::count(&name(&master), REPLICA), 0);
 }
 
 #[tokio::test]
-async fn a_user_who_may_not_ask_is_told_nothing_and_connects() {
-    said::listen();
+async fn a_user_without_the_right_to_info_connects_without_warnings() {
+    logs::capture();
     let Some(server) = Server::with_command("ACL") else {
         return;
     };
@@ -163,13 +163,13 @@ async fn a_user_who_may_not_ask_is_told_nothing_and_connects() {
     let url = server.url().replace("127.0.0.1", "ann:pw@127.0.0.1");
     let locker = Locker::connect(url).await.unwrap();
     drop(locker.mutex(unique_key()).lock().await.unwrap());
-    assert_eq!(said::times_said(&name(&server), EVICTION), 0);
-    assert_eq!(said::times_said(&name(&server), " WARN "), 0);
+    assert_eq!(logs::count(&name(&server), EVICTION), 0);
+    assert_eq!(logs::count(&name(&server), " WARN "), 0);
 }
 
 #[tokio::test]
-async fn a_clock_that_differs_from_that_of_the_server_is_warned_of() {
-    said::listen();
+async fn clock_skew_against_the_server_causes_a_warning() {
+    logs::capture();
     let server = Server::start();
     if !server.has_hello() {
         return;
@@ -184,7 +184,7 @@ async fn a_clock_that_differs_from_that_of_the_server_is_warned_of() {
         proxy.replace("TIME", &["EVAL", &time, "0"]);
         let locker = Locker::connect(proxy.url()).await.unwrap();
         drop(locker.mutex(unique_key()).lock().await.unwrap());
-        let warnings = said::said(&proxy.server(), "differ by more than a minute");
+        let warnings = logs::server_lines(&proxy.server(), "differ by more than a minute");
         assert_eq!(warnings.len(), 1, "{warnings:?}");
         assert!(
             warnings[0].contains(&format!("clock=\"{clock}\" ")),
@@ -193,19 +193,16 @@ async fn a_clock_that_differs_from_that_of_the_server_is_warned_of() {
     }
     connect(&server).await;
     assert_eq!(
-        said::times_said(&name(&server), "differ by more than a minute"),
+        logs::count(&name(&server), "differ by more than a minute"),
         0
     );
 }
 
 #[tokio::test]
-async fn a_user_with_the_rule_of_the_guide_is_warned_about_eviction() {
-    said::listen();
+async fn a_user_with_the_documented_acl_rule_gets_the_eviction_warning() {
+    logs::capture();
     let server = Server::with(&["--maxmemory", "100mb", "--maxmemory-policy", "allkeys-lru"]);
-    rules::grant(&server, &rules::rule("One server"), "");
+    rules::set_acl_rule(&server, &rules::rule("One server"), "");
     Locker::connect(rules::url_of_ann(&server)).await.unwrap();
-    eventually("the warning", || {
-        said::times_said(&name(&server), EVICTION) == 1
-    })
-    .await;
+    eventually("the warning", || logs::count(&name(&server), EVICTION) == 1).await;
 }

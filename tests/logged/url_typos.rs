@@ -10,7 +10,7 @@ use redlease::redis::Client;
 use redlease::{Error, Locker};
 use testkit::Server;
 
-use crate::common::said;
+use crate::common::logs;
 
 const SECRET: &str = "Tq58Fox";
 
@@ -58,7 +58,7 @@ fn mistyped_options() -> impl Iterator<Item = String> {
 
 #[test]
 fn no_typo_before_an_option_reveals_its_value() {
-    said::listen();
+    logs::capture();
     let server = Server::start();
     let (socket, port) = (server.socket().display().to_string(), server.port);
     let host = format!("127.0.0.1:{port}");
@@ -110,7 +110,7 @@ fn no_typo_before_an_option_reveals_its_value() {
     }
     leaks.dedup();
     assert!(leaks.is_empty(), "{} leak: {leaks:?}", leaks.len());
-    assert_eq!(said::lines(&[SECRET]), [""; 0]);
+    assert_eq!(logs::lines(&[SECRET]), [""; 0]);
 }
 
 #[tokio::test]

@@ -8,7 +8,7 @@ use redlease::redis::Client;
 use redlease::{Error, Locker, blocking};
 use testkit::{Proxy, Server, eventually, unique_key};
 
-use crate::common::said;
+use crate::common::logs;
 
 /// Makes lockers of a URL in every way.
 async fn outcomes(url: &str, host: &str) -> Vec<Result<(), Error>> {
@@ -43,7 +43,7 @@ fn text_of(error: &Error) -> String {
 }
 
 #[tokio::test]
-async fn what_would_lock_elsewhere_or_as_somebody_else_is_invalid_and_says_how_it_is_written() {
+async fn a_misleading_url_is_invalid_and_the_error_shows_the_correct_form() {
     let server = Server::start();
     let host = format!("redis://127.0.0.1:{}", server.port);
     let socket = format!("unix://{}", server.socket().display());
@@ -89,7 +89,7 @@ async fn what_would_lock_elsewhere_or_as_somebody_else_is_invalid_and_says_how_i
 
 #[tokio::test]
 async fn no_part_of_a_password_is_shown_however_it_is_written() {
-    said::listen();
+    logs::capture();
     let server = Server::with(&["--requirepass", "right"]);
     let (host, socket) = (
         format!("127.0.0.1:{}", server.port),
@@ -123,7 +123,7 @@ async fn no_part_of_a_password_is_shown_however_it_is_written() {
         }
     }
     for part in [&format!("localhost:{first}"), second] {
-        assert_eq!(said::lines(&[part]), [""; 0]);
+        assert_eq!(logs::lines(&[part]), [""; 0]);
     }
 }
 
@@ -131,7 +131,7 @@ async fn no_part_of_a_password_is_shown_however_it_is_written() {
 /// of real connections, the logs, and the `Debug` output of lockers.
 #[tokio::test]
 async fn no_part_of_a_password_is_shown_in_the_url_of_a_deployment() {
-    said::listen();
+    logs::capture();
     let servers = [(); 3].map(|()| Server::with(&["--requirepass", "right"]));
     let hosts = servers
         .each_ref()
@@ -156,13 +156,13 @@ async fn no_part_of_a_password_is_shown_in_the_url_of_a_deployment() {
             assert!(!text.contains("Xk9"), "{url}: {text}");
         }
     }
-    assert_eq!(said::lines(&["Xk9"]), [""; 0]);
+    assert_eq!(logs::lines(&["Xk9"]), [""; 0]);
 }
 
 /// Redis quotes the arguments of a command that it does not know.
 #[tokio::test]
 async fn a_password_that_the_server_quotes_is_not_shown() {
-    said::listen();
+    logs::capture();
     let without = |command| ["--rename-command", command, ""];
     let server = Server::with(&[without("AUTH"), without("HELLO")].concat());
     let host = format!("127.0.0.1:{}", server.port);
@@ -177,11 +177,11 @@ async fn a_password_that_the_server_quotes_is_not_shown() {
         let error = builder.connect(&url).await.expect_err("there is no login");
         assert!(text_of(&error).contains("AUTH"), "{error:?}");
     }
-    assert_eq!(said::lines(&["Qv83Hen"]), [""; 0]);
+    assert_eq!(logs::lines(&["Qv83Hen"]), [""; 0]);
 }
 
 #[test]
-fn no_error_of_the_parser_of_urls_is_passed_on() {
+fn a_url_parser_error_is_not_exposed_as_the_source() {
     let locker = Locker::builder().connect_lazily("redis://:%ff@127.0.0.1:1/");
     let error = locker.expect_err("the password is not UTF-8");
     assert!(error.source().is_none(), "{error:?}");
@@ -195,7 +195,7 @@ fn a_password_that_looks_like_a_port_and_an_option_is_invalid() {
 }
 
 #[tokio::test]
-async fn a_password_with_any_character_works_as_the_error_says() {
+async fn a_percent_encoded_password_works() {
     let server = Server::with(&["--requirepass", "1/2?3#4@5%6"]);
     let host = format!("127.0.0.1:{}", server.port);
     let url = format!("redis://:1%2F2%3F3%234%405%256@{host}/");
@@ -203,12 +203,12 @@ async fn a_password_with_any_character_works_as_the_error_says() {
 }
 
 #[tokio::test]
-async fn urls_that_say_no_more_than_they_do_work() {
-    said::listen();
+async fn harmless_urls_work_and_ignored_options_cause_a_warning() {
+    logs::capture();
     let server = Server::start();
     let host = format!("127.0.0.1:{}", server.port);
     let socket = server.socket().display().to_string();
-    let ignored = || said::lines(&["the redis url has options", &host]).len();
+    let ignored = || logs::lines(&["the redis url has options", &host]).len();
     for (url, warnings) in [
         (format!("redis://{host}"), 0),
         (format!(" valkey://{host}//\n"), 0),
@@ -259,7 +259,7 @@ async fn urls_that_say_no_more_than_they_do_work() {
 }
 
 #[test]
-fn an_option_is_judged_by_its_words_and_not_by_letters_inside_them() {
+fn option_names_are_matched_by_whole_words_not_substrings() {
     let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
     let host = listener.local_addr().unwrap();
     let forms = [
@@ -290,7 +290,7 @@ fn an_option_is_judged_by_its_words_and_not_by_letters_inside_them() {
 
 #[cfg(feature = "tls")]
 #[test]
-fn certificates_that_only_the_url_names_are_invalid() {
+fn custom_ca_certificates_given_only_in_the_url_are_invalid() {
     let lazily = |options: &str| {
         let url = format!("rediss://127.0.0.1:1/?{options}");
         Locker::builder().connect_lazily(url)
@@ -302,7 +302,7 @@ fn certificates_that_only_the_url_names_are_invalid() {
 }
 
 #[tokio::test]
-async fn a_database_is_the_one_behind_the_host_or_the_option_of_a_socket() {
+async fn the_database_comes_from_the_url_path_or_a_sockets_db_option() {
     let server = Server::start();
     for url in [
         format!("{}2", server.url()),
@@ -316,7 +316,7 @@ async fn a_database_is_the_one_behind_the_host_or_the_option_of_a_socket() {
 }
 
 /// Whether a locker is the user `locks`, who may lock `mine`, and not `yours`.
-async fn is_locks(locker: Result<Locker, Error>) -> bool {
+async fn is_restricted_user(locker: Result<Locker, Error>) -> bool {
     let locker = locker.expect("a locker");
     let mine = locker.mutex("mine").lock().await;
     mine.expect("a right to it").unlock().await.unwrap();
@@ -332,16 +332,16 @@ async fn a_user_without_a_password_logs_in_as_that_user() {
     server.add_user("locks", &["nopass", "~mine", "~{mine}:*", "&*", "+@all"]);
     let url = format!("redis://locks@127.0.0.1:{}/", server.port);
     let socket = format!("unix://{}?user=locks", server.socket().display());
-    assert!(is_locks(Locker::connect(&url).await).await);
-    assert!(is_locks(Locker::connect(format!("{url}?protocol=resp2")).await).await);
-    assert!(is_locks(Locker::connect(&socket).await).await);
+    assert!(is_restricted_user(Locker::connect(&url).await).await);
+    assert!(is_restricted_user(Locker::connect(format!("{url}?protocol=resp2")).await).await);
+    assert!(is_restricted_user(Locker::connect(&socket).await).await);
     let client = Client::open(&*url).unwrap();
-    assert!(is_locks(Locker::builder().connect_client(client).await).await);
+    assert!(is_restricted_user(Locker::builder().connect_client(client).await).await);
 }
 
 #[tokio::test]
-async fn a_server_without_users_takes_one_without_a_password_and_a_warning_says_so() {
-    said::listen();
+async fn a_username_is_ignored_with_a_warning_on_a_server_without_acls() {
+    logs::capture();
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
     // As Redis 5 does.
@@ -352,7 +352,7 @@ async fn a_server_without_users_takes_one_without_a_password_and_a_warning_says_
     let lock = locker.mutex("k");
     assert!(lock.try_lock().await.unwrap().is_some());
     eventually("the warning", || {
-        said::times_said(&proxy.server(), "has no users") == 1
+        logs::count(&proxy.server(), "has no users") == 1
     })
     .await;
 }

@@ -5,7 +5,7 @@ use std::fs;
 use redis::{Connection, Value, cmd};
 use testkit::Server;
 
-use crate::script_answers::call;
+use crate::script_replies::call;
 
 const FLOOR: &str = "1790000000000000";
 

@@ -27,7 +27,7 @@ fn evict_weights(server: &Server, key: &str) {
 }
 
 /// Makes sure that a call reports the loss, and that the holder does not block the lock afterwards.
-async fn reports_the_loss(call: impl AsyncFn(LockGuard) -> Result<(), Error>) {
+async fn assert_reports_loss(call: impl AsyncFn(LockGuard) -> Result<(), Error>) {
     let server = Server::start();
     for lock in heavy_locks(&connect(&server).await) {
         let guard = lock.lock().await.unwrap();
@@ -42,28 +42,28 @@ async fn reports_the_loss(call: impl AsyncFn(LockGuard) -> Result<(), Error>) {
 
 #[tokio::test]
 async fn p1_renew_reports_a_lost_weight() {
-    reports_the_loss(async |guard| guard.renew().await).await;
+    assert_reports_loss(async |guard| guard.renew().await).await;
 }
 
 #[tokio::test]
 async fn p1_commit_writes_nothing_without_the_weight() {
     let pipeline = redis::pipe().set("data", 1).ignore().clone();
-    reports_the_loss(async |guard| guard.commit(&pipeline).await).await;
+    assert_reports_loss(async |guard| guard.commit(&pipeline).await).await;
 }
 
 #[tokio::test]
 async fn p1_unlock_reports_a_lost_weight() {
-    reports_the_loss(async |guard| guard.unlock().await).await;
+    assert_reports_loss(async |guard| guard.unlock().await).await;
 }
 
 #[tokio::test]
 async fn p1_unlock_after_reports_a_lost_weight() {
-    reports_the_loss(async |guard| guard.unlock_after(Duration::from_secs(1)).await).await;
+    assert_reports_loss(async |guard| guard.unlock_after(Duration::from_secs(1)).await).await;
 }
 
 #[tokio::test]
 async fn p1_into_lease_reports_a_lost_weight() {
-    reports_the_loss(async |guard| guard.into_lease().await.map(drop)).await;
+    assert_reports_loss(async |guard| guard.into_lease().await.map(drop)).await;
 }
 
 #[tokio::test]
@@ -119,7 +119,7 @@ async fn p1_a_writer_without_its_weight_is_not_kept_for_another_handover_window(
     let guard = writer.lock().await.unwrap();
     let key = guard.key().to_owned();
     let mut next = Box::pin(writer.lock());
-    begin(&mut next);
+    poll_pending(&mut next);
     evict_weights(&server, &key);
     let outcome = guard.unlock().await;
     assert!(matches!(outcome, Err(Error::Lost(_))), "{outcome:?}");
@@ -128,7 +128,7 @@ async fn p1_a_writer_without_its_weight_is_not_kept_for_another_handover_window(
 }
 
 #[tokio::test]
-async fn p1_a_grant_whose_weight_is_gone_is_not_taken_up() {
+async fn p1_a_grant_whose_weight_is_gone_is_not_accepted() {
     let server = Server::start();
     // Without pushes, a waiter learns of its grant by a heartbeat.
     let locker = Locker::connect(format!("{}?protocol=resp2", server.url())).await;
@@ -178,7 +178,7 @@ async fn p1_a_waiter_whose_grant_is_gone_keeps_its_next_grant() {
 }
 
 #[tokio::test]
-async fn p1_nobody_gets_in_while_the_data_shows_that_a_writer_holds() {
+async fn p1_a_writer_with_missing_weights_still_blocks_conflicting_acquires() {
     let server = Server::start();
     let (ours, theirs) = (connect(&server).await, connect(&server).await);
     let [writer, _] = heavy_locks(&ours);

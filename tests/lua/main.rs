@@ -3,12 +3,12 @@
 #[path = "../common/mod.rs"]
 mod common;
 
+mod batch_scripts;
 mod foreign_keys;
 mod late_requests;
 mod lost_weights;
-mod many_scripts;
 mod old_snapshots;
 mod round_numbers;
-mod script_answers;
+mod script_replies;
 mod scripts;
 mod shared_scripts;

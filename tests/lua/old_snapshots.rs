@@ -23,7 +23,7 @@ async fn read(locker: &Locker) -> LockGuard {
 }
 
 /// Two readers get the same token, between those of the last writer and the next.
-async fn readers_come_after(written: u64, ours: &Locker, theirs: &Locker) {
+async fn assert_reader_tokens_at_least(written: u64, ours: &Locker, theirs: &Locker) {
     let (one, other) = (read(ours).await, read(theirs).await);
     let token = one.fencing_token();
     assert!(token >= written, "{token} after {written}");
@@ -33,7 +33,7 @@ async fn readers_come_after(written: u64, ours: &Locker, theirs: &Locker) {
 }
 
 #[tokio::test]
-async fn p8_readers_come_after_a_writer_that_the_snapshot_lacks() {
+async fn p8_reader_tokens_are_not_below_that_of_a_writer_missing_from_the_snapshot() {
     let mut server = Server::start();
     server.add_user("ann", &["~*", "&*", "+@all", "-info"]);
     let without_info = server.url().replace("//", "//ann:pw@");
@@ -45,7 +45,7 @@ async fn p8_readers_come_after_a_writer_that_the_snapshot_lacks() {
         server.restart();
         server.add_user("ann", &["~*", "&*", "+@all", "-info"]);
         let theirs = connect(&server).await;
-        readers_come_after(written, &ours, &theirs).await;
+        assert_reader_tokens_at_least(written, &ours, &theirs).await;
     }
 }
 
@@ -59,7 +59,7 @@ async fn p8_readers_do_not_inherit_the_token_of_a_reader_in_the_snapshot() {
     let written = write(&ours).await;
     server.restart();
     let theirs = connect(&server).await;
-    readers_come_after(written, &theirs, &theirs).await;
+    assert_reader_tokens_at_least(written, &theirs, &theirs).await;
 }
 
 #[tokio::test]

@@ -28,7 +28,7 @@ fn eval(server: &Server, code: &str, keys: &[&str], arguments: &str) -> redis::R
 }
 
 #[test]
-fn the_tests_of_scripts_notice_a_number() {
+fn the_test_wrapper_rejects_a_number_passed_to_a_command() {
     let server = Server::start();
     for call in ["call", "pcall"] {
         let code = refusing_numbers(&format!("redis.{call}('PEXPIRE', 'k', 1)"));
@@ -97,7 +97,7 @@ async fn p8_a_round_token_and_a_round_ttl_are_written_in_digits() {
 }
 
 #[tokio::test]
-async fn p8_a_counter_with_an_exponent_goes_on_in_digits() {
+async fn p8_a_counter_with_an_exponent_is_continued_in_digits() {
     let server = Server::start();
     let locker = connect(&server).await;
     for (lock, token) in [
@@ -116,7 +116,7 @@ async fn p8_a_counter_with_an_exponent_goes_on_in_digits() {
 }
 
 #[tokio::test]
-async fn a_weight_with_an_exponent_counts_as_its_number() {
+async fn a_weight_with_an_exponent_is_parsed_correctly() {
     let server = Server::start();
     let locker = connect(&server).await;
     let permits = |count| locker.permits("k", count, 100_000_003);

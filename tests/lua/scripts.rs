@@ -41,7 +41,7 @@ enum Step {
     },
     ForceRelease,
     Holder,
-    Look {
+    Check {
         value: u8,
     },
     /// Another library's holder, with or without a TTL.
@@ -55,7 +55,7 @@ enum Step {
 
 fn step() -> impl Strategy<Value = Step> {
     let value = 0..3_u8;
-    let looker = value.clone();
+    let checked_value = value.clone();
     let ttl = 0..TTLS.len();
     prop_oneof![
         4 => (value.clone(), ttl.clone(), 0..5_u64, 1..20_u64).prop_map(
@@ -68,7 +68,7 @@ fn step() -> impl Strategy<Value = Step> {
         2 => value.prop_map(|value| Step::Release { value }),
         1 => Just(Step::ForceRelease),
         1 => Just(Step::Holder),
-        1 => looker.prop_map(|value| Step::Look { value }),
+        1 => checked_value.prop_map(|value| Step::Check { value }),
         1 => proptest::option::of(ttl).prop_map(|ttl| Step::Foreign { ttl }),
         1 => Just(Step::LoseLock),
         1 => Just(Step::LoseFence),
@@ -83,7 +83,7 @@ struct Model {
 }
 
 #[derive(Debug, PartialEq)]
-enum Answer {
+enum Reply {
     Granted(u64),
     Held(Option<u64>),
     Number(i64),
@@ -109,13 +109,13 @@ impl Model {
         self.held = Some((name(value), Some(left.max(ttl))));
     }
 
-    fn reserve(&mut self, floor: u64, fences: u64) -> Answer {
+    fn reserve(&mut self, floor: u64, fences: u64) -> Reply {
         let first = self.fence.map_or(floor, |last| floor.max(last + 1));
         self.fence = Some(first + fences - 1);
-        Answer::Granted(first)
+        Reply::Granted(first)
     }
 
-    fn apply(&mut self, step: &Step) -> Answer {
+    fn apply(&mut self, step: &Step) -> Reply {
         match *step {
             Step::Acquire {
                 value,
@@ -126,7 +126,7 @@ impl Model {
                 if let Some((_, left)) = &self.held
                     && !self.holds(value)
                 {
-                    return Answer::Held(*left);
+                    return Reply::Held(*left);
                 }
                 self.grant(value, TTLS[ttl]);
                 self.reserve(floor, fences)
@@ -138,43 +138,43 @@ impl Model {
                 floor,
             } => {
                 if !self.holds(value) && !self.holds(from) {
-                    return Answer::Number(if self.held.is_some() { 0 } else { -1 });
+                    return Reply::Number(if self.held.is_some() { 0 } else { -1 });
                 }
                 self.grant(value, TTLS[ttl]);
                 self.reserve(floor, 1)
             }
             Step::Renew { value, ttl } => match &mut self.held {
-                None => Answer::Number(-1),
+                None => Reply::Number(-1),
                 Some((held, left)) if *held == name(value) => {
                     // P7: never shorter.
                     *left = Some(left.unwrap_or(0).max(TTLS[ttl]));
-                    Answer::Number(1)
+                    Reply::Number(1)
                 }
-                Some(_) => Answer::Number(0),
+                Some(_) => Reply::Number(0),
             },
             Step::Release { value } if self.holds(value) => {
                 self.held = None;
-                Answer::Number(1)
+                Reply::Number(1)
             }
-            Step::Release { .. } => Answer::Number(0),
-            Step::ForceRelease => Answer::Number(self.held.take().is_some().into()),
-            Step::Holder => Answer::Holder(self.held.clone()),
-            Step::Look { value } => Answer::Number(match &self.held {
+            Step::Release { .. } => Reply::Number(0),
+            Step::ForceRelease => Reply::Number(self.held.take().is_some().into()),
+            Step::Holder => Reply::Holder(self.held.clone()),
+            Step::Check { value } => Reply::Number(match &self.held {
                 None => -2,
                 Some((_, left)) if self.holds(value) => left.map_or(-1, |left| left as i64),
                 Some(_) => -3,
             }),
             Step::Foreign { ttl } => {
                 self.held = Some(("theirs".to_owned(), ttl.map(|ttl| TTLS[ttl])));
-                Answer::None
+                Reply::None
             }
             Step::LoseLock => {
                 self.held = None;
-                Answer::None
+                Reply::None
             }
             Step::LoseFence => {
                 self.fence = None;
-                Answer::None
+                Reply::None
             }
         }
     }
@@ -187,7 +187,7 @@ struct Real<'a> {
 }
 
 /// A PTTL as it was set, if it is a little below that.
-fn set_as(pttl: i64) -> Option<u64> {
+fn original_ttl(pttl: i64) -> Option<u64> {
     let left = u64::try_from(pttl).ok()?;
     let set = TTLS.iter().chain([&FENCE_TTL]);
     let mut fitting = set.filter(|&&ttl| left <= ttl && left + SLACK > ttl);
@@ -204,21 +204,21 @@ impl Real<'_> {
         eval.query(self.connection).expect("a reply")
     }
 
-    fn whole(&mut self, script: &str, arguments: &[String]) -> Value {
+    fn run_with_all_keys(&mut self, script: &str, arguments: &[String]) -> Value {
         let (key, fence) = (self.key.clone(), self.fence.clone());
         let queue = format!("{{{key}}}:lock-queue");
         let waiters = format!("{{{key}}}:lock-waiters");
         self.run(script, &[&key, &fence, &queue, &waiters], arguments)
     }
 
-    fn number(&mut self, script: &str, arguments: &[String]) -> Answer {
-        match self.whole(script, arguments) {
-            Value::Int(number) => Answer::Number(number),
+    fn number(&mut self, script: &str, arguments: &[String]) -> Reply {
+        match self.run_with_all_keys(script, arguments) {
+            Value::Int(number) => Reply::Number(number),
             other => panic!("{other:?}"),
         }
     }
 
-    fn apply(&mut self, step: &Step) -> Answer {
+    fn apply(&mut self, step: &Step) -> Reply {
         let (key, fence) = (self.key.clone(), self.fence.clone());
         match *step {
             Step::Acquire {
@@ -235,10 +235,10 @@ impl Real<'_> {
                 };
                 let arguments = [&[name(value)], numbers].concat();
                 match self.run("acquire", &[&key, &fence], &arguments) {
-                    Value::Int(1) => Answer::Granted(floor),
+                    Value::Int(1) => Reply::Granted(floor),
                     Value::Array(pair) => match pair[..] {
-                        [Value::Int(1), Value::Int(fence)] => Answer::Granted(fence as u64),
-                        [Value::Int(0), Value::Int(pttl)] => Answer::Held(set_as(pttl)),
+                        [Value::Int(1), Value::Int(fence)] => Reply::Granted(fence as u64),
+                        [Value::Int(0), Value::Int(pttl)] => Reply::Held(original_ttl(pttl)),
                         ref other => panic!("{other:?}"),
                     },
                     other => panic!("{other:?}"),
@@ -252,9 +252,10 @@ impl Real<'_> {
             } => {
                 let (ttl, floor) = (TTLS[ttl].to_string(), floor.to_string());
                 let arguments = [name(value), ttl, floor, name(from)];
-                match redis::from_redis_value(self.whole("adopt", &arguments)).unwrap() {
-                    (1, first) => Answer::Granted(first),
-                    (number, 0) => Answer::Number(number),
+                match redis::from_redis_value(self.run_with_all_keys("adopt", &arguments)).unwrap()
+                {
+                    (1, first) => Reply::Granted(first),
+                    (number, 0) => Reply::Number(number),
                     other => panic!("{other:?}"),
                 }
             }
@@ -263,19 +264,22 @@ impl Real<'_> {
             }
             Step::Release { value } => self.number("release", &[name(value)]),
             Step::ForceRelease => self.number("force_release", &[]),
-            Step::Holder => Answer::Holder(match self.whole("holder", &[]) {
+            Step::Holder => Reply::Holder(match self.run_with_all_keys("holder", &[]) {
                 Value::Array(items) => match &items[..] {
                     [_waiters] => None,
-                    [_waiters, Value::BulkString(value), Value::Int(pttl), _since] => {
-                        Some((String::from_utf8(value.clone()).unwrap(), set_as(*pttl)))
-                    }
+                    [_waiters, Value::BulkString(value), Value::Int(pttl), _since] => Some((
+                        String::from_utf8(value.clone()).unwrap(),
+                        original_ttl(*pttl),
+                    )),
                     other => panic!("{other:?}"),
                 },
                 other => panic!("{other:?}"),
             }),
-            Step::Look { value } => match self.run("check", &[&key], &[name(value)]) {
-                Value::Int(pttl @ 0..) => Answer::Number(set_as(pttl).map_or(-1, |set| set as i64)),
-                Value::Int(number) => Answer::Number(number),
+            Step::Check { value } => match self.run("check", &[&key], &[name(value)]) {
+                Value::Int(pttl @ 0..) => {
+                    Reply::Number(original_ttl(pttl).map_or(-1, |set| set as i64))
+                }
+                Value::Int(number) => Reply::Number(number),
                 other => panic!("{other:?}"),
             },
             Step::Foreign { ttl } => {
@@ -283,35 +287,35 @@ impl Real<'_> {
                 if let Some(ttl) = ttl {
                     let _: () = self.connection.pexpire(&key, TTLS[ttl] as i64).unwrap();
                 }
-                Answer::None
+                Reply::None
             }
             Step::LoseLock => {
                 let _: () = self.connection.del(&key).unwrap();
-                Answer::None
+                Reply::None
             }
             Step::LoseFence => {
                 let _: () = self.connection.del(&fence).unwrap();
-                Answer::None
+                Reply::None
             }
         }
     }
 
-    fn assert_like(&mut self, model: &Model) {
+    fn assert_matches_model(&mut self, model: &Model) {
         let value: Option<String> = self.connection.get(&self.key).unwrap();
         let pttl: i64 = self.connection.pttl(&self.key).unwrap();
-        assert_eq!(value.map(|value| (value, set_as(pttl))), model.held);
+        assert_eq!(value.map(|value| (value, original_ttl(pttl))), model.held);
         // The text, not a number: a rounded one would look alike.
         let fence: Option<String> = self.connection.get(&self.fence).unwrap();
         assert_eq!(fence, model.fence.map(|fence| fence.to_string()));
         if model.fence.is_some() {
             let pttl: i64 = self.connection.pttl(&self.fence).unwrap();
-            assert_eq!(set_as(pttl), Some(FENCE_TTL));
+            assert_eq!(original_ttl(pttl), Some(FENCE_TTL));
         }
     }
 }
 
 #[test]
-fn the_scripts_do_what_the_model_does() {
+fn the_scripts_match_the_model() {
     let server = Server::start();
     let connection = RefCell::new(server.client());
     let number = Cell::new(0);
@@ -333,7 +337,7 @@ fn the_scripts_do_what_the_model_does() {
         for step in &steps {
             let expected = model.apply(step);
             prop_assert_eq!(real.apply(step), expected, "{:?}", step);
-            real.assert_like(&model);
+            real.assert_matches_model(&model);
         }
     });
     assert!(number.get() >= 150);
@@ -354,7 +358,7 @@ fn p8_the_counter_outlives_each_use_by_an_hour() {
             acquire.arg(arguments).arg(floor);
             let () = acquire.query(&mut connection).unwrap();
             let left: i64 = connection.pttl("{k}:fence").unwrap();
-            assert_eq!(set_as(left), Some(FENCE_TTL), "{script}");
+            assert_eq!(original_ttl(left), Some(FENCE_TTL), "{script}");
             let () = connection.pexpire("{k}:fence", 600_000).unwrap();
             let () = connection.del("k").unwrap();
         }
@@ -363,7 +367,7 @@ fn p8_the_counter_outlives_each_use_by_an_hour() {
 }
 
 #[test]
-fn p8_a_release_gives_back_its_own_reservation_only() {
+fn p8_a_release_returns_only_its_own_reserved_tokens() {
     let server = Server::start();
     let mut connection = server.client();
     let mut counter_after = |counter: u64, back: &[u64]| -> u64 {
@@ -385,7 +389,7 @@ fn p8_a_release_gives_back_its_own_reservation_only() {
 }
 
 #[test]
-fn a_lock_that_is_kept_gives_its_reservation_back_and_leaves_the_queue() {
+fn the_retire_script_returns_reserved_tokens_and_leaves_the_queue() {
     const KEYS: [&str; 4] = ["k", "{k}:fence", "{k}:lock-queue", "{k}:lock-waiters"];
     let server = Server::start();
     let mut connection = server.client();
@@ -426,10 +430,10 @@ fn a_lock_that_is_kept_gives_its_reservation_back_and_leaves_the_queue() {
 }
 
 #[test]
-fn p13_a_replica_that_is_behind_does_not_say_whose_the_lock_is() {
+fn p13_the_check_scripts_fail_on_a_stale_replica() {
     let server = Server::start();
     let mut client = server.client();
-    let look = |client: &mut Connection, key: &str| -> Result<i64, redis::RedisError> {
+    let check = |client: &mut Connection, key: &str| -> Result<i64, redis::RedisError> {
         let ask = |client: &mut Connection, script: &str| {
             let mut eval = redis::cmd("EVAL");
             eval.arg(text(script)).arg(1).arg(key).arg("ours");
@@ -443,14 +447,14 @@ fn p13_a_replica_that_is_behind_does_not_say_whose_the_lock_is() {
     let () = client.set("lock", "ours").unwrap();
     let () = client.set("stolen", "theirs").unwrap();
     let () = client.hset("hash", "field", "theirs").unwrap();
-    assert_eq!(look(&mut client, "lock").unwrap(), -1);
-    assert_eq!(look(&mut client, "stolen").unwrap(), -3);
-    assert_eq!(look(&mut client, "gone").unwrap(), -2);
-    assert_eq!(look(&mut client, "hash").unwrap(), -3);
+    assert_eq!(check(&mut client, "lock").unwrap(), -1);
+    assert_eq!(check(&mut client, "stolen").unwrap(), -3);
+    assert_eq!(check(&mut client, "gone").unwrap(), -2);
+    assert_eq!(check(&mut client, "hash").unwrap(), -3);
     // Of a master that cannot be reached.
     let () = server.command(&["REPLICAOF", "127.0.0.1", "1"]);
     for key in ["lock", "stolen", "gone", "hash"] {
-        let error = look(&mut client, key).unwrap_err().to_string();
+        let error = check(&mut client, key).unwrap_err().to_string();
         assert!(error.contains("READONLY"), "{key}: {error}");
     }
 }

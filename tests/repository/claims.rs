@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 #[test]
-fn every_test_that_is_named_exists_and_runs() {
+fn every_test_named_in_claims_md_exists_and_runs() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let tests = root.join("tests");
     let claims = fs::read_to_string(tests.join("repository/claims.md")).unwrap();

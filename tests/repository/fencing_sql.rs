@@ -22,7 +22,7 @@ print("deleted", store.execute("DELETE FROM invoice").rowcount, changes(update, 
 print("table of tokens", changes(take, 5, 4, 5, 6, 5))
 "#;
 
-const SAID: &str = "\
+const EXPECTED_OUTPUT: &str = "\
 upsert [1, 1, 0, 1]
 update [1, 0, 1]
 read [[('settled',)], []]
@@ -40,5 +40,5 @@ fn a_smaller_token_changes_no_row() {
         .expect("python3 runs; install it: apt-get install -y python3");
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{errors}");
-    assert_eq!(String::from_utf8_lossy(&output.stdout), SAID);
+    assert_eq!(String::from_utf8_lossy(&output.stdout), EXPECTED_OUTPUT);
 }

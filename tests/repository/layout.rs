@@ -154,7 +154,7 @@ fn last_part(path: &str) -> &str {
     path.rsplit("::").next().unwrap_or(path)
 }
 
-fn is_of_tests(file: &str) -> bool {
+fn is_test_file(file: &str) -> bool {
     let mut parts = file.trim_end_matches(".rs").split('/');
     parts.any(|part| ["tests", "models", "faulty"].contains(&part))
 }
@@ -190,7 +190,7 @@ fn paths(text: &str) -> Vec<String> {
 }
 
 #[test]
-fn every_file_has_its_layer() {
+fn every_file_belongs_to_a_layer() {
     let found = all_files();
     for file in &found {
         assert!(layer(file).is_some(), "{file} is in no layer");
@@ -202,7 +202,7 @@ fn every_file_has_its_layer() {
 }
 
 #[test]
-fn a_folder_imports_only_from_itself_and_from_below() {
+fn a_file_imports_only_from_its_own_or_lower_layers() {
     let mut imports = 0;
     for file in all_files() {
         for path in paths(&read(&file)) {
@@ -219,10 +219,10 @@ fn a_folder_imports_only_from_itself_and_from_below() {
 
 /// So that the test above sees them all.
 #[test]
-fn imports_name_the_whole_way() {
+fn imports_outside_tests_do_not_use_super() {
     for file in all_files() {
         let text = read(&file);
-        let code = match is_of_tests(&file) {
+        let code = match is_test_file(&file) {
             true => "",
             false => without_unit_tests(&text),
         };
@@ -247,7 +247,7 @@ fn files_stay_short() {
 
 /// A subscriber and a recorder are never called where they could be in the way: see `events.rs`.
 #[test]
-fn every_event_is_emitted() {
+fn tracing_and_metrics_are_only_called_through_telemetry() {
     let mut events = 0;
     for file in all_files() {
         let text = read(&file);

@@ -109,7 +109,7 @@ fn each_relative_link_leads_to_a_file_and_a_heading() {
 }
 
 #[test]
-fn each_name_of_a_link_is_defined() {
+fn each_link_reference_is_defined() {
     for page in pages() {
         let defined = definitions(&page);
         for used in enclosed(&page, "][", ']') {

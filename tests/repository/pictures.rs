@@ -25,7 +25,7 @@ fn definition(name: &str, picture: &str) -> String {
 }
 
 #[test]
-fn rustdoc_has_the_pictures_of_the_pages() {
+fn the_images_embedded_for_rustdoc_are_up_to_date() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let docs = root.join("docs");
     let links = fs::read_to_string(root.join(LINKS)).unwrap();

@@ -1,10 +1,10 @@
 //! What locks cost the server: requests, reads from sockets, keys.
 
+mod batched_checks;
+mod batched_renewals;
 #[path = "../common/mod.rs"]
 mod common;
 mod cost_of_watches;
-mod looks_together;
-mod renewals_together;
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -45,7 +45,7 @@ fn between(before: &BTreeMap<String, i64>, after: &BTreeMap<String, i64>) -> BTr
 }
 
 /// Has the server learn the scripts of a lock that is renewed.
-async fn introduce(server: &Server, locker: &Locker) {
+async fn warm_up_scripts(server: &Server, locker: &Locker) {
     let lock = locker.mutex(unique_key()).ttl(Duration::from_secs(60));
     let often = lock.renew_every(Duration::from_millis(50));
     let guard = often.lock().await.unwrap();
@@ -94,12 +94,12 @@ async fn an_uncontended_cycle_is_two_requests() {
     }
     let spent = between(&before, &calls(&mut connection));
     // A cycle that the machine stretches to more than 50 ms is looked at.
-    let looks = tracked(&spent);
-    assert!(looks < CYCLES / 10, "{spent:?}");
-    assert_eq!(requests(&spent), 2 * CYCLES + 2 * looks, "{spent:?}");
+    let checks = tracked(&spent);
+    assert!(checks < CYCLES / 10, "{spent:?}");
+    assert_eq!(requests(&spent), 2 * CYCLES + 2 * checks, "{spent:?}");
     assert_eq!(
         spent.get("evalsha"),
-        Some(&(2 * CYCLES + looks)),
+        Some(&(2 * CYCLES + checks)),
         "{spent:?}"
     );
 }
@@ -153,13 +153,13 @@ async fn an_uncontended_cycle_of_a_mutex_is_six_commands() {
         lock.lock().await.unwrap().unlock().await.unwrap();
     }
     let spent = between(&before, &calls(&mut connection));
-    let looks = tracked(&spent);
+    let checks = tracked(&spent);
     // The key and the counter, which is read before; the value, the queue and the key.
     for (name, count) in [("set", 2), ("get", 2), ("exists", 1), ("del", 1)] {
         let least = count * CYCLES;
         let counted = spent.get(name).copied().unwrap_or_default();
         assert!(
-            (least..=least + looks).contains(&counted),
+            (least..=least + checks).contains(&counted),
             "{name}: {spent:?}"
         );
     }
@@ -169,7 +169,7 @@ async fn an_uncontended_cycle_of_a_mutex_is_six_commands() {
 }
 
 #[tokio::test]
-async fn a_dropped_guard_is_one_request_too() {
+async fn a_dropped_guard_is_released_with_at_most_one_request() {
     const CYCLES: i64 = 100;
     let server = Server::start();
     let mut connection = server.client();
@@ -197,29 +197,29 @@ async fn a_dropped_guard_is_one_request_too() {
     }
     locker.close(DEADLINE).await.unwrap();
     let spent = between(&before, &calls(&mut connection));
-    let looks = tracked(&spent);
-    assert!(looks < CYCLES / 10, "{spent:?}");
+    let checks = tracked(&spent);
+    assert!(checks < CYCLES / 10, "{spent:?}");
     // Releases that are under way together share a script. The server learns it from the first, whose
     // callers then ask again.
     let scripts = spent["evalsha"] + spent.get("eval").copied().unwrap_or_default();
     let learning = 16;
-    assert!(scripts <= 2 * CYCLES + looks + learning, "{spent:?}");
+    assert!(scripts <= 2 * CYCLES + checks + learning, "{spent:?}");
 }
 
 #[tokio::test]
-async fn an_idle_guard_is_three_requests_per_ttl() {
+async fn an_idle_guard_sends_three_requests_per_ttl() {
     let server = Server::start();
     let mut connection = server.client();
     let locker = locker(&server).await;
     let ttl = Duration::from_millis(1500);
     let lock = locker.mutex(unique_key()).ttl(ttl);
-    introduce(&server, &locker).await;
-    let (before, asked) = (calls(&mut connection), scripts(&server));
+    warm_up_scripts(&server, &locker).await;
+    let (before, sent) = (calls(&mut connection), scripts(&server));
     let guard = lock.lock().await.unwrap();
     let began = Instant::now();
     tokio::time::sleep(3 * ttl + ttl / 6).await;
     let spent = between(&before, &calls(&mut connection));
-    let asked = scripts(&server) - asked;
+    let sent = scripts(&server) - sent;
     let elapsed = began.elapsed();
     assert_eq!(guard.lost_reason(), None);
     // One more or less for the noise of the machine.
@@ -229,14 +229,14 @@ async fn an_idle_guard_is_three_requests_per_ttl() {
         (due - 1..=due + 1).contains(&renewals),
         "{renewals} of {due}: {spent:?}"
     );
-    let looks = i64::from(server.reports_own_writes()) * renewals;
+    let checks = i64::from(server.reports_own_writes()) * renewals;
     // The acquire, and the first look, whose script the server may have to learn.
-    assert!(asked as i64 <= renewals + looks + 3, "{asked}: {spent:?}");
+    assert!(sent as i64 <= renewals + checks + 3, "{sent}: {spent:?}");
 }
 
 /// Also on servers that tell a client of what its own scripts write, in spite of NOLOOP.
 #[tokio::test]
-async fn fifty_idle_guards_are_fifty_requests_a_second() {
+async fn fifty_idle_guards_send_about_fifty_requests_a_second() {
     const GUARDS: usize = 50;
     const MOST: f64 = 60.0;
     let server = Server::start();
@@ -265,7 +265,7 @@ async fn fifty_idle_guards_are_fifty_requests_a_second() {
 }
 
 #[tokio::test]
-async fn answers_about_our_own_keys_cost_nothing() {
+async fn queries_about_a_locally_held_lock_send_no_request() {
     let server = Server::start();
     let mut connection = server.client();
     let locker = locker(&server).await;
@@ -326,7 +326,7 @@ async fn a_thousand_guards_are_held_and_renewed_in_batches() {
     let server = Server::start();
     let mut connection = server.client();
     let locker = locker(&server).await;
-    introduce(&server, &locker).await;
+    warm_up_scripts(&server, &locker).await;
     let ttl = Duration::from_secs(3);
     let tasks: Vec<_> = (0..GUARDS)
         .map(|_| {
@@ -345,7 +345,7 @@ async fn a_thousand_guards_are_held_and_renewed_in_batches() {
         Some(count.trim().parse().expect("a number"))
     };
     let calls_before = calls(&mut connection);
-    let asked = scripts(&server);
+    let sent = scripts(&server);
     let reads_before = reads(&mut connection);
     let began = Instant::now();
     tokio::time::sleep(5 * ttl).await;
@@ -354,9 +354,9 @@ async fn a_thousand_guards_are_held_and_renewed_in_batches() {
     let spent = between(&calls_before, &calls(&mut connection));
     let lost = guards.iter().filter(|guard| guard.is_lost()).count();
     assert_eq!(lost, 0, "of {GUARDS}");
-    let asked = scripts(&server) - asked;
+    let sent = scripts(&server) - sent;
     let most = (rounds + 2.0) * GUARDS as f64 / 2.0;
-    assert!(asked as f64 <= most, "{asked} requests of at most {most}");
+    assert!(sent as f64 <= most, "{sent} requests of at most {most}");
     let requests = spent["evalsha"];
     if let Some((before, after)) = reads_before.zip(reads_after) {
         let reads = after - before;
@@ -372,7 +372,7 @@ async fn a_thousand_guards_are_held_and_renewed_in_batches() {
 /// Leases that come due together are renewed together; one that is not ours any more is told of as
 /// if it had been alone.
 #[tokio::test]
-async fn p4_of_leases_that_are_renewed_together_only_the_stolen_and_the_removed_are_lost() {
+async fn p4_a_batched_renewal_loses_only_stolen_or_removed_mutexes() {
     const GUARDS: usize = 40;
     let ttl = Duration::from_secs(60);
     let server = Server::start();
@@ -422,7 +422,7 @@ async fn leases_that_come_due_together_are_renewed_in_few_requests() {
     const GUARDS: usize = 160;
     let server = Server::start();
     let locker = locker(&server).await;
-    introduce(&server, &locker).await;
+    warm_up_scripts(&server, &locker).await;
     let mut tasks = tokio::task::JoinSet::new();
     for _ in 0..GUARDS {
         let lock = locker.mutex(unique_key()).ttl(Duration::from_secs(60));
@@ -434,18 +434,18 @@ async fn leases_that_come_due_together_are_renewed_in_few_requests() {
     // The first looks, and a renewal.
     tokio::time::sleep(Duration::from_millis(1500)).await;
     let before = calls(&mut connection);
-    let asked = scripts(&server);
+    let sent = scripts(&server);
     eventually("all were extended twice more", || {
         let spent = between(&before, &calls(&mut server.client()));
         spent.get("pexpire").copied().unwrap_or_default() >= 2 * GUARDS as i64
     })
     .await;
     let spent = between(&before, &calls(&mut connection));
-    let asked = scripts(&server) - asked;
+    let sent = scripts(&server) - sent;
     let extended = spent["pexpire"];
     assert!(
-        asked as i64 * 2 < extended,
-        "{asked} requests for {extended}: {spent:?}"
+        sent as i64 * 2 < extended,
+        "{sent} requests for {extended}: {spent:?}"
     );
     assert!(guards.iter().all(|guard| !guard.is_lost()));
 }

@@ -41,12 +41,12 @@ async fn next_in_line(next: JoinHandle<LockGuard>, round: usize, slow: &mut usiz
 }
 
 /// When the waiter is cancelled: from long before its grant to after it, in small steps.
-fn moment(round: usize) -> Duration {
+fn cancel_delay(round: usize) -> Duration {
     Duration::from_micros((round * 37 % 1_000) as u64)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn p10_p11_the_next_process_gets_what_a_cancelled_waiter_was_granted() {
+async fn p10_p11_a_cancelled_waiters_grant_goes_to_the_next_process() {
     let server = Server::start();
     let lockers = [
         connect(&server).await,
@@ -65,7 +65,7 @@ async fn p10_p11_the_next_process_gets_what_a_cancelled_waiter_was_granted() {
         }
         let next = wait_for(&lock(2 * round + 2));
         let release = tokio::spawn(holder.unlock());
-        tokio::time::sleep(moment(round)).await;
+        tokio::time::sleep(cancel_delay(round)).await;
         cancelled.abort();
         done(release).await.unwrap();
         // It may have had the lock before it was cancelled; then it dropped it.
@@ -77,7 +77,7 @@ async fn p10_p11_the_next_process_gets_what_a_cancelled_waiter_was_granted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn p10_p11_the_next_of_the_process_gets_what_a_cancelled_waiter_was_handed() {
+async fn p10_p11_a_cancelled_waiters_handover_goes_to_the_next_local_waiter() {
     let server = Server::start();
     let (here, there) = (connect(&server).await, connect(&server).await);
     let key = unique_key();
@@ -91,7 +91,7 @@ async fn p10_p11_the_next_of_the_process_gets_what_a_cancelled_waiter_was_handed
         let next = wait_for(&lock);
         tokio::task::yield_now().await;
         drop(holder);
-        tokio::time::sleep(moment(round) / 4).await;
+        tokio::time::sleep(cancel_delay(round) / 4).await;
         cancelled.abort();
         drop(cancelled.await);
         if let Some(foreign) = foreign {
@@ -105,7 +105,7 @@ async fn p10_p11_the_next_of_the_process_gets_what_a_cancelled_waiter_was_handed
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn p10_a_limit_that_ends_as_the_lock_comes_free_leaks_nothing() {
+async fn p10_a_timeout_that_races_with_a_release_leaks_nothing() {
     let server = Server::start();
     let (here, there) = (connect(&server).await, connect(&server).await);
     let key = unique_key();
@@ -114,9 +114,9 @@ async fn p10_a_limit_that_ends_as_the_lock_comes_free_leaks_nothing() {
         let holder = lock.lock().await.unwrap();
         let waiter = {
             let other = other.clone();
-            tokio::spawn(async move { other.try_lock_for(2 * moment(round)).await })
+            tokio::spawn(async move { other.try_lock_for(2 * cancel_delay(round)).await })
         };
-        tokio::time::sleep(moment(round)).await;
+        tokio::time::sleep(cancel_delay(round)).await;
         holder.unlock().await.unwrap();
         match done(waiter).await {
             Ok(guard) => assert!(guard.is_none_or(|guard| !guard.is_lost())),

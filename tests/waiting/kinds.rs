@@ -3,7 +3,7 @@
 use redlease::{Lock, Locker};
 use testkit::*;
 
-use crate::common::rules::why;
+use crate::common::rules::refusal_cause;
 use crate::common::waiters::*;
 
 const NAMES: [&str; 3] = ["a mutex", "a read-write lock", "a semaphore"];
@@ -18,7 +18,7 @@ fn locks(locker: &Locker, key: &str) -> [Lock; 3] {
 }
 
 #[tokio::test]
-async fn a_key_of_one_kind_met_as_another_is_refused_in_words() {
+async fn a_key_held_as_another_kind_is_refused_with_both_kinds_named() {
     let server = Server::start();
     let (here, there) = (connect(&server).await, connect(&server).await);
     for (held, name) in NAMES.into_iter().enumerate() {
@@ -35,7 +35,7 @@ async fn a_key_of_one_kind_met_as_another_is_refused_in_words() {
                 ];
                 for outcome in outcomes {
                     let error = outcome.expect_err(&expected);
-                    assert_eq!(why(&error), expected);
+                    assert_eq!(refusal_cause(&error), expected);
                     assert!(error.to_string().contains(&key), "{error}");
                 }
             }
@@ -47,7 +47,7 @@ async fn a_key_of_one_kind_met_as_another_is_refused_in_words() {
 }
 
 #[tokio::test]
-async fn a_waiter_of_another_kind_than_the_holder_hears_of_it_and_holds_up_nobody() {
+async fn a_waiter_of_another_kind_is_refused_and_blocks_no_other_waiter() {
     let server = Server::start();
     let (here, there) = (connect(&server).await, connect(&server).await);
     let key = unique_key();
@@ -56,14 +56,14 @@ async fn a_waiter_of_another_kind_than_the_holder_hears_of_it_and_holds_up_nobod
     let reader = wait_for(&here.reader(&key).ttl(TTL));
     until_queued(&server, &key, 1).await;
     let outcome = within(DEADLINE, "an answer", lock.lock()).await;
-    why(&outcome.unwrap_err());
+    refusal_cause(&outcome.unwrap_err());
     guard.unlock().await.unwrap();
     done(reader).await.unlock().await.unwrap();
     assert_eq!(until_only_fences_are_left(&server).await, 1);
 }
 
 #[tokio::test]
-async fn what_is_no_lock_is_named_and_left_as_it_was() {
+async fn a_key_that_is_not_a_lock_is_refused_by_type_and_left_unchanged() {
     let server = Server::start();
     let locker = connect(&server).await;
     for (make, words) in [
@@ -84,8 +84,8 @@ async fn what_is_no_lock_is_named_and_left_as_it_was() {
                 lock.try_lock().await.map(drop),
                 lock.holder().await.map(drop),
             ] {
-                let why = why(&outcome.expect_err(words));
-                assert!(why.contains(words), "{why}");
+                let refusal_cause = refusal_cause(&outcome.expect_err(words));
+                assert!(refusal_cause.contains(words), "{refusal_cause}");
             }
         }
         assert_eq!(server.command::<Vec<u8>>(&["DUMP", &key]), before);

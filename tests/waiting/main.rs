@@ -3,12 +3,12 @@
 #[path = "../common/mod.rs"]
 mod common;
 
-mod after_a_pause;
-mod all_many;
 mod cancelled_grants;
-mod hand_over;
+mod delayed_release;
+mod handover;
 mod kinds;
-mod long_shares;
+mod long_shared_leases;
+mod many_keys;
 mod multi_key;
 mod multi_key_orders;
 mod order_in_process;

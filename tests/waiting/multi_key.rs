@@ -9,7 +9,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use redlease::{Error, Locker, LostReason};
 use testkit::*;
 
-use crate::common::short_waits::answered;
+use crate::common::short_waits::retry_if_unavailable;
 use crate::common::waiters::*;
 
 /// Keys of their own for a test, in the order of their names.
@@ -19,7 +19,7 @@ fn keys<const COUNT: usize>() -> [String; COUNT] {
 }
 
 /// The name of a key beside a lock's.
-fn beside(key: &str, what: &str) -> String {
+fn companion_key(key: &str, what: &str) -> String {
     match key.contains('{') {
         true => format!("{key}:{{{what}}}"),
         false => format!("{{{key}}}:{what}"),
@@ -64,7 +64,7 @@ impl Store {
     }
 
     async fn until_waiting(&self, key: &str) {
-        let queue = beside(key, "lock-queue");
+        let queue = companion_key(key, "lock-queue");
         let servers = self.servers(key);
         let waits = || servers.iter().any(|server| server.exists(&queue));
         eventually(&format!("somebody waits for {key}"), waits).await;
@@ -152,14 +152,14 @@ async fn eight_idle_keys_are_renewed_by_one_request() {
         server.calls("pexpire") >= 16
     })
     .await;
-    let (before, asked) = (server.calls("pexpire"), scripts(&server));
+    let (before, sent) = (server.calls("pexpire"), scripts(&server));
     eventually("they are renewed", || {
         server.calls("pexpire") >= before + 8 * RENEWALS
     })
     .await;
-    let asked = scripts(&server) - asked;
+    let sent = scripts(&server) - sent;
     // Where the server reports our own writes, each renewal is followed by a look.
-    assert!(asked < 3 * RENEWALS, "{asked} requests");
+    assert!(sent < 3 * RENEWALS, "{sent} requests");
     let before = (server.calls("pexpire"), scripts(&server));
     guard.renew().await.unwrap();
     assert!(server.calls("pexpire") >= before.0 + 8);
@@ -177,7 +177,7 @@ async fn try_lock_takes_all_or_none() {
             let none = all.try_lock().await.unwrap();
             assert!(none.is_none());
             let limit = Duration::from_millis(20);
-            let outcome = answered(limit, || all.try_lock_for(limit)).await;
+            let outcome = retry_if_unavailable(limit, || all.try_lock_for(limit)).await;
             assert!(outcome.unwrap().is_none());
             eventually("what was taken is released", || {
                 let others = (0..3).filter(|&at| at != taken);
@@ -202,7 +202,7 @@ async fn try_lock_takes_all_or_none() {
 }
 
 #[tokio::test]
-async fn one_that_holds_a_key_and_one_that_holds_all_wait_for_each_other() {
+async fn a_single_key_lock_and_a_multi_key_lock_wait_for_each_other() {
     for (store, keys) in stores() {
         let (locker, other) = (store.locker().await, store.locker().await);
         let all = locker.all(&keys).ttl(TTL);
@@ -224,8 +224,8 @@ async fn one_that_holds_a_key_and_one_that_holds_all_wait_for_each_other() {
 
 /// As redis-py does it: SET with NX and PX, and a script that deletes its own value.
 #[tokio::test]
-async fn it_excludes_and_is_excluded_by_the_locks_of_other_languages() {
-    const LET_GO: &str =
+async fn a_multi_key_lock_and_foreign_set_nx_locks_exclude_each_other() {
+    const RELEASE_SCRIPT: &str =
         "return redis.call('GET', KEYS[1]) == ARGV[1] and redis.call('DEL', KEYS[1])";
     let server = Server::start();
     let locker = connect(&server).await;
@@ -241,7 +241,7 @@ async fn it_excludes_and_is_excluded_by_the_locks_of_other_languages() {
         let waiting = wait_for(&all);
         until_queued(&server, key, 1).await;
         assert_eq!(
-            server.command::<i64>(&["EVAL", LET_GO, "1", key, "theirs"]),
+            server.command::<i64>(&["EVAL", RELEASE_SCRIPT, "1", key, "theirs"]),
             1
         );
         let guard = done(waiting).await;
@@ -252,7 +252,7 @@ async fn it_excludes_and_is_excluded_by_the_locks_of_other_languages() {
 }
 
 #[tokio::test]
-async fn p8_its_token_is_larger_than_any_before_and_smaller_than_any_after() {
+async fn p8_the_token_is_between_the_earlier_and_later_tokens_of_every_key() {
     for (store, keys) in stores() {
         let (locker, other) = (store.locker().await, store.locker().await);
         for (ahead, key) in keys.iter().enumerate() {
@@ -261,7 +261,8 @@ async fn p8_its_token_is_larger_than_any_before_and_smaller_than_any_after() {
             let hours = Duration::from_secs(3600 * (ahead as u64 + 1));
             let number = (now + hours).as_micros() as u64;
             for server in store.servers(key) {
-                let () = server.command(&["SET", &beside(key, "fence"), &number.to_string()]);
+                let () =
+                    server.command(&["SET", &companion_key(key, "fence"), &number.to_string()]);
             }
             let before = other.mutex(key).lock().await.unwrap();
             let smallest = before.fencing_token();
@@ -293,7 +294,7 @@ async fn p8_its_token_is_larger_than_any_before_and_smaller_than_any_after() {
 }
 
 #[tokio::test]
-async fn p4_one_key_that_is_gone_loses_it_and_the_others_are_free_after_the_drop() {
+async fn p4_removing_one_key_loses_the_lease_and_a_drop_frees_the_others() {
     for (store, keys) in stores() {
         let locker = store.locker().await;
         for key in &keys {
@@ -318,7 +319,7 @@ async fn p4_one_key_that_is_gone_loses_it_and_the_others_are_free_after_the_drop
 
 /// No renewal is near, so it is Redis that tells of the theft.
 #[tokio::test]
-async fn p4_a_key_that_is_stolen_is_told_of_at_once() {
+async fn p4_a_stolen_key_is_reported_immediately() {
     let server = Server::start();
     let locker = connect(&server).await;
     let keys = keys::<3>();
@@ -337,7 +338,7 @@ async fn p4_a_key_that_is_stolen_is_told_of_at_once() {
 }
 
 #[tokio::test]
-async fn what_is_held_is_renewed_while_the_rest_is_waited_for() {
+async fn acquired_keys_are_renewed_while_waiting_for_the_rest() {
     let ttl = Duration::from_secs(3);
     for (store, keys) in stores() {
         let (locker, other) = (store.locker().await, store.locker().await);
@@ -368,7 +369,7 @@ async fn what_is_held_is_renewed_while_the_rest_is_waited_for() {
 }
 
 #[tokio::test]
-async fn without_renewal_it_lasts_for_its_ttl_from_the_last_key() {
+async fn without_auto_renew_the_ttl_starts_when_the_last_key_is_acquired() {
     let server = Server::start();
     let (locker, other) = (connect(&server).await, connect(&server).await);
     let (keys, ttl) = (keys::<3>(), Duration::from_secs(3));
@@ -385,7 +386,7 @@ async fn without_renewal_it_lasts_for_its_ttl_from_the_last_key() {
 }
 
 #[tokio::test]
-async fn a_key_that_is_lost_while_the_rest_is_waited_for_is_taken_anew() {
+async fn a_key_lost_while_waiting_for_the_rest_is_reacquired() {
     let server = Server::start();
     let (locker, other) = (connect(&server).await, connect(&server).await);
     let keys = keys::<3>();
@@ -405,7 +406,7 @@ async fn a_key_that_is_lost_while_the_rest_is_waited_for_is_taken_anew() {
 
 /// The server answers all the while: that the wait was long is no outage.
 #[tokio::test]
-async fn p13_a_key_that_is_lost_after_a_long_wait_is_taken_anew() {
+async fn p13_a_key_lost_after_waiting_longer_than_the_outage_limit_is_reacquired() {
     let server = Server::start();
     let (locker, other) = (connect(&server).await, connect(&server).await);
     let (keys, limit) = (keys::<2>(), Duration::from_millis(500));
@@ -424,7 +425,7 @@ async fn p13_a_key_that_is_lost_after_a_long_wait_is_taken_anew() {
 }
 
 #[tokio::test]
-async fn a_key_of_another_kind_is_refused_by_its_name() {
+async fn a_key_of_another_kind_is_refused_and_named_in_the_error() {
     let server = Server::start();
     let (locker, other) = (connect(&server).await, connect(&server).await);
     let keys = keys::<3>();
@@ -441,7 +442,7 @@ async fn a_key_of_another_kind_is_refused_by_its_name() {
 }
 
 #[tokio::test]
-async fn p9_one_that_is_not_polled_while_it_waits_keeps_no_key() {
+async fn p9_an_unpolled_acquire_does_not_keep_its_keys() {
     let server = Server::start();
     let (locker, other) = (connect(&server).await, connect(&server).await);
     let keys = keys::<2>();
@@ -467,7 +468,7 @@ async fn p9_one_that_is_not_polled_while_it_waits_keeps_no_key() {
 
 /// No renewal is sent while it is not polled, and the first was due then.
 #[tokio::test]
-async fn one_that_is_polled_again_in_time_is_renewed_as_ever() {
+async fn renewal_resumes_if_an_acquire_is_polled_again_in_time() {
     let server = Server::start();
     let (locker, other) = (connect(&server).await, connect(&server).await);
     let (keys, ttl) = (keys::<2>(), Duration::from_secs(6));
@@ -509,7 +510,7 @@ async fn poll_times<F: Future>(future: F, times: usize) -> Option<F::Output> {
 }
 
 #[tokio::test]
-async fn p10_one_that_is_dropped_at_any_await_point_leaves_nothing() {
+async fn p10_an_acquire_dropped_at_any_await_point_leaks_no_key() {
     for (store, keys) in stores() {
         for foreign in [None, Some(&keys[1])] {
             for times in 0.. {
@@ -539,7 +540,7 @@ async fn p10_one_that_is_dropped_at_any_await_point_leaves_nothing() {
 }
 
 #[tokio::test]
-async fn p10_a_request_whose_reply_never_comes_leaves_nothing() {
+async fn p10_an_acquire_whose_reply_is_lost_leaks_no_key() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
     let locker = Locker::connect(proxy.url()).await.unwrap();
@@ -561,7 +562,7 @@ async fn p10_a_request_whose_reply_never_comes_leaves_nothing() {
 
 /// Also behind a key that is not the first of the request.
 #[tokio::test]
-async fn p13_who_waits_behind_several_keys_fails_when_its_own_time_is_over() {
+async fn p13_a_waiter_behind_a_multi_key_acquire_fails_at_its_own_outage_limit() {
     let server = Server::start();
     let builder = Locker::builder().command_timeout(Duration::from_secs(10));
     let locker = builder.connect(server.url()).await.unwrap();
@@ -582,7 +583,7 @@ async fn p13_who_waits_behind_several_keys_fails_when_its_own_time_is_over() {
 }
 
 #[tokio::test]
-async fn a_closed_locker_gives_all_keys_back() {
+async fn closing_the_locker_releases_all_keys() {
     for (store, keys) in stores() {
         let (locker, other) = (store.locker().await, store.locker().await);
         let last = other.mutex(&keys[2]).ttl(TTL).lock().await.unwrap();
@@ -602,7 +603,7 @@ async fn a_closed_locker_gives_all_keys_back() {
 }
 
 #[tokio::test]
-async fn keys_are_sorted_and_count_once() {
+async fn keys_are_sorted_and_deduplicated() {
     let locker = Locker::builder().prefix("p:").in_memory().unwrap();
     let lock = locker.all(["b", "a", "b", "A"]);
     assert!(lock.keys().eq(["p:A", "p:a", "p:b"]));
@@ -634,7 +635,7 @@ async fn keys_are_sorted_and_count_once() {
 }
 
 #[tokio::test]
-async fn in_memory_it_excludes_waits_and_releases() {
+async fn a_multi_key_lock_excludes_waits_and_releases_in_memory() {
     let locker = Locker::in_memory();
     let (all, one) = (locker.all(["a", "b", "c"]), locker.mutex("b"));
     let guard = one.lock().await.unwrap();
@@ -666,7 +667,7 @@ async fn eventually_taken(locker: &Locker, key: &str) {
 }
 
 #[test]
-fn the_blocking_twin_takes_several_keys() {
+fn the_blocking_api_locks_several_keys() {
     let locker = redlease::blocking::Locker::in_memory();
     let lock = locker.all(["b", "a"]);
     assert!(lock.keys().eq(["a", "b"]));

@@ -51,7 +51,7 @@ fn child() {
                 while !is_over.load(Ordering::SeqCst) {
                     let key = fastrand::choice(KEYS).unwrap();
                     let guard = locker.mutex(key).ttl(NEVER).lock().await.unwrap();
-                    be_alone(&mut single, &[key]);
+                    record_overlaps(&mut single, &[key]);
                     guard.unlock().await.unwrap();
                     tokio::task::yield_now().await;
                 }
@@ -69,7 +69,7 @@ fn child() {
                         let mut keys = KEYS;
                         fastrand::shuffle(&mut keys);
                         let guard = locker.all(keys).ttl(NEVER).lock().await.unwrap();
-                        be_alone(&mut redis, &KEYS);
+                        record_overlaps(&mut redis, &KEYS);
                         match fastrand::bool() {
                             true => drop(guard),
                             false => guard.unlock().await.unwrap(),
@@ -89,7 +89,7 @@ fn child() {
 }
 
 /// Says where it is, and that nobody else is there.
-fn be_alone(redis: &mut redis::Connection, keys: &[&str]) {
+fn record_overlaps(redis: &mut redis::Connection, keys: &[&str]) {
     for key in keys {
         let set: Option<String> = redis::cmd("SET")
             .arg(format!("inside:{key}"))
@@ -120,7 +120,7 @@ impl Drop for Process {
 }
 
 #[tokio::test]
-async fn p1_in_random_orders_nobody_waits_in_a_circle_and_nobody_overlaps() {
+async fn p1_locking_keys_in_random_orders_causes_no_deadlock_or_overlap() {
     let server = Server::start();
     let started = Instant::now();
     let mut processes: Vec<_> = (0..PROCESSES)

@@ -26,7 +26,7 @@ impl Order {
             order.0.lock().push(number);
             guard.unlock().await.unwrap();
         });
-        begin(&mut call);
+        poll_pending(&mut call);
         tokio::spawn(call)
     }
 
@@ -88,7 +88,7 @@ async fn p11_a_reader_does_not_overtake_a_writer_whose_turn_has_just_come() {
     let writer = locker.writer(KEY).handover_for(Duration::ZERO);
     let holder = writer.lock().await.unwrap();
     let mut next = Box::pin(writer.lock());
-    begin(&mut next);
+    poll_pending(&mut next);
     holder.unlock().await.unwrap();
     assert!(locker.reader(KEY).try_lock().await.unwrap().is_none());
     drop(next.await.unwrap());
@@ -112,7 +112,7 @@ async fn readers_behind_a_writer_of_their_process_hold_the_lock_together() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn readers_join_the_queue_in_redis_when_the_writer_before_them_has_joined_or_left() {
+async fn readers_queue_in_redis_once_the_preceding_writer_has_queued_or_left() {
     let store = InMemory::new();
     let (here, there) = (store.locker(), store.locker());
     let waiting = async || {
@@ -143,7 +143,7 @@ async fn p9_a_reader_that_is_not_polled_does_not_block_the_writer_behind_it() {
     let first = wait_for(&writer);
     yield_now().await;
     let mut unpolled = Box::pin(reader.lock());
-    begin(&mut unpolled);
+    poll_pending(&mut unpolled);
     let last = wait_for(&writer);
     drop(holder);
     drop(done(first).await);
@@ -160,6 +160,6 @@ async fn p11_a_call_that_is_first_polled_without_budget_keeps_its_place() {
         locker.permit("permit", 1),
         locker.all(["one", "two"]),
     ] {
-        assert_first_without_budget_is_first(&lock).await;
+        assert_call_without_budget_keeps_its_place(&lock).await;
     }
 }

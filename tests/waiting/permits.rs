@@ -10,7 +10,7 @@ use testkit::*;
 use crate::common::waiters::*;
 
 #[tokio::test]
-async fn p1_no_more_permits_are_held_than_the_limit_says() {
+async fn p1_held_permits_never_exceed_the_limit() {
     const LIMIT: u64 = 8;
     const COUNTS: [u64; 4] = [1, 3, 2, 5];
     let server = Server::start();
@@ -44,7 +44,7 @@ async fn p1_no_more_permits_are_held_than_the_limit_says() {
 }
 
 #[tokio::test]
-async fn a_large_request_is_not_passed_by_small_ones_that_came_later() {
+async fn a_large_request_is_not_overtaken_by_later_small_ones() {
     let server = Server::start();
     let [a, b, c] = three_lockers(&server).await;
     let key = unique_key();
@@ -71,7 +71,7 @@ async fn a_large_request_is_not_passed_by_small_ones_that_came_later() {
 }
 
 #[tokio::test]
-async fn a_release_of_several_lets_in_as_many_as_fit() {
+async fn releasing_several_permits_admits_as_many_waiters_as_fit() {
     let server = Server::start();
     let [a, b, c] = three_lockers(&server).await;
     let key = unique_key();
@@ -94,7 +94,7 @@ async fn a_release_of_several_lets_in_as_many_as_fit() {
 }
 
 #[tokio::test]
-async fn a_lower_limit_evicts_nobody_and_lets_in_nobody() {
+async fn a_lower_limit_blocks_new_holders_but_evicts_none() {
     let server = Server::start();
     let [a, b, _] = three_lockers(&server).await;
     let key = unique_key();
@@ -122,7 +122,7 @@ async fn a_lower_limit_evicts_nobody_and_lets_in_nobody() {
 }
 
 #[tokio::test]
-async fn p8_each_holder_of_permits_has_a_larger_number() {
+async fn p8_each_holder_of_permits_gets_a_larger_token() {
     let server = Server::start();
     let [a, b, _] = three_lockers(&server).await;
     let key = unique_key();
@@ -144,7 +144,7 @@ async fn p8_each_holder_of_permits_has_a_larger_number() {
 }
 
 #[tokio::test]
-async fn holders_tells_how_many_permits_each_has() {
+async fn holders_reports_the_permits_of_each_holder() {
     let server = Server::start();
     let [a, b, c] = three_lockers(&server).await;
     let key = unique_key();
@@ -185,7 +185,7 @@ async fn a_force_release_frees_all_permits() {
 }
 
 #[tokio::test]
-async fn p7_permits_that_were_taken_away_are_not_had_again_by_a_renewal() {
+async fn p7_a_renewal_does_not_restore_removed_permits() {
     let server = Server::start();
     let [a, ..] = three_lockers(&server).await;
     let key = unique_key();
@@ -200,7 +200,7 @@ async fn p7_permits_that_were_taken_away_are_not_had_again_by_a_renewal() {
 }
 
 #[tokio::test]
-async fn a_permit_that_is_held_for_at_least_a_time_goes_to_the_next_at_that_time() {
+async fn a_permit_goes_to_the_next_waiter_promptly_after_its_minimum_hold() {
     const ROUNDS: u32 = 8;
     let least = Duration::from_millis(200);
     let server = Server::start();
@@ -232,7 +232,7 @@ async fn a_permit_that_is_held_for_at_least_a_time_goes_to_the_next_at_that_time
 
 /// It came to the head of the queue behind its last heartbeat: so it does not know of the end.
 #[tokio::test]
-async fn a_crashed_holders_permit_goes_to_one_that_is_the_first_since_a_moment_ago() {
+async fn a_new_head_waiter_gets_a_crashed_holders_permit_promptly() {
     const LEASE: Duration = Duration::from_millis(400);
     // A heartbeat comes every second.
     const LIMIT: Duration = Duration::from_millis(600);

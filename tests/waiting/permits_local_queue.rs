@@ -21,7 +21,7 @@ async fn all_held(server: &Server, key: &str) -> LockGuard {
 }
 
 #[tokio::test]
-async fn many_tasks_cost_redis_what_few_cost() {
+async fn at_most_limit_tasks_of_a_process_queue_for_permits_in_redis() {
     const TASKS: u64 = 500;
     let server = Arc::new(Server::start());
     let key = unique_key();
@@ -47,7 +47,7 @@ async fn many_tasks_cost_redis_what_few_cost() {
 }
 
 #[tokio::test]
-async fn who_gives_up_in_line_costs_redis_nothing() {
+async fn giving_up_in_the_local_queue_sends_no_request() {
     let server = Server::start();
     let key = unique_key();
     let _holder = all_held(&server, &key).await;
@@ -94,7 +94,7 @@ fn take_turns(tasks: &mut JoinSet<()>, lock: &Lock, name: &'static str, order: &
 type Order = Arc<Mutex<Vec<&'static str>>>;
 
 #[tokio::test]
-async fn the_order_of_arrival_holds_in_the_process_and_a_crowd_there_delays_no_other_process() {
+async fn local_waiters_are_fifo_and_do_not_starve_another_process() {
     let server = Server::start();
     let key = unique_key();
     let [holder, a, b] = [

@@ -35,7 +35,7 @@ fn child() {
         panic!("{order:?}");
     };
     let mut redis = redis::Client::open(url).unwrap().get_connection().unwrap();
-    let mut say = |what: &str| {
+    let mut report = |what: &str| {
         let line = format!("{name} {what}");
         let () = redis::cmd("RPUSH")
             .arg("log")
@@ -52,17 +52,17 @@ fn child() {
         .unwrap();
     // Its state before it is told, so that what was held when it was said was held before.
     if guard.is_lost() {
-        return say("lost");
+        return report("lost");
     }
-    say("held");
+    report("held");
     let until = Instant::now() + Duration::from_millis(hold.parse().unwrap());
     while Instant::now() < until {
         if guard.is_lost() {
-            return say("lost");
+            return report("lost");
         }
         std::thread::sleep(Duration::from_millis(1));
     }
-    say("leaves");
+    report("leaves");
     guard.unlock().unwrap();
 }
 
@@ -97,12 +97,12 @@ fn log(server: &Server) -> Vec<String> {
     server.command(&["LRANGE", "log", "0", "-1"])
 }
 
-async fn until_said(server: &Server, line: &str) {
-    eventually(line, || log(server).iter().any(|said| said == line)).await;
+async fn until_logged(server: &Server, line: &str) {
+    eventually(line, || log(server).iter().any(|entry| entry == line)).await;
 }
 
 /// The length of the longest part that is in ascending order, gaps allowed.
-fn in_order(numbers: &[usize]) -> usize {
+fn longest_ascending_subsequence(numbers: &[usize]) -> usize {
     let mut longest: Vec<usize> = Vec::new();
     for (index, number) in numbers.iter().enumerate() {
         let before = (0..index).filter(|&i| numbers[i] < *number);
@@ -114,7 +114,7 @@ fn in_order(numbers: &[usize]) -> usize {
 const SHORT: Duration = Duration::from_millis(1);
 
 #[tokio::test]
-async fn p9_a_waiter_killed_at_the_head_delays_the_next_by_its_life_at_most() {
+async fn p9_a_killed_head_waiter_delays_the_next_by_at_most_the_waiter_ttl() {
     let server = Server::start();
     let locker = connect(&server).await;
     let key = unique_key();
@@ -138,7 +138,7 @@ async fn p9_the_lock_of_a_holder_that_is_killed_is_free_after_its_ttl() {
     let key = unique_key();
     let ttl = Duration::from_secs(4);
     let mut holder = Process::start(&server, "holder", &key, ttl, TTL);
-    until_said(&server, "holder held").await;
+    until_logged(&server, "holder held").await;
     let next = wait_for(&connect(&server).await.mutex(&key).ttl(TTL));
     until_queued(&server, &key, 1).await;
     holder.kill();
@@ -183,7 +183,7 @@ async fn p3_a_process_stopped_until_its_grant_expired_wakes_up_without_the_lock(
     assert!(log(&server).is_empty(), "P1: {:?}", log(&server));
     assert!(!guard.is_lost());
     guard.unlock().await.unwrap();
-    until_said(&server, "stopped leaves").await;
+    until_logged(&server, "stopped leaves").await;
 }
 
 #[tokio::test]
@@ -195,7 +195,7 @@ async fn p3_a_holder_stopped_until_its_lease_expired_wakes_up_lost() {
     let stopped = Process::start(&server, "stopped", &key, Duration::from_secs(3), TTL);
     until_queued(&server, &key, 1).await;
     first.unlock().await.unwrap();
-    until_said(&server, "stopped held").await;
+    until_logged(&server, "stopped held").await;
     let next = wait_for(&locker.mutex(&key).ttl(TTL));
     until_queued(&server, &key, 1).await;
     freeze(&stopped.0);
@@ -203,13 +203,13 @@ async fn p3_a_holder_stopped_until_its_lease_expired_wakes_up_lost() {
         .await
         .unwrap();
     thaw(&stopped.0);
-    until_said(&server, "stopped lost").await;
+    until_logged(&server, "stopped lost").await;
     assert_eq!(log(&server), ["stopped held", "stopped lost"]);
     assert!(!guard.is_lost());
 }
 
 #[tokio::test]
-async fn of_many_waiting_processes_half_are_killed_and_the_others_have_it_in_order() {
+async fn surviving_processes_acquire_in_order_after_half_of_the_waiters_are_killed() {
     let server = Server::start();
     let locker = connect(&server).await;
     let key = unique_key();
@@ -255,7 +255,7 @@ async fn of_many_waiting_processes_half_are_killed_and_the_others_have_it_in_ord
     sorted.sort_unstable();
     assert_eq!(sorted, numbers);
     assert!(
-        in_order(&holders) + OUT_OF_ORDER >= holders.len(),
+        longest_ascending_subsequence(&holders) + OUT_OF_ORDER >= holders.len(),
         "{holders:?}"
     );
     drop(processes);

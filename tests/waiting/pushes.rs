@@ -17,13 +17,13 @@ const ATTEMPTS: usize = 5;
 const BEFORE_RENEWAL: Duration = Duration::from_secs(3);
 
 /// Waits until a waiter has just sent a heartbeat, so that the next is far away.
-async fn until_after_a_heartbeat(server: &Server) {
+async fn wait_for_heartbeat(server: &Server) {
     let before = scripts(server);
     eventually("a heartbeat", || scripts(server) > before).await;
 }
 
 #[tokio::test]
-async fn a_foreign_del_gives_us_the_lock_long_before_the_next_heartbeat() {
+async fn a_foreign_del_wakes_the_waiter_before_its_next_heartbeat() {
     let server = Server::start();
     let locker = connect(&server).await;
     for _ in 0..ATTEMPTS {
@@ -31,7 +31,7 @@ async fn a_foreign_del_gives_us_the_lock_long_before_the_next_heartbeat() {
         let () = server.command(&["SET", &key, "foreign", "NX", "PX", "60000"]);
         let waiter = wait_for(&locker.mutex(&key).ttl(TTL));
         until_queued(&server, &key, 1).await;
-        until_after_a_heartbeat(&server).await;
+        wait_for_heartbeat(&server).await;
         let start = Instant::now();
         let () = server.command(&["DEL", &key]);
         let guard = done(waiter).await;
@@ -46,7 +46,7 @@ async fn a_foreign_del_gives_us_the_lock_long_before_the_next_heartbeat() {
 }
 
 #[tokio::test]
-async fn p9_the_key_of_a_crashed_holder_is_ours_soon_after_it_expired() {
+async fn p9_a_waiter_acquires_promptly_when_a_crashed_holders_key_expires() {
     let server = Server::start();
     let locker = connect(&server).await;
     // Between two heartbeats, so that neither of them finds it.
@@ -108,7 +108,7 @@ async fn expect_loss(server: &Server, guard: LockGuard, theft: Theft) {
 }
 
 #[tokio::test]
-async fn p4_a_theft_fires_the_token_at_once() {
+async fn p4_a_theft_cancels_the_token_immediately() {
     let Some(server) = Server::with_command("HELLO") else {
         return;
     };
@@ -120,7 +120,7 @@ async fn p4_a_theft_fires_the_token_at_once() {
 }
 
 #[tokio::test]
-async fn p4_a_theft_fires_the_token_of_a_guard_that_was_renewed() {
+async fn p4_a_theft_cancels_the_token_of_a_renewed_guard() {
     let Some(server) = Server::with_command("HELLO") else {
         return;
     };
@@ -136,13 +136,13 @@ async fn p4_a_theft_fires_the_token_of_a_guard_that_was_renewed() {
             Theft::Steal | Theft::Hash => continue,
         };
         // By the watchdog, this time.
-        until_after_a_heartbeat(&server).await;
+        wait_for_heartbeat(&server).await;
         expect_loss(&server, guard, theft).await;
     }
 }
 
 #[tokio::test]
-async fn p4_a_theft_fires_the_token_of_a_guard_that_is_not_renewed() {
+async fn p4_a_theft_cancels_the_token_of_a_guard_without_auto_renew() {
     let Some(server) = Server::with_command("HELLO") else {
         return;
     };
@@ -154,7 +154,7 @@ async fn p4_a_theft_fires_the_token_of_a_guard_that_is_not_renewed() {
 }
 
 #[tokio::test]
-async fn p4_a_theft_fires_the_token_of_a_guard_that_was_granted_by_push() {
+async fn p4_a_theft_cancels_the_token_of_a_guard_granted_by_push() {
     let Some(server) = Server::with_command("HELLO") else {
         return;
     };
@@ -174,7 +174,7 @@ async fn p4_a_theft_fires_the_token_of_a_guard_that_was_granted_by_push() {
 }
 
 #[tokio::test]
-async fn p4_a_theft_fires_the_token_of_a_guard_that_was_handed_over() {
+async fn p4_a_theft_cancels_the_token_of_a_handed_over_guard() {
     let Some(server) = Server::with_command("HELLO") else {
         return;
     };
@@ -205,7 +205,7 @@ async fn p4_a_theft_fires_the_token_of_a_guard_that_was_handed_over() {
 }
 
 #[test]
-fn p4_a_theft_fires_the_token_of_a_blocking_guard() {
+fn p4_a_theft_cancels_the_token_of_a_blocking_guard() {
     let Some(server) = Server::with_command("HELLO") else {
         return;
     };
@@ -223,7 +223,7 @@ fn p4_a_theft_fires_the_token_of_a_blocking_guard() {
 }
 
 #[tokio::test]
-async fn p4_a_forced_release_fires_the_token_of_our_own_guard() {
+async fn p4_force_release_cancels_the_token_of_our_own_guard() {
     let server = Server::start();
     let locker = connect(&server).await;
     let lock = locker.mutex(unique_key()).ttl(TTL);
@@ -241,7 +241,7 @@ fn tracked(server: &Server) -> u64 {
 }
 
 #[tokio::test]
-async fn the_server_remembers_the_key_of_a_lock_that_is_held_for_long_and_of_no_short_cycle() {
+async fn the_server_tracks_a_key_only_while_it_is_held_for_long() {
     let Some(server) = Server::with_command("HELLO") else {
         return;
     };
@@ -265,7 +265,7 @@ async fn the_server_remembers_the_key_of_a_lock_that_is_held_for_long_and_of_no_
 const RENEWALS: usize = 5;
 
 #[tokio::test]
-async fn p4_a_theft_fires_the_token_of_a_guard_that_was_renewed_many_times() {
+async fn p4_a_theft_cancels_the_token_after_many_renewals() {
     let server = Server::start();
     let locker = connect(&server).await;
     for theft in THEFTS {
@@ -288,7 +288,7 @@ fn expect_repair(server: &Server, key: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_key_whose_life_was_shortened_is_repaired_long_before_the_next_renewal() {
+async fn a_shortened_ttl_is_restored_before_the_next_renewal() {
     let server = Server::start();
     let locker = connect(&server).await;
     let guard = locker.mutex(unique_key()).ttl(TTL).lock().await.unwrap();
@@ -300,7 +300,7 @@ async fn a_key_whose_life_was_shortened_is_repaired_long_before_the_next_renewal
 }
 
 #[test]
-fn the_watchdogs_connection_hears_of_changes_after_many_renewals() {
+fn the_watchdog_still_gets_invalidations_after_many_renewals() {
     let server = Server::start();
     let locker = blocking::Locker::connect(server.url()).unwrap();
     let guard = locker.mutex(unique_key()).ttl(TTL).lock().unwrap();
@@ -317,7 +317,7 @@ fn the_watchdogs_connection_hears_of_changes_after_many_renewals() {
 }
 
 #[tokio::test]
-async fn a_change_that_leaves_the_key_ours_is_checked_and_loses_nothing() {
+async fn a_harmless_change_to_the_key_causes_one_check_and_no_loss() {
     let server = Server::start();
     let locker = connect(&server).await;
     let earlier = server.calls("pttl");
@@ -333,7 +333,7 @@ async fn a_change_that_leaves_the_key_ours_is_checked_and_loses_nothing() {
 }
 
 #[tokio::test]
-async fn p11_a_waiter_has_a_free_lock_though_its_connections_are_killed_all_the_time() {
+async fn p11_a_waiter_gets_a_free_lock_although_its_connections_keep_being_killed() {
     let server = Server::start();
     let locker = connect(&server).await;
     let held = locker.mutex(unique_key()).ttl(TTL).lock().await.unwrap();
@@ -385,7 +385,7 @@ async fn p11_a_waiter_has_a_free_lock_though_its_connections_are_killed_all_the_
 }
 
 #[tokio::test]
-async fn pushes_count_again_after_a_grant_went_to_a_connection_that_was_killed() {
+async fn pushes_are_used_again_after_a_grant_went_to_a_killed_connection() {
     let Some(server) = Server::with_command("HELLO") else {
         return;
     };

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use redlease::Locker;
 use testkit::*;
 
-use crate::common::short_waits::{answered, in_one_of_three_runs};
+use crate::common::short_waits::{retry_case_if_unavailable, retry_if_unavailable};
 use crate::common::waiters::*;
 
 async fn connect_some(server: &Server, count: usize) -> Vec<Locker> {
@@ -19,7 +19,7 @@ async fn connect_some(server: &Server, count: usize) -> Vec<Locker> {
 }
 
 #[tokio::test]
-async fn a_release_gives_the_lock_to_the_process_that_waits() {
+async fn a_release_grants_the_lock_to_the_waiting_process() {
     let server = Server::start();
     let (a, b) = (connect(&server).await, connect(&server).await);
     let key = unique_key();
@@ -37,7 +37,7 @@ async fn a_release_gives_the_lock_to_the_process_that_waits() {
 }
 
 #[tokio::test]
-async fn a_grant_is_made_to_last_the_full_ttl() {
+async fn a_grant_is_extended_to_the_full_ttl() {
     let server = Server::start();
     let (a, b) = (connect(&server).await, connect(&server).await);
     let key = unique_key();
@@ -51,7 +51,7 @@ async fn a_grant_is_made_to_last_the_full_ttl() {
 }
 
 #[tokio::test]
-async fn p8_eight_processes_have_it_in_the_order_of_arrival_with_growing_tokens() {
+async fn p8_eight_processes_acquire_in_fifo_order_with_increasing_tokens() {
     let server = Server::start();
     let holder = connect(&server).await;
     let lockers = connect_some(&server, 8).await;
@@ -91,7 +91,7 @@ async fn a_waiter_that_gives_up_leaves_the_queue() {
     until_queued(&server, &key, 0).await;
     let limit = Duration::from_millis(100);
     let late = b.mutex(&key).ttl(TTL);
-    let outcome = answered(limit, || late.try_lock_for(limit)).await;
+    let outcome = retry_if_unavailable(limit, || late.try_lock_for(limit)).await;
     assert!(outcome.unwrap().is_none());
     until_queued(&server, &key, 0).await;
     first.unlock().await.unwrap();
@@ -108,7 +108,7 @@ async fn p11_a_waiter_that_gives_up_after_the_grant_passes_it_on() {
     let leaver = lock(1);
     let mut leaver = Box::pin(leaver.lock());
     for _ in 0..1_000 {
-        begin(&mut leaver);
+        poll_pending(&mut leaver);
         if queued(&server, &key) == 1 {
             break;
         }
@@ -129,13 +129,13 @@ async fn p11_a_waiter_that_gives_up_after_the_grant_passes_it_on() {
 }
 
 #[tokio::test]
-async fn a_last_attempt_at_the_limit_finds_a_lock_that_nobody_told_of() {
+async fn the_last_attempt_at_the_wait_limit_finds_a_lock_freed_without_a_push() {
     // Without RESP3 a waiter asks often, and finds it long before the limit.
     let Some(server) = Server::with_command("HELLO") else {
         return;
     };
     let locker = connect(&server).await;
-    in_one_of_three_runs(async || {
+    retry_case_if_unavailable(async || {
         let key = unique_key();
         let () = server.command(&["SET", &key, "foreign", "PX", "60000"]);
         // Somebody ahead who never comes: so ours does not watch the holder, and is told nothing.
@@ -158,7 +158,7 @@ async fn a_last_attempt_at_the_limit_finds_a_lock_that_nobody_told_of() {
 }
 
 #[tokio::test]
-async fn the_first_of_the_queue_has_the_lock_of_one_who_stopped_waiting() {
+async fn a_dead_head_waiter_does_not_block_the_next_waiter() {
     let server = Server::start();
     let (a, b) = (connect(&server).await, connect(&server).await);
     let key = unique_key();
@@ -178,7 +178,7 @@ async fn the_first_of_the_queue_has_the_lock_of_one_who_stopped_waiting() {
 }
 
 /// Scripts for each acquisition when so many processes take turns.
-async fn cost(count: usize) -> f64 {
+async fn scripts_per_acquire(count: usize) -> f64 {
     const TURNS: usize = 15;
     let server = Server::start();
     let lockers = connect_some(&server, count).await;
@@ -198,18 +198,18 @@ async fn cost(count: usize) -> f64 {
     for task in tasks {
         done(task).await;
     }
-    let cost = (scripts(&server) - before) as f64 / (count * TURNS) as f64;
+    let scripts_per_acquire = (scripts(&server) - before) as f64 / (count * TURNS) as f64;
     drop(lockers);
     assert_eq!(until_only_fences_are_left(&server).await, 1);
-    cost
+    scripts_per_acquire
 }
 
 #[tokio::test]
-async fn the_requests_for_an_acquisition_do_not_grow_with_the_waiters() {
+async fn requests_per_acquire_do_not_grow_with_the_number_of_waiters() {
     if Server::with_command("HELLO").is_none() {
         return;
     }
-    let (few, many) = (cost(2).await, cost(16).await);
+    let (few, many) = (scripts_per_acquire(2).await, scripts_per_acquire(16).await);
     // Two are the least: enqueue and release.
     assert!(few < 4.0 && many < 4.0, "{few} and {many} scripts");
 }

@@ -10,7 +10,7 @@ use testkit::*;
 use crate::common::waiters::*;
 
 #[tokio::test]
-async fn readers_hold_beside_each_other_and_a_writer_alone() {
+async fn readers_share_the_lock_and_a_writer_holds_it_exclusively() {
     let server = Server::start();
     let [a, b, c] = three_lockers(&server).await;
     let key = unique_key();
@@ -65,7 +65,7 @@ async fn a_writer_waits_for_readers_and_later_readers_wait_for_it() {
 }
 
 #[tokio::test]
-async fn p8_a_reader_has_the_number_of_the_last_writer_and_a_writer_a_new_one() {
+async fn p8_a_reader_gets_the_last_writers_token_and_a_writer_a_new_one() {
     let server = Server::start();
     let [a, b, _] = three_lockers(&server).await;
     let key = unique_key();
@@ -88,7 +88,7 @@ async fn p8_a_reader_has_the_number_of_the_last_writer_and_a_writer_a_new_one() 
 }
 
 #[tokio::test]
-async fn a_downgrade_lets_in_readers_and_no_writer() {
+async fn a_downgrade_admits_waiting_readers_but_no_writer() {
     let server = Server::start();
     let [a, b, c] = three_lockers(&server).await;
     let key = unique_key();
@@ -113,7 +113,7 @@ async fn a_downgrade_lets_in_readers_and_no_writer() {
 }
 
 #[tokio::test]
-async fn p8_a_writer_after_a_downgrade_has_a_larger_number_than_the_readers() {
+async fn p8_a_writer_after_a_downgrade_gets_a_larger_token_than_the_readers() {
     let server = Server::start();
     let [a, b, _] = three_lockers(&server).await;
     let key = unique_key();
@@ -138,7 +138,7 @@ async fn p8_a_writer_after_a_downgrade_has_a_larger_number_than_the_readers() {
 }
 
 #[tokio::test]
-async fn writers_of_a_process_hand_over_without_asking_and_let_in_readers_of_others() {
+async fn local_writers_get_increasing_tokens_and_then_admit_a_remote_reader() {
     let server = Server::start();
     let [a, b, _] = three_lockers(&server).await;
     let key = unique_key();
@@ -151,7 +151,7 @@ async fn writers_of_a_process_hand_over_without_asking_and_let_in_readers_of_oth
         let lock = lock.clone();
         let mut call = Box::pin(async move { lock.lock().await.unwrap() });
         // The first poll puts the call into the local queue.
-        begin(&mut call);
+        poll_pending(&mut call);
         others.push(tokio::spawn(call));
     }
     first.unlock().await.unwrap();
@@ -169,7 +169,7 @@ async fn writers_of_a_process_hand_over_without_asking_and_let_in_readers_of_oth
 }
 
 #[tokio::test]
-async fn a_force_release_takes_the_lock_from_all_readers_and_lets_in_a_writer() {
+async fn force_release_removes_all_readers_and_admits_a_waiting_writer() {
     let server = Server::start();
     let [a, b, c] = three_lockers(&server).await;
     let key = unique_key();
@@ -192,7 +192,7 @@ async fn a_force_release_takes_the_lock_from_all_readers_and_lets_in_a_writer() 
 }
 
 #[tokio::test]
-async fn a_waiter_that_leaves_lets_in_those_whom_it_held_up() {
+async fn a_cancelled_writer_unblocks_the_readers_queued_behind_it() {
     let server = Server::start();
     let [a, b, c] = three_lockers(&server).await;
     let key = unique_key();
@@ -207,7 +207,7 @@ async fn a_waiter_that_leaves_lets_in_those_whom_it_held_up() {
 }
 
 #[tokio::test]
-async fn a_waiter_that_gives_up_after_the_grant_lets_in_the_next() {
+async fn a_writer_cancelled_after_its_grant_passes_the_lock_to_the_next_waiter() {
     let server = Server::start();
     let [a, b, c] = three_lockers(&server).await;
     let key = unique_key();
@@ -215,7 +215,7 @@ async fn a_waiter_that_gives_up_after_the_grant_lets_in_the_next() {
     let leaver = b.writer(&key).ttl(TTL);
     let mut leaver = Box::pin(leaver.lock());
     for _ in 0..1_000 {
-        begin(&mut leaver);
+        poll_pending(&mut leaver);
         if queued(&server, &key) == 1 {
             break;
         }
@@ -232,7 +232,7 @@ async fn a_waiter_that_gives_up_after_the_grant_lets_in_the_next() {
 }
 
 #[tokio::test]
-async fn holders_tells_who_reads_who_writes_and_how_many_wait() {
+async fn holders_reports_the_writer_and_the_number_of_waiters() {
     let server = Server::start();
     let [a, b, c] = three_lockers(&server).await;
     let key = unique_key();
@@ -257,7 +257,7 @@ async fn holders_tells_who_reads_who_writes_and_how_many_wait() {
 }
 
 #[tokio::test]
-async fn a_share_that_is_held_for_at_least_a_time_stays_taken_for_it_and_no_longer() {
+async fn hold_at_least_on_a_reader_blocks_writers_only_for_the_minimum_hold() {
     let server = Server::start();
     let [a, b, _] = three_lockers(&server).await;
     let key = unique_key();
@@ -282,7 +282,7 @@ async fn a_share_that_is_held_for_at_least_a_time_stays_taken_for_it_and_no_long
 /// Each of the readers may have been let in before the writer came, and not have counted yet; none
 /// is let in twice.
 #[tokio::test]
-async fn a_writer_among_64_readers_that_come_without_a_pause_is_next() {
+async fn a_writer_is_not_starved_by_64_busy_readers() {
     const READERS: u64 = 64;
     const HOLD: Duration = Duration::from_millis(20);
     let server = Server::start();

@@ -14,7 +14,7 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 const OUTAGE: Duration = Duration::from_millis(300);
 
 /// Makes a call at the start of a short outage.
-async fn in_an_outage<T>(store: &InMemory, call: impl Future<Output = T>) -> T {
+async fn during_outage<T>(store: &InMemory, call: impl Future<Output = T>) -> T {
     store.set_available(false);
     let end = async {
         sleep(OUTAGE).await;
@@ -31,19 +31,19 @@ async fn p13_renew_extend_and_downgrade_outlast_a_short_outage() {
         let guard = lock.auto_renew(false).lock().await.unwrap();
         sleep(SECOND).await;
         let before = guard.remaining();
-        in_an_outage(&store, guard.renew()).await.unwrap();
+        during_outage(&store, guard.renew()).await.unwrap();
         assert!(guard.remaining() > before);
-        in_an_outage(&store, guard.extend(HOUR)).await.unwrap();
+        during_outage(&store, guard.extend(HOUR)).await.unwrap();
         assert!(guard.remaining() > HOUR / 2);
     }
     let guard = locker.writer("downgraded").lock().await.unwrap();
-    in_an_outage(&store, guard.downgrade()).await.unwrap();
+    during_outage(&store, guard.downgrade()).await.unwrap();
     let reader = store.locker().reader("downgraded");
     assert!(reader.try_lock().await.unwrap().is_some());
 
     let campaign = locker.mutex("leader").campaign();
     let term = campaign.elected().await.unwrap();
-    in_an_outage(&store, term.renew()).await.unwrap();
+    during_outage(&store, term.renew()).await.unwrap();
 }
 
 #[test]
@@ -66,7 +66,7 @@ fn p13_a_blocking_extension_outlasts_a_server_that_refuses_writes() {
 
 /// A program that winds its work down after `Unavailable` needs the lock for that.
 #[tokio::test(start_paused = true)]
-async fn a_long_outage_is_reported_within_the_outage_limit_and_with_half_of_the_lease_left() {
+async fn a_long_outage_fails_renew_within_the_outage_limit_or_half_of_the_lease() {
     let default_limit = 10 * SECOND;
     for (ttl, outage_limit, expected) in [
         (10 * SECOND, default_limit, 5 * SECOND),
@@ -96,7 +96,7 @@ async fn a_long_outage_is_reported_within_the_outage_limit_and_with_half_of_the_
 
 /// The second attempt begins just before half of the lease is over.
 #[tokio::test(start_paused = true)]
-async fn an_attempt_that_hangs_does_not_use_up_the_other_half_of_the_lease() {
+async fn a_hanging_renew_does_not_use_up_the_second_half_of_the_lease() {
     let store = InMemory::new();
     let ttl = Duration::from_millis(2_200);
     let guard = store.locker().mutex("k").ttl(ttl).lock().await.unwrap();
@@ -110,7 +110,7 @@ async fn an_attempt_that_hangs_does_not_use_up_the_other_half_of_the_lease() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_close_ends_the_call_at_once() {
+async fn closing_the_locker_ends_a_pending_renew_immediately() {
     let fail: fn(&InMemory, usize) = InMemory::fail_next;
     for trouble in [fail, InMemory::hang_next] {
         let store = InMemory::new();
@@ -132,7 +132,7 @@ async fn a_close_ends_the_call_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_key_that_is_gone_after_the_outage_is_a_loss() {
+async fn renew_reports_a_loss_if_the_key_is_gone_after_an_outage() {
     let store = InMemory::new();
     let guard = store.locker().reader("k").ttl(DAY).lock().await.unwrap();
     let began = Instant::now();
@@ -140,7 +140,7 @@ async fn a_key_that_is_gone_after_the_outage_is_a_loss() {
         store.remove("k");
         guard.renew().await
     };
-    let outcome = in_an_outage(&store, renewal).await;
+    let outcome = during_outage(&store, renewal).await;
     assert!(matches!(outcome, Err(Error::Lost(_))), "{outcome:?}");
     assert!(began.elapsed() < 2 * OUTAGE, "{:?}", began.elapsed());
 }
@@ -162,7 +162,7 @@ async fn p6_a_term_that_has_ended_stops_renewing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_term_of_a_day_reports_an_outage_after_the_outage_limit_of_its_locker() {
+async fn renewing_a_long_term_fails_after_the_lockers_outage_limit() {
     let store = InMemory::new();
     let campaign = store.locker().mutex("leader").ttl(DAY).campaign();
     let term = campaign.elected().await.unwrap();

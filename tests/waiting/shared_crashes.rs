@@ -106,22 +106,22 @@ async fn check(kind: &str, next: impl Fn(&Locker, &str) -> Lock + Copy) {
 }
 
 #[tokio::test]
-async fn p9_a_writer_is_in_when_the_lease_of_a_killed_reader_is_over() {
+async fn p9_a_writer_acquires_when_a_killed_readers_lease_expires() {
     check("reader", |locker, key| locker.writer(key)).await;
 }
 
 #[tokio::test]
-async fn p9_a_reader_is_in_when_the_lease_of_a_killed_writer_is_over() {
+async fn p9_a_reader_acquires_when_a_killed_writers_lease_expires() {
     check("writer", |locker, key| locker.reader(key)).await;
 }
 
 #[tokio::test]
-async fn p9_permits_come_back_when_the_lease_of_their_killed_holder_is_over() {
+async fn p9_permits_are_freed_when_a_killed_holders_lease_expires() {
     check("permits", |locker, key| locker.permits(key, 2, 3)).await;
 }
 
 #[tokio::test]
-async fn p9_no_renewal_of_others_keeps_what_a_killed_reader_had() {
+async fn p9_a_killed_reader_expires_although_other_readers_renew() {
     let server = Server::start();
     let locker = connect(&server).await;
     let key = unique_key();

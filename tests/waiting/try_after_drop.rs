@@ -7,12 +7,12 @@ use redlease::{Error, Lock, LockGuard, Locker, blocking};
 use testkit::{DEADLINE, Server, eventually, unique_key};
 use tokio::time::timeout;
 
-use crate::common::short_waits::in_one_of_three_runs;
+use crate::common::short_waits::retry_case_if_unavailable;
 
 const ROUNDS: usize = 100;
 
 /// What takes turns in a process: a mutex, a writer, and several mutexes.
-fn in_turn(locker: &Locker) -> [Lock; 3] {
+fn exclusive_locks(locker: &Locker) -> [Lock; 3] {
     let (one, other) = (unique_key(), unique_key());
     [
         locker.mutex(unique_key()),
@@ -23,7 +23,9 @@ fn in_turn(locker: &Locker) -> [Lock; 3] {
 
 /// One that is tried behind the drop of another: of the same lock, and of another part of it.
 fn pairs(locker: &Locker) -> Vec<[Lock; 2]> {
-    let mut pairs: Vec<_> = in_turn(locker).map(|lock| [lock.clone(), lock]).into();
+    let mut pairs: Vec<_> = exclusive_locks(locker)
+        .map(|lock| [lock.clone(), lock])
+        .into();
     let permits = unique_key();
     pairs.push([locker.permit(&permits, 1), locker.permits(&permits, 2, 2)]);
     let key = unique_key();
@@ -31,17 +33,17 @@ fn pairs(locker: &Locker) -> Vec<[Lock; 2]> {
     pairs
 }
 
-async fn tried(lock: &Lock) -> Option<LockGuard> {
-    let tried = timeout(DEADLINE, lock.try_lock()).await;
-    tried.expect("it hangs").unwrap()
+async fn try_lock_in_time(lock: &Lock) -> Option<LockGuard> {
+    let try_lock_in_time = timeout(DEADLINE, lock.try_lock()).await;
+    try_lock_in_time.expect("it hangs").unwrap()
 }
 
-async fn a_lock_is_free_behind_a_drop(locker: &Locker) -> Result<(), Error> {
+async fn assert_free_after_drop(locker: &Locker) -> Result<(), Error> {
     for pair in pairs(locker) {
         for round in 0..ROUNDS {
             let lock = &pair[round % 2];
             let guard = match round % 4 {
-                0 | 1 => tried(lock).await,
+                0 | 1 => try_lock_in_time(lock).await,
                 _ => lock.try_lock_for(Duration::ZERO).await?,
             };
             drop(guard.unwrap_or_else(|| panic!("refused: {lock:?}, round {round}")));
@@ -54,14 +56,12 @@ async fn a_lock_is_free_behind_a_drop(locker: &Locker) -> Result<(), Error> {
 async fn a_lock_that_was_just_dropped_is_free_for_try_lock() {
     let server = Server::start();
     let locker = Locker::connect(server.url()).await.unwrap();
-    in_one_of_three_runs(async || a_lock_is_free_behind_a_drop(&locker).await).await;
+    retry_case_if_unavailable(async || assert_free_after_drop(&locker).await).await;
 }
 
 #[tokio::test]
 async fn a_lock_in_memory_that_was_just_dropped_is_free_for_try_lock() {
-    a_lock_is_free_behind_a_drop(&Locker::in_memory())
-        .await
-        .unwrap();
+    assert_free_after_drop(&Locker::in_memory()).await.unwrap();
 }
 
 #[test]
@@ -81,10 +81,10 @@ fn a_lock_that_was_just_dropped_is_free_for_a_blocking_try_lock() {
 }
 
 #[tokio::test]
-async fn try_lock_does_not_wait_for_a_holder_or_for_those_who_wait() {
+async fn try_lock_does_not_wait_for_a_local_holder_or_local_waiters() {
     let server = Server::start();
     let locker = Locker::connect(server.url()).await.unwrap();
-    for lock in in_turn(&locker) {
+    for lock in exclusive_locks(&locker) {
         let guard = lock.lock().await.unwrap();
         let waiter = tokio::spawn({
             let lock = lock.clone();
@@ -92,7 +92,7 @@ async fn try_lock_does_not_wait_for_a_holder_or_for_those_who_wait() {
         });
         // The server is not asked, so it cannot be waited for.
         server.freeze();
-        assert!(tried(&lock).await.is_none(), "{lock:?}");
+        assert!(try_lock_in_time(&lock).await.is_none(), "{lock:?}");
         server.thaw();
         drop(guard);
         drop(waiter.await.unwrap().unwrap());
@@ -100,7 +100,7 @@ async fn try_lock_does_not_wait_for_a_holder_or_for_those_who_wait() {
 }
 
 #[tokio::test]
-async fn p9_a_release_passes_the_lock_on_to_another_process_and_try_lock_is_refused() {
+async fn p9_try_lock_after_a_drop_does_not_overtake_a_waiting_process() {
     let server = Server::start();
     let here = Locker::connect(server.url()).await.unwrap();
     let there = Locker::connect(server.url()).await.unwrap();
@@ -113,16 +113,19 @@ async fn p9_a_release_passes_the_lock_on_to_another_process_and_try_lock_is_refu
     let queue = format!("{{{}}}:lock-queue", lock.key());
     eventually("it waits", || server.exists(&queue)).await;
     drop(guard);
-    assert!(tried(&lock).await.is_none(), "it is the waiter's");
+    assert!(
+        try_lock_in_time(&lock).await.is_none(),
+        "it is the waiter's"
+    );
     let granted = timeout(DEADLINE, waiter).await.expect("P9");
     drop(granted.unwrap().unwrap());
 }
 
 #[tokio::test]
-async fn p13_try_lock_behind_a_release_ends_although_the_server_hangs() {
+async fn p13_try_lock_after_a_drop_fails_as_unavailable_if_the_server_hangs() {
     let server = Server::start();
     let locker = Locker::connect(server.url()).await.unwrap();
-    for lock in in_turn(&locker) {
+    for lock in exclusive_locks(&locker) {
         let lock = lock.outage_limit(Duration::from_millis(200));
         let guard = lock.lock().await.unwrap();
         server.freeze();

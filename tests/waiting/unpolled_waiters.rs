@@ -24,14 +24,14 @@ fn lock(locker: &Locker) -> Lock {
 }
 
 #[tokio::test]
-async fn p11_a_turn_that_is_not_taken_up_goes_to_the_next() {
+async fn p11_an_unpolled_waiters_turn_goes_to_the_next_waiter() {
     let server = Server::start();
     let lock = lock(&connect(&server).await);
     take(&server, &lock);
     let contender = wait_for(&lock);
     until_queued(&server, lock.key(), 1).await;
     let mut unpolled = Box::pin(lock.lock());
-    begin(&mut unpolled);
+    poll_pending(&mut unpolled);
     let next = wait_for(&lock);
     tokio::task::yield_now().await;
     contender.abort();
@@ -51,12 +51,12 @@ async fn p11_a_turn_that_is_not_taken_up_goes_to_the_next() {
 }
 
 #[tokio::test]
-async fn p11_a_lease_that_is_not_taken_up_goes_to_the_next() {
+async fn p11_a_lease_handed_to_an_unpolled_waiter_goes_to_the_next_waiter() {
     let server = Server::start();
     let lock = lock(&connect(&server).await);
     let first = lock.lock().await.unwrap();
     let mut unpolled = Box::pin(lock.lock());
-    begin(&mut unpolled);
+    poll_pending(&mut unpolled);
     let next = wait_for(&lock);
     tokio::task::yield_now().await;
     let fence = first.fencing_token();
@@ -72,16 +72,16 @@ async fn p11_a_lease_that_is_not_taken_up_goes_to_the_next() {
 }
 
 #[tokio::test]
-async fn p9_a_lease_that_nobody_takes_up_is_released() {
+async fn p9_a_lease_handed_to_an_unpolled_waiter_is_released() {
     let server = Server::start();
     let (ours, theirs) = (connect(&server).await, connect(&server).await);
     let lock = lock(&ours);
     let first = lock.lock().await.unwrap();
     let mut unpolled = Box::pin(lock.lock());
-    begin(&mut unpolled);
+    poll_pending(&mut unpolled);
     drop(first);
     let other = done(wait_for(&theirs.mutex(lock.key()).ttl(TTL))).await;
-    begin(&mut unpolled);
+    poll_pending(&mut unpolled);
     drop(other);
     drop(
         within(DEADLINE, "polled again, it has it", unpolled)
@@ -91,12 +91,12 @@ async fn p9_a_lease_that_nobody_takes_up_is_released() {
 }
 
 #[tokio::test]
-async fn p9_a_lease_of_a_future_that_was_leaked_is_released() {
+async fn p9_a_lease_handed_to_a_leaked_future_is_released() {
     let server = Server::start();
     let lock = lock(&connect(&server).await);
     let first = lock.lock().await.unwrap();
     let mut leaked = Box::pin(lock.lock());
-    begin(&mut leaked);
+    poll_pending(&mut leaked);
     std::mem::forget(leaked);
     drop(first);
     eventually("it is free", || !server.exists(lock.key())).await;
@@ -105,7 +105,7 @@ async fn p9_a_lease_of_a_future_that_was_leaked_is_released() {
 
 /// One that waits in Redis, on a runtime that stands still from then on.
 #[tokio::test]
-async fn p11_a_contender_on_a_blocked_runtime_keeps_no_other_from_a_free_lock() {
+async fn p11_a_contender_on_a_blocked_runtime_does_not_block_other_waiters() {
     let server = Server::start();
     let lock = lock(&connect(&server).await);
     take(&server, &lock);
@@ -141,7 +141,7 @@ async fn p11_a_contender_on_a_blocked_runtime_keeps_no_other_from_a_free_lock() 
 
 /// One whose request was granted, and which was not polled since: as if its process had crashed.
 #[tokio::test]
-async fn p9_a_grant_that_is_not_taken_up_ends_with_its_ttl() {
+async fn p9_an_unpolled_waiters_grant_expires_with_its_ttl() {
     let server = Server::start();
     let locker = connect(&server).await;
     let lock = locker.mutex(unique_key()).ttl(Duration::from_secs(1));
@@ -149,10 +149,10 @@ async fn p9_a_grant_that_is_not_taken_up_ends_with_its_ttl() {
     let warm_up = lock.lock().await.unwrap();
     warm_up.unlock().await.unwrap();
     let mut unpolled = Box::pin(lock.lock());
-    begin(&mut unpolled);
+    poll_pending(&mut unpolled);
     eventually("it is granted", || server.exists(lock.key())).await;
     let next = done(wait_for(&lock)).await;
-    begin(&mut unpolled);
+    poll_pending(&mut unpolled);
     assert!(!next.is_lost(), "P1");
     drop(next);
     drop(

@@ -58,7 +58,7 @@ pub async fn the_next_local_holder_does_not_inherit_an_extension(b: Backend) {
     let lock = b.lock(&b.one, &unique_key()).ttl(TTL).handover_for(HOUR);
     let first = lock.lock().await.unwrap();
     let mut second = Box::pin(lock.lock());
-    begin(&mut second);
+    poll_pending(&mut second);
     first.extend(HOUR).await.unwrap();
     first.unlock().await.unwrap();
     let second = within(DEADLINE, "the next holder", second).await.unwrap();

@@ -8,7 +8,7 @@ use redlease::{Error, LostReason};
 use testkit::{DEADLINE, eventually, unique_key};
 use tokio::time::timeout;
 
-use crate::common::short_waits::answered;
+use crate::common::short_waits::retry_if_unavailable;
 use crate::conformance::stores::Backend;
 
 pub async fn a_guard_excludes_others_until_its_release(b: Backend) {
@@ -214,7 +214,7 @@ pub async fn try_lock_for_times_out(b: Backend) {
     let limit = Duration::from_millis(60);
     for locker in [&b.other, &b.one] {
         let lock = b.lock(locker, &key);
-        let outcome = answered(limit, || lock.try_lock_for(limit)).await;
+        let outcome = retry_if_unavailable(limit, || lock.try_lock_for(limit)).await;
         assert!(outcome.unwrap().is_none());
     }
     guard.unlock().await.unwrap();

@@ -7,7 +7,7 @@ use redlease::Error;
 use testkit::{DEADLINE, unique_key};
 use tokio::time::timeout;
 
-use crate::common::short_waits::{answered, answered_blocking};
+use crate::common::short_waits::{retry_if_unavailable, retry_if_unavailable_blocking};
 use crate::conformance::stores::Backend;
 
 const LIMIT: Duration = Duration::from_millis(200);
@@ -26,8 +26,8 @@ pub async fn an_expired_wait_limit_returns_taken(b: Backend) {
         for limit in [Duration::ZERO, LIMIT] {
             let lock = b.lock(locker, &key).wait_limit(limit);
             let (locked, run) = tokio::join!(
-                answered(limit, || lock.lock()),
-                answered(limit, || lock.run(async |_| "it has run"))
+                retry_if_unavailable(limit, || lock.lock()),
+                retry_if_unavailable(limit, || lock.run(async |_| "it has run"))
             );
             assert_taken(locked, &key);
             assert_taken(run, &key);
@@ -53,7 +53,10 @@ pub async fn an_expired_blocking_wait_limit_returns_taken(b: Backend) {
         #[expect(deprecated, reason = "it acquires the lock, too")]
         assert_taken(lock.run(|_| "it has run"), &key);
         let limited = lock.clone().wait_limit(LIMIT);
-        assert_taken(answered_blocking(LIMIT, || limited.lock()), &key);
+        assert_taken(
+            retry_if_unavailable_blocking(LIMIT, || limited.lock()),
+            &key,
+        );
         guard.unlock().unwrap();
         // Not one try: the waiter that gave up leaves the queue in the background.
         lock.wait_limit(DEADLINE).run_checked(|_| ()).unwrap();

@@ -7,7 +7,7 @@ use redlease::{Error, Watch};
 use testkit::{DEADLINE, unique_key};
 use tokio::time::timeout;
 
-use crate::common::short_waits::answered;
+use crate::common::short_waits::retry_if_unavailable;
 use crate::common::waiters::*;
 use crate::common::watching::*;
 use crate::conformance::stores::Backend;
@@ -81,7 +81,7 @@ pub async fn renewals_waiters_and_handovers_are_not_reported_as_changes(b: Backe
     let moment = Duration::from_millis(300);
     let disturb = async {
         guard.renew().await.unwrap();
-        let outcome = answered(moment, || other.try_lock_for(moment)).await;
+        let outcome = retry_if_unavailable(moment, || other.try_lock_for(moment)).await;
         assert!(outcome.unwrap().is_none());
     };
     tokio::select! {
@@ -91,7 +91,7 @@ pub async fn renewals_waiters_and_handovers_are_not_reported_as_changes(b: Backe
 
     let value = guard.value().to_owned();
     let mut next = Box::pin(lock.lock());
-    begin(&mut next);
+    poll_pending(&mut next);
     drop(guard);
     let next = next.await.unwrap();
     // Not every store and kind of lock hands over. Of several keys, some may be acquired anew.

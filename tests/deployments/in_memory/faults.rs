@@ -309,7 +309,7 @@ async fn a_blocking_close_reports_a_release_that_is_not_answered_in_time() {
     let guard = locker.mutex("a").lock().await.unwrap();
     store.hang_next(1);
     let mut release = Box::pin(guard.unlock());
-    crate::common::waiters::begin(&mut release);
+    crate::common::waiters::poll_pending(&mut release);
     let twin = redlease::blocking::Locker::from(locker.clone());
     let close = std::thread::spawn(move || twin.close(Duration::from_millis(50)));
     let end = close.join().unwrap();

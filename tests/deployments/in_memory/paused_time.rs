@@ -7,7 +7,7 @@ use redlease::{InMemory, LostReason, blocking};
 use tokio::time::{Instant, advance, sleep};
 
 use super::*;
-use crate::common::waiters::begin;
+use crate::common::waiters::poll_pending;
 
 const TTL: Duration = Duration::from_secs(10);
 const HOUR: Duration = Duration::from_secs(3600);
@@ -175,8 +175,8 @@ async fn a_locker_is_closed_although_calls_are_not_polled() {
     let (free, guard) = (locker.mutex("a"), locker.mutex("b").lock().await.unwrap());
     store.hang_next(2);
     let mut calls = (Box::pin(free.lock()), Box::pin(guard.unlock()));
-    begin(&mut calls.0);
-    begin(&mut calls.1);
+    poll_pending(&mut calls.0);
+    poll_pending(&mut calls.1);
     locker.close(Duration::MAX).await.unwrap();
     drop(calls);
 }

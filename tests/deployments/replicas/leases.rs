@@ -8,7 +8,9 @@ use testkit::{DEADLINE, Proxy, eventually};
 
 use super::{DAY, Pair, assert_unconfirmed, builder, each_kind, impatient};
 use crate::common::lua;
-use crate::common::waiters::{begin, done, until_only_fences_are_left, until_queued, within};
+use crate::common::waiters::{
+    done, poll_pending, until_only_fences_are_left, until_queued, within,
+};
 
 #[tokio::test]
 async fn p14_the_replica_has_each_kind_of_lock_when_it_is_returned() {
@@ -190,7 +192,7 @@ async fn p14_a_new_handover_window_waits_for_replicas() {
     let first = lock.lock().await.unwrap();
     let lock = impatient(lock);
     let mut second = Box::pin(lock.lock());
-    begin(&mut second);
+    poll_pending(&mut second);
     pair.replica.freeze();
     first.unlock().await.unwrap();
     assert_unconfirmed(second.await);

@@ -11,7 +11,7 @@ use std::time::Duration;
 use redlease::{Builder, Error, Lock, Locker, blocking};
 use testkit::{Launch, Proxy, Replicated, Server, Twemproxy, eventually_blocking};
 
-use crate::common::rules::{url_of_ann, why};
+use crate::common::rules::{refusal_cause, url_of_ann};
 use crate::common::waiters::each_kind;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
@@ -113,7 +113,7 @@ async fn a_server_that_rejects_wait_is_refused_by_eager_and_lazy_lockers() {
         let on_connecting = builder().connect(&url).await.unwrap_err();
         let lazy = builder().connect_lazily(&url).unwrap();
         let on_locking = lazy.mutex("k").lock().await.unwrap_err();
-        for cause in [why(&on_connecting), why(&on_locking)] {
+        for cause in [refusal_cause(&on_connecting), refusal_cause(&on_locking)] {
             assert!(cause.contains("wait_for_replicas needs"), "{url}: {cause}");
         }
         assert!(!server.exists("k") && !renamed.exists("k"));

@@ -9,7 +9,7 @@ use redlease::{Lock, LostReason};
 use testkit::{Cluster, DEADLINE, Server, eventually, key_in, slot_of};
 
 use super::{Pair, assert_unconfirmed, builder, each_kind, impatient};
-use crate::common::waiters::{begin, done, wait_for, within};
+use crate::common::waiters::{done, poll_pending, wait_for, within};
 
 async fn until_more_waits(master: &Server, count: u64) {
     let before = master.calls("wait");
@@ -86,7 +86,7 @@ async fn p9_a_dropped_or_unpolled_call_does_not_block_other_calls() {
     for call in &mut calls {
         let before = pair.master.calls("wait");
         eventually("the call waits for the replica", || {
-            begin(call);
+            poll_pending(call);
             pair.master.calls("wait") > before
         })
         .await;

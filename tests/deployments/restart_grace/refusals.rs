@@ -3,7 +3,7 @@
 use testkit::*;
 
 use super::*;
-use crate::common::rules::{grant, rule, url_of_ann};
+use crate::common::rules::{rule, set_acl_rule, url_of_ann};
 
 #[track_caller]
 fn assert_invalid<T: Debug>(outcome: Result<T, Error>) {
@@ -55,13 +55,13 @@ async fn the_grace_period_needs_the_documented_permissions() {
     let server = Server::start();
     let url = url_of_ann(&server);
     let rights = rule("One server");
-    grant(&server, &rights, "+info");
+    set_acl_rule(&server, &rights, "+info");
     Locker::connect(&url).await.unwrap();
     assert_refused(with_grace(DAY).connect(&url).await, "INFO");
     let lazy = with_grace(DAY).connect_lazily(&url).unwrap();
     assert_refused(lazy.mutex("lock:invoice:42").lock().await, "INFO");
 
-    grant(&server, &rights, "");
+    set_acl_rule(&server, &rights, "");
     let locker = with_grace(DAY).connect(&url).await.unwrap();
     assert_in_grace(locker.mutex("lock:invoice:42").try_lock().await);
 }

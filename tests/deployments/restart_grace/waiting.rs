@@ -52,7 +52,7 @@ async fn p13_a_call_whose_limit_ends_in_the_grace_is_unavailable_and_not_taken()
         assert!(start.elapsed() >= MOMENT);
         // The same behind another call of the process.
         let mut first = Box::pin(lock.lock());
-        begin(&mut first);
+        poll_pending(&mut first);
         assert_in_grace(lock.try_lock().await);
         assert_in_grace(lock.try_lock_for(MOMENT).await);
     });
@@ -65,7 +65,7 @@ async fn p13_a_server_that_goes_down_in_its_grace_is_an_outage() {
     let builder = with_grace(DAY).outage_limit(MOMENT);
     let lock = builder.connect(server.url()).await.unwrap().mutex("k");
     let mut calls = [Box::pin(lock.lock()), Box::pin(lock.lock())];
-    calls.iter_mut().for_each(begin);
+    calls.iter_mut().for_each(poll_pending);
     server.kill();
     for outcome in within(DEADLINE, "they give up", join_all(calls)).await {
         let is_unavailable = matches!(outcome, Err(Error::Unavailable { .. }));

@@ -95,8 +95,8 @@ async fn shares_locks_with_us(start: Start, library: &str, prefix: &str) {
     let locker = builder.connect(servers[0].url()).await.unwrap();
     let mut peer = start(library, &servers);
     let key = unique_key();
-    exclude_each_other(&locker.mutex(&key), &key, &mut peer).await;
-    it_wakes_us(&locker.mutex(&key), &key, &mut peer).await;
+    assert_mutual_exclusion(&locker.mutex(&key), &key, &mut peer).await;
+    assert_release_wakes_us(&locker.mutex(&key), &key, &mut peer).await;
 }
 
 /// Over a majority of three servers they exclude each other, too.
@@ -106,7 +106,7 @@ async fn shares_a_quorum_with_us(start: Start, library: &str, prefix: &str) {
     let locker = builder.quorum(servers.urls()).await.unwrap();
     let mut peer = start(library, &servers.0);
     let key = unique_key();
-    exclude_each_other(&locker.mutex(&key), &key, &mut peer).await;
+    assert_mutual_exclusion(&locker.mutex(&key), &key, &mut peer).await;
 }
 
 #[tokio::test]
@@ -126,7 +126,7 @@ async fn redis_py_shares_locks_with_us() {
 }
 
 #[tokio::test]
-async fn pottery_shares_locks_with_us_behind_its_prefix() {
+async fn pottery_shares_locks_with_us_under_its_prefix() {
     shares_locks_with_us(python, "pottery", "redlock:").await;
     shares_a_quorum_with_us(python, "pottery", "redlock:").await;
 }
@@ -140,7 +140,7 @@ async fn node_redlock_shares_locks_with_us() {
 }
 
 #[tokio::test]
-async fn redis_semaphores_mutex_shares_locks_with_us_behind_its_prefix() {
+async fn redis_semaphores_mutex_shares_locks_with_us_under_its_prefix() {
     shares_locks_with_us(node, "redis-semaphore", "mutex:").await;
 }
 
@@ -155,16 +155,16 @@ async fn python_redis_lock_shares_locks_with_us_but_is_not_woken() {
     let lock = locker.mutex(&key);
 
     let guard = lock.lock().await.unwrap();
-    assert!(!peer.ask("try", &key), "P1: we have {key}");
-    peer.tell("lock", &key);
+    assert!(!peer.request("try", &key), "P1: we have {key}");
+    peer.send("lock", &key);
     eventually("it waits", || blocked_clients(&server) == 1).await;
     guard.unlock().await.unwrap();
     assert_eq!(blocked_clients(&server), 1, "it waits for a free lock");
     let _: u64 = server.command(&["LPUSH", &format!("lock-signal:{key}"), "1"]);
-    assert!(peer.answer(), "the signal lets it in");
+    assert!(peer.read_reply(), "the signal lets it in");
     assert!(lock.try_lock().await.unwrap().is_none(), "P1: it has {key}");
-    assert!(peer.ask("release", &key));
-    it_wakes_us(&lock, &key, &mut peer).await;
+    assert!(peer.request("release", &key));
+    assert_release_wakes_us(&lock, &key, &mut peer).await;
 }
 
 fn blocked_clients(server: &Server) -> u32 {

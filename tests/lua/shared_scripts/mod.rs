@@ -19,28 +19,28 @@ struct Client {
     keys: [String; 5],
 }
 
-type Answer = Result<Value, RedisError>;
+type Reply = Result<Value, RedisError>;
 
 impl Client {
     fn new(server: &Server, key: &str) -> Self {
-        let beside = |what: &str| format!("{{{key}}}:{what}");
+        let companion = |what: &str| format!("{{{key}}}:{what}");
         Self {
             connection: server.client(),
             keys: [
                 key.to_owned(),
-                beside("fence"),
-                beside("lock-queue"),
-                beside("lock-waiters"),
-                beside("lock-weights"),
+                companion("fence"),
+                companion("lock-queue"),
+                companion("lock-waiters"),
+                companion("lock-weights"),
             ],
         }
     }
 
-    fn eval(&mut self, script: &str, arguments: &[&str]) -> Answer {
+    fn eval(&mut self, script: &str, arguments: &[&str]) -> Reply {
         self.run(&text(&format!("shared_{script}")), arguments)
     }
 
-    fn run(&mut self, code: &str, arguments: &[&str]) -> Answer {
+    fn run(&mut self, code: &str, arguments: &[&str]) -> Reply {
         let mut eval = redis::cmd("EVAL");
         eval.arg(code).arg(5).arg(&self.keys).arg(arguments);
         eval.query(&mut self.connection)
@@ -60,16 +60,24 @@ impl Client {
         }
     }
 
-    fn acquire(&mut self, who: &Who) -> Vec<i64> {
-        let (weight, limit) = (who.weight.to_string(), who.limit.to_string());
-        let arguments = [who.value, TTL, FLOOR, "1", &weight, &limit];
+    fn acquire(&mut self, claim: &Claim) -> Vec<i64> {
+        let (weight, limit) = (claim.weight.to_string(), claim.limit.to_string());
+        let arguments = [claim.value, TTL, FLOOR, "1", &weight, &limit];
         self.numbers("acquire", &arguments)
     }
 
-    fn enqueue(&mut self, who: &Who) -> Vec<i64> {
-        let (weight, limit) = (who.weight.to_string(), who.limit.to_string());
+    fn enqueue(&mut self, claim: &Claim) -> Vec<i64> {
+        let (weight, limit) = (claim.weight.to_string(), claim.limit.to_string());
         let arguments = [
-            who.value, FLOOR, "3000", TTL, "1", "7", &weight, &limit, CHANNEL,
+            claim.value,
+            FLOOR,
+            "3000",
+            TTL,
+            "1",
+            "7",
+            &weight,
+            &limit,
+            CHANNEL,
         ];
         self.numbers("enqueue", &arguments)
     }
@@ -101,27 +109,27 @@ impl Client {
     }
 }
 
-struct Who {
+struct Claim {
     value: &'static str,
     weight: u64,
     limit: u64,
 }
 
-const fn who(value: &'static str, weight: u64, limit: u64) -> Who {
-    Who {
+const fn claim(value: &'static str, weight: u64, limit: u64) -> Claim {
+    Claim {
         value,
         weight,
         limit,
     }
 }
 
-const READER: Who = who("reader:a", 1, ALL);
-const WRITER: Who = who("writer:a", ALL, ALL);
+const READER: Claim = claim("reader:a", 1, ALL);
+const WRITER: Claim = claim("writer:a", ALL, ALL);
 /// One of four, three, and two.
-const PERMITS: [Who; 3] = [
-    who("permit:a", 1, 4),
-    who("permit:b", 3, 4),
-    who("permit:c", 2, 4),
+const PERMITS: [Claim; 3] = [
+    claim("permit:a", 1, 4),
+    claim("permit:b", 3, 4),
+    claim("permit:c", 2, 4),
 ];
 
 /// Each script as it is called for a value.
@@ -145,7 +153,7 @@ fn calls(value: &str) -> Vec<(&'static str, Vec<&str>)> {
 }
 
 #[test]
-fn what_is_adopted_weighs_what_it_did_and_counts_once() {
+fn an_adopted_lease_keeps_its_weight_and_is_counted_once() {
     let server = Server::start();
     let mut client = Client::new(&server, "k");
     let [one, three, _] = &PERMITS;
@@ -169,7 +177,7 @@ fn what_is_adopted_weighs_what_it_did_and_counts_once() {
 }
 
 #[test]
-fn a_writer_that_reads_is_adopted_as_a_reader() {
+fn a_writers_lease_can_be_adopted_as_a_reader() {
     let server = Server::start();
     let mut client = Client::new(&server, "k");
     let writer = &WRITER;
@@ -191,7 +199,7 @@ fn a_writer_that_reads_is_adopted_as_a_reader() {
 }
 
 #[test]
-fn a_weight_without_a_holder_counts_for_nothing() {
+fn a_weight_without_a_holder_is_ignored() {
     let server = Server::start();
     let mut client = Client::new(&server, "k");
     let [one, three, _] = &PERMITS;
@@ -206,7 +214,7 @@ fn a_weight_without_a_holder_counts_for_nothing() {
 }
 
 #[test]
-fn an_ended_lease_is_not_extended_and_its_weight_goes_once() {
+fn an_expired_lease_is_not_renewed_and_its_weight_is_removed_once() {
     let server = Server::start();
     let mut client = Client::new(&server, "k");
     let [one, three, two] = &PERMITS;
@@ -222,7 +230,7 @@ fn an_ended_lease_is_not_extended_and_its_weight_goes_once() {
 }
 
 #[test]
-fn p9_one_call_takes_out_so_many_and_no_more() {
+fn p9_one_call_removes_a_bounded_number_of_expired_holders_and_waiters() {
     const MANY: u64 = 5_000;
     let server = Server::start();
     let mut client = Client::new(&server, "k");
@@ -246,7 +254,7 @@ fn p9_one_call_takes_out_so_many_and_no_more() {
 }
 
 #[test]
-fn one_release_lets_in_more_readers_than_are_read_at_once() {
+fn one_release_admits_more_readers_than_one_read_of_the_queue_returns() {
     let server = Server::start();
     let mut client = Client::new(&server, "k");
     let writer = &WRITER;

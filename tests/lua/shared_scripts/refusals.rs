@@ -25,7 +25,7 @@ const STALE: [(&str, &[&[&str]]); 7] = [
     ),
 ];
 
-fn each_script_is_refused(server: &Server, disable: &[&str], enable: &[&str], text: &str) {
+fn assert_each_script_fails(server: &Server, disable: &[&str], enable: &[&str], text: &str) {
     let mut client = Client::new(server, "k");
     for (stale, commands) in STALE {
         server.command::<()>(&["FLUSHALL"]);
@@ -46,8 +46,8 @@ fn each_script_is_refused(server: &Server, disable: &[&str], enable: &[&str], te
 }
 
 #[test]
-fn p13_no_script_answers_anything_on_a_replica() {
-    each_script_is_refused(
+fn p13_every_shared_script_fails_on_a_replica() {
+    assert_each_script_fails(
         &Server::start(),
         &["REPLICAOF", "127.0.0.1", "1"],
         &["REPLICAOF", "NO", "ONE"],
@@ -56,11 +56,11 @@ fn p13_no_script_answers_anything_on_a_replica() {
 }
 
 #[test]
-fn p13_no_script_answers_anything_on_a_master_that_lost_its_replicas() {
+fn p13_every_shared_script_fails_on_a_master_that_lost_its_replicas() {
     let Some(server) = Server::with_min_replicas_check() else {
         return;
     };
-    each_script_is_refused(
+    assert_each_script_fails(
         &server,
         &["CONFIG", "SET", "min-replicas-to-write", "1"],
         &["CONFIG", "SET", "min-replicas-to-write", "0"],
@@ -69,7 +69,7 @@ fn p13_no_script_answers_anything_on_a_master_that_lost_its_replicas() {
 }
 
 #[test]
-fn a_key_of_another_type_is_neither_ours_nor_touched() {
+fn a_key_of_another_type_is_not_treated_as_ours_or_modified() {
     let server = Server::start();
     let mut client = Client::new(&server, "k");
     for make in [&["SET", "k", "permit:v"][..], &["HSET", "k", "a", "1"]] {
@@ -102,16 +102,16 @@ fn a_key_of_another_type_is_neither_ours_nor_touched() {
 }
 
 #[test]
-fn whatever_others_put_beside_the_key_a_holder_lets_go() {
+fn a_release_succeeds_despite_corrupt_companion_keys() {
     let server = Server::start();
     let mut client = Client::new(&server, "k");
     let heavy = &PERMITS[1];
-    for beside in 1..5 {
+    for companion in 1..5 {
         for garbage in ["SET", "RPUSH"] {
             for script in ["release", "leave"] {
                 server.command::<()>(&["FLUSHALL"]);
                 assert_eq!(client.acquire(heavy)[0], 1);
-                let key = client.keys[beside].clone();
+                let key = client.keys[companion].clone();
                 server.command::<u64>(&["DEL", &key]);
                 server.command::<Value>(&[garbage, &key, "x"]);
                 let value = heavy.value;
@@ -123,17 +123,17 @@ fn whatever_others_put_beside_the_key_a_holder_lets_go() {
 }
 
 #[test]
-fn whatever_others_put_beside_the_key_nobody_is_granted_half() {
+fn corrupt_companion_keys_never_cause_a_partial_grant() {
     let server = Server::start();
     let mut client = Client::new(&server, "k");
-    for beside in 1..5 {
+    for companion in 1..5 {
         for held in [false, true] {
             for (name, arguments) in calls("permit:b").into_iter().take(2) {
                 server.command::<()>(&["FLUSHALL"]);
                 if held {
                     assert_eq!(client.acquire(&PERMITS[0])[0], 1);
                 }
-                let key = client.keys[beside].clone();
+                let key = client.keys[companion].clone();
                 server.command::<u64>(&["DEL", &key]);
                 server.command::<Value>(&["RPUSH", &key, "x"]);
                 let answer = client.eval(name, &arguments);
@@ -150,7 +150,7 @@ fn whatever_others_put_beside_the_key_nobody_is_granted_half() {
 }
 
 #[test]
-fn p8_no_number_is_taken_from_a_counter_that_has_none() {
+fn p8_an_invalid_counter_yields_no_token_for_a_shared_lock() {
     let server = Server::start();
     let mut client = Client::new(&server, "k");
     for counter in [
@@ -182,7 +182,7 @@ fn p8_no_number_is_taken_from_a_counter_that_has_none() {
 }
 
 #[test]
-fn a_full_memory_refuses_newcomers_and_leaves_nothing_of_them() {
+fn an_acquire_fails_without_side_effects_when_redis_is_out_of_memory() {
     let server = Server::start();
     let mut client = Client::new(&server, "k");
     for is_held in [false, true] {
@@ -203,7 +203,7 @@ fn a_full_memory_refuses_newcomers_and_leaves_nothing_of_them() {
 }
 
 #[test]
-fn a_full_memory_hinders_no_holder() {
+fn a_holders_scripts_still_work_when_redis_is_out_of_memory() {
     let server = Server::start();
     let mut client = Client::new(&server, "k");
     let [one, three, two] = &PERMITS;
@@ -214,7 +214,7 @@ fn a_full_memory_hinders_no_holder() {
         let waits = matches!(name, "release" | "leave" | "force_release");
         if waits {
             assert_eq!(client.acquire(three)[0], 1);
-            assert_eq!(client.enqueue(&who("permit:x", 1, 4))[0], 0);
+            assert_eq!(client.enqueue(&claim("permit:x", 1, 4))[0], 0);
             assert_eq!(client.enqueue(two)[0], 0);
         }
         server.command::<()>(&["CONFIG", "SET", "maxmemory", "1"]);

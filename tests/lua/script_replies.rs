@@ -74,7 +74,7 @@ const STALE: [(&str, &[&[&str]]); 6] = [
     ),
 ];
 
-fn each_script_is_refused(server: &Server, disable: &[&str], enable: &[&str], text: &str) {
+fn assert_each_script_fails(server: &Server, disable: &[&str], enable: &[&str], text: &str) {
     let mut connection = server.client();
     for (stale, commands) in STALE {
         server.command::<()>(&["FLUSHALL"]);
@@ -98,10 +98,10 @@ fn each_script_is_refused(server: &Server, disable: &[&str], enable: &[&str], te
 }
 
 #[test]
-fn p13_no_script_answers_anything_on_a_replica() {
+fn p13_every_mutex_script_fails_on_a_replica() {
     let server = Server::start();
     let replica = ["REPLICAOF", "127.0.0.1", "1"];
-    each_script_is_refused(
+    assert_each_script_fails(
         &server,
         &replica,
         &["REPLICAOF", "NO", "ONE"],
@@ -110,12 +110,12 @@ fn p13_no_script_answers_anything_on_a_replica() {
 }
 
 #[test]
-fn p13_no_script_answers_anything_on_a_master_that_lost_its_replicas() {
+fn p13_every_mutex_script_fails_on_a_master_that_lost_its_replicas() {
     let Some(server) = Server::with_min_replicas_check() else {
         return;
     };
     let wants = |count| ["CONFIG", "SET", "min-replicas-to-write", count];
-    each_script_is_refused(&server, &wants("1"), &wants("0"), "good replicas");
+    assert_each_script_fails(&server, &wants("1"), &wants("0"), "good replicas");
 }
 
 #[test]
@@ -153,7 +153,7 @@ fn a_key_of_another_type_is_not_ours_on_a_master() {
 }
 
 /// A number that has none behind it, or is none.
-const NO_COUNTERS: [&str; 12] = [
+const INVALID_COUNTERS: [&str; 12] = [
     "1000000000000.00",
     "170000000000000x",
     "1700000000000000\0",
@@ -169,11 +169,11 @@ const NO_COUNTERS: [&str; 12] = [
 ];
 
 #[test]
-fn p8_no_number_is_taken_from_a_counter_that_has_none() {
+fn p8_an_invalid_counter_yields_no_token_for_a_mutex() {
     let server = Server::start();
     let mut connection = server.client();
     let refused = Value::Array(vec![Value::Int(3), Value::Int(0)]);
-    for counter in NO_COUNTERS {
+    for counter in INVALID_COUNTERS {
         for (name, holder, expected) in [
             ("acquire", None, &refused),
             ("acquire_member", None, &refused),
@@ -211,7 +211,7 @@ fn p8_no_number_is_taken_from_a_counter_that_has_none() {
 }
 
 #[test]
-fn p8_the_last_numbers_are_given_out_once() {
+fn p8_the_last_valid_token_is_issued_only_once() {
     let server = Server::start();
     let mut connection = server.client();
     // One block and one number below 2^53.
@@ -245,7 +245,7 @@ fn release(server: &Server) {
 }
 
 #[test]
-fn the_largest_record_of_a_waiter_is_believed() {
+fn a_waiter_record_with_maximum_values_is_accepted() {
     let server = Server::start();
     put_waiter(&server, "%b 3000 3155760000000 1000000 1 redlease:c");
     release(&server);
@@ -255,7 +255,7 @@ fn the_largest_record_of_a_waiter_is_believed() {
 }
 
 #[test]
-fn a_record_that_no_waiter_writes_is_granted_nothing() {
+fn an_invalid_waiter_record_gets_no_grant() {
     let server = Server::start();
     for record in [
         "%b 9000000000000 9000000000000 1 1 redlease:c",
@@ -274,7 +274,7 @@ fn a_record_that_no_waiter_writes_is_granted_nothing() {
 }
 
 /// Puts so many waiters that are long dead, and then one that lives, into the queue.
-fn put_dead(server: &Server, count: usize) {
+fn put_dead_waiters(server: &Server, count: usize) {
     let script = "for i = 1, ARGV[1] do redis.call('ZADD', KEYS[1], i, 'dead-' .. i) \
                   redis.call('HSET', KEYS[2], 'dead-' .. i, '1 400 1000 1 1 redlease:c') end";
     let mut fill = redis::cmd("EVAL");
@@ -283,10 +283,10 @@ fn put_dead(server: &Server, count: usize) {
 }
 
 #[test]
-fn p9_one_call_drops_so_many_dead_waiters_and_no_more() {
+fn p9_one_call_removes_a_bounded_number_of_dead_waiters() {
     const DEAD: usize = 200_000;
     let server = Server::start();
-    put_dead(&server, DEAD);
+    put_dead_waiters(&server, DEAD);
     let left = || server.command::<usize>(&["ZCARD", KEYS[2]]);
     for name in ["release", "leave", "keep"] {
         let before = left();
@@ -303,7 +303,7 @@ fn p9_one_call_drops_so_many_dead_waiters_and_no_more() {
 }
 
 #[test]
-fn p9_a_mutex_that_gives_numbers_back_is_released_without_free_memory() {
+fn p9_a_release_that_returns_tokens_works_when_redis_is_out_of_memory() {
     let server = Server::start();
     let mut connection = server.client();
     server.command::<()>(&["SET", "k", "v", "PX", "60000"]);

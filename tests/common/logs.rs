@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 use parking_lot::Mutex;
 use tracing_subscriber::fmt::format::FmtSpan;
 
-static SAID: LazyLock<Mutex<Vec<u8>>> = LazyLock::new(|| {
+static CAPTURED: LazyLock<Mutex<Vec<u8>>> = LazyLock::new(|| {
     tracing_subscriber::fmt()
         .with_max_level(tracing::Level::DEBUG)
         .with_ansi(false)
@@ -21,7 +21,7 @@ struct Log;
 
 impl io::Write for Log {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        SAID.lock().extend_from_slice(bytes);
+        CAPTURED.lock().extend_from_slice(bytes);
         Ok(bytes.len())
     }
 
@@ -31,25 +31,25 @@ impl io::Write for Log {
 }
 
 /// Begins to listen.
-pub fn listen() {
-    LazyLock::force(&SAID);
+pub fn capture() {
+    LazyLock::force(&CAPTURED);
 }
 
 /// The lines about a server that have these words.
-pub fn said(server: &str, words: &str) -> Vec<String> {
+pub fn server_lines(server: &str, words: &str) -> Vec<String> {
     lines(&[words, &format!("server={server} ")])
 }
 
 /// The lines that have all of these words.
 pub fn lines(words: &[&str]) -> Vec<String> {
-    let said = String::from_utf8_lossy(&SAID.lock()).into_owned();
-    let lines = said.lines().map(|line| format!("{line} "));
+    let log = String::from_utf8_lossy(&CAPTURED.lock()).into_owned();
+    let lines = log.lines().map(|line| format!("{line} "));
     lines
         .filter(|line| words.iter().all(|words| line.contains(words)))
         .collect()
 }
 
 /// How many lines about a server have these words.
-pub fn times_said(server: &str, words: &str) -> usize {
-    said(server, words).len()
+pub fn count(server: &str, words: &str) -> usize {
+    server_lines(server, words).len()
 }

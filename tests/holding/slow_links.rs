@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::common::short_waits::in_one_of_three_runs;
+use crate::common::short_waits::retry_case_if_unavailable;
 use crate::common::waiters::*;
 #[cfg(feature = "tls")]
 use certificates::Authority;
@@ -14,7 +14,7 @@ const ROUND_TRIP: Duration = Duration::from_millis(250);
 const LEASE: Duration = Duration::from_secs(3);
 
 /// Stands in front of a server, and is as far away as the other side of the world.
-fn far_from(port: u16, round_trip: Duration) -> Proxy {
+fn proxy_with_latency(port: u16, round_trip: Duration) -> Proxy {
     let proxy = Proxy::in_front_of(port);
     proxy.set(Mode::Delay(round_trip / 2), Mode::Delay(round_trip / 2));
     proxy
@@ -38,29 +38,29 @@ async fn holds_while_connections_break(proxy: &Proxy, builder: Builder, url: Str
 }
 
 #[tokio::test]
-async fn p13_broken_connections_cost_no_lease_over_a_slow_link() {
+async fn p13_a_lease_survives_broken_connections_over_a_slow_link() {
     let server = Server::start();
-    let proxy = far_from(server.port, ROUND_TRIP);
+    let proxy = proxy_with_latency(server.port, ROUND_TRIP);
     holds_while_connections_break(&proxy, Locker::builder(), proxy.url()).await;
 }
 
 #[cfg(feature = "tls")]
 #[tokio::test]
-async fn p13_broken_connections_cost_no_lease_over_a_slow_link_with_tls() {
+async fn p13_a_lease_survives_broken_connections_over_a_slow_link_with_tls() {
     let authority = Authority::new();
     let Some(server) = Server::with_tls(Tls::new(&authority, authority.server())) else {
         return;
     };
-    let proxy = far_from(server.tls_port(), ROUND_TRIP);
+    let proxy = proxy_with_latency(server.tls_port(), ROUND_TRIP);
     let builder = Locker::builder().root_certificates(authority.root());
     let url = proxy.url().replace("redis://", "rediss://");
     holds_while_connections_break(&proxy, builder, url).await;
 }
 
 #[tokio::test]
-async fn a_caller_in_a_hurry_does_not_keep_others_from_connecting() {
+async fn a_caller_with_a_short_limit_does_not_keep_others_from_connecting() {
     let server = Server::start();
-    let proxy = far_from(server.port, ROUND_TRIP);
+    let proxy = proxy_with_latency(server.port, ROUND_TRIP);
     let locker = Locker::builder().connect_lazily(proxy.url()).unwrap();
     let hurried = locker.mutex(unique_key());
     let hurry = tokio::spawn(async move {
@@ -83,8 +83,8 @@ async fn a_caller_in_a_hurry_does_not_keep_others_from_connecting() {
 #[tokio::test]
 async fn a_limit_shorter_than_a_round_trip_is_enough_for_a_free_lock() {
     let server = Server::start();
-    let proxy = far_from(server.port, Duration::from_millis(150));
-    in_one_of_three_runs(async || {
+    let proxy = proxy_with_latency(server.port, Duration::from_millis(150));
+    retry_case_if_unavailable(async || {
         let locker = Locker::connect(proxy.url()).await.unwrap();
         let lock = locker.mutex(unique_key()).ttl(TTL);
         let limit = Duration::from_millis(20);

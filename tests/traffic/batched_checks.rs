@@ -49,17 +49,17 @@ async fn changes_that_are_reported_together_are_checked_in_few_requests() {
     let guards = hold(&server, &locker).await;
     // The second time, the server knows the script.
     for _ in 0..2 {
-        let (looks, asked) = (server.calls("pttl"), scripts(&server));
+        let (checks, sent) = (server.calls("pttl"), scripts(&server));
         touch(&server, &guards);
-        until_checked(&server, looks, GUARDS).await;
-        let asked = scripts(&server) - asked;
-        assert!(asked < GUARDS as u64 / 2, "{asked} requests for {GUARDS}");
+        until_checked(&server, checks, GUARDS).await;
+        let sent = scripts(&server) - sent;
+        assert!(sent < GUARDS as u64 / 2, "{sent} requests for {GUARDS}");
     }
     assert!(guards.iter().all(|guard| !guard.is_lost()));
 }
 
 #[tokio::test]
-async fn p4_of_keys_that_are_checked_together_only_the_taken_are_lost() {
+async fn p4_a_batched_check_loses_only_stolen_or_removed_locks() {
     let server = Server::start();
     let locker = Locker::connect(server.url()).await.expect("a locker");
     let guards = hold(&server, &locker).await;
@@ -72,7 +72,7 @@ async fn p4_of_keys_that_are_checked_together_only_the_taken_are_lost() {
     pipeline.set_ex(key(7), "thief", 2 * TTL.as_secs());
     pipeline.del(key(21)).del(key(40));
     pipeline.hset(key(40), "of", "another type");
-    let looks = server.calls("pttl");
+    let checks = server.calls("pttl");
     let _: redis::Value = pipeline.query(&mut server.client()).unwrap();
     let taken = [
         (7, LostReason::Stolen),
@@ -84,7 +84,7 @@ async fn p4_of_keys_that_are_checked_together_only_the_taken_are_lost() {
         timeout(DEADLINE, lost).await.expect("it is lost");
         assert_eq!(guards[number].lost_reason(), Some(reason), "{number}");
     }
-    until_checked(&server, looks, GUARDS - taken.len()).await;
+    until_checked(&server, checks, GUARDS - taken.len()).await;
     let lost = || guards.iter().filter(|guard| guard.is_lost()).count();
     assert_eq!(lost(), taken.len());
 
@@ -97,11 +97,11 @@ async fn p4_of_keys_that_are_checked_together_only_the_taken_are_lost() {
 
 /// A second request could find the server frozen, and the loss would be noticed at the deadline.
 #[tokio::test]
-async fn p4_a_check_of_many_says_of_each_that_it_is_lost() {
+async fn p4_a_batched_check_reports_every_loss_without_extra_requests() {
     let server = Server::start();
     let locker = Locker::connect(server.url()).await.expect("a locker");
     let guards = hold(&server, &locker).await;
-    let asked = scripts(&server);
+    let sent = scripts(&server);
     let keys = guards.iter().map(LockGuard::key);
     let () = server.command(&["DEL"].into_iter().chain(keys).collect::<Vec<_>>());
     for guard in &guards {
@@ -109,6 +109,6 @@ async fn p4_a_check_of_many_says_of_each_that_it_is_lost() {
         timeout(DEADLINE, lost).await.expect("it is lost");
         assert_eq!(guard.lost_reason(), Some(LostReason::Removed));
     }
-    let asked = scripts(&server) - asked;
-    assert!(asked < GUARDS as u64 / 2, "{asked} requests for {GUARDS}");
+    let sent = scripts(&server) - sent;
+    assert!(sent < GUARDS as u64 / 2, "{sent} requests for {GUARDS}");
 }

@@ -66,7 +66,7 @@ fn lasting_keys(server: &Server, key: &str) -> Vec<(String, i64)> {
 }
 
 #[tokio::test]
-async fn the_keys_expire_with_the_last_lease_that_is_left() {
+async fn the_keys_expire_with_the_last_remaining_lease() {
     let server = Server::start();
     let locker = connect(&server).await;
     let mut lasting = Vec::new();
@@ -103,7 +103,7 @@ async fn the_counter_expires_as_usual_after_the_last_holder() {
 }
 
 #[tokio::test]
-async fn p8_an_operator_does_not_cut_a_longer_fencing_counter_ttl_short() {
+async fn p8_force_release_does_not_shorten_a_longer_fencing_counter_ttl() {
     let server = Server::start();
     let builder = Locker::builder().fencing_counter_ttl(12 * MONTH);
     let locker = builder.connect(server.url()).await.unwrap();

@@ -10,7 +10,7 @@ use testkit::*;
 use tokio::time::{Instant, sleep};
 
 use crate::common::child::child_process;
-use crate::common::short_waits::in_one_of_three_runs;
+use crate::common::short_waits::retry_case_if_unavailable;
 use crate::common::waiters::*;
 
 const OUTAGE_LIMIT: Duration = Duration::from_secs(1);
@@ -34,7 +34,7 @@ async fn p13_a_call_that_is_polled_again_after_the_outage_limit_gets_its_lock() 
     // The lease that Redis grants is over when the call learns of it.
     let locks = locks.map(|lock| lock.ttl(PAUSE / 2).outage_limit(OUTAGE_LIMIT));
     let mut calls: Vec<_> = locks.iter().map(|lock| Box::pin(lock.lock())).collect();
-    calls.iter_mut().for_each(begin);
+    calls.iter_mut().for_each(poll_pending);
     sleep(PAUSE).await;
     for outcome in join_all(calls).await {
         drop(outcome.expect("the server is well"));
@@ -48,7 +48,7 @@ async fn block_during_calls(locker: Locker) {
     let locks: Vec<_> = (0..8).map(|_| locker.mutex(unique_key())).collect();
     let acquires = locks.iter().map(|lock| lock.try_lock_for(PAUSE / 4));
     let mut calls = Box::pin(async { tokio::join!(locks[0].holder(), join_all(acquires)) });
-    begin(&mut calls);
+    poll_pending(&mut calls);
     std::thread::sleep(PAUSE);
     let (holder, acquires) = calls.await;
     holder.expect("the server is well");
@@ -73,7 +73,7 @@ async fn p13_a_blocked_runtime_fails_no_call_to_a_quorum() {
     block_during_calls(Locker::quorum(servers.urls()).await.unwrap()).await;
 }
 
-/// The process of [`p13_a_waiter_whose_process_was_stopped_goes_on_waiting`].
+/// The process of [`p13_a_waiter_keeps_waiting_after_its_process_was_paused`].
 #[tokio::test]
 #[ignore = "the main of a child process"]
 async fn child() {
@@ -88,7 +88,7 @@ async fn child() {
 }
 
 #[tokio::test]
-async fn p13_a_waiter_whose_process_was_stopped_goes_on_waiting() {
+async fn p13_a_waiter_keeps_waiting_after_its_process_was_paused() {
     let server = Server::start();
     server.command::<()>(&["SET", CHILD_KEY, "foreign"]);
     let proxy = Proxy::in_front_of(server.port);
@@ -181,11 +181,11 @@ async fn p13_readers_that_give_up_together_find_the_lock_taken() {
 }
 
 #[tokio::test]
-async fn p13_a_taken_lock_is_taken_over_a_link_that_has_become_slow() {
+async fn p13_a_taken_lock_is_reported_as_taken_over_a_link_that_has_become_slow() {
     let server = Server::start();
     let key = unique_key();
     server.command::<()>(&["SET", &key, "foreign"]);
-    in_one_of_three_runs(async || {
+    retry_case_if_unavailable(async || {
         let proxy = Proxy::in_front_of(server.port);
         let locker = Locker::connect(proxy.url()).await.unwrap();
         proxy.set(DELAY, DELAY);

@@ -13,7 +13,7 @@ fn keys(count: usize) -> Vec<String> {
     (0..count).map(|number| format!("{number:05}")).collect()
 }
 
-fn far_away(server: &Server) -> Proxy {
+fn delaying_proxy(server: &Server) -> Proxy {
     let proxy = Proxy::in_front_of(server.port);
     proxy.set(Mode::Delay(DELAY), Mode::Pass);
     proxy
@@ -26,14 +26,14 @@ async fn try_within_limit(lock: &Lock) -> (Option<LockGuard>, Duration) {
     loop {
         let began = Instant::now();
         match lock.try_lock_for(LIMIT).await {
-            Err(Error::Unavailable { .. }) if began < end => until_unheld(lock).await,
+            Err(Error::Unavailable { .. }) if began < end => until_released(lock).await,
             outcome => return (outcome.unwrap(), began.elapsed()),
         }
     }
 }
 
 /// Waits until the locker "far" has none of the keys.
-async fn until_unheld(lock: &Lock) {
+async fn until_released(lock: &Lock) {
     let end = Instant::now() + DEADLINE;
     loop {
         let holders = lock.holders().await.unwrap().holders;
@@ -45,7 +45,7 @@ async fn until_unheld(lock: &Lock) {
 }
 
 /// `far` needs a request for each key, and each takes [`DELAY`].
-async fn the_limit_is_that_of_the_whole_call(far: &Locker, near: &Locker) {
+async fn assert_wait_limit_covers_all_keys(far: &Locker, near: &Locker) {
     let keys = keys(200);
     let one_after_another = DELAY * 200;
     let lock = far.all(&keys);
@@ -61,33 +61,33 @@ async fn the_limit_is_that_of_the_whole_call(far: &Locker, near: &Locker) {
     let (guard, took) = try_within_limit(&lock).await;
     assert!(guard.is_none());
     assert!(took < one_after_another, "{took:?}");
-    until_unheld(&lock).await;
+    until_released(&lock).await;
 }
 
 #[tokio::test]
-async fn a_limited_wait_for_many_keys_of_a_cluster_keeps_its_limit() {
+async fn the_wait_limit_covers_all_keys_together_on_a_cluster() {
     let cluster = Cluster::with(&ClusterOptions {
         replicas: 0,
         ..ClusterOptions::default()
     });
-    let proxies: Vec<_> = cluster.nodes.iter().map(far_away).collect();
+    let proxies: Vec<_> = cluster.nodes.iter().map(delaying_proxy).collect();
     let nodes = cluster.nodes.iter().map(|node| node.port);
     let ports: HashMap<_, _> = nodes.zip(proxies.iter().map(Proxy::port)).collect();
     let builder = Locker::builder().owner("far");
     let builder = builder.address_map(move |host, port| (host.to_owned(), ports[&port]));
     let far = builder.cluster([proxies[0].url()]).await.unwrap();
     let near = Locker::cluster(cluster.urls()).await.unwrap();
-    the_limit_is_that_of_the_whole_call(&far, &near).await;
+    assert_wait_limit_covers_all_keys(&far, &near).await;
 }
 
 #[tokio::test]
-async fn a_limited_wait_for_many_keys_of_a_quorum_keeps_its_limit() {
+async fn the_wait_limit_covers_all_keys_together_on_a_quorum() {
     let servers = Servers::start(3);
-    let proxies: Vec<_> = servers.0.iter().map(far_away).collect();
+    let proxies: Vec<_> = servers.0.iter().map(delaying_proxy).collect();
     let builder = Locker::builder().owner("far");
     let far = builder.quorum(proxies.iter().map(Proxy::url)).await;
     let near = Locker::quorum(servers.urls()).await.unwrap();
-    the_limit_is_that_of_the_whole_call(&far.unwrap(), &near).await;
+    assert_wait_limit_covers_all_keys(&far.unwrap(), &near).await;
 }
 
 /// Compares the processor time of one thread, which the load of the machine hardly changes. With a
@@ -107,13 +107,13 @@ async fn the_work_for_each_key_does_not_grow_with_the_number_of_keys() {
         sleep(ttl / 10).await;
         let renewed = used();
         guard.renew().await.unwrap();
-        let renewed_by_hand = used();
+        let renewed_manually = used();
         advance(ttl).await;
         guard.lost().cancelled().await;
         [
             renewed - began,
-            renewed_by_hand - renewed,
-            used() - renewed_by_hand,
+            renewed_manually - renewed,
+            used() - renewed_manually,
         ]
         .map(|work| work / count)
     };

@@ -10,7 +10,7 @@ use redlease::{Error, Locker};
 use testkit::*;
 
 #[tokio::test]
-async fn a_cluster_that_hangs_up_is_reopened_with_rests() {
+async fn reconnects_back_off_if_a_cluster_node_closes_immediately() {
     let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
     let url = format!("redis://{}/", listener.local_addr().unwrap());
     let taken = Arc::new(AtomicUsize::new(0));
@@ -48,7 +48,7 @@ async fn many_first_calls_send_each_script_once() {
 
 /// The server may be slow because of so many handshakes: more of them would make it worse.
 #[tokio::test]
-async fn many_lockers_that_reconnect_at_once_do_not_multiply_their_attempts() {
+async fn many_lockers_that_reconnect_concurrently_do_not_multiply_their_attempts() {
     const LOCKERS: usize = 50;
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
@@ -72,7 +72,7 @@ async fn many_lockers_that_reconnect_at_once_do_not_multiply_their_attempts() {
 }
 
 #[tokio::test]
-async fn p13_servers_that_hang_do_not_keep_others_from_a_second_attempt() {
+async fn p13_hanging_servers_do_not_block_a_second_connection_attempt_to_others() {
     let server = Server::start();
     let (hanging, proxy) = (
         Proxy::in_front_of(server.port),

@@ -10,7 +10,7 @@ use testkit::{
 };
 use tokio::task::spawn_blocking;
 
-use crate::common::waiters::{begin, done, scripts, until_queued, wait_for, within};
+use crate::common::waiters::{done, poll_pending, scripts, until_queued, wait_for, within};
 
 /// So long that no key expires, and no lease is renewed, while a test runs.
 const TTL: Duration = Duration::from_secs(600);
@@ -58,7 +58,7 @@ fn holders(server: &Server, lock: &Lock) -> Vec<String> {
 
 /// A second round trip could begin only after a reply, and none arrives here.
 #[tokio::test]
-async fn the_same_name_again_takes_one_round_trip() {
+async fn relocking_after_a_drop_takes_one_round_trip() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
     let locker = connect(proxy.url()).await;
@@ -75,7 +75,7 @@ async fn the_same_name_again_takes_one_round_trip() {
                 eventually("the watchdog is first", is_released).await;
             }
             let mut again = Box::pin(lock.lock());
-            begin(&mut again);
+            poll_pending(&mut again);
             let is_granted = || {
                 !holders(&server, &lock)
                     .iter()
@@ -93,7 +93,7 @@ async fn the_same_name_again_takes_one_round_trip() {
 }
 
 #[test]
-fn the_same_name_again_takes_one_round_trip_in_the_blocking_api() {
+fn relocking_after_a_drop_takes_one_round_trip_in_the_blocking_api() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
     let builder = blocking::Locker::builder().command_timeout(4 * DEADLINE);
@@ -154,7 +154,7 @@ async fn a_batch_releases_a_lock_before_it_takes_it_again() {
     proxy.set(Mode::Pass, Mode::Hold);
     drop(guards);
     let mut again: Vec<_> = locks.iter().map(|lock| Box::pin(lock.lock())).collect();
-    again.iter_mut().for_each(begin);
+    again.iter_mut().for_each(poll_pending);
     for (lock, before) in locks.iter().zip(before) {
         let is_granted = || ![None, before.clone()].contains(&server.get(lock.key()));
         eventually("it is granted before any reply", is_granted).await;
@@ -168,7 +168,7 @@ async fn a_batch_releases_a_lock_before_it_takes_it_again() {
 }
 
 #[tokio::test]
-async fn p11_a_waiter_of_another_process_comes_first() {
+async fn p11_relocking_does_not_overtake_a_waiter_of_another_process() {
     let server = Server::start();
     let (here, there) = (connect(server.url()).await, connect(server.url()).await);
     let kinds: [fn(&Locker, &str) -> Lock; 3] = [
@@ -213,7 +213,7 @@ async fn an_acquire_in_a_quorum_waits_for_the_release() {
     }
     drop(guard);
     let mut again = Box::pin(lock.lock());
-    begin(&mut again);
+    poll_pending(&mut again);
     eventually("none has it", || servers.with_key(lock.key()) == 0).await;
     proxies.iter().for_each(Proxy::pass);
     drop(within(DEADLINE, "the guard", again).await.unwrap());
@@ -231,7 +231,7 @@ async fn without_handover_the_lock_is_free_until_the_release_has_its_reply() {
         proxy.set(Mode::Pass, Mode::Hold);
         drop(guard);
         let mut again = Box::pin(lock.lock());
-        begin(&mut again);
+        poll_pending(&mut again);
         eventually("it is free", || !server.exists(lock.key())).await;
         proxy.pass();
         let guard = within(DEADLINE, "the guard", again).await.unwrap();
@@ -254,7 +254,7 @@ async fn no_release_is_pipelined_while_128_acquires_are_in_flight() {
     eventually("the others are in flight", have_arrived).await;
     drop(guard);
     let mut again = Box::pin(lock.lock());
-    begin(&mut again);
+    poll_pending(&mut again);
     // A request of the same connection shows that no acquire was written before it.
     let later = locker.writer(unique_key());
     let _later = wait_for(&later);
@@ -303,7 +303,7 @@ async fn an_acquire_of_permits_waits_for_a_release_that_it_does_not_pipeline() {
         let before = holders(&server, &lock);
         drop(guard);
         let mut again = Box::pin(next.try_lock());
-        begin(&mut again);
+        poll_pending(&mut again);
         // A request of the same connection shows that no acquire was written before it.
         let later = locker.permit(unique_key(), 1);
         let _later = wait_for(&later);
@@ -347,7 +347,7 @@ async fn an_acquire_of_permits_follows_the_release_of_a_cancelled_unlock() {
             let mut runtime = tokio::runtime::Builder::new_current_thread();
             let runtime = runtime.enable_all().build().unwrap();
             let _entered = runtime.enter();
-            begin(&mut Box::pin(guard.unlock()));
+            poll_pending(&mut Box::pin(guard.unlock()));
         });
     });
     let guard = within(DEADLINE, "the guard", lock.lock()).await.unwrap();
@@ -372,7 +372,7 @@ async fn p13_an_acquire_of_permits_does_not_wait_forever_for_the_watchdog() {
 }
 
 /// Returns a guard, and a waiter of another process for its lock.
-async fn awaited_guard(
+async fn guard_with_remote_waiter(
     server: &Server,
     lock: &Lock,
     other: &Locker,
@@ -392,10 +392,10 @@ async fn p9_the_release_does_not_depend_on_a_caller_that_is_blocked() {
     let (locker, other) = (connect(server.url()).await, connect(server.url()).await);
     for _ in 0..ROUNDS {
         let lock = locker.mutex(unique_key());
-        let (guard, granted) = awaited_guard(&server, &lock, &other).await;
+        let (guard, granted) = guard_with_remote_waiter(&server, &lock, &other).await;
         drop(guard);
         let mut again = Box::pin(lock.lock());
-        begin(&mut again);
+        poll_pending(&mut again);
         let theirs = granted.recv_timeout(DEADLINE).expect("it is granted");
         drop(theirs);
         drop(within(DEADLINE, "the lock", again).await.unwrap());
@@ -409,12 +409,12 @@ async fn p9_the_release_does_not_depend_on_a_caller_that_is_cancelled_or_not_pol
     let (locker, other) = (connect(proxy.url()).await, connect(server.url()).await);
     for round in 0..2 * ROUNDS {
         let lock = locker.mutex(unique_key());
-        let (guard, granted) = awaited_guard(&server, &lock, &other).await;
+        let (guard, granted) = guard_with_remote_waiter(&server, &lock, &other).await;
         // So only the watchdog can release the lock.
         proxy.hold_connection(CALLER);
         drop(guard);
         let mut again = Box::pin(lock.lock());
-        begin(&mut again);
+        poll_pending(&mut again);
         let _not_polled = (round % 2 == 0).then_some(again);
         let theirs = spawn_blocking(move || granted.recv_timeout(DEADLINE));
         drop(done(theirs).await.expect("it is granted"));
@@ -423,7 +423,7 @@ async fn p9_the_release_does_not_depend_on_a_caller_that_is_cancelled_or_not_pol
 }
 
 #[tokio::test]
-async fn p12_close_waits_for_a_release_that_was_taken_along() {
+async fn p12_close_waits_for_a_pipelined_release() {
     let server = Server::start();
     for _ in 0..ROUNDS {
         let proxy = Proxy::in_front_of(server.port);
@@ -432,7 +432,7 @@ async fn p12_close_waits_for_a_release_that_was_taken_along() {
         let guard = hold(&lock).await;
         proxy.hold_connection(CALLER);
         drop(guard);
-        begin(&mut Box::pin(lock.lock()));
+        poll_pending(&mut Box::pin(lock.lock()));
         locker.close(DEADLINE).await.unwrap();
         assert!(!server.exists(lock.key()));
     }
@@ -440,7 +440,7 @@ async fn p12_close_waits_for_a_release_that_was_taken_along() {
 
 /// The acquire runs first, because the release has to be sent again with the text of its script.
 #[tokio::test]
-async fn p13_a_release_that_its_acquire_overtakes_does_not_make_the_lock_taken() {
+async fn p13_an_acquire_that_overtakes_its_pipelined_release_does_not_report_taken() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
     let locker = connect(proxy.url()).await;
@@ -473,7 +473,7 @@ async fn p13_a_cancelled_acquire_leaves_the_release_to_the_next() {
     for lock in exclusive_locks(&locker) {
         server.command::<()>(&["SCRIPT", "FLUSH"]);
         drop(lock.lock().await.unwrap());
-        begin(&mut Box::pin(lock.lock()));
+        poll_pending(&mut Box::pin(lock.lock()));
         let again = within(DEADLINE, "the attempt", lock.try_lock()).await;
         again.unwrap().expect("it is free").unlock().await.unwrap();
     }

@@ -10,7 +10,7 @@ use testkit::{
 use tokio::runtime;
 use tokio::task::spawn_blocking;
 
-use crate::common::waiters::{begin, connect, done, wait_for};
+use crate::common::waiters::{connect, done, poll_pending, wait_for};
 
 /// So long that no key expires while a test runs.
 const TTL: Duration = Duration::from_secs(600);
@@ -33,7 +33,7 @@ const WRITER: NewLock = |locker| locker.writer(unique_key());
 const TWO_KEYS: NewLock = |locker| locker.all([unique_key(), unique_key()]);
 
 /// Ends a guard with `hold_at_least` while a renewal is in flight. The renewal is answered first.
-async fn end_beside_a_renewal<T>(
+async fn end_during_a_renewal<T>(
     server: &Server,
     new_lock: NewLock,
     end: impl AsyncFnOnce(LockGuard) -> Result<T, Error>,
@@ -60,20 +60,20 @@ async fn end_beside_a_renewal<T>(
 }
 
 #[tokio::test]
-async fn p13_unlock_beside_a_renewal_is_no_loss() {
+async fn p13_unlock_during_a_renewal_reports_no_loss() {
     let server = Server::start();
     for new_lock in [MUTEX, WRITER, TWO_KEYS] {
-        let unlocked = end_beside_a_renewal(&server, new_lock, LockGuard::unlock).await;
+        let unlocked = end_during_a_renewal(&server, new_lock, LockGuard::unlock).await;
         unlocked.unwrap();
     }
 }
 
 #[tokio::test]
-async fn p13_into_lease_beside_a_renewal_is_no_loss() {
+async fn p13_into_lease_during_a_renewal_reports_no_loss() {
     let server = Server::start();
     let adopter = connect(&server).await;
     for new_lock in [MUTEX, WRITER] {
-        let lease = end_beside_a_renewal(&server, new_lock, LockGuard::into_lease).await;
+        let lease = end_during_a_renewal(&server, new_lock, LockGuard::into_lease).await;
         assert!(!adopter.adopt(lease.unwrap()).await.unwrap().is_lost());
     }
 }
@@ -144,7 +144,7 @@ async fn p10_votes_that_are_granted_after_their_connections_were_closed_are_undo
 const PAUSE: Duration = Duration::from_secs(1);
 
 #[tokio::test]
-async fn p9_a_cancelled_renewal_that_runs_behind_unlock_after_does_not_keep_the_lock() {
+async fn p9_a_cancelled_renewal_that_runs_late_does_not_extend_unlock_after() {
     let server = Server::start();
     let cases = [MUTEX, WRITER, TWO_KEYS].map(async |new_lock| {
         let proxy = Proxy::in_front_of(server.port);
@@ -155,7 +155,7 @@ async fn p9_a_cancelled_renewal_that_runs_behind_unlock_after_does_not_keep_the_
         guard.renew().await.unwrap();
         proxy.hold_connection(CALLER);
         let mut renewal = Box::pin(guard.renew());
-        begin(&mut renewal);
+        poll_pending(&mut renewal);
         eventually("the renewal is held up", || proxy.waiting() == 1).await;
         drop(renewal);
         // Over the connection of the watchdog.
@@ -169,7 +169,7 @@ async fn p9_a_cancelled_renewal_that_runs_behind_unlock_after_does_not_keep_the_
 }
 
 #[tokio::test]
-async fn p9_a_renewal_that_timed_out_and_runs_behind_unlock_after_does_not_keep_the_lock() {
+async fn p9_a_timed_out_renewal_that_runs_late_does_not_extend_unlock_after() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
     let locker = Locker::connect(proxy.url()).await.unwrap();
@@ -203,7 +203,7 @@ async fn p9_a_cancelled_renewal_does_not_keep_the_lock_if_the_reply_to_unlock_af
     let guard = lock.lock().await.unwrap();
     proxy.hold_connection(CALLER);
     let mut renewal = Box::pin(guard.renew());
-    begin(&mut renewal);
+    poll_pending(&mut renewal);
     eventually("the renewal is held up", || proxy.waiting() == 1).await;
     drop(renewal);
 

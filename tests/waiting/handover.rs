@@ -40,7 +40,7 @@ async fn take_turns(lock: redlease::Lock, tasks: usize, turns: usize) -> Vec<(us
 }
 
 #[tokio::test]
-async fn tasks_take_turns_in_order_and_hardly_ask_redis() {
+async fn handover_is_fifo_and_sends_few_requests() {
     const TURNS: usize = 200;
     let server = Server::start();
     let locker = connect(&server).await;
@@ -50,13 +50,13 @@ async fn tasks_take_turns_in_order_and_hardly_ask_redis() {
     for (turn, (task, _)) in log.iter().enumerate() {
         assert_eq!(*task, turn % TASKS, "FIFO at turn {turn}");
     }
-    let asked = scripts(&server) - before;
+    let sent = scripts(&server) - before;
     let turns = (TASKS * TURNS) as u64;
-    assert!(asked * 20 < turns, "{asked} scripts for {turns} turns");
+    assert!(sent * 20 < turns, "{sent} scripts for {turns} turns");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn p1_p8_one_is_inside_and_tokens_grow_on_several_threads() {
+async fn p1_p8_handover_across_threads_is_exclusive_with_increasing_tokens() {
     let server = Server::start();
     let locker = connect(&server).await;
     let log = take_turns(locker.mutex(unique_key()).ttl(TTL), TASKS, 100).await;
@@ -76,7 +76,7 @@ async fn p8_tokens_grow_in_the_shortest_handover_windows() {
 }
 
 #[tokio::test]
-async fn a_lease_is_handed_over_to_one_with_the_same_options_only() {
+async fn a_lease_is_only_handed_over_to_a_waiter_with_the_same_options() {
     let server = Server::start();
     let locker = connect(&server).await;
     let key = unique_key();
@@ -86,8 +86,8 @@ async fn a_lease_is_handed_over_to_one_with_the_same_options_only() {
     let value = first.value().to_owned();
     let mut same = Box::pin(lock.lock());
     let mut different = Box::pin(other.lock());
-    begin(&mut same);
-    begin(&mut different);
+    poll_pending(&mut same);
+    poll_pending(&mut different);
     drop(first);
     let second = within(DEADLINE, "handed over", same).await.unwrap();
     assert_eq!(second.value(), value);
@@ -98,7 +98,7 @@ async fn a_lease_is_handed_over_to_one_with_the_same_options_only() {
 }
 
 #[tokio::test]
-async fn max_hold_counts_for_each_guard() {
+async fn max_hold_restarts_with_each_handover() {
     let server = Server::start();
     let locker = connect(&server).await;
     let limit = Duration::from_millis(500);
@@ -106,7 +106,7 @@ async fn max_hold_counts_for_each_guard() {
     let first = lock.lock().await.unwrap();
     let value = first.value().to_owned();
     let mut next = Box::pin(lock.lock());
-    begin(&mut next);
+    poll_pending(&mut next);
     tokio::time::sleep(limit / 5).await;
     let left = first.remaining();
     assert!(left <= limit * 4 / 5);
@@ -119,30 +119,30 @@ async fn max_hold_counts_for_each_guard() {
 }
 
 #[tokio::test]
-async fn an_heir_that_is_cancelled_passes_the_lease_on() {
+async fn a_waiter_cancelled_after_a_handover_passes_the_lease_on() {
     let server = Server::start();
     let locker = connect(&server).await;
     let lock = locker.mutex(unique_key()).ttl(TTL).handover_for(TTL);
     let first = lock.lock().await.unwrap();
-    let mut heirs: Vec<_> = (0..4).map(|_| Box::pin(lock.lock())).collect();
-    heirs.iter_mut().for_each(begin);
+    let mut successors: Vec<_> = (0..4).map(|_| Box::pin(lock.lock())).collect();
+    successors.iter_mut().for_each(poll_pending);
     let mut last = Box::pin(lock.lock());
-    begin(&mut last);
+    poll_pending(&mut last);
     // The end of the first handover window: one number was reserved, because nobody waited then.
     first.unlock().await.unwrap();
-    let second = heirs.remove(0).await.unwrap();
+    let second = successors.remove(0).await.unwrap();
     // A server that echoes may have us look at what the release wrote, but nothing is written.
     let writes = || ["set", "pexpire", "del"].map(|command| server.calls(command));
     let (value, written) = (second.value().to_owned(), writes());
     drop(second);
-    drop(heirs);
+    drop(successors);
     let guard = within(DEADLINE, "the last has it", last).await.unwrap();
     assert_eq!(guard.value(), value, "handed over");
     assert_eq!(writes(), written, "without a request");
 }
 
 #[tokio::test]
-async fn without_hand_over_every_turn_goes_through_redis() {
+async fn without_handover_every_acquire_goes_through_redis() {
     let server = Server::start();
     let locker = connect(&server).await;
     let lock = locker.mutex(unique_key()).ttl(TTL);
@@ -202,7 +202,7 @@ async fn a_lease_that_is_not_renewed_always_has_its_full_ttl() {
 }
 
 #[tokio::test]
-async fn p1_a_release_cancelled_while_redis_is_asked_leaves_the_lock_to_one() {
+async fn p1_a_release_cancelled_in_flight_does_not_cause_two_holders() {
     // Where HELLO is refused, other connections are opened than are counted on here.
     let Some(server) = Server::with_command("HELLO") else {
         return;
@@ -218,7 +218,7 @@ async fn p1_a_release_cancelled_while_redis_is_asked_leaves_the_lock_to_one() {
     // Connection 0 is the caller's, 1 the watchdog's.
     proxy.hold_connection(0);
     let mut release = Box::pin(first.unlock());
-    begin(&mut release);
+    poll_pending(&mut release);
     eventually("the question is under way", || proxy.waiting() == 1).await;
     drop(release);
     let decided = || local.is_finished() || server.get(&key).is_none();
@@ -240,7 +240,7 @@ async fn p1_a_release_cancelled_while_redis_is_asked_leaves_the_lock_to_one() {
 }
 
 #[tokio::test]
-async fn p10_a_heartbeat_that_the_grant_overtook_takes_nothing_for_nobody() {
+async fn p10_a_heartbeat_that_arrives_after_its_grant_does_not_leak_the_lock() {
     // Where HELLO is refused, other connections are opened than are counted on here.
     let Some(server) = Server::with_command("HELLO") else {
         return;
@@ -275,7 +275,7 @@ async fn p10_a_heartbeat_that_the_grant_overtook_takes_nothing_for_nobody() {
 /// A question whether to keep the lock, that nobody waits for any more, may arrive at any later
 /// time, and pass the lock on. So the lock must not go on to the next of the process.
 #[tokio::test]
-async fn p1_a_release_cut_short_is_not_followed_by_a_local_hand_over() {
+async fn p1_a_cancelled_release_is_not_followed_by_a_handover() {
     // Where HELLO is refused, other connections are opened than are counted on here.
     let Some(server) = Server::with_command("HELLO") else {
         return;

@@ -14,7 +14,7 @@ use testkit::*;
 use crate::common::waiters::*;
 
 /// Polls a future so often at most, and then drops it.
-async fn cut_off<F: Future>(future: F, polls: u64) -> Option<F::Output> {
+async fn cancel_after_polls<F: Future>(future: F, polls: u64) -> Option<F::Output> {
     let mut future = Box::pin(future);
     let mut left = polls;
     poll_fn(|context| {
@@ -42,16 +42,16 @@ fn each_kind(locker: &Locker) -> [Lock; 4] {
 }
 
 #[tokio::test]
-async fn p10_a_call_that_is_cut_off_anywhere_leaves_no_key_behind() {
+async fn p10_commit_into_lease_and_adopt_leave_no_key_if_cancelled_at_any_point() {
     let server = Server::start();
     let locker = connect(&server).await;
     for polls in 0..6 {
         for lock in each_kind(&locker) {
             let guard = lock.lock().await.unwrap();
-            let _ = cut_off(guard.commit::<()>(pipe().set("a", 1)), polls).await;
-            if let Some(lease) = cut_off(guard.into_lease(), polls).await {
+            let _ = cancel_after_polls(guard.commit::<()>(pipe().set("a", 1)), polls).await;
+            if let Some(lease) = cancel_after_polls(guard.into_lease(), polls).await {
                 let lease = lease.unwrap();
-                drop(cut_off(locker.adopt(&lease), polls).await);
+                drop(cancel_after_polls(locker.adopt(&lease), polls).await);
                 // If that did not come as far as to take it.
                 drop(locker.adopt(&lease).await);
             }
@@ -62,7 +62,7 @@ async fn p10_a_call_that_is_cut_off_anywhere_leaves_no_key_behind() {
 }
 
 #[tokio::test]
-async fn p10_a_locker_that_is_closed_in_the_middle_leaves_no_key_behind() {
+async fn p10_closing_the_locker_during_a_lease_transfer_leaves_no_key() {
     let server = Server::start();
     let other = connect(&server).await;
     for (yields, kind) in (0..4).flat_map(|yields| (0..4).map(move |kind| (yields, kind))) {
@@ -92,13 +92,13 @@ async fn p10_a_locker_that_is_closed_in_the_middle_leaves_no_key_behind() {
 
 /// Who has the lock, as all holders see it.
 #[derive(Default)]
-struct Inside {
+struct CriticalSection {
     is_taken: AtomicBool,
     last_token: AtomicU64,
     holds: AtomicU64,
 }
 
-impl Inside {
+impl CriticalSection {
     async fn work(&self, guard: &LockGuard) {
         assert!(!self.is_taken.swap(true, Ordering::SeqCst), "P1");
         let token = guard.fencing_token();
@@ -111,9 +111,9 @@ impl Inside {
 }
 
 /// The same numbers for the same seed.
-struct Dice(u64);
+struct Rng(u64);
 
-impl Dice {
+impl Rng {
     fn below(&mut self, end: u64) -> u64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
@@ -123,33 +123,33 @@ impl Dice {
 }
 
 /// Holds the lock once, if it does not give up before, and lets it go in some way.
-async fn hold_once(locker: &Locker, lock: &Lock, inside: &Inside, dice: &mut Dice) {
-    let Some(guard) = cut_off(lock.lock(), 2 + dice.below(6)).await else {
+async fn hold_once(locker: &Locker, lock: &Lock, section: &CriticalSection, rng: &mut Rng) {
+    let Some(guard) = cancel_after_polls(lock.lock(), 2 + rng.below(6)).await else {
         return;
     };
     let guard = guard.unwrap();
-    inside.work(&guard).await;
-    let polls = dice.below(4);
-    match dice.below(4) {
+    section.work(&guard).await;
+    let polls = rng.below(4);
+    match rng.below(4) {
         0 => drop(guard),
-        1 => drop(cut_off(guard.unlock(), polls).await),
+        1 => drop(cancel_after_polls(guard.unlock(), polls).await),
         2 => {
-            let time = Duration::from_millis(dice.below(5));
-            drop(cut_off(guard.unlock_after(time), polls).await);
+            let time = Duration::from_millis(rng.below(5));
+            drop(cancel_after_polls(guard.unlock_after(time), polls).await);
         }
         _ => {
             // In memory it is refused.
-            let _ = cut_off(guard.commit::<()>(pipe().set("a", 1)), dice.below(4)).await;
-            let Some(lease) = cut_off(guard.into_lease(), polls).await else {
+            let _ = cancel_after_polls(guard.commit::<()>(pipe().set("a", 1)), rng.below(4)).await;
+            let Some(lease) = cancel_after_polls(guard.into_lease(), polls).await else {
                 return;
             };
             let lease = lease.unwrap();
-            let adopted = match cut_off(locker.adopt(&lease), dice.below(4)).await {
+            let adopted = match cancel_after_polls(locker.adopt(&lease), rng.below(4)).await {
                 Some(adopted) => adopted,
                 None => locker.adopt(&lease).await,
             };
             match adopted {
-                Ok(guard) => inside.work(&guard).await,
+                Ok(guard) => section.work(&guard).await,
                 // The call that was cut off had taken it.
                 Err(Error::Lost(_)) => {}
                 Err(error) => panic!("{error:?}"),
@@ -159,29 +159,29 @@ async fn hold_once(locker: &Locker, lock: &Lock, inside: &Inside, dice: &mut Dic
 }
 
 /// Three tasks in each of three processes, for a moment; then the lock is free.
-async fn take_turns(lockers: [Locker; 3], name: fn(&Locker, &str) -> Lock) {
-    let (key, inside) = (unique_key(), Arc::new(Inside::default()));
+async fn run_contention(lockers: [Locker; 3], name: fn(&Locker, &str) -> Lock) {
+    let (key, section) = (unique_key(), Arc::new(CriticalSection::default()));
     let until = Instant::now() + Duration::from_secs(3);
     let tasks = (0..9).map(|number| {
         let locker = lockers[number % 3].clone();
-        let (lock, inside) = (name(&locker, &key).ttl(TTL), Arc::clone(&inside));
+        let (lock, section) = (name(&locker, &key).ttl(TTL), Arc::clone(&section));
         tokio::spawn(async move {
-            let mut dice = Dice(number as u64 + 1);
+            let mut rng = Rng(number as u64 + 1);
             while Instant::now() < until {
-                hold_once(&locker, &lock, &inside, &mut dice).await;
+                hold_once(&locker, &lock, &section, &mut rng).await;
             }
         })
     });
     for task in tasks.collect::<Vec<_>>() {
         done(task).await;
     }
-    assert!(inside.holds.load(Ordering::Relaxed) > 20);
+    assert!(section.holds.load(Ordering::Relaxed) > 20);
     let last = name(&lockers[0], &key).ttl(TTL);
     drop(within(TTL / 3, "P9: it is free", last.lock()).await);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn p1_p8_p9_however_it_is_let_go_one_holds_at_a_time() {
+async fn p1_p8_p9_exclusion_holds_under_a_random_mix_of_releases_and_cancellations() {
     let server = Server::start();
     let memory = InMemory::new();
     for name in [
@@ -193,7 +193,7 @@ async fn p1_p8_p9_however_it_is_let_go_one_holds_at_a_time() {
             connect(&server).await,
             connect(&server).await,
         ];
-        take_turns(lockers, name).await;
-        take_turns([memory.locker(), memory.locker(), memory.locker()], name).await;
+        run_contention(lockers, name).await;
+        run_contention([memory.locker(), memory.locker(), memory.locker()], name).await;
     }
 }

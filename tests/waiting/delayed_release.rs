@@ -46,7 +46,7 @@ async fn enter_queue(lock: &Lock, place: u64) -> JoinHandle<LockGuard> {
 }
 
 /// The time from the third locker's first heartbeat until it has the lock.
-async fn wait_of_the_third(lockers: &[Locker; 3], new_lock: NewLock, case: Case) -> Duration {
+async fn third_lockers_wait(lockers: &[Locker; 3], new_lock: NewLock, case: Case) -> Duration {
     let key = unique_key();
     let lock_of = |locker| new_lock(locker, &key).ttl(TTL);
     let [first, mut second, third] = lockers.each_ref().map(lock_of);
@@ -86,7 +86,7 @@ async fn assert_never_late(lockers: [Locker; 3], kinds: &[(&str, NewLock)]) {
         ] {
             let mut best = DEADLINE;
             for _ in 0..ATTEMPTS {
-                best = best.min(wait_of_the_third(&lockers, new_lock, case).await);
+                best = best.min(third_lockers_wait(&lockers, new_lock, case).await);
                 if best < PAUSE + SOON {
                     break;
                 }
@@ -101,14 +101,14 @@ async fn assert_never_late(lockers: [Locker; 3], kinds: &[(&str, NewLock)]) {
 }
 
 #[tokio::test]
-async fn a_waiter_that_has_become_the_first_gets_the_lock_when_the_pause_is_over() {
+async fn a_new_head_waiter_acquires_promptly_after_a_delayed_release() {
     let server = Server::start();
     let connect = || connect(&server);
     assert_never_late([connect().await, connect().await, connect().await], &KINDS).await;
 }
 
 #[tokio::test]
-async fn the_first_waiter_of_a_quorum_gets_the_lock_when_the_pause_is_over() {
+async fn a_new_head_waiter_acquires_promptly_after_a_delayed_release_on_a_quorum() {
     let servers = Servers::start(3);
     let connect = async || Locker::quorum(servers.urls()).await.unwrap();
     assert_never_late(
@@ -119,14 +119,14 @@ async fn the_first_waiter_of_a_quorum_gets_the_lock_when_the_pause_is_over() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_first_waiter_in_memory_gets_the_lock_when_the_pause_is_over() {
+async fn a_new_head_waiter_acquires_promptly_after_a_delayed_release_in_memory() {
     let store = InMemory::new();
     assert_never_late([store.locker(), store.locker(), store.locker()], &KINDS).await;
 }
 
 /// The second waiter becomes the first when the first gets in, after both holders have released.
 #[tokio::test(start_paused = true)]
-async fn permits_in_memory_that_become_free_one_after_another_are_each_taken_in_time() {
+async fn permits_with_staggered_delayed_releases_are_granted_promptly_in_memory() {
     let store = InMemory::new();
     let permit = || store.locker().permit("permits", 2).ttl(TTL);
     let holders = [permit().lock().await, permit().lock().await];

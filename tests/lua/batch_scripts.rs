@@ -4,7 +4,7 @@
 use redis::{Connection, Value};
 use testkit::Server;
 
-use crate::script_answers;
+use crate::script_replies;
 
 const FLOOR: &str = "1790000000000000";
 
@@ -49,12 +49,12 @@ const STATES: [(&str, &[&[&str]]); 14] = [
 ];
 
 fn keys(name: &str, more: &[&str]) -> Vec<String> {
-    let beside = more.iter().map(|what| format!("{{{name}}}:{what}"));
-    [name.to_owned()].into_iter().chain(beside).collect()
+    let companions = more.iter().map(|what| format!("{{{name}}}:{what}"));
+    [name.to_owned()].into_iter().chain(companions).collect()
 }
 
 fn call(connection: &mut Connection, script: &str, keys: &[String], arguments: &[&str]) -> Value {
-    let answer = script_answers::call(connection, script, keys, arguments);
+    let answer = script_replies::call(connection, script, keys, arguments);
     answer.unwrap_or_else(|error| Value::SimpleString(error.to_string()))
 }
 
@@ -78,12 +78,12 @@ fn contents(server: &Server) -> Vec<(String, Value, bool)> {
 }
 
 /// What is beside a lock key.
-const BESIDE: &[&str] = &["fence", "lock-queue", "lock-waiters"];
+const COMPANIONS: &[&str] = &["fence", "lock-queue", "lock-waiters"];
 
 /// The keys of several locks, in the order in which scripts take them.
-fn by_kind(names: &[&str], beside: &[&str]) -> Vec<String> {
-    let locks: Vec<_> = names.iter().map(|name| keys(name, beside)).collect();
-    let kinds = 0..=beside.len();
+fn by_kind(names: &[&str], companions: &[&str]) -> Vec<String> {
+    let locks: Vec<_> = names.iter().map(|name| keys(name, companions)).collect();
+    let kinds = 0..=companions.len();
     let keys = kinds.flat_map(|kind| locks.iter().map(move |keys| keys[kind].clone()));
     keys.collect()
 }
@@ -125,7 +125,7 @@ fn compare(alone: Call<'_>, together: Call<'_>, ours: &[&str], which: usize) {
                 assert_eq!(contents(&server), before, "{state}");
             }
             answered => {
-                assert_eq!(shown(&answered), shown(&answer), "{state}");
+                assert_eq!(normalized(&answered), normalized(&answer), "{state}");
                 assert_eq!(contents(&server), after, "{state}");
             }
         }
@@ -133,7 +133,7 @@ fn compare(alone: Call<'_>, together: Call<'_>, ours: &[&str], which: usize) {
 }
 
 /// An answer, but for the exact time that a key has left.
-fn shown(answer: &Value) -> String {
+fn normalized(answer: &Value) -> String {
     match answer {
         Value::Array(items) => match &items[..] {
             [Value::Int(0), Value::Int(left), holder @ ..] if *left > 0 => {
@@ -146,22 +146,22 @@ fn shown(answer: &Value) -> String {
 }
 
 #[test]
-fn p8_acquires_in_a_batch_are_as_each_alone() {
-    let member = [&["fence", "fence-owner"], &BESIDE[1..]].concat();
-    for (script, beside) in [("acquire", BESIDE), ("acquire_member", &member)] {
-        let alone = (script, keys("k", beside), &["v", "9000", FLOOR][..]);
-        let mut keys = by_kind(&["a", "k", "b"], beside);
-        keys.extend(by_kind(&["r"], BESIDE));
+fn p8_a_batched_acquire_behaves_like_a_single_one() {
+    let member = [&["fence", "fence-owner"], &COMPANIONS[1..]].concat();
+    for (script, companions) in [("acquire", COMPANIONS), ("acquire_member", &member)] {
+        let alone = (script, keys("k", companions), &["v", "9000", FLOOR][..]);
+        let mut keys = by_kind(&["a", "k", "b"], companions);
+        keys.extend(by_kind(&["r"], COMPANIONS));
         let arguments = ["3", "9000", "", "v", FLOOR, "v", FLOOR, "v", FLOOR, "v"];
         compare(alone, ("batch", keys, &arguments), &["r"], 1);
     }
 }
 
 #[test]
-fn p6_releases_in_a_batch_are_as_each_alone() {
-    let alone = ("release", keys("k", BESIDE), &["v"][..]);
-    let mut keys = by_kind(&["t"], BESIDE);
-    keys.extend(by_kind(&["a", "k", "b"], BESIDE));
+fn p6_a_batched_release_behaves_like_a_single_one() {
+    let alone = ("release", keys("k", COMPANIONS), &["v"][..]);
+    let mut keys = by_kind(&["t"], COMPANIONS);
+    keys.extend(by_kind(&["a", "k", "b"], COMPANIONS));
     let arguments = ["1", "9000", "", "v", FLOOR, "v", "v", "v"];
     compare(alone, ("batch", keys, &arguments), &["a", "b"], 2);
 }
@@ -170,7 +170,7 @@ fn p6_releases_in_a_batch_are_as_each_alone() {
 fn a_batch_releases_before_it_acquires() {
     let server = Server::start();
     prepare(&server, &[&["SET", "a", "old"]]);
-    let keys = [by_kind(&["a"], BESIDE), by_kind(&["a"], BESIDE)].concat();
+    let keys = [by_kind(&["a"], COMPANIONS), by_kind(&["a"], COMPANIONS)].concat();
     let arguments = ["1", "9000", "", "new", FLOOR, "old"];
     let answer = call(&mut server.client(), "batch", &keys, &arguments);
     assert_eq!(answer, Value::Int(1));
@@ -189,14 +189,14 @@ fn a_batch_releases_before_it_acquires() {
 fn p6_a_lock_that_is_released_twice_in_a_batch_does_not_affect_others() {
     let server = Server::start();
     prepare(&server, &[&["SET", "a", "v"], &["SET", "b", "v"]]);
-    let keys = by_kind(&["a", "a", "b"], BESIDE);
+    let keys = by_kind(&["a", "a", "b"], COMPANIONS);
     let arguments = ["0", "0", "", "v", "v", "v"];
     let answer = call(&mut server.client(), "batch", &keys, &arguments);
     assert_eq!(answer, Value::Int(1));
 }
 
 #[test]
-fn p4_checks_of_several_are_as_each_alone() {
+fn p4_a_batched_check_behaves_like_a_single_one() {
     let server = Server::start();
     let mut connection = server.client();
     for (state, commands) in STATES {
@@ -225,29 +225,29 @@ fn is_ours(answer: &Value) -> bool {
 
 /// What a replica knows of a key may be outdated.
 #[test]
-fn p13_a_replica_answers_nobody() {
+fn p13_a_batch_returns_no_results_on_a_replica() {
     let states = [["REPLICAOF", "127.0.0.1", "1"], ["REPLICAOF", "NO", "ONE"]];
-    nobody_is_answered(&Server::start(), &states.each_ref().map(|words| &words[..]));
+    assert_batch_returns_no_results(&Server::start(), &states.each_ref().map(|words| &words[..]));
 }
 
 /// Another master may have taken its place.
 #[test]
-fn p13_a_master_that_lost_its_replicas_answers_nobody() {
+fn p13_a_batch_returns_no_results_on_a_master_that_lost_its_replicas() {
     let Some(server) = Server::with_min_replicas_check() else {
         return;
     };
     let states = ["1", "0"].map(|count| ["CONFIG", "SET", "min-replicas-to-write", count]);
-    nobody_is_answered(&server, &states.each_ref().map(|words| &words[..]));
+    assert_batch_returns_no_results(&server, &states.each_ref().map(|words| &words[..]));
 }
 
 /// Calls the script between the two commands.
-fn nobody_is_answered(server: &Server, [disable, enable]: &[&[&str]; 2]) {
+fn assert_batch_returns_no_results(server: &Server, [disable, enable]: &[&[&str]; 2]) {
     let mut connection = server.client();
     for (state, commands) in STATES {
         prepare(server, commands);
         server.command::<()>(disable);
         for arguments in [&["1", "9000", "", "v", FLOOR][..], &["0", "0", "", "v"]] {
-            let answer = call(&mut connection, "batch", &keys("k", BESIDE), arguments);
+            let answer = call(&mut connection, "batch", &keys("k", COMPANIONS), arguments);
             assert_eq!(answer, Value::Array(vec![Value::Nil]), "{state}");
         }
         server.command::<()>(enable);

@@ -24,7 +24,7 @@ async fn hold(locker: &Locker, lock: impl Fn(&Locker, usize) -> Lock) -> Vec<Loc
 
 /// Counts the requests that a server gets, and how many leases they extend: each is one call of
 /// `command`.
-async fn are_renewed_in_few_requests(
+async fn assert_renewals_are_batched(
     server: &Server,
     locker: &Locker,
     lock: impl Fn(&Locker, usize) -> Lock,
@@ -35,39 +35,39 @@ async fn are_renewed_in_few_requests(
     let all = GUARDS as u64;
     // The grants, perhaps, and the first renewals, which may come one by one.
     eventually("all were extended", || extended() >= 2 * all).await;
-    let (before, asked) = (extended(), scripts(server));
+    let (before, sent) = (extended(), scripts(server));
     eventually("all were extended twice more", || {
         extended() >= before + 2 * all
     })
     .await;
     let extended = extended() - before;
-    let asked = scripts(server) - asked;
-    assert!(asked * 2 < extended, "{asked} requests for {extended}");
+    let sent = scripts(server) - sent;
+    assert!(sent * 2 < extended, "{sent} requests for {extended}");
     assert!(guards.iter().all(|guard| !guard.is_lost()));
 }
 
-async fn are_shared_and_renewed_in_few_requests(lock: impl Fn(&Locker, usize) -> Lock) {
+async fn assert_shared_renewals_are_batched(lock: impl Fn(&Locker, usize) -> Lock) {
     let server = Server::start();
     let locker = Locker::connect(server.url()).await.expect("a locker");
-    are_renewed_in_few_requests(&server, &locker, lock, "zadd").await;
+    assert_renewals_are_batched(&server, &locker, lock, "zadd").await;
 }
 
 #[tokio::test]
 async fn permits_of_one_key_are_renewed_in_few_requests() {
     let key = unique_key();
-    are_shared_and_renewed_in_few_requests(|locker, _| locker.permit(&key, GUARDS as u64)).await;
+    assert_shared_renewals_are_batched(|locker, _| locker.permit(&key, GUARDS as u64)).await;
 }
 
 #[tokio::test]
 async fn readers_of_one_key_are_renewed_in_few_requests() {
     let key = unique_key();
-    are_shared_and_renewed_in_few_requests(|locker, _| locker.reader(&key)).await;
+    assert_shared_renewals_are_batched(|locker, _| locker.reader(&key)).await;
 }
 
 #[tokio::test]
 async fn shared_locks_of_many_keys_are_renewed_in_few_requests() {
     let key = unique_key();
-    are_shared_and_renewed_in_few_requests(|locker, number| match number % 2 {
+    assert_shared_renewals_are_batched(|locker, number| match number % 2 {
         0 => locker.permits(format!("{key}:{number}"), 2, 3),
         _ => locker.writer(format!("{key}:{number}")),
     })
@@ -75,7 +75,7 @@ async fn shared_locks_of_many_keys_are_renewed_in_few_requests() {
 }
 
 #[tokio::test]
-async fn p4_of_shared_locks_that_are_renewed_together_only_the_taken_are_lost() {
+async fn p4_a_batched_renewal_loses_only_stolen_or_removed_shared_locks() {
     let server = Server::start();
     let locker = Locker::connect(server.url()).await.expect("a locker");
     let key = unique_key();
@@ -111,7 +111,7 @@ async fn p4_of_shared_locks_that_are_renewed_together_only_the_taken_are_lost() 
 }
 
 #[tokio::test]
-async fn p4_shared_locks_that_are_gone_are_lost_by_the_reply_to_their_joint_renewal() {
+async fn p4_a_batched_renewal_reports_removed_shared_locks_without_extra_requests() {
     let server = Server::start();
     let locker = Locker::connect(server.url()).await.expect("a locker");
     let key = unique_key();
@@ -120,10 +120,10 @@ async fn p4_shared_locks_that_are_gone_are_lost_by_the_reply_to_their_joint_rene
     let all = GUARDS as u64;
     eventually("all were extended", || server.calls("zadd") >= 3 * all).await;
     let () = server.command(&["DEL", &key]);
-    let asked = scripts(&server);
+    let sent = scripts(&server);
     eventually("all are lost", || guards.iter().all(LockGuard::is_lost)).await;
-    let asked = scripts(&server) - asked;
-    assert!(asked < all / 2, "{asked} requests for {all}");
+    let sent = scripts(&server) - sent;
+    assert!(sent < all / 2, "{sent} requests for {all}");
 }
 
 #[tokio::test]
@@ -132,11 +132,11 @@ async fn locks_over_a_quorum_are_renewed_in_few_requests() {
     let locker = Locker::quorum(servers.urls()).await.expect("a locker");
     let key = unique_key();
     let lock = |locker: &Locker, number| locker.mutex(format!("{key}:{number}"));
-    are_renewed_in_few_requests(&servers.0[0], &locker, lock, "pexpire").await;
+    assert_renewals_are_batched(&servers.0[0], &locker, lock, "pexpire").await;
 }
 
 #[tokio::test]
-async fn p7_a_server_that_lost_some_of_many_keys_is_repaired_and_the_lost_lock_is_lost() {
+async fn p7_a_batched_quorum_renewal_repairs_a_minority_loss_and_reports_a_majority_loss() {
     let servers = Servers::start(3);
     let locker = Locker::quorum(servers.urls()).await.expect("a locker");
     let key = unique_key();

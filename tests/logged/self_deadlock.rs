@@ -6,19 +6,19 @@ use futures_util::future::join_all;
 use redlease::{InMemory, Lock, Locker};
 use tokio::time::sleep;
 
-use crate::common::said;
+use crate::common::logs;
 use crate::common::waiters::*;
 
 const SECOND: Duration = Duration::from_secs(1);
 
 fn warnings(lock: &Lock) -> usize {
     let name = format!("lock={} ", lock.key());
-    said::lines(&["that this process holds itself", &name]).len()
+    logs::lines(&["that this process holds itself", &name]).len()
 }
 
 /// A locker that logs on the thread of the test, because the clock is paused.
 fn locker(store: &InMemory) -> Locker {
-    said::listen();
+    logs::capture();
     store.locker()
 }
 
@@ -57,7 +57,7 @@ async fn a_second_reader_behind_a_writer_of_another_process_causes_a_warning() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn tasks_that_take_turns_cause_no_warning_however_long_it_goes_on() {
+async fn a_long_wait_behind_successive_local_holders_causes_no_warning() {
     let mutex = locker(&InMemory::new()).mutex("own:turns");
     let job = async |_| {
         let _guard = mutex.lock().await.unwrap();
