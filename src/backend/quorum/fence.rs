@@ -115,7 +115,7 @@ fn report_write_back(claim: Arc<Claim>, fence: u64) {
             lock = %claim.key.name(),
             owner = %claim.owner(),
             fence,
-            "the servers granted different fencing numbers; the largest is written back"
+            "the servers granted different fencing tokens; writing back the largest"
         );
     });
 }
