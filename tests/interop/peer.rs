@@ -1,5 +1,5 @@
-//! A lock library of somebody else in a process of its own, and what it and our locks do to each
-//! other on the same key.
+//! Runs a third-party lock library in a separate process, and checks how its locks interact with
+//! ours on the same key.
 
 #![allow(dead_code, unreachable_pub, reason = "each test file uses its part")]
 
@@ -11,17 +11,18 @@ use redlease::Lock;
 use testkit::DEADLINE;
 use tokio::time::timeout;
 
-/// The peers in Python: redis-py, python-redis-lock and pottery.
+/// The peer script for the Python libraries: redis-py, python-redis-lock and pottery.
 pub const PYTHON: &str = include_str!("peers.py");
 
-/// How often a peer lets a waiter of ours in, to see how soon that notices.
+/// How many times to measure the delay between a peer's release and our waiter acquiring the lock.
 const ROUNDS: usize = 5;
 
-/// Less than a waiter takes that Redis does not tell of the release: it looks every 200 ms.
+/// Shorter than the delay for a waiter that Redis does not notify of the release, which polls every
+/// 200 ms.
 const MAX_WAKE_DELAY: Duration = Duration::from_millis(100);
 
-/// A process that carries out what it is told, line by line: `try`, `lock` or `release`, and a key.
-/// It answers `true` or `false`. Ends with the value.
+/// A child process that reads one command per line, consisting of `try`, `lock` or `release` and a
+/// key, and replies with `true` or `false`. It is killed on drop.
 pub struct Peer {
     child: Child,
     commands: ChildStdin,
@@ -69,7 +70,7 @@ impl Drop for Peer {
     }
 }
 
-/// Checks that each of the two keeps the other out while it has the key, and no longer.
+/// Asserts that our lock and the peer's exclude each other while they are held, and no longer.
 pub async fn assert_mutual_exclusion(lock: &Lock, key: &str, peer: &mut Peer) {
     let guard = lock.lock().await.unwrap();
     assert!(!peer.request("try", key), "P1: we have {key}");
@@ -78,25 +79,26 @@ pub async fn assert_mutual_exclusion(lock: &Lock, key: &str, peer: &mut Peer) {
     assert!(peer.read_reply(), "our release lets it in");
     assert!(lock.try_lock().await.unwrap().is_none(), "P1: it has {key}");
     assert!(peer.request("release", key));
-    // Its key would live for a minute.
+    // If the release had no effect, the peer's key would not expire for a minute.
     let guard = timeout(DEADLINE, lock.lock()).await;
     let guard = guard.expect("its release lets us in").unwrap();
     guard.unlock().await.unwrap();
 }
 
-/// A release of the peer wakes our waiter, which does not have to look for itself.
+/// Asserts that the peer's release wakes our waiter, so that it does not have to poll.
 pub async fn assert_release_wakes_us(lock: &Lock, key: &str, peer: &mut Peer) {
     let mut waits = Vec::new();
     for _ in 0..ROUNDS {
         assert!(peer.request("try", key), "{key} is free");
         waits.push(measure_wake_delay(lock, key, peer).await);
     }
-    // A busy machine may be slow; it is not early.
+    // Use the fastest round, because a busy machine can only make a round slower.
     let fastest = waits.iter().min().expect("some rounds");
     assert!(*fastest < MAX_WAKE_DELAY, "woken after {waits:?}");
 }
 
-/// The peer, which has the key, releases it while we wait; returns how long we waited from there.
+/// Has the peer release the key while we are waiting for it, and returns how long it then took us
+/// to acquire the lock.
 async fn measure_wake_delay(lock: &Lock, key: &str, peer: &mut Peer) -> Duration {
     let waiter = tokio::spawn({
         let lock = lock.clone();

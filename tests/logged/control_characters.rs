@@ -21,7 +21,7 @@ fn assert_harmless(text: &str) {
     assert!(!text.contains(is_hostile), "{text:?}");
 }
 
-/// Checks every way to print an error, and returns the text of its source.
+/// Checks every way of printing an error, and returns the text of its source.
 fn check_error(error: &Error) -> String {
     assert_harmless(&format!("{error} {error:?}"));
     match error {
@@ -45,7 +45,7 @@ async fn expect_line(words: &[&str]) {
 async fn check_life_of_a_lock(text: &str, logged: &str) {
     logs::capture();
     let server = Server::start();
-    // The colon keeps this from being the start of another test's key.
+    // The colon ensures that this is not a prefix of another test's key.
     let id = format!("{}:", unique_key());
     let mut locks = Vec::new();
     for _ in 0..2 {

@@ -1,4 +1,4 @@
-//! Events that many calls or locks would cause at the same time are reported once.
+//! An event that many calls or locks would trigger at the same time is only logged once.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use testkit::*;
 use crate::common::logs;
 use crate::common::waiters::*;
 
-/// Waits for lines with these words, and returns them.
+/// Waits until a log line contains all of `words`, and returns every such line.
 async fn lines(words: &[&str]) -> Vec<String> {
     let mut lines = Vec::new();
     eventually(&format!("{words:?}"), || {
@@ -46,7 +46,7 @@ async fn concurrent_waiters_for_a_key_log_its_holder_once() {
         done(writer).await.unlock().await.unwrap();
     }
     assert_eq!(logs::lines(&words).len(), 1);
-    // The next one that waits asks anew.
+    // A later waiter looks up the holder and logs it again.
     let guard = reader.lock().await.unwrap();
     let writer = wait_for(&two.writer(guard.key()));
     eventually("a line", || logs::lines(&words).len() == 2).await;
@@ -85,7 +85,7 @@ async fn an_unconfirmed_release_is_logged_once() {
     let proxy = Proxy::in_front_of(server.port);
     let locker = locker(&proxy.url(), "unconfirmed").await;
     let lock = locker.mutex(unique_key()).ttl(Duration::from_secs(1));
-    // The answer to the last request that may have taken the lock was lost.
+    // Drop the replies, so that the last request may have acquired the lock without our knowing.
     proxy.swallow_replies();
     let outcome = lock.try_lock_for(Duration::from_millis(300)).await;
     assert!(outcome.is_err(), "{outcome:?}");
@@ -134,7 +134,7 @@ async fn waiting_for_a_key_without_a_ttl_is_logged_after_30_seconds_on_a_server(
     );
 }
 
-/// A call whose wait is reported takes another way than one without a subscriber.
+/// A call whose wait is logged takes a different code path than a call without a subscriber.
 #[tokio::test(start_paused = true)]
 async fn p11_a_logged_call_that_is_first_polled_without_budget_keeps_its_place() {
     logs::capture();

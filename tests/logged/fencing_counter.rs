@@ -1,4 +1,4 @@
-//! The key that counts the fencing tokens: how long it lives, and what is found in its place.
+//! The fencing counter's key: how long it lives, and what happens if it holds something else.
 
 use std::error::Error as _;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -16,7 +16,7 @@ fn counter_of(key: &str) -> String {
     format!("{{{key}}}:fence")
 }
 
-/// For how many milliseconds a key lives yet.
+/// Returns the remaining TTL of a key in milliseconds.
 fn ttl(server: &Server, key: &str) -> i64 {
     server.command(&["PTTL", key])
 }
@@ -41,7 +41,7 @@ async fn the_counter_expires_after_an_hour_or_the_configured_ttl() {
     for (builder, longest) in [(Locker::builder(), HOUR), (for_ten_minutes(), 10 * MINUTE)] {
         let locker = builder.connect(server.url()).await.unwrap();
         for lock in each_kind(&locker) {
-            // With a waiter, numbers are reserved and given back.
+            // Having a waiter causes fencing tokens to be reserved and then returned.
             let guard = lock.lock().await.unwrap();
             let waiter = wait_for(&lock);
             guard.unlock().await.unwrap();
@@ -64,7 +64,8 @@ async fn the_counters_of_a_quorum_expire_after_the_configured_ttl() {
     let locker = for_ten_minutes().quorum(servers.urls()).await.unwrap();
     let key = unique_key();
     let guard = locker.mutex(&key).lock().await.unwrap();
-    // A server that is late gets no key, and so no counter, after the release.
+    // Wait for every server, because one that is slow would get neither the key nor a counter after
+    // the release.
     eventually("it is everywhere", || servers.with_key(&key) == 3).await;
     guard.unlock().await.unwrap();
     for server in &servers.0 {
@@ -81,7 +82,8 @@ async fn the_counters_of_a_quorum_expire_after_the_configured_ttl() {
     }
 }
 
-/// What a process of an older version left expires after seven days; its clock was ahead.
+/// The counter left by the older version has a TTL of seven days, and comes from a process whose
+/// clock was ahead.
 #[tokio::test]
 async fn p8_tokens_continue_from_a_counter_left_by_an_older_version() {
     let server = Server::start();
@@ -105,7 +107,7 @@ async fn p8_tokens_continue_from_a_counter_left_by_an_older_version() {
     }
 }
 
-/// However long the first of them reads.
+/// This holds no matter how long the first reader keeps the lock.
 #[tokio::test]
 async fn p8_readers_without_a_writer_in_between_get_the_same_token() {
     let server = Server::start();
@@ -150,7 +152,8 @@ async fn a_clash_with_another_locks_counter_key_is_refused_and_names_both_locks(
     let one = locker.mutex(unique_key());
     let other = locker.mutex(counter_of(one.key()));
 
-    // The one that is held first keeps the lock, and the other hears at once of both.
+    // The lock that was acquired first is unaffected. The other fails immediately, with an error
+    // that names both.
     let guard = other.lock().await.unwrap();
     assert_names_both(&one.lock().await.unwrap_err(), &one, &other);
     guard.renew().await.unwrap();
@@ -167,7 +170,7 @@ async fn a_clash_with_another_locks_counter_key_is_refused_and_names_both_locks(
     }
 }
 
-/// Checks that an error names both locks.
+/// Asserts that an error names both locks.
 fn assert_names_both(error: &Error, one: &Lock, other: &Lock) {
     let error = refusal_text(error);
     let names = [one, other].map(|lock| format!("{:?}", lock.key()));
@@ -181,7 +184,7 @@ async fn a_clash_with_another_locks_queue_keys_is_refused_and_names_both_locks()
     for what in ["lock-queue", "lock-waiters"] {
         let one = here.mutex(unique_key());
         let other = there.mutex(format!("{{{}}}:{what}", one.key()));
-        // As long as nobody waits, both work.
+        // Both locks work as long as there are no waiters.
         let (first, second) = (one.lock().await.unwrap(), other.lock().await.unwrap());
         let error = there.mutex(one.key()).lock().await.unwrap_err();
         assert_names_both(&error, &one, &other);
@@ -209,7 +212,7 @@ async fn a_clash_with_another_locks_weights_key_is_refused_and_names_both_locks(
     assert_names_both(&both.lock().await.unwrap_err(), &two, &other);
     guard.unlock().await.unwrap();
 
-    // A holder of a single permit has no weight, so it does not affect the other lock.
+    // No weight is stored for a holder of a single permit, so it does not affect the other lock.
     let light = one.lock().await.unwrap();
     let guard = other.lock().await.unwrap();
     light.renew().await.unwrap();

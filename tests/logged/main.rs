@@ -1,4 +1,5 @@
-//! What `tracing` is told. These share a subscriber, which is one for a whole program.
+//! Tests that inspect `tracing` output. They share one subscriber, because it is global to the
+//! process.
 
 #[path = "../common/mod.rs"]
 mod common;

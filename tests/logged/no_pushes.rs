@@ -1,4 +1,4 @@
-//! Without pushes, because Redis sends none or a proxy swallows them: heartbeats alone serve.
+//! Locks still work with heartbeats alone, when Redis sends no pushes or a proxy drops them.
 
 use std::time::{Duration, Instant};
 
@@ -9,15 +9,17 @@ use tokio::time::sleep;
 use crate::common::logs;
 use crate::common::waiters::*;
 
-/// More than a heartbeat where pushes are counted on, far less than a renewal.
+/// Longer than the heartbeat interval of a waiter that expects pushes, but much shorter than the
+/// renewal interval.
 const A_HEARTBEAT: Duration = Duration::from_secs(3);
 
-/// How often it was said that a server tells nothing.
+/// Returns the number of "no pushes" warnings that have been logged for a server.
 fn no_push_warnings(server: &str) -> usize {
     logs::count(server, "no pushes")
 }
 
-/// Two lockers give each other the lock, and a foreign client takes and gives it.
+/// Passes a lock back and forth between two lockers, and then waits for a foreign client to release
+/// it.
 async fn take_turns(server: &Server, url: &str, name: &str) {
     let a = Locker::connect(url).await.unwrap();
     let b = Locker::connect(url).await.unwrap();
@@ -40,11 +42,12 @@ async fn take_turns(server: &Server, url: &str, name: &str) {
     let guard = within(A_HEARTBEAT, "the foreign key", waiter)
         .await
         .unwrap();
-    // Held while nobody tells anything: a second.
+    // Hold the lock for a second without receiving any pushes.
     sleep(Duration::from_secs(1)).await;
     assert!(!guard.is_lost());
     guard.unlock().await.unwrap();
-    // For each of the two lockers once at most; what was said before is of earlier ones.
+    // Each of the two lockers warns at most once. The warnings in `before` came from earlier
+    // lockers.
     assert!(no_push_warnings(name) <= before + 2, "said more than once");
     drop((a, b));
     until_only_fences_are_left(server).await;
@@ -113,7 +116,7 @@ async fn waiters_acquire_without_the_acl_rights_for_pushes() {
     let mut users: Vec<(&str, &[&str])> = vec![
         ("nosub", &["&*", "+@all", "-subscribe"]),
         ("nopub", &["&*", "+@all", "-publish"]),
-        // Before Redis 7 no single subcommand can be taken away.
+        // Before Redis 7, an ACL cannot deny a single subcommand.
         ("notrack", &["&*", "+@all", "-client"]),
     ];
     if server.has_channel_acls() {
@@ -132,7 +135,8 @@ async fn waiters_acquire_without_the_acl_rights_for_pushes() {
     }
 }
 
-/// A user without the right to tracking, where users have rights.
+/// Returns a server and the URL of a user that may not enable tracking, or `None` if the server
+/// does not support ACLs.
 fn server_without_tracking() -> Option<(Server, String)> {
     let server = Server::with_command("ACL")?;
     server.add_user("notrack", &["~*", "&*", "+@all", "-client"]);
@@ -160,7 +164,8 @@ async fn without_tracking_grants_are_prompt_and_waiters_rarely_poll() {
     let before = scripts(&server);
     let time = Duration::from_secs(4);
     sleep(time).await;
-    // The first asks five times a second, the other two once. Without grants, each asks 20 times.
+    // The head waiter polls five times per second, and the other two once per second. Without
+    // pushed grants, each of them would poll 20 times per second.
     let sent = scripts(&server) - before;
     assert!(sent <= 48, "{sent} requests of three waiters in {time:?}");
     for waiter in waiters {
@@ -178,7 +183,7 @@ async fn without_tracking_grants_are_prompt_and_waiters_rarely_poll() {
         times.push(began.elapsed());
     }
     times.sort();
-    // By its next question, it would be 100 ms.
+    // If the waiter had to wait for its next poll, the median would be 100 ms.
     let median = times[times.len() / 2];
     assert!(median < Duration::from_millis(50), "{times:?}");
     let name = format!("127.0.0.1:{}", server.port);
@@ -210,8 +215,8 @@ async fn without_tracking_the_first_waiter_finds_a_key_that_a_foreign_holder_fre
     }
 }
 
-/// The first of those who wait for permits is told when to ask again. If that meets a heartbeat that
-/// is answered with a grant, the grant was delivered all the same.
+/// The head waiter for permits is sent a hint that says when to ask again. If a hint coincides with
+/// a heartbeat whose reply is a grant, that grant must not count as a missed push.
 #[tokio::test]
 async fn wake_up_hints_do_not_cause_a_false_no_pushes_warning() {
     const LIMIT: u64 = 10;
@@ -254,7 +259,8 @@ async fn a_disconnect_during_hello_is_not_mistaken_for_missing_resp3() {
         eventually("HELLO is on its way", || proxy.waiting() == 1).await;
         proxy.cut();
     };
-    // The cut can also hit the other connection later in its opening: an acquire retries then.
+    // The cut may also hit the other connection at a later stage of its setup. In that case, the
+    // acquire retries.
     let locker = Locker::builder().connect_lazily(proxy.url()).unwrap();
     let lock = locker.mutex(unique_key());
     let (guard, ()) = tokio::join!(lock.lock(), cut);

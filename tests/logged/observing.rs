@@ -1,4 +1,5 @@
-//! `docs/observing.md`: it lists what the source tells, no more and no less, and that is told.
+//! Checks that `docs/observing.md` lists exactly the events, spans and metrics in the source, and
+//! that the events and spans are actually emitted.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -14,7 +15,7 @@ use crate::common::waiters::*;
 
 const CHAPTER: &str = include_str!("../../docs/observing.md");
 
-/// The level of an event, its name, its message, and the names of its fields.
+/// An event's level, name, message and field names.
 type Event = (String, String, String, BTreeSet<String>);
 
 fn sources(folder: &Path, found: &mut Vec<String>) {
@@ -37,7 +38,7 @@ fn all_sources() -> Vec<String> {
     found
 }
 
-/// A string literal without its line breaks.
+/// Removes the line continuations from a string literal.
 fn joined(literal: &str) -> String {
     let mut parts = literal.split("\\\n");
     let first = parts.next().unwrap_or_default().to_owned();
@@ -53,7 +54,7 @@ fn events_in_source() -> BTreeSet<Event> {
             let (name, rest) = rest.split_once(',').unwrap();
             let name = name.trim().trim_matches('"').to_owned();
             let (level, rest) = match level.strip_prefix("lease ") {
-                // After the name, `lease_event!` takes what has these fields.
+                // The argument after the name in `lease_event!` supplies these fields.
                 Some(level) => {
                     let (_, others) = rest.split_once(',').unwrap();
                     (level, format!("lock=, owner=, fence=, {others}"))
@@ -73,13 +74,13 @@ fn events_in_source() -> BTreeSet<Event> {
     events
 }
 
-/// The cells of the rows of the chapter's tables.
+/// Returns the cells of every table row in the chapter.
 fn rows() -> impl Iterator<Item = Vec<&'static str>> {
     let rows = CHAPTER.lines().filter_map(|line| line.strip_prefix("| "));
     rows.map(|row| row.split(" | ").map(str::trim).collect())
 }
 
-/// What stands between backquotes.
+/// Returns the parts of `cell` that are enclosed in backticks.
 fn quoted(cell: &str) -> BTreeSet<String> {
     cell.split('`')
         .skip(1)
@@ -151,7 +152,7 @@ async fn locker(url: &str, owner: &str) -> Locker {
     builder.connect(url).await.unwrap()
 }
 
-/// Waits for a line that has these words, and returns it.
+/// Waits for a log line that contains all of `words`, and returns it.
 async fn line(words: &[&str]) -> String {
     let mut lines = Vec::new();
     eventually(&format!("{words:?}"), || {
@@ -195,7 +196,7 @@ async fn each_acquire_wait_handover_and_release_is_logged() {
 
     let waiter = wait_for(&two.mutex(&key));
     line(&["waiting for the lock", &lock, "owner=two holder=two"]).await;
-    // The hold was longer than a handover window: Redis is asked first who else waits.
+    // The hold outlasted the handover window, so the release first checks Redis for other waiters.
     drop(guard);
     let guard = done(waiter).await;
     let third = format!("owner=two fence={} ", guard.fencing_token());
@@ -211,7 +212,7 @@ async fn each_acquire_wait_handover_and_release_is_logged() {
     line(&["the lock was not acquired", &lock, "owner=one"]).await;
 }
 
-/// A line shows the fields of the spans in front of those of the event.
+/// A log line includes the fields of the enclosing spans, followed by the event's own fields.
 #[tokio::test]
 async fn no_line_has_a_field_twice_and_all_have_one_target() {
     let server = Server::start();
@@ -399,7 +400,7 @@ async fn a_refused_campaign_warns_once_even_if_not_awaited() {
     let _campaign = locker.mutex(&key).campaign();
     let words = ["WARN", "redis refuses a campaign", &key];
     line(&words).await;
-    // Long enough for further attempts.
+    // Wait long enough for the campaign to retry.
     tokio::time::sleep(Duration::from_millis(2500)).await;
     assert_eq!(logs::lines(&words).len(), 1);
 }
@@ -464,7 +465,7 @@ async fn an_adoption_is_logged() {
     line(&["DEBUG", "a lease was adopted", &lock, &second]).await;
 }
 
-/// Also if the lease would have ended before the release was answered.
+/// This holds even if the lease would have expired before the reply to the release arrived.
 #[tokio::test(start_paused = true)]
 async fn a_timely_unlock_with_a_slow_reply_is_logged_as_released_not_lost() {
     logs::capture();
@@ -490,7 +491,7 @@ async fn the_logged_hold_time_follows_the_paused_clock() {
     line(&["lock released", &key, " held=3600"]).await;
 }
 
-/// An exporter for another version of `metrics` receives nothing.
+/// An exporter that was built for a different version of `metrics` would receive nothing.
 #[test]
 fn the_guide_names_a_compatible_exporter_version() {
     let manifest = include_str!("../../Cargo.toml");

@@ -1,4 +1,4 @@
-//! What stands between a locker and its server, and ends or forgets connections.
+//! Proxies and firewalls between a locker and its server that close or silently drop connections.
 
 use std::time::{Duration, Instant};
 
@@ -11,10 +11,10 @@ use crate::common::logs;
 use crate::common::waiters::*;
 
 const LEASE: Duration = Duration::from_secs(6);
-/// Less than the time between two renewals, and between two heartbeats.
+/// Shorter than both the renewal interval and the heartbeat interval.
 const IDLE: Duration = Duration::from_millis(300);
 
-/// How many connections a server has taken, but for those of this function.
+/// Returns the total number of connections that the server has accepted.
 fn connections_received(server: &Server) -> u64 {
     let stats: String = server.command(&["INFO", "stats"]);
     let prefix = "total_connections_received:";
@@ -46,7 +46,7 @@ async fn p13_leases_and_waiters_survive_a_proxy_that_closes_idle_connections() {
         assert!(guard.unlock().await.is_ok(), "{query}");
         let next = within(LEASE / 2, "its turn", waiter).await.unwrap();
         assert!(next.unlock().await.is_ok(), "{query}");
-        // Nothing was under way for longer than the proxy puts up with.
+        // Stay idle for longer than the proxy's timeout.
         sleep(3 * IDLE).await;
         let guard = lock(&a).try_lock().await.unwrap().expect("it is free");
         assert!(guard.unlock().await.is_ok(), "{query}");
@@ -60,7 +60,7 @@ async fn p13_leases_and_waiters_survive_a_proxy_that_closes_idle_connections() {
         logs::count(&server, closed) == logs::count(&server, opened)
     })
     .await;
-    // For each protocol there are two lockers with two runtimes.
+    // There are two protocols, with two lockers each, and each locker uses two runtimes.
     let warnings = logs::count(&server, "keeps dropping connections");
     assert!((1..=8).contains(&warnings), "{warnings} warnings");
 }
@@ -89,7 +89,7 @@ async fn p13_leases_and_waiters_survive_a_firewall_that_silently_drops_connectio
         assert!(proxy.accepted() > before, "{query}: it was noticed");
         assert_eq!(queued(&server, &key), 1, "{query}: it waits");
         proxy.blackhole_connections();
-        // It may not hear in time what became of it.
+        // The unlock may time out before it learns whether the release succeeded.
         match guard.unlock().await {
             Ok(()) | Err(Error::Unavailable { .. }) => {}
             other => panic!("{query}: {other:?}"),
@@ -194,12 +194,13 @@ async fn repeated_connection_resets_cause_backoff_and_a_warning() {
         let guard = within(DEADLINE, "its turn", waiter).await.unwrap();
         drop(guard);
     }
-    // Each reset came over a connection of its own.
+    // Each reset was sent over a new connection, so subtract those.
     let (count, time) = (
         connections_received(&server) - before - resets,
         began.elapsed(),
     );
-    // Six that come closer together, and then two a second, for each of two lockers' two runtimes.
+    // Each runtime may open six connections in quick succession, and then two per second. There are
+    // two lockers with two runtimes each.
     let most = 4 * (6 + 2 * (time.as_secs() + 1));
     assert!(count <= most, "{count} connections in {time:?}");
     let name = format!("127.0.0.1:{}", server.port);

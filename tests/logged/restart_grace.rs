@@ -1,4 +1,4 @@
-//! What is logged about a `restart_grace`.
+//! The log output for `restart_grace`.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ async fn each_start_of_a_server_is_logged_once() {
         eventually("it is logged", || logs::count(&name, GRACE) >= starts).await;
         assert_eq!(logs::count(&name, GRACE), starts);
         server.restart();
-        // Finds out that the connection is broken.
+        // This call discovers that the connection is broken.
         lock.holder().await.unwrap();
     }
 }

@@ -1,4 +1,4 @@
-//! The warning about a call that waits for a guard of its own process.
+//! The warning for a call that waits for a lock that its own process holds.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ fn warnings(lock: &Lock) -> usize {
     logs::lines(&["that this process holds itself", &name]).len()
 }
 
-/// A locker that logs on the thread of the test, because the clock is paused.
+/// Creates a locker, which logs on the test's thread because the clock is paused.
 fn locker(store: &InMemory) -> Locker {
     logs::capture();
     store.locker()

@@ -1,4 +1,5 @@
-//! What connecting finds out about a server: that it has only a part of the keys, or may lose locks.
+//! The checks that run on connecting, which detect a server that has only some of the keys or that
+//! may lose locks.
 
 use std::error::Error as _;
 use std::ops::RangeInclusive;
@@ -13,7 +14,7 @@ use crate::common::{logs, rules};
 const EVICTION: &str = "may evict locks";
 const REPLICA: &str = "is a replica that takes writes";
 
-/// Servers of one cluster, of which each has these slots.
+/// Starts a cluster with one server for each entry in `shares`, which lists that server's slots.
 async fn cluster(shares: &[&[RangeInclusive<u16>]]) -> Vec<Server> {
     let mut servers: Vec<Server> = Vec::new();
     for (number, share) in shares.iter().enumerate() {
@@ -127,7 +128,7 @@ async fn a_server_that_may_evict_locks_causes_one_warning() {
         let info = server.calls("info");
         drop(lazily.mutex(unique_key()).lock().await.unwrap());
         assert_eq!(logs::count(&name(&server), EVICTION), 2 * times);
-        // Counting the calls is a call of `INFO`, too.
+        // Counting the calls sends an `INFO` of its own.
         assert_eq!(server.calls("info"), info + 1, "asked once a locker");
     }
 }

@@ -14,7 +14,7 @@ use crate::common::logs;
 
 const SECRET: &str = "Tq58Fox";
 
-/// What may have been typed in place of the `?` before an option.
+/// Strings that may have been typed instead of the `?` before an option.
 const SEPARATORS: [&str; 15] = [
     "", "&", ";", "#", "/", ",", ":", " ", "\n", "%3F", "&amp;", "/&", "&db=0&", "?db=0;", "??",
 ];
@@ -30,8 +30,8 @@ const OPTIONS: [&str; 8] = [
     "pass%3D",
 ];
 
-/// Everything that a locker or the failure to create it prints. No address is connected to: one with a
-/// secret in its host would be sent to a name server.
+/// Returns everything that is printed for a locker, or for the error from creating it. This does
+/// not connect, because a host name that contains a secret would be sent to a DNS server.
 fn printed(outcome: &Result<Locker, Error>) -> String {
     let mut text = format!("{outcome:?}");
     if let Err(error) = outcome {
@@ -136,7 +136,7 @@ async fn credentials_in_the_path_of_a_socket_are_invalid() {
 async fn unusual_paths_and_master_names_still_work() {
     let server = Server::start();
     let folder = server.folder().display();
-    // These need not exist yet.
+    // These paths do not have to exist yet.
     for path in [
         "redis@6379.sock",
         "jdk=8,os=linux/s",

@@ -1,4 +1,5 @@
-//! URLs as people write them: what other clients read in them, and passwords with any character.
+//! Real-world URLs, including options that are meant for other clients and passwords that contain
+//! special characters.
 
 use std::error::Error as _;
 use std::net::TcpListener;
@@ -10,7 +11,7 @@ use testkit::{Proxy, Server, eventually, unique_key};
 
 use crate::common::logs;
 
-/// Makes lockers of a URL in every way.
+/// Passes `url` to each of the ways to create a locker, and returns the results.
 async fn outcomes(url: &str, host: &str) -> Vec<Result<(), Error>> {
     let builder = || Locker::builder().command_timeout(Duration::from_millis(300));
     let blocking = blocking::Locker::builder;
@@ -31,7 +32,7 @@ async fn outcomes(url: &str, host: &str) -> Vec<Result<(), Error>> {
     ]
 }
 
-/// All that an error says.
+/// Returns the `Display` and `Debug` output of an error and all of its sources.
 fn text_of(error: &Error) -> String {
     let mut text = format!("{error} {error:?}");
     let mut source = error.source();
@@ -95,7 +96,8 @@ async fn no_part_of_a_password_is_shown_however_it_is_written() {
         format!("127.0.0.1:{}", server.port),
         server.socket().display().to_string(),
     );
-    // The first part of the password can be taken for a port. Nothing but this is at that port.
+    // The first part of the password can be mistaken for a port. Bind that port, so that a
+    // connection to it cannot reach anything else.
     let decoy = TcpListener::bind(("127.0.0.1", 0)).unwrap();
     let first = decoy.local_addr().unwrap().port();
     let second = "Zw31Gut";
@@ -127,8 +129,8 @@ async fn no_part_of_a_password_is_shown_however_it_is_written() {
     }
 }
 
-/// The parser has a test of its own with many more passwords. This one follows them into the errors
-/// of real connections, the logs, and the `Debug` output of lockers.
+/// The parser's own test covers many more passwords. This one checks that they do not leak into
+/// real connection errors, the logs, or a locker's `Debug` output.
 #[tokio::test]
 async fn no_part_of_a_password_is_shown_in_the_url_of_a_deployment() {
     logs::capture();
@@ -159,14 +161,14 @@ async fn no_part_of_a_password_is_shown_in_the_url_of_a_deployment() {
     assert_eq!(logs::lines(&["Xk9"]), [""; 0]);
 }
 
-/// Redis quotes the arguments of a command that it does not know.
+/// Redis quotes the arguments of an unknown command in its error reply.
 #[tokio::test]
 async fn a_password_that_the_server_quotes_is_not_shown() {
     logs::capture();
     let without = |command| ["--rename-command", command, ""];
     let server = Server::with(&[without("AUTH"), without("HELLO")].concat());
     let host = format!("127.0.0.1:{}", server.port);
-    // With the second, the reply to `HELLO` looks like one about a temporary state.
+    // The second password makes the reply to `HELLO` look like a transient error.
     for password in ["Qv83Hen", "Qv83Hen-BUSY"] {
         let url = format!("redis://ann:{password}@{host}/");
         let outcomes = outcomes(&url, &format!("redis://{host}")).await;
@@ -315,7 +317,7 @@ async fn the_database_comes_from_the_url_path_or_a_sockets_db_option() {
     }
 }
 
-/// Whether a locker is the user `locks`, who may lock `mine`, and not `yours`.
+/// Returns whether the locker is logged in as `locks`, a user that may lock `mine` but not `yours`.
 async fn is_restricted_user(locker: Result<Locker, Error>) -> bool {
     let locker = locker.expect("a locker");
     let mine = locker.mutex("mine").lock().await;
@@ -344,7 +346,7 @@ async fn a_username_is_ignored_with_a_warning_on_a_server_without_acls() {
     logs::capture();
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
-    // As Redis 5 does.
+    // Reply as Redis 5 does.
     proxy.refuse_hello();
     proxy.answer("AUTH", "ERR wrong number of arguments for 'auth' command");
     let url = format!("redis://locks@{}/", proxy.server());

@@ -1,5 +1,5 @@
-//! The scripts that serve several callers at once answer each as its own script would, or change
-//! nothing.
+//! For each caller in a batch, a batch script must either reply as the individual script would, or
+//! change nothing.
 
 use redis::{Connection, Value};
 use testkit::Server;
@@ -8,7 +8,7 @@ use crate::script_replies;
 
 const FLOOR: &str = "1790000000000000";
 
-/// What may be there for the lock `k` when the value `v` is to acquire or to release it.
+/// States that the lock `k` may be in when the value `v` tries to acquire or release it.
 const STATES: [(&str, &[&[&str]]); 14] = [
     ("nothing", &[]),
     ("ours", &[&["SET", "k", "v", "PX", "60000"]]),
@@ -65,7 +65,7 @@ fn prepare(server: &Server, commands: &[&[&str]]) {
     }
 }
 
-/// All that is there for `k`, and whether it expires.
+/// Returns the name and contents of each key that belongs to `k`, and whether it has a TTL.
 fn contents(server: &Server) -> Vec<(String, Value, bool)> {
     let mut keys: Vec<String> = server.command(&["KEYS", "*k*"]);
     keys.sort();
@@ -77,10 +77,10 @@ fn contents(server: &Server) -> Vec<(String, Value, bool)> {
     keys.into_iter().map(dump).collect()
 }
 
-/// What is beside a lock key.
+/// The suffixes of a lock's companion keys.
 const COMPANIONS: &[&str] = &["fence", "lock-queue", "lock-waiters"];
 
-/// The keys of several locks, in the order in which scripts take them.
+/// Returns the keys of several locks, in the order that the scripts expect.
 fn by_kind(names: &[&str], companions: &[&str]) -> Vec<String> {
     let locks: Vec<_> = names.iter().map(|name| keys(name, companions)).collect();
     let kinds = 0..=companions.len();
@@ -91,10 +91,11 @@ fn by_kind(names: &[&str], companions: &[&str]) -> Vec<String> {
 /// A script, its keys and its arguments.
 type Call<'a> = (&'a str, Vec<String>, &'a [&'a str]);
 
-/// Calls a script for `k` alone, and another for `k` and other locks, of which `ours` have the value `v`.
+/// Compares `alone`, a call for `k` only, with `together`, a batch for `k` and other locks. The
+/// locks in `ours` start out holding the value `v`.
 ///
-/// The others are in their usual state, and the other script has to answer 1 for them. `which` is the
-/// place of the answer for `k`.
+/// The other locks are in their normal state, so the batch must reply 1 for each of them. `which`
+/// is the index of the reply for `k`.
 fn compare(alone: Call<'_>, together: Call<'_>, ours: &[&str], which: usize) {
     let server = Server::start();
     let mut connection = server.client();
@@ -110,7 +111,7 @@ fn compare(alone: Call<'_>, together: Call<'_>, ours: &[&str], which: usize) {
         let before = contents(&server);
         let mut answers = match call(&mut connection, together.0, &together.1, together.2) {
             Value::Array(answers) => answers,
-            // The batch answers once if it did everything.
+            // If everything succeeded, the batch returns a single reply.
             answer => vec![answer; which + 1],
         };
         let answered = answers.remove(which);
@@ -120,7 +121,8 @@ fn compare(alone: Call<'_>, together: Call<'_>, ours: &[&str], which: usize) {
         );
         match answered {
             Value::Nil => {
-                // Nobody sends another release for a caller that is not polled again.
+                // A release must not be skipped, because nothing would resend it if its caller is
+                // never polled again.
                 assert_ne!(alone.0, "release", "{state}");
                 assert_eq!(contents(&server), before, "{state}");
             }
@@ -132,7 +134,7 @@ fn compare(alone: Call<'_>, together: Call<'_>, ours: &[&str], which: usize) {
     }
 }
 
-/// An answer, but for the exact time that a key has left.
+/// Formats a reply without the key's exact remaining TTL.
 fn normalized(answer: &Value) -> String {
     match answer {
         Value::Array(items) => match &items[..] {
@@ -176,7 +178,7 @@ fn a_batch_releases_before_it_acquires() {
     assert_eq!(answer, Value::Int(1));
     assert_eq!(server.get("a").as_deref(), Some("new"));
 
-    // A release that has run already.
+    // Repeat a release that has already run.
     let arguments = ["1", "9000", "", "newer", FLOOR, "old"];
     let Value::Array(replies) = call(&mut server.client(), "batch", &keys, &arguments) else {
         panic!("it did everything");
@@ -218,19 +220,19 @@ fn p4_a_batched_check_behaves_like_a_single_one() {
     }
 }
 
-/// Whether a look found the lock ours, for some time.
+/// Returns whether a check found that the lock is ours and has time remaining.
 fn is_ours(answer: &Value) -> bool {
     matches!(answer, Value::Int(1..))
 }
 
-/// What a replica knows of a key may be outdated.
+/// A replica's copy of a key may be stale.
 #[test]
 fn p13_a_batch_returns_no_results_on_a_replica() {
     let states = [["REPLICAOF", "127.0.0.1", "1"], ["REPLICAOF", "NO", "ONE"]];
     assert_batch_returns_no_results(&Server::start(), &states.each_ref().map(|words| &words[..]));
 }
 
-/// Another master may have taken its place.
+/// Another master may have replaced this one.
 #[test]
 fn p13_a_batch_returns_no_results_on_a_master_that_lost_its_replicas() {
     let Some(server) = Server::with_min_replicas_check() else {
@@ -240,7 +242,7 @@ fn p13_a_batch_returns_no_results_on_a_master_that_lost_its_replicas() {
     assert_batch_returns_no_results(&server, &states.each_ref().map(|words| &words[..]));
 }
 
-/// Calls the script between the two commands.
+/// Runs the batch script after the `disable` command and before the `enable` command.
 fn assert_batch_returns_no_results(server: &Server, [disable, enable]: &[&[&str]; 2]) {
     let mut connection = server.client();
     for (state, commands) in STATES {

@@ -1,4 +1,4 @@
-//! No script changes a key that holds another type than the lock stores under that name.
+//! No script may modify a key whose type differs from the one that the lock stores under that name.
 
 use std::fs;
 
@@ -25,8 +25,8 @@ const MEMBER: &[Key] = &[LOCK, COUNTER, OWNER, QUEUE, WAITERS];
 const MEMBER_BY_FORCE: &[Key] = &[LOCK, COUNTER, QUEUE, WAITERS, OWNER];
 const SHARED: &[Key] = &[HOLDERS, COUNTER, QUEUE, WAITERS, WEIGHTS];
 
-/// Each script with its keys and arguments. `$v` is the caller's value, `$f` the first fencing token, and
-/// `-` an empty argument.
+/// Each script with its keys and arguments. `$v` stands for the caller's value, `$f` for the first
+/// fencing token, and `-` for an empty argument.
 const CALLS: &[(&str, &[Key], &str)] = &[
     ("acquire", MUTEX, "$v 9000 $f"),
     ("acquire_all", MUTEX, "9000 $f 1 $v"),
@@ -79,10 +79,10 @@ const CALLS: &[(&str, &[Key], &str)] = &[
     ("shared_watch", SHARED, ""),
 ];
 
-/// These run on connecting, and get only random names as their keys.
+/// These scripts run when connecting, and are only given random key names.
 const WITH_RANDOM_KEYS: [&str; 3] = ["count_visit", "identity", "probe"];
 
-/// A type, and the commands that write and read a key of that type, without the key.
+/// Each type, with the commands that write and read a key of that type. The commands omit the key.
 const TYPES: [(&str, &[&str], &[&str]); 5] = [
     ("string", &["SET", "data"], &["GET"]),
     ("hash", &["HSET", "", "1", "a", "2"], &["HVALS"]),
@@ -122,7 +122,7 @@ fn no_script_changes_a_key_of_another_type() {
         };
         let arguments = expand(arguments, value);
         for &(key, own_type) in keys {
-            // It is documented to remove a lock key of any type.
+            // `force_release` is documented to remove a lock key of any type.
             if key == "k" && script.ends_with("force_release") {
                 continue;
             }

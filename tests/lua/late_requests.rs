@@ -1,4 +1,4 @@
-//! A request for a lock can run late, when its value has the lock already and has extended it.
+//! A request for a lock may run late, after its value has already acquired and extended the lock.
 
 use redis::Value;
 use testkit::Server;

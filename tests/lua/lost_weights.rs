@@ -1,5 +1,5 @@
-//! A writer, or a holder of several permits, whose weight Redis has lost: others can get in beside it,
-//! so it is lost.
+//! If Redis loses the weight of a writer or of a holder of several permits, others can acquire the
+//! lock alongside it. Its lease must therefore be reported as lost.
 
 use std::time::Duration;
 
@@ -9,10 +9,10 @@ use testkit::*;
 
 use crate::common::waiters::*;
 
-/// Longer than a test takes: nothing ends by the clock.
+/// Longer than any test takes, so that no lease expires.
 const LONG: Duration = Duration::from_secs(600);
 
-/// The locks that weigh more than one permit, and leave room for nobody.
+/// Returns locks that hold more than one permit and leave no room for another holder.
 fn heavy_locks(locker: &Locker) -> [Lock; 2] {
     let permits = locker.permits(unique_key(), 3, 3);
     [locker.writer(unique_key()), permits].map(|lock| lock.ttl(LONG))
@@ -26,7 +26,7 @@ fn evict_weights(server: &Server, key: &str) {
     assert_eq!(server.command::<u64>(&["DEL", &weights(key)]), 1);
 }
 
-/// Makes sure that a call reports the loss, and that the holder does not block the lock afterwards.
+/// Asserts that `call` reports the loss, and that the holder no longer blocks the lock afterwards.
 async fn assert_reports_loss(call: impl AsyncFn(LockGuard) -> Result<(), Error>) {
     let server = Server::start();
     for lock in heavy_locks(&connect(&server).await) {
@@ -130,7 +130,7 @@ async fn p1_a_writer_without_its_weight_is_not_kept_for_another_handover_window(
 #[tokio::test]
 async fn p1_a_grant_whose_weight_is_gone_is_not_accepted() {
     let server = Server::start();
-    // Without pushes, a waiter learns of its grant by a heartbeat.
+    // Without pushes, a waiter finds out about its grant from a heartbeat.
     let locker = Locker::connect(format!("{}?protocol=resp2", server.url())).await;
     for lock in heavy_locks(&locker.unwrap()) {
         let first = lock.lock().await.unwrap();
@@ -138,7 +138,8 @@ async fn p1_a_grant_whose_weight_is_gone_is_not_accepted() {
         let _lease = first.into_lease().await.unwrap();
         let waiter = wait_for(&lock);
         until_queued(&server, &key, 1).await;
-        // What is left of a release that granted the lock to the waiter, after an eviction.
+        // Simulate a release that granted the lock to the waiter, followed by an eviction of the
+        // weights.
         let grant = "redis.call('DEL', KEYS[1], KEYS[3]) \
                      redis.call('ZADD', KEYS[1], '9000000000000', redis.call('ZPOPMIN', KEYS[2])[1])";
         let queue = format!("{{{key}}}:lock-queue");
@@ -146,14 +147,15 @@ async fn p1_a_grant_whose_weight_is_gone_is_not_accepted() {
         server.command::<()>(&["EVAL", grant, "3", &key, &queue, &weights(&key)]);
         let _guard = done(waiter).await;
         assert!(server.exists(&weights(&key)));
-        // A release of the first value can run late, and must not free this lock.
+        // The waiter must use a new value, because a delayed release of the first one must not free
+        // this lock.
         let holders: Vec<String> = server.command(&["ZRANGE", &key, "0", "-1"]);
         assert!(!holders.contains(&granted[0]), "{holders:?}");
     }
 }
 
-/// Without the watchdog, a waiter renews its grant itself. If the grant is gone by then, it asks again
-/// with the same value.
+/// Without the watchdog, a waiter renews its grant itself. If the grant is gone by then, the waiter
+/// retries with the same value.
 #[tokio::test]
 async fn p1_a_waiter_whose_grant_is_gone_keeps_its_next_grant() {
     let server = Server::start();
@@ -163,7 +165,8 @@ async fn p1_a_waiter_whose_grant_is_gone_keeps_its_next_grant() {
         let _lease = first.into_lease().await.unwrap();
         let waiter = wait_for(&lock.auto_renew(false));
         until_queued(&server, &key, 1).await;
-        // What a release and then a `force_release` leave: a free lock, and the message of a grant.
+        // Simulate a release followed by a `force_release`: the lock is free, but a grant has been
+        // published.
         let grant = "local value = redis.call('ZPOPMIN', KEYS[2])[1] \
                      local stamp, channel = string.match(redis.call('HGET', KEYS[3], value), \
                        '^%d+ %d+ %d+ %d+ (%d+) %d+ %d+ (%S+)$') \
@@ -184,7 +187,7 @@ async fn p1_a_writer_with_missing_weights_still_blocks_conflicting_acquires() {
     let [writer, _] = heavy_locks(&ours);
     let guard = writer.lock().await.unwrap();
     let key = guard.key();
-    // Only the sum is gone.
+    // Delete only the sum of the weights.
     server.command::<u64>(&["HDEL", &weights(key), ""]);
     assert!(theirs.reader(key).try_lock().await.unwrap().is_none());
     evict_weights(&server, key);

@@ -1,4 +1,4 @@
-//! The tokens of readers after Redis has come back with an older fencing counter.
+//! The fencing tokens that readers get after Redis restarts with an older fencing counter.
 
 use std::time::Duration;
 
@@ -22,7 +22,8 @@ async fn read(locker: &Locker) -> LockGuard {
     within(DEADLINE, "a reader", reader.lock()).await.unwrap()
 }
 
-/// Two readers get the same token, between those of the last writer and the next.
+/// Asserts that two readers get the same token, which lies between the last writer's token and the
+/// next writer's.
 async fn assert_reader_tokens_at_least(written: u64, ours: &Locker, theirs: &Locker) {
     let (one, other) = (read(ours).await, read(theirs).await);
     let token = one.fencing_token();
@@ -72,11 +73,11 @@ async fn p8_a_reader_that_waits_for_a_writer_in_the_snapshot_does_not_inherit_it
     writer.unlock().await.unwrap();
     let written = write(&ours).await;
     server.restart();
-    // Over RESP2, the time of the restart is not known.
+    // Over RESP2, the locker does not know when the server restarted.
     let theirs = Locker::connect(format!("{}?protocol=resp2", server.url())).await;
     let reader = wait_for(&theirs.unwrap().reader(KEY));
     until_queued(&server, KEY, 1).await;
-    // Ends the lease that came back.
+    // Expire the lease that was restored from the snapshot.
     server.command::<u64>(&["ZADD", KEY, "1", &value]);
     assert!(done(reader).await.fencing_token() >= written);
 }

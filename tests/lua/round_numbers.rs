@@ -1,6 +1,6 @@
-//! Redis 7.2.0 to 7.2.4 write a round Lua number with an exponent when a script passes it to a command.
-//! So the scripts pass only text, which `common::lua` enforces in all tests of scripts. What earlier
-//! releases have written with an exponent is still understood.
+//! When a script passes a round Lua number to a command, Redis 7.2.0 to 7.2.4 format it with an
+//! exponent. The scripts therefore only pass strings, which `common::lua` enforces in all script
+//! tests. They must still parse values that earlier releases wrote with an exponent.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use testkit::*;
 use crate::common::lua::{refusing_numbers, text};
 use crate::common::waiters::*;
 
-/// Later than the clock, as the floor and the counter.
+/// A round number that is ahead of the clock, used as both the floor and the counter.
 const ROUND: u64 = 8_798_224_200_000_000;
 const WITH_EXPONENT: &str = "8.7982242e+15";
 const KEYS: [&str; 5] = [
@@ -40,7 +40,7 @@ fn the_test_wrapper_rejects_a_number_passed_to_a_command() {
     }
 }
 
-/// The scripts that the other tests of scripts call seldom or never.
+/// Covers the scripts that the other script tests rarely or never call.
 #[test]
 fn no_script_passes_a_number_to_a_command() {
     let server = Server::start();

@@ -1,5 +1,5 @@
-//! What the scripts answer where a model of the lock has no place: on a server that may not write,
-//! and beside what others wrote.
+//! How the scripts reply in situations that a model of the lock does not cover: on a server that
+//! rejects writes, and on keys that contain foreign data.
 
 use redis::{Connection, RedisError, ToRedisArgs, Value};
 use testkit::Server;
@@ -31,7 +31,7 @@ pub(crate) fn call(
     eval.query(connection)
 }
 
-/// Each script as it is called for the value `v`.
+/// Returns each script with the keys and arguments to call it with for the value `v`.
 fn calls() -> Vec<(&'static str, &'static [&'static str], Vec<&'static str>)> {
     let give_up = ["v", CHANNEL];
     vec![
@@ -58,7 +58,7 @@ fn calls() -> Vec<(&'static str, &'static [&'static str], Vec<&'static str>)> {
     ]
 }
 
-/// What a replica may have that missed what came later.
+/// States that a stale replica may be in.
 const STALE: [(&str, &[&[&str]]); 6] = [
     ("nothing", &[]),
     ("another value", &[&["SET", "k", "w", "PX", "60000"]]),
@@ -152,7 +152,7 @@ fn a_key_of_another_type_is_not_ours_on_a_master() {
     assert_eq!(server.command::<String>(&["TYPE", "k"]), "hash");
 }
 
-/// A number that has none behind it, or is none.
+/// Counter values that are not valid numbers, or that leave no room for further tokens.
 const INVALID_COUNTERS: [&str; 12] = [
     "1000000000000.00",
     "170000000000000x",
@@ -214,7 +214,7 @@ fn p8_an_invalid_counter_yields_no_token_for_a_mutex() {
 fn p8_the_last_valid_token_is_issued_only_once() {
     let server = Server::start();
     let mut connection = server.client();
-    // One block and one number below 2^53.
+    // This is 2^53 minus one block of tokens, minus one.
     server.command::<()>(&["SET", "{k}:fence", "9007199253740991"]);
     let (script, keys, arguments) = calls().remove(0);
     let first = call(&mut connection, script, keys, &arguments).unwrap();
@@ -225,7 +225,7 @@ fn p8_the_last_valid_token_is_issued_only_once() {
     assert_eq!(second, Value::Array(vec![Value::Int(3), Value::Int(0)]));
 }
 
-/// Puts a waiter with this record, and its `%b` as the present, at the head of the queue.
+/// Puts a waiter at the head of the queue. Any `%b` in `record` is replaced with the current time.
 fn put_waiter(server: &Server, record: &str) {
     let time: Vec<u64> = server.command(&["TIME"]);
     let now = (time[0] * 1_000 + time[1] / 1_000).to_string();
@@ -273,7 +273,7 @@ fn an_invalid_waiter_record_gets_no_grant() {
     }
 }
 
-/// Puts so many waiters that are long dead, and then one that lives, into the queue.
+/// Fills the queue with `count` waiters that expired long ago.
 fn put_dead_waiters(server: &Server, count: usize) {
     let script = "for i = 1, ARGV[1] do redis.call('ZADD', KEYS[1], i, 'dead-' .. i) \
                   redis.call('HSET', KEYS[2], 'dead-' .. i, '1 400 1000 1 1 redlease:c') end";

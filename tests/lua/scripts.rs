@@ -1,5 +1,5 @@
-//! The scripts of mutexes on a real server: fencing numbers, TTLs and foreign holders against a model
-//! of them. The queue has one in `models/`.
+//! Runs the mutex scripts on a real server, and compares fencing tokens, TTLs and foreign holders
+//! against a model. The queue has its own model in `models/`.
 
 use std::cell::{Cell, RefCell};
 
@@ -10,11 +10,11 @@ use testkit::Server;
 
 use crate::common::lua::text;
 
-/// TTLs are far apart and far from the end of a run, so that the model needs no clock.
+/// The TTLs are far apart and much longer than a run, so the model does not need a clock.
 const TTLS: [u64; 3] = [100_000, 400_000, 900_000];
 const SLACK: u64 = 60_000;
 const FENCE_TTL: u64 = 3_600_000;
-/// Above 2^49, where `tostring` of Lua would round.
+/// Greater than 2^49, where Lua's `tostring` would round.
 const FLOOR: u64 = 1_790_000_000_000_000;
 const CHANNEL: &str = "redlease:c";
 
@@ -44,11 +44,11 @@ enum Step {
     Check {
         value: u8,
     },
-    /// Another library's holder, with or without a TTL.
+    /// Another library takes the lock, with or without a TTL.
     Foreign {
         ttl: Option<usize>,
     },
-    /// What an operator or an eviction does.
+    /// An operator deletes the lock key, or Redis evicts it.
     LoseLock,
     LoseFence,
 }
@@ -75,7 +75,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// The lock key and its counter, as they should be.
+/// The expected state of the lock key and its fencing counter.
 #[derive(Debug, Default)]
 struct Model {
     held: Option<(String, Option<u64>)>,
@@ -102,7 +102,7 @@ impl Model {
             .is_some_and(|(held, _)| *held == name(value))
     }
 
-    /// The TTL counts from the latest request of a value, and never gets shorter (P7).
+    /// The TTL is measured from a value's latest request, and is never shortened (P7).
     fn grant(&mut self, value: u8, ttl: u64) {
         let own = self.held.take().filter(|(held, _)| *held == name(value));
         let left = own.and_then(|(_, left)| left).unwrap_or(0);
@@ -146,7 +146,7 @@ impl Model {
             Step::Renew { value, ttl } => match &mut self.held {
                 None => Reply::Number(-1),
                 Some((held, left)) if *held == name(value) => {
-                    // P7: never shorter.
+                    // A renewal never shortens the TTL (P7).
                     *left = Some(left.unwrap_or(0).max(TTLS[ttl]));
                     Reply::Number(1)
                 }
@@ -186,7 +186,7 @@ struct Real<'a> {
     fence: String,
 }
 
-/// A PTTL as it was set, if it is a little below that.
+/// Returns the TTL that a key was given, based on a `PTTL` that is slightly below it.
 fn original_ttl(pttl: i64) -> Option<u64> {
     let left = u64::try_from(pttl).ok()?;
     let set = TTLS.iter().chain([&FENCE_TTL]);
@@ -304,7 +304,7 @@ impl Real<'_> {
         let value: Option<String> = self.connection.get(&self.key).unwrap();
         let pttl: i64 = self.connection.pttl(&self.key).unwrap();
         assert_eq!(value.map(|value| (value, original_ttl(pttl))), model.held);
-        // The text, not a number: a rounded one would look alike.
+        // Compare as text, because a rounded value would look the same as a number.
         let fence: Option<String> = self.connection.get(&self.fence).unwrap();
         assert_eq!(fence, model.fence.map(|fence| fence.to_string()));
         if model.fence.is_some() {
@@ -319,7 +319,8 @@ fn the_scripts_match_the_model() {
     let server = Server::start();
     let connection = RefCell::new(server.client());
     let number = Cell::new(0);
-    // Steps are found again by their seed; a file of them would need a place in the repository.
+    // A failure can be reproduced from its seed. Persisting failures would need a file in the
+    // repository.
     let config = ProptestConfig {
         cases: 150,
         failure_persistence: None,
@@ -343,7 +344,7 @@ fn the_scripts_match_the_model() {
     assert!(number.get() >= 150);
 }
 
-/// Whatever the clocks of the clients say.
+/// This holds regardless of the clients' clocks.
 #[test]
 fn p8_the_counter_outlives_each_use_by_an_hour() {
     const KEYS: [&str; 4] = ["k", "{k}:fence", "{k}:lock-queue", "{k}:lock-waiters"];
@@ -384,7 +385,7 @@ fn p8_a_release_returns_only_its_own_reserved_tokens() {
     assert_eq!(counter_after(FLOOR + 50, &[]), FLOOR + 50);
     let back = [FLOOR + 10, FLOOR + 50];
     assert_eq!(counter_after(FLOOR + 50, &back), FLOOR + 10);
-    // Somebody else has numbers beyond: a release that runs late must not take those back.
+    // Another holder has reserved later tokens, which a delayed release must not take back.
     assert_eq!(counter_after(FLOOR + 60, &back), FLOOR + 60);
 }
 
@@ -403,7 +404,7 @@ fn the_retire_script_returns_reserved_tokens_and_leaves_the_queue() {
     let mut client = server.client();
     for (value, pttl, fence, freed) in [
         ("value-0", 4_000..=5_000, FLOOR + 10, 1),
-        // Not ours: nothing is touched but our own place.
+        // If the lock is not ours, only our own queue entry is removed.
         ("value-1", 50_000..=60_000, FLOOR + 50, 0),
     ] {
         let () = client.pset_ex("k", "value-0", 60_000).unwrap();
@@ -412,7 +413,7 @@ fn the_retire_script_returns_reserved_tokens_and_leaves_the_queue() {
             let () = client.zadd(KEYS[2], waiter, 1).unwrap();
             let () = client.hset(KEYS[3], waiter, "a record").unwrap();
         }
-        // Idempotent.
+        // The script is idempotent.
         for _ in 0..2 {
             assert_eq!(retire(value), freed);
         }
@@ -451,7 +452,7 @@ fn p13_the_check_scripts_fail_on_a_stale_replica() {
     assert_eq!(check(&mut client, "stolen").unwrap(), -3);
     assert_eq!(check(&mut client, "gone").unwrap(), -2);
     assert_eq!(check(&mut client, "hash").unwrap(), -3);
-    // Of a master that cannot be reached.
+    // Make the server a replica of an unreachable master.
     let () = server.command(&["REPLICAOF", "127.0.0.1", "1"]);
     for key in ["lock", "stolen", "gone", "hash"] {
         let error = check(&mut client, key).unwrap_err().to_string();

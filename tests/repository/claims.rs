@@ -1,4 +1,5 @@
-//! The tests that `claims.md` names exist and run. Whether they show their claims, only a reader can tell.
+//! Checks that the tests named in `claims.md` exist and run. Only a reviewer can tell whether they
+//! actually demonstrate their claims.
 
 use std::fs;
 use std::path::Path;
@@ -13,7 +14,7 @@ fn every_test_named_in_claims_md_exists_and_runs() {
     let suite = fs::read_to_string(tests.join("deployments/conformance/mod.rs")).unwrap();
     let mut count = 0;
     for (file, name) in named.filter(|(file, _)| *file != "file") {
-        // Those of other members of the workspace are named with their folders.
+        // Tests in other workspace members are named by their path from the repository root.
         let folder = if file.contains("tests/") {
             root
         } else {

@@ -1,8 +1,10 @@
-//! The SQL of the chapter on fencing does what the chapter says. On SQLite, which python3 brings.
+//! Checks that the SQL in the chapter on fencing behaves as the chapter describes. It runs on
+//! SQLite, which ships with python3.
 
 use std::process::Command;
 
-/// Runs the statements of the chapter, in their order there, and prints what each changed or read.
+/// Runs the chapter's SQL statements, and prints what each one changed or read. It relies on the
+/// order in which they appear in the chapter.
 const PROGRAM: &str = r#"
 import re, sqlite3, sys
 text = open(sys.argv[1], encoding="utf-8").read()

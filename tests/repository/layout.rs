@@ -1,10 +1,10 @@
-//! Folders are layers: a file imports only from its own layer and from lower ones.
+//! The directories in `src` form layers. A file may only import from its own layer and lower ones.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The layers, the highest first: folders, and files beside them that are a layer of their own. A
-/// file belongs to the first that its name begins with.
+/// The layers, from highest to lowest. Each is either a directory or a single file. A file belongs
+/// to the first layer that is a prefix of its path.
 const LAYERS: &[&str] = &[
     "lib.rs",
     "deprecated.rs",
@@ -35,14 +35,15 @@ const LAYERS: &[&str] = &[
     "error.rs",
     "util/",
 ];
-/// Comments, blank lines and a module of unit tests at the end of the file do not count.
+/// Comments, blank lines and a unit test module at the end of the file are not counted.
 const MAX_LINES_OF_CODE: usize = 450;
 
 fn source() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("src")
 }
 
-/// The Rust files below `src`, with `/` between the parts of their names.
+/// Collects the paths of the Rust files in `folder`, relative to `src` and with `/` as the
+/// separator.
 fn files(folder: &Path, found: &mut Vec<String>) {
     for entry in fs::read_dir(folder).expect("a folder of src") {
         let path = entry.expect("an entry").path();
@@ -70,12 +71,12 @@ fn without_unit_tests(text: &str) -> &str {
     parts.map_or(text, |(code, _)| code)
 }
 
-/// The number of a file's layer.
+/// Returns the index of a file's layer in [`LAYERS`].
 fn layer(file: &str) -> Option<usize> {
     LAYERS.iter().position(|layer| file.starts_with(layer))
 }
 
-/// The paths of a `use` tree, `a::{b, c::d}` written out.
+/// Expands a `use` tree such as `a::{b, c::d}` into its individual paths.
 fn expand(prefix: &str, tree: &str, paths: &mut Vec<String>) {
     let tree = tree.trim();
     let Some(open) = tree.find('{') else {
@@ -101,7 +102,8 @@ fn expand(prefix: &str, tree: &str, paths: &mut Vec<String>) {
     }
 }
 
-/// What follows each `keyword` at the beginning of a line, up to the semicolon.
+/// Returns the expanded paths of every statement that starts with `keyword` at the beginning of a
+/// line.
 fn statements(text: &str, keyword: &str) -> Vec<String> {
     let mut paths = Vec::new();
     let begins = |at: usize| {
@@ -116,7 +118,7 @@ fn statements(text: &str, keyword: &str) -> Vec<String> {
     paths
 }
 
-/// The file that a path of modules leads to, if it leads to one.
+/// Returns the file that a module path refers to, if there is one.
 fn file_of(path: &str) -> Option<String> {
     let mut parts: Vec<&str> = path.split("::").collect();
     while !parts.is_empty() {
@@ -131,7 +133,7 @@ fn file_of(path: &str) -> Option<String> {
     None
 }
 
-/// The file that defines what a path names, found through the files that pass the name on.
+/// Returns the file that defines the item at `path`, following any re-exports.
 fn defining_file(path: &str) -> String {
     let file = file_of(path).unwrap_or_else(|| "lib.rs".to_owned());
     let is_named = |reexport: &String| path.split("::").any(|part| part == last_part(reexport));
@@ -141,7 +143,7 @@ fn defining_file(path: &str) -> String {
     }
 }
 
-/// The paths into the crate that a text passes on.
+/// Returns the paths within the crate that `text` re-exports.
 fn reexports(text: &str) -> Vec<String> {
     let mut paths = statements(text, "pub use ");
     paths.extend(statements(text, "pub(crate) use "));
@@ -159,8 +161,8 @@ fn is_test_file(file: &str) -> bool {
     parts.any(|part| ["tests", "models", "faulty"].contains(&part))
 }
 
-/// Every path into the crate that a text uses, by an import or inline. Comments are left out, and so
-/// is a name that is only passed on.
+/// Returns every path within the crate that `text` uses, either in an import or inline. Ignores
+/// comments, and names that are only re-exported.
 fn paths(text: &str) -> Vec<String> {
     let lines = text.lines().map(str::trim_start);
     let code = lines.filter(|line| !line.starts_with("//"));
@@ -177,7 +179,7 @@ fn paths(text: &str) -> Vec<String> {
     let words = rest.split(|letter: char| !letter.is_alphanumeric() && !"_:".contains(letter));
     let words: Vec<&str> = words.collect();
     let inline = words.iter().filter_map(|word| word.strip_prefix("crate::"));
-    // What ends with `::` is the beginning of a list, which is written out above.
+    // A path that ends with `::` starts a list in braces, which has already been expanded above.
     let inline = inline.filter(|path| !path.is_empty() && !path.ends_with("::"));
     paths.extend(inline.map(str::to_owned));
     let is_used = |path: &String| {
@@ -217,7 +219,7 @@ fn a_file_imports_only_from_its_own_or_lower_layers() {
     assert!(imports > 50, "the imports were not found");
 }
 
-/// So that the test above sees them all.
+/// The layering test above would not see imports that use `super`.
 #[test]
 fn imports_outside_tests_do_not_use_super() {
     for file in all_files() {
@@ -245,7 +247,8 @@ fn files_stay_short() {
     }
 }
 
-/// A subscriber and a recorder are never called where they could be in the way: see `events.rs`.
+/// A subscriber or recorder must never be called where it could interfere with a lock. See
+/// `src/telemetry/events.rs`.
 #[test]
 fn tracing_and_metrics_are_only_called_through_telemetry() {
     let mut events = 0;
@@ -256,7 +259,7 @@ fn tracing_and_metrics_are_only_called_through_telemetry() {
             is_of_metrics || !text.contains("use metrics::"),
             "{file} calls a recorder"
         );
-        // Where `event!` and the spans are made.
+        // These files define `event!` and the spans.
         if file.starts_with("telemetry/") && !is_of_metrics {
             continue;
         }
@@ -266,7 +269,8 @@ fn tracing_and_metrics_are_only_called_through_telemetry() {
             if before.split_whitespace().next_back() == Some("use") {
                 continue;
             }
-            // Formatting decides about the white space, and about the braces of a closure.
+            // Ignore whitespace and the braces around a closure's body, because both depend on
+            // formatting.
             let before: String = before.split_whitespace().collect();
             let before = before.trim_end_matches('{');
             let is_emitted = before.strip_suffix("||").is_some_and(|before| {

@@ -1,4 +1,4 @@
-//! What the source, the tests and the docs promise of each other.
+//! Checks that the source, the tests and the documentation are consistent with each other.
 
 mod claims;
 mod fencing_sql;

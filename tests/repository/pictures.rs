@@ -1,7 +1,8 @@
-//! The pictures of the guide are part of the crate's documentation.
+//! Checks that the guide's images are embedded in the crate's documentation.
 //!
-//! A page under `docs` names its pictures as files, which the page of rustdoc does not have beside
-//! it. So `docs/rustdoc/links.md`, which comes first there, has each of them as a data URI.
+//! The pages in `docs` refer to their images as files, which rustdoc's output does not include.
+//! `docs/rustdoc/links.md`, which comes first in rustdoc, therefore defines each image as a data
+//! URI.
 
 use std::fmt::Write;
 use std::fs;
@@ -10,7 +11,7 @@ use std::path::Path;
 const LINKS: &str = "docs/rustdoc/links.md";
 const REWRITE: &str = "REDLEASE_REWRITE_PICTURES";
 
-/// The definition of a link to the picture itself.
+/// Returns a link definition that embeds the image as a data URI.
 fn definition(name: &str, picture: &str) -> String {
     let mut line = format!("[{name}]: data:image/svg+xml,");
     for byte in picture.bytes() {

@@ -1,5 +1,5 @@
-//! Keys that are looked at together, because changes of them were reported together: in few requests,
-//! and each with an answer of its own.
+//! When changes to several keys are reported together, the keys are checked in a few batched
+//! requests, and each gets its own result.
 
 use std::time::Duration;
 
@@ -11,10 +11,11 @@ use tokio::time::timeout;
 use crate::common::waiters::scripts;
 
 const GUARDS: usize = 48;
-/// Far from each renewal: what is noticed was reported.
+/// Long enough that no renewal runs, so a change can only be detected through a push.
 const TTL: Duration = Duration::from_secs(600);
 
-/// Holds locks that were all looked at for the first time, so that the server reports changes.
+/// Acquires the locks and waits for the first check of each, after which the server reports changes
+/// to them.
 async fn hold(server: &Server, locker: &Locker) -> Vec<LockGuard> {
     let mut tasks = JoinSet::new();
     for _ in 0..GUARDS {
@@ -31,7 +32,7 @@ async fn until_checked(server: &Server, before: u64, count: usize) {
     eventually(&what, || server.calls("pttl") >= before + count as u64).await;
 }
 
-/// Changes all keys at one moment, in ways that leave the locks as they are.
+/// Modifies all of the keys atomically, without affecting who holds the locks.
 fn touch(server: &Server, guards: &[LockGuard]) {
     let mut pipeline = redis::pipe();
     pipeline.atomic();
@@ -47,7 +48,7 @@ async fn changes_that_are_reported_together_are_checked_in_few_requests() {
     let server = Server::start();
     let locker = Locker::connect(server.url()).await.expect("a locker");
     let guards = hold(&server, &locker).await;
-    // The second time, the server knows the script.
+    // In the second round, the script is already cached.
     for _ in 0..2 {
         let (checks, sent) = (server.calls("pttl"), scripts(&server));
         touch(&server, &guards);
@@ -88,14 +89,15 @@ async fn p4_a_batched_check_loses_only_stolen_or_removed_locks() {
     let lost = || guards.iter().filter(|guard| guard.is_lost()).count();
     assert_eq!(lost(), taken.len());
 
-    // The look asked the server to report the next change as well.
+    // The check also asked the server to report the next change.
     let () = server.command(&["DEL", key(30)]);
     let removed = guards[30].lost().cancelled_owned();
     timeout(DEADLINE, removed).await.expect("it is lost, too");
     assert_eq!(lost(), taken.len() + 1);
 }
 
-/// A second request could find the server frozen, and the loss would be noticed at the deadline.
+/// If a second request were needed, it could find the server frozen, and the loss would not be
+/// noticed until the lease's deadline.
 #[tokio::test]
 async fn p4_a_batched_check_reports_every_loss_without_extra_requests() {
     let server = Server::start();

@@ -1,5 +1,5 @@
-//! Renewals that come due together: many in one request, and each with an answer of its own. Those of
-//! mutexes on one server are in `traffic`.
+//! Renewals that are due at the same time are batched into one request, and each gets its own
+//! result. The tests for mutexes on a single server are in `main.rs`.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::common::waiters::scripts;
 const GUARDS: usize = 160;
 const EVERY: Duration = Duration::from_secs(1);
 
-/// Holds so many at a time, each a TTL of which never ends here.
+/// Acquires [`GUARDS`] locks concurrently, with a TTL that outlasts the test.
 async fn hold(locker: &Locker, lock: impl Fn(&Locker, usize) -> Lock) -> Vec<LockGuard> {
     let mut tasks = tokio::task::JoinSet::new();
     for number in 0..GUARDS {
@@ -22,8 +22,8 @@ async fn hold(locker: &Locker, lock: impl Fn(&Locker, usize) -> Lock) -> Vec<Loc
     tasks.join_all().await
 }
 
-/// Counts the requests that a server gets, and how many leases they extend: each is one call of
-/// `command`.
+/// Compares the number of requests that the server receives with the number of leases that they
+/// renew. Each renewal calls `command` once.
 async fn assert_renewals_are_batched(
     server: &Server,
     locker: &Locker,
@@ -33,7 +33,8 @@ async fn assert_renewals_are_batched(
     let guards = hold(locker, lock).await;
     let extended = || server.calls(command);
     let all = GUARDS as u64;
-    // The grants, perhaps, and the first renewals, which may come one by one.
+    // Skip the grants, which may also call `command`, and the first renewals, which may be sent
+    // individually.
     eventually("all were extended", || extended() >= 2 * all).await;
     let (before, sent) = (extended(), scripts(server));
     eventually("all were extended twice more", || {
@@ -116,7 +117,7 @@ async fn p4_a_batched_renewal_reports_removed_shared_locks_without_extra_request
     let locker = Locker::connect(server.url()).await.expect("a locker");
     let key = unique_key();
     let guards = hold(&locker, |locker, _| locker.reader(&key)).await;
-    // The first renewals may come one by one.
+    // The first renewals may be sent individually.
     let all = GUARDS as u64;
     eventually("all were extended", || server.calls("zadd") >= 3 * all).await;
     let () = server.command(&["DEL", &key]);

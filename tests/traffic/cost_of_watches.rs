@@ -1,4 +1,4 @@
-//! How many commands watches add to the commands of an election.
+//! How many commands watches add to the cost of an election.
 
 use std::time::{Duration, Instant};
 
@@ -10,8 +10,8 @@ use tokio::time::sleep;
 use crate::common::waiters::{TTL, connect, until_queued};
 use crate::common::watching::until_owner;
 
-/// How many commands the server has run, also inside of scripts, and how many heartbeats: only those send
-/// `HSET`. Both are from one reply.
+/// Returns how many commands the server has run, including those inside scripts, and how many
+/// heartbeats it has received. Only heartbeats call `HSET`. Both counts come from the same reply.
 fn commands_and_heartbeats(server: &Server) -> (f64, f64) {
     let info: redis::InfoDict = server.command(&["INFO", "all"]);
     let hset: String = info.get("cmdstat_hset").unwrap();
@@ -19,8 +19,8 @@ fn commands_and_heartbeats(server: &Server) -> (f64, f64) {
     (info.get("total_commands_processed").unwrap(), heartbeats)
 }
 
-/// A follower sends a heartbeat each second. The watches are compared with that rate, not with a measured
-/// one, so a slow machine can only lower their share.
+/// A follower sends one heartbeat per second. The watches are compared against this nominal rate
+/// rather than a measured one, so a slow machine can only reduce their share.
 async fn assert_watches_at_most_double_the_commands(kind: fn(&Locker) -> Lock) {
     const FOLLOWERS: u64 = 29;
     let server = Server::start();
@@ -51,7 +51,8 @@ async fn assert_watches_at_most_double_the_commands(kind: fn(&Locker) -> Lock) {
     join_all(watches.map(|watch| until_owner(watch, Some("leader")))).await;
     let of_campaigns = FOLLOWERS as f64 * per_heartbeat;
     let mut of_watches = f64::INFINITY;
-    // Each follower reads the holders once to report its long wait, which is no cost of its watch.
+    // Measure up to three times, because each follower reads the holders once to log its long wait,
+    // and that is not part of the cost of its watch.
     for _ in 0..3 {
         if of_watches > of_campaigns {
             let (commands, heartbeats, seconds) = count(3).await;

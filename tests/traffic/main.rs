@@ -1,4 +1,4 @@
-//! What locks cost the server: requests, reads from sockets, keys.
+//! The load that locks put on the server, measured in requests, socket reads and keys.
 
 mod batched_checks;
 mod batched_renewals;
@@ -24,7 +24,7 @@ fn info(connection: &mut Connection, section: &str) -> String {
     reply.expect("an INFO")
 }
 
-/// How often each command was called, by clients and by scripts.
+/// Returns how many times each command has been called, whether by clients or by scripts.
 fn calls(connection: &mut Connection) -> BTreeMap<String, i64> {
     let stats = info(connection, "commandstats");
     let lines = stats.lines().filter_map(|line| {
@@ -35,7 +35,7 @@ fn calls(connection: &mut Connection) -> BTreeMap<String, i64> {
     lines.collect()
 }
 
-/// How often each command was called between two counts.
+/// Returns how many times each command was called between two snapshots.
 fn between(before: &BTreeMap<String, i64>, after: &BTreeMap<String, i64>) -> BTreeMap<String, i64> {
     let counts = after.iter().map(|(name, count)| {
         let earlier = before.get(name).copied().unwrap_or_default();
@@ -44,7 +44,7 @@ fn between(before: &BTreeMap<String, i64>, after: &BTreeMap<String, i64>) -> BTr
     counts.filter(|(_, count)| *count > 0).collect()
 }
 
-/// Has the server learn the scripts of a lock that is renewed.
+/// Gets the scripts for acquiring, renewing and releasing a lock into the server's script cache.
 async fn warm_up_scripts(server: &Server, locker: &Locker) {
     let lock = locker.mutex(unique_key()).ttl(Duration::from_secs(60));
     let often = lock.renew_every(Duration::from_millis(50));
@@ -53,15 +53,16 @@ async fn warm_up_scripts(server: &Server, locker: &Locker) {
     guard.unlock().await.unwrap();
 }
 
-/// How often a request of ours was preceded by the wish to be told of changes: the heartbeats of
-/// waiters, the renewals and checks of the watchdog.
+/// Returns how many of our requests were preceded by `CLIENT CACHING`, which asks to be notified of
+/// changes. It is sent with waiters' heartbeats, and with the watchdog's renewals and checks.
 fn tracked(calls: &BTreeMap<String, i64>) -> i64 {
-    // Before Redis 7 the subcommand is not told.
+    // Before Redis 7, the statistics do not include the subcommand.
     let names = ["client|caching", "client"];
     names.iter().filter_map(|&name| calls.get(name)).sum()
 }
 
-/// The requests of ours among the calls: what is not ours is what scripts call, and the counting.
+/// Returns how many of the calls were our requests. This excludes the commands that scripts call,
+/// and the `INFO` that is used for counting.
 fn requests(calls: &BTreeMap<String, i64>) -> i64 {
     const BY_SCRIPTS: [&str; 9] = [
         "del", "get", "info", "pexpire", "pttl", "set", "publish", "exists", "zpopmin",
@@ -79,11 +80,12 @@ async fn an_uncontended_cycle_is_two_requests() {
     let mut connection = server.client();
     let locker = locker(&server).await;
     let lock = locker.mutex(unique_key()).ttl(Duration::from_secs(60));
-    // Whatever a locker sends once is sent by now.
+    // Warm up, so that the locker's one-time requests are not counted.
     for _ in 0..3 {
         lock.lock().await.unwrap().unlock().await.unwrap();
     }
-    // Another key: the next acquire of the same one could take the release along, and so send it again.
+    // Use a different key, because the next acquire of the same key could pipeline the release,
+    // which would send it a second time.
     let dropped = locker.mutex(unique_key());
     drop(dropped.lock().await.unwrap());
     eventually("the drop", || !server.exists(dropped.key())).await;
@@ -93,7 +95,7 @@ async fn an_uncontended_cycle_is_two_requests() {
         guard.unlock().await.unwrap();
     }
     let spent = between(&before, &calls(&mut connection));
-    // A cycle that the machine stretches to more than 50 ms is looked at.
+    // If a slow machine stretches a cycle beyond 50 ms, the lock is checked.
     let checks = tracked(&spent);
     assert!(checks < CYCLES / 10, "{spent:?}");
     assert_eq!(requests(&spent), 2 * CYCLES + 2 * checks, "{spent:?}");
@@ -127,14 +129,14 @@ async fn an_uncontended_cycle_of_a_shared_lock_is_two_requests() {
             guard.unlock().await.unwrap();
         }
         let spent = between(&before, &calls(&mut connection));
-        // Nobody looks at a shared lock: what it costs does not depend on how long it is held.
+        // Shared locks are never checked, so their cost does not depend on how long they are held.
         assert_eq!(spent.get("evalsha"), Some(&(2 * CYCLES)), "{spent:?}");
         assert_eq!(spent.get("eval"), None, "{spent:?}");
         assert_eq!(tracked(&spent), 0, "{spent:?}");
     }
 }
 
-/// What an uncontended cycle of a mutex has the server do, shared locks or not.
+/// Support for shared locks must not add to the commands that an uncontended mutex cycle runs.
 #[tokio::test]
 async fn an_uncontended_cycle_of_a_mutex_is_six_commands() {
     const CYCLES: i64 = 200;
@@ -154,7 +156,8 @@ async fn an_uncontended_cycle_of_a_mutex_is_six_commands() {
     }
     let spent = between(&before, &calls(&mut connection));
     let checks = tracked(&spent);
-    // The key and the counter, which is read before; the value, the queue and the key.
+    // An acquire sets the key, and reads and sets the counter. A release reads the value, checks
+    // for a queue, and deletes the key.
     for (name, count) in [("set", 2), ("get", 2), ("exists", 1), ("del", 1)] {
         let least = count * CYCLES;
         let counted = spent.get(name).copied().unwrap_or_default();
@@ -191,7 +194,7 @@ async fn a_dropped_guard_is_released_with_at_most_one_request() {
     }
     let before = calls(&mut connection);
     for _ in 0..CYCLES {
-        // Its own key each time: a waiter behind a dropped guard might ask twice.
+        // Use a new key each time, because a waiter behind a dropped guard might send two requests.
         let lock = locker.mutex(unique_key()).ttl(Duration::from_secs(60));
         drop(lock.lock().await.unwrap());
     }
@@ -199,8 +202,8 @@ async fn a_dropped_guard_is_released_with_at_most_one_request() {
     let spent = between(&before, &calls(&mut connection));
     let checks = tracked(&spent);
     assert!(checks < CYCLES / 10, "{spent:?}");
-    // Releases that are under way together share a script. The server learns it from the first, whose
-    // callers then ask again.
+    // Concurrent releases are sent as one batch. The first batch finds that its script is not
+    // cached yet, so its callers have to retry.
     let scripts = spent["evalsha"] + spent.get("eval").copied().unwrap_or_default();
     let learning = 16;
     assert!(scripts <= 2 * CYCLES + checks + learning, "{spent:?}");
@@ -222,7 +225,7 @@ async fn an_idle_guard_sends_three_requests_per_ttl() {
     let sent = scripts(&server) - sent;
     let elapsed = began.elapsed();
     assert_eq!(guard.lost_reason(), None);
-    // One more or less for the noise of the machine.
+    // Allow one renewal more or fewer, to account for timing noise.
     let due = i64::try_from(elapsed.as_millis() / (ttl.as_millis() / 3)).unwrap();
     let renewals = spent["pexpire"];
     assert!(
@@ -230,11 +233,12 @@ async fn an_idle_guard_sends_three_requests_per_ttl() {
         "{renewals} of {due}: {spent:?}"
     );
     let checks = i64::from(server.reports_own_writes()) * renewals;
-    // The acquire, and the first look, whose script the server may have to learn.
+    // The extra requests are the acquire and the first check, whose script may not be cached yet.
     assert!(sent as i64 <= renewals + checks + 3, "{sent}: {spent:?}");
 }
 
-/// Also on servers that tell a client of what its own scripts write, in spite of NOLOOP.
+/// This also holds on servers that ignore `NOLOOP` and notify a client of writes by its own
+/// scripts.
 #[tokio::test]
 async fn fifty_idle_guards_send_about_fifty_requests_a_second() {
     const GUARDS: usize = 50;
@@ -248,7 +252,7 @@ async fn fifty_idle_guards_send_about_fifty_requests_a_second() {
         let lock = locker.mutex(unique_key()).ttl(ttl);
         guards.push(lock.lock().await.unwrap());
     }
-    // What the locker has to learn of the server it has learnt with the first renewals.
+    // After the first few renewals, the locker has learned all it needs to know about the server.
     eventually("three renewals of each", || {
         server.calls("pexpire") > 3 * GUARDS as u64
     })
@@ -270,7 +274,7 @@ async fn queries_about_a_locally_held_lock_send_no_request() {
     let mut connection = server.client();
     let locker = locker(&server).await;
     let lock = locker.mutex(unique_key()).ttl(Duration::from_secs(60));
-    // The background thread has its connection when it has released something.
+    // Drop a guard first, so that the background thread has already opened its connection.
     drop(lock.lock().await.unwrap());
     eventually("the drop", || !server.exists(lock.key())).await;
     let earlier = server.calls("pttl");
@@ -369,14 +373,14 @@ async fn a_thousand_guards_are_held_and_renewed_in_batches() {
     }
 }
 
-/// Leases that come due together are renewed together; one that is not ours any more is told of as
-/// if it had been alone.
+/// Leases that are due at the same time are renewed in one batch. If one of them is no longer ours,
+/// its loss is reported as if it had been renewed on its own.
 #[tokio::test]
 async fn p4_a_batched_renewal_loses_only_stolen_or_removed_mutexes() {
     const GUARDS: usize = 40;
     let ttl = Duration::from_secs(60);
     let server = Server::start();
-    // Nobody is told of a change: the renewal finds it.
+    // RESP2 has no change notifications, so it is the renewal that detects the loss.
     let url = format!("{}?protocol=resp2", server.url());
     let locker = Locker::connect(url).await.expect("a locker");
     let mut guards = Vec::new();
@@ -431,7 +435,7 @@ async fn leases_that_come_due_together_are_renewed_in_few_requests() {
     }
     let guards = tasks.join_all().await;
     let mut connection = server.client();
-    // The first looks, and a renewal.
+    // Wait for the first checks and one renewal.
     tokio::time::sleep(Duration::from_millis(1500)).await;
     let before = calls(&mut connection);
     let sent = scripts(&server);

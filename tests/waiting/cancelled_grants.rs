@@ -1,7 +1,7 @@
-//! Waiters that are cancelled just as their grant arrives: none hangs, none leaks, and the next in
-//! line gets it.
+//! Waiters that are cancelled just as their grant arrives. Nothing may hang or leak, and the next
+//! waiter must get the lock.
 //!
-//! `REDLEASE_ROUNDS` says how many rounds; 1,000 unless told, and 10,000 in a release build.
+//! `REDLEASE_ROUNDS` sets the number of rounds. The default is 1,000, or 10,000 in a release build.
 
 use std::time::{Duration, Instant};
 
@@ -23,12 +23,12 @@ fn rounds() -> usize {
     })
 }
 
-/// Less than the lock or a place in the queue would live by itself.
+/// Shorter than it would take for the lock or a queue entry to expire.
 const NEXT_IN_LINE: Duration = Duration::from_secs(2);
-/// So many rounds may take longer: the machine may be busy. A leak would happen time and again.
+/// How many rounds may be slow because the machine is busy. A leak would slow down many more.
 const SLOW_ROUNDS: usize = 3;
 
-/// The next one's guard; counts the rounds in which it took too long.
+/// Waits for the next waiter's guard, and increments `slow` if that took too long.
 async fn next_in_line(next: JoinHandle<LockGuard>, round: usize, slow: &mut usize) -> LockGuard {
     let start = Instant::now();
     let guard = done(next).await;
@@ -40,7 +40,8 @@ async fn next_in_line(next: JoinHandle<LockGuard>, round: usize, slow: &mut usiz
     guard
 }
 
-/// When the waiter is cancelled: from long before its grant to after it, in small steps.
+/// Returns how long to wait before cancelling the waiter. Across rounds, this sweeps in small steps
+/// from well before the grant to after it.
 fn cancel_delay(round: usize) -> Duration {
     Duration::from_micros((round * 37 % 1_000) as u64)
 }
@@ -59,7 +60,7 @@ async fn p10_p11_a_cancelled_waiters_grant_goes_to_the_next_process() {
     let mut slow = 0;
     for round in 0..rounds() {
         let cancelled = wait_for(&lock(2 * round + 1));
-        // In every other round the cancelled one is surely in the queue.
+        // In every other round, make sure that the waiter is queued before it is cancelled.
         if round % 2 == 0 {
             until_queued(&server, &key, 1).await;
         }
@@ -68,7 +69,7 @@ async fn p10_p11_a_cancelled_waiters_grant_goes_to_the_next_process() {
         tokio::time::sleep(cancel_delay(round)).await;
         cancelled.abort();
         done(release).await.unwrap();
-        // It may have had the lock before it was cancelled; then it dropped it.
+        // If the waiter acquired the lock before it was cancelled, this drops its guard.
         drop(cancelled.await);
         holder = next_in_line(next, round, &mut slow).await;
     }
@@ -95,7 +96,8 @@ async fn p10_p11_a_cancelled_waiters_handover_goes_to_the_next_local_waiter() {
         cancelled.abort();
         drop(cancelled.await);
         if let Some(foreign) = foreign {
-            // Before or behind the next of this process, as it happened to arrive.
+            // The other process may be ahead of or behind the next local waiter, depending on when
+            // it arrived.
             tokio::spawn(async move { drop(done(foreign).await) });
         }
         holder = next_in_line(next, round, &mut slow).await;
@@ -120,7 +122,7 @@ async fn p10_a_timeout_that_races_with_a_release_leaks_nothing() {
         holder.unlock().await.unwrap();
         match done(waiter).await {
             Ok(guard) => assert!(guard.is_none_or(|guard| !guard.is_lost())),
-            // On a busy machine the answer may come after the limit.
+            // On a busy machine, the reply may arrive after the wait limit.
             Err(error) => assert!(matches!(error, Error::Unavailable { .. }), "{error}"),
         }
     }

@@ -1,5 +1,5 @@
-//! A lock that stays taken after its release: the first waiter gets it when that time is over, although
-//! no release grants it then.
+//! Delayed releases. The waiter at the head of the queue must get the lock as soon as the delay has
+//! elapsed, even though no release runs at that moment to grant it.
 
 use std::time::Duration;
 
@@ -11,9 +11,10 @@ use tokio::time::{Instant, sleep};
 use crate::common::waiters::*;
 
 const PAUSE: Duration = Duration::from_millis(100);
-/// Half of the time between two heartbeats.
+/// Half of the heartbeat interval.
 const SOON: Duration = Duration::from_millis(500);
-/// A busy machine may miss [`SOON`] now and then. A waiter that only has its heartbeats always does.
+/// A busy machine may occasionally miss [`SOON`], but a waiter that relies on heartbeats alone
+/// misses it every time.
 const ATTEMPTS: usize = 5;
 
 type NewLock = fn(&Locker, &str) -> Lock;
@@ -26,7 +27,7 @@ const KINDS: [(&str, NewLock); 4] = [
     ("all", |locker, key| locker.all([key, &format!("{key}:2")])),
 ];
 
-/// How the third of three lockers becomes the first waiter behind a lock that stays taken.
+/// How the third of three lockers reaches the head of the queue during a delayed release.
 #[derive(Clone, Copy, Debug)]
 enum Case {
     UnlockAfter,
@@ -45,7 +46,7 @@ async fn enter_queue(lock: &Lock, place: u64) -> JoinHandle<LockGuard> {
     waiter
 }
 
-/// The time from the third locker's first heartbeat until it has the lock.
+/// Returns the time from the third locker's first heartbeat until it acquires the lock.
 async fn third_lockers_wait(lockers: &[Locker; 3], new_lock: NewLock, case: Case) -> Duration {
     let key = unique_key();
     let lock_of = |locker| new_lock(locker, &key).ttl(TTL);
@@ -124,7 +125,8 @@ async fn a_new_head_waiter_acquires_promptly_after_a_delayed_release_in_memory()
     assert_never_late([store.locker(), store.locker(), store.locker()], &KINDS).await;
 }
 
-/// The second waiter becomes the first when the first gets in, after both holders have released.
+/// The second waiter only reaches the head of the queue when the first one acquires a permit, which
+/// is after both holders have released theirs.
 #[tokio::test(start_paused = true)]
 async fn permits_with_staggered_delayed_releases_are_granted_promptly_in_memory() {
     let store = InMemory::new();
@@ -140,8 +142,9 @@ async fn permits_with_staggered_delayed_releases_are_granted_promptly_in_memory(
     assert!(began.elapsed() < 3 * PAUSE, "{:?}", began.elapsed());
 }
 
-/// The quorum of an earlier release takes each message with a waiter's value for that waiter's turn. The
-/// waiter would ask for votes in vain, and then its process would give up the queue.
+/// In an earlier version of redlease, a quorum waiter treats any message that contains its value as
+/// its turn. It would ask for votes without success, and its process would then stop using the
+/// queue.
 #[tokio::test]
 async fn a_waiter_of_a_quorum_gets_no_message_with_its_value_before_its_turn() {
     let server = Server::start();
@@ -150,7 +153,8 @@ async fn a_waiter_of_a_quorum_gets_no_message_with_its_value_before_its_turn() {
     let mut channel = client.as_pubsub();
     channel.subscribe("redlease:earlier").unwrap();
     channel.set_read_timeout(Some(DEADLINE)).unwrap();
-    // A heartbeat in the future keeps the waiter alive on a slow machine. It reserves no fencing tokens.
+    // A heartbeat time in the future keeps the waiter alive on a slow machine. The waiter reserves
+    // no fencing tokens.
     let (seconds, _): (u64, u64) = server.command(&["TIME"]);
     let record = format!("{}000 3000 30000 0 7 redlease:earlier", seconds + 60);
     server.command::<()>(&["ZADD", "{k}:lock-queue", "1", "waiter"]);

@@ -1,4 +1,4 @@
-//! Local hand-over: a lease goes from holder to holder of one process without a round trip.
+//! Handover, which passes a lease between holders in the same process without a round trip.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,7 +13,8 @@ use crate::common::waiters::*;
 
 const TASKS: usize = 64;
 
-/// Runs tasks that take turns, and returns who held with which token, in order.
+/// Runs tasks that repeatedly acquire the lock. Returns the task and the fencing token of each
+/// acquire, in order.
 async fn take_turns(lock: redlease::Lock, tasks: usize, turns: usize) -> Vec<(usize, u64)> {
     let log = Arc::new(Mutex::new(Vec::new()));
     let inside = Arc::new(AtomicBool::new(false));
@@ -46,7 +47,8 @@ async fn handover_is_fifo_and_sends_few_requests() {
     let locker = connect(&server).await;
     let before = scripts(&server);
     let log = take_turns(locker.mutex(unique_key()).ttl(TTL), TASKS, TURNS).await;
-    // On one thread a task that lets go is behind all others before the next one runs.
+    // On a single thread, a task that releases the lock queues behind all of the others before the
+    // next one runs.
     for (turn, (task, _)) in log.iter().enumerate() {
         assert_eq!(*task, turn % TASKS, "FIFO at turn {turn}");
     }
@@ -128,10 +130,12 @@ async fn a_waiter_cancelled_after_a_handover_passes_the_lease_on() {
     successors.iter_mut().for_each(poll_pending);
     let mut last = Box::pin(lock.lock());
     poll_pending(&mut last);
-    // The end of the first handover window: one number was reserved, because nobody waited then.
+    // This ends the first handover window. Only one fencing token was reserved for it, because
+    // there were no waiters at the time.
     first.unlock().await.unwrap();
     let second = successors.remove(0).await.unwrap();
-    // A server that echoes may have us look at what the release wrote, but nothing is written.
+    // A server that reports our own writes may trigger a check after the release, so count only the
+    // commands that write.
     let writes = || ["set", "pexpire", "del"].map(|command| server.calls(command));
     let (value, written) = (second.value().to_owned(), writes());
     drop(second);
@@ -203,7 +207,7 @@ async fn a_lease_that_is_not_renewed_always_has_its_full_ttl() {
 
 #[tokio::test]
 async fn p1_a_release_cancelled_in_flight_does_not_cause_two_holders() {
-    // Where HELLO is refused, other connections are opened than are counted on here.
+    // Without `HELLO`, the locker opens different connections than this test expects.
     let Some(server) = Server::with_command("HELLO") else {
         return;
     };
@@ -215,7 +219,7 @@ async fn p1_a_release_cancelled_in_flight_does_not_cause_two_holders() {
     let first = lock.lock().await.unwrap();
     let local = wait_for(&lock);
     tokio::task::yield_now().await;
-    // Connection 0 is the caller's, 1 the watchdog's.
+    // Connection 0 belongs to the caller, and connection 1 to the watchdog.
     proxy.hold_connection(0);
     let mut release = Box::pin(first.unlock());
     poll_pending(&mut release);
@@ -226,7 +230,7 @@ async fn p1_a_release_cancelled_in_flight_does_not_cause_two_holders() {
     let foreign = wait_for(&there.mutex(&key).ttl(TTL));
     let arrived = || foreign.is_finished() || queued(&server, &key) == 1;
     eventually("somebody else is there", arrived).await;
-    // Now the question of before reaches the server.
+    // Now let the delayed request reach the server.
     proxy.resume_connection(0);
     if local.is_finished() {
         let local = done(local).await;
@@ -241,7 +245,7 @@ async fn p1_a_release_cancelled_in_flight_does_not_cause_two_holders() {
 
 #[tokio::test]
 async fn p10_a_heartbeat_that_arrives_after_its_grant_does_not_leak_the_lock() {
-    // Where HELLO is refused, other connections are opened than are counted on here.
+    // Without `HELLO`, the locker opens different connections than this test expects.
     let Some(server) = Server::with_command("HELLO") else {
         return;
     };
@@ -261,7 +265,8 @@ async fn p10_a_heartbeat_that_arrives_after_its_grant_does_not_leak_the_lock() {
     let second = done(waiter).await;
     let local = wait_for(&lock);
     tokio::task::yield_now().await;
-    // Asks over the watchdog's connection, which passes the lock on.
+    // The drop sends its request on the watchdog's connection, and that request passes the lock to
+    // the other process.
     drop(second);
     done(foreign).await.unlock().await.unwrap();
     let start = Instant::now();
@@ -272,18 +277,19 @@ async fn p10_a_heartbeat_that_arrives_after_its_grant_does_not_leak_the_lock() {
     until_only_fences_are_left(&server).await;
 }
 
-/// A question whether to keep the lock, that nobody waits for any more, may arrive at any later
-/// time, and pass the lock on. So the lock must not go on to the next of the process.
+/// A cancelled request to keep the lock may still reach the server at any time, and pass the lock
+/// to another process. The lock must therefore not be handed over to the next local waiter.
 #[tokio::test]
 async fn p1_a_cancelled_release_is_not_followed_by_a_handover() {
-    // Where HELLO is refused, other connections are opened than are counted on here.
+    // Without `HELLO`, the locker opens different connections than this test expects.
     let Some(server) = Server::with_command("HELLO") else {
         return;
     };
     let proxy = Proxy::in_front_of(server.port);
     let locker = Locker::connect(proxy.url()).await.unwrap();
     let key = unique_key();
-    // A handover window that is over at once, so that each release asks whether to keep the lock.
+    // The handover window expires immediately, so every release asks Redis whether to keep the
+    // lock.
     let lock = locker.mutex(&key).handover_for(Duration::from_nanos(1));
     let guard = lock.lock().await.unwrap();
     let mut next = Box::pin(lock.lock());

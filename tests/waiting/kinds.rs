@@ -1,4 +1,4 @@
-//! A key that has locks of one kind, met as one of another: refused, in words.
+//! Using a key that is held as a different kind of lock fails with a descriptive error.
 
 use redlease::{Lock, Locker};
 use testkit::*;

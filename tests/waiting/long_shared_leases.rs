@@ -1,5 +1,5 @@
-//! A holder of a shared lock with a long lease, beside one that has crashed: when the long lease is given
-//! up, the keys do not stay until its end.
+//! A shared lock has one holder with a long lease and another that has crashed. Once the long lease
+//! is released, the keys must not linger until it would have expired.
 
 use std::time::Duration;
 
@@ -25,11 +25,11 @@ enum End {
     Drop,
     ForceReleaseOwner,
     ForceRelease,
-    /// The lease is long by its TTL, and is unlocked.
+    /// The lease has a long TTL from the start, and is released with `unlock`.
     LongTtl,
 }
 
-/// Takes the lock for a month, and gives it up.
+/// Acquires the lock, extends it to a month, and releases it as `end` specifies.
 async fn hold_and_end(server: &Server, lock: Lock, end: End) {
     let ttl = if matches!(end, End::LongTtl) {
         MONTH
@@ -50,7 +50,7 @@ async fn hold_and_end(server: &Server, lock: Lock, end: End) {
     eventually("the holder is gone", || score().is_none()).await;
 }
 
-/// The keys of a lock that outlive a lease of [`TTL`] by more than they should.
+/// Returns the keys of a lock whose TTL is longer than a lease of [`TTL`] justifies.
 fn lasting_keys(server: &Server, key: &str) -> Vec<(String, i64)> {
     let limits = [
         (key.to_owned(), TTL),

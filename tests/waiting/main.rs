@@ -1,4 +1,4 @@
-//! Locks that others want, too: queues, hand-over, shared locks, several keys.
+//! Contended locks: queues, handover, shared locks and multi-key locks.
 
 #[path = "../common/mod.rs"]
 mod common;

@@ -1,4 +1,4 @@
-//! One lock on hundreds or thousands of keys.
+//! Multi-key locks with hundreds or thousands of keys.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -19,8 +19,8 @@ fn delaying_proxy(server: &Server) -> Proxy {
     proxy
 }
 
-/// Returns the outcome of `try_lock_for`, and how long it took. A busy machine can delay the replies
-/// to the last requests for too long: then the call is repeated.
+/// Returns the result of `try_lock_for` and how long it took. The call is retried if a busy machine
+/// delays the replies to its last requests for too long.
 async fn try_within_limit(lock: &Lock) -> (Option<LockGuard>, Duration) {
     let end = Instant::now() + DEADLINE;
     loop {
@@ -32,7 +32,7 @@ async fn try_within_limit(lock: &Lock) -> (Option<LockGuard>, Duration) {
     }
 }
 
-/// Waits until the locker "far" has none of the keys.
+/// Waits until the locker whose owner is "far" holds none of the keys.
 async fn until_released(lock: &Lock) {
     let end = Instant::now() + DEADLINE;
     loop {
@@ -44,7 +44,7 @@ async fn until_released(lock: &Lock) {
     }
 }
 
-/// `far` needs a request for each key, and each takes [`DELAY`].
+/// `far` needs one request per key, and each request takes [`DELAY`].
 async fn assert_wait_limit_covers_all_keys(far: &Locker, near: &Locker) {
     let keys = keys(200);
     let one_after_another = DELAY * 200;
@@ -90,8 +90,8 @@ async fn the_wait_limit_covers_all_keys_together_on_a_quorum() {
     assert_wait_limit_covers_all_keys(&far.unwrap(), &near).await;
 }
 
-/// Compares the processor time of one thread, which the load of the machine hardly changes. With a
-/// paused clock, the watchdog runs on that thread.
+/// Compares the CPU time of a single thread, which barely depends on the machine's load. The
+/// watchdog runs on that thread because the clock is paused.
 #[cfg(target_os = "linux")]
 #[tokio::test(start_paused = true)]
 async fn the_work_for_each_key_does_not_grow_with_the_number_of_keys() {

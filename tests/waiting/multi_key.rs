@@ -1,4 +1,4 @@
-//! Several keys as one lock.
+//! Multi-key locks.
 
 use std::error::Error as _;
 use std::future::{Future, poll_fn};
@@ -12,13 +12,13 @@ use testkit::*;
 use crate::common::short_waits::retry_if_unavailable;
 use crate::common::waiters::*;
 
-/// Keys of their own for a test, in the order of their names.
+/// Returns keys that are unique to the test, sorted by name.
 fn keys<const COUNT: usize>() -> [String; COUNT] {
     let key = unique_key();
     std::array::from_fn(|number| format!("{key}:{number}"))
 }
 
-/// The name of a key beside a lock's.
+/// Returns the name of one of a lock's companion keys.
 fn companion_key(key: &str, what: &str) -> String {
     match key.contains('{') {
         true => format!("{key}:{{{what}}}"),
@@ -38,7 +38,7 @@ fn three_masters() -> Cluster {
     })
 }
 
-/// Where the keys of a test are, for two that know nothing of each other.
+/// The deployment that a test runs on, from which it can create independent lockers.
 enum Store {
     One(Server),
     Cluster(Cluster),
@@ -75,7 +75,8 @@ impl Store {
     }
 }
 
-/// Every store in turn, with three keys: of a cluster, in three slots and in one.
+/// Yields each kind of store with three keys. The cluster appears twice: once with the keys in
+/// three slots, and once with all of them in the same slot.
 fn stores() -> impl Iterator<Item = (Store, [String; 3])> {
     let in_three_slots = || {
         let cluster = three_masters();
@@ -128,7 +129,7 @@ async fn an_uncontended_cycle_of_eight_keys_is_two_requests() {
             until_free(server, &keys).await;
         }
         let dropped = scripts(server) - before - released;
-        // A cycle that the machine stretches to more than 50 ms is renewed once.
+        // If a slow machine stretches a cycle beyond 50 ms, the lease is renewed once.
         let usual = 2 * CYCLES..=2 * CYCLES + CYCLES / 10;
         assert!(usual.contains(&released), "{released}");
         assert!(usual.contains(&dropped), "{dropped}");
@@ -158,7 +159,7 @@ async fn eight_idle_keys_are_renewed_by_one_request() {
     })
     .await;
     let sent = scripts(&server) - sent;
-    // Where the server reports our own writes, each renewal is followed by a look.
+    // If the server reports our own writes, each renewal is followed by a check.
     assert!(sent < 3 * RENEWALS, "{sent} requests");
     let before = (server.calls("pexpire"), scripts(&server));
     guard.renew().await.unwrap();
@@ -186,7 +187,7 @@ async fn try_lock_takes_all_or_none() {
             .await;
             one.unlock().await.unwrap();
         }
-        // The turns in this process end a moment after the keys are free.
+        // The local turns end slightly after the keys are freed, so this may have to wait.
         let guard = all.try_lock_for(DEADLINE).await.unwrap();
         let guard = guard.expect("all are free");
         for key in &keys {
@@ -222,7 +223,8 @@ async fn a_single_key_lock_and_a_multi_key_lock_wait_for_each_other() {
     }
 }
 
-/// As redis-py does it: SET with NX and PX, and a script that deletes its own value.
+/// The foreign lock works like redis-py's. It uses `SET` with `NX` and `PX`, and a script that only
+/// deletes its own value.
 #[tokio::test]
 async fn a_multi_key_lock_and_foreign_set_nx_locks_exclude_each_other() {
     const RELEASE_SCRIPT: &str =
@@ -256,7 +258,7 @@ async fn p8_the_token_is_between_the_earlier_and_later_tokens_of_every_key() {
     for (store, keys) in stores() {
         let (locker, other) = (store.locker().await, store.locker().await);
         for (ahead, key) in keys.iter().enumerate() {
-            // A counter that is some hours ahead of the clock.
+            // Set the fencing counter a few hours ahead of the clock.
             let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
             let hours = Duration::from_secs(3600 * (ahead as u64 + 1));
             let number = (now + hours).as_micros() as u64;
@@ -268,7 +270,7 @@ async fn p8_the_token_is_between_the_earlier_and_later_tokens_of_every_key() {
             let smallest = before.fencing_token();
             before.unlock().await.unwrap();
             assert!(smallest > number);
-            // Free, and with one of the keys waited for.
+            // Test once with all keys free, and once with a key that has to be waited for.
             for waited_for in [None, Some(&keys[1])] {
                 let mut first = None;
                 if let Some(key) = waited_for {
@@ -310,14 +312,14 @@ async fn p4_removing_one_key_loses_the_lease_and_a_drop_frees_the_others() {
             drop(guard);
             eventually("all are free", || keys.iter().all(|k| !store.exists(k))).await;
         }
-        // The locker has nothing left to do for them.
+        // The locker has no work pending for these keys.
         let next = locker.all(&keys).try_lock_for(DEADLINE).await.unwrap();
         let next = next.expect("they are free");
         next.unlock().await.unwrap();
     }
 }
 
-/// No renewal is near, so it is Redis that tells of the theft.
+/// No renewal is due for a while, so only a push can reveal the theft.
 #[tokio::test]
 async fn p4_a_stolen_key_is_reported_immediately() {
     let server = Server::start();
@@ -328,7 +330,7 @@ async fn p4_a_stolen_key_is_reported_immediately() {
     let () = server.command(&["SET", &keys[1], "thief"]);
     within(TTL / 6, "it is lost", guard.lost().cancelled_owned()).await;
     assert_eq!(guard.lost_reason(), Some(LostReason::Stolen));
-    // The turns of the other keys have ended.
+    // The local turns for the other keys have ended, so a new waiter goes straight to Redis.
     let waiting = wait_for(&locker.mutex(&keys[0]).ttl(TTL));
     until_queued(&server, &keys[0], 1).await;
     assert!(matches!(guard.unlock().await, Err(Error::Lost(_))));
@@ -404,7 +406,7 @@ async fn a_key_lost_while_waiting_for_the_rest_is_reacquired() {
     assert_eq!(until_only_fences_are_left(&server).await, 3);
 }
 
-/// The server answers all the while: that the wait was long is no outage.
+/// The server responds the whole time, so the long wait must not count as an outage.
 #[tokio::test]
 async fn p13_a_key_lost_after_waiting_longer_than_the_outage_limit_is_reacquired() {
     let server = Server::start();
@@ -455,7 +457,7 @@ async fn p9_an_unpolled_acquire_does_not_keep_its_keys() {
         tokio::task::yield_now().await;
     }
     assert!(server.exists(&keys[0]));
-    // It is neither polled nor dropped.
+    // From here on, `waiting` is neither polled nor dropped.
     let first = other.mutex(&keys[0]).ttl(TTL);
     let first = within(DEADLINE, "the first key is free", first.lock())
         .await
@@ -466,7 +468,8 @@ async fn p9_an_unpolled_acquire_does_not_keep_its_keys() {
     guard.unlock().await.unwrap();
 }
 
-/// No renewal is sent while it is not polled, and the first was due then.
+/// The first renewal falls due while the acquire is not being polled, and no renewals are sent
+/// during that time.
 #[tokio::test]
 async fn renewal_resumes_if_an_acquire_is_polled_again_in_time() {
     let server = Server::start();
@@ -491,7 +494,7 @@ async fn renewal_resumes_if_an_acquire_is_polled_again_in_time() {
     guard.unlock().await.unwrap();
 }
 
-/// Polls a future up to `times` times, each time when it is woken, and drops it then.
+/// Polls a future at most `times` times, once per wakeup, and then drops it.
 async fn poll_times<F: Future>(future: F, times: usize) -> Option<F::Output> {
     let mut future = pin!(future);
     let mut polled = 0;
@@ -555,12 +558,12 @@ async fn p10_an_acquire_whose_reply_is_lost_leaks_no_key() {
         "{outcome:?}"
     );
     assert!(scripts(&server) > before, "the server had the request");
-    // The clean-up needs no answer to be carried out.
+    // The cleanup takes effect even though its reply is lost.
     assert_eq!(until_only_fences_are_left(&server).await, 3);
     proxy.pass();
 }
 
-/// Also behind a key that is not the first of the request.
+/// This also holds if the waiter wants a key other than the first one in the request.
 #[tokio::test]
 async fn p13_a_waiter_behind_a_multi_key_acquire_fails_at_its_own_outage_limit() {
     let server = Server::start();

@@ -1,6 +1,6 @@
-//! Several keys as one lock, in random orders, by tasks of several processes.
+//! Tasks in several processes acquire multi-key locks, listing the keys in random order.
 //!
-//! This program runs itself again as such a process: see [`child`].
+//! The test binary re-runs itself to start these processes. See [`child`].
 
 #![cfg(unix)]
 
@@ -19,18 +19,20 @@ const CHILD: &str = "REDLEASE_TEST_CHILD";
 const PROCESSES: usize = 4;
 const TASKS: usize = 4;
 const KEYS: [&str; 3] = ["a", "b", "c"];
-/// If two tasks waited for each other, soon no round would end: no key goes by itself in this time.
+/// No key expires within this time, so a deadlock between two tasks would soon stop all rounds from
+/// completing.
 const LONGEST_ROUND: Duration = Duration::from_secs(30);
 const NEVER: Duration = Duration::from_secs(600);
 
-/// How many rounds all tasks together make: 2,000, unless `REDLEASE_ROUNDS` says otherwise.
+/// Returns the total number of rounds across all tasks. The default is 2,000, which
+/// `REDLEASE_ROUNDS` overrides.
 fn rounds() -> usize {
     let given = std::env::var("REDLEASE_ROUNDS").ok();
     let rounds = given.map_or(2_000, |given| given.parse().expect("a number"));
     rounds / PROCESSES / TASKS * PROCESSES * TASKS
 }
 
-/// What each process does.
+/// The entry point of each child process.
 #[test]
 #[ignore = "the main of a child process"]
 fn child() {
@@ -88,7 +90,8 @@ fn child() {
     });
 }
 
-/// Says where it is, and that nobody else is there.
+/// Marks the keys as in use and then clears the marks. Increments `overlaps` for each key that
+/// another holder has already marked.
 fn record_overlaps(redis: &mut redis::Connection, keys: &[&str]) {
     for key in keys {
         let set: Option<String> = redis::cmd("SET")
@@ -109,7 +112,7 @@ fn record_overlaps(redis: &mut redis::Connection, keys: &[&str]) {
     }
 }
 
-/// A process that ends with the value.
+/// A child process that is killed on drop.
 struct Process(Child);
 
 impl Drop for Process {

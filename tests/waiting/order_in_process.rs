@@ -1,4 +1,4 @@
-//! The callers of one process get a lock in the order of their arrival.
+//! Callers in the same process acquire a lock in FIFO order.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,12 +13,12 @@ use crate::common::waiters::*;
 
 const KEY: &str = "catalogue";
 
-/// The callers that have had the lock, in that order.
+/// The callers that have acquired the lock, in the order in which they did so.
 #[derive(Clone, Default)]
 struct Order(Arc<Mutex<Vec<usize>>>);
 
 impl Order {
-    /// Has arrived when this returns.
+    /// Starts an acquire, which has already taken its place in the order when this returns.
     fn call(&self, number: usize, lock: Lock) -> JoinHandle<()> {
         let order = self.clone();
         let mut call = Box::pin(async move {
@@ -38,8 +38,8 @@ impl Order {
     }
 }
 
-/// Lets a caller that wrongly skips the local queue get as far as the queue in Redis. That takes up
-/// to two requests, and a connection answers requests in order.
+/// Gives a caller that wrongly skips the local queue time to reach the queue in Redis. That takes
+/// up to two requests, and replies on a connection arrive in order.
 async fn until_requests_are_answered(locker: &Locker) {
     for _ in 0..2 {
         yield_now().await;
@@ -47,7 +47,7 @@ async fn until_requests_are_answered(locker: &Locker) {
     }
 }
 
-/// A writer holds the lock, and writers and readers of its process arrive in turns.
+/// While a writer holds the lock, a mix of writers and readers from the same process queue up.
 async fn writers_and_readers_keep_their_order(locker: &Locker) {
     for handover_for in [Duration::ZERO, Duration::from_millis(10), TTL] {
         let writer = locker.writer(KEY).handover_for(handover_for);
@@ -62,7 +62,7 @@ async fn writers_and_readers_keep_their_order(locker: &Locker) {
             until_requests_are_answered(locker).await;
         }
         if handover_for < TTL {
-            // This case is about a handover window that has expired.
+            // Let the handover window expire.
             sleep(handover_for).await;
         }
         drop(holder);

@@ -1,4 +1,4 @@
-//! Permits of a semaphore on a real server: never more than the limit, in the order of arrival.
+//! Semaphores on a real server. Permits are granted in FIFO order, and never exceed the limit.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -52,7 +52,7 @@ async fn a_large_request_is_not_overtaken_by_later_small_ones() {
     let first = one(&a).lock().await.unwrap();
     let second = one(&b).lock().await.unwrap();
     let large = queue(&server, &c.permits(&key, 3, 3).ttl(TTL), 1).await;
-    // There is room for one, and somebody waits.
+    // One permit is free, but the large request is already waiting.
     assert!(one(&a).try_lock().await.unwrap().is_none());
     let small = [
         queue(&server, &one(&a), 2).await,
@@ -114,7 +114,7 @@ async fn a_lower_limit_blocks_new_holders_but_evicts_none() {
     assert_eq!(queued(&server, &key), 1, "one is held, which is the limit");
     held.remove(0).unlock().await.unwrap();
     done(waiter).await.unlock().await.unwrap();
-    // A higher one counts at once.
+    // A higher limit takes effect immediately.
     let first = lower.lock().await.unwrap();
     let second = a.permit(&key, 2).ttl(TTL).try_lock().await.unwrap();
     assert!(second.is_some());
@@ -134,7 +134,7 @@ async fn p8_each_holder_of_permits_gets_a_larger_token() {
     first.unlock().await.unwrap();
     let third = done(waiter).await;
     assert!(third.fencing_token() > second.fencing_token());
-    // The counter is ahead of the clock.
+    // Move the fencing counter ahead of the clock.
     let fence = format!("{{{key}}}:fence");
     server.command::<()>(&["SET", &fence, "5000000000000000"]);
     second.unlock().await.unwrap();
@@ -194,7 +194,7 @@ async fn p7_a_renewal_does_not_restore_removed_permits() {
     guard.renew().await.unwrap_err();
     assert!(guard.is_lost());
     assert!(!server.exists(&key));
-    // What it weighed counts for nothing.
+    // The removed holder's weight no longer counts towards the limit.
     let all = a.permits(&key, 4, 4).try_lock().await.unwrap();
     assert!(all.is_some());
 }
@@ -218,7 +218,7 @@ async fn a_permit_goes_to_the_next_waiter_promptly_after_its_minimum_hold() {
         });
         waiters.push(waiter);
     }
-    // The others wait in the process.
+    // Only one waiter queues in Redis. The others wait in the local queue.
     until_queued(&server, &key, 1).await;
     guard.unlock().await.unwrap();
     for waiter in waiters {
@@ -226,15 +226,17 @@ async fn a_permit_goes_to_the_next_waiter_promptly_after_its_minimum_hold() {
     }
     let took = began.elapsed();
     assert!(took >= least * ROUNDS, "{took:?}");
-    // A heartbeat comes every second: without word of that time, they took as long each.
+    // If waiters were not told when the minimum hold ends, each round would take a full heartbeat
+    // interval of one second.
     assert!(took < Duration::from_millis(400) * ROUNDS, "{took:?}");
 }
 
-/// It came to the head of the queue behind its last heartbeat: so it does not know of the end.
+/// The waiter reaches the head of the queue after its most recent heartbeat, so the reply to that
+/// heartbeat did not tell it when the lease expires.
 #[tokio::test]
 async fn a_new_head_waiter_gets_a_crashed_holders_permit_promptly() {
     const LEASE: Duration = Duration::from_millis(400);
-    // A heartbeat comes every second.
+    // Shorter than the heartbeat interval of one second.
     const LIMIT: Duration = Duration::from_millis(600);
     let server = Server::start();
     let [a, b, c] = three_lockers(&server).await;

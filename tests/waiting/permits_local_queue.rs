@@ -1,5 +1,5 @@
-//! Tasks of one process that want permits: they wait in the process, and only as many in Redis as
-//! could hold permits at the same time.
+//! The local queue for permits. Tasks wait inside their process, and only as many of them queue in
+//! Redis as could hold permits at the same time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::common::waiters::*;
 
 const LIMIT: u64 = 4;
 
-/// All permits, held by another process.
+/// Acquires all of the permits on behalf of another process.
 async fn all_held(server: &Server, key: &str) -> LockGuard {
     let other = connect(server).await;
     let all = other.permits(key, LIMIT, LIMIT).ttl(TTL);
@@ -75,13 +75,13 @@ async fn giving_up_in_the_local_queue_sends_no_request() {
     let guards = tasks.join_all().await;
     assert!(guards.iter().all(Option::is_none));
     let scripts = scripts(&server) - before;
-    // Those that contend show every second that they live.
+    // The contenders still send a heartbeat every second.
     assert!(scripts < 50, "{scripts}");
     assert_eq!(queued(&server, &key), LIMIT);
     contenders.iter().for_each(|contender| contender.abort());
 }
 
-/// Notes who has a permit, one after another.
+/// Spawns a task that acquires a permit and appends `name` to `order`.
 fn take_turns(tasks: &mut JoinSet<()>, lock: &Lock, name: &'static str, order: &Order) {
     let (lock, order) = (lock.clone(), Arc::clone(order));
     tasks.spawn(async move {

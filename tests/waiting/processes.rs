@@ -1,6 +1,6 @@
-//! Waiters in processes of their own, that are killed and stopped.
+//! Waiters that run in separate processes, which the tests kill or suspend.
 //!
-//! This program runs itself again as such a process: see [`child`].
+//! The test binary re-runs itself to start these processes. See [`child`].
 
 #![cfg(unix)]
 
@@ -14,17 +14,17 @@ use crate::common::child::child_process;
 use crate::common::waiters::*;
 
 const CHILD: &str = "REDLEASE_TEST_CHILD";
-/// A waiter that is gone counts for so long.
+/// How long a waiter counts as alive after its last heartbeat.
 const WAITER_TTL: Duration = Duration::from_secs(3);
-/// For a slow machine; with it still less than the TTL.
+/// Extra time for a slow machine. Even with it, the timeouts are shorter than the TTL.
 const SLACK: Duration = Duration::from_secs(20);
-/// A heartbeat that is late on a busy machine costs its waiter the place: so many may be out of
-/// order. By chance it would be nearly all.
+/// How many waiters may acquire the lock out of order. On a busy machine, a late heartbeat can cost
+/// a waiter its position. If the order were random, nearly all of them would be out of order.
 const OUT_OF_ORDER: usize = 5;
 const WAITERS: usize = 100;
 
-/// What each process does: waits, says in the list `log` what happens to it, and holds as long as
-/// it is told.
+/// The entry point of each child process. It waits for the lock, holds it for the requested time,
+/// and records what happens in the Redis list `log`.
 #[test]
 #[ignore = "the main of a child process"]
 fn child() {
@@ -50,7 +50,8 @@ fn child() {
         .ttl(ttl)
         .lock()
         .unwrap();
-    // Its state before it is told, so that what was held when it was said was held before.
+    // Check the guard before reporting, so that "held" is only logged for a lock that really was
+    // held.
     if guard.is_lost() {
         return report("lost");
     }
@@ -66,7 +67,7 @@ fn child() {
     guard.unlock().unwrap();
 }
 
-/// A process that ends with the value.
+/// A child process that is killed on drop.
 struct Process(Child);
 
 impl Process {
@@ -80,7 +81,7 @@ impl Process {
         Self(child)
     }
 
-    /// Ends it as `kill -9` does.
+    /// Kills the process, like `kill -9`.
     fn kill(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -101,7 +102,7 @@ async fn until_logged(server: &Server, line: &str) {
     eventually(line, || log(server).iter().any(|entry| entry == line)).await;
 }
 
-/// The length of the longest part that is in ascending order, gaps allowed.
+/// Returns the length of the longest ascending subsequence, which need not be contiguous.
 fn longest_ascending_subsequence(numbers: &[usize]) -> usize {
     let mut longest: Vec<usize> = Vec::new();
     for (index, number) in numbers.iter().enumerate() {
@@ -145,7 +146,7 @@ async fn p9_the_lock_of_a_holder_that_is_killed_is_free_after_its_ttl() {
     let asked = Instant::now();
     let left: u64 = server.command(&["PTTL", &key]);
     let guard = within(ttl + SLACK, "the next has it", next).await.unwrap();
-    // Redis counts whole milliseconds.
+    // Redis measures TTLs in whole milliseconds.
     let waited = asked.elapsed() + Duration::from_millis(2);
     assert!(
         waited >= Duration::from_millis(left),
@@ -178,7 +179,7 @@ async fn p3_a_process_stopped_until_its_grant_expired_wakes_up_without_the_lock(
         "the stopped one had been granted it"
     );
     thaw(&stopped.0);
-    // It finds the old grant on its connection, and waits again.
+    // The process finds the expired grant on its connection, and queues again.
     until_queued(&server, &key, 1).await;
     assert!(log(&server).is_empty(), "P1: {:?}", log(&server));
     assert!(!guard.is_lost());
@@ -221,7 +222,7 @@ async fn surviving_processes_acquire_in_order_after_half_of_the_waiters_are_kill
             name.clone(),
             Process::start(&server, &name, &key, TTL, SHORT),
         ));
-        // One after the other, so that the order is known.
+        // Start the processes one at a time, so that their order is known.
         until_queued(&server, &key, number as u64 + 1).await;
     }
     let mut numbers: Vec<usize> = (0..WAITERS).collect();

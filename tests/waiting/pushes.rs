@@ -1,5 +1,5 @@
-//! What Redis tells without being asked: waiters and holders know long before they would ask. What
-//! cannot be without RESP3 is left out where the server has no HELLO.
+//! Pushes from Redis, which notify waiters and holders long before their next heartbeat or renewal.
+//! Tests that need RESP3 are skipped if the server does not support `HELLO`.
 
 use std::time::{Duration, Instant};
 
@@ -9,14 +9,15 @@ use tokio::time::sleep;
 
 use crate::common::waiters::*;
 
-/// Half of the time between two heartbeats.
+/// Half of the heartbeat interval.
 const SOON: Duration = Duration::from_millis(500);
-/// A busy machine may miss [`SOON`] now and then. A waiter that only has its heartbeats always does.
+/// A busy machine may occasionally miss [`SOON`], but a waiter that relies on heartbeats alone
+/// misses it every time.
 const ATTEMPTS: usize = 5;
-/// Far less than until the next renewal.
+/// Much shorter than the time until the next renewal.
 const BEFORE_RENEWAL: Duration = Duration::from_secs(3);
 
-/// Waits until a waiter has just sent a heartbeat, so that the next is far away.
+/// Waits until a waiter has just sent a heartbeat, so that the next one is a full interval away.
 async fn wait_for_heartbeat(server: &Server) {
     let before = scripts(server);
     eventually("a heartbeat", || scripts(server) > before).await;
@@ -49,7 +50,7 @@ async fn a_foreign_del_wakes_the_waiter_before_its_next_heartbeat() {
 async fn p9_a_waiter_acquires_promptly_when_a_crashed_holders_key_expires() {
     let server = Server::start();
     let locker = connect(&server).await;
-    // Between two heartbeats, so that neither of them finds it.
+    // The key expires between two heartbeats, so neither of them is what detects the expiry.
     let life = Duration::from_millis(1_400);
     for _ in 0..ATTEMPTS {
         let key = unique_key();
@@ -135,7 +136,7 @@ async fn p4_a_theft_cancels_the_token_of_a_renewed_guard() {
             Theft::Del | Theft::Flush => lock.lock().await.unwrap(),
             Theft::Steal | Theft::Hash => continue,
         };
-        // By the watchdog, this time.
+        // This time, wait for the watchdog to renew the lease.
         wait_for_heartbeat(&server).await;
         expect_loss(&server, guard, theft).await;
     }
@@ -182,13 +183,15 @@ async fn p4_a_theft_cancels_the_token_of_a_handed_over_guard() {
     for theft in THEFTS {
         for in_background in [false, true] {
             let lock = locker.mutex(unique_key()).ttl(TTL);
-            // Before the lock is held: on a slow machine, the first check may follow at once.
+            // Count before acquiring the lock, because on a slow machine the first check may follow
+            // immediately.
             let before = tracked(&server);
             let first = lock.lock().await.unwrap();
             let value = first.value().to_owned();
             let (second, third) = (wait_for(&lock), wait_for(&lock));
             tokio::task::yield_now().await;
-            // The first goes through Redis, on whose connection differs; the second does not.
+            // The first handover goes through Redis, on a connection that depends on
+            // `in_background`. The second one is purely local.
             if in_background {
                 drop(first);
             } else {
@@ -197,7 +200,7 @@ async fn p4_a_theft_cancels_the_token_of_a_handed_over_guard() {
             drop(done(second).await);
             let guard = done(third).await;
             assert_eq!(guard.value(), value, "handed over");
-            // From then on only a push can tell of the theft.
+            // After the first check, only a push can reveal the theft.
             eventually("the first check", || tracked(&server) > before).await;
             expect_loss(&server, guard, theft).await;
         }
@@ -232,7 +235,7 @@ async fn p4_force_release_cancels_the_token_of_our_own_guard() {
     within(BEFORE_RENEWAL, "the token", guard.lost().cancelled()).await;
 }
 
-/// How many keys the server remembers that it is to tell somebody of.
+/// Returns the number of keys that the server is tracking for its clients.
 fn tracked(server: &Server) -> u64 {
     let stats: String = server.command(&["INFO", "stats"]);
     let mut lines = stats.lines();
@@ -251,7 +254,7 @@ async fn the_server_tracks_a_key_only_while_it_is_held_for_long() {
         let guard = locker.mutex(unique_key()).ttl(TTL).lock().await.unwrap();
         guard.unlock().await.unwrap();
     }
-    // On a machine that is slow enough, none of them was short.
+    // On a slow enough machine, these holds may be long enough to be tracked.
     if began.elapsed() < Duration::from_millis(50) {
         assert_eq!(tracked(&server), 0);
     }
@@ -261,7 +264,7 @@ async fn the_server_tracks_a_key_only_while_it_is_held_for_long() {
     eventually("it is forgotten", || tracked(&server) == 0).await;
 }
 
-/// Some servers notify us of each.
+/// Some servers notify us of each of our own renewals.
 const RENEWALS: usize = 5;
 
 #[tokio::test]
@@ -277,7 +280,7 @@ async fn p4_a_theft_cancels_the_token_after_many_renewals() {
     }
 }
 
-/// Shortens the life of a guard's key, and waits until it is long again.
+/// Shortens the TTL of a guard's key, and waits until it has been restored.
 fn expect_repair(server: &Server, key: &str) {
     let () = server.command(&["PEXPIRE", key, "5000"]);
     let start = Instant::now();
@@ -350,7 +353,7 @@ async fn p11_a_waiter_gets_a_free_lock_although_its_connections_keep_being_kille
             sleep(Duration::from_millis(200)).await;
         }
     });
-    // Pings of this test may be cut, too.
+    // The test's own connections may be killed too, so its commands are retried.
     let client = || redis::Client::open(server.url()).unwrap().get_connection();
     let command = |words: [&str; 3]| {
         let until = Instant::now() + DEADLINE;
@@ -421,7 +424,7 @@ async fn pushes_are_used_again_after_a_grant_went_to_a_killed_connection() {
                     .unwrap();
             }
         }
-        // Before the waiter is back: the grant goes to the old channel.
+        // Release before the waiter has reconnected, so that the grant goes to its old channel.
         first.unlock().await.unwrap();
         done(waiter).await.unlock().await.unwrap();
     }

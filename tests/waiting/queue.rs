@@ -1,4 +1,5 @@
-//! The queue in Redis: who is refused waits in it, and a release gives the lock to the next.
+//! The queue in Redis. A contender waits in it while the lock is held, and a release grants the
+//! lock to the next one.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -27,7 +28,7 @@ async fn a_release_grants_the_lock_to_the_waiting_process() {
     let waiter = wait_for(&b.mutex(&key).ttl(TTL));
     until_queued(&server, &key, 1).await;
     first.unlock().await.unwrap();
-    // Nothing that the waiter did: the release itself made it the holder.
+    // The release itself made the waiter the holder, without any request from the waiter.
     let value = server.get(&key).expect("never free while somebody waits");
     let second = within(TTL / 10, "the grant", waiter).await.unwrap();
     assert_eq!(second.value(), value);
@@ -118,19 +119,19 @@ async fn p11_a_waiter_that_gives_up_after_the_grant_passes_it_on() {
     until_queued(&server, &key, 2).await;
     let value = first.value().to_owned();
     first.unlock().await.unwrap();
-    // The leaver has the lock in Redis, and has not been polled since.
+    // Redis has granted the lock to `leaver`, which has not been polled since.
     let granted = server.get(&key).expect("granted");
     assert_ne!(granted, value);
     assert!(!next.is_finished());
     drop(leaver);
-    // Far less than a waiter that is gone counts for.
+    // This is much shorter than the time for which a dead waiter counts as alive.
     let next = within(Duration::from_secs(2), "the next has it", next);
     assert_ne!(next.await.unwrap().value(), granted);
 }
 
 #[tokio::test]
 async fn the_last_attempt_at_the_wait_limit_finds_a_lock_freed_without_a_push() {
-    // Without RESP3 a waiter asks often, and finds it long before the limit.
+    // Without RESP3, a waiter polls frequently and would find the free lock long before the limit.
     let Some(server) = Server::with_command("HELLO") else {
         return;
     };
@@ -138,7 +139,8 @@ async fn the_last_attempt_at_the_wait_limit_finds_a_lock_freed_without_a_push() 
     retry_case_if_unavailable(async || {
         let key = unique_key();
         let () = server.command(&["SET", &key, "foreign", "PX", "60000"]);
-        // Somebody ahead who never comes: so ours does not watch the holder, and is told nothing.
+        // Put a fake waiter at the head of the queue. Our waiter then does not watch the lock key,
+        // and gets no push.
         let time: Vec<u64> = server.command(&["TIME"]);
         let beat = (time[0] * 1_000 + time[1] / 1_000).to_string();
         let record = format!("{beat} 400 1000 1 0 redlease:nowhere");
@@ -163,7 +165,7 @@ async fn a_dead_head_waiter_does_not_block_the_next_waiter() {
     let (a, b) = (connect(&server).await, connect(&server).await);
     let key = unique_key();
     let first = a.mutex(&key).ttl(TTL).lock().await.unwrap();
-    // In the queue, alive by its record, but with nobody behind it.
+    // Queue a fake waiter whose record says that it is alive, but which has no process behind it.
     let time: Vec<u64> = server.command(&["TIME"]);
     let beat = (time[0] * 1_000 + time[1] / 1_000).to_string();
     let record = format!("{beat} 500 30000 1 0 redlease:nowhere");
@@ -172,12 +174,14 @@ async fn a_dead_head_waiter_does_not_block_the_next_waiter() {
     let waiter = wait_for(&b.mutex(&key).ttl(TTL));
     until_queued(&server, &key, 2).await;
     first.unlock().await.unwrap();
-    // The ghost's grant, if it got one, lasts for what was left of its life; then helping.
+    // If the fake waiter got a grant, it only lasts until that waiter would have expired. Our
+    // waiter's heartbeat then finds the lock free and takes it.
     let second = within(TTL / 5, "helping", waiter).await.unwrap();
     assert!(!second.is_lost());
 }
 
-/// Scripts for each acquisition when so many processes take turns.
+/// Returns the average number of script calls per acquire when `count` processes compete for a
+/// lock.
 async fn scripts_per_acquire(count: usize) -> f64 {
     const TURNS: usize = 15;
     let server = Server::start();
@@ -210,7 +214,7 @@ async fn requests_per_acquire_do_not_grow_with_the_number_of_waiters() {
         return;
     }
     let (few, many) = (scripts_per_acquire(2).await, scripts_per_acquire(16).await);
-    // Two are the least: enqueue and release.
+    // The minimum is two: one to enqueue and one to release.
     assert!(few < 4.0 && many < 4.0, "{few} and {many} scripts");
 }
 

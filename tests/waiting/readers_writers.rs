@@ -1,4 +1,5 @@
-//! Readers and writers on a real server: who is let in when, and what is left.
+//! Read-write locks on a real server: the order in which readers and writers acquire the lock, and
+//! the keys that they leave behind.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -41,7 +42,7 @@ async fn a_writer_waits_for_readers_and_later_readers_wait_for_it() {
     let first = readers[0].lock().await.unwrap();
     let second = readers[1].lock().await.unwrap();
     let writer = queue(&server, &c.writer(&key).ttl(TTL), 1).await;
-    // No starvation: not even one that does not wait comes between.
+    // Not even `try_lock` overtakes the waiting writer, so the writer cannot starve.
     assert!(readers[0].try_lock().await.unwrap().is_none());
     let mut later = Vec::new();
     for place in 2..10 {
@@ -53,7 +54,7 @@ async fn a_writer_waits_for_readers_and_later_readers_wait_for_it() {
     let writer = done(writer).await;
     assert!(later.iter().all(|reader| !reader.is_finished()));
     assert_eq!(queued(&server, &key), 8);
-    // All of them by one release.
+    // A single release grants the lock to all of the readers.
     writer.unlock().await.unwrap();
     assert_eq!(queued(&server, &key), 0);
     for reader in later {
@@ -98,7 +99,7 @@ async fn a_downgrade_admits_waiting_readers_but_no_writer() {
     guard.downgrade().await.unwrap();
     let reader = done(reader).await;
     assert_eq!(reader.fencing_token(), guard.fencing_token());
-    // Again, as after a lost answer.
+    // Downgrade again, as a retry would after a lost reply.
     guard.downgrade().await.unwrap();
     assert!(!writer.is_finished());
     let holders = a.reader(&key).holders().await.unwrap();
@@ -117,7 +118,7 @@ async fn p8_a_writer_after_a_downgrade_gets_a_larger_token_than_the_readers() {
     let server = Server::start();
     let [a, b, _] = three_lockers(&server).await;
     let key = unique_key();
-    // A local waiter has the writer reserve numbers for hand-overs.
+    // Having a local waiter makes the writer reserve fencing tokens for handovers.
     let holder = b.writer(&key).ttl(TTL).lock().await.unwrap();
     let first = wait_for(&a.writer(&key).ttl(TTL));
     until_queued(&server, &key, 1).await;
@@ -223,7 +224,7 @@ async fn a_writer_cancelled_after_its_grant_passes_the_lock_to_the_next_waiter()
     }
     let reader = queue(&server, &c.reader(&key).ttl(TTL), 2).await;
     held.unlock().await.unwrap();
-    // The leaver has the lock in Redis, and has not been polled since.
+    // Redis has granted the lock to `leaver`, which has not been polled since.
     assert_eq!(queued(&server, &key), 1);
     assert!(!reader.is_finished());
     drop(leaver);
@@ -267,7 +268,7 @@ async fn hold_at_least_on_a_reader_blocks_writers_only_for_the_minimum_hold() {
     let guard = lock.lock().await.unwrap();
     let other = b.reader(&key).ttl(TTL).lock().await.unwrap();
     guard.unlock().await.unwrap();
-    // The other's lease is longer: the key must live as long.
+    // The other reader's lease is longer, and the key must not expire before it does.
     let ttl: i64 = server.command(&["PTTL", &key]);
     assert!(ttl > 20_000, "{ttl}");
     assert!(other.renew().await.is_ok());
@@ -279,8 +280,8 @@ async fn hold_at_least_on_a_reader_blocks_writers_only_for_the_minimum_hold() {
     assert_eq!(until_only_fences_are_left(&server).await, 1);
 }
 
-/// Each of the readers may have been let in before the writer came, and not have counted yet; none
-/// is let in twice.
+/// Each reader may have been granted the lock before the writer queued, without having incremented
+/// the counter yet. However, no reader may get the lock twice ahead of the writer.
 #[tokio::test]
 async fn a_writer_is_not_starved_by_64_busy_readers() {
     const READERS: u64 = 64;

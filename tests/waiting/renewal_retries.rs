@@ -1,4 +1,4 @@
-//! A holder's own `renew`, `extend` and `downgrade` while the store does not reply.
+//! Explicit calls to `renew`, `extend` and `downgrade` while the store is unavailable.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ const HOUR: Duration = Duration::from_secs(60 * 60);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 const OUTAGE: Duration = Duration::from_millis(300);
 
-/// Makes a call at the start of a short outage.
+/// Runs `call` at the start of a short outage.
 async fn during_outage<T>(store: &InMemory, call: impl Future<Output = T>) -> T {
     store.set_available(false);
     let end = async {
@@ -64,7 +64,7 @@ fn p13_a_blocking_extension_outlasts_a_server_that_refuses_writes() {
     assert!(guard.remaining() > DAY);
 }
 
-/// A program that winds its work down after `Unavailable` needs the lock for that.
+/// A program that winds down its work after `Unavailable` still needs the lock while it does so.
 #[tokio::test(start_paused = true)]
 async fn a_long_outage_fails_renew_within_the_outage_limit_or_half_of_the_lease() {
     let default_limit = 10 * SECOND;
@@ -94,7 +94,7 @@ async fn a_long_outage_fails_renew_within_the_outage_limit_or_half_of_the_lease(
     }
 }
 
-/// The second attempt begins just before half of the lease is over.
+/// The second attempt starts just before half of the lease has elapsed.
 #[tokio::test(start_paused = true)]
 async fn a_hanging_renew_does_not_use_up_the_second_half_of_the_lease() {
     let store = InMemory::new();

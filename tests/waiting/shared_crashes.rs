@@ -1,7 +1,7 @@
-//! Holders of shared locks that are killed: the next gets in when their lease is over, and not much
-//! later.
+//! When the holder of a shared lock is killed, the next waiter acquires the lock soon after the
+//! holder's lease expires.
 //!
-//! This program runs itself again as such a holder: see [`child`].
+//! The test binary re-runs itself to start these holders. See [`child`].
 
 #![cfg(unix)]
 
@@ -16,11 +16,12 @@ use crate::common::waiters::*;
 
 const CHILD: &str = "REDLEASE_TEST_CHILD";
 const LEASE: Duration = Duration::from_millis(900);
-/// For a slow machine. A waiter that missed the end finds it with its next heartbeat only.
+/// Extra time for a slow machine. A waiter that missed the expiry would not notice it until its
+/// next heartbeat.
 const SLACK_MILLIS: i64 = 200;
 const ROUNDS: usize = 5;
 
-/// What the process does: holds until it is killed.
+/// The entry point of the child process, which holds the lock until it is killed.
 #[test]
 #[ignore = "the main of a child process"]
 fn child() {
@@ -40,7 +41,7 @@ fn child() {
     std::thread::sleep(DEADLINE * 2);
 }
 
-/// A holder that ends with the value.
+/// A child process that holds the lock and is killed on drop.
 struct Holder(Child);
 
 impl Holder {
@@ -55,7 +56,7 @@ impl Holder {
 }
 
 impl Drop for Holder {
-    /// As `kill -9` does.
+    /// Kills the process, like `kill -9`.
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -67,13 +68,14 @@ fn now_millis() -> i64 {
     i64::try_from(now.as_millis()).unwrap()
 }
 
-/// The ends of all leases but one, by the server's clock.
+/// Returns the time at which the last lease expires, by the server's clock.
 fn last_end(server: &Server, key: &str) -> i64 {
     let last: Vec<String> = server.command(&["ZRANGE", key, "-1", "-1", "WITHSCORES"]);
     last[1].parse().unwrap()
 }
 
-/// How long after the end of a killed holder's lease the next was in, ms.
+/// Returns how many milliseconds after a killed holder's lease expired the next waiter acquired the
+/// lock.
 async fn delay(server: &Server, kind: &str, next: impl Fn(&Locker, &str) -> Lock) -> i64 {
     let locker = connect(server).await;
     let key = unique_key();
@@ -133,7 +135,7 @@ async fn p9_a_killed_reader_expires_although_other_readers_renew() {
     let gone = async { while lock.holders().await.unwrap().holders.len() > 1 {} };
     within(DEADLINE, "only one reads", gone).await;
     assert!(!lives.is_lost());
-    // It has its place in Redis until somebody counts.
+    // The expired reader stays in Redis until an acquire counts the holders.
     let writer = wait_for(&locker.writer(&key).ttl(TTL));
     until_queued(&server, &key, 1).await;
     eventually("it is taken out", || {

@@ -1,5 +1,5 @@
-//! `try_lock` right behind the end of this process' own guard: the release in the background is
-//! waited for, and nobody else.
+//! Calling `try_lock` right after dropping a guard in the same process. The call waits for the
+//! background release, but not for any other holder or waiter.
 
 use std::time::Duration;
 
@@ -11,7 +11,8 @@ use crate::common::short_waits::retry_case_if_unavailable;
 
 const ROUNDS: usize = 100;
 
-/// What takes turns in a process: a mutex, a writer, and several mutexes.
+/// Returns the locks for which only one task per process contends at a time: a mutex, a writer and
+/// a multi-key lock.
 fn exclusive_locks(locker: &Locker) -> [Lock; 3] {
     let (one, other) = (unique_key(), unique_key());
     [
@@ -21,7 +22,8 @@ fn exclusive_locks(locker: &Locker) -> [Lock; 3] {
     ]
 }
 
-/// One that is tried behind the drop of another: of the same lock, and of another part of it.
+/// Returns pairs of locks, where each is tried right after the other is dropped. A pair is either
+/// the same lock twice, or two conflicting locks on the same key.
 fn pairs(locker: &Locker) -> Vec<[Lock; 2]> {
     let mut pairs: Vec<_> = exclusive_locks(locker)
         .map(|lock| [lock.clone(), lock])
@@ -90,7 +92,7 @@ async fn try_lock_does_not_wait_for_a_local_holder_or_local_waiters() {
             let lock = lock.clone();
             async move { lock.lock().await }
         });
-        // The server is not asked, so it cannot be waited for.
+        // This `try_lock` sends no request, so a frozen server cannot delay it.
         server.freeze();
         assert!(try_lock_in_time(&lock).await.is_none(), "{lock:?}");
         server.thaw();

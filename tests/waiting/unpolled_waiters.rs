@@ -1,4 +1,4 @@
-//! Waiters that are not polled: those behind them, and other processes, are not held up.
+//! A waiter that is not being polled must not block the waiters behind it, or other processes.
 
 use std::sync::mpsc;
 use std::thread;
@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 
 use crate::common::waiters::*;
 
-/// Has the lock taken by somebody who knows nothing of the queue.
+/// Takes the lock as a client that does not use the queue would.
 fn take(server: &Server, lock: &Lock) {
     server.command::<()>(&["SET", lock.key(), "foreign"]);
 }
@@ -103,7 +103,7 @@ async fn p9_a_lease_handed_to_a_leaked_future_is_released() {
     drop(done(wait_for(&lock)).await);
 }
 
-/// One that waits in Redis, on a runtime that stands still from then on.
+/// The contender is queued in Redis when its runtime stops running tasks.
 #[tokio::test]
 async fn p11_a_contender_on_a_blocked_runtime_does_not_block_other_waiters() {
     let server = Server::start();
@@ -139,13 +139,14 @@ async fn p11_a_contender_on_a_blocked_runtime_does_not_block_other_waiters() {
     done(last).await.expect("unblocked, it has the lock");
 }
 
-/// One whose request was granted, and which was not polled since: as if its process had crashed.
+/// A waiter that is not polled after its request was granted is treated as if its process had
+/// crashed.
 #[tokio::test]
 async fn p9_an_unpolled_waiters_grant_expires_with_its_ttl() {
     let server = Server::start();
     let locker = connect(&server).await;
     let lock = locker.mutex(unique_key()).ttl(Duration::from_secs(1));
-    // From here on, one poll sends the request.
+    // After this warm-up, a single poll is enough to send the request.
     let warm_up = lock.lock().await.unwrap();
     warm_up.unlock().await.unwrap();
     let mut unpolled = Box::pin(lock.lock());

@@ -1,6 +1,6 @@
-//! The peers in Rust. Carries out what it is told, line by line: `try`, `lock` or `release`, and a
-//! key; answers `true` or `false`. The first argument names the crate, the second the ports of the
-//! servers, with commas in between.
+//! The peer process for Rust lock libraries. It reads one command per line, consisting of `try`,
+//! `lock` or `release` and a key, and replies with `true` or `false`. The first argument is the
+//! name of the crate, and the second is a comma-separated list of server ports.
 
 use std::collections::HashMap;
 use std::io::stdin;
@@ -10,7 +10,7 @@ use anyhow::{Context, Result, bail};
 use async_redis_lock::{Error, Locker, Options};
 use rslock::{LockError, LockManager};
 
-/// No test lasts as long.
+/// Longer than any test takes.
 const TTL: Duration = Duration::from_secs(60);
 
 #[tokio::main]
@@ -72,7 +72,7 @@ async fn async_redis_lock(url: &str) -> Result<()> {
     Ok(())
 }
 
-/// A word and a key; none at the end.
+/// Reads the next command and its key, or returns `None` at the end of the input.
 fn next_command() -> Result<Option<(String, String)>> {
     let mut line = String::new();
     if stdin().read_line(&mut line)? == 0 {

@@ -1,5 +1,6 @@
-//! Locks of other libraries, as their users take them, on the keys of our mutexes. The first test
-//! installs those of Python and Node.js into the target folder.
+//! Tests our mutexes against other lock libraries on the same keys, calling each library as its
+//! users would. The Python and Node.js libraries are installed into the target directory on first
+//! use.
 
 #[path = "../peer.rs"]
 mod peer;
@@ -18,7 +19,8 @@ const PACKAGES: &str = include_str!("../peers/package.json");
 const REQUIREMENTS: &str = include_str!("../peers/requirements.txt");
 const NODE: &str = include_str!("../peers/peers.js");
 
-/// Where the libraries of Python and Node.js are, in the versions that the two lists name.
+/// The directory in which the Python and Node.js libraries are installed, at the versions listed in
+/// `requirements.txt` and `package.json`.
 static INSTALLED: LazyLock<PathBuf> = LazyLock::new(|| {
     let target = Path::new(env!("CARGO_TARGET_TMPDIR"));
     let folder = target.join("peers");
@@ -55,7 +57,7 @@ fn run(command: &mut Command, install: &str) {
     }
 }
 
-/// Starts a library's process for these servers.
+/// Starts the peer process for a library, connected to the given servers.
 type Start = fn(&str, &[Server]) -> Peer;
 
 fn rust(library: &str, servers: &[Server]) -> Peer {
@@ -88,7 +90,7 @@ fn ports(servers: &[Server]) -> String {
     ports.join(",")
 }
 
-/// `prefix` is what the library puts before the name of a lock.
+/// `prefix` is the string that the library prepends to a lock's name.
 async fn shares_locks_with_us(start: Start, library: &str, prefix: &str) {
     let servers = [Server::start()];
     let builder = Locker::builder().prefix(prefix);
@@ -99,7 +101,7 @@ async fn shares_locks_with_us(start: Start, library: &str, prefix: &str) {
     assert_release_wakes_us(&locker.mutex(&key), &key, &mut peer).await;
 }
 
-/// Over a majority of three servers they exclude each other, too.
+/// Checks that the locks also exclude each other on a quorum of three servers.
 async fn shares_a_quorum_with_us(start: Start, library: &str, prefix: &str) {
     let servers = Servers::start(3);
     let builder = Locker::builder().prefix(prefix);
@@ -135,7 +137,8 @@ async fn pottery_shares_locks_with_us_under_its_prefix() {
 async fn node_redlock_shares_locks_with_us() {
     shares_locks_with_us(node, "redlock-4", "").await;
     shares_locks_with_us(node, "redlock-5", "").await;
-    // Not version 5, which takes what it got of a quorum in its last attempt for somebody else's.
+    // Version 5 is skipped on a quorum, because it mistakes the keys that it got in its previous
+    // attempt for another holder's.
     shares_a_quorum_with_us(node, "redlock-4", "").await;
 }
 
@@ -144,7 +147,8 @@ async fn redis_semaphores_mutex_shares_locks_with_us_under_its_prefix() {
     shares_locks_with_us(node, "redis-semaphore", "mutex:").await;
 }
 
-/// It waits for a signal of its own, which our release does not give; whoever wants to, can.
+/// python-redis-lock waits for its own signal, which our release does not send. An application can
+/// send that signal itself.
 #[tokio::test]
 async fn python_redis_lock_shares_locks_with_us_but_is_not_woken() {
     let server = Server::start();

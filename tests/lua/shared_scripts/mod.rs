@@ -1,5 +1,6 @@
-//! The scripts of shared locks on a real server, where the model of the queue in `models/` does not
-//! reach: leases that are adopted, what is left of others, and more than one call reads.
+//! The scripts for shared locks on a real server. These tests cover what the queue model in
+//! `models/` does not: adopted leases, leftovers from other holders, and more entries than a single
+//! call reads.
 
 mod refusals;
 
@@ -11,7 +12,7 @@ use crate::common::lua::text;
 const FLOOR: &str = "1790000000000000";
 const CHANNEL: &str = "redlease:c";
 const ALL: u64 = 1 << 40;
-/// Far longer than a test.
+/// Much longer than any test takes.
 const TTL: &str = "600000";
 
 struct Client {
@@ -125,14 +126,14 @@ const fn claim(value: &'static str, weight: u64, limit: u64) -> Claim {
 
 const READER: Claim = claim("reader:a", 1, ALL);
 const WRITER: Claim = claim("writer:a", ALL, ALL);
-/// One of four, three, and two.
+/// Claims for one, three and two permits, with a limit of four.
 const PERMITS: [Claim; 3] = [
     claim("permit:a", 1, 4),
     claim("permit:b", 3, 4),
     claim("permit:c", 2, 4),
 ];
 
-/// Each script as it is called for a value.
+/// Returns each script with the arguments to call it with for `value`.
 fn calls(value: &str) -> Vec<(&'static str, Vec<&str>)> {
     vec![
         ("acquire", vec![value, TTL, FLOOR, "1", "2", "4"]),
@@ -162,7 +163,7 @@ fn an_adopted_lease_keeps_its_weight_and_is_counted_once() {
     }
     let before = client.counter();
     let adopt = ["permit:x", TTL, FLOOR, three.value];
-    // Idempotent, but for the number.
+    // Adopting is idempotent, except that each call issues a new fencing token.
     for round in 1..=2 {
         assert_eq!(client.numbers("adopt", &adopt), [1, before + round]);
         assert_eq!(client.members(), [one.value, "permit:x"]);
@@ -190,7 +191,8 @@ fn a_writers_lease_can_be_adopted_as_a_reader() {
             assert_eq!(client.numbers("downgrade", &downgrade), [1]);
         }
         let adopt = ["reader:x", TTL, FLOOR, writer.value];
-        // That of the last writer, unless it was one still.
+        // The reader gets the last writer's token, or a new one if the lease had not been
+        // downgraded.
         let expected = number + i64::from(!was_downgraded);
         assert_eq!(client.numbers("adopt", &adopt), [1, expected]);
         assert_eq!(client.weight(""), 0);
@@ -239,7 +241,7 @@ fn p9_one_call_removes_a_bounded_number_of_expired_holders_and_waiters() {
                 redis.call('HSET', KEYS[4], 'permit:w' .. i, '1 400 1000 1 1 1 1 redlease:c') end";
     client.run(fill, &[&MANY.to_string()]).unwrap();
     let mut calls = 0;
-    // As a waiter does that is told to ask again at once.
+    // Retry in a loop, like a waiter that is told to ask again immediately.
     loop {
         let answer = client.enqueue(&PERMITS[1]);
         calls += 1;

@@ -1,10 +1,11 @@
-//! On a server that may not write or has no memory left, and beside what others wrote.
+//! The scripts for shared locks on a server that rejects writes or is out of memory, and on keys
+//! that contain foreign data.
 
 use super::*;
 
 const LATER: &str = "9000000000000";
 
-/// What a replica may have that missed what came later.
+/// States that a stale replica may be in.
 const STALE: [(&str, &[&[&str]]); 7] = [
     ("nothing", &[]),
     ("another value", &[&["ZADD", "k", LATER, "permit:w"]]),
