@@ -1,6 +1,6 @@
-//! What a lock costs in the process itself, without a server: `cargo bench --bench local`.
+//! Measures the in-process cost of a lock, without a server: `cargo bench --bench local`.
 //!
-//! The counts of allocations are held by `tests/footprint.rs`.
+//! Allocation counts are checked by `tests/footprint.rs`.
 
 use divan::{Bencher, black_box};
 use redlease::{Lock, LockGuard, Locker};
@@ -10,10 +10,10 @@ fn main() {
     divan::main();
 }
 
-/// Hand-overs in one iteration of [`hand_over`], shared among its tasks.
+/// The number of handovers in one iteration of [`hand_over`], divided among its tasks.
 const HAND_OVERS: usize = 1_000;
 
-/// A lock in memory, and the runtime that it is used on.
+/// An in-memory lock and the runtime that it is used on.
 struct Fixture {
     // Dropped before the runtime.
     lock: Lock,
@@ -55,7 +55,7 @@ fn try_lock_of_a_key_that_is_held_here(bencher: Bencher<'_, '_>) {
     });
 }
 
-/// One task releases, the next one in line has the lock: `HAND_OVERS` times.
+/// Hands the lock from one task to the next in the queue, `HAND_OVERS` times.
 #[divan::bench(args = [2, 64])]
 fn hand_over(bencher: Bencher<'_, '_>, tasks: usize) {
     let fixture = Fixture::new();
@@ -76,7 +76,7 @@ fn hand_over(bencher: Bencher<'_, '_>, tasks: usize) {
 async fn contend(lock: Lock, times: usize) {
     for _ in 0..times {
         let guard = lock.lock().await.expect("a guard");
-        // The others queue up behind it.
+        // Let the other tasks queue up behind this one.
         tokio::task::yield_now().await;
         drop(guard);
     }
@@ -96,7 +96,7 @@ fn ensure_held(bencher: Bencher<'_, '_>) {
     bencher.bench_local(|| black_box(&guard).ensure_held().is_ok());
 }
 
-/// A renewal asked for by the holder: the lease is extended.
+/// A renewal that the holder requests explicitly, which extends the lease.
 #[divan::bench]
 fn renew(bencher: Bencher<'_, '_>) {
     let fixture = Fixture::new();

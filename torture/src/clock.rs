@@ -1,4 +1,4 @@
-//! A server's wall clock, which Debian's `faketime` lets run wrong or jump.
+//! A server's wall clock, which can be made to drift or jump with Debian's `faketime`.
 
 use std::ffi::OsString;
 use std::io;
@@ -8,15 +8,16 @@ use tempfile::TempDir;
 
 use crate::history::now;
 
-/// The library that stands between a process and the clock; `None` where it is not installed.
+/// Finds the library that intercepts a process's clock calls. Returns `None` if it is not
+/// installed.
 fn library() -> Option<PathBuf> {
     let folders = std::fs::read_dir("/usr/lib").ok()?.flatten();
     let files = folders.map(|folder| folder.path().join("faketime/libfaketimeMT.so.1"));
     files.into_iter().find(|file| file.exists())
 }
 
-/// The clock shows the true time, and `offset` seconds more, and as much more as it has gone too
-/// fast since `since`.
+/// A clock that shows the real time, plus `offset` seconds, plus the drift accumulated since
+/// `since`.
 pub struct Clock {
     library: PathBuf,
     folder: TempDir,
@@ -26,7 +27,7 @@ pub struct Clock {
 }
 
 impl Clock {
-    /// A clock that is right, for a process that is about to start.
+    /// Creates an accurate clock for a process that is about to start.
     pub fn new() -> io::Result<Self> {
         let clock = Self {
             library: library().ok_or_else(|| {
@@ -43,10 +44,10 @@ impl Clock {
         Ok(clock)
     }
 
-    /// What puts the clock before a process.
+    /// Returns the environment variables that make a process use this clock.
     pub fn environment(&self) -> [(&'static str, OsString); 4] {
-        // The allocator of redis-server asks for the time while the library still looks for the
-        // real clock, and would wait for itself: the C library's own allocator comes first here.
+        // redis-server's allocator reads the time while the library is still looking up the real
+        // clock, which would deadlock. Preloading libc makes its allocator take precedence.
         let preload = format!("{} libc.so.6", self.library.display());
         [
             ("LD_PRELOAD", preload.into()),
@@ -56,14 +57,14 @@ impl Clock {
         ]
     }
 
-    /// The process is about to start again; its clock makes no step by that.
+    /// Prepares for a restart of the process, so that the restart does not make its clock jump.
     pub fn begin(&mut self) -> io::Result<()> {
         self.offset = self.current_offset();
         self.since = now();
         self.write()
     }
 
-    /// From now on the clock goes so many times as fast, without a step.
+    /// Makes the clock run at `rate` times the real speed from now on, without a jump.
     pub fn run_at(&mut self, rate: f64) -> io::Result<()> {
         let elapsed = self.elapsed();
         self.offset += (self.rate - rate) * elapsed;
@@ -71,7 +72,7 @@ impl Clock {
         self.write()
     }
 
-    /// The clock jumps by so many seconds.
+    /// Makes the clock jump by the given number of seconds.
     pub fn step(&mut self, by: f64) -> io::Result<()> {
         self.offset += by;
         self.write()
@@ -89,8 +90,8 @@ impl Clock {
         self.offset + (self.rate - 1.0) * self.elapsed()
     }
 
-    /// The library counts from the start of its process. It reads the file each time, so the file
-    /// must never be seen half-written.
+    /// The library counts from the start of its process. It rereads the file on every call, so the
+    /// file must be replaced atomically.
     fn write(&self) -> io::Result<()> {
         let new = self.folder.path().join("new");
         std::fs::write(&new, format!("{:+.6} x{:.6}\n", self.offset, self.rate))?;

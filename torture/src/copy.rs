@@ -1,5 +1,5 @@
-//! Copies of the workspace, from which other versions of this program are built: with a fault in the
-//! crate, or with the crate as it was at an earlier commit.
+//! Copies of the workspace, used to build other versions of this program: either with a mutation
+//! applied to the crate, or with the crate from an earlier commit.
 
 use std::error::Error;
 use std::fs::File;
@@ -13,7 +13,8 @@ use testkit::export_commit;
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
-/// This program with the crate of another version: the program that is named, or that of the commit.
+/// Returns the path of this program built against another version of the crate. `version` is either
+/// the path of an existing executable or a commit to build.
 pub fn program_of(version: &str) -> Result<PathBuf> {
     let program = Path::new(version);
     match program.is_file() {
@@ -22,28 +23,30 @@ pub fn program_of(version: &str) -> Result<PathBuf> {
     }
 }
 
-/// It stays where it is from run to run, and all have one target folder, so that dependencies are
-/// built once.
+/// A copy of the workspace. Its path is the same in every run, and all copies share a target
+/// directory, so dependencies are only built once.
 pub struct Copy {
     pub folder: PathBuf,
     pub target: PathBuf,
-    /// Keeps other runs away. They would unpack files over the links to this program's own source.
+    /// Excludes other runs, which would unpack files over the symlinks to this program's own
+    /// source.
     _lock: File,
 }
 
 impl Copy {
-    /// The workspace as it is now.
+    /// Copies the current working tree.
     pub fn of_working_tree() -> Result<Self> {
         let copy = Self::empty("today")?;
         copy_folder(&workspace()?, &copy.folder)?;
         Ok(copy)
     }
 
-    /// The workspace as it was at a commit, with this program as it is now.
+    /// Copies the workspace at `commit`, but with the current version of this program.
     fn of_commit(commit: &str) -> Result<Self> {
         let (copy, workspace) = (Self::empty(commit)?, workspace()?);
         export_commit(commit, &copy.folder)?;
-        // The files have the time of the commit, so cargo could take another copy's build for theirs.
+        // The files have the commit's timestamp, so cargo might otherwise reuse another copy's
+        // build.
         File::open(copy.folder.join("src/lib.rs"))?.set_modified(SystemTime::now())?;
         for member in ["testkit", "torture"] {
             let member_then = copy.folder.join(member);
@@ -68,8 +71,8 @@ impl Copy {
         })
     }
 
-    /// Builds this program, and keeps it under a name. Not optimised: that build is incremental, and
-    /// takes seconds in place of minutes.
+    /// Builds this program and saves the executable as `name`. It uses a debug build, which is
+    /// incremental and takes seconds rather than minutes.
     pub fn build(&self, name: &str) -> Result<PathBuf> {
         let mut arguments = vec!["build", "-p", "torture"];
         if !std::fs::read_to_string(self.folder.join("src/lib.rs"))?.contains("Campaign") {
@@ -86,7 +89,7 @@ impl Copy {
             .args(arguments)
             .args(["--quiet", "--target-dir"])
             .arg(&self.target)
-            // A fault may leave something unused.
+            // A mutation may leave unused code behind.
             .env("RUSTFLAGS", "--cap-lints allow")
             .env("CARGO_PROFILE_DEV_DEBUG", "false")
             .current_dir(&self.folder)
@@ -104,7 +107,7 @@ fn workspace() -> io::Result<PathBuf> {
         .canonicalize()
 }
 
-/// Copies all but what is hidden and what was built.
+/// Copies everything except hidden files and build output.
 fn copy_folder(from: &Path, to: &Path) -> io::Result<()> {
     std::fs::create_dir_all(to)?;
     for entry in std::fs::read_dir(from)? {

@@ -1,4 +1,4 @@
-//! Each worker process campaigns for one lock, and watches who leads.
+//! Every worker process campaigns for the same lock, and watches who the leader is.
 
 use std::error::Error as _;
 use std::io;
@@ -13,11 +13,12 @@ use crate::history::now;
 use crate::primitive::TERM_TTL;
 use crate::worker::{Worker, emit};
 
-/// How often a leader asks whether its term has ended.
+/// How often a leader checks whether its term has ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// On a thread of its own: faults block the runtime of the tasks, and nothing may delay that of the witness.
+/// Runs the election on its own thread, because faults block the tasks' runtime and nothing may
+/// delay the witness's runtime.
 pub fn begin(worker: Arc<Worker>) -> io::Result<()> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
     std::thread::spawn(move || runtime.block_on(run(&worker)));
@@ -36,7 +37,8 @@ async fn run(worker: &Worker) {
     }
 }
 
-/// A campaign ends only when its leader has had enough. It has to get over each fault and each loss by itself.
+/// A campaign only ends when its leader chooses to stop, so it has to recover from every fault and
+/// lost lease by itself.
 async fn run_campaigns(lock: &Lock, mut random: fastrand::Rng) {
     loop {
         let campaign = lock.campaign();
@@ -53,7 +55,7 @@ async fn run_campaigns(lock: &Lock, mut random: fastrand::Rng) {
     }
 }
 
-/// Returns whether the term has lasted for all of `time`.
+/// Returns `true` if the term lasted for all of `time`.
 async fn lead(term: &Term, time: Duration) -> bool {
     let (elected, end) = (now(), Instant::now() + time);
     while Instant::now() < end {

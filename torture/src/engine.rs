@@ -1,4 +1,4 @@
-//! What the locks are on.
+//! The kinds of Redis deployment that a run can use.
 
 use clap::ValueEnum;
 
@@ -15,7 +15,7 @@ pub enum Engine {
 }
 
 impl Engine {
-    /// That over so many servers that do not know each other.
+    /// Returns the engine for the given number of independent servers.
     pub fn over(servers: usize) -> Self {
         if servers == 1 {
             Self::Server
@@ -33,7 +33,7 @@ impl Engine {
         }
     }
 
-    /// Whether its servers appoint masters among them.
+    /// Returns `true` if the servers elect their own masters.
     pub fn is_deployment(self) -> bool {
         matches!(self, Self::Sentinel | Self::Cluster)
     }

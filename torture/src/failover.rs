@@ -1,5 +1,5 @@
-//! One server with replicas, behind an address that leads to whichever is the master: as a managed
-//! service has it.
+//! A single server with replicas, behind an address that always points to the current master, as in
+//! a managed service.
 
 use std::io;
 use std::time::Duration;
@@ -13,16 +13,17 @@ use crate::protection::REPLICAS;
 use crate::server::Server;
 use crate::target::{HEAD_START, Outcome, Scope, Target};
 
-/// For how long a master goes on at most, in milliseconds, while its replicas get nothing.
+/// The longest time, in milliseconds, that a master keeps running while its replicas receive
+/// nothing.
 const MAX_LAG: u64 = 300;
 
-/// The replicas of the one server.
+/// The replicas of a single server.
 pub struct Replicas {
     servers: Vec<Server>,
 }
 
 impl Replicas {
-    /// Starts replicas for a master, and waits until they follow it.
+    /// Starts replicas for a master, and waits until they are in sync.
     pub async fn start(master: &Server, launch: &Launch) -> io::Result<Self> {
         let servers = (0..REPLICAS).map(|_| Server::start(launch.clone()));
         let servers = servers.collect::<io::Result<_>>()?;
@@ -31,7 +32,7 @@ impl Replicas {
         Ok(replicas)
     }
 
-    /// Makes all of them replicas of this master, and waits until they have what it has now.
+    /// Points all replicas at `master`, and waits until they reach its current offset.
     async fn follow(&self, master: &Server) {
         for replica in &self.servers {
             replica.replicate(master);
@@ -41,7 +42,7 @@ impl Replicas {
         eventually("the replicas follow", || self.servers.iter().all(has_all)).await;
     }
 
-    /// Promotes the replica that has got most: it has all that any of them has confirmed.
+    /// Promotes the most up-to-date replica, which has every write that any replica confirmed.
     fn promote(&mut self) -> Server {
         self.servers.sort_by_cached_key(|replica| replica.offset());
         let master = self.servers.pop().expect("a replica");
@@ -54,20 +55,21 @@ impl Replicas {
 }
 
 impl Target {
-    /// The master is cut off silently with some workers, and goes on serving them. The others are led to
-    /// a replica.
+    /// Silently partitions the master together with some workers, which it keeps serving. The other
+    /// workers are redirected to a promoted replica.
     pub async fn partition(&self, scope: &Scope, random: &mut fastrand::Rng) -> Outcome {
         let (mut master, mut replicas) = self.master_and_replicas().await?;
         self.cut_off_replicas(&master, scope, random).await;
         let old = std::mem::replace(&mut *master, replicas.promote());
         self.lead_others_to(&master, &old, scope);
-        // Until the leases that the replica knows of have run out, and longer.
+        // Wait until the leases known to the replica have expired, and then some more.
         sleep(LONGEST_TTL + scope.length).await;
         self.rejoin(old, &master, &mut replicas).await;
         Ok(())
     }
 
-    /// The master dies with writes that no replica has. Some workers hear nothing of that.
+    /// Kills the master while it has unreplicated writes. Some workers are cut off and do not
+    /// notice.
     pub async fn kill_master(&self, scope: &Scope, random: &mut fastrand::Rng) -> Outcome {
         let (mut master, mut replicas) = self.master_and_replicas().await?;
         self.cut_off_replicas(&master, scope, random).await;
@@ -82,7 +84,7 @@ impl Target {
         Ok(())
     }
 
-    /// Waits until the replicas, if there are any, follow the present master.
+    /// Waits until the replicas, if any, are in sync with the current master.
     pub async fn restore_replicas(&self) {
         if let Ok((master, replicas)) = self.master_and_replicas().await {
             replicas.follow(&master).await;
@@ -96,20 +98,20 @@ impl Target {
         Ok((self.nodes[0].server.lock().await, replicas.lock().await))
     }
 
-    /// Cuts the replicas off. The workers of the scope keep the locks that they had before, or those
-    /// that they got after.
+    /// Cuts off the replicas. The workers in `scope` keep holding locks that they acquired either
+    /// before or after the cut.
     async fn cut_off_replicas(&self, master: &Server, scope: &Scope, random: &mut fastrand::Rng) {
         if random.bool() {
             self.linger(&scope.lanes);
             sleep(HEAD_START).await;
         }
-        // The workers' links pass by the network.
+        // The workers' links bypass the network.
         self.network.partition(&[master], &[]);
         sleep(Duration::from_millis(random.u64(..MAX_LAG))).await;
         self.linger(&scope.lanes);
     }
 
-    /// Leads all workers to the new master, but for those of the scope.
+    /// Redirects all workers to the new master, except those in `scope`.
     fn lead_others_to(&self, master: &Server, old: &Server, scope: &Scope) {
         let links = &self.nodes[0].links;
         links.redirect_to(master.port);
@@ -122,7 +124,7 @@ impl Target {
         }
     }
 
-    /// Makes the old master a replica. Its workers find out by themselves.
+    /// Turns the old master into a replica. Its workers have to notice that by themselves.
     async fn rejoin(&self, old: Server, master: &Server, replicas: &mut Replicas) {
         self.network.heal();
         self.nodes[0].links.redirect_to(master.port);

@@ -1,20 +1,21 @@
-//! The faults by name: of which class each is, and what it can be done to.
+//! The list of faults, with the name, target and class of each.
 
 use crate::engine::Engine;
 
-/// Whether two guards may be held at once under a fault.
+/// Whether a fault allows two conflicting guards to be held at the same time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Class {
-    /// Never.
+    /// Overlaps must never occur.
     Safe,
-    /// By design, unless an option covers it: Redis forgets the key. Fencing must hold all the same.
+    /// Redis loses the key, so overlaps are expected unless an option protects against them.
+    /// Fencing must still hold.
     Unsafe,
 }
 
-/// What a fault is done to.
+/// What a fault targets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// The ways between workers and servers.
+    /// The links between workers and servers.
     Links,
     Servers,
     Workers,
@@ -92,7 +93,7 @@ faults! {
 }
 
 impl Fault {
-    /// Whether the fault can be done to an engine, and says something about it.
+    /// Returns `true` if the fault can be injected into this engine and is a meaningful test of it.
     pub fn suits(self, engine: Engine) -> bool {
         match self.kind() {
             Kind::Workers => true,
@@ -118,12 +119,14 @@ impl Fault {
         }
     }
 
-    /// Whether it replaces a master by one of the replicas that the workers can wait for.
+    /// Returns `true` if the fault replaces a master with one of the replicas that workers can wait
+    /// for.
     pub fn is_failover(self) -> bool {
         self.class() == Class::Unsafe && self.kind() != Kind::Servers
     }
 
-    /// Whether it starts a server that grants locks, or will when its `restart_grace` is over.
+    /// Returns `true` if the fault starts a server that grants locks, possibly only after
+    /// `restart_grace` has elapsed.
     pub fn starts_a_master(self) -> bool {
         matches!(
             self,
@@ -131,13 +134,13 @@ impl Fault {
         )
     }
 
-    /// Whether fencing puts up with it only as long as the counters are not lost.
+    /// Returns `true` if fencing only tolerates this fault as long as the counters are not lost.
     pub fn needs_counters(self) -> bool {
         matches!(self, Self::Lag)
     }
 
-    /// Whether the servers need clocks of their own: not to be had everywhere, so no part of a
-    /// mix, which a seed makes the same on all machines.
+    /// Returns `true` if the servers need fake clocks. These are not available everywhere, so such
+    /// faults are excluded from mixes, which must be the same on every machine for a given seed.
     pub fn needs_clocks(self) -> bool {
         matches!(self, Self::ClockRate | Self::ClockStep)
     }

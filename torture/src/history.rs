@@ -1,5 +1,5 @@
-//! What happened, as the workers tell it line by line; times are nanoseconds of `CLOCK_BOOTTIME`,
-//! which all processes share, and which is the clock of the leases.
+//! The history of a run, which the workers report line by line. Times are nanoseconds on
+//! `CLOCK_BOOTTIME`, which all processes share and which leases also use.
 
 use std::collections::HashMap;
 use std::sync::Mutex;
@@ -19,17 +19,18 @@ pub fn key(index: usize) -> String {
     format!("torture:{index}")
 }
 
-/// One wait for a lock, and the guard that it led to.
+/// One wait for a lock, and the resulting guard, if any.
 #[derive(Clone, Debug, Default)]
 pub struct Claim {
-    /// The lane of the worker, and the number of its process in that lane.
+    /// The worker's lane. `life` is the number of its process within that lane.
     pub lane: usize,
     pub life: usize,
     pub key: usize,
-    /// What it takes of the key. A lock on several keys is a claim on each, with the same guard.
+    /// The part of the key that is claimed. A multi-key lock has one claim per key, all with the
+    /// same guard.
     pub part: Part,
     pub called: u64,
-    /// In which of the ways it waits.
+    /// The name of the wait mode.
     pub how: String,
     /// When the wait ended without a guard.
     pub gave_up: Option<u64>,
@@ -38,31 +39,34 @@ pub struct Claim {
 
 #[derive(Clone, Debug, Default)]
 pub struct Guard {
-    /// A reading that was made after the guard was there.
+    /// A timestamp taken after the guard was returned.
     pub got: u64,
     pub token: u64,
     pub value: String,
-    /// A reading that was made before `is_lost` last said "no": until here the claim is certain.
+    /// A timestamp taken before `is_lost` last returned `false`. The lock was certainly held until
+    /// then.
     pub held: u64,
-    /// The least that the deadline was then.
+    /// A lower bound on the deadline at that time.
     pub deadline: u64,
-    /// Readings before and after `is_lost` first said "yes", and why.
+    /// Timestamps taken before and after `is_lost` first returned `true`, and the reason for the
+    /// loss.
     pub lost: Option<(u64, u64, String)>,
-    /// When the token's fall was noticed.
+    /// When the cancellation token was seen to fire.
     pub fired: Option<u64>,
-    /// When a writer was about to become a reader.
+    /// When a writer was about to be downgraded to a reader.
     pub downgraded: Option<u64>,
-    /// When the guard was about to be given up, and how.
+    /// When the guard was about to be released, and how.
     pub ended: Option<(u64, String)>,
-    /// When that was over, as far as the one who gave it up waited.
+    /// When the release finished, or the caller stopped waiting for it.
     pub over: Option<u64>,
-    /// What `hold_at_least` and `unlock_after` asked for: a reading before the time began, and its length.
+    /// The minimum holds requested with `hold_at_least` and `unlock_after`. Each has a timestamp
+    /// taken before it started, and its length.
     pub keeps: Vec<(u64, u64)>,
-    /// Whether `unlock_after` has succeeded.
+    /// Whether `unlock_after` succeeded.
     pub is_min_hold_confirmed: bool,
 }
 
-/// The time in which a campaign certainly led.
+/// A period during which a campaign was certainly the leader.
 #[derive(Clone, Debug)]
 pub struct Term {
     pub lane: usize,
@@ -71,17 +75,18 @@ pub struct Term {
     pub until: u64,
 }
 
-/// From when on a watch named which owner as the leader, or none.
+/// When a watch reported a leader, and that leader's owner label, if there was one.
 pub type Report = (u64, Option<String>);
 
 impl Claim {
-    /// The time in which the guard certainly was there and not lost.
+    /// Returns the period during which the guard certainly existed and was not lost.
     pub fn certain(&self) -> Option<(u64, u64)> {
         let guard = self.guard.as_ref()?;
         (guard.got < guard.held).then_some((guard.got, guard.held))
     }
 
-    /// The same, with what it certainly had of the key: a writer may become a reader.
+    /// Like `certain`, but with the weight held in each part of the period, since a writer may be
+    /// downgraded.
     pub fn shares(&self) -> Vec<(u64, u64, u64)> {
         let Some((from, until)) = self.certain() else {
             return Vec::new();
@@ -96,7 +101,7 @@ impl Claim {
     }
 }
 
-/// A worker process' life, as its parent sees it.
+/// The lifetime of a worker process, as seen by its parent.
 #[derive(Clone, Debug)]
 pub struct Life {
     pub lane: usize,
@@ -112,13 +117,13 @@ pub struct Write {
     pub accepted: bool,
 }
 
-/// A fault while it lasted.
+/// A fault and the period during which it was active.
 #[derive(Clone, Debug)]
 pub struct Disturbance {
     pub name: &'static str,
     pub from: u64,
     pub until: u64,
-    /// The lane that it was done to; `None`: all of them, or the server.
+    /// The affected lane, or `None` if the fault affected all lanes or a server.
     pub lane: Option<usize>,
 }
 
@@ -126,23 +131,23 @@ pub struct Disturbance {
 pub struct Record {
     pub claims: Vec<Claim>,
     pub lives: Vec<Life>,
-    /// In the order in which they were told.
+    /// In the order in which they were reported.
     pub terms: Vec<Term>,
-    /// The reports of each process, by its lane and life.
+    /// Each process's watch reports, keyed by lane and life.
     pub watches: HashMap<(usize, usize), Vec<Report>>,
     pub writes: Vec<Write>,
     pub disturbances: Vec<Disturbance>,
-    /// When a worker was late for a moment that it had chosen, though nothing kept it but the
-    /// machine or a signal: its lane, when it last ran, and when it noticed.
+    /// The times when a worker woke up late purely because of scheduling or a signal. Each entry
+    /// has the lane, when the worker last ran, and when it woke up.
     pub pauses: Vec<(usize, u64, u64)>,
-    /// The same of the driver, through which all traffic with the servers goes.
+    /// Like `pauses`, but for the driver, which relays all traffic to and from the servers.
     pub starved: Vec<(u64, u64)>,
-    /// How often each error was seen, by workers of this version and of an earlier one.
+    /// How often each error occurred, in workers of the current version and of the earlier one.
     pub errors: HashMap<String, [u64; 2]>,
-    /// Those who were said to hold a key at one moment, and cannot.
+    /// Lists of simultaneous holders that exceeded their key's limit.
     pub overfull_holder_lists: Vec<String>,
     pub unparsable: Vec<String>,
-    /// The claims of each call, the first and how many.
+    /// The index of each call's first claim, and its number of claims.
     index: HashMap<(usize, usize, u64), (usize, usize)>,
 }
 
@@ -157,7 +162,7 @@ impl History {
         }
     }
 
-    /// Enters a line that a worker wrote.
+    /// Records a line of a worker's output.
     pub fn apply_line(&self, lane: usize, life: usize, line: &str) {
         self.with(|record| {
             if record.apply_line(lane, life, line).is_none() {
@@ -279,7 +284,7 @@ fn number<'a>(words: &mut impl Iterator<Item = &'a str>) -> Option<u64> {
     words.next()?.parse().ok()
 }
 
-/// Whether a worker is of the earlier version, if there are two.
+/// Returns `true` if this lane runs the earlier version in a run with two versions.
 pub fn is_earlier(lane: usize) -> bool {
     lane % 2 == 1
 }

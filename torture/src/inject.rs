@@ -1,4 +1,4 @@
-//! What each fault does.
+//! The implementation of each fault.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -13,11 +13,11 @@ use crate::primitive::{LONGEST_TTL, TTLS};
 use crate::server::{Server, delete_data, signal_to};
 use crate::target::{HEAD_START, Outcome, Scope, Target};
 
-/// By how much a server that forgot its keys comes back after the last of them has expired.
+/// How long a server that lost its keys stays down after the last of them would have expired.
 const RESTART_MARGIN: Duration = Duration::from_millis(100);
-/// How far a clock may be off in one part of a million: P1 allows 1 %.
+/// The maximum clock drift, in parts per million. P1 allows 1%.
 const DRIFT: i32 = 9_000;
-/// How long locks are taken without the servers that are to be asked later.
+/// How long locks are acquired without the servers that will be asked later.
 const ABSENCE: Duration = Duration::from_millis(400);
 const CLOCK_LEAD: Duration = Duration::from_secs(3600);
 
@@ -78,7 +78,8 @@ impl Target {
             Fault::ClientPause => {
                 let kind = if random.bool() { "ALL" } else { "WRITE" };
                 let millis = length.as_millis().to_string();
-                // Kept: a server that pauses answers nobody else's orders, either.
+                // Keep the servers locked, because a paused server would not answer another fault's
+                // commands either.
                 let servers = self.lock_servers(&scope.nodes).await;
                 send_to_all(&servers, &["CLIENT", "PAUSE", &millis, kind])?;
                 sleep(length).await;
@@ -105,7 +106,8 @@ impl Target {
             }
             Fault::RestartEmpty => {
                 self.lose_keys(fault, scope, random).await?;
-                // A replica that has copied the empty master must not be promoted while leases last.
+                // A replica that has synced from the empty master must not be promoted until all
+                // leases have expired.
                 sleep(LONGEST_TTL.saturating_sub(length)).await;
                 self.restore_replicas().await;
             }
@@ -124,19 +126,19 @@ impl Target {
         Ok(())
     }
 
-    /// The servers, for nobody else meanwhile.
+    /// Locks the servers, so that no other fault uses them in the meantime.
     async fn lock_servers(&self, nodes: &[usize]) -> Vec<MutexGuard<'_, Server>> {
         let mut servers = Vec::new();
-        // Ascending, so that two that take several do not wait for each other.
+        // Lock in ascending order to avoid deadlocks between faults.
         for &node in nodes {
             servers.push(self.nodes[node].server.lock().await);
         }
         servers
     }
 
-    /// Workers die while they hold locks, and those who share these go on renewing.
+    /// Kills workers while they hold locks. Other holders of the same shared locks keep renewing.
     async fn kill_holders(&self, scope: &Scope) {
-        // Locks change hands again after the last such fault.
+        // Give the locks time to change hands after the previous fault of this kind.
         sleep(scope.length).await;
         for lane in 0..self.workers.count() {
             self.workers.order(lane, "linger 1200");
@@ -165,8 +167,8 @@ impl Target {
             .await;
     }
 
-    /// Short cuts, each time of other ways, and each in one direction or both: they fall between
-    /// the requests of one acquisition.
+    /// Briefly cuts a different set of links each time, in one or both directions, so that the cuts
+    /// fall between the requests of a single acquire.
     async fn cut_intermittently(&self, scope: &Scope, random: &mut fastrand::Rng) {
         let cuts = random.u32(1..20);
         for _ in 0..cuts {
@@ -200,9 +202,9 @@ impl Target {
         Ok(())
     }
 
-    /// The servers forget while some holders are cut off and cannot hear of it. Where they are a
-    /// minority, locks are held by just so many servers more as make a majority: the others were
-    /// not there when they were taken, and know nothing of them.
+    /// Makes servers lose their keys while some holders are cut off and cannot notice. If those
+    /// servers are a minority, the locks are first acquired on a bare majority that includes them.
+    /// The remaining servers are unreachable at that point, and never learn about the locks.
     async fn lose_keys(&self, fault: Fault, scope: &Scope, random: &mut fastrand::Rng) -> Outcome {
         let mut servers = self.lock_servers(&scope.nodes).await;
         let absent = self.absent(&scope.nodes);
@@ -222,7 +224,8 @@ impl Target {
                 }
             }
             Fault::ClockStep => {
-                // Forward all keys expire at once, backward they stay for longer.
+                // A forward jump expires all keys immediately, and a backward jump makes them last
+                // longer.
                 let seconds = 0.3 + 2.0 * random.f64();
                 let is_backward = random.u32(..4) == 0;
                 let by = if is_backward { -seconds } else { seconds };
@@ -232,7 +235,7 @@ impl Target {
             }
             _ => servers.iter().try_for_each(|server| evict(server))?,
         }
-        // What the holders sent to the absent ones stays where it is.
+        // Requests that the holders sent to the absent servers stay blocked.
         let back = away.iter().filter(|way| !links.contains(way));
         self.restore_links(&back.copied().collect::<Vec<_>>());
         sleep(scope.length).await;
@@ -240,7 +243,7 @@ impl Target {
         Ok(())
     }
 
-    /// As many servers as can be missing, beside a minority that forgets.
+    /// Returns as many other servers as can be unreachable, if `nodes` is a minority.
     fn absent(&self, nodes: &[usize]) -> Vec<usize> {
         if nodes.len() > self.minority() {
             return Vec::new();
@@ -249,7 +252,7 @@ impl Target {
         others.take(self.minority()).collect()
     }
 
-    /// Cuts lanes off, and has those of their tasks that hold a lock go on with it.
+    /// Cuts off the lanes, and tells their tasks to keep the locks that they hold.
     pub async fn isolate_holders(&self, lanes: &[usize]) -> Vec<(usize, usize)> {
         let everywhere: Vec<usize> = (0..self.nodes.len()).collect();
         let links = links_between(lanes.iter().copied(), &everywhere);
@@ -261,9 +264,10 @@ impl Target {
         links
     }
 
-    /// One server answers late, keeps losing lock keys, and its counters lag behind those of the
-    /// others, which clients raised whose clock is an hour ahead. So the numbers of a majority differ
-    /// all the time, and locks change hands in the middle of an acquisition.
+    /// Makes one server reply late and keep losing its lock keys. Its counters also lag behind the
+    /// other servers', which are raised as if by clients whose clocks are an hour ahead. As a
+    /// result, the counters within a majority always differ, and locks change hands in the middle
+    /// of an acquire.
     async fn lag(&self, scope: &Scope, random: &mut fastrand::Rng) -> Outcome {
         let everywhere: Vec<usize> = (0..self.nodes.len()).collect();
         let servers = self.lock_servers(&everywhere).await;
@@ -293,7 +297,7 @@ impl Target {
         Ok(())
     }
 
-    /// Replicas take over that lack what was written last.
+    /// Promotes replicas that are missing the latest writes.
     async fn promote(&self, scope: &Scope) -> Outcome {
         let mut masters = self.lock_servers(&scope.nodes).await;
         let mut replicas = Vec::new();
@@ -303,7 +307,7 @@ impl Target {
         for replica in &replicas {
             replica.query::<()>(&["REPLICAOF", "NO", "ONE"])?;
         }
-        // Long enough for locks to change hands at the old masters.
+        // Long enough for locks to change hands on the old masters.
         sleep(Duration::from_millis(300)).await;
         let links = self.isolate_holders(&scope.lanes).await;
         for (&node, replica) in scope.nodes.iter().zip(&replicas) {
@@ -334,14 +338,14 @@ fn delete_locks(connection: &mut redis::Connection) -> redis::RedisResult<()> {
     redis::cmd("DEL").arg(keys).exec(connection)
 }
 
-/// Never lowers a counter, like an acquire.
+/// Like an acquire, this script never lowers a counter.
 const RAISE: &str = "
     local last = redis.call('GET', KEYS[1])
     if not last or tonumber(last) < tonumber(ARGV[1]) then
         redis.call('MSET', KEYS[1], ARGV[1], KEYS[2], 'ahead of its time')
     end";
 
-/// Does to the counters what a client does that got all locks with its clock an hour ahead.
+/// Raises the counters as if a client whose clock is an hour ahead had acquired every lock.
 fn raise_counters(connection: &mut redis::Connection, number: u128) -> redis::RedisResult<()> {
     let mut pipe = redis::pipe();
     for index in 0..TTLS.len() {
@@ -380,7 +384,7 @@ fn evict(server: &Server) -> redis::RedisResult<()> {
     let set = |what, value| server.query::<()>(&["CONFIG", "SET", what, value]);
     set("maxmemory-policy", "allkeys-random")?;
     set("maxmemory", "1")?;
-    // A command that takes memory makes the server evict.
+    // Any command that allocates memory triggers eviction.
     for _ in 0..50 {
         let _ = server.query::<()>(&["SET", "torture:filler", "x", "PX", "1"]);
     }

@@ -1,4 +1,4 @@
-//! The ways that lead to a server: a proxy for each worker, so that each can be cut off by itself.
+//! The links to a server. Each worker has its own proxy, so that it can be cut off individually.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
@@ -12,8 +12,8 @@ pub struct Links {
 }
 
 impl Links {
-    /// To each server. Those who wait for a quorum queue at the server that is the first by name:
-    /// in each lane the names are in the order of the servers.
+    /// Creates the links to each server. Waiters on a quorum queue on the server whose name sorts
+    /// first, so the proxies are assigned such that their names sort in server order in every lane.
     pub fn to(servers: &[u16], lanes: usize) -> Vec<Self> {
         let target = |&server| Self {
             target: Arc::new(AtomicU16::new(server)),
@@ -38,7 +38,7 @@ impl Links {
         &self.lanes[lane]
     }
 
-    /// Leads new connections to another server; those that are there stay.
+    /// Routes new connections to another server. Existing connections are not affected.
     pub fn redirect_to(&self, server: u16) {
         self.target.store(server, Ordering::SeqCst);
         self.lanes.iter().for_each(|lane| lane.redirect_to(server));

@@ -1,4 +1,4 @@
-//! Breaks locks on purpose, and checks what they promise: see `--help`.
+//! Injects faults and checks that the locks keep their guarantees. See `--help`.
 
 #![allow(unreachable_pub, reason = "the modules of a program")]
 

@@ -1,17 +1,17 @@
-//! What a majority of the servers had in a key, from what each of them had.
+//! Combines the observations of individual servers into the value that a majority had in a key.
 
 use crate::history::MS;
 use crate::observer::ValueRun;
 
-/// A server may be looked at so long after another one.
+/// The maximum delay between observing one server and observing another.
 const SKEW: u64 = 50 * MS;
 
-/// The runs of a key on each server, as runs of what a majority had.
+/// Merges each server's runs for a key into runs of the majority's value.
 ///
-/// A value was there while a majority was seen to have it, and expires with the majority-th of its
-/// keys, counted from the last. `None` means that no value had a majority: the key was free, or
-/// the servers were at odds. A run is followed by a change only if its expiry is certain, whatever
-/// the servers did that could not be looked at.
+/// A value counts as present while a majority is observed to have it, and expires when fewer than a
+/// majority of its keys are left. `None` means that no value had a majority, because the key was
+/// free or the servers disagreed. A run is only followed by a change if its expiry is certain,
+/// regardless of what happened on unobserved servers.
 pub fn of(servers: &[Vec<ValueRun>]) -> Vec<ValueRun> {
     if let [only] = servers {
         return only.clone();
@@ -39,7 +39,8 @@ pub fn of(servers: &[Vec<ValueRun>]) -> Vec<ValueRun> {
             continue;
         };
         match merged.last_mut() {
-            // A contender that takes a part of the servers is at odds with the free rest.
+            // A contender that holds only some of the servers disagrees with the rest, which are
+            // free.
             Some(run)
                 if run.value == value
                     && (run.last + 1 == from || value.is_none() && from - run.last < SKEW) =>
@@ -68,7 +69,8 @@ pub fn of(servers: &[Vec<ValueRun>]) -> Vec<ValueRun> {
     merged
 }
 
-/// The value that a majority has for certain, `None` in it if none can; `None` if that is open.
+/// Returns `Some(Some(value))` if a majority certainly has `value`, `Some(None)` if no value can
+/// have a majority, and `None` if the observations are inconclusive.
 fn agreed(seen: &[&ValueRun], servers: usize, majority: usize) -> Option<Option<String>> {
     let values = seen.iter().filter_map(|run| run.value.as_ref());
     let count = |value| {
@@ -88,8 +90,8 @@ fn agreed(seen: &[&ValueRun], servers: usize, majority: usize) -> Option<Option<
     }
 }
 
-/// When the majority-th key with the run's value expires, at the latest; `None` if that depends
-/// on servers that could not be looked at.
+/// Returns the latest time at which the run's value can drop below a majority by expiring, or
+/// `None` if that depends on unobserved servers.
 fn expiry(servers: &[Vec<ValueRun>], run: &ValueRun, majority: usize) -> Option<u64> {
     let at_one = |runs: &Vec<ValueRun>| {
         let place = runs.iter().rposition(|other| other.value == run.value);
@@ -105,7 +107,7 @@ fn expiry(servers: &[Vec<ValueRun>], run: &ValueRun, majority: usize) -> Option<
     (expires < u64::MAX).then_some(expires)
 }
 
-/// Whether a server could not be looked at for a part of the time.
+/// Returns `true` if a server was unobserved for part of the interval.
 fn is_blind(runs: &[ValueRun], from: u64, until: u64) -> bool {
     let mut last = 0;
     for run in runs {
@@ -124,7 +126,8 @@ mod tests {
     const A: Option<&str> = Some("a");
     const B: Option<&str> = Some("b");
 
-    /// Runs that follow each other: value, first and last look; a gap of 100 ms is blindness.
+    /// Builds consecutive runs from a value and its first and last observation. A gap of 100 ms
+    /// counts as unobserved.
     fn server(runs: &[(Option<&str>, u64, u64)]) -> Vec<ValueRun> {
         let mut last = None;
         let mut entered = Vec::new();

@@ -1,24 +1,24 @@
-//! P2: with a minority of the servers in trouble, locks go on as if nothing had happened; and what
-//! happens if a minority forgets its keys.
+//! P2: locks keep working normally while a minority of the servers is failing. Also records what
+//! happens when a minority loses its keys.
 
 use std::collections::BTreeMap;
 
 use crate::history::{MS, Record};
 use crate::target::Outage;
 
-/// How long after a trouble of a majority nothing is asked of the locks.
+/// How long after an outage of a majority the locks are not expected to work.
 const RECOVERY: u64 = 1500 * MS;
-/// How long a trouble must last to say something. All keys may be held for long by chance, and who
-/// comes next comes at random.
+/// The shortest outage that is worth checking. By chance, all keys may be held for a long time, and
+/// the next acquire starts at a random time.
 const MIN_OUTAGE: u64 = 1000 * MS;
 
-/// What was seen while a majority worked all the time.
+/// What was observed during outages that left a majority working.
 #[derive(Debug, Default)]
 pub struct Minority {
-    /// The troubles that could be judged.
+    /// The number of outages that could be checked.
     pub outages: usize,
     pub holds: usize,
-    /// Leases that ran out although their process was not paused.
+    /// The number of leases that expired even though their process was not paused.
     pub losses: usize,
     pub overlaps: usize,
     pub violations: Vec<String>,
@@ -70,7 +70,7 @@ pub fn check(record: &Record, outages: &[Outage], overlaps: &[u64]) -> Minority 
     seen
 }
 
-/// For how long of a time the machine kept a worker from running, the one that it kept longest.
+/// Returns the total time within the interval for which the worst affected worker was paused.
 fn paused(record: &Record, from: u64, until: u64) -> u64 {
     let mut lanes = BTreeMap::<usize, u64>::new();
     for &(lane, began, ended) in &record.pauses {

@@ -1,8 +1,8 @@
-//! Breaks the crate in several ways, one at a time, and demands that each is caught.
+//! Mutation testing: breaks the crate in one way at a time, and requires each bug to be caught.
 //!
-//! A mutation is a patch in `mutations/`, whose first lines say what it breaks and under which
-//! faults, and on which primitives, that shows. It is applied to a copy of the workspace, so that
-//! the crate itself has no line of it.
+//! A mutation is a patch in `mutations/`. Its header says what it breaks, and which faults and
+//! primitives expose the bug. It is applied to a copy of the workspace, so the crate itself
+//! contains no mutation code.
 
 use std::error::Error;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,8 @@ use crate::copy::{self, Copy};
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
-/// Each must be caught within a minute: several short runs, each with seeds of its own.
+/// Each mutation must be caught within a minute, spread over several short runs with different
+/// seeds.
 const BUDGET: Duration = Duration::from_secs(60);
 
 struct Mutation {
@@ -22,21 +23,24 @@ struct Mutation {
     what: String,
     /// The kinds of violation that count as a catch, such as `P1`. A busy machine can cause others.
     shows: Vec<String>,
-    /// The faults under which it shows, and the argument that says over what.
+    /// The faults that expose the mutation. `over` is the argument that selects the engine or
+    /// servers.
     faults: String,
     over: String,
-    /// The argument that says what is on the keys.
+    /// The argument that selects the primitives.
     primitives: String,
-    /// The arguments that set options of the workers.
+    /// The arguments that set the workers' options.
     options: Vec<String>,
-    /// The commit of which half of the workers are.
+    /// The commit from which half of the workers are built.
     beside: Option<String>,
 }
 
-/// Builds and runs them all, or those that are named; an error names those that were not caught.
+/// Builds and runs the named mutations, or all of them if `only` is empty. The error lists those
+/// that were not caught.
 pub fn run(only: &[String]) -> Result<()> {
     let mutations = named(only)?;
-    // Before the copy is made: it keeps every other build waiting, also one of this process.
+    // Build these first, because the copy's file lock blocks all other builds, even in this
+    // process.
     let earlier = mutations.iter().map(Mutation::earlier_program);
     let earlier = earlier.collect::<Result<Vec<_>>>()?;
     let copy = Copy::of_working_tree()?;
@@ -62,7 +66,7 @@ pub fn run(only: &[String]) -> Result<()> {
     }
 }
 
-/// Applies and compiles each; an error names those with which that fails.
+/// Applies and compiles every mutation. The error lists those that failed.
 pub fn check() -> Result<()> {
     let copy = Copy::of_working_tree()?;
     let mut stale = Vec::new();
@@ -131,14 +135,14 @@ impl Mutation {
         })
     }
 
-    /// Builds the program of the commit beside whose workers the mutation shows, if there is one.
+    /// Builds the earlier version that is needed to expose this mutation, if any.
     fn earlier_program(&self) -> Result<Option<PathBuf>> {
         self.beside.as_deref().map(copy::program_of).transpose()
     }
 }
 
 impl Copy {
-    /// Does something while the copy has the fault.
+    /// Runs `f` while the mutation is applied to the copy.
     fn with_mutation<T>(&self, mutation: &Mutation, f: impl FnOnce() -> T) -> Result<T> {
         self.apply(mutation, &[])?;
         let outcome = f();
@@ -149,13 +153,14 @@ impl Copy {
     fn apply(&self, mutation: &Mutation, how: &[&str]) -> Result<()> {
         let mut git = Command::new("git");
         git.arg("apply").args(how).arg(&mutation.patch);
-        // The copy lies within a repository, to which it does not belong.
+        // The copy is inside a repository, but is not part of it.
         git.env("GIT_CEILING_DIRECTORIES", &self.target);
         Ok(testkit::run(git.current_dir(&self.folder))?)
     }
 }
 
-/// Runs a broken build until a run finds the expected violation; after how long, and its text.
+/// Runs a mutated build until it finds an expected violation. Returns the time spent and the
+/// violation's text.
 fn catch(
     program: &Path,
     earlier: Option<&Path>,

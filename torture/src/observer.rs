@@ -1,5 +1,5 @@
-//! What is in the keys of a server, as seen from beside the faults: over a connection that passes
-//! no proxy.
+//! Observes the keys on a server, over a direct connection that bypasses the proxies and their
+//! faults.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
@@ -12,48 +12,50 @@ use crate::primitive::{Keys, LIMIT, MAX_WEIGHT, Primitive};
 use crate::server::connect;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(4);
-/// Looks that are further apart, because the machine is busy, leave open what was in between.
+/// If a busy machine makes two observations further apart than this, the state between them is
+/// unknown.
 pub const LONGEST_GAP: u64 = 25 * MS;
 
-/// Looks in a row that found the same value in a key.
+/// Consecutive observations that found the same value in a key.
 #[derive(Clone, Debug)]
 pub struct ValueRun {
-    /// The value of a mutex; `None`: no such key. Of a shared lock `None` if whoever waits could
-    /// get in.
+    /// For a mutex, its value, or `None` if the key does not exist. For a shared lock, `None` if
+    /// any waiter would fit.
     pub value: Option<String>,
-    /// Those who share the lock, by their values, and when the lease of each ends, like `expires`.
+    /// The value of each holder of a shared lock, and its lease's expiry, computed like `expires`.
     pub shared: Vec<(String, u64)>,
-    /// Before and after the first look.
+    /// Timestamps taken before and after the first observation.
     pub first: (u64, u64),
-    /// Before the last look.
+    /// A timestamp taken before the last observation.
     pub last: u64,
-    /// The latest that the key can expire, by the last look.
+    /// The latest time at which the key can expire, as of the last observation.
     pub expires: u64,
-    /// The look before the first one saw another value, was answered, and was not long before.
+    /// Whether the preceding observation succeeded, was recent, and saw a different value.
     pub is_change: bool,
 }
 
 impl ValueRun {
-    /// Whether the value was there.
+    /// Returns `true` if the key contained `value`.
     pub fn has(&self, value: &str) -> bool {
         self.value.as_deref() == Some(value) || self.shared.iter().any(|(one, _)| one == value)
     }
 }
 
-/// What can be seen at one instant.
+/// The state of the keys at one instant.
 pub struct Snapshot {
     pub seen: Vec<Seen>,
-    /// It is not the server that the last look was at: what is different need not be new.
+    /// Whether the previous snapshot came from another server, in which case a difference may not
+    /// be a recent change.
     pub server_changed: bool,
 }
 
-/// From where some keys are looked at.
+/// A source of snapshots for some keys.
 pub trait View: Send + 'static {
-    /// What is in them, if that can be told.
+    /// Returns the contents of the keys, or `None` if they could not be read.
     fn snapshot(&mut self) -> Option<Snapshot>;
 }
 
-/// Watches one server, or one key; a frozen server blinds only its own.
+/// Watches one server or one key, so that a frozen server only blocks its own observer.
 pub struct Observer {
     runs: Arc<Mutex<Vec<Vec<ValueRun>>>>,
     stop: Arc<AtomicBool>,
@@ -61,7 +63,7 @@ pub struct Observer {
 }
 
 impl Observer {
-    /// Watches all keys at the server that has this port for the time being.
+    /// Watches all keys on whichever server `port` currently refers to.
     pub fn of_server(port: Arc<AtomicU16>, keys: Keys) -> Self {
         Self::start(OneServer {
             port,
@@ -111,7 +113,7 @@ impl Observer {
         }
     }
 
-    /// Ends the observation; the runs of each key that was watched.
+    /// Stops observing, and returns the runs of each watched key.
     pub fn finish(mut self) -> Vec<Vec<ValueRun>> {
         self.stop.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
@@ -124,16 +126,16 @@ impl Observer {
     }
 }
 
-/// What was in a key.
+/// The observed contents of a key.
 pub enum Seen {
-    /// The value of a mutex, and its time to live in milliseconds.
+    /// The value of a mutex, and its TTL in milliseconds.
     Plain(Option<Vec<u8>>, i64),
-    /// The values of those who share it, each with the time that its lease lasts, and its weight.
+    /// The value, remaining lease time and weight of each holder of a shared lock.
     Shared(Vec<(String, i64, u64)>),
 }
 
-/// The commands that show what is in a key with this on it. Those of a shared lock are to be
-/// carried out at one moment.
+/// Returns the commands that read a key of this primitive. For a shared lock, they must run
+/// atomically.
 pub fn read_commands(primitive: Primitive, index: usize) -> Vec<Vec<String>> {
     let key = key(index);
     let words = |words: &[&str]| words.iter().map(|&word| word.to_owned()).collect();
@@ -148,7 +150,7 @@ pub fn read_commands(primitive: Primitive, index: usize) -> Vec<Vec<String>> {
 }
 
 impl Seen {
-    /// What the answers to these say.
+    /// Parses the replies to `read_commands`.
     pub fn read(primitive: Primitive, answers: &[redis::Value]) -> redis::RedisResult<Self> {
         let answers = answers.to_vec();
         if !primitive.is_shared() {
@@ -163,13 +165,13 @@ impl Seen {
             let more = weights.get(&value).copied().unwrap_or(0);
             (value, end as i64 - now, 1 + more)
         });
-        // A lease that is over is nobody's, whoever takes it away.
+        // An expired lease does not count as a holder, even if it has not been removed yet.
         Ok(Self::Shared(
             holders.filter(|&(_, left, _)| left > 0).collect(),
         ))
     }
 
-    /// What stands for it in a run, and by when it is over.
+    /// Returns the `value`, `shared` and `expires` fields for a run.
     fn summary(self, after: u64) -> (Option<String>, Vec<(String, u64)>, u64) {
         let expires = |ttl: i64| after + (ttl.max(0) as u64 + 1) * MS;
         match self {
@@ -287,7 +289,7 @@ mod tests {
         redis::Value::Array(all.iter().map(|one| text(one)).collect())
     }
 
-    /// At 5.7 s of the server's clock.
+    /// Takes the snapshot at 5.7 s on the server's clock.
     fn summary(members: &[&str], weights: &[&str]) -> (bool, Vec<(String, u64)>) {
         let answers = [texts(&["5", "700999"]), texts(members), texts(weights)];
         let seen = Seen::read(Primitive::Permits, &answers).unwrap();
@@ -314,7 +316,7 @@ mod tests {
         let one = ["permit:a", "5800"];
         assert!(summary(&one, &[]).0);
         assert!(!summary(&one, &["permit:a", "1", "", "1"]).0);
-        // What another was said to weigh is not there any more.
+        // The weight of a holder that has left does not count.
         assert!(summary(&one, &["permit:b", "2", "", "2"]).0);
     }
 

@@ -1,9 +1,9 @@
-//! A control for all that is measured: how late the machine lets a process be.
+//! Measures how long the machine delays a process, as a control for all other timing measurements.
 //!
-//! A thread is woken late on a busy machine, and not at all while its process is stopped. Nothing
-//! of that is the crate's doing. So a control chooses moments and notes when it notices them, by
-//! the same means as what is to be measured. Each beat begins where the one before it ended, so that
-//! no pause falls between two.
+//! A thread wakes up late on a busy machine, and not at all while its process is stopped. Neither
+//! is the crate's fault. The monitor therefore sets timers and records when it notices them, using
+//! the same mechanism as the code being measured. Each tick starts where the previous one ended, so
+//! no pause can fall between two ticks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,11 +16,11 @@ use crate::history::{History, now};
 use crate::worker::emit;
 
 const TICK: Duration = Duration::from_millis(3);
-/// A beat takes this long when nothing is in the way: timers are rounded up to a millisecond.
+/// The longest that an undisturbed tick takes, given that timers are rounded up to a millisecond.
 const MAX_NORMAL_TICK: Duration = Duration::from_millis(5);
 
-/// Notes the pauses of a worker. The way from the timer of a background thread over a token to a
-/// task of the `witness` is that of the tokens of the locks.
+/// Records a worker's pauses. Each tick takes the same path as a lock's cancellation: from a timer
+/// on a background thread, through a cancellation token, to a task on the `witness` runtime.
 pub fn monitor_worker(witness: &Handle) {
     let Ok(runtime) = runtime::Builder::new_current_thread().enable_time().build() else {
         return;
@@ -45,7 +45,7 @@ pub fn monitor_worker(witness: &Handle) {
     });
 }
 
-/// Notes when the runtime on which it is spawned, that of the proxies, did not run.
+/// Records the pauses of the runtime that it is spawned on, which is the proxies' runtime.
 pub async fn monitor_proxies(history: Arc<History>) {
     let mut began = now();
     loop {

@@ -1,14 +1,14 @@
-//! A process that locks as it is told: what `rolling.rs` lets two versions do to each other.
+//! A process that runs lock commands, which `rolling.rs` uses to test two versions together.
 //!
-//! It reads an order a line from stdin, and answers each with a line:
+//! It reads one command per line from stdin, and replies to each with one line:
 //!
-//! * `lock PART KEYS MILLIS`: waits for the lock, with that TTL. `got TOKEN`
-//! * `queue PART KEY COUNT`: waits until so many wait for the lock. `queued`
-//! * `release`: `released`
-//! * `give`: gives the lock away, as text. `lease TEXT`
-//! * `adopt TEXT`: `got TOKEN`
+//! * `lock PART KEYS MILLIS`: acquires the lock with the given TTL. Replies `got TOKEN`
+//! * `queue PART KEY COUNT`: waits until the lock has `COUNT` waiters. Replies `queued`
+//! * `release`: releases the lock. Replies `released`
+//! * `give`: converts the guard into a lease that can be transferred. Replies `lease TEXT`
+//! * `adopt TEXT`: adopts such a lease. Replies `got TOKEN`
 //!
-//! What fails, or cannot be done in time, is answered with `error ORDER: …`.
+//! If a command fails or times out, the reply is `error COMMAND: …`.
 
 use std::error::Error;
 use std::time::Duration;
@@ -21,7 +21,7 @@ use crate::engine::Engine;
 use crate::primitive::Part;
 use crate::worker::{connect, emit, release};
 
-/// Longer than anything takes on a busy machine.
+/// Longer than any command takes, even on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Args, Debug)]

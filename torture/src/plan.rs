@@ -1,4 +1,4 @@
-//! A run: which faults, over which engine, for how long.
+//! The plan for a run: its faults, its engine and its duration.
 
 use std::path::PathBuf;
 
@@ -7,27 +7,27 @@ use crate::faults::{Class, Fault};
 use crate::primitive::{self, Keys, Primitive};
 use crate::protection::Protection;
 
-/// What to do.
+/// The configuration of a run.
 #[derive(Clone, Debug)]
 pub struct Plan {
     pub seconds: u64,
     pub engine: Engine,
-    /// How many there are of servers that do not know each other.
+    /// The number of independent servers.
     pub servers: usize,
-    /// What is on the keys, in turn.
+    /// The primitives, which are assigned to the keys round-robin.
     pub primitives: Vec<Primitive>,
     pub protection: Protection,
     pub seed: u64,
     pub faults: Vec<Fault>,
-    /// How many faults may be under way at once.
+    /// How many faults may be active at the same time.
     pub concurrent_faults: u64,
     pub title: String,
-    /// What half of the workers are, if they are not all this program.
+    /// The executable for half of the workers, if they do not all run this program.
     pub beside: Option<PathBuf>,
 }
 
 impl Plan {
-    /// A run under the faults that a title names.
+    /// Creates a plan with the faults that `title` names.
     pub fn new(title: &str, engine: Engine, servers: usize) -> Result<Self, String> {
         Ok(Self {
             seconds: 10,
@@ -43,7 +43,7 @@ impl Plan {
         })
     }
 
-    /// The same with these primitives on the keys.
+    /// Sets the primitives to use on the keys.
     pub fn with(mut self, primitives: Vec<Primitive>) -> Result<Self, String> {
         let engine = self.engine;
         if let Some(one) = primitives.iter().find(|one| !one.suits(engine)) {
@@ -57,7 +57,7 @@ impl Plan {
         Ok(self)
     }
 
-    /// The same with these options of the workers.
+    /// Sets the workers' protection options.
     pub fn protected_by(mut self, protection: Protection) -> Result<Self, String> {
         if protection.replicas > 0 && self.engine == Engine::Quorum {
             return Err("the servers of a quorum have no replicas to wait for".to_owned());
@@ -74,13 +74,14 @@ impl Plan {
         self.faults.iter().any(|fault| fault.needs_clocks())
     }
 
-    /// Whether the one server has replicas.
+    /// Returns `true` if the plan uses a single server that needs replicas.
     pub fn needs_replicas(&self) -> bool {
         let fails_over = self.faults.iter().any(|fault| fault.is_failover());
         self.engine == Engine::Server && (fails_over || self.protection.replicas > 0)
     }
 
-    /// Whether Redis loses keys in the run, with or without an option that covers that.
+    /// Returns `true` if Redis loses keys during the run, whether or not an option protects against
+    /// that.
     pub fn loses_keys(&self) -> bool {
         let mut faults = self.faults.iter();
         faults.any(|fault| fault.class() == Class::Unsafe)
@@ -94,10 +95,10 @@ impl Plan {
         }
     }
 
-    /// Whether a run without an overlap shows that the checker is blind.
+    /// Returns `true` if an overlap is certain, so that finding none means the checker is broken.
     pub fn must_overlap(&self) -> bool {
         let is_certain = match self.engine {
-            // When others find out by themselves that a master is away, the TTLs are mostly over.
+            // By the time the servers detect a failed master by themselves, most TTLs have expired.
             Engine::Cluster => self.faults == [Fault::Takeover],
             Engine::Sentinel => self.faults == [Fault::Partition],
             Engine::Server | Engine::Quorum => self.faults != [Fault::Lag],
@@ -106,7 +107,7 @@ impl Plan {
     }
 }
 
-/// The faults that a title names.
+/// Returns the faults that `title` names.
 fn named(title: &str, engine: Engine) -> Result<Vec<Fault>, String> {
     let of_class = |class| {
         let all = Fault::ALL.iter().copied();

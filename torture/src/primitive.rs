@@ -1,4 +1,4 @@
-//! Which primitives are on the keys of a run, and what a claim takes of its key.
+//! The primitives that a run uses on its keys, and the part of a key that a claim takes.
 
 use std::time::Duration;
 
@@ -7,15 +7,15 @@ use redlease::{Lock, Locker};
 
 use crate::engine::Engine;
 
-/// How many permits a semaphore has here, and how many are taken at once at most.
+/// The number of permits in a semaphore. `MAX_WEIGHT` is the most that one claim takes.
 pub const LIMIT: u64 = 4;
 pub const MAX_WEIGHT: u64 = 3;
-/// What a writer takes: more than there can be readers.
+/// A writer's weight, which exceeds any possible number of readers.
 const WRITER_WEIGHT: u64 = 1 << 40;
-/// The keys of a run, and the TTL of each in milliseconds.
+/// The TTL of each key in a run, in milliseconds.
 pub const TTLS: [u64; 6] = [300, 400, 500, 650, 800, 1000];
 pub const LONGEST_TTL: Duration = Duration::from_millis(TTLS[TTLS.len() - 1]);
-/// That of the lock for which the workers campaign.
+/// The TTL of the lock that the workers campaign for.
 pub const TERM_TTL: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -30,15 +30,15 @@ pub enum Primitive {
     All,
 }
 
-/// What is on each key.
+/// The primitive used on each key.
 pub type Keys = [Primitive; TTLS.len()];
 
-/// Deals the keys out among some primitives, one after another.
+/// Assigns the primitives to the keys round-robin.
 pub fn assign_keys(primitives: &[Primitive]) -> Keys {
     std::array::from_fn(|key| primitives[key % primitives.len()])
 }
 
-/// The keys of which several can be taken as one.
+/// Returns the keys that can be part of a multi-key lock.
 pub fn multi_key_candidates(keys: &Keys) -> Vec<usize> {
     let is_plain = |key: &usize| !keys[*key].is_shared();
     (0..keys.len()).filter(is_plain).collect()
@@ -54,7 +54,7 @@ impl Primitive {
         }
     }
 
-    /// Whether its holders are beside each other, in a sorted set.
+    /// Returns `true` if the lock can have several holders, which are stored in a sorted set.
     pub fn is_shared(self) -> bool {
         matches!(self, Self::ReadersWriters | Self::Permits)
     }
@@ -64,7 +64,7 @@ impl Primitive {
     }
 }
 
-/// What a claim takes of its key.
+/// The part of a key that a claim takes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Part {
     #[default]
@@ -72,12 +72,12 @@ pub enum Part {
     Reader,
     Writer,
     Permits(u64),
-    /// The mutex, together with those of other keys.
+    /// A mutex that is acquired as part of a multi-key lock.
     OneOfSeveral,
 }
 
 impl Part {
-    /// A handle on that part of the keys: of only one, if it does not take several.
+    /// Creates a handle for this part. Only the first key is used, unless it is a multi-key lock.
     pub fn of(self, locker: &Locker, mut keys: Vec<String>) -> Lock {
         if self == Self::OneOfSeveral {
             return locker.all(keys);
@@ -92,7 +92,7 @@ impl Part {
         }
     }
 
-    /// As one word.
+    /// Formats the part as a single word.
     pub fn to_word(self) -> String {
         match self {
             Self::Mutex => "mutex".to_owned(),
@@ -122,7 +122,7 @@ impl Part {
         }
     }
 
-    /// How much all that are beside it may weigh.
+    /// Returns the maximum total weight of all holders.
     pub fn limit(self) -> u64 {
         match self {
             Self::Mutex | Self::OneOfSeveral => 1,
@@ -135,12 +135,13 @@ impl Part {
         matches!(self, Self::Reader | Self::Writer | Self::Permits(_))
     }
 
-    /// Whether it has a fencing number of its own, and not that of the last writer.
+    /// Returns `true` if it gets its own fencing token, rather than the last writer's.
     pub fn has_own_token(self) -> bool {
         self != Self::Reader
     }
 
-    /// Whether those of a process stand behind one another, so that not each is in Redis' queue.
+    /// Returns `true` if such claims wait in their process's local queue, so that not all of them
+    /// are in the queue in Redis.
     pub fn takes_turns(self) -> bool {
         !matches!(self, Self::Reader | Self::Permits(_))
     }

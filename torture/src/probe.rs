@@ -1,5 +1,6 @@
-//! A holder of its own key, whose key is deleted under it: what nobody else wants must stay away
-//! (P7). In the contended keys a value may come back for a moment, by a heartbeat that ran late.
+//! P7: deletes a key while it is held, and checks that the holder does not recreate it. The probe
+//! uses its own uncontended key, because a late heartbeat can briefly bring back a value in a
+//! contended one.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
@@ -12,12 +13,12 @@ use crate::server::connect;
 
 const KEY: &str = "torture:probe";
 const TTL: Duration = Duration::from_millis(300);
-/// How old the lease is when its key is deleted: so young that a look finds that, and so old that a
-/// renewal has been due, after which Redis tells.
+/// The lease's age when its key is deleted. The first is young enough that a check discovers the
+/// deletion. By the second, a renewal has been due, after which Redis sends a notification.
 const AGES: [Duration; 2] = [Duration::ZERO, Duration::from_millis(150)];
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// Probes until `until`; what it found.
+/// Probes until `until`, and returns the violations found.
 pub async fn run(port: Arc<AtomicU16>, until: u64) -> Vec<String> {
     let mut violations = Vec::new();
     let mut ages = AGES.into_iter().cycle();
@@ -31,17 +32,17 @@ pub async fn run(port: Arc<AtomicU16>, until: u64) -> Vec<String> {
     violations
 }
 
-/// An error is a fault that got in the way: nothing was probed.
+/// Probes once. An error means that a fault interfered and nothing was checked.
 async fn once(port: u16, age: Duration) -> Result<Option<String>, Box<dyn std::error::Error>> {
     let locker = Locker::connect(format!("redis://127.0.0.1:{port}/")).await?;
     let lock = locker.mutex(KEY).ttl(TTL);
-    // Longer, and a try that timed out may yet be carried out after the one that was answered.
+    // If we waited longer, an attempt that timed out could still run after the one that succeeded.
     let Some(guard) = tokio::time::timeout(TTL, lock.try_lock()).await?? else {
         return Ok(None);
     };
     tokio::time::sleep(age).await;
     redis::cmd("DEL").arg(KEY).exec(&mut connect(port)?)?;
-    // By then a renewal has been due.
+    // Wait until a renewal has been due.
     tokio::time::sleep(TTL * 2 / 3).await;
     let value: Option<String> = redis::cmd("GET").arg(KEY).query(&mut connect(port)?)?;
     let is_back = value.is_some_and(|value| value == guard.value());

@@ -1,4 +1,4 @@
-//! The options by which the workers' lockers stay exclusive when Redis loses keys.
+//! The options that let the workers' lockers preserve mutual exclusion when Redis loses keys.
 
 use std::time::Duration;
 
@@ -8,10 +8,10 @@ use redlease::Builder;
 use crate::faults::{Class, Fault};
 use crate::primitive::LONGEST_TTL;
 
-/// How many replicas a master has, where it has any.
+/// The number of replicas per master, in runs that use replicas.
 pub const REPLICAS: u16 = 2;
-/// When the grace of a server is over at the latest: its uptime counts whole seconds, and the first one
-/// does not count.
+/// An upper bound on a server's grace period. Its uptime is reported in whole seconds, and the
+/// first second does not count.
 pub const PAST_GRACE: Duration = Duration::from_millis(3100);
 
 #[derive(Args, Clone, Copy, Debug, Default)]
@@ -31,13 +31,14 @@ pub struct Protection {
 }
 
 impl Protection {
-    /// Whether two guards may be held at once under a fault, with these options.
+    /// Returns the class of a fault when these options are enabled.
     pub fn class_of(self, fault: Fault) -> Class {
         let is_covered = match fault {
             Fault::Partition | Fault::CutOff | Fault::KillMaster | Fault::FreezeMaster => {
                 self.replicas > 0
             }
-            // The old master stays up, and the replica that was not promoted still confirms.
+            // The old master stays up, and the replica that was not promoted still confirms its
+            // writes.
             Fault::SentinelFailover | Fault::Takeover => self.replicas == REPLICAS,
             Fault::RestartEmpty => self.restart_grace,
             _ => false,
@@ -59,7 +60,7 @@ impl Protection {
         builder
     }
 
-    /// As on the command line.
+    /// Returns the options as command-line arguments.
     pub fn to_args(self) -> Vec<String> {
         let replicas = (self.replicas > 0).then(|| format!("--replicas={}", self.replicas));
         let grace = self.restart_grace.then(|| "--restart-grace".to_owned());
@@ -67,8 +68,9 @@ impl Protection {
     }
 }
 
-/// `--beside` builds this program with releases that lack the options; their workers go without. Where
-/// the builder has these methods, its own take precedence.
+/// Fallbacks for when `--beside` builds this program against a release that lacks these options.
+/// Those workers run without them. If the builder has the methods, its inherent ones take
+/// precedence.
 #[allow(dead_code)]
 trait EarlierBuilder: Sized {
     fn wait_for_replicas(self, _count: u32) -> Self {

@@ -1,4 +1,4 @@
-//! The table at the end of a run, and whether the run is good.
+//! Prints the table at the end of a run, and decides whether the run passed.
 
 use std::collections::HashMap;
 
@@ -11,30 +11,31 @@ use crate::resource::Tally;
 use crate::versions::{self, Shares};
 use crate::workers::Usage;
 
-/// How much a worker may grow in a run.
+/// How much a worker's resource usage may grow during a run.
 const MAX_THREAD_GROWTH: u64 = 8;
 const MAX_DESCRIPTOR_GROWTH: u64 = 40;
 const MAX_KILOBYTE_GROWTH: u64 = 64 * 1024;
 
-/// How many holds a run must have, and how many of them after the last fault that loses keys.
+/// The minimum number of holds in a run. `MIN_HOLDS_AFTER` is the minimum after the last fault that
+/// loses keys.
 const MIN_HOLDS: usize = 100;
 const MIN_HOLDS_AFTER: usize = 20;
 
-/// What the release `6bdd33f` takes for a refusal, and later versions for an outage of a cluster.
+/// Errors that release `6bdd33f` treats as refusals, and later versions treat as a cluster outage.
 const REFUSED_BY_OLD_RELEASE: [&str; 3] = ["cluster is down", "slot not served", "non local key"];
 
-/// So ends what is said of a run that shows neither a fault nor that there is none.
+/// The suffix of the message for an inconclusive run.
 const NOTHING_PROVEN: &str = "nothing is proven";
 
 pub struct Outcome {
     pub findings: Findings,
-    /// What was seen of a quorum with a minority in trouble.
+    /// What was observed in a quorum while a minority was failing.
     pub minority: Minority,
-    /// What workers of two versions got, if there are two.
+    /// How many guards each version's workers got, in a run with two versions.
     pub shares: Option<Shares>,
     pub tally: Tally,
     pub hung: Vec<String>,
-    /// What is left on the server at the end, and should not be.
+    /// Keys that should not have been left on the server at the end.
     pub left: Vec<String>,
     pub usage: Vec<(Usage, Usage)>,
     pub lives: usize,
@@ -58,7 +59,7 @@ impl Outcome {
                 .any(|text| error.contains(text));
             let is_mended = self.shares.is_some() && is_known;
             let count = if is_mended { this } else { this + earlier };
-            // No fault here is one that somebody has to mend first.
+            // None of the injected faults requires manual repair, so no call should be refused.
             if error.starts_with("refused") && count > 0 {
                 problems.push(format!("P13: {count} times {error}"));
             }
@@ -80,7 +81,8 @@ impl Outcome {
         problems
     }
 
-    /// Why the run would have been without a violation even if the locks did not work.
+    /// Returns the reason, if any, why the run would have found no violation even with broken
+    /// locks.
     fn lack_of_progress(&self, plan: &Plan) -> Option<String> {
         let Findings {
             holds,
@@ -198,7 +200,7 @@ impl Outcome {
         }
     }
 
-    /// What went on under the faults.
+    /// Prints what happened during the faults.
     fn print_faults(&self, plan: &Plan) {
         if plan.servers > 1 {
             let seen = &self.minority;
@@ -229,7 +231,7 @@ impl Outcome {
         );
     }
 
-    /// The guards, by how their acquisitions waited, and what of a lock they were.
+    /// Prints the number of guards by wait mode and by kind of lock.
     fn print_breakdown(&self) {
         let findings = &self.findings;
         let waits = findings.waits.iter();
@@ -266,12 +268,12 @@ fn has_grown(first: &Usage, last: &Usage) -> bool {
         || last.kilobytes > first.kilobytes + MAX_KILOBYTE_GROWTH
 }
 
-/// Whether a key beside the lock keys should not be there when nobody holds or waits, with so many
-/// milliseconds to live (-1: for ever).
+/// Returns `true` if an auxiliary key should not exist once there are no holders or waiters.
+/// `millis` is its TTL, or -1 if it never expires.
 pub fn is_left_over(key: &str, millis: i64) -> bool {
     // Killed waiters leave a queue that expires by itself.
     let is_counter = key.ends_with(":fence") || key.ends_with(":fence-owner");
-    // The weights of holders go with them.
+    // Weights are removed together with their holders.
     key.ends_with(":lock-weights") || !is_counter && !(0..=10_000).contains(&millis)
 }
 

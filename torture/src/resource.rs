@@ -1,8 +1,8 @@
-//! What the lock protects. It lives in the driver, so that no fault of Redis touches it.
+//! The resource that the locks protect. It lives in the driver, so Redis faults cannot affect it.
 //!
 //! * A log that refuses a token smaller than the largest one seen.
-//! * A counter with the same check, read and written in two steps: no update may be lost.
-//! * A counter without a check: what is lost there is what fencing is for.
+//! * A counter with the same check, read and written in two steps. No update may be lost.
+//! * A counter without the check. Its lost updates show what fencing prevents.
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -54,7 +54,8 @@ impl Resource {
             let answer = match (words[0], numbers.as_deref()) {
                 (verb, Some([key, token, value, lane, life, claim])) => {
                     let key = *key as usize;
-                    // In one step, so that the history has the writes in the order of their effects.
+                    // Do both under one lock, so that the history lists the writes in the order
+                    // they took effect.
                     let answer = history.with(|record| {
                         let (answer, noted) = self.execute(verb, key, *token, *value);
                         if noted {
@@ -76,7 +77,8 @@ impl Resource {
         Ok(())
     }
 
-    /// The answer, `None` for a token that is too old; and whether this is a write under a token.
+    /// Returns the reply, which is `None` for a stale token, and whether the request was a fenced
+    /// write.
     fn execute(&self, verb: &str, key: usize, token: u64, value: u64) -> (Option<u64>, bool) {
         let (Ok(mut keys), Ok(mut tally)) = (self.keys.lock(), self.tally.lock()) else {
             return (None, false);
@@ -95,7 +97,8 @@ impl Resource {
         }
         let accepted = token >= protected.newest;
         if verb == "read" {
-            // Who reads under a token shuts out older ones, or its update could be lost to them.
+            // A fenced read locks out older tokens, whose writes could otherwise cause a lost
+            // update.
             if accepted {
                 protected.newest = token;
             }

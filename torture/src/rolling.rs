@@ -1,5 +1,5 @@
-//! What holds between the processes of two versions during a rolling deployment, step by step. That
-//! they exclude each other while much goes on, the run itself shows.
+//! Checks step by step that two versions work together during a rolling deployment. The main run
+//! checks that they exclude each other under load.
 
 use std::error::Error;
 use std::io::{BufRead, BufReader, Lines, Write};
@@ -12,7 +12,7 @@ use crate::primitive::{LIMIT, Part};
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
-/// What three processes take of a key, one after the other: none fits beside the one before.
+/// The parts of a key that three processes acquire in turn. Each conflicts with the previous one.
 const SEQUENCES: [[Part; 3]; 5] = {
     use Part::{Mutex, OneOfSeveral, Permits, Reader, Writer};
     [
@@ -24,17 +24,18 @@ const SEQUENCES: [[Part; 3]; 5] = {
     ]
 };
 
-/// So long that a waiter asks again by itself only every second.
+/// Long enough that a waiter only sends a heartbeat once a second.
 const TTL: Duration = Duration::from_secs(5);
-/// That of a holder that crashes.
+/// The TTL of a holder that crashes.
 const SHORT_TTL: Duration = Duration::from_millis(300);
-/// Less than that second.
+/// Shorter than the one-second heartbeat interval.
 const MAX_GRANT_DELAY: Duration = Duration::from_millis(500);
 
-/// Lets processes of this program and of an earlier version follow each other, until that fails.
+/// Passes locks between processes of this version and an earlier one, stopping at the first
+/// failure.
 pub fn run(engine: Engine, ports: &[u16], earlier: &Path) -> Result<()> {
     let this = &std::env::current_exe()?;
-    // The waiters are of two versions, and the holder is of either.
+    // The two waiters have different versions, and the holder can have either.
     let orders = [
         [this, this, earlier],
         [this, earlier, this],
@@ -80,7 +81,7 @@ fn run_sequence(engine: Engine, key: &str, parts: [Part; 3], peers: [Peer; 3]) -
     holder.request(&queue(2), "queued")?;
     tokens.push(holder.release_to(&mut next)?);
     tokens.push(next.release_to(&mut last)?);
-    // There is no lease to give away of several keys, nor over a quorum.
+    // A lease cannot be transferred for a multi-key lock or on a quorum.
     if engine != Engine::Quorum && parts[2] != Part::OneOfSeveral {
         let lease = last.request("give", "lease ")?;
         tokens.push(holder.send(&format!("adopt {lease}"))?.token()?);
@@ -104,7 +105,7 @@ fn run_sequence(engine: Engine, key: &str, parts: [Part; 3], peers: [Peer; 3]) -
     Ok(())
 }
 
-/// A process that does what it is told: see `peer.rs`. It ends with the value.
+/// A process that runs commands (see `peer.rs`). It exits when this value is dropped.
 struct Peer {
     child: Child,
     answers: Lines<BufReader<ChildStdout>>,
@@ -112,7 +113,7 @@ struct Peer {
 
 impl Drop for Peer {
     fn drop(&mut self) {
-        // This closes its stdin. It still finishes its releases.
+        // This closes the child's stdin. The child still finishes its releases.
         let _ = self.child.wait();
     }
 }
@@ -144,7 +145,7 @@ impl Peer {
         Ok(self)
     }
 
-    /// The rest of the next answer, which has to begin like this.
+    /// Reads the next reply, which must start with `beginning`, and returns the rest of it.
     fn answer(&mut self, beginning: &str) -> Result<String> {
         let answer = self.answers.next().ok_or("a process ended")??;
         let rest = answer.strip_prefix(beginning).map(str::to_owned);
@@ -155,12 +156,12 @@ impl Peer {
         self.send(order)?.answer(beginning)
     }
 
-    /// Waits for the guard; returns its fencing token.
+    /// Waits until the peer has the lock, and returns its fencing token.
     fn token(&mut self) -> Result<u64> {
         Ok(self.answer("got ")?.parse()?)
     }
 
-    /// Releases the lock, which the next one has to get at once; returns its fencing token.
+    /// Releases the lock, checks that `next` gets it promptly, and returns the new fencing token.
     fn release_to(&mut self, next: &mut Self) -> Result<u64> {
         let released = Instant::now();
         self.send("release")?;

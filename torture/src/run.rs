@@ -1,4 +1,4 @@
-//! One run: servers, workers and faults, and then the check of what happened.
+//! A single run: starts the servers and workers, injects faults, and then checks the history.
 
 use std::error::Error;
 use std::io;
@@ -31,9 +31,9 @@ use crate::versions;
 use crate::workers::Workers;
 
 const WORKERS: usize = 8;
-/// The end of a run is without faults, so that the checker sees everything recover.
+/// No faults are injected at the end of a run, so that the checker can see everything recover.
 const FAULT_FREE_TAIL: u64 = 3000 * MS;
-/// How long the workers may take to end: an unreachable server is put up with for this long.
+/// How long the workers may take to exit. They tolerate an unreachable server for this long.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub async fn run(plan: &Plan) -> Result<Outcome, Box<dyn Error>> {
@@ -86,7 +86,8 @@ pub async fn run(plan: &Plan) -> Result<Outcome, Box<dyn Error>> {
     let usage = workers.measure();
     let finishing = Arc::clone(&workers);
     let hung = tokio::task::spawn_blocking(move || finishing.finish(SHUTDOWN_TIMEOUT)).await?;
-    // What was forgotten, or left by a killed worker, is gone after a TTL and a waiter's life.
+    // Anything left by a forgotten guard or a killed worker expires within a lock's TTL plus a
+    // waiter's TTL.
     tokio::time::sleep(Duration::from_millis(2500)).await;
     let mut left = Vec::new();
     for node in &target.nodes {
@@ -122,7 +123,7 @@ pub async fn run(plan: &Plan) -> Result<Outcome, Box<dyn Error>> {
     })
 }
 
-/// A network's relays cost time, so only runs that can need them have them.
+/// The network's relays add latency, so they are only used in runs that may need them.
 fn launch(plan: &Plan, network: &Network) -> Launch {
     let launch = Launch::with(&PERSISTENT);
     match plan.loses_keys() {
@@ -156,7 +157,7 @@ fn start_nodes(plan: &Plan, launch: &Launch) -> io::Result<Vec<Node>> {
     Ok(nodes.map(node).collect())
 }
 
-/// For each key, the runs of each server, or of its master, whichever that was.
+/// Returns the runs for each key, either on each server or on whichever server was its master.
 fn seen_by(plan: &Plan, observers: Vec<Observer>) -> Vec<Vec<Vec<observer::ValueRun>>> {
     let finished: Vec<_> = observers.into_iter().map(Observer::finish).collect();
     if plan.engine == Engine::Cluster {
@@ -171,7 +172,7 @@ fn seen_by(plan: &Plan, observers: Vec<Observer>) -> Vec<Vec<Vec<observer::Value
     seen
 }
 
-/// Carries out the faults of the plan; returns what the probe found meanwhile.
+/// Injects the plan's faults, and returns the violations that the probe found in the meantime.
 async fn disturb(plan: &Plan, target: &Target, until: u64) -> Result<Vec<String>, Box<dyn Error>> {
     let calm_from = until.saturating_sub(FAULT_FREE_TAIL).max(now());
     let measure = async {
@@ -187,8 +188,8 @@ async fn disturb(plan: &Plan, target: &Target, until: u64) -> Result<Vec<String>
     let probe = async {
         match &target.nodes[..] {
             [only] => probe::run(Arc::clone(&only.links.target), until).await,
-            // A key that is deleted on one server after another is repaired by right, as long
-            // as a majority has it.
+            // On a quorum, a key that is deleted from one server at a time is legitimately restored
+            // as long as a majority still has it.
             _ => Vec::new(),
         }
     };
@@ -200,7 +201,7 @@ async fn disturb(plan: &Plan, target: &Target, until: u64) -> Result<Vec<String>
     );
     first.and(second).map_err(|error| error.to_string())?;
     if target.deployment.is_some() || plan.loses_keys() {
-        // The last fault may have gone on into the calm time.
+        // The last fault may have extended into the fault-free period.
         let ends = |record: &mut Record| record.disturbances.iter().map(|d| d.until).max();
         let calm_until = target.history.with(ends).unwrap_or(0) + FAULT_FREE_TAIL;
         tokio::time::sleep(Duration::from_nanos(calm_until.saturating_sub(now()))).await;
@@ -208,7 +209,7 @@ async fn disturb(plan: &Plan, target: &Target, until: u64) -> Result<Vec<String>
     Ok(probed)
 }
 
-/// Checks what was `seen`: for each key, by each server's observer.
+/// Checks the history against `seen`, which is indexed by key and then by server.
 fn check(
     plan: &Plan,
     target: &Target,
@@ -240,7 +241,7 @@ fn check(
     Ok((findings, minority))
 }
 
-/// P10 at each server of a quorum by itself.
+/// Checks P10 separately on each server of a quorum.
 fn leaks(history: &History, seen: &[Vec<Vec<observer::ValueRun>>], end: u64) -> Vec<String> {
     let mut violations = Vec::new();
     for server in 0..seen[0].len() {
@@ -255,7 +256,7 @@ fn leaks(history: &History, seen: &[Vec<Vec<observer::ValueRun>>], end: u64) -> 
     violations
 }
 
-/// What should not be on the server when nobody holds or waits.
+/// Returns the keys that should not be on the server once there are no holders or waiters.
 fn left_over(server: &testkit::Server) -> redis::RedisResult<Vec<String>> {
     let mut left: Vec<String> = server.query(&["KEYS", "torture:*"])?;
     for key in server.query::<Vec<String>>(&["KEYS", "{torture:*"])? {

@@ -1,4 +1,4 @@
-//! A redis-server of the run's own, that comes back with all that it acknowledged.
+//! A redis-server owned by the run, which keeps all acknowledged writes across a restart.
 
 use std::io;
 use std::ops::Deref;
@@ -9,7 +9,7 @@ use testkit::{Launch, eventually_blocking};
 
 use crate::clock::Clock;
 
-/// Each change is in its log before it is answered, and a replica gets its copy at once.
+/// Arguments that make the server log every write before replying, and sync replicas without delay.
 pub const PERSISTENT: [&str; 6] = [
     "--appendonly",
     "yes",
@@ -18,12 +18,12 @@ pub const PERSISTENT: [&str; 6] = [
     "--repl-diskless-sync-delay",
     "0",
 ];
-/// How long a server is waited for over a connection that passes no proxy.
+/// The timeout for direct connections, which bypass the proxies.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 pub struct Server {
     process: testkit::Server,
-    /// Its clock, if that is not the machine's.
+    /// The server's fake clock, or `None` if it uses the machine's clock.
     clock: Option<Clock>,
 }
 
@@ -35,7 +35,7 @@ impl Server {
         })
     }
 
-    /// Starts a server with a clock of its own.
+    /// Starts a server with a fake clock.
     pub fn start_with_clock(mut launch: Launch) -> io::Result<Self> {
         let clock = Clock::new()?;
         for (name, value) in clock.environment() {
@@ -63,7 +63,7 @@ impl Server {
         Ok(())
     }
 
-    /// Its clock, if it has one of its own.
+    /// Returns the server's fake clock, or an error if it has none.
     pub fn clock(&mut self) -> io::Result<&mut Clock> {
         let error = || io::Error::other("the server goes by the clock of the machine");
         self.clock.as_mut().ok_or_else(error)
@@ -78,7 +78,8 @@ impl Deref for Server {
     }
 }
 
-/// Removes what a server has saved; fails if it has saved nothing. Before Redis 7, that is one file.
+/// Deletes a server's saved data, and fails if there is none. Before Redis 7, the data is a single
+/// file.
 pub fn delete_data(server: &testkit::Server) -> io::Result<()> {
     std::fs::remove_dir_all(server.folder().join("appendonlydir"))
         .or_else(|_| std::fs::remove_file(server.folder().join("appendonly.aof")))

@@ -1,5 +1,5 @@
-//! What the faults are done to, and the plan: which one when, to whom and for how long; seeded and
-//! logged.
+//! The target of the faults, and their schedule: which fault hits what, when, and for how long. The
+//! schedule is seeded and recorded.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -16,27 +16,27 @@ use crate::protection::{PAST_GRACE, Protection};
 use crate::server::Server;
 use crate::workers::Workers;
 
-/// How long it takes until workers that were told to keep their locks have some.
+/// How long it takes for workers to hold some locks after they are told to keep them.
 pub const HEAD_START: Duration = Duration::from_millis(100);
-/// For how long locks are left alone after a failover, so that the next one finds them at work.
+/// The pause after a failover, so that the locks are in use again when the next one happens.
 const PAUSE_AFTER_FAILOVER: Duration = Duration::from_secs(1);
-/// How long a leader is waited for after a fault: longer than the checker allows.
+/// How long to wait for a leader after a fault. This is longer than the checker allows.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// A server, and the ways that lead to it.
+/// A server and the links to it.
 pub struct Node {
     pub server: tokio::sync::Mutex<Server>,
     pub links: Links,
 }
 
 pub struct Target {
-    /// Servers that do not know each other.
+    /// Independent servers.
     pub nodes: Vec<Node>,
-    /// The replicas of the one server, if it has any.
+    /// The single server's replicas, if it has any.
     pub replicas: Option<tokio::sync::Mutex<Replicas>>,
-    /// Servers that know each other.
+    /// The Sentinel or Cluster deployment, if the run uses one.
     pub deployment: Option<tokio::sync::Mutex<Deployment>>,
-    /// How a server is started, and the network that it is in if a fault needs one.
+    /// How to start a server, including its network if a fault needs one.
     pub launch: Launch,
     pub network: Network,
     pub protection: Protection,
@@ -45,21 +45,21 @@ pub struct Target {
     pub outages: Mutex<Vec<Outage>>,
 }
 
-/// What a fault meant to the quorum.
+/// The effect of a fault on the quorum.
 #[derive(Clone, Copy, Debug)]
 pub struct Outage {
     pub from: u64,
     pub until: u64,
-    /// Every worker reached a majority of servers that worked.
+    /// Whether every worker could still reach a majority of working servers.
     pub spares_a_majority: bool,
 }
 
-/// Whom a fault hits, drawn before it begins.
+/// What a fault affects. This is chosen at random before the fault starts.
 pub struct Scope {
     pub lanes: Vec<usize>,
     /// Servers, in ascending order.
     pub nodes: Vec<usize>,
-    /// Ways, as lane and server.
+    /// Links, as pairs of lane and server.
     pub links: Vec<(usize, usize)>,
     pub length: Duration,
 }
@@ -67,14 +67,14 @@ pub struct Scope {
 pub type Outcome = Result<(), Box<dyn std::error::Error + Send + Sync>>;
 
 impl Target {
-    /// Does one of `faults` after another until `until`.
+    /// Injects randomly chosen faults, one at a time, until `until`.
     pub async fn disturb(&self, faults: &[Fault], seed: u64, until: u64) -> Outcome {
         let mut random = fastrand::Rng::with_seed(seed);
         let pause = |random: &mut fastrand::Rng| Duration::from_millis(random.u64(150..700));
         tokio::time::sleep(pause(&mut random)).await;
         while !faults.is_empty() && now() < until {
             let fault = faults[random.usize(..faults.len())];
-            // What one fault draws in its course does not change the next.
+            // Fork the generator, so that one fault's random choices do not affect the next fault.
             self.run_fault(fault, random.fork(), until).await?;
             let rest = if fault.is_failover() {
                 PAUSE_AFTER_FAILOVER
@@ -89,7 +89,8 @@ impl Target {
         Ok(())
     }
 
-    /// Waits until somebody leads. Otherwise the next fault would excuse that nobody did after this one.
+    /// Waits until there is a leader. Otherwise, the next fault would excuse a failure to elect one
+    /// after this fault.
     async fn wait_for_leader(&self) {
         let since = now();
         let is_led = |record: &mut Record| record.terms.iter().any(|term| term.until > since);
@@ -113,7 +114,7 @@ impl Target {
             None => self.inject(fault, &scope, &mut random).await?,
         }
         if self.protection.restart_grace && fault.starts_a_master() {
-            // The fault lasts for as long as the server may grant nothing.
+            // The fault counts as active until the server is allowed to grant locks again.
             tokio::time::sleep(PAST_GRACE).await;
         }
         let until = now();
@@ -141,7 +142,7 @@ impl Target {
         Ok(())
     }
 
-    /// The deployment, for no other fault meanwhile, if the fault is done to it.
+    /// If the fault targets the deployment, locks it to exclude other faults.
     async fn deployment_for(&self, fault: Fault) -> Option<MutexGuard<'_, Deployment>> {
         match (&self.deployment, fault.kind()) {
             (_, Kind::Workers) | (None, _) => None,
@@ -168,7 +169,7 @@ impl Target {
             .await
     }
 
-    /// Has the tasks of these lanes that hold a lock go on with it, unless it is lost.
+    /// Tells the tasks in these lanes to keep the locks that they hold, unless they lose them.
     pub fn linger(&self, lanes: &[usize]) {
         for &lane in lanes {
             self.workers.order(lane, "linger 2000");
@@ -176,7 +177,7 @@ impl Target {
     }
 
     fn scope(&self, fault: Fault, random: &mut fastrand::Rng) -> Scope {
-        // Parts and multiples of the TTLs.
+        // Lengths range from a fraction of a TTL to several TTLs.
         let length = Duration::from_millis(match random.u32(..3) {
             0 => random.u64(50..300),
             1 => random.u64(300..900),
@@ -189,14 +190,14 @@ impl Target {
         let is_small = random.u32(..6) < if fault.class() == Class::Safe { 4 } else { 2 };
         let hit = match self.nodes.len() {
             few @ (0 | 1) => few,
-            // One that lacks what a majority has is no harm.
+            // Promoting a stale replica is harmless if a majority still has the key.
             all if fault == Fault::Promote => random.usize(minority + 1..=all),
             _ if fault == Fault::Lag => 1,
             _ if is_small => random.usize(1..=minority),
             all => random.usize(minority + 1..=all),
         };
         let nodes = self.random_nodes(hit, random);
-        // Half of the time a worker loses all servers, else only some.
+        // Half of the time, a worker loses all servers. Otherwise, it only loses some.
         let lost = match self.nodes.len() {
             count if count > 1 && (fault == Fault::CutLinks || random.bool()) => {
                 random.usize(1..count)
@@ -211,7 +212,7 @@ impl Target {
         }
     }
 
-    /// Ways from each of `lanes` to so many servers.
+    /// Picks the links from each of `lanes` to `lost` random servers.
     pub fn links(
         &self,
         lanes: &[usize],
@@ -237,7 +238,7 @@ impl Target {
         nodes
     }
 
-    /// How many servers may fail without a loss.
+    /// Returns how many servers can fail while leaving a majority.
     pub fn minority(&self) -> usize {
         self.nodes.len().saturating_sub(1) / 2
     }
@@ -254,7 +255,7 @@ impl Target {
         }
     }
 
-    /// Does something with the proxies on some ways.
+    /// Calls `change` on the proxy of each link.
     pub fn change(&self, links: &[(usize, usize)], change: impl Fn(&Proxy)) {
         for &(lane, node) in links {
             change(self.nodes[node].links.lane(lane));

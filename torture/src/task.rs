@@ -1,5 +1,5 @@
-//! What a task does, over and over: wait for a lock of some kind in one of several ways, hold it for
-//! a while, write under it, and give it up in one of several ways.
+//! The loop that each task runs: wait for some kind of lock in one of several ways, hold it for a
+//! while, write while holding it, and release it in one of several ways.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ pub async fn run(worker: Arc<Worker>, index: usize) {
         let choice = LockChoice::choose(arguments, &mut random);
         let ttl = choice.ttl();
         let lock = choice.lock(&worker).ttl(ttl);
-        // One that will be forgotten must end by itself.
+        // If the guard will be forgotten, its lease has to end by itself.
         let is_forgotten = random.u32(..600) == 0;
         let at_least = random_min_hold(ttl, &mut random).filter(|_| !is_forgotten);
         let lock = match at_least {
@@ -80,7 +80,8 @@ pub async fn run(worker: Arc<Worker>, index: usize) {
 
 /// What to lock.
 struct LockChoice {
-    /// In the order in which they are named; only of one that takes several there is more than one.
+    /// In the order in which they are passed to the locker. Only a multi-key lock has more than
+    /// one.
     keys: Vec<usize>,
     part: Part,
 }
@@ -102,7 +103,7 @@ impl LockChoice {
         }
     }
 
-    /// That key and one or two others, in any order.
+    /// Chooses `chosen` and one or two other keys, in random order.
     fn several(keys: &Keys, chosen: usize, random: &mut fastrand::Rng) -> Self {
         let mut others = multi_key_candidates(keys);
         others.retain(|&other| other != chosen);
@@ -121,7 +122,7 @@ impl LockChoice {
         self.part.of(&worker.locker, keys)
     }
 
-    /// That of the key which expires first.
+    /// Returns the shortest TTL among the keys.
     fn ttl(&self) -> Duration {
         let shortest = self.keys.iter().map(|&key| TTLS[key]).min();
         Duration::from_millis(shortest.unwrap_or(0))
@@ -133,7 +134,8 @@ impl LockChoice {
     }
 }
 
-/// Asks who holds the lock: all of them at one moment, so they must fit beside each other.
+/// Lists the lock's holders. The list is an atomic snapshot, so their total weight must be within
+/// the limit.
 async fn count_holders(worker: &Worker, lock: &Lock, choice: &LockChoice) {
     let answer = tokio::select! {
         answer = lock.holders() => answer,
@@ -161,10 +163,10 @@ enum WaitMode {
     Lock,
     TryLockFor,
     TryLock,
-    /// Cancelled in the middle: early, when a request is under way.
+    /// Cancels the acquire early, while a request is in flight.
     CancelEarly,
     Cancel,
-    /// On a runtime that is shut down while the guard lives.
+    /// Acquires on a runtime that is shut down while the guard is still alive.
     OwnRuntime,
 }
 
@@ -250,7 +252,7 @@ async fn acquire_on_own_runtime(lock: Lock) -> Option<LockGuard> {
     tokio::task::spawn_blocking(work).await.ok().flatten()
 }
 
-/// Now and then, for how long a lock is to stay taken: mostly briefly, at times for longer than its TTL.
+/// Occasionally returns a minimum hold time. It is usually short, but sometimes exceeds the TTL.
 fn random_min_hold(ttl: Duration, random: &mut fastrand::Rng) -> Option<Duration> {
     match random.u32(..1000) {
         0 => Some(ttl.mul_f64(0.5 + random.f64())),
@@ -263,7 +265,7 @@ async fn unlock_after(worker: &Worker, slot: &Slot, time: Duration) {
     let Some(guard) = worker.take(slot, "left-taken") else {
         return;
     };
-    // Beforehand, because the process can be killed during the call.
+    // Report this first, because the process may be killed during the call.
     emit(&format!(
         "keeps {} {} {}",
         slot.number,
@@ -304,7 +306,7 @@ async fn release_randomly(worker: &Arc<Worker>, slot: &Arc<Slot>, random: &mut f
     }
 }
 
-/// The time under a lock.
+/// A critical section.
 struct Section<'a> {
     worker: &'a Worker,
     slot: &'a Slot,
@@ -314,8 +316,9 @@ struct Section<'a> {
 
 impl Section<'_> {
     async fn work(&self, resource: &mut Resource, random: &mut fastrand::Rng, ttl: Duration) {
-        // Mostly short, so that the lock often changes hands; now and then up to three TTLs. These
-        // few take a third of the time of all keys. Of readers, who can do it together, more do so.
+        // Most sections are short, so that the lock changes hands often. A few last up to three
+        // TTLs, and those account for a third of the time on all keys. Readers get more long
+        // sections, because they can run concurrently.
         let often = match self.choice.part {
             Part::Reader => 935,
             _ => 950,
@@ -326,12 +329,12 @@ impl Section<'_> {
             _ => ttl.mul_f64(3.0 * random.f64()),
         };
         match self.choice.part {
-            // Others read beside it, under the same number.
+            // Other readers run concurrently, with the same fencing token.
             Part::Reader => {
                 self.request(resource, "read", 0).await;
                 self.hold_for(length).await;
             }
-            // Others work beside it, each under a number of its own.
+            // Other holders run concurrently, each with its own fencing token.
             Part::Permits(_) => self.hold_for(length).await,
             Part::Writer if random.u32(..4) == 0 => {
                 self.write(resource, length / 2).await;
@@ -343,14 +346,15 @@ impl Section<'_> {
         }
     }
 
-    /// What only one may do at a time.
+    /// Does the work that requires exclusive access.
     async fn write(&self, resource: &mut Resource, length: Duration) {
         self.log(resource).await;
         let unfenced = self.request(resource, "read-unfenced", 0).await;
         let fenced = self.request(resource, "read", 0).await;
         self.hold_for(length).await;
         if let Some(value) = fenced {
-            // A careless holder: it does not ask whether it is lost. The token stops it.
+            // A careless holder, which does not check whether its lease is lost. Fencing has to
+            // stop it.
             self.request(resource, "write", value + 1).await;
         }
         if let Some(value) = unfenced
@@ -374,7 +378,8 @@ impl Section<'_> {
         }
     }
 
-    /// Makes a writer a reader; at times it is told twice, or given up in the middle.
+    /// Downgrades a writer to a reader. Sometimes the call is repeated, or cancelled partway
+    /// through.
     async fn downgrade(&self, random: &mut fastrand::Rng) {
         let Some(guard) = self.slot.share() else {
             return;

@@ -1,15 +1,16 @@
-//! Workers of two versions of the crate: which is which, and whether each gets its share of the locks.
+//! Checks that workers running two versions of the crate each get a fair share of the locks.
 
 use std::collections::BTreeMap;
 
 use crate::history::{Record, is_earlier};
 
-/// Half of the workers are of each, so this is half of what one gets on average.
+/// Each version runs half of the workers, so this is half of its expected share.
 const LEAST_SHARE: f64 = 0.25;
-/// Of fewer guards, a share says nothing.
+/// With fewer guards than this, the shares are not meaningful.
 const MIN_GUARDS: usize = 200;
 
-/// How many guards of each part of a lock the workers of this version and of the earlier one got.
+/// For each kind of lock, the number of guards acquired by the current version and by the earlier
+/// one.
 pub type Shares = BTreeMap<String, [usize; 2]>;
 
 pub fn shares(record: &Record) -> Shares {
@@ -21,7 +22,7 @@ pub fn shares(record: &Record) -> Shares {
     shares
 }
 
-/// P11: neither version starves beside the other.
+/// P11: neither version starves the other.
 pub fn starved(shares: &Shares) -> Vec<String> {
     let mut violations = Vec::new();
     for (kind, &[this, earlier]) in shares {

@@ -1,5 +1,5 @@
-//! One worker process: its tasks contend for the locks, and a thread of its own asks each guard
-//! all the time whether it is lost, whatever the tasks' runtime is doing.
+//! A worker process. Its tasks contend for the locks, while a separate thread continuously checks
+//! whether each guard is lost, regardless of what the tasks' runtime is doing.
 
 use std::collections::HashMap;
 use std::error::Error;
@@ -21,7 +21,8 @@ use crate::protection::Protection;
 use crate::{pause_monitor, task};
 
 const SAMPLE_EVERY: Duration = Duration::from_millis(2);
-/// How often a "no" of `is_lost` is written down; the last one before another answer always is.
+/// How often to report that `is_lost` returned `false`. The last such result before a change is
+/// always reported.
 const NOTE_EVERY: u64 = 8 * MS;
 const THREADS: usize = 2;
 const TASKS: usize = 4;
@@ -67,7 +68,7 @@ impl Arguments {
     }
 }
 
-/// The main function of a worker process: connects, and starts its tasks.
+/// The entry point of a worker process. Connects and starts the tasks.
 pub fn run(arguments: Arguments) -> Result<(), Box<dyn Error>> {
     let runtime = runtime::Builder::new_multi_thread()
         .worker_threads(THREADS)
@@ -115,11 +116,11 @@ pub fn run(arguments: Arguments) -> Result<(), Box<dyn Error>> {
         let _ = worker.locker.close(Duration::from_secs(2)).await;
         Ok::<_, tokio::task::JoinError>(())
     })?;
-    // Guards that were forgotten, and threads that sample, end here.
+    // Exiting disposes of any forgotten guards and the sampling threads.
     std::process::exit(0)
 }
 
-/// A guard under observation. Whoever gives it up takes it out.
+/// Holds a guard that is being observed. The task takes the guard out to release it.
 pub struct Slot {
     pub number: u64,
     pub token: u64,
@@ -132,32 +133,33 @@ impl Slot {
         Arc::into_inner(guard)
     }
 
-    /// The guard, for a moment in which nobody takes it out.
+    /// Returns a shared reference to the guard, which must be dropped before the guard is taken
+    /// out.
     pub fn share(&self) -> Option<Arc<LockGuard>> {
         self.guard.lock().ok()?.clone()
     }
 
-    /// Whether the guard is there and not lost.
+    /// Returns `true` if the slot still has its guard and the lease is not lost.
     pub fn is_held(&self) -> bool {
         let guard = self.guard.lock();
         guard.is_ok_and(|guard| guard.as_ref().is_some_and(|guard| !guard.is_lost()))
     }
 }
 
-/// What the tasks of a worker share.
+/// State shared by a worker's tasks.
 pub struct Worker {
     pub arguments: Arguments,
     pub locker: Locker,
     pub stop: CancellationToken,
     pub slots: Mutex<HashMap<u64, Arc<Slot>>>,
     pub numbers: AtomicU64,
-    /// Until when the holders of locks go on with their sections, unless they are lost.
+    /// Holders stay in their critical sections until this time, unless they lose their locks.
     pub linger_until: AtomicU64,
-    /// Where the falls of tokens are noticed: no task can block it.
+    /// The runtime that observes the cancellation tokens. The worker's tasks cannot block it.
     pub witness: Handle,
 }
 
-/// The name by which a network knows the processes of a lane.
+/// Returns the name that identifies a lane's processes to the network.
 pub fn client_name(lane: usize) -> String {
     format!("worker-{lane}")
 }
@@ -167,7 +169,7 @@ pub fn owner_label(lane: usize, life: usize) -> String {
     format!("{}.{life}", client_name(lane))
 }
 
-/// Connects to what is at these ports as the client with this name, however long it takes.
+/// Connects to the given ports as `client`, retrying until it succeeds.
 pub async fn connect(
     engine: Engine,
     ports: &[u16],
@@ -197,17 +199,17 @@ pub async fn connect(
     }
 }
 
-/// `unlock`, by the name that it has in each version of the crate.
+/// Calls `unlock` by a name that exists in every version of the crate.
 #[allow(deprecated)]
 pub async fn release(guard: LockGuard) -> Result<(), redlease::Error> {
     guard.release().await.map(|_| ())
 }
 
-/// `unlock_after` for the release that has only its former name. Where the guard has the method, its own takes
-/// precedence.
+/// Provides `unlock_after` for the release that only has it under its old name. If the guard has
+/// the method, its inherent one takes precedence.
 #[allow(dead_code)]
 pub trait EarlierGuard {
-    /// Never says that Redis has confirmed it.
+    /// Never reports that Redis confirmed the call.
     async fn unlock_after(self, time: Duration) -> Result<(), ()>;
 }
 
@@ -219,11 +221,11 @@ impl EarlierGuard for LockGuard {
     }
 }
 
-/// Writes a line of history at once: a killed process must not take it along.
+/// Writes a line of history immediately, so that it is not lost if the process is killed.
 pub fn emit(line: &str) {
     let mut output = std::io::stdout().lock();
     if output.write_all(format!("{line}\n").as_bytes()).is_err() {
-        // The driver has gone.
+        // The driver has exited.
         std::process::exit(3);
     }
 }
@@ -233,7 +235,7 @@ impl Worker {
         self.numbers.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Puts a guard under observation.
+    /// Starts observing a guard.
     pub fn observe(self: &Arc<Self>, number: u64, guard: LockGuard) -> Arc<Slot> {
         let got = now();
         emit(&format!(
@@ -265,16 +267,17 @@ impl Worker {
         slot
     }
 
-    /// Ends the observation and gives the guard back.
+    /// Stops observing a guard and returns it.
     pub fn take(&self, slot: &Slot, how: &str) -> Option<LockGuard> {
         let guard = slot.take();
         emit(&format!("end {} {} {how}", slot.number, now()));
         guard
     }
 
-    /// Asks each guard all the time.
+    /// Polls every guard in a loop.
     pub fn sample(&self) {
-        // When the guard's last "no" was, its deadline then, and when one was last written down.
+        // For each guard: when it was last seen held, its deadline then, and when that was last
+        // reported.
         let mut last: HashMap<u64, Sample> = HashMap::new();
         loop {
             std::thread::sleep(SAMPLE_EVERY);
@@ -294,7 +297,7 @@ impl Worker {
         }
     }
 
-    /// Takes orders from the driver; its end is ours.
+    /// Reads commands from the driver, and exits if the driver does.
     pub fn listen(&self, tasks: &Handle) {
         for line in std::io::stdin().lines() {
             let Ok(line) = line else { break };
@@ -325,7 +328,7 @@ struct Sample {
 }
 
 impl Sample {
-    /// Asks once; says whether the guard has gone.
+    /// Samples the guard once. Returns `true` if the guard is gone.
     fn poll(&mut self, slot: &Slot) -> bool {
         let Ok(guard) = slot.guard.lock() else {
             return true;
@@ -353,8 +356,8 @@ impl Sample {
             emit(&format!("lost {} {before} {after} {reason}", slot.number));
             return false;
         }
-        // The clock may only have been read at `before`, so no later moment is certain; the
-        // deadline only grows while the lease is held, and `remaining` is read after `before`.
+        // `is_lost` may have read the clock as early as `before`, so no later time is certain. The
+        // deadline only increases while the lease is held, and `remaining` is read after `before`.
         let remaining = guard.remaining().as_nanos() as u64;
         self.held = before;
         if remaining > 0 {

@@ -1,4 +1,4 @@
-//! The worker processes, as their parent sees them.
+//! Manages the worker processes from the parent.
 
 use std::io::{self, BufRead, BufReader, Write};
 use std::path::PathBuf;
@@ -15,7 +15,8 @@ use crate::primitive::Primitive;
 use crate::protection::Protection;
 use crate::worker::Arguments;
 
-/// How long a process has until what it uses is compared: on a busy machine it takes time to start.
+/// How long a process runs before its resource usage is measured. Startup can be slow on a busy
+/// machine.
 const WARM_UP: Duration = Duration::from_secs(2);
 
 pub struct Workers {
@@ -37,11 +38,11 @@ struct Lane {
     child: Option<(Child, ChildStdin)>,
     began: Option<Instant>,
     reader: Option<JoinHandle<()>>,
-    /// What the present process used at its first measurement, and at the last.
+    /// The current process's resource usage at its first and latest measurements.
     first_and_last_usage: Option<(Usage, Usage)>,
 }
 
-/// What a process has of the system.
+/// A process's resource usage.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Usage {
     pub threads: u64,
@@ -79,7 +80,7 @@ impl Workers {
         Ok(workers)
     }
 
-    /// Waits until each has asked for a lock: a fault before that would meet nobody.
+    /// Waits until every worker has requested a lock. A fault before then would have no effect.
     pub async fn wait_until_active(&self) {
         let has_called = |lane| {
             self.history
@@ -117,7 +118,8 @@ impl Workers {
         });
     }
 
-    /// Measures what the processes use; those that lived through two measurements can be compared.
+    /// Measures the workers' resource usage, and returns each process's first and latest
+    /// measurements.
     pub fn measure(&self) -> Vec<(Usage, Usage)> {
         let mut all = Vec::new();
         for lane in 0..self.count() {
@@ -137,7 +139,7 @@ impl Workers {
         all
     }
 
-    /// Ends all workers; names those that do not end by themselves.
+    /// Stops all workers, and reports those that had to be killed.
     pub fn finish(&self, timeout: Duration) -> Vec<String> {
         self.ending.store(true, Ordering::SeqCst);
         for lane in 0..self.count() {

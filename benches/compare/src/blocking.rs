@@ -1,4 +1,4 @@
-//! The load of a program without async: each thread runs `let _guard = lock.lock()?` in a loop.
+//! The load of a synchronous program: each thread runs `let _guard = lock.lock()?` in a loop.
 
 use std::thread;
 use std::time::Duration;
@@ -10,11 +10,11 @@ use crate::floor::{RELEASE, set_if_free, value_for};
 use crate::load::{Report, cpu_time, now};
 use crate::scoped::Scoped;
 
-/// Acquires and releases the lock of a key. Each thread has one.
+/// Acquires and releases the lock for a key. Each thread has its own `Cycle`.
 pub type Cycle = Box<dyn FnMut(&str) -> Result<()> + Send>;
 
-/// Connects for this many threads. Those of redlease share one locker, and those of redis-rs have a
-/// connection each.
+/// Creates one cycle per thread. With redlease, the threads share a locker. With redis-rs, each has
+/// its own connection.
 pub fn connect(contender: Contender, store: &Store, threads: usize) -> Result<Vec<Cycle>> {
     let [url] = &store.urls[..] else {
         bail!("the blocking load has one server");

@@ -1,4 +1,4 @@
-//! What is compared, and what a load needs from each.
+//! The libraries being compared, and the interface that a load needs from each.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use anyhow::Result;
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
-/// How long a key outlives a holder that crashed, unless a scenario says otherwise.
+/// How long a key outlives a crashed holder, unless a scenario overrides it.
 pub const TTL: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ValueEnum)]
@@ -23,7 +23,7 @@ pub enum Contender {
 }
 
 impl Contender {
-    /// Those of a usual run.
+    /// The contenders in a normal run.
     pub const ALL: [Self; 5] = [
         Self::Floor,
         Self::Redlease,
@@ -32,7 +32,7 @@ impl Contender {
         Self::AsyncRedisLock,
     ];
 
-    /// Those of a run beside another build.
+    /// The contenders when comparing with another build.
     pub const BUILDS: [Self; 3] = [Self::Floor, Self::Redlease, Self::OtherBuild];
 
     pub fn name(self) -> &'static str {
@@ -46,19 +46,19 @@ impl Contender {
         }
     }
 
-    /// Whether it sends `SET` itself, instead of calling it in a script.
+    /// Returns `true` if it sends `SET` directly, rather than calling it from a script.
     pub fn sends_set(self) -> bool {
         matches!(self, Self::Floor | Self::Rslock | Self::RslockEager)
     }
 }
 
-/// Where the locks are.
+/// The servers that store the locks.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Store {
-    /// One server, those of a quorum, or those of a cluster.
+    /// The URL of a single server, or the URLs of a quorum or cluster.
     pub urls: Vec<String>,
     pub is_cluster: bool,
-    /// For how many replicas redlease waits.
+    /// How many replicas redlease waits for.
     pub wait_for_replicas: u32,
 }
 
@@ -68,20 +68,21 @@ pub trait Client: Clone + Send + Sync + Sized + 'static {
 
     fn connect(store: &Store) -> impl Future<Output = Result<Self>> + Send;
 
-    /// A handle on one key, which a task can use for many cycles.
+    /// Creates a handle for one key, which a task can reuse for many cycles.
     fn lock(&self, key: &str, ttl: Duration) -> Self::Lock;
 }
 
 pub trait Lock: Send + 'static {
     type Guard: Send + 'static;
 
-    /// Waits for the lock without a limit.
+    /// Waits for the lock, with no timeout.
     fn acquire(&mut self) -> impl Future<Output = Result<Self::Guard>> + Send;
 
-    /// Releases it, and waits for the answer.
+    /// Releases the lock and waits for the reply.
     fn release(&mut self, guard: Self::Guard) -> impl Future<Output = Result<()>> + Send;
 
-    /// Ends a guard as a program does at the end of a scope: drops it if that releases the lock.
+    /// Disposes of a guard as a program would at the end of a scope: by dropping it, if that
+    /// releases the lock.
     fn end_scope(&mut self, guard: Self::Guard) -> impl Future<Output = Result<()>> + Send {
         self.release(guard)
     }

@@ -1,4 +1,4 @@
-//! What a server counts, and what it costs.
+//! A server's command counts and CPU time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,9 +7,9 @@ use anyhow::{Context, Result};
 use testkit::Server;
 
 pub struct Counts {
-    /// How often each command was called, scripts' own calls included.
+    /// How often each command was called, including calls from scripts.
     calls: BTreeMap<String, u64>,
-    /// CPU time of the process, user and system.
+    /// The process's user and system CPU time.
     cpu: Duration,
 }
 
@@ -43,11 +43,12 @@ impl Counts {
         self.cpu.saturating_sub(earlier.cpu)
     }
 
-    /// Requests since an earlier count.
+    /// Returns the number of requests since an earlier count.
     ///
-    /// A request is what a client sends. `INFO commandstats` counts what a script calls as well,
-    /// so these are told apart by name: scripts, connection and channel commands are requests,
-    /// and `SET` is one if this client sends it (`sends_set`; its scripts call none).
+    /// A request is a command that a client sends. `INFO commandstats` also counts the commands
+    /// that scripts call, so they are distinguished by name. Scripts, connection commands and
+    /// channel commands are requests. `SET` is one too if the client sends it directly
+    /// (`sends_set`), in which case its scripts never call it.
     pub fn requests_since(&self, earlier: &Self, sends_set: bool) -> u64 {
         let request = |name: &str| {
             let parent = name.split('|').next().unwrap_or(name);

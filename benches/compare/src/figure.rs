@@ -1,4 +1,4 @@
-//! Figures of a slice, and what many slices have in common.
+//! Computes figures for a slice, and summarizes them across slices.
 
 use std::time::Duration;
 
@@ -9,7 +9,8 @@ impl Sample {
         self.counts.iter().sum::<u64>() as f64 / self.slice.as_secs_f64()
     }
 
-    /// Jain's index over all tasks of all processes: 1 is fair, 1/tasks is one task taking all.
+    /// Jain's fairness index over all tasks in all processes. It is 1 if they get equal shares, and
+    /// 1/tasks if one task gets everything.
     pub fn fairness(&self) -> f64 {
         let sum: f64 = self.counts.iter().map(|&count| count as f64).sum();
         let squares: f64 = self
@@ -32,7 +33,7 @@ impl Sample {
         self.cpu.as_secs_f64() * 1e6 / self.acquired as f64
     }
 
-    /// The share of one core that the client's processes used, in per cent.
+    /// The CPU usage of the client processes, as a percentage of one core.
     pub fn client_load(&self) -> f64 {
         100.0 * self.cpu.as_secs_f64() / self.slice.as_secs_f64()
     }
@@ -45,7 +46,7 @@ impl Sample {
         self.lost as f64
     }
 
-    /// From the end of one holder's section to the start of the next one's, on average, in ms.
+    /// The mean time from the end of one critical section to the start of the next, in ms.
     pub fn hand_off_millis(&self) -> f64 {
         let gaps = self
             .held
@@ -67,7 +68,7 @@ impl Sample {
         self.wait_at(1.0) / self.wait_at(0.5)
     }
 
-    /// That part of the waits is not longer than this, in ms.
+    /// Returns the given quantile of the wait times, in ms.
     fn wait_at(&self, part: f64) -> f64 {
         let mut waits: Vec<u64> = self
             .held
@@ -107,7 +108,8 @@ impl Spread {
     }
 }
 
-/// Two significant digits, which is what a noisy machine supports, in groups of three.
+/// Formats a figure with thousands separators and two significant digits, which is all the
+/// precision that a noisy machine allows.
 pub fn text(figure: f64) -> String {
     if !figure.is_finite() {
         return "–".to_owned();

@@ -1,5 +1,6 @@
-//! The floor: `SET key value NX PX ttl`, and a compare-and-delete in Lua, over one multiplexed
-//! connection of redis-rs, or over that of its cluster client. No waiting, no renewal, no fencing: whatever a lock adds is above it.
+//! The baseline: `SET key value NX PX ttl` and a compare-and-delete script, over one multiplexed
+//! redis-rs connection or its cluster client. It has no waiting, renewal or fencing, so it is a
+//! lower bound on the cost of a lock.
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -21,7 +22,8 @@ pub static RELEASE: LazyLock<Script> = LazyLock::new(|| {
 const RENEW: &str = "if redis.call('GET', KEYS[1]) == ARGV[1] then \
      return redis.call('PEXPIRE', KEYS[1], ARGV[2]) end return 0";
 
-/// How many renewals go out at once: about what an event loop finds due together.
+/// The number of renewals per pipeline. This is roughly how many an event loop would find due at
+/// the same time.
 const BATCH: usize = 100;
 
 #[derive(Clone)]
@@ -95,7 +97,7 @@ impl Client for Floor {
     }
 }
 
-/// As long as a value of redlease.
+/// Returns a value of about the same length as redlease's values.
 pub fn value_for(key: &str) -> String {
     format!("00000000-0000-4000-8000-000000000000:host/{key}")
 }
@@ -126,7 +128,7 @@ impl Lock for BareLock {
     }
 }
 
-/// Many keys of one connection, renewed in pipelines.
+/// Many keys that are renewed in pipelines over one connection.
 pub struct Renewals {
     connection: Connection,
     script: Script,

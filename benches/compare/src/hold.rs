@@ -1,4 +1,5 @@
-//! Many guards held and renewed at once, against a loop of as many bare renewals.
+//! Holds and renews many guards concurrently, compared with a loop that sends the same number of
+//! bare renewals.
 
 use std::time::Duration;
 
@@ -10,18 +11,18 @@ use crate::contender::{Lock, Renewing};
 use crate::floor::{Floor, Renewals};
 use crate::load::{Report, cpu_time};
 
-/// How many acquire at once.
+/// The number of tasks that acquire concurrently.
 const TASKS: usize = 50;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Hold {
     pub guards: usize,
     pub ttl: Duration,
-    /// How long they are watched.
+    /// How long to measure while the guards are held.
     pub watch: Duration,
 }
 
-/// Acquires the guards, lets a TTL pass, and watches what holding them costs.
+/// Acquires the guards, waits for one TTL, and then measures the cost of holding them.
 pub async fn run<C: Renewing>(client: C, hold: &Hold) -> Result<Report> {
     let before = resident();
     let mut tasks = JoinSet::new();
@@ -41,7 +42,8 @@ pub async fn run<C: Renewing>(client: C, hold: &Hold) -> Result<Report> {
             anyhow::Ok(own)
         });
     }
-    // Not moved into one list: the freed lists would count as memory of the guards.
+    // Keep the lists separate. If they were merged, the freed lists would count towards the guards'
+    // memory.
     let mut guards = Vec::with_capacity(TASKS);
     while let Some(own) = tasks.join_next().await {
         guards.push(own??);
@@ -61,7 +63,7 @@ pub async fn run<C: Renewing>(client: C, hold: &Hold) -> Result<Report> {
     })
 }
 
-/// The same number of renewals without a lock: each key every third of the TTL.
+/// Sends the same number of renewals without a lock library, renewing each key three times per TTL.
 pub async fn bare(client: Floor, hold: &Hold) -> Result<Report> {
     let mut renewals = Renewals::start(client, hold.guards, hold.ttl).await?;
     let mut tick = tokio::time::interval(hold.ttl / 3);
@@ -80,7 +82,7 @@ pub async fn bare(client: Floor, hold: &Hold) -> Result<Report> {
     Ok(report)
 }
 
-/// Resident memory of this process, in bytes; 0 where the system does not tell.
+/// Returns this process's resident memory in bytes, or 0 if the system does not report it.
 fn resident() -> f64 {
     let statm = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
     let pages = statm.split(' ').nth(1).and_then(|word| word.parse().ok());

@@ -1,5 +1,5 @@
-//! A link to a server that delays all bytes. It uses threads, because tokio's timers count whole
-//! milliseconds, and a round trip within a data centre is shorter.
+//! A proxy that delays all traffic to and from a server. It uses threads because tokio's timers
+//! have millisecond resolution, and a round trip within a data centre is shorter than that.
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -16,14 +16,14 @@ const BUFFER: usize = 64 * 1024;
 /// How many round trips are timed for [`Link::round_trip_millis`].
 const PINGS: usize = 101;
 
-/// Takes connections until it is dropped.
+/// Accepts connections until it is dropped.
 pub struct Link {
     address: SocketAddr,
     is_closed: Arc<AtomicBool>,
 }
 
 impl Link {
-    /// Leads to a loopback port. Each direction takes `delay`, and what the machine adds.
+    /// Creates a link to a loopback port. Each direction takes `delay`, plus scheduling overhead.
     pub fn in_front_of(port: u16, delay: Duration) -> io::Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0")?;
         let link = Self {
@@ -49,7 +49,7 @@ impl Link {
         format!("redis://{}/", self.address)
     }
 
-    /// The median time of a `PING`.
+    /// Returns the median round-trip time of a `PING`.
     pub fn round_trip_millis(&self) -> Result<f64> {
         let mut connection = redis::Client::open(self.url())?.get_connection()?;
         let ping = |_| {
@@ -64,13 +64,13 @@ impl Link {
 impl Drop for Link {
     fn drop(&mut self) {
         self.is_closed.store(true, Ordering::SeqCst);
-        // Wakes the thread that accepts.
+        // Wake up the accepting thread.
         let _ = TcpStream::connect(self.address);
     }
 }
 
-/// Passes one direction on, until its sender hangs up. One thread reads and another writes, so that
-/// bytes that wait do not delay those behind them.
+/// Forwards one direction until the sender disconnects. Reading and writing use separate threads,
+/// so that delayed bytes do not hold up the ones behind them.
 fn forward(mut from: TcpStream, mut to: TcpStream, delay: Duration) -> io::Result<()> {
     to.set_nodelay(true)?;
     let (sender, in_flight) = mpsc::channel();

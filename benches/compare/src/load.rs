@@ -1,4 +1,4 @@
-//! A load, as one process runs it.
+//! Runs a load within one process.
 
 use std::time::Duration;
 
@@ -8,21 +8,21 @@ use serde::{Deserialize, Serialize};
 
 use crate::contender::{Client, Lock, TTL};
 
-/// What each task of each process does until the slice is over.
+/// What every task in every process does until the slice ends.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Cycles {
     pub tasks: usize,
-    /// The key that all tasks want; without one, each task has its own.
+    /// The key that all tasks contend for. If `None`, each task has its own key.
     pub key: Option<String>,
     /// How long a task holds the lock.
     pub section: Duration,
-    /// How long it rests before it wants the lock again.
+    /// How long a task pauses before it acquires the lock again.
     pub pause: Duration,
-    /// Whether to report the time of each acquisition, and not only their number.
+    /// Whether to report the timing of each acquisition, rather than just the count.
     pub timed: bool,
 }
 
-/// One acquisition, by the clock that all processes share, in nanoseconds.
+/// The timestamps of one acquisition, in nanoseconds on a clock that all processes share.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Held {
     pub asked: u64,
@@ -30,17 +30,17 @@ pub struct Held {
     pub until: u64,
 }
 
-/// What one process did.
+/// The results from one process.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Report {
     /// For each task, the cycles that it completed within the slice.
     pub counts: Vec<u64>,
-    /// All acquisitions, those that ended after the slice included.
+    /// The total number of acquisitions, including those that finished after the slice.
     pub acquired: u64,
     pub held: Vec<Held>,
-    /// CPU time of the process, user and system, from the start of the load to its end.
+    /// The process's user and system CPU time over the duration of the load.
     pub cpu: Duration,
-    /// Resident memory that a held guard added, in bytes.
+    /// The additional resident memory per held guard, in bytes.
     pub resident: f64,
     pub lost: u64,
 }
@@ -102,7 +102,7 @@ pub fn now() -> u64 {
     time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
 }
 
-/// CPU time of this process, all threads, user and system.
+/// Returns this process's user and system CPU time, across all threads.
 pub fn cpu_time() -> Duration {
     let time = clock_gettime(ClockId::ProcessCPUTime);
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)

@@ -1,5 +1,5 @@
-//! redlease beside the least that a lock on Redis costs and beside its peers, on redis-servers
-//! that this program starts on free loopback ports.
+//! Compares redlease with other lock libraries and with the minimum cost of a lock on Redis. The
+//! program starts its own redis-servers on free loopback ports.
 
 #![allow(unreachable_pub, reason = "the modules of a program")]
 
@@ -79,7 +79,7 @@ enum Role {
     Worker,
 }
 
-/// The settings of a smoke run: all that is run is run once, and shortly.
+/// The settings for a smoke run: a single round with short slices.
 const QUICK: (usize, Duration) = (1, Duration::from_millis(50));
 
 fn main() -> Result<()> {
@@ -104,7 +104,7 @@ fn main() -> Result<()> {
     if scenarios.is_empty() {
         scenarios.extend(Scenario::value_variants());
         if arguments.beside.is_some() {
-            // The workers of some releases do not know these loads.
+            // The workers of some releases do not support these loads.
             use Scenario::{Blocking, BlockingLink, Replica, Scoped, ScopedLink};
             let unknown = [ScopedLink, Scoped, BlockingLink, Blocking, Replica];
             scenarios.retain(|scenario| !unknown.contains(scenario));
@@ -199,7 +199,7 @@ fn setting(scale: Scale, contenders: &'static [Contender]) -> Result<Setting> {
     })
 }
 
-/// The number of cores, and their model where the system tells it.
+/// Describes the number of cores, and the CPU model if the system reports it.
 fn processor() -> String {
     let info = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let model = info.lines().find(|line| line.starts_with("model name"));
@@ -209,7 +209,7 @@ fn processor() -> String {
     }
 }
 
-/// The version of a package that this program was built with.
+/// Returns the version of a package that this program was built with.
 fn version(package: &str) -> Result<&'static str> {
     let lock = include_str!("../../../Cargo.lock");
     let name = format!("name = \"{package}\"\nversion = \"");

@@ -1,5 +1,5 @@
-//! Rounds of slices: in each round every contender has its turn, so that whatever else the
-//! machine does disturbs all of them alike. Figures are compared within a round.
+//! Runs rounds of time slices. Every contender gets one slice per round, so that background
+//! activity on the machine affects them all equally. Figures are compared within a round.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,21 +15,22 @@ use crate::link::Link;
 use crate::load::{Held, Report, now};
 use crate::worker::{Load, Task, Worker};
 
-/// From the word "go" to the start of a slice: all processes have heard it by then.
+/// The delay between sending "go" and the start of a slice, so that every process receives it in
+/// time.
 const HEAD_START: Duration = Duration::from_millis(10);
 
-/// A load, and who carries it.
+/// A load, and the contenders that run it.
 #[derive(Clone)]
 pub struct Case {
     pub contenders: Vec<Contender>,
     pub servers: usize,
-    /// Whether each server has its share of the slots of a cluster.
+    /// Whether the servers form a cluster, with the slots divided between them.
     pub is_cluster: bool,
-    /// Whether the only server has a replica.
+    /// Whether the single server has a replica.
     pub has_replica: bool,
-    /// For how many replicas redlease waits.
+    /// How many replicas redlease waits for.
     pub wait_for_replicas: u32,
-    /// What a link to a server takes in each direction, if it is not the loopback.
+    /// The one-way delay of the link to each server, or `None` for a direct loopback connection.
     pub delay: Option<Duration>,
     /// Whether the first server's process is stopped while the load runs.
     pub frozen: bool,
@@ -38,17 +39,17 @@ pub struct Case {
     pub slice: Duration,
     pub rounds: usize,
     pub threads: usize,
-    /// The program of [`Contender::OtherBuild`], if it takes part.
+    /// The executable for [`Contender::OtherBuild`], if it takes part.
     pub other_build: Option<PathBuf>,
 }
 
-/// What one contender did in one slice.
+/// One contender's results for one slice.
 pub struct Sample {
     pub slice: Duration,
-    /// For each task of all processes, the cycles that it completed within the slice.
+    /// The number of cycles that each task in each process completed within the slice.
     pub counts: Vec<u64>,
     pub acquired: u64,
-    /// All acquisitions by their time, if the load reports them.
+    /// All acquisitions in chronological order, if the load reports them.
     pub held: Vec<Held>,
     pub cpu: Duration,
     pub resident: f64,
@@ -57,10 +58,10 @@ pub struct Sample {
     pub server_cpu: Duration,
 }
 
-/// For each contender, one sample a round.
+/// One sample per round for each contender.
 pub type Samples = BTreeMap<Contender, Vec<Sample>>;
 
-/// Runs a case on servers of its own.
+/// Runs a case on its own set of servers.
 pub fn run(case: &Case) -> Result<Samples> {
     let servers = if case.is_cluster {
         Cluster::with(&ClusterOptions {
@@ -76,7 +77,7 @@ pub fn run(case: &Case) -> Result<Samples> {
             .map(|_| Launch::default().start())
             .collect::<io::Result<Vec<_>>>()?
     };
-    // A replica is neither used nor counted.
+    // The replica is not used directly or included in the counts.
     let servers = &servers[..case.servers];
     let links = case.delay.map(|delay| {
         let links = servers.iter().map(|one| Link::in_front_of(one.port, delay));
@@ -106,7 +107,8 @@ fn slice(case: &Case, contender: Contender, servers: &[Server], urls: &[String])
     if let Load::Cycles(cycles) = &mut load
         && let Some(key) = &mut cycles.key
     {
-        // What one leaves behind does not meet another.
+        // Give each contender its own key, so that it is not affected by what another leaves
+        // behind.
         *key = format!("{key}:{contender:?}");
     }
     let mut workers = (0..case.processes)

@@ -1,5 +1,5 @@
-//! Another build of the crate, to be measured beside this one: the program `compare` of a commit, whose
-//! workers understand what this one tells its own.
+//! Another build of the crate to compare this one with. It is the `compare` program from another
+//! commit, whose workers must understand the same commands as ours.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -7,7 +7,8 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use testkit::{export_commit, run};
 
-/// The program that was named, or that of the commit that was, which is built if it is not there yet.
+/// Returns the executable for `build`, which is either a path or a commit. A commit is built if it
+/// is not cached yet.
 pub fn program(build: &str) -> Result<PathBuf> {
     let named = Path::new(build);
     if named.is_file() {
@@ -40,7 +41,7 @@ fn build_commit(commit: &str, folder: &Path, program: &Path) -> Result<()> {
     cargo.args(["build", "--locked", "-p", "compare", "--manifest-path"]);
     cargo.arg(source.join("Cargo.toml"));
     cargo.arg("--target-dir").arg(&target);
-    // As this program was built.
+    // Use the same profile that this program was built with.
     let profile = match cfg!(debug_assertions) {
         true => "debug",
         false => {

@@ -1,7 +1,7 @@
-//! redlease. The one file that knows its API.
+//! The adapter for redlease's async API.
 //!
-//! Defaults throughout: fencing, hand-over within the process for 10 ms, renewal every third of
-//! the TTL.
+//! It uses the defaults throughout: fencing, a 10 ms handover window within the process, and
+//! renewal every third of the TTL.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! The peers, as their documentation says, with the best settings that were found for this load.
+//! Adapters for the other libraries. They follow each library's documentation, with the best
+//! settings that we found for this load.
 
 use std::time::Duration;
 
@@ -8,22 +9,24 @@ use rslock::{LockGuard, LockManager};
 
 use crate::contender::{Client, Lock, Renewing, Store};
 
-/// rslock: one `LockManager` a process, `acquire`, which waits without a limit, and
-/// `release().await`. It has no renewal outside its `using`.
+/// rslock, with one `LockManager` per process. It uses `acquire`, which waits indefinitely, and
+/// `release().await`. rslock only renews locks inside `using`.
 ///
-/// Its waiters try again after a random time below `set_retry`'s delay, which is 200 ms by default.
-/// A long one leaves the holder undisturbed, so an empty section turns over fastest with it; a
-/// short one hands over sooner and is fairer. No single one is the best, so both are measured.
+/// Waiters retry after a random time of up to the `set_retry` delay, which defaults to 200 ms. A
+/// long delay leaves the holder undisturbed, which gives the highest throughput for an empty
+/// critical section. A short delay gives faster handovers and is fairer. Neither is best in every
+/// case, so both are measured.
 #[derive(Clone)]
 pub struct Rslock(LockManager);
 
-/// rslock with the retry delay that had the shortest hand-off of 200, 100, 50, 20, 10 and 5 ms.
+/// rslock with the retry delay that gave the fastest hand-off, out of 200, 100, 50, 20, 10 and
+/// 5 ms.
 #[derive(Clone)]
 pub struct RslockEager(LockManager);
 
 pub const RSLOCK_EAGER_RETRY: Duration = Duration::from_millis(10);
 
-/// rslock's own default, which `set_retry` wants beside a delay.
+/// rslock's default retry count, which `set_retry` requires along with the delay.
 const RSLOCK_TRIES: u32 = 3;
 
 pub struct RslockLock {
@@ -81,11 +84,11 @@ impl Lock for RslockLock {
     }
 }
 
-/// async-redis-lock: one `Locker` a process, no bound on the wait, renewal every third of the
-/// TTL, and `release().await`.
+/// async-redis-lock, with one `Locker` per process, no timeout, renewal every third of the TTL, and
+/// `release().await`.
 ///
-/// Its waiters try again at a fixed interval. Its default of 100 ms starves most of them here;
-/// 10 ms had a hand-off ten times shorter, and lost no throughput.
+/// Waiters retry at a fixed interval. The default of 100 ms starves most of them under this load.
+/// With 10 ms, hand-offs were ten times faster and throughput was no lower.
 #[derive(Clone)]
 pub struct AsyncRedisLock(Locker);
 

@@ -1,4 +1,4 @@
-//! The scenarios: which loads, for whom, and which figures count.
+//! The scenarios, each with its loads, its contenders and the figures to report.
 
 use std::path::Path;
 use std::time::Duration;
@@ -50,26 +50,26 @@ pub enum Scenario {
     Held,
 }
 
-/// How much is measured.
+/// How much to measure.
 #[derive(Clone, Copy)]
 pub struct Scale {
     pub slice: Duration,
     pub rounds: usize,
     pub threads: usize,
-    /// A smoke run, whose figures say nothing.
+    /// Whether this is a smoke run, whose figures are meaningless.
     pub quick: bool,
 }
 
-/// A figure of a sample.
+/// A figure that is computed from a sample.
 #[derive(Clone, Copy)]
 pub struct Figure {
     pub name: &'static str,
     pub of: fn(&Sample) -> f64,
-    /// Whom redlease is compared with.
+    /// The contender that redlease is compared with.
     pub against: Option<Contender>,
 }
 
-/// A row or more of the table.
+/// One or more rows of the table.
 pub struct Entry {
     pub label: String,
     pub case: Case,
@@ -107,11 +107,11 @@ const fn figure(name: &'static str, of: fn(&Sample) -> f64, against: Option<Cont
     Figure { name, of, against }
 }
 
-/// Who is compared where nobody waits, and on a quorum.
+/// The contenders for uncontended loads on a single server, a cluster and a quorum.
 const SINGLE: [Contender; 4] = [Floor, Redlease, Rslock, AsyncRedisLock];
 const CLUSTER: [Contender; 2] = [Floor, Redlease];
 const QUORUM: [Contender; 2] = [Redlease, Rslock];
-/// And where they wait for each other.
+/// The contenders for contended loads.
 const WAITING: [Contender; 4] = [Redlease, Rslock, RslockEager, AsyncRedisLock];
 const WAITING_QUORUM: [Contender; 3] = [Redlease, Rslock, RslockEager];
 
@@ -120,7 +120,7 @@ const SECTION: Duration = Duration::from_millis(5);
 const PAUSE: Duration = Duration::from_millis(10);
 /// Half of a round trip over a slow link.
 const ONE_WAY: Duration = Duration::from_millis(10);
-/// What a link within a data centre adds in each direction. Sleeping and passing on take longer still.
+/// The one-way delay of a link within a data centre. Sleeping and forwarding add to it.
 pub const ONE_WAY_NEARBY: Duration = Duration::from_micros(200);
 
 impl Scenario {
@@ -238,7 +238,7 @@ impl Scenario {
 }
 
 impl Entry {
-    /// Compares with another build of the crate, in the place of other libraries.
+    /// Compares with another build of the crate instead of with other libraries.
     pub fn compared_with_build(mut self, program: &Path) -> Self {
         self.case.contenders = Contender::BUILDS
             .into_iter()
@@ -258,7 +258,7 @@ impl Scale {
         self
     }
 
-    /// Few rounds, for what takes long and varies little.
+    /// Limits the number of rounds, for slow loads with little variance.
     fn fewer(mut self) -> Self {
         self.rounds = self.rounds.min(3);
         self
@@ -302,19 +302,20 @@ impl Scale {
         }
     }
 
-    /// Releases that are awaited, over a link.
+    /// The load that awaits each release, over a link.
     fn awaited_link(self, tasks: usize) -> Entry {
         let mut case = self.one_server(1, cycles(tasks, None), &SINGLE);
         case.delay = Some(ONE_WAY_NEARBY);
         entry(&count(tasks, "task"), case, [CYCLES, REQUESTS])
     }
 
-    /// Guards that go out of scope.
+    /// The loads that let guards go out of scope.
     fn scoped(self, delay: Option<Duration>) -> Vec<Entry> {
         let entries = scoped_loads(&[1, 16, 256]).map(|(label, load)| {
             let contenders = match load.names {
                 Names::New => &[Redlease, Rslock, AsyncRedisLock][..],
-                // async-redis-lock would find its own key, and only its pause between tries be measured.
+                // async-redis-lock would find its own key still set, so we would only be measuring
+                // its retry interval.
                 Names::OnePerTask => &[Redlease, Rslock][..],
             };
             let mut case = self.case(1, contenders);
@@ -324,7 +325,7 @@ impl Scale {
         entries.collect()
     }
 
-    /// Guards of the blocking API that go out of scope.
+    /// The loads that let guards of the blocking API go out of scope.
     fn blocking(self, delay: Option<Duration>) -> Vec<Entry> {
         let rate = figure(CYCLES_PER_SECOND, Sample::cycles_per_second, Some(Floor));
         let entries = scoped_loads(&[1, 16]).map(|(label, load)| {
@@ -335,7 +336,7 @@ impl Scale {
         entries.collect()
     }
 
-    /// Many guards at once.
+    /// The load that holds many guards at the same time.
     fn held(self) -> Entry {
         let (guards, ttl, watch) = match self.quick {
             true => (200, Duration::from_millis(300), Duration::from_millis(300)),
@@ -352,8 +353,8 @@ impl Scale {
         entry("1 process", case, figures)
     }
 
-    /// A server with a replica, for which redlease waits if `awaited` is 1. The floor never waits, and
-    /// shows whether two rows were measured under the same conditions.
+    /// A server with one replica, which redlease waits for if `awaited` is 1. The baseline never
+    /// waits, so it shows whether two rows were measured under the same conditions.
     fn replica(self, tasks: usize, awaited: u32) -> Entry {
         let mut case = self.one_server(1, cycles(tasks, None), &[Floor, Redlease]);
         case.has_replica = true;
@@ -367,7 +368,7 @@ impl Scale {
         entry(&label, case, [rate, requests])
     }
 
-    /// Beside redis-rs' cluster client.
+    /// Compares with the cluster client of redis-rs.
     fn cluster(self, tasks: usize) -> Entry {
         let mut case = self.quorum(3, 1, cycles(tasks, None), &CLUSTER);
         case.is_cluster = true;
@@ -391,7 +392,7 @@ fn entry(label: &str, case: Case, figures: impl Into<Vec<Figure>>) -> Entry {
     }
 }
 
-/// The loads of scoped guards for these numbers of tasks, each with its label.
+/// Returns the labelled scoped-guard loads for each number of tasks.
 fn scoped_loads(tasks: &[usize]) -> impl Iterator<Item = (String, Scoped)> {
     let names = [("new names", Names::New), ("own name", Names::OnePerTask)];
     names.into_iter().flat_map(move |(label, names)| {

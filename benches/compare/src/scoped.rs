@@ -1,4 +1,4 @@
-//! The load of a program that makes a handle, locks it, and lets the guard go out of scope.
+//! The load of a program that creates a handle, locks it, and lets the guard go out of scope.
 
 use std::time::Duration;
 
@@ -17,14 +17,14 @@ pub struct Scoped {
 /// Which keys a task locks.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub enum Names {
-    /// A key that was never used, in each cycle.
+    /// A new key in every cycle.
     New,
     /// The same key in each cycle, which no other task uses.
     OnePerTask,
 }
 
 impl Names {
-    /// The key of a task's cycle of this number.
+    /// Returns the key that a task uses in the given cycle.
     pub fn key(self, task: &str, cycle: u64) -> String {
         match self {
             Self::New => format!("{task}:{cycle}"),
@@ -38,7 +38,8 @@ pub async fn run<C: Client>(client: C, scoped: Scoped, (start, end): (u64, u64))
     let cpu = cpu_time();
     let tasks: Vec<_> = (0..scoped.tasks)
         .map(|number| {
-            // With the start of the slice, because a peer may leave keys behind when its process ends.
+            // Include the slice's start time, because another library may leave keys behind when
+            // its process exits.
             let prefix = format!("scoped:{start}:{number}");
             tokio::spawn(task(client.clone(), prefix, scoped.names, end))
         })
@@ -53,7 +54,7 @@ pub async fn run<C: Client>(client: C, scoped: Scoped, (start, end): (u64, u64))
     Ok(report)
 }
 
-/// Returns how many cycles ended within the slice, and how many there were.
+/// Returns the number of cycles that finished within the slice, and the total number of cycles.
 async fn task<C: Client>(client: C, prefix: String, names: Names, end: u64) -> Result<(u64, u64)> {
     let mut count = 0;
     loop {

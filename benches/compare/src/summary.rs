@@ -1,4 +1,4 @@
-//! The page of the guide: the few figures that a user cares about.
+//! Generates the guide's benchmark page, which shows the few figures that matter to users.
 
 use std::fmt::Write;
 
@@ -13,8 +13,8 @@ use crate::scenario::Scenario::{
 use crate::scenario::{CYCLES_PER_SECOND, SERVER_MICROS};
 use crate::table::{Row, Setting};
 
-/// A row of the page: what it is called there, and its scenario and label in the full table. Each shows
-/// the cycles in a second.
+/// A row on the page: its name there, and its scenario and label in the full table. Every row shows
+/// cycles per second.
 type Line = (&'static str, Scenario, &'static str);
 
 const OVER_A_LINK: [Line; 11] = [

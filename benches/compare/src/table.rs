@@ -1,4 +1,4 @@
-//! The figures as a Markdown table.
+//! Formats the figures as a Markdown table.
 
 use std::fmt::Write;
 
@@ -8,26 +8,26 @@ use crate::measure::Samples;
 use crate::peers;
 use crate::scenario::{Entry, Figure, Scenario};
 
-/// What the figures were taken with, in words.
+/// A description of the conditions under which the figures were measured.
 pub struct Setting {
-    /// Who has a column.
+    /// The contenders that have a column.
     pub contenders: &'static [Contender],
-    /// What a `PING` takes over the short link.
+    /// The round-trip time of a `PING` over the short link.
     pub round_trip_millis: f64,
     pub versions: String,
     pub run: String,
-    /// The command line that takes the figures again.
+    /// The command that repeats the measurements.
     pub command: String,
 }
 
-/// One figure of all contenders.
+/// One figure, for all contenders.
 pub struct Row {
     pub scenario: Scenario,
     pub label: String,
     pub figure: &'static str,
-    /// The medians of all rounds.
+    /// Each contender's median across all rounds.
     pub medians: Vec<(Contender, f64)>,
-    /// redlease's median over another one's, with the range of the ratios within a round.
+    /// redlease's median divided by another contender's, with the range of the per-round ratios.
     pub ratio: Option<(Contender, Spread)>,
 }
 
@@ -67,7 +67,7 @@ impl Row {
         found.map(|&(_, median)| median)
     }
 
-    /// As a line of the table.
+    /// Formats the row as a line of the table.
     pub fn line(&self, setting: &Setting) -> String {
         let mut line = format!(
             "| {}: {} | {} |",
@@ -88,7 +88,7 @@ impl Row {
     }
 }
 
-/// The head of the table.
+/// Returns the table's header.
 pub fn head(setting: &Setting) -> String {
     let mut names = String::new();
     for contender in setting.contenders {
@@ -100,7 +100,7 @@ pub fn head(setting: &Setting) -> String {
     )
 }
 
-/// The page with all figures, which stands beside this program.
+/// Returns the page with the full results, which is this program's README.
 pub fn page(setting: &Setting, rows: &[Row]) -> String {
     let lines: Vec<String> = rows.iter().map(|row| row.line(setting)).collect();
     format!(

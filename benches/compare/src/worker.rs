@@ -1,7 +1,8 @@
-//! A process of a load: this program again, told over its standard input what to do.
+//! A worker process, which is another instance of this program that receives its instructions on
+//! stdin.
 //!
-//! Each contender's processes are new in each slice, so that neither CPU time nor memory of one
-//! is counted to another.
+//! Every slice starts new processes, so that one contender's CPU time and memory are never
+//! attributed to another.
 
 use std::io::{BufRead, BufReader, Write, stdin, stdout};
 use std::path::Path;
@@ -19,10 +20,11 @@ use crate::load::{self, Cycles, Report};
 use crate::peers::{AsyncRedisLock, Rslock, RslockEager};
 use crate::scoped::{self, Scoped};
 
-/// What takes this much longer than its slice is stuck.
+/// A worker that overruns its slice by this much is considered stuck.
 const STUCK_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Cycles on a key of its own, before the load: so that scripts are known and connections open.
+/// The number of cycles to run on a private key before the load, to load the scripts and open the
+/// connections.
 const WARM_UP: usize = 50;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -30,7 +32,7 @@ pub enum Load {
     Cycles(Cycles),
     Hold(Hold),
     Scoped(Scoped),
-    /// The same without async, with a thread for each task.
+    /// Like `Scoped`, but synchronous, with one thread per task.
     Blocking(Scoped),
 }
 
@@ -39,23 +41,24 @@ pub struct Task {
     pub contender: Contender,
     pub store: Store,
     pub load: Load,
-    /// The number of this process among those of the load.
+    /// This process's index among the load's processes.
     pub process: usize,
-    /// Threads of its runtime.
+    /// The number of threads in its runtime.
     pub threads: usize,
 }
 
-/// The beginning and the end of a slice, on the clock that all processes share.
+/// The start and end of a slice, on the clock that all processes share.
 type Slice = (u64, u64);
 
-/// A process that contends; killed with the value.
+/// A worker process, which is killed when this value is dropped.
 pub struct Worker {
     child: Child,
     output: BufReader<ChildStdout>,
 }
 
 impl Worker {
-    /// `program`: of another build; else it is this one.
+    /// Starts a worker from `program` if it belongs to another build, or from this executable
+    /// otherwise.
     pub fn start(program: Option<&Path>, task: &Task) -> Result<Self> {
         let program = program.map_or_else(std::env::current_exe, |other| Ok(other.to_owned()))?;
         let mut child = Command::new(program)
@@ -69,7 +72,7 @@ impl Worker {
         Ok(worker)
     }
 
-    /// Waits until it is connected and warm.
+    /// Waits until the worker has connected and warmed up.
     pub fn wait_ready(&mut self) -> Result<()> {
         let line = read_line(&mut self.output)?;
         ensure!(line == "ready", "a worker said {line:?}");
@@ -104,7 +107,7 @@ impl Drop for Worker {
     }
 }
 
-/// What a worker process does.
+/// The entry point of a worker process.
 pub fn main() -> Result<()> {
     let task: Task = receive()?;
     let report = match task.load {
@@ -190,7 +193,8 @@ async fn begin() -> Result<Slice> {
     tokio::task::spawn_blocking(block_until_slice).await?
 }
 
-/// Says that this process is ready, and waits for its slice. An end of the input ends it.
+/// Reports that this process is ready, and waits for its slice. Fails if stdin is closed, which
+/// ends the process.
 fn block_until_slice() -> Result<Slice> {
     let mut output = stdout();
     output.write_all(b"ready\n")?;

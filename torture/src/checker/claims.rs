@@ -1,4 +1,4 @@
-//! What the claims say of each other.
+//! Checks that compare claims with each other.
 
 use std::collections::HashMap;
 
@@ -8,8 +8,8 @@ use crate::history::{Claim, MS};
 use crate::primitive::Part;
 
 impl Checker<'_> {
-    /// P1: at no instant do certain claims of a key weigh more than the limit. Of mutexes that means
-    /// no two, of readers and writers that a writer is alone.
+    /// P1: the total weight of the claims that certainly hold a key never exceeds the limit. This
+    /// means that a mutex has at most one holder, and that a writer excludes all other holders.
     pub(super) fn overlaps(&mut self, key: usize, claims: &[&Claim]) {
         let shares = claims.iter().flat_map(|claim| {
             let shares = claim.shares().into_iter();
@@ -52,7 +52,7 @@ impl Checker<'_> {
         }
     }
 
-    /// P1: those who were said to hold a key at one moment fit beside each other.
+    /// P1: the holders that are listed for a key at any one moment must fit within its limit.
     pub(super) fn overfull_holder_lists(&mut self) {
         if self.class == Class::Safe {
             for overfull_holder_list in &self.record.overfull_holder_lists {
@@ -63,7 +63,7 @@ impl Checker<'_> {
         }
     }
 
-    /// P8: the tokens of all but readers are unique, and grow in real time.
+    /// P8: fencing tokens are unique and increase in real time, except for readers' tokens.
     pub(super) fn tokens(&mut self, key: usize, by_got: &[&Claim]) {
         let numbered = || by_got.iter().filter(|claim| claim.part.has_own_token());
         let guards = || numbered().filter_map(|c| Some((*c, c.guard.as_ref()?)));
@@ -94,8 +94,8 @@ impl Checker<'_> {
         }
     }
 
-    /// P8: a reader's token is not smaller than that of a writer that came before it, and smaller
-    /// than that of one that comes after it.
+    /// P8: a reader's token is at least as large as any earlier writer's token, and smaller than
+    /// any later writer's token.
     pub(super) fn reader_tokens(&mut self, key: usize, by_got: &[&Claim]) {
         let of = |part| {
             by_got
@@ -127,7 +127,7 @@ impl Checker<'_> {
             if let Some((largest, since)) = last
                 && token < largest
             {
-                // A reader does not make a counter anew that a fault took.
+                // A reader does not recreate a counter that was lost in a fault.
                 if self.keeps_what_it_confirmed(since, reader.got) {
                     self.violation(format!(
                         "P8: key {key}: token {token} of reader {lane} came after {largest}"
@@ -147,7 +147,7 @@ impl Checker<'_> {
         }
     }
 
-    /// Fencing: a token that was accepted belongs to one claim, and none is accepted after a
+    /// Fencing: an accepted token belongs to only one claim, and no token is accepted after a
     /// larger one.
     pub(super) fn fenced_writes(&mut self) {
         let mut owners = HashMap::new();
@@ -169,7 +169,7 @@ impl Checker<'_> {
         }
     }
 
-    /// P6: nobody takes a lock away while its lease lasts.
+    /// P6: a lock is never removed or stolen before its lease expires.
     pub(super) fn losses(&mut self, claims: &[&Claim]) {
         for claim in claims {
             let Some(guard) = &claim.guard else { continue };
@@ -192,7 +192,7 @@ impl Checker<'_> {
     }
 }
 
-/// As what two held a shared lock.
+/// Describes the roles of two overlapping holders of a shared lock.
 fn describe_overlap(one: Part, other: Part, used: u64) -> String {
     let (one_is, other_is) = (one.to_word(), other.to_word());
     match one {
@@ -244,7 +244,7 @@ mod tests {
             scenario.claim(hold(0, 3, (180, 400)).of(Permits(count)))
         };
         permits(2, 300).assert_no_violation();
-        // Until one of them has gone.
+        // The overlap lasts until one of the holders leaves.
         permits(3, 300)
             .assert_violation("P1: key 0 was held by workers 1 and 0 at once for 20.000 ms");
         permits(3, 180).assert_no_violation();
@@ -344,7 +344,7 @@ mod tests {
 
     #[test]
     fn p1_a_guard_that_was_never_sampled_as_held_causes_no_overlap() {
-        // Paused between the guard's coming and the first question, by which it was lost.
+        // The worker was paused after it got the guard, and the lease was lost by the first sample.
         let scenario = Scenario::new().claim(hold(0, 1, (900, 900)).called(100));
         scenario
             .claim(hold(1, 2, (800, 1000)).called(100))
@@ -364,7 +364,7 @@ mod tests {
 
     #[test]
     fn p8_duplicate_tokens_are_reported() {
-        // Both were called before either came, so that their order says nothing.
+        // Both calls started before either returned, so their tokens may be in any order.
         let scenario = Scenario::new().claim(hold(0, 7, (100, 200)));
         let scenario = scenario.claim(hold(1, 7, (250, 300)).called(50));
         scenario.assert_violation("P8: key 0: two tokens 7");

@@ -1,41 +1,44 @@
-//! What was done to whom, and when: bounds on what must happen count from its end.
+//! Tracks which workers were disrupted, and when. Liveness bounds are measured from the end of a
+//! disruption.
 
 use crate::faults::{Class, Fault};
 use crate::history::{MS, Record};
 use crate::observer::{LONGEST_GAP, ValueRun};
 
-/// How long after a fault its after-effects may last: retries back off for half a second.
+/// How long the effects of a fault may last after it ends. Retries back off for half a second.
 pub const RECOVERY: u64 = 1500 * MS;
-/// A pause that is shorter makes no request time out, and so has no after-effects.
+/// Shorter pauses do not cause any request to time out, so they need no recovery time.
 const MIN_HARMFUL_PAUSE: u64 = 100 * MS;
-/// One that is shorter than half the life of a waiter does not cost it its place in a queue.
+/// A pause shorter than this, half of a waiter's TTL, does not cost the waiter its queue position.
 const LONG_PAUSE: u64 = 250 * MS;
-/// A request that a fault has kept is carried out this soon after the fault.
+/// A request that was delayed by a fault runs within this time after the fault ends.
 const DELIVERY_DELAY: u64 = 100 * MS;
 
-/// From, until.
+/// A start time and an end time.
 pub type Span = (u64, u64);
 
 pub struct Disruptions {
     lanes: Vec<Lane>,
-    /// Those under which Redis forgets a lock.
+    /// The faults that make Redis lose locks.
     pub unsafe_faults: Vec<(Fault, Span)>,
 }
 
-/// What was done to a lane or to all, in order and merged.
+/// The disruptions that affected one lane, including those that affected all lanes, sorted and
+/// merged.
 #[derive(Default)]
 struct Lane {
-    /// With the time of recovery.
+    /// The disruptions, including their recovery time.
     disturbed_spans: Vec<Span>,
-    /// What can keep a request, as long as it is kept.
+    /// The periods during which a request may be delayed.
     delays: Vec<Span>,
-    /// What can cost a waiter its place: each fault, and long pauses.
+    /// The periods that may cost a waiter its queue position: all faults, and long pauses.
     breaks: Vec<Span>,
 }
 
 impl Disruptions {
     pub fn new(record: &Record, runs: &[Vec<ValueRun>]) -> Self {
-        // Where a server did not answer beside the faults, it answered nobody.
+        // If a server did not reply to the observer, which bypasses the faults, it did not reply to
+        // any worker either.
         let gaps = runs.iter().flat_map(|runs| runs.windows(2));
         let gaps = gaps.map(|pair| (pair[0].last, pair[1].first.1));
         let gaps = gaps.filter(|(from, until)| until - from > LONGEST_GAP);
@@ -74,20 +77,20 @@ impl Disruptions {
         }
     }
 
-    /// Whether no fault that is unsafe came between.
+    /// Returns `true` if no unsafe fault overlaps the interval.
     pub fn no_unsafe_fault_between(&self, from: u64, until: u64) -> bool {
         self.between(from, until).next().is_none()
     }
 
-    /// The unsafe faults that came between.
+    /// Returns the unsafe faults that overlap the interval.
     pub fn between(&self, from: u64, until: u64) -> impl Iterator<Item = Fault> {
         let all = self.unsafe_faults.iter();
         let between = all.filter(move |&&(_, (began, ended))| from <= ended && began <= until);
         between.map(|&(fault, _)| fault)
     }
 
-    /// The times from `from` to `until` in which `lane`, or what it needs, was disturbed or had not
-    /// recovered, in order.
+    /// Returns, in order, the spans between `from` and `until` during which `lane` or something it
+    /// depends on was disturbed or still recovering.
     pub fn disturbed_spans(
         &self,
         lane: usize,
@@ -103,8 +106,8 @@ impl Disruptions {
         spans.take_while(move |&(began, _)| began <= until)
     }
 
-    /// Whether `lane`, or what it needs, was disturbed for so long that it can have lost its place
-    /// in a queue, or had not recovered.
+    /// Returns `true` if `lane` or something it depends on was disturbed for long enough to lose
+    /// its queue position, or was still recovering.
     pub fn is_disturbed(&self, lane: usize, from: u64, until: u64) -> bool {
         let mut spans = self
             .lanes
@@ -114,8 +117,8 @@ impl Disruptions {
         spans.any(|&(began, ended)| began <= until && from <= ended + RECOVERY)
     }
 
-    /// By when a request of `lane` has been carried out that was sent at `at`, if anything can have
-    /// kept it that happened before `by`.
+    /// Returns the latest time at which a request that `lane` sent at `at` can run, or `None` if
+    /// nothing that happened before `by` can have delayed it.
     pub fn delivery(&self, lane: usize, at: u64, by: u64) -> Option<u64> {
         let spans = self.lanes.get(lane).map_or(&[][..], |lane| &lane.delays);
         let first = spans.partition_point(|&(_, until)| until + RECOVERY < at);
@@ -148,7 +151,7 @@ impl Lane {
     }
 }
 
-/// Adds a span to those before it, as one with the last if there is no more than `gap` between.
+/// Appends a span, merging it with the last one if they are at most `gap` apart.
 fn add(spans: &mut Vec<Span>, (from, until): Span, gap: u64) {
     match spans.last_mut() {
         Some(last) if from <= last.1 + gap => last.1 = last.1.max(until),

@@ -1,4 +1,4 @@
-//! What must hold even where a master is replaced by one that lacks its last writes.
+//! Checks that must hold even if a master is replaced by a replica that is missing its last writes.
 
 use crate::checker::disruptions::RECOVERY;
 use crate::checker::idle::{LONGEST_IDLE, single_key_claims};
@@ -9,19 +9,20 @@ use crate::observer::{LONGEST_GAP, ValueRun};
 use crate::primitive::{Part, TTLS};
 
 impl Checker<'_> {
-    /// P4: a guard whose key is gone, or somebody else's, is told within its TTL. Nothing extends
-    /// its lease any more, unless it is renewed where nobody else looks.
+    /// P4: if a guard's key is deleted or taken by another holder, the guard finds out within its
+    /// TTL. Its lease can no longer be extended, unless it is renewed on a server that no other
+    /// client uses.
     pub(super) fn unnoticed_losses(&mut self, key: usize, claims: &[&Claim], runs: &[ValueRun]) {
         for claim in claims {
             let (Some(guard), Some((got, held))) = (&claim.guard, claim.certain()) else {
                 continue;
             };
-            // A guard of several keys tells the value of one.
+            // A multi-key guard only reports the value of one of its keys.
             let has_value = |run: &ValueRun| run.has(&guard.value);
             if claim.part == Part::OneOfSeveral && !runs.iter().any(has_value) {
                 continue;
             }
-            // Without replicas to wait for, a master that is cut off goes on renewing.
+            // Unless the workers wait for replicas, a partitioned master keeps accepting renewals.
             let is_partition = |fault| fault == Fault::Partition;
             if self.class == Class::Unsafe && self.disruptions.between(got, held).any(is_partition)
             {
@@ -40,8 +41,8 @@ impl Checker<'_> {
         }
     }
 
-    /// P13: once all have recovered from the last fault, a lock that somebody waits for is held
-    /// again. The others may all wait for other locks.
+    /// P13: once everything has recovered from the last fault, a lock that has waiters is acquired
+    /// again. Other locks may stay free, because all workers may be waiting for different keys.
     pub(super) fn not_recovered(&mut self, key: usize, claims: &[&Claim], runs: &[ValueRun]) {
         let faults = self.record.disturbances.iter();
         let from = faults
@@ -57,7 +58,8 @@ impl Checker<'_> {
             until.min(self.end).saturating_sub(claim.called.max(from))
         };
         let waiting = || claims.iter().copied().filter(|claim| claim.guard.is_none());
-        // One that takes several has this key before it is a holder, while it waits for the next.
+        // A multi-key acquire can hold this key without having a guard yet, while it waits for its
+        // next key.
         let is_taken = runs
             .iter()
             .any(|run| run.last >= from && run.value.is_some());
@@ -75,8 +77,8 @@ impl Checker<'_> {
         }
     }
 
-    /// Whether the faults that lose keys met locks at work: without that, a run with no overlap proves
-    /// nothing.
+    /// Counts the faults that lost keys while locks were in use. If there were none, the absence of
+    /// overlaps proves nothing.
     pub(super) fn progress(&mut self) {
         let holds = self.record.claims.iter().filter_map(Claim::certain);
         let holds: Vec<_> = holds.collect();
@@ -94,14 +96,15 @@ impl Checker<'_> {
     }
 }
 
-/// The last moment before `by` at which the key can have had a value, by what was seen.
+/// Returns the last moment before `by` at which the key may have held `value`, according to the
+/// observer.
 fn last_possibly_present(value: &str, runs: &[ValueRun], by: u64) -> u64 {
     let (mut last, mut observed_until) = (0, 0);
     for run in runs.iter().take_while(|run| run.first.0 <= by) {
         if run.has(value) {
             last = run.last;
         } else if !run.is_change {
-            // In the gap before it, anything may have been there.
+            // The key may have held any value during the gap before this run.
             last = run.first.1;
         }
         observed_until = run.last;
@@ -117,7 +120,7 @@ mod tests {
     use crate::checker::scenario::{END, Scenario, hold, value, wait};
     use crate::primitive::Part;
 
-    /// The guard says that it is held until then; its value is seen until 400.
+    /// The guard reports that it is held until `until`, but its value is only observed until 400.
     fn held_until(until: u64) -> Scenario {
         let scenario = Scenario::new().claim(hold(0, 1, (100, until)));
         scenario.sees(Some(value(0, 1)), (100, 400))
@@ -149,7 +152,7 @@ mod tests {
         let gap = |until| held_until(until).sees(None, (2000, 5000));
         assert_eq!(gap(2700).failed_over(), [""; 0]);
         assert_eq!(gap(2701).failed_over().len(), 1);
-        // Nobody looked to the end.
+        // The observation ended before the hold did.
         assert_eq!(held_until(3000).failed_over(), [""; 0]);
     }
 
@@ -180,7 +183,7 @@ mod tests {
             let scenario = scenario.claim(hold(0, 1, (8000, held)));
             scenario.claim(wait(1, (from, from + 1000)))
         };
-        // All have recovered by 11 500.
+        // Everything has recovered by 11,500.
         let lost = "P13: key 0 was not held again, and a worker waited for 734 ms";
         assert_eq!(scenario(11_499, 11_234).failed_over(), [lost]);
         assert_eq!(scenario(11_499, 11_233).failed_over(), [""; 0]);

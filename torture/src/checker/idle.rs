@@ -1,4 +1,4 @@
-//! P9, P11: a lock that is free does not stay so while somebody waits for it.
+//! P9, P11: a lock does not stay free while it has waiters.
 
 use crate::checker::disruptions::{RECOVERY, Span};
 use crate::checker::{Checker, SLACK};
@@ -6,11 +6,12 @@ use crate::history::{Claim, MS};
 use crate::observer::ValueRun;
 use crate::primitive::Part;
 
-/// How long a lock may stay free with somebody waiting: the slowest heartbeat is 333 ms.
+/// How long a lock may stay free while it has a waiter. The longest heartbeat interval is 333 ms.
 pub(super) const LONGEST_IDLE: u64 = 333 * MS + SLACK;
 
 impl Checker<'_> {
-    /// A waiter that is not disturbed asks for a free lock by itself, whatever the others do.
+    /// Checks that an undisturbed waiter requests a free lock by itself, regardless of what other
+    /// workers do.
     pub(super) fn idle(&mut self, key: usize, claims: &[&Claim], runs: &[ValueRun]) {
         let got = |claim: &Claim| claim.guard.as_ref().map(|guard| guard.got);
         let taken: Vec<u64> = claims.iter().copied().filter_map(got).collect();
@@ -36,8 +37,8 @@ impl Checker<'_> {
         }
     }
 
-    /// A waiter that asks takes a lock that is free, or gives it to one before it: then it is not
-    /// free again and again, for others to take.
+    /// Checks that a waiter is not passed over. Its request either takes a free lock or grants it
+    /// to an earlier waiter, so the lock cannot repeatedly be left free for others to take.
     pub(super) fn passed_over(&mut self, key: usize, claims: &[&Claim], runs: &[ValueRun]) {
         for claim in single_key_claims(claims) {
             let end = claim.guard.as_ref().map(|guard| guard.got);
@@ -58,7 +59,8 @@ impl Checker<'_> {
         }
     }
 
-    /// For how long in all the lock was free, at most between two disturbances of `lane`.
+    /// Returns the largest total time for which the lock was free between two disturbances of
+    /// `lane`.
     fn free_time(&self, lane: usize, from: u64, until: u64, runs: &[ValueRun]) -> u64 {
         let mut disturbed_spans: Vec<_> = self
             .disruptions
@@ -74,7 +76,7 @@ impl Checker<'_> {
                 |&(since, to): &(u64, u64)| to.min(began).saturating_sub(since.max(calm_from));
             sum += free.iter().map(within).sum::<u64>();
             longest = longest.max(sum);
-            // A short pause is left out, and changes nothing.
+            // A short pause is skipped, and does not reset the total.
             if ended - began >= RECOVERY {
                 sum = 0;
             }
@@ -83,8 +85,8 @@ impl Checker<'_> {
         longest
     }
 
-    /// The longest stretch in which `lane` was not disturbed and nobody got the lock, for a moment
-    /// between two looks; and its beginning.
+    /// Returns the length and start of the longest period in which `lane` was undisturbed and the
+    /// lock was not acquired, not even briefly between two observations.
     fn longest_undisturbed(&self, lane: usize, from: u64, until: u64, taken: &[u64]) -> (u64, u64) {
         let first = taken.partition_point(|&at| at < from);
         let taken = taken[first..].iter().take_while(|&&at| at <= until);
@@ -94,7 +96,8 @@ impl Checker<'_> {
     }
 }
 
-/// The longest stretch from `from` to `until` that is outside of all breaks, and its beginning.
+/// Returns the length and start of the longest period between `from` and `until` that contains no
+/// break.
 pub(super) fn longest_between(mut breaks: Vec<Span>, from: u64, until: u64) -> (u64, u64) {
     breaks.push((until, until));
     breaks.sort_unstable();
@@ -107,7 +110,8 @@ pub(super) fn longest_between(mut breaks: Vec<Span>, from: u64, until: u64) -> (
     longest
 }
 
-/// Those who certainly wait for the key: one that takes several may be waiting for another of them.
+/// Returns the claims that are certainly waiting for this key. A multi-key acquire may be waiting
+/// for one of its other keys.
 pub(super) fn single_key_claims<'c>(claims: &[&'c Claim]) -> impl Iterator<Item = &'c Claim> {
     let claims = claims.iter().copied();
     claims.filter(|claim| claim.part != Part::OneOfSeveral)
@@ -119,7 +123,7 @@ mod tests {
     use crate::history::MS;
     use crate::primitive::Part::{OneOfSeveral, Permits};
 
-    /// Somebody of worker 0 waits all the time; the key is free so long from 5000.
+    /// Worker 0 has a waiter throughout, and the key is free for `length` starting at 5000.
     fn free_for(length: u64) -> Scenario {
         let scenario = Scenario::new().claim(wait(0, (1000, 19_000)));
         scenario.sees(None, (5000, 5000 + length))
@@ -198,7 +202,8 @@ mod tests {
         room(false).assert_no_violation();
     }
 
-    /// Somebody of worker 0 waits all the time; the key is free, and taken by others, by turns.
+    /// Worker 0 has a waiter throughout, and the key alternates between being free and being held
+    /// by others.
     fn alternating_holds(turns: u64) -> Scenario {
         let scenario = Scenario::new().claim(wait(0, (1000, 19_000)));
         (0..turns).fold(scenario, |scenario, turn| {

@@ -1,4 +1,4 @@
-//! What was in the keys, against what the claims say.
+//! Checks that compare the observed contents of the keys with the claims.
 
 use std::collections::BTreeMap;
 
@@ -7,15 +7,16 @@ use crate::history::{Claim, Guard, MS};
 use crate::observer::ValueRun;
 use crate::primitive::{Part, TTLS};
 
-/// The rest of an unsafe fault: a replica's, or a ghost's, lease.
+/// How long a stale lease, such as one on a replica, can outlast an unsafe fault.
 const STALE_LEASE: u64 = 1000 * MS;
-/// What the clocks of a server and of the machine, and the time of a look, are apart by.
+/// Allows for the difference between the server's clock and the machine's, and for the duration of
+/// an observation.
 const CLOCK_TOLERANCE: u64 = 100 * MS;
-/// The shortest life of a waiter in the queue: for so long it may be granted a lock.
+/// The minimum TTL of a waiter in the queue. It can be granted the lock until that TTL expires.
 pub(super) const WAITER_TTL: u64 = 500 * MS;
 
 impl<'a> Checker<'a> {
-    /// P3, P4, P9, P10: what each value's time in the key says.
+    /// P3, P4, P9, P10: checks how long each value stayed in the key.
     pub(super) fn values(&mut self, key: usize, runs: &[ValueRun]) {
         for (run, later) in value_lifetimes(runs) {
             self.leak(key, &run);
@@ -38,7 +39,7 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// P9: when its process has ended, nobody extends a holder's lease on a shared lock.
+    /// P9: a holder's lease on a shared lock is not extended after its process exits.
     fn extended_after_exit(&mut self, key: usize, run: &ValueRun) {
         let value = run.value.as_deref().unwrap_or_default();
         let claims = self.claims_of(key, value);
@@ -46,7 +47,7 @@ impl<'a> Checker<'a> {
             .filter(|claim| claim.part.is_shared())
             .find_map(|claim| {
                 let end = self.life_end(claim);
-                // A renewal that was under way may be carried out later.
+                // A renewal that was in flight may still run later.
                 let last = self.disruptions.delivery(claim.lane, end, end + SLACK)?;
                 (end < run.last && end < self.end).then_some((claim, last))
             });
@@ -64,17 +65,18 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// When a value that was in the key at `seen` must be gone.
+    /// Returns the time by which a value that was observed at `seen` must be gone.
     fn must_be_gone(&self, key: usize, value: &str, seen: u64) -> u64 {
         let ttl = TTLS[key] * MS;
         let claims = || self.claims_of(key, value);
         let ends = claims().filter_map(|claim| self.end_of(claim));
-        // Nobody had it: somebody was cancelled, or was granted what it no longer waited for.
+        // No guard had this value: the acquire was cancelled, or was granted the lock after it
+        // stopped waiting.
         let end = ends
             .max()
             .unwrap_or_else(|| self.given_up(key, value, seen));
         let limit = end + SLACK;
-        // A request that was kept may yet be carried out, and give the key its TTL again.
+        // A delayed request may still run and reset the key's TTL.
         let lane = claims().next().map(|claim| claim.lane).or(lane_of(value));
         let delivered = lane.and_then(|lane| self.disruptions.delivery(lane, end, limit));
         let longest = claims()
@@ -83,7 +85,8 @@ impl<'a> Checker<'a> {
         delivered.map_or(limit, |at| limit.max(at + longest + SLACK))
     }
 
-    /// When the value of a claim that led to a guard must be gone, but for the machine.
+    /// Returns the time by which the value of a claim with a guard must be gone, ignoring
+    /// scheduling delays.
     fn end_of(&self, claim: &Claim) -> Option<u64> {
         let ttl = TTLS[claim.key] * MS;
         let guard = claim.guard.as_ref()?;
@@ -98,7 +101,7 @@ impl<'a> Checker<'a> {
         Some(end.min(life + ttl).max(claim.kept_at_most(life)))
     }
 
-    /// The claims on a key whose value this is.
+    /// Returns the claims on `key` that have this value.
     fn claims_of<'c>(
         &'c self,
         key: usize,
@@ -108,15 +111,16 @@ impl<'a> Checker<'a> {
         claims.copied().filter(move |claim| claim.key == key)
     }
 
-    /// When the waiter whose value it may be stopped waiting: until then a grant that it cannot
-    /// hear of, or has just heard of, is its own.
+    /// Returns when the waiter that may own this value gave up. Until then, a grant is legitimately
+    /// its own, even if it has not been notified or has only just been notified.
     fn given_up(&self, key: usize, value: &str, seen: u64) -> u64 {
         let lane = lane_of(value);
         let waits = self.record.claims.iter().filter(|claim| claim.key == key);
         let waits = waits.filter(|claim| Some(claim.lane) == lane && claim.called <= seen);
         let in_time = seen..=seen + TTLS[key] * MS;
         let ends = waits.filter_map(|claim| match claim.part {
-            // It has this key while it waits for another, and the guard tells the value of one.
+            // It holds this key while it waits for another, and its guard only reports one key's
+            // value.
             Part::OneOfSeveral => {
                 let end = self.end_of(claim).or(claim.gave_up);
                 end.or(Some(self.life_end(claim) + TTLS[key] * MS))
@@ -127,7 +131,7 @@ impl<'a> Checker<'a> {
         ends.max().unwrap_or(seen)
     }
 
-    /// Whether no unsafe fault has to do with the value.
+    /// Returns `true` if no unsafe fault can have affected the value.
     fn is_unaffected(&self, key: usize, value: &str, run: &ValueRun) -> bool {
         let claims = self.claims_of(key, value);
         let called = claims.map(|claim| claim.called).min();
@@ -147,7 +151,8 @@ impl<'a> Checker<'a> {
                 continue;
             };
             let noticed = guard.fired.unwrap_or(*lost).max(*lost);
-            // A key that was renewed after the last look, and then forgotten, tells nothing.
+            // The key may have been renewed after the last observation and then lost in a fault, in
+            // which case its expiry is unknown.
             let is_unaffected = self
                 .disruptions
                 .no_unsafe_fault_between(claim.called, noticed);
@@ -155,7 +160,7 @@ impl<'a> Checker<'a> {
                 continue;
             }
             self.findings.false_losses += usize::from(run.last > lost + margin(key));
-            // That a guard came is no answer of its `is_lost`.
+            // Receiving a guard does not count as `is_lost` returning `false`.
             if let Some((_, held)) = claim.certain() {
                 let left = run.expires as i64 - held as i64;
                 let least = self.findings.least_margin.unwrap_or(left).min(left);
@@ -169,7 +174,7 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// P4: the token falls before the key expires, but for what the machine is late by.
+    /// P4: the cancellation token fires before the key expires, apart from scheduling delays.
     fn token_at_expiry(&mut self, claim: &Claim, guard: &Guard, expires: u64) {
         let Some(fired) = guard.fired else { return };
         let late = fired as i64 - expires as i64;
@@ -186,14 +191,16 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// P4: the token falls with the lease, wherever the key is, and at all.
+    /// P4: the cancellation token always fires when the lease is lost, regardless of the state of
+    /// the key.
     pub(super) fn tokens_at_loss(&mut self, claims: &[&Claim]) {
         for claim in claims {
             let Some(guard) = &claim.guard else { continue };
             let Some((_, lost, _)) = guard.lost else {
                 continue;
             };
-            // If its fall was never noticed, it had not fallen when the guard was given up.
+            // If no cancellation was recorded, the token had not fired by the time the guard was
+            // released.
             let given_up = guard.ended.as_ref().map(|&(at, _)| at);
             let Some(noticed) = guard.fired.or(given_up) else {
                 continue;
@@ -209,11 +216,13 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// For how long the machine kept a worker from noticing a moment that it noticed at `until`.
+    /// Returns how long scheduling delays kept a worker from noticing an event that happened at
+    /// `moment` and was noticed at `until`.
     fn pause_around(&self, lane: usize, moment: u64, until: u64) -> u64 {
-        // Of a pause, what came after the moment.
+        // The part of a pause that came after `moment`.
         let mut over_it = 0;
-        // On a busy machine each thread is late in its turn: its like shortly before and after count.
+        // On a busy machine, threads are delayed at different times, so pauses shortly before and
+        // after also count.
         let mut around = 0;
         for &(paused, began, ended) in &self.record.pauses {
             if paused != lane || began > until + PAUSE_WINDOW || ended + PAUSE_WINDOW < moment {
@@ -229,10 +238,10 @@ impl<'a> Checker<'a> {
     }
 }
 
-/// Each value's time in the key, with the looks after it.
+/// Returns each period that a value spent in the key, along with the runs observed after it.
 fn value_lifetimes(runs: &[ValueRun]) -> Vec<(ValueRun, &[ValueRun])> {
     let mut all = Vec::new();
-    // Of those who share the key, who is there.
+    // The current holders, if the lock is shared.
     let mut present: BTreeMap<&str, ValueRun> = BTreeMap::new();
     for (index, run) in runs.iter().enumerate() {
         if run.value.as_ref().is_some_and(|value| !value.is_empty()) {
@@ -257,12 +266,13 @@ fn value_lifetimes(runs: &[ValueRun]) -> Vec<(ValueRun, &[ValueRun])> {
 }
 
 const PAUSE_WINDOW: u64 = 50 * MS;
-/// The control notes no pause that is shorter than a beat, and the fall of a token takes two
-/// threads: the watchdog's and the witness'.
+/// The pause monitor misses pauses shorter than one tick, and noticing a cancellation involves two
+/// threads: the watchdog and the witness.
 const UNDETECTED_DELAY: u64 = 10 * MS;
 
-/// Whether a value did not come back by `noticed`, so that the last look before tells when its key
-/// expired. One that did not hear of its grant may be granted the lock again under the same value.
+/// Returns `true` if the value did not reappear by `noticed`, in which case its last observation
+/// shows when the key expired. A waiter that missed its grant may be granted the lock again with
+/// the same value.
 fn is_gone_until(noticed: u64, value: &str, later: &[ValueRun]) -> bool {
     let Some(end) = later.iter().position(|run| run.last >= noticed) else {
         return false;
@@ -271,13 +281,13 @@ fn is_gone_until(noticed: u64, value: &str, later: &[ValueRun]) -> bool {
     until_then.all(|run| run.is_change && !run.has(value))
 }
 
-/// The lane that a value names: nobody may ever have told of its claim.
+/// Extracts the lane from a value, since the claim behind the value may never have been reported.
 fn lane_of(value: &str) -> Option<usize> {
     let owner = value.split_once(":worker-")?.1;
     owner.split_once('.')?.0.parse().ok()
 }
 
-/// By how much a lease ends before its key, at least.
+/// The minimum time between the end of a lease and the expiry of its key.
 pub(super) fn margin(key: usize) -> u64 {
     (TTLS[key] / 100 + 2) * MS
 }
@@ -296,7 +306,7 @@ mod tests {
         hold.ended(until + 2, "dropped")
     }
 
-    /// The value is seen until 400, when it expires at the latest.
+    /// The value is observed until 400, which is also the latest time at which it can expire.
     fn seen(claim: crate::history::Claim) -> Scenario {
         let scenario = Scenario::new().claim(claim);
         let scenario = scenario.sees_until(Some(value(0, 1)), (100, 400), 400);
@@ -322,7 +332,7 @@ mod tests {
 
     #[test]
     fn p3_an_expiry_that_the_observer_missed_is_not_checked() {
-        // It may have been renewed after the last look.
+        // The key may have been renewed after the last observation.
         let scenario = Scenario::new().claim(expired(700));
         let scenario = scenario.sees_until(Some(value(0, 1)), (100, 400), 400);
         scenario.sees(None, (750, 1000)).assert_no_violation();
@@ -339,7 +349,7 @@ mod tests {
         granted_again()
             .sees(None, (694, 1000))
             .assert_no_violation();
-        // Out of sight it may have come back again.
+        // The value may have reappeared while the key was not observed.
         granted_again().sees(None, (694, 695)).assert_no_violation();
         let scenario = Scenario::new().claim(expired(700));
         let scenario = scenario.sees_until(Some(value(0, 1)), (100, 400), 400);
@@ -381,7 +391,7 @@ mod tests {
         late().pause(0, (300, 455)).assert_no_violation();
         late().pause(0, (300, 454)).assert_violation("P4");
         late().pause(1, (300, 455)).assert_violation("P4");
-        // A moment later, or before, all were as late.
+        // A pause of the same length shortly after or before the deadline also counts.
         late().pause(0, (396, 456)).assert_no_violation();
         late().pause(0, (396, 455)).assert_violation("P4");
         late().pause(0, (280, 345)).assert_no_violation();
@@ -449,12 +459,12 @@ mod tests {
     fn p9_a_dead_holders_value_must_expire_after_a_ttl() {
         let stays = |until| {
             let scenario = Scenario::new().claim(hold(0, 1, (END - 100, END)));
-            // The worker's end counts as a fault that may have kept a request.
+            // The worker's exit counts as a fault that may have delayed a request.
             scenario.sees(Some(value(0, 1)), (END - 100, until))
         };
         stays(END + 300 + 400).assert_no_violation();
         stays(END + 300 + 100 + 500 + 401).assert_violation("P9, P10");
-        // Even if it would have kept the lock on purpose.
+        // This also applies if the guard was deliberately forgotten.
         let forgotten = hold(0, 1, (END - 100, END)).ended(END - 10, "forgotten");
         let scenario = Scenario::new().claim(forgotten);
         let until = END + 300 + 100 + 500 + 401;
@@ -568,7 +578,7 @@ mod tests {
         stays(limit + 1)
             .fault("cut", Some(0), (50, 500))
             .assert_violation("P9, P10");
-        // Another worker's fault, or one that begins when all is over, explains nothing.
+        // A fault of another worker, or one that starts after the bound has passed, is no excuse.
         stays(502)
             .fault("cut", Some(1), (50, 500))
             .assert_violation("P9, P10");

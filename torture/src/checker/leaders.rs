@@ -1,4 +1,5 @@
-//! The election: never two leaders, never none for long, and the watches know who it is.
+//! Checks the election: there are never two leaders, there is no long period without a leader, and
+//! the watches report the current leader.
 
 use crate::checker::Checker;
 use crate::checker::idle::{LONGEST_IDLE, longest_between};
@@ -7,16 +8,16 @@ use crate::history::{MS, Term};
 use crate::primitive::TERM_TTL;
 use crate::worker::owner_label;
 
-/// How long nobody may lead while nobody is disturbed: the key of a leader that has gone runs out, then that of a
-/// waiter that has gone, and then the next one asks.
+/// How long there may be no leader while no worker is disturbed. In the worst case, a dead leader's
+/// key expires, then a grant to a dead waiter expires, and then the next waiter sends its request.
 const LONGEST_VACANCY: u64 = TERM_TTL.as_nanos() as u64 + WAITER_TTL + LONGEST_IDLE;
 
-/// What was seen of the election.
+/// Statistics about the election.
 #[derive(Debug, Default)]
 pub struct Leaders {
     pub terms: usize,
     pub overlaps: usize,
-    /// The longest time between two terms, with the faults in it.
+    /// The longest time between two terms, including any faults.
     pub longest_vacancy: u64,
     pub checked_reports: usize,
 }
@@ -43,7 +44,7 @@ impl Checker<'_> {
         }
     }
 
-    /// P1.
+    /// P1: there are never two leaders.
     fn two_leaders(&mut self, one: &Term, other: &Term) {
         self.findings.leaders.overlaps += 1;
         if self.must_exclude() {
@@ -57,8 +58,8 @@ impl Checker<'_> {
         }
     }
 
-    /// P13: somebody leads again after a fault. A worker that is disturbed can have the key without knowing it, so
-    /// only the time counts in which none is.
+    /// P13: a leader is elected again after a fault. A disturbed worker can hold the key without
+    /// knowing it, so only the time during which no worker is disturbed counts.
     fn vacancy(&mut self, from: u64, until: u64) {
         let longest = &mut self.findings.leaders.longest_vacancy;
         *longest = until.saturating_sub(from).max(*longest);
@@ -74,7 +75,7 @@ impl Checker<'_> {
         }
     }
 
-    /// By the end of a term, each watch that has had the time to hear of it names the leader.
+    /// Checks that by the end of a term, every watch that has had enough time reports the leader.
     fn watches(&mut self, term: &Term) {
         let (since, until) = (term.until.saturating_sub(LONGEST_IDLE), term.until);
         if since < term.from
@@ -128,7 +129,7 @@ mod tests {
         };
         next(3000 + 1500 + 1733).assert_no_violation();
         next(3000 + 1500 + 1734).assert_violation("P13: nobody led for 1734 ms");
-        // A later fault excuses nothing.
+        // A later fault does not excuse the vacancy.
         let scenario = next(9000).fault("freeze", None, (7000, 8000));
         scenario.assert_violation("P13: nobody led for 2500 ms");
         Scenario::new()

@@ -1,4 +1,4 @@
-//! Locks that stay taken without a guard, by `hold_at_least` or `unlock_after`.
+//! Checks locks that stay held without a guard because of `hold_at_least` or `unlock_after`.
 
 use crate::checker::Checker;
 use crate::checker::keys::margin;
@@ -6,7 +6,7 @@ use crate::history::{Claim, MS};
 use crate::primitive::Part;
 
 impl Checker<'_> {
-    /// Nobody gets what was left taken before its time is over.
+    /// Checks that no conflicting claim gets the lock before a minimum hold ends.
     pub(super) fn min_holds(&mut self, key: usize, by_got: &[&Claim]) {
         for (place, claim) in by_got.iter().enumerate() {
             let Some(until) = claim.kept_at_least() else {
@@ -18,7 +18,7 @@ impl Checker<'_> {
             {
                 continue;
             }
-            // While the guard lives, the check proves nothing about the time.
+            // The check only says something about a minimum hold that outlasts its guard.
             let outlasts_guard = claim.guard.as_ref().is_some_and(|guard| guard.held < until);
             self.findings.min_holds += usize::from(outlasts_guard);
             let is_reader = claim.guard.as_ref().is_some_and(|g| g.downgraded.is_some());
@@ -41,17 +41,19 @@ impl Checker<'_> {
 }
 
 impl Claim {
-    /// The longest time that it was to stay taken for.
+    /// Returns the longest minimum hold that was requested.
     pub(super) fn longest_min_hold(&self) -> u64 {
         let keeps = self.guard.iter().flat_map(|guard| &guard.keeps);
         keeps.map(|&(_, time)| time).max().unwrap_or(0)
     }
 
-    /// When the time for which it stays taken is over at the latest, if its process ended at `life_end`.
+    /// Returns the latest time at which the minimum hold can end, given that the process exited at
+    /// `life_end`.
     pub(super) fn kept_at_most(&self, life_end: u64) -> u64 {
         let Some(guard) = &self.guard else { return 0 };
         let began_by = |since: u64| match since <= guard.got {
-            // `hold_at_least` counts from the acquisition, and `unlock_after` from some moment of its call.
+            // `hold_at_least` counts from the acquisition, and `unlock_after` from some point
+            // during the call.
             true => guard.got,
             false => guard.over.unwrap_or(life_end),
         };
@@ -62,8 +64,8 @@ impl Claim {
         ends.max().unwrap_or(0)
     }
 
-    /// Until when it certainly stays taken. A release that is not confirmed may never arrive, and then only the
-    /// lease counts.
+    /// Returns the time until which the lock certainly stays held. An unconfirmed release may never
+    /// reach Redis, in which case only the lease counts.
     fn kept_at_least(&self) -> Option<u64> {
         let guard = self.guard.as_ref().filter(|guard| guard.lost.is_none())?;
         let ends = guard
@@ -84,7 +86,7 @@ mod tests {
     use crate::history::Claim;
     use crate::primitive::Part::{Permits, Reader, Writer};
 
-    /// It stays taken for a second from 100. Less the margins, that is until 1085.
+    /// A one-second minimum hold starting at 100, which ends at 1085 after subtracting the margins.
     fn kept() -> Claim {
         let held = hold(0, 1, (100, 200)).deadline(400).ended(200, "dropped");
         held.keeps(100, 1000)

@@ -1,8 +1,9 @@
-//! What must hold in a history, and what does not.
+//! Checks a history for violations.
 //!
-//! Readings are compared only where the program's order says which came first: a process may be
-//! paused between any two steps. What is late is told apart from what the machine made late by a
-//! control (`pause_monitor.rs`), and what the faults explain is left out for as long as they can.
+//! Timestamps are only compared if program order determines which came first, because a process may
+//! be paused between any two steps. The pause monitor (`pause_monitor.rs`) distinguishes delays in
+//! the crate from delays caused by the machine. Anything that a fault can explain is ignored for as
+//! long as the fault's effects can last.
 
 mod claims;
 mod disruptions;
@@ -25,48 +26,53 @@ use crate::history::{Claim, MS, Record};
 use crate::observer::ValueRun;
 use crate::primitive::TTLS;
 
-/// What scheduling alone may add to a bound: the machine may be busy.
+/// Added to time bounds to allow for scheduling delays on a busy machine.
 const SLACK: u64 = 400 * MS;
 
-/// What a run has shown.
+/// The results of checking a run.
 #[derive(Debug, Default)]
 pub struct Findings {
     pub violations: Vec<String>,
-    /// The moments from which two claims were certain at once.
+    /// The start time of each period in which two conflicting claims were certainly held.
     pub overlaps: Vec<u64>,
     pub holds: usize,
-    /// How often a lock went from one worker process to another.
+    /// How many times a lock passed from one worker process to another.
     pub handovers: usize,
-    /// Holds for longer than a TTL, which only renewals make possible.
+    /// The number of holds that lasted longer than a TTL, which requires renewal.
     pub long_holds: usize,
-    /// The faults that lose keys and began while a lock was held, and the holds after the last one.
+    /// The number of faults that lose keys and began while a lock was held. `holds_after` is the
+    /// number of holds after the last fault that loses keys.
     pub unsafe_faults_during_holds: usize,
     pub holds_after: usize,
     pub losses: usize,
     pub false_losses: usize,
-    /// The least time from a certain claim's end to the key's expiry, in nanoseconds.
+    /// The shortest time between the end of a certain hold and the expiry of its key, in
+    /// nanoseconds.
     pub least_margin: Option<i64>,
-    /// How many tokens could be compared with the expiry of their keys.
+    /// How many cancellation tokens could be compared with the expiry of their keys.
     pub tokens: usize,
-    /// The latest that a token was noticed after the key's expiry, as it was; and less what the
-    /// machine was late by.
+    /// The longest delay between a key's expiry and the observed cancellation of its token.
+    /// `latest_token_net` is the same with scheduling delays subtracted.
     pub latest_token: Option<i64>,
     pub latest_token_net: Option<i64>,
     pub longest_idle: u64,
-    /// For how long a process did not run.
+    /// The longest time for which a process did not run.
     pub longest_pause: u64,
-    /// Waits so long that others could have passed them by, and those of them that were judged.
+    /// The number of waits that were long enough to be overtaken. `checked_waits` is how many of
+    /// those could be checked.
     pub long_waits: usize,
     pub checked_waits: usize,
-    /// Readers whose token was too small, with a fault before that can have taken the counter.
+    /// The number of readers whose token was too small, after a fault that may have lost the
+    /// counter.
     pub inconclusive_reader_tokens: usize,
-    /// The locks that were left taken, and could be judged.
+    /// The number of minimum holds that could be checked.
     pub min_holds: usize,
     pub leaders: Leaders,
-    /// How often each kind of lock was waited for and got, and how many writers became readers.
+    /// The number of calls and guards for each kind of lock.
     pub parts: BTreeMap<String, (usize, usize)>,
     pub downgrades: usize,
-    /// How often each way to wait was taken and led to a guard, and each way to give one up.
+    /// The number of calls and guards for each wait mode. `ends` counts each way of releasing a
+    /// guard.
     pub waits: BTreeMap<String, (usize, usize)>,
     pub ends: BTreeMap<String, usize>,
 }
@@ -101,7 +107,7 @@ pub fn check(record: &Record, runs: &[Vec<ValueRun>], class: Class, end: u64) ->
     checker.findings
 }
 
-/// P9, P10: values that stayed too long in the keys of one server, of several.
+/// P9, P10: finds values that stayed too long in the keys of one server in a quorum.
 pub fn leaks(record: &Record, runs: &[Vec<ValueRun>], end: u64) -> Vec<String> {
     let mut checker = Checker::new(record, runs, Class::Safe, end);
     for (key, runs) in runs.iter().enumerate() {
@@ -110,8 +116,8 @@ pub fn leaks(record: &Record, runs: &[Vec<ValueRun>], end: u64) -> Vec<String> {
     checker.findings.violations
 }
 
-/// P11: waiters on one server that others passed over again and again. The servers of a quorum are
-/// at odds for moments, in which the lock is not free.
+/// P11: finds waiters that were repeatedly passed over. This does not apply to a quorum, whose
+/// servers briefly disagree at times when the lock is not actually free.
 pub fn passed_over(record: &Record, runs: &[Vec<ValueRun>], end: u64) -> Vec<String> {
     let mut checker = Checker::new(record, runs, Class::Safe, end);
     for (key, runs) in runs.iter().enumerate() {
@@ -121,8 +127,8 @@ pub fn passed_over(record: &Record, runs: &[Vec<ValueRun>], end: u64) -> Vec<Str
     checker.findings.violations
 }
 
-/// P4, P13: guards that outlived their keys, and locks that nobody got again after the last fault.
-/// Where masters replace each other, the keys were seen at the one that was appointed.
+/// P4, P13: finds guards that outlived their keys, and locks that were not acquired again after the
+/// last fault. Across failovers, the keys are observed on the current master.
 pub fn failed_over(record: &Record, runs: &[Vec<ValueRun>], class: Class, end: u64) -> Vec<String> {
     let mut checker = Checker::new(record, runs, class, end);
     for (key, runs) in runs.iter().enumerate() {
@@ -164,13 +170,13 @@ impl<'a> Checker<'a> {
         self.findings.violations.push(text);
     }
 
-    /// Whether nothing in the run explains two holders.
+    /// Returns `true` if nothing in the run can excuse two holders.
     fn must_exclude(&self) -> bool {
         self.class == Class::Safe || self.disruptions.unsafe_faults.is_empty()
     }
 
-    /// Whether Redis must still have, at `until`, what it had confirmed since `from`. In a safe run a
-    /// failover is one whose replica the workers have waited for.
+    /// Returns `true` if, at `until`, Redis must still have everything that it confirmed since
+    /// `from`. In a safe run, a failover promotes a replica that the workers have waited for.
     fn keeps_what_it_confirmed(&self, from: u64, until: u64) -> bool {
         let may_lose = |fault: Fault| match self.class {
             Class::Safe => fault.class() == Class::Unsafe && !fault.is_failover(),
@@ -203,7 +209,7 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// When the process of a claim ended.
+    /// Returns when the claim's process exited.
     fn life_end(&self, claim: &Claim) -> u64 {
         self.end_of_life(claim.lane, claim.life)
     }

@@ -1,17 +1,18 @@
-//! No starvation: who waits for a shared lock is not passed by who came later.
+//! Checks for starvation: a waiter for a shared lock is not overtaken by later arrivals.
 //!
-//! Seen from outside, a wait begins at some moment after the call, and a grant is made at some
-//! moment before the guard is there. So only those are compared that are further apart than
-//! these moments can be, of workers that nothing disturbed: one that was cut off for the life of a
-//! waiter has lost its place by right.
+//! From the outside, we only know that a waiter joins the queue at some point after the call, and
+//! that the grant happens at some point before the guard is returned. Claims are therefore only
+//! compared if they are further apart than this uncertainty. Disturbed workers are skipped, because
+//! a waiter that is cut off for its whole TTL legitimately loses its position.
 
 use crate::checker::idle::LONGEST_IDLE;
 use crate::checker::{Checker, MS, SLACK};
 use crate::history::Claim;
 
-/// By then a call stands in the queue, however slow the machine is.
+/// A call has joined the queue within this time, even on a slow machine.
 const MAX_ENQUEUE_DELAY: u64 = SLACK;
-/// How long one may not know of its grant: until its next heartbeat, if it was not told.
+/// How long a waiter can be unaware of its grant. If it misses the push, it finds out at its next
+/// heartbeat.
 const MAX_GRANT_DELAY: u64 = LONGEST_IDLE;
 
 impl Checker<'_> {
@@ -48,7 +49,7 @@ impl Checker<'_> {
             let meanwhile = guards[first..]
                 .iter()
                 .take_while(|&&(got, _)| got < earliest_grant);
-            // Those to whom a lease is handed on take the place of the first who had it.
+            // A claim that gets the lock by handover inherits the first holder's queue position.
             let passed = meanwhile.filter(|(_, other)| self.first_called_at(other) > came);
             let (count, last) = passed.fold((0, None), |(count, _), &(_, other)| {
                 (count + 1, Some(other))
@@ -67,7 +68,7 @@ impl Checker<'_> {
         }
     }
 
-    /// When the lease that a claim got was first asked for.
+    /// Returns when the lock that this claim received was first requested.
     fn first_called_at(&self, claim: &Claim) -> u64 {
         let value = claim.guard.as_ref().map(|guard| guard.value.as_str());
         let same = value.and_then(|value| self.by_value.get(value));
@@ -80,12 +81,13 @@ fn got(claim: &Claim) -> u64 {
     claim.guard.as_ref().map_or(0, |guard| guard.got)
 }
 
-/// Whether it stands in the queue of a shared lock as soon as it is refused.
+/// Returns `true` if the claim joins the queue of a shared lock as soon as it is refused.
 fn queues(claim: &Claim) -> bool {
     claim.part.is_shared() && matches!(claim.how.as_str(), "lock" | "try-lock-for" | "cancelled")
 }
 
-/// Whether another of its process took turns with it, and may have been before it.
+/// Returns `true` if another claim in the same process took turns with this one, and may have been
+/// ahead of it.
 fn has_local_competitor(claim: &Claim, until: u64, claims: &[&Claim]) -> bool {
     claims.iter().any(|other| {
         let guard = other.guard.as_ref();
@@ -107,11 +109,11 @@ mod tests {
     use crate::checker::scenario::{Scenario, hold, value, wait, waited};
     use crate::primitive::Part::{Mutex, Permits, Reader, Writer};
 
-    /// A writer of worker 0 waits from 1000 to 3000 for a reader that was there before it; a reader
-    /// of worker 1 is called then, and gets in then.
+    /// A writer in worker 0 waits from 1000 to 3000 for an existing reader. A reader in worker 1
+    /// calls at `called` and gets the lock at `got`.
     fn passed(called: u64, got: u64) -> Scenario {
         let scenario = Scenario::new().claim(hold(1, 1, (500, 2900)).of(Reader));
-        // Under the same number, and a value of its own.
+        // It has the same fencing token, but its own value.
         let late = waited(1, 1, called, got).with_value("late".to_owned());
         let scenario = scenario.claim(late.of(Reader));
         scenario.claim(waited(0, 2, 1000, 3000).of(Writer))
@@ -128,9 +130,9 @@ mod tests {
 
     #[test]
     fn apparent_overtaking_within_the_timing_margins_is_allowed() {
-        // It may have been in the queue before.
+        // The reader may have joined the queue first.
         passed(1400, 1500).assert_no_violation();
-        // The writer may have had its turn before, and not know.
+        // The writer may already have been granted the lock without knowing it.
         passed(1401, 2267).assert_no_violation();
     }
 
@@ -155,7 +157,7 @@ mod tests {
         open(passed(1401, 1500).fault("cut", Some(0), (1500, 1550)));
         open(passed(1401, 1500).fault("reset", None, (500, 500)));
         open(passed(1401, 1500).pause(0, (1500, 1750)));
-        // Others' faults, and what keeps nobody from a heartbeat.
+        // Faults of other workers, and pauses too short to miss a heartbeat, are no excuse.
         passed(1401, 1500)
             .fault("cut", Some(1), (1500, 1600))
             .assert_violation("order");

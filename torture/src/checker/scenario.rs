@@ -1,4 +1,4 @@
-//! Histories made by hand, for the tests of the checks. Times are milliseconds.
+//! Handwritten histories for testing the checker. Times are in milliseconds.
 
 use crate::checker::{Findings, check, failed_over, passed_over};
 use crate::faults::Class;
@@ -7,7 +7,7 @@ use crate::observer::ValueRun;
 use crate::primitive::Part;
 use crate::worker::owner_label;
 
-/// A history of two workers and key 0, whose TTL is 300 ms, up to second 20.
+/// A 20-second history with two workers and one key, key 0, whose TTL is 300 ms.
 pub(super) struct Scenario {
     record: Record,
     runs: Vec<ValueRun>,
@@ -16,7 +16,7 @@ pub(super) struct Scenario {
 
 pub(super) const END: u64 = 20_000;
 
-/// A hold of the key under a token: sampled without a break, and never given up.
+/// A hold with the given fencing token, which is sampled continuously and never released.
 pub(super) fn hold(lane: usize, token: u64, (from, until): (u64, u64)) -> Claim {
     Claim {
         lane,
@@ -34,12 +34,12 @@ pub(super) fn hold(lane: usize, token: u64, (from, until): (u64, u64)) -> Claim 
     }
 }
 
-/// A hold that came so long after it was called for.
+/// A hold that was requested at `called` and acquired at `got`.
 pub(super) fn waited(lane: usize, token: u64, called: u64, got: u64) -> Claim {
     hold(lane, token, (got, got + 50)).called(called)
 }
 
-/// A wait that has not led to a guard.
+/// A wait that ended without a guard.
 pub(super) fn wait(lane: usize, (from, until): (u64, u64)) -> Claim {
     Claim {
         lane,
@@ -81,7 +81,7 @@ impl Claim {
         self.with(|guard| guard.lost = Some((at * MS, at * MS, reason.to_owned())))
     }
 
-    /// It is to stay taken so long from `since`.
+    /// Adds a minimum hold of `time`, starting at `since`.
     pub(super) fn keeps(self, since: u64, time: u64) -> Self {
         self.with(|guard| guard.keeps.push((since * MS, time * MS)))
     }
@@ -120,7 +120,7 @@ impl Scenario {
         }
     }
 
-    /// A worker's process ends earlier.
+    /// Makes a worker's process exit early.
     pub(super) fn life_of(mut self, lane: usize, until: u64) -> Self {
         self.record.lives[lane].until = Some(until * MS);
         self
@@ -131,12 +131,12 @@ impl Scenario {
         self
     }
 
-    /// The observer sees this in the key, every 4 ms, at the ends too.
+    /// The observer sees `value` in the key every 4 ms, including at both ends of the span.
     pub(super) fn sees(self, value: Option<String>, (from, until): (u64, u64)) -> Self {
         self.sees_until(value, (from, until), until)
     }
 
-    /// The same, with the moment at which the key expires by the last look.
+    /// Like `sees`, but also sets the key's expiry as of the last observation.
     pub(super) fn sees_until(
         mut self,
         value: Option<String>,
@@ -155,8 +155,8 @@ impl Scenario {
         self
     }
 
-    /// The observer sees these values in a shared lock, in which somebody could get or not; each
-    /// with the moment at which its lease ends, by the last look.
+    /// The observer sees these holders in a shared lock, each with its lease's expiry as of the
+    /// last observation. `is_free` says whether there is room for a waiter.
     pub(super) fn sees_shared(
         mut self,
         holders: &[(String, u64)],
@@ -182,7 +182,8 @@ impl Scenario {
         self
     }
 
-    /// The watch of a worker names this leader from then on. A worker that watches also campaigns.
+    /// The worker's watch reports this leader starting at `at`. A worker that watches also
+    /// campaigns.
     pub(super) fn watches(mut self, lane: usize, at: u64, leader: Option<usize>) -> Self {
         let reports = self.record.watches.entry((lane, 0)).or_default();
         reports.push((at * MS, leader.map(|lane| owner_label(lane, 0))));
@@ -253,7 +254,7 @@ impl Scenario {
         )
     }
 
-    /// Exactly one violation, which begins like this.
+    /// Asserts that there is exactly one violation, and that it starts with `promise`.
     pub(super) fn assert_violation(&self, promise: &str) {
         let violations = self.findings().violations;
         assert!(

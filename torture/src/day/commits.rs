@@ -1,10 +1,11 @@
-//! The commits of the work, and what the servers have of them at the end of the day.
+//! Records the workload's commits, and checks which of them the servers still have at the end of
+//! the day.
 
 use std::collections::{HashMap, HashSet};
 
 use testkit::Server;
 
-/// One commit, which adds the number of its call to a set.
+/// A commit, which adds its call's number to a set.
 #[derive(Clone, Debug)]
 pub struct Commit {
     pub set: String,
@@ -12,27 +13,28 @@ pub struct Commit {
     /// When the commit returned.
     pub at: u64,
     pub outcome: Outcome,
-    /// Whether the set has the number. Unknown before [`read_back`].
+    /// Whether the set contains the number. Only valid after [`read_back`].
     pub is_there: bool,
 }
 
-/// What the caller was told.
+/// The result that the caller received.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
     Written,
     /// `Error::Lost`: nothing was written.
     NotWritten,
-    /// `Error::Unavailable`, which promises neither.
+    /// `Error::Unavailable`: the write may or may not have happened.
     InDoubt,
 }
 
-/// The set for the commits under a lock, whose key begins with a hash tag.
+/// Returns the key of the set that holds a lock's commits. The lock's key must start with a hash
+/// tag.
 pub fn set_for(key: &str) -> String {
     let (tag, _) = key.split_once('}').expect("a hash tag and a name");
     format!("{tag}}}:commits")
 }
 
-/// Looks each commit up at the master that has its set now, without a locker.
+/// Looks up each commit directly on the master that now has its set, without using a locker.
 pub fn read_back<'a>(commits: &mut [Commit], master_of: impl Fn(&str) -> &'a Server) {
     let mut sets: HashMap<String, HashSet<usize>> = HashMap::new();
     for commit in commits {

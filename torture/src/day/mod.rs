@@ -1,8 +1,9 @@
-//! An operator's day: planned maintenance of a set-up that the guide recommends, while locks are at work.
+//! An operator's day: planned maintenance of a setup that the guide recommends, while locks are in
+//! use.
 //!
-//! The other runs look for two holders under faults, with short TTLs and servers that are tuned to get over a
-//! fault quickly. This one measures what users notice, so nothing is tuned: the lockers have the default TTL,
-//! and the servers the settings of the guide.
+//! The other runs look for overlapping holders under faults, with short TTLs and servers that are
+//! tuned to recover quickly. This run measures what users would notice, so nothing is tuned: the
+//! lockers use the default TTL, and the servers use the settings from the guide.
 
 mod commits;
 mod operator;
@@ -35,7 +36,7 @@ pub struct Arguments {
 }
 
 pub fn run(arguments: &Arguments) -> Result<(), Box<dyn Error>> {
-    // The operator blocks this thread, so the work has one of its own.
+    // The operator blocks this thread, so the workload needs its own.
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
         .enable_all()
@@ -63,7 +64,7 @@ async fn run_setup(setup: Setup, absence: Duration) -> Result<Vec<StepStats>, Bo
         let work = Work::begin(setup, &format!("{scheme}://{hosts}")).await?;
         Ok::<_, Box<dyn Error>>(Operator::new(work, absence))
     };
-    // Each arm ends the work before its servers go.
+    // Each arm stops the workload before its servers are dropped.
     Ok(match setup {
         Setup::Persistent | Setup::Volatile => {
             let mut server = [start()?];
@@ -110,7 +111,7 @@ fn hosts(servers: &[Server]) -> String {
     servers.iter().map(host).collect::<Vec<_>>().join(",")
 }
 
-/// Of the last 1, 5 and 15 minutes: a busy machine lengthens the pauses.
+/// Returns the load averages for the last 1, 5 and 15 minutes. Pauses are longer on a busy machine.
 fn load_average() -> String {
     let text = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
     text.split(' ').take(3).collect::<Vec<_>>().join(" ")

@@ -1,4 +1,4 @@
-//! The operator, who does one step after another and lets the work recover in between.
+//! The operator, who performs one step at a time and lets the workload recover in between.
 
 use std::time::{Duration, Instant};
 
@@ -11,14 +11,14 @@ use crate::day::stats::{self, Cost, Step, StepStats};
 use crate::day::work::Work;
 use crate::history::now;
 
-/// Long enough for each lease to be renewed.
+/// Long enough for every lease to be renewed.
 const RECOVERY_TIME: Duration = Duration::from_millis(3500);
-/// Each look at the servers opens a dozen connections, and must not be what slows them down.
+/// Each poll opens a dozen connections, so polling too often would slow the servers down.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub struct Operator {
     work: Work,
-    /// How long a server that restarts is away.
+    /// How long a server is down during a restart.
     absence: Duration,
     steps: Vec<Step>,
 }
@@ -32,8 +32,8 @@ impl Operator {
         }
     }
 
-    /// Begins a step, once the work has recovered from the one before. All that happens until the next step
-    /// begins is counted against it.
+    /// Starts a step once the workload has recovered from the previous one. Everything that happens
+    /// before the next step starts is attributed to this one.
     pub async fn begin(&mut self, name: &'static str, cost: Cost) {
         self.let_work_recover(RECOVERY_TIME).await;
         self.steps.push(Step {
@@ -45,7 +45,7 @@ impl Operator {
         });
     }
 
-    /// Notes it against the present step if a command of the recipe has not had its effect.
+    /// Records a problem for the current step if a command did not have the expected effect.
     pub fn check(&mut self, effect: &'static str, is_there: bool) {
         let step = self.steps.last_mut().expect("a step has begun");
         step.missing_effects.extend((!is_there).then_some(effect));
@@ -61,15 +61,15 @@ impl Operator {
         self.check("a new process replies", after.is_some() && after != before);
     }
 
-    /// The present step has turned out to be another.
+    /// Changes the name and cost of the current step, when it turns out differently than planned.
     pub fn amend(&mut self, name: &'static str, cost: Cost) {
         if let Some(step) = self.steps.last_mut() {
             (step.name, step.cost) = (name, cost);
         }
     }
 
-    /// Ends the day a TTL after the last step, by when a lease that is no longer renewed has run out.
-    /// `master_of` finds the server that has a key then.
+    /// Ends the day one TTL after the last step, so that any lease that is no longer being renewed
+    /// has expired. `master_of` returns the server that has a given key at that point.
     pub async fn finish<'a>(mut self, master_of: impl Fn(&str) -> &'a Server) -> Vec<StepStats> {
         self.let_work_recover(TTL).await;
         let (mut record, end) = (self.work.end(), now());
@@ -89,13 +89,13 @@ impl Operator {
     }
 }
 
-/// Waits for the servers; panics if they do not get there.
+/// Waits until the servers reach a state, and panics if they never do.
 pub async fn until(what: &str, is_done: impl FnMut() -> bool) {
     assert!(poll_until(is_done).await, "never: {what}");
 }
 
 async fn poll_until(mut is_done: impl FnMut() -> bool) -> bool {
-    // A sentinel that was not given its time takes no part for as long as one deadline.
+    // A sentinel that was not given enough time can be inactive for up to one `DEADLINE`.
     let end = Instant::now() + 2 * DEADLINE;
     while !is_done() {
         if Instant::now() > end {

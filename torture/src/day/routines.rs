@@ -1,6 +1,7 @@
-//! What the operator does to each set-up: the recipes of "Planned maintenance" in `docs/deployments.md`.
+//! The operator's routine for each setup, following "Planned maintenance" in `docs/deployments.md`.
 //!
-//! The effect of each command is waited for, or checked: locks can do well although a command has done nothing.
+//! The effect of every command is awaited or checked, because the locks could look healthy simply
+//! because a command did nothing.
 
 use std::time::Duration;
 
@@ -12,14 +13,16 @@ use crate::day::setup::{Setup, TTL};
 use crate::day::stats::Cost;
 use crate::day::work::{FIRST_SLOTS, SLOTS_EACH};
 
-/// How long a master takes no writes before a failover, in milliseconds: until its replicas have left it.
+/// How long writes are paused on a master before a failover, in milliseconds. The pause lasts until
+/// its replicas have stopped following it.
 const WRITE_PAUSE: &str = "5000";
-/// A restart grace is up to 2 s longer than the TTL.
+/// The restart grace period lasts up to 2 s longer than the TTL.
 const GRACE: Duration = Duration::from_secs(TTL.as_secs() + 2);
 const PAUSED: &str = "the former master takes no write until the lockers can have left it";
-/// The types of clients whose connections are closed at a former master. With RESP3, a locker is a subscriber.
+/// The client types to disconnect from the old master. With RESP3, a locker counts as a subscriber.
 const KILLED_CLIENT_TYPES: [&str; 2] = ["normal", "pubsub"];
-/// Sentinels try to reconnect once a second, so they can take an absence of one second for a failure.
+/// Sentinels try to reconnect once a second, so they can mistake one second of downtime for a
+/// failure.
 const REPLACED: &str = "restart the master, which is then replaced";
 
 pub async fn one_server(operator: &mut Operator, server: &mut Server, setup: Setup) {
@@ -95,7 +98,8 @@ pub async fn sentinel(operator: &mut Operator, set: &mut Sentinels) {
     until("the former master follows", || set.is_settled()).await;
 }
 
-/// The address leads new connections to the master that the sentinels name, and leaves the others alone.
+/// The address routes new connections to the master that the sentinels report. Existing connections
+/// are not affected.
 pub async fn one_address(operator: &mut Operator, set: &mut Sentinels, address: &Proxy) {
     let first = set.master();
     restart_replicas(operator, set, &set.replicas()).await;
@@ -186,7 +190,7 @@ async fn restart_replicas(operator: &mut Operator, set: &mut Sentinels, replicas
     }
 }
 
-/// Returns how much the master has written until then.
+/// Pauses writes, and returns the master's replication offset at that point.
 fn pause_writes(master: &Server) -> Option<u64> {
     master.command::<()>(&["CLIENT", "PAUSE", WRITE_PAUSE, "WRITE"]);
     master.offset()
@@ -213,7 +217,7 @@ fn close_connections(operator: &mut Operator, master: &Server) {
     operator.check("no locker is left at the former master", left == 0);
 }
 
-/// How many connections the lockers have. No other client has keys tracked.
+/// Counts the lockers' connections. They are the only clients that use key tracking.
 fn connections_of_lockers(server: &Server) -> usize {
     let clients: String = server.command(&["CLIENT", "LIST"]);
     let is_tracking = |field: &str| field.starts_with("flags=") && field.contains('t');
@@ -223,7 +227,7 @@ fn connections_of_lockers(server: &Server) -> usize {
     lockers.count()
 }
 
-/// Returns the new master, once all sentinels name it.
+/// Triggers a failover, and returns the new master once all sentinels report it.
 async fn fail_over(set: &Sentinels, from: usize, options: &[&str]) -> usize {
     set.sentinels[0].command::<()>(&[&["SENTINEL", "FAILOVER", MASTER], options].concat());
     until("the sentinels name another master", || set.master() != from).await;

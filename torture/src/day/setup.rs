@@ -1,11 +1,11 @@
-//! The set-ups of `docs/deployments.md`. A test compares them with the table there.
+//! The setups from `docs/deployments.md`. A test checks that they match the table there.
 
 use std::time::Duration;
 
 use clap::ValueEnum;
 use redlease::{Builder, Locker};
 
-/// The default TTL, for which the set-ups are.
+/// The default TTL, which the setups are designed for.
 pub const TTL: Duration = Duration::from_secs(10);
 
 const COMMON_SETTING: &str = "maxmemory-policy noeviction";
@@ -29,7 +29,7 @@ pub enum Setup {
 }
 
 impl Setup {
-    /// As in the first column of the guide's table.
+    /// Returns the name used in the first column of the guide's table.
     pub fn name(self) -> &'static str {
         match self {
             Self::Persistent => "one server with its data",
@@ -41,7 +41,7 @@ impl Setup {
         }
     }
 
-    /// The configuration file of each server.
+    /// Returns the contents of each server's configuration file.
     pub fn configuration(self) -> String {
         format!("{COMMON_SETTING}\n{}\n", self.server_settings().join("\n"))
     }
@@ -87,7 +87,7 @@ mod tests {
 
     const GUIDE: &str = include_str!("../../../docs/deployments.md");
 
-    /// The cells of each row of the table of set-ups.
+    /// Returns the cells of each row in the guide's table of setups.
     fn rows() -> Vec<Vec<&'static str>> {
         let lines = GUIDE.lines();
         let table = lines.skip_while(|line| !line.starts_with("| deployment | servers |"));

@@ -1,4 +1,4 @@
-//! What each step has cost the work, and whether that is more than the guide says.
+//! Measures how each step affected the workload, and checks that against what the guide says.
 
 use std::collections::BTreeMap;
 
@@ -7,18 +7,19 @@ use crate::day::setup::TTL;
 use crate::day::work::{Call, Purpose, Record};
 use crate::history::MS;
 
-/// What a step may cost. None may make a call fail, but each may leave commits in doubt.
+/// The impact that a step is allowed to have. No step may make a call fail, but any step may leave
+/// commits in doubt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cost {
-    /// Locks stand for up to 3 s.
+    /// Locks stall for up to 3 s.
     Pause,
-    /// Locks stand for up to 4 s, because their master restarts.
+    /// Locks stall for up to 4 s because their master restarts.
     Restart,
-    /// A deposed master goes on for a moment. What it grants is lost and can have a second holder, what it
-    /// commits is lost, and what it releases stays taken for a TTL.
+    /// The old master briefly keeps serving clients. Locks that it grants are lost and can get a
+    /// second holder, its commits are lost, and locks that it releases stay held for a TTL.
     FreshLeases,
-    /// The server comes back empty: all leases and earlier commits are lost, and there are no new leases
-    /// during its grace.
+    /// The server restarts empty. All leases and earlier commits are lost, and no new leases are
+    /// granted during its grace period.
     AllLeases,
 }
 
@@ -26,29 +27,30 @@ pub struct Step {
     pub name: &'static str,
     pub cost: Cost,
     pub from: u64,
-    /// What had not recovered when the operator went on.
+    /// Whatever had not recovered when the operator moved on.
     pub stuck: Vec<String>,
-    /// What the commands of the recipe should have done, and have not.
+    /// The expected effects of the step's commands that did not occur.
     pub missing_effects: Vec<&'static str>,
 }
 
-/// What happened from the beginning of a step to that of the next.
+/// What happened between the start of a step and the start of the next one.
 pub struct StepStats {
     step: Step,
     holds: usize,
-    /// For how long there were two holders, each time.
+    /// The duration of each overlap between two holders.
     overlaps: Vec<u64>,
-    /// The long leases and terms that were lost, and the others.
+    /// The number of long leases and terms that were lost. `short_lost` counts all other lost
+    /// leases.
     long_lost: usize,
     short_lost: usize,
     failures: Vec<String>,
     commits: Vec<Commit>,
-    /// The longest time in which somebody waited for a lock that nobody held, and its key.
+    /// The longest time that a free lock had a waiter, and that lock's key.
     stall: (u64, String),
     latest_timer: u64,
 }
 
-/// The figures of each step of a day that ended at `end`.
+/// Computes the statistics for each step of a day that ended at `end`.
 pub fn of(steps: Vec<Step>, record: &Record, end: u64) -> Vec<StepStats> {
     let mut day = Day(steps.into_iter().map(StepStats::new).collect());
     let mut by_key: BTreeMap<&str, Vec<&Call>> = BTreeMap::new();
@@ -85,12 +87,13 @@ pub fn of(steps: Vec<Step>, record: &Record, end: u64) -> Vec<StepStats> {
 struct Day(Vec<StepStats>);
 
 impl Day {
-    /// Those of the step that was under way; none before the first.
+    /// Returns the statistics of the step in progress at `moment`, or `None` before the first step.
     fn at(&mut self, moment: u64) -> Option<&mut StepStats> {
         self.0.iter_mut().rfind(|one| one.step.from <= moment)
     }
 
-    /// Counts the holds, overlaps and standstills of one key. A call that still waits counts as granted at `end`.
+    /// Counts the holds, overlaps and stalls of one key. A call that is still waiting counts as
+    /// granted at `end`.
     fn add_key(&mut self, mut calls: Vec<&Call>, end: u64) {
         let hold = |call: &Call| call.hold.unwrap_or((end, end));
         calls.sort_by_key(|call| hold(call));
@@ -120,9 +123,9 @@ impl Cost {
         let seconds = match self {
             Self::Pause => 3,
             Self::Restart => 4,
-            // A pause, and a TTL.
+            // A pause plus a TTL.
             Self::FreshLeases => 3 + 10,
-            // A second's absence, a grace of up to 12 s, and a waiter's next attempt.
+            // One second of downtime, a grace period of up to 12 s, and a waiter's next attempt.
             Self::AllLeases => 1 + 12 + 1,
         };
         seconds * 1000 * MS
@@ -150,7 +153,7 @@ impl StepStats {
             .filter(move |one| one.outcome == outcome)
     }
 
-    /// The commits that returned `Ok`, and are not there at the end of the day.
+    /// Returns the commits that returned `Ok` but are missing at the end of the day.
     fn lost_commits(&self) -> impl Iterator<Item = &Commit> {
         self.commits_with(Outcome::Written)
             .filter(|one| !one.is_there)
@@ -160,7 +163,7 @@ impl StepStats {
         let may_be_lost = |commit: &&Commit| match self.step.cost {
             Cost::Pause | Cost::Restart => false,
             Cost::FreshLeases => true,
-            // The grace takes a TTL, so later commits were made after the restart.
+            // The grace period lasts a TTL, so any later commit was made after the restart.
             Cost::AllLeases => commit.at < self.step.from + TTL.as_nanos() as u64,
         };
         let lost = self.lost_commits().filter(|one| !may_be_lost(one));
@@ -243,7 +246,7 @@ fn seconds(nanos: u64) -> String {
 mod tests {
     use super::*;
 
-    /// Times are milliseconds.
+    /// Times are in milliseconds.
     fn call(purpose: Purpose, called: u64, hold: Option<(u64, u64)>) -> Call {
         Call {
             key: "k".to_owned(),
@@ -255,7 +258,7 @@ mod tests {
         }
     }
 
-    /// The problems of a day with one step, from 1 to 20 s.
+    /// Returns the problems of a day with a single step, which lasts from 1 s to 20 s.
     fn problems_in(record: &Record, cost: Cost) -> String {
         let step = Step {
             name: "step",
@@ -279,7 +282,7 @@ mod tests {
     fn a_stall_is_measured_from_the_end_of_a_hold_or_the_first_call_after_it() {
         let problems_with_stall = |called, got, cost| {
             let first = call(Purpose::Contended, 0, Some((0, 2000)));
-            // It waits longest, and is not the next.
+            // This call waits the longest, but is not the next to get the lock.
             let passed = call(Purpose::Contended, called, Some((got + 10, got + 20)));
             let next = call(Purpose::Contended, got - 1, Some((got, got + 10)));
             problems(&[first, passed, next], cost)

@@ -1,4 +1,4 @@
-//! What users do all day, with three lockers, and the record of it. A fourth locker only watches.
+//! The workload that runs all day on three lockers, and its record. A fourth locker only watches.
 
 use std::error::Error as _;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -14,16 +14,18 @@ use crate::day::setup::{Setup, TTL};
 use crate::history::now;
 
 const LOCKERS: usize = 3;
-/// How many long leases there are. Each has a second locker waiting for it, which would be the second holder.
+/// The number of long leases. Each has a second locker waiting for it, so that a lost lock would
+/// result in a second holder.
 const LONG_LEASES: usize = 20;
-/// How many short jobs each locker runs at a time, each under a new key.
+/// The number of short jobs that each locker runs concurrently. Every job uses a new key.
 const JOBS: usize = 2;
 const JOB_TIME: Duration = Duration::from_millis(900);
 const CONTENDED_TIME: Duration = Duration::from_millis(300);
-/// How often a holder asks whether its lease is lost.
+/// How often a holder checks whether its lease is lost.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The keys are in the lowest slots of each of a cluster's three masters, which redis-cli moves first.
+/// The keys are in the lowest slots of each of the cluster's three masters, because redis-cli moves
+/// those slots first.
 pub const FIRST_SLOTS: [u16; 3] = [0, 5462, 10_924];
 pub const SLOTS_EACH: u16 = 4;
 
@@ -31,21 +33,22 @@ pub const SLOTS_EACH: u16 = 4;
 pub enum Purpose {
     /// Held all day.
     Long,
-    /// Goes round among the lockers.
+    /// Passed around between the lockers.
     Contended,
     Job,
     /// A campaign, whose term lasts all day.
     Leader,
 }
 
-/// One wait for a lock, over any errors, and the hold that it led to. Times are those of [`now`].
+/// One wait for a lock, including retries after errors, and the resulting hold. Times come from
+/// [`now`].
 #[derive(Clone, Debug)]
 pub struct Call {
     pub key: String,
     pub purpose: Purpose,
     pub locker: usize,
     pub called: u64,
-    /// From when until when the lease was certainly held.
+    /// The period during which the lease was certainly held.
     pub hold: Option<(u64, u64)>,
     /// When the holder learned that the lease was lost.
     pub lost: Option<u64>,
@@ -55,12 +58,12 @@ pub struct Call {
 pub struct Record {
     pub calls: Vec<Call>,
     pub commits: Vec<Commit>,
-    /// The errors of `lock`, `elected` and `changed`, and the refusals of `commit` and `unlock`, each with its
-    /// time.
+    /// Errors from `lock`, `elected` and `changed`, and refusals from `commit` and `unlock`, with
+    /// their timestamps.
     pub failures: Vec<(u64, String)>,
-    /// The owner label that the watch has reported last.
+    /// The owner label that the watch reported most recently.
     pub watched_leader: Option<String>,
-    /// When the machine let a timer be late, and by how much.
+    /// When each timer was due, and how late it fired.
     pub late_timers: Vec<(u64, u64)>,
 }
 
@@ -72,7 +75,7 @@ pub struct Work {
 #[derive(Clone, Default)]
 struct Log(Arc<Mutex<Record>>);
 
-/// One task of a locker.
+/// A task that uses one of the lockers.
 struct User {
     log: Log,
     setup: Setup,
@@ -81,7 +84,7 @@ struct User {
 }
 
 impl Work {
-    /// Connects, and starts all tasks. The first locks may have to wait for a restart grace.
+    /// Connects and starts all tasks. The first locks may have to wait for a restart grace period.
     pub async fn begin(setup: Setup, url: &str) -> Result<Self, Error> {
         let mut lockers = Vec::new();
         for number in 0..=LOCKERS {
@@ -102,7 +105,7 @@ impl Work {
         tasks.spawn(watch_leader(log.clone(), watched));
         for (number, locker) in lockers[..LOCKERS].iter().enumerate() {
             tasks.spawn(user(number, Purpose::Leader).lead(locker.mutex(key("leader", 0))));
-            // One at each master of a cluster.
+            // In a cluster, this puts one lock on each master.
             for place in 0..FIRST_SLOTS.len() {
                 let lock = match place == 1 && setup != Setup::Quorum {
                     true => locker.writer(key("contended", place)),
@@ -111,7 +114,7 @@ impl Work {
                 tasks.spawn(user(number, Purpose::Contended).contend(lock));
             }
         }
-        // Spread out, so that each moment of a step meets a renewal and a new job.
+        // Stagger the tasks, so that a renewal and a new job happen during every part of a step.
         for number in 0..LOCKERS * JOBS {
             let (locker, prefix) = (number % LOCKERS, key(&format!("job-{number}"), number));
             tasks.spawn(user(locker, Purpose::Job).run_jobs(lockers[locker].clone(), prefix));
@@ -127,7 +130,8 @@ impl Work {
         Ok(Self { log, _tasks: tasks })
     }
 
-    /// The keys that somebody waits for and nobody has held since then, and the leader if the watch names another.
+    /// Returns the keys that have a waiter but have not been held since `since`. Also includes the
+    /// watch if it reports the wrong leader.
     pub fn stuck_since(&self, since: u64) -> Vec<String> {
         self.log.with(|record| {
             let is_held = |call: &&Call| call.hold.is_some_and(|(_, until)| until >= since);
@@ -179,7 +183,8 @@ impl User {
         }
     }
 
-    /// Holds a lock for some time, and commits. Every other round ends by `unlock`, and the rest by a drop.
+    /// Holds a lock for `time` and commits. Rounds alternate between calling `unlock` and dropping
+    /// the guard.
     async fn use_once(&self, lock: &Lock, time: Duration, round: u64) {
         let (call, guard) = self.acquire(lock).await;
         self.hold(call, time, || guard.is_lost()).await;
@@ -190,7 +195,7 @@ impl User {
             return;
         }
         match guard.unlock().await {
-            // The watchdog repeats a release that had no reply.
+            // The watchdog retries a release that got no reply.
             Ok(()) | Err(Error::Unavailable { .. }) => {}
             Err(Error::Lost(_)) => self.log.lose(call),
             Err(error) => self.log.fail(&error),
@@ -222,7 +227,7 @@ impl User {
         self.wait(lock, || lock.lock()).await
     }
 
-    /// Enters a call, and tries until it succeeds. Returns its number, too.
+    /// Records a call and retries it until it succeeds. Returns the call's number and its result.
     async fn wait<T, F>(&self, lock: &Lock, attempt: impl Fn() -> F) -> (usize, T)
     where
         F: Future<Output = Result<T, Error>>,
@@ -279,7 +284,8 @@ async fn watch_leader(log: Log, lock: Lock) {
     }
 }
 
-/// A control: a standstill that comes with a timer as late says nothing about the locks.
+/// Measures timer delays as a control. A stall that coincides with an equally late timer says
+/// nothing about the locks.
 async fn measure_timer_delays(log: Log) {
     loop {
         let due = now() + POLL_INTERVAL.as_nanos() as u64;

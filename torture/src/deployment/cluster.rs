@@ -1,4 +1,4 @@
-//! What the faults of a cluster do.
+//! Injects faults into a cluster.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::faults::Fault;
 use crate::history::key;
 use crate::primitive::{LONGEST_TTL, TTLS};
 
-/// How many slots redis-cli moves at most, one after another.
+/// The maximum number of slots for redis-cli to move. It moves them one at a time.
 const MAX_SLOTS: usize = 100;
 
 pub(super) async fn inject(
@@ -61,7 +61,7 @@ pub(super) async fn inject(
             let replicas = servers(cluster, &replicas);
             cut_off_replicas(&cluster.nodes[master], &replicas).await?;
             thaw(&replicas);
-            // It catches up as soon as it has connected again, within a second.
+            // The replica catches up as soon as it reconnects, which takes at most a second.
             replicas[0].query::<()>(&["CLUSTER", "FAILOVER", "TAKEOVER"])?;
             cluster.switched(slot, master).await;
         }
@@ -71,7 +71,8 @@ pub(super) async fn inject(
         }
         Fault::Partition => {
             side.cut_off_with(&[&cluster.nodes[master]]);
-            // When the cluster replaces the master by itself, that has long stopped serving.
+            // By the time the cluster fails over by itself, the old master has long stopped
+            // serving.
             if random.u32(..4) > 0 {
                 force_failover(cluster, master)?;
             }
@@ -106,7 +107,8 @@ pub(super) async fn inject(
     Ok(())
 }
 
-/// Has the replica elected that has got most: it has all that any of them has confirmed.
+/// Forces a failover to the most up-to-date replica, which has every write that any replica
+/// confirmed.
 fn force_failover(cluster: &Cluster, master: usize) -> Result<(), Error> {
     let replicas = servers(cluster, &cluster.replicas_of(master));
     let best = replicas.into_iter().max_by_key(|replica| replica.offset());
@@ -128,8 +130,8 @@ fn servers<'a>(cluster: &'a Cluster, numbers: &[usize]) -> Vec<&'a Server> {
     numbers.iter().map(|&node| &cluster.nodes[node]).collect()
 }
 
-/// Moves the slot of a key by hand. In the pauses between the steps the lock key may be at one
-/// master and what belongs to it at the other (TRYAGAIN), or all at the new one (ASK).
+/// Moves a key's slot manually. Between the steps, the lock key and its related keys may be on
+/// different masters (TRYAGAIN), or all on the new one (ASK).
 async fn move_slot(
     cluster: &Cluster,
     index: usize,
@@ -155,7 +157,8 @@ async fn move_slot(
     step.assign();
 }
 
-/// Moves slots with redis-cli, with that of a key among them. It takes the lowest ones of a master.
+/// Moves slots with redis-cli, including the slot of one lock key. redis-cli moves a master's
+/// lowest slots first.
 async fn reshard(cluster: &Cluster, masters: &[usize], random: &mut fastrand::Rng) {
     let mut places = Vec::new();
     for slot in (0..TTLS.len()).map(|index| slot_of(&key(index))) {

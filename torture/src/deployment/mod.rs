@@ -1,5 +1,5 @@
-//! Servers that appoint masters among them: with sentinels, or as a cluster. The workers reach them
-//! without proxies, at the addresses that the servers tell.
+//! Deployments that elect their own masters: Sentinel and Cluster. The workers connect without
+//! proxies, using the addresses that the servers announce.
 
 mod cluster;
 mod sentinels;
@@ -21,11 +21,12 @@ use crate::protection::REPLICAS;
 
 pub use steps::Side;
 
-/// How long a master may be silent until another is appointed: longer than any safe fault on a
-/// busy machine; and in a run whose faults wait for that, about as long as a TTL.
+/// How long a master may be unresponsive before it is replaced. The safe timeout is longer than any
+/// safe fault lasts on a busy machine. The unsafe one, for runs whose faults wait for a failover,
+/// is about one TTL.
 const SAFE_FAILURE_TIMEOUT: Duration = Duration::from_secs(3);
 const UNSAFE_FAILURE_TIMEOUT: Duration = Duration::from_secs(1);
-/// After an election that came to nothing, sentinels wait twice as long.
+/// After a failed election, sentinels wait for twice this long.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(4);
 
 pub enum Deployment {
@@ -34,7 +35,7 @@ pub enum Deployment {
 }
 
 impl Deployment {
-    /// That of a plan; none if its servers do not know each other.
+    /// Starts the plan's deployment. Returns `None` if the plan uses independent servers.
     pub fn start(plan: &Plan, launch: &Launch) -> Option<Self> {
         let failure_timeout = if plan.loses_keys() {
             UNSAFE_FAILURE_TIMEOUT
@@ -65,7 +66,7 @@ impl Deployment {
         }
     }
 
-    /// The servers that the workers are told of.
+    /// Returns the ports that the workers are given.
     pub fn ports(&self) -> Vec<u16> {
         let servers = match self {
             Self::Sentinels(sentinels) => &sentinels.sentinels,
@@ -74,7 +75,7 @@ impl Deployment {
         servers.iter().map(Server::announced_port).collect()
     }
 
-    /// For each key, what watches it at its master, whichever that is.
+    /// Starts observers that watch each key on its current master.
     pub fn observers(&self, keys: &Keys) -> Vec<Observer> {
         match self {
             Self::Sentinels(_) => {
@@ -90,7 +91,7 @@ impl Deployment {
         }
     }
 
-    /// Those that are master of something.
+    /// Returns the servers that are currently masters.
     pub fn masters(&self) -> Vec<&Server> {
         match self {
             Self::Sentinels(sentinels) => vec![&sentinels.servers[sentinels.master()]],
@@ -101,7 +102,7 @@ impl Deployment {
         }
     }
 
-    /// Waits until all servers run and know each other.
+    /// Waits until all servers are running and know about each other.
     pub async fn settled(&self) {
         match self {
             Self::Sentinels(sentinels) => sentinels.settled().await,
@@ -109,7 +110,7 @@ impl Deployment {
         }
     }
 
-    /// Does what a fault does, and waits until the servers have got over it.
+    /// Injects a fault, and waits until the servers have recovered.
     pub async fn inject(
         &mut self,
         fault: Fault,

@@ -1,4 +1,4 @@
-//! What the faults of a deployment with sentinels do, and who the master is.
+//! Injects faults into a Sentinel deployment, and tracks its master.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -15,13 +15,13 @@ use crate::faults::Fault;
 use crate::primitive::LONGEST_TTL;
 use crate::server::connect;
 
-/// How often the sentinels are asked for the master.
+/// How often to ask the sentinels for the master.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// How long a sentinel may take to answer.
+/// How long to wait for a sentinel's reply.
 const TIMEOUT: Duration = Duration::from_millis(50);
 
-/// The port of the server that most sentinels name as the master, from now on to the end of the
-/// program.
+/// Tracks the port of the server that a majority of sentinels report as the master, until the
+/// program exits.
 pub(super) fn follow_master(sentinels: Vec<u16>) -> Arc<AtomicU16> {
     let master = Arc::new(AtomicU16::new(0));
     let followed = Arc::clone(&master);

@@ -1,4 +1,4 @@
-//! The steps that the faults of Sentinel and of Cluster have in common.
+//! Steps shared by the Sentinel and Cluster faults.
 
 use std::time::Duration;
 
@@ -9,30 +9,31 @@ use crate::primitive::LONGEST_TTL;
 use crate::server::delete_data;
 use crate::worker::client_name;
 
-/// For how long a safe fault silences a master at most.
+/// The longest time for which a safe fault freezes a master.
 pub const MAX_FREEZE: Duration = Duration::from_millis(1500);
-/// How long a server is away that comes back; it takes time to start.
+/// The longest time before a killed server is restarted. Starting up takes additional time.
 const ABSENCE: Duration = Duration::from_millis(900);
-/// What replicas lack of a master's last writes.
+/// How far the replicas fall behind their master.
 const LAG: Duration = Duration::from_millis(300);
 
 pub type Error = Box<dyn std::error::Error + Send + Sync>;
 
-/// Some workers, which can be cut off from all others.
+/// A set of workers that can be partitioned from the rest.
 pub struct Side<'a> {
     pub network: &'a Network,
     pub lanes: &'a [usize],
 }
 
 impl Side<'_> {
-    /// Cuts the workers off silently, with these servers on their side.
+    /// Silently partitions the workers, together with `servers`, from everything else.
     pub(super) fn cut_off_with(&self, servers: &[&Server]) {
         let names: Vec<_> = self.lanes.iter().copied().map(client_name).collect();
         let names: Vec<_> = names.iter().map(String::as_str).collect();
         self.network.partition(servers, &names);
     }
 
-    /// A master comes back empty before it is missed, while the workers cannot hear of that.
+    /// Restarts a master without its data before the failure is detected, while the workers are cut
+    /// off and cannot notice.
     pub(super) async fn restart_empty(
         &self,
         master: &mut Server,
@@ -42,7 +43,8 @@ impl Side<'_> {
         master.kill();
         delete_data(master)?;
         master.restart();
-        // A replica that has copied the empty master must not be promoted while leases last.
+        // A replica that has synced from the empty master must not be promoted until all leases
+        // have expired.
         sleep(length.max(LONGEST_TTL)).await;
         self.network.heal();
         Ok(())
@@ -53,7 +55,7 @@ pub fn one_of(numbers: &[usize], random: &mut fastrand::Rng) -> usize {
     numbers[random.usize(..numbers.len())]
 }
 
-/// Stops servers for a while.
+/// Freezes the servers for a while.
 pub async fn freeze(servers: &[&Server], length: Duration) {
     servers.iter().for_each(|server| server.freeze());
     sleep(length.min(MAX_FREEZE)).await;
@@ -64,17 +66,17 @@ pub fn thaw(servers: &[&Server]) {
     servers.iter().for_each(|server| server.thaw());
 }
 
-/// Ends a server, which comes back with what it acknowledged.
+/// Kills a server and restarts it with all the writes that it acknowledged.
 pub async fn restart(server: &mut Server, length: Duration) {
     server.kill();
     sleep(length.min(ABSENCE)).await;
     server.restart();
 }
 
-/// Stops the replicas of a master, which lack what is written from now on.
+/// Freezes a master's replicas, so that they miss all further writes.
 pub async fn cut_off_replicas(master: &Server, replicas: &[&Server]) -> Result<(), Error> {
     replicas.iter().for_each(|replica| replica.freeze());
-    // What was sent already waits for them in the system's buffers.
+    // Anything that was already sent is still waiting for them in the socket buffers.
     master.query::<i64>(&["CLIENT", "KILL", "TYPE", "replica"])?;
     sleep(LAG).await;
     Ok(())

@@ -1,4 +1,4 @@
-//! What is in a key of a cluster, whichever server has its slot.
+//! Observes a key in a cluster, on whichever server owns its slot.
 
 use redis::{ErrorKind, ServerErrorKind};
 
@@ -7,7 +7,7 @@ use crate::observer::{Seen, Snapshot, View, read_commands};
 use crate::primitive::Primitive;
 use crate::server::connect;
 
-/// How often a look follows one server to another.
+/// The maximum number of redirections to follow for one snapshot.
 const REDIRECTIONS: usize = 3;
 
 pub(super) struct Slot {
@@ -34,7 +34,8 @@ impl Slot {
         self.connection = None;
     }
 
-    /// The server is away or of no use: the next one will name the master.
+    /// Moves on from a server that is down or unusable. The next one will redirect us to the
+    /// master.
     fn switch_to_next(&mut self) {
         let place = self.ports.iter().position(|&port| port == self.at);
         let next = place.map_or(0, |place| (place + 1) % self.ports.len());
@@ -52,7 +53,7 @@ impl Slot {
         )
     }
 
-    /// Looks at another server for this time.
+    /// Reads from another server, for this snapshot only.
     fn read_redirected(&self, port: u16) -> redis::RedisResult<Seen> {
         let mut pipe = redis::pipe();
         pipe.cmd("ASKING").ignore();
@@ -97,7 +98,8 @@ impl View for Slot {
     }
 }
 
-/// All in one script, so that it is answered, or redirected, while the slot moves.
+/// Wraps all reads in one script, so that they are answered or redirected as a unit while the slot
+/// is migrating.
 fn snapshot_command(primitive: Primitive, index: usize) -> redis::Cmd {
     let read_commands = read_commands(primitive, index).into_iter().map(|words| {
         let words: Vec<_> = words.iter().map(|word| format!("'{word}'")).collect();
