@@ -1,4 +1,4 @@
-//! Subscribers of `tracing` that stall or panic, and the end of the background thread.
+//! Tests for `tracing` subscribers that stall or panic, and for the background thread exiting.
 
 mod common;
 
@@ -18,17 +18,17 @@ use tracing::{Event, Level, Metadata, Subscriber};
 
 use crate::common::waiters::*;
 
-/// How long a lease lasts that is renewed while a subscriber stalls.
+/// The TTL of a lease that is renewed while a subscriber is stalled.
 const LEASE: Duration = Duration::from_millis(900);
 
-/// Does to an event what the key in it says; the subscriber of this process.
+/// The subscriber for this process. The key in an event determines how it misbehaves.
 struct FaultySubscriber;
 
 static WARNED_KEYS: Mutex<Vec<String>> = Mutex::new(Vec::new());
 static STALLED: Mutex<bool> = Mutex::new(true);
 static RESUME: Condvar = Condvar::new();
 
-/// The text of the field `lock` of an event.
+/// The value of an event's `lock` field.
 #[derive(Default)]
 struct LockField(String);
 
@@ -88,15 +88,15 @@ impl Subscriber for FaultySubscriber {
     }
 }
 
-/// The keys of the spans.
+/// The key of each span.
 static SPANS: Mutex<Vec<String>> = Mutex::new(Vec::new());
-/// The steps at which a span's key had the subscriber panic.
+/// The steps at which a span's key made the subscriber panic.
 static PANICS: Mutex<Vec<&str>> = Mutex::new(Vec::new());
 
-/// Whether a call is stuck in its span; `None` before the first is.
+/// Whether a call is stuck in its span, or `None` if no call has been stuck yet.
 static STUCK: Mutex<Option<bool>> = Mutex::new(None);
 
-/// Panics if the key of a span begins with the step that it takes.
+/// Panics if the span's key starts with the name of the current step.
 fn on_span_step(step: &'static str, id: &Id) {
     let key = SPANS.lock()[id.into_u64() as usize - 1].clone();
     if key.starts_with("stuck") {
@@ -125,7 +125,7 @@ async fn until_warning(key: &str) {
     eventually("the event", || has_warning(key)).await;
 }
 
-/// A key whose events are dealt with as its first word says.
+/// Returns a key whose prefix tells the subscriber how to handle its events.
 fn key(behaviour: &str) -> String {
     format!("{behaviour}:{}", unique_key())
 }
@@ -146,7 +146,7 @@ async fn p4_a_stalled_subscriber_delays_neither_renewals_nor_the_lost_token() {
     let () = server.command(&["DEL", &stolen]);
     within(DEADLINE, "the token", victim.lost().cancelled()).await;
     until_warning(&stolen).await;
-    // The subscriber stands still, for longer than the lease lasts.
+    // Keep the subscriber stalled for longer than the lease lasts.
     tokio::time::sleep(LEASE * 2).await;
     assert!(!guard.is_lost(), "{:?}", guard.lost_reason());
     let next = hold(&locker, &stolen, TTL).await;
@@ -275,7 +275,7 @@ async fn close_releases_all_guards_even_if_the_subscriber_panics() {
     }
 }
 
-/// A waker of the caller's own, which runs on the locker's thread when a lease is lost.
+/// A user-supplied waker that panics. It runs on the locker's thread when a lease is lost.
 struct PanickingWaker;
 
 impl PanickingWaker {

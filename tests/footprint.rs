@@ -1,5 +1,5 @@
-//! What an uncontended cycle costs, counted and not timed: requests, the commands of each script,
-//! allocations. A change of these numbers is to be a decision.
+//! The cost of an uncontended cycle, measured by counting requests, commands per script and
+//! allocations rather than by timing. Any change to these numbers should be deliberate.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -8,19 +8,22 @@ use redis::Connection;
 use redlease::{Lock, Locker};
 use testkit::{DEADLINE, Server, Servers, eventually, unique_key};
 
-/// What one cycle leaves to be done once: scripts made known, connections opened, subscriptions.
+/// The number of cycles that get the one-time work out of the way: loading scripts, opening
+/// connections and subscribing.
 const WARM_UP: usize = 20;
 
-/// The watchdog checks a lock that is held for longer, which would count as one more request.
+/// The watchdog checks a lock that is held for longer than this, which would add a request to the
+/// count.
 const FIRST_CHECK_AFTER: Duration = Duration::from_millis(50);
-/// How often to retry a cycle that was too slow.
+/// How many times to retry a cycle that was too slow.
 const TRIES: usize = 100;
 
 const ACQUIRE: &str = "evalsha 1, get 1, set 2";
 const QUORUM_ACQUIRE: &str = "evalsha 1, get 1, set 3";
 const RELEASE: &str = "del 1, evalsha 1, exists 1, get 1";
 
-/// The commands of an acquire on this server. Before Redis 7, a script reads each key that it sets.
+/// Returns the commands that an acquire runs on this server. Before Redis 7, the script reads each
+/// key that it sets.
 fn acquire_commands(server: &Server, acquire: &'static str) -> &'static str {
     match (server.version().unwrap().starts_with("redis 6."), acquire) {
         (true, ACQUIRE) => "evalsha 1, get 2, set 2",
@@ -42,7 +45,7 @@ async fn warm_up(lock: &Lock) {
 
 type Calls = BTreeMap<String, u64>;
 
-/// How often each command was called, by clients and by scripts, but not by the counting.
+/// Returns how many times clients and scripts have called each command, excluding our own `INFO`.
 fn calls(connection: &mut Connection) -> Calls {
     let mut info = redis::cmd("INFO");
     let stats: String = info.arg("commandstats").query(connection).expect("an INFO");
@@ -54,7 +57,7 @@ fn calls(connection: &mut Connection) -> Calls {
     lines.filter(|(name, _)| name != "info").collect()
 }
 
-/// What `server` was asked between two counts: `del 1, evalsha 2, …`.
+/// Formats the commands that ran between two counts, as in `del 1, evalsha 2, …`.
 fn calls_between(before: &Calls, after: &Calls) -> String {
     let counts = after.iter().filter_map(|(name, count)| {
         let spent = count - before.get(name).copied().unwrap_or_default();
@@ -110,7 +113,7 @@ async fn drop_runs_the_same_commands_as_unlock() {
         let is_released = || calls(&mut counting).get("del") != acquired.get("del");
         eventually("the release has run", is_released).await;
         let released = calls(&mut counting);
-        // So that the next try begins after the reply.
+        // Make sure that the next attempt starts after the reply has arrived.
         cycle(&lock).await;
         [
             calls_between(&before, &acquired),
@@ -120,7 +123,8 @@ async fn drop_runs_the_same_commands_as_unlock() {
     .await;
 }
 
-/// Repeats a count that a pause of the machine has spoilt: the watchdog then checks the lock in between.
+/// Asserts the expected counts, retrying on a mismatch. If the machine pauses, the watchdog checks
+/// the lock mid-cycle, which skews the count.
 async fn assert_counted<const N: usize>(
     expected: [&str; N],
     mut count: impl AsyncFnMut() -> [String; N],
@@ -165,8 +169,8 @@ async fn a_quorum_cycle_runs_two_scripts_with_the_expected_commands_on_each_serv
 
 #[tokio::test]
 async fn a_quorum_release_is_not_repeated_if_it_overtakes_the_replies_of_a_minority() {
-    // A server that the machine stops for a few milliseconds falls many cycles behind. A second release for
-    // each cycle would show in every run.
+    // A server that is descheduled for a few milliseconds falls many cycles behind, so we retry. A
+    // duplicate release in every cycle would show up in every run.
     let mut excess = Vec::new();
     while let Err(requests) = count_releases_in_a_quorum().await {
         excess.push(requests);
@@ -174,7 +178,7 @@ async fn a_quorum_release_is_not_repeated_if_it_overtakes_the_replies_of_a_minor
     }
 }
 
-/// Fails with the requests of a server that got too many.
+/// If a server received too many requests, returns them as the error.
 async fn count_releases_in_a_quorum() -> Result<(), String> {
     const CYCLES: u64 = 100;
     let servers = Servers::start(3);
@@ -186,16 +190,16 @@ async fn count_releases_in_a_quorum() -> Result<(), String> {
     for _ in 0..CYCLES {
         cycle(&lock).await;
     }
-    // So that the last releases have run.
+    // Make sure that the last releases have run.
     locker.close(DEADLINE).await.unwrap();
     for (before, after) in before.iter().zip(calls_of(&mut counting)) {
         let spent = |name: &str| {
             let count = |calls: &Calls| calls.get(name).copied().unwrap_or_default();
             count(&after) - count(before)
         };
-        // A lock that is held for 50 ms is looked at. Closing repeats the last release at the servers
-        // that have not answered it yet. A machine that pauses gives one up now and then, repeats it,
-        // and sends a clean-up behind it.
+        // A lock that is held for 50 ms gets checked. Closing resends the last release to the
+        // servers that have not replied to it yet. If the machine pauses, a request is occasionally
+        // abandoned, retried, and followed by a cleanup.
         let few = CYCLES / 20;
         let most = 2 * CYCLES + spent("pttl") + few;
         if spent("evalsha") > most || spent("eval") > few {
@@ -209,14 +213,14 @@ fn calls_of(servers: &mut [Connection]) -> Vec<Calls> {
     servers.iter_mut().map(calls).collect()
 }
 
-/// Waits for the minority, which a guard does not. Returns the counts after it.
+/// Waits for the minority of servers that a guard does not wait for, and then returns the counts.
 async fn calls_after_all_replies(servers: &mut [Connection], before: &[Calls]) -> Vec<Calls> {
     let scripts = |calls: &Calls| calls.get("evalsha").copied();
     loop {
         let after = calls_of(servers);
         let mut pairs = before.iter().zip(&after);
         if pairs.all(|(before, after)| scripts(before) != scripts(after)) {
-            // The answers are in the sockets now: the runtime reads them.
+            // The replies are now in the sockets, so let the runtime read them.
             tokio::time::sleep(Duration::from_millis(5)).await;
             return after;
         }
@@ -224,7 +228,7 @@ async fn calls_after_all_replies(servers: &mut [Connection], before: &[Calls]) -
     }
 }
 
-/// How often the server has read from its clients.
+/// Returns the number of socket reads that the server has processed.
 fn reads(connection: &mut Connection) -> u64 {
     let mut info = redis::cmd("INFO");
     let stats: String = info.arg("stats").query(connection).expect("an INFO");
@@ -235,13 +239,13 @@ fn reads(connection: &mut Connection) -> u64 {
 
 #[test]
 fn concurrent_requests_share_socket_writes() {
-    // More than a task of tokio may do at a time.
+    // More than tokio's coop budget lets a task do in one poll.
     const TASKS: usize = 400;
     const CYCLES: usize = 20;
     const LONG_TIMEOUT: Duration = Duration::from_secs(60);
     let server = Server::start();
     let mut counting = server.client();
-    // Where a task that is woken by another runs right after that one.
+    // On this runtime, a task that is woken by another task runs immediately after it.
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     let runtime = builder.worker_threads(1).enable_all().build().unwrap();
     let before = runtime.block_on(async {
@@ -270,7 +274,7 @@ fn concurrent_requests_share_socket_writes() {
     );
 }
 
-/// Allocations of the caller's thread, which does the whole of a cycle; the watchdog sleeps.
+/// Counts allocations on the caller's thread, which runs the whole cycle while the watchdog sleeps.
 fn allocations_of_a_cycle(runtime: &tokio::runtime::Runtime, lock: &Lock) -> u64 {
     const CYCLES: u64 = 1_000;
     runtime.block_on(warm_up(lock));
@@ -298,7 +302,7 @@ fn a_cycle_stays_within_its_allocation_budget() {
     assert!(count <= 24, "{count} allocations");
 }
 
-/// Counts the caller's thread, from which the release has to reach the watchdog.
+/// Counts allocations on the caller's thread, which has to pass the release to the watchdog.
 #[test]
 fn dropping_a_guard_stays_within_its_allocation_budget() {
     const GUARDS: u64 = 100;
@@ -308,7 +312,7 @@ fn dropping_a_guard_stays_within_its_allocation_budget() {
     let hold = |_| runtime.block_on(locker.mutex(unique_key()).lock()).unwrap();
     let guards: Vec<_> = (0..GUARDS).map(hold).collect();
     let count = allocation_counter::measure(|| drop(guards)).count_total;
-    // At worst, each drop starts the task that sends releases.
+    // In the worst case, every drop spawns the task that sends releases.
     assert!(count <= 2 * GUARDS, "{count} allocations");
 }
 

@@ -1,7 +1,7 @@
-//! Nothing costs more as its number grows: neither the keys that were locked once, nor the holders, waiters and
-//! releases of one key.
+//! Checks that the cost per item does not grow with the number of keys that have ever been locked,
+//! or with the number of holders, waiters and releases for one key.
 //!
-//! `REDLEASE_KEYS` says how many keys; 20,000 unless told, and 100,000 in a release build.
+//! `REDLEASE_KEYS` sets the number of keys. The default is 20,000, or 100,000 in a release build.
 
 #![cfg(unix)]
 #![allow(
@@ -22,7 +22,7 @@ use tokio::sync::Mutex;
 use crate::common::waiters::*;
 use crate::common::watching::DAY;
 
-/// The tests measure the memory and the processor time of the whole process, so they take turns.
+/// These tests measure the memory and CPU time of the whole process, so they run one at a time.
 static SERIAL: Mutex<()> = Mutex::const_new(());
 
 const PARTS: usize = 5;
@@ -37,7 +37,7 @@ fn keys() -> usize {
     given.map_or(default, |keys| keys.parse().expect("a number of keys"))
 }
 
-/// The memory that this process uses, in bytes, where the system tells it so.
+/// Returns the memory usage of this process in bytes, if the system reports it.
 fn memory() -> Option<u64> {
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
     let line = status
@@ -91,8 +91,8 @@ async fn distinct_keys_leave_only_expiring_counters_and_leak_no_memory() {
     assert_eq!(fences.len(), size);
     let keyspace: String = server.command(&["INFO", "keyspace"]);
     assert!(keyspace.contains(&format!("expires={size}")), "{keyspace}");
-    // What is kept for each key grows in every part; what an allocator sets aside does not.
-    // Where the memory is not told, the least growth is none.
+    // Memory that is retained per key grows in every part, whereas the allocator's reserves do not.
+    // If the system does not report memory usage, treat the growth as zero.
     let grown = if least_growth == u64::MAX {
         0
     } else {
@@ -184,8 +184,9 @@ async fn hold(lock: &Lock, count: usize) -> Vec<LockGuard> {
     try_join_all(holders).await.unwrap()
 }
 
-/// How long all threads of this process compute for some work. Unlike the time by the clock, that hardly
-/// depends on what else the machine does. The output of the work is dropped afterwards.
+/// Returns the CPU time that all threads in this process spend on `work`. Unlike wall-clock time,
+/// it barely depends on the load on the machine. The output of `work` is dropped after the
+/// measurement.
 async fn cpu_time(work: impl Future) -> Duration {
     let now = || Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap();
     let began = now();
@@ -193,8 +194,8 @@ async fn cpu_time(work: impl Future) -> Duration {
     now() - began
 }
 
-/// Panics if a load of `10 * count` costs more than twice as much for each as a load of `count`, three times in
-/// a row. A scan of the others would cost each ten times as much.
+/// Panics if, three times in a row, a load of `10 * count` costs more than twice as much per item
+/// as a load of `count`. A linear scan would make each item ten times as expensive.
 async fn assert_linear(count: usize, load: impl AsyncFn(&Locker, &Server, usize) -> Duration) {
     let _serial = SERIAL.lock().await;
     let cost_of_each = async |count| {

@@ -1,4 +1,4 @@
-//! The metrics, as Prometheus sees them.
+//! Tests for the metrics, as they are exported to Prometheus.
 
 #![cfg(feature = "metrics")]
 
@@ -20,14 +20,15 @@ static PROMETHEUS: LazyLock<PrometheusHandle> = LazyLock::new(|| {
     builder.install_recorder().unwrap()
 });
 
-/// The figures are those of the process: one test at a time.
+/// Metrics are global to the process, so the tests run one at a time.
 async fn serial() -> MutexGuard<'static, ()> {
     static SERIAL: Mutex<()> = Mutex::const_new(());
     LazyLock::force(&PROMETHEUS);
     SERIAL.lock().await
 }
 
-/// A figure by its name and labels; zero if there is none yet.
+/// Returns the value of the metric with this name and these labels, or zero if it does not exist
+/// yet.
 fn metric_value(name: &str) -> f64 {
     let text = PROMETHEUS.render();
     let mut lines = text.lines().filter_map(|line| line.rsplit_once(' '));
@@ -35,12 +36,12 @@ fn metric_value(name: &str) -> f64 {
     metric_value.map_or(0.0, |(_, metric_value)| metric_value.parse().unwrap())
 }
 
-/// Waits until a figure has grown by this since it was `before`.
+/// Waits until a metric has increased from `before` by `by`.
 async fn until_increased(name: &str, before: f64, by: f64) {
     eventually(name, || metric_value(name) == before + by).await;
 }
 
-/// What a lock shows from the call to the release; both APIs count the same.
+/// Checks a lock's metrics from the acquire to the release. Both APIs must report the same values.
 async fn check_lifecycle_metrics(locker: &Locker) {
     const NAMES: [&str; 5] = [
         "redlease_acquired_total{kind=\"mutex\"}",
@@ -86,7 +87,7 @@ async fn check_lifecycle_metrics(locker: &Locker) {
     until_increased(WAITING, 0.0, 0.0).await;
 }
 
-/// What the background thread counts.
+/// Checks the metrics that the background thread records.
 async fn renew_and_lose(server: &Server, locker: &Locker) {
     const RENEWED: &str = "redlease_renewals_total{outcome=\"renewed\"}";
     const UNANSWERED: &str = "redlease_renewals_total{outcome=\"unanswered\"}";
@@ -110,7 +111,7 @@ async fn renew_and_lose(server: &Server, locker: &Locker) {
     until_increased(REMOVED, removed, 1.0).await;
 }
 
-/// The server has no replica.
+/// Causes a replica shortfall, since the server has no replica.
 async fn miss_a_replica(server: &Server) {
     const SHORTFALLS: &str = "redlease_replica_shortfalls_total";
     let before = metric_value(SHORTFALLS);
@@ -179,7 +180,7 @@ async fn each_kind_of_lock_has_its_label() {
     }
 }
 
-/// Type, labels and description are what the chapter says and Prometheus gets.
+/// The type, labels and description that are exported to Prometheus must match the guide.
 #[tokio::test]
 async fn each_metric_has_its_documented_type_and_label() {
     let _serial = serial().await;
@@ -270,7 +271,7 @@ async fn an_adopted_lease_is_counted_as_acquired() {
     assert_eq!(NAMES.map(metric_value), after);
 }
 
-/// There, no thread of the locker begins that could do it.
+/// With a paused clock, the locker does not start a thread that could describe them.
 #[tokio::test(start_paused = true)]
 async fn metrics_are_described_even_with_a_paused_clock() {
     let recorder = PrometheusBuilder::new().build_recorder();

@@ -1,4 +1,4 @@
-//! Runtimes that have ended leave nothing behind in a locker.
+//! A runtime that has shut down leaves nothing behind in a locker.
 
 use std::thread;
 
@@ -7,7 +7,7 @@ use testkit::*;
 use tokio::runtime::{Builder, Runtime};
 
 const RUNTIMES: usize = 300;
-/// Far fewer than one for each of the runtimes.
+/// Far less than one file per runtime.
 const SLACK: usize = 50;
 
 fn runtime() -> Runtime {
@@ -15,8 +15,8 @@ fn runtime() -> Runtime {
     runtime.expect("a runtime")
 }
 
-/// How many files of its own runtimes this process has open, where the system tells it so: those
-/// by which they wait, which a connection keeps open. The sockets of the proxy do not count.
+/// Counts the file descriptors that this process's runtimes use for polling, if the system reports
+/// them. A connection keeps these open. The proxy's sockets are not counted.
 fn open_files() -> usize {
     let Ok(files) = std::fs::read_dir("/proc/self/fd") else {
         return 0;
@@ -26,7 +26,7 @@ fn open_files() -> usize {
     names.filter(|name| name.starts_with("anon_inode")).count()
 }
 
-/// Uses locks from many runtimes, some of which end in the middle of something.
+/// Uses locks from many runtimes, some of which shut down in the middle of an operation.
 fn lock_from_many_runtimes(locker: &Locker) {
     for number in 0..RUNTIMES {
         let lock = locker.mutex(unique_key());
@@ -52,7 +52,7 @@ fn lock_from_many_runtimes(locker: &Locker) {
     }
 }
 
-// One test in this program, so that no other one opens files meanwhile.
+// This is the only test in this binary, so that no other test opens files while it runs.
 #[test]
 fn dropped_runtimes_leak_no_file_descriptors() {
     let server = Server::start();

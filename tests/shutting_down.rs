@@ -1,6 +1,6 @@
-//! What a process leaves in Redis when it ends, orderly or not.
+//! Tests for what a process leaves in Redis when it exits, whether gracefully or not.
 //!
-//! This program runs itself again as such a process: see [`child`].
+//! The process under test is a second instance of this test binary. See [`child`].
 
 #![cfg(unix)]
 
@@ -21,10 +21,10 @@ use crate::common::child::child_process;
 
 const URL: &str = "REDLEASE_TEST_URL";
 const SCENARIO: &str = "REDLEASE_TEST_PART";
-/// Longer than the test takes: a key that is gone was released.
+/// Longer than the test takes, so a key that is gone must have been released.
 const TTL: Duration = Duration::from_secs(600);
 
-/// A locker that no code drops.
+/// A locker that is never dropped.
 static LOCKER: OnceLock<Locker> = OnceLock::new();
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -56,7 +56,7 @@ async fn child() {
         ("last handle in a thread", _) => {
             drop(guard);
             thread::spawn(move || drop(locker));
-            // Long enough for the thread to begin its wait, and shorter than the release takes.
+            // Long enough for the thread to start waiting, but shorter than the release takes.
             thread::sleep(Duration::from_millis(20));
         }
         ("thread", _) => {
@@ -81,7 +81,7 @@ async fn work(_guard: LockGuard) {
     std::future::pending().await
 }
 
-/// A process that holds the lock `child`.
+/// Starts a process that holds the lock `child`.
 fn start(url: String, scenario: &str) -> Child {
     let mut child = child_process(module_path!())
         .env(URL, url)
@@ -103,7 +103,7 @@ fn start(url: String, scenario: &str) -> Child {
 }
 
 fn wait_for_exit(mut child: Child) -> ExitStatus {
-    // Until it has ended: what it prints has to go somewhere.
+    // Keep reading until the process exits, because its output has to go somewhere.
     let mut rest = Vec::new();
     let mut stdout_pipe = child.stdout.take().expect("a pipe");
     stdout_pipe.read_to_end(&mut rest).unwrap();
@@ -126,7 +126,7 @@ fn process_exit_leaves_a_held_key_unless_the_locker_was_closed() {
 #[test]
 fn p12_exit_waits_for_releases_even_if_a_locker_handle_is_still_alive() {
     let server = Server::start();
-    // A process that does not wait ends before its release has passed.
+    // Delay requests, so that a process that does not wait exits before its release gets through.
     let link = Proxy::in_front_of(server.port);
     link.set(Mode::Delay(Duration::from_millis(100)), Mode::Pass);
     for scenario in [

@@ -1,13 +1,15 @@
-//! Processes of a test's own: this program again, running one function of it.
+//! Child processes for tests. A child runs the same test binary, but only one function in it.
 
 use std::process::Command;
 
-/// This program again, running only the test `child` of the module that [`module_path!`] names. That
-/// function is marked `#[ignore]`, so that it does not count as a test that has passed.
+/// Returns a command that runs this test binary with only the `child` test of `module`, which comes
+/// from [`module_path!`]. That function is marked `#[ignore]` so that it is not counted as a
+/// passing test.
 ///
 /// # Panics
 ///
-/// If there is no such ignored test: the process would run nothing, and end well.
+/// Panics if there is no such ignored test, because the process would run nothing and still exit
+/// successfully.
 pub fn child_process(module: &str) -> Command {
     let test = match module.split_once("::") {
         Some((_program, module)) => format!("{module}::child"),

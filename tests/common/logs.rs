@@ -1,4 +1,4 @@
-//! What `tracing` was told, by any thread of this program.
+//! Captures the `tracing` output of every thread in this test binary.
 
 use std::io;
 use std::sync::LazyLock;
@@ -10,7 +10,7 @@ static CAPTURED: LazyLock<Mutex<Vec<u8>>> = LazyLock::new(|| {
     tracing_subscriber::fmt()
         .with_max_level(tracing::Level::DEBUG)
         .with_ansi(false)
-        // A line for each span when it ends.
+        // Log a line whenever a span closes.
         .with_span_events(FmtSpan::CLOSE)
         .with_writer(|| Log)
         .init();
@@ -30,17 +30,17 @@ impl io::Write for Log {
     }
 }
 
-/// Begins to listen.
+/// Starts capturing log output.
 pub fn capture() {
     LazyLock::force(&CAPTURED);
 }
 
-/// The lines about a server that have these words.
+/// Returns the log lines about `server` that contain `words`.
 pub fn server_lines(server: &str, words: &str) -> Vec<String> {
     lines(&[words, &format!("server={server} ")])
 }
 
-/// The lines that have all of these words.
+/// Returns the log lines that contain all of `words`.
 pub fn lines(words: &[&str]) -> Vec<String> {
     let log = String::from_utf8_lossy(&CAPTURED.lock()).into_owned();
     let lines = log.lines().map(|line| format!("{line} "));
@@ -49,7 +49,7 @@ pub fn lines(words: &[&str]) -> Vec<String> {
         .collect()
 }
 
-/// How many lines about a server have these words.
+/// Counts the log lines about `server` that contain `words`.
 pub fn count(server: &str, words: &str) -> usize {
     server_lines(server, words).len()
 }

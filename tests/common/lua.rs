@@ -1,12 +1,12 @@
-//! The scripts, for tests that call them directly.
+//! The Lua scripts, for tests that call them directly.
 
 #[path = "../../src/backend/redis/script/text.rs"]
 mod script;
 
-/// As a locker has it by default.
+/// Matches a locker's default.
 const COUNTER_TTL_MILLIS: u64 = 3_600_000;
 
-/// Takes the place of `redis`, and raises an error if a command is given a number.
+/// Shadows `redis` with a wrapper that raises an error if a command is passed a number.
 const REFUSE_NUMBERS: &str = "
 local function strict(call)
   return function(command, ...)
@@ -22,8 +22,8 @@ local redis = {
 }
 ";
 
-/// The text of a script, which fails if it passes a number to a command. Some servers would write that
-/// number with an exponent.
+/// Returns the source of a script, modified to fail if it passes a number to a command. Some
+/// servers would format that number in exponent notation.
 pub fn text(name: &str) -> String {
     refusing_numbers(&script::text(name, COUNTER_TTL_MILLIS))
 }

@@ -1,4 +1,5 @@
-//! The ACL rules of the docs, and what a server says of a user that keeps to one.
+//! The documented ACL rules, and helpers to find out what a server denied to a user with such a
+//! rule.
 
 use std::collections::HashMap;
 use std::error::Error as _;
@@ -7,12 +8,13 @@ use redis::Value;
 use redlease::Error;
 use testkit::Server;
 
-/// The lock that the rules of the docs are for.
+/// The key that the documented rules apply to.
 pub const KEY: &str = "lock:invoice:42";
 
 const PAGE: &str = include_str!("../../docs/data.md");
 
-/// The words of the rule for "One server", for "A sentinel", or for a row of the table of additions.
+/// Returns the words of the rule for "One server", for "A sentinel", or for a row in the table of
+/// additions.
 pub fn rule(purpose: &str) -> Vec<String> {
     match purpose {
         "One server" => block_under("## Permissions"),
@@ -27,12 +29,12 @@ pub fn rule(purpose: &str) -> Vec<String> {
     }
 }
 
-/// The words that a row of the table adds to the rule for one server.
+/// Returns the words that a row in the table adds to the rule for a single server.
 pub fn additions(purpose: &str) -> Vec<String> {
     cell(purpose, 1)
 }
 
-/// The words of the first block of text under a heading.
+/// Returns the words in the first text block under a heading.
 fn block_under(heading: &str) -> Vec<String> {
     let (_, section) = PAGE.split_once(&format!("\n{heading}\n")).expect(heading);
     let (_, block) = section.split_once("```text\n").expect("a rule");
@@ -40,7 +42,7 @@ fn block_under(heading: &str) -> Vec<String> {
     words.split_whitespace().map(str::to_owned).collect()
 }
 
-/// The words between the first backquotes in one cell of the table of additions.
+/// Returns the words in the first code span of a cell in the table of additions.
 fn cell(purpose: &str, column: usize) -> Vec<String> {
     let start = format!("| {} |", purpose.to_lowercase());
     let row = PAGE.lines().find(|line| line.starts_with(&start));
@@ -50,12 +52,13 @@ fn cell(purpose: &str, column: usize) -> Vec<String> {
     words.map(|word| word.replace("\\|", "|")).collect()
 }
 
-/// Whether a word of a rule allows something. Others take away what a user may have from before.
+/// Returns whether a word in a rule grants a permission. The other words revoke permissions that
+/// the user may already have.
 pub fn allows(word: &str) -> bool {
     word.starts_with(['+', '~', '&', '%'])
 }
 
-/// Makes the user `ann` anew, with a rule of the docs but for one word.
+/// Resets the user `ann` and gives it a documented rule, without the word `missing`.
 pub fn set_acl_rule(server: &Server, rule: &[String], missing: &str) {
     let words = rule.iter().filter(|word| *word != missing);
     let mut all = vec!["ACL", "SETUSER", "ann", "reset", "on", ">pw"];
@@ -64,12 +67,12 @@ pub fn set_acl_rule(server: &Server, rule: &[String], missing: &str) {
     server.command::<()>(&["ACL", "LOG", "RESET"]);
 }
 
-/// The URL of a server for the user `ann`.
+/// Returns the URL that logs in to `server` as `ann`.
 pub fn url_of_ann(server: &Server) -> String {
     format!("redis://ann:pw@127.0.0.1:{}/", server.port)
 }
 
-/// What the server refused to `ann`: kind and name.
+/// Returns the kind and name of everything that the server denied to `ann`.
 pub fn refused(server: &Server) -> Vec<(String, String)> {
     let log: Vec<HashMap<String, Value>> = server.command(&["ACL", "LOG", "128"]);
     let text = |entry: &HashMap<String, Value>, field: &str| {
@@ -81,7 +84,7 @@ pub fn refused(server: &Server) -> Vec<(String, String)> {
         .collect()
 }
 
-/// Whether the server refused what a word of a rule would have allowed.
+/// Returns whether the server denied something that `word` would have allowed.
 pub fn refused_for_missing_right(server: &Server, word: &str) -> bool {
     let (sign, rest) = word.split_at(1);
     let matches = |(kind, object): &(String, String)| match sign {
@@ -99,14 +102,14 @@ pub fn refused_for_missing_right(server: &Server, word: &str) -> bool {
     refused(server).iter().any(matches)
 }
 
-/// Whether it is older than version 7: it has no sharded channels, and names a subcommand by its
-/// command alone where it refuses or counts it.
+/// Returns whether the server is older than Redis 7. Such a server has no sharded channels, and
+/// reports a subcommand under the name of its parent command in denials and statistics.
 pub fn is_before_redis_7(server: &Server) -> bool {
     let known: Vec<Value> = server.command(&["COMMAND", "INFO", "spublish"]);
     known == [Value::Nil]
 }
 
-/// What the server said, of an error that a retry cannot help.
+/// Returns the server's message for an error that retrying cannot fix.
 pub fn refusal_cause(error: &Error) -> String {
     assert!(matches!(error, Error::Refused { .. }), "{error:?}");
     error.source().expect("a cause").to_string()

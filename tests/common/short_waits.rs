@@ -1,8 +1,9 @@
-//! Waits whose time limit runs out.
+//! Helpers for waits that are expected to time out.
 //!
-//! The last request of such a wait has 100 ms. A healthy server on a busy machine can miss that, and the
-//! call then rightly fails with `Unavailable`. So the wait is repeated. But a call that is `Unavailable`
-//! for no reason breaks P13, so each repetition is printed, and a test program has only a few.
+//! The last request of such a wait gets 100 ms. A healthy server on a busy machine can miss that
+//! deadline, in which case the call correctly fails with `Unavailable` and we retry the wait.
+//! However, a call that returns `Unavailable` for no reason violates P13, so every retry is printed
+//! and each test binary is only allowed a few.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -11,15 +12,17 @@ use futures_util::FutureExt;
 use redlease::Error;
 use testkit::report_retry;
 
-/// The repetitions that any program has: enough for a server that does not run for two seconds.
+/// The number of retries that every test binary gets. It is enough to cover a server that stalls
+/// for two seconds.
 const FREE_REPETITIONS: usize = 20;
-/// A program has one more for so many waits that were answered.
+/// A test binary earns one more retry each time this many waits have been answered.
 const WAITS_PER_REPETITION: usize = 20;
 
 static ANSWERED: AtomicUsize = AtomicUsize::new(0);
 static REPETITIONS: AtomicUsize = AtomicUsize::new(0);
 
-/// Returns the outcome of the first wait that the server replied to. Asserts that it lasted for `limit`.
+/// Returns the outcome of the first wait that the server replied to, and asserts that it lasted for
+/// `limit`.
 pub async fn retry_if_unavailable<T, Wait>(
     limit: Duration,
     wait: impl Fn() -> Wait,
@@ -40,7 +43,7 @@ where
     }
 }
 
-/// [`retry_if_unavailable`] for the blocking API.
+/// The blocking version of [`retry_if_unavailable`].
 pub fn retry_if_unavailable_blocking<T>(
     limit: Duration,
     wait: impl Fn() -> Result<T, Error>,
@@ -49,7 +52,8 @@ pub fn retry_if_unavailable_blocking<T>(
     outcome.expect("a blocking wait is never pending")
 }
 
-/// Runs a case whose wait cannot be repeated alone. One of three runs has to get its replies.
+/// Retries a whole test case whose wait cannot be retried on its own. One of three runs must get
+/// its replies.
 pub async fn retry_case_if_unavailable(case: impl AsyncFn() -> Result<(), Error>) {
     for _ in 0..2 {
         match case().await {
@@ -60,7 +64,7 @@ pub async fn retry_case_if_unavailable(case: impl AsyncFn() -> Result<(), Error>
     case().await.unwrap();
 }
 
-/// Panics if this program has no repetition left.
+/// Counts a retry, and panics if this test binary has none left.
 fn count_repetition(error: &Error) {
     let count = REPETITIONS.fetch_add(1, Ordering::Relaxed) + 1;
     let answered = ANSWERED.load(Ordering::Relaxed);

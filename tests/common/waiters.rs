@@ -1,4 +1,4 @@
-//! What tests of waiting share.
+//! Helpers shared by the tests that wait for locks.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -10,15 +10,15 @@ use testkit::{DEADLINE, Server, eventually};
 use tokio::task::{JoinHandle, coop, yield_now};
 use tokio::time::timeout;
 
-/// Far from every fallback: renewals come every 10 s, a heartbeat every second, and a waiter that
-/// is gone counts for 3 s.
+/// A TTL that is well clear of every fallback. Renewals are sent every 10 s, heartbeats are sent
+/// every second, and a dead waiter expires after 3 s.
 pub const TTL: Duration = Duration::from_secs(30);
 
 pub async fn connect(server: &Server) -> Locker {
     Locker::connect(server.url()).await.unwrap()
 }
 
-/// They act like three processes.
+/// Returns three lockers, which behave like three processes.
 pub async fn three_lockers(server: &Server) -> [Locker; 3] {
     [
         connect(server).await,
@@ -27,7 +27,7 @@ pub async fn three_lockers(server: &Server) -> [Locker; 3] {
     ]
 }
 
-/// A lock of each kind, each with keys of its own.
+/// Returns one lock of each kind, all on different keys.
 pub fn each_kind(locker: &Locker) -> [Lock; 5] {
     [
         locker.mutex("mutex"),
@@ -38,25 +38,26 @@ pub fn each_kind(locker: &Locker) -> [Lock; 5] {
     ]
 }
 
-/// Waits for a lock in a task of its own.
+/// Spawns a task that waits for the lock.
 pub fn wait_for(lock: &Lock) -> JoinHandle<LockGuard> {
     let lock = lock.clone();
     tokio::spawn(async move { lock.lock().await.unwrap() })
 }
 
-/// Like [`wait_for`], and returns when the waiter has this place in the queue in Redis.
+/// Like [`wait_for`], but only returns once the waiter is at position `place` in the queue in
+/// Redis.
 pub async fn queue(server: &Server, lock: &Lock, place: u64) -> JoinHandle<LockGuard> {
     let waiter = wait_for(lock);
     until_queued(server, lock.key(), place).await;
     waiter
 }
 
-/// What a task ends with; panics when it does not end.
+/// Returns the output of a task, or panics if it does not finish.
 pub async fn done<T>(task: impl Future<Output = Result<T, tokio::task::JoinError>>) -> T {
     within(DEADLINE, "the task ends", task).await.unwrap()
 }
 
-/// What a future ends with; panics when it takes longer than `limit`.
+/// Returns the output of a future, or panics if it takes longer than `limit`.
 pub async fn within<T>(limit: Duration, what: &str, future: impl Future<Output = T>) -> T {
     match timeout(limit, future).await {
         Ok(output) => output,
@@ -64,7 +65,7 @@ pub async fn within<T>(limit: Duration, what: &str, future: impl Future<Output =
     }
 }
 
-/// How many wait for a key in Redis.
+/// Returns the number of waiters for `key` in the queue in Redis.
 pub fn queued(server: &Server, key: &str) -> u64 {
     server.command(&["ZCARD", &format!("{{{key}}}:lock-queue")])
 }
@@ -74,26 +75,26 @@ pub async fn until_queued(server: &Server, key: &str, count: u64) {
     eventually(&what, || queued(server, key) == count).await;
 }
 
-/// How many scripts the server has run.
+/// Returns the number of scripts that the server has run.
 pub fn scripts(server: &Server) -> u64 {
     server.calls("evalsha") + server.calls("eval")
 }
 
-/// How many of them asked to be told of changes: the heartbeats of waiters, the renewals and checks of
-/// the watchdog.
+/// Returns the number of scripts that were sent with tracking enabled. These are the waiters'
+/// heartbeats and the watchdog's renewals and checks.
 pub fn tracked(server: &Server) -> u64 {
-    // Before Redis 7 the subcommand is not told.
+    // Before Redis 7, the statistics do not name the subcommand.
     server.calls("client|caching") + server.calls("client")
 }
 
-/// Polls a future once; panics if it is ready.
+/// Polls a future once, and panics if it is ready.
 pub fn poll_pending<F: Future>(future: &mut Pin<Box<F>>) {
     let mut context = Context::from_waker(Waker::noop());
     assert!(future.as_mut().poll(&mut context).is_pending(), "it waits");
 }
 
-/// Polls a call for the first time when the task has used up its budget in tokio, and another call
-/// after that. Panics unless the first one gets the lock first.
+/// Polls one call for the first time after the task has exhausted its tokio coop budget, and then
+/// polls a second call. Panics unless the first call gets the lock first.
 pub async fn assert_call_without_budget_keeps_its_place(lock: &Lock) {
     let holder = lock.lock().await.unwrap();
     while coop::has_budget_remaining() {
@@ -111,7 +112,7 @@ pub async fn assert_call_without_budget_keeps_its_place(lock: &Lock) {
     }
 }
 
-/// Waits until only the fencing counters are left on the server, and says how many.
+/// Waits until only fencing counters are left on the server, and returns how many there are.
 pub async fn until_only_fences_are_left(server: &Server) -> usize {
     let mut left: Vec<String> = Vec::new();
     eventually("only fencing counters are left", || {

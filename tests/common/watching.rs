@@ -1,4 +1,4 @@
-//! What tests of watches and campaigns share.
+//! Helpers shared by the tests for watches and campaigns.
 
 use std::time::{Duration, Instant};
 
@@ -7,15 +7,15 @@ use testkit::DEADLINE;
 
 use crate::common::waiters::within;
 
-/// A TTL with which neither a renewal nor an expiry makes a watch ask.
+/// A TTL so long that no renewal or expiry triggers a request from a watch.
 pub const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// The owner of the first holder.
+/// Returns the owner label of the first holder.
 pub fn owner_in(holders: &Holders) -> Option<&str> {
     holders.holders.first()?.owner.as_deref()
 }
 
-/// Waits until a watch returns holders with this owner, or no holders.
+/// Waits until the watch reports this owner, or no holders if `owner` is `None`.
 pub async fn until_owner(watch: &mut Watch, owner: Option<&str>) -> Holders {
     let changes = async {
         loop {
@@ -28,7 +28,7 @@ pub async fn until_owner(watch: &mut Watch, owner: Option<&str>) -> Holders {
     within(DEADLINE, &format!("the owner is {owner:?}"), changes).await
 }
 
-/// How long a watch took to notice several changes of the same sort.
+/// The times that a watch took to notice several changes of the same kind.
 #[derive(Debug, Default)]
 pub struct Delays(Vec<Duration>);
 
@@ -43,8 +43,8 @@ impl Delays {
         self.push(began.elapsed());
     }
 
-    /// Panics unless most took less than a second. Any of them may be late on a loaded machine, but a watch
-    /// that is left to its check takes nearly 3 s each time.
+    /// Panics unless most delays were under a second. Any one of them may be longer on a loaded
+    /// machine, but a watch that falls back on its periodic check takes nearly 3 s every time.
     pub fn assert_prompt(&self, what: &str) {
         let late = self.0.iter().filter(|delay| delay.as_secs() >= 1);
         assert!(2 * late.count() <= self.0.len(), "{what}: {self:?}");

@@ -1,4 +1,5 @@
-//! Acquiring waits while the releases of dropped guards are behind. In memory, with a paused clock.
+//! Acquires wait while there is a backlog of releases from dropped guards. These tests run in
+//! memory, with a paused clock.
 
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
@@ -11,15 +12,15 @@ use tokio::time::Instant;
 
 const TTL: Duration = Duration::from_secs(600);
 const DROPPED: usize = 2_000;
-/// So many that they take half a second to send if none gets a reply.
+/// Enough releases that sending them takes half a second if none gets a reply.
 const DROPPED_IN_OUTAGE: usize = 12_000;
 
 fn dropped_key(number: usize) -> String {
     format!("dropped:{number}")
 }
 
-/// Drops guards. The background work shares the thread of the test, so none is released yet when this
-/// returns.
+/// Drops `count` guards. The background work runs on the test's thread, so none of them has been
+/// released when this returns.
 async fn build_release_backlog(locker: &Locker, count: usize) {
     let mut guards = Vec::new();
     for number in 0..count {
@@ -28,7 +29,7 @@ async fn build_release_backlog(locker: &Locker, count: usize) {
     }
 }
 
-/// Counts the dropped guards that are not released, without letting the background work run.
+/// Counts the dropped guards that have not been released, without letting the background work run.
 fn unreleased(locker: &Locker) -> usize {
     let is_taken = |number: &usize| {
         let lock = locker.mutex(dropped_key(*number));
@@ -107,7 +108,7 @@ async fn p13_waiting_for_admission_counts_towards_the_limits_in_an_outage() {
     let calls = [
         (locker.mutex("a"), SHORT, SHORT),
         (locker.mutex("b").outage_limit(SHORT), TTL, SHORT),
-        // These are admitted first, and find out themselves that there is no reply.
+        // These calls are admitted first, and then discover for themselves that there is no reply.
         (locker.mutex("c").outage_limit(LONG), TTL, LONG),
         (locker.all(["d", "e"]).outage_limit(LONG), TTL, LONG),
     ];

@@ -1,6 +1,6 @@
-//! A lease that one process gives away and another adopts.
+//! Tests for leases that one process gives away and another adopts.
 //!
-//! This program runs itself again as the other process: see [`child`].
+//! The other process is a second instance of this test binary. See [`child`].
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -108,7 +108,7 @@ async fn p9_an_unadopted_lease_expires_after_its_ttl() {
     assert_eq!(reason(other.adopt(&lease).await), LostReason::Removed);
 
     let lease = lock.lock().await.unwrap().into_lease().await.unwrap();
-    // A waiter gets it then, and keeps it.
+    // A waiter then gets the lock and keeps it.
     let next = done(wait_for(&other.mutex(lock.key()).ttl(TTL))).await;
     assert_eq!(reason(other.adopt(&lease).await), LostReason::Stolen);
     assert_eq!(reason(giver.adopt(&lease).await), LostReason::Stolen);
@@ -133,7 +133,7 @@ async fn into_lease_extends_the_ttl_once_and_stops_renewing() {
     let () = server.command(&["PEXPIRE", lock.key(), "20000"]);
     tokio::time::sleep(often * 10).await;
     assert!(pttl(&server, lock.key()) < Duration::from_secs(20));
-    // The TTL goes along, and counts anew.
+    // The TTL is transferred with the lease, and restarts on adoption.
     let guard = locker.adopt(&lease).await.unwrap();
     assert!(pttl(&server, lock.key()) > Duration::from_secs(20));
     assert!(guard.remaining() > Duration::from_secs(20));
@@ -170,10 +170,12 @@ async fn waiters_keep_waiting_during_a_transfer_and_are_served_in_order() {
     let token = guard.fencing_token();
     let first = wait_for(&third.mutex(&key).ttl(TTL));
     until_queued(&server, &key, 1).await;
-    // It keeps the adopter's own locker from the lock, but not from the lease.
+    // This waiter stops the adopter's locker from acquiring the lock, but not from adopting the
+    // lease.
     let second = wait_for(&adopter.mutex(&key).ttl(TTL));
     until_queued(&server, &key, 2).await;
-    // Behind the guard in its own process, and in Redis from now on.
+    // This waiter starts out behind the guard in the local queue, and then moves to the queue in
+    // Redis.
     let last = wait_for(&giver.mutex(&key).ttl(TTL));
     let lease = guard.into_lease().await.unwrap();
     until_queued(&server, &key, 3).await;
@@ -223,7 +225,7 @@ async fn adopt_rejects_invalid_text_with_a_clear_message() {
     drop(locker.adopt(lease).await.unwrap());
 }
 
-/// The owner label is the last part of the text, and any beginning of a label is a label.
+/// The owner label is the last part of the text, and any prefix of a label is also a valid label.
 #[tokio::test]
 async fn a_truncated_lease_is_reported_as_damaged_not_lost() {
     let server = Server::start();
@@ -285,7 +287,8 @@ fn into_lease_and_adopt_work_in_the_blocking_api() {
     assert!(lock.try_lock().unwrap().is_some());
 }
 
-/// What the other process does: adopts the lease, says so, and works until it is killed.
+/// The other process. It adopts the lease, reports that it has done so, and runs until it is
+/// killed.
 #[test]
 #[ignore = "the main of a child process"]
 fn child() {

@@ -1,4 +1,4 @@
-//! A lease that is given away or adopted while answers get lost, and callers go.
+//! Tests for giving away and adopting leases when replies are lost or calls are cancelled.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use testkit::*;
 
 use crate::common::waiters::*;
 
-/// A locker behind a proxy, whose server knows the scripts.
+/// Returns a locker that connects through a proxy, with the scripts already loaded on the server.
 async fn behind_a_proxy(server: &Server) -> (Proxy, Locker) {
     let proxy = Proxy::in_front_of(server.port);
     let locker = Locker::connect(proxy.url()).await.unwrap();
@@ -18,7 +18,7 @@ async fn behind_a_proxy(server: &Server) -> (Proxy, Locker) {
     (proxy, locker)
 }
 
-/// Breaks the connections, and waits until a later release in the background has gone over a new one.
+/// Cuts the connections, and waits until a later background release has been sent over a new one.
 async fn cut_and_wait_for_cleanup(server: &Server, proxy: &Proxy, locker: &Locker) {
     let before = proxy.accepted();
     proxy.cut();
@@ -32,14 +32,14 @@ async fn cut_and_wait_for_cleanup(server: &Server, proxy: &Proxy, locker: &Locke
 async fn p6_a_late_renewal_does_not_extend_an_adopted_lock() {
     let server = Server::start();
     let (proxy, giver) = behind_a_proxy(&server).await;
-    // So that whatever extends the lock is the giver's.
+    // Disable renewals, so that only the giver could extend the lock.
     let adopter = Locker::builder().auto_renew(false);
     let adopter = adopter.connect(server.url()).await.unwrap();
     let often = Duration::from_millis(20);
     let lock = giver.mutex(unique_key()).ttl(TTL).renew_every(often);
     let guard = lock.lock().await.unwrap();
     let lost = guard.lost();
-    // That of the watchdog, over which it renews.
+    // This is the watchdog's connection, which it uses for renewals.
     proxy.hold_connection(1);
     eventually("a renewal is held up", || proxy.waiting() > 0).await;
     let lease = guard.into_lease().await.unwrap();
@@ -66,7 +66,7 @@ async fn p13_into_lease_and_adopt_survive_a_lost_reply() {
     proxy.go_silent_after(lock.key());
     let lease = within(DEADLINE, "it is given away", guard.into_lease()).await;
     let lease = lease.unwrap();
-    // What is cleaned up behind the lost requests leaves the lock alone.
+    // The cleanups that follow the lost requests must not affect the lock.
     cut_and_wait_for_cleanup(&server, &proxy, &locker).await;
     proxy.go_silent_after(lock.key());
     let guard = within(DEADLINE, "it is adopted", locker.adopt(&lease)).await;
@@ -139,7 +139,8 @@ async fn p10_a_cancelled_into_lease_or_adopt_leaves_no_key() {
     }
 }
 
-/// The release in the background is one as any other: the lock stays taken for as long as it was to.
+/// The background release behaves like any other, so the lock stays taken for the minimum hold
+/// time.
 #[tokio::test]
 async fn a_cancelled_into_lease_does_not_cut_hold_at_least_short() {
     let server = Server::start();

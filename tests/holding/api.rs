@@ -1,4 +1,4 @@
-//! What the public API promises beside the promises of the locks themselves.
+//! Tests for what the public API guarantees apart from the behavior of the locks themselves.
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
@@ -13,7 +13,7 @@ use testkit::*;
 
 use crate::common::waiters::*;
 
-/// Waits that no clock can add up, and some that it only just can.
+/// Durations that overflow any clock, and some that only just fit.
 const HUGE_DURATIONS: [Duration; 5] = [
     Duration::MAX,
     Duration::from_secs(u64::MAX),
@@ -22,7 +22,7 @@ const HUGE_DURATIONS: [Duration; 5] = [
     Duration::from_secs(1000 * 365 * 24 * 60 * 60),
 ];
 
-/// The waits that end just before a clock does.
+/// Returns durations that end just before the clock overflows.
 fn durations_near_clock_overflow() -> impl Iterator<Item = Duration> {
     let age = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic).tv_sec;
     let left = Duration::from_secs(i64::MAX as u64 - age as u64);
@@ -79,7 +79,7 @@ async fn close_with_the_maximum_timeout_does_not_time_out() {
     let key = guard.key().to_owned();
     server.freeze();
     tokio::time::pause();
-    // Time is paused, so a year goes by while nothing else is to be done.
+    // Time is paused, so a year elapses as soon as the runtime is idle.
     let year = tokio::time::sleep(Duration::from_secs(365 * 24 * 60 * 60));
     let closing = async {
         tokio::select! {
@@ -216,7 +216,7 @@ async fn one_locker_serves_both_apis() {
     assert!(matches!(closed, Err(Error::Closed { .. })), "{closed:?}");
 }
 
-/// The names of the public functions of these modules.
+/// Returns the names of the public functions in these modules.
 fn public_functions(modules: &[&str]) -> BTreeSet<String> {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let mut files = Vec::new();
@@ -247,12 +247,12 @@ fn each_async_method_has_a_blocking_counterpart() {
     let mut there = public_functions(&["guard", "lock", "locker"]);
     // A closure cannot be interrupted.
     assert!(there.remove("run_until_lost"));
-    // The blocking `run` reports no loss, and is deprecated.
+    // The blocking `run` is deprecated, and does not report a loss.
     assert!(there.remove("run"));
     there.insert("run_checked".to_owned());
-    // That of a store in memory: a blocking locker is made from it.
+    // This belongs to the in-memory store. A blocking locker is converted from its result.
     assert!(there.remove("locker"));
-    // Asynchronous code has `tokio::time::timeout`.
+    // Async code can use `tokio::time::timeout` instead.
     there.extend(["changed_within", "elected_within", "ends_within"].map(String::from));
     assert_eq!(here, there);
     assert!(here.len() > 40, "not all were found: {here:?}");

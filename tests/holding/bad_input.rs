@@ -1,4 +1,4 @@
-//! Input and servers that are of no use: a clear error, and nothing written.
+//! Invalid input and unusable servers must produce a clear error, and nothing may be written.
 
 use std::error::Error as _;
 use std::io::{Read, Write};
@@ -13,7 +13,7 @@ async fn locker(server: &Server) -> Locker {
     Locker::connect(server.url()).await.expect("a locker")
 }
 
-/// Every way to acquire ends with an error of this kind; returns its text.
+/// Asserts that every way to acquire fails with an error of this kind, and returns the messages.
 async fn assert_acquires_fail(lock: &Lock, kind: fn(&Error) -> bool) -> Vec<String> {
     let outcomes = [
         lock.lock().await.map(Some),
@@ -303,7 +303,8 @@ async fn unlock_succeeds_despite_foreign_data_in_the_queue_keys() {
         for handover in [Duration::ZERO, Duration::from_nanos(1)] {
             let lock = locker.mutex(unique_key()).handover_for(handover);
             let guard = lock.lock().await.unwrap();
-            // Because somebody waits in this process, the end of the handover window asks who else does.
+            // With a local waiter, the locker checks for other waiters when the handover window
+            // ends.
             let behind = lock.clone();
             let behind = tokio::spawn(async move { behind.lock().await.unwrap() });
             tokio::task::yield_now().await;
@@ -363,7 +364,7 @@ async fn auxiliary_keys_share_the_cluster_slot_of_any_lock_key() {
     }
 }
 
-/// A server that takes connections and never says anything.
+/// Starts a server that accepts connections but never replies.
 fn silent_server() -> (TcpListener, String) {
     let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
     let url = format!("redis://{}/", listener.local_addr().unwrap());
@@ -410,7 +411,7 @@ async fn acquire_fails_after_the_outage_limit_if_new_connections_get_no_reply() 
     let locker = builder.connect(proxy.url()).await.unwrap();
     let limit = Duration::from_millis(300);
     let lock = locker.mutex(unique_key()).outage_limit(limit);
-    // The connection breaks; whoever opens a new one hears nothing on it.
+    // Break the connection, and make sure that new connections get no replies.
     proxy.hold();
     proxy.cut();
     let began = Instant::now();

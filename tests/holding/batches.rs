@@ -1,5 +1,5 @@
-//! Locks that tasks want or release at the same moment go to Redis in few scripts. That changes
-//! nothing for any of them: neither what it is answered, nor when, nor what is left behind.
+//! Concurrent acquires and releases are batched into a few script calls. Batching must not affect
+//! the result of any request, its timing, or what it leaves behind.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
@@ -13,9 +13,9 @@ use testkit::{DEADLINE, Mode, Proxy, Server, Servers, eventually, report_skip, u
 use crate::common::rules::{set_acl_rule, url_of_ann};
 use crate::common::waiters::*;
 
-/// So long that no key goes by itself while a test looks.
+/// Long enough that no key expires during a test.
 const TTL: Duration = Duration::from_secs(600);
-/// More than are in a batch.
+/// More than fit in one batch.
 const MANY: usize = 40;
 
 async fn locker(server: &Server) -> Locker {
@@ -24,7 +24,7 @@ async fn locker(server: &Server) -> Locker {
     locker
 }
 
-/// Has the server learn the scripts.
+/// Loads the scripts into the server's cache.
 async fn load_scripts(locker: &Locker) {
     for _ in 0..2 {
         release(acquire(&locks(locker, MANY)).await).await;
@@ -36,13 +36,13 @@ fn locks(locker: &Locker, count: usize) -> Vec<Lock> {
     locks.collect()
 }
 
-/// Acquires them at the same moment.
+/// Acquires the locks concurrently.
 async fn acquire(locks: &[Lock]) -> Vec<LockGuard> {
     let guards = join_all(locks.iter().map(Lock::lock)).await;
     guards.into_iter().map(Result::unwrap).collect()
 }
 
-/// Releases them at the same moment.
+/// Releases the locks concurrently.
 async fn release(guards: Vec<LockGuard>) {
     for released in join_all(guards.into_iter().map(LockGuard::unlock)).await {
         released.unwrap();
@@ -64,12 +64,12 @@ async fn concurrent_acquires_and_releases_are_batched() {
     })
     .await;
     drop(guard);
-    // Each lock that is held for 50 ms is looked at.
+    // Every lock that is held for 50 ms gets checked.
     let requests_sent = || scripts(&server) as i64 - tracked(&server) as i64;
     let locks = locks(&locker, MANY);
     let (before, checks) = (requests_sent(), server.calls("pttl"));
     let guards = acquire(&locks).await;
-    // Not between one count and the other.
+    // Wait for the checks, so that none runs between reading the two counters.
     eventually("each is looked at", || {
         server.calls("pttl") == checks + MANY as u64
     })
@@ -96,7 +96,7 @@ async fn requests_of_only_two_tasks_are_not_batched() {
         }
     });
     join_all(tasks).await;
-    // Both can be looked at in one request.
+    // Both locks may be checked in a single request.
     let checks = server.calls("pttl") - checks_before;
     let requests_sent = server.calls("evalsha") - before;
     assert!(
@@ -146,7 +146,7 @@ async fn a_lock_with_partial_permissions_does_not_affect_the_rest_of_its_batch()
     let Some(server) = Server::with_command("ACL") else {
         return report_skip("the server has no users");
     };
-    // All but the waiters of this lock.
+    // Allow everything except the key that stores this lock's waiters.
     let rule = [
         "~test:*",
         "~{test:*",
@@ -180,7 +180,7 @@ async fn p6_a_batched_release_frees_only_our_keys_and_grants_them_to_waiters() {
     let [wanted, stolen, gone] = [5, 11, 17];
     let waiter = wait_for(&other.mutex(locks[wanted].key()).ttl(TTL));
     until_queued(&server, locks[wanted].key(), 1).await;
-    // Nobody is told of this before the release is sent.
+    // The locker is not notified of these changes before it sends the releases.
     server.command::<()>(&["SET", locks[stolen].key(), "thief"]);
     server.command::<i64>(&["DEL", locks[gone].key()]);
 
@@ -261,8 +261,8 @@ async fn p9_a_forbidden_acquire_does_not_block_the_releases_in_its_batch() {
     release_polled_once(&server, &locker, || poll_pending(&mut acquiring)).await;
 }
 
-/// Releases locks of which one is wanted, and calls `before_sending` when they are collected. Whoever
-/// calls `unlock` may not poll it again for long.
+/// Releases several locks, one of which has a waiter, and calls `before_sending` once the releases
+/// have been batched. The caller of `unlock` might not poll it again for a long time.
 async fn release_polled_once(server: &Server, locker: &Locker, before_sending: impl FnOnce()) {
     let other = connect(server).await;
     let locks = locks(locker, MANY);
@@ -272,7 +272,7 @@ async fn release_polled_once(server: &Server, locker: &Locker, before_sending: i
     until_queued(server, wanted, 1).await;
     let unlock = |guard: LockGuard| Box::pin(guard.unlock());
     let mut unlocking: Vec<_> = guards.into_iter().map(unlock).collect();
-    // The only thread of the runtime: nothing is sent meanwhile.
+    // This is the runtime's only thread, so nothing is sent in the meantime.
     unlocking.iter_mut().for_each(poll_pending);
     before_sending();
     assert!(!done(waiter).await.is_lost());
@@ -281,7 +281,7 @@ async fn release_polled_once(server: &Server, locker: &Locker, before_sending: i
     }
 }
 
-/// A proxy that speaks only RESP2 may send a script to the server of its first key.
+/// A proxy that only speaks RESP2 may route a script by its first key.
 #[tokio::test]
 async fn requests_are_not_batched_over_resp2() {
     let server = Server::start();
@@ -305,7 +305,7 @@ async fn p10_acquires_cancelled_before_their_batch_is_sent_are_left_out() {
     drop(acquires);
     locker.close(DEADLINE).await.unwrap();
     assert_eq!(lock_keys(&server), 0);
-    // The key and the counter: of those that waited for no others.
+    // Only the acquires that did not wait for a batch have set their key and their counter.
     assert!(server.calls("set") - before <= 4);
 }
 
@@ -325,13 +325,13 @@ async fn p10_acquires_cancelled_while_their_batch_is_in_flight_leave_no_key() {
         server.thaw();
         eventually("no key is left", || lock_keys(&server) == 0).await;
     }
-    // What came late would have come by now.
+    // Any late request will have arrived by now.
     locker.close(DEADLINE).await.unwrap();
     assert_eq!(lock_keys(&server), 0);
 }
 
-/// A guard has the votes of a majority. The acquire of the last server may still be on its way there
-/// when the lock is released.
+/// A guard only needs the votes of a majority, so the acquire may still be in flight to the last
+/// server when the lock is released.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn p10_no_release_overtakes_the_acquire_of_a_slow_server_of_a_quorum() {
     let servers = Servers::start(3);
@@ -356,7 +356,7 @@ async fn p10_no_release_overtakes_the_acquire_of_a_slow_server_of_a_quorum() {
 
 #[tokio::test]
 async fn p3_time_spent_waiting_for_a_batch_counts_against_the_lease() {
-    // More than the margin by which a lease ends before its key.
+    // The pause is longer than the margin by which a lease ends before its key expires.
     const TTL: Duration = Duration::from_secs(10);
     const PAUSE: Duration = Duration::from_millis(500);
     let server = Server::start();
@@ -365,7 +365,7 @@ async fn p3_time_spent_waiting_for_a_batch_counts_against_the_lease() {
     let locks: Vec<_> = locks.collect();
     let mut acquires: Vec<_> = locks.iter().map(|lock| Box::pin(lock.lock())).collect();
     acquires.iter_mut().for_each(poll_pending);
-    // The only thread of the runtime: nothing is sent meanwhile.
+    // This is the runtime's only thread, so nothing is sent in the meantime.
     std::thread::sleep(PAUSE);
     for guard in join_all(acquires).await {
         assert!(guard.unwrap().remaining() < TTL - PAUSE);
@@ -419,7 +419,8 @@ async fn p13_a_thread_blocked_while_holding_a_lock_does_not_delay_other_tasks() 
     }
 }
 
-/// Acquires and releases a lock while others are blocked. Returns how long that took at most.
+/// Acquires and releases a lock in a loop while other tasks are blocked, and returns the duration
+/// of the longest cycle.
 async fn longest_cycle(lock: Lock, blocked: Arc<AtomicBool>) -> Duration {
     let mut longest = Duration::ZERO;
     while blocked.load(Ordering::Relaxed) {
@@ -432,7 +433,7 @@ async fn longest_cycle(lock: Lock, blocked: Arc<AtomicBool>) -> Duration {
     longest
 }
 
-/// It may take the connection along, for a time-out.
+/// The blocked thread may stall the connection too, until a request times out.
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
 async fn p13_a_thread_blocked_while_acquiring_delays_other_tasks_by_at_most_a_timeout() {
     const BLOCK: Duration = Duration::from_secs(8);
@@ -466,9 +467,9 @@ async fn p13_a_thread_blocked_after_starting_a_batch_does_not_delay_other_tasks(
     let locker = builder.connect(server.url()).await.unwrap();
     load_scripts(&locker).await;
     let [one, two, first, second] = locks(&locker, 4).try_into().unwrap();
-    // Otherwise another worker can read a reply before the first poll of a call has ended.
+    // Otherwise, another worker could read a reply before the first poll of a call has returned.
     server.freeze();
-    // While these two are in flight, further requests are collected.
+    // While these two are in flight, further requests are collected into a batch.
     let mut in_flight = [Box::pin(one.lock()), Box::pin(two.lock())];
     in_flight.iter_mut().for_each(poll_pending);
     let (has_begun, begun) = mpsc::channel();
@@ -510,7 +511,7 @@ async fn p13_locks_are_acquired_while_connections_break() {
         tokio::spawn(async move {
             for _ in 0..30 {
                 let guard = lock.lock().await.unwrap();
-                // Without an answer it goes on in the background.
+                // If there is no reply, the release continues in the background.
                 let _ = guard.unlock().await;
             }
         })
@@ -536,13 +537,13 @@ async fn p13_a_proxy_error_after_a_batch_has_run_is_not_reported_as_a_loss() {
     let locker = builder.connect(proxy.url()).await.unwrap();
     load_scripts(&locker).await;
     let guards = acquire(&locks(&locker, MANY)).await;
-    // The reply that all were released becomes an error.
+    // Turn the reply that confirms all the releases into an error.
     proxy.rewrite_replies(":1\r\n", "-E\r\n");
     release(guards).await;
     assert_eq!(lock_keys(&server), 0);
 }
 
-/// A waker of the caller's own, which panics, or begins to acquire another lock.
+/// A user-supplied waker that either panics or starts to acquire another lock.
 struct MisbehavingWaker {
     locker: Option<Locker>,
     wakes: AtomicUsize,
@@ -560,7 +561,7 @@ impl Wake for MisbehavingWaker {
 #[tokio::test]
 async fn a_panicking_or_reentrant_waker_does_not_affect_the_rest_of_its_batch() {
     let server = Server::start();
-    // tokio lets a panic of such a waker pass when a time-out wakes it.
+    // tokio does not catch a panic from such a waker if it is woken by a timeout.
     let builder = Locker::builder().command_timeout(DEADLINE);
     let locker = builder.connect(server.url()).await.unwrap();
     load_scripts(&locker).await;
@@ -603,7 +604,7 @@ async fn a_panicking_or_reentrant_waker_does_not_affect_the_rest_of_its_batch() 
     }
 }
 
-/// How many locks there are on the server.
+/// Returns the number of locks on the server.
 fn lock_keys(server: &Server) -> usize {
     let keys: Vec<String> = server.command(&["KEYS", "*"]);
     keys.iter().filter(|key| !key.contains(":fence")).count()

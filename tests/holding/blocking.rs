@@ -1,4 +1,4 @@
-//! The blocking API, on plain threads without a runtime, on a real server.
+//! Tests for the blocking API against a real server, on plain threads without a runtime.
 
 use std::future::Future;
 use std::pin::pin;
@@ -122,7 +122,8 @@ fn run_checked_returns_the_result_although_the_release_is_not_answered() {
 
 #[test]
 fn run_checked_reports_the_loss_if_the_watchdog_has_ended() {
-    // On a paused clock, the watchdog is a task of the test's runtime, and ends with it.
+    // With a paused clock, the watchdog runs as a task on the test's runtime and stops when that
+    // runtime does.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .start_paused(true)

@@ -1,4 +1,4 @@
-//! An acquisition that is cut short leaves nothing behind (P10).
+//! A cancelled acquire leaves nothing behind (P10).
 
 use std::future::{Future, poll_fn};
 use std::pin::pin;
@@ -9,14 +9,15 @@ use redlease::{Error, LockGuard, Locker};
 use testkit::{DEADLINE, Proxy, Server, eventually, eventually_blocking, unique_key};
 use tokio::time::timeout;
 
-/// So long that no key goes by itself while a test looks.
+/// Long enough that no key expires during a test.
 const TTL: Duration = Duration::from_secs(600);
 
-/// A clean-up that began only when a command timed out would be too late for `eventually`.
+/// With this timeout, a cleanup that only started once a command had timed out would be too late
+/// for `eventually`.
 const NO_TIMEOUT: Duration = Duration::from_secs(2 * DEADLINE.as_secs());
 
-/// Polls a future up to `times` times, each time when it is woken; lets what it has sent go its
-/// way for a while, and drops it then.
+/// Polls a future whenever it is woken, up to `times` times. Then gives the requests that it has
+/// sent some time to make progress, and drops it.
 async fn poll_times<F: Future>(future: F, times: usize, linger: Duration) -> Option<F::Output> {
     let mut future = pin!(future);
     let mut polled = 0;
@@ -38,12 +39,13 @@ async fn poll_times<F: Future>(future: F, times: usize, linger: Duration) -> Opt
     output
 }
 
-/// A locker whose server knows the scripts: a request that it has carried out has set the key.
+/// Returns a locker with the scripts already loaded on the server, so that any acquire that the
+/// server has run has set the key.
 async fn locker(server: &Server, url: &str) -> Locker {
     locker_with_timeout(Duration::from_millis(500), server, url).await
 }
 
-/// As [`locker`], with a time-out of its own.
+/// Like [`locker`], but with a custom timeout.
 async fn locker_with_timeout(command_timeout: Duration, server: &Server, url: &str) -> Locker {
     let builder = Locker::builder().command_timeout(command_timeout);
     let locker = builder.connect(url).await.expect("a locker");
@@ -71,7 +73,7 @@ async fn p10_an_acquire_dropped_at_any_await_point_leaves_no_key() {
             let key = unique_key();
             let lock = locker.mutex(&key).ttl(TTL);
             if broken {
-                // So that the acquire opens a connection on its way.
+                // Force the acquire to open a new connection.
                 server.command::<i64>(&["CLIENT", "KILL", "TYPE", "normal"]);
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
@@ -86,7 +88,7 @@ async fn p10_an_acquire_dropped_at_any_await_point_leaves_no_key() {
             }
         }
     }
-    // A request may have arrived when nobody looked any more.
+    // A request may have arrived after we last checked its key.
     let keys: Vec<String> = server.command(&["KEYS", "*"]);
     assert!(keys.iter().all(|key| key.ends_with(":fence")), "{keys:?}");
 }
@@ -103,7 +105,7 @@ async fn p10_a_waiter_dropped_at_any_await_point_leaves_no_key() {
         let done = outcome.is_some();
         assert!(outcome.is_none_or(|outcome| outcome.is_ok()));
         locker.close(DEADLINE).await.unwrap();
-        // Ours would stay for ten minutes.
+        // If the key were ours, it would stay for ten minutes.
         eventually("the foreign key expires", || !server.exists(&key)).await;
         if done {
             break;
@@ -151,7 +153,7 @@ async fn p10_an_acquire_whose_reply_never_comes_leaves_no_key() {
         server.calls("evalsha") > before,
         "the server had the request"
     );
-    // The clean-up needs no reply to be carried out.
+    // The cleanup must run even though no replies get through.
     eventually("the key goes", || !server.exists(&key)).await;
     proxy.pass();
 }
@@ -187,7 +189,7 @@ async fn p10_try_lock_for_on_a_stalled_connection_leaves_no_key() {
     proxy.hold();
     let limit = Duration::from_millis(200);
     let outcome = timeout(DEADLINE, lock.try_lock_for(limit)).await.unwrap();
-    // Not `None`: nobody said that the lock is taken.
+    // The result must not be `None`, because the server never said that the lock is taken.
     assert!(
         matches!(outcome, Err(Error::Unavailable { .. })),
         "{outcome:?}"
@@ -197,7 +199,7 @@ async fn p10_try_lock_for_on_a_stalled_connection_leaves_no_key() {
     eventually("the key goes", || !server.exists(&key)).await;
 }
 
-/// The connection of the request dies without a word: nothing that is sent behind it arrives.
+/// The request's connection dies silently, so nothing that is sent after the request arrives.
 #[tokio::test]
 async fn p10_a_cancelled_acquire_whose_connection_is_dead_leaves_no_key() {
     let server = Server::start();
@@ -245,8 +247,8 @@ fn p10_an_acquire_dropped_by_runtime_shutdown_leaves_no_key() {
     eventually_blocking("the key goes", || !server.exists(&key));
 }
 
-/// What was to go behind the request is lost with its runtime, and the request may have run after
-/// the release that was sent at once.
+/// The cleanup that was meant to follow the request is lost with its runtime, and the request may
+/// have run after the release that was sent immediately.
 #[test]
 fn p10_a_cleanup_dropped_by_runtime_shutdown_is_sent_again() {
     let server = Server::start();
@@ -264,7 +266,7 @@ fn p10_a_cleanup_dropped_by_runtime_shutdown_is_sent_again() {
     });
     waiting.abort();
     eventually_blocking("the key goes", || !server.exists(&key));
-    // As if the request ran only now.
+    // Simulate the request running only now.
     server.command::<()>(&["SET", &key, &value.unwrap()]);
     drop(runtime);
     eventually_blocking("the key goes again", || !server.exists(&key));

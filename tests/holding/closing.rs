@@ -1,4 +1,4 @@
-//! `close` returns `Ok` if, and only if, the keys of the locker are released.
+//! `close` returns `Ok` if and only if the locker's keys have been released.
 
 use std::sync::{Arc, Mutex, mpsc};
 use std::task::{Context, Wake, Waker};
@@ -10,7 +10,7 @@ use tokio::task::spawn_blocking;
 
 use crate::common::waiters::{connect, done, poll_pending, queued};
 
-/// So long that no key expires while a test runs.
+/// Long enough that no key expires during a test.
 const TTL: Duration = Duration::from_secs(600);
 /// For a `close` that is expected to time out.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(100);
@@ -85,7 +85,7 @@ async fn close_succeeds_after_a_refused_acquire() {
     locker.close(DEADLINE).await.unwrap();
 }
 
-/// A waker that stops the thread that wakes it, until the test lets it go on.
+/// A waker that blocks the waking thread until the test lets it continue.
 struct BlockingWaker {
     stopped: mpsc::Sender<()>,
     resume: Mutex<mpsc::Receiver<()>>,
@@ -104,7 +104,7 @@ async fn a_second_close_waits_for_the_releases_of_the_first() {
     let locker = connect(&server).await;
     let lock = locker.mutex(unique_key()).ttl(TTL);
     let guard = lock.lock().await.unwrap();
-    // The first `close` stops where it tells the guard of its loss.
+    // The first `close` blocks while it notifies the guard of its loss.
     let (stopped, has_stopped) = mpsc::channel();
     let (resume_sender, resume) = mpsc::channel();
     let resume = Mutex::new(resume);
@@ -173,7 +173,8 @@ async fn close_ends_the_retries_of_into_lease() {
     assert!(!server.exists(lock.key()));
 }
 
-/// Long enough for a release on a slow machine, and shorter than `close` waits for a call at most.
+/// Long enough for a release on a slow machine, but shorter than the longest time that `close`
+/// waits for a call.
 const TIMEOUT: Duration = Duration::from_secs(4);
 
 async fn patient_locker(server: &Server) -> Locker {
@@ -209,7 +210,7 @@ async fn close_releases_locks_granted_to_unpolled_calls() {
             locker.permit(unique_key(), 2),
             locker.all([unique_key(), unique_key()]),
         ];
-        // The server learns the scripts, so that one poll is enough for a grant.
+        // Load the scripts, so that a single poll is enough to get a grant.
         for lock in &locks {
             lock.lock().await.unwrap().unlock().await.unwrap();
         }

@@ -1,4 +1,5 @@
-//! Pipelines that Redis runs only while the lock is held: what they return, and what is refused.
+//! Tests for pipelines that Redis only runs while the lock is held: what they return, and which
+//! ones are rejected.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -11,7 +12,7 @@ use testkit::*;
 use crate::common::rules::*;
 use crate::common::waiters::*;
 
-/// Some data of every kind, the same each time.
+/// Resets the server to a fixed set of keys of every type.
 fn reset_sample_data(server: &Server) {
     server.command::<()>(&["FLUSHALL"]);
     for words in [
@@ -27,7 +28,7 @@ fn reset_sample_data(server: &Server) {
     }
 }
 
-/// Checks that a commit returns just what the pipeline itself returns.
+/// Asserts that a commit returns the same result as running the pipeline directly.
 async fn assert_same_result<T: FromRedisValue + Debug + PartialEq>(
     locker: &Locker,
     on: &Server,
@@ -90,7 +91,8 @@ async fn commit_returns_the_same_result_as_the_plain_pipeline() {
         assert_same_result::<(Vec<i64>,)>(locker, at, pipe().del("text").del("none").atomic())
             .await;
         assert_same_result::<Vec<i64>>(locker, at, pipe().del("text").del("none").atomic()).await;
-        // One fails, and the others are run: whether it is ignored or not, and with `ignore_errors`.
+        // If one command fails, the others still run. This holds whether or not the command is
+        // ignored, and with `ignore_errors`.
         let failing = || {
             let mut pipe = pipe();
             pipe.set("a", 1).ignore().incr("text", 1).ignore();
@@ -102,7 +104,7 @@ async fn commit_returns_the_same_result_as_the_plain_pipeline() {
         assert_same_result::<(i64, i64)>(locker, at, failing().atomic()).await;
         let each = failing().ignore_errors().clone();
         assert_same_result::<Vec<RedisResult<i64>>>(locker, at, &each).await;
-        // The reply is of another type.
+        // The reply has the wrong type.
         assert_same_result::<(i64,)>(locker, at, pipe().get("text")).await;
     }
 }
@@ -183,7 +185,7 @@ fn three_masters() -> Cluster {
     })
 }
 
-/// What a pipeline that cannot be run is told, before any of it is run.
+/// Returns the reason why an invalid pipeline is rejected before any of it runs.
 async fn problem(guard: &LockGuard, pipeline: &Pipeline) -> String {
     match guard.commit::<()>(pipeline).await {
         Err(Error::Invalid { key, problem, .. }) => {
@@ -269,10 +271,10 @@ async fn nothing_runs_if_the_server_is_out_of_memory() {
     assert!(!server.exists("old") && server.exists("new"));
 }
 
-/// The rule of the docs, and what a pipeline needs that counts.
+/// Returns the documented rule, plus the permissions that a pipeline needs to increment a counter.
 fn rule_with(heading: &str) -> Vec<String> {
     let more = ["+incrby", "~{lock:invoice:42}:count"].map(str::to_owned);
-    // Not every server has these, and none needs them.
+    // Not every server has these commands, and they are never required.
     let is_optional = |word: &String| ["+ssubscribe", "+spublish"].contains(&&**word);
     let mut rule = rule(heading);
     rule.retain(|word| !is_optional(word));
@@ -358,7 +360,7 @@ async fn a_commit_cannot_change_the_state_of_the_connection() {
 async fn a_commit_is_one_request() {
     let server = Server::start();
     let locker = connect(&server).await;
-    // Nobody looks at a permit, and the first renewal is far away.
+    // Permits are not checked, and the first renewal is a long way off.
     let permit = locker.permit(unique_key(), 1).ttl(TTL);
     let guard = permit.lock().await.unwrap();
     guard.commit::<()>(&pipe()).await.unwrap();
@@ -396,7 +398,7 @@ async fn a_commit_on_a_cluster_only_accepts_keys_in_the_slot_of_the_lock() {
     assert_eq!((old, length), (None, 7));
     assert!(node.exists(&format!("{{{lock}}}:renamed")));
 
-    // Of the same server, and of another.
+    // Try a key on the same server, and a key on another server.
     let slots = cluster.slots_of(0);
     for other in [key_in(slots[1]), cluster.key_at(1)] {
         let counted = format!("{{{lock}}}:counted");
@@ -443,7 +445,8 @@ async fn a_commit_waits_for_a_slot_that_is_moving() {
     let guard = locker.mutex(&lock).ttl(4 * DEADLINE).lock().await.unwrap();
     let (old, new) = (format!("{{{lock}}}:old"), format!("{{{lock}}}:new"));
     guard.commit::<()>(pipe().set(&old, 1)).await.unwrap();
-    // Until the keys have moved, the old master refuses whatever touches one that it does not have.
+    // Until the keys have moved, the old master rejects any request that touches a key it does not
+    // have.
     let slot = cluster.move_slot(slot_of(&lock), 1);
     slot.import();
     slot.migrate();

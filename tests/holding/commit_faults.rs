@@ -1,5 +1,5 @@
-//! Pipelines of holders that lost the lock, and of those who hear nothing of what they sent: no write
-//! lands that is not the holder's.
+//! Tests for commits from holders that have lost the lock or that get no reply. Only the current
+//! holder's writes may be applied.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -11,7 +11,7 @@ use testkit::*;
 
 use crate::common::waiters::*;
 
-/// A lock of each kind.
+/// Returns one lock of each kind.
 fn each_kind(locker: &Locker) -> [Lock; 5] {
     let key = unique_key();
     [
@@ -24,7 +24,7 @@ fn each_kind(locker: &Locker) -> [Lock; 5] {
     .map(|lock| lock.ttl(TTL))
 }
 
-/// Checks that a commit is refused for this reason, writes nothing, and leaves the guard lost.
+/// Asserts that a commit fails with this reason, writes nothing, and marks the guard as lost.
 async fn assert_refused(server: &Server, guard: LockGuard, reason: LostReason) {
     let outcome = guard.commit::<()>(pipe().set("written", 1)).await;
     let Err(Error::Lost(lost)) = outcome else {
@@ -80,7 +80,7 @@ async fn nothing_is_written_after_an_operator_took_the_lock() {
     }
 }
 
-/// The entry of a reader or a permit stays after its lease: others keep the key alive.
+/// The entry for a reader or a permit outlives its lease, because other holders keep the key alive.
 #[tokio::test]
 async fn nothing_is_written_when_a_shared_lease_has_expired_on_the_server() {
     let server = Server::start();
@@ -132,7 +132,7 @@ async fn a_commit_without_a_reply_is_in_doubt_and_not_repeated() {
         }
     };
     let (n, in_doubt) = within(DEADLINE, "it goes on", next(guard)).await;
-    // One that was sent before the connection broke may have run.
+    // A commit that was sent before the connection broke may have run.
     assert!((3..=3 + in_doubt).contains(&n), "{n}, {in_doubt} in doubt");
 }
 
@@ -142,7 +142,7 @@ async fn p13_a_connection_that_died_unnoticed_does_not_leave_a_commit_in_doubt()
     let proxy = Proxy::in_front_of(server.port);
     let locker = Locker::connect(proxy.url()).await.unwrap();
     let guard = locker.mutex(unique_key()).ttl(TTL).lock().await.unwrap();
-    // As long as it takes until nobody knows any more whether the connection works.
+    // Stay idle for long enough that the connection is no longer known to work.
     tokio::time::sleep(Duration::from_millis(1_500)).await;
     proxy.hold_connection(0);
     guard.commit::<()>(pipe().incr("a", 1)).await.unwrap();
@@ -150,11 +150,11 @@ async fn p13_a_connection_that_died_unnoticed_does_not_leave_a_commit_in_doubt()
     assert_eq!(server.get("a").as_deref(), Some("1"));
 }
 
-/// The value in Redis stays the same when a lease goes to the next of the process. So it must not go
-/// there while a commit of the last holder is still on its way.
+/// A handover to the next local waiter does not change the value in Redis, so it must not happen
+/// while a commit from the previous holder is still in flight.
 #[tokio::test]
 async fn a_late_commit_is_not_applied_once_the_next_holder_has_the_lock() {
-    // Where HELLO is refused, other connections are opened than are counted on here.
+    // If the server rejects HELLO, the connections are not numbered as this test expects.
     let Some(server) = Server::with_command("HELLO") else {
         return;
     };
@@ -167,7 +167,7 @@ async fn a_late_commit_is_not_applied_once_the_next_holder_has_the_lock() {
         guard.commit::<()>(&pipe()).await.unwrap();
         let heir = wait_for(&lock);
         tokio::task::yield_now().await;
-        // Connection 0 is the caller's, 1 the watchdog's.
+        // Connection 0 is the caller's, and connection 1 is the watchdog's.
         proxy.hold_connection(0);
         let mut pipeline = pipe();
         pipeline.set("late", 1);
@@ -224,7 +224,7 @@ async fn a_commit_goes_to_the_new_master() {
     assert!(n >= 2, "{n}");
 }
 
-/// Ends the tasks of a test, also when it fails.
+/// Stops a test's tasks, even if the test fails.
 struct StopOnDrop(Arc<AtomicBool>);
 
 impl Drop for StopOnDrop {
@@ -233,9 +233,9 @@ impl Drop for StopOnDrop {
     }
 }
 
-/// Redis forgets every fourth lease, and the next holder writes before the one that believes in it. Each
-/// writes what it has read, and counts: a write by anybody but the holder would undo another's, and the
-/// sum would be too small.
+/// Every fourth lease is deleted from Redis, and the next holder writes before the stale one does.
+/// Each holder increments the value that it has read. A write from a stale holder would therefore
+/// undo another write, and the sum would be too small.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn no_write_of_a_stale_holder_is_applied() {
     const LOCKERS: usize = 8;
@@ -248,7 +248,7 @@ async fn no_write_of_a_stale_holder_is_applied() {
     let stop_on_drop = StopOnDrop(Arc::clone(&should_stop));
     let mut tasks = Vec::new();
     for number in 0..LOCKERS {
-        // Some share a process, and hand leases on.
+        // Some tasks share a locker, and hand leases over to each other.
         let locker = connect(&server).await;
         let lock = locker.mutex(&key).ttl(Duration::from_millis(500));
         for _ in 0..=number % 2 {

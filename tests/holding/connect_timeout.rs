@@ -1,4 +1,4 @@
-//! How long connecting waits for servers that are slow, or hang, or are not there.
+//! Tests for how long connecting waits for servers that are slow, hanging or unreachable.
 
 use std::time::{Duration, Instant};
 
@@ -6,9 +6,9 @@ use redlease::{Error, Locker, blocking};
 use testkit::{Cluster, ClusterOptions, DEADLINE, Sentinels, Server, Servers};
 use tokio::time::timeout;
 
-/// What a server is waited for that has never answered.
+/// How long a locker waits for a server that has never replied.
 const FIRST_REPLY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Longer than a command may take here, and much shorter than that.
+/// Longer than the command timeout in these tests, but much shorter than `FIRST_REPLY_TIMEOUT`.
 const SLOW: Duration = Duration::from_millis(700);
 const COMMAND_TIMEOUT: Duration = Duration::from_millis(200);
 
@@ -16,7 +16,7 @@ fn builder() -> redlease::Builder {
     Locker::builder().command_timeout(COMMAND_TIMEOUT)
 }
 
-/// The servers answer nobody until it has waited for a while.
+/// Freezes the servers, so that they only reply after `connect` has been waiting for a while.
 async fn connects_slowly(servers: &[Server], connect: impl Future<Output = Result<Locker, Error>>) {
     servers.iter().for_each(Server::freeze);
     let thaw = async {
@@ -82,7 +82,7 @@ async fn a_server_that_hangs_is_unavailable_after_five_seconds() {
     assert!(began.elapsed() >= FIRST_REPLY_TIMEOUT);
 }
 
-/// Where one can tell at once, nobody waits for the others.
+/// If the outcome is known immediately, connecting does not wait for the remaining servers.
 #[tokio::test]
 async fn connect_does_not_wait_for_a_closed_port_or_a_hanging_minority() {
     let quorum = Servers::start(3);

@@ -1,4 +1,5 @@
-//! What many callers, or a server in trouble, must not lead to: a storm of connections or requests.
+//! Neither a large number of callers nor a struggling server may cause a storm of connections or
+//! requests.
 
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -27,7 +28,7 @@ async fn reconnects_back_off_if_a_cluster_node_closes_immediately() {
         .outage_limit(Duration::from_secs(5));
     let error = lock.lock().await.expect_err("nobody answers");
     assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
-    // Each opening tries it without RESP3 as well.
+    // Each connection attempt is also retried without RESP3.
     let taken = taken.load(Ordering::SeqCst);
     assert!((5..=150).contains(&taken), "{taken} connections in 5 s");
 }
@@ -42,11 +43,11 @@ async fn many_first_calls_send_each_script_once() {
     let guards = join_all(locks.iter().map(|lock| lock.lock())).await;
     assert!(guards.iter().all(Result::is_ok));
     let sent = server.calls("eval") - before;
-    // The background thread has a connection of its own, and other scripts.
+    // The background thread has its own connection, and uses different scripts.
     assert!((1..=6).contains(&sent), "{sent} for {CALLS} callers");
 }
 
-/// The server may be slow because of so many handshakes: more of them would make it worse.
+/// The handshakes may be the reason why the server is slow, so more of them would make it worse.
 #[tokio::test]
 async fn many_lockers_that_reconnect_concurrently_do_not_multiply_their_attempts() {
     const LOCKERS: usize = 50;
@@ -61,7 +62,8 @@ async fn many_lockers_that_reconnect_concurrently_do_not_multiply_their_attempts
     proxy.hold();
     proxy.cut();
     eventually("all reconnect", || proxy.accepted() >= before + LOCKERS).await;
-    // Within the time that one attempt gets, each would begin several more.
+    // Wait long enough that each locker could start several more attempts before the first one
+    // times out.
     tokio::time::sleep(Duration::from_secs(3)).await;
     let accepted = proxy.accepted() - before;
     proxy.pass();
@@ -91,7 +93,7 @@ async fn p13_hanging_servers_do_not_block_a_second_connection_attempt_to_others(
     let waiting = waiting.iter().map(|lock| async { drop(lock.lock().await) });
     let working = async {
         eventually("they try it again", || hanging.accepted() >= before + 18).await;
-        // The first connection of each runtime hangs.
+        // Make the first connection from each runtime hang.
         let next = proxy.accepted();
         (next..next + 2).for_each(|number| proxy.hold_connection(number));
         proxy.cut();

@@ -1,4 +1,4 @@
-//! Connections to a server: how they are opened, shared and replaced, on real servers.
+//! Tests for how connections are opened, shared and replaced, against real servers.
 
 use std::error::Error as _;
 use std::future::Future;
@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::common::waiters::*;
 
-/// Runs a future on a runtime of its own that ends with it.
+/// Runs a future on a new runtime, which shuts down when the future completes.
 fn on_other_runtime<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static) -> T {
     let thread = std::thread::spawn(|| {
         let runtime = tokio::runtime::Builder::new_current_thread();
@@ -24,7 +24,7 @@ fn on_other_runtime<T: Send + 'static>(future: impl Future<Output = T> + Send + 
     thread.join().expect("no panic")
 }
 
-/// A locker without a connection for the present runtime.
+/// Returns a locker that has no connection for the current runtime.
 fn locker_from_other_runtime(url: String) -> Locker {
     let builder = Locker::builder().command_timeout(Duration::from_millis(500));
     on_other_runtime(async move { builder.connect(url).await.expect("a locker") })
@@ -40,7 +40,7 @@ fn run<T: redis::FromRedisValue>(connection: &mut redis::Connection, words: &[&s
     reply.unwrap_or_else(|error| panic!("{words:?}: {error}"))
 }
 
-/// How many connections a server has taken.
+/// Returns the number of connections that the server has accepted.
 fn accepted(connection: &mut redis::Connection) -> u64 {
     let stats: String = run(connection, &["INFO", "stats"]);
     let prefix = "total_connections_received:";
@@ -48,7 +48,7 @@ fn accepted(connection: &mut redis::Connection) -> u64 {
     line.expect("the count").parse().expect("a number")
 }
 
-/// How many scripts a server was asked to run.
+/// Returns the number of scripts that the server has been asked to run.
 fn scripts_run(connection: &mut redis::Connection) -> u64 {
     let stats: String = run(connection, &["INFO", "commandstats"]);
     let lines = stats
@@ -62,8 +62,8 @@ fn scripts_run(connection: &mut redis::Connection) -> u64 {
     counts.sum()
 }
 
-/// The numbers of the connections of lockers in the order of their opening, with the last command of
-/// each.
+/// Returns the ID and last command of each locker connection, in the order in which they were
+/// opened.
 fn clients(connection: &mut redis::Connection) -> Vec<(String, String)> {
     let list: String = run(connection, &["CLIENT", "LIST"]);
     let field = |line: &str, name: &str| {
@@ -102,7 +102,7 @@ async fn p13_an_unpolled_future_does_not_keep_other_calls_from_connecting() {
 async fn p13_a_cancelled_call_does_not_abort_the_connection_attempt() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
-    // A request that times out on a slow machine would open a further connection.
+    // On a slow machine, a request that timed out would open another connection.
     let builder = Locker::builder().command_timeout(DEADLINE);
     let url = proxy.url();
     let locker = on_other_runtime(async move { builder.connect(url).await.expect("a locker") });
@@ -114,7 +114,7 @@ async fn p13_a_cancelled_call_does_not_abort_the_connection_attempt() {
         poll_pending(&mut impatient);
     }
     lock.lock().await.unwrap().unlock().await.unwrap();
-    // All callers share one opening, which makes another attempt if the first one takes 250 ms.
+    // All callers share one connection attempt, and another is started if the first takes 250 ms.
     let opened = accepted(&mut control) - before;
     assert!((1..=4).contains(&opened), "{opened} connections");
 }
@@ -123,7 +123,7 @@ async fn p13_a_cancelled_call_does_not_abort_the_connection_attempt() {
 async fn p4_connecting_needs_a_connection_for_the_watchdog_too() {
     let server = Server::start();
     let mut control = server.client();
-    // One for the control, one more.
+    // Allow the control connection and one more.
     run::<()>(&mut control, &["CONFIG", "SET", "maxclients", "2"]);
     let connect = timeout(DEADLINE, Locker::connect(server.url())).await;
     let error = connect.expect("in time").expect_err("one is too few");
@@ -133,9 +133,9 @@ async fn p4_connecting_needs_a_connection_for_the_watchdog_too() {
         clients(&mut control).is_empty()
     })
     .await;
-    // The blocking API has no other connection than the watchdog's.
+    // The blocking API only uses the watchdog's connection.
     let url = server.url();
-    // Repeated, because an opening of the locker that has failed may still take the place for a moment.
+    // Retry, because a connection attempt from the failed locker may briefly occupy the slot.
     let connect = move || {
         testkit::eventually_blocking("one is enough", || blocking::Locker::connect(&url).is_ok());
     };
@@ -185,9 +185,9 @@ async fn p13_a_renewal_goes_over_the_callers_connection_if_the_watchdogs_cannot_
     }
     let clients = clients(&mut control);
     assert_eq!(clients.len(), 2, "{clients:?}");
-    // The caller's is opened first.
+    // The caller's connection is opened first.
     let (id, _) = &clients[1];
-    // The control's and the caller's are there; no other one is let in.
+    // Allow only the control connection and the caller's, which are already open.
     run::<()>(&mut control, &["CONFIG", "SET", "maxclients", "2"]);
     run::<i64>(&mut control, &["CLIENT", "KILL", "ID", id]);
     let before = scripts_run(&mut control);
@@ -197,20 +197,20 @@ async fn p13_a_renewal_goes_over_the_callers_connection_if_the_watchdogs_cannot_
         sleep(Duration::from_millis(10)).await;
     }
     let run_meanwhile = scripts_run(&mut control) - before;
-    // Each is renewed twice, a few times more if a request is cut off. A storm makes thousands. That
-    // nothing can be opened concerns no lease.
+    // Each lease is renewed twice, or a few more times if a request is interrupted, whereas a storm
+    // would send thousands. The failure to open a connection must not affect any lease.
     assert!(
         run_meanwhile <= 200,
         "{run_meanwhile} scripts for ten guards"
     );
-    // P4: the connection that reads the key for the watchdog hears of a theft, long before the
-    // renewal after this one.
+    // P4: the connection that reads the key on the watchdog's behalf is notified of a theft long
+    // before the next renewal.
     let old = ttl - renew_every / 3;
     eventually("the last renewal is old", || guard.remaining() < old).await;
     eventually("a renewal", || guard.remaining() > old).await;
     run::<()>(&mut control, &["SET", lock.key(), "thief"]);
     within(renew_every / 2, "the loss", guard.lost().cancelled()).await;
-    // What the watchdog has to release goes the same way.
+    // The watchdog's releases use that connection too.
     let keys: Vec<String> = others.iter().map(|other| other.key().to_owned()).collect();
     drop(others);
     let of_others = [vec!["EXISTS"], keys.iter().map(String::as_str).collect()].concat();
@@ -229,7 +229,7 @@ async fn p13_a_renewal_goes_over_the_callers_connection_if_the_watchdogs_is_sile
     for _ in 0..3 {
         guards.push(locker.mutex(unique_key()).ttl(ttl).lock().await.unwrap());
     }
-    // One of the two is the watchdog's. New ones are as silent.
+    // One of the two connections is the watchdog's. New connections are silent as well.
     (1..100).for_each(|number| proxy.hold_connection(number));
     let lock = locker.mutex(unique_key());
     if lock.holder().await.is_err() {
@@ -253,12 +253,12 @@ async fn p13_a_lease_survives_a_connection_attempt_that_hangs() {
     let proxy = Proxy::in_front_of(server.port);
     let builder = Locker::builder().command_timeout(DEADLINE);
     let (url, ttl) = (proxy.url(), Duration::from_secs(3));
-    // The caller's runtime ends, so the watchdog has no other connection than its own.
+    // The caller's runtime shuts down, which leaves the watchdog with only its own connection.
     let guard = on_other_runtime(async move {
         let locker = builder.connect(url).await.unwrap();
         locker.mutex(unique_key()).ttl(ttl).lock().await.unwrap()
     });
-    // The one that the watchdog opens next.
+    // This is the next connection that the watchdog will open.
     proxy.hold_connection(2);
     server.command::<i64>(&["CLIENT", "KILL", "TYPE", "normal"]);
     server.command::<i64>(&["CLIENT", "KILL", "TYPE", "pubsub"]);
@@ -283,12 +283,12 @@ async fn connections_fall_back_to_resp2_if_the_server_rejects_hello() {
         "ERR syntax error",
         "ERR wrong number of arguments for 'hello' command",
         "upstream failure",
-        // It hangs up.
+        // The server closes the connection.
         "",
     ] {
         let proxy = Proxy::in_front_of(server.port);
         proxy.answer("HELLO", error);
-        // Nor does such a server know what came after RESP3.
+        // Such a server does not support the commands that are newer than RESP3 either.
         proxy.answer("CLIENT", error);
         let locker = Locker::connect(proxy.url()).await;
         let locker = locker.unwrap_or_else(|e| panic!("{error:?}: {e}: {:?}", e.source()));
@@ -462,7 +462,8 @@ async fn reconnects_back_off_if_a_quorum_server_becomes_a_replica() {
     assert!(!held.is_lost());
     let accepted = accepted(&mut control) - before;
     assert!(accepted > 0, "it is looked after");
-    // For each of two runtimes: six that come closer together, and then some two a second.
+    // Each of the two runtimes makes six attempts in quick succession, and then about two per
+    // second.
     assert!(accepted <= 60, "{accepted} connections to a replica in 5 s");
 }
 
@@ -488,7 +489,7 @@ async fn reconnects_back_off_if_the_server_closes_immediately() {
         guard.unlock().await.unwrap();
         sleep(Duration::from_millis(20)).await;
     }
-    // Each opening tries it without RESP3 as well.
+    // Each connection attempt is also retried without RESP3.
     let accepted = accepted.load(Ordering::SeqCst);
     assert!(accepted <= 150, "{accepted} connections in 5 s");
 }
@@ -500,7 +501,8 @@ async fn p13_a_request_is_retried_if_its_connection_was_closed_while_idle() {
         let url = format!("{}{query}", server.url());
         let locker = Locker::connect(&url).await.unwrap();
         let lock = locker.mutex(unique_key()).ttl(TTL);
-        // Nothing is awaited after this, so the connection's task has not seen it yet.
+        // Nothing is awaited between this and the next call, so the connection's task has not
+        // noticed yet.
         let hang_up = || {
             for kind in ["normal", "pubsub"] {
                 server.command::<i64>(&["CLIENT", "KILL", "TYPE", kind]);
@@ -521,7 +523,7 @@ async fn p13_a_request_is_retried_if_its_connection_was_closed_while_idle() {
         );
         hang_up();
         assert!(guard.unlock().await.is_ok(), "{query}");
-        // A new one, because a locker rests if its connections keep breaking.
+        // Use a new locker, because a locker backs off if its connections keep breaking.
         let locker = Locker::connect(&url).await.unwrap();
         let writer = locker.writer(unique_key()).lock().await.unwrap();
         hang_up();
@@ -577,7 +579,7 @@ async fn p13_a_connection_that_breaks_while_it_is_opened_is_not_a_refusal() {
     let port = listener.local_addr().unwrap().port();
     tokio::spawn(async move {
         while let Ok((mut client, _)) = listener.accept().await {
-            // The beginning of an answer to HELLO.
+            // Send the start of a reply to HELLO.
             let _ = client.write_all(b"%7\r\n$6\r\nserver\r\n$5\r\nre").await;
         }
     });
@@ -601,7 +603,7 @@ async fn p13_a_blocked_worker_thread_does_not_stall_requests_on_other_threads() 
             let mut longest = Duration::ZERO;
             while completed.load(Ordering::Relaxed) < usize::MAX / 2 {
                 let began = Instant::now();
-                // A thread that is blocked may take the connection along, for a time-out.
+                // A blocked thread may stall the connection too, until a request times out.
                 let _ = lock.holder().await;
                 longest = longest.max(began.elapsed());
                 completed.fetch_add(1, Ordering::Relaxed);
@@ -611,7 +613,7 @@ async fn p13_a_blocked_worker_thread_does_not_stall_requests_on_other_threads() 
     });
     let callers: Vec<_> = callers.collect();
     eventually("some answers", || completed.load(Ordering::Relaxed) > 100).await;
-    // A task that begins requests and goes on in the same breath, as with `join!`.
+    // This task starts some requests and continues without yielding, as it might with `join!`.
     let end = Arc::clone(&completed);
     let blocks = tokio::spawn(async move {
         let locks: Vec<_> = (0..8).map(|_| locker.mutex(unique_key())).collect();

@@ -1,4 +1,5 @@
-//! Credentials that are asked for whenever a connection is opened, as tokens that expire need it.
+//! Tests for credentials that are fetched for every new connection, which is needed for auth tokens
+//! that expire.
 
 use std::error::Error as _;
 use std::fmt;
@@ -15,7 +16,7 @@ use crate::common::waiters::*;
 
 const SHORT: Duration = Duration::from_secs(1);
 
-/// What a service that issues tokens does now.
+/// The current behavior of the token service.
 #[derive(Clone)]
 enum Behaviour {
     Issue(String),
@@ -66,7 +67,7 @@ impl TokenService {
 
     async fn token(self) -> Result<Credentials, NoToken> {
         self.calls.fetch_add(1, Ordering::SeqCst);
-        // It takes its time, on the runtime of the connection.
+        // Simulate a delay, which runs on the connection's runtime.
         tokio::time::sleep(Duration::from_millis(1)).await;
         let behaviour = self.behaviour.lock().clone();
         match behaviour {
@@ -92,7 +93,8 @@ fn set_token(server: &Server, token: &str) {
     server.command::<()>(&words);
 }
 
-/// A server on which `ann` needs a token, if it knows users.
+/// Starts a server on which `ann` needs a token, or returns `None` if the server has no ACL
+/// support.
 fn server_with(token: &str) -> Option<Server> {
     let server = Server::with_command("ACL")?;
     set_token(&server, token);
@@ -133,7 +135,7 @@ async fn p13_guards_and_waiters_survive_token_rotation() {
             kill_connections(&server);
             let killed = Instant::now();
             eventually("both runtimes ask again", || service.calls() >= before + 2).await;
-            // Longer than the lease lasts without a renewal.
+            // Wait for longer than the lease would last without a renewal.
             eventually("a lease later", || killed.elapsed() > ttl + ttl / 5).await;
             assert!(
                 !guard.is_lost(),

@@ -1,4 +1,5 @@
-//! Many guards that are dropped, and calls that are cancelled: all keys go, and other locks stay.
+//! Tests that drop many guards and cancel many calls. All of their keys must be released, and other
+//! locks must stay held.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
@@ -10,12 +11,12 @@ use redlease::{Lock, LockGuard, Locker, blocking};
 use testkit::{Cluster, ClusterOptions, DEADLINE, Proxy, Server, Servers, eventually};
 use tokio::task::{unconstrained, yield_now};
 
-/// So long that no key goes by itself while a test looks.
+/// Long enough that no key expires during a test.
 const TTL: Duration = Duration::from_secs(600);
-/// The TTL of the locks that have to survive a load. The load lasts as long.
+/// The TTL of the locks that must survive the load, and also the duration of the load.
 const SHORT_TTL: Duration = Duration::from_secs(3);
 
-/// A busy machine is no outage.
+/// Returns a builder with limits so generous that a busy machine does not count as an outage.
 fn patient_builder() -> redlease::Builder {
     let builder = Locker::builder().command_timeout(DEADLINE);
     builder.outage_limit(DEADLINE).ttl(TTL)
@@ -26,7 +27,7 @@ fn new_name() -> String {
     format!("order:{}", NEXT.fetch_add(1, Ordering::Relaxed))
 }
 
-/// Counts the locks with a [`new_name`] that are taken.
+/// Counts the locks named by [`new_name`] that are currently taken.
 fn taken(server: &Server) -> usize {
     server.command::<Vec<String>>(&["KEYS", "order:*"]).len()
 }
@@ -39,14 +40,14 @@ async fn hold_new(locker: &Locker, count: usize) -> Vec<LockGuard> {
     hold((0..count).map(|_| locker.mutex(new_name()))).await
 }
 
-/// Runs a load on many tasks, and checks that other locks survive it, that releases do not fall
-/// behind without bound, and that no key is left.
+/// Runs a load on many tasks, and asserts that other locks survive it, that the release backlog is
+/// bounded, and that no key is left behind.
 async fn assert_survives<F>(step: fn(Lock) -> F)
 where
     F: Future<Output = ()> + Send + 'static,
 {
     const TASKS: usize = 1_000;
-    /// One guard of each task, and what the queue and the requests in flight have, with room to spare.
+    /// One guard per task, plus the queued and in-flight releases, with room to spare.
     const MAX_TAKEN: usize = 5_000;
     let server = Server::start();
     let locker = patient_builder().connect(server.url()).await.unwrap();
@@ -85,11 +86,11 @@ async fn other_leases_survive_many_tasks_dropping_guards() {
     assert_survives(|lock| async move { drop(lock.lock().await.unwrap()) }).await;
 }
 
-/// The clean-up of a cancelled call goes over the connection of that call, and not through the queue.
+/// The cleanup for a cancelled call is sent over that call's connection, and bypasses the queue.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn the_cleanup_backlog_of_cancelled_calls_is_bounded() {
     const TASKS: usize = 1_000;
-    /// One for each task, and what the queue and the requests in flight have, with room to spare.
+    /// One cleanup per task, plus the queued and in-flight ones, with room to spare.
     const MAX_BACKLOG: usize = 10_000;
     let server = Server::start();
     let locker = patient_builder().connect(server.url()).await.unwrap();
@@ -107,7 +108,7 @@ async fn the_cleanup_backlog_of_cancelled_calls_is_bounded() {
         })
     });
     join_all(tasks).await;
-    // Each clean-up is a task of this runtime until it has its reply.
+    // Each cleanup is a task on this runtime until its reply arrives.
     let behind = metrics.num_alive_tasks();
     assert!(behind <= MAX_BACKLOG, "{behind}");
 }
@@ -116,7 +117,7 @@ async fn the_cleanup_backlog_of_cancelled_calls_is_bounded() {
 async fn p10_other_leases_survive_many_tasks_cancelling_calls() {
     assert_survives(|lock| async move {
         let mut call = Box::pin(lock.lock());
-        // Sends the request, and lets the connection write it.
+        // Send the request, and let the connection write it.
         if (&mut call).now_or_never().is_none() {
             yield_now().await;
         }
@@ -124,13 +125,13 @@ async fn p10_other_leases_survive_many_tasks_cancelling_calls() {
     .await;
 }
 
-/// A request that had to wait for room in the connection could be overtaken by its clean-up.
+/// If a request had to wait for capacity on the connection, its cleanup could overtake it.
 #[tokio::test]
 async fn p10_a_connection_accepts_any_number_of_requests_at_their_first_poll() {
     const CALLS: usize = 5_000;
     let server = Server::start();
     let locker = patient_builder().connect(server.url()).await.unwrap();
-    // The server learns the script, so that one poll is enough for a grant.
+    // Load the script, so that a single poll is enough to get a grant.
     let first = locker.writer("first").lock().await.unwrap();
     first.unlock().await.unwrap();
     let locks: Vec<_> = (0..CALLS).map(|_| locker.writer(new_name())).collect();
@@ -174,7 +175,7 @@ async fn many_releases_share_a_request() {
     const KEYS: usize = 640;
     let server = Server::start();
     let locker = patient_builder().connect(server.url()).await.unwrap();
-    // One guard, so that all releases are queued at the same moment.
+    // Use a single guard, so that all releases are queued at the same time.
     let guard = locker.all((0..KEYS).map(|_| new_name())).lock().await;
     let before = server.calls("del");
     drop(guard.unwrap());
@@ -197,7 +198,7 @@ async fn p6_locks_dropped_together_are_each_released_according_to_their_state() 
         locker.writer(new_name()),
         locker.permit(new_name(), 2),
     ];
-    // The first ones keep the thread busy, so that the others are queued together.
+    // The first guards keep the thread busy, so that the rest are queued together.
     let mut guards = hold_new(&locker, 200).await;
     guards.extend(hold(locks.into_iter()).await);
     guards.extend(hold_new(&locker, 200).await);
@@ -255,10 +256,10 @@ async fn p9_a_master_that_hangs_does_not_hold_up_the_releases_at_other_masters()
         node_timeout: 4 * DEADLINE,
         ..ClusterOptions::default()
     });
-    // No request to the master that hangs times out while the test waits.
+    // Make sure that no request to the hanging master times out during the test.
     let builder = patient_builder().command_timeout(4 * DEADLINE);
     let locker = builder.cluster(cluster.urls()).await.unwrap();
-    // More of them go to that master than may be in flight.
+    // That master gets more releases than are allowed to be in flight.
     let guards = hold_new(&locker, 4_000).await;
     let (hanging, others) = cluster.nodes.split_first().unwrap();
     let key = cluster.key_at(1);

@@ -1,4 +1,4 @@
-//! Who may hold a lock, and with which number, on a real server.
+//! Tests for mutual exclusion and fencing tokens, against a real server.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
@@ -42,7 +42,7 @@ async fn p1_only_one_task_holds_a_mutex_at_a_time() {
     }
 }
 
-/// An acquisition, from its call to its return, and its number.
+/// The start time, end time and fencing token of an acquire.
 #[derive(Clone, Copy, Debug)]
 struct Acquired {
     called: Instant,
@@ -60,8 +60,8 @@ fn assert_fences_grow(acquired: &[Acquired]) {
     }
 }
 
-/// P1 at an instant: losing is final, so a guard that is held after another was seen held was
-/// held at that time, too.
+/// Asserts P1 at a single instant. A loss is permanent, so if one guard is still held after another
+/// was seen to be held, both were held at the same time.
 fn assert_one_held(guards: &[Arc<LockGuard>]) {
     for (number, first) in guards.iter().enumerate() {
         for second in &guards[number + 1..] {
@@ -99,7 +99,7 @@ async fn p1_p8_hold_while_the_server_freezes_forgets_scripts_and_drops_connectio
                 });
                 let guard = Arc::new(guard);
                 guards.lock().unwrap().push(Arc::clone(&guard));
-                // Some hold on far longer than they may.
+                // Some holders keep the guard for far longer than they should.
                 round += 1;
                 tokio::time::sleep(Duration::from_millis(10 + round * 37 % 170)).await;
                 guards
@@ -248,7 +248,8 @@ async fn p8_tokens_grow_from_a_counter_that_is_ahead_of_the_clock() {
     let server = Server::start();
     let locker = locker(&server).await;
     let key = unique_key();
-    // Sixteen digits, and as close to 2^53 as leaves room for blocks.
+    // A sixteen-digit counter, as close to 2^53 as possible while leaving room to reserve blocks of
+    // tokens.
     let ahead = 9_007_199_250_000_001_u64;
     let counter = format!("{{{key}}}:fence");
     server.command::<()>(&["SET", &counter, &ahead.to_string()]);
@@ -284,15 +285,15 @@ async fn try_lock_for_makes_a_last_attempt_and_then_returns_none() {
     assert!(last.is_some(), "a wait of no length is one attempt");
 }
 
-/// How far the counter of a lock is ahead of the wall clock.
+/// Returns how far a lock's fencing counter is ahead of the wall clock.
 fn ahead(server: &Server, key: &str) -> Duration {
     let counter: u64 = server.command(&["GET", &format!("{{{key}}}:fence")]);
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
     Duration::from_micros(counter).saturating_sub(now)
 }
 
-/// Where others of the process wait, an acquisition reserves a number for each microsecond in which
-/// it may hand the lock over.
+/// If there are local waiters, an acquire reserves one fencing token for each microsecond of the
+/// handover window.
 #[tokio::test]
 async fn p8_unused_reserved_fencing_tokens_are_returned() {
     const WINDOW: Duration = Duration::from_secs(1);

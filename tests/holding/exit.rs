@@ -1,7 +1,8 @@
-//! The exit of a process waits for the releases that were asked for before it, and for nothing else.
+//! An exiting process waits for the releases that were requested before the exit, and for nothing
+//! else.
 //!
-//! This program runs itself again as such a process: see [`child`]. Where the exit must not wait, the
-//! `flush_timeout` is longer than the test allows the process to take.
+//! The process under test is a second instance of this test binary. See [`child`]. In the cases
+//! where the exit must not wait, `flush_timeout` is longer than the test allows the process to run.
 
 use std::io::{self, BufRead, BufReader, Read};
 use std::process::{self, Child, ChildStdout, Stdio};
@@ -19,9 +20,9 @@ const URL: &str = "REDLEASE_TEST_URL";
 const OTHER_URL: &str = "REDLEASE_TEST_OTHER_URL";
 const SCENARIO: &str = "REDLEASE_TEST_PART";
 const SHORT_TTL: Duration = Duration::from_secs(2);
-/// A process that does not wait ends before its release has passed.
+/// Slow enough that a process that does not wait exits before its release gets through.
 const SLOW: Mode = Mode::Delay(Duration::from_millis(50));
-/// By how much a lease with the default TTL ends before its key expires.
+/// How long before its key expires a lease with the default TTL ends.
 const DEFAULT_MARGIN: Duration = Duration::from_millis(102);
 
 /// When the child process noticed its loss.
@@ -82,7 +83,8 @@ fn p12_a_loss_on_one_server_leaves_no_key_on_another() {
     assert!(!other.exists("dropped"));
 }
 
-/// Processor time hardly depends on what else the machine does, unlike the number of keys that remain.
+/// Measures CPU time because, unlike the number of remaining keys, it barely depends on the load on
+/// the machine.
 #[cfg(unix)]
 #[test]
 fn the_exit_does_not_spin_while_it_waits_for_releases() {
@@ -167,7 +169,7 @@ fn dropping_the_last_handle_warns_if_a_release_times_out() {
 fn p12_a_leader_that_steps_down_and_exits_leaves_no_key() {
     let server = Server::start();
     let link = Proxy::in_front_of(server.port);
-    // Longer than a candidate pauses before it stands again.
+    // Longer than a candidate waits before it campaigns again.
     link.set(Mode::Pass, Mode::Delay(Duration::from_millis(200)));
     for _ in 0..3 {
         Process::start(&link, "step down").finish();
@@ -175,8 +177,8 @@ fn p12_a_leader_that_steps_down_and_exits_leaves_no_key() {
     }
 }
 
-/// Runs a process whose link goes silent, and checks its output. A loaded machine can miss a deadline of
-/// milliseconds once.
+/// Runs a process whose link goes silent, and checks its output. It gets three attempts, because a
+/// loaded machine can occasionally miss a deadline of a few milliseconds.
 fn assert_in_one_of_three_runs(
     server: &Server,
     scenario: &str,
@@ -196,7 +198,7 @@ fn assert_in_one_of_three_runs(
     panic!("{scenario}: {outputs:#?}");
 }
 
-/// Reads a time that the child process has printed with [`report`].
+/// Parses a duration that the child process printed with [`report`].
 fn reported(output: &str, name: &str) -> Duration {
     let micros = output.lines().find_map(|line| line.strip_prefix(name));
     Duration::from_micros(micros.expect(output).trim().parse().unwrap())
@@ -215,7 +217,7 @@ struct Process {
 }
 
 impl Process {
-    /// Returns when the process has its locks.
+    /// Starts the process, and returns once it holds its locks.
     fn start(link: &Proxy, scenario: &str) -> Self {
         Self::with_two_links(link, link, scenario)
     }
@@ -242,7 +244,7 @@ impl Process {
         assert!(lines.any(|line| line.unwrap() == words), "never {words}");
     }
 
-    /// Lets the process go on to its exit. Returns what it has printed.
+    /// Lets the process continue until it exits, and returns its output.
     fn finish(mut self) -> String {
         drop(self.child.stdin.take());
         let has_ended = || self.child.try_wait().unwrap().is_some();
@@ -364,7 +366,7 @@ fn wait_for_the_test() {
     io::stdin().read_line(&mut String::new()).unwrap();
 }
 
-/// Drops a guard when it is lost.
+/// Waits until the guard is lost, and then drops it.
 fn drop_when_lost(guard: LockGuard) {
     wait_for_the_test();
     eventually_blocking("the loss", || guard.is_lost());
@@ -372,7 +374,8 @@ fn drop_when_lost(guard: LockGuard) {
     drop(guard);
 }
 
-/// Holds a lock for a day with `other`, loses a short one with `locker`, and finishes its job.
+/// Holds a lock with a TTL of one day on `other`, loses a short lease on `locker`, and finishes its
+/// work.
 fn outlive_a_loss(locker: &Locker, other: &Locker) {
     let _guard = other.mutex("dropped").lock().unwrap();
     drop_when_lost(locker.mutex(unique_key()).ttl(SHORT_TTL).lock().unwrap());
@@ -435,7 +438,7 @@ fn exit_while_other_threads_drop_guards(locker: &Locker) {
     let guards = hold_many(locker, 4_000);
     wait_for_the_test();
     drop(guard);
-    // A release is always under way, for longer than the test waits.
+    // Keep a release in flight at all times, for longer than the test waits.
     thread::spawn(move || {
         for guard in guards {
             drop(guard);

@@ -1,4 +1,4 @@
-//! A lock that is to be held for at least so long: an early release leaves the key to expire.
+//! Tests for `hold_at_least`. An early release leaves the key in place until it expires.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
@@ -11,22 +11,22 @@ use testkit::{
 
 use crate::common::waiters::*;
 
-/// Longer than a test takes that finds the lock taken.
+/// Longer than any test that expects to find the lock taken.
 const LONG: Duration = Duration::from_secs(300);
-/// So long that a slow machine has not used it up when a waiter is in the queue.
+/// Long enough that it has not elapsed by the time a waiter is queued, even on a slow machine.
 const SHORT: Duration = Duration::from_secs(2);
 
 fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap()
 }
 
-/// The wall clock of the server, ms.
+/// Returns the server's wall-clock time in milliseconds.
 fn clock(server: &Server) -> u64 {
     let (seconds, micros): (u64, u64) = server.command(&["TIME"]);
     seconds * 1000 + micros / 1000
 }
 
-/// When the key expires by the server's clock.
+/// Returns the time at which the key expires, according to the server's clock.
 fn expiry(server: &Server, key: &str) -> u64 {
     let both = "local t = redis.call('TIME') return {t[1], t[2], redis.call('PTTL', KEYS[1])}";
     let (seconds, micros, remaining): (u64, u64, i64) = server.command(&["EVAL", both, "1", key]);
@@ -37,12 +37,12 @@ fn expiry(server: &Server, key: &str) -> u64 {
     seconds * 1000 + micros / 1000 + remaining.unsigned_abs()
 }
 
-/// The key was taken after `taken`, and stays until `time` after its holder knew, and no longer
-/// than from the present on.
+/// Asserts that the key expires at least `time` after `taken`, which is a moment before it was
+/// acquired, and at most `time` from now.
 #[track_caller]
 fn assert_kept(server: &Server, key: &str, taken: u64, time: Duration) {
     let expiry = expiry(server, key);
-    // The server reads its clock more than once, in whole milliseconds.
+    // The server reads its clock more than once, and only with millisecond precision.
     assert!(expiry + 2 >= taken + millis(time), "it expires too early");
     assert!(
         expiry <= clock(server) + millis(time) + 2,
@@ -54,7 +54,7 @@ fn assert_kept(server: &Server, key: &str, taken: u64, time: Duration) {
 async fn an_early_release_keeps_the_key_until_the_minimum_hold_ends() {
     let server = Server::start();
     let locker = connect(&server).await;
-    // Shorter and longer than the TTL.
+    // Try one duration that is shorter than the TTL, and one that is longer.
     for time in [TTL / 10, LONG] {
         let lock = locker.mutex(unique_key()).ttl(TTL).hold_at_least(time);
         let taken = clock(&server);
@@ -126,7 +126,8 @@ async fn a_job_of_two_hosts_with_skewed_clocks_runs_once() {
     assert_eq!(runs, 1);
 }
 
-/// The next waiter is in when the time is over, not before, and long before a TTL has passed.
+/// Asserts that the next waiter gets the lock after the minimum hold has elapsed, but long before
+/// the TTL has.
 async fn assert_waiter_acquires_after_min_hold(holder: &Locker, other: &Locker) {
     let key = unique_key();
     let first = holder.mutex(&key).ttl(TTL).hold_at_least(SHORT);
@@ -151,12 +152,13 @@ async fn assert_waiter_acquires_after_min_hold(holder: &Locker, other: &Locker) 
         started.elapsed()
     );
     assert!(started.elapsed() < TTL / 2, "{:?}", started.elapsed());
-    // It did not ask for it.
+    // The waiter did not ask for a minimum hold.
     guard.unlock().await.unwrap();
     eventually_free(&next).await;
 }
 
-/// One that was let in by another's release keeps the lock as well, and an operator can take it.
+/// Asserts that the minimum hold also applies to a waiter that was granted the lock by a release,
+/// and that an operator can force a release.
 async fn assert_min_hold_applies_after_waiting(holder: &Locker, other: &Locker) {
     let key = unique_key();
     let plain = holder.mutex(&key).ttl(TTL);
@@ -185,14 +187,14 @@ async fn assert_min_hold_applies_after_waiting(holder: &Locker, other: &Locker) 
         .unwrap();
 }
 
-/// One that is cancelled never held it: nothing is kept for it (P10).
+/// A cancelled acquire never held the lock, so no key may be kept for it (P10).
 async fn assert_cancelled_acquire_leaves_no_key(holder: &Locker, other: &Locker) {
     let key = unique_key();
     let lock = other.mutex(&key).ttl(TTL).hold_at_least(LONG);
-    // Its request is on the way.
+    // Cancel the acquire while its request is in flight.
     let mut contender = Box::pin(lock.lock());
     if let Poll::Ready(guard) = poll_once(&mut contender) {
-        // In memory it has the lock at once.
+        // The in-memory store grants the lock immediately.
         drop(guard);
         assert!(lock.force_release().await.unwrap());
     }
@@ -221,7 +223,7 @@ fn poll_once<F: Future>(future: &mut Pin<Box<F>>) -> Poll<F::Output> {
     future.as_mut().poll(&mut context)
 }
 
-/// Among two processes, and within one.
+/// Runs each case across two processes, and within a single process.
 async fn all_cases(one: &Locker, other: &Locker) {
     let check = async |other: &Locker| {
         assert_waiter_acquires_after_min_hold(one, other).await;
@@ -268,7 +270,7 @@ async fn every_server_of_a_quorum_keeps_the_key() {
     let one = Locker::quorum(servers.urls()).await.unwrap();
     let other = Locker::quorum(servers.urls()).await.unwrap();
     let lock = other.mutex(unique_key()).ttl(TTL).hold_at_least(LONG);
-    // From the queue of one of the servers.
+    // The lock is granted from the queue on one of the servers.
     let first = one.mutex(lock.key()).ttl(TTL).lock().await.unwrap();
     let waiter = wait_for(&lock);
     let queued = || {
@@ -282,7 +284,7 @@ async fn every_server_of_a_quorum_keeps_the_key() {
     first.unlock().await.unwrap();
     let guard = done(waiter).await;
     eventually("it is everywhere", || servers.with_key(lock.key()) == 3).await;
-    // One has lost it, and has nothing to keep.
+    // One server has lost the key, so it has nothing to keep.
     let () = servers.0[2].command(&["DEL", lock.key()]);
     guard.unlock().await.unwrap();
     other.close(DEADLINE).await.unwrap();
@@ -308,7 +310,7 @@ async fn a_renewal_that_runs_after_the_release_does_not_extend_the_minimum_hold(
         let lock = lock.ttl(LONG).renew_every(often).hold_at_least(TTL);
         let taken = clock(&server);
         let guard = lock.lock().await.unwrap();
-        // That of the watchdog, over which it renews.
+        // This is the watchdog's connection, which it uses for renewals.
         proxy.hold_connection(1);
         eventually("a renewal is held up", || proxy.waiting() > 0).await;
         guard.unlock().await.unwrap();
@@ -327,14 +329,14 @@ async fn cleanup_after_a_lost_reply_does_not_cut_the_minimum_hold_short() {
     let proxy = Proxy::in_front_of(server.port);
     let locker = Locker::connect(proxy.url()).await.unwrap();
     let lock = locker.mutex(unique_key()).ttl(TTL).hold_at_least(LONG);
-    // So that the server knows the scripts.
+    // Load the scripts.
     let other = locker.mutex(unique_key());
     other.lock().await.unwrap().unlock().await.unwrap();
     let taken = clock(&server);
     proxy.go_silent_after(lock.key());
     let waiter = wait_for(&lock);
     done(waiter).await.unlock().await.unwrap();
-    // What was sent behind the lost request fails, and is sent again.
+    // The cleanup that followed the lost request fails, and is sent again.
     let before = scripts(&server);
     proxy.cut();
     eventually("it is sent again", || scripts(&server) > before).await;
@@ -351,14 +353,14 @@ async fn cleanup_after_a_slow_reply_does_not_cut_the_minimum_hold_short() {
     other.lock().await.unwrap().unlock().await.unwrap();
     let lock = locker.mutex(unique_key()).ttl(TTL).hold_at_least(LONG);
     let taken = clock(&server);
-    // Longer than the request is waited for, and the connection is well.
+    // Delay the reply until after the request has timed out, without breaking the connection.
     proxy.set(Mode::Pass, Mode::Delay(DEADLINE));
     let waiter = wait_for(&lock);
     eventually("it was carried out", || server.exists(lock.key())).await;
     proxy.pass();
     let guard = done(waiter).await;
     let before = scripts(&server);
-    // From the background, over another connection.
+    // This release is sent in the background, over another connection.
     drop(guard);
     eventually("both were sent", || scripts(&server) >= before + 2).await;
     locker.close(DEADLINE).await.unwrap();

@@ -1,4 +1,5 @@
-//! A request of our own that runs twice, or late, is not reported as a loss, and leaves no key behind.
+//! If one of our own requests runs twice or runs late, it must not be reported as a loss or leave a
+//! key behind.
 
 use std::time::Duration;
 
@@ -12,27 +13,28 @@ use tokio::task::spawn_blocking;
 
 use crate::common::waiters::{connect, done, poll_pending, wait_for};
 
-/// So long that no key expires while a test runs.
+/// Long enough that no key expires during a test.
 const TTL: Duration = Duration::from_secs(600);
-/// The numbers that a proxy gives to the connections of a locker.
+/// The numbers that the proxy assigns to a locker's connections.
 const CALLER: usize = 0;
 const WATCHDOG: usize = 1;
 const SECOND_RUNTIME: usize = 2;
 
-/// A locker whose requests do not time out while a test holds them up.
+/// Returns a locker whose requests do not time out while a test delays them.
 async fn patient_locker(proxy: &Proxy) -> Locker {
     let builder = Locker::builder().command_timeout(DEADLINE).ttl(TTL);
     builder.connect(proxy.url()).await.unwrap()
 }
 
-/// Makes a lock on new keys.
+/// Creates a lock on new keys.
 type NewLock = fn(&Locker) -> Lock;
 
 const MUTEX: NewLock = |locker| locker.mutex(unique_key());
 const WRITER: NewLock = |locker| locker.writer(unique_key());
 const TWO_KEYS: NewLock = |locker| locker.all([unique_key(), unique_key()]);
 
-/// Ends a guard with `hold_at_least` while a renewal is in flight. The renewal is answered first.
+/// Ends a guard that uses `hold_at_least` while a renewal is in flight. The renewal gets its reply
+/// first.
 async fn end_during_a_renewal<T>(
     server: &Server,
     new_lock: NewLock,
@@ -50,7 +52,7 @@ async fn end_during_a_renewal<T>(
     let reorder = async {
         eventually("the call is held up", || proxy.waiting() == 2).await;
         proxy.resume_connection(WATCHDOG);
-        // Whatever the watchdog sends after the renewal has run when these round trips are over.
+        // After these round trips, anything that the watchdog sends after the renewal has run.
         let other = blocking::Lock::from(MUTEX(&locker));
         let round_trips = move || (0..6).for_each(|_| drop(other.holder().unwrap()));
         done(spawn_blocking(round_trips)).await;
@@ -78,7 +80,7 @@ async fn p13_into_lease_during_a_renewal_reports_no_loss() {
     }
 }
 
-/// Has an acquire run at each server after its connection was closed and its claim was released.
+/// Makes an acquire run on each server after its connection has been closed and its claim released.
 async fn acquire_late(locker: &Locker, servers: &[Server], proxies: &[Proxy]) {
     let is_connected = || {
         proxies
@@ -89,7 +91,7 @@ async fn acquire_late(locker: &Locker, servers: &[Server], proxies: &[Proxy]) {
     let lock = MUTEX(locker).ttl(TTL);
     let calls = |command| servers.iter().map(move |server| server.calls(command));
     let on_second_runtime = async {
-        // The servers learn the scripts, and the connections are opened.
+        // Load the scripts and open the connections.
         while calls("del").any(|calls| calls < 3) {
             MUTEX(locker).lock().await.unwrap().unlock().await.unwrap();
         }
@@ -102,14 +104,14 @@ async fn acquire_late(locker: &Locker, servers: &[Server], proxies: &[Proxy]) {
             () = eventually("the acquire is held up", is_held_up) => {}
         }
     };
-    // The end of a runtime closes its connections.
+    // Shutting down a runtime closes its connections.
     std::thread::scope(|scope| {
         let runtime = runtime::Builder::new_current_thread().enable_all().build();
         scope.spawn(|| runtime.unwrap().block_on(on_second_runtime));
     });
     let watchdog = blocking::Lock::from(lock.clone());
     for _ in 0..6 {
-        // Round trips behind the releases.
+        // These round trips are queued behind the releases.
         watchdog.holder().unwrap();
     }
     let before: Vec<_> = calls("set").collect();
@@ -140,7 +142,7 @@ async fn p10_votes_that_are_granted_after_their_connections_were_closed_are_undo
     acquire_late(&locker.unwrap(), &servers.0, &proxies).await;
 }
 
-/// How long the locks below stay taken.
+/// How long the locks in the following tests stay taken.
 const PAUSE: Duration = Duration::from_secs(1);
 
 #[tokio::test]
@@ -151,14 +153,14 @@ async fn p9_a_cancelled_renewal_that_runs_late_does_not_extend_unlock_after() {
         let locker = patient_locker(&proxy).await;
         let lock = new_lock(&locker);
         let guard = lock.lock().await.unwrap();
-        // The server learns the script.
+        // Load the script.
         guard.renew().await.unwrap();
         proxy.hold_connection(CALLER);
         let mut renewal = Box::pin(guard.renew());
         poll_pending(&mut renewal);
         eventually("the renewal is held up", || proxy.waiting() == 1).await;
         drop(renewal);
-        // Over the connection of the watchdog.
+        // The blocking API uses the watchdog's connection.
         let guard = blocking::LockGuard::from(guard);
         let unlocking = spawn_blocking(|| guard.unlock_after(PAUSE));
         done(unlocking).await.unwrap();
@@ -183,20 +185,21 @@ async fn p9_a_timed_out_renewal_that_runs_late_does_not_extend_unlock_after() {
     let is_renewed = || server.calls("pexpire") > before;
     eventually("it is renewed over another connection", is_renewed).await;
     guard.unlock_after(PAUSE).await.unwrap();
-    // Not behind the release that follows a renewal in flight.
+    // Wait, so that this does not depend on the extra release that follows an in-flight renewal.
     tokio::time::sleep(PAUSE / 4).await;
     proxy.resume_connection(WATCHDOG);
     drop(done(wait_for(&lock)).await);
 }
 
-/// The reply comes when the lock should be free, but the release has left it taken, and the renewal has found it.
+/// The reply arrives when the lock should already be free. However, the release left the key in
+/// place, and the renewal found it there.
 #[tokio::test]
 async fn p9_a_cancelled_renewal_does_not_keep_the_lock_if_the_reply_to_unlock_after_is_late() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
     let locker = patient_locker(&proxy).await;
     let lock = MUTEX(&locker).ttl(TTL);
-    // The server learns the scripts.
+    // Load the scripts.
     let first = MUTEX(&locker).lock().await.unwrap();
     first.renew().await.unwrap();
     first.unlock_after(PAUSE).await.unwrap();

@@ -1,4 +1,4 @@
-//! Lockers that are made before their Redis is there.
+//! Tests for lockers that are created before Redis is available.
 
 use std::net::TcpListener;
 use std::time::{Duration, Instant};
@@ -14,7 +14,7 @@ fn url_of(listener: &TcpListener) -> String {
     format!("redis://{}/", listener.local_addr().expect("its address"))
 }
 
-/// Whether anybody has connected so far.
+/// Returns whether the listener has received a connection.
 fn was_connected_to(listener: &TcpListener) -> bool {
     listener.set_nonblocking(true).expect("a socket");
     listener.accept().is_ok()
@@ -22,7 +22,7 @@ fn was_connected_to(listener: &TcpListener) -> bool {
 
 fn clients(server: &Server) -> usize {
     let list: String = server.command(&["CLIENT", "LIST"]);
-    // One is the question's own.
+    // Exclude the connection that sent this command.
     list.lines().count() - 1
 }
 
@@ -54,7 +54,7 @@ fn creating_a_lazy_locker_sends_nothing_and_needs_no_runtime() {
         drop(locker);
     }
     assert!(!was_connected_to(&listener));
-    // The listener would have told.
+    // Verify that the listener does detect a connection.
     let builder = blocking::Locker::builder().command_timeout(Duration::from_millis(20));
     assert!(builder.connect(&url).is_err());
     assert!(was_connected_to(&listener));
@@ -191,7 +191,7 @@ async fn close_fails_callers_waiting_for_the_first_connection() {
     }
 }
 
-/// How often a command was called that only the check of the rights calls.
+/// Counts the calls to a command that only the permission check uses.
 fn permission_checks(server: &Server) -> u64 {
     server.calls("hdel")
 }

@@ -1,4 +1,4 @@
-//! How and when a guard is lost, on a real server.
+//! Tests for how and when a guard is lost, against a real server.
 
 use std::error::Error as _;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,7 +10,7 @@ use testkit::{DEADLINE, Server, eventually, eventually_blocking, unique_key};
 use tokio::time::timeout;
 
 const TTL: Duration = Duration::from_millis(900);
-/// More than any clock read can be off from the next.
+/// An upper bound on the error between two clock readings.
 const CLOCK_TOLERANCE: Duration = Duration::from_millis(1);
 
 async fn locker(server: &Server) -> Locker {
@@ -32,7 +32,7 @@ async fn p3_the_local_deadline_is_before_the_keys_expiry() {
         let guard = lock.lock().await.unwrap();
         let read = Instant::now();
         let ours = guard.remaining();
-        // What the server says comes later, and less precisely, than what we read.
+        // The server's value is read later than ours, and is less precise.
         let theirs = pttl(&server, &key) + read.elapsed() + CLOCK_TOLERANCE;
         assert!(ours > Duration::ZERO);
         assert!(ours + TTL / 100 <= theirs, "{ours:?} of {theirs:?}");
@@ -80,7 +80,7 @@ async fn p3_p4_a_lease_on_a_frozen_server_is_lost_at_its_deadline_and_not_before
     assert_eq!(lost.reason(), LostReason::Expired);
     assert!(lost.source().is_some(), "what renewing failed with");
     server.thaw();
-    // P5: the server is back, and the guard stays lost.
+    // P5: the guard stays lost after the server is back.
     eventually("the server answers", || {
         server.command::<String>(&["PING"]) == "PONG"
     })
@@ -178,12 +178,12 @@ fn p4_the_token_fires_although_the_runtime_is_blocked() {
     });
 }
 
-/// Holds a lock, does it a harm, and returns why the guard was lost.
+/// Acquires a lock, tampers with its key, and returns the reason why the guard was lost.
 async fn reason_after(harm: impl FnOnce(&Server, &str)) -> (Server, String, LostReason) {
     let server = Server::start();
     let locker = locker(&server).await;
     let key = unique_key();
-    // The token is to fire by the renewal, not by the deadline.
+    // The token must be cancelled by the renewal, not by the deadline.
     let lock = locker.mutex(&key).ttl(Duration::from_secs(60));
     let guard = lock
         .renew_every(Duration::from_millis(50))
@@ -213,7 +213,8 @@ async fn a_leaked_guard_is_renewed_and_max_hold_ends_it() {
     let limited = locker.mutex(unique_key()).ttl(TTL).max_hold(TTL);
     let bounded = limited.lock().await.unwrap();
     std::mem::forget((guard, bounded));
-    // After a TTL each would be gone, and after the next the one that is bounded is.
+    // Without renewals, both keys would expire after one TTL. The one with `max_hold` expires after
+    // the second.
     eventually("it is not renewed", || !server.exists(limited.key())).await;
     assert!(server.exists(lock.key()));
 }
@@ -246,7 +247,7 @@ async fn p6_a_stolen_key_is_neither_renewed_nor_deleted() {
     .await;
     assert!(matches!(reason, LostReason::Stolen), "{reason:?}");
     assert_eq!(server.get(&key).as_deref(), Some("thief"));
-    // Our TTL was longer: a renewal of the thief's key would show.
+    // Our TTL was longer, so this would detect a renewal of the thief's key.
     assert!(pttl(&server, &key) <= Duration::from_secs(50));
 }
 
@@ -257,7 +258,7 @@ async fn p6_a_key_replaced_by_another_type_is_a_loss_and_is_left_unchanged() {
         server.command::<()>(&["HSET", key, "redisson", "1"]);
     })
     .await;
-    // The renewal may come between the two.
+    // The renewal may run between the two commands.
     let fits = matches!(reason, LostReason::Stolen | LostReason::Removed);
     assert!(fits, "{reason:?}");
     assert_eq!(server.command::<String>(&["TYPE", &key]), "hash");
@@ -295,7 +296,7 @@ async fn p5_a_loss_that_renew_finds_is_final() {
     assert!(matches!(guard.renew().await, Err(Error::Lost(_))));
     assert!(guard.lost().is_cancelled());
     assert!(matches!(guard.lost_reason(), Some(LostReason::Stolen)));
-    // Even if the thief put everything back.
+    // The guard stays lost even if the thief restores the value.
     server.command::<()>(&["SET", &key, &value, "PX", "500"]);
     assert!(matches!(guard.renew().await, Err(Error::Lost(_))));
     assert!(guard.is_lost());

@@ -1,4 +1,5 @@
-//! Connections that lose their login while they are open, and providers that are a moment late.
+//! Tests for open connections that lose their login, and for credential providers that briefly lag
+//! behind.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use crate::common::waiters::*;
 
 const ALL_PERMISSIONS: [&str; 3] = ["~*", "&*", "+@all"];
 
-/// A provider of credentials that names one user after another.
+/// A credentials provider whose user can be changed.
 #[derive(Clone)]
 struct Provider {
     user: Arc<Mutex<&'static str>>,
@@ -33,7 +34,7 @@ impl Provider {
     }
 }
 
-/// A server with the users `ann` and `bob`, and a locker whose provider names `ann`.
+/// Starts a server with the users `ann` and `bob`, and a locker whose provider returns `ann`.
 async fn start() -> Option<(Server, Provider, Locker)> {
     let server = Server::with_command("ACL")?;
     server.add_user("ann", &ALL_PERMISSIONS);
@@ -49,7 +50,7 @@ async fn start() -> Option<(Server, Provider, Locker)> {
     Some((server, provider, locker))
 }
 
-/// Waits for a key that another program holds. Returns the key, too.
+/// Spawns a waiter for a key that another program holds. Returns the key and the waiter.
 async fn start_waiter(server: &Server, locker: &Locker) -> (String, JoinHandle<LockGuard>) {
     let key = unique_key();
     server.command::<()>(&["SET", &key, "foreign"]);
@@ -72,7 +73,7 @@ async fn p13_a_connection_that_was_logged_out_is_replaced() {
         let locker = Locker::connect(url).await.unwrap();
         let lock = locker.mutex(unique_key());
         cmd("CONFIG").arg("RESETSTAT").exec(&mut admin).unwrap();
-        // `force_release` begins with a `PING`, and is the call that meets the lost login.
+        // `force_release` starts with a `PING`, so it is the call that runs into the lost login.
         proxy.replace("PING", &["RESET"]);
         let _ = lock.force_release().await;
         proxy.replace("PING", &["PING"]);
@@ -113,7 +114,7 @@ async fn p13_connections_switch_to_new_credentials_when_the_user_loses_a_permiss
         if with_waiter {
             waiting = Some(start_waiter(&server, &locker).await);
         }
-        // A login that was made a moment ago is not made again.
+        // A connection that has only just logged in does not log in again.
         let logged_in = Instant::now();
         eventually("a second later", || logged_in.elapsed().as_secs() >= 1).await;
         *provider.user.lock() = "bob";
@@ -130,7 +131,7 @@ async fn p13_connections_switch_to_new_credentials_when_the_user_loses_a_permiss
             done(waiter).await.unlock().await.unwrap();
         }
     }
-    // A script that lacks a command has run in part, so its waiter is refused.
+    // A script that is denied a command has already partly run, so its waiter would be refused.
     tokio::join!(case("resetkeys", true), case("-pexpire", false));
 }
 
@@ -147,7 +148,7 @@ async fn a_forbidden_key_is_refused_and_reconnects_are_rate_limited() {
         assert!(matches!(error, Error::Refused { .. }), "{error:?}");
     }
     let openings = (provider.calls() - before) as u64;
-    // Two runtimes, each once a second.
+    // Each of the two runtimes may reconnect once per second.
     let allowed = 2 * (began.elapsed().as_secs() + 1);
     assert!(openings <= allowed, "{openings} in {:?}", began.elapsed());
     guard.unlock().await.unwrap();
@@ -171,7 +172,7 @@ async fn p13_a_forbidden_key_does_not_affect_other_leases_while_the_provider_is_
     let ttl = Duration::from_secs(4);
     let guard = locker.mutex("allowed").ttl(ttl).lock().await.unwrap();
     is_down.store(true, Ordering::SeqCst);
-    // A campaign uses the connection of the renewals, and is refused once a second.
+    // A campaign shares the connection that is used for renewals, and is refused once per second.
     let _campaign = locker.mutex("other").campaign();
     let began = Instant::now();
     eventually("two leases later", || began.elapsed() > 2 * ttl).await;
@@ -210,7 +211,7 @@ async fn a_user_without_permissions_is_eventually_refused_and_reconnects_back_of
         let error = lock.lock().await.expect_err("no right to scripts");
         assert!(matches!(error, Error::Refused { .. }), "{error:?}");
     }
-    // Two runtimes, each with pauses that grow from 10 ms to 500 ms.
+    // Each of the two runtimes backs off from 10 ms to 500 ms.
     let allowed = 20 + 10 * usize::try_from(began.elapsed().as_secs()).unwrap();
     let openings = provider.calls() - before;
     assert!(openings <= allowed, "{openings} in {:?}", began.elapsed());

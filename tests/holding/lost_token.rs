@@ -1,4 +1,5 @@
-//! The token of a guard that goes the moment it is lost, and of one that is released in time.
+//! Tests for the cancellation token of a guard that ends as soon as it is lost, or that is released
+//! in time.
 
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use crate::common::waiters::*;
 const SHORT: Duration = Duration::from_millis(60);
 const ROUNDS: usize = 15;
 
-/// Workers that each have a clone of the token and wait for it.
+/// Tasks that each wait on a clone of the token.
 struct Workers {
     token: CancellationToken,
     tasks: Vec<tokio::task::JoinHandle<()>>,
@@ -38,7 +39,7 @@ impl Workers {
     }
 }
 
-/// How a lock is held whose guard is lost by the clock.
+/// Returns locks that are configured so that their leases expire.
 fn expiring_locks(locker: &Locker) -> [(&'static str, Lock); 2] {
     [
         (
@@ -52,7 +53,7 @@ fn expiring_locks(locker: &Locker) -> [(&'static str, Lock); 2] {
     ]
 }
 
-/// Spins until the guard is lost, on a thread that does nothing else.
+/// Spins until the guard is lost. Call this on a dedicated thread.
 fn spin_until_lost(guard: &LockGuard) {
     while !guard.is_lost() {
         std::hint::spin_loop();
@@ -132,10 +133,10 @@ async fn p4_a_guard_reports_expired_or_max_hold_as_soon_as_its_deadline_passes()
     }
 }
 
-/// Time enough to begin a release in, also on a slow machine.
+/// Long enough to start a release, even on a slow machine.
 const LEASE: Duration = Duration::from_secs(1);
 
-/// The deadline of a lease has passed, and the watchdog has seen it.
+/// Waits until the lease's deadline has passed and the watchdog has noticed.
 async fn until_well_past_the_deadline() {
     tokio::time::sleep(LEASE * 3 / 2).await;
 }
@@ -162,14 +163,14 @@ async fn p4_a_release_that_outlasts_the_lease_does_not_fire_the_token() {
         assert!(!token.is_cancelled());
         server.thaw();
         if let Some(release) = release {
-            // It may be told that there was no answer in time.
+            // The release may fail with a timeout.
             let _ = release.await;
         }
         assert!(!token.is_cancelled());
     }
 }
 
-/// The question whether anybody else waits is part of a release.
+/// The request that checks for other waiters counts as part of the release.
 #[tokio::test]
 async fn p4_a_request_after_the_handover_window_that_outlasts_the_lease_fires_no_token() {
     let server = Server::start();
@@ -199,7 +200,7 @@ async fn p4_a_request_after_the_handover_window_that_outlasts_the_lease_fires_no
         if let Some(release) = release {
             let _ = release.await;
         }
-        // P9: whatever became of the question, the next has the lock.
+        // P9: the next waiter gets the lock, whatever happened to that request.
         let next = done(waiter).await;
         assert!(!next.lost().is_cancelled());
         assert!(!token.is_cancelled());

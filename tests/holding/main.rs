@@ -1,4 +1,4 @@
-//! Locks of one server: getting, holding, losing and releasing them.
+//! Tests for acquiring, holding, losing and releasing locks on a single server.
 
 #[path = "../common/mod.rs"]
 mod common;

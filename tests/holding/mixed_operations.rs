@@ -1,5 +1,5 @@
-//! All that can become of a guard, in any order, by callers that give up at any point: committed,
-//! released, left taken, given away and adopted.
+//! Runs every operation on a guard in any order, and cancels it at any point: committing,
+//! releasing, releasing after a delay, giving the lease away and adopting it.
 
 use std::future::{Future, poll_fn};
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use testkit::*;
 
 use crate::common::waiters::*;
 
-/// Polls a future so often at most, and then drops it.
+/// Polls a future at most `polls` times, and then drops it.
 async fn cancel_after_polls<F: Future>(future: F, polls: u64) -> Option<F::Output> {
     let mut future = Box::pin(future);
     let mut left = polls;
@@ -52,7 +52,7 @@ async fn p10_commit_into_lease_and_adopt_leave_no_key_if_cancelled_at_any_point(
             if let Some(lease) = cancel_after_polls(guard.into_lease(), polls).await {
                 let lease = lease.unwrap();
                 drop(cancel_after_polls(locker.adopt(&lease), polls).await);
-                // If that did not come as far as to take it.
+                // Adopt again, in case the cancelled call did not get far enough to take the lease.
                 drop(locker.adopt(&lease).await);
             }
             let what = format!("after {polls} polls {lock:?} is free");
@@ -82,7 +82,7 @@ async fn p10_closing_the_locker_during_a_lease_transfer_leaves_no_key() {
         };
         let (lease, ()) = tokio::join!(passing, closing);
         if let Some(lease) = lease {
-            // Given away, it outlives the locker.
+            // A lease that was given away outlives its locker.
             drop(other.adopt(&lease).await);
         }
         let what = format!("after {yields} yields {lock:?} is free");
@@ -90,7 +90,7 @@ async fn p10_closing_the_locker_during_a_lease_transfer_leaves_no_key() {
     }
 }
 
-/// Who has the lock, as all holders see it.
+/// The state of the lock, shared between all holders.
 #[derive(Default)]
 struct CriticalSection {
     is_taken: AtomicBool,
@@ -110,7 +110,7 @@ impl CriticalSection {
     }
 }
 
-/// The same numbers for the same seed.
+/// A deterministic random number generator.
 struct Rng(u64);
 
 impl Rng {
@@ -122,7 +122,7 @@ impl Rng {
     }
 }
 
-/// Holds the lock once, if it does not give up before, and lets it go in some way.
+/// Acquires the lock once, unless the call is cancelled first, and ends the guard in a random way.
 async fn hold_once(locker: &Locker, lock: &Lock, section: &CriticalSection, rng: &mut Rng) {
     let Some(guard) = cancel_after_polls(lock.lock(), 2 + rng.below(6)).await else {
         return;
@@ -138,7 +138,7 @@ async fn hold_once(locker: &Locker, lock: &Lock, section: &CriticalSection, rng:
             drop(cancel_after_polls(guard.unlock_after(time), polls).await);
         }
         _ => {
-            // In memory it is refused.
+            // The in-memory store rejects commits.
             let _ = cancel_after_polls(guard.commit::<()>(pipe().set("a", 1)), rng.below(4)).await;
             let Some(lease) = cancel_after_polls(guard.into_lease(), polls).await else {
                 return;
@@ -150,7 +150,7 @@ async fn hold_once(locker: &Locker, lock: &Lock, section: &CriticalSection, rng:
             };
             match adopted {
                 Ok(guard) => section.work(&guard).await,
-                // The call that was cut off had taken it.
+                // The cancelled call had already adopted the lease.
                 Err(Error::Lost(_)) => {}
                 Err(error) => panic!("{error:?}"),
             }
@@ -158,7 +158,7 @@ async fn hold_once(locker: &Locker, lock: &Lock, section: &CriticalSection, rng:
     }
 }
 
-/// Three tasks in each of three processes, for a moment; then the lock is free.
+/// Briefly runs three tasks in each of three processes. The lock must be free afterwards.
 async fn run_contention(lockers: [Locker; 3], name: fn(&Locker, &str) -> Lock) {
     let (key, section) = (unique_key(), Arc::new(CriticalSection::default()));
     let until = Instant::now() + Duration::from_secs(3);

@@ -1,4 +1,4 @@
-//! A host name that moves to another server, while the former one goes on.
+//! Tests for a host name that moves to a new server while the old server keeps running.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use redlease::Locker;
 use testkit::*;
 use tokio::time::timeout;
 
-/// The numbers of the connections of lockers.
+/// Returns the IDs of the lockers' connections.
 fn clients(server: &Server) -> Vec<String> {
     let list: String = server.command(&["CLIENT", "LIST"]);
     let others = list.lines().filter(|line| !line.contains("cmd=client"));
@@ -17,7 +17,7 @@ fn clients(server: &Server) -> Vec<String> {
 
 #[tokio::test]
 async fn all_connections_move_once_one_of_them_reaches_a_different_server() {
-    // The caller's is the first to break, or the watchdog's.
+    // Break either the caller's connection or the watchdog's first.
     for first in [0, 1] {
         let (old_server, new_server) = (Server::start(), Server::start());
         let proxy = Proxy::in_front_of(old_server.port);

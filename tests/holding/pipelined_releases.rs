@@ -1,5 +1,5 @@
-//! An acquire takes the release of a dropped guard along. That saves it a round trip, and costs nobody else
-//! anything.
+//! The release of a dropped guard is pipelined with the next acquire. This saves that acquire a
+//! round trip, at no cost to other callers.
 
 use std::sync::mpsc;
 use std::time::Duration;
@@ -12,22 +12,22 @@ use tokio::task::spawn_blocking;
 
 use crate::common::waiters::{done, poll_pending, scripts, until_queued, wait_for, within};
 
-/// So long that no key expires, and no lease is renewed, while a test runs.
+/// Long enough that no key expires and no lease is renewed during a test.
 const TTL: Duration = Duration::from_secs(600);
-/// The numbers that a proxy gives to the connections of a locker.
+/// The numbers that the proxy assigns to a locker's connections.
 const CALLER: usize = 0;
 const WATCHDOG: usize = 1;
-/// Whether the watchdog or the next acquire is first at a release is a matter of chance.
+/// The watchdog and the next acquire race for each release, so the tests run several rounds.
 const ROUNDS: usize = 10;
 
-/// No request times out while a test runs.
+/// Returns a locker whose requests do not time out during a test.
 async fn connect(url: String) -> Locker {
     let builder = Locker::builder().command_timeout(4 * DEADLINE);
     let builder = builder.outage_limit(4 * DEADLINE).ttl(TTL);
     builder.connect(url).await.unwrap()
 }
 
-/// The locks whose release is taken along.
+/// Returns the locks whose releases are pipelined.
 fn exclusive_locks(locker: &Locker) -> [Lock; 3] {
     [
         locker.mutex(unique_key()),
@@ -36,19 +36,19 @@ fn exclusive_locks(locker: &Locker) -> [Lock; 3] {
     ]
 }
 
-/// Acquires a lock whose scripts the server knows.
+/// Acquires a lock, after making sure that its scripts are loaded.
 async fn hold(lock: &Lock) -> LockGuard {
     lock.lock().await.unwrap().unlock().await.unwrap();
     lock.lock().await.unwrap()
 }
 
-/// Drops a guard, and acquires its lock again. From then on, the releases of a permit are pipelined.
+/// Drops a guard and acquires its lock again. After this, a permit's releases are pipelined too.
 async fn relock(lock: &Lock, guard: LockGuard) -> LockGuard {
     drop(guard);
     lock.lock().await.unwrap()
 }
 
-/// The values that hold the first key of a lock.
+/// Returns the values of the holders of the lock's first key.
 fn holders(server: &Server, lock: &Lock) -> Vec<String> {
     let script = "local kind = redis.call('TYPE', KEYS[1]).ok
         if kind == 'zset' then return redis.call('ZRANGE', KEYS[1], 0, -1) end
@@ -56,7 +56,7 @@ fn holders(server: &Server, lock: &Lock) -> Vec<String> {
     server.command(&["EVAL", script, "1", lock.key()])
 }
 
-/// A second round trip could begin only after a reply, and none arrives here.
+/// A second round trip could only start after a reply, and this test holds the replies back.
 #[tokio::test]
 async fn relocking_after_a_drop_takes_one_round_trip() {
     let server = Server::start();
@@ -99,7 +99,7 @@ fn relocking_after_a_drop_takes_one_round_trip_in_the_blocking_api() {
     let builder = blocking::Locker::builder().command_timeout(4 * DEADLINE);
     let locker = builder.ttl(TTL).connect(proxy.url()).unwrap();
     let lock = locker.mutex(unique_key());
-    // The server learns the scripts, also that of batches.
+    // Load the scripts, including the batch script.
     for lock in [&lock, &locker.all([unique_key(), unique_key()])] {
         lock.lock().unwrap().unlock().unwrap();
     }
@@ -116,13 +116,13 @@ fn relocking_after_a_drop_takes_one_round_trip_in_the_blocking_api() {
     });
 }
 
-/// Each cycle has two requests, or a third if the watchdog sends the release as well.
+/// Each cycle takes two requests, or three if the watchdog also sends the release.
 #[tokio::test]
 async fn no_release_is_sent_more_than_twice() {
     const CYCLES: u64 = 200;
     let server = Server::start();
     let locker = connect(server.url()).await;
-    // Nobody checks the key of a writer, and its releases share no request.
+    // A writer's key is never checked, and its releases are not batched.
     let lock = locker.writer(unique_key());
     hold(&lock).await.unlock().await.unwrap();
     let before = scripts(&server);
@@ -135,7 +135,7 @@ async fn no_release_is_sent_more_than_twice() {
     assert!(!server.exists(lock.key()));
 }
 
-/// While others are in flight, the release and the acquire are in one batch.
+/// While other requests are in flight, the release and the acquire end up in the same batch.
 #[tokio::test]
 async fn a_batch_releases_a_lock_before_it_takes_it_again() {
     const LOCKS: usize = 100;
@@ -144,7 +144,7 @@ async fn a_batch_releases_a_lock_before_it_takes_it_again() {
     let locker = connect(proxy.url()).await;
     let locks: Vec<_> = (0..LOCKS).map(|_| locker.mutex(unique_key())).collect();
     let hold_all = || futures_util::future::join_all(locks.iter().map(hold));
-    // The server learns the script of batches.
+    // Load the batch script.
     for guard in hold_all().await {
         guard.unlock().await.unwrap();
     }
@@ -162,7 +162,7 @@ async fn a_batch_releases_a_lock_before_it_takes_it_again() {
     proxy.pass();
     proxy.resume_connection(WATCHDOG);
     for guard in futures_util::future::join_all(again).await {
-        // P6: the watchdog's releases, which come late, do not free the next lease.
+        // P6: the watchdog's late releases must not release the next lease.
         guard.unwrap().unlock().await.unwrap();
     }
 }
@@ -196,8 +196,8 @@ async fn p11_relocking_does_not_overtake_a_waiter_of_another_process() {
     }
 }
 
-/// Only one server of a quorum has the queue. An acquire right behind the release would get the votes of the
-/// others, each time.
+/// Only one server in a quorum has the queue. An acquire that directly followed the release would
+/// always win the votes of the other servers.
 #[tokio::test]
 async fn an_acquire_in_a_quorum_waits_for_the_release() {
     let servers = Servers::start(3);
@@ -219,7 +219,7 @@ async fn an_acquire_in_a_quorum_waits_for_the_release() {
     drop(within(DEADLINE, "the guard", again).await.unwrap());
 }
 
-/// A client that polls can get the lock only between the release and the next acquire.
+/// A polling client can only get the lock between the release and the next acquire.
 #[tokio::test]
 async fn without_handover_the_lock_is_free_until_the_release_has_its_reply() {
     let server = Server::start();
@@ -239,7 +239,7 @@ async fn without_handover_the_lock_is_free_until_the_release_has_its_reply() {
     }
 }
 
-/// Each release that is taken along costs kilobytes until its reply.
+/// Each pipelined release uses kilobytes of memory until its reply arrives.
 #[tokio::test]
 async fn no_release_is_pipelined_while_128_acquires_are_in_flight() {
     let server = Server::start();
@@ -255,7 +255,7 @@ async fn no_release_is_pipelined_while_128_acquires_are_in_flight() {
     drop(guard);
     let mut again = Box::pin(lock.lock());
     poll_pending(&mut again);
-    // A request of the same connection shows that no acquire was written before it.
+    // A later request on the same connection proves that no acquire was written before it.
     let later = locker.writer(unique_key());
     let _later = wait_for(&later);
     eventually("it has arrived", || server.exists(later.key())).await;
@@ -264,17 +264,18 @@ async fn no_release_is_pipelined_while_128_acquires_are_in_flight() {
     drop(within(DEADLINE, "the guard", again).await.unwrap());
 }
 
-/// The reasons for which an acquire of permits does not get behind a release by pipelining it.
+/// The reasons why an acquire of permits might not pipeline a pending release.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Obstacle {
     NoHandover,
     OtherCount,
     ManyAcquires,
-    /// The server has never run the script that releases.
+    /// The server has never run the release script.
     NewServer,
 }
 
-/// The watchdog's requests do not arrive, so an acquire that does not wait for them gets there first.
+/// The watchdog's requests are held back, so an acquire that did not wait for them would arrive
+/// first.
 #[tokio::test]
 async fn an_acquire_of_permits_waits_for_a_release_that_it_does_not_pipeline() {
     use Obstacle::*;
@@ -304,7 +305,7 @@ async fn an_acquire_of_permits_waits_for_a_release_that_it_does_not_pipeline() {
         drop(guard);
         let mut again = Box::pin(next.try_lock());
         poll_pending(&mut again);
-        // A request of the same connection shows that no acquire was written before it.
+        // A later request on the same connection proves that no acquire was written before it.
         let later = locker.permit(unique_key(), 1);
         let _later = wait_for(&later);
         eventually("it has arrived", || server.exists(later.key())).await;
@@ -341,7 +342,7 @@ async fn an_acquire_of_permits_follows_the_release_of_a_cancelled_unlock() {
     let lock = locker.permit(unique_key(), 2);
     let guard = relock(&lock, hold(&lock).await).await;
     proxy.hold_connection(WATCHDOG);
-    // Another runtime, which has no connection yet, so the release is not written.
+    // Use another runtime that has no connection yet, so that the release is not written.
     std::thread::scope(|scope| {
         scope.spawn(|| {
             let mut runtime = tokio::runtime::Builder::new_current_thread();
@@ -366,12 +367,12 @@ async fn p13_an_acquire_of_permits_does_not_wait_forever_for_the_watchdog() {
     drop(guard);
     let again = lock.try_lock_for(Duration::from_millis(200));
     let again = within(DEADLINE, "the attempt", again).await;
-    // The limit is over by then, and the last request may be too short for a loaded machine.
+    // The limit has elapsed by then, and the last request may time out on a loaded machine.
     assert!(!matches!(again, Ok(None)), "a permit is free");
     proxy.resume_connection(WATCHDOG);
 }
 
-/// Returns a guard, and a waiter of another process for its lock.
+/// Returns a guard, and a waiter for the same lock in another process.
 async fn guard_with_remote_waiter(
     server: &Server,
     lock: &Lock,
@@ -385,7 +386,7 @@ async fn guard_with_remote_waiter(
     (guard, granted)
 }
 
-/// The only thread of the runtime is blocked, so nothing is written to the caller's connection.
+/// The runtime's only thread is blocked, so nothing is written to the caller's connection.
 #[tokio::test]
 async fn p9_the_release_does_not_depend_on_a_caller_that_is_blocked() {
     let server = Server::start();
@@ -410,7 +411,7 @@ async fn p9_the_release_does_not_depend_on_a_caller_that_is_cancelled_or_not_pol
     for round in 0..2 * ROUNDS {
         let lock = locker.mutex(unique_key());
         let (guard, granted) = guard_with_remote_waiter(&server, &lock, &other).await;
-        // So only the watchdog can release the lock.
+        // Make sure that only the watchdog can release the lock.
         proxy.hold_connection(CALLER);
         drop(guard);
         let mut again = Box::pin(lock.lock());
@@ -438,7 +439,7 @@ async fn p12_close_waits_for_a_pipelined_release() {
     }
 }
 
-/// The acquire runs first, because the release has to be sent again with the text of its script.
+/// The acquire runs first, because the release has to be resent with the source of its script.
 #[tokio::test]
 async fn p13_an_acquire_that_overtakes_its_pipelined_release_does_not_report_taken() {
     let server = Server::start();
@@ -453,7 +454,7 @@ async fn p13_an_acquire_that_overtakes_its_pipelined_release_does_not_report_tak
                 None => lock.try_lock().await,
                 Some(limit) => lock.try_lock_for(limit).await,
             };
-            // A short limit may be too short for a loaded machine, which is an error.
+            // On a loaded machine, a short limit may cause an error.
             assert!(!matches!(again, Ok(None)), "{lock:?}, {limit:?}");
             assert!(again.is_ok() || limit.is_some(), "{again:?}");
             if let Ok(Some(guard)) = again {

@@ -1,4 +1,4 @@
-//! Pauses and backlogs of this process are not outages of Redis.
+//! Pauses and backlogs in this process must not be mistaken for Redis outages.
 
 use std::process::Child;
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -14,9 +14,9 @@ use crate::common::short_waits::retry_case_if_unavailable;
 use crate::common::waiters::*;
 
 const OUTAGE_LIMIT: Duration = Duration::from_secs(1);
-/// Longer than [`OUTAGE_LIMIT`], and than the default `command_timeout`.
+/// Longer than both [`OUTAGE_LIMIT`] and the default `command_timeout`.
 const PAUSE: Duration = Duration::from_secs(2);
-/// Half of the round trip of a slow link.
+/// The one-way delay of a slow link.
 const DELAY: Mode = Mode::Delay(Duration::from_millis(100));
 
 const CHILD_URL: &str = "REDLEASE_TEST_STOPPED_WAITER_URL";
@@ -31,7 +31,7 @@ async fn p13_a_call_that_is_polled_again_after_the_outage_limit_gets_its_lock() 
         locker.reader(unique_key()),
         locker.all([unique_key(), unique_key()]),
     ];
-    // The lease that Redis grants is over when the call learns of it.
+    // The lease that Redis grants has expired by the time the call sees the reply.
     let locks = locks.map(|lock| lock.ttl(PAUSE / 2).outage_limit(OUTAGE_LIMIT));
     let mut calls: Vec<_> = locks.iter().map(|lock| Box::pin(lock.lock())).collect();
     calls.iter_mut().for_each(poll_pending);
@@ -41,10 +41,10 @@ async fn p13_a_call_that_is_polled_again_after_the_outage_limit_gets_its_lock() 
     }
 }
 
-/// Begins several calls, and blocks the runtime for longer than each may take.
+/// Starts several calls, and blocks the runtime for longer than their time limits.
 async fn block_during_calls(locker: Locker) {
     let guard = locker.mutex(unique_key()).lock().await.unwrap();
-    // So many that they go in a batch.
+    // Enough acquires that they are batched.
     let locks: Vec<_> = (0..8).map(|_| locker.mutex(unique_key())).collect();
     let acquires = locks.iter().map(|lock| lock.try_lock_for(PAUSE / 4));
     let mut calls = Box::pin(async { tokio::join!(locks[0].holder(), join_all(acquires)) });
@@ -73,7 +73,7 @@ async fn p13_a_blocked_runtime_fails_no_call_to_a_quorum() {
     block_during_calls(Locker::quorum(servers.urls()).await.unwrap()).await;
 }
 
-/// The process of [`p13_a_waiter_keeps_waiting_after_its_process_was_paused`].
+/// The child process for [`p13_a_waiter_keeps_waiting_after_its_process_was_paused`].
 #[tokio::test]
 #[ignore = "the main of a child process"]
 async fn child() {
@@ -82,7 +82,7 @@ async fn child() {
     };
     let locker = Locker::connect(url).await.unwrap();
     let lock = locker.mutex(CHILD_KEY).outage_limit(OUTAGE_LIMIT);
-    // One waits in Redis, the other behind it in the process.
+    // One call waits in Redis, and the other waits behind it in the local queue.
     let take = async || lock.lock().await.map(drop);
     tokio::try_join!(take(), take()).expect("the server is well");
 }
@@ -100,7 +100,7 @@ async fn p13_a_waiter_keeps_waiting_after_its_process_was_paused() {
         let _ = child.wait();
     });
     until_queued(&server, CHILD_KEY, 1).await;
-    // It is stopped while the reply to a heartbeat is on its way.
+    // Pause the process while the reply to a heartbeat is in flight.
     let before = scripts(&server);
     eventually("a heartbeat", || scripts(&server) > before).await;
     freeze(&child);
@@ -111,8 +111,8 @@ async fn p13_a_waiter_keeps_waiting_after_its_process_was_paused() {
     assert!(child.wait().unwrap().success());
 }
 
-/// Pings the server from another thread. The returned function ends that, and returns the longest time
-/// between two replies.
+/// Pings the server from another thread. The returned closure stops the pings, and returns the
+/// longest gap between two replies.
 fn watch_for_stalls(server: &Server) -> impl FnOnce() -> Duration + use<> {
     let mut client = server.client();
     let (stop, stopped) = mpsc::channel::<()>();
@@ -136,10 +136,10 @@ fn watch_for_stalls(server: &Server) -> impl FnOnce() -> Duration + use<> {
     }
 }
 
-/// Lets many tasks wait for a taken lock until the same instant.
+/// Makes many tasks wait for a taken lock with the same deadline.
 ///
-/// A last attempt has 100 ms, of which the server gets about half at least. A loaded machine can stall
-/// the server for longer, and only that excuses an error.
+/// The last attempt gets 100 ms, of which the server gets at least about half. A loaded machine can
+/// stall the server for longer than that, which is the only acceptable reason for an error.
 async fn give_up_together(server: &Server, lock: Lock, callers: usize) {
     let longest_stall = watch_for_stalls(server);
     let end = Instant::now() + PAUSE;

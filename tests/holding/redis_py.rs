@@ -1,5 +1,5 @@
-//! Locks of another library, on the same keys: redis-py's, as its users take them. More libraries
-//! are tested by the workspace's member `interop`.
+//! Tests that share keys with redis-py's locks, used in the usual way. The `interop` workspace
+//! member tests more libraries.
 
 #[path = "../interop/peer.rs"]
 mod peer;
@@ -11,7 +11,8 @@ use redlease::Locker;
 use testkit::{Server, unique_key};
 
 fn redis_py(server: &Server) -> Peer {
-    // The system's, which its packages are for, may not be the first on the PATH.
+    // System packages are installed for the system's Python, which may not be the first on the
+    // PATH.
     let has_redis = |python: &&str| {
         let import = Command::new(python).args(["-c", "import redis"]).output();
         import.is_ok_and(|output| output.status.success())

@@ -1,4 +1,4 @@
-//! The end of a guard, wherever it comes: no key is left.
+//! No key is left behind, no matter where a guard is released or dropped.
 
 use std::cell::RefCell;
 use std::io::Read;
@@ -11,7 +11,7 @@ use tokio::time::timeout;
 
 use crate::common::child::child_process;
 
-/// So long that no key goes by itself while a test looks.
+/// Long enough that no key expires during a test.
 const TTL: Duration = Duration::from_secs(600);
 
 async fn locker(server: &Server) -> Locker {
@@ -58,7 +58,7 @@ async fn unlocking_after_a_loss_is_an_error_that_names_the_key_and_the_reason() 
                 "DEL" => server.command::<()>(&[command, key]),
                 _ => server.command::<()>(&[command, key, "thief"]),
             }
-            // Nobody has looked at the guard since.
+            // Nothing has checked the guard since the key changed.
             let Err(Error::Lost(lost)) = guard.unlock().await else {
                 panic!("{command} of one of {keys:?}");
             };
@@ -70,7 +70,7 @@ async fn unlocking_after_a_loss_is_an_error_that_names_the_key_and_the_reason() 
     }
 }
 
-/// Programs that were written before `unlock` was there.
+/// Covers programs that were written before `unlock` existed.
 #[tokio::test]
 #[expect(deprecated, reason = "it is what is tested")]
 async fn the_deprecated_release_returns_the_outcome() {
@@ -284,11 +284,11 @@ async fn close_takes_waiters_off_the_queue_in_redis() {
     assert!(matches!(end, Err(redlease::Error::Closed { .. })));
 }
 
-/// Where the child finds its server, and what it is to do.
+/// The environment variables that give the child its server and its scenario.
 const URL: &str = "REDLEASE_TEST_URL";
 const SCENARIO: &str = "REDLEASE_TEST_PART";
 
-/// Runs [`child`] in a process of its own; returns what it printed, and whether it ended well.
+/// Runs [`child`] in a separate process. Returns its output, and whether it exited successfully.
 fn run_child(server: &Server, scenario: &str) -> (String, bool) {
     let mut child = child_process(module_path!())
         .env(URL, server.url())

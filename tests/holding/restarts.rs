@@ -1,4 +1,4 @@
-//! What a restart of the only server costs: with its data nothing, without them the lock.
+//! Tests for restarting the only server. The lock survives if the data does, and is lost otherwise.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use tokio::time::timeout;
 
 use crate::common::waiters::*;
 
-/// Longer than the test takes: a guard that is lost is not lost by the clock.
+/// Longer than the test takes, so that a loss cannot be caused by expiry.
 const LONG: Duration = Duration::from_secs(600);
 
 #[tokio::test]

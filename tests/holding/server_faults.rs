@@ -1,4 +1,4 @@
-//! What a server can do to a held guard and to an acquire (P13), on a real server.
+//! Tests for how server faults affect a held guard and an acquire (P13), against a real server.
 
 use std::time::{Duration, Instant};
 
@@ -6,7 +6,7 @@ use redlease::{Error, LockGuard, Locker};
 use testkit::{DEADLINE, Server, eventually, report_skip, unique_key};
 use tokio::time::timeout;
 
-/// Long enough for any of the troubles on a slow machine.
+/// Long enough to outlast any of the faults, even on a slow machine.
 const TTL: Duration = Duration::from_secs(20);
 const RENEW_EVERY: Duration = Duration::from_millis(100);
 
@@ -22,7 +22,7 @@ async fn held(server: &Server) -> (Locker, LockGuard) {
     (locker, guard)
 }
 
-/// Waits until two renewals were granted: the second was sent after the call.
+/// Waits for two successful renewals, so that the second one must have been sent after this call.
 async fn until_renewed(guard: &LockGuard) {
     for _ in 0..2 {
         let deadline = Instant::now() + guard.remaining();
@@ -81,7 +81,7 @@ async fn p13_a_guard_survives_a_restart_with_the_data() {
     let (_locker, guard) = held(&server).await;
     let deadline = Instant::now() + guard.remaining();
     server.kill();
-    // For a while there is nobody to connect to.
+    // Leave the server unreachable for a while.
     tokio::time::sleep(3 * RENEW_EVERY).await;
     assert!(!guard.is_lost(), "P13: not before the deadline");
     server.restart();
@@ -138,7 +138,7 @@ async fn p13_a_guard_survives_out_of_memory() {
     server.command::<()>(&["CONFIG", "SET", "maxmemory-policy", "noeviction"]);
     server.command::<()>(&["CONFIG", "SET", "maxmemory", "1"]);
     until_renewed(&guard).await;
-    // A new lock is refused for now, which is no contention and not for good.
+    // New locks are temporarily rejected, which is neither contention nor a permanent error.
     let short = locker.mutex(unique_key()).ttl(TTL);
     let short = short.outage_limit(Duration::from_millis(100));
     let outcome = short.try_lock().await;
@@ -195,7 +195,7 @@ async fn p13_a_loading_server_is_waited_for() {
     if !Server::start().has_parameter("key-load-delay") {
         return report_skip("the server cannot be made to load slowly");
     }
-    // It answers whenever it has read two more MB.
+    // While loading, the server replies after every 2 MB that it reads.
     let slow = ["--key-load-delay", "100", "--rdbcompression", "no"];
     let mut server = Server::with(&[&["--appendonly", "yes"], &slow[..]].concat());
     let locker = locker(&server).await;
@@ -231,7 +231,7 @@ async fn p13_a_cluster_without_slots_is_unavailable_and_one_with_them_works() {
     let lock = lock.outage_limit(DEADLINE);
     let guard = timeout(DEADLINE, lock.lock()).await.unwrap().unwrap();
 
-    // The slot is nobody's for a while: not served, which is not lost.
+    // Leave the slot unassigned for a while. The key is unavailable, but the lease is not lost.
     let slot: i64 = server.command(&["CLUSTER", "KEYSLOT", &key]);
     let slot = slot.to_string();
     let before = server.calls("evalsha");

@@ -1,4 +1,4 @@
-//! A link over which each answer takes long, and callers that have little time.
+//! Tests for high-latency links and callers with short time limits.
 
 use std::time::Duration;
 
@@ -13,14 +13,14 @@ use tokio::time::{Instant, timeout};
 const ROUND_TRIP: Duration = Duration::from_millis(250);
 const LEASE: Duration = Duration::from_secs(3);
 
-/// Stands in front of a server, and is as far away as the other side of the world.
+/// Returns a proxy that adds latency, as if the server were on the other side of the world.
 fn proxy_with_latency(port: u16, round_trip: Duration) -> Proxy {
     let proxy = Proxy::in_front_of(port);
     proxy.set(Mode::Delay(round_trip / 2), Mode::Delay(round_trip / 2));
     proxy
 }
 
-/// Holds a lock for five leases, while the connections break three times.
+/// Holds a lock for five times its TTL, while the connections break three times.
 async fn holds_while_connections_break(proxy: &Proxy, builder: Builder, url: String) {
     let locker = builder.connect(url).await.expect("a slow server");
     let guard = locker.mutex(unique_key()).ttl(LEASE).lock().await.unwrap();
@@ -76,7 +76,7 @@ async fn a_caller_with_a_short_limit_does_not_keep_others_from_connecting() {
     let guard = locker.mutex(unique_key()).lock().await.unwrap();
     drop(done(hurry).await);
     guard.unlock().await.unwrap();
-    // One for each of two runtimes, and one more if the machine is busy.
+    // One connection for each of the two runtimes, and one more if the machine is busy.
     assert!(proxy.accepted() <= 4, "{} connections", proxy.accepted());
 }
 

@@ -1,5 +1,5 @@
-//! A guard that leaves the lock taken for a while. What holds for every engine and kind is in
-//! `conformance.rs`.
+//! Tests for `unlock_after`, which leaves the lock taken for a while. The behavior that is common
+//! to every backend and kind of lock is tested in `tests/deployments/conformance/`.
 
 use std::time::{Duration, Instant};
 
@@ -9,7 +9,7 @@ use testkit::*;
 use crate::common::waiters::*;
 
 const MINUTE: Duration = Duration::from_secs(60);
-/// So long that a slow machine has not used it up when a waiter is there.
+/// Long enough that it has not elapsed by the time a waiter arrives, even on a slow machine.
 const SHORT: Duration = Duration::from_secs(2);
 
 fn pttl(server: &Server, key: &str) -> Duration {
@@ -18,7 +18,7 @@ fn pttl(server: &Server, key: &str) -> Duration {
     Duration::from_millis(left.unsigned_abs())
 }
 
-/// Whether that is what is left of `time` a moment later.
+/// Returns whether `left` could be what remains of `time` a moment later.
 fn is_about(left: Duration, time: Duration) -> bool {
     left <= time && left + DEADLINE > time
 }
@@ -106,7 +106,7 @@ async fn p13_no_loss_is_reported_if_replies_are_lost_until_the_delay_has_elapsed
             two_keys,
         ]
     };
-    // The server learns the scripts.
+    // Load the scripts.
     for time in [Duration::ZERO, MINUTE] {
         for lock in new_locks() {
             lock.lock().await.unwrap().unlock_after(time).await.unwrap();
@@ -124,7 +124,8 @@ async fn p13_no_loss_is_reported_if_replies_are_lost_until_the_delay_has_elapsed
     }
 }
 
-/// A waiter of the same process, to which the lease would be handed on, gets it then and not before.
+/// Asserts that a local waiter, which would normally get the lease by handover, only gets the lock
+/// after the delay.
 async fn assert_waiter_acquires_after_delay(lock: &Lock) {
     let guard = lock.lock().await.unwrap();
     let next = wait_for(lock);
@@ -146,8 +147,8 @@ async fn a_local_waiter_gets_the_lock_only_after_the_delay() {
     assert_waiter_acquires_after_delay(&memory.mutex(unique_key()).ttl(TTL)).await;
 }
 
-/// One of the same locker that waits in Redis: the server does not tell us of our own writes. The best
-/// of a few rounds counts, since the machine may be slow.
+/// Covers a waiter from the same locker that is in the queue in Redis, because the server does not
+/// notify us of our own writes. The machine may be slow, so the best of a few rounds counts.
 #[tokio::test]
 async fn a_local_waiter_gets_an_adopted_lock_promptly_after_the_delay() {
     let server = Server::start();

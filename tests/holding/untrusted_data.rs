@@ -1,4 +1,5 @@
-//! What others can write beside a lock, and say on its channels: it is not taken at its word.
+//! Other clients can write to a lock's auxiliary keys and publish on its channels, so that data
+//! must not be trusted.
 
 use std::error::Error as _;
 use std::time::Duration;
@@ -8,7 +9,7 @@ use testkit::*;
 
 use crate::common::waiters::*;
 
-/// Where the only waiter hears of its grant.
+/// Returns the channel on which the only waiter receives its grant.
 fn channel_of(server: &Server, key: &str) -> String {
     let waiters = format!("{{{key}}}:lock-waiters");
     let records: Vec<String> = server.command(&["HVALS", &waiters]);
@@ -20,7 +21,7 @@ fn waiter_of(server: &Server, key: &str) -> String {
     server.command::<Vec<String>>(&["ZRANGE", &queue, "0", "0"])[0].clone()
 }
 
-/// Waits until scripts have run that were sent after the call.
+/// Waits until the server has run scripts that were sent after this call.
 async fn until_two_heartbeats(server: &Server) {
     let before = scripts(server);
     eventually("two heartbeats", || scripts(server) > before + 1).await;
@@ -206,7 +207,7 @@ async fn p10_a_grant_to_a_cancelled_waiter_is_released_immediately() {
     let record: String = server.command(&["HGET", &waiters, &value]);
     ghost.abort();
     until_queued(&server, &key, 0).await;
-    // As a heartbeat does that runs after the leave.
+    // Simulate a heartbeat that runs after the waiter has left.
     let fresh = {
         let time: Vec<u64> = server.command(&["TIME"]);
         let rest = record.split_once(' ').unwrap().1;
@@ -215,7 +216,7 @@ async fn p10_a_grant_to_a_cancelled_waiter_is_released_immediately() {
     server.command::<u64>(&["HSET", &waiters, &value, &fresh]);
     server.command::<u64>(&["ZADD", &queue, "1", &value]);
     guard.unlock().await.unwrap();
-    // Not when its life of three seconds is over.
+    // The lock must be free well before the waiter's record expires after three seconds.
     let free = eventually("it is free", || !server.exists(&key));
     within(Duration::from_millis(1_500), "it is free", free).await;
 }

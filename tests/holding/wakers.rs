@@ -1,4 +1,5 @@
-//! The tokens of a guard with wakers that run the user's code, as some executors have.
+//! Tests for a guard's cancellation tokens with wakers that run user code, as they do in some
+//! executors.
 
 use std::pin::pin;
 use std::sync::Arc;
