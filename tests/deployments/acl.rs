@@ -14,26 +14,26 @@ use crate::common::rules;
 use crate::common::rules::*;
 use crate::common::waiters::*;
 
-/// What follows when a word of a rule is missing.
+/// The effect of removing one permission from an ACL rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Without {
-    /// Connecting fails, and says what is missing.
+    /// Connecting fails with an error that names the missing permission.
     NoLocker,
-    /// Acquiring fails, and says what is missing.
+    /// Acquiring fails with an error that names the missing permission.
     NoLock,
-    /// The server refuses it, and all goes on.
+    /// The server denies the request, but locking keeps working.
     Fallback,
 }
 
 use Without::{Fallback, NoLock, NoLocker};
 
-/// For readers, writers and permits only.
+/// Only needed for readers, writers and permits.
 const WEIGHTS: &str = "~{lock:invoice:42}:lock-weights";
 
-/// For the checks on connecting. The rule of earlier releases lacks it.
+/// Used by the checks made when connecting. The rule documented for earlier releases lacks it.
 const PROBES: &str = "~redlease-probe:*";
 
-/// What each word of the rule for one server is good for.
+/// Each permission in the single-server rule, and the effect of removing it.
 const ONE_SERVER: [(&str, Without); 31] = [
     ("~lock:invoice:42", NoLock),
     ("~{lock:invoice:42}:fence", NoLock),
@@ -68,30 +68,30 @@ const ONE_SERVER: [(&str, Without); 31] = [
     ("+info", Fallback),
 ];
 
-/// Servers on which locks are kept, and lockers for them.
+/// A set of servers that store locks, and a way to create lockers for them.
 trait Deployment: Sync {
-    /// The rule in the docs.
+    /// Returns the documented ACL rule.
     fn rule(&self) -> Vec<String>;
 
-    /// What each word of it is good for.
+    /// Returns each permission in the rule, and the effect of removing it.
     fn table(&self) -> Vec<(&'static str, Without)>;
 
-    /// The servers on which the user's rights are.
+    /// Returns the servers that the rule is applied to.
     fn servers(&self) -> Vec<&Server>;
 
-    /// The servers that have the lock.
+    /// Returns the servers that store the lock.
     fn lock_servers(&self) -> Vec<&Server> {
         self.servers()
     }
 
     fn locker(&self) -> impl Future<Output = Result<Locker, Error>> + Send;
 
-    /// Whether it has readers, writers and permits.
+    /// Returns whether the deployment supports readers, writers and permits.
     fn shares(&self) -> bool {
         true
     }
 
-    /// Whether one of the servers refused what a word would have allowed.
+    /// Returns whether any server denied a request that the permission `word` would have allowed.
     fn refused(&self, word: &str) -> bool {
         let servers = self.servers();
         servers
@@ -105,7 +105,7 @@ trait Deployment: Sync {
         }
     }
 
-    /// What only these servers do.
+    /// Runs the operations that are specific to this deployment.
     async fn exercise_extra_operations(&self, _locker: &Locker) {}
 }
 
@@ -158,12 +158,12 @@ impl Deployment for Quorum {
 
 struct Nodes {
     cluster: Cluster,
-    /// Whether there are channels that belong to a slot.
+    /// Whether the servers support sharded channels.
     has_shards: bool,
 }
 
 impl Nodes {
-    /// Three masters alone.
+    /// Starts three masters without replicas.
     fn start() -> Self {
         let cluster = Cluster::with(&ClusterOptions {
             replicas: 0,
@@ -216,7 +216,7 @@ impl Deployment for Nodes {
             .await
     }
 
-    /// A held lock moves to another server, and is renewed on the way.
+    /// Migrates a held lock to another node, and renews it during the migration.
     async fn exercise_extra_operations(&self, locker: &Locker) {
         let guard = locker.mutex(KEY).ttl(TTL).lock().await.unwrap();
         let from = self.cluster.master_of(KEY);
@@ -224,7 +224,7 @@ impl Deployment for Nodes {
         moving.import();
         moving.migrate();
         moving.move_keys();
-        // A user without the right to ASKING waits for the end of the move.
+        // A user who may not run `ASKING` waits for the migration to finish.
         let mut renewal = Box::pin(guard.renew());
         let refused = eventually("ASKING is refused", || self.refused("+asking"));
         let early = tokio::select! {
@@ -242,8 +242,8 @@ impl Deployment for Nodes {
     }
 }
 
-/// A master, its replicas and the sentinels, with the rights that stand under one heading taken
-/// apart.
+/// A master, its replicas and the sentinels. Only one of the two documented rules is tested at a
+/// time: the one for the master or the one for the sentinels.
 struct Watched {
     set: Sentinels,
     is_about_sentinels: bool,
@@ -315,7 +315,7 @@ impl Deployment for Watched {
     }
 }
 
-/// For a machine that does much else.
+/// Returns a builder with a timeout that is long enough for a busy machine.
 fn patient() -> Builder {
     Locker::builder().command_timeout(DEADLINE / 3)
 }
@@ -324,13 +324,13 @@ async fn connect_as_ann(server: &Server) -> Result<Locker, Error> {
     patient().connect(url_of_ann(server)).await
 }
 
-/// Waits until so many wait for the lock at one of the servers.
+/// Waits until the longest queue for the lock on any of the servers has `count` waiters.
 async fn until_waiting(servers: &[&Server], count: u64) {
     let waiting = || servers.iter().map(|server| queued(server, KEY)).max();
     eventually("so many wait", || waiting() == Some(count)).await;
 }
 
-/// Two lockers take turns by all the ways there are.
+/// Passes the lock between two lockers in every possible way.
 async fn exercise_all_operations(deployment: &impl Deployment, a: &Locker, b: &Locker) {
     let servers = deployment.lock_servers();
     let lock = |locker: &Locker| locker.mutex(KEY).ttl(TTL);
@@ -344,12 +344,12 @@ async fn exercise_all_operations(deployment: &impl Deployment, a: &Locker, b: &L
     let near = wait_for(&lock(a).handover_for(Duration::from_nanos(1)));
     tokio::task::yield_now().await;
     first.unlock().await.unwrap();
-    // In a quorum whose servers tell nothing, either can be the first.
+    // In a quorum whose servers send no notifications, either waiter may get the lock first.
     let in_time = async |waiter: JoinHandle<LockGuard>| {
         drop(within(TTL / 2, "granted", waiter).await.unwrap())
     };
     tokio::join!(in_time(far), in_time(near));
-    // A waiter that gives up, and a lock that is taken away.
+    // Cancel a waiter, and force-release the lock.
     let taken = lock(a).lock().await.unwrap();
     let waiter = wait_for(&lock(b));
     until_waiting(&servers, 1).await;
@@ -357,13 +357,13 @@ async fn exercise_all_operations(deployment: &impl Deployment, a: &Locker, b: &L
     until_waiting(&servers, 0).await;
     assert!(lock(b).force_release().await.unwrap());
     taken.renew().await.unwrap_err();
-    // An acquire that is cut short.
+    // Cancel an acquire.
     let wanted = lock(a);
     let mut cancelled = Box::pin(wanted.lock());
     poll_pending(&mut cancelled);
     drop(cancelled);
     drop(within(TTL / 2, "free", lock(b).lock()).await.unwrap());
-    // Connections that end.
+    // Kill the connections.
     let guard = lock(a).lock().await.unwrap();
     for server in deployment.servers() {
         server.command::<u64>(&["CLIENT", "KILL", "USER", "ann"]);
@@ -376,7 +376,7 @@ async fn exercise_all_operations(deployment: &impl Deployment, a: &Locker, b: &L
     }
 }
 
-/// A lease that goes from one to the other, and a lock that stays taken.
+/// Transfers a lease from one locker to the other, and then releases it with a delay.
 async fn exercise_adoption(a: &Locker, b: &Locker) {
     for lock in [a.mutex(KEY).ttl(TTL), a.writer(KEY).ttl(TTL)] {
         let guard = within(TTL / 2, "free", lock.lock()).await.unwrap();
@@ -389,7 +389,7 @@ async fn exercise_adoption(a: &Locker, b: &Locker) {
     }
 }
 
-/// A lock that two share, one that waits for a share, and a writer.
+/// Exercises a semaphore with two holders and a waiter, and then a read-write lock.
 async fn exercise_shared_locks(servers: &[&Server], a: &Locker, b: &Locker) {
     let permits = |locker: &Locker, count| locker.permits(KEY, count, 4).ttl(TTL);
     let three = permits(a, 3).lock().await.unwrap();
@@ -412,7 +412,8 @@ async fn exercise_shared_locks(servers: &[&Server], a: &Locker, b: &Locker) {
     writer.renew().await.unwrap_err();
 }
 
-/// Whether something is so within the time that is between two PINGs to a sentinel, and more.
+/// Returns whether the condition becomes true within a period that is longer than the interval
+/// between two `PING`s to a sentinel.
 async fn becomes_true_soon(is_so: impl Fn() -> bool) -> bool {
     let until = Instant::now() + Duration::from_secs(5);
     while !is_so() {
@@ -424,7 +425,7 @@ async fn becomes_true_soon(is_so: impl Fn() -> bool) -> bool {
     true
 }
 
-/// A request that is under way when its connection ends fails.
+/// Retries the renewal, because a request fails if it is in flight when its connection closes.
 async fn eventually_renewed(guard: &LockGuard) {
     let tries = async {
         while guard.renew().await.is_err() {
@@ -445,7 +446,7 @@ async fn until_only_counters_are_left(servers: &[&Server]) {
     }
 }
 
-/// Checks what follows when a word is missing. `Err` if nothing does.
+/// Checks the effect of removing the permission `word`. Returns `Err` if it has no effect.
 async fn check_missing(
     deployment: &impl Deployment,
     rule: &[String],
@@ -456,7 +457,7 @@ async fn check_missing(
     let says = |error: &Error| {
         let refusal_cause = refusal_cause(error).to_lowercase();
         let name = &word[1..];
-        // Servers before version 7 name the command alone.
+        // Servers before version 7 name only the command, without the subcommand.
         let command = name.split('|').next().unwrap_or_default();
         let whole = [name, &name.replace('|', " "), command];
         assert!(
@@ -502,7 +503,7 @@ async fn check_missing(
     }
 }
 
-/// Each word of the rule in the docs is looked at, and no other.
+/// Checks every permission in the documented rule, and that the table lists no others.
 async fn check_rule(deployment: &impl Deployment) {
     let rule = deployment.rule();
     let table = deployment.table();
@@ -522,8 +523,8 @@ async fn check_rule(deployment: &impl Deployment) {
     }
 }
 
-/// With the whole rule nothing is refused that a lock needs, and each command is used by more than
-/// the check of the rights.
+/// Checks that the full rule allows everything that a lock needs, and that each command is used by
+/// something other than the permission check.
 async fn check_suffices(deployment: &impl Deployment) {
     let rule = deployment.rule();
     deployment.set_acl_rule(&rule, "");
@@ -664,7 +665,7 @@ async fn prefix_patterns_cover_all_locks_with_that_prefix() {
         drop(locker.mutex(key).lock().await.unwrap());
     }
     let denied = refused(&server);
-    // The name of the library is refused, a command on which nothing depends.
+    // The command that sets the library name is denied, but nothing depends on it.
     assert!(
         denied.iter().all(|(kind, _)| kind == "command"),
         "{denied:?}"
@@ -723,7 +724,7 @@ async fn the_error_names_the_key_that_the_user_may_not_access() {
         !refusal_cause.contains("fence"),
         "only what is missing: {refusal_cause}"
     );
-    // Also by a user who only takes locks away.
+    // A user who only force-releases locks gets the error too.
     let error = locker.mutex(KEY).force_release().await.unwrap_err();
     assert!(
         rules::refusal_cause(&error).contains("lock-queue"),
@@ -749,7 +750,7 @@ async fn a_server_that_refuses_keyless_scripts_works_with_and_without_probe_keys
     }
 }
 
-/// The commands of the rule for one server that connecting asks for.
+/// Returns the commands in the single-server rule that are checked when connecting.
 fn needed() -> impl Iterator<Item = &'static str> {
     let needed = ONE_SERVER
         .iter()
@@ -838,7 +839,7 @@ async fn connect_as_default(server: &Server) -> Result<Locker, Error> {
     patient().connect(server.url()).await
 }
 
-/// A right that goes while the locker is in use.
+/// Revokes a permission while the locker is in use.
 fn revoke(server: &Server, command: &str) {
     server.command::<()>(&["ACL", "SETUSER", "ann", &format!("-{command}")]);
 }
@@ -872,7 +873,7 @@ async fn a_holder_can_release_after_a_queue_command_is_revoked() {
         until_queued(&server, KEY, 1).await;
         revoke(&server, command);
         guard.unlock().await.unwrap();
-        // By its next heartbeat.
+        // The waiter gets the lock by its next heartbeat.
         let guard = within(TTL / 2, "the waiter has it", waiter).await.unwrap();
         guard.unlock().await.unwrap();
     }

@@ -6,10 +6,10 @@ use std::error::Error as _;
 use redlease::{Error, Locker, blocking};
 use testkit::{MASTER, Proxy, Sentinels, Server, unique_key};
 
-/// Nobody listens there.
+/// A port that nothing listens on.
 const NOWHERE: u16 = 1;
 
-/// A cluster of one server, which announces that port.
+/// Starts a single-node cluster that announces `port`.
 fn announcing(port: u16) -> Server {
     let port = port.to_string();
     let server = Server::with(&[

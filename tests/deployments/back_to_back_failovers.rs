@@ -13,15 +13,16 @@ use tokio::time::{sleep, timeout};
 
 use crate::sentinel_faults::{PROMPTLY, lock, lock_for, locker_of, until_lost, uses_master};
 
-/// After a failover that lost its release, a lock stays taken for as long as this.
+/// If a failover loses a release, the lock stays taken for this long.
 const SHORT_TTL: Duration = Duration::from_secs(10);
 
-/// What a lock protects: it takes no write with an older fencing token than the last.
+/// A resource protected by a lock. It rejects writes whose fencing token is older than the last one
+/// it saw.
 #[derive(Default)]
 struct Resource {
     last: Mutex<u64>,
     rejected: AtomicUsize,
-    /// The token of each acquisition, and the time that it took.
+    /// The start time, end time and fencing token of each acquisition.
     history: Mutex<Vec<(Instant, Instant, u64)>>,
 }
 
@@ -33,12 +34,13 @@ impl Resource {
         is_in_order
     }
 
-    /// P8: a number is used once, and grows from an acquisition to one that begins after it.
+    /// Checks P8: tokens are unique, and an acquisition that starts after another has finished gets
+    /// a larger token.
     fn check(&self) -> usize {
         let mut history = self.history.lock().unwrap();
         history.sort_by_key(|(_, _, token)| *token);
         assert!(history.windows(2).all(|pair| pair[0].2 != pair[1].2));
-        // With growing tokens, none may end before one of a smaller token begins.
+        // In token order, no acquisition may finish before one with a smaller token starts.
         let mut latest_begin = None;
         for (began, ended, token) in history.iter() {
             let late = latest_begin.is_some_and(|latest| *ended < latest);
@@ -52,7 +54,7 @@ impl Resource {
     }
 }
 
-/// Locks, writes and lets go until it is told to stop.
+/// Repeatedly locks, writes and unlocks until `stop` is set.
 async fn work(locker: Locker, key: String, resource: Arc<Resource>, stop: Arc<AtomicBool>) {
     while !stop.load(Ordering::Relaxed) {
         let began = Instant::now();
@@ -62,8 +64,8 @@ async fn work(locker: Locker, key: String, resource: Arc<Resource>, stop: Arc<At
         resource.history.lock().unwrap().push(history);
         sleep(Duration::from_millis(token % 5)).await;
         if !resource.accepts(token) {
-            // While there were two masters, each granted the lock. This guard need not be the one that is
-            // lost: the other can have the larger token, and be the old master's.
+            // There were two masters for a while, and both granted the lock. This guard is not
+            // necessarily the lost one, because the larger token may have come from the old master.
             resource.rejected.fetch_add(1, Ordering::Relaxed);
         }
         match guard.unlock().await {
@@ -78,7 +80,7 @@ fn median(mut times: Vec<Duration>) -> Duration {
     times[times.len() / 2]
 }
 
-/// One failover after the other, of each kind, while 8 workers go on.
+/// Runs `count` failovers in a row, cycling through the kinds, while 8 workers keep running.
 async fn failovers(count: usize) {
     let mut set = Sentinels::start();
     let lockers = [locker_of(&set).await, locker_of(&set).await];
@@ -111,7 +113,7 @@ async fn failovers(count: usize) {
             loop {
                 let guard = lock(&lockers[0], &unique_key()).await;
                 let at = Instant::now();
-                // Before, the old master may grant locks.
+                // Until the switch, the old master may still grant locks.
                 let mut others = set.servers.iter().enumerate().filter(|(n, _)| *n != old);
                 let is_on = |server| uses_master(&lockers[0], server) && server.exists(guard.key());
                 if others.any(|(_, server)| is_on(server)) {
@@ -154,7 +156,7 @@ async fn failovers(count: usize) {
         );
         assert!(acquisitions > count);
     }
-    // The test's runtime, and the background thread of each.
+    // Each locker has one connection for the test's runtime and one for its background thread.
     let clients: String = master.command(&["CLIENT", "LIST", "TYPE", "PUBSUB"]);
     let ours = clients.lines().filter(|line| line.contains("user=default"));
     assert_eq!(ours.count(), 4, "{clients}");

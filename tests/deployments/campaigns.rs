@@ -71,7 +71,8 @@ async fn a_term_ends_by_the_clock_before_the_watchdog_has_run() {
     let campaign = Locker::in_memory().mutex("leader").campaign();
     let term = campaign.elected().await.unwrap();
     let ended = term.ended();
-    // The first poll moves the clock. The watchdog is a task of this runtime, and does not run.
+    // The first poll advances the clock. The watchdog is a task on this runtime, so it does not
+    // run.
     tokio::time::advance(HOUR).now_or_never();
     assert!(!ended.is_cancelled());
     assert!(!campaign.is_leader() && term.has_ended());
@@ -133,7 +134,8 @@ fn a_campaign_is_closed_when_the_runtime_of_its_watchdog_ends() {
     assert!(matches!(outcome, Some(Err(Error::Closed { .. }))));
 }
 
-/// An executor may drop a task when it is woken, and with it the campaign that the task waits for.
+/// An executor may drop a task when it is woken, which also drops the campaign that the task is
+/// waiting on.
 #[test]
 fn a_waker_may_drop_the_campaign() {
     struct Owner(Mutex<Option<Elected>>);
@@ -172,7 +174,7 @@ async fn a_commit_overtaken_by_step_down_fails_with_released() {
     let next = connect(&server).await.mutex("leader").campaign();
     until_queued(&server, "leader", 1).await;
 
-    // The connection of this runtime; the watchdog releases over another.
+    // Stall this runtime's connection. The watchdog releases over a different one.
     proxy.hold_connection(0);
     let mut write = redis::pipe();
     write.set("data", 1);

@@ -15,13 +15,13 @@ use testkit::{
     unique_key,
 };
 
-/// How often a lease is renewed.
+/// The renewal interval.
 const EVERY: Duration = Duration::from_millis(50);
 
 /// A certificate and its key, as PEM.
 type Pair = (Vec<u8>, Vec<u8>);
 
-/// The files of a client's certificate and its key, which somebody renews.
+/// Simulates a client's certificate and key files, which are rotated externally.
 #[derive(Clone)]
 struct Files(Arc<Mutex<Option<Pair>>>);
 
@@ -32,7 +32,7 @@ impl Files {
         files
     }
 
-    /// The certificate of one, and the key of another.
+    /// Stores the certificate of one identity and the key of a possibly different one.
     fn hold(&self, certificate: &Identity, key: &Identity) {
         let pair = (certificate.certificate_pem().into(), key.key_pem().into());
         *self.0.lock() = Some(pair);

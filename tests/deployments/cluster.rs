@@ -6,7 +6,7 @@ use redlease::{Error, LockGuard, Locker};
 use testkit::{Cluster, ClusterOptions, DEADLINE, Server, eventually, key_in, slot_of, unique_key};
 use tokio::time::timeout;
 
-/// Three masters alone.
+/// Starts three masters without replicas.
 fn three_masters() -> Cluster {
     Cluster::with(&ClusterOptions {
         replicas: 0,
@@ -65,7 +65,7 @@ async fn keys_with_braces_are_locked_refused_and_handed_over() {
     }
 }
 
-/// How many wait for the key in Redis, whatever their keys' names are.
+/// Returns the number of waiters for `key` in Redis, regardless of how the queue's key is named.
 fn queued(master: &Server, key: &str) -> usize {
     let keys: Vec<String> = master.command(&["KEYS", "*lock-queue*"]);
     let of_key = keys.iter().filter(|name| name.contains(key));
@@ -172,7 +172,7 @@ async fn a_hand_over_sends_a_message_to_one_server_only() {
         drop(in_time("the hand-over", waiter).await.unwrap().unwrap());
     }
     assert!(cluster.nodes[1].calls("spublish") >= 20);
-    // A message to the others would be on its way before this one.
+    // Any message to the other nodes would have been sent before this one.
     cluster.nodes[1].command::<()>(&["PUBLISH", "last", ""]);
     for node in [0, 2] {
         eventually("the last message", || messages(node) > before[node]).await;
@@ -180,7 +180,7 @@ async fn a_hand_over_sends_a_message_to_one_server_only() {
     }
 }
 
-/// Guards of keys that share a slot, with a TTL that several moves outlast.
+/// Acquires `count` keys in the same slot, with a TTL that is shorter than several migrations.
 async fn guards(locker: &Locker, slot: u16, count: usize, ttl: Duration) -> Vec<LockGuard> {
     let mut guards = Vec::new();
     for number in 0..count {
@@ -196,7 +196,7 @@ fn assert_held(guards: &[LockGuard]) {
     }
 }
 
-/// Waits until each lease goes on beyond `moment`.
+/// Waits until every lease extends beyond `moment`.
 async fn renewed_beyond(guards: &[LockGuard], moment: Instant) {
     for guard in guards {
         eventually("it is renewed", || {
@@ -278,8 +278,8 @@ async fn p13_no_guard_is_lost_while_its_slot_moves() {
     pause().await;
     moving.assign();
     pause().await;
-    // What went out together is refused, and goes out alone, instead of being repeated at once. Each
-    // second, a hundred guards are seven renewals, and as many looks.
+    // A rejected batch is resent as individual requests instead of being retried immediately. A
+    // hundred guards cause seven renewal requests per second, and as many checks.
     let refused = cluster.nodes[0].info(&["INFO", "errorstats"], "errorstat_TRYAGAIN");
     if let Some(refused) = refused {
         let count: u64 = refused.trim_start_matches("count=").parse().unwrap();

@@ -42,7 +42,7 @@ async fn in_time<T>(what: &str, future: impl Future<Output = T>) -> T {
     done.unwrap_or_else(|_| panic!("never: {what}"))
 }
 
-/// Guards of keys in so many slots of a master.
+/// Acquires a key in each of `count` slots of a master.
 async fn guards_at(
     cluster: &Cluster,
     locker: &Locker,
@@ -75,8 +75,8 @@ async fn renewed_beyond(guards: &[LockGuard], moment: Instant) {
     }
 }
 
-/// A task that acquires and releases a lock again and again, and tells how long the longest cycle
-/// took. Errors are counted.
+/// A task that acquires and releases a lock in a loop. It reports the duration of the longest
+/// cycle, and counts errors.
 struct Cycles {
     stop: Arc<AtomicBool>,
     task: JoinHandle<(Duration, u64, u64)>,
@@ -142,7 +142,7 @@ async fn a_reshard_keeps_the_connections_to_its_source_open() {
         ids
     };
     let slots = cluster.slots_of(0);
-    // An attempt to connect that was given up may be there for a moment, at any time.
+    // An abandoned connection attempt may briefly show up at any time.
     let mut before = Vec::new();
     eventually("the caller's and the watchdog's", || {
         before = subscribers();
@@ -288,7 +288,7 @@ async fn a_hung_shard_delays_no_other() {
         let (longest, done, failed) = cycles.stop().await;
         println!("{done} cycles at the others, the longest {longest:?}");
         assert_eq!(failed, 0);
-        // A request to the hung server takes a second until it is given up.
+        // A request to the hung node would take a second to time out.
         assert!(longest < Duration::from_millis(900), "{longest:?}");
     }
     cluster.nodes[0].thaw();
@@ -364,12 +364,12 @@ async fn a_lost_connection_triggers_checks_of_its_own_leases_only() {
     let mut guards = Vec::new();
     for master in 0..3 {
         guards.extend(guards_at(&cluster, &locker, master, 10, ttl).await);
-        // Each lease is looked at once when it is no longer young. Not a number of scripts: one that the
-        // server does not know yet is sent twice.
+        // Each lease is checked once, shortly after it is acquired. Counting scripts would be
+        // unreliable, because a script that the server has not cached yet is sent twice.
         let tracked = || cluster.nodes[master].info(&["INFO", "stats"], "tracking_total_keys");
         eventually("all are watched", || tracked().as_deref() == Some("10")).await;
     }
-    // The connections are those of subscribers.
+    // Redis classifies our connections as `pubsub`.
     let before = [scripts(0), scripts(1), scripts(2)];
     cluster.nodes[1].command::<()>(&["CLIENT", "KILL", "TYPE", "pubsub"]);
     eventually("the leases are asked about", || {
@@ -389,7 +389,7 @@ async fn p13_replies_out_of_sync_reach_no_caller() {
     let locker = locker(&cluster).await;
     let (from, to) = (&cluster.nodes[0], &cluster.nodes[2]);
     let slots = cluster.slots_of(0);
-    // The channel is in the last slot of its server.
+    // The channel is in the node's last slot.
     let last = *slots.last().expect("a slot");
     let ttl = Duration::from_secs(20);
     let guards = guards_at(&cluster, &locker, 0, 81, ttl).await;
@@ -401,9 +401,9 @@ async fn p13_replies_out_of_sync_reach_no_caller() {
     moving.migrate();
     moving.move_keys();
 
-    // The server knows the script of a renewal now.
+    // This loads the renewal script on the server.
     stolen[0].renew().await.unwrap();
-    // First the thefts, behind them the renewals: none is carried out yet.
+    // Queue the thefts first and the renewals behind them. None of them runs yet.
     from.command::<()>(&["CLIENT", "PAUSE", "60000", "WRITE"]);
     let mut thefts = JoinSet::new();
     for guard in &stolen {
@@ -441,7 +441,7 @@ async fn p13_replies_out_of_sync_reach_no_caller() {
     renewed_beyond(&others, Instant::now() + ttl * 3 / 4).await;
 }
 
-/// Renews all at once.
+/// Renews all guards concurrently.
 async fn renew_all(guards: impl Iterator<Item = &LockGuard>) {
     let mut renewals: Vec<_> = guards.map(|guard| Box::pin(guard.renew())).collect();
     poll_fn(|context| {

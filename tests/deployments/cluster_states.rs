@@ -8,7 +8,7 @@ use testkit::*;
 
 use crate::common::waiters::*;
 
-/// Longer than a test waits for anything.
+/// Longer than any wait in these tests.
 const TTL: Duration = Duration::from_secs(60);
 
 fn masters(masters: u16, arguments: &[&str], full_coverage: bool) -> Cluster {
@@ -27,7 +27,7 @@ async fn assert_lock_works(locker: &Locker, slot: u16) {
     guard.unlock().await.unwrap();
 }
 
-/// Gives the last slot of a master to a server that joins the cluster.
+/// Adds `new` to the cluster, and assigns the last slot of `master` to it.
 async fn join(master: &Server, new: &Server) {
     let port = master.port.to_string();
     new.command::<()>(&["CLUSTER", "SET-CONFIG-EPOCH", "9"]);
@@ -73,7 +73,7 @@ async fn unassigned_slots_do_not_affect_locks_in_other_slots() {
     let master = &cluster.nodes[0];
     let locker = Locker::cluster([master.url()]).await.unwrap();
     let held = locker.mutex(key_in(5)).ttl(TTL).lock().await.unwrap();
-    // In one step, so that no connection is left to hear of it over.
+    // Do both atomically, so that no connection is left to be notified of the change.
     let mut step = redis::pipe();
     step.atomic();
     step.cmd("CLUSTER")
@@ -100,7 +100,7 @@ async fn acquires_and_releases_survive_a_brief_clusterdown() {
             let info: String = server.command(&["CLUSTER", "INFO"]);
             info.contains("cluster_state:ok")
         };
-        // For as long as the nodes take to agree.
+        // Allow enough time for the nodes to agree.
         let patient = Locker::builder()
             .command_timeout(DEADLINE)
             .outage_limit(DEADLINE);

@@ -56,7 +56,7 @@ impl Failover {
         this
     }
 
-    /// From now on the new server is the master.
+    /// Makes the new server the master.
     fn switch_master(&self) {
         self.old.command::<()>(&["REPLICAOF", "127.0.0.1", "1"]);
         self.proxy.redirect_to(self.new.port);
@@ -134,7 +134,7 @@ async fn p9_a_dropped_guard_frees_the_key_at_the_new_master() {
     let guard = failover.lock().lock().await.unwrap();
     let key = guard.key().to_owned();
     drop(guard);
-    // Long before its TTL.
+    // The key is freed long before it would expire.
     let freed = eventually("it is free", || !failover.new.exists(&key));
     within(TTL / 2, "it is free", freed).await;
 }
@@ -146,7 +146,7 @@ async fn p9_a_lock_whose_release_was_lost_in_a_failover_is_free_after_its_ttl() 
     let guard = failover.elsewhere(async move { lock.lock().await.unwrap() });
     let guard = guard.await;
     let key = guard.key().to_owned();
-    // The grant reaches the replica in time, the release does not.
+    // The grant was replicated in time, but the release is not.
     let () = failover
         .new
         .command(&["SET", &key, guard.value(), "PX", "60000"]);
@@ -173,7 +173,7 @@ async fn p9_a_lock_is_passed_on_at_the_new_master_when_its_handover_window_ends(
     tokio::task::yield_now().await;
     let released = failover.elsewhere(guard.unlock()).await;
     released.unwrap();
-    // Were the key still the first one's, this would take its whole TTL.
+    // If the key still belonged to the first holder, this would take its whole TTL.
     let heir = within(TTL / 2, "the heir has it", heir).await.unwrap();
     heir.unlock().await.unwrap();
     assert!(!failover.new.exists(&key));
@@ -202,12 +202,12 @@ async fn p1_a_stale_key_on_the_demoted_master_does_not_extend_a_guard() {
     let guard = failover
         .elsewhere(async move { lock.lock().await.unwrap() })
         .await;
-    // As on a replica whose clock is behind.
+    // Simulate a replica whose clock is behind.
     let () = failover.old.command(&["PEXPIRE", guard.key(), "600000"]);
     failover.switch_master();
     let other = connect(&failover.new).await;
     let second = other.mutex(guard.key()).ttl(TTL).lock().await.unwrap();
-    // The failover lost the key; who has it now, the next renewal tells.
+    // The failover lost the key. The next renewal reveals who holds it now.
     within(TTL / 2, "the first is lost", guard.lost().cancelled()).await;
     assert!(!second.is_lost());
 }

@@ -1,21 +1,21 @@
-//! One URL for a whole deployment, on real servers. The conformance suite uses such URLs as well.
+//! Deployment URLs, tested against real servers. The conformance suite also uses them.
 
 use std::error::Error as _;
 
 use redlease::{Builder, Error, Locker, blocking};
 use testkit::{DEADLINE, MASTER, SentinelOptions, Sentinels, Server, Servers, unique_key};
 
-/// Has each character that means something in a URL.
+/// Contains every character that has a special meaning in a URL.
 const PASSWORD: &str = "a,b@c/d#e?f&g%h";
 const ENCODED: &str = "a,b%40c%2Fd%23e%3Ff%26g%25h";
 
-/// The hosts and ports of these URLs, as the URL of a deployment lists them.
+/// Returns the hosts and ports of `urls`, formatted as in a deployment URL.
 pub(crate) fn hosts(urls: &[String]) -> String {
     let hosts = urls.iter().filter_map(|url| url.split('/').nth(2));
     hosts.collect::<Vec<_>>().join(",")
 }
 
-/// Puts up with a busy machine.
+/// Returns a builder that tolerates a busy machine.
 fn builder() -> Builder {
     Locker::builder().command_timeout(DEADLINE)
 }
@@ -28,7 +28,7 @@ fn one_sentinel() -> Sentinels {
     })
 }
 
-/// Takes a lock through a URL, and checks that its key is in this database of the server.
+/// Acquires a lock through `url`, and asserts that its key is in the given database of `server`.
 async fn assert_locks_in(url: &str, server: &Server, database: &str) {
     let locker = builder().connect(url).await;
     let locker = locker.unwrap_or_else(|error| panic!("{url}: {error:?}"));

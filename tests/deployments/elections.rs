@@ -1,6 +1,7 @@
-//! Three candidates in processes of their own, whose leader is stopped, killed, suspended and cut off.
+//! An election between three candidate processes, whose leader is stopped, killed, suspended and
+//! cut off.
 //!
-//! This program runs itself again as such a process: see [`child`].
+//! The test binary re-executes itself to run each candidate. See [`child`].
 
 #![cfg(unix)]
 
@@ -23,7 +24,7 @@ const CHILD: &str = "REDLEASE_TEST_CANDIDATE";
 const TTL: Duration = Duration::from_secs(2);
 const SAMPLE_EVERY: Duration = Duration::from_millis(5);
 
-/// Microseconds of a clock that all processes share.
+/// Returns the time in microseconds on a clock that all processes share.
 fn now() -> u64 {
     let now = clock_gettime(ClockId::Monotonic);
     now.tv_sec as u64 * 1_000_000 + now.tv_nsec as u64 / 1000
@@ -47,7 +48,8 @@ fn child() {
     while !input.is_finished() {
         let term = campaign.elected_within(Duration::ZERO).unwrap();
         let before = now();
-        // Asks the term and not the campaign, which may have begun another term meanwhile.
+        // Ask the term rather than the campaign, which may have started another term in the
+        // meantime.
         if let Some(term) = term.filter(|term| !term.has_ended()) {
             let token = term.fencing_token();
             let line = format!("leads {name} {token} {before} {}\n", now());
@@ -62,7 +64,7 @@ fn child() {
     campaign.resign().unwrap();
 }
 
-/// A process that ends with the value, behind a proxy of its own.
+/// A candidate process behind its own proxy. Dropping this ends the process.
 struct Candidate {
     process: Child,
     link: Proxy,
@@ -75,7 +77,7 @@ impl Drop for Candidate {
     }
 }
 
-/// A time in which a candidate certainly said that it leads.
+/// A period during which a candidate is known to have reported itself as the leader.
 #[derive(Debug)]
 struct SeenTerm {
     leader: String,
@@ -86,9 +88,9 @@ struct SeenTerm {
 /// What the candidates have logged.
 #[derive(Debug, Default)]
 struct History {
-    /// By their fencing tokens.
+    /// The terms, keyed by fencing token.
     terms: BTreeMap<u64, SeenTerm>,
-    /// Whom each candidate takes for the leader, and since when.
+    /// The leader that each candidate currently sees, and since when.
     views: BTreeMap<String, (String, u64)>,
 }
 
@@ -137,8 +139,8 @@ impl Election {
         history
     }
 
-    /// Waits until one of the candidates leads, and all name it. Returns it, and how long after its
-    /// election the last of them did.
+    /// Waits until one candidate leads and all of them agree on it. Returns the leader, and the
+    /// time from its election until the last candidate saw it.
     fn until_agreed(&self) -> (String, Duration) {
         let agreement = || {
             let history = self.history();

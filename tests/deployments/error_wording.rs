@@ -5,7 +5,8 @@ use testkit::*;
 
 use crate::common::rules::refusal_cause;
 
-/// Asserts that the error's own message ends with `reason`, and shows neither its source nor a password.
+/// Asserts that the error's own message ends with `reason`, and shows neither its source nor a
+/// password.
 fn assert_names(error: &Error, reason: &str) {
     let message = error.to_string();
     let end = format!("refuses the request: {reason}");

@@ -132,9 +132,9 @@ async fn an_extension_that_arrives_after_the_release_has_no_effect() {
     let lock = locker.mutex("job").ttl(TTL);
     let lock = lock.hold_at_least(Duration::from_secs(2));
     let guard = lock.lock().await.unwrap();
-    // So that the server knows the script.
+    // Load the script on the server.
     guard.renew().await.unwrap();
-    // The caller's connection. The release goes over the watchdog's.
+    // Stall the caller's connection. The release is sent over the watchdog's.
     proxy.hold_connection(0);
     tokio::select! {
         outcome = guard.extend(HOUR) => panic!("{outcome:?}"),

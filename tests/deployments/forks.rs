@@ -1,7 +1,7 @@
-//! After a fork, the child has neither the background thread of a locker nor the locks of the
-//! parent.
+//! A forked child inherits neither a locker's background thread nor the parent's locks.
 //!
-//! This program runs itself again, so that no other test has threads at the fork: see [`child`].
+//! The test binary re-executes itself, so that no other test has threads running during the fork.
+//! See [`child`].
 
 #![cfg(unix)]
 
@@ -21,7 +21,7 @@ use testkit::{DEADLINE, Server, unique_key};
 use tokio::runtime::Runtime;
 
 const CHILD: &str = "REDLEASE_TEST_FORKS";
-/// So long that no lease ends during a test.
+/// Long enough that no lease expires during a test.
 const TTL: Duration = Duration::from_secs(600);
 
 #[test]
@@ -61,7 +61,7 @@ fn runtime() -> Runtime {
     builder.enable_all().build().expect("a runtime")
 }
 
-/// Runs something in a fork of this process, which ends with it.
+/// Runs `what` in a forked child, which then exits.
 fn in_fork(what: impl FnOnce()) {
     let child = match fork().expect("a fork") {
         Fork::Child => exit(catch_unwind(AssertUnwindSafe(what)).is_err().into()),
@@ -89,7 +89,7 @@ fn fork_while_locks_are_held(runtime: &Runtime, backend: &Backend) {
     let guard = runtime.block_on(lock.lock()).unwrap();
     let of_several = runtime.block_on(several.lock()).unwrap();
     let value = guard.value().to_owned();
-    // One waits in this process, the other in the store.
+    // One waits in the local queue, and the other in the store.
     let (mut here, mut there) = (Box::pin(lock.lock()), Box::pin(other.lock()));
     runtime.block_on(async {
         poll_pending(&mut here);
@@ -156,7 +156,7 @@ fn assert_guard_is_lost(guard: &LockGuard) {
     assert!(matches!(renewed, Err(Error::Lost(_))), "{renewed:?}");
 }
 
-/// With and without `async`.
+/// Covers both the async and the blocking API.
 fn assert_calls_are_refused(locker: &Locker, lock: &Lock) {
     let moment = Duration::from_millis(1);
     let lease = "redlease1.mutex.10000.invoice~3A42.1b4e28ba-2fa1-11d2-883f-0016d3cca427~3Aweb";

@@ -1,4 +1,5 @@
-//! Servers and proxies that react to the first commands of a connection differently than Redis does.
+//! Servers and proxies that react to the first commands of a connection differently than Redis
+//! does.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -7,10 +8,10 @@ use testkit::*;
 
 use crate::common::waiters::*;
 
-/// The answer of a proxy that closes the connection.
+/// A reply that makes the proxy close the connection.
 const HANG_UP: &str = "";
 
-/// One locker waits for a lock that another holds, and gets it.
+/// Has one locker wait for a lock that the other holds, and then acquire it.
 async fn hand_over(server: &Server, [a, b]: &[Locker; 2]) {
     let key = unique_key();
     let guard = a.mutex(&key).ttl(TTL).lock().await.unwrap();

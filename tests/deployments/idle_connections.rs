@@ -14,16 +14,16 @@ use crate::common::child::child_process;
 use crate::common::short_waits::retry_case_if_unavailable;
 use crate::common::waiters::*;
 
-/// After this long, the connections count as idle, also the one that checks a new lease.
+/// After this long, all connections count as idle, including the one that checks a new lease.
 const IDLE: Duration = Duration::from_millis(1500);
-/// Longer than an idle connection has for its reply before another one is opened.
+/// Longer than we wait for a reply on an idle connection before opening another one.
 const PAUSE: Duration = Duration::from_millis(600);
 const SECOND: Duration = Duration::from_secs(1);
-/// No renewal comes due during a test.
+/// Long enough that no renewal is due during a test.
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 const URL: &str = "REDLEASE_TEST_URL";
 
-/// Acquires a mutex, and returns when the connections of the locker are idle.
+/// Acquires a mutex, and waits until the locker's connections are idle.
 async fn hold_until_idle(locker: &Locker) -> LockGuard {
     let guard = locker.mutex(unique_key()).ttl(DAY).lock().await.unwrap();
     sleep(IDLE).await;
@@ -84,7 +84,7 @@ async fn p13_the_first_blocking_call_after_a_silent_drop_succeeds() {
     .await;
 }
 
-/// Holds a lock with the default builder, and returns when its standard input ends.
+/// Holds a lock with the default settings until stdin is closed.
 #[tokio::test]
 #[ignore = "the main of a child process"]
 async fn child() {

@@ -66,11 +66,12 @@ async fn application_data_is_neither_listed_nor_read_in_full() {
     let (sent, gets) = (sent_bytes(&server), server.calls("get"));
     assert_eq!(names(&locker, "").await, ["lock"]);
     assert!(sent_bytes(&server) - sent < 50_000);
-    // The probe for a replica, the lock and its counter, and perhaps the watchdog's check of the lock.
+    // One each for the replica probe, the lock and its counter, and possibly the watchdog's check
+    // of the lock.
     assert!(server.calls("get") - gets <= 4);
     let scripts_before = scripts(&server);
     assert!(names(&locker, "scores").await.is_empty() && names(&locker, "huge").await.is_empty());
-    // Only the two probes, and that check, by its digest and then with its text.
+    // Only the two probes and that check, which is sent by digest first and then as source.
     assert!(scripts(&server) - scripts_before <= 4);
 }
 
@@ -80,7 +81,7 @@ async fn locks_that_are_old_or_oddly_named_are_listed() {
     let locker = connect(&server).await;
     let held = ["a", "old", "persisted", "{a}:fence-owner", "{a}:lock-queue"];
     let mut guards = Vec::new();
-    // The last one takes the name of the queue of the first.
+    // The last name collides with the first lock's queue key.
     for name in held {
         guards.push(hold(&locker, name).await);
     }
@@ -191,7 +192,7 @@ async fn list_fails_rather_than_omit_a_lock_that_the_user_cannot_inspect() {
     let server = Server::start();
     let admin = connect(&server).await;
     let _guard = hold(&admin, "job").await;
-    // No right to the companion keys, which begin with a brace.
+    // This user cannot access the companion keys, which start with a brace.
     let rights = ["on", ">pw", "~job*", "+@all"];
     server.command::<()>(&[&["ACL", "SETUSER", "ann"], &rights[..]].concat());
     let locker = Locker::connect(rules::url_of_ann(&server)).await.unwrap();
@@ -237,7 +238,7 @@ async fn a_cluster_is_listed_whole_or_not_at_all() {
     cluster.settled().await;
     assert_eq!(names(&locker, "").await, held);
 
-    // A whole move between two steps of a scan, to a master that is done.
+    // Between two steps of a scan, migrate a whole slot to a master that has already been scanned.
     let second = &cluster.nodes[1];
     fill_slot(second, &key_in(*cluster.slots_of(1).last().unwrap()));
     let late = held.iter().find(|key| cluster.master_of(key) == 1).unwrap();
@@ -320,7 +321,7 @@ async fn a_cluster_of_one_master_is_refused_once_it_has_grown() {
     assert_eq!(names(&without_the_right, "").await, ["job"]);
 
     let id: String = second.command(&["CLUSTER", "MYID"]);
-    // Without the right to ask for the slots, only the first, the middle and the last one are tried.
+    // Without permission to query the slots, only the first, middle and last slots are tried.
     for (slot, locker) in [("77", locker), ("0", without_the_right)] {
         for node in [&second, &first] {
             node.command::<()>(&["CLUSTER", "SETSLOT", slot, "NODE", &id]);
@@ -333,7 +334,8 @@ async fn a_cluster_of_one_master_is_refused_once_it_has_grown() {
     }
 }
 
-/// Polls a listing until it has sent the first step of a scan. It does not go on while it is not polled.
+/// Polls a listing until it has sent its first `SCAN`. The listing makes no progress while it is
+/// not polled.
 async fn until_scanning(server: &Server, listing: &mut Pin<Box<impl Future>>) {
     let scans = server.calls("scan");
     while server.calls("scan") == scans {
@@ -403,7 +405,8 @@ async fn a_holder_has_no_timestamp_if_the_counter_is_unreliable() {
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_micros();
     let minutes = |count: u128| count * 60_000_000;
 
-    // Granted ten minutes ago: with a counter that followed the clock, and with one that was ahead.
+    // Simulate a grant from ten minutes ago, first with a counter that followed the clock, and then
+    // with one that was ahead of it.
     let _old = hold(&locker, "old").await;
     let set_counter = |number: u128| {
         server.command::<()>(&["SET", "{old}:fence", &number.to_string(), "EX", "3000"]);
@@ -436,7 +439,8 @@ async fn adoption_updates_the_holder_timestamp_but_reserving_tokens_does_not() {
     for locker in [connect(&server).await, Locker::in_memory()] {
         let lock = locker.mutex("k").handover_for(Duration::from_secs(1));
         let since = async || lock.holder().await.unwrap().unwrap().since.unwrap();
-        // With a waiter behind it, the second guard begins a window, and reserves a second of tokens.
+        // With a waiter behind it, the second guard opens a handover window and reserves a second's
+        // worth of tokens.
         let first = lock.lock().await.unwrap();
         let (second, third) = (wait_for(&lock), wait_for(&lock));
         tokio::task::yield_now().await;

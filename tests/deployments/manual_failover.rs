@@ -11,15 +11,16 @@ use tokio::time::sleep;
 use crate::common::waiters::{each_kind, poll_pending, within};
 use crate::common::watching::DAY;
 
-/// For how long requests are held back at most.
+/// The longest time for which requests are held back.
 const MAX_FAILOVER: Duration = Duration::from_secs(2);
 
-/// Puts up with a busy machine. With this TTL, the watchdog repairs nothing during a test.
+/// Returns a builder that tolerates a busy machine. With this TTL, the watchdog repairs nothing
+/// during a test.
 fn builder() -> Builder {
     Locker::builder().ttl(DAY).outage_limit(DEADLINE)
 }
 
-/// Waits until this many lockers would hear of a failover that the sentinel begins.
+/// Waits until `lockers` lockers are subscribed to the sentinel's failover notifications.
 async fn until_listening(sentinel: &Server, lockers: usize) {
     eventually("the lockers listen", || {
         // A locker sends its first `PING` after its last subscription.
@@ -35,7 +36,7 @@ async fn begin_failover(set: &Sentinels) {
     eventually("a failover begins", begins).await;
 }
 
-/// Begins a failover, and waits until a replica is a master. Returns that server.
+/// Starts a failover, waits until a replica has been promoted, and returns that server.
 async fn until_promoted(set: &Sentinels) -> &Server {
     begin_failover(set).await;
     let role = |server: &Server| server.info(&["INFO", "replication"], "role");
@@ -60,7 +61,8 @@ async fn acquires_releases_and_commits_during_a_failover_reach_the_new_master() 
     panic!("no failover took less than {MAX_FAILOVER:?}");
 }
 
-/// Returns `false` if the machine was too slow: nothing is promised of a failover that is overdue.
+/// Returns `false` if the machine was too slow, because there are no guarantees for a failover that
+/// takes too long.
 async fn assert_nothing_is_lost() -> bool {
     let set = Sentinels::start();
     let connect = async |prefix: &str| {
@@ -102,7 +104,7 @@ async fn assert_nothing_is_lost() -> bool {
     true
 }
 
-/// Sentinels that try to promote a replica although it is frozen.
+/// Starts sentinels that try to promote a replica even if it is frozen.
 fn sentinels_without_timeouts() -> Sentinels {
     Sentinels::with(&SentinelOptions {
         down_after: DAY,
@@ -117,7 +119,7 @@ async fn a_locker_that_connects_during_a_stalled_failover_waits_until_it_times_o
     set.servers[1..].iter().for_each(Server::freeze);
     begin_failover(&set).await;
     let began = Instant::now();
-    // Only the sentinel that was asked knows of the failover.
+    // Only the sentinel that was asked to fail over knows about the failover.
     let locker = builder().sentinel([set.sentinels[0].url()], MASTER).await;
     let _guard = locker.unwrap().mutex("k").lock().await.unwrap();
     assert!(began.elapsed() >= MAX_FAILOVER, "{:?}", began.elapsed());
@@ -128,13 +130,13 @@ async fn p13_a_stalled_failover_loses_no_lease_and_reports_no_free_lock_as_taken
     let set = sentinels_without_timeouts();
     let locker = builder().sentinel(set.urls(), MASTER).await.unwrap();
     until_listening(&set.sentinels[0], 1).await;
-    // These end before requests are no longer held back, unless they are renewed meanwhile.
+    // Unless they are renewed, these leases expire while requests are still held back.
     let short = each_kind(&locker).map(|lock| lock.ttl(Duration::from_secs(2)));
     let guards = hold(&short).await;
     let scripts = set.servers[0].calls("evalsha");
     set.servers[1..].iter().for_each(Server::freeze);
     begin_failover(&set).await;
-    // Long enough for the message of the sentinel to arrive.
+    // This gives the sentinel's message time to arrive.
     eventually("the leases are renewed", || {
         set.servers[0].calls("evalsha") > scripts + 1
     })
@@ -145,7 +147,7 @@ async fn p13_a_stalled_failover_loses_no_lease_and_reports_no_free_lock_as_taken
     poll_pending(&mut first);
     match free.try_lock_for(Duration::from_millis(50)).await {
         Err(Error::Unavailable { .. }) => {}
-        // On a slow machine, the first call has had its turn by now.
+        // On a slow machine, the first call may already have been sent.
         Ok(None) => assert!(set.servers[0].exists("free")),
         other => panic!("{other:?}"),
     }
@@ -156,7 +158,7 @@ async fn p13_a_stalled_failover_loses_no_lease_and_reports_no_free_lock_as_taken
     }
 }
 
-/// Waits until a locker has heard of the failover.
+/// Waits until the locker has learned of the failover.
 async fn until_held_back(locker: &Locker) {
     let time = Duration::from_millis(100);
     let is_held_back = async {
@@ -172,7 +174,7 @@ async fn until_held_back(locker: &Locker) {
 async fn p13_delayed_requests_cause_no_errors_and_no_conflicts_with_own_locks() {
     let set = sentinels_without_timeouts();
     let connect = async |number: usize| {
-        // With and without the release that the next acquire takes along.
+        // Test with and without pipelining the release with the next acquire.
         let window = Duration::from_millis(10) * u32::from(number.is_multiple_of(2));
         let builder = builder().prefix(format!("{number}:")).handover_for(window);
         builder.sentinel(set.urls(), MASTER).await.unwrap()
@@ -193,7 +195,8 @@ async fn p13_delayed_requests_cause_no_errors_and_no_conflicts_with_own_locks() 
         let [committer, pause, given] = others.try_into().unwrap();
         let (locks, mut write) = (each_kind(locker), redis::pipe());
         let lock_again = async |(number, lock): (usize, &Lock)| {
-            // Some come at once, and the others when the release has waited for a `command_timeout`.
+            // Some calls start immediately, and the others once the release has been waiting for a
+            // `command_timeout`.
             sleep(Duration::from_millis(1200) * u32::from(number.is_multiple_of(2))).await;
             match lock.try_lock().await {
                 Ok(Some(_)) => None,

@@ -10,7 +10,7 @@ use testkit::{DEADLINE, Proxy, Replicated, Server, eventually};
 use crate::common::waiters::{each_kind, wait_for, within};
 use crate::common::watching::{DAY, until_owner};
 
-/// Holds a lock of each kind while the master is replaced, and left without replicas.
+/// Holds one lock of each kind while the master is replaced and left without replicas.
 async fn assert_leases_move(builder: Builder, min_replicas: &str) {
     let set = Replicated::start(2);
     let [old, new, replica] = &set.servers[..] else {
@@ -27,7 +27,7 @@ async fn assert_leases_move(builder: Builder, min_replicas: &str) {
 
     new.promote();
     replica.replicate(new);
-    // The address moves late: the first new connections still lead to the former master.
+    // The address moves late, so the first new connections still reach the old master.
     let opened = address.accepted();
     eventually("the locker looks for another master", || {
         address.accepted() > opened
@@ -35,7 +35,7 @@ async fn assert_leases_move(builder: Builder, min_replicas: &str) {
     .await;
     address.redirect_to(new.port);
 
-    // The former master confirms no renewal any more.
+    // The old master no longer confirms renewals.
     let end_of = |guard: &LockGuard| Instant::now() + guard.remaining();
     let renewed_until = guards.iter().map(end_of).max().unwrap() + Duration::from_millis(500);
     eventually("the new master renews", || {
@@ -74,16 +74,18 @@ async fn a_master_without_replicas_gets_few_new_connections() {
         assert!(matches!(outcome, Err(Error::Unavailable { .. })));
     }
     let opened = (address.accepted() - opened) as u64;
-    // One a second for each of two runtimes, and as many again if openings seem to hang.
+    // One per second for each of the two runtimes, and twice that if connection attempts appear to
+    // hang.
     assert!(opened <= 4 * (began.elapsed().as_secs() + 1), "{opened}");
 }
 
-/// A former master that has lost its link to the new one, where a leader has since got its locks.
+/// An old master that has lost its link to the new master, where a leader has since acquired its
+/// locks.
 struct Demoted {
     _servers: [Server; 2],
     _address: Proxy,
     _leader: Vec<LockGuard>,
-    /// Has only read so far, and is still connected to the former master.
+    /// A locker that has only read so far, and is still connected to the old master.
     reader: Locker,
 }
 
@@ -106,7 +108,7 @@ impl Demoted {
         }
     }
 
-    /// Returns each kind of lock that has a single key, on its own pair of servers.
+    /// Returns one lock of each single-key kind, each on its own pair of servers.
     async fn for_each_kind(url_options: &str) -> Vec<(Lock, Self)> {
         let mut cases = Vec::new();
         for kind in 0..4 {
@@ -173,7 +175,7 @@ async fn p13_a_replica_reports_holders_only_while_its_master_link_is_up() {
 async fn connecting_does_not_stall_behind_a_sidecar_that_hangs_up_while_it_starts() {
     let server = Server::start();
     let sidecar = Proxy::in_front_of(server.port);
-    // A server with TLS hangs up, too. The request that finds out about that reaches Redis.
+    // A TLS server would also hang up, so the locker probes for TLS. That probe reaches Redis.
     let first_commands = ["HELLO", "PING"];
     for command in first_commands {
         sidecar.answer(command, "");
@@ -193,7 +195,7 @@ async fn connecting_does_not_stall_behind_a_sidecar_that_hangs_up_while_it_start
     let _guard = within(DEADLINE / 2, "it locks", locking).await.unwrap();
 }
 
-/// The commands with which the guide's recipe closes the connections to the former master.
+/// Returns the commands that the guide recommends for closing the connections to the old master.
 fn documented_kill_commands() -> Vec<Vec<&'static str>> {
     let code = include_str!("../../docs/deployments.md").split('`');
     let kills = code.filter(|code| code.starts_with("CLIENT KILL"));

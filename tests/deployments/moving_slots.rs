@@ -1,7 +1,7 @@
-//! Each operation on each kind of lock, in each state of a slot that moves.
+//! Every operation on every kind of lock, at every stage of a slot migration.
 //!
-//! While a slot moves, a script may access only keys that exist. A script that removes a key must not
-//! rely on that key afterwards.
+//! During a migration, a script may only access keys that exist, so a script that deletes a key
+//! must not use that key afterwards.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ enum Operation {
     Unlock,
     Drop,
     UnlockAfter,
-    /// Unlocks while a task of the same process waits, after the window for a hand-over.
+    /// Unlocks while a task in the same process is waiting, after the handover window has closed.
     PassOn,
     Renew,
     Downgrade,
@@ -52,7 +52,7 @@ const OPERATIONS: [Operation; 12] = {
     ]
 };
 
-/// The lock of the holder, and one that it excludes.
+/// Returns the holder's lock, and a lock that conflicts with it.
 fn locks(holder: &Locker, waiter: &Locker, kind: &str, key: &str) -> (Lock, Lock) {
     match kind {
         "mutex" => (holder.mutex(key), waiter.mutex(key)),
@@ -63,7 +63,7 @@ fn locks(holder: &Locker, waiter: &Locker, kind: &str, key: &str) -> (Lock, Lock
     }
 }
 
-/// A held lock, for which another process waits in Redis.
+/// A held lock that another process is waiting for in Redis.
 struct Case {
     operation: Operation,
     locker: Locker,
@@ -95,7 +95,8 @@ impl Case {
         }
     }
 
-    /// Carries out the operation, releases the lock if that has not, and lets the waiter have it.
+    /// Runs the operation, releases the lock if the operation did not, and lets the waiter acquire
+    /// it.
     async fn run(mut self) -> Result<(), Error> {
         let (lock, guard) = (self.lock, self.guard);
         match self.operation {
@@ -142,14 +143,15 @@ impl Case {
                 guard.unlock().await?;
             }
         }
-        // Not `unlock`: a waiter whose heartbeats were held up can get a very short lease.
+        // Drop rather than `unlock`, because a waiter whose heartbeats were delayed may get a very
+        // short lease.
         drop(done(self.waiter).await);
         Ok(())
     }
 }
 
-/// Runs all cases while the keys for which `has_moved` is true are at the new master, and the others at
-/// the former one. Then completes the move.
+/// Runs all cases while the keys for which `has_moved` returns `true` are on the new master and the
+/// rest are on the old one, and then completes the migration.
 async fn assert_all_operations_work(has_moved: fn(&str) -> bool) {
     let cluster = Cluster::with(&ClusterOptions {
         masters: 2,
@@ -182,7 +184,8 @@ async fn assert_all_operations_work(has_moved: fn(&str) -> bool) {
             .map(|error| format!("{key}: {error:?}"))
     };
     let mut failures = Box::pin(join_all(cases.into_iter().map(run)));
-    // Most requests have to wait for the end of the move, and each has been sent by then.
+    // Most requests have to wait for the migration to finish. All of them have been sent by the
+    // time this expires.
     let early = timeout(Duration::from_secs(1), &mut failures).await;
     moving.move_keys();
     moving.assign();

@@ -1,5 +1,5 @@
-//! A lock leaves a key of another type as it is. `.ci/full` runs these tests on Kvrocks too, whose `SET NX`
-//! overwrites such a key.
+//! A lock never modifies a key of another type. `.ci/full` also runs these tests on Kvrocks, whose
+//! `SET NX` overwrites such keys.
 
 use futures_util::future::join_all;
 use redis::{Value, pipe};
@@ -21,7 +21,7 @@ fn shared_locks(locker: &Locker) -> [Lock; 4] {
     .map(|lock| lock.ttl(TTL))
 }
 
-/// Calls everything that takes a lock or asks about it.
+/// Asserts that every method that acquires or inspects the lock is refused.
 async fn assert_each_call_is_refused(lock: &Lock) {
     let assert_refused = |call: &str, outcome: Result<(), Error>| {
         let refusal_cause = refusal_cause(&outcome.expect_err(call));

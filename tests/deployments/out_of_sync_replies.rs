@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use crate::common::rules::refusal_cause;
 use crate::common::waiters::*;
 
-/// Takes a lock a few times. `is_held` is shared by all who take it.
+/// Acquires the lock a few times. `is_held` is shared by all tasks that use the lock.
 async fn take_turns(lock: Lock, is_held: Arc<AtomicBool>) -> Result<(), Error> {
     for _ in 0..5 {
         let guard = lock.lock().await?;
@@ -25,7 +25,8 @@ async fn take_turns(lock: Lock, is_held: Arc<AtomicBool>) -> Result<(), Error> {
     Ok(())
 }
 
-/// A locker for each URL contends for several locks at once, so that grants arrive among replies.
+/// Has one locker per URL contend for several locks concurrently, so that grants are interleaved
+/// with replies.
 async fn all_take_turns(urls: &[String]) {
     let mut lockers = Vec::new();
     for url in urls {

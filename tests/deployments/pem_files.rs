@@ -15,7 +15,7 @@ use testkit::{Identity, Server, Tls};
 
 use crate::tls::patient;
 
-/// Changes the text of a file.
+/// Converts a file's text to the bytes that are saved.
 type Saving = fn(&str) -> Vec<u8>;
 
 fn fixture(name: &str) -> PathBuf {
@@ -27,7 +27,7 @@ fn read(name: &str) -> Vec<u8> {
     fs::read(fixture(name)).unwrap()
 }
 
-/// All that an error and its sources show.
+/// Returns the `Display` and `Debug` output of an error and all of its sources.
 fn text_of(error: &Error) -> String {
     let mut text = format!("{error} {error:?}");
     let mut source = error.source();
@@ -43,12 +43,12 @@ fn utf_16(text: &str, to_bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
     text.encode_utf16().flat_map(to_bytes).collect()
 }
 
-/// As `echo $KEY` writes it.
+/// Formats the text as `echo $KEY` would.
 fn on_one_line(text: &str) -> Vec<u8> {
     format!("{}\n", text.trim().replace('\n', " ")).into()
 }
 
-/// As in a string of JSON.
+/// Formats the text as a JSON string.
 fn with_escaped_line_breaks(text: &str) -> Vec<u8> {
     format!("{text:?}").into()
 }
@@ -77,7 +77,7 @@ async fn a_pem_works_however_an_editor_or_a_shell_saved_it() {
     ];
     let mut failures = Vec::new();
     for (name, save) in savings {
-        // As `cat` joins files. The authority that counts is not the first.
+        // Concatenate the files as `cat` would. The relevant CA is not the first one.
         let bundle = [save(&other.root()), save(&authority.root())].concat();
         let builder = patient().root_certificates(bundle);
         let (certificate, key) = (save(&client.certificate_pem()), save(&client.key_pem()));
@@ -214,7 +214,7 @@ async fn no_error_shows_a_part_of_a_private_key() {
         |text| text.replace('\n', "\\n").into(),
         |text| on_one_line(&text[..text.len() - 30]),
     ];
-    // With `#insecure`, the crate `redis` reads the key.
+    // With `#insecure`, the key is parsed by the `redis` crate.
     let urls = [server.tls_url(), format!("{}#insecure", server.tls_url())];
     let mut errors = Vec::new();
     for (save, url) in savings

@@ -57,7 +57,7 @@ async fn p9_a_server_that_returns_after_the_majority_gets_all_releases_and_close
 async fn p9_a_server_that_refuses_releases_for_a_while_gets_them_afterwards() {
     let servers = Servers::start(3);
     let (locker, links) = connect_by_links(&servers).await;
-    // So that the grant needs the vote of the last server.
+    // Make the grant depend on the last server's vote.
     links[0].hold();
     let guard = locker.mutex("lock:k").lock().await.unwrap();
     links[0].pass();

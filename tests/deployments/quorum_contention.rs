@@ -11,7 +11,7 @@ use testkit::{DEADLINE, Proxy, Server, Servers, eventually, unique_key};
 use tokio::sync::Barrier;
 use tokio::task::JoinSet;
 
-/// So long that nothing expires while a test looks.
+/// Long enough that nothing expires during a test.
 const TTL: Duration = Duration::from_secs(600);
 
 /// For throughput figures, run `cargo run --release -p compare quorum-contended`.
@@ -44,8 +44,8 @@ async fn p1_three_racers_on_three_servers_have_one_holder_at_a_time_and_none_sta
     }
 }
 
-/// While a release has reached only one of the two responding servers, they name different holders. The
-/// first waiter must not wait for the third server to break the tie.
+/// While a release has reached only one of the two responding servers, they name different holders.
+/// The first waiter must not wait for the third server to break the tie.
 async fn assert_no_handover_waits_for_a_silent_server(url_options: &str) {
     let mut servers = Servers::start(3);
     // The first server by name keeps the queue.
@@ -73,7 +73,7 @@ async fn assert_no_handover_waits_for_a_silent_server(url_options: &str) {
     link.hold();
     drop(guard);
     eventually("one server is free", || !other.exists(&key)).await;
-    // Only the question about the holder reads the queue at this server.
+    // On this server, only the holder query reads the queue.
     let questions = other.calls("zrange");
     eventually("the waiter asks for the holder", || {
         other.calls("zrange") > questions
@@ -101,7 +101,7 @@ async fn p2_a_server_that_lost_the_key_is_repaired_despite_waiters() {
     const WAITERS: usize = 12;
     let servers = Servers::start(3);
     let locker = Locker::quorum(servers.urls()).await.unwrap();
-    // Nothing but the test renews, so that a waiter is the first to take what is free.
+    // Only the test renews, so a waiter is the first to take the free key.
     let lock = locker.mutex(unique_key()).ttl(TTL).auto_renew(false);
     let guard = lock.lock().await.unwrap();
     let is_everywhere = || {
@@ -137,8 +137,8 @@ async fn p2_a_server_that_lost_the_key_is_repaired_despite_waiters() {
     let mut turns = HashSet::new();
     let mut until = Instant::now() + DEADLINE;
     while !is_everywhere() {
-        // Each turn takes as long as the machine does. One that begins a turn anew, because it heard
-        // nothing in time, is another.
+        // How long a turn takes depends on the machine, so each turn gets its own deadline. If a
+        // waiter restarts its turn because it got no reply in time, that counts as a new turn.
         if turns.insert(server.get(lock.key())) {
             until = Instant::now() + DEADLINE;
         }

@@ -11,9 +11,9 @@ use testkit::{DEADLINE, Proxy, Servers, eventually, eventually_blocking, unique_
 
 const TIMEOUT: Duration = Duration::from_millis(500);
 const GIVE_UP: Duration = Duration::from_millis(50);
-/// For what must succeed, on a busy machine.
+/// The timeout for calls that must succeed, even on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// Three commands that find no majority, and what a busy machine adds.
+/// Enough time for three commands to fail to reach a majority, plus slack for a busy machine.
 const BOUND: Duration = Duration::from_secs(20);
 
 async fn connect(urls: impl IntoIterator<Item = impl AsRef<str>>) -> Locker {
@@ -32,7 +32,8 @@ async fn connect_within(
         .unwrap()
 }
 
-/// P2 and P13: for each set of dead servers, everything works exactly if a majority lives.
+/// Checks P2 and P13: for every set of dead servers, everything works if and only if a majority is
+/// alive.
 async fn check_each_combination_of_dead_servers(count: usize) {
     let mut servers = Servers::start(count);
     for pattern in 0..1_u32 << count {
@@ -49,7 +50,7 @@ async fn check_each_combination_of_dead_servers(count: usize) {
             lock.outage_limit(GIVE_UP)
         };
         let held = lock.lock().await.unwrap();
-        // All are connected then, so that the patterns alone decide.
+        // This ensures that all servers are connected, so the outcome depends only on the pattern.
         eventually("the key is everywhere", || servers.with_key(&key) == count).await;
         for (index, server) in servers.0.iter_mut().enumerate() {
             if dead(index) {
@@ -101,8 +102,8 @@ async fn p2_any_three_of_five_servers_are_sufficient() {
     check_each_combination_of_dead_servers(5).await;
 }
 
-/// Acquire, renew and release must not wait for a server that does not answer: with a time-out of
-/// a minute, one wait would be the end of the test.
+/// Asserts that acquiring, renewing and releasing do not wait for an unresponsive server. With a
+/// timeout of one minute, a single wait would fail the test.
 async fn assert_silent_server_is_not_awaited(locker: &Locker, silence: impl FnOnce()) {
     cycle(&locker.mutex(unique_key())).await;
     silence();
@@ -170,7 +171,7 @@ async fn p4_without_a_majority_the_lease_is_lost_at_its_deadline_and_not_later()
         server.freeze();
     }
     let start = Instant::now();
-    // The TTL, and what a busy machine adds to the wake-up.
+    // The TTL, plus slack for a late wakeup on a busy machine.
     let most = Duration::from_secs(3);
     tokio::time::timeout(DEADLINE, guard.lost().cancelled())
         .await
@@ -206,8 +207,8 @@ async fn p2_servers_that_come_back_empty_one_after_the_other_are_repaired() {
                 servers.0[index].get(lock.key()).is_some()
             })
             .await;
-            // The renewal that found it missing has ended when another one has begun. Until then, the
-            // loss of a second server would be that of a majority.
+            // Once another renewal has started, the one that found the key missing has finished.
+            // Until then, losing a second server would mean losing the majority.
             let renewals = || servers.0[index].calls("pexpire");
             let before = renewals();
             eventually("two more renewals", || renewals() >= before + 2).await;
@@ -256,7 +257,7 @@ async fn p10_a_repair_that_a_frozen_server_runs_late_does_not_outlive_the_releas
         })
         .await;
         let () = servers.0[0].command(&["DEL", lock.key()]);
-        // The renewal finds the key gone, and the repair is on its way when the server stops.
+        // The renewal finds the key missing, and the repair is in flight when the server freezes.
         guard.renew().await.unwrap();
         servers.0[0].freeze();
         guard.unlock().await.unwrap();
@@ -271,7 +272,7 @@ async fn p10_a_repair_that_a_frozen_server_runs_late_does_not_outlive_the_releas
     }
 }
 
-/// A runtime of its own, which ends with the call.
+/// Releases the guard on a new runtime, which shuts down when the call returns.
 fn release_on_a_short_runtime(guard: LockGuard) {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     let runtime = builder.enable_all().build().unwrap();
@@ -279,7 +280,7 @@ fn release_on_a_short_runtime(guard: LockGuard) {
     released.unwrap();
 }
 
-/// Three servers that have the key, and a proxy before the last.
+/// Returns three servers that all have the key, with a proxy in front of the last one.
 fn held_behind_a_proxy() -> (Servers, Proxy, blocking::Locker, LockGuard) {
     let servers = Servers::start(3);
     let proxy = Proxy::in_front_of(servers.0[2].port);
@@ -343,9 +344,9 @@ async fn p10_a_cancelled_acquire_whose_connection_is_dead_leaves_no_key() {
     let servers = Servers::start(3);
     let proxy = Proxy::in_front_of(servers.0[0].port);
     let urls = [proxy.url(), servers.0[1].url(), servers.0[2].url()];
-    // A clean-up that began only when a command timed out would be too late for `eventually`.
+    // A cleanup that only started after a command timed out would be too late for `eventually`.
     let locker = connect_within(2 * DEADLINE, urls).await;
-    // A majority is enough to connect and to acquire: the first server may come later.
+    // Connecting and acquiring only need a majority, so the first server may connect later.
     let guard = locker.mutex(unique_key()).lock().await.unwrap();
     eventually("all are connected", || servers.with_key(guard.key()) == 3).await;
     guard.unlock().await.unwrap();
@@ -374,10 +375,10 @@ async fn p10_a_cancelled_acquire_whose_connection_is_dead_leaves_no_key() {
 #[tokio::test]
 async fn a_grant_by_a_bare_majority_is_repaired_without_waiting_for_a_renewal() {
     let mut servers = Servers::start(3);
-    // For the commands to a server that is dead then.
+    // This timeout applies to commands sent to the server that is killed later.
     let locker = connect_within(PATIENCE, servers.urls()).await;
     cycle(&locker.mutex(unique_key())).await;
-    // So that nothing but the completion sets the key anywhere.
+    // Ensure that only the repair after the grant can set the key on another server.
     let lock = locker.mutex(unique_key()).ttl(Duration::from_secs(600));
     let lock = lock.auto_renew(false);
     let () = servers.0[0].command(&["SET", lock.key(), "loser"]);
@@ -429,7 +430,7 @@ async fn reconnects_to_a_dead_server_are_rate_limited() {
     }
     let elapsed = start.elapsed();
     let connections = connections.load(Ordering::Relaxed);
-    // The caller's runtime and the watchdog's.
+    // There are two runtimes: the caller's and the watchdog's.
     let allowed = 2 * (elapsed.as_millis() as usize / 10 + 1);
     assert!(connections <= allowed, "{connections} in {elapsed:?}");
 }

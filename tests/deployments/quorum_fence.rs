@@ -10,7 +10,7 @@ use testkit::{Server, Servers, unique_key};
 
 use crate::common::lua::text;
 
-/// In microseconds.
+/// One hour, in microseconds.
 const HOUR: u64 = 3_600_000_000;
 
 fn in_an_hour() -> u64 {
@@ -29,7 +29,7 @@ async fn token(lock: &Lock) -> u64 {
     token
 }
 
-/// How many servers will grant only larger numbers.
+/// Returns the number of servers that will only grant tokens larger than `token`.
 fn count_reserved(servers: &Servers, lock: &Lock, token: u64) -> usize {
     let counters = servers.values(&fence(lock)).into_iter().flatten();
     let counters = counters.map(|counter| counter.parse::<u64>().unwrap());
@@ -70,7 +70,7 @@ async fn p8_a_token_granted_by_one_server_is_written_back_to_a_majority() {
     let servers = Servers::start(3);
     let locker = Locker::quorum(servers.urls()).await.unwrap();
     let lock = locker.mutex(unique_key());
-    // Whichever two answer first, they do not agree.
+    // Whichever two servers reply first, their counters differ.
     let far = in_an_hour();
     for (server, ahead) in servers.0.iter().zip([2_000, 1_000, 0]) {
         let () = server.command(&["SET", &fence(&lock), &(far + ahead).to_string()]);
@@ -94,7 +94,8 @@ async fn p8_contention_does_not_push_tokens_ahead_of_the_clock() {
     let locker = Locker::quorum(servers.urls()).await.unwrap();
     let mut contenders = Vec::new();
     for seconds in 10..13 {
-        // Waiters with other options are waiters, and yet nothing is handed over to them.
+        // Waiters with different options still count as waiters, but the lock is never handed over
+        // to them.
         let lock = locker.mutex(&key).ttl(Duration::from_secs(seconds));
         contenders.push(tokio::spawn(async move {
             let mut furthest = 0;
@@ -196,7 +197,8 @@ async fn p8_tokens_are_unique_and_grow_while_servers_freeze_and_restart_with_the
                 let began = Instant::now();
                 let guard = lock.lock().await.unwrap();
                 tokens.push((guard.fencing_token(), began, Instant::now()));
-                // Unknown, if the majority is in trouble: the TTL frees it then.
+                // The outcome is unknown if a majority is unavailable. In that case, the lock
+                // expires with its TTL.
                 let _ = guard.unlock().await;
             }
             tokens

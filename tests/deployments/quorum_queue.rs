@@ -10,10 +10,10 @@ use tokio::task::JoinHandle;
 
 use crate::common::waiters::poll_pending;
 
-/// So long that nothing expires while a test looks.
+/// Long enough that nothing expires during a test.
 const TTL: Duration = Duration::from_secs(600);
-/// For a waiter that dies or is forgotten: it lives as long as the lock, within half a second and
-/// three.
+/// The TTL for a waiter that dies or is forgotten. A waiter's lifetime is the lock's TTL, clamped
+/// to between half a second and three seconds.
 const SHORT: Duration = Duration::from_secs(2);
 
 async fn locker(urls: &[String]) -> Locker {
@@ -25,7 +25,7 @@ fn urls(servers: &Servers) -> Vec<String> {
     servers.urls()
 }
 
-/// Whose queue serves: the first by name.
+/// Returns the index of the server whose queue is used, which is the first one by name.
 fn queue_server(servers: &Servers) -> usize {
     let names = servers
         .0
@@ -43,8 +43,8 @@ fn waiting(servers: &Servers, index: usize, lock: &Lock) -> usize {
     servers.0[index].command(&["ZCARD", &queue(lock)])
 }
 
-/// A waiter with a process of its own, which says its number when it has the lock, and goes on to
-/// the next.
+/// Spawns a waiter with its own locker. Once it has the lock, it sends its number and releases the
+/// lock to the next waiter.
 fn wait(
     locker: Locker,
     lock: &Lock,
@@ -61,7 +61,7 @@ fn wait(
     })
 }
 
-/// Ten waiters, in the order of their numbers, behind a guard.
+/// Queues ten waiters behind the current holder, in numerical order.
 async fn queue_ten_waiters(
     servers: &Servers,
     lock: &Lock,
@@ -130,7 +130,8 @@ async fn waiters_of_ten_processes_acquire_in_fifo_order() {
     assert_eq!(acquisition_order(done).await, Vec::from_iter(0..10));
     until_cleaned_up(&servers, &lock).await;
     let spent = requests(&servers) - before;
-    // Votes and releases of ten, and the release of the first; on a slow machine, also heartbeats.
+    // The votes and releases of ten waiters, and the first holder's release. A slow machine adds
+    // heartbeats.
     assert!(spent <= 20 * 11, "{spent}");
 }
 
@@ -246,7 +247,7 @@ async fn p11_a_dead_waiter_is_skipped() {
     let servers = Servers::start(3);
     let (_locker, lock, guard) = hold(&servers).await;
     let at = queue_server(&servers);
-    // As one that was killed leaves it: a place, and no more heartbeats.
+    // Simulate a killed waiter, which keeps its place in the queue but sends no more heartbeats.
     let () = servers.0[at].command(&["ZADD", &queue(&lock), "1", "dead"]);
     let time: (u64, u64) = servers.0[at].command(&["TIME"]);
     let beat = time.0 * 1_000 + time.1 / 1_000;
@@ -303,7 +304,7 @@ async fn p9_a_waiter_acquires_after_the_lease_of_a_dead_holder_expires() {
 async fn p1_the_first_waiter_does_not_acquire_until_a_majority_is_free() {
     let servers = Servers::start(3);
     let holder = locker(&urls(&servers)).await;
-    // Nothing renews, so that the waiter is the first to take what is free.
+    // Disable renewals, so that the waiter is the first to take the free key.
     let lock = holder.mutex(unique_key()).ttl(TTL).auto_renew(false);
     let guard = lock.lock().await.unwrap();
     eventually("the key is everywhere", || {
@@ -335,7 +336,7 @@ async fn p11_contenders_with_different_queue_servers_acquire_while_a_server_is_d
     let mut servers = Servers::start(3);
     let names = urls(&servers);
     let unix = |index: usize| format!("redis+unix://{}", servers.0[index].socket().display());
-    // By name: paths come before addresses, so each takes another for the first.
+    // Socket paths sort before addresses, so each list has a different first server.
     let one = [unix(0), names[1].clone(), names[2].clone()];
     let other = [names[0].clone(), unix(1), names[2].clone()];
     let lockers = [
@@ -373,7 +374,8 @@ async fn p8_tokens_for_local_waiters_are_also_reserved_on_a_server_whose_vote_wa
     let (other, last) = ((at + 1) % 3, (at + 2) % 3);
     servers.0[last].kill();
     let key = unique_key();
-    // Ahead of this process' clock, as after a holder elsewhere: so that the votes agree.
+    // Set the counters ahead of this process's clock, as a holder on another host might, so that
+    // the votes agree.
     let counter = format!("{{{key}}}:fence");
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
     let ahead = now.as_micros() as u64 + 3_600_000_000;
@@ -399,7 +401,7 @@ async fn p8_tokens_for_local_waiters_are_also_reserved_on_a_server_whose_vote_wa
     };
     let turn = wait();
     let writer = format!("{counter}-owner");
-    // A first attempt is undone at once; a vote that is kept stays there.
+    // A first attempt is rolled back immediately, whereas a vote that is kept stays in place.
     let mut seen = 0;
     eventually("it keeps its vote", || {
         let value = servers.0[at].get(&key);
@@ -417,7 +419,7 @@ async fn p8_tokens_for_local_waiters_are_also_reserved_on_a_server_whose_vote_wa
     let handed_over = [tokens.recv().await.unwrap(), tokens.recv().await.unwrap()];
     assert!(handed_over[0] < handed_over[1]);
 
-    // Of those two servers, only the one of the queue serves now.
+    // Of the two servers that voted, only the queue server is available now.
     servers.0[last].restart();
     let later = locker(&urls(&servers)).await;
     servers.0[other].freeze();

@@ -16,13 +16,13 @@ async fn assert_refused(campaign: &Campaign) {
     assert!(matches!(outcome, Err(Error::Refused { .. })), "{outcome:?}");
 }
 
-/// Waits for a term without `elected`, as a program does that only has a readiness check.
+/// Waits for a term without calling `elected`, like a program that only has a readiness check.
 async fn leads_by_itself(campaign: &Campaign) -> Term {
     eventually("it leads", || campaign.is_leader()).await;
     campaign.elected().await.unwrap()
 }
 
-/// Asks again after each refusal, as the example of `Campaign` does.
+/// Retries after each refusal, like the example for `Campaign`.
 async fn elected_after_refusals(campaign: &Campaign) {
     let elected = async { while let Err(Error::Refused { .. }) = campaign.elected().await {} };
     within(DEADLINE, "the election", elected).await;
@@ -43,7 +43,8 @@ async fn a_refused_campaign_retries_slowly_and_can_be_elected() {
     let allowed = 2..=6 * (began.elapsed().as_secs() + 1);
     assert!(allowed.contains(&requests), "{requests}, not {allowed:?}");
 
-    // A follower waits again: the refusal is over, although it does not lead.
+    // The campaign goes back to waiting as a follower. The refusal has cleared, even though it is
+    // not the leader.
     let mut replace = redis::pipe();
     replace.atomic().del("leader").set("leader", "another");
     replace.exec(&mut server.client()).unwrap();
@@ -62,7 +63,7 @@ async fn a_campaign_pauses_after_returning_a_refusal_until_elected_is_called_aga
     server.command::<()>(&["RPUSH", "leader", "data"]);
     let abandoned = connect(&server).await.mutex("leader").campaign();
     assert_refused(&abandoned).await;
-    // Nobody has asked this one, so it goes on by itself.
+    // This campaign has not returned a refusal to any caller, so it keeps retrying on its own.
     let healthy = connect(&server).await.mutex("leader").campaign();
     let before = scripts(&server);
     eventually("it is refused", || scripts(&server) > before).await;
@@ -118,7 +119,7 @@ async fn a_campaign_outlasts_sentinels_that_do_not_know_the_master() {
 
 #[tokio::test]
 async fn a_candidate_that_lacks_replicas_leaves_the_lock_to_one_that_does_not() {
-    // At this `hz`, a `WAIT` that times out ends on time.
+    // With this `hz`, `WAIT` times out promptly.
     let mut servers = Replicated::with(2, Launch::with(&["--hz", "100"])).servers;
     servers[2].kill();
     let master = &servers[0];
@@ -136,7 +137,7 @@ async fn a_candidate_that_lacks_replicas_leaves_the_lock_to_one_that_does_not() 
     let all_have = |is_there| keys.iter().all(|key| master.exists(key) == is_there);
     eventually("the keys are set", || all_have(true)).await;
     eventually("the keys are released", || all_have(false)).await;
-    // No key comes back, so no watch names a leader that does not lead.
+    // The key never reappears, so no watch reports a leader that is not actually leading.
     let before = master.calls("wait");
     eventually("the candidates try again", || {
         assert!(all_have(false));

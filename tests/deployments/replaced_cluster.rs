@@ -28,7 +28,8 @@ fn empty_node() -> Server {
     Server::with(&["--cluster-enabled", "yes"])
 }
 
-/// A locker that reaches a cluster by a name, and each master by an address, all of which can move.
+/// A locker that reaches a cluster through a seed name, and each master through an address. All of
+/// them can be redirected.
 struct Connected {
     locker: Locker,
     name: Proxy,
@@ -57,7 +58,7 @@ impl Connected {
         }
     }
 
-    /// Leads the name to another server, or to none.
+    /// Points the seed name at another server, or at none.
     fn move_name(&self, to: Option<&Server>) {
         match to {
             Some(server) => self.name.redirect_to(server.port),
@@ -65,13 +66,14 @@ impl Connected {
         }
     }
 
-    /// Gives the address of a master to another server.
+    /// Reassigns a master's address to another server.
     fn reuse(&self, master: usize, server: &Server) {
         self.addresses[master].redirect_to(server.port);
         self.addresses[master].cut();
     }
 
-    /// Fails unless the locker finds that the lock in a slot is held at the cluster of the name.
+    /// Asserts that the locker sees a lock in `slot` as taken when it is held on the cluster that
+    /// the seed name points to.
     async fn assert_excluded_in(&self, slot: u16) {
         let key = key_in(slot);
         let later = builder().cluster([self.name.url()]).await.unwrap();
@@ -102,7 +104,7 @@ async fn a_new_cluster_is_found_although_an_empty_node_has_an_old_address() {
     let connected = Connected::to(&old).await;
     connected.name.refuse();
     connected.reuse(0, &empty);
-    // The locker meets the empty node before the name leads anywhere.
+    // The locker reaches the empty node before the seed name points anywhere.
     let lock = connected.locker.mutex("k");
     lock.try_lock_for(Duration::from_secs(1)).await.unwrap_err();
     connected.name.redirect_to(new.nodes[0].port);
@@ -113,7 +115,8 @@ async fn a_new_cluster_is_found_although_an_empty_node_has_an_old_address() {
 #[tokio::test]
 async fn a_new_cluster_is_found_after_the_old_master_was_reset() {
     let (old, new) = (masters(1), masters(1));
-    // A connection with RESP3 may end when the slot of its channel goes. This one stays open.
+    // A RESP3 connection may be closed when its channel's slot is removed. A RESP2 connection stays
+    // open.
     let connected = Connected::with_options(&old, "?protocol=resp2").await;
     connected.name.redirect_to(new.nodes[0].port);
     old.nodes[0].command::<()>(&["CLUSTER", "RESET"]);
@@ -195,18 +198,19 @@ async fn a_recovered_master_is_found_again_although_the_seed_is_stale() {
 #[tokio::test]
 async fn moving_all_slots_to_a_new_master_is_followed_without_the_seed() {
     let mut cluster = masters(1);
-    // With one slot, all slots move quickly.
+    // Keep only one slot, so that migrating all slots is quick.
     let others: Vec<u16> = (1..16_384).collect();
     let delete = redis::cmd("CLUSTER").arg("DELSLOTS").arg(others).take();
     delete.exec(&mut cluster.nodes[0].client()).unwrap();
-    // Otherwise the former master becomes a replica, and so stays in the slot map.
+    // Otherwise, the old master would become a replica and stay in the slot map.
     let stay_a_master = ["CONFIG", "SET", "cluster-allow-replica-migration", "no"];
     cluster.nodes[0].command::<()>(&stay_a_master);
     let connected = Connected::to(&cluster).await;
     connected.name.refuse();
     let added = cluster.add("cluster-require-full-coverage no", None);
     let id: String = cluster.nodes[added].command(&["CLUSTER", "MYID"]);
-    // The former master is told first. If it heard of the move from the new one, it would become a replica.
+    // Tell the old master first. If it learned of the migration from the new master, it would
+    // become a replica.
     for node in &cluster.nodes {
         node.command::<()>(&["CLUSTER", "SETSLOT", "0", "NODE", &id]);
     }
@@ -226,7 +230,7 @@ async fn p1_one_stale_seed_does_not_lead_away_from_a_cluster_that_still_replies(
     let lock = locker.mutex(cluster.key_at(0));
     let asked = stale.accepted();
     cluster.nodes[..2].iter().for_each(Server::freeze);
-    // A refresh of the slot map has ended when the next one begins.
+    // Once the next refresh of the slot map starts, the previous one has finished.
     let waiter = wait_for(&lock);
     let has_refreshed = || waiter.is_finished() || stale.accepted() > asked + 1;
     eventually("the seeds were asked", has_refreshed).await;

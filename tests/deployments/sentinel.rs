@@ -6,12 +6,14 @@ use redlease::{Builder, Error, Locker, LostReason, blocking};
 use testkit::{DEADLINE, MASTER, Sentinels, Server, eventually, unique_key};
 use tokio::time::timeout;
 
-/// Nothing is renewed within [`DEADLINE`], so who is told of a loss was told of the failover.
+/// No renewal is due within [`DEADLINE`], so a guard can only learn of a loss through the failover
+/// notification.
 const TTL: Duration = Duration::from_secs(180);
-/// Much longer than a switch takes, and less than the sentinels take to demote the old master.
+/// Much longer than switching masters takes, but shorter than the sentinels take to demote the old
+/// master.
 const PROMPTLY: Duration = Duration::from_secs(5);
 
-/// Puts up with a busy machine.
+/// Returns a builder that tolerates a busy machine.
 fn builder() -> Builder {
     let builder = Locker::builder().command_timeout(Duration::from_secs(4));
     builder.outage_limit(TTL)
@@ -26,14 +28,14 @@ fn ms(duration: Duration) -> f64 {
     duration.as_secs_f64() * 1_000.0
 }
 
-/// Acquires a lock that nobody has.
+/// Acquires a free lock.
 async fn acquire(locker: &Locker) {
     let lock = locker.mutex(unique_key()).ttl(TTL);
     let guard = timeout(DEADLINE, lock.lock()).await.expect("in time");
     drop(guard.expect("a guard"));
 }
 
-/// Whether it takes this server for the master.
+/// Returns whether the locker considers `server` the master.
 fn uses_master(locker: &Locker, server: &Server) -> bool {
     format!("{locker:?}").contains(&format!("{MASTER} at 127.0.0.1:{}\"", server.port))
 }
@@ -93,7 +95,7 @@ async fn the_error_lists_unreachable_sentinels() {
     for what in [MASTER, "127.0.0.1:1: ", "127.0.0.1:2: ", "refused"] {
         assert!(told.contains(what), "{told}");
     }
-    // One that cannot be reached may know the name.
+    // An unreachable sentinel might know the name.
     let set = Sentinels::start();
     let urls = [set.urls().remove(0), "redis://127.0.0.1:1/".to_owned()];
     let told = unavailable(builder().sentinel(urls, "mistress").await);
@@ -111,7 +113,7 @@ async fn invalid_arguments_are_rejected_with_an_explanation() {
     for (urls, master, says) in [
         (&[][..], MASTER, "at least one sentinel is needed"),
         (
-            // The port is that of sentinels.
+            // The port defaults to the Sentinel port.
             &["redis://127.0.0.1/", one[0]],
             MASTER,
             "127.0.0.1:26379 is named twice",
@@ -190,7 +192,8 @@ async fn the_credentials_of_the_sentinels_and_of_the_master_are_used() {
 #[tokio::test]
 async fn a_replica_is_not_mistaken_for_the_master() {
     let set = Sentinels::start();
-    // They go on naming it, as it is up; it knows better.
+    // The sentinels keep reporting this server as the master because it is up, but it knows that it
+    // is a replica.
     let port = set.servers[1].port.to_string();
     for sentinel in &set.sentinels {
         sentinel.freeze();
@@ -202,7 +205,7 @@ async fn a_replica_is_not_mistaken_for_the_master() {
     }
     let told = unavailable(builder().sentinel(set.urls(), MASTER).await);
     assert!(told.contains("not a master"), "{told}");
-    // A user without the right to ask for the role alone.
+    // A user who only lacks permission to run `ROLE`.
     let () = set.servers[0].command(&["ACL", "SETUSER", "default", "-role"]);
     let told = unavailable(builder().sentinel(set.urls(), MASTER).await);
     assert!(told.contains("not a master"), "{told}");
@@ -211,15 +214,15 @@ async fn a_replica_is_not_mistaken_for_the_master() {
     assert!(told.contains("neither ROLE nor INFO"), "{told}");
 }
 
-/// What a guard hears whose key is, and one whose key is not, on the new master. Without a fault, the
-/// old one is demoted by hand.
+/// Checks what two guards observe in a failover: one whose key is on the new master, and one whose
+/// key is not. Without a `fault`, the failover is manual.
 async fn fail_over(set: &mut Sentinels, fault: Option<fn(&mut Sentinels, usize)>) {
     let locker = locker_of(set).await;
     let old = set.master();
     let lock = |key| locker.mutex(key).ttl(TTL);
     let kept = lock(unique_key()).lock().await.unwrap();
     let lost = lock(unique_key()).lock().await.unwrap();
-    // A waiter goes on at the new master.
+    // A waiter keeps waiting on the new master.
     let waits_for = lock(kept.key().to_owned());
     let waiter = tokio::spawn(async move { waits_for.lock().await });
 
@@ -243,7 +246,7 @@ async fn fail_over(set: &mut Sentinels, fault: Option<fn(&mut Sentinels, usize)>
         loop {
             let guard = lock(unique_key()).lock().await.unwrap();
             let at = Instant::now();
-            // Before, the old master may grant locks.
+            // Until the switch, the old master may still grant locks.
             let mut others = set.servers.iter().enumerate().filter(|(n, _)| *n != old);
             if others.any(|(_, server)| uses_master(&locker, server) && server.exists(guard.key()))
             {

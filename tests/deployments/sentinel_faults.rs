@@ -11,10 +11,10 @@ use crate::stale_sentinels::sentinel_of;
 const SECOND: Duration = Duration::from_secs(1);
 /// Longer than any failover takes.
 const TTL: Duration = Duration::from_secs(180);
-/// Much longer than a switch takes.
+/// Much longer than switching masters takes.
 pub(crate) const PROMPTLY: Duration = Duration::from_secs(5);
 
-/// Puts up with a busy machine.
+/// Returns a builder that tolerates a busy machine.
 fn builder() -> Builder {
     let builder = Locker::builder().command_timeout(4 * SECOND);
     builder.outage_limit(TTL)
@@ -35,7 +35,7 @@ pub(crate) async fn lock_for(locker: &Locker, key: &str, ttl: Duration) -> LockG
     guard.expect("a guard")
 }
 
-/// Waits until a guard is told that its lease is lost.
+/// Waits until the guard is notified that its lease is lost.
 pub(crate) async fn until_lost(guard: &LockGuard) -> Instant {
     let told = timeout(TTL, guard.lost().cancelled()).await;
     told.expect("each loss is reported");
@@ -102,14 +102,15 @@ async fn a_slow_sentinel_with_a_higher_epoch_is_followed() {
         if uses_master(&locker, &new) {
             break;
         }
-        // A busy machine was too slow: once more.
+        // The machine was too slow, so try again.
         assert!(began.elapsed() < DEADLINE);
         far.hold();
         for kind in ["normal", "pubsub"] {
             old.command::<i64>(&["CLIENT", "KILL", "TYPE", kind]);
         }
     }
-    // It is waited for, now that a higher epoch is known than that of the other.
+    // The locker now waits for the far sentinel, because it has seen a higher epoch than the near
+    // one reports.
     far.hold();
     let before = far.accepted();
     for kind in ["normal", "pubsub"] {
@@ -118,14 +119,14 @@ async fn a_slow_sentinel_with_a_higher_epoch_is_followed() {
     let key = unique_key();
     let (guard, ()) = tokio::join!(lock(&locker, &key), async {
         eventually("the far sentinel is asked", || far.accepted() > before).await;
-        // Time in which the near one's reply must not be followed.
+        // The locker must not act on the near sentinel's reply during this time.
         sleep(SECOND / 10).await;
         far.pass();
     });
     assert!(new.exists(guard.key()) && !old.exists(guard.key()));
 }
 
-/// How many subscribers a sentinel has.
+/// Returns the number of clients subscribed to a sentinel.
 fn listeners(sentinel: &Server) -> usize {
     let list: String = sentinel
         .query(&["CLIENT", "LIST", "TYPE", "PUBSUB"])
@@ -189,13 +190,13 @@ async fn a_missed_failover_is_detected_after_resubscribing() {
     })
     .await;
     set.lose_on_replicas(held.key()).await;
-    // It neither hears nor gets a subscription while the failover takes place.
+    // The locker can neither receive notifications nor resubscribe during the failover.
     for sentinel in &set.sentinels {
         let () = sentinel.command(&["ACL", "SETUSER", "default", "resetchannels"]);
         let kill = ["CLIENT", "KILL", "TYPE", "PUBSUB"];
         let _: i64 = sentinel.command(&kill);
     }
-    // Cut off, it is not made a replica either, which would tell.
+    // Cut off the old master so that it is not demoted either, which would reveal the failover.
     set.cut_off(0);
     set.switched(0).await;
     for sentinel in &set.sentinels {
@@ -205,7 +206,7 @@ async fn a_missed_failover_is_detected_after_resubscribing() {
     assert_eq!(held.lost_reason(), Some(LostReason::Removed));
 }
 
-/// Whether it takes this server for the master.
+/// Returns whether the locker considers `server` the master.
 pub(crate) fn uses_master(locker: &Locker, server: &Server) -> bool {
     format!("{locker:?}").contains(&format!("{MASTER} at 127.0.0.1:{}\"", server.port))
 }

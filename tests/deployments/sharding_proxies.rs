@@ -1,4 +1,5 @@
-//! A proxy that spreads keys over several servers, and runs a script at the server of its first key.
+//! A proxy that shards keys across several servers, and runs each script on the server that owns
+//! its first key.
 
 use std::time::{Duration, Instant};
 
@@ -18,7 +19,7 @@ fn keys() -> Vec<String> {
     (0..20).map(|_| unique_key()).collect()
 }
 
-/// Acquires mutexes at one moment, so that they are fit for batches, and come due together.
+/// Acquires the mutexes concurrently, so that they can be batched and are due for renewal together.
 async fn lock_each(locker: &Locker, keys: &[String], ttl: Duration) -> Vec<LockGuard> {
     let guards = keys.iter().map(|key| {
         let lock = locker.mutex(key).ttl(ttl);
@@ -42,7 +43,7 @@ async fn assert_locks_are_exclusive(url: &str) {
     let ours = Locker::connect(url).await.unwrap();
     let theirs = Locker::connect(url).await.unwrap();
     let keys = keys();
-    // Twice, because the first batch finds that the server does not know its script.
+    // Run twice, because the first batch finds that the server does not have its script.
     for _ in 0..2 {
         let guards = lock_each(&ours, &keys, TTL).await;
         assert_eq!(count_free(&theirs, &keys).await, 0, "mutexes");
@@ -161,7 +162,7 @@ async fn a_single_server_is_detected_as_unsharded_and_the_probe_leaves_no_keys()
         let locker = locker.unwrap();
         assert_eq!(server.command::<u64>(&["DBSIZE"]), 0, "{url}");
         let guard = locker.mutex("k").ttl(TTL).lock().await.unwrap();
-        // Behind several servers, this key would need the hash tag of the lock.
+        // With several servers behind the proxy, this key would need the lock's hash tag.
         let pipeline = redis::pipe().set("app:data", 1).ignore().clone();
         guard.commit::<()>(&pipeline).await.expect(&url);
         guard.unlock().await.unwrap();

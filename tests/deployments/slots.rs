@@ -19,7 +19,7 @@ fn one_master() -> Cluster {
     })
 }
 
-/// Waits until the leases of locks that came due together go on.
+/// Waits until leases that are due at the same time have all been renewed.
 async fn until_renewed(guards: &[LockGuard]) {
     let moment = Instant::now() + TTL + TTL / 4;
     for guard in guards {
@@ -31,7 +31,7 @@ async fn until_renewed(guards: &[LockGuard]) {
     }
 }
 
-/// Acquires locks at one moment, so that they come due together.
+/// Acquires the locks concurrently, so that they are due for renewal together.
 async fn locks(locker: &Locker, keys: &[String]) -> Vec<LockGuard> {
     let guards = keys.iter().map(|key| {
         let lock = locker.mutex(key).ttl(TTL);
@@ -40,7 +40,7 @@ async fn locks(locker: &Locker, keys: &[String]) -> Vec<LockGuard> {
     join_all(guards).await
 }
 
-/// Takes several keys as one lock, in each way.
+/// Acquires several keys as one lock, in every possible way.
 async fn assert_multi_key_lock_works(server: &Server, locker: &Locker, keys: &[String]) {
     let all = locker.all(keys).ttl(TTL);
     let guard = all.lock().await.unwrap();
@@ -62,7 +62,8 @@ async fn p13_a_single_server_locker_renews_locks_in_many_slots() {
     let keys: Vec<_> = (0..100).map(|_| unique_key()).collect();
     let guards = locks(&locker, &keys).await;
     until_renewed(&guards).await;
-    // One to find it out. The server counts them from version 6.2 on.
+    // One error is needed to detect that slots are enforced. Servers count errors since version
+    // 6.2.
     let refused = cluster.nodes[0].info(&["INFO", "errorstats"], "errorstat_CROSSSLOT");
     assert!(
         refused.is_none_or(|count| count == "count=1"),
@@ -108,8 +109,8 @@ async fn p13_a_user_restricted_to_certain_keys_keeps_locks_in_several_slots() {
     assert_multi_key_lock_works(server, &connect().await.unwrap(), &keys).await;
 }
 
-/// How Redis Software and Redis Cloud hash keys by their "standard" policy: the last brace that opens
-/// counts, and the last that closes.
+/// Hashes keys like the "standard" policy of Redis Software and Redis Cloud, which uses the last
+/// opening brace and the last closing brace.
 fn by_standard_policy(words: &[&str]) -> Option<String> {
     let [command, _, count, rest @ ..] = words else {
         return None;
@@ -176,7 +177,7 @@ async fn crossslot_errors_with_other_wording_are_recognized() {
     assert!(matches!(refused, Err(Error::Refused { .. })), "{refused:?}");
 }
 
-/// Refuses a script that declares keys of several slots.
+/// Rejects a script that declares keys in different slots.
 fn by_slots(words: &[&str]) -> Option<String> {
     let ["EVAL" | "EVALSHA", _, count, rest @ ..] = words else {
         return None;
@@ -190,7 +191,8 @@ fn set(key: &str) -> redis::Pipeline {
     redis::pipe().set(key, "written").ignore().clone()
 }
 
-/// Redis Software runs a script at the shard of its declared keys, and does not check the others.
+/// Redis Software runs a script on the shard of its declared keys, and does not check any other
+/// keys.
 #[tokio::test]
 async fn a_commit_never_writes_to_the_wrong_shard_behind_a_single_endpoint() {
     let servers = Servers::start(2);

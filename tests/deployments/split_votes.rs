@@ -1,4 +1,4 @@
-//! Hosts that ask a quorum for a free lock at the same time, and so split its votes (P13).
+//! Hosts that request a free lock from a quorum at the same time, causing a split vote (P13).
 
 use std::time::Duration;
 
@@ -10,13 +10,13 @@ const ROUNDS: usize = 10;
 const ONE_WAY: Duration = Duration::from_millis(10);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// A host that is next to one server, and [`ONE_WAY`] from the others.
+/// A host that is next to one server, and [`ONE_WAY`] away from the others.
 struct Host {
     locker: Locker,
     _links: Vec<Proxy>,
 }
 
-/// One host next to each of the servers.
+/// Returns one host next to each server.
 async fn hosts(servers: &Servers) -> Vec<Host> {
     let mut hosts = Vec::new();
     for near in 0..servers.0.len() {
@@ -30,7 +30,7 @@ async fn hosts(servers: &Servers) -> Vec<Host> {
     hosts
 }
 
-/// Lets all hosts call `acquire` at the same time, and returns the guards that they get.
+/// Calls `acquire` on all hosts concurrently, and returns the guards that they get.
 async fn race<F>(hosts: &[Host], key: &str, acquire: impl Fn(Lock) -> F) -> Vec<LockGuard>
 where
     F: Future<Output = Option<LockGuard>> + Send + 'static,
@@ -122,7 +122,8 @@ async fn p13_one_caller_wins_with_a_short_limit() {
         }
         for millis in [1, 10, 19, 21, 23, 25, 30, 45, 60] {
             let limit = Duration::from_millis(millis);
-            // A request gets little time after the limit, so a busy machine can cause an error.
+            // A request has little time to finish once the limit has expired, so a busy machine can
+            // cause an error.
             let mut calls = JoinSet::new();
             let key = unique_key();
             for host in &hosts {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use redlease::{Error, Locker};
 use testkit::{Launch, MASTER, Proxy, Server, unique_key};
 
-/// A sentinel that others of the same master do not talk into another opinion.
+/// Starts a sentinel whose view cannot be changed by other sentinels of the same master.
 pub(crate) fn sentinel_of(master: &Server, epoch: u32) -> Server {
     let configuration = format!(
         "sentinel monitor {MASTER} 127.0.0.1 {} 2\nsentinel config-epoch {MASTER} {epoch}\n",
@@ -15,9 +15,9 @@ pub(crate) fn sentinel_of(master: &Server, epoch: u32) -> Server {
     launch.start().expect("a sentinel")
 }
 
-/// Makes the locker ask the sentinels again, by ending its connections to the master.
+/// Closes the locker's connections to the master, which makes it query the sentinels again.
 async fn reconnect(master: &Server) {
-    // The reply of the sentinels is reused for 100 ms.
+    // The sentinels' reply is cached for 100 ms.
     tokio::time::sleep(Duration::from_millis(150)).await;
     for kind in ["normal", "pubsub"] {
         master.command::<i64>(&["CLIENT", "KILL", "TYPE", kind]);
@@ -51,7 +51,7 @@ async fn p1_a_past_outage_does_not_cause_a_fallback_to_an_earlier_epoch() {
     let balancer = Proxy::in_front_of(current.port);
     let locker = Locker::sentinel([balancer.url()], MASTER).await.unwrap();
     new.kill();
-    // `holder` leaves no clean-up behind that would reconnect in the background.
+    // `holder` leaves no cleanup behind that would reconnect in the background.
     let lock = locker.mutex(unique_key());
     lock.holder().await.expect_err("the master is down");
     new.restart();

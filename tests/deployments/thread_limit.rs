@@ -13,8 +13,8 @@ use testkit::{DEADLINE, Sentinels, Server};
 
 use crate::common::child::child_process;
 
-/// The stack size of the child's threads. `RLIMIT_NPROC` does not apply to root, so the child instead
-/// limits its address space until there is no room for another stack.
+/// The stack size of the child's threads. `RLIMIT_NPROC` does not apply to root, so the child
+/// instead limits its address space until there is no room for another stack.
 const STACK: u64 = 1 << 30;
 
 #[test]
@@ -88,7 +88,7 @@ async fn child() {
         assert!(message.contains("cannot start a thread"), "{message}");
     }
 
-    // The server of the TLS test has no TLS, so it cannot show the recovery.
+    // The server in the TLS case does not support TLS, so that case cannot test recovery.
     if !url.starts_with("rediss") {
         setrlimit(Resource::As, unlimited).unwrap();
         let guard = lock.outage_limit(DEADLINE).lock().await.unwrap();

@@ -17,12 +17,12 @@ use tokio::time::timeout;
 
 use crate::common::child::child_process;
 
-/// In which time a mistake is named.
+/// The time within which a misconfiguration must be reported.
 pub(crate) const SOON: Duration = Duration::from_secs(2);
-/// How often a busy machine may take longer.
+/// The number of attempts, since a busy machine may take longer than that.
 pub(crate) const ATTEMPTS: usize = 5;
 
-/// A server with TLS whose authority is known, or the end of the test where there is no TLS.
+/// Starts a TLS server with a known CA, or returns from the test if TLS is not available.
 macro_rules! server {
     ($tls:expr) => {
         match Server::with_tls($tls) {
@@ -32,8 +32,8 @@ macro_rules! server {
     };
 }
 
-/// A builder that puts up with a slow machine: an unoptimised build takes long to read the system's
-/// authorities.
+/// Returns a builder that tolerates a slow machine. An unoptimised build is slow to load the
+/// system's root certificates.
 pub(crate) fn patient() -> Builder {
     Locker::builder().command_timeout(DEADLINE)
 }
@@ -46,7 +46,7 @@ pub(crate) fn with_client(builder: Builder, identity: &Identity) -> Builder {
     builder.client_certificate(identity.certificate_pem(), identity.key_pem())
 }
 
-/// The error, and what stands behind it.
+/// Returns the messages of the error and all of its sources.
 pub(crate) fn text(error: &Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
@@ -63,7 +63,8 @@ fn assert_refusal_mentions(error: &Error, why: &str) {
     assert!(text.contains(why), "{text}");
 }
 
-/// Connecting and acquiring are refused, in both APIs, and the error says why.
+/// Asserts that connecting and acquiring are refused in both APIs, with an error that mentions
+/// `why`.
 async fn assert_refused(builder: Builder, url: &str, why: &str) {
     for _ in 0..ATTEMPTS {
         let began = Instant::now();
@@ -330,7 +331,8 @@ async fn p13_a_temporarily_invalid_server_certificate_does_not_lose_the_lock() {
     let key_file = identity.key.clone();
     let server = server!(Tls::new(&authority, identity));
     let present = |identity: &Identity| {
-        // Before Redis 7, one setting can be changed at a time. The server reads both files then.
+        // Before Redis 7, only one setting can be changed at a time, and the server reloads both
+        // files on each change.
         std::fs::copy(&identity.key, &key_file).unwrap();
         let certificate = identity.certificate.display().to_string();
         server.command::<()>(&["CONFIG", "SET", "tls-cert-file", &certificate]);
@@ -441,7 +443,7 @@ fn debug_output_omits_the_private_key() {
     );
 }
 
-/// What a child process does before its first locker.
+/// Selects what a child process does before it creates its first locker.
 const PROVIDER: &str = "REDLEASE_TEST_PROVIDER";
 const URL: &str = "REDLEASE_TEST_URL";
 const ROOT: &str = "REDLEASE_TEST_ROOT";

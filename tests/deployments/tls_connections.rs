@@ -29,11 +29,11 @@ async fn lock_and_unlock(locker: &Locker) {
     guard.unlock().await.expect("released");
 }
 
-/// What a server's first message contains if it resumes a session: the extension `pre_shared_key`,
-/// two bytes long, with the first of the offered keys.
+/// The bytes in a server's first message that show it is resuming a session: the `pre_shared_key`
+/// extension, two bytes long, selecting the first key that was offered.
 const RESUMED: [u8; 6] = [0, 41, 0, 2, 0, 0];
 
-/// Passes one connection on, and counts it if it resumes a session.
+/// Relays one connection, and counts it if it resumes a session.
 async fn relay(client: TcpStream, server: u16, resumed: Arc<AtomicUsize>) -> std::io::Result<()> {
     let server = TcpStream::connect(("127.0.0.1", server)).await?;
     let (mut from_server, mut to_server) = server.into_split();
@@ -99,7 +99,7 @@ async fn p13_a_rejected_session_resumption_falls_back_to_a_full_handshake() {
         kill_connections(&server);
         lock_and_unlock(&locker).await;
     }
-    // The background thread releases it, over a connection of its own.
+    // The background thread releases the lock over its own connection.
     let key = guard.key().to_owned();
     drop(guard);
     eventually("the release", || !server.exists(&key)).await;
@@ -124,7 +124,7 @@ async fn certificate_name_applies_to_servers_reached_by_ip_address() {
         let guard = locker.mutex(cluster.key_at(node)).lock().await.unwrap();
         guard.unlock().await.unwrap();
     }
-    // The name of a host is checked as ever.
+    // A hostname is still verified as usual.
     let by_name = urls[0].replace("127.0.0.1", "localhost");
     let error = builder.cluster([by_name]).await.expect_err("another name");
     assert!(matches!(error, Error::Refused { .. }), "{error:?}");
@@ -152,7 +152,8 @@ async fn a_ca_certificate_used_by_a_server_is_refused_with_a_fix() {
     }
 }
 
-/// What a child process does: the system's authorities are named by its environment.
+/// Selects what a child process does. The child's environment specifies the system's root
+/// certificates.
 const SCENE: &str = "REDLEASE_TEST_SCENE";
 const URL: &str = "REDLEASE_TEST_URL";
 const ROOT: &str = "REDLEASE_TEST_ROOT";

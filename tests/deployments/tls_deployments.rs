@@ -12,7 +12,7 @@ use testkit::{
 
 use crate::tls::{ATTEMPTS, SOON, text, trusting, with_client};
 
-/// Connecting is refused at once, and the error says why.
+/// Asserts that connecting is refused promptly, with an error that mentions `why`.
 async fn assert_refused(connect: impl AsyncFn() -> Result<Locker, Error>, why: &str) {
     for _ in 0..ATTEMPTS {
         let began = Instant::now();
@@ -153,7 +153,7 @@ async fn sentinels_work_with_mutual_tls() {
     guard.unlock().await.unwrap();
 }
 
-/// The sentinels are asked in plain text, the master with TLS.
+/// The connections to the sentinels use plaintext, and those to the master use TLS.
 #[tokio::test]
 async fn a_tls_master_is_found_through_plaintext_sentinels() {
     let authority = Authority::new();

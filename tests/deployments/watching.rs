@@ -17,7 +17,8 @@ fn set_holder(server: &Server, key: &str, owner: &str) {
     server.command::<()>(&["SET", key, &value, "EX", "86400"]);
 }
 
-/// Asserts that a watch soon names each of a few holders, after `before` has run.
+/// Asserts that a watch promptly reports each of several holders. Calls `before` ahead of each
+/// change.
 async fn assert_follows(watch: &mut Watch, server: &Server, key: &str, before: impl Fn()) {
     let mut delays = Delays::default();
     for _ in 0..3 {
@@ -46,12 +47,12 @@ async fn a_thousand_watches_share_their_requests_until_the_last_is_dropped() {
         let watches = watches.iter_mut();
         join_all(watches.map(|watch| until_owner(watch, Some(&owner)))).await;
     }
-    // Long enough for three requests of a watch that polls.
+    // Long enough for a polling watch to send three requests.
     sleep(Duration::from_secs(1)).await;
     let requests = scripts(&server) - before;
     let checks = began.elapsed().as_secs() / 3;
-    // The first observation, those for watches that arrive during it, and two that a loaded machine may have
-    // repeated. Each that finds something new takes two requests.
+    // Allow for the first observation, those for watches that arrive during it, and two that a
+    // loaded machine may have repeated. Each one that finds a change takes two requests.
     assert!(
         requests <= 2 * (3 + arrivals + CHANGES) + checks,
         "{requests}"
@@ -164,8 +165,8 @@ async fn a_guard_is_checked_when_a_watch_does_not_see_it() {
     }
 }
 
-/// Starts thousands of followers on a store that does not reply. Returns them with the number of requests
-/// that they have sent at once.
+/// Starts thousands of followers on a store that does not reply. Returns them along with the number
+/// of requests that they have in flight.
 async fn pile_up<T>(store: &InMemory, follow: impl Fn(Lock) -> T) -> (Vec<T>, usize) {
     const PILE: usize = 5_000;
     let locker = store.locker();
@@ -173,7 +174,7 @@ async fn pile_up<T>(store: &InMemory, follow: impl Fn(Lock) -> T) -> (Vec<T>, us
     let locks = (0..PILE).map(|number| locker.mutex(number.to_string()));
     let followers = locks.map(follow).collect();
     sleep(Duration::from_millis(10)).await;
-    // Each request that was not sent has left a fault for one of these.
+    // Each request that was not sent leaves an injected fault for one of these calls to consume.
     let lock = locker.mutex("other");
     let calls = (0..PILE).filter_map(|_| tokio::task::unconstrained(lock.holder()).now_or_never());
     (followers, calls.count())
@@ -206,7 +207,7 @@ async fn thousands_of_campaigns_send_a_few_requests_at_a_time() {
 #[tokio::test]
 async fn a_watch_notices_an_expiry_before_redis_deletes_the_key() {
     let server = Server::start();
-    // With so many other keys that expire, Redis seldom comes across ours by itself.
+    // With this many other expiring keys, Redis rarely finds and expires ours on its own.
     let fill = "for i = 1, 20000 do redis.call('SET', 'other:' .. i, '', 'EX', 600) end";
     server.command::<()>(&["EVAL", fill, "0"]);
     let lock = connect(&server).await.mutex(unique_key());
@@ -345,8 +346,8 @@ async fn a_guard_notices_a_theft_immediately_while_its_key_is_watched() {
     let before = server.calls("hdel");
     let guard = lock.clone().owner("me").lock().await.unwrap();
     until_owner(&mut watch, Some("me")).await;
-    // The watch has sent one `HDEL`, and the guard's first check sends another. After that check, a theft is
-    // noticed by a push or not at all.
+    // The watch has sent one `HDEL`, and the guard's first check sends another. After that check, a
+    // theft is noticed by a push or not at all.
     eventually("the first check", || server.calls("hdel") >= before + 2).await;
     set_holder(&server, lock.key(), "thief");
     within(DEADLINE, "the loss", guard.lost().cancelled()).await;

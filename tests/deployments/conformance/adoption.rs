@@ -11,7 +11,7 @@ use crate::conformance::stores::Backend;
 
 const TTL: Duration = Duration::from_secs(30);
 
-/// One of each kind that has a single key.
+/// Returns one lock of each single-key kind.
 fn locks(locker: &Locker) -> [Lock; 4] {
     [
         locker.mutex(unique_key()),
@@ -42,7 +42,7 @@ pub async fn a_lease_can_be_adopted_by_another_locker(b: Backend) {
         assert!(matches!(again, Err(Error::Lost(_))), "{again:?}");
         guard.unlock().await.unwrap();
         assert!(lock.holder().await.unwrap().is_none());
-        // What it weighed is free as well.
+        // Its permits have been released too.
         let free = timeout(DEADLINE, lock.lock()).await.expect("in time");
         free.unwrap().unlock().await.unwrap();
     }
@@ -82,7 +82,7 @@ pub async fn a_downgraded_writer_is_adopted_as_a_reader(b: Backend) {
 }
 
 pub async fn unlock_after_keeps_the_lock_taken_until_the_delay_has_elapsed(b: Backend) {
-    // So long that a slow machine has not used it up at the first look.
+    // Long enough not to have elapsed by the first check, even on a slow machine.
     const LATER: Duration = Duration::from_secs(2);
     let check = async |lock: Lock| {
         let guard = lock.lock().await.unwrap();

@@ -141,7 +141,7 @@ pub async fn a_term_lasts_while_it_is_renewed(b: Backend) {
         tokio::time::sleep(ttl / 10).await;
         term.renew().await.unwrap();
     }
-    // The work hangs.
+    // Simulate work that hangs.
     within(DEADLINE, "the end", term.ended().cancelled()).await;
     let next = elected(&campaign).await;
     assert_lost(term.renew().await, LostReason::Expired);
@@ -152,7 +152,8 @@ pub async fn a_term_commits_until_it_ends(b: Backend) {
     let key = unique_key();
     let mut count = redis::pipe();
     count.incr(format!("{{{key}}}:count"), 1);
-    // The same label, so the second gets the lock by hand-over, with the value of the first.
+    // Both use the same label, so the second gets the lock by handover and keeps the first one's
+    // value.
     let lock = b.lock(&b.one, &key).ttl(DAY).handover_for(DAY);
     let first = lock.campaign();
     let term = elected(&first).await;

@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use crate::conformance::stores::Backend;
 
-/// The ways in which a holder gives up a lock.
+/// The ways in which a holder can give up a lock.
 #[derive(Clone, Copy, Debug)]
 enum Ending {
     Drop,
@@ -47,7 +47,7 @@ impl Ending {
     }
 }
 
-/// A waker that runs a function, and sends the result.
+/// A waker that calls a function and sends the result to a channel.
 struct Observer<F, T>(Mutex<F>, mpsc::Sender<T>);
 
 impl<F: FnMut() -> T, T> Wake for Observer<F, T> {
@@ -56,7 +56,7 @@ impl<F: FnMut() -> T, T> Wake for Observer<F, T> {
     }
 }
 
-/// Ends `guard` by `end`. Returns what `observe` saw at the moment at which the token fired.
+/// Passes `guard` to `end`, and returns what `observe` saw at the moment the token fired.
 async fn observe_end<T: Send + 'static>(
     guard: LockGuard,
     end: impl AsyncFnOnce(LockGuard),
@@ -73,7 +73,8 @@ async fn observe_end<T: Send + 'static>(
     seen.try_recv().expect("the token has fired")
 }
 
-/// Ends `guard` by `end`, and asserts that the token fires while Redis still has the guard's value.
+/// Passes `guard` to `end`, and asserts that the token fires while Redis still has the guard's
+/// value.
 async fn assert_fires_first(guard: LockGuard, observer: &Lock, end: impl AsyncFnOnce(LockGuard)) {
     let value = guard.value().as_bytes().to_vec();
     let observer = blocking::Lock::from(observer.clone());
@@ -107,7 +108,7 @@ pub async fn ended_fires_before_a_local_waiter_gets_the_lock(b: Backend) {
             assert!((&mut waiter).now_or_never().is_none());
             waiter
         };
-        // With a waiter behind it, the second holder can hand its lease on without a request.
+        // With a waiter behind it, the second holder can hand over its lease without a request.
         let first = lock.lock().await.unwrap();
         let (second, mut third) = (waiter(), waiter());
         drop(first);

@@ -14,7 +14,7 @@ const HOUR: Duration = Duration::from_secs(60 * 60);
 /// Long enough for a loaded machine to get from the grant to the extension.
 const SHORT_TTL: Duration = Duration::from_secs(1);
 
-/// For how long the store keeps the lock.
+/// Returns the lock's remaining TTL in the store.
 async fn stored_ttl(lock: &Lock) -> Duration {
     let holder = lock.holder().await.unwrap().expect("it is held");
     holder.ttl.expect("it expires")

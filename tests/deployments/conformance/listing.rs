@@ -9,7 +9,7 @@ use tokio::time::{sleep, timeout};
 use crate::common::waiters::{TTL, done, wait_for};
 use crate::conformance::stores::Backend;
 
-/// Redis counts in milliseconds, by two readings of its clock.
+/// Redis measures in whole milliseconds, using two readings of its clock.
 const SLACK: Duration = Duration::from_millis(100);
 
 fn names(locks: &[LockInfo]) -> Vec<&str> {

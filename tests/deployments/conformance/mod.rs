@@ -14,7 +14,7 @@ pub mod stores;
 mod wait_limit;
 mod watch;
 
-/// Cases about a primitive, over stores.
+/// Generates a test for each case on each store, for one kind of lock.
 macro_rules! suite {
     ($name:ident: $primitive:ident [$($(#[$attribute:meta])* $store:ident)*] $cases:tt) => {
         mod $name {
@@ -34,7 +34,7 @@ macro_rules! suite {
     };
 }
 
-/// What holds for each lock that one holder has at a time.
+/// Generates the cases that apply to every exclusive lock.
 macro_rules! one_holder {
     ($name:ident: $primitive:ident $stores:tt) => {
         suite! {
@@ -114,7 +114,7 @@ one_holder! {
     ]
 }
 
-// How a server is reached makes no difference to what its scripts do.
+// The scripts behave the same regardless of how the server is reached.
 one_holder! { writer: Writer [tcp memory] }
 one_holder! { permit: Permit [tcp memory] }
 one_holder! { all: All [tcp memory quorum cluster] }

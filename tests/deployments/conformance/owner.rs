@@ -10,7 +10,7 @@ use tokio::time::timeout;
 
 use crate::conformance::stores::Backend;
 
-/// Asserts that each key of the lock is held under this label.
+/// Asserts that every key of the lock is held with this owner label.
 async fn assert_held_by(lock: &Lock, label: &str) {
     let holders = lock.holders().await.unwrap().holders;
     let owners: Vec<_> = holders.iter().map(|one| one.owner.as_deref()).collect();
@@ -23,7 +23,7 @@ pub async fn a_lock_is_held_under_its_own_label(b: Backend) {
     let guard = plain.clone().owner("10.0.0.7:80").lock().await.unwrap();
     assert_held_by(&plain, "10.0.0.7:80").await;
 
-    // A waiter in Redis is granted the lock under its label.
+    // A waiter in Redis is granted the lock with its own label.
     let other = b.lock(&b.other, &key).owner("job 8");
     let waiter = tokio::spawn(async move { other.lock().await });
     let queued = async {

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 
 use crate::conformance::stores::Backend;
 
-/// Waits for a lock in a task of its own.
+/// Spawns a task that waits for the lock.
 fn wait_for(lock: &Lock) -> JoinHandle<LockGuard> {
     let lock = lock.clone();
     tokio::spawn(async move { lock.lock().await.expect("a guard") })
@@ -22,7 +22,7 @@ async fn done<T>(task: JoinHandle<T>) -> T {
     end.expect("in time").expect("no panic")
 }
 
-/// Waits until so many are in the queue.
+/// Waits until the queue has `count` waiters.
 async fn until_waiting(lock: &Lock, count: u64) {
     let until = Instant::now() + DEADLINE;
     while lock.holders().await.expect("an answer").waiting != count {
@@ -162,7 +162,8 @@ pub async fn workers_with_a_locker_and_a_permit_each_are_never_refused(b: Backen
     assert_workers_are_never_refused(&[&b.one, &b.other]).await;
 }
 
-/// Runs a worker for each locker, on a semaphore that has exactly as many permits as they need together.
+/// Runs a worker for each locker, on a semaphore that has exactly as many permits as they need
+/// together.
 async fn assert_workers_are_never_refused(lockers: &[&Locker]) {
     const ROUNDS: usize = 200;
     let handover = Duration::from_millis(10);
@@ -314,7 +315,7 @@ pub async fn permits_that_are_not_renewed_expire(b: Backend) {
     let (ttl, key) = (Duration::from_millis(300), unique_key());
     let dead = b.one.permits(&key, 3, 4).ttl(ttl).auto_renew(false);
     let dead = acquire(&dead).await;
-    // Somebody else's renewals do not keep it (P9).
+    // Another holder's renewals do not keep the dead holder's lease alive (P9).
     let alive = b.other.permit(&key, 4).ttl(DEADLINE);
     let alive = acquire(&alive.renew_every(Duration::from_millis(30))).await;
     let next = acquire(&b.other.permits(&key, 3, 4)).await;

@@ -14,31 +14,32 @@ use testkit::{Launch, Tls};
 
 use crate::deployment_urls::hosts;
 
-/// Lockers that know nothing of each other but share a store.
+/// Two independent lockers that share a store.
 pub struct Backend {
     pub one: Locker,
     pub other: Locker,
-    /// What the cases are about.
+    /// The kind of lock under test.
     pub primitive: Primitive,
-    /// A quorum's calls return when a majority has replied. The other servers may be behind.
+    /// On a quorum, calls return as soon as a majority has replied, so the other servers may lag
+    /// behind.
     pub is_quorum: bool,
-    /// What ends with the case.
+    /// Keeps the servers running until the case ends.
     _servers: Box<dyn Any + Send + Sync>,
 }
 
-/// What has one holder at a time.
+/// A kind of exclusive lock.
 #[derive(Clone, Copy)]
 pub enum Primitive {
     Mutex,
     Writer,
-    /// The only one there is.
+    /// A semaphore's only permit.
     Permit,
-    /// The key and another.
+    /// A multi-key lock on the given key and one other.
     All,
 }
 
 impl Backend {
-    /// This locker's handle on a key.
+    /// Returns the lock under test for `key` on `locker`.
     pub fn lock(&self, locker: &Locker, key: &str) -> Lock {
         match self.primitive {
             Primitive::Mutex => locker.mutex(key),
@@ -53,7 +54,8 @@ impl Backend {
         self.lock(locker, key).into()
     }
 
-    /// Acquires a lock whose release has returned: by one try, unless a server may still have the key.
+    /// Acquires a lock whose release has returned. Makes a single attempt, except on a quorum,
+    /// where a server may still have the key.
     pub async fn try_after_release(&self, lock: &Lock) -> Option<LockGuard> {
         if self.is_quorum {
             lock.try_lock_for(DEADLINE).await.unwrap()
@@ -62,7 +64,7 @@ impl Backend {
         }
     }
 
-    /// Runs a case of the blocking API, on a thread without a runtime.
+    /// Runs a case for the blocking API on a thread without a runtime.
     pub async fn without_async(self, case: impl FnOnce(&Self) + Send + 'static) {
         let thread = std::thread::spawn(move || case(&self));
         let joined = tokio::task::spawn_blocking(|| thread.join()).await;
@@ -85,7 +87,8 @@ impl Backend {
     }
 }
 
-/// Servers that take long to start. The cases that run at a time share them; the last one ends them.
+/// Servers that are slow to start. Concurrent cases share them, and the last one to finish shuts
+/// them down.
 struct Shared<T>(Mutex<Weak<T>>);
 
 impl<T> Shared<T> {
@@ -125,7 +128,7 @@ pub async fn unix_socket() -> Option<Backend> {
     Backend::of(server, async || Locker::connect(&url).await).await
 }
 
-/// None, which is said, where the server is built without TLS.
+/// Reports a skip and returns `None` if the server was built without TLS.
 #[cfg(any(feature = "tls", feature = "tls-aws-lc-rs"))]
 pub async fn tls() -> Option<Backend> {
     let authority = Authority::new();
@@ -217,14 +220,14 @@ pub async fn memory() -> Option<Backend> {
     Backend::of((), async || Ok(store.locker())).await
 }
 
-/// A handshake takes its time in a build for tests.
+/// Uses a long timeout, because handshakes are slow in a test build.
 #[cfg(any(feature = "tls", feature = "tls-aws-lc-rs"))]
 fn trusting(root: &str) -> redlease::Builder {
     let builder = Locker::builder().command_timeout(DEADLINE);
     builder.root_certificates(root)
 }
 
-/// A cluster of which no case loses a server.
+/// Options for a cluster in which no case takes a node down.
 fn three_masters() -> ClusterOptions {
     ClusterOptions {
         replicas: 0,
@@ -233,7 +236,7 @@ fn three_masters() -> ClusterOptions {
     }
 }
 
-/// Sentinels that do not take a master for down because the machine is busy.
+/// Options for sentinels that do not mark a master as down just because the machine is busy.
 fn without_failovers() -> SentinelOptions {
     SentinelOptions {
         down_after: DEADLINE,

@@ -58,7 +58,8 @@ pub async fn an_expired_blocking_wait_limit_returns_taken(b: Backend) {
             &key,
         );
         guard.unlock().unwrap();
-        // Not one try: the waiter that gave up leaves the queue in the background.
+        // A single attempt could fail, because the waiter that gave up leaves the queue in the
+        // background.
         lock.wait_limit(DEADLINE).run_checked(|_| ()).unwrap();
     })
     .await;

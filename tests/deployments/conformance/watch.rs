@@ -60,7 +60,7 @@ pub async fn a_watch_sees_a_lease_expire(b: Backend) {
     let mut delays = Delays::default();
     for _ in 0..3 {
         let guard = lock.lock().await.unwrap();
-        // On a slow machine the watch may miss so short a lease.
+        // On a slow machine, the watch may miss such a short lease.
         let seen = until_owner(&mut watch, guard.value().rsplit(':').next());
         if guard.run_until_lost(seen).await.is_ok() {
             guard.lost().cancelled().await;
@@ -94,7 +94,8 @@ pub async fn renewals_waiters_and_handovers_are_not_reported_as_changes(b: Backe
     poll_pending(&mut next);
     drop(guard);
     let next = next.await.unwrap();
-    // Not every store and kind of lock hands over. Of several keys, some may be acquired anew.
+    // Not every store and kind of lock supports handover. A multi-key lock may reacquire some of
+    // its keys.
     if next.value() == value && next.keys().len() == 1 {
         let now = timeout(moment, watch.changed()).await;
         assert!(now.is_err(), "{now:?}");
@@ -115,7 +116,7 @@ pub async fn a_slow_or_cancelled_watch_gets_the_latest_holders(b: Backend) {
     until_owner(&mut quick, Some("first")).await;
     first.unlock().await.unwrap();
     let last = holder("last").lock().await.unwrap();
-    // Each key is observed by itself, so some may still show the first holder, or none.
+    // Each key is observed separately, so some may still show the first holder, or no holder.
     let mut keys_of_last = 0;
     while keys_of_last < last.keys().len() {
         let now = within(DEADLINE, "the holders change", quick.changed()).await;
@@ -187,7 +188,7 @@ pub async fn a_watch_sees_each_reader_and_a_downgrade(b: Backend) {
     assert_eq!(next().await, [Reader]);
     let _reader = b.other.reader(&key).ttl(TTL).lock().await.unwrap();
     assert_eq!(next().await, [Reader, Reader]);
-    // The holders are listed in the order in which their leases end, which this changes.
+    // Holders are listed in order of expiry, and this renewal changes that order.
     writer.renew().await.unwrap();
     assert!(timeout(Duration::from_millis(300), next()).await.is_err());
     drop(writer);

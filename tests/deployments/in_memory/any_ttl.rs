@@ -1,4 +1,5 @@
-//! A lock is kept with any TTL, however it was acquired. In memory, with a paused clock.
+//! A lock stays held with any TTL, regardless of how it was acquired. These tests use the in-memory
+//! store and a paused clock.
 
 use std::time::Duration;
 
@@ -12,7 +13,8 @@ const KEY: &str = "report";
 const MILLISECOND: Duration = Duration::from_millis(1);
 const MIN_TTL: Duration = Duration::from_millis(100);
 const MAX_TTL: Duration = Duration::from_secs(365 * 24 * 60 * 60);
-/// By then a lock that was waited for has had its first renewal, which the guide puts at 50 ms.
+/// By this time, a lock that was acquired after waiting has had its first renewal, which the guide
+/// says happens at 50 ms.
 const FIRST_RENEWAL: Duration = Duration::from_millis(55);
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -27,9 +29,9 @@ enum Kind {
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Acquired {
     AtOnce,
-    /// From a holder of another process.
+    /// After waiting for a holder in another process.
     AfterWait,
-    /// From a holder of the same process, which has waited for it.
+    /// By handover from a holder in the same process, which itself had to wait.
     ByHandOver,
     ByAdoption,
 }
@@ -40,11 +42,11 @@ struct Case {
     acquired: Acquired,
     ttl: Duration,
     renew_every: Option<Duration>,
-    /// For how long a call waits, if it does.
+    /// How long the call waits, if it has to.
     wait: Duration,
-    /// From the first renewal until the outage.
+    /// The time from the first renewal to the outage.
     outage_after: Duration,
-    /// By how much the lease is extended after that outage.
+    /// How much the lease is extended by after the outage.
     extension: Duration,
 }
 
@@ -83,7 +85,7 @@ fn case() -> impl Strategy<Value = Case> {
     );
     let cases = parts.prop_map(|parts| {
         let (kind, acquired, ttl, renew_share, wait, outage_share, extension_in_ttls) = parts;
-        // The rest is for the timers, which have a resolution of a millisecond.
+        // Leave some slack for the timers, which have a resolution of one millisecond.
         let longest = lease_time(ttl) - 5 * MILLISECOND;
         let renew_every = renew_share.map(|share| longest.mul_f64(share).max(MILLISECOND));
         Case {
@@ -102,7 +104,7 @@ fn case() -> impl Strategy<Value = Case> {
     })
 }
 
-/// Each order of magnitude is as likely as any other.
+/// Generates TTLs so that every order of magnitude is equally likely.
 fn ttl() -> impl Strategy<Value = Duration> {
     let logarithm = |ttl: Duration| (ttl.as_millis() as f64).ln();
     let between = logarithm(MIN_TTL)..logarithm(MAX_TTL);
@@ -110,7 +112,7 @@ fn ttl() -> impl Strategy<Value = Duration> {
     prop_oneof![1 => Just(MIN_TTL), 18 => between, 1 => Just(MAX_TTL)]
 }
 
-/// The TTL less the margin of P3.
+/// Returns the TTL minus the safety margin from P3.
 fn lease_time(ttl: Duration) -> Duration {
     ttl - ttl / 100 - 2 * MILLISECOND
 }
@@ -195,7 +197,7 @@ impl Case {
         }
     }
 
-    /// A lock that cannot be held beside that of this case.
+    /// Returns a lock that conflicts with this case's lock.
     fn rival(self, locker: &Locker) -> Lock {
         match self.kind {
             Kind::Mutex | Kind::All => locker.mutex(KEY),
@@ -204,23 +206,24 @@ impl Case {
         }
     }
 
-    /// How much is left of the lease when a renewal is due.
+    /// Returns how much of the lease is left when a renewal is due.
     fn reserve(self) -> Duration {
         lease_time(self.ttl) - self.renew_every.unwrap_or(self.ttl / 3)
     }
 
-    /// The outage that a lease survives of which so much is `left`. For the reserve of a TTL of 1, 10 and
-    /// 60 s, this is no less than the figure in `docs/choosing.md`.
+    /// Returns the longest outage that a lease survives with `left` remaining. For the reserve of a
+    /// 1, 10 or 60 s TTL, this is at least the figure in `docs/choosing.md`.
     fn outage_within(self, left: Duration) -> Duration {
         let last_retry = self.ttl / 200 + 5 * MILLISECOND;
         left.saturating_sub(last_retry)
     }
 
-    /// Lets `time` pass, unless the guard is lost. The clock jumps from one renewal to the next,
-    /// because the watchdog wakes up at least once a second, which is too often for years.
+    /// Advances the clock by `time`, or until the guard is lost. The clock jumps from one renewal
+    /// to the next, because the watchdog wakes up at least once a second, which is too often to
+    /// simulate years.
     async fn hold(self, guard: &LockGuard, time: Duration) {
         let end = Instant::now() + time;
-        // No renewal is late by more than a jump.
+        // A renewal is late by at most one jump.
         let shortest_jump = (self.ttl / 400).min(self.reserve() / 4);
         while Instant::now() < end && !guard.is_lost() {
             let until_renewal = guard.remaining().saturating_sub(self.reserve());
@@ -230,7 +233,8 @@ impl Case {
     }
 }
 
-/// Lets at least a millisecond pass. The watchdog does what is due in the last one.
+/// Advances the clock by at least a millisecond. The watchdog runs whatever is due during the last
+/// millisecond.
 async fn pass(time: Duration) {
     advance(time.saturating_sub(MILLISECOND)).await;
     sleep(MILLISECOND).await;

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 use super::*;
 
 const SECOND: Duration = Duration::from_secs(1);
-/// By default.
+/// The default TTL.
 const TTL: Duration = Duration::from_secs(10);
 const OUTAGE_LIMIT: Duration = Duration::from_secs(10);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(1);
@@ -157,12 +157,12 @@ async fn run_does_not_wait_for_the_release_of_a_lease_lost_in_an_outage() {
     assert!(matches!(outcome, Err(Error::Lost(_))), "{outcome:?}");
     assert!(late < SECOND / 10, "{late:?}");
 
-    // What was left of it is released when the store is back.
+    // Whatever is left of the lock is released once the store is available again.
     store.set_available(true);
     until_free(&lock).await;
 }
 
-/// In the end: a release may be under way.
+/// Waits for the lock to be free, since a release may still be in flight.
 async fn until_free(lock: &Lock) {
     let guard = done("it is free", lock.lock()).await.unwrap();
     guard.unlock().await.unwrap();
@@ -215,7 +215,7 @@ async fn p4_a_removed_key_is_reported_lost_immediately() {
         done("the loss is told", held.lost().cancelled()).await;
         assert_eq!(held.lost_reason(), Some(LostReason::Removed));
         assert!(matches!(held.unlock().await, Err(Error::Lost(_))));
-        // What it held besides is freed in the background.
+        // Any other keys that it held are released in the background.
         until_free(&other).await;
     }
     assert!(!store.remove("nobody's"));

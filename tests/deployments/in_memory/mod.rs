@@ -34,7 +34,7 @@ async fn is_free(lock: &Lock) -> bool {
     lock.try_lock().await.unwrap().is_some()
 }
 
-/// So many wait in the queue.
+/// Waits until the queue has `count` waiters.
 async fn until_waiting(lock: &Lock, count: u64) {
     let waiting = async {
         while lock.holders().await.unwrap().waiting != count {
@@ -44,7 +44,7 @@ async fn until_waiting(lock: &Lock, count: u64) {
     done(&format!("{count} wait"), waiting).await;
 }
 
-/// Nobody holds it, and nobody waits.
+/// Waits until the lock has no holders and no waiters.
 async fn until_unused(lock: &Lock) {
     until_waiting(lock, 0).await;
     let held = async {
@@ -55,7 +55,7 @@ async fn until_unused(lock: &Lock) {
     done("it is free", held).await;
 }
 
-/// One of each primitive that one holder has at a time.
+/// Returns one exclusive lock of each kind.
 fn exclusive_locks(locker: &Locker) -> [Lock; 4] {
     [
         locker.mutex("mutex"),

@@ -207,7 +207,7 @@ async fn a_store_created_before_the_pause_uses_the_system_clock() {
     assert!(held.remaining() > TTL / 2);
 }
 
-/// A guard may go to another thread, and outlive the runtime.
+/// A guard may be moved to another thread and outlive the runtime.
 #[test]
 fn a_guard_outlives_the_runtime_of_its_test() {
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -244,7 +244,7 @@ async fn p12_a_guard_can_be_dropped_in_a_thread_local_destructor() {
     let held = locker.mutex(KEY).lock().await.unwrap();
     let keeper = thread::spawn(move || {
         KEPT.set(Some(held));
-        // The runtime's own variable is made after ours, and goes before it.
+        // The runtime's thread-local is initialized after ours, so it is destroyed first.
         KEPT.with_borrow(|held| assert!(held.as_ref().is_some_and(|held| !held.is_lost())));
     });
     keeper.join().unwrap();

@@ -11,7 +11,8 @@ use tokio::time::timeout;
 
 use super::*;
 
-/// Takes locks of this weight in turn, on several threads: never more than `limit` at a time.
+/// Contends for the weighted locks from several threads, and asserts that the total weight held
+/// never exceeds `limit`.
 async fn contend(locks: Vec<(Lock, u64)>, limit: u64) {
     let used = Arc::new(AtomicU64::new(0));
     let contender = |(lock, weight): (Lock, u64)| {
@@ -66,7 +67,7 @@ async fn close_fails_waiters_and_ends_guards() {
         wait_for(&locker.writer(KEY)),
         wait_for(&reader),
     ];
-    // The first two wait in the queue, and the others behind them in the process.
+    // The first two wait in the store's queue, and the rest wait behind them in the local queue.
     until_waiting(&reader, 2).await;
     locker.close(DEADLINE).await.unwrap();
     for waiter in waiting {
@@ -129,7 +130,7 @@ async fn local_writer_handovers_yield_to_a_reader_after_the_window() {
     drop(first);
     let second = guard(second).await;
     assert_eq!(second.value(), value, "handed on");
-    // Writers come without end: each lets the next wait before it lets go.
+    // Keep writers coming: each one releases the lock only once the next is waiting.
     let waiting = wait_for(&reader);
     until_waiting(&reader, 1).await;
     let mut held = second;
@@ -141,7 +142,7 @@ async fn local_writer_handovers_yield_to_a_reader_after_the_window() {
             tokio::task::yield_now().await;
             held = match timeout(window, next).await {
                 Ok(next) => next.unwrap().unwrap(),
-                // The reader has it, and the writer waits.
+                // The reader has the lock, and the writer is waiting.
                 Err(_) => break,
             };
         }
@@ -150,7 +151,7 @@ async fn local_writer_handovers_yield_to_a_reader_after_the_window() {
     drop(guard(waiting).await);
 }
 
-/// Gives a waiter of this process, which nothing tells of, the time to arrive.
+/// Gives a local waiter time to join the queue, since there is no way to observe that.
 async fn let_waiter_enqueue() {
     for _ in 0..10 {
         tokio::task::yield_now().await;
@@ -185,7 +186,7 @@ async fn p13_an_outage_is_forgotten_when_the_reader_that_saw_it_has_given_up() {
     pause().await;
     let reader = wait_for(&locker.reader(KEY));
     pause().await;
-    // The second writer holds the lock, and the reader behind it begins to wait in the store.
+    // The second writer holds the lock, and the reader behind it starts waiting in the store.
     drop(first);
     let second = second.await.unwrap().unwrap();
     pause().await;

@@ -6,10 +6,10 @@ use std::time::Duration;
 use redlease::{Error, LockGuard, Locker, blocking};
 use testkit::{DEADLINE, Proxy, Server, Servers, eventually, unique_key};
 
-/// So long that nothing expires while a test looks.
+/// Long enough that nothing expires during a test.
 const TTL: Duration = Duration::from_secs(600);
 
-/// A proxy in front of each server, and a locker that uses the proxies.
+/// Returns a proxy in front of each server, and a locker that connects through them.
 async fn through_proxies(servers: &[&Server]) -> (Vec<Proxy>, Locker) {
     let ports = servers.iter().map(|server| server.port);
     let proxies: Vec<_> = ports.map(Proxy::in_front_of).collect();
@@ -23,8 +23,8 @@ async fn connect_with_long_timeout(urls: impl IntoIterator<Item = String>) -> Lo
     builder.quorum(urls).await.unwrap()
 }
 
-/// Whether a process with the second list is kept out by a holder with the first list, whichever
-/// smallest majority the holder reaches.
+/// Returns whether a holder that uses the first server list excludes a contender that uses the
+/// second, for every minimal majority that the holder might reach.
 async fn excludes(servers: &Servers, holder: &[usize], contender: &[usize]) -> bool {
     let contender =
         connect_with_long_timeout(contender.iter().map(|&index| servers.0[index].url())).await;
@@ -40,7 +40,8 @@ async fn excludes(servers: &Servers, holder: &[usize], contender: &[usize]) -> b
         let key = unique_key();
         let _guard = locker.mutex(&key).ttl(TTL).lock().await.unwrap();
         let lock = contender.mutex(&key).ttl(TTL);
-        // An attempt does not wait long for a server that could tip the balance, so several are made.
+        // Try several times, because an attempt does not wait long for a server that could cast the
+        // deciding vote.
         for _ in 0..5 {
             if lock.try_lock().await.unwrap().is_some() {
                 return false;
@@ -73,7 +74,7 @@ async fn lists_that_differ_by_two_steps_do_not_exclude_each_other() {
     assert!(!excludes(&servers, &[0, 1, 2], &[0, 1, 3]).await);
 }
 
-/// With one server left, the guard must not be renewed any more.
+/// Asserts that the guard is lost once only one server is left to renew it.
 async fn assert_lost_without(link: &Proxy, guard: &LockGuard) {
     link.refuse();
     let lost = tokio::time::timeout(DEADLINE, guard.lost().cancelled()).await;
@@ -117,7 +118,7 @@ async fn p2_a_name_that_moves_to_another_server_of_the_quorum_no_longer_counts()
     links[2].cut();
     assert_lost_without(&links[1], &guard).await;
 
-    // Both names count again when they lead to servers of their own.
+    // Both names count again once they point to different servers.
     links[2].redirect_to(servers.0[2].port);
     links[2].cut();
     links[0].cut();
@@ -160,7 +161,7 @@ async fn a_master_and_its_replicas_are_refused_on_connecting() {
     let lazy = builder.quorum_lazily(&urls).unwrap();
     assert_names_a_replica(&lazy.mutex("k").try_lock().await.unwrap_err());
 
-    // One replica is a minority.
+    // A single replica is only a minority.
     let () = replicas[0].command(&["REPLICAOF", "NO", "ONE"]);
     drop(
         connect_with_long_timeout(urls)

@@ -39,13 +39,13 @@ async fn acquire_renew_and_release_each_cost_one_request_per_server() {
             servers.with_key(lock.key()) == 3
         })
         .await;
-        // The slowest server's answer is in, too.
+        // This ensures that the slowest server's reply has arrived too.
         guard.renew().await.unwrap();
         guard.unlock().await.unwrap();
-        // The slowest server is told behind the scenes.
+        // The release reaches the slowest server in the background.
         eventually("all are free", || servers.with_key(lock.key()) == 0).await;
     };
-    // A lock that is held for more than 50 ms is looked at, however many steps it takes.
+    // Exclude the check that is sent for any lock held for more than 50 ms.
     let steps = |server: &Server| scripts(server) as i64 - tracked(server) as i64;
     cycle().await;
     let before: Vec<_> = servers.0.iter().map(steps).collect();
@@ -55,7 +55,7 @@ async fn acquire_renew_and_release_each_cost_one_request_per_server() {
     locker.close(DEADLINE).await.unwrap();
     for (server, before) in servers.0.iter().zip(before) {
         let calls = steps(server) - before;
-        // A release that finds a request under way is followed by a second one, now and then.
+        // Occasionally, a release overlaps with a request in flight, and a second release follows.
         assert!(calls <= 3 * CYCLES + CYCLES / 4, "{calls}");
     }
 }
@@ -136,7 +136,7 @@ async fn p10_a_cancelled_acquire_leaves_no_key() {
     for server in &servers.0[1..] {
         server.thaw();
     }
-    // What the others were sent runs now: the acquire, and behind it the release.
+    // The requests sent to the other servers run now: first the acquire, then the release.
     eventually("all have run what they were sent", || {
         servers.0[1..].iter().all(|server| {
             let calls = server.calls("evalsha") + server.calls("eval");
@@ -350,7 +350,7 @@ async fn p2_one_server_under_two_names_counts_once() {
     guard.unlock().await.unwrap();
     servers.0[1].kill();
     let lock = lock.outage_limit(Duration::ZERO);
-    // The second name is found by opening a connection, for which one call may not have the time.
+    // The alias is only detected when a connection is opened, which may take longer than one call.
     let give_up_at = std::time::Instant::now() + DEADLINE;
     loop {
         let error = lock.try_lock().await.expect_err("one server of two");
@@ -384,7 +384,7 @@ async fn a_release_with_local_waiters_does_not_fire_the_lost_token() {
     tokio::task::yield_now().await;
     let release = std::pin::pin!(guard.unlock());
     let blocked = async {
-        // The request was carried out, and the caller's only thread is busy.
+        // The request has been executed, but the caller's only thread is busy.
         while servers.with_key(lock.key()) > 0 {
             tokio::task::yield_now().await;
         }

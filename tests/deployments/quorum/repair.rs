@@ -6,7 +6,7 @@ use std::time::Duration;
 use redlease::{LockGuard, Locker, LostReason};
 use testkit::{DEADLINE, Proxy, Servers, eventually, unique_key};
 
-/// So long that nothing expires while a test looks.
+/// Long enough that nothing expires during a test.
 const TTL: Duration = Duration::from_secs(600);
 
 fn proxies(servers: &Servers) -> Vec<Proxy> {
@@ -30,7 +30,7 @@ async fn p4_a_repair_does_not_undo_force_release() {
     let holder = Locker::quorum(servers.urls()).await.unwrap();
     let guard = holder.mutex(unique_key()).ttl(TTL).lock().await.unwrap();
     until_everywhere(&servers, &guard).await;
-    // As after an hour of holding.
+    // Simulate a lock that has been held for an hour.
     let owner = format!("{{{}}}:fence-owner", guard.key());
     for server in &servers.0 {
         let () = server.command(&["DEL", &owner]);
@@ -68,7 +68,7 @@ async fn the_holder_after_force_release_is_repaired() {
     assert!(lock.force_release().await.unwrap());
     drop(forced);
     eventually("all are free", || servers.with_key(lock.key()) == 0).await;
-    // The next holder does not get to write anything at this server.
+    // Prevent the next holder from writing anything on this server.
     let () = servers.0[0].command(&["SET", lock.key(), "another"]);
     let guard = lock.lock().await.unwrap();
     let () = servers.0[0].command(&["DEL", lock.key()]);
@@ -76,7 +76,8 @@ async fn the_holder_after_force_release_is_repaired() {
     until_everywhere(&servers, &guard).await;
 }
 
-/// The third server comes back without the key, and the second goes before a renewal has seen that.
+/// The third server comes back without the key, and the second goes down before a renewal has
+/// noticed.
 async fn assert_lock_survives_rolling_restart(take_away: fn(&Proxy)) {
     const SHORT_TTL: Duration = Duration::from_secs(4);
     let servers = Servers::start(3);

@@ -18,7 +18,7 @@ fn builder(replicas: u32) -> Builder {
     Locker::builder().wait_for_replicas(replicas).ttl(TTL)
 }
 
-/// A lock of each kind, under names that begin with `name`. Each excludes a second holder of its
+/// Returns one lock of each kind, with keys that start with `name`. Each conflicts with its
 /// [rival](rivals).
 fn locks(locker: &Locker, name: &str) -> Vec<Lock> {
     vec![
@@ -41,7 +41,8 @@ async fn hold(locks: &[Lock]) -> Vec<LockGuard> {
     guards.into_iter().map(Result::unwrap).collect()
 }
 
-/// Acquires the rivals of held locks. Returns how many of the first guards were still held at that moment.
+/// Acquires the rivals of held locks, and returns how many of the original guards were still held
+/// at that point.
 async fn overlaps(guards: &[LockGuard], rivals: Vec<Lock>) -> usize {
     let overlap = async |(guard, rival): (&LockGuard, Lock)| {
         let second = rival.outage_limit(DEADLINE).lock().await.unwrap();
@@ -87,7 +88,8 @@ async fn p14_sentinel_has_two_holders_without_the_option_and_one_with_it() {
     assert_eq!(overlaps(&unprotected, rivals(&outside, "plain")).await, 5);
     assert_eq!(overlaps(&late, rivals(&outside, "late")).await, 5);
 
-    // With the count of all replicas, locks are granted again when the former master is one of them.
+    // If `wait_for_replicas` counts every replica, locks are only granted again once the old master
+    // has rejoined as a replica.
     let lock = connect("outside", 2).await.mutex("k");
     assert_none_is_granted(vec![lock.clone()]).await;
     network.heal();
@@ -99,14 +101,14 @@ async fn p14_cluster_has_two_holders_without_the_option_and_one_with_it() {
     let network = Network::new();
     let cluster = Cluster::with(&ClusterOptions {
         launch: Launch::default().network(&network),
-        // A master that is cut off goes on serving for this long.
+        // A master that is cut off keeps serving for this long.
         node_timeout: Duration::from_secs(6),
         ..ClusterOptions::default()
     });
     let tag = cluster.key_at(0);
     let name = |name: &str| format!("{{{tag}}}:{name}");
     let connect = async |client: &str, replicas| {
-        // So long that the leases of the former master outlast the failover.
+        // Long enough for the leases on the old master to outlast the failover.
         let builder = builder(replicas).ttl(4 * TTL);
         let urls = network.urls(&cluster.nodes[1..3], client);
         builder.cluster(urls).await.unwrap()
@@ -116,7 +118,7 @@ async fn p14_cluster_has_two_holders_without_the_option_and_one_with_it() {
     let protected = hold(&locks(&waiting, &name("waiting"))).await;
 
     network.partition(&[&cluster.nodes[0]], &["inside"]);
-    // The master renews these leases, but its replica does not learn of it.
+    // The master renews these leases, but the renewals do not reach its replica.
     let renewals = join_all(protected.iter().map(LockGuard::renew));
     let (late, refused) = (name("late"), name("refused"));
     let late_locks: Vec<_> = locks(&plain, &late);

@@ -27,10 +27,10 @@ async fn p14_the_replica_has_each_kind_of_lock_when_it_is_returned() {
 async fn p14_p10_an_unconfirmed_acquire_fails_and_is_undone() {
     let pair = Pair::start();
     let locker = pair.locker().await;
-    // So many that some go in batches.
+    // Enough locks that some are sent in batches.
     let mutexes = (0..20).map(|number| locker.mutex(format!("batch:{number}")));
     let locks: Vec<_> = mutexes.chain(each_kind(&locker)).collect();
-    // The server learns the scripts: it runs no batch before.
+    // Load the scripts first, because the server cannot run a batch without them.
     for guard in join_all(locks.iter().map(Lock::lock)).await {
         guard.unwrap().unlock().await.unwrap();
     }
@@ -113,11 +113,11 @@ async fn p14_an_unconfirmed_renewal_does_not_move_the_deadline() {
     let locker = pair.locker().await;
     let locks = each_kind(&locker);
     let guards = join_all(locks.iter().map(Lock::lock)).await;
-    // A renewal that would not lengthen the key has to write, too.
+    // A renewal must write even if it would not extend the key's TTL.
     let longer = (2 * DAY).as_millis().to_string();
     pair.master.command::<()>(&["PEXPIRE", "mutex", &longer]);
     pair.replica.freeze();
-    // Together, because each call retries for its `outage_limit`.
+    // Run these concurrently, because each call retries until its `outage_limit`.
     let renewals = guards.iter().flatten().map(async |guard| {
         let before = guard.remaining();
         assert_unconfirmed(guard.renew().await);
@@ -143,7 +143,7 @@ async fn p14_unconfirmed_leases_expire_although_the_master_renews_them() {
     let locks: Vec<_> = mutexes.chain(readers).chain(each_kind(&locker)).collect();
     let guards = join_all(locks.iter().map(Lock::lock)).await;
     pair.replica.freeze();
-    // A change by another client is pushed, and followed by a check that finds a long TTL.
+    // A change by another client triggers a push, followed by a check that finds a long TTL.
     pair.master.command::<()>(&["PEXPIRE", "mutex", "600000"]);
     for guard in guards {
         let guard = guard.unwrap();
@@ -188,7 +188,8 @@ async fn p14_a_grant_from_a_process_without_the_option_waits_for_replicas() {
 async fn p14_a_new_handover_window_waits_for_replicas() {
     let pair = Pair::start();
     let lock = pair.locker().await.mutex("k");
-    // It has reserved no tokens for others, so its release asks Redis whether to keep the lock.
+    // This guard reserved no tokens for other waiters, so its release asks Redis whether to keep
+    // the lock.
     let first = lock.lock().await.unwrap();
     let lock = impatient(lock);
     let mut second = Box::pin(lock.lock());
@@ -246,7 +247,8 @@ async fn p14_an_unconfirmed_commit_is_in_doubt_and_not_repeated() {
     assert_unconfirmed(guard.commit::<()>(&count).await);
     assert_eq!(pair.master.get("count").as_deref(), Some("1"));
 
-    // `Refused` would say that nothing was written, and a demoted master's error that it may be repeated.
+    // `Refused` would imply that nothing was written, and a demoted master's error would imply that
+    // a retry is safe.
     for error in ["NOPERM no 'wait'", "READONLY a replica"] {
         proxy.answer("WAIT", error);
         let error = guard.commit::<()>(&count).await.unwrap_err();

@@ -24,7 +24,7 @@ struct Pair {
 
 impl Pair {
     fn start() -> Self {
-        // At this `hz`, a `WAIT` that times out ends on time.
+        // With this `hz`, `WAIT` times out promptly.
         let servers = Replicated::with(1, Launch::with(&["--hz", "100"])).servers;
         let [master, replica] = servers.try_into().unwrap();
         // A replica that has just synchronised can take a second to confirm its first write.
@@ -37,12 +37,12 @@ impl Pair {
         Self { master, replica }
     }
 
-    /// A locker that waits for the replica.
+    /// Returns a locker that waits for the replica.
     async fn locker(&self) -> Locker {
         builder().connect(self.master.url()).await.unwrap()
     }
 
-    /// A locker that does not.
+    /// Returns a locker that does not wait for the replica.
     async fn plain_locker(&self) -> Locker {
         let builder = builder().wait_for_replicas(0);
         builder.connect(self.master.url()).await.unwrap()
@@ -59,7 +59,8 @@ fn impatient(lock: Lock) -> Lock {
     lock.outage_limit(Duration::from_millis(700))
 }
 
-/// The cause is not checked: on a busy machine, the last attempt can run out of time before its `WAIT`.
+/// The cause is not checked: on a busy machine, the last attempt can run out of time before its
+/// `WAIT`.
 #[track_caller]
 fn assert_unconfirmed<T: Debug>(outcome: Result<T, Error>) {
     let error = outcome.expect_err("no replica has confirmed");

@@ -39,7 +39,7 @@ async fn p13_a_short_shortfall_loses_no_lock_and_only_delays_an_acquire() {
 
 #[tokio::test]
 async fn p13_short_timeouts_behind_a_wait_do_not_close_the_connection() {
-    // On a busy machine, an attempt can also run out of time after the `WAIT`.
+    // On a busy machine, an attempt may also time out after the `WAIT`.
     for _ in 0..3 {
         if short_attempts_get_replies_behind_waits().await {
             return;
@@ -52,7 +52,7 @@ async fn short_attempts_get_replies_behind_waits() -> bool {
     let pair = Pair::start();
     let other = pair.plain_locker().await;
     let _taken = other.mutex("taken").lock().await.unwrap();
-    // Each `WAIT` takes a second, and a last attempt has a tenth of that.
+    // Each `WAIT` takes a second, and a final attempt only gets a tenth of that.
     let builder = builder().command_timeout(Duration::from_secs(60));
     let locker = builder.connect(pair.master.url()).await.unwrap();
     let connections = || {
@@ -143,7 +143,8 @@ async fn p13_a_demotion_during_a_wait_is_retried() {
     let frozen = pair.replica.port.to_string();
     let master = &pair.master;
     master.command::<()>(&["REPLICAOF", "127.0.0.1", &frozen]);
-    // A replica answers `WAIT` with an error, which is no reason to refuse it for good.
+    // A replica replies to `WAIT` with an error, but that is no reason to reject the server
+    // permanently.
     pair.locker().await;
     assert!(!waiter.is_finished());
     master.command::<()>(&["REPLICAOF", "NO", "ONE"]);
@@ -167,13 +168,13 @@ async fn p14_a_cluster_sends_wait_to_the_master_that_ran_the_script_only() {
     assert_unconfirmed(lock.lock().await);
     held.renew().await.unwrap();
 
-    // After `MOVED`. Valkey moves a slot only while the replicas answer.
+    // After a `MOVED` redirect. Valkey only migrates a slot while the replicas are responding.
     replica.thaw();
     cluster.move_slot(slot, short).run();
     replica.freeze();
     assert_unconfirmed(impatient(locker.mutex(moving)).lock().await);
 
-    // After `ASK`.
+    // After an `ASK` redirect.
     let slot = cluster.move_slot(slot_of(held.key()), short);
     replica.thaw();
     slot.import();

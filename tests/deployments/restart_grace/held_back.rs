@@ -14,7 +14,8 @@ fn key_count(server: &Server) -> u64 {
     server.command(&["DBSIZE"])
 }
 
-/// Restarts the server behind a proxy of [`seemingly_old`], which tells the true uptime from then on.
+/// Restarts the server behind a [`seemingly_old`] proxy, which reports the real uptime from then
+/// on.
 fn restart(server: &mut Server, proxy: &Proxy) {
     server.kill();
     tell_true_uptime(proxy);
@@ -45,7 +46,8 @@ async fn p15_no_acquire_joins_a_batch_of_releases() {
     let proxy = seemingly_old(&server);
     let locker = with_grace(DAY).connect(proxy.url()).await.unwrap();
     let locks: Vec<_> = (0..16).map(|key| locker.mutex(key.to_string())).collect();
-    // The first batch finds that the server lacks its script, and only the second one loads it.
+    // The first batch finds that the server does not have its script, and only the second batch
+    // loads it.
     let guards = try_join_all(locks.iter().map(Lock::lock)).await.unwrap();
     try_join_all(guards.into_iter().map(LockGuard::unlock))
         .await
@@ -53,7 +55,7 @@ async fn p15_no_acquire_joins_a_batch_of_releases() {
     let guards = try_join_all(locks.iter().map(Lock::lock)).await.unwrap();
     tell_true_uptime(&proxy);
     proxy.cut();
-    // New connections see the true uptime, and the keys are still there.
+    // New connections see the real uptime, and the keys still exist.
     let lock = locker.mutex("k");
     until_in_grace(&lock).await;
     let unlocks = join_all(guards.into_iter().map(LockGuard::unlock));
@@ -126,7 +128,7 @@ async fn p15_a_lease_that_a_snapshot_brings_back_is_not_adopted_again() {
     let late = with_grace(DAY).connect(server.url()).await.unwrap();
     for lease in &leases {
         assert!(timeout(MOMENT, late.adopt(lease)).await.is_err());
-        // The value is back: only the grace was in the way.
+        // The value was restored, so only the grace period prevented the adoption.
         let _guard = connect(&server).await.adopt(lease).await.unwrap();
     }
 }
@@ -135,7 +137,7 @@ async fn p15_a_lease_that_a_snapshot_brings_back_is_not_adopted_again() {
 async fn p15_a_grant_from_a_restored_queue_yields_no_guard_and_is_cleaned_up() {
     let mut server = Server::start();
     let proxy = seemingly_old(&server);
-    // A process without the grace.
+    // A process that does not use `restart_grace`.
     let holder = connect(&server).await.mutex("k").ttl(DAY).lock().await;
     let holder = holder.unwrap();
     let locker = with_grace(DAY).connect(proxy.url()).await.unwrap();

@@ -14,21 +14,21 @@ use testkit::{DEADLINE, Proxy, Server};
 
 use crate::common::waiters::{each_kind, within};
 
-/// A grace that outlasts the test, on a server that the test has started.
+/// A grace period that outlasts the test, given that the test has just started the server.
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-/// A grace that a test sits out.
+/// A grace period that is short enough to wait out.
 const SHORT: Duration = Duration::from_secs(2);
-/// A time limit that ends during a grace.
+/// A time limit that expires during the grace period.
 const MOMENT: Duration = Duration::from_millis(200);
 /// An uptime, in seconds.
 const YEAR: u64 = 365 * DAY.as_secs();
 
-/// A builder whose locks have the longest TTL that the grace allows.
+/// Returns a builder whose locks have the longest TTL that the grace period allows.
 fn with_grace(grace: Duration) -> Builder {
     Locker::builder().restart_grace(grace).ttl(grace)
 }
 
-/// A proxy through which a server seems to have been up for a year.
+/// Returns a proxy that makes the server appear to have been up for a year.
 fn seemingly_old(server: &Server) -> Proxy {
     let proxy = Proxy::in_front_of(server.port);
     tell_uptime(&proxy, YEAR);
@@ -43,8 +43,8 @@ fn tell_true_uptime(proxy: &Proxy) {
     proxy.replace("INFO", &["INFO", "server"]);
 }
 
-/// Panics unless a call failed because of the grace. Returns how many seconds of it the error says are
-/// left.
+/// Asserts that a call failed because of the grace period, and returns the remaining seconds that
+/// the error reports.
 #[track_caller]
 fn assert_in_grace<T: Debug>(outcome: Result<T, Error>) -> u64 {
     let Err(Error::Unavailable { source, .. }) = &outcome else {
@@ -57,7 +57,7 @@ fn assert_in_grace<T: Debug>(outcome: Result<T, Error>) -> u64 {
     seconds.expect(&text).parse().unwrap()
 }
 
-/// Waits until `try_lock` fails because of the grace.
+/// Waits until `try_lock` fails because of the grace period.
 async fn until_in_grace(lock: &Lock) {
     let is_grace = |error: Error| {
         let source = std::error::Error::source(&error);

@@ -8,14 +8,14 @@ use testkit::*;
 use super::{DAY, SHORT, with_grace};
 use crate::common::waiters::*;
 
-/// Runs a scenario without the grace and with it. The scenario gets the builders of the first holder and
-/// of the second, and returns whether both held the lock at once.
+/// Runs a scenario with and without a grace period. The scenario receives builders for the first
+/// and second holder, and returns whether both held the lock at the same time.
 async fn assert_grace_ends_overlap(
     grace: Duration,
     scenario: impl AsyncFn(Builder, Builder) -> bool,
 ) {
-    // The first holder has no grace, so that the test need not sit out that of the first start. It does
-    // not renew, and so does not learn of the restart before its lease ends.
+    // The first holder has no grace period, so the test does not have to wait one out after the
+    // initial start. It does not renew, so it does not notice the restart before its lease expires.
     let first = |ttl| Locker::builder().ttl(ttl).auto_renew(false);
     let overlaps = scenario(first(DAY), Locker::builder()).await;
     assert!(overlaps, "two holders without the grace");
@@ -23,7 +23,7 @@ async fn assert_grace_ends_overlap(
     assert!(!overlaps, "two holders despite the grace");
 }
 
-/// Waits for the lock, and returns whether the earlier guard is still held then.
+/// Acquires the lock, and returns whether the earlier guard is still held at that point.
 async fn overlaps(earlier: &LockGuard, lock: Lock) -> bool {
     let later = within(DEADLINE, "the lock", lock.lock()).await.unwrap();
     assert!(later.fencing_token() > earlier.fencing_token(), "P8");
@@ -62,7 +62,7 @@ async fn p15_no_overlap_between_a_writer_and_a_waiter_queued_before_the_restart(
     assert_grace_ends_overlap(SHORT, async |first, second| {
         let mut server = Server::start();
         let second = second.connect(server.url()).await.unwrap();
-        // Sits out the grace of the first start, so that the waiter gets into the queue.
+        // Wait out the grace period after the initial start, so that the waiter can join the queue.
         drop(second.mutex("other").lock().await.unwrap());
         let first = first.connect(server.url()).await.unwrap();
         let guard = first.writer("k").lock().await.unwrap();
@@ -103,7 +103,7 @@ async fn p15_no_overlap_if_a_master_restarts_before_the_sentinels_notice() {
         let first = first.sentinel(deployment.urls(), MASTER).await.unwrap();
         let second = second.sentinel(deployment.urls(), MASTER).await.unwrap();
         let guard = first.writer("k").lock().await.unwrap();
-        // A replication can leave a snapshot in the master's folder.
+        // Replication may leave a snapshot in the master's directory.
         deployment.servers[0].kill();
         let _ = std::fs::remove_file(deployment.servers[0].folder().join("dump.rdb"));
         deployment.servers[0].restart();
@@ -137,7 +137,8 @@ async fn p15_no_overlap_if_a_server_of_a_bare_majority_restarts() {
         let mut servers = Servers::start(3);
         let links = [0, 1, 2].map(|number| Proxy::in_front_of(servers.0[number].port));
         links[2].refuse();
-        // The server that the holder does not reach is past its grace, and votes at once.
+        // The server that the holder cannot reach is past its grace period, so it votes
+        // immediately.
         let old = super::seemingly_old(&servers.0[2]);
         let urls = [servers.0[0].url(), servers.0[1].url(), old.url()];
         let second = second.quorum(urls).await.unwrap();

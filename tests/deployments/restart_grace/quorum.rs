@@ -37,7 +37,8 @@ async fn p15_the_others_vote_while_a_minority_is_in_its_grace() {
 async fn p15_a_call_waits_only_until_a_majority_has_left_its_grace() {
     let servers = Servers::start(3);
     let proxies = [0, 1, 2].map(|number| Proxy::in_front_of(servers.0[number].port));
-    // With its margin and the second that does not count, the grace ends at an uptime of 87,265 s.
+    // Including the margin and the one second of uptime that is not counted, the grace period ends
+    // at an uptime of 87,265 s.
     for (proxy, uptime) in proxies.iter().zip([0, 87_262, 87_264]) {
         tell_uptime(proxy, uptime);
     }

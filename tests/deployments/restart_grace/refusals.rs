@@ -100,7 +100,7 @@ async fn p13_a_disconnect_on_info_after_an_earlier_success_is_unavailable() {
     let before = proxy.accepted();
     let lock = locker.mutex("k");
     let attempts = async {
-        // Until some new connections were closed.
+        // Repeat until several new connections have been closed.
         while proxy.accepted() < before + 4 {
             let outcome = lock.holder().await;
             assert!(
@@ -112,7 +112,7 @@ async fn p13_a_disconnect_on_info_after_an_earlier_success_is_unavailable() {
     within(DEADLINE, "it connects again", attempts).await;
 }
 
-/// Two servers behind a proxy that spreads the keys, and tells an uptime of its own.
+/// Starts two servers behind a sharding proxy that reports its own uptime.
 fn sharded() -> (Proxy, impl Sized) {
     let servers = [Server::start(), Server::start()];
     let sharding = ShardingProxy::in_front_of(&[servers[0].port, servers[1].port]);

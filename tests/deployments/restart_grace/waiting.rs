@@ -50,7 +50,7 @@ async fn p13_a_call_whose_limit_ends_in_the_grace_is_unavailable_and_not_taken()
         let start = Instant::now();
         assert_in_grace(lock.try_lock_for(MOMENT).await);
         assert!(start.elapsed() >= MOMENT);
-        // The same behind another call of the process.
+        // The same applies when waiting behind another call in this process.
         let mut first = Box::pin(lock.lock());
         poll_pending(&mut first);
         assert_in_grace(lock.try_lock().await);

@@ -17,22 +17,22 @@ use testkit::{DEADLINE, Server, eventually_blocking};
 
 pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_with_lock");
 
-/// The program with the words of `line`, on a server. It is in no terminal's foreground, wherever the
-/// tests are.
+/// Returns a command that runs `with_lock` against `server` with the arguments in `line`. It never
+/// runs in a terminal's foreground, even if the tests do.
 pub(crate) fn with_lock(server: &Server, line: &str) -> Command {
     let mut command = Command::new(PROGRAM);
     command.args(line.split_whitespace());
     on_server(server, command)
 }
 
-/// A line of shell that runs the program, in the folder of a server.
+/// Returns a command that runs a shell line invoking `with_lock`, in the server's directory.
 pub(crate) fn shell(server: &Server, line: &str) -> Command {
     let mut command = Command::new("sh");
     command.args(["-c", line]).current_dir(server.folder());
     on_server(server, command)
 }
 
-/// Sets up a command that runs the program, whatever the environment of the tests is.
+/// Configures a command that runs `with_lock` so that it does not depend on the tests' environment.
 pub(crate) fn on_server(server: &Server, mut command: Command) -> Command {
     command
         .env("REDIS_URL", server.url())
@@ -44,16 +44,17 @@ pub(crate) fn on_server(server: &Server, mut command: Command) -> Command {
     command
 }
 
-/// Writes an executable file. Another process does it: if this one had the file open, so would the
-/// children that other tests are starting, and it could not be run meanwhile.
+/// Writes an executable file from a separate process. If this process had the file open, children
+/// spawned by other tests would inherit the descriptor, and the file could not be executed until
+/// they closed it.
 pub(crate) fn write_script(path: &Path, text: &str) {
     let mut command = Command::new("sh");
     command.args(["-c", "printf %s \"$1\" >\"$0\" && chmod 755 \"$0\""]);
     assert!(command.arg(path).arg(text).status().unwrap().success());
 }
 
-/// Under `nohup` or in the background, the tests ignore some signals, and so would all that they
-/// start. A handler that does nothing is the same to the tests, but is not inherited.
+/// Under `nohup` or in the background, the tests ignore some signals, and their children would
+/// inherit that. A no-op handler has the same effect on the tests, but is not inherited.
 fn stop_inheriting_ignored_signals() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
@@ -64,7 +65,8 @@ fn stop_inheriting_ignored_signals() {
     });
 }
 
-/// The ignored signals in the text of `/proc/PID/status`, without the real-time ones.
+/// Returns the ignored signals listed in the text of `/proc/PID/status`, excluding real-time
+/// signals.
 pub(crate) fn ignored_in(status: &str) -> Vec<i32> {
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     let mask = u128::from_str_radix(mask.unwrap_or("0").trim(), 16).expect("a mask");
@@ -73,7 +75,8 @@ pub(crate) fn ignored_in(status: &str) -> Vec<i32> {
         .collect()
 }
 
-/// The lines of a pipe, with their ends. No test waits for one longer than [`DEADLINE`].
+/// The lines read from a pipe, including their terminators. Waiting for a line times out after
+/// [`DEADLINE`].
 struct Lines(Receiver<String>);
 
 impl Lines {
@@ -109,13 +112,13 @@ impl Iterator for Lines {
 pub(crate) struct End {
     /// The exit status.
     pub(crate) code: Option<i32>,
-    /// The signal that ended it.
+    /// The signal that terminated the process.
     pub(crate) signal: Option<i32>,
     pub(crate) stdout: String,
     pub(crate) stderr: String,
 }
 
-/// Runs the program with the words of `line` and a line of shell.
+/// Runs `with_lock` with the arguments in `line` and a shell command.
 pub(crate) fn run(server: &Server, line: &str, shell: impl AsRef<OsStr>) -> End {
     end_of(with_lock(server, line).arg("-c").arg(shell))
 }
@@ -124,7 +127,7 @@ pub(crate) fn end_of(command: &mut Command) -> End {
     Running::start(command).end()
 }
 
-/// A run that goes on.
+/// A run in progress.
 pub(crate) struct Running {
     child: Child,
     stdout: Lines,
@@ -149,13 +152,14 @@ impl Running {
         Pid::from_raw(self.child.id().cast_signed()).expect("a pid")
     }
 
-    /// Waits for the next line that the command prints; empty after the last.
+    /// Waits for the next line that the command prints. Returns an empty string at the end of the
+    /// output.
     pub(crate) fn line(&mut self) -> String {
         let line = self.stdout.next().unwrap_or_default();
         line.trim_end().to_owned()
     }
 
-    /// Writes to the stdin that the command has from us.
+    /// Writes to the command's stdin.
     pub(crate) fn write(&mut self, text: &str) {
         let stdin = self.child.stdin.as_mut().expect("a pipe");
         stdin.write_all(text.as_bytes()).expect("somebody reads");
@@ -181,7 +185,7 @@ impl Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // If a test fails. The watcher then ends the job.
+        // This cleans up after a failed test. The watcher then terminates the job.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -193,7 +197,7 @@ pub(crate) fn ask<T: FromRedisValue>(server: &Server, line: &str) -> T {
     server.command(&words)
 }
 
-/// All keys but the counters of fencing tokens, which stay for an hour.
+/// Returns all keys except the fencing counters, which are kept for an hour.
 pub(crate) fn keys_left(server: &Server) -> Vec<String> {
     let keys: Vec<String> = ask(server, "KEYS *");
     keys.into_iter()
@@ -201,20 +205,20 @@ pub(crate) fn keys_left(server: &Server) -> Vec<String> {
         .collect()
 }
 
-/// Waits until so many wait for a lock.
+/// Waits until the lock has `count` waiters.
 pub(crate) fn eventually_waiting(server: &Server, key: &str, count: u64) {
     eventually_blocking("the waiters are in the queue", || {
         ask::<u64>(server, &format!("ZCARD {{{key}}}:lock-queue")) == count
     });
 }
 
-/// The letter for the state of a process: `T` if it is stopped.
+/// Returns the state letter of a process, such as `T` if it is stopped.
 pub(crate) fn state(pid: &str) -> Option<char> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     stat.rsplit(") ").next()?.chars().next()
 }
 
-/// Whether a process exists, and is no zombie.
+/// Returns whether a process exists and is not a zombie.
 pub(crate) fn lives(pid: &str) -> bool {
     !matches!(state(pid), None | Some('Z' | 'X'))
 }
@@ -223,8 +227,8 @@ pub(crate) fn as_pid(text: &str) -> Pid {
     Pid::from_raw(text.parse().expect("a number")).expect("a pid")
 }
 
-/// Repeats a run whose `--wait` runs out, while it finds Redis unavailable. Its last request has 100 ms,
-/// which a healthy server on a busy machine can miss.
+/// Retries a run whose `--wait` expires for as long as it reports Redis as unavailable. Its last
+/// request times out after 100 ms, which a healthy server on a busy machine can exceed.
 pub(crate) fn answered(mut run: impl FnMut() -> End) -> End {
     let deadline = Instant::now() + DEADLINE;
     loop {

@@ -9,8 +9,8 @@ use testkit::{Server, report_skip};
 
 use crate::common::{End, PROGRAM, Running, ask, on_server};
 
-/// A run that sees no `/proc`, as in a chroot and on most other systems; `None` where this machine
-/// does not permit that.
+/// Starts a run without `/proc`, as in a chroot or on most other systems. Returns `None` if this
+/// machine does not permit that.
 fn without_proc(server: &Server, shell: &str) -> Option<Running> {
     let hiding_proc = || {
         let mut command = Command::new("unshare");
@@ -27,7 +27,7 @@ fn without_proc(server: &Server, shell: &str) -> Option<Running> {
     Some(Running::start(command.args([PROGRAM, "job", "-c", shell])))
 }
 
-/// A run as process 1 of a process namespace; `None` where this machine does not permit one.
+/// Starts a run as PID 1 of a PID namespace. Returns `None` if this machine does not permit that.
 fn start_as_pid_1(server: &Server, line: &str, shell: &str) -> Option<Running> {
     let unshare = || {
         let mut command = Command::new("unshare");
@@ -49,7 +49,7 @@ fn start_as_pid_1(server: &Server, line: &str, shell: &str) -> Option<Running> {
 #[test]
 fn the_first_process_of_a_container_leaves_no_zombies() {
     let server = Server::start();
-    // Each `true` is left by its parent, and ends as a child of process 1.
+    // Each `true` is orphaned, and exits as a child of PID 1.
     let shell = "
         for number in 1 2 3 4 5 6 7 8 9 10; do (true &); done
         left=3000
@@ -67,7 +67,7 @@ fn the_first_process_of_a_container_leaves_no_zombies() {
 #[test]
 fn a_stopped_command_does_not_use_up_the_grace_period_in_a_container() {
     let server = Server::start();
-    // The shell dies of SIGTERM, and leaves a child that does, too.
+    // SIGTERM kills the shell, and also the child that it leaves behind.
     let shell = "sleep 60 & echo in; wait";
     let Some(mut running) = start_as_pid_1(&server, "--grace 20s job", shell) else {
         return;
@@ -88,7 +88,7 @@ fn a_job_can_clean_up_when_its_container_is_stopped() {
         return;
     };
     assert_eq!(running.line(), "in");
-    // unshare(1) does not pass the signal on, and is not ended by it.
+    // unshare(1) does not forward the signal, and is not terminated by it.
     kill_process_group(running.pid(), Signal::TERM).unwrap();
     let end = running.end();
     assert_eq!(end.stdout, "tidied\n", "{end:?}");

@@ -1,10 +1,10 @@
-//! One URL for a whole deployment, as an argument and in the environment.
+//! Deployment URLs, passed as an argument or in the environment.
 
 use testkit::{Cluster, ClusterOptions, MASTER, SentinelOptions, Sentinels, Server, Servers};
 
 use crate::common::{End, end_of, keys_left, with_lock};
 
-/// The hosts and ports of these URLs, with commas between them.
+/// Returns the hosts and ports of `urls`, separated by commas.
 fn hosts(urls: &[String]) -> String {
     let hosts = urls.iter().filter_map(|url| url.split('/').nth(2));
     hosts.collect::<Vec<_>>().join(",")
@@ -67,7 +67,7 @@ fn a_quorum_url_works_and_release_checks_each_server() {
     let first = &servers.0[0];
     let url = format!("redis+quorum://{}/0", hosts(&servers.urls()));
     assert_runs(first, &url);
-    // No majority has this value, so only a look at each server finds it.
+    // This value is not on a majority, so it is only found by checking every server.
     first.command::<()>(&["SET", "data", "of the application"]);
     let end = run(first, &url, "release --force data");
     assert_eq!(end.code, Some(77), "{end:?}");

@@ -20,7 +20,7 @@ fn p2_a_quorum_holds_the_lock_while_a_minority_is_down() {
     servers.0[1].kill();
     let end = run(&urls, "--quorum job -- echo in");
     assert_eq!((end.code, &*end.stdout), (Some(0), "in\n"), "{end:?}");
-    // Without a word on what they are, several servers are a mistake.
+    // Several servers without an option that selects the deployment are a usage error.
     assert_eq!(run(&urls, "job -- true").code, Some(64));
 }
 
@@ -67,14 +67,14 @@ fn a_cluster_is_reached_by_any_of_its_servers() {
     assert!(without.stderr.contains("use --cluster"), "{without:?}");
 }
 
-/// Runs over a link with a round trip of 250 ms, which takes less than 3 s.
+/// Asserts that a run over a link with a 250 ms round trip takes less than 3 s.
 fn run_with_latency(port: u16, server: &Server, scheme: &str, options: &str) {
     let proxy = Proxy::in_front_of(port);
     let one_way = Mode::Delay(Duration::from_millis(125));
     proxy.set(one_way, one_way);
     let line = format!("--url {scheme}://{} {options} job -- true", proxy.server());
     let mut least = Duration::MAX;
-    // Now and then a busy machine needs longer.
+    // A busy machine occasionally takes longer.
     for _ in 0..5 {
         let began = Instant::now();
         let end = end_of(&mut with_lock(server, &line));

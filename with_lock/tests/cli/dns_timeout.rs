@@ -15,7 +15,8 @@ use crate::common::{Running, with_lock};
 /// The C library waits this long for the first name server alone.
 const RESOLVER: Duration = Duration::from_secs(5);
 
-/// Takes the place of the C library's function, says so, and finds nothing after a minute.
+/// Replaces the C library's lookup function. It reports that it was called, and fails after a
+/// minute.
 const SILENT: &str = "
     unsigned sleep(unsigned);
     long write(int, const void *, unsigned long);
@@ -25,7 +26,7 @@ const SILENT: &str = "
         return -3;
     }";
 
-/// Compiles it as a library, with the compiler that Rust links with.
+/// Compiles `SILENT` into a shared library, using the compiler that Rust links with.
 fn silent_name_server(folder: &Path) -> PathBuf {
     let (source, library) = (folder.join("silent.c"), folder.join("silent.so"));
     fs::write(&source, SILENT).unwrap();
@@ -38,7 +39,7 @@ fn silent_name_server(folder: &Path) -> PathBuf {
     library
 }
 
-/// A run with a server whose name is looked up in vain.
+/// Starts a run whose DNS lookup for the server hangs.
 fn start_with_hanging_dns(folder: &Path, line: &str) -> Running {
     let server = Server::start();
     let mut command = with_lock(&server, line);

@@ -14,14 +14,13 @@ fn help(line: &str) -> String {
     end.stdout
 }
 
-/// What stands under a heading of the page.
+/// Returns the text under a heading of the page.
 fn section(name: &str) -> &'static str {
     let (_, rest) = PAGE.split_once(&format!("\n## {name}\n")).expect(name);
     rest.split("\n## ").next().unwrap_or_default()
 }
 
-/// The words that begin with `--` or are short options, at the beginning of a line of `text` behind
-/// `mark`.
+/// Returns the long and short options that follow `mark` at the start of a line in `text`.
 #[cfg(feature = "tls")]
 fn options(text: &str, mark: &str) -> BTreeSet<String> {
     let lines = text
@@ -38,7 +37,7 @@ fn options(text: &str, mark: &str) -> BTreeSet<String> {
     words.filter(|word| word.starts_with('-')).collect()
 }
 
-// Without the feature there are no options for it.
+// The TLS options do not exist without the feature.
 #[cfg(feature = "tls")]
 #[test]
 fn the_documented_options_match_the_help() {

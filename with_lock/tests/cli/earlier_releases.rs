@@ -8,18 +8,19 @@ use testkit::Servers;
 
 use crate::common::{PROGRAM, answered, ask, end_of, with_lock};
 
-/// What `--help` named at `6bdd33f` and at `1c432a1`, which have the same options, the two subcommands
-/// included. 70 is missing among the exit statuses below: it is for what should not happen.
+/// The options that `--help` listed at `6bdd33f` and `1c432a1`, including those of the two
+/// subcommands. Both commits have the same options. Exit status 70 does not appear below, because
+/// it is reserved for errors that should never happen.
 const OPTIONS: &str = "-c --command -n --no-wait -w --wait -E --conflict-exit-code -s --shared -x \
     --exclusive --permits --ttl --hold-at-least --grace -v --verbose -u --url --sentinel --cluster \
     --quorum --tls-ca --tls-cert --tls-key --json --force -h --help -V --version";
-/// What `3e84ac7` has added to them.
+/// The options added in `3e84ac7`.
 const OPTIONS_OF_3E84AC7: &str = "--nonblock --nonblocking --nb --timeout --max-hold --replicas \
     --restart-grace --owner list --foreign --holder --man-page --completions";
-/// What `0d0bab6e` has added.
+/// The options added in `0d0bab6e`.
 const OPTIONS_OF_0D0BAB6E: &str = "--key --prefix";
 
-/// Each with its exit status. What stands for the words in capital letters is in the test.
+/// Command lines and their exit statuses. The test substitutes the uppercase placeholders.
 const LINES: [(&str, i32); 66] = [
     ("job -- true", 0),
     ("job -c FAIL", 3),

@@ -4,7 +4,7 @@ use testkit::{Replicated, Server, eventually_blocking};
 
 use crate::common::{End, PROGRAM, end_of, keys_left, run, with_lock};
 
-/// A grace that no test outlasts.
+/// A grace period that outlasts every test.
 const LONG_GRACE: &str = "--restart-grace 1h";
 
 fn assert_ran_silently(end: &End) {
@@ -12,7 +12,7 @@ fn assert_ran_silently(end: &End) {
     assert_eq!(outcome, (Some(0), "in\n", ""));
 }
 
-/// The command has not run, and one line says why.
+/// Asserts that the command did not run, and that a single line on stderr explains why.
 fn assert_failed(end: &End, code: i32, words: &str) {
     assert_eq!((end.code, &*end.stdout), (Some(code), ""), "{end:?}");
     assert_eq!(end.stderr.lines().count(), 1, "{end:?}");
@@ -34,7 +34,7 @@ fn p14_the_command_starts_when_the_replica_has_the_lock() {
 fn too_few_replicas_are_reported_as_unavailable_rather_than_taken() {
     let set = Replicated::start(1);
     let master = &set.servers[0];
-    // On a busy machine, the last attempt can run out of time before its `WAIT`.
+    // On a busy machine, the last attempt may time out before its `WAIT`.
     eventually_blocking("the message counts the replicas", || {
         let end = run(master, "--replicas 2 --wait 3s -E 0 job", "echo in");
         assert_failed(&end, 69, "with_lock: ");
@@ -79,7 +79,7 @@ fn a_nested_run_has_its_own_options_and_never_waits_for_the_outer_one() {
     };
     assert_ran_silently(&nested("--replicas 1 other"));
     assert_failed(&nested("--replicas 1 job"), 64, "not re-entrant");
-    // Not after an hour.
+    // This fails without waiting out the hour.
     let end = nested(&format!("{LONG_GRACE} job"));
     assert_failed(&end, 69, "grants no locks");
 }

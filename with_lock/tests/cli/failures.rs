@@ -8,7 +8,7 @@ use crate::common::{
     End, PROGRAM, Running, answered, ask, end_of, keys_left, run, shell, with_lock,
 };
 
-/// A failure is one line on stderr.
+/// Asserts that the run failed with `code` and printed a single line to stderr.
 pub(crate) fn check(end: &End, code: i32, words: &str) {
     assert_eq!(end.code, Some(code), "{end:?}");
     assert_eq!(end.stderr.lines().count(), 1, "{end:?}");
@@ -144,7 +144,7 @@ fn a_url_argument_overrides_the_environment_password_only_if_it_has_one() {
         let end = end_of(command.env("REDIS_PASSWORD", password));
         assert_eq!(end.code, Some(0), "{credentials}, {user}: {end:?}");
     }
-    // In REDIS_URL it does not.
+    // A password in `REDIS_URL` does not override `REDIS_PASSWORD`.
     let mut command = with_lock(&server, "job -- true");
     command.env("REDIS_URL", url("locks:wrong"));
     command.env("REDIS_USERNAME", "locks");

@@ -73,7 +73,7 @@ fn a_lock_may_still_be_named_list() {
         let end = end_of(&mut shell(&server, &format!("{PROGRAM} {line}")));
         assert_eq!((end.code, &*end.stdout), (Some(0), "list\n"), "{line}");
     }
-    // A run whose command was forgotten does not succeed as a list.
+    // A run that is missing its command must not succeed by being treated as `list`.
     assert_eq!(end_of(&mut with_lock(&server, "list -n")).code, Some(64));
 }
 
@@ -115,7 +115,7 @@ fn a_key_with_quotes_is_listed_as_it_is() {
 #[test]
 fn a_closed_output_pipe_is_not_an_error() {
     let server = Server::start();
-    // More than a pipe takes.
+    // Produce more output than fits in a pipe buffer.
     for number in 0..20 {
         take(
             &server,

@@ -5,13 +5,14 @@ use testkit::{Server, eventually_blocking};
 
 use crate::common::{Running, ask, keys_left, lives, run, with_lock};
 
-/// A command that says when it is asked to stop, and does; ends after a minute in any case.
+/// A command that reports when it is asked to stop, and then exits. It exits after a minute
+/// regardless.
 const WILLING: &str = "
     trap 'echo asked; exit 0' TERM
     echo in
     left=6000
     while [ $left != 0 ]; do left=$((left - 1)); sleep 0.01; done";
-/// One that does not, and has a child that does not either.
+/// A command that ignores requests to stop, with a child that also ignores them.
 pub(crate) const UNWILLING: &str =
     "trap '' TERM HUP; sleep 60 >/dev/null 2>&1 </dev/null & echo $!; wait";
 
@@ -77,7 +78,7 @@ fn p3_a_command_is_stopped_when_redis_has_been_silent_for_the_ttl() {
 fn a_loss_just_before_the_command_exits_is_reported() {
     let server = Server::start();
     let port = server.port;
-    // The command ends in the moment in which it takes its own lock away.
+    // The command exits right as it steals its own lock.
     let end = run(
         &server,
         "job",

@@ -13,7 +13,7 @@ fn output(server: &Server, line: &str) -> String {
     end.stdout
 }
 
-/// The subcommands in the usage of `--help`.
+/// Returns the subcommands listed in the usage section of `--help`.
 fn subcommands(server: &Server) -> BTreeSet<String> {
     let help = output(server, "--help");
     let (usage, _) = help.split_once("Arguments:").expect("a usage");
@@ -27,7 +27,8 @@ fn subcommands(server: &Server) -> BTreeSet<String> {
     names
 }
 
-/// The long options that `--help` defines, for a subcommand or for `""`.
+/// Returns the long options that `--help` lists for a subcommand, or for the top level if it is
+/// `""`.
 fn options(server: &Server, subcommand: &str) -> Vec<String> {
     let help = output(server, &format!("{subcommand} --help"));
     let is_definition = |line: &&str| line.starts_with("  -") || line.starts_with("      --");
@@ -67,7 +68,7 @@ fn the_manual_page_has_each_subcommand_and_each_option() {
     }
 }
 
-/// What bash offers for the last word of a line.
+/// Returns the completions that bash offers for the last word of `line`.
 fn offered(script: &str, line: &str) -> Vec<String> {
     let call = r#"COMP_WORDS=("$@"); COMP_CWORD=$(($# - 1))
         _with_lock with_lock "${COMP_WORDS[COMP_CWORD]}" "${COMP_WORDS[COMP_CWORD - 1]}"

@@ -134,7 +134,7 @@ fn a_forced_release_does_not_delete_application_data() {
             assert!(server.exists(key), "{key}");
         }
     }
-    // Looks like readers whose leases are over.
+    // This looks like a set of readers whose leases have expired.
     let _: () = ask(&server, "ZADD past 1 reader:alice");
     end_of(&mut with_lock(&server, "release --force past"));
     assert!(server.exists("past"));
@@ -198,7 +198,7 @@ fn over_quorum(servers: &Servers, line: &str) -> End {
     end_of(command.env("REDIS_URL", servers.urls().join(" ")))
 }
 
-/// Leaves the lock `job` taken at each server.
+/// Leaves the lock `job` held on every server.
 fn take_on_all_servers(servers: &Servers) {
     let value = "550e8400-e29b-41d4-a716-446655440000:host/7";
     for server in &servers.0 {
@@ -225,7 +225,7 @@ fn a_forced_release_frees_a_lock_that_no_majority_of_a_quorum_confirms() {
     take_on_all_servers(&servers);
     let _: () = ask(&servers.0[1], "DEL job");
     servers.0[2].kill();
-    // The one key that is left keeps everybody out.
+    // The one remaining key blocks every acquire.
     over_quorum(&servers, "release --force --quorum job");
     assert!(!servers.0[0].exists("job"));
 }

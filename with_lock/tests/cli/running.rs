@@ -17,7 +17,7 @@ fn the_exit_status_of_the_command_is_passed_on() {
         assert_eq!((end.code, &*end.stderr), (Some(code), ""));
     }
     assert_eq!(run(&server, "job", "kill -KILL $$").code, Some(128 + 9));
-    // A shell has to see that Ctrl-C ended with_lock, and systemd that it was a clean end.
+    // A shell needs to see that Ctrl-C terminated with_lock, and systemd needs to see a clean exit.
     for signal in [1, 2, 13, 15] {
         let end = run(&server, "job", format!("kill -{signal} $$"));
         assert_eq!(end.signal, Some(signal));
@@ -44,7 +44,7 @@ fn the_owner_option_is_validated_and_shown_by_status() {
 fn p1_runs_with_one_key_exclude_each_other() {
     let server = Server::start();
     let folder = tempfile::tempdir().unwrap();
-    // Making a folder fails if it is there.
+    // `mkdir` fails if the directory already exists.
     let section = "mkdir section && sleep 0.02 && rmdir section";
     let runs: Vec<Running> = (0..8)
         .map(|_| {
@@ -124,7 +124,8 @@ fn permits_limit_the_number_of_concurrent_runs() {
     let server = Server::start();
     let inner = "--permits 2 job -n -c true";
     let program = crate::common::PROGRAM;
-    // One has a permit, one inside gets the other, and one inside of that gets none.
+    // The outer run takes one permit, a nested run takes the other, and a third nested run gets
+    // none.
     let two = run(&server, "--permits 2 job", format!("{program} {inner}"));
     assert_eq!(two.code, Some(0), "{two:?}");
     let three = format!("{program} --permits 2 job -c '{program} {inner}'");
@@ -198,7 +199,7 @@ fn a_verbose_run_shows_no_value_of_another_program() {
 #[test]
 fn a_daemon_started_by_the_command_keeps_running_without_the_lock() {
     let server = Server::start();
-    // The two signals have a meaning of the command's own, and do not end the job.
+    // The command defines what these two signals mean, so they do not end the job.
     for (signal, last) in [
         (None, "exit 3"),
         (Some(Signal::USR1), "wait"),

@@ -10,7 +10,7 @@ use crate::common::{
     with_lock,
 };
 
-/// A command that says which signals it gets, and goes on for a minute.
+/// A command that prints the signals it receives, and runs for a minute.
 const NAMING: &str = "
     for name in HUP INT QUIT TERM USR1 USR2; do trap \"echo $name\" $name; done
     echo in
@@ -31,14 +31,14 @@ fn signals_are_passed_on_once_and_the_lock_is_held_until_the_command_has_ended()
         (Signal::USR2, "USR2"),
     ] {
         running.signal(signal);
-        // The next line is the next signal's: none comes twice.
+        // The next line names the next signal, so no signal is delivered twice.
         assert_eq!(running.line(), name);
         assert!(server.exists("job"));
     }
     let _: () = ask(&server, "DEL job");
     let end = running.end();
     assert_eq!(end.code, Some(74));
-    // The shell would say so if its `sleep` had got them, too.
+    // The shell would print this if its `sleep` had received the signals too.
     assert!(!end.stderr.contains("User defined"), "{end:?}");
 }
 
@@ -65,7 +65,8 @@ fn p10_a_signal_ends_the_wait_and_leaves_nothing_behind() {
     assert_eq!(keys_left(&server), ["job"]);
 }
 
-/// The program, started by env(1) with an option that sets up its signals.
+/// Returns a command that starts `with_lock` through env(1), with an option that configures its
+/// signals.
 #[cfg(target_os = "linux")]
 fn via_env(server: &Server, option: &str) -> Command {
     let mut command = Command::new("env");
@@ -73,7 +74,7 @@ fn via_env(server: &Server, option: &str) -> Command {
     on_server(server, command)
 }
 
-/// Starts a run that ignores a signal from the beginning.
+/// Starts a run that ignores `signal` from the start.
 #[cfg(target_os = "linux")]
 fn ignoring(server: &Server, signal: &str) -> Running {
     let mut command = via_env(server, &format!("--ignore-signal={signal}"));
@@ -179,7 +180,8 @@ fn the_command_of_a_nested_run_gets_a_signal_once() {
 #[test]
 fn a_suspended_run_stops_its_command_on_resume_if_the_lock_expired() {
     let server = Server::start();
-    // It starts nothing any more: a shell that is about to is not stopped, but held up by its child.
+    // The shell must be done spawning. Otherwise it would be blocked on its child rather than
+    // stopped.
     let command = "trap 'echo asked; exit' TERM; sleep 60 & echo $$; wait";
     let mut command_line = with_lock(&server, "--ttl 3s job -c");
     let mut running = Running::start(command_line.arg(command));
@@ -218,7 +220,7 @@ fn sigwinch_does_not_reach_a_daemon_of_the_job() {
 #[test]
 fn a_process_that_keeps_the_lock_after_a_signal_is_reported() {
     let server = Server::start();
-    // A shell makes what it starts with `&` ignore `SIGINT`.
+    // A shell makes commands started with `&` ignore `SIGINT`.
     let line = "sh -c 'echo $$; exec sleep 60' & wait";
     let script = format!("exec {PROGRAM} job -c \"$LINE\" 2>&1");
     let mut running = Running::start(crate::common::shell(&server, &script).env("LINE", line));

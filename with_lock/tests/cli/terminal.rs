@@ -1,4 +1,4 @@
-//! A run at a terminal.
+//! Running `with_lock` in a terminal.
 
 #![cfg(target_os = "linux")]
 
@@ -11,7 +11,8 @@ use testkit::{Server, eventually_blocking};
 use crate::common::{PROGRAM, Running, as_pid, ask, keys_left, lives, on_server};
 use crate::loss::UNWILLING;
 
-/// Says who runs it, what it reads, and how often Ctrl-C has reached it before another signal.
+/// A command that prints its parent's PID, what it reads, and how many times it received Ctrl-C
+/// before another signal arrived.
 const COMMAND: &str = "
     count=0
     trap 'count=$((count + 1)); echo interrupted' INT
@@ -21,7 +22,8 @@ const COMMAND: &str = "
     left=6000
     while [ $left != 0 ]; do left=$((left - 1)); sleep 0.01; done";
 
-/// Runs a shell script with a lock in a terminal of its own, which gets what is written to the run.
+/// Runs a shell script under the lock in a new terminal. Anything written to the run goes to that
+/// terminal.
 fn at_a_terminal(server: &Server, options: &str, command: &str) -> Running {
     let file = server.folder().join("command");
     fs::write(&file, command).unwrap();
@@ -29,7 +31,7 @@ fn at_a_terminal(server: &Server, options: &str, command: &str) -> Running {
     terminal(server, &line)
 }
 
-/// Runs a line of shell in a terminal of its own, in the folder of a server.
+/// Runs a shell line in a new terminal, in the server's directory.
 pub(crate) fn terminal(server: &Server, line: &str) -> Running {
     let mut script = on_server(server, Command::new("script"));
     script.args(["--quiet", "--flush", "--return", "--command"]);
@@ -50,7 +52,7 @@ fn the_command_reads_from_the_terminal_and_ctrl_c_reaches_it_once() {
     assert_eq!(running.line(), "read: text");
     running.write("\x03");
     assert_eq!(running.line(), "^Cinterrupted");
-    // This one comes after all that with_lock has made of Ctrl-C.
+    // This signal arrives after any that with_lock sent in response to Ctrl-C.
     kill_process(parent, Signal::USR1).unwrap();
     assert_eq!(running.line(), "1 times");
     assert_eq!(running.end().code, Some(5));
@@ -60,7 +62,7 @@ fn the_command_reads_from_the_terminal_and_ctrl_c_reaches_it_once() {
 #[test]
 fn a_lost_lock_ends_all_processes_that_the_command_started() {
     let server = Server::start();
-    // The first ends when it is asked to, and its child does not.
+    // This command exits when asked to, but its child does not.
     let willing = "sh -c \"trap '' TERM HUP; exec sleep 60\" & echo $!; wait";
     for command in [UNWILLING, willing] {
         let mut running = at_a_terminal(&server, "--grace 0.3", command);
@@ -72,8 +74,8 @@ fn a_lost_lock_ends_all_processes_that_the_command_started() {
     }
 }
 
-/// Starts a run in the background of a shell with job control, which says `fg` after the command `until`.
-/// Returns the shell, and the process id of with_lock.
+/// Starts a run in the background of a shell with job control, which runs `fg` after the command
+/// `until`. Returns the shell and the PID of with_lock.
 fn in_the_background(server: &Server, until: &str, command: &str) -> (Running, String) {
     fs::write(server.folder().join("command"), command).unwrap();
     let shell = format!(
@@ -89,7 +91,8 @@ fn in_the_background(server: &Server, until: &str, command: &str) -> (Running, S
 #[test]
 fn a_command_that_reads_in_the_background_stops_the_run_until_fg() {
     let server = Server::start();
-    // `wait` returns when the shell knows that the run has stopped. Before that, `fg` would not resume it.
+    // `wait` returns when the shell knows that the run has stopped. Before that, `fg` would not
+    // resume it.
     let command = "echo started; read line; echo read: $line";
     let (mut running, _) = in_the_background(&server, "wait $!; echo waited: $?", command);
     running.write("text\n");
@@ -104,7 +107,8 @@ fn a_command_that_reads_in_the_background_stops_the_run_until_fg() {
 #[test]
 fn after_fg_the_command_reads_from_the_terminal_and_ctrl_c_reaches_it_once() {
     let server = Server::start();
-    // The fifth field is the process group of with_lock, and the eighth that in the foreground.
+    // The fifth field is the process group of with_lock, and the eighth is the foreground process
+    // group.
     let until_fg = "echo started
         until [ -s pid ] && set -- $(cat /proc/$(cat pid)/stat) && [ $5 = $8 ]; do sleep 0.01; done";
     let (mut running, _) = in_the_background(&server, "read line", &format!("{until_fg}{COMMAND}"));
@@ -121,7 +125,8 @@ fn after_fg_the_command_reads_from_the_terminal_and_ctrl_c_reaches_it_once() {
 #[test]
 fn in_the_background_an_interrupt_for_with_lock_alone_reaches_the_command() {
     let server = Server::start();
-    // Short sleeps: one that begins just after the signal delays the trap until its end.
+    // Keep the sleeps short, because one that starts just after the signal delays the trap until it
+    // finishes.
     let command = "trap 'echo interrupted; exit' INT; echo started
         for step in $(seq 600); do sleep 0.1; done";
     let (mut running, pid) = in_the_background(&server, "read line", command);

@@ -41,7 +41,7 @@ fn a_password_comes_from_a_file_with_or_without_a_final_line_break() {
         let end = with_password_file(&server, content.as_bytes());
         assert_eq!((end.code, &*end.stderr), (Some(0), ""), "{content:?}");
     }
-    // The file is not needed then.
+    // An unreadable file is an error, unless `REDIS_PASSWORD` makes it unnecessary.
     let mut command = with_lock(&server, "job -- true");
     command.env("REDIS_PASSWORD_FILE", "/nowhere");
     check(

@@ -1,4 +1,4 @@
-//! The warnings of the library, and runs that would wait for themselves.
+//! Warnings from the library, and runs that would deadlock on their own lock.
 
 use testkit::Server;
 
@@ -17,7 +17,7 @@ fn a_server_that_evicts_is_always_warned_about() {
 fn a_replica_that_takes_writes_is_always_warned_about() {
     let (master, replica) = (Server::start(), Server::start());
     let _: () = ask(&master, "CONFIG SET repl-diskless-sync yes");
-    // A synchronisation would remove the lock.
+    // Synchronising with the master would remove the lock.
     let _: () = ask(&master, "CONFIG SET repl-diskless-sync-delay 600");
     let _: () = ask(&replica, "CONFIG SET replica-read-only no");
     let _: () = ask(&replica, &format!("REPLICAOF 127.0.0.1 {}", master.port));

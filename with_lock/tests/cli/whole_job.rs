@@ -14,7 +14,8 @@ use testkit::{Server, eventually_blocking, report_skip};
 use crate::common::{PROGRAM, Running, as_pid, keys_left, lives, shell, state, write_script};
 use crate::terminal::terminal;
 
-/// Writes to the log until a signal comes, and for a while afterwards. Ends when its folder is removed.
+/// Writes to the log until it receives a signal, and for a while afterwards. Exits when its
+/// directory is removed.
 const WORKER: &str = r#"#!/bin/sh
 tidy() {
     trap '' TERM INT HUP ALRM
@@ -28,7 +29,7 @@ echo $$ >pid
 while [ -e worker ]; do echo working >>log; sleep 0.02; done
 "#;
 
-/// The ways to run the worker, as they stand behind the key.
+/// The ways to run the worker, written as the arguments that follow the key.
 const SHAPES: [&str; 7] = [
     "-- ./worker",
     "-c './worker; true'",
@@ -37,7 +38,7 @@ const SHAPES: [&str; 7] = [
     // timeout(1) leaves the process group.
     "-- timeout 1h ./worker",
     "-c 'timeout 1h ./script; true'",
-    // An orphan in a session of its own.
+    // An orphan in its own session.
     "-c 'setsid --fork ./worker; while [ -e worker ]; do sleep 0.1; done'",
 ];
 
@@ -49,7 +50,7 @@ struct Scene {
     shape: &'static str,
 }
 
-/// Plays a scene for each shape, all at the same time.
+/// Runs a scenario for every shape concurrently.
 fn for_each_shape(play: impl Fn(&Scene) + Sync) {
     thread::scope(|scope| {
         for shape in SHAPES {
@@ -73,7 +74,7 @@ impl Scene {
         Self { server, shape }
     }
 
-    /// The worker will ignore the signals that ask it to end or to stop.
+    /// Makes the worker ignore the signals that ask it to terminate or stop.
     fn make_stubborn(&self) {
         fs::write(self.server.folder().join("stubborn"), "").unwrap();
     }
@@ -89,8 +90,8 @@ impl Scene {
         ))
     }
 
-    /// The first run as a job of a shell in a terminal. If it is stopped, the shell writes the file
-    /// `suspended`, and Enter resumes it.
+    /// Starts the first run as a shell job in a terminal. If the job is stopped, the shell writes
+    /// the file `suspended`, and Enter resumes the job.
     fn first_at_a_terminal(&self, options: &str) -> Running {
         let line = self.line(options);
         let script =
@@ -98,7 +99,7 @@ impl Scene {
         terminal(&self.server, &script)
     }
 
-    /// Returns when the worker works and the second run waits.
+    /// Starts the second run, and returns once the worker is running and the second run is waiting.
     fn second(&self) -> Running {
         eventually_blocking("the worker works", || !self.read("log").is_empty());
         let line = format!("exec {PROGRAM} job -c 'echo second >>log'");
@@ -118,10 +119,10 @@ impl Scene {
         self.read("pid").trim().to_owned()
     }
 
-    /// Checks that the second run wrote last, and returns the line before.
+    /// Asserts that the second run wrote last, and returns the preceding line.
     fn last_write_before(&self, second: Running) -> String {
         assert_eq!(second.end().code, Some(0));
-        // So the log is complete.
+        // The worker is no longer running, so the log is complete.
         let state = state(&self.worker());
         assert!(
             matches!(state, None | Some('Z' | 'X' | 'T' | 'D')),
@@ -156,7 +157,7 @@ fn p1_the_lock_is_renewed_while_any_process_of_the_job_is_running() {
     let second = scene.second();
     first.signal(Signal::TERM);
     let lines = scene.read("log").lines().count();
-    // Each line takes 20 ms at least.
+    // Each line takes at least 20 ms.
     eventually_blocking("more than the TTL has passed", || {
         scene.read("log").lines().count() > lines + 160
     });
@@ -251,8 +252,8 @@ fn p1_a_job_resumes_after_ctrl_z_and_fg_and_ctrl_c_ends_all_of_it() {
         let mut first = scene.first_at_a_terminal("--ttl 1h");
         let second = scene.second();
         first.write("\x1a");
-        // Not by the state of the worker, which can be `D` while it works: Ctrl-C would come before
-        // the shell has read Enter, and discard it.
+        // Do not rely on the worker's state, which can be `D` while it is running. Ctrl-C would
+        // then arrive before the shell has read Enter, and discard it.
         eventually_blocking("the run is suspended", || {
             !scene.read("suspended").is_empty()
         });
