@@ -9,7 +9,7 @@
 //!
 //! * **K1** A key is in the table while any user contends for it, waits for it, or holds or
 //!   releases a lease on it. A contended key stays for another
-//!   [`CONTENTION_RETENTION`](crate::types::timing::REMEMBER_FOR). After that, an unused key takes no
+//!   [`CONTENTION_RETENTION`](crate::types::timing::CONTENTION_RETENTION). After that, an unused key takes no
 //!   memory.
 //! * **K2** A mutex user or a writer has the *turn* from when it starts contending until it has
 //!   released the lock. Only one has the turn at a time, and the others in the process wait in FIFO

@@ -97,7 +97,9 @@ impl LockTable {
                 ReleaseStep::Release(removed)
             };
         };
-        let claim = record.claim_of(held).expect("a claim with an heir is held");
+        let claim = record
+            .claim_of(held)
+            .expect("a claim with a successor is held");
         if claim.is_in_handover_window(self.clock.now()) {
             return self.hand_over(record, held, &successor);
         }

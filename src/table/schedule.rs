@@ -52,11 +52,11 @@ impl Schedule {
         due.map(|(_, key)| Arc::clone(key)).collect()
     }
 
-    /// Returns the time at which the watchdog should next wake up.
+    /// Records and returns the time at which the watchdog should next wake up.
     ///
     /// If the watchdog was woken for a certain time, it keeps that time even if the lease is
     /// already gone. Other leases usually follow, and this saves each of them from waking it again.
-    pub(super) fn next_wake(&self, now: Moment) -> Option<Moment> {
+    pub(super) fn plan_next_wake(&self, now: Moment) -> Option<Moment> {
         let mut keys = self.keys.lock();
         let first = keys.entries.keys().next().map(|(at, _)| *at);
         let woken_for = keys.asleep_until;

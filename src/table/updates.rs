@@ -61,9 +61,9 @@ impl LockTable {
         due
     }
 
-    /// Returns the time at which the watchdog should next wake up.
-    pub(crate) fn next_wake(&self) -> Option<Moment> {
-        self.schedule.next_wake(self.clock.now())
+    /// Records and returns the time at which the watchdog should next wake up.
+    pub(crate) fn plan_next_wake(&self) -> Option<Moment> {
+        self.schedule.plan_next_wake(self.clock.now())
     }
 
     /// Waits until something becomes due before the watchdog's planned wake-up time.

@@ -210,7 +210,7 @@ mod tests {
                 command.args(arguments).env(IS_ALONE, "1").output()
             };
             if !in_namespace("true".as_ref(), &[]).is_ok_and(|output| output.status.success()) {
-                // Same format as `testkit::left_out`, which the published crate cannot use.
+                // Same format as `testkit::report_skip`, which the published crate cannot use.
                 let line = b"left out: copies of a snapshot: only root can make a namespace\n";
                 return std::io::Write::write_all(&mut std::io::stderr(), line).unwrap();
             }

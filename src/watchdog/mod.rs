@@ -28,7 +28,7 @@
 //! * **D3** `tracing` subscribers are never called on the watchdog's thread. A loss is only
 //!   reported to them after the lease is marked as lost, its token is cancelled and its turn has
 //!   ended (P4).
-//! * **D4** Callers cannot pile up work ahead of deadlines and renewals. Releases and clean-ups go
+//! * **D4** Callers cannot pile up work ahead of deadlines and renewals. Releases and cleanups go
 //!   through a queue that sends a bounded number at a time (`release/queue.rs`). Watches and
 //!   campaigns share a limit on requests in flight, and each thread has at most one blocking call
 //!   running here.

@@ -81,7 +81,7 @@ impl LockerCore {
                 self.report_long_wait(wait);
             }
 
-            let wake_at = self.table.next_wake();
+            let wake_at = self.table.plan_next_wake();
             let pause = wake_at.map(|at| at.since(self.clock.now()).min(MAX_SLEEP));
             tokio::select! {
                 () = self.stop.notified() => break,

@@ -59,7 +59,7 @@ async fn concurrent_acquires_and_releases_are_batched() {
     let locker = locker(&server).await;
     let checks = server.calls("pttl");
     let guard = locks(&locker, 1)[0].lock().await.unwrap();
-    eventually("the server knows the script that looks", || {
+    eventually("the server has loaded the check script", || {
         server.calls("pttl") > checks
     })
     .await;
@@ -70,7 +70,7 @@ async fn concurrent_acquires_and_releases_are_batched() {
     let (before, checks) = (requests_sent(), server.calls("pttl"));
     let guards = acquire(&locks).await;
     // Wait for the checks, so that none runs between reading the two counters.
-    eventually("each is looked at", || {
+    eventually("each key is checked", || {
         server.calls("pttl") == checks + MANY as u64
     })
     .await;

@@ -461,7 +461,7 @@ async fn reconnects_back_off_if_a_quorum_server_becomes_a_replica() {
     }
     assert!(!held.is_lost());
     let accepted = accepted(&mut control) - before;
-    assert!(accepted > 0, "it is looked after");
+    assert!(accepted > 0, "the locker tries to reconnect");
     // Each of the two runtimes makes six attempts in quick succession, and then about two per
     // second.
     assert!(accepted <= 60, "{accepted} connections to a replica in 5 s");

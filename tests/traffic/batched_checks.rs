@@ -28,7 +28,7 @@ async fn hold(server: &Server, locker: &Locker) -> Vec<LockGuard> {
 }
 
 async fn until_checked(server: &Server, before: u64, count: usize) {
-    let what = format!("{count} keys are looked at");
+    let what = format!("{count} keys are checked");
     eventually(&what, || server.calls("pttl") >= before + count as u64).await;
 }
 

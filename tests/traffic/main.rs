@@ -279,7 +279,7 @@ async fn queries_about_a_locally_held_lock_send_no_request() {
     eventually("the drop", || !server.exists(lock.key())).await;
     let earlier = server.calls("pttl");
     let guard = lock.lock().await.unwrap();
-    eventually("its only look", || server.calls("pttl") > earlier).await;
+    eventually("its only check", || server.calls("pttl") > earlier).await;
     let before = calls(&mut connection);
     for _ in 0..100 {
         assert!(lock.try_lock().await.unwrap().is_none());
@@ -390,7 +390,7 @@ async fn p4_a_batched_renewal_loses_only_stolen_or_removed_mutexes() {
         guards.push(lock.lock().await.unwrap());
     }
     let mut connection = server.client();
-    eventually("all were looked at for the first time", || {
+    eventually("all keys had their first check", || {
         server.calls("pttl") >= GUARDS as u64
     })
     .await;

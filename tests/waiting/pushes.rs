@@ -259,7 +259,7 @@ async fn the_server_tracks_a_key_only_while_it_is_held_for_long() {
         assert_eq!(tracked(&server), 0);
     }
     let guard = locker.mutex(unique_key()).ttl(TTL).lock().await.unwrap();
-    eventually("it is looked at", || tracked(&server) == 1).await;
+    eventually("the key is checked", || tracked(&server) == 1).await;
     guard.unlock().await.unwrap();
     eventually("it is forgotten", || tracked(&server) == 0).await;
 }
@@ -325,13 +325,13 @@ async fn a_harmless_change_to_the_key_causes_one_check_and_no_loss() {
     let locker = connect(&server).await;
     let earlier = server.calls("pttl");
     let guard = locker.mutex(unique_key()).ttl(TTL).lock().await.unwrap();
-    eventually("the first look", || server.calls("pttl") > earlier).await;
+    eventually("the first check", || server.calls("pttl") > earlier).await;
     let (before, writes) = (scripts(&server), server.calls("pexpire"));
     let () = server.command(&["PEXPIRE", guard.key(), "60000"]);
-    eventually("it was looked at", || scripts(&server) > before).await;
+    eventually("the key was checked", || scripts(&server) > before).await;
     sleep(Duration::from_millis(100)).await;
     assert_eq!(server.calls("pexpire"), writes + 1, "only the foreign one");
-    assert_eq!(scripts(&server), before + 1, "one look");
+    assert_eq!(scripts(&server), before + 1, "one check");
     assert!(!guard.is_lost());
 }
 

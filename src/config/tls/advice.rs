@@ -24,7 +24,7 @@ pub(super) enum CertificateProblem {
 }
 
 impl CertificateProblem {
-    /// Returns the mistake that caused a rustls error, if we recognize it.
+    /// Returns the problem that caused a rustls error, if we recognize it.
     pub(super) fn from_rustls_error(error: &rustls::Error) -> Option<Self> {
         let rustls::Error::InvalidCertificate(CertificateError::Other(OtherError(cause))) = error
         else {
@@ -33,7 +33,7 @@ impl CertificateProblem {
         // rustls does not export the type of the cause, so we match on its `Debug` output.
         let name = format!("{cause:?}");
         let mut known = [Self::CaCertificate, Self::Version1].into_iter();
-        known.find(|mistake| mistake.name_in_rustls() == name)
+        known.find(|problem| problem.name_in_rustls() == name)
     }
 
     fn name_in_rustls(self) -> &'static str {
@@ -54,9 +54,9 @@ impl fmt::Debug for CertificateProblem {
 /// Adds advice to a handshake error, if we have any.
 pub(super) fn with_advice(error: io::Error) -> io::Error {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref());
-    let Some(mistake) = inner.and_then(CertificateProblem::from_rustls_error) else {
+    let Some(problem) = inner.and_then(CertificateProblem::from_rustls_error) else {
         return error;
     };
-    let cause = CertificateError::Other(OtherError(Arc::new(mistake)));
+    let cause = CertificateError::Other(OtherError(Arc::new(problem)));
     io::Error::new(error.kind(), rustls::Error::InvalidCertificate(cause))
 }

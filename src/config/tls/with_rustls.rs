@@ -109,8 +109,8 @@ impl TlsConfigError {
 }
 
 impl From<TlsConfigError> for Error {
-    fn from(unusable: TlsConfigError) -> Self {
-        Self::invalid(None, unusable.0)
+    fn from(error: TlsConfigError) -> Self {
+        Self::invalid(None, error.0)
     }
 }
 
@@ -203,7 +203,7 @@ pub(super) fn config(
             _ if fits_a_later_one => TlsConfigError::new(BAD_CLIENT_CERTIFICATE, WRONG_ORDER),
             rustls::Error::InvalidCertificate(_) => {
                 match CertificateProblem::from_rustls_error(&error) {
-                    Some(mistake) => TlsConfigError::new(BAD_CLIENT_CERTIFICATE, mistake),
+                    Some(problem) => TlsConfigError::new(BAD_CLIENT_CERTIFICATE, problem),
                     None => TlsConfigError::new(BAD_CLIENT_CERTIFICATE, NOT_X509),
                 }
             }

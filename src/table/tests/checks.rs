@@ -27,7 +27,7 @@ fn p4_a_lease_is_checked_when_it_is_50_ms_old() {
     let f = slow_fixture();
     let holder = f.hold();
     assert_eq!(
-        f.table.next_wake(),
+        f.table.plan_next_wake(),
         Some(f.clock.now() + Duration::from_millis(50))
     );
     f.clock.advance(Duration::from_millis(39));
@@ -86,7 +86,7 @@ fn a_change_is_checked_without_delaying_the_renewal() {
     let f = fixture(true);
     let holder = f.hold_after_first_check();
     assert!(f.table.schedule.was_woken(), "it slept without end");
-    let renewal_at = f.table.next_wake();
+    let renewal_at = f.table.plan_next_wake();
     for _ in 0..10 {
         f.clock.advance(EVERY / 20);
         assert!(!f.table.schedule.was_woken());
@@ -95,7 +95,7 @@ fn a_change_is_checked_without_delaying_the_renewal() {
         assert_eq!(are_renewals(&f.due()), [false]);
         assert!(f.due().is_empty(), "K9: one at a time");
         holder.checked(Some(holder.lease.deadline()));
-        assert_eq!(f.table.next_wake(), renewal_at);
+        assert_eq!(f.table.plan_next_wake(), renewal_at);
     }
     changed(&f);
     assert_eq!(are_renewals(&f.due()), [false]);

@@ -68,7 +68,7 @@ fn a_failed_renewal_is_retried_before_the_usual_interval() {
     f.clock.advance(EVERY);
     f.due();
     assert!(holder.unanswered());
-    let retry = f.table.next_wake().unwrap().since(f.clock.now());
+    let retry = f.table.plan_next_wake().unwrap().since(f.clock.now());
     assert!(retry > Duration::ZERO && retry < EVERY / 4, "{retry:?}");
 }
 
@@ -101,7 +101,7 @@ fn without_renewal_the_last_wake_is_the_deadline() {
     f.clock.advance(Duration::from_millis(50));
     assert_eq!(are_renewals(&f.due()), [false], "the first check");
     holder.checked(Some(holder.lease.deadline()));
-    assert_eq!(f.table.next_wake(), Some(holder.lease.deadline()));
+    assert_eq!(f.table.plan_next_wake(), Some(holder.lease.deadline()));
 }
 
 #[test]
@@ -164,7 +164,7 @@ fn p9_a_reply_that_arrives_after_a_handover_applies_to_the_new_lease() {
     assert_eq!(
         are_renewals(&f.due()),
         [true],
-        "the heir's lease is renewed"
+        "the successor's lease is renewed"
     );
     let lost = f.table.refused(&request.held, Requester::Watchdog);
     let held = lost.expect("a lease that is lost");

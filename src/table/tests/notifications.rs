@@ -151,7 +151,7 @@ fn p10_a_grant_for_a_waiter_that_has_left_goes_to_the_watchdog() {
     let contender = f.first();
     let claim = contender.queue("v");
     drop(contender);
-    f.table.next_wake();
+    f.table.plan_next_wake();
     let _ = f.table.schedule.was_woken();
     f.table.granted(grant(&f, "v"));
     assert!(f.table.schedule.was_woken());

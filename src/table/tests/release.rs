@@ -15,7 +15,7 @@ fn a_lease_is_handed_to_the_first_remaining_waiter() {
     assert!(matches!(holder.release(), ReleaseStep::HandedOver));
     let successor = successor.expect_handover();
     f.table.end_turn(&previous);
-    assert!(last.poll().is_pending(), "K2: the turn is the heir's");
+    assert!(last.poll().is_pending(), "K2: the turn is the successor's");
     assert!(!successor.lease.is_lost());
     assert_eq!(successor.lease.fence(), 2, "P8");
 }
@@ -198,7 +198,11 @@ fn p9_a_lease_is_not_renewed_during_a_keep_request() {
         f.clock.advance(f.options().ttl / 2);
         assert!(f.due().is_empty(), "whoever lets go asks for itself");
         let next_visit = f.clock.now() + crate::types::timing::VISIT_INTERVAL;
-        assert_eq!(f.table.next_wake(), Some(next_visit), "no watchdog spins");
+        assert_eq!(
+            f.table.plan_next_wake(),
+            Some(next_visit),
+            "no watchdog spins"
+        );
     }
 }
 

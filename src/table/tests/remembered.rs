@@ -78,7 +78,7 @@ fn a_key_that_was_contended_is_remembered_for_3_s() {
     drop(contender);
     assert_eq!(f.table.len(), 1);
     f.assert_consistent();
-    assert_eq!(f.table.next_wake(), Some(f.clock.now() + 3 * SECOND));
+    assert_eq!(f.table.plan_next_wake(), Some(f.clock.now() + 3 * SECOND));
     f.clock.advance(3 * SECOND - Duration::from_millis(1));
     let next = f.first();
     assert!(f.table.was_contended(&next.state));

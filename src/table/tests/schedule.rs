@@ -11,7 +11,7 @@ fn a_lease_due_after_the_planned_wake_does_not_wake_the_watchdog() {
     let f = fixture(true);
     let _first = f.hold();
     assert!(f.table.schedule.was_woken(), "it slept without end");
-    f.table.next_wake();
+    f.table.plan_next_wake();
     f.clock.advance(EVERY / 2);
     let _second = f.with_key("other").hold();
     assert!(!f.table.schedule.was_woken());
@@ -21,7 +21,7 @@ fn a_lease_due_after_the_planned_wake_does_not_wake_the_watchdog() {
 fn a_lease_due_before_the_planned_wake_wakes_the_watchdog() {
     let f = fixture(true);
     let _first = f.hold();
-    f.table.next_wake();
+    f.table.plan_next_wake();
     assert!(f.table.schedule.was_woken());
     let other = Fixture {
         options: Options {
@@ -32,7 +32,7 @@ fn a_lease_due_before_the_planned_wake_wakes_the_watchdog() {
     };
     let _second = other.hold();
     assert!(f.table.schedule.was_woken());
-    assert_eq!(f.table.next_wake(), Some(f.clock.now() + EVERY / 2));
+    assert_eq!(f.table.plan_next_wake(), Some(f.clock.now() + EVERY / 2));
 }
 
 /// The watchdog is woken for the first lease, but not for later ones until it would have woken up
@@ -48,13 +48,17 @@ fn short_cycles_do_not_wake_the_watchdog_each_time() {
         woken += u32::from(was_woken);
         if was_woken || sleep.is_some_and(|deadline| deadline <= f.clock.now()) {
             assert!(f.due().is_empty());
-            sleep = f.table.next_wake();
+            sleep = f.table.plan_next_wake();
         }
     }
     assert!((1..=20).contains(&woken), "{woken}");
     f.assert_nothing_left();
     f.clock.advance(SECOND);
-    assert_eq!(f.table.next_wake(), None, "it sleeps when nobody comes");
+    assert_eq!(
+        f.table.plan_next_wake(),
+        None,
+        "it sleeps when nobody comes"
+    );
 }
 
 #[test]
@@ -64,7 +68,7 @@ fn only_the_first_waiter_of_a_key_wakes_the_watchdog() {
     assert!(!f.table.schedule.was_woken());
     let first = f.behind();
     assert!(f.table.schedule.was_woken());
-    f.table.next_wake();
+    f.table.plan_next_wake();
     drop((f.behind(), first, turn));
     assert!(!f.table.schedule.was_woken());
 }
@@ -81,12 +85,12 @@ fn p4_a_handover_to_a_waiter_with_a_max_hold_wakes_the_watchdog() {
         ..f.clone()
     };
     let mut successor = hasty.behind();
-    f.table.next_wake();
+    f.table.plan_next_wake();
     assert!(f.table.schedule.was_woken());
     drop(holder);
     assert!(f.table.schedule.was_woken());
     let end = f.clock.now() + Duration::from_millis(10);
-    assert_eq!(f.table.next_wake(), Some(end));
+    assert_eq!(f.table.plan_next_wake(), Some(end));
     assert!(successor.poll().is_ready());
     f.clock.advance(Duration::from_millis(10));
     assert!(matches!(f.due()[..], [Due::Expire(_)]), "P4");

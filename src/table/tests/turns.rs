@@ -207,7 +207,7 @@ fn a_key_is_visited_only_while_it_has_waiters() {
         f.table.due(f.clock.now(), SECOND).to_probe.len()
     };
     for _ in 0..2 {
-        assert_eq!(f.table.next_wake(), None);
+        assert_eq!(f.table.plan_next_wake(), None);
         let waiters = (f.behind(), f.behind());
         assert_eq!((visit(), visit()), (1, 1));
         f.assert_consistent();

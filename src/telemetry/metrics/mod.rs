@@ -13,7 +13,7 @@ use crate::telemetry::metrics::measurement::Measurement;
 /// Whether metrics are enabled. Check this before doing any work to prepare a metric.
 pub(crate) const ENABLED: bool = cfg!(feature = "metrics");
 
-/// Records a fact in the metrics.
+/// Records a measurement in the metrics.
 pub(crate) fn record(measurement: Measurement) {
     #[cfg(feature = "metrics")]
     recorder::record(measurement);

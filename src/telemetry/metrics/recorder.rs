@@ -37,7 +37,7 @@ pub(super) fn forward() {
 }
 
 pub(super) fn record(measurement: Measurement) {
-    // Update the gauge values before forwarding, because a forwarded fact may be dropped.
+    // Update the gauge values before forwarding, because a forwarded measurement may be dropped.
     match measurement {
         Measurement::CallBegan(kind) => CALLS.add(kind, 1),
         Measurement::CallEnded(kind) => CALLS.add(kind, -1),
@@ -81,7 +81,7 @@ pub(super) fn describe() {
     });
 }
 
-/// Passes a fact to the recorder.
+/// Passes a measurement to the recorder.
 fn emit(measurement: Measurement) {
     match measurement {
         Measurement::CallBegan(kind) | Measurement::CallEnded(kind) => CALLS.record(WAITING, kind),

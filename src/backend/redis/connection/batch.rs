@@ -11,7 +11,7 @@
 //! - **R2** A request never overtakes an earlier one that it depends on. A release must not
 //!   overtake the acquire it undoes, or the key would leak (P10), and an acquire must not overtake
 //!   a release of the same lock. To ensure this, collected requests are flushed before any
-//!   individual request other than a clean-up, and collected releases run before collected
+//!   individual request other than a cleanup, and collected releases run before collected
 //!   acquires.
 //! - **R3** A caller that is cancelled before the batch is sent is left out of it. An acquire is
 //!   always cancelled before its claim is released, so the two never share a batch.

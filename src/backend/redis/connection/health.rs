@@ -24,7 +24,7 @@ use crate::telemetry::events::{emit_debug, event};
 const MAX_CONSECUTIVE_TIMEOUTS: u64 = 2;
 /// The minimum request timeout grows with the round-trip time, up to this limit.
 const MIN_TIMEOUT_CAP: Duration = Duration::from_millis(500);
-/// The timeout for requests on an abandoned connection. It is just long enough to send a clean-up,
+/// The timeout for requests on an abandoned connection. It is just long enough to send a cleanup,
 /// which is the only request still allowed there (C5).
 const ABANDONED_TIMEOUT: Duration = Duration::from_millis(20);
 /// The server is assumed to be working through a backlog as long as the gap between its replies

@@ -65,7 +65,7 @@ impl Risks {
         }
     }
 
-    /// Emits a warning for each danger.
+    /// Emits a warning for each risk.
     pub(super) fn warn(self, server: &Arc<str>) {
         if let Some(policy) = self.eviction {
             let server = Arc::clone(server);
