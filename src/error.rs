@@ -316,9 +316,9 @@ impl fmt::Display for LostReason {
 /// This type dereferences to the underlying error, which you can downcast to a concrete type such
 /// as [`redis::RedisError`](crate::redis::RedisError). Clones share the same error.
 ///
-/// If the message of that error contains control characters, for example from a lock name, the `Cause`
-/// prints them escaped, and [`source()`](std::error::Error::source) returns an error with the escaped
-/// message in place of the original. Errors returned by your own functions, such as a
+/// If the message of that error contains control characters, for example from a lock name, the
+/// `Cause` prints them escaped, and [`source()`](std::error::Error::source) returns an error with
+/// the escaped message in place of the original. Errors returned by your own functions, such as a
 /// [credentials provider](crate::Builder::credentials), are passed on unchanged.
 ///
 /// # Examples
@@ -354,7 +354,8 @@ impl Cause {
         }
     }
 
-    /// Wraps an error of the user's code. It is not escaped, so that the user can downcast `source()`.
+    /// Wraps an error of the user's code. It is not escaped, so that the user can downcast
+    /// `source()`.
     pub(crate) fn boxed(cause: Box<dyn std::error::Error + Send + Sync>) -> Self {
         Self {
             error: Arc::from(cause),

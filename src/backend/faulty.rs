@@ -136,8 +136,8 @@ impl Faulty {
         self.log().into_iter().filter(|call| *call == name).count()
     }
 
-    /// Runs the [delayed](InjectedFault::RunLate) requests, and the releases that were sent after them.
-    /// Returns the number of delayed requests.
+    /// Runs the [delayed](InjectedFault::RunLate) requests, and the releases that were sent after
+    /// them. Returns the number of delayed requests.
     pub(crate) async fn run_late(&self) -> usize {
         let late = mem::take(&mut self.state.lock().late);
         for (claim, is_released) in &late {
@@ -180,7 +180,8 @@ impl Faulty {
         reply
     }
 
-    /// Sends a counted request. `not_ours` is the reply to give under [`InjectedFault::ReportNotOurs`].
+    /// Sends a counted request. `not_ours` is the reply to give under
+    /// [`InjectedFault::ReportNotOurs`].
     fn request<'a, T: Send + 'a>(
         &'a self,
         name: &'static str,

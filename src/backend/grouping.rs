@@ -1,5 +1,5 @@
-//! Defines `Replies`, the result of an operation on several claims, and sends such an operation in as
-//! few requests as possible.
+//! Defines `Replies`, the result of an operation on several claims, and sends such an operation in
+//! as few requests as possible.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;

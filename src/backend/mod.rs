@@ -114,7 +114,8 @@ pub(crate) trait Backend: Send + Sync + 'static {
         self.acquire(claim, fences, timeout)
     }
 
-    /// Returns the rank for the values of a new call, if [`try_acquire`](Self::try_acquire) needs one.
+    /// Returns the rank for the values of a new call, if [`try_acquire`](Self::try_acquire) needs
+    /// one.
     fn new_rank(&self) -> Option<Rank> {
         None
     }

@@ -1,7 +1,8 @@
 //! Detects typos that turn a password into part of an address or of a master's name.
 //!
-//! `unix:///redis.sock&pass=secret` is a valid URL whose path ends in the password. Errors and events
-//! print addresses and master names, so such a URL has to be rejected before anything uses it.
+//! `unix:///redis.sock&pass=secret` is a valid URL whose path ends in the password. Errors and
+//! events print addresses and master names, so such a URL has to be rejected before anything uses
+//! it.
 
 use percent_encoding::percent_decode_str;
 use redis::ConnectionAddr;
@@ -24,7 +25,8 @@ pub(super) fn is_mistyped(address: &ConnectionAddr) -> bool {
     }
 }
 
-/// Whether a host, path or master name seems to contain an option. Neither `env=prod` nor `R&D` does.
+/// Whether a host, path or master name seems to contain an option. Neither `env=prod` nor `R&D`
+/// does.
 pub(crate) fn contains_option(text: &str) -> bool {
     let text = percent_decode_str(text).decode_utf8_lossy().to_lowercase();
     text.split('/').any(|segment| {

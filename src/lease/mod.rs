@@ -9,8 +9,8 @@
 //!   reports the loss. Extending the lease is a compare-and-swap on the deadline. As a result, a
 //!   lease cannot be extended after it has been reported lost, and an extended lease is never
 //!   reported lost at its old deadline.
-//! * **L3** [`Lease::lose`] sets the bit and stores the reason while holding the `end_state` mutex. If
-//!   another thread has already set the bit as described in L2, the reason is that time ran out.
+//! * **L3** [`Lease::lose`] sets the bit and stores the reason while holding the `end_state` mutex.
+//!   If another thread has already set the bit as described in L2, the reason is that time ran out.
 //! * **L4** Only [`Lease::lose`] cancels the loss token, so releasing the lock never does. The end
 //!   token is cancelled right after the loss token, or by [`Lease::fire_end`]. Neither is cancelled
 //!   while the `end_state` mutex is held.

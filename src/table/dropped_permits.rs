@@ -6,8 +6,8 @@
 //! recorded here.
 //!
 //! Before it waits, an acquire can take one release and pipeline it with its own request
-//! (`watchdog/release/pipelined.rs`). Other acquires don't need to wait for that release, because it is
-//! replaced by a request for the same number of permits.
+//! (`watchdog/release/pipelined.rs`). Other acquires don't need to wait for that release, because
+//! it is replaced by a request for the same number of permits.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

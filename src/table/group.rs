@@ -35,8 +35,8 @@ struct GroupState {
     /// is still waiting for the others.
     renew_until: Option<Moment>,
     is_loss_reported: bool,
-    /// Whether the common lease was lost and [`LockTable::take_other_members`] has already been called for
-    /// one of the members.
+    /// Whether the common lease was lost and [`LockTable::take_other_members`] has already been
+    /// called for one of the members.
     are_members_taken: bool,
     /// Whether the store has replied that one of the keys is no longer ours.
     is_gone: bool,

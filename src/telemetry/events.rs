@@ -34,8 +34,8 @@ const MAX_QUEUED: usize = 1024;
 /// Emits a `tracing` event with the given level and name. Users match on event names, so they must
 /// never change. Every event is listed in `docs/observing.md`.
 ///
-/// Subscribers print a `%` field as it is, so this macro escapes its control characters. Strings and `?`
-/// fields are escaped by the subscriber's own formatting.
+/// Subscribers print a `%` field as it is, so this macro escapes its control characters. Strings
+/// and `?` fields are escaped by the subscriber's own formatting.
 macro_rules! event {
     ($level:ident, $name:literal, $($event:tt)+) => {
         $crate::telemetry::events::event! { @escape $level $name [] $($event)+ }

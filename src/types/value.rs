@@ -78,10 +78,11 @@ impl Owner {
     }
 }
 
-/// Orders the calls that compete for a lock on a quorum. The call that started first has the smaller rank.
+/// Orders the calls that compete for a lock on a quorum. The call that started first has the
+/// smaller rank.
 ///
-/// A rank is the start of a version 7 UUID: the wall clock in milliseconds, followed by 26 random bits
-/// that break ties. All values of one call share it, and their other 48 bits are random.
+/// A rank is the start of a version 7 UUID: the wall clock in milliseconds, followed by 26 random
+/// bits that break ties. All values of one call share it, and their other 48 bits are random.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Rank([u8; RANK_LENGTH]);
 
@@ -93,8 +94,8 @@ impl Rank {
         Self::start_of(Builder::from_unix_timestamp_millis(millis, &random()).into_uuid())
     }
 
-    /// Returns the rank in the value of a mutex. The values of other libraries and of versions before
-    /// 0.3.2 have none.
+    /// Returns the rank in the value of a mutex. The values of other libraries and of versions
+    /// before 0.3.2 have none.
     pub(crate) fn of(value: &[u8]) -> Option<Self> {
         Self::of_uuid(mutex_uuid(value)?)
     }
@@ -116,9 +117,9 @@ pub(crate) fn mutex_uuid(value: &[u8]) -> Option<Uuid> {
 
 /// Returns random bytes from the operating system.
 ///
-/// A generator in this process, however it was seeded, would repeat itself in every clone of a machine
-/// snapshot. `Uuid::new_v4` uses such a generator if any crate in the program enables its `fast-rng`
-/// feature.
+/// A generator in this process, however it was seeded, would repeat itself in every clone of a
+/// machine snapshot. `Uuid::new_v4` uses such a generator if any crate in the program enables its
+/// `fast-rng` feature.
 fn random<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
     getrandom::fill(&mut bytes).expect("the system provides random bits");

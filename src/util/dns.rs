@@ -7,8 +7,8 @@ use tokio::sync::Semaphore;
 
 use crate::util::thread::run_on_thread;
 
-/// A lookup cannot be cancelled, so retries would pile up threads while the resolver hangs. The limit is
-/// the default size of tokio's blocking pool.
+/// A lookup cannot be cancelled, so retries would pile up threads while the resolver hangs. The
+/// limit is the default size of tokio's blocking pool.
 static LOOKUPS: Semaphore = Semaphore::const_new(512);
 
 /// Resolves a host name. On success, the list is never empty.

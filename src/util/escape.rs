@@ -1,14 +1,15 @@
 //! Escapes control characters in text that may end up in a log.
 //!
-//! Lock names often contain user input, and other programs can write anything to Redis. A line break in
-//! such text could forge a log line, and an escape sequence could control the terminal that shows it.
+//! Lock names often contain user input, and other programs can write anything to Redis. A line
+//! break in such text could forge a log line, and an escape sequence could control the terminal
+//! that shows it.
 
 use std::fmt::{self, Write};
 
 /// Displays a value with its control characters escaped, as in `\n` or `\u{1b}`.
 ///
-/// Unlike `escape_debug`, this leaves quotes, backslashes and combining marks alone, so ordinary names
-/// can be searched for as they are, and escaping twice changes nothing.
+/// Unlike `escape_debug`, this leaves quotes, backslashes and combining marks alone, so ordinary
+/// names can be searched for as they are, and escaping twice changes nothing.
 pub(crate) struct Escaped<T>(pub(crate) T);
 
 impl<T: fmt::Display> fmt::Display for Escaped<T> {
@@ -17,8 +18,9 @@ impl<T: fmt::Display> fmt::Display for Escaped<T> {
     }
 }
 
-/// Whether [`Escaped`] escapes this character. Besides control characters, that applies to Unicode's line
-/// and paragraph separators, and to the characters that change the direction of the text after them.
+/// Whether [`Escaped`] escapes this character. Besides control characters, that applies to
+/// Unicode's line and paragraph separators, and to the characters that change the direction of the
+/// text after them.
 pub(crate) fn needs_escaping(c: char) -> bool {
     c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }

@@ -1,7 +1,7 @@
 //! Runs blocking work on a new thread.
 //!
-//! Tokio's `spawn_blocking`, which `lookup_host` also uses, panics if the process cannot start another
-//! thread. This module returns an error instead.
+//! Tokio's `spawn_blocking`, which `lookup_host` also uses, panics if the process cannot start
+//! another thread. This module returns an error instead.
 
 use std::any::Any;
 use std::io;
@@ -18,10 +18,11 @@ pub(crate) struct NoThread {
     error: io::Error,
 }
 
-/// Runs `work` on a new thread and returns its result. `purpose` completes the phrase "a thread to".
+/// Runs `work` on a new thread and returns its result. `purpose` completes the phrase "a thread
+/// to".
 ///
-/// Fails with a [`NoThread`] inside the I/O error if the thread cannot be started, and with the panic's
-/// message if `work` panics. Dropping the future does not stop the thread.
+/// Fails with a [`NoThread`] inside the I/O error if the thread cannot be started, and with the
+/// panic's message if `work` panics. Dropping the future does not stop the thread.
 pub(crate) async fn run_on_thread<T: Send + 'static>(
     purpose: &'static str,
     work: impl FnOnce() -> T + Send + 'static,

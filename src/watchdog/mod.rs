@@ -233,7 +233,8 @@ impl LockerCore {
         output.unwrap_or_else(|_| Err(Error::Closed { key: key.cloned() }))
     }
 
-    /// Makes an acquisition wait if there is a backlog of releases. See [`ReleaseQueue::enqueue_for_admission`].
+    /// Makes an acquisition wait if there is a backlog of releases. See
+    /// [`ReleaseQueue::enqueue_for_admission`].
     pub(crate) fn enqueue_for_admission(&self) -> Option<oneshot::Receiver<()>> {
         self.release_queue.enqueue_for_admission()
     }

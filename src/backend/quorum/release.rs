@@ -38,7 +38,8 @@ impl Quorum {
         }
     }
 
-    /// Releases a lost claim in the background, because a minority of the servers may still have its key.
+    /// Releases a lost claim in the background, because a minority of the servers may still have
+    /// its key.
     pub(super) fn abandon(&self, claim: &Arc<Claim>, timeout: Duration) {
         let state = state_of(claim);
         if !state.end() {

@@ -71,8 +71,8 @@ impl Ballot {
 
     /// Whether one other claim has a majority. All values without a UUID count as one claim.
     ///
-    /// Comparing ranks would not do. The servers reply at different times, so one call can be seen at a
-    /// majority with successive claims, none of which has won.
+    /// Comparing ranks would not do. The servers reply at different times, so one call can be seen
+    /// at a majority with successive claims, none of which has won.
     fn shows_holder(&self, majority: usize) -> bool {
         let holders = || self.refusals.iter().map(|refusal| refusal.holder);
         holders().any(|holder| holders().filter(|other| *other == holder).count() >= majority)
@@ -173,7 +173,8 @@ impl Quorum {
 
     /// Releases the claim's votes so that other contenders can use them, except for the vote from
     /// the server whose queue the claim is in. If a release gets no reply, the claim ends (S4), and
-    /// [`release_in_doubt`](crate::backend::Backend::release_in_doubt) reports that it must be released again.
+    /// [`release_in_doubt`](crate::backend::Backend::release_in_doubt) reports that it must be
+    /// released again.
     pub(super) async fn release_votes(&self, claim: &Arc<Claim>, timeout: Duration) {
         let votes = state_of(claim).take_other_votes().into_iter();
         let releases = votes.map(|Vote { member, .. }| {

@@ -33,8 +33,8 @@ use crate::watchdog::LockerCore;
 /// How long the waits stay shortened after a lease was lost in an outage. A program that exits
 /// because of the loss will have done so by then.
 const SHORTENED_WAIT_PERIOD: Duration = Duration::from_secs(10);
-/// With the default TTL, the key expires this long after such a loss. A process that exits because of
-/// the loss must be gone by then.
+/// With the default TTL, the key expires this long after such a loss. A process that exits because
+/// of the loss must be gone by then.
 const KEY_EXPIRES_AFTER_LOSS: Duration = Duration::from_millis(102);
 /// Until the key expires, all waits end this long after the loss. That leaves time for
 /// [`MAX_WARNING_TIME_AFTER_LOSS`] and for the exit itself.
@@ -210,12 +210,12 @@ impl LockerCore {
     }
 }
 
-/// Returns how long a wait may last if it starts `since_loss` after a loss, or `None` if the loss no
-/// longer matters.
+/// Returns how long a wait may last if it starts `since_loss` after a loss, or `None` if the loss
+/// no longer matters.
 ///
-/// A program that exits promptly can still stop before the next holder starts, so its waits share one
-/// deadline, however many lockers it drops. A program that kept running may wait as long as it has
-/// been running since the loss, which gives its other locks time to be released.
+/// A program that exits promptly can still stop before the next holder starts, so its waits share
+/// one deadline, however many lockers it drops. A program that kept running may wait as long as it
+/// has been running since the loss, which gives its other locks time to be released.
 fn max_wait_after_loss(since_loss: Duration) -> Option<Duration> {
     if since_loss < KEY_EXPIRES_AFTER_LOSS {
         let left = WAITS_END_AFTER_LOSS.saturating_sub(since_loss);

@@ -83,7 +83,8 @@ async fn the_wait_for_a_crashed_later_call_is_bounded() {
     assert_eq!(f.value_at(0).await, None);
 }
 
-/// The slow member's vote arrives after the round has ended, while the other vote is being released.
+/// The slow member's vote arrives after the round has ended, while the other vote is being
+/// released.
 #[tokio::test(start_paused = true)]
 async fn p13_a_call_that_yields_retries_after_a_late_vote() {
     let f = Fixture::new(3);

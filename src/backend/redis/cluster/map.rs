@@ -32,8 +32,8 @@ impl SlotMap {
         }
     }
 
-    /// Parses a `CLUSTER SLOTS` reply from the server at `queried_host`. Returns `None` if the reply
-    /// is malformed.
+    /// Parses a `CLUSTER SLOTS` reply from the server at `queried_host`. Returns `None` if the
+    /// reply is malformed.
     ///
     /// If a master's host is unknown (reported as `?`), its slots are left unassigned. We do not
     /// fall back to the replicas listed after it, because replicas do not serve slots.
