@@ -1,13 +1,17 @@
-//! How one claim is given up, in every order: no key outlives it, its holder is told of no loss, and `close`
-//! says the truth. All decisions are those of the crate's own `CleanupPlan`.
+//! Explores every order in which a claim can be cleaned up, and checks that no key outlives the
+//! claim, that its holder never sees a false loss, and that the result of `close` is accurate.
+//! Every decision is made by the crate's own `CleanupPlan`.
 //!
-//! The claim is held, or its acquire is in flight and then cancelled. A holder unlocks, is cancelled
-//! while it does, drops its guard, or is closed. The next acquire may take a queued release along, and then
-//! be blocked for ever. A request runs at any moment after it was sent; a release can be lost before or after
-//! that, or be refused. One renewal may have begun while the claim was held. The TTL never ends. A quorum is
-//! two servers: one stands for the majority, and one, which is not renewed, for those that reply later.
+//! The claim is either held, or its acquire is in flight and is then cancelled. A holder unlocks,
+//! is cancelled while unlocking, drops its guard, or is closed. A queued release may be pipelined
+//! with the next acquire, which may then block forever. A request can run at any time after it was
+//! sent. A release can be lost before or after it runs, or be refused. One renewal may have started
+//! while the claim was held. The TTL never expires. A quorum is modelled as two servers: one
+//! represents the majority, and the other, which is not renewed, represents the servers that reply
+//! later.
 //!
-//! It is assumed that an acquire whose connection broke runs before the last of the pauses ends, or never.
+//! The model assumes that an acquire whose connection broke either runs before the last of the
+//! `REPEAT_DELAYS` has elapsed, or never runs.
 
 #[path = "../../src/backend/cleanup_plan.rs"]
 mod plan;
@@ -23,13 +27,14 @@ const NO_FALSE_LOSS: &str = "the holder's first release finds its key";
 const CLOSE_OK_IS_ACCURATE: &str = "when close returns Ok, only a request in doubt can leave a key";
 const CLOSE_RETRIES: &str = "close fails only if a release was refused after it began";
 
-/// How many releases are lost or refused at most.
+/// The maximum number of releases that are lost or refused.
 const MAX_FAULTS: u8 = 2;
-/// What is left of a minimum hold that is not over. Longer than the first of the pauses, and shorter than the
-/// last.
+/// The time remaining while a minimum hold is active. It is longer than the first of the
+/// `REPEAT_DELAYS`, and shorter than the last.
 const MIN_HOLD: Duration = Duration::from_secs(3);
 
-/// A rule of the plan. The model breaks it by withholding an event from the plan, or by overruling the plan.
+/// A rule of the plan. The model disables a rule by withholding an event from the plan, or by
+/// overriding the plan's decision.
 #[derive(Clone, Copy, PartialEq)]
 enum Rule {
     RepeatAfterLateRenewal,
@@ -58,18 +63,19 @@ struct State {
     is_in_min_hold: bool,
     owner: Owner,
     renewal: Renewal,
-    /// An acquire that was sent and has not run.
+    /// An acquire has been sent but has not run yet.
     is_acquire_in_flight: bool,
     /// A release follows that acquire on its connection.
     has_follow_up_release: bool,
-    /// The release queue, sorted: releases overtake each other.
+    /// The release queue. It is kept sorted, because releases can overtake each other.
     queue: Vec<Queued>,
-    /// Sorted.
+    /// The requests in flight, kept sorted.
     in_flight: Vec<Request>,
     /// The latest timer, and whether it waits for the end of the minimum hold.
     timer: Option<(Timer, bool)>,
     timers_fired: usize,
-    /// The release of a dropped guard has no reply, and no acquire has taken it along yet.
+    /// The release of a dropped guard has not had a reply, and has not been pipelined with an
+    /// acquire yet.
     can_be_pipelined: bool,
     /// A request to the slower server is in flight on the caller's runtime, or on the watchdog's.
     has_caller_straggler: bool,
@@ -78,7 +84,7 @@ struct State {
     faults: u8,
     was_refused: bool,
     was_refused_while_closing: bool,
-    /// A repetition was refused, after which the key is left to its TTL with a warning.
+    /// A repeated release was refused, so the key is left to expire, with a warning.
     was_leave_refused: bool,
     has_false_loss: bool,
 }
@@ -103,11 +109,11 @@ enum Owner {
 enum Renewal {
     #[default]
     NotBegun,
-    /// Waits for a connection.
+    /// Waiting for a connection.
     Begun,
     Sent,
     Run,
-    /// Nobody waits for it, and it may yet run.
+    /// Nothing is waiting for the reply, but the renewal may still run.
     InDoubt,
     Over,
 }
@@ -115,7 +121,7 @@ enum Renewal {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 enum Queued {
     Release,
-    /// Waits for the end of the head start.
+    /// Waiting for the head start to end.
     Deferred,
     Leave,
 }
@@ -149,7 +155,7 @@ enum Action {
     Drop,
     PipelineRelease,
     Close,
-    /// These have an index into the queue, or into the requests in flight.
+    /// This and the following actions carry an index into the queue or into the requests in flight.
     Dequeue(usize),
     Run(usize),
     ReceiveReply(usize),
@@ -352,7 +358,7 @@ impl Model for Cleanup {
             Property::always(NO_FALSE_LOSS, |_, state: &State| !state.has_false_loss),
             Property::always(CLOSE_OK_IS_ACCURATE, |_, state: &State| {
                 let is_ok = state.has_close_returned() && !state.plan.is_given_up();
-                // A timer is left only for a request in doubt.
+                // A timer only remains if there is a request in doubt.
                 let is_excused = state.timer.is_some() || state.was_leave_refused;
                 !is_ok || is_excused || !state.has_key_for_ttl()
             }),
@@ -364,7 +370,7 @@ impl Model for Cleanup {
     }
 }
 
-// What the process does around the plan.
+// What the process does to drive the plan.
 impl Cleanup {
     fn has(&self, rule: Rule) -> bool {
         self.without != Some(rule)
@@ -515,7 +521,8 @@ impl State {
         };
     }
 
-    /// Whether all has ended that `close` waits for. An acquire that has taken the release along may be blocked.
+    /// Returns whether everything that `close` waits for has finished. An acquire with a pipelined
+    /// release may still be blocked.
     fn is_idle(&self) -> bool {
         let mut senders = self.in_flight.iter().map(|request| request.sender);
         self.owner == Owner::Gone
@@ -535,7 +542,7 @@ impl State {
     }
 }
 
-/// Asserts that the model without a rule has a state that breaks a property.
+/// Asserts that the model violates `property` if `rule` is disabled.
 #[track_caller]
 fn assert_rule_is_needed(rule: Rule, property: &'static str) {
     let model = Cleanup {

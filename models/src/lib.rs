@@ -1,5 +1,5 @@
-//! redlease's protocols, searched exhaustively for a state that breaks a promise, by `cargo test -p
-//! models`.
+//! Models of redlease's protocols, which are searched exhaustively for a state that violates a
+//! guarantee. Run them with `cargo test -p models`.
 
 #![cfg(test)]
 

@@ -1,4 +1,4 @@
-//! A search for a state that nobody gets out of.
+//! A liveness check, which searches for a state from which the model cannot finish.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -6,8 +6,8 @@ use std::time::Instant;
 
 use stateright::Model;
 
-/// A state from which no steps that are owed lead to one where all is over, if there is one. So
-/// there is a way out of everything, though nothing else ever happen.
+/// Returns a state from which no sequence of guaranteed steps reaches a final state. If there is
+/// none, the model can finish from every state, even if only guaranteed steps ever happen.
 pub(crate) fn stuck<M>(
     model: &M,
     is_guaranteed: impl Fn(&M::State, &M::Action) -> bool,
@@ -20,7 +20,7 @@ where
     let start = Instant::now();
     let mut states = model.init_states();
     let mut numbers: HashMap<M::State, u32> = states.iter().cloned().zip(0..).collect();
-    // For each state those from which a step that is owed leads to it.
+    // For each state, the states that reach it in one guaranteed step.
     let mut predecessors: Vec<Vec<u32>> = vec![Vec::new(); states.len()];
     let mut next = 0;
     let mut steps = Vec::new();

@@ -1,19 +1,22 @@
-//! Who holds the lock of a quorum, while servers come and go, repairs run, and an operator takes the
-//! lock by force.
+//! Checks who holds a lock on a quorum while servers are added and removed, repairs run, and an
+//! operator force-releases the lock.
 //!
 //! # The model
 //!
-//! Two processes, each with a list of names that lead to servers. The holder has the lock at first,
-//! at any majority of its names.
+//! There are two processes, each with a list of names that resolve to servers. The holder starts
+//! out with the lock on any majority of its names.
 //!
-//! * A request that was sent is carried out at any later moment, or never.
-//! * Time passes in steps, in which all keys expire that were not set or renewed since the last step.
-//!   The holder's lease lasts through a step if a majority has confirmed a renewal since the last one.
-//!   It counts the confirmations of any renewals of that time: more than the implementation does.
-//! * A server that replied "no such key" is repaired at any later moment, whatever the others reply.
-//! * The contender takes free keys, holds with a majority, and gives up all of its keys at any moment.
-//! * An operator's `force_release` reaches each server once, at any moment. There is no contender
-//!   then: a contender overwrites the mark, which is a limit that the guide names.
+//! * A request runs at any time after it was sent, or never.
+//! * Time passes in ticks. A tick expires every key that has not been set or renewed since the
+//!   previous tick. The holder's lease survives a tick if a majority has confirmed a renewal since
+//!   the previous one. Confirmations of any renewals in that period count, which is more permissive
+//!   than the implementation.
+//! * A server that replied "no such key" is repaired at any later time, regardless of the other
+//!   replies.
+//! * The contender takes free keys, holds the lock once it has a majority, and may release all of
+//!   its keys at any time.
+//! * An operator's `force_release` reaches each server once, at any time. That configuration has no
+//!   contender, because a contender overwrites the marker. The guide documents this limitation.
 
 use stateright::{Checker, Model, Property};
 
@@ -23,25 +26,25 @@ const RENEWED: &str = "a majority renews the lease";
 
 const SERVERS: usize = 5;
 
-/// The server that each name of a process leads to.
+/// The server that each of a process's names resolves to.
 type List = &'static [usize];
 
 #[derive(Clone, Copy)]
 struct Deployment {
     holder: List,
-    /// Without one, there is an operator, who has the holder's list.
+    /// If there is no contender, there is an operator, who uses the holder's list.
     contender: Option<List>,
-    /// A server of the holder's smallest majority that gets no requests.
+    /// A server that receives no requests, and without which the holder has no majority.
     down: Option<usize>,
     rules: Rules,
 }
 
-/// What can be taken out.
+/// The rules that a test can disable.
 #[derive(Clone, Copy)]
 struct Rules {
     /// The replies of a server count once, however many names it has.
     servers_count_once: bool,
-    /// `force_release` leaves a mark, by which a server refuses the repair.
+    /// `force_release` leaves a marker that makes the server refuse a repair.
     leaves_marker: bool,
     /// A repair does not wait until a majority has confirmed the renewal.
     repairs_in_doubt: bool,
@@ -50,16 +53,16 @@ struct Rules {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct State {
     servers: [Server; SERVERS],
-    /// The holder's lease runs.
+    /// The holder's lease has not expired.
     is_held: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Server {
     key: Key,
-    /// It has confirmed a renewal since the last step.
+    /// The server has confirmed a renewal since the last tick.
     has_confirmed: bool,
-    /// It has replied that it has no such key, and was not repaired since.
+    /// The server has replied that it has no such key, and has not been repaired since.
     needs_repair: bool,
     /// Whether it had the holder's key when `force_release` reached it.
     forced: Option<bool>,
@@ -69,9 +72,9 @@ struct Server {
 enum Key {
     #[default]
     Free,
-    /// The holder's, until the next step.
+    /// The holder's key, which expires at the next tick.
     Expiring,
-    /// The holder's, until the step after the next.
+    /// The holder's key, which expires at the tick after the next.
     Fresh,
     Contender,
 }
@@ -102,7 +105,7 @@ impl Model for Deployment {
             is_held: true,
         };
         let states = (0..1 << SERVERS).map(with_keys);
-        // Votes count once in any case: a server refuses the second.
+        // Votes always count once, because a server refuses the second request.
         let is_granted = |state: &State| state.is_majority(self.holder, Server::has_holders_key);
         let needs_repair = |state: &State| {
             self.down.is_none_or(|down| {
@@ -189,7 +192,7 @@ impl Deployment {
 }
 
 impl State {
-    /// Whether more servers agree than half the names of the list.
+    /// Returns whether the servers that agree outnumber half of the names in the list.
     fn is_majority(&self, list: List, agrees: impl Fn(&Server) -> bool) -> bool {
         let listed = (0..SERVERS).filter(|index| list.contains(index));
         listed.filter(|&index| agrees(&self.servers[index])).count() > list.len() / 2
@@ -247,7 +250,7 @@ fn with_server_lists(holder: List, contender: List) -> Deployment {
     }
 }
 
-/// Whether a counterexample to a property is found, or an example of [`RENEWED`].
+/// Returns whether the checker finds a counterexample to `property`, or an example of [`RENEWED`].
 fn finds(deployment: Deployment, property: &'static str) -> bool {
     let checker = deployment.checker().spawn_bfs().join();
     checker.discovery(property).is_some()

@@ -1,27 +1,26 @@
-//! The quorum's fencing tokens, searched exhaustively for a counterexample. Releases and repairs
-//! of one server have a model of their own in `quorum_release_model.rs`.
+//! Searches exhaustively for a violation of the guarantees about a quorum's fencing tokens.
+//! Releases and repairs on one server have their own model, in `quorum_release_model.rs`.
 //!
 //! # The model
 //!
-//! Servers, each with the lock's holder, the fencing counter and the value that wrote it; and
-//! attempts, each with a value of its own, that acquire, write back, hold and repair.
+//! Each server stores the lock's holder, the fencing counter and the value that wrote the counter.
+//! Each attempt has its own value, and acquires, writes back, holds and repairs.
 //!
-//! * There is no time. A lease vanishes from a server at any moment. So a renewal changes nothing,
-//!   and a release is a lease that vanishes.
-//! * A request that was sent is carried out at any later moment, or never. Its reply arrives at any
-//!   later moment, or never: the attempt goes on with any majority of the replies there are. A
-//!   second copy of a reply is not counted. Where an acquire can be carried out twice, either reply
-//!   may be the one that arrives.
-//! * An attempt that gives up is one that gets no more replies; what it sent is still carried out.
-//! * What a renewal leads to, a repair, is carried out at any server at any moment from the grant
-//!   on, also long after the release: more than the implementation allows.
-//! * A server's queue gives the lock to an attempt at any moment at which it is free, once a server:
-//!   the counter grows, and nobody hears of the number or is its owner.
-//! * Counters start anywhere, and floors are any numbers: no clock is trusted.
-//! * Servers are alike, so a state is kept with its servers sorted.
+//! * There is no time. A lease can disappear from a server at any point, so a renewal changes
+//!   nothing and a release is just a lease that disappears.
+//! * A request runs at any time after it was sent, or never. Its reply arrives at any later time,
+//!   or never, and the attempt proceeds with any majority of the available replies. A duplicate
+//!   reply is not counted. If an acquire can run twice, either reply may be the one that arrives.
+//! * An attempt that gives up is one that receives no more replies. Its requests still run.
+//! * A repair, which is triggered by a renewal, can run on any server at any time after the grant,
+//!   even long after the release. This is more than the implementation allows.
+//! * Once per server, the queue may grant the lock to an attempt at any time when the lock is free.
+//!   The counter increases, but no attempt learns the new number or owns it.
+//! * Counters start at any value and floors are arbitrary, so no clock is trusted.
+//! * Servers are interchangeable, so each state is stored with its servers sorted.
 //!
-//! `QUORUM_MODEL=deep` searches further: larger numbers, acquires that are
-//! carried out twice, a third attempt.
+//! `QUORUM_MODEL=deep` extends the search to larger numbers, acquires that run twice, and a third
+//! attempt.
 
 use std::time::Instant;
 
@@ -30,30 +29,29 @@ use stateright::{Checker, HasDiscoveries, Model, Property};
 const UNIQUE: &str = "no two attempts get the same token";
 const ORDERED: &str = "an attempt that began after another was granted gets a larger token";
 
-/// The protocol with `N` servers and `A` attempts, or what is left of it.
+/// The protocol with `N` servers and `A` attempts, possibly with some rules disabled.
 #[derive(Clone)]
 struct Protocol<const N: usize, const A: usize> {
-    /// The largest number that a counter starts with.
+    /// The largest initial value of a counter.
     counters: u8,
     /// The largest floor.
     floors: u8,
-    /// Whether an acquire can be carried out twice.
+    /// Whether an acquire can run twice.
     duplicates: bool,
-    /// Whether queues give the lock to attempts.
+    /// Whether queues grant the lock to attempts.
     queues: bool,
     rules: Rules,
 }
 
-/// What can be taken out.
+/// The rules that a test can disable.
 #[derive(Clone, Copy)]
 struct Rules {
-    /// A number that was there already is accepted only if it was written by us, whose the lock
-    /// is.
+    /// An existing counter value is only accepted if we wrote it and we hold the lock.
     owner_check: bool,
-    /// A number of ours that is larger than the token is not accepted: it came with a grant that
-    /// ran late, and somebody else may have had the token before.
+    /// A counter value that we wrote is not accepted if it is larger than the token. It came from a
+    /// grant that ran late, and another attempt may have had the token before.
     upper_bound: bool,
-    /// Numbers that differ are written back.
+    /// If the servers return different numbers, the token is written back.
     write_back: bool,
 }
 
@@ -68,15 +66,15 @@ struct Server<const A: usize> {
     holder: Option<u8>,
     counter: u8,
     owner: Option<u8>,
-    /// Its queue has given the lock to somebody.
+    /// The server's queue has granted the lock to an attempt.
     has_granted_from_queue: bool,
     exchange: [Exchange; A],
 }
 
-/// What is under way between an attempt and a server.
+/// The requests and replies in flight between an attempt and a server.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 struct Exchange {
-    /// How often the acquire can still be carried out.
+    /// How many more times the acquire can run.
     acquires: u8,
     granted: Option<u8>,
     raises: bool,
@@ -86,7 +84,7 @@ struct Exchange {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 struct Attempt {
     phase: Phase,
-    /// As long as it matters.
+    /// Reset to zero once it no longer matters.
     floor: u8,
     /// The largest token granted before this attempt began.
     previous_max_token: u8,
@@ -107,13 +105,13 @@ enum Action {
         attempt: u8,
         floor: u8,
     },
-    /// `reply_arrives`: this reply may arrive.
+    /// Runs an acquire. If `reply_arrives` is set, its reply may reach the attempt.
     Acquire {
         attempt: u8,
         server: u8,
         reply_arrives: bool,
     },
-    /// The replies of these servers, as bits, have arrived first.
+    /// The replies from the servers in this bit mask arrived first.
     Count {
         attempt: u8,
         servers: u8,
@@ -181,7 +179,7 @@ impl<const N: usize, const A: usize> Model for Protocol<N, A> {
         for (index, Attempt { phase, .. }) in state.attempts.iter().enumerate() {
             let attempt = index as u8;
             if *phase == Phase::Idle {
-                // They begin in the order of their numbers: the numbers mean nothing else.
+                // Attempts begin in index order, since the indices have no other meaning.
                 actions.extend((0..=self.floors).map(|floor| Action::Begin { attempt, floor }));
                 break;
             }
@@ -206,7 +204,8 @@ impl<const N: usize, const A: usize> Model for Protocol<N, A> {
                         server,
                         reply_arrives,
                     });
-                    // Without a first reply, one that is not heard is one that is not counted.
+                    // Unless there is an earlier reply, a lost reply is equivalent to one that is
+                    // not counted.
                     if exchange.granted.is_some() {
                         let reply_arrives = false;
                         actions.push(Action::Acquire {
@@ -312,7 +311,7 @@ impl<const N: usize, const A: usize> State<N, A> {
         }
     }
 
-    /// With a majority of grants the token is known, and if they agree, it is settled.
+    /// Determines the token from a majority of grants. If they all agree, no write-back is needed.
     fn count(&mut self, number: u8, servers: u8, write_back: bool) {
         let index = number as usize;
         let counted = |server: usize| servers & (1 << server) != 0;
@@ -349,14 +348,15 @@ impl<const N: usize, const A: usize> State<N, A> {
         }
     }
 
-    /// Whether two attempts can be granted, not both of which are yet.
+    /// Returns whether two attempts can end up granted, at least one of which has not been granted
+    /// yet.
     fn can_still_violate(&self) -> bool {
         let granted = self.attempts.iter().filter(|attempt| attempt.is_granted());
         let grantable = (0..A).filter(|&index| self.can_be_granted(index));
         grantable.clone().count() > 0 && granted.count() + grantable.count() > 1
     }
 
-    /// Whether an attempt can yet be granted.
+    /// Returns whether an attempt can still be granted.
     fn can_be_granted(&self, index: usize) -> bool {
         let has_majority = |predicate: fn(&Exchange) -> bool| {
             let servers = self.servers.iter();
@@ -372,7 +372,7 @@ impl<const N: usize, const A: usize> State<N, A> {
         }
     }
 
-    /// Makes states equal that differ in nothing that matters.
+    /// Clears details that do not matter, so that equivalent states compare equal.
     fn normalise(&mut self) {
         for index in 0..A {
             if self

@@ -1,25 +1,27 @@
-//! Waiting in turn on a quorum (`src/backend/quorum/turn.rs`), searched exhaustively for a state from
-//! which somebody waits for ever, and for two holders.
+//! Models taking turns on a quorum (`src/backend/quorum/turn.rs`), and searches exhaustively for a
+//! state in which a contender waits forever or two contenders hold the lock.
 //!
 //! # The model
 //!
-//! Three servers, each with the lock's key and a queue; and contenders of as many processes, each of
-//! which takes the lock once. A request to a server is one step, so votes and releases of several
-//! interleave in every way.
+//! There are three servers, each with the lock key and a queue. Each contender is in a separate
+//! process and takes the lock once. Each request to a server is one step, so the votes and releases
+//! of the contenders interleave in every way.
 //!
-//! * *Steps* are what has to happen in the end: heartbeats, votes, releases, giving up, and the
-//!   expiry of what the dead and the gone have left. Messages are no steps: all may be lost, and
-//!   one that arrives does no more than a heartbeat that comes at once.
-//! * *Mishaps* may happen, up to a number: a server dies (one at a time), comes back with its data
-//!   or empty, a contender dies.
-//! * Progress: from every state that can be reached, steps alone lead to one where every contender
-//!   that lives has had the lock. So there is a way out of everything, and who tries at random
-//!   finds it.
-//! * Exclusion is searched for without empty servers, against which no quorum excludes.
-//! * There is no time: a lease does not end while its holder lives. Requests that run late are the
-//!   subject of `quorum_release_model.rs`, fencing numbers that of `quorum_model.rs`.
+//! * *Guaranteed steps* must eventually happen: heartbeats, votes, releases, giving up, and the
+//!   expiry of whatever dead or departed contenders left behind. Messages are not modelled, because
+//!   all of them may be lost, and one that arrives has no more effect than an immediate heartbeat.
+//! * *Failures* may happen, up to a limit. A server can crash (one at a time) and restart with or
+//!   without its data, and a contender can crash.
+//! * Progress: from every reachable state, the guaranteed steps alone lead to a state in which
+//!   every live contender has held the lock. There is therefore always a way forward, and a
+//!   contender that retries at random will find it.
+//! * Mutual exclusion is only checked without data loss, since no quorum can guarantee it
+//!   otherwise.
+//! * There is no time, so a lease does not expire while its holder is alive.
+//!   `quorum_release_model.rs` covers requests that run late, and `quorum_model.rs` covers fencing
+//!   tokens.
 //!
-//! `QUORUM_MODEL=deep` searches with a third contender and more mishaps.
+//! `QUORUM_MODEL=deep` adds a third contender to the search.
 
 use stateright::{Checker, Model, Property};
 
@@ -28,37 +30,38 @@ use crate::progress;
 const SERVERS: usize = 3;
 const MAJORITY: u32 = 2;
 const EXCLUSION: &str = "at most one holds";
-/// Nobody's, and never gone by itself: a key that a server had before, or that others wrote.
+/// A key that belongs to no contender and never expires. The server had it before, or a foreign
+/// client wrote it.
 const ORPHANED_KEY: u8 = u8::MAX;
 
 #[derive(Clone, Copy, Debug)]
 struct Setup {
     contenders: usize,
     failures: u8,
-    /// Whether servers may come back empty.
+    /// Whether servers may restart without their data.
     may_lose_data: bool,
-    /// Every other contender names the servers the other way round.
+    /// Every second contender lists the servers in reverse order.
     server_orders_differ: bool,
-    /// The first server has a key that no majority has. It is the one that does not count, so no
-    /// other fails.
+    /// The first server has a key that is not on a majority. That makes it the one faulty server,
+    /// so no other server crashes.
     has_orphaned_key: bool,
     rules: Rules,
 }
 
-/// What can be taken out.
+/// The rules that a test can disable.
 #[derive(Clone, Copy, Debug)]
 struct Rules {
-    /// T1: the queue's word is no lock.
+    /// T1: a grant from the queue is not the lock.
     votes_decide: bool,
-    /// A heartbeat finds a grant, and a free key.
+    /// A heartbeat detects a grant or a free key.
     heartbeats_check_key: bool,
-    /// A server that does not answer is passed over.
+    /// A server that does not respond is skipped.
     skips_down_servers: bool,
-    /// What a dead waiter has, its place or a grant, is gone after a while.
+    /// A dead waiter's queue entry or grant eventually expires.
     dead_waiters_expire: bool,
-    /// A contender that has its turn, but cannot get the lock, gives the turn up.
+    /// A contender gives up its turn if it cannot get the lock.
     gives_up_failed_turn: bool,
-    /// The first of the queue asks all servers who the holder is.
+    /// The contender at the head of the queue asks all servers who the holder is.
     head_checks_all_servers: bool,
 }
 
@@ -88,9 +91,9 @@ struct Server {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Contender {
     phase: Phase,
-    /// Whose queue it is in.
+    /// The server whose queue it is in.
     queued_at: Option<u8>,
-    /// Servers as bits.
+    /// A bit mask of servers, as is `votes`.
     requested: u8,
     votes: u8,
 }
@@ -98,7 +101,7 @@ struct Contender {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Phase {
     Waiting,
-    /// It asks for votes: in its turn, or at random.
+    /// Requesting votes during its turn. `RandomRetry` requests them at random instead.
     Voting,
     RandomRetry,
     Holding,
@@ -111,7 +114,7 @@ enum Phase {
 enum Action {
     Heartbeat(u8),
     RequestVote(u8, u8),
-    /// Nothing came of it: all votes but that of the queue's server are released.
+    /// The round failed, so all votes are released except the one from the queue's server.
     ReleaseVotes(u8),
     GiveUpTurn(u8),
     RetryAtRandom(u8),
@@ -120,7 +123,7 @@ enum Action {
     ReleaseAt(u8, u8),
     Expire(u8),
     DropDeadWaiter(u8),
-    // Mishaps.
+    // Failures.
     Crash(u8),
     Restart(u8),
     LoseData(u8),
@@ -141,7 +144,7 @@ fn bit(server: u8) -> u8 {
 }
 
 impl State {
-    /// Gives the key to the first that waits.
+    /// Gives the key to the first waiter.
     fn pass_on(&mut self, server: u8, rules: Rules) {
         let contenders = &self.contenders;
         let server = &mut self.servers[server as usize];
@@ -171,7 +174,7 @@ impl State {
         contenders.all(|c| matches!(c.phase, Phase::Done | Phase::Dead))
     }
 
-    /// Whether the key is nobody's who lives, or of one that has forgotten it.
+    /// Returns whether the key belongs to a contender that has died, finished or lost track of it.
     fn is_stale(&self, server: u8) -> bool {
         let key = self.servers[server as usize].key;
         let Some(c) = key.filter(|key| *key != ORPHANED_KEY) else {
@@ -184,14 +187,14 @@ impl State {
             Phase::Voting => {
                 contender.queued_at != Some(server) && contender.votes & bit(server) == 0
             }
-            // A grant of a queue that it has left, or a vote that it did not hear of.
+            // A grant from a queue that it has left, or a vote that it never learned about.
             Phase::RandomRetry | Phase::Holding | Phase::Releasing => {
                 contender.votes & bit(server) == 0
             }
         }
     }
 
-    /// Whether a majority answers, and no key can be at a majority.
+    /// Returns whether a majority responds and no key can be on a majority.
     fn has_no_holder(&self) -> bool {
         let (down, up): (Vec<_>, Vec<_>) = self.servers.iter().partition(|server| server.is_down);
         let keys = || up.iter().filter_map(|server| server.key);
@@ -424,7 +427,7 @@ impl Model for Setup {
     }
 }
 
-/// A state from which no steps lead to the end, if there is one.
+/// Returns a state from which the guaranteed steps cannot finish, if there is one.
 fn stuck(setup: Setup) -> Option<State> {
     let is_guaranteed = |_: &State, action: &Action| !action.is_failure();
     progress::stuck(&setup, is_guaranteed, State::is_done)
@@ -442,7 +445,7 @@ fn default_setup() -> Setup {
     }
 }
 
-/// As many setups as there are opinions and losses of data.
+/// Returns a setup for each combination of server order and data loss.
 fn setups() -> Vec<Setup> {
     let mut setups = Vec::new();
     for may_lose_data in [false, true] {

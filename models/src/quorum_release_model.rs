@@ -1,19 +1,21 @@
-//! What one server of a quorum is sent by one holder, in every order: no repair and no late acquire
-//! outlives the release. Servers do not depend on each other in this, so one is enough.
+//! Explores every order of the requests that one holder sends to one server in a quorum, and checks
+//! that no repair or late acquire outlives the release. Servers are independent in this respect, so
+//! one is enough.
 //!
-//! Somebody else may have the key at first, and gives it up at any moment; until then an acquire and
-//! a repair are refused. A lease vanishes at any moment. A request is carried out at any moment
-//! after it was sent, or never; a release that was sent behind a request that was cut short goes the same
-//! way, so it is carried out after it or not at all. The release that is sent at once may go that
-//! way, too; then there is no other behind that request. Renewals answer what they found when they were
-//! carried out, at any later moment. An answer "no such key" starts a repair, and so does the
-//! refusal of the acquire, if the claim has not ended. A server that refused all it was sent is not
-//! released.
+//! A foreign client may have the key at the start and release it at any time. Until then, acquires
+//! and repairs are refused. A lease can disappear at any time. A request runs at any time after it
+//! was sent, or never. A follow-up release uses the same connection as the interrupted request that
+//! it follows, so it runs after that request or not at all. The immediate release may also use that
+//! connection, in which case no follow-up release is sent. The reply to a renewal arrives at any
+//! later time, and reports what the renewal found when it ran. A "no such key" reply starts a
+//! repair, as does a refused acquire, unless the claim has ended. No release is sent to a server
+//! that refused every request.
 //!
-//! Any release may fail, and is then repeated from the server's backlog (`src/backend/quorum/backlog.rs`)
-//! until it is carried out. The model assumes that a release fails with its connection, so that what was
-//! sent before it on that connection has been carried out, or never will be. It also assumes that the
-//! reply to a repeated release comes at once. Where either is not so, the TTL frees the key.
+//! Any release may fail, and is then retried from the server's backlog
+//! (`src/backend/quorum/backlog.rs`) until it runs. The model assumes that a release fails together
+//! with its connection, so anything sent earlier on that connection has either run or never will.
+//! It also assumes that the reply to a retried release arrives immediately. If either assumption
+//! does not hold, the TTL frees the key.
 
 use stateright::{Checker, Model, Property};
 
@@ -21,17 +23,17 @@ const RELEASED: &str = "once all releases are carried out, nothing sets the key 
 
 #[derive(Clone, Copy)]
 struct Rules {
-    /// S1: no repair begins when the claim has ended.
+    /// S1: no repair starts after the claim has ended.
     no_repair_after_the_end: bool,
-    /// S2: a release is sent again behind the requests that were under way on other connections.
+    /// S2: a follow-up release is sent after each request that was in flight on another connection.
     release_again: bool,
-    /// S2: the release that is sent at once stands for one behind a request only on its connection.
+    /// S2: the immediate release only replaces a follow-up release on the same connection.
     distinguishes_connections: bool,
-    /// S3: a refusal speaks for its own request alone.
+    /// S3: a refusal only applies to its own request.
     refusals_are_counted: bool,
-    /// The release that is sent at once goes into the backlog if it fails.
+    /// The immediate release is added to the backlog if it fails.
     retries_failed_release: bool,
-    /// So does a release behind a request.
+    /// A follow-up release is added to the backlog if it fails.
     retries_failed_follow_ups: bool,
 }
 
@@ -40,19 +42,21 @@ struct State {
     ours: bool,
     foreign: bool,
     ended: bool,
-    /// The release that is sent at once goes the way of the acquire, or of the repair.
+    /// Whether the immediate release shares a connection with the acquire or the repair.
     release_connection: SharedConnection,
-    /// Requests that may have set the key, or may yet, as the client knows.
+    /// The number of requests that, as far as the client knows, may have set the key or may still
+    /// set it.
     possible_grants: u8,
     acquire: Request,
     repair: Request,
     renewal: Renewal,
-    /// The release that is sent at once, on any connection.
+    /// The immediate release, which may use any connection.
     release: Request,
-    /// The one behind an acquire, on its connection.
+    /// The release that follows the acquire on its connection.
     acquire_follow_up: Request,
     repair_follow_up: Request,
-    /// The backlog has a release. One that fails again stays there, which changes no state.
+    /// The backlog contains a release. If it fails again it stays there, which does not change the
+    /// state.
     is_in_backlog: bool,
 }
 
@@ -61,7 +65,7 @@ enum Request {
     #[default]
     None,
     Sent,
-    /// Carried out in vain, which is not known yet.
+    /// The request ran and was refused, but the client does not know yet.
     Refused,
     Done,
 }
@@ -144,7 +148,7 @@ impl Model for Rules {
             Action::ReceiveRenewalReply,
         );
         can(state.repair == Request::Sent, Action::Repair);
-        // What was under way at the end is cut short, so nobody hears.
+        // Requests in flight when the claim ends are interrupted, so their replies are never seen.
         can(
             state.acquire == Request::Refused && !state.ended,
             Action::ReceiveAcquireRefusal,
@@ -301,7 +305,7 @@ impl SharedConnection {
 }
 
 impl State {
-    /// Sets the key, if it is nobody else's.
+    /// Sets the key, unless a foreign client has it.
     fn set(&mut self) -> Request {
         self.ours |= !self.foreign;
         if self.foreign {
@@ -316,7 +320,7 @@ impl Rules {
     fn begin_repair(&self, state: &mut State) {
         let may_begin = !state.ended || !self.no_repair_after_the_end;
         let is_idle = matches!(state.repair, Request::None | Request::Done);
-        // More are like these.
+        // Further repairs would behave the same as these.
         if may_begin && is_idle && state.possible_grants < 3 {
             state.repair = Request::Sent;
             state.possible_grants += 1;

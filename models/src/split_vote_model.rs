@@ -4,8 +4,8 @@
 //! # The model
 //!
 //! * A call's number is its rank. Calls start in any order, so the result holds for any clock skew.
-//! * Each request to a server is one step, so the votes and releases of the calls interleave in every way.
-//!   A round can end before all requests have run; the remaining ones still run later.
+//! * Each request to a server is one step, so the votes and releases of the calls interleave in
+//!   every way. A round can end before all requests have run; the remaining ones still run later.
 //! * A minority of the servers may be down or have a stale key. All calls reach the same servers.
 //! * The winner keeps the lock. There is no time, so no call gives up because the others are slow.
 
@@ -35,13 +35,14 @@ struct Setup {
     down: usize,
     /// How many other servers have a stale key.
     stale: usize,
-    /// The calls have a short time limit: they release the votes of their first round, and only then
-    /// resolve the split.
+    /// The calls have a short time limit: they release the votes of their first round, and only
+    /// then resolve the split.
     has_short_limit: bool,
     yields: Yields,
 }
 
-/// Whose votes a call expects to get. All but the first are wrong on purpose.
+/// Which calls a call expects to release their votes. All variants but the first are deliberately
+/// wrong.
 #[derive(Clone, Copy, Debug)]
 enum Yields {
     LaterCalls,
@@ -60,8 +61,8 @@ struct State {
 struct Call {
     phase: Phase,
     value: Value,
-    /// What each server has replied in this round: the call's own value for a vote, or the value that the
-    /// refusal reported. `None` while the request has not run.
+    /// What each server has replied in this round: the call's own value for a vote, or the value
+    /// that the refusal reported. `None` while the request has not run.
     replies: Vec<Option<Value>>,
 }
 
@@ -252,7 +253,8 @@ fn p13_exactly_one_call_wins() {
     ];
     for (servers, down, stale) in sizes {
         for has_short_limit in [false, true] {
-            // Short limits multiply the states. With four servers up, two calls are enough for a split.
+            // Short limits multiply the states. With four servers up, two calls are enough for a
+            // split.
             let is_large = has_short_limit && servers - down > 3;
             let setup = Setup {
                 servers,

@@ -1,4 +1,5 @@
-//! What the server on the PATH can do. It is asked; nothing is concluded from its version.
+//! Detects what the server on the `PATH` supports, by querying it rather than relying on its
+//! version.
 
 use std::io::{Write, stderr};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,7 +11,8 @@ use crate::server::Server;
 use crate::tls::Tls;
 
 impl Server {
-    /// A server that has a command. Where it has not, none, and the test says that it is left out.
+    /// Starts a server that supports `command`. If the server does not, reports a skip and returns
+    /// `None`.
     pub fn with_command(command: &str) -> Option<Self> {
         let server = Self::start();
         let known: Vec<Value> = server.command(&["COMMAND", "INFO", command]);
@@ -21,15 +23,15 @@ impl Server {
         None
     }
 
-    /// A server that listens with TLS, too. Where it is built without TLS, none, and the test says
-    /// that it is left out.
+    /// Starts a server that also listens with TLS. If the server was built without TLS, reports a
+    /// skip and returns `None`.
     pub fn with_tls(tls: Tls) -> Option<Self> {
         let launch = Launch::with_tls(tls)?;
         Some(Self::launch(launch).unwrap_or_else(|error| panic!("{error}")))
     }
 
-    /// A master that refuses the writes of scripts while it lacks replicas (`min-replicas-to-write`).
-    /// Where it does not, none, and the test says that it is left out.
+    /// Starts a master that refuses writes from scripts while it has too few replicas
+    /// (`min-replicas-to-write`). If the server allows them, reports a skip and returns `None`.
     pub fn with_min_replicas_check() -> Option<Self> {
         let server = Self::start();
         server.command::<()>(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
@@ -43,7 +45,7 @@ impl Server {
         None
     }
 
-    /// Whether the server speaks RESP3. Where it does not, the test says that it is left out.
+    /// Returns whether the server supports RESP3, and reports a skip if it does not.
     pub fn has_hello(&self) -> bool {
         let known: Vec<Value> = self.command(&["COMMAND", "INFO", "HELLO"]);
         let has = known != [Value::Nil];
@@ -53,19 +55,19 @@ impl Server {
         has
     }
 
-    /// Whether a parameter can be set.
+    /// Returns whether the server has this configuration parameter.
     pub fn has_parameter(&self, name: &str) -> bool {
         let values: Vec<String> = self.command(&["CONFIG", "GET", name]);
         !values.is_empty()
     }
 
-    /// Whether users have rights to channels.
+    /// Returns whether the server's ACLs cover channels.
     pub fn has_channel_acls(&self) -> bool {
         self.has_parameter("acl-pubsub-default")
     }
 
-    /// Makes a user with the password `pw`. Rights to channels (`&…`) are passed over where there
-    /// are none: everybody may use all channels there.
+    /// Creates a user with the password `pw`. Channel rules (`&…`) are omitted if the server does
+    /// not support them, in which case every user may use every channel.
     pub fn add_user(&self, name: &str, rights: &[&str]) {
         let mut words = vec!["ACL", "SETUSER", name, "on", ">pw"];
         words.extend(rights);
@@ -75,13 +77,13 @@ impl Server {
         self.command(&words)
     }
 
-    /// Says once a program which server its tests run on.
+    /// Prints which server the tests run on, once per process.
     pub(crate) fn report_version(&self) {
         static DONE: AtomicBool = AtomicBool::new(false);
         if DONE.swap(true, Ordering::SeqCst) {
             return;
         }
-        // One that wants a password does not tell; the next may.
+        // A server that requires a password does not report its version, but the next one may.
         let Ok(version) = self.version() else {
             return DONE.store(false, Ordering::SeqCst);
         };
@@ -90,10 +92,10 @@ impl Server {
 }
 
 impl Launch {
-    /// Of servers that listen with TLS, too; as [`Server::with_tls`].
+    /// Returns a launch for servers that also listen with TLS. See [`Server::with_tls`].
     pub fn with_tls(tls: Tls) -> Option<Self> {
-        // One that is built with TLS complains of the missing certificate; others know no such
-        // parameter, or crash.
+        // A server built with TLS complains about the missing certificate. Other servers do not
+        // know the parameter, or crash.
         let words = ["CONFIG", "SET", "tls-replication", "yes"];
         let answer = Server::start().query::<()>(&words);
         if answer.is_err_and(|error| error.to_string().contains("TLS configuration")) {
@@ -104,12 +106,12 @@ impl Launch {
     }
 }
 
-/// Says that the running test, or a part of it, is left out.
+/// Reports that the current test, or part of it, is skipped.
 pub fn report_skip(why: &str) {
     print_for_test("left out", why);
 }
 
-/// Says that the running test repeats a step.
+/// Reports that the current test is retrying a step.
 pub fn report_retry(why: &str) {
     print_for_test("repeated", why);
 }
@@ -119,7 +121,7 @@ fn print_for_test(what: &str, why: &str) {
     print_uncaptured(&format!("{what}: {}: {why}", thread.name().unwrap_or("?")));
 }
 
-/// Says something even if the test passes: what it prints with `println!` is kept back then.
+/// Prints a line even if the test passes, in which case `println!` output would be captured.
 fn print_uncaptured(what: &str) {
     writeln!(stderr(), "{what}").expect("standard error");
 }

@@ -1,15 +1,15 @@
-//! The repository as it was at an earlier commit.
+//! Exports the repository as it was at an earlier commit.
 
 use std::io;
 use std::path::Path;
 use std::process::Command;
 
-/// Puts the files of a commit into a folder, which is made. They keep their times, so cargo builds them
-/// only once.
+/// Creates `folder` and extracts the files of a commit into it. The files keep their timestamps, so
+/// cargo only builds them once.
 ///
 /// # Errors
 ///
-/// What git says, for instance of a commit that a shallow clone lacks.
+/// Returns git's error message, for example if a shallow clone does not have the commit.
 pub fn export_commit(commit: &str, folder: &Path) -> io::Result<()> {
     std::fs::create_dir_all(folder)?;
     let repository = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
@@ -28,7 +28,7 @@ pub fn export_commit(commit: &str, folder: &Path) -> io::Result<()> {
 ///
 /// # Errors
 ///
-/// What the program said if it failed.
+/// Returns the program's standard error output if it fails.
 pub fn run(command: &mut Command) -> io::Result<()> {
     let output = command.output()?;
     match output.status.success() {

@@ -1,4 +1,4 @@
-//! A haproxy of our own: a real middle box that closes what is idle.
+//! Runs HAProxy, as a real middlebox that closes idle connections.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -11,7 +11,7 @@ use tempfile::TempDir;
 
 use crate::process::kill_and_wait;
 
-/// A haproxy in TCP mode on a free loopback port; ends with the value.
+/// An HAProxy in TCP mode on a free loopback port. It is killed on drop.
 #[derive(Debug)]
 pub struct HaProxy {
     child: Child,
@@ -20,11 +20,12 @@ pub struct HaProxy {
 }
 
 impl HaProxy {
-    /// Stands in front of the server at a loopback port, and closes connections that were idle for
-    /// so long. Panics with the line that installs it if there is no haproxy.
+    /// Starts a proxy for the server on the given loopback port, which closes connections that have
+    /// been idle for `idle`. Panics with installation instructions if `haproxy` is missing.
     pub fn in_front_of(server: u16, idle: Duration) -> Self {
         let folder = tempfile::tempdir().expect("a folder");
-        // Handed over as the standard input, so that nobody else can take the port meanwhile.
+        // The listener is passed as standard input, so that no other process can take the port in
+        // the meantime.
         let listener = TcpListener::bind(("127.0.0.1", 0)).expect("a free port");
         let port = listener.local_addr().expect("its address").port();
         let idle = idle.as_millis();
@@ -58,12 +59,12 @@ impl HaProxy {
         }
     }
 
-    /// Its address.
+    /// Returns the proxy's address.
     pub fn server(&self) -> String {
         format!("127.0.0.1:{}", self.port)
     }
 
-    /// Its URL.
+    /// Returns the proxy's URL.
     pub fn url(&self) -> String {
         format!("redis://{}/", self.server())
     }

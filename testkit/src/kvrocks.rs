@@ -1,7 +1,7 @@
-//! Kvrocks in place of redis-server, if `REDLEASE_TEST_SERVER` is `kvrocks`.
+//! Runs Kvrocks instead of redis-server if `REDLEASE_TEST_SERVER` is `kvrocks`.
 //!
-//! It has other options than Redis, and no users, so only tests that need neither can run on it. Sentinels
-//! are still redis-servers.
+//! Kvrocks has different options from Redis and has no users, so only tests that need neither can
+//! run on it. Sentinels still run redis-server.
 
 use std::env;
 use std::ops::RangeInclusive;
@@ -9,20 +9,20 @@ use std::process::Command;
 
 use crate::server::Server;
 
-/// Whether the tests run on Kvrocks.
+/// Returns whether the tests run on Kvrocks.
 pub(crate) fn is_selected() -> bool {
     env::var_os("REDLEASE_TEST_SERVER").is_some_and(|name| name == "kvrocks")
 }
 
-/// The command that starts a server with its data in the current directory.
+/// Returns the command that starts a server with its data in the current directory.
 pub(crate) fn command() -> Command {
     let mut command = Command::new("kvrocks");
     command.args(["--dir", ".", "--workers", "2"]);
     command
 }
 
-/// Forms a cluster of masters with these slots, and returns their IDs. The nodes of Kvrocks do not
-/// gossip, so each is given the whole topology.
+/// Forms a cluster of masters with these slots, and returns their IDs. Kvrocks nodes do not gossip,
+/// so each is given the whole topology.
 pub(crate) fn form_cluster(
     nodes: &[Server],
     slots: impl Iterator<Item = RangeInclusive<u16>>,

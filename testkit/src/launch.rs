@@ -1,4 +1,4 @@
-//! How a redis-server is started: the one that is first on the PATH, whatever its version.
+//! Starts the first redis-server on the `PATH`, whatever its version.
 
 use std::env;
 use std::ffi::OsString;
@@ -27,16 +27,16 @@ const CONFIGURATION: &str = "redis.conf";
 /// The name of the unix socket in the server's folder.
 pub(crate) const SOCKET: &str = "redis.sock";
 
-/// The lowest port, and how many there are from there. They are below those that the system gives
-/// to outgoing connections: one of these could sit on the port of a server that is to come back.
+/// The lowest port and the size of the range. The range is below the ephemeral ports, because an
+/// outgoing connection could otherwise occupy the port of a server that is about to restart.
 const PORTS: (u16, u16) = (10_000, 10_000);
 
-/// The bus of a cluster is so far above the port.
+/// The offset from a server's port to its cluster bus port.
 pub(crate) const BUS_PORT_OFFSET: u16 = 10_000;
-/// How many ports are tried.
+/// The number of ports to try.
 pub(crate) const ATTEMPTS: usize = 10;
 
-/// How a server is started.
+/// The options for starting a server.
 #[derive(Clone, Debug, Default)]
 pub struct Launch {
     pub(crate) arguments: Vec<String>,
@@ -44,22 +44,22 @@ pub struct Launch {
     configuration: Option<String>,
     /// The names and contents of files to create in the server's folder before its first start.
     files: Vec<(&'static str, String)>,
-    /// The configuration alone decides what the server keeps on disk.
+    /// Only the configuration decides what the server persists.
     is_plain: bool,
     tls: Option<Tls>,
     pub(crate) network: Option<Network>,
 }
 
 impl Launch {
-    /// A server with further arguments (`--requirepass x` and the like). It keeps nothing on disk
-    /// unless they say so.
+    /// Returns a launch with additional arguments, such as `--requirepass x`. The server persists
+    /// nothing unless the arguments enable it.
     #[must_use]
     pub fn with(arguments: &[&str]) -> Self {
         Self::default().and(arguments)
     }
 
-    /// A server with this configuration file and its own defaults, as a user would run it. It is only
-    /// told where to listen.
+    /// Returns a launch with this configuration file and the server's own defaults, as a user would
+    /// run it. The server is only told where to listen.
     #[must_use]
     pub fn plain(configuration: &str) -> Self {
         let plain = Self {
@@ -77,15 +77,15 @@ impl Launch {
         self
     }
 
-    /// Sets a variable of the server's environment.
+    /// Sets an environment variable for the server.
     #[must_use]
     pub fn env(mut self, name: impl Into<OsString>, value: impl Into<OsString>) -> Self {
         self.environment.push((name.into(), value.into()));
         self
     }
 
-    /// Gives the server a configuration file of its own, with this text. It can rewrite the file,
-    /// and a restart reads what it wrote. The arguments overrule it.
+    /// Gives the server its own configuration file with this text. The server can rewrite the file,
+    /// and reads the rewritten version when it restarts. Arguments take precedence over the file.
     #[must_use]
     pub fn configuration(mut self, text: impl Into<String>) -> Self {
         self.configuration = Some(text.into());
@@ -98,28 +98,29 @@ impl Launch {
         self
     }
 
-    /// Lets the server listen with TLS, too, on [`Server::tls_port`](crate::Server::tls_port); it reaches other servers
-    /// (its master, a cluster's other nodes) with TLS then.
+    /// Makes the server also listen with TLS, on [`Server::tls_port`](crate::Server::tls_port). It
+    /// then uses TLS to connect to other servers, such as its master or other cluster nodes.
     #[must_use]
     pub fn tls(mut self, tls: Tls) -> Self {
         self.tls = Some(tls);
         self
     }
 
-    /// Puts the server into a network that can be partitioned: other servers, sentinels and the
-    /// clients that these direct reach it through that. Not together with TLS.
+    /// Puts the server in a network that can be partitioned. Other servers, sentinels and the
+    /// clients that they direct to it all connect through that network. This cannot be combined
+    /// with TLS.
     #[must_use]
     pub fn network(mut self, network: &Network) -> Self {
         self.network = Some(network.clone());
         self
     }
 
-    /// Whether the server listens with TLS, too.
+    /// Returns whether the server also listens with TLS.
     pub(crate) fn has_tls(&self) -> bool {
         self.tls.is_some()
     }
 
-    /// Starts the server again and waits until it answers; none if it ended.
+    /// Restarts the server and waits until it responds. Returns `None` if it does not come up.
     pub(crate) fn respawn(&self, port: u16, folder: &TempDir) -> io::Result<Option<Child>> {
         let mut child = self.spawn(port, folder.path())?;
         if wait_until_up(&mut child, folder.path())? {
@@ -189,7 +190,7 @@ impl Launch {
         self.arguments.iter().any(|word| word == "--sentinel")
     }
 
-    /// The arguments by which the server tells others that it is at this port.
+    /// Returns the arguments that make the server announce this port to others.
     fn announce_arguments(&self, port: u16) -> Vec<String> {
         let bus = port + BUS_PORT_OFFSET;
         let arguments = if self.is_sentinel() {
@@ -204,17 +205,17 @@ impl Launch {
     }
 }
 
-/// The second port of a server with this port: for TLS, or for its relay in a network.
+/// Returns the second port of the server on `port`, which is used for TLS or for its network relay.
 pub(crate) fn second_port(port: u16) -> u16 {
     port + 1
 }
 
-/// A port, with the second one and the buses of both, that no other server of ours gets while this
-/// one lives: also where it is down for a while.
+/// A reservation of a port, its second port and the cluster bus ports of both. No other test server
+/// gets them while this server exists, even if it is temporarily down.
 #[derive(Debug)]
 pub(crate) struct Port {
     pub(crate) number: u16,
-    /// Locked; the tests run in several processes.
+    /// A locked file, because the tests run in several processes.
     _reservation: File,
 }
 
@@ -246,9 +247,9 @@ impl Port {
     }
 }
 
-/// Waits until the server answers, or has ended. An answer of any kind will do: it may want a
-/// password. It is asked on its unix socket, where no other server can answer in its place; it
-/// opens this one last.
+/// Waits until the server responds or exits. Any reply counts, since the server may require a
+/// password. The check uses the Unix socket, because the server opens it last and no other server
+/// can reply on it.
 pub(crate) fn wait_until_up(child: &mut Child, folder: &Path) -> io::Result<bool> {
     let socket = folder.join(SOCKET);
     let until = Instant::now() + DEADLINE;

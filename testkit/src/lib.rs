@@ -1,8 +1,9 @@
-//! What the tests, the examples, the torture run and the benchmarks share: redis-servers of their
-//! own, single, with replicas, with sentinels or as a cluster; a proxy with the faults of a link; and
-//! a network that can be partitioned.
+//! Fixtures shared by the tests, the examples, the torture test and the benchmarks: dedicated Redis
+//! servers (standalone, with replicas, with sentinels or as a cluster), a proxy that injects
+//! network faults, and a network that can be partitioned.
 //!
-//! What waits long is async, so that the test's own tasks go on; all else blocks for a moment.
+//! Functions that wait for a long time are async, so that the test's own tasks keep running. All
+//! others block briefly.
 
 #![allow(
     clippy::exhaustive_enums,

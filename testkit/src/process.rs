@@ -1,4 +1,4 @@
-//! Processes of our own, stopped and continued.
+//! Pauses, resumes and terminates child processes.
 
 use std::process::Child;
 
@@ -11,7 +11,7 @@ fn pid(child: &Child) -> Pid {
     pid.expect("a pid")
 }
 
-/// Stops a process; none of its threads runs any more when this returns.
+/// Pauses a process. None of its threads is running by the time this returns.
 pub fn freeze(child: &Child) {
     kill_process(pid(child), Signal::STOP).expect("our own child");
     let stopped = waitpid(Some(pid(child)), WaitOptions::UNTRACED);
@@ -19,12 +19,13 @@ pub fn freeze(child: &Child) {
     assert!(status.stopped(), "{status:?}");
 }
 
-/// Lets a process go on that was stopped by [`freeze`].
+/// Resumes a process that was paused by [`freeze`].
 pub fn thaw(child: &Child) {
     kill_process(pid(child), Signal::CONT).expect("our own child");
 }
 
-/// Asks a process to end, until it does: a redis-server declines while it writes its first log.
+/// Sends `SIGTERM` until the process exits. A redis-server refuses to exit while it is writing its
+/// initial append-only file.
 pub(crate) fn terminate(child: &mut Child) {
     eventually_blocking("the process ends", || {
         let has_ended = child.try_wait().expect("our own child").is_some();
@@ -35,7 +36,7 @@ pub(crate) fn terminate(child: &mut Child) {
     });
 }
 
-/// Ends a process for good.
+/// Kills a process and waits for it to exit.
 pub(crate) fn kill_and_wait(child: &mut Child) {
     let _ = child.kill();
     let _ = child.wait();

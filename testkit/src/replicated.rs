@@ -1,25 +1,26 @@
-//! A master with replicas, and nobody who appoints another.
+//! A master with replicas, without automatic failover.
 
 use crate::launch::Launch;
 use crate::replication::replicated;
 use crate::server::Server;
 use crate::wait::eventually_blocking;
 
-/// A master with replicas. All of them end with the value.
+/// A master with replicas. All of them are killed on drop.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Replicated {
-    /// The master and the replicas, the first master first.
+    /// The initial master, followed by the replicas.
     pub servers: Vec<Server>,
 }
 
 impl Replicated {
-    /// Starts a master and so many replicas, and waits until they confirm its writes.
+    /// Starts a master and the given number of replicas, and waits until they acknowledge its
+    /// writes.
     pub fn start(replicas: usize) -> Self {
         Self::with(replicas, Launch::default())
     }
 
-    /// The same, with further arguments or in a [`Network`](crate::Network).
+    /// Like [`Self::start`], but with additional arguments or in a [`Network`](crate::Network).
     pub fn with(replicas: usize, launch: Launch) -> Self {
         let launch = launch.and(&["--repl-diskless-sync-delay", "0"]);
         let servers = Launch::start_all(vec![launch; replicas + 1]);
@@ -27,7 +28,8 @@ impl Replicated {
         for replica in replicas {
             replica.replicate(master);
         }
-        // A replica that has copied its master gets further writes up to a second later.
+        // After the initial sync, it can take up to a second before a replica receives further
+        // writes.
         let mut client = master.client();
         eventually_blocking("the replicas confirm a write", || {
             let mut write = redis::pipe();
@@ -39,7 +41,7 @@ impl Replicated {
         Self { servers }
     }
 
-    /// Waits until the other running servers have all that this master has written by now.
+    /// Waits until the other running servers have everything that `master` has written so far.
     pub async fn replicated(&self, master: usize) {
         let master = &self.servers[master];
         let others = self.servers.iter().filter(|one| one.port != master.port);

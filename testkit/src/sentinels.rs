@@ -1,4 +1,4 @@
-//! A master with replicas, watched by sentinels.
+//! A master with replicas, monitored by sentinels.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -12,29 +12,29 @@ use crate::wait::{eventually_blocking, eventually_converged, eventually_converge
 /// The name by which the sentinels know the master.
 pub const MASTER: &str = "mymaster";
 
-/// How long a failover takes that comes to something. One that does not is not begun anew by itself.
+/// How long to allow for a successful failover. A failed one is not retried automatically.
 const FAILOVER_RETRY_INTERVAL: Duration = Duration::from_secs(25);
 
-/// Who the sentinels and the replicas are to a server: users of their own, so that these can be
-/// shut out while all others still reach it.
+/// The users that sentinels and replicas log in as. They have their own users so that they can be
+/// locked out of a server while all other clients can still reach it.
 const PEERS: [&str; 2] = ["sentinel", "replica"];
 
-/// What a sentinel must not do as the default user, which it is where it cannot log in: see that
-/// the server is up, and make it a replica.
+/// The commands to deny the default user, which a sentinel falls back to if it cannot log in. The
+/// sentinel must not be able to see that the server is up, or to make it a replica.
 const DENIED: [&str; 3] = ["ping", "replicaof", "slaveof"];
 
-/// What a deployment with sentinels is made of.
+/// The configuration of a Sentinel deployment.
 #[derive(Clone, Debug)]
 pub struct SentinelOptions {
-    /// How many replicas the master has. Defaults to 2.
+    /// The number of replicas. Defaults to 2.
     pub replicas: usize,
-    /// How many sentinels there are; more than half of them are a quorum. Defaults to 3.
+    /// The number of sentinels. More than half of them form a quorum. Defaults to 3.
     pub sentinels: usize,
-    /// How long a server is silent until a sentinel takes it for down. Defaults to 1 s.
+    /// How long a server must be unresponsive before a sentinel considers it down. Defaults to 1 s.
     pub down_after: Duration,
-    /// Half the time after which a failover that came to nothing is tried again. Defaults to 10 s.
+    /// Half the time after which a failed failover is retried. Defaults to 10 s.
     pub failover_timeout: Duration,
-    /// Further arguments, TLS and environment, for all servers and sentinels.
+    /// Additional arguments, TLS settings and environment variables for all servers and sentinels.
     pub launch: Launch,
 }
 
@@ -50,33 +50,33 @@ impl Default for SentinelOptions {
     }
 }
 
-/// A master with replicas, watched by sentinels. All of them end with the value.
+/// A master with replicas, monitored by sentinels. All of them are killed on drop.
 ///
-/// A sentinel that was frozen for more than 2 s takes part in nothing for 30 s after: it cannot
-/// trust its clock. It does answer.
+/// A sentinel that has been frozen for more than 2 s cannot trust its clock, so it takes no action
+/// for the next 30 s. It still responds to commands.
 #[derive(Debug)]
 pub struct Sentinels {
-    /// The master and the replicas, the first master first. A replica can be written to.
+    /// The initial master, followed by the replicas. The replicas are writable.
     pub servers: Vec<Server>,
     /// The sentinels.
     pub sentinels: Vec<Server>,
 }
 
 impl Sentinels {
-    /// Starts a master, 2 replicas and 3 sentinels, and waits until each knows all others.
+    /// Starts a master, 2 replicas and 3 sentinels, and waits until each knows all the others.
     pub fn start() -> Self {
         Self::with(&SentinelOptions::default())
     }
 
-    /// The same, of other sizes.
+    /// Like [`Self::start`], but with the given options.
     pub fn with(options: &SentinelOptions) -> Self {
         let servers = start_servers(options);
         let sentinels = start_sentinels(options, &servers[0]);
         Self::from_started(servers, sentinels)
     }
 
-    /// Starts a master, 2 replicas and 3 sentinels, all [plain](Launch::plain). The servers have this
-    /// configuration, and the sentinels these settings for the master, each as `name value`.
+    /// Starts a master, 2 replicas and 3 sentinels, all [plain](Launch::plain). The servers use
+    /// `configuration`. The sentinels use `settings` for the master, each written as `name value`.
     pub fn plain(configuration: &str, settings: &[&str]) -> Self {
         let servers = Launch::start_all(vec![Launch::plain(configuration); 3]);
         replicate_from_first(&servers);
@@ -97,13 +97,13 @@ impl Sentinels {
         started
     }
 
-    /// The URLs of the sentinels over TCP.
+    /// Returns the TCP URLs of the sentinels.
     pub fn urls(&self) -> Vec<String> {
         self.sentinels.iter().map(Server::url).collect()
     }
 
-    /// The number of the server that all running sentinels name and that says itself that it is
-    /// the master. Waits while there is none.
+    /// Returns the index of the master, waiting until all running sentinels name the same server
+    /// and that server confirms that it is a master.
     pub fn master(&self) -> usize {
         let mut master = None;
         eventually_blocking("all sentinels name a master", || {
@@ -113,21 +113,21 @@ impl Sentinels {
         master.expect("it was waited for")
     }
 
-    /// The numbers of the other servers.
+    /// Returns the indices of all servers except the master.
     pub fn replicas(&self) -> Vec<usize> {
         let master = self.master();
         (0..self.servers.len()).filter(|&n| n != master).collect()
     }
 
-    /// Waits until the running replicas have all that the master has written by now.
+    /// Waits until the running replicas have everything that the master has written so far.
     pub async fn replicated(&self) {
         let replicas: Vec<_> = self.replicas().iter().map(|&n| &self.servers[n]).collect();
         let running: Vec<_> = replicas.into_iter().filter(|r| r.is_running()).collect();
         replicated(&self.servers[self.master()], &running).await;
     }
 
-    /// Deletes a key on all running replicas once they have it, as if the master had died before
-    /// it reached them.
+    /// Deletes a key from all running replicas once they have it, as if the master had crashed
+    /// before replicating it.
     pub async fn lose_on_replicas(&self, key: &str) {
         self.replicated().await;
         let replicas = self.replicas();
@@ -137,8 +137,8 @@ impl Sentinels {
         }
     }
 
-    /// Lets the sentinels appoint another master than this one, which stays up, and stays a master until
-    /// the sentinels make it a replica some seconds later.
+    /// Makes the sentinels replace the master `from`. It stays up, and remains a master until the
+    /// sentinels demote it a few seconds later.
     pub async fn failover(&self, from: usize) -> Switch {
         let mut sentinels = self.sentinels.iter();
         let sentinel = sentinels.find(|sentinel| sentinel.is_running());
@@ -155,22 +155,23 @@ impl Sentinels {
         self.poll_until_switched(from, request_failover).await
     }
 
-    /// [`Self::failover`] to a master that lacks a key, as if that had not reached it in time.
+    /// Like [`Self::failover`], but the new master lacks `key`, as if it had not been replicated in
+    /// time.
     pub async fn failover_without(&self, key: &str, from: usize) -> Switch {
         self.lose_on_replicas(key).await;
         let switch = self.failover(from).await;
-        // After an attempt that came to nothing, replicas copy all of the old master again.
+        // After a failed attempt, the replicas do a full resync from the old master.
         self.servers[switch.master].command::<()>(&["DEL", key]);
         switch
     }
 
-    /// Waits until all running sentinels name another master than this one, and it says that it is
-    /// one. The moment is that at which the first sentinel named it.
+    /// Waits until all running sentinels name a master other than `from`, and that server confirms
+    /// it. The returned time is when the first sentinel named it.
     pub async fn switched(&self, from: usize) -> Switch {
         self.poll_until_switched(from, || ()).await
     }
 
-    /// The same, with something to be done until then.
+    /// Like [`Self::switched`], but calls `act` before each poll.
     async fn poll_until_switched(&self, from: usize, mut act: impl FnMut()) -> Switch {
         let mut at = None;
         let mut master = from;
@@ -192,15 +193,15 @@ impl Sentinels {
         Switch { master, at }
     }
 
-    /// Waits until all servers and sentinels run, and each knows all others in their roles: a
-    /// demoted master is a replica by then.
+    /// Waits until all servers and sentinels are running and know each other's roles. By then, a
+    /// demoted master has become a replica.
     pub async fn settled(&self) {
         eventually_converged("the sentinels know all others", || self.is_settled()).await;
     }
 
-    /// Shuts the sentinels and the other servers out of a server, which they take for down then.
-    /// The users of a lock still reach it: a partition, with these on the side of the server. The
-    /// default user may no longer PING there; other users may all that they could before.
+    /// Locks the sentinels and the other servers out of a server, so that they consider it down.
+    /// Lock users can still reach it, as if they were on its side of a partition. The default user
+    /// can no longer `PING` it, while other users keep all their permissions.
     pub fn cut_off(&self, number: usize) {
         self.allow(number, "-");
         let server = &self.servers[number];
@@ -210,7 +211,7 @@ impl Sentinels {
         }
     }
 
-    /// Ends [`Self::cut_off`].
+    /// Undoes [`Self::cut_off`].
     pub fn reconnect(&self, number: usize) {
         self.allow(number, "+");
         for peer in PEERS {
@@ -225,7 +226,7 @@ impl Sentinels {
         self.servers[number].command(&words)
     }
 
-    /// What each running sentinel names as master.
+    /// Returns the master that each running sentinel reports.
     fn reported_masters(&self) -> Vec<Option<usize>> {
         let reported_masters = |sentinel: &Server| {
             let words = ["SENTINEL", "get-master-addr-by-name", MASTER];
@@ -239,7 +240,7 @@ impl Sentinels {
         running.map(reported_masters).collect()
     }
 
-    /// The master that all of these name, if it says that it is one.
+    /// Returns the master that all reports agree on, if that server confirms that it is a master.
     fn agreed_master(&self, reported_masters: &[Option<usize>]) -> Option<usize> {
         let master = (*reported_masters.first()?)?;
         let agreed_master = reported_masters
@@ -255,7 +256,7 @@ impl Sentinels {
             .position(|server| server.announced_port() == port)
     }
 
-    /// What [`Self::settled`] waits for.
+    /// Returns whether the condition that [`Self::settled`] waits for holds.
     pub fn is_settled(&self) -> bool {
         let mut all = self.servers.iter().chain(&self.sentinels);
         let all_run = all.all(Server::is_running);
@@ -277,8 +278,9 @@ impl Sentinels {
                 .all(|sentinel| self.knows_all_peers(sentinel))
     }
 
-    /// Whether a sentinel knows all others, and finds fault with none. What it says of a replica's
-    /// link can be 10 s old, and what it says that other sentinels say (`master_down`) older.
+    /// Returns whether a sentinel knows all its peers and considers them healthy. Its information
+    /// about a replica's link can be 10 s old, and what it has heard from other sentinels
+    /// (`master_down`) can be older.
     fn knows_all_peers(&self, sentinel: &Server) -> bool {
         let others = |what: &str| -> Vec<HashMap<String, String>> {
             let answer = sentinel.query(&["SENTINEL", what, MASTER]);
@@ -298,7 +300,7 @@ impl Sentinels {
             && sentinels.iter().all(up)
     }
 
-    /// Makes the sentinels known to each other at once; they tell each other every 2 s only.
+    /// Introduces the sentinels to each other immediately. They only announce themselves every 2 s.
     fn introduce(&self) {
         let master = self.servers[0].announced_port();
         for sentinel in &self.sentinels {
@@ -316,7 +318,7 @@ impl Sentinels {
     }
 }
 
-/// Starts a master, and replicas that follow it.
+/// Starts a master and its replicas.
 fn start_servers(options: &SentinelOptions) -> Vec<Server> {
     if kvrocks::is_selected() {
         let launch = options.launch.clone().configuration("");
@@ -344,7 +346,7 @@ fn start_servers(options: &SentinelOptions) -> Vec<Server> {
     servers
 }
 
-/// Makes the other servers replicas of the first, also after a restart.
+/// Makes the other servers replicas of the first, in a way that survives a restart.
 fn replicate_from_first(servers: &[Server]) {
     let (master, replicas) = servers.split_first().expect("a master");
     for replica in replicas {
@@ -353,7 +355,7 @@ fn replicate_from_first(servers: &[Server]) {
     for server in servers {
         server.command::<()>(&["CONFIG", "REWRITE"]);
     }
-    // A sentinel that finds replicas at its first look need not wait for the next, 10 s later.
+    // A sentinel that finds the replicas on its first poll does not have to wait 10 s for the next.
     eventually_blocking("the replicas follow", || {
         replicas.iter().all(Server::is_replicating)
     });

@@ -1,4 +1,4 @@
-//! A redis-server of our own.
+//! A redis-server that runs as a child process.
 
 use std::io;
 use std::ops::RangeInclusive;
@@ -15,18 +15,18 @@ use crate::network::{Network, Relay};
 use crate::process::{freeze, kill_and_wait, terminate, thaw};
 use crate::wait::DEADLINE;
 
-/// A server on a free loopback port and a unix socket, with a folder of its own; ends with the
-/// value.
+/// A server with its own folder, which listens on a free loopback port and a Unix socket. It is
+/// killed on drop.
 #[derive(Debug)]
 pub struct Server {
     child: Child,
-    /// Its loopback port.
+    /// The server's loopback port.
     pub port: u16,
     _relay: Option<Relay>,
     _reserved: Port,
     folder: TempDir,
     launch: Box<Launch>,
-    /// It is neither frozen nor killed.
+    /// The server is neither frozen nor killed.
     is_running: AtomicBool,
 }
 
@@ -54,7 +54,7 @@ impl Server {
         Self::with(&[])
     }
 
-    /// Starts a server for a test, with further arguments.
+    /// Starts a server for a test, with additional arguments.
     pub fn with(arguments: &[&str]) -> Self {
         Self::launch(Launch::with(arguments)).unwrap_or_else(|error| panic!("{error}"))
     }
@@ -65,23 +65,23 @@ impl Server {
         Ok(server)
     }
 
-    /// Its URL over TCP.
+    /// Returns the server's TCP URL.
     pub fn url(&self) -> String {
         format!("redis://127.0.0.1:{}/", self.port)
     }
 
-    /// Its URL over TLS. Panics if it was started without.
+    /// Returns the server's TLS URL. Panics if it was started without TLS.
     pub fn tls_url(&self) -> String {
         assert!(self.launch.has_tls(), "it was started without TLS");
         format!("rediss://127.0.0.1:{}/", self.tls_port())
     }
 
-    /// The port on which it listens with TLS if it was launched so.
+    /// Returns the port on which the server listens with TLS, if TLS is enabled.
     pub fn tls_port(&self) -> u16 {
         second_port(self.port)
     }
 
-    /// The port by which other servers, sentinels and clients of a cluster know it.
+    /// Returns the port by which other servers, sentinels and cluster clients know this server.
     pub fn announced_port(&self) -> u16 {
         if self.launch.has_tls() || self.network().is_some() {
             second_port(self.port)
@@ -94,21 +94,21 @@ impl Server {
         self.launch.network.as_ref()
     }
 
-    /// The folder in which it runs and saves.
+    /// Returns the server's working directory, where it also saves its data.
     pub fn folder(&self) -> &Path {
         self.folder.path()
     }
 
-    /// Its unix socket.
+    /// Returns the path of the server's Unix socket.
     pub fn socket(&self) -> PathBuf {
         self.folder().join(SOCKET)
     }
 
-    /// A plain connection of redis-rs, for what a foreign client would do.
+    /// Opens a plain redis-rs connection, for acting as a foreign client.
     ///
     /// # Errors
     ///
-    /// If the server does not take it within [`DEADLINE`].
+    /// Fails if the server does not accept the connection within [`DEADLINE`].
     pub fn connect(&self) -> redis::RedisResult<redis::Connection> {
         let client = redis::Client::open(self.url())?;
         let connection = client.get_connection_with_timeout(DEADLINE)?;
@@ -116,7 +116,7 @@ impl Server {
         Ok(connection)
     }
 
-    /// The same; panics where that fails.
+    /// Like [`Self::connect`], but panics on failure.
     pub fn client(&self) -> redis::Connection {
         self.connect().expect("a connection")
     }
@@ -125,7 +125,7 @@ impl Server {
     ///
     /// # Errors
     ///
-    /// If the server does not answer within [`DEADLINE`], or with an error.
+    /// Fails if the server does not reply within [`DEADLINE`], or replies with an error.
     pub fn query<T: redis::FromRedisValue>(&self, words: &[&str]) -> redis::RedisResult<T> {
         let mut command = redis::Cmd::new();
         for word in words {
@@ -134,7 +134,7 @@ impl Server {
         command.query(&mut self.connect()?)
     }
 
-    /// Runs one command and returns its reply; panics where that fails.
+    /// Like [`Self::query`], but panics on failure.
     pub fn command<T: redis::FromRedisValue>(&self, words: &[&str]) -> T {
         match self.query(words) {
             Ok(reply) => reply,
@@ -142,11 +142,11 @@ impl Server {
         }
     }
 
-    /// What it is: `redis 7.0.15`.
+    /// Returns the server's name and version, such as `redis 7.0.15`.
     ///
     /// # Errors
     ///
-    /// If it does not tell, because it wants a password for instance.
+    /// Fails if the server does not report them, for example because it requires a password.
     pub fn version(&self) -> redis::RedisResult<String> {
         let info: String = self.query(&["INFO", "server"])?;
         // Valkey and Kvrocks also report the version of Redis that they are compatible with.
@@ -159,7 +159,7 @@ impl Server {
         Ok(version.expect("INFO names a version"))
     }
 
-    /// A line of its INFO, and of a cluster's: what is behind the name and the colon.
+    /// Runs an `INFO` or `CLUSTER INFO` command, and returns the value of the field `name`.
     pub fn info(&self, words: &[&str], name: &str) -> Option<String> {
         let info: String = self.query(words).ok()?;
         let value = info
@@ -168,12 +168,12 @@ impl Server {
         value.map(str::to_owned)
     }
 
-    /// Gives a server in cluster mode all slots.
+    /// Assigns all slots to a server in cluster mode.
     pub fn own_all_slots(&self) {
         self.own_slots(0..=16_383);
     }
 
-    /// Gives a server in cluster mode some slots.
+    /// Assigns the given slots to a server in cluster mode.
     pub(crate) fn own_slots(&self, slots: RangeInclusive<u16>) {
         let slots: Vec<String> = slots.map(|slot| slot.to_string()).collect();
         let mut words = vec!["CLUSTER", "ADDSLOTS"];
@@ -181,22 +181,23 @@ impl Server {
         self.command(&words)
     }
 
-    /// Whether it has a key.
+    /// Returns whether `key` exists.
     pub fn exists(&self, key: &str) -> bool {
         self.command(&["EXISTS", key])
     }
 
-    /// The string in a key.
+    /// Returns the string stored at `key`.
     pub fn get(&self, key: &str) -> Option<String> {
         self.command(&["GET", key])
     }
 
-    /// How often a command was called, by the server's own count.
+    /// Returns how many times a command has been called, according to the server's statistics.
     pub fn calls(&self, command: &str) -> u64 {
         count(&self.command::<String>(&["INFO", "commandstats"]), command)
     }
 
-    /// Whether it notifies a client of what its own scripts write, although it was asked not to.
+    /// Returns whether the server notifies a client of writes by the client's own scripts, even
+    /// when asked not to.
     pub fn reports_own_writes(&self) -> bool {
         let version = self.version().expect("a version");
         version.strip_prefix("redis ").is_some_and(|version| {
@@ -206,37 +207,37 @@ impl Server {
         })
     }
 
-    /// Whether it is neither frozen nor killed.
+    /// Returns whether the server is neither frozen nor killed.
     pub fn is_running(&self) -> bool {
         self.is_running.load(Ordering::SeqCst)
     }
 
-    /// Stops the server's process in its tracks until [`Self::thaw`].
+    /// Pauses the server's process until [`Self::thaw`] is called.
     pub fn freeze(&self) {
         self.is_running.store(false, Ordering::SeqCst);
         freeze(&self.child);
     }
 
-    /// Lets a frozen server go on.
+    /// Resumes a frozen server.
     pub fn thaw(&self) {
         thaw(&self.child);
         self.is_running.store(true, Ordering::SeqCst);
     }
 
-    /// Kills the server; what it saved stays in its folder.
+    /// Kills the server. Any data that it saved stays in its folder.
     pub fn kill(&mut self) {
         self.is_running.store(false, Ordering::SeqCst);
         kill_and_wait(&mut self.child);
     }
 
-    /// Ends the server as a service manager does, by `SIGTERM`.
+    /// Shuts the server down with `SIGTERM`, as a service manager would.
     pub fn shut_down(&mut self) {
         self.is_running.store(false, Ordering::SeqCst);
         terminate(&mut self.child);
     }
 
-    /// Starts the server again, on its port and with what it saved; it may still be loading that.
-    /// Panics if it does not come back.
+    /// Restarts the server on the same port and with its saved data, which it may still be loading
+    /// when this returns. Panics if the server does not come back.
     pub fn restart(&mut self) {
         self.kill();
         let until = Instant::now() + DEADLINE;
@@ -266,15 +267,15 @@ fn count(stats: &str, command: &str) -> u64 {
 }
 
 impl Launch {
-    /// Starts the server and waits until it answers.
+    /// Starts the server and waits until it responds.
     ///
     /// # Errors
     ///
-    /// Of the kind `NotFound`, and with the line that installs it, if no redis-server is on the
-    /// PATH; of another kind if it does not come up.
+    /// Returns a `NotFound` error with installation instructions if there is no redis-server on the
+    /// `PATH`, and an error of another kind if the server does not come up.
     pub fn start(self) -> io::Result<Server> {
         let folder = tempfile::tempdir()?;
-        // Somebody else may take a free port before the server does.
+        // Another process may take a free port before the server binds it.
         for _ in 0..ATTEMPTS {
             let port = Port::free()?;
             self.configure(folder.path())?;
@@ -296,8 +297,8 @@ impl Launch {
         )))
     }
 
-    /// Starts several servers at the same time and waits until all of them answer; panics where
-    /// one does not come up.
+    /// Starts several servers concurrently, and waits until all of them respond. Panics if one does
+    /// not come up.
     pub(crate) fn start_all(launches: Vec<Self>) -> Vec<Server> {
         let servers: Vec<_> = thread::scope(|scope| {
             let start = |launch: Self| scope.spawn(|| launch.start());

@@ -1,4 +1,4 @@
-//! Several servers, as a quorum has them.
+//! Several independent servers, as used by a quorum.
 
 use std::time::Duration;
 
@@ -10,18 +10,18 @@ use crate::server::Server;
 pub struct Servers(pub Vec<Server>);
 
 impl Servers {
-    /// Starts so many.
+    /// Starts `count` servers.
     pub fn start(count: usize) -> Self {
         Self((0..count).map(|_| Server::start()).collect())
     }
 
-    /// Their URLs over TCP.
+    /// Returns the TCP URLs of the servers.
     pub fn urls(&self) -> Vec<String> {
         self.0.iter().map(Server::url).collect()
     }
 
-    /// Returns a link to each server, for a host that is next to the server at index `near`. The other
-    /// links delay each direction by `one_way`.
+    /// Returns a link to each server, for a host that is next to the server at index `near`. The
+    /// other links delay each direction by `one_way`.
     pub fn links_from(&self, near: usize, one_way: Duration) -> Vec<Proxy> {
         let link = |(index, server): (usize, &Server)| {
             let link = Proxy::in_front_of(server.announced_port());
@@ -33,12 +33,12 @@ impl Servers {
         self.0.iter().enumerate().map(link).collect()
     }
 
-    /// How many servers have the key.
+    /// Returns the number of servers that have `key`.
     pub fn with_key(&self, key: &str) -> usize {
         self.values(key).iter().flatten().count()
     }
 
-    /// What each server has in the key.
+    /// Returns the value of `key` on each server.
     pub fn values(&self, key: &str) -> Vec<Option<String>> {
         self.0.iter().map(|server| server.get(key)).collect()
     }

@@ -1,21 +1,22 @@
-//! The slots of a cluster, and keys in them.
+//! Cluster slots, and keys that hash to them.
 
 use std::sync::LazyLock;
 
 use crate::wait::unique_key;
 
-/// How many slots a cluster has.
+/// The number of slots in a cluster.
 pub(crate) const SLOTS: u16 = 16_384;
 
 /// The number of digits at the end of a key from [`key_in`]. Five would not reach every slot.
 const SUFFIX_LENGTH: usize = 6;
 
-/// The slot of a key.
+/// Returns the slot of a key.
 pub fn slot_of(key: &str) -> u16 {
     crc16(tag_of(key).as_bytes()) % SLOTS
 }
 
-/// A key in a slot that no other test has. Without braces, so that it can be a tag, too.
+/// Returns a key in `slot` that no other test uses. It contains no braces, so it can also be used
+/// as a hash tag.
 pub fn key_in(slot: u16) -> String {
     static SUFFIXES: LazyLock<Vec<String>> = LazyLock::new(suffix_for_each_slot);
 
@@ -44,7 +45,8 @@ fn suffix_for_each_slot() -> Vec<String> {
     suffixes
 }
 
-/// What decides on the slot of a key: what is between the first `{` and the next `}`, if anything.
+/// Returns the part of a key that determines its slot. This is the text between the first `{` and
+/// the next `}` if there is any, and otherwise the whole key.
 fn tag_of(key: &str) -> &str {
     let tag = key
         .split_once('{')

@@ -1,18 +1,18 @@
-//! Servers that listen with TLS beside their plain port.
+//! Servers that listen with TLS in addition to their plain port.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// A certificate and its key, in files of the authority that issued it.
+/// A certificate and its key, stored in files that belong to the issuing authority.
 #[derive(Clone, Debug)]
 pub struct Identity {
-    /// The file with the certificate.
+    /// The path of the certificate.
     pub certificate: PathBuf,
-    /// The file with its private key.
+    /// The path of the private key.
     pub key: PathBuf,
 }
 
-/// How a server listens with TLS.
+/// A server's TLS settings.
 #[derive(Clone, Debug)]
 pub struct Tls {
     identity: Identity,
@@ -21,20 +21,20 @@ pub struct Tls {
 }
 
 impl Identity {
-    /// The certificate, as PEM.
+    /// Returns the certificate, as PEM.
     pub fn certificate_pem(&self) -> String {
         fs::read_to_string(&self.certificate).expect("a file of the authority")
     }
 
-    /// The private key, as PEM.
+    /// Returns the private key, as PEM.
     pub fn key_pem(&self) -> String {
         fs::read_to_string(&self.key).expect("a file of the authority")
     }
 }
 
 impl Tls {
-    /// With a certificate that says who the server is, by the authority whose own is in the file
-    /// `root`. Clients need none.
+    /// Creates settings with `identity` as the server's certificate, issued by the authority whose
+    /// certificate is in the file `root`. Clients do not need a certificate.
     pub fn new(root: impl AsRef<Path>, identity: Identity) -> Self {
         Self {
             identity,
@@ -43,21 +43,21 @@ impl Tls {
         }
     }
 
-    /// Clients need a certificate of the same authority.
+    /// Requires clients to present a certificate from the same authority.
     #[must_use]
     pub fn with_client_auth(mut self) -> Self {
         self.options.extend(["--tls-auth-clients", "yes"]);
         self
     }
 
-    /// The newest version of TLS is 1.2.
+    /// Limits the server to TLS 1.2.
     #[must_use]
     pub fn max_tls_1_2(mut self) -> Self {
         self.options.extend(["--tls-protocols", "TLSv1.2"]);
         self
     }
 
-    /// What a server is started with.
+    /// Returns the server's command-line arguments for these settings.
     pub(crate) fn arguments(&self) -> Vec<String> {
         let file = |path: &Path| path.display().to_string();
         let mut arguments = vec![

@@ -1,4 +1,4 @@
-//! A twemproxy of our own: a real proxy that spreads keys over several servers, and speaks RESP2.
+//! Runs twemproxy, a real proxy that shards keys across several servers and speaks RESP2.
 
 use std::env;
 use std::fs;
@@ -12,7 +12,7 @@ use tempfile::TempDir;
 use crate::process::kill_and_wait;
 use crate::wait::eventually_blocking;
 
-/// A twemproxy on a free loopback port; ends with the value.
+/// A twemproxy on a free loopback port. It is killed on drop.
 #[derive(Debug)]
 pub struct Twemproxy {
     child: Child,
@@ -21,23 +21,24 @@ pub struct Twemproxy {
 }
 
 impl Twemproxy {
-    /// Spreads keys over the servers at these loopback ports, by the whole key.
+    /// Starts a proxy that shards keys across the servers on these loopback ports, hashing the
+    /// whole key.
     pub fn in_front_of(servers: &[u16]) -> Self {
         Self::start(servers, "")
     }
 
-    /// The same, but by what is between the braces of a key that has any.
+    /// Like [`Self::in_front_of`], but only hashes the part between the braces if a key has any.
     pub fn with_hash_tags(servers: &[u16]) -> Self {
         Self::start(servers, "  hash_tag: \"{}\"\n")
     }
 
-    /// Its URL.
+    /// Returns the proxy's URL.
     pub fn url(&self) -> String {
         format!("redis://127.0.0.1:{}/", self.port)
     }
 
     fn start(servers: &[u16], more_settings: &str) -> Self {
-        // Somebody else can take a free port before twemproxy listens on it.
+        // Another process may take a free port before twemproxy binds it.
         for _ in 0..10 {
             let (port, folder) = (free_port(), tempfile::tempdir().expect("a folder"));
             let mut settings = format!(
@@ -60,7 +61,7 @@ impl Twemproxy {
         panic!("nutcracker ends at once");
     }
 
-    /// Waits until it listens, or has ended.
+    /// Waits until the proxy is listening or has exited.
     fn wait_until_up(&mut self) -> bool {
         let mut has_ended = false;
         eventually_blocking("twemproxy listens or ends", || {
@@ -83,7 +84,7 @@ fn free_port() -> u16 {
 }
 
 fn spawn(folder: &Path) -> Child {
-    // Debian installs it in a folder that only root has on the PATH.
+    // Debian installs it in a folder that is only on root's `PATH`.
     let path = env::var("PATH").unwrap_or_default();
     let child = Command::new("nutcracker")
         .current_dir(folder)

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use testkit::{Cluster, ClusterOptions, Launch, Server, key_in, slot_of, unique_key};
 
-/// Short, as these clusters have little to do.
+/// Returns options with a short node timeout, which is enough because these clusters are mostly
+/// idle.
 fn quick() -> ClusterOptions {
     ClusterOptions {
         node_timeout: Duration::from_secs(1),
@@ -12,7 +13,7 @@ fn quick() -> ClusterOptions {
     }
 }
 
-/// The word with which an error begins.
+/// Runs a command that must fail, and returns the first word of its error.
 fn error_code(server: &Server, words: &[&str]) -> String {
     let error = server.query::<()>(words).expect_err("an error");
     error.code().expect("an error of the server").to_owned()

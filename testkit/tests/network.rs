@@ -8,7 +8,7 @@ use testkit::{
     Server, eventually, slot_of,
 };
 
-/// How long a link is watched that is to be silent.
+/// How long to watch a link that is expected to stay silent.
 const SILENCE: Duration = Duration::from_millis(200);
 
 fn connect(network: &Network, server: &Server, client: &str) -> Connection {
@@ -18,7 +18,7 @@ fn connect(network: &Network, server: &Server, client: &str) -> Connection {
     connection
 }
 
-/// Whether a new connection gets neither an answer nor an end.
+/// Returns whether a new connection hangs, neither getting a reply nor being closed.
 fn hangs(network: &Network, server: &Server, client: &str) -> bool {
     let client = redis::Client::open(network.url(server, client)).unwrap();
     let connection = client.get_connection_with_timeout(SILENCE);

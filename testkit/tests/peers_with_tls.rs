@@ -3,7 +3,7 @@
 use certificates::Authority;
 use testkit::{Cluster, ClusterOptions, Launch, MASTER, SentinelOptions, Sentinels, Tls, key_in};
 
-/// Servers with one certificate that all of them trust.
+/// Returns a launch for servers that share one certificate, which all of them trust.
 fn launch(authority: &Authority) -> Option<Launch> {
     Launch::with_tls(Tls::new(authority, authority.server()))
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use testkit::{MASTER, SentinelOptions, Sentinels, Server, eventually, unique_key};
 
-/// What a sentinel names as the master's port.
+/// Returns the master's port as reported by a sentinel.
 fn announced_master_port(sentinel: &Server) -> u16 {
     let words = ["SENTINEL", "get-master-addr-by-name", MASTER];
     let (_, port): (String, u16) = sentinel.command(&words);
@@ -106,7 +106,7 @@ async fn a_master_that_is_cut_off_stays_writable_for_its_users() {
     set.cut_off(0);
     let switch = set.switched(0).await;
     assert!(has_master_role(old) && has_master_role(&set.servers[switch.master]));
-    // The connection from before, and a new one of the default user.
+    // Use both the existing connection and a new one for the default user.
     let key = unique_key();
     redis::cmd("SET")
         .arg(&key)

@@ -1,8 +1,8 @@
-//! The scripts of `src/lua` that touch the lock key or the queue: one function a script, with the
-//! same cases in the same order. A script runs at one instant.
+//! Models of the scripts in `src/lua` that touch the lock key or the queue. Each script has one
+//! function, which handles the same cases in the same order. A script runs instantaneously.
 //!
-//! Those of mutexes do the same as those of shared locks, but for what `is_mutex` tells.
-//! `differential/` runs the same steps through these functions and through the scripts.
+//! The scripts for mutexes and for shared locks behave the same, except where the code checks
+//! `is_mutex`. `differential/` runs the same steps through these functions and through the scripts.
 
 use super::fault::Fault;
 use super::server::{Demand, Holder, Message, Name, QueueEntry, Reply, Server, Tick, Token};
@@ -12,7 +12,7 @@ pub(crate) struct Call<'a> {
     pub(crate) server: &'a mut Server,
     pub(crate) fault: Fault,
     pub(crate) ttl: Tick,
-    /// How long a waiter lives after a heartbeat.
+    /// How long a waiter stays alive after a heartbeat.
     pub(crate) life: Tick,
     pub(crate) messages: Vec<Message>,
 }
@@ -30,7 +30,7 @@ impl Call<'_> {
             }
             return Reply::Granted(self.token_for_holder(value, demand));
         }
-        // A mutex that expired, or was deleted, goes to who asks first.
+        // A mutex that expired or was deleted goes to the first caller that asks for it.
         let respects_queue = !demand.is_mutex();
         if respects_queue {
             self.drop_dead_waiters();
@@ -81,7 +81,7 @@ impl Call<'_> {
         }
     }
 
-    /// Only a sole holder keeps its lock: that of a mutex, or a writer.
+    /// Only an exclusive holder, meaning a mutex holder or a writer, can keep its lock.
     pub(crate) fn keep(&mut self, value: Name, demand: Demand) -> Reply {
         let Some(&holder) = self.server.holder(value).filter(|h| h.remaining > 0) else {
             return Reply::NotOurs;
@@ -134,7 +134,7 @@ impl Call<'_> {
         Reply::Done(held)
     }
 
-    /// Leaves it taken for `remaining`, by nobody who would renew it.
+    /// Leaves the lock taken for `remaining`, with no holder to renew it.
     pub(crate) fn retire(&mut self, value: Name, remaining: Tick) -> Reply {
         self.server.leave_queue(value);
         let mut holders = self.server.holders.iter_mut();
@@ -151,7 +151,7 @@ impl Call<'_> {
         holder.map_or(Reply::NotOurs, |holder| Reply::Remaining(holder.remaining))
     }
 
-    /// Tells who has it, and how many wait.
+    /// Reports the total weight of the holders and the number of waiters.
     pub(crate) fn holders(&self, demand: Demand) -> Reply {
         let live = self.server.holders.iter().filter(|h| h.remaining > 0);
         if live.clone().any(|h| h.demand.kind != demand.kind) {
@@ -202,7 +202,8 @@ impl Call<'_> {
         Reply::Done(true)
     }
 
-    /// Notes whether the script that has run left somebody standing without need.
+    /// Records whether the script that just ran left a waiter queued that it could have granted the
+    /// lock to.
     pub(crate) fn record_missed_grant(&mut self) {
         let server = &mut *self.server;
         let first = server.queue.iter().find(|place| place.remaining > 0);
@@ -213,7 +214,7 @@ impl Call<'_> {
         self.server.holders.iter().position(|h| h.value == value)
     }
 
-    /// Takes those away whose lease is over.
+    /// Removes the holders whose leases have expired.
     fn drop_expired_holders(&mut self) {
         if self.fault == Fault::ExpiredHoldersCount {
             return;
@@ -229,7 +230,7 @@ impl Call<'_> {
         }
     }
 
-    /// Takes those away that stand dead before the first that lives.
+    /// Removes dead waiters from the head of the queue, up to the first live one.
     fn drop_dead_waiters(&mut self) {
         while let Some(&first) = self.server.queue.first().filter(|p| p.remaining == 0) {
             if self.fault == Fault::DeadWaiterBlocksTheQueue {
@@ -260,8 +261,8 @@ impl Call<'_> {
         }
     }
 
-    /// Lets in from the head of the queue, for as long as the head lives and fits; the number of
-    /// the caller, if it was among them.
+    /// Grants the lock to waiters from the head of the queue, for as long as the first live waiter
+    /// fits. Returns the caller's fencing token if the caller was one of them.
     fn pass_on(&mut self, caller: Option<Name>) -> Option<Token> {
         self.drop_expired_holders();
         let mut token = None;
@@ -270,7 +271,7 @@ impl Call<'_> {
             if self.fault == Fault::DeadWaiterBlocksTheQueue && waiter.remaining == 0 {
                 break;
             }
-            // Of another kind: its heartbeat hears of it.
+            // A waiter of another kind finds out at its next heartbeat.
             if waiter.remaining == 0 || !self.server.matches_kind(waiter.demand) {
                 self.server.leave_queue(waiter.value);
                 continue;
@@ -336,7 +337,7 @@ impl Call<'_> {
         server.update_expiry();
     }
 
-    /// At a holder's own request.
+    /// Extends a lease at its holder's own request.
     fn extend(&mut self, value: Name) {
         let mut holders = self.server.holders.iter_mut();
         let holder = holders.find(|h| h.value == value).expect("a holder");
@@ -345,14 +346,15 @@ impl Call<'_> {
         self.server.update_expiry();
     }
 
-    /// Notes a weight of one.
+    /// Records a weight of one for the holder at index `at`.
     fn reset_weight_to_one(&mut self, at: usize) {
         let holder = &mut self.server.holders[at];
         self.server.sum = self.server.sum.saturating_sub(holder.extra_weight);
         holder.extra_weight = 0;
     }
 
-    /// The fencing number of one that is let in, or is told so.
+    /// Returns the fencing token for a client that is granted the lock, or is told that it has
+    /// been.
     fn token(&mut self, demand: Demand) -> Token {
         let takes = demand.takes_new_token() || self.fault == Fault::ReadersTakeTokens;
         let token = match self.server.fence {
@@ -363,8 +365,9 @@ impl Call<'_> {
         self.record_token(demand, token)
     }
 
-    /// The number of one that is a holder already. A writer that is a reader by now takes none: it
-    /// would be larger than that of the readers beside it.
+    /// Returns the fencing token for an existing holder. A writer that has been downgraded does not
+    /// take a new one, because it would be larger than the tokens of the readers that share the
+    /// lock with it.
     fn token_for_holder(&mut self, value: Name, demand: Demand) -> Token {
         let is_light = self
             .server

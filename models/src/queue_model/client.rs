@@ -1,6 +1,6 @@
-//! A client: one acquisition, from the first try until it has let go.
+//! A client, which performs one acquisition from the first attempt to the release.
 //!
-//! What `src/acquire`, `src/keys` and the driver do with the answers and messages that come.
+//! This models how `src/acquire`, `src/table` and the watchdog handle replies and messages.
 
 use super::fault::Fault;
 use super::server::{Message, Name, Reply, Tick, Token};
@@ -9,48 +9,48 @@ use super::setup::Setup;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Client {
     pub(crate) phase: Phase,
-    /// How long its lease lasts by its own count; at zero `is_lost` is true.
+    /// The remaining lease, by the client's own clock. At zero, `is_lost` returns `true`.
     pub(crate) lease: Tick,
-    /// Its fencing number, while it holds.
+    /// The client's fencing token, while it holds the lock.
     pub(crate) token: Token,
-    /// A writer that goes on as a reader. It counts as one from when it asks for that.
+    /// The writer has downgraded. It counts as a reader from the moment it sends the request.
     pub(crate) is_downgraded: bool,
-    /// Others deleted the lock key that this lease was for.
+    /// A foreign client deleted the lock key that this lease was for.
     pub(crate) key_deleted: bool,
-    /// Does not run: `SIGSTOP`.
+    /// The process is paused by `SIGSTOP`.
     pub(crate) stopped: bool,
-    /// How long ago it sent its last heartbeat (a timely network, and a fault).
+    /// The time since it sent its last heartbeat. Only used by a timely network and by one fault.
     pub(crate) heartbeat_age: Tick,
-    /// How long ago it sent the last heartbeat that was answered (a fault).
+    /// The time since it sent the last heartbeat that got a reply. Only used by one fault.
     pub(crate) acked_heartbeat_age: Option<Tick>,
-    /// How long it has held (a timely network).
+    /// How long it has held the lock. Only used by a timely network.
     pub(crate) held: Tick,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Phase {
     Idle,
-    /// Asked with the short script.
+    /// Has sent the short `acquire` script.
     Trying,
-    /// Listens for a grant, and sends heartbeats.
+    /// Listening for a grant and sending heartbeats.
     Waiting,
     /// Has a guard.
     Holding,
-    /// Asked whether it may go on for a further handover window; nobody has a guard meanwhile.
+    /// Has asked to keep the lock for another handover window. No guard exists in the meantime.
     Keeping,
-    /// Let go, or gave up, or lost.
+    /// Has released the lock, given up, or lost the lock.
     Done,
     Dead,
 }
 
-/// A request on its way to the server.
+/// A request in flight to the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct Request {
     pub(crate) from: Name,
     pub(crate) script: Script,
     /// How long ago it was sent.
     pub(crate) age: Tick,
-    /// The client has not given up on the answer.
+    /// The client is still waiting for the reply.
     pub(crate) awaited: bool,
 }
 
@@ -82,12 +82,13 @@ impl Client {
         !self.stopped && self.phase != Phase::Dead
     }
 
-    /// Whether its guard, if asked, would say that it is held.
+    /// Returns whether the client's guard would report that the lock is held.
     pub(crate) fn believes_it_holds(&self) -> bool {
         self.phase == Phase::Holding && self.lease > 0
     }
 
-    /// Takes an answer to a request that it still awaits; says what it sends in turn.
+    /// Handles the reply to a request that is still awaited. Returns the script to send in
+    /// response, if any.
     pub(crate) fn on_reply(
         &mut self,
         request: &Request,
@@ -101,7 +102,7 @@ impl Client {
                 Reply::Granted(token) | Reply::AlreadyGranted(token),
             ) => {
                 if lease == 0 {
-                    // The next try goes under a new value: not this client's any more.
+                    // The next attempt uses a new value, so it counts as a different client.
                     self.end();
                     return Some(Script::Leave);
                 }
@@ -131,7 +132,7 @@ impl Client {
         None
     }
 
-    /// Takes a message; says what it sends in turn.
+    /// Handles a message. Returns the script to send in response, if any.
     pub(crate) fn on_message(&mut self, message: &Message, setup: &Setup) -> Option<Script> {
         match self.phase {
             Phase::Waiting => {
@@ -152,7 +153,7 @@ impl Client {
                 (setup.fault == Fault::HolderReturnsItsGrant).then_some(Script::Leave)
             }
             Phase::Dead => None,
-            // Nobody here waits for this any more.
+            // The client is no longer waiting for this grant.
             _ => Some(Script::Leave),
         }
     }

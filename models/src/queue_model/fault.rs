@@ -1,57 +1,57 @@
-//! The faults that can be planted in the scripts and in the clients.
+//! The faults that can be injected into the scripts and the clients.
 
-/// A fault that is planted, to see that it is found.
+/// A deliberate bug, which is injected to verify that the checker finds it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
     None,
-    /// `acquire` does not look whether somebody waits.
+    /// `acquire` does not check for waiters.
     AcquireBypassesTheQueue,
-    /// `acquire` of a value that is a holder already counts its weight again.
+    /// `acquire` counts the weight of an existing holder a second time.
     RetryCountsTwice,
-    /// A value that is no holder any more gives its weight back once more.
+    /// Releasing a value that is no longer a holder subtracts its weight again.
     ReleaseCountsTwice,
-    /// `renew` makes all holders last.
+    /// `renew` extends the leases of all holders.
     RenewalExtendsAllHolders,
-    /// `renew` takes back in who is over.
+    /// `renew` reinstates a holder whose lease has expired.
     RenewalRevivesExpiredHolder,
-    /// `renew` notes a weight of one.
+    /// `renew` records a weight of one.
     RenewalForgetsTheWeight,
-    /// `pass_on` notes a weight of one.
+    /// `pass_on` records a weight of one.
     GrantForgetsTheWeight,
-    /// `pass_on` goes on behind a waiter that does not fit.
+    /// `pass_on` skips a waiter that does not fit.
     GrantSkipsTheFirst,
-    /// `pass_on` stops behind the first that it grants.
+    /// `pass_on` stops after the first grant.
     GrantsOneAtATime,
-    /// `pass_on` stops at a waiter that is dead.
+    /// `pass_on` stops at a dead waiter.
     DeadWaiterBlocksTheQueue,
-    /// A holder that is over counts until it lets go.
+    /// An expired holder counts against the limit until it releases.
     ExpiredHoldersCount,
-    /// A place in the queue that is given up is passed on to nobody.
+    /// When a waiter leaves the queue, the waiters behind it are not granted the lock.
     LeaveSkipsGrants,
-    /// `leave` frees what was granted meanwhile, and passes it on to nobody.
+    /// `leave` frees a lock that was granted in the meantime, but does not pass it on.
     LeaveDiscardsItsGrant,
-    /// `leave` does not touch what was granted meanwhile.
+    /// `leave` does not free a lock that was granted in the meantime.
     LeaveKeepsItsGrant,
-    /// `downgrade` passes on to nobody.
+    /// `downgrade` does not grant the lock to waiters.
     DowngradeSkipsGrants,
-    /// A heartbeat passes on to nobody: waiters rely on messages.
+    /// A heartbeat never grants the lock, so waiters depend on messages.
     HeartbeatSkipsGrants,
-    /// A heartbeat of a holder notes the weight that it asks for.
+    /// A heartbeat from a holder records the weight that the heartbeat asks for.
     HeartbeatRestoresTheWeight,
     /// `enqueue` moves a waiter to the end of the queue.
     HeartbeatLosesItsPlace,
-    /// A writer that was downgraded takes another number when its request runs late.
+    /// A downgraded writer takes a new fencing token when its request runs late.
     LateWriterTakesToken,
-    /// A reader takes a number of its own.
+    /// A reader takes a new fencing token.
     ReadersTakeTokens,
-    /// A waiter that `pass_on` grants the lock to gets the last number again, not a new one.
+    /// `pass_on` gives a waiter the previous fencing token instead of a new one.
     GrantRepeatsTheToken,
     /// A grant's lease is counted from the message's arrival.
     LeaseFromArrival,
-    /// A grant's lease is counted from the last heartbeat that was answered.
+    /// A grant's lease is counted from the last heartbeat that got a reply.
     LeaseFromLastAcked,
     /// A grant's lease is counted from the last heartbeat that was sent.
     LeaseFromLastSent,
-    /// A message that comes to a holder is taken for one that nobody waits for.
+    /// A holder treats an incoming message as a grant that no waiter wants.
     HolderReturnsItsGrant,
 }

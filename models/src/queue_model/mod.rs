@@ -1,52 +1,58 @@
-//! A model of the locks that live in one Redis and of those who wait for them, searched
-//! exhaustively; and the same steps through the model and through the scripts.
+//! An exhaustively checked model of the locks on one Redis and their waiters, with differential
+//! tests that run the same steps through the model and the scripts.
 //!
-//! There is one model for mutexes, readers and writers, and permits: a mutex is a semaphore of one
-//! permit. `mutexes.rs` and `shared.rs` say what is searched.
+//! One model covers mutexes, read-write locks and semaphores, treating a mutex as a semaphore with
+//! one permit. `mutexes.rs` and `shared.rs` define the configurations that are checked.
 //!
 //! # What is modelled
 //!
-//! * The scripts of `src/lua` that let in, renew, pass on and let go, case by case, in `calls.rs`:
-//!   holders with the end of their lease and what they weigh, the queue by arrival, the fencing
-//!   counter. `differential/` ties these functions to the scripts: random steps through both.
-//! * The clients in `client.rs`: one acquisition each, from the first try (or the heartbeat that
-//!   goes before it) through grants, renewals, keeping and a downgrade to the release, or to
-//!   giving up, also with a grant on its way: what was granted to one who has left is passed on.
-//! * Time, in ticks. Leases end on the server and by the holder's own count, waiters die, the queue
-//!   expires.
-//! * A *wild* network, for safety: requests and messages arrive at any time, in any order (so over
-//!   any number of connections), or never; answers are lost; requests run twice; a client sends the
-//!   next request before the last one has run. No client ever has to act: one that was killed or
-//!   stopped at any moment, with all that it had sent still under way, is one that takes no more
-//!   steps for a while or for ever.
-//! * A *timely* network, for the time that mutexes may take: requests run within a delay and in
-//!   order, and clients that run send their heartbeats and release what they hold. Grants are told
-//!   at once, or else at any time and perhaps never. Clients crash and stop (`SIGSTOP`) at any
-//!   moment, and go on.
-//! * Progress on a wild network: from every state that can be reached, what is owed
-//!   (heartbeats, requests that run, releases, the ends of leases) leads to one where all are
-//!   through and nothing is left. All messages may be lost, and clients crash.
-//! * Others that hold a mutex at the start, and that delete its key at any moment. A lease whose
-//!   key they deleted is not counted as held.
+//! * The scripts in `src/lua` that grant, renew, pass on and release a lock, case by case, in
+//!   `calls.rs`. This covers the holders with their expiry times and weights, the queue in arrival
+//!   order, and the fencing counter. `differential/` keeps these functions in sync with the scripts
+//!   by running random steps through both.
+//! * The clients, in `client.rs`. Each performs one acquisition, from the first attempt (or the
+//!   heartbeat that precedes it) through grants, renewals, keeping and a downgrade to the release.
+//!   A client may also give up, even while a grant is in flight, in which case the grant is passed
+//!   on.
+//! * Time, in ticks. Leases expire both on the server and by the holder's own clock, waiters die,
+//!   and the queue expires.
+//! * An *unreliable* network, for safety. Requests and messages arrive at any time, in any order
+//!   (and therefore over any number of connections), or never. Replies are lost, requests run
+//!   twice, and a client may send a request before its previous one has run. No client is ever
+//!   required to act. A client that is killed or paused at any point, with all its requests still
+//!   in flight, is simply one that takes no steps for a while, or forever.
+//! * A *timely* network, for the time bounds of mutexes. Requests run in order and within a bounded
+//!   delay, and running clients send their heartbeats and release what they hold. Grant messages
+//!   either arrive immediately, or at any time and possibly never. Clients can crash, pause
+//!   (`SIGSTOP`) and resume at any point.
+//! * Progress on an unreliable network. From every reachable state, the guaranteed steps
+//!   (heartbeats, running requests, releases and lease expiry) lead to a state in which every
+//!   client has finished and nothing is left behind. All messages may be lost, and clients may
+//!   crash.
+//! * Foreign clients, which may hold a mutex at the start and delete its key at any time. A lease
+//!   whose key they deleted does not count as held.
 //!
 //! # What is not modelled
 //!
-//! * Clock rates: all clocks run alike, so the margin of P3 is zero.
-//! * Blocks of fencing numbers, the hand-over within a process that uses them, and the hints: pushes of
-//!   client tracking, and grants of zero length.
-//! * Order among those who do not wait in the queue: a try may take a mutex that expired or was
-//!   deleted before those who wait for it. (A release never leaves it free for that.)
-//! * More that are dead or over than one call takes out, memory that runs out, a server that
-//!   restarts. `force_release` and `hold_at_least` are tied to the scripts, but not searched.
-//! * A second acquisition of the same process: it has a new value, so it is a client of its own.
+//! * Clock drift. All clocks run at the same rate, so the margin in P3 is zero.
+//! * Blocks of fencing tokens, the handover within a process that uses them, and hints (client
+//!   tracking pushes and zero-length grants).
+//! * Ordering for callers that do not wait in the queue. An attempt may take a mutex that expired
+//!   or was deleted ahead of its waiters. (A release never leaves the mutex free for that to
+//!   happen.)
+//! * More dead waiters or expired holders than one call removes, running out of memory, and server
+//!   restarts. `force_release` and `hold_at_least` are compared with the scripts, but are not part
+//!   of the search.
+//! * A second acquisition by the same process. It has a new value, so it counts as a separate
+//!   client.
 //!
 //! # Bounds
 //!
-//! Time has no bound: ages are counted only up to where they make no difference, and of fencing
-//! numbers only the order, so the states are finite. How many requests and messages are under way
-//! at once is bounded, and so is the number of mishaps (`Setup::failures`).
-//! `REDLEASE_MODEL_DEPTH=n` adds n mishaps to every check, and from 1 on room for two requests of
-//! each of three mutexes' clients; the default is 0.
+//! Time is unbounded. The state space is still finite, because ages are capped where they stop
+//! making a difference, and only the order of fencing tokens is kept. The number of requests and
+//! messages in flight is bounded, as is the number of failures (`Setup::failures`).
+//! `REDLEASE_MODEL_DEPTH=n` adds n failures to every check. The default is 0. From 1 upwards, it
+//! also allows two requests in flight per client in the check with three mutex clients.
 
 mod calls;
 mod client;
@@ -79,7 +85,7 @@ fn depth() -> u8 {
     }
 }
 
-/// Searches all states, and asserts every property in them.
+/// Explores all states and asserts every property.
 fn check(setup: Setup) {
     let start = Instant::now();
     let setup = Setup {
@@ -95,7 +101,7 @@ fn check(setup: Setup) {
     checker.assert_properties();
 }
 
-/// Searches until each of these properties is found broken.
+/// Searches until it has found a violation of each property in `broken`.
 fn assert_finds_violations(setup: Setup, broken: &[&'static str]) {
     let until = stateright::HasDiscoveries::AllOf(broken.iter().copied().collect());
     let checker = setup.checker().finish_when(until).spawn_bfs().join();
@@ -106,8 +112,8 @@ fn assert_finds_violations(setup: Setup, broken: &[&'static str]) {
     }
 }
 
-/// A state of a quiet network from which no steps that are owed lead to where all are through and
-/// nothing is left, though every message be lost.
+/// Returns a state from which the guaranteed steps cannot finish every client and leave nothing
+/// behind, assuming that every message is lost. Uses a network with little traffic in flight.
 fn stuck(setup: Setup) -> Option<World> {
     let setup = Setup {
         requests: 1,
@@ -119,7 +125,7 @@ fn stuck(setup: Setup) -> Option<World> {
     progress::stuck(&setup, is_guaranteed, World::is_over)
 }
 
-/// Tests that the fault breaks these promises.
+/// Defines tests that check that a fault violates the given properties.
 macro_rules! fault_tests {
     ($($name:ident: $fault:ident in $setup:expr, $broken:expr;)+) => {$(
         #[test]

@@ -1,4 +1,4 @@
-//! Checks of mutexes.
+//! Model checks for mutexes.
 
 use super::fault::Fault;
 use super::promises::{BOUNDED_WASTED_TIME, LEASE_WITHIN_TTL, LIMIT, NO_MISSED_GRANT, ORDER};

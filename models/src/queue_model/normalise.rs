@@ -1,5 +1,5 @@
-//! Which worlds are the same: those that differ only in what makes no difference any more, or in
-//! the names of clients that are alike.
+//! State space reduction. Two worlds are equivalent if they differ only in details that no longer
+//! matter, or in the names of interchangeable clients.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
@@ -9,8 +9,8 @@ use super::setup::Setup;
 use super::world::World;
 
 impl World {
-    /// Forgets what makes no difference any more, and names clients of one role in an order of
-    /// their own.
+    /// Clears details that no longer matter, and renames clients with the same role into a
+    /// canonical order.
     pub(crate) fn normalise(&mut self, setup: &Setup) {
         let max_age = setup.max_age();
         for request in &mut self.requests {
@@ -46,7 +46,7 @@ impl World {
         self.rename(setup);
         self.normalise_tokens();
         if setup.is_timely() {
-            // What one client sent stays in order.
+            // The requests of one client stay in order.
             self.requests.sort_by_key(|request| request.from);
         } else {
             self.requests.sort_unstable();
@@ -55,7 +55,7 @@ impl World {
         self.server.holders.sort_unstable();
     }
 
-    /// Of fencing numbers only the order counts.
+    /// Renumbers the fencing tokens, since only their order matters.
     fn normalise_tokens(&mut self) {
         for client in &mut self.clients {
             if !client.believes_it_holds() {
@@ -111,7 +111,7 @@ impl World {
         }
     }
 
-    /// All that concerns one client, whatever its name.
+    /// Hashes everything about one client except its name.
     fn fingerprint(&self, name: Name) -> u64 {
         let mut hash = DefaultHasher::new();
         self.clients[usize::from(name)].hash(&mut hash);

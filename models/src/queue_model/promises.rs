@@ -1,4 +1,5 @@
-//! What must hold in every state, and what must happen in some state for that to mean anything.
+//! The properties that must hold in every state, and the scenarios that must be reachable for those
+//! checks to be meaningful.
 
 use stateright::{Model, Property};
 
@@ -112,7 +113,7 @@ fn progress() -> Vec<Property<Setup>> {
     ]
 }
 
-/// A scene that must occur, if the setup allows for it.
+/// A scenario that must be reachable if the setup allows it.
 type Scenario = (bool, &'static str, fn(&Setup, &World) -> bool);
 
 fn scenarios(setup: &Setup) -> Vec<Property<Setup>> {

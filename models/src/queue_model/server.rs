@@ -1,26 +1,26 @@
-//! What the server keeps: the holders of a lock, the queue, and the fencing counter.
+//! The server's state: the holders of a lock, the queue and the fencing counter.
 
 pub(crate) type Name = u8;
-/// A length of time. The model's clock is as coarse as the cases that are to be told apart.
+/// A duration. The model's clock is only as fine as is needed to tell the cases apart.
 pub(crate) type Tick = u8;
-/// A fencing number.
+/// A fencing token.
 pub(crate) type Token = u16;
 
 /// A program that is not one of the model's clients.
 pub(crate) const FOREIGN_CLIENT: Name = Name::MAX;
 
-/// The limit of a read-write lock, all of which a writer takes.
+/// The limit of a read-write lock. A writer takes all of these permits.
 pub(crate) const ALL: u64 = 1 << 40;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) enum Kind {
-    /// Has scripts of its own.
+    /// Has its own scripts.
     Mutex,
     ReadWrite,
     Semaphore,
 }
 
-/// What a claim asks for: so many of so many permits. A mutex is a semaphore of one permit.
+/// What a claim asks for: `weight` out of `limit` permits. A mutex is a semaphore with one permit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct Demand {
     pub(crate) kind: Kind,
@@ -56,43 +56,46 @@ impl Demand {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Server {
-    /// The lock key: a value, or a sorted set and the fields of the hash of weights.
+    /// The lock key. This is either a string, or a sorted set together with the fields of the
+    /// weights hash.
     pub(crate) holders: Vec<Holder>,
-    /// The field '' of the hash of weights.
+    /// The `''` field of the weights hash.
     pub(crate) sum: u64,
-    /// How long the lock key and the hash still live.
+    /// The remaining TTL of the lock key and the hash.
     pub(crate) expiry: Tick,
-    /// The queue and its records: their entries come and go together.
+    /// The queue and its records, whose entries are added and removed together.
     pub(crate) queue: Vec<QueueEntry>,
     pub(crate) fence: Option<Token>,
     pub(crate) history: History,
 }
 
-/// What the model keeps, to judge the scripts by.
+/// Bookkeeping that exists only in the model, and is used to check the scripts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct History {
-    /// Who waits, by the first heartbeat that ran.
+    /// The waiters, in the order in which their first heartbeats ran.
     pub(crate) arrivals: Vec<Name>,
-    /// The largest fencing number that was given out.
+    /// The largest fencing token issued so far.
     pub(crate) max_token: Token,
-    /// Somebody was let in although one who lived had arrived before.
+    /// A client was granted the lock ahead of a live waiter that had arrived earlier.
     pub(crate) overtaken: bool,
-    /// A script left a waiter standing who lived, was the first, and fitted.
+    /// A script did not grant the lock to the first live waiter, although that waiter would have
+    /// fitted.
     pub(crate) missed_grant: bool,
-    /// A writer's or a permit's number did not grow, or a reader's was not that of the last writer.
+    /// The token of a writer or permit holder did not increase, or a reader's token differed from
+    /// the last writer's.
     pub(crate) has_wrong_token: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct Holder {
     pub(crate) value: Name,
-    /// How long its lease still lasts; at zero it is over, and stays until somebody counts.
+    /// The remaining lease. At zero the holder has expired, but it stays until a script removes it.
     pub(crate) remaining: Tick,
-    /// Its weight less one, as noted.
+    /// The recorded weight, minus one.
     pub(crate) extra_weight: u64,
-    /// What it was let in with, or was downgraded to: kept by the model.
+    /// The demand that it was granted or downgraded to. Exists only in the model.
     pub(crate) demand: Demand,
-    /// How long its lease lasts by its own requests and its grant alone: kept by the model.
+    /// The remaining lease, counting only its grant and its own requests. Exists only in the model.
     pub(crate) own_remaining: Tick,
 }
 
@@ -101,41 +104,42 @@ pub(crate) struct Holder {
 pub(crate) struct QueueEntry {
     pub(crate) value: Name,
     pub(crate) demand: Demand,
-    /// How long it still lives: `beat + life - now`.
+    /// The remaining lifetime: `beat + life - now`.
     pub(crate) remaining: Tick,
-    /// How long ago it sent the last heartbeat that ran: `now - stamp`.
+    /// The time since it sent the last heartbeat that ran: `now - stamp`.
     pub(crate) stamp: Tick,
 }
 
-/// What is published to a waiter that was let in.
+/// The message that is published to a waiter when it is granted the lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct Message {
     pub(crate) to: Name,
     pub(crate) token: Token,
     pub(crate) stamp: Tick,
-    /// How long after the stamp, at least, the server keeps the lease.
+    /// The minimum time after the stamp for which the server keeps the lease.
     pub(crate) life: Tick,
-    /// Others deleted the lock key after this grant.
+    /// A foreign client deleted the lock key after this grant.
     pub(crate) key_deleted: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reply {
     Granted(Token),
-    /// Had been let in by another's script.
+    /// Another client's script had already granted the lock to the caller.
     AlreadyGranted(Token),
     Waiting {
         is_first: bool,
-        /// Until the first lease ends.
+        /// The time until the earliest lease expires.
         remaining: Tick,
     },
-    /// Held as something else: permits where there are readers and writers, or the other way.
+    /// The lock is held as another kind: as a semaphore instead of a read-write lock, or vice
+    /// versa.
     OtherKind,
     NotOurs,
     PassedOn,
-    /// How long the lease lasts.
+    /// The remaining lease.
     Remaining(Tick),
-    /// How much is held, and how many wait.
+    /// The total weight held and the number of waiters.
     Used {
         weight: u64,
         waiting: usize,
@@ -144,14 +148,15 @@ pub(crate) enum Reply {
 }
 
 impl Reply {
-    /// Whether the lock was the caller's.
+    /// Returns whether the caller held the lock.
     pub(crate) fn caller_was_holder(self) -> bool {
         matches!(self, Self::Granted(_) | Self::PassedOn | Self::Done(true))
     }
 }
 
 impl Server {
-    /// Held by no client of the model: a program that takes the lock with a plain `SET … NX PX`.
+    /// Returns a server whose lock is held by a foreign client, which took it with a plain
+    /// `SET … NX PX`.
     pub(crate) fn held_by_foreign_client(remaining: Tick) -> Self {
         let foreign_holder = Holder {
             value: FOREIGN_CLIENT,
@@ -192,7 +197,7 @@ impl Server {
         }
     }
 
-    /// The keys of the queue live longer than any waiter.
+    /// Returns whether the queue's keys may expire. They outlive every waiter.
     pub(crate) fn can_expire_queue(&self) -> bool {
         !self.queue.is_empty() && self.queue.iter().all(|place| place.remaining == 0)
     }
@@ -208,7 +213,7 @@ impl Server {
         self.expiry = 0;
     }
 
-    /// The set and the hash live as long as the last lease.
+    /// Makes the set and the hash expire together with the longest lease.
     pub(crate) fn update_expiry(&mut self) {
         let last = self.holders.iter().map(|holder| holder.remaining).max();
         self.expiry = last.unwrap_or(0);
@@ -227,7 +232,7 @@ impl Server {
         holders.all(|holder| holder.demand.kind == demand.kind)
     }
 
-    /// Whether the waiter would fit if all were counted right.
+    /// Returns whether the waiter would fit if every holder were counted correctly.
     pub(crate) fn should_fit(&self, demand: Demand) -> bool {
         let mut live = self.holders.iter().filter(|holder| holder.remaining > 0);
         let weight: u64 = live.clone().map(|holder| holder.demand.weight).sum();
@@ -252,7 +257,7 @@ impl Server {
         true
     }
 
-    /// Until the first lease ends.
+    /// Returns the time until the earliest lease expires.
     pub(crate) fn earliest_expiry(&self) -> Tick {
         self.holders.iter().map(|h| h.remaining).min().unwrap_or(0)
     }

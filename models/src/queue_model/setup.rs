@@ -1,17 +1,18 @@
-//! What one exhaustive check assumes: which clients, how many mishaps, which fault.
+//! The parameters of one exhaustive check: the clients, the number of failures and the injected
+//! fault.
 
 use super::fault::Fault;
 use super::server::{Demand, Tick};
 
-/// What a client of the check does.
+/// How a client behaves in a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Role {
     pub(crate) demand: Demand,
-    /// A writer that may go on as a reader.
+    /// The client is a writer that may downgrade to a reader.
     pub(crate) downgrades: bool,
-    /// May ask whether it can go on, for the next one of its process.
+    /// The client may ask to keep the lock for the next waiter in its process.
     pub(crate) keeps: bool,
-    /// May want the lock no more before it holds.
+    /// The client may cancel before it holds the lock.
     pub(crate) cancels: bool,
 }
 
@@ -31,7 +32,7 @@ impl Role {
         keeps: true,
         ..Self::WRITER
     };
-    /// One of two, and two of two.
+    /// One permit out of two. `TWO_PERMITS` takes both.
     pub(crate) const PERMIT: Self = Self::of(Demand::permits(1, 2));
     pub(crate) const TWO_PERMITS: Self = Self::of(Demand::permits(2, 2));
     pub(crate) const CANCELLING_READER: Self = Self::READER.cancelling();
@@ -58,42 +59,43 @@ impl Role {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Network {
-    /// Everything arrives at any time, in any order, or never; nobody need ever act.
+    /// Everything arrives at any time, in any order, or never. No client is required to act.
     Unreliable,
-    /// Requests run in time and are answered; clients that run do in time what they owe.
+    /// Requests run on time and get replies, and running clients take their required steps on time.
     Timely {
-        /// All messages arrive at once; else at any time, or never.
+        /// If set, all messages arrive immediately. Otherwise they arrive at any time, or never.
         instant_messages: bool,
     },
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Setup {
-    /// Equal ones stand beside each other.
+    /// Equal roles must be adjacent.
     pub(crate) roles: &'static [Role],
     pub(crate) network: Network,
-    /// Others hold the lock at the start, perhaps, and delete its key at any moment.
+    /// A foreign client may hold the lock at the start, and may delete its key at any time.
     pub(crate) has_foreign_client: bool,
     pub(crate) fault: Fault,
     /// The TTL of the lock.
     pub(crate) ttl: Tick,
-    /// How long a waiter lives after a heartbeat.
+    /// How long a waiter stays alive after a heartbeat.
     pub(crate) life: Tick,
-    /// How many requests of one client, and of all, are under way at once.
+    /// The maximum number of requests in flight per client. `requests` limits the total.
     pub(crate) requests_each: usize,
     pub(crate) requests: usize,
-    /// How many messages are under way at once; further ones are lost.
+    /// The maximum number of messages in flight. Any further messages are lost.
     pub(crate) messages: usize,
-    /// How often an answer is lost or comes too late, a request runs twice, or others delete the
-    /// lock key.
+    /// How many times a reply may be lost or late, a request may run twice, or a foreign client may
+    /// delete the lock key.
     pub(crate) failures: u8,
     pub(crate) crashes: u8,
     pub(crate) stops: u8,
 }
 
 impl Setup {
-    /// The distance of heartbeats, and how long a request is under way, in a timely network. Both
-    /// together are shorter than a waiter's life, or no heartbeat would find a grant in time.
+    /// The interval between heartbeats in a timely network, where `DELAY` is how long a request is
+    /// in flight. Their sum must be shorter than a waiter's lifetime, or no heartbeat would find a
+    /// grant in time.
     pub(crate) const HEARTBEAT_INTERVAL: Tick = 1;
     pub(crate) const DELAY: Tick = 1;
     /// How long a client holds the lock, in a timely network.
@@ -123,14 +125,14 @@ impl Setup {
         }
     }
 
-    /// Whether two can hold at once.
+    /// Returns whether two clients can hold the lock at the same time.
     pub(crate) fn can_share(&self) -> bool {
         let is_light = |role: &&Role| role.demand.weight == 1 && role.demand.limit > 1;
         let light = self.roles.iter().filter(is_light);
         light.count() > 1 || self.roles.iter().any(|role| role.downgrades)
     }
 
-    /// An age that no lease outlives.
+    /// Returns an age that no lease outlives.
     pub(crate) fn max_age(&self) -> Tick {
         self.ttl.max(self.life)
     }
@@ -143,14 +145,15 @@ impl Setup {
         self.is_timely() || self.fault == Fault::LeaseFromLastSent
     }
 
-    /// For how long, at most, the lock is free while somebody waits.
+    /// Returns the longest time for which the lock may be free while a client is waiting.
     pub(crate) fn longest_free(&self) -> Tick {
         Self::HEARTBEAT_INTERVAL + Self::DELAY
     }
 
-    /// For how long, at most, somebody waits while nobody has the lock: each client that is
-    /// granted it, and gives up before its heartbeat tells it so, costs a heartbeat; each deletion
-    /// costs one; and each client that dies or stops costs what its lease lasts.
+    /// Returns the longest time for which a client may wait while no client is using the lock. Each
+    /// client that is granted the lock but gives up before its heartbeat reports the grant costs
+    /// one heartbeat, and so does each deletion. Each client that crashes or is paused costs the
+    /// length of its lease.
     pub(crate) fn longest_wasted(&self) -> Tick {
         let heartbeats = self.roles.len() as Tick + self.failures;
         let deaths = self.crashes + self.stops;

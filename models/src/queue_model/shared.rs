@@ -1,4 +1,4 @@
-//! Checks of readers and writers, and of permits.
+//! Model checks for read-write locks and semaphores.
 
 use super::fault::Fault;
 use super::promises::{
@@ -14,13 +14,13 @@ const READERS: Setup = Setup {
     ..Setup::SMALL
 };
 
-/// One permit and one, and two that may be given up, of two.
+/// A semaphore with two permits. Two clients take one each, and a third wants both and may give up.
 const PERMITS: Setup = Setup {
     roles: &[Role::PERMIT, Role::PERMIT, Role::CANCELLING_TWO],
     ..Setup::SMALL
 };
 
-/// A writer that may go on as a reader, with a reader and a writer.
+/// A writer that may downgrade, a reader and another writer.
 const DOWNGRADE: Setup = Setup {
     roles: &[Role::READER, Role::WRITER, Role::DOWNGRADER],
     failures: 0,

@@ -1,4 +1,4 @@
-//! What can happen next, and what comes of it.
+//! The steps that are possible in a state, and their effects.
 
 use stateright::{Model, Property};
 
@@ -7,25 +7,25 @@ use super::server::{Message, Name, Server};
 use super::setup::{Network, Setup};
 use super::world::World;
 
-/// What can happen.
+/// A transition of the model.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Step {
     /// Time passes.
     Tick,
-    /// A client sends a request; what it had sent of this kind, it does not await any more.
+    /// A client sends a request, and stops waiting for any earlier request of the same kind.
     Send(Name, Script),
-    /// A client goes to the queue without a try before.
+    /// A client joins the queue without trying to acquire first.
     Join(Name),
-    /// A client that does not hold yet wants the lock no more.
+    /// A client cancels before it holds the lock.
     GiveUp(Name),
-    /// The server runs a request, and its answer is heard or not.
+    /// The server runs a request. The flag says whether the reply arrives.
     Run(Request, bool),
-    /// The server runs a request that is sent again, since no answer came.
+    /// The server runs a request, which is then sent again because no reply arrived.
     RunAndRepeat(Request),
     Deliver(Message),
-    /// The keys of a queue expire in which all are dead.
+    /// The keys of a queue that has only dead waiters expire.
     ExpireQueue,
-    /// Others delete the lock key.
+    /// A foreign client deletes the lock key.
     Delete,
     Crash(Name),
     Stop(Name),
@@ -33,8 +33,8 @@ pub(crate) enum Step {
 }
 
 impl Step {
-    /// Whether it has to happen in the end, if nothing else does: all messages may be lost. Time
-    /// passes for those who do what they must.
+    /// Returns whether this step must eventually happen if nothing else does. All messages may be
+    /// lost, and time only passes once the clients have taken their required steps.
     pub(crate) fn is_guaranteed(self, world: &World) -> bool {
         match self {
             Self::Tick => world.is_caught_up(),
@@ -188,7 +188,8 @@ impl World {
         request.awaited && self.clients[usize::from(request.from)].is_running()
     }
 
-    /// Whether a timely network and timely clients have done what they must before time passes.
+    /// Returns whether a timely network and its clients have done everything that is due before the
+    /// next tick.
     fn can_time_pass(&self, setup: &Setup) -> bool {
         let Network::Timely { instant_messages } = setup.network else {
             return true;
@@ -219,19 +220,19 @@ impl World {
             && self.awaited(name, Script::Enqueue).is_none()
     }
 
-    /// What a client can do of its own accord.
+    /// Adds the steps that a client can take on its own initiative.
     fn client_steps(&self, name: Name, setup: &Setup, steps: &mut Vec<Step>) {
         let client = &self.clients[usize::from(name)];
         let role = &setup.roles[usize::from(name)];
         let mine = self.requests.iter().filter(|r| r.from == name).count();
         let has_room = mine < setup.requests_each && self.requests.len() < setup.requests;
-        // It does not give up on an answer within the tick.
+        // A client does not give up on a reply in the tick in which it sent the request.
         let is_free = |script| {
             let known = self.awaited(name, script);
             known.is_none_or(|r| r.age > 0 && self.failures > 0 && !setup.is_timely())
         };
         let mut send = |script| {
-            // Letting go needs no room: it comes once.
+            // A release is exempt from the limit on requests in flight, since it is only sent once.
             if (has_room || script == Script::Release) && is_free(script) {
                 steps.push(Step::Send(name, script));
             }

@@ -1,4 +1,4 @@
-//! The world: the server, the clients, and what is under way between them.
+//! The complete state of the model: the server, the clients and everything in flight between them.
 
 use super::calls::Call;
 use super::client::{Client, Phase, Request, Script};
@@ -11,11 +11,11 @@ pub(crate) struct World {
     pub(crate) clients: Vec<Client>,
     pub(crate) requests: Vec<Request>,
     pub(crate) messages: Vec<Message>,
-    /// For how long somebody has waited who lives, and nobody has had the lock.
+    /// How long a live client has been waiting while no client was using the lock.
     pub(crate) wasted: Tick,
-    /// For how long the lock has been free although somebody waited who lives.
+    /// How long the lock has been free while a live client was waiting.
     pub(crate) free: Tick,
-    /// How many of these may yet be.
+    /// How many more failures, crashes and stops are allowed.
     pub(crate) failures: u8,
     pub(crate) crashes: u8,
     pub(crate) stops: u8,
@@ -48,13 +48,14 @@ impl World {
         0..self.clients.len() as Name
     }
 
-    /// Those that count themselves as holders, but for those whose lock others deleted.
+    /// Returns the clients that believe they hold the lock, except those whose key a foreign client
+    /// deleted.
     pub(crate) fn believed_holders(&self) -> impl Iterator<Item = (Name, &Client)> {
         let all = self.names().zip(&self.clients);
         all.filter(|(_, client)| client.believes_it_holds() && !client.key_deleted)
     }
 
-    /// Whether a client in this phase has the lock in the server.
+    /// Returns whether the server has a client in this phase as a holder.
     pub(crate) fn is_held_in(&self, phase: Phase) -> bool {
         let live = self
             .server
@@ -65,7 +66,7 @@ impl World {
         clients.any(|client| client.phase == phase)
     }
 
-    /// What a client that counts itself as a holder weighs by its own count.
+    /// Returns the weight that a client believes it holds.
     pub(crate) fn weight(&self, name: Name, setup: &Setup) -> u64 {
         match self.clients[usize::from(name)].is_downgraded {
             true => 1,
@@ -73,7 +74,7 @@ impl World {
         }
     }
 
-    /// All that live are through, and nothing of them is left.
+    /// Returns whether every live client has finished and nothing is left behind.
     pub(crate) fn is_over(&self) -> bool {
         let is_over = |client: &Client| matches!(client.phase, Phase::Done | Phase::Dead);
         self.clients.iter().all(is_over)
@@ -83,7 +84,7 @@ impl World {
             && self.server.sum == 0
     }
 
-    /// All who wait have sent a heartbeat within the tick, and all that was sent has run.
+    /// Returns whether every waiter has sent a heartbeat in this tick, and every request has run.
     pub(crate) fn is_caught_up(&self) -> bool {
         let mut waiting = self
             .names()
@@ -166,7 +167,7 @@ impl World {
         }
     }
 
-    /// Others delete the lock key.
+    /// Deletes the lock key, as a foreign client would.
     pub(crate) fn delete(&mut self) {
         for holder in &self.server.holders {
             if let Some(client) = self.clients.get_mut(usize::from(holder.value)) {

@@ -1,4 +1,5 @@
-//! Certificates for tests of TLS. Not a part of `testkit`, since examples do without what it needs.
+//! Certificates for TLS tests. This is separate from `testkit` so that the examples do not need its
+//! dependencies.
 
 #![allow(
     clippy::missing_panics_doc,
@@ -16,10 +17,11 @@ use tempfile::TempDir;
 
 use testkit::Identity;
 
-/// The names that servers of ours are reached by.
+/// The host names under which test servers are reached.
 const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
-/// A certificate authority. What it issues is in files, which end with the value.
+/// A certificate authority. It writes the certificates that it issues to files, which are deleted
+/// on drop.
 #[derive(Debug)]
 pub struct Authority {
     issuer: CertifiedIssuer<'static, KeyPair>,
@@ -29,7 +31,7 @@ pub struct Authority {
 }
 
 impl Authority {
-    /// An authority that nobody knows yet.
+    /// Creates a new authority, which nothing trusts yet.
     #[allow(clippy::new_without_default, reason = "each has a key of its own")]
     pub fn new() -> Self {
         let mut params = params(&[], "redlease test authority");
@@ -46,27 +48,27 @@ impl Authority {
         }
     }
 
-    /// Its own certificate, as PEM.
+    /// Returns the root certificate, as PEM.
     pub fn root(&self) -> String {
         self.issuer.pem()
     }
 
-    /// The file with its own certificate.
+    /// Returns the path of the root certificate.
     pub fn root_file(&self) -> PathBuf {
         self.root.clone()
     }
 
-    /// A certificate for a server on the loopback interface.
+    /// Issues a certificate for a server on the loopback interface.
     pub fn server(&self) -> Identity {
         self.issue(params(&LOOPBACK, "redlease test server"))
     }
 
-    /// A certificate for a server of another name.
+    /// Issues a certificate for a server with a different host name.
     pub fn server_named(&self, host: &str) -> Identity {
         self.issue(params(&[host], "redlease test server elsewhere"))
     }
 
-    /// A certificate for a server on the loopback interface that ended long ago.
+    /// Issues a long-expired certificate for a server on the loopback interface.
     pub fn expired_server(&self) -> Identity {
         let mut params = params(&LOOPBACK, "redlease expired test server");
         params.not_before = date_time_ymd(2001, 1, 1);
@@ -74,15 +76,15 @@ impl Authority {
         self.issue(params)
     }
 
-    /// A certificate for a server on the loopback interface that is also one of an authority, as a
-    /// plain `openssl req -x509` makes it.
+    /// Issues a certificate for a server on the loopback interface that is also a CA certificate,
+    /// like the ones that a plain `openssl req -x509` creates.
     pub fn server_with_ca_flag(&self) -> Identity {
         let mut params = params(&LOOPBACK, "redlease test server and authority");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         self.issue(params)
     }
 
-    /// A certificate for a client.
+    /// Issues a client certificate.
     pub fn client(&self) -> Identity {
         self.issue(params(&[], "redlease test client"))
     }
@@ -103,7 +105,7 @@ impl Authority {
 }
 
 impl AsRef<Path> for Authority {
-    /// The file with its own certificate.
+    /// Returns the path of the root certificate.
     fn as_ref(&self) -> &Path {
         &self.root
     }

@@ -1,4 +1,4 @@
-//! Slots that move from one master to another.
+//! Migrates slots from one master to another.
 
 use std::fs::File;
 use std::process::{Command, Stdio};
@@ -7,22 +7,22 @@ use crate::cluster::Cluster;
 use crate::server::Server;
 use crate::wait::eventually;
 
-/// How many keys are moved by one command.
+/// The number of keys that one command moves.
 const BATCH: &str = "100";
 
-/// One slot on its way from a master to another, step by step. A test can stop after each.
+/// The step-by-step migration of one slot between masters. A test can stop after any step.
 #[derive(Debug)]
 pub struct Move<'a> {
     cluster: &'a Cluster,
     slot: u16,
-    /// The number of the master that gives the slot away.
+    /// The index of the source master.
     pub from: usize,
-    /// The number of the master that gets it.
+    /// The index of the target master.
     pub to: usize,
 }
 
 impl Cluster {
-    /// A move of a slot to another master. Nothing has happened yet.
+    /// Prepares to move a slot to another master, without starting the migration.
     pub fn move_slot(&self, slot: u16, to: usize) -> Move<'_> {
         Move {
             cluster: self,
@@ -32,7 +32,7 @@ impl Cluster {
         }
     }
 
-    /// Moves so many slots from one master to another as an operator does, with redis-cli.
+    /// Moves `slots` slots from one master to another with redis-cli, as an operator would.
     pub async fn reshard(&self, from: usize, to: usize, slots: u16) {
         let (from, to) = (&self.ids[from], &self.ids[to]);
         let slots = slots.to_string();
@@ -48,13 +48,13 @@ impl Cluster {
             .await;
     }
 
-    /// Gives all masters their share of the slots as an operator does, with redis-cli. Further
-    /// arguments tell it what that is (`--cluster-weight`).
+    /// Rebalances the slots across all masters with redis-cli, as an operator would. `arguments`
+    /// can set each master's share (`--cluster-weight`).
     pub async fn rebalance(&self, arguments: &[&str]) {
         self.redis_cli("rebalance", arguments).await;
     }
 
-    /// Runs `redis-cli --cluster` to its end; panics with what it says if it fails.
+    /// Runs `redis-cli --cluster` to completion, and panics with its output if it fails.
     async fn redis_cli(&self, job: &str, arguments: &[&str]) {
         let node = self.nodes.iter().find(|node| node.is_running());
         let node = node.expect("a node that runs");
@@ -89,17 +89,18 @@ impl Cluster {
 }
 
 impl Move<'_> {
-    /// Lets the new master take requests for the slot that are ASKING.
+    /// Makes the new master accept requests for the slot that are preceded by `ASKING`.
     pub fn import(&self) {
         self.set(self.to, &["IMPORTING", &self.cluster.ids[self.from]]);
     }
 
-    /// Lets the old master send requests for keys that it does not have to the new one (ASK).
+    /// Makes the old master redirect requests for keys that it does not have to the new master
+    /// (`ASK`).
     pub fn migrate(&self) {
         self.set(self.from, &["MIGRATING", &self.cluster.ids[self.to]]);
     }
 
-    /// Moves some keys.
+    /// Moves the given keys.
     pub fn migrate_keys(&self, keys: &[&str]) {
         let (from, to) = (&self.cluster.nodes[self.from], &self.cluster.nodes[self.to]);
         let port = to.announced_port().to_string();
@@ -107,7 +108,7 @@ impl Move<'_> {
         from.command(&[&words[..], keys].concat())
     }
 
-    /// Moves all keys of the slot.
+    /// Moves all keys in the slot.
     pub fn move_keys(&self) {
         let from = &self.cluster.nodes[self.from];
         let slot = self.slot.to_string();
@@ -120,14 +121,15 @@ impl Move<'_> {
         }
     }
 
-    /// Makes the new master the slot's owner: the two know it at once, the others are told.
+    /// Assigns the slot to the new master. Both masters know immediately, and the other nodes find
+    /// out later.
     pub fn assign(&self) {
         let owner = &self.cluster.ids[self.to];
         self.set(self.to, &["NODE", owner]);
         self.set(self.from, &["NODE", owner]);
     }
 
-    /// Goes all steps.
+    /// Runs all steps.
     pub fn run(&self) {
         self.import();
         self.migrate();
@@ -135,8 +137,8 @@ impl Move<'_> {
         self.assign();
     }
 
-    /// Ends a move that was begun without making it: the old master keeps the slot. Keys that were
-    /// moved stay at the new one.
+    /// Aborts a migration in progress, so that the old master keeps the slot. Keys that have
+    /// already been moved stay on the new master.
     pub fn abort(&self) {
         self.set(self.from, &["STABLE"]);
         self.set(self.to, &["STABLE"]);
@@ -149,8 +151,8 @@ impl Move<'_> {
     }
 }
 
-/// How redis-cli reaches a node where nodes reach each other with TLS: with the node's own
-/// certificate.
+/// Returns the redis-cli arguments for a cluster whose nodes connect to each other over TLS. They
+/// use the node's own certificate.
 fn tls_arguments(node: &Server) -> Vec<String> {
     if node.announced_port() == node.port {
         return Vec::new();

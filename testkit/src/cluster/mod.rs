@@ -18,23 +18,23 @@ use crate::wait::{eventually_blocking, eventually_converged, eventually_converge
 pub use migration::Move;
 use view::{NodeLine, NodeSummary, summarize, view};
 
-/// How long a node tries to take over when it is told to; it may come to nothing. It begins anew
-/// when it is told again.
+/// How long a node tries to take over after it is told to. The attempt may fail, and telling the
+/// node again starts a new one.
 const FAILOVER_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// What a cluster is made of.
+/// The configuration of a cluster.
 #[derive(Clone, Debug)]
 pub struct ClusterOptions {
-    /// How many masters there are. Defaults to 3.
+    /// The number of masters. Defaults to 3.
     pub masters: u16,
-    /// How many replicas each master has. Defaults to 1.
+    /// The number of replicas per master. Defaults to 1.
     pub replicas: u16,
-    /// How long a node is silent until another takes it for down. Defaults to 2 s.
+    /// How long a node must be unresponsive before another node considers it down. Defaults to 2 s.
     pub node_timeout: Duration,
-    /// Whether all nodes refuse while any slot has no master (`cluster-require-full-coverage`).
-    /// Defaults to true, as in the server.
+    /// Whether all nodes refuse requests while any slot has no master
+    /// (`cluster-require-full-coverage`). Defaults to `true`, as it does in the server.
     pub full_coverage: bool,
-    /// Further arguments, TLS and environment, for all nodes.
+    /// Additional arguments, TLS settings and environment variables for all nodes.
     pub launch: Launch,
 }
 
@@ -50,22 +50,22 @@ impl Default for ClusterOptions {
     }
 }
 
-/// The nodes of a cluster. All of them end with the value.
+/// The nodes of a cluster. All of them are killed on drop.
 #[derive(Debug)]
 pub struct Cluster {
-    /// The nodes: first those that are masters at the beginning.
+    /// The nodes, starting with the initial masters.
     pub nodes: Vec<Server>,
-    /// The name that each node has in the cluster.
+    /// The cluster ID of each node.
     ids: Vec<String>,
 }
 
 impl Cluster {
-    /// Starts 3 masters with a replica each, and waits until they serve all slots.
+    /// Starts 3 masters with one replica each, and waits until they serve all slots.
     pub fn start() -> Self {
         Self::with(&ClusterOptions::default())
     }
 
-    /// The same, of other sizes.
+    /// Like [`Self::start`], but with the given options.
     pub fn with(options: &ClusterOptions) -> Self {
         if kvrocks::is_selected() {
             return Self::start_kvrocks(options);
@@ -90,7 +90,8 @@ impl Cluster {
         Self { nodes, ids }
     }
 
-    /// Starts 3 masters with 2 replicas each, all [plain](Launch::plain) and with this configuration.
+    /// Starts 3 masters with 2 replicas each, all [plain](Launch::plain) and with this
+    /// configuration.
     pub fn plain(configuration: &str) -> Self {
         let nodes = Launch::start_all(vec![plain_node(configuration); 9]);
         for (node, slots) in nodes.iter().zip(split_slots(3)) {
@@ -108,8 +109,8 @@ impl Cluster {
         started
     }
 
-    /// Adds a [plain](Launch::plain) node: a replica of `master`, or else a master without slots. Returns
-    /// its number.
+    /// Adds a [plain](Launch::plain) node and returns its index. The node is a replica of `master`
+    /// if that is given, and otherwise a master without slots.
     pub fn add(&mut self, configuration: &str, master: Option<usize>) -> usize {
         let node = plain_node(configuration).start().expect("a node");
         self.ids.push(node.command(&["CLUSTER", "MYID"]));
@@ -122,18 +123,18 @@ impl Cluster {
         added
     }
 
-    /// The URLs of the nodes over TCP.
+    /// Returns the TCP URLs of the nodes.
     pub fn urls(&self) -> Vec<String> {
         self.nodes.iter().map(Server::url).collect()
     }
 
-    /// The number of the master of a key's slot.
+    /// Returns the index of the master that owns a key's slot.
     pub fn master_of(&self, key: &str) -> usize {
         self.master_of_slot(slot_of(key))
     }
 
-    /// The number of the running node that is master of a slot by what it says itself: of several
-    /// that say so, the one that was appointed last. Waits while there is none.
+    /// Returns the index of the running node that claims to be the master of a slot, waiting until
+    /// there is one. If several nodes claim it, returns the one that was promoted last.
     pub fn master_of_slot(&self, slot: u16) -> usize {
         let mut owner = None;
         eventually_blocking("a node is master of the slot", || {
@@ -143,20 +144,20 @@ impl Cluster {
         owner.expect("it was waited for")
     }
 
-    /// A key of its own in some slot of a master.
+    /// Returns a unique key in one of a master's slots.
     pub fn key_at(&self, master: usize) -> String {
         let slots = self.slots_of(master);
         key_in(*slots.first().expect("a master that has slots"))
     }
 
-    /// The slots that a node has as master, by what it says itself.
+    /// Returns the slots that a node claims to own as a master.
     pub fn slots_of(&self, node: usize) -> Vec<u16> {
         let line = self.own_line(node).filter(NodeLine::is_master);
         let ranges = line.into_iter().flat_map(|line| line.slots);
         ranges.flatten().collect()
     }
 
-    /// The running replicas of a node, by what they say themselves.
+    /// Returns the running nodes that claim to be replicas of `master`.
     pub fn replicas_of(&self, master: usize) -> Vec<usize> {
         let follows = |&node: &usize| {
             let line = self.own_line(node);
@@ -165,14 +166,14 @@ impl Cluster {
         (0..self.nodes.len()).filter(follows).collect()
     }
 
-    /// Waits until the running replicas have all that a master has written by now.
+    /// Waits until the running replicas have everything that `master` has written so far.
     pub async fn replicated(&self, master: usize) {
         let replicas = self.replicas_of(master);
         let replicas: Vec<_> = replicas.iter().map(|&node| &self.nodes[node]).collect();
         replicated(&self.nodes[master], &replicas).await;
     }
 
-    /// Makes a replica the master in place of its master, which stays up (`CLUSTER FAILOVER`).
+    /// Promotes a replica with `CLUSTER FAILOVER`. The old master stays up.
     pub async fn failover(&self, replica: usize) -> Switch {
         let mut requested_at: Option<Instant> = None;
         eventually_converged_fast("the replica takes over", || {
@@ -191,7 +192,7 @@ impl Cluster {
         }
     }
 
-    /// Waits until another running node than this one is master of a slot, and serves it.
+    /// Waits until a running node other than `from` is the master of a slot and serves it.
     pub async fn switched(&self, slot: u16, from: usize) -> Switch {
         let mut master = from;
         eventually_converged_fast("another node serves the slot", || {
@@ -205,13 +206,13 @@ impl Cluster {
         }
     }
 
-    /// Waits until all running nodes agree on who has which slot, all slots are served, and each
-    /// replica follows its master.
+    /// Waits until all running nodes agree on who owns each slot, all slots are served, and every
+    /// replica is connected to its master.
     pub async fn settled(&self) {
         eventually_converged("the cluster serves all slots", || self.is_settled()).await;
     }
 
-    /// The master of a slot, as [`Self::master_of_slot`].
+    /// Like [`Self::master_of_slot`], but does not wait.
     fn owner(&self, slot: u16) -> Option<usize> {
         let own = (0..self.nodes.len()).filter_map(|node| Some((self.own_line(node)?, node)));
         let owners = own.filter(|(line, _)| line.is_master() && line.has(slot));
@@ -219,7 +220,7 @@ impl Cluster {
         last.map(|(_, node)| node)
     }
 
-    /// What a running node says about itself.
+    /// Returns what a running node reports about itself.
     fn own_line(&self, node: usize) -> Option<NodeLine> {
         let mut lines = view(&self.nodes[node]).into_iter();
         lines.find(|line| line.flags.contains("myself"))
@@ -230,7 +231,7 @@ impl Cluster {
         state.is_some_and(|state| state == "ok")
     }
 
-    /// What [`Self::settled`] waits for.
+    /// Returns whether the condition that [`Self::settled`] waits for holds.
     pub fn is_settled(&self) -> bool {
         let numbers = 0..self.nodes.len();
         let running: Vec<_> = numbers
@@ -275,7 +276,7 @@ impl Cluster {
         }
     }
 
-    /// Makes the nodes from this one on known to all others.
+    /// Introduces the nodes from index `first` onwards to all other nodes.
     fn meet(&self, first: usize) {
         for (number, node) in self.nodes.iter().enumerate().skip(first) {
             for other in &self.nodes[..number] {
@@ -291,7 +292,7 @@ impl Cluster {
     }
 }
 
-/// Divides the slots among this many masters.
+/// Divides the slots among the given number of masters.
 fn split_slots(masters: usize) -> impl Iterator<Item = RangeInclusive<u16>> {
     let share = usize::from(SLOTS).div_ceil(masters);
     (0..masters).map(move |number| {

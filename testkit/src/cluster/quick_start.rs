@@ -22,8 +22,8 @@ pub(super) fn future_master(launch: Launch) -> Launch {
     launch.file("nodes.conf", nodes)
 }
 
-/// Gives a node a new ID and makes it the master of `slots`. It serves them although the other slots
-/// have no master yet, until [`require_full_coverage`] is called.
+/// Gives a node a new ID and makes it the master of `slots`. It serves them although the other
+/// slots have no master yet, until [`require_full_coverage`] is called.
 pub(super) fn promote(node: &Server, slots: RangeInclusive<u16>) {
     let mut steps = redis::pipe();
     steps.cmd("CONFIG").arg(&["SET", FULL_COVERAGE, "no"]);

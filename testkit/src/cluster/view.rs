@@ -1,25 +1,25 @@
-//! What a node knows of its cluster: its answer to CLUSTER NODES, which all versions have.
+//! A node's view of its cluster, parsed from `CLUSTER NODES`, which all versions support.
 
 use std::ops::RangeInclusive;
 
 use crate::server::Server;
 
-/// One node, as one of them knows it.
+/// One line of `CLUSTER NODES`, which describes one node.
 #[derive(Debug)]
 pub(super) struct NodeLine {
     pub(super) id: String,
     pub(super) flags: String,
-    /// The name of its master, or `-`.
+    /// The ID of the node's master, or `-`.
     pub(super) master: String,
     pub(super) epoch: u64,
     link: String,
     pub(super) slots: Vec<RangeInclusive<u16>>,
 }
 
-/// What nodes have to agree on: the name of a node, that of its master, and its slots.
+/// What the nodes must agree on: a node's ID, its master's ID and its slots.
 pub(super) type NodeSummary = (String, String, Vec<RangeInclusive<u16>>);
 
-/// What a node knows of all nodes; nothing if it does not run.
+/// Returns a node's view of all nodes, which is empty if the node is not running.
 pub(super) fn view(node: &Server) -> Vec<NodeLine> {
     if !node.is_running() {
         return Vec::new();
@@ -28,7 +28,7 @@ pub(super) fn view(node: &Server) -> Vec<NodeLine> {
     answer.lines().map(NodeLine::parse).collect()
 }
 
-/// What there is to agree on, in an order that is the same for all.
+/// Reduces a view to what the nodes must agree on, in a canonical order.
 pub(super) fn summarize(view: Vec<NodeLine>) -> Vec<NodeSummary> {
     let up = view.into_iter().filter(|line| !line.has_flag("fail"));
     let mut agreed: Vec<_> = up.map(|line| (line.id, line.master, line.slots)).collect();
@@ -37,10 +37,10 @@ pub(super) fn summarize(view: Vec<NodeLine>) -> Vec<NodeSummary> {
 }
 
 impl NodeLine {
-    /// Reads `id address flags master ping pong epoch link slot slot …`.
+    /// Parses `id address flags master ping pong epoch link slot slot …`.
     fn parse(line: &str) -> Self {
         let words: Vec<&str> = line.split_whitespace().collect();
-        // `[slot->-id]` and `[slot-<-id]` are slots that are about to move.
+        // `[slot->-id]` and `[slot-<-id]` are slots that are being migrated.
         let slots = words[8..].iter().filter(|word| !word.starts_with('['));
         Self {
             id: words[0].to_owned(),
@@ -60,7 +60,7 @@ impl NodeLine {
         self.has_flag("master")
     }
 
-    /// Whether it is more than an address that was heard of.
+    /// Returns whether the handshake with the node is complete and its link is up.
     pub(super) fn is_connected(&self) -> bool {
         !self.has_flag("handshake") && self.link == "connected"
     }
@@ -70,7 +70,7 @@ impl NodeLine {
     }
 }
 
-/// The slots in `5` or `0-5460`.
+/// Parses a slot range such as `5` or `0-5460`.
 fn range(word: &str) -> RangeInclusive<u16> {
     let (first, last) = word.split_once('-').unwrap_or((word, word));
     let slot = |slot: &str| slot.parse().expect("a slot");

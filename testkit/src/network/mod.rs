@@ -1,8 +1,8 @@
-//! A network that can be partitioned silently: no bytes pass between its two sides, and nobody is
-//! told. Connections stay open, and new ones hang.
+//! A network that can be partitioned silently. No bytes pass between the two sides, and neither
+//! side is notified: existing connections stay open, and new ones hang.
 //!
-//! Each server stands behind a relay, and announces the relay's port as its own. All connections come
-//! from the same address, so the relay tells who calls by the first bytes of a connection.
+//! Each server is behind a relay, and announces the relay's port as its own. All connections come
+//! from the same address, so the relay identifies the caller from the first bytes of a connection.
 
 mod relay;
 
@@ -15,10 +15,11 @@ use crate::server::Server;
 
 pub(crate) use relay::Relay;
 
-/// The links between servers, sentinels and clients. A clone is the same network.
+/// The links between servers, sentinels and clients. Clones refer to the same network.
 ///
-/// A server joins it by [`Launch::network`](crate::Launch::network), and a client by its URLs.
-/// [`Server::url`] and [`Server::command`] pass by the network: a test can always look at a server.
+/// A server joins the network through [`Launch::network`](crate::Launch::network), and a client
+/// joins by using the network's URLs. [`Server::url`] and [`Server::command`] bypass the network,
+/// so a test can always inspect a server.
 ///
 /// ```no_run
 /// # use testkit::{Launch, Network, SentinelOptions, Sentinels};
@@ -39,7 +40,7 @@ pub struct Network {
     cut_off: Arc<watch::Sender<Side>>,
 }
 
-/// Those who are cut off from all others. Empty while the network is whole.
+/// The servers and clients that are cut off from the rest. Empty if there is no partition.
 #[derive(Debug, Default)]
 struct Side {
     /// The ports that the servers announce.
@@ -49,37 +50,37 @@ struct Side {
 }
 
 impl Network {
-    /// A network that is whole.
+    /// Creates a network without a partition.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// The URL at which the client with this name reaches a server or a sentinel.
+    /// Returns the URL that the named client uses to reach a server or a sentinel.
     pub fn url(&self, server: &Server, client: &str) -> String {
         url(&format!("127.0.0.1:{}", self.port_of(server)), client)
     }
 
-    /// The same, of several servers.
+    /// Like [`Self::url`], but for several servers.
     pub fn urls(&self, servers: &[Server], client: &str) -> Vec<String> {
         servers.iter().map(|one| self.url(one, client)).collect()
     }
 
-    /// The URL by which the client with this name asks sentinels for their master.
+    /// Returns the URL that the named client uses to ask sentinels for their master.
     pub fn master_url(&self, client: &str) -> String {
         url(MASTER, client)
     }
 
-    /// The user and the password by which the client with this name is known: `user:password`.
+    /// Returns the credentials that identify the named client, as `user:password`.
     pub fn login(client: &str) -> String {
-        // The default user has no password, and so takes any.
+        // The default user has no password, so it accepts any password.
         format!("default:{}", password(client))
     }
 
-    /// Cuts these servers and clients off from all others, in place of an earlier partition. They
-    /// still reach each other. Sentinels, and clients without a name, are among the others.
+    /// Cuts these servers and clients off from the rest, replacing any earlier partition. They can
+    /// still reach each other. Sentinels and unnamed clients are on the other side.
     ///
-    /// A replica says who it is only after its first answer, so it cannot connect anew to a master
-    /// that is cut off with it. A link that is there goes on.
+    /// A replica only identifies itself after the first reply, so it cannot reconnect to a master
+    /// that is cut off together with it. An existing link keeps working.
     pub fn partition(&self, servers: &[&Server], clients: &[&str]) {
         self.cut_off.send_replace(Side {
             servers: servers.iter().map(|one| self.port_of(one)).collect(),
@@ -87,7 +88,7 @@ impl Network {
         });
     }
 
-    /// Ends the partition. What was sent meanwhile arrives now, as TCP would deliver it.
+    /// Ends the partition. Anything sent in the meantime is now delivered, as it would be by TCP.
     pub fn heal(&self) {
         self.cut_off.send_replace(Side::default());
     }
@@ -103,7 +104,8 @@ impl Network {
 }
 
 impl Side {
-    /// Whether bytes pass between a server and the caller whose connection began with `first_bytes`.
+    /// Returns whether bytes can pass between a server and the caller whose connection began with
+    /// `first_bytes`.
     fn allows_traffic(&self, server: u16, first_bytes: &[u8]) -> bool {
         self.servers.contains(&server) == self.has_caller(first_bytes)
     }
@@ -120,8 +122,8 @@ impl Side {
     }
 }
 
-/// The port of the node that sent a message on the bus of a cluster. It follows the signature, the
-/// length and the version.
+/// Returns the port of the node that sent a cluster bus message. The port follows the signature,
+/// the length and the version.
 fn bus_sender_port(message: &[u8]) -> Option<u16> {
     let port = message.strip_prefix(b"RCmb")?.get(6..8)?;
     Some(u16::from_be_bytes([port[0], port[1]]))

@@ -1,4 +1,5 @@
-//! What stands before a server of a network, and passes bytes on while no partition is in the way.
+//! The relay in front of each server in a network, which forwards bytes unless a partition blocks
+//! them.
 
 use std::io;
 use std::sync::Mutex;
@@ -12,11 +13,11 @@ use crate::launch::{BUS_PORT_OFFSET, second_port};
 use crate::network::Network;
 use crate::proxy::runtime;
 
-/// A caller has said who it is within so many bytes.
+/// A caller identifies itself within this many bytes.
 const MAX_FIRST_BYTES: usize = 512;
 
-/// Listens at the ports that a server announces: for requests, and for the bus of a cluster. Ends
-/// with the value.
+/// Listens on the ports that a server announces, for requests and for the cluster bus. Stops on
+/// drop.
 #[derive(Debug)]
 pub(crate) struct Relay {
     _listeners: JoinSet<()>,
@@ -61,7 +62,7 @@ struct Link {
     network: Network,
     /// The port that the server announces.
     server: u16,
-    /// The first bytes of the caller.
+    /// The first bytes that the caller sent.
     first_bytes: Mutex<Vec<u8>>,
 }
 
@@ -85,7 +86,7 @@ impl Link {
         }
     }
 
-    /// Passes bytes on in one direction, and shows them to `inspect` first.
+    /// Forwards bytes in one direction, passing them to `inspect` first.
     async fn forward(
         &self,
         mut from: OwnedReadHalf,
@@ -96,7 +97,7 @@ impl Link {
         loop {
             let length = from.read(&mut buffer).await.unwrap_or(0);
             inspect(&buffer[..length]);
-            // The end of a connection does not cross a partition either.
+            // Closing a connection is not visible across a partition either.
             self.wait_until_reachable().await;
             if length == 0 {
                 return Ok(());

@@ -1,4 +1,4 @@
-//! One connection that the proxy passes on: the rules, applied to each request and reply.
+//! One proxied connection, which applies the rules to each request and reply.
 
 use std::io;
 use std::net::TcpListener as StdListener;
@@ -16,14 +16,14 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::resp::Frames;
 use super::{Messages, Mode, Rules, State};
 
-/// What [`Mode::Drip`] lets through at a time.
+/// The number of bytes that [`Mode::Drip`] forwards at a time.
 const DRIP_BYTES: usize = 7;
 const DRIP_INTERVAL: Duration = Duration::from_millis(3);
 
-/// Something that was read, and when; `None` is the end.
+/// A frame and the time at which it was read. `None` marks the end of the stream.
 type Item = Option<(Instant, Vec<u8>)>;
 
-/// Takes connections until the proxy has gone.
+/// Accepts connections until the proxy is dropped.
 pub(super) async fn accept(state: Arc<State>, listener: StdListener) {
     let listener = TcpListener::from_std(listener).expect("a listener");
     let mut rules = state.rules.subscribe();
@@ -53,7 +53,7 @@ pub(super) async fn accept(state: Arc<State>, listener: StdListener) {
 struct Connection {
     state: Arc<State>,
     number: usize,
-    /// How many requests have a reply, from the server or from here.
+    /// The number of requests that have a reply, from either the server or the proxy.
     answered: watch::Sender<usize>,
 }
 
@@ -75,7 +75,7 @@ impl Connection {
             tokio::join!(
                 read(from_client, &requests),
                 read(from_server, &replies),
-                // The end of the connection is what comes behind all that was read.
+                // The connection only ends after everything that was read has been handled.
                 std::future::pending::<()>(),
             )
         };
@@ -107,7 +107,7 @@ impl Connection {
                 None => deliver(arrived, &request, &mut to, &mut rules, |r| r.requests).await?,
                 Some(error) if error.is_empty() => return Ok(()),
                 Some(error) => {
-                    // Clients tell replies apart by their order.
+                    // Clients match replies to requests by their order.
                     let _ = answered.wait_for(|answered| *answered >= before).await;
                     let text = String::from_utf8_lossy(&request).into_owned();
                     self.state.refused.lock().expect("no panic").push(text);
@@ -148,7 +148,8 @@ impl Connection {
         self.hide_close_if_silent(&mut rules).await
     }
 
-    /// One end has closed a connection: if that is silent, the other does not hear of it.
+    /// Called when one end has closed the connection. If the connection is silent, the other end is
+    /// not notified.
     async fn hide_close_if_silent(&self, rules: &mut watch::Receiver<Rules>) -> io::Result<()> {
         if self.is_silent() {
             let _ = rules.wait_for(|rules| rules.is_closed).await;
@@ -168,7 +169,7 @@ impl Connection {
         self.state.rules.borrow().silent.contains(&self.number)
     }
 
-    /// If this request has the last words, the connection is silent from now on.
+    /// Makes the connection silent from now on if this request contains the trigger.
     fn check_silence_trigger(&self, request: &[u8]) {
         self.state.rules.send_if_modified(|rules| {
             let words = rules
@@ -183,7 +184,8 @@ impl Connection {
         if rules.answers.is_empty() && rules.filter.is_none() {
             return None;
         }
-        // Behind the number of the words, each stands behind its length.
+        // A request starts with the number of arguments, and each argument is preceded by its
+        // length.
         let request = String::from_utf8_lossy(request);
         let words: Vec<&str> = request.split("\r\n").skip(2).step_by(2).collect();
         let answer = rules.answers.get(*words.first()?).cloned();
@@ -211,7 +213,7 @@ fn command_of(request: &[u8]) -> Option<&str> {
     std::str::from_utf8(command).ok().map(str::trim_end)
 }
 
-/// Counts a connection while it waits.
+/// Counts a connection for as long as it is waiting.
 struct Waiting<'a>(&'a AtomicUsize);
 
 impl<'a> Waiting<'a> {
@@ -264,7 +266,7 @@ async fn deliver(
             }
             Mode::Delay(delay) => {
                 sleep_until(arrived + delay).await;
-                // What was delayed is on its way, unless a partition has begun.
+                // Delayed bytes are already in flight, so they arrive unless a partition has begun.
                 if mode(&rules.borrow_and_update()) != Mode::Hold {
                     return to.write_all(bytes).await;
                 }

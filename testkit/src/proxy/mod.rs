@@ -1,8 +1,8 @@
-//! A TCP proxy before a server, with the bad habits of a network: one for all that the tests and
-//! the torture run need of one.
+//! A TCP proxy in front of a server, which injects all the network faults that the tests and the
+//! torture test need.
 //!
-//! It understands RESP, so it can pick out pushes and single commands. A connection that does not
-//! begin with RESP is passed on as mere bytes.
+//! It understands RESP, so it can single out pushes and individual commands. A connection that does
+//! not start with RESP is forwarded as raw bytes.
 
 mod connection;
 mod resp;
@@ -20,27 +20,27 @@ use tokio::sync::watch;
 use connection::accept;
 pub use sharding::ShardingProxy;
 
-/// What happens to what passes in one direction.
+/// What the proxy does with the traffic in one direction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Mode {
-    /// It passes.
+    /// Forwards it.
     #[default]
     Pass,
-    /// It waits until the mode changes, as in a partition: TCP delivers it when that is over.
+    /// Holds it until the mode changes, like TCP, which delivers it once a partition has healed.
     Hold,
-    /// It vanishes.
+    /// Discards it.
     Swallow,
-    /// It takes so much longer. What follows is not held up by that.
+    /// Adds this much latency. The delays of consecutive frames do not accumulate.
     Delay(Duration),
-    /// It passes a few bytes at a time.
+    /// Forwards it a few bytes at a time.
     Drip,
-    /// Half of the next frame passes, then the connection is reset.
+    /// Forwards half of the next frame, and then resets the connection.
     Reset,
 }
 
-/// Passes everything on, until it is told otherwise. Ends with the value.
+/// A proxy that forwards everything until it is told otherwise. It stops on drop.
 ///
-/// The connections that it takes are numbered from 0.
+/// The connections that it accepts are numbered from 0.
 #[derive(Debug)]
 pub struct Proxy {
     port: u16,
@@ -50,59 +50,60 @@ pub struct Proxy {
 #[derive(Debug)]
 struct State {
     rules: watch::Sender<Rules>,
-    /// How many connections were taken.
+    /// The number of connections accepted so far.
     accepted: AtomicUsize,
-    /// How many connections have a request that waits for [`Proxy::resume_connection`].
+    /// The number of connections with a request that is waiting for [`Proxy::resume_connection`].
     waiting: AtomicUsize,
-    /// The requests that were answered from here, with an error.
+    /// The requests that the proxy itself answered with an error.
     refused: Mutex<Vec<String>>,
 }
 
 #[derive(Debug, Default)]
 struct Rules {
-    /// The port to which new connections lead.
+    /// The port that new connections are forwarded to.
     server: u16,
     requests: Mode,
     replies: Mode,
     refuses: bool,
-    /// A connection ends when this number changes.
+    /// Existing connections are closed when this number changes.
     epoch: u64,
-    /// The proxy has gone.
+    /// The proxy has been dropped.
     is_closed: bool,
     swallows_pushes: bool,
     messages: Messages,
-    /// Commands that do not reach the server, and what is answered instead.
+    /// Commands that do not reach the server, and the error to reply with instead.
     answers: HashMap<String, String>,
-    /// Commands in whose place the server gets another request.
+    /// Commands that are replaced with another request.
     replaced: HashMap<String, Vec<u8>>,
-    /// What is answered to the words of a request, if it does not reach the server.
+    /// Decides from a request's arguments whether to reply with an error instead of forwarding it.
     filter: Option<RequestFilter>,
-    /// Words that the server says, and what reaches the client in their place.
+    /// Text to find in the server's replies, and its replacement.
     reply_rewrite: Option<(String, String)>,
-    /// Connections whose requests wait.
+    /// Connections whose requests are held.
     held: HashSet<usize>,
-    /// The connection that carries these bytes next goes silent behind them.
+    /// The next connection to send these bytes goes silent after sending them.
     silence_trigger: Option<String>,
-    /// Connections on which nothing passes any more, either way.
+    /// Connections that no longer carry anything in either direction.
     silent: HashSet<usize>,
 }
 
-/// How the messages of a channel reach a client that speaks RESP3.
+/// How Pub/Sub messages reach a RESP3 client.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Messages {
     /// As pushes.
     #[default]
     Pushed,
-    /// As plain arrays, which look like replies. Kvrocks sends them so.
+    /// As plain arrays, which look like replies. This is how Kvrocks sends them.
     Plain,
     /// Not at all, although subscriptions are confirmed.
     Swallowed,
 }
 
-/// Says with which error a request is refused, if it is.
+/// Returns the error to refuse a request with, or `None` to let it through.
 pub type RequestFilter = fn(&[&str]) -> Option<String>;
 
-/// Where the proxies run: apart from the runtimes of those who use them, which tests block.
+/// Returns the runtime that the proxies run on. It is separate from their users' runtimes, because
+/// tests block those.
 pub fn runtime() -> &'static Handle {
     static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
         let mut builder = Builder::new_multi_thread();
@@ -113,7 +114,7 @@ pub fn runtime() -> &'static Handle {
 }
 
 impl Proxy {
-    /// Stands in front of the server at a loopback port.
+    /// Starts a proxy for the server on the given loopback port.
     pub fn in_front_of(server: u16) -> Self {
         let listener = TcpListener::bind(("127.0.0.1", 0)).expect("a free port");
         listener.set_nonblocking(true).expect("a listener");
@@ -132,32 +133,33 @@ impl Proxy {
         Self { port, state }
     }
 
-    /// Its own loopback port.
+    /// Returns the loopback port that the proxy listens on.
     pub fn port(&self) -> u16 {
         self.port
     }
 
-    /// Its address.
+    /// Returns the proxy's address.
     pub fn server(&self) -> String {
         format!("127.0.0.1:{}", self.port)
     }
 
-    /// Its URL.
+    /// Returns the proxy's URL.
     pub fn url(&self) -> String {
         format!("redis://{}/", self.server())
     }
 
-    /// Leads new connections to the server at another port; those that are there stay.
+    /// Forwards new connections to the server on another port. Existing connections are not
+    /// affected.
     pub fn redirect_to(&self, server: u16) {
         self.change(|rules| rules.server = server);
     }
 
-    /// From now on requests and replies fare like this.
+    /// Sets how requests and replies are handled from now on.
     pub fn set(&self, requests: Mode, replies: Mode) {
         self.change(|rules| (rules.requests, rules.replies) = (requests, replies));
     }
 
-    /// Passes everything on again, what was held up first, and takes connections.
+    /// Resumes forwarding, starting with anything that was held, and accepts connections again.
     pub fn pass(&self) {
         self.change(|rules| {
             (rules.requests, rules.replies) = (Mode::Pass, Mode::Pass);
@@ -165,22 +167,22 @@ impl Proxy {
         });
     }
 
-    /// Holds up everything, both ways, as a network does that will deliver later.
+    /// Holds all traffic in both directions, like a network that will deliver it later.
     pub fn hold(&self) {
         self.set(Mode::Hold, Mode::Hold);
     }
 
-    /// Requests reach the server; its replies vanish.
+    /// Forwards requests to the server, but discards its replies.
     pub fn swallow_replies(&self) {
         self.set(Mode::Pass, Mode::Swallow);
     }
 
-    /// Breaks all connections; new ones are taken.
+    /// Closes all connections. New ones are still accepted.
     pub fn cut(&self) {
         self.change(|rules| rules.epoch += 1);
     }
 
-    /// Breaks all connections, and closes new ones at once.
+    /// Closes all connections, and closes new ones immediately.
     pub fn refuse(&self) {
         self.change(|rules| {
             rules.refuses = true;
@@ -188,22 +190,23 @@ impl Proxy {
         });
     }
 
-    /// From now on no push reaches a client.
+    /// Discards all pushes from now on.
     pub fn swallow_pushes(&self) {
         self.change(|rules| rules.swallows_pushes = true);
     }
 
-    /// From now on the messages of channels reach clients like this.
+    /// Sets how Pub/Sub messages reach clients from now on.
     pub fn send_messages(&self, messages: Messages) {
         self.change(|rules| rules.messages = messages);
     }
 
-    /// From now on it is as if the server were older than RESP3.
+    /// Makes the server appear to predate RESP3 from now on.
     pub fn refuse_hello(&self) {
         self.answer("HELLO", "ERR unknown command 'HELLO'");
     }
 
-    /// From now on a command is answered with an error, or, if that is empty, by hanging up.
+    /// Replies to `command` with `error` from now on. If `error` is empty, closes the connection
+    /// instead.
     pub fn answer(&self, command: &str, error: &str) {
         self.change(|rules| {
             let answers = &mut rules.answers;
@@ -211,7 +214,7 @@ impl Proxy {
         });
     }
 
-    /// From now on the server gets these words in the place of a command.
+    /// Sends `words` to the server instead of `command` from now on.
     pub fn replace(&self, command: &str, words: &[&str]) {
         let mut request = format!("*{}\r\n", words.len());
         for word in words {
@@ -223,20 +226,20 @@ impl Proxy {
         });
     }
 
-    /// From now on requests are refused as this says.
+    /// Refuses the requests that `filter` rejects from now on.
     pub fn set_filter(&self, filter: RequestFilter) {
         self.change(|rules| rules.filter = Some(filter));
     }
 
-    /// From now on the server says something in other words, which must not be longer.
+    /// Replaces `words` with `others` in replies from now on. The replacement must not be longer.
     pub fn rewrite_replies(&self, words: &str, others: &str) {
-        // Of the same length, as what stands around them tells how long the text is.
+        // Pad to the same length, because the surrounding RESP encodes the length of the text.
         let others = format!("{others:width$}", width = words.len());
         assert_eq!(others.len(), words.len(), "{others:?} is longer");
         self.change(|rules| rules.reply_rewrite = Some((words.to_owned(), others)));
     }
 
-    /// From now on a command reaches the server again.
+    /// Lets `command` reach the server again.
     pub fn unblock_command(&self, command: &str) {
         self.change(|rules| {
             rules.answers.remove(command);
@@ -244,44 +247,46 @@ impl Proxy {
         });
     }
 
-    /// Holds up the requests of one connection.
+    /// Holds the requests on one connection.
     pub fn hold_connection(&self, connection: usize) {
         self.change(|rules| {
             rules.held.insert(connection);
         });
     }
 
-    /// Lets the requests of a connection go on.
+    /// Resumes forwarding the requests on a connection.
     pub fn resume_connection(&self, connection: usize) {
         self.change(|rules| {
             rules.held.remove(&connection);
         });
     }
 
-    /// How many connections have a request that [`Self::hold_connection`] holds up.
+    /// Returns the number of connections with a request that is held by [`Self::hold_connection`].
     pub fn waiting(&self) -> usize {
         self.state.waiting.load(Ordering::SeqCst)
     }
 
-    /// The connection that carries the next request with `words` goes silent: the server gets that
-    /// request, but its reply and all that follows vanish, without an end of the connection.
+    /// Silences the connection that carries the next request containing `words`. The server
+    /// receives that request, but its reply and all later traffic are discarded, and the connection
+    /// stays open.
     pub fn go_silent_after(&self, words: &str) {
         self.change(|rules| rules.silence_trigger = Some(words.to_owned()));
     }
 
-    /// Forgets the connections that are there, as a firewall does: nothing passes on them any more,
-    /// either way, and neither end is told. New ones are taken.
+    /// Forgets the existing connections, as a firewall would. They no longer carry anything in
+    /// either direction, and neither end is notified. New connections are still accepted.
     pub fn blackhole_connections(&self) {
         let accepted = self.accepted();
         self.change(|rules| rules.silent.extend(0..accepted));
     }
 
-    /// How many connections it has taken so far.
+    /// Returns the number of connections accepted so far.
     pub fn accepted(&self) -> usize {
         self.state.accepted.load(Ordering::SeqCst)
     }
 
-    /// How many requests with these words it has answered itself, with an error.
+    /// Returns the number of requests containing `words` that the proxy itself answered with an
+    /// error.
     pub fn refused(&self, words: &str) -> usize {
         let refused = self.state.refused.lock().expect("no panic");
         refused.iter().filter(|it| it.contains(words)).count()

@@ -1,15 +1,15 @@
-//! Where a RESP value ends.
+//! Finds the boundaries between RESP values.
 
-/// Cuts a stream of bytes into the RESP values that it consists of.
+/// Splits a byte stream into RESP values.
 #[derive(Debug, Default)]
 pub(super) struct Frames {
     pending: Vec<u8>,
-    /// It is something else: no value is looked for any more.
+    /// The stream is not RESP, so it is no longer parsed.
     is_raw: bool,
 }
 
 impl Frames {
-    /// The values that are complete with these bytes.
+    /// Appends `bytes`, and returns the values that are now complete.
     pub(super) fn push(&mut self, bytes: &[u8]) -> Vec<Vec<u8>> {
         self.pending.extend_from_slice(bytes);
         let mut frames = Vec::new();
@@ -31,7 +31,7 @@ impl Frames {
         frames
     }
 
-    /// What is there of the next value.
+    /// Takes the bytes of the next value that have arrived so far.
     pub(super) fn rest(&mut self) -> Option<Vec<u8>> {
         let rest = std::mem::take(&mut self.pending);
         (!rest.is_empty()).then_some(rest)
@@ -41,7 +41,7 @@ impl Frames {
 #[derive(Debug, PartialEq, Eq)]
 struct NotResp;
 
-/// The length of the value that `bytes` begin with, if all of it is there.
+/// Returns the length of the value at the start of `bytes`, if it is complete.
 fn frame_length(bytes: &[u8]) -> Result<Option<usize>, NotResp> {
     match bytes.first() {
         None => return Ok(None),
@@ -66,7 +66,7 @@ fn frame_length(bytes: &[u8]) -> Result<Option<usize>, NotResp> {
         }
         b'*' | b'~' | b'>' => number()?,
         b'%' => 2 * number()?,
-        // Attributes stand before the value that they belong to.
+        // Attributes precede the value that they belong to.
         b'|' => 2 * number()? + 1,
         _ => return Ok(Some(line_end)),
     };

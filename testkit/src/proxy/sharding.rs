@@ -1,4 +1,4 @@
-//! A proxy that spreads keys over several servers and speaks RESP3, as Envoy does.
+//! A proxy that shards keys across several servers and speaks RESP3, as Envoy does.
 
 use std::io;
 
@@ -10,8 +10,8 @@ use crate::proxy::resp::Frames;
 use crate::proxy::{RequestFilter, runtime};
 use crate::slots::slot_of;
 
-/// Sends each command to the server of its first key, by its hash tag. It refuses commands that ask
-/// for pushes or about a server. Ends with the value.
+/// Routes each command by the hash tag of its first key. Refuses commands that request pushes or
+/// ask about a server. Stops on drop.
 #[derive(Debug)]
 pub struct ShardingProxy {
     port: u16,
@@ -19,12 +19,13 @@ pub struct ShardingProxy {
 }
 
 impl ShardingProxy {
-    /// Stands in front of the servers at these loopback ports.
+    /// Starts a proxy for the servers on these loopback ports.
     pub fn in_front_of(servers: &[u16]) -> Self {
         Self::with_filter(servers, |_| None)
     }
 
-    /// Like [`in_front_of`](Self::in_front_of), but refuses requests as `filter` says.
+    /// Like [`in_front_of`](Self::in_front_of), but also refuses the requests that `filter`
+    /// rejects.
     pub fn with_filter(servers: &[u16], filter: RequestFilter) -> Self {
         let listener = std::net::TcpListener::bind(("127.0.0.1", 0)).expect("a free port");
         listener.set_nonblocking(true).expect("a socket of our own");
@@ -40,12 +41,12 @@ impl ShardingProxy {
         Self { port, task }
     }
 
-    /// The loopback port on which it listens.
+    /// Returns the loopback port that the proxy listens on.
     pub fn port(&self) -> u16 {
         self.port
     }
 
-    /// Its URL.
+    /// Returns the proxy's URL.
     pub fn url(&self) -> String {
         format!("redis://127.0.0.1:{}/", self.port)
     }
@@ -57,7 +58,7 @@ impl Drop for ShardingProxy {
     }
 }
 
-/// Passes on the requests of one client, one after the other.
+/// Forwards one client's requests, one at a time.
 async fn serve(mut client: TcpStream, ports: Vec<u16>, filter: RequestFilter) -> io::Result<()> {
     client.set_nodelay(true)?;
     let mut servers = Vec::new();
@@ -85,7 +86,7 @@ async fn serve(mut client: TcpStream, ports: Vec<u16>, filter: RequestFilter) ->
     }
 }
 
-/// Which of `count` servers get a command.
+/// Returns which of the `count` servers receive a command.
 fn route(words: &[&str], count: usize) -> Vec<usize> {
     let of_key = |key: &str| vec![usize::from(slot_of(key)) % count];
     match *words {

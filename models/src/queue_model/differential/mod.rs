@@ -1,9 +1,9 @@
-//! The same random steps through the functions of `calls.rs` and through the scripts, on a real
-//! server: every answer, every message and what is kept after each step are compared.
+//! Runs the same random steps through the functions in `calls.rs` and through the scripts on a real
+//! server, and compares every reply, every message and the stored state after each step.
 //!
-//! Time passes at once: all that the server keeps of moments is moved into the past by a tick, and
-//! so are the ends of its keys. A tick is far longer than all steps of a run take, so the model
-//! needs no other clock; a run that took longer says nothing, and is made again.
+//! Time is simulated: a tick moves all timestamps on the server, and the expiry times of its keys,
+//! one tick into the past. A tick is much longer than all the steps of a run take, so the model
+//! needs no other clock. A run that takes too long is inconclusive and is repeated.
 
 mod real;
 
@@ -21,16 +21,16 @@ use super::server::{Demand, Message, Name, Reply, Server, Tick, Token};
 use real::Real;
 
 const TICK: u64 = 1000;
-/// How long a run may take for its ticks to be told apart.
+/// The longest that a run may take before its ticks can no longer be told apart.
 const MAX_RUN_TIME: Duration = Duration::from_millis(TICK / 2 - 100);
-/// For how long a lock that is retired stays taken.
+/// How long a retired lock stays taken.
 const RETIRED: Tick = 1;
-/// So many ticks after the last heartbeat the queue expires.
+/// The number of ticks after the last heartbeat at which the queue expires.
 const QUEUE_TTL: Tick = 10;
 const CASES: u32 = 300;
-/// Of the random steps, unless `PROPTEST_RNG_SEED` has another.
+/// The seed for the random steps, unless `PROPTEST_RNG_SEED` overrides it.
 const SEED: u64 = 21;
-/// How often a run is made that takes too long.
+/// The maximum number of attempts at a run that takes too long.
 const MAX_ATTEMPTS: u32 = 100;
 const CHANNEL: &str = "redlease:tie";
 
@@ -45,24 +45,24 @@ enum Step {
     Keep(Name),
     Retire(Name),
     Check(Name),
-    /// Asks who has the lock, as one that wants what this value wants.
+    /// Queries the holders, as a client with the same demand as this value.
     Holders(Name),
     ForceRelease,
-    /// Others delete the lock key.
+    /// A foreign client deletes the lock key.
     Delete,
     Tick,
 }
 
 #[derive(Clone, Debug)]
 struct Run {
-    /// What each value asks for.
+    /// The demand of each value.
     demands: Vec<Demand>,
     ttl: Tick,
     life: Tick,
     steps: Vec<Step>,
 }
 
-/// What the waiters for one shared lock ask for.
+/// Generates the demands of the waiters for one shared lock.
 fn shared() -> impl Strategy<Value = Vec<Demand>> {
     let rwlock = prop_oneof![Just(Demand::READER), Just(Demand::WRITER)];
     let semaphore = (1..4_u64, 1..4_u64).prop_map(|(a, b)| Demand::permits(a.min(b), a.max(b)));
@@ -105,12 +105,13 @@ fn run(demands: impl Strategy<Value = Vec<Demand>>) -> impl Strategy<Value = Run
     })
 }
 
-/// What the server keeps of those who live, as both can tell it.
+/// The server's state for live holders and waiters, in a form that both the model and the real
+/// server can report.
 #[derive(Debug, Default, PartialEq)]
 struct State {
-    /// By value: how long it lasts, and how much more than one it weighs.
+    /// Each holder's value, remaining lease and weight minus one, sorted by value.
     holders: Vec<(Name, Tick, u64)>,
-    /// In its order: how long each lives, and how long ago it sent its heartbeat.
+    /// Each waiter's value, remaining lifetime and heartbeat age, in queue order.
     queue: Vec<(Name, Tick, Tick)>,
     fence: Token,
 }
@@ -186,8 +187,8 @@ impl Model {
     }
 }
 
-/// Whether the crate may ask for this: only writers downgrade, and only a holder that is alone keeps
-/// its lease.
+/// Returns whether the crate could send this request. Only writers downgrade, and only an exclusive
+/// holder keeps its lease.
 fn is_allowed(step: Step, model: &Model) -> bool {
     let demand = |name: Name| model.run.demands[usize::from(name)];
     match step {
@@ -201,7 +202,8 @@ fn is_allowed(step: Step, model: &Model) -> bool {
     }
 }
 
-/// What the two do not agree on; nothing if the run took too long.
+/// Compares the model with the scripts and reports the first difference. Returns `None` if the run
+/// took too long.
 fn difference(
     connection: &mut Connection,
     channel: &mut PubSub<'_>,
@@ -256,7 +258,8 @@ fn assert_scripts_match_model(demands: impl Strategy<Value = Vec<Demand>>) {
         Ok(cases) => cases.parse().expect("a number"),
         Err(_) => CASES,
     };
-    // Steps are found again by their seed; a file of them would need a place in the repository.
+    // Failures are reproduced from the seed. A regression file would need a place in the
+    // repository.
     let mut config = ProptestConfig {
         cases,
         failure_persistence: None,

@@ -1,4 +1,4 @@
-//! The steps on a real server.
+//! Runs the steps on a real server.
 
 #[path = "../../../../src/backend/redis/script/text.rs"]
 mod lua;
@@ -12,7 +12,7 @@ use super::{CHANNEL, Demand, Message, Name, RETIRED, Reply, Run, State, Step, TI
 
 const END: &str = "end";
 
-/// Moves all moments into the past by ARGV[1] ms.
+/// Moves all timestamps `ARGV[1]` ms into the past.
 const ADVANCE: &str = "
 local by = tonumber(ARGV[1])
 local function number(n) return string.format('%.0f', n) end
@@ -32,8 +32,9 @@ for _, key in ipairs({KEYS[1], KEYS[3], KEYS[4], KEYS[5]}) do
   if rest >= 0 then redis.call('PEXPIRE', key, number(rest - by)) end
 end";
 
-/// Returns the holders, how long each lasts and what more it weighs; the queue, how long each
-/// waiter lives and its stamp; the sum of the weights as noted, and as it is; and the counter.
+/// Returns the holders with their remaining leases and extra weights, the waiters with their
+/// remaining lifetimes and stamps, the recorded and the actual sum of the weights, and the fencing
+/// counter.
 const STATE: &str = "
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
@@ -62,7 +63,7 @@ end
 if #queue ~= redis.call('HLEN', KEYS[4]) then error('records without places') end
 return {holders, queue, noted, sum, tonumber(redis.call('GET', KEYS[2]) or 0)}";
 
-/// What a script published.
+/// A grant that a script published.
 #[derive(Debug)]
 struct Grant {
     to: Name,
@@ -71,7 +72,7 @@ struct Grant {
     life: u64,
 }
 
-/// What a step on the server told.
+/// The reply, the messages and the state that one step produced on the server.
 pub(super) type Observation = (Option<Reply>, Vec<Message>, State);
 
 pub(super) struct Real<'a, 'b> {
@@ -79,9 +80,9 @@ pub(super) struct Real<'a, 'b> {
     channel: &'a mut PubSub<'b>,
     keys: [String; 5],
     run: &'a Run,
-    /// How many ticks have passed: the clock of the stamps.
+    /// The number of ticks that have passed. This is the clock for the stamps.
     ticks: u64,
-    /// All fencing numbers that were told: the model counts them.
+    /// Every fencing token seen so far. The model numbers them consecutively.
     tokens: BTreeSet<u64>,
 }
 
@@ -90,7 +91,7 @@ fn parse_name(text: &str) -> Name {
     digit - b'0'
 }
 
-/// Less than half a tick has passed but for whole ones.
+/// Rounds to the nearest tick, which works because less than half a tick of real time has passed.
 fn whole_ticks(millis: i64) -> Tick {
     let millis = u64::try_from(millis).unwrap_or(0);
     Tick::try_from((millis + TICK / 2) / TICK).expect("few ticks")
@@ -188,7 +189,7 @@ impl<'a, 'b> Real<'a, 'b> {
         self.eval(&text, &arguments)
     }
 
-    /// All that a step published.
+    /// Returns all grants that one step published.
     fn grants(&mut self) -> Vec<Grant> {
         let mut grants = Vec::new();
         loop {
@@ -216,7 +217,7 @@ impl<'a, 'b> Real<'a, 'b> {
         self.tokens.range(..=real).count() as Token
     }
 
-    /// What each of the steps told, which are all sent together.
+    /// Sends all steps in one pipeline, and returns the observation for each.
     pub(super) fn run(&mut self, steps: &[Step]) -> Vec<Observation> {
         let since_epoch = SystemTime::UNIX_EPOCH.elapsed().expect("a wall clock");
         let floor = since_epoch.as_micros() as u64;
@@ -251,9 +252,10 @@ impl<'a, 'b> Real<'a, 'b> {
         type Entries = Vec<(String, i64, u64)>;
         let (holders, queue, noted, sum, counter): (Entries, Entries, u64, u64, u64) =
             FromRedisValue::from_redis_value(state).expect("a state");
-        // Those that are over, but were not counted since, included.
+        // This includes expired holders that have not been removed yet.
         assert_eq!(noted, sum, "{holders:?}");
-        // A grant for no time has the first waiter ask again: a hint, which the model does without.
+        // A zero-length grant is a hint for the first waiter to ask again. The model leaves hints
+        // out.
         let grants: Vec<_> = grants.into_iter().filter(|grant| grant.life > 0).collect();
         self.tokens.extend(grants.iter().map(|grant| grant.token));
         self.tokens.extend((counter > 0).then_some(counter));
@@ -314,7 +316,7 @@ impl<'a, 'b> Real<'a, 'b> {
             (Step::Acquire(_) | Step::Enqueue(_) | Step::Keep(_), &[1, fence]) => {
                 Reply::Granted(token(fence))
             }
-            // 4: the request of a writer that was downgraded since. Nobody reads that reply.
+            // 4 is the reply to a writer that has been downgraded since. The crate never reads it.
             (Step::Acquire(_), &[4, fence]) => Reply::Granted(token(fence)),
             (Step::Enqueue(_), &[2 | 4, fence]) => Reply::AlreadyGranted(token(fence)),
             (Step::Acquire(_), &[0, remaining]) => Reply::Waiting {
