@@ -65,11 +65,12 @@ use crate::telemetry::metrics;
 use crate::types::key::Key;
 use crate::types::options::CheckedOptions;
 use crate::types::value::Rank;
-use crate::util::clock::{Clock, Moment};
+use crate::util::clock::Clock;
 use crate::util::fork::Process;
 use crate::util::wait_group::WaitGroup;
 use crate::watchdog::in_flight::InFlight;
 use crate::watchdog::release::exit_wait::ExitWaitSet;
+use crate::watchdog::release::outage_losses::OutageLosses;
 use crate::watchdog::release::queue::ReleaseQueue;
 use crate::watchdog::release::unfinished::UnfinishedReleases;
 
@@ -100,8 +101,7 @@ pub(crate) struct LockerCore {
     /// Background releases, and renewals that may need to be followed by a release.
     pub(crate) releases: Arc<WaitGroup>,
     pub(crate) exit_wait: Arc<ExitWaitSet>,
-    /// When a lease was last lost because the store did not reply.
-    last_outage_loss: Mutex<Option<Moment>>,
+    outage_losses: Mutex<OutageLosses>,
     /// Calls that are releasing a lock or giving it away.
     calls: Arc<WaitGroup>,
     /// Calls that are acquiring a lock, which Redis may already have granted.
@@ -139,7 +139,7 @@ impl LockerCore {
             table,
             releases: WaitGroup::new(),
             exit_wait: ExitWaitSet::new(),
-            last_outage_loss: Mutex::default(),
+            outage_losses: Mutex::default(),
             calls: WaitGroup::new(),
             attempts: WaitGroup::new(),
             release_queue: ReleaseQueue::new(),

@@ -8,7 +8,7 @@
 //! Other threads keep running during the wait, and a program may be calling `process::exit`
 //! precisely to stop them after losing a lock. The exit therefore only waits for releases that were
 //! requested before it began, and both waits are shortened after an outage has cost a lease. See
-//! [`LockerCore::wait_after_loss`].
+//! `outage_losses.rs`.
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
@@ -30,17 +30,6 @@ use crate::util::panic::catch_panic;
 use crate::util::wait_group::WaitGroup;
 use crate::watchdog::LockerCore;
 
-/// How long the waits stay shortened after a lease was lost in an outage. A program that exits
-/// because of the loss will have done so by then.
-const SHORTENED_WAIT_PERIOD: Duration = Duration::from_secs(10);
-/// With the default TTL, the key expires this long after such a loss. A process that exits because
-/// of the loss must be gone by then.
-const KEY_EXPIRES_AFTER_LOSS: Duration = Duration::from_millis(102);
-/// Until the key expires, all waits end this long after the loss. That leaves time for
-/// [`MAX_WARNING_TIME_AFTER_LOSS`] and for the exit itself.
-const WAITS_END_AFTER_LOSS: Duration = Duration::from_millis(50);
-/// A wait that starts later still gives the watchdog this long to send its releases.
-const MIN_WAIT_AFTER_LOSS: Duration = Duration::from_millis(5);
 /// How often the exit checks all lockers for finished releases and lost leases.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// How long a `tracing` subscriber is given to log the warning that a wait timed out.
@@ -192,36 +181,21 @@ impl Flush {
 }
 
 impl LockerCore {
-    /// Records the time of a loss if the lease expired because the store did not reply.
-    pub(in crate::watchdog) fn record_loss(&self, lease: &Lease) {
+    /// Records a loss if the lease expired because the store did not reply.
+    pub(in crate::watchdog) fn record_loss(&self, lease: &Lease, ttl: Duration) {
         if lease.lost_reason() == Some(LostReason::Expired) && lease.last_renewal_failed() {
-            *self.last_outage_loss.lock() = Some(self.clock.now());
+            self.outage_losses.lock().record(self.clock.now(), ttl);
         }
     }
 
     /// Returns how much longer a wait may last, if an outage has recently cost this locker a lease.
     fn wait_after_loss(&self) -> Option<Duration> {
-        let last_outage_loss = (*self.last_outage_loss.lock())?;
-        max_wait_after_loss(self.clock.now().since(last_outage_loss))
+        self.outage_losses.lock().max_wait(self.clock.now())
     }
 
     fn may_wait(&self) -> bool {
         !self.settings.flush_timeout.is_zero() && self.check_may_block(None).is_ok()
     }
-}
-
-/// Returns how long a wait may last if it starts `since_loss` after a loss, or `None` if the loss
-/// no longer matters.
-///
-/// A program that exits promptly can still stop before the next holder starts, so its waits share
-/// one deadline, however many lockers it drops. A program that kept running may wait as long as it
-/// has been running since the loss, which gives its other locks time to be released.
-fn max_wait_after_loss(since_loss: Duration) -> Option<Duration> {
-    if since_loss < KEY_EXPIRES_AFTER_LOSS {
-        let left = WAITS_END_AFTER_LOSS.saturating_sub(since_loss);
-        return Some(left.max(MIN_WAIT_AFTER_LOSS));
-    }
-    (since_loss < SHORTENED_WAIT_PERIOD).then_some(since_loss)
 }
 
 /// The lockers of one process, keyed by address. A locker stays here until its last handle has
@@ -284,16 +258,5 @@ mod tests {
             thread::sleep(POLL_INTERVAL);
         };
         assert_eq!(status, Some(0));
-    }
-
-    #[test]
-    fn successive_waits_soon_after_a_loss_end_before_the_key_expires() {
-        for (cleanup_millis, lockers) in [(0, 1), (0, 5), (40, 3), (80, 1)] {
-            let mut since_loss = Duration::from_millis(cleanup_millis);
-            for _ in 0..lockers {
-                since_loss += max_wait_after_loss(since_loss).unwrap();
-            }
-            assert!(since_loss < KEY_EXPIRES_AFTER_LOSS, "{since_loss:?}");
-        }
     }
 }

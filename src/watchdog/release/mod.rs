@@ -41,6 +41,7 @@ pub(super) mod exit_wait;
 mod keep_or_pass_on;
 mod late_requests;
 mod on_drop;
+pub(super) mod outage_losses;
 pub(super) mod pipelined;
 pub(super) mod queue;
 mod sender;
@@ -128,7 +129,7 @@ impl Release {
 
     /// Reports the loss of a lease when this is dropped.
     fn report_loss_at_end(&mut self, held: &LeaseRef) {
-        self.core.record_loss(&held.lease);
+        self.core.record_loss(&held.lease, held.claim.ttl);
         self.loss_to_report = Some(held.clone());
     }
 }

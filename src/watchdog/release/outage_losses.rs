@@ -1,0 +1,122 @@
+//! Decides how long the waits in `exit.rs` may last after an outage has cost a lease.
+//!
+//! A lease ends one [`margin`] before its key expires. A program that exits within that margin can
+//! still stop before the next holder starts, so its waits share one deadline, however many lockers
+//! it drops. A program that kept running may wait as long as it has been running since the loss,
+//! which gives its other locks time to be released.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::types::options::margin;
+use crate::util::clock::Moment;
+
+/// How long the waits stay shortened after a loss. A program that exits because of the loss will
+/// have done so by then.
+const SHORTENED_WAIT_PERIOD: Duration = Duration::from_secs(10);
+/// The part of the margin that is left for the warning about unreleased keys and for the exit
+/// itself. If the margin is less than twice as long, half of it is left.
+const TIME_TO_EXIT: Duration = Duration::from_millis(52);
+/// A wait that starts after the shared deadline still gives the watchdog this long to send its
+/// releases.
+const MIN_WAIT: Duration = Duration::from_millis(5);
+
+/// The leases that a locker has recently lost because the store did not reply.
+#[derive(Debug, Default)]
+pub(in crate::watchdog) struct OutageLosses {
+    /// When the waits must end, by the time at which the lost key expires.
+    deadlines: BTreeMap<Moment, Moment>,
+    last_loss: Option<Moment>,
+}
+
+impl OutageLosses {
+    /// Records that a lease with this TTL has just been lost.
+    pub(super) fn record(&mut self, now: Moment, ttl: Duration) {
+        let margin = margin(ttl);
+        let deadline = now + (margin - TIME_TO_EXIT.min(margin / 2));
+        self.deadlines = self.deadlines.split_off(&now);
+        self.deadlines.insert(now + margin, deadline);
+        self.last_loss = Some(now);
+    }
+
+    /// Returns how long a wait that starts now may last, or `None` if no loss matters any more.
+    pub(super) fn max_wait(&self, now: Moment) -> Option<Duration> {
+        // The key that expires next is the most urgent one, even if other leases were lost later.
+        if let Some((_, deadline)) = self.deadlines.range(now..).next() {
+            return Some(deadline.since(now).max(MIN_WAIT));
+        }
+        let since_loss = now.since(self.last_loss?);
+        (since_loss < SHORTENED_WAIT_PERIOD).then_some(since_loss)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DEFAULT_TTL: Duration = Duration::from_secs(10);
+
+    fn at(millis: u64) -> Moment {
+        Moment::from_nanos(0) + Duration::from_millis(millis)
+    }
+
+    /// Each loss is a time in milliseconds and a TTL.
+    fn after(losses: &[(u64, Duration)]) -> OutageLosses {
+        let mut recorded = OutageLosses::default();
+        for &(millis, ttl) in losses {
+            recorded.record(at(millis), ttl);
+        }
+        recorded
+    }
+
+    fn end_of_wait(losses: &OutageLosses, start: Moment) -> Moment {
+        start + losses.max_wait(start).unwrap()
+    }
+
+    #[test]
+    fn successive_waits_soon_after_a_loss_end_before_the_key_expires() {
+        let losses = after(&[(0, DEFAULT_TTL)]);
+        for (start, lockers) in [(0, 1), (0, 5), (40, 3), (80, 1)] {
+            let end = (0..lockers).fold(at(start), |now, _| end_of_wait(&losses, now));
+            assert!(end < at(102), "{start}, {lockers}: {end:?}");
+        }
+    }
+
+    #[test]
+    fn a_wait_ends_before_the_key_expires_with_short_and_long_ttls() {
+        for (seconds, start, key_expires) in [(1, 0, 12), (2, 0, 22), (30, 0, 302), (30, 250, 302)]
+        {
+            let losses = after(&[(0, Duration::from_secs(seconds))]);
+            let end = end_of_wait(&losses, at(start));
+            assert!(end < at(key_expires), "{seconds} s, {start}: {end:?}");
+        }
+    }
+
+    #[test]
+    fn a_second_loss_does_not_extend_the_wait_past_the_first_keys_expiry() {
+        let losses = after(&[(0, DEFAULT_TTL), (60, DEFAULT_TTL)]);
+        assert!(end_of_wait(&losses, at(70)) < at(102));
+        assert!(end_of_wait(&losses, at(105)) < at(162));
+    }
+
+    #[test]
+    fn losing_a_lease_with_a_ttl_of_a_day_leaves_time_for_other_releases() {
+        let losses = after(&[(0, Duration::from_secs(86_400))]);
+        for start in [0, 2_000, 600_000] {
+            assert!(losses.max_wait(at(start)).unwrap() > Duration::from_secs(60));
+        }
+    }
+
+    #[test]
+    fn after_the_key_has_expired_a_wait_lasts_as_long_as_the_loss_is_old() {
+        let losses = after(&[(0, DEFAULT_TTL)]);
+        assert_eq!(losses.max_wait(at(2_000)), Some(Duration::from_secs(2)));
+        assert_eq!(losses.max_wait(at(10_000)), None);
+    }
+
+    #[test]
+    fn expired_keys_are_forgotten() {
+        let losses = after(&[(0, DEFAULT_TTL), (1, DEFAULT_TTL), (1_000, DEFAULT_TTL)]);
+        assert_eq!(losses.deadlines.len(), 1);
+    }
+}
