@@ -136,7 +136,8 @@ pub(crate) enum KeepReply {
     PassedOn,
 }
 
-/// The reply to a renewal or a check. An unknown status is reported as a [`Fault`] instead.
+/// The reply to a renewal or a check. An unknown status is reported as a
+/// [`Fault`](crate::error::Fault) instead.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum LeaseStatus {
     /// We still hold the lock. After a renewal, `deadline` is the new deadline of the lease (P3).
