@@ -315,6 +315,7 @@ impl Contender<'_> {
         }
         let now = core.clock.now();
         let mut deadline = self.claim.deadline_of_grant(grant, now)?;
+        self.claim.set_granted_until(deadline);
         if now < deadline && self.waiter().options.renew_every.is_none() {
             // Automatic renewal is off, so nothing else would extend the lease to its full TTL.
             let timeout = core.settings.command_timeout;

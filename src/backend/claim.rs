@@ -12,7 +12,7 @@ use crate::backend::cleanup_plan::{CleanupPlan, Event};
 use crate::backend::reply::{Fences, Grant};
 use crate::types::key::Key;
 use crate::types::kind::Kind;
-use crate::types::options::{lease_time, whole_millis};
+use crate::types::options::{lease_time, margin, whole_millis};
 use crate::types::timing::{MAX_WAITER_TTL, MIN_WAITER_TTL};
 use crate::types::value::parse_label;
 use crate::util::clock::Moment;
@@ -33,6 +33,8 @@ pub(crate) struct Claim {
     /// The time until which the lock stays taken even if it is released, in clock nanoseconds, or
     /// 0.
     min_hold_until: AtomicU64,
+    /// The deadline of the lease that a release granted to this claim, in clock nanoseconds, or 0.
+    granted_until: AtomicU64,
     /// Set once the claim has had a lease, after which it never asks for the lock again.
     was_held: AtomicBool,
     /// Set if a request to downgrade this writer to a reader may have been sent.
@@ -58,6 +60,7 @@ impl Claim {
             pushes: PushConnections::default(),
             extension: Extension::default(),
             min_hold_until: AtomicU64::new(0),
+            granted_until: AtomicU64::new(0),
             was_held: AtomicBool::new(false),
             is_downgraded: AtomicBool::new(false),
             is_spent: AtomicBool::new(false),
@@ -134,6 +137,22 @@ impl Claim {
             grant.stamp <= now && grant.life <= self.waiter_ttl() && grant.fences.are_in_range();
         // The grant happened in the past and cannot exceed the TTL, so cap the deadline (P3).
         is_ours.then(|| grant.deadline().min(self.deadline(now)))
+    }
+
+    /// Records the deadline of a lease that a release granted.
+    pub(crate) fn set_granted_until(&self, deadline: Moment) {
+        self.granted_until
+            .store(deadline.nanos(), Ordering::Relaxed);
+    }
+
+    /// Returns how long the key outlives a lease that ends at `deadline` (P3). Until its first
+    /// renewal, a key that a release granted only has the TTL of a waiter.
+    pub(crate) fn margin_after(&self, deadline: Moment) -> Duration {
+        if deadline.nanos() <= self.granted_until.load(Ordering::Relaxed) {
+            margin(self.ttl.min(self.waiter_ttl()))
+        } else {
+            margin(self.ttl)
+        }
     }
 
     /// Returns whether the claim has waited in the queue, which suggests that others are waiting

@@ -35,7 +35,7 @@ impl LockerCore {
     /// Ends a lease whose deadline has passed. The claim has already been removed from the lock
     /// table.
     pub(super) fn expire(&self, held: &ClaimRecord) {
-        self.record_loss(&held.lease, held.claim.ttl);
+        self.record_loss(&held.lease, &held.claim);
         catch_panic(|| held.lease.expire());
         self.after_loss(held);
     }

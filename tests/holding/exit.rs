@@ -14,6 +14,7 @@ use redlease::blocking::{Builder, LockGuard, Locker};
 use testkit::{DEADLINE, Mode, Proxy, Server, eventually_blocking, unique_key};
 
 use crate::common::child::child_process;
+use crate::common::waiters::queued;
 use crate::common::watching::DAY;
 
 const URL: &str = "REDLEASE_TEST_URL";
@@ -47,6 +48,22 @@ fn an_exit_right_after_a_loss_ends_before_the_next_holder_starts() {
             reported(output, "since the loss") < DEFAULT_MARGIN
         });
     }
+}
+
+/// With a TTL of a day, the margin of a renewed lease would allow a wait of minutes.
+#[test]
+fn an_exit_stops_quickly_if_a_grant_was_lost_before_its_first_renewal() {
+    let server = Server::start();
+    let link = Proxy::in_front_of(server.port);
+    let locker = Locker::connect(server.url()).unwrap();
+    let first = locker.mutex("granted").lock().unwrap();
+    let mut process = Process::start(&link, "granted");
+    process.resume_until("waiting");
+    eventually_blocking("the process is queued", || queued(&server, "granted") == 1);
+    // The grant gets through, but the renewal that follows it does not.
+    link.set(Mode::Hold, Mode::Pass);
+    first.unlock().unwrap();
+    process.finish();
 }
 
 #[test]
@@ -322,6 +339,7 @@ fn child() {
             let lock = connect(&builder).mutex(unique_key()).ttl(SHORT_TTL);
             drop_when_lost(lock.lock().unwrap());
         }
+        "granted" => exit_after_losing_a_grant(&connect(&builder)),
         "healed" => exit_after_recovering_from_an_outage(&connect(&builder)),
         "max hold" => exit_after_max_hold(&connect(&builder)),
         "one key gone" => exit_after_losing_one_of_two_keys(&connect(&builder)),
@@ -397,6 +415,16 @@ fn exit_after_a_loss(locker: &Locker, other: &Locker) {
     let guard = locker.mutex(unique_key()).ttl(SHORT_TTL).lock().unwrap();
     drop_when_lost(guard);
     drop(others);
+    process::exit(0);
+}
+
+fn exit_after_losing_a_grant(locker: &Locker) {
+    let other = locker.mutex(unique_key()).lock().unwrap();
+    wait_for_the_test();
+    println!("waiting");
+    let guard = locker.mutex("granted").lock().unwrap();
+    eventually_blocking("the loss", || guard.is_lost());
+    drop((guard, other));
     process::exit(0);
 }
 

@@ -182,9 +182,10 @@ impl Flush {
 
 impl LockerCore {
     /// Records a loss if the lease expired because the store did not reply.
-    pub(in crate::watchdog) fn record_loss(&self, lease: &Lease, ttl: Duration) {
+    pub(in crate::watchdog) fn record_loss(&self, lease: &Lease, claim: &Claim) {
         if lease.lost_reason() == Some(LostReason::Expired) && lease.last_renewal_failed() {
-            self.outage_losses.lock().record(self.clock.now(), ttl);
+            let margin = claim.margin_after(lease.deadline());
+            self.outage_losses.lock().record(self.clock.now(), margin);
         }
     }
 

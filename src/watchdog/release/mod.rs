@@ -129,7 +129,7 @@ impl Release {
 
     /// Reports the loss of a lease when this is dropped.
     fn report_loss_at_end(&mut self, held: &LeaseRef) {
-        self.core.record_loss(&held.lease, held.claim.ttl);
+        self.core.record_loss(&held.lease, &held.claim);
         self.loss_to_report = Some(held.clone());
     }
 }

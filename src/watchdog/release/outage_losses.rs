@@ -1,6 +1,6 @@
 //! Decides how long the waits in `exit.rs` may last after an outage has cost a lease.
 //!
-//! A lease ends one [`margin`] before its key expires. A program that exits within that margin can
+//! A lease ends one margin (P3) before its key expires. A program that exits within that margin can
 //! still stop before the next holder starts, so its waits share one deadline, however many lockers
 //! it drops. A program that kept running may wait as long as it has been running since the loss,
 //! which gives its other locks time to be released.
@@ -8,7 +8,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::types::options::margin;
 use crate::util::clock::Moment;
 
 /// How long the waits stay shortened after a loss. A program that exits because of the loss will
@@ -24,35 +23,40 @@ const MIN_WAIT: Duration = Duration::from_millis(5);
 /// The leases that a locker has recently lost because the store did not reply.
 #[derive(Debug, Default)]
 pub(in crate::watchdog) struct OutageLosses {
-    /// When the waits must end, by the time at which the lost key expires.
-    deadlines: BTreeMap<Moment, Moment>,
-    last_loss: Option<Moment>,
+    /// When each lease was lost, by the time at which its key expires.
+    by_expiry: BTreeMap<Moment, Moment>,
 }
 
 impl OutageLosses {
-    /// Records that a lease with this TTL has just been lost.
-    pub(super) fn record(&mut self, now: Moment, ttl: Duration) {
-        let margin = margin(ttl);
-        let deadline = now + (margin - TIME_TO_EXIT.min(margin / 2));
-        self.deadlines = self.deadlines.split_off(&now);
-        self.deadlines.insert(now + margin, deadline);
-        self.last_loss = Some(now);
+    /// Records that a lease has just been lost, and that its key expires after `margin`.
+    pub(super) fn record(&mut self, now: Moment, margin: Duration) {
+        // Of the keys that have expired, only the last one still matters.
+        if let Some((&last_expired, _)) = self.by_expiry.range(..now).next_back() {
+            self.by_expiry = self.by_expiry.split_off(&last_expired);
+        }
+        self.by_expiry.insert(now + margin, now);
     }
 
     /// Returns how long a wait that starts now may last, or `None` if no loss matters any more.
     pub(super) fn max_wait(&self, now: Moment) -> Option<Duration> {
         // The key that expires next is the most urgent one, even if other leases were lost later.
-        if let Some((_, deadline)) = self.deadlines.range(now..).next() {
-            return Some(deadline.since(now).max(MIN_WAIT));
-        }
-        let since_loss = now.since(self.last_loss?);
-        (since_loss < SHORTENED_WAIT_PERIOD).then_some(since_loss)
+        let next_to_expire = self.by_expiry.range(now..).next();
+        let until_deadline = next_to_expire.map(|(expiry, lost_at)| {
+            let time_to_exit = TIME_TO_EXIT.min(expiry.since(*lost_at) / 2);
+            expiry.since(now).saturating_sub(time_to_exit).max(MIN_WAIT)
+        });
+        let last_expired = self.by_expiry.range(..now).next_back();
+        let since_loss = last_expired
+            .map(|(_, lost_at)| now.since(*lost_at))
+            .filter(|since_loss| *since_loss < SHORTENED_WAIT_PERIOD);
+        until_deadline.into_iter().chain(since_loss).min()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::types::options::margin;
 
     const DEFAULT_TTL: Duration = Duration::from_secs(10);
 
@@ -64,7 +68,7 @@ mod tests {
     fn after(losses: &[(u64, Duration)]) -> OutageLosses {
         let mut recorded = OutageLosses::default();
         for &(millis, ttl) in losses {
-            recorded.record(at(millis), ttl);
+            recorded.record(at(millis), margin(ttl));
         }
         recorded
     }
@@ -108,6 +112,12 @@ mod tests {
     }
 
     #[test]
+    fn a_key_that_expires_much_later_does_not_hide_a_recent_loss() {
+        let losses = after(&[(0, Duration::from_secs(3_600)), (5_000, DEFAULT_TTL)]);
+        assert_eq!(losses.max_wait(at(5_200)), Some(Duration::from_millis(200)));
+    }
+
+    #[test]
     fn after_the_key_has_expired_a_wait_lasts_as_long_as_the_loss_is_old() {
         let losses = after(&[(0, DEFAULT_TTL)]);
         assert_eq!(losses.max_wait(at(2_000)), Some(Duration::from_secs(2)));
@@ -115,8 +125,8 @@ mod tests {
     }
 
     #[test]
-    fn expired_keys_are_forgotten() {
+    fn only_the_last_expired_key_is_remembered() {
         let losses = after(&[(0, DEFAULT_TTL), (1, DEFAULT_TTL), (1_000, DEFAULT_TTL)]);
-        assert_eq!(losses.deadlines.len(), 1);
+        assert_eq!(losses.by_expiry.len(), 2);
     }
 }
