@@ -33,7 +33,8 @@ pub(crate) struct Claim {
     /// The time until which the lock stays taken even if it is released, in clock nanoseconds, or
     /// 0.
     min_hold_until: AtomicU64,
-    /// The deadline of the lease that a release granted to this claim, in clock nanoseconds, or 0.
+    /// The deadline of the lease that a release granted to this claim, or to a claim that shares
+    /// its lease, in clock nanoseconds, or 0.
     granted_until: AtomicU64,
     /// Set once the claim has had a lease, after which it never asks for the lock again.
     was_held: AtomicBool,
@@ -145,10 +146,14 @@ impl Claim {
             .store(deadline.nanos(), Ordering::Relaxed);
     }
 
+    pub(crate) fn granted_until(&self) -> Moment {
+        Moment::from_nanos(self.granted_until.load(Ordering::Relaxed))
+    }
+
     /// Returns how long the key outlives a lease that ends at `deadline` (P3). Until its first
     /// renewal, a key that a release granted only has the TTL of a waiter.
     pub(crate) fn margin_after(&self, deadline: Moment) -> Duration {
-        if deadline.nanos() <= self.granted_until.load(Ordering::Relaxed) {
+        if deadline <= self.granted_until() {
             margin(self.ttl.min(self.waiter_ttl()))
         } else {
             margin(self.ttl)

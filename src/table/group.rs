@@ -216,7 +216,11 @@ impl LockTable {
         let lease = Lease::new(self.clock.clone(), key, fence, deadline, options.max_hold);
         let lease = Arc::new(lease);
         let now = self.clock.now();
+        // If any key was granted by a release, the common lease has that key's shorter margin.
+        let granted_until = leases.iter().map(|held| held.claim.granted_until()).max();
+        let granted_until = granted_until.unwrap_or_default();
         for held in &mut *leases {
+            held.claim.set_granted_until(granted_until);
             let is_held = self.change(held, |claim| claim.join(&lease, options, now));
             if !is_held.unwrap_or(false) {
                 return false;

@@ -39,3 +39,18 @@ fn p9_a_group_member_is_only_renewed_while_the_acquisition_is_polled() {
         matches!(&f.due()[..], [Due::Request(request)] if request.request == LeaseRequest::Renew)
     );
 }
+
+#[test]
+fn joining_copies_the_deadline_of_a_grant_to_every_member() {
+    let f = fixture(true);
+    let group = Arc::<Group>::default();
+    let (free, granted) = (f.hold(), f.with_key("l").hold());
+    let deadline = granted.lease.deadline();
+    granted.claim.set_granted_until(deadline);
+    for holder in [&free, &granted] {
+        f.table.enter_group(&group, holder);
+    }
+    let mut leases = [&free, &granted].map(|holder| holder.held.clone());
+    assert!(f.table.join(&group, &mut leases, 1, &f.options()));
+    assert_eq!(free.claim.granted_until(), deadline);
+}

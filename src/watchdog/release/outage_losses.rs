@@ -6,6 +6,7 @@
 //! which gives its other locks time to be released.
 
 use std::collections::BTreeMap;
+use std::mem;
 use std::time::Duration;
 
 use crate::util::clock::Moment;
@@ -30,10 +31,11 @@ pub(in crate::watchdog) struct OutageLosses {
 impl OutageLosses {
     /// Records that a lease has just been lost, and that its key expires after `margin`.
     pub(super) fn record(&mut self, now: Moment, margin: Duration) {
-        // Of the keys that have expired, only the last one still matters.
-        if let Some((&last_expired, _)) = self.by_expiry.range(..now).next_back() {
-            self.by_expiry = self.by_expiry.split_off(&last_expired);
-        }
+        let unexpired = self.by_expiry.split_off(&now);
+        let expired = mem::replace(&mut self.by_expiry, unexpired);
+        // Of the keys that have expired, only the one that was lost last still matters.
+        self.by_expiry
+            .extend(expired.into_iter().max_by_key(|(_, lost_at)| *lost_at));
         self.by_expiry.insert(now + margin, now);
     }
 
@@ -45,9 +47,10 @@ impl OutageLosses {
             let time_to_exit = TIME_TO_EXIT.min(expiry.since(*lost_at) / 2);
             expiry.since(now).saturating_sub(time_to_exit).max(MIN_WAIT)
         });
-        let last_expired = self.by_expiry.range(..now).next_back();
-        let since_loss = last_expired
+        let expired = self.by_expiry.range(..now);
+        let since_loss = expired
             .map(|(_, lost_at)| now.since(*lost_at))
+            .min()
             .filter(|since_loss| *since_loss < SHORTENED_WAIT_PERIOD);
         until_deadline.into_iter().chain(since_loss).min()
     }
@@ -112,9 +115,13 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_expires_much_later_does_not_hide_a_recent_loss() {
-        let losses = after(&[(0, Duration::from_secs(3_600)), (5_000, DEFAULT_TTL)]);
-        assert_eq!(losses.max_wait(at(5_200)), Some(Duration::from_millis(200)));
+    fn the_loss_of_a_long_lease_does_not_hide_a_later_loss() {
+        let losses = after(&[(0, Duration::from_secs(3_600)), (35_000, DEFAULT_TTL)]);
+        // Before and after the first key expires.
+        for wait in [200, 1_100] {
+            let expected = Duration::from_millis(wait);
+            assert_eq!(losses.max_wait(at(35_000 + wait)), Some(expected));
+        }
     }
 
     #[test]
@@ -125,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_last_expired_key_is_remembered() {
+    fn only_one_expired_key_is_remembered() {
         let losses = after(&[(0, DEFAULT_TTL), (1, DEFAULT_TTL), (1_000, DEFAULT_TTL)]);
         assert_eq!(losses.by_expiry.len(), 2);
     }
