@@ -104,3 +104,36 @@ async fn p13_hanging_servers_do_not_block_a_second_connection_attempt_to_others(
     };
     tokio::join!(join_all(waiting), working);
 }
+
+#[tokio::test]
+async fn p13_many_lockers_on_a_hanging_server_do_not_cost_a_lease_on_another() {
+    const LOCKERS: usize = 100;
+    let server = Server::start();
+    let hanging = Proxy::in_front_of(server.port);
+    let builder = Locker::builder().command_timeout(DEADLINE);
+    let mut others = Vec::new();
+    for _ in 0..LOCKERS {
+        let locker = builder.clone().connect(hanging.url()).await.unwrap();
+        others.push(locker.mutex(unique_key()).lock().await.unwrap());
+    }
+    let before = hanging.accepted();
+    hanging.hold();
+    hanging.cut();
+    eventually("all reconnect", || hanging.accepted() >= before + LOCKERS).await;
+
+    // Use several servers, because a single locker could get an extra attempt by luck.
+    let survives = async |proxy: &Proxy| {
+        let ttl = Duration::from_secs(3);
+        let locker = builder.clone().connect(proxy.url()).await.unwrap();
+        let guard = locker.mutex(unique_key()).ttl(ttl).lock().await.unwrap();
+        proxy.hold_connection(proxy.accepted());
+        proxy.cut();
+        let lost = tokio::time::timeout(2 * ttl, guard.lost().cancelled()).await;
+        assert!(proxy.waiting() > 0, "the first attempt did not hang");
+        lost.is_err()
+    };
+    let proxies = [(); 4].map(|()| Proxy::in_front_of(server.port));
+    let survived = join_all(proxies.iter().map(survives)).await;
+    hanging.pass();
+    assert_eq!(survived, [true; 4], "P13");
+}

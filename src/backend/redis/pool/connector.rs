@@ -23,9 +23,8 @@
 //!
 //! An attempt can hang, for example because its first packet was lost or the credentials provider
 //! is blocking. If an attempt takes much longer than the last successful one, we start another
-//! concurrently and use the result of whichever finishes first. These extra attempts are
-//! rate-limited per process, because when many connections break at once, the server may simply be
-//! busy with all the handshakes.
+//! concurrently and use the result of whichever finishes first. These [`extra_attempts`] are
+//! rate-limited.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -53,7 +52,7 @@ use crate::backend::redis::pool::auth::log_in;
 use crate::backend::redis::pool::endpoint::{self, Endpoint};
 use crate::backend::redis::pool::settings::{ConnectOptions, await_provider};
 use crate::backend::redis::pool::subscribe::Publish;
-use crate::backend::redis::pool::{role, scheme};
+use crate::backend::redis::pool::{extra_attempts, role, scheme};
 use crate::backend::{MIN_FIRST_CONNECT_TIMEOUT, PushListener};
 use crate::config::tls::Handshake;
 use crate::error::Fault;
@@ -76,9 +75,6 @@ const MIN_HANG_TIME: Duration = Duration::from_millis(250);
 /// The delay between attempts doubles up to this limit. It can be longer if connecting usually
 /// takes longer, or if all attempts have been hanging for several times this long.
 const MAX_ATTEMPT_PAUSE: Duration = Duration::from_secs(1);
-
-/// The minimum interval between extra connection attempts, across the whole process.
-const EXTRA_ATTEMPT_INTERVAL: Duration = Duration::from_millis(125);
 
 /// The most recently assigned connection ID. IDs are unique within the process, because claims use
 /// them to refer to connections.
@@ -209,8 +205,8 @@ impl Connector {
             if let Ok(Some(opened)) = timeout(wait, attempts.next()).await {
                 return opened;
             }
-            if !may_begin_extra_attempt() {
-                wait = EXTRA_ATTEMPT_INTERVAL;
+            if !extra_attempts::may_begin(self.current_server()) {
+                wait = extra_attempts::INTERVAL;
                 continue;
             }
             attempts.push(self.attempt(deadline));
@@ -446,21 +442,6 @@ impl Connector {
         }
         fault_of(is_permanent, &self.current_server(), error)
     }
-}
-
-/// Returns `true` if an extra connection attempt may start now.
-///
-/// We limit the rate rather than the number of concurrent attempts, because a blocked runtime could
-/// hold all the available attempts and prevent other runtimes from connecting.
-fn may_begin_extra_attempt() -> bool {
-    // Use the system clock, because tests can pause tokio's.
-    static LAST: Mutex<Option<std::time::Instant>> = Mutex::new(None);
-    let mut last = LAST.lock();
-    let is_allowed = last.is_none_or(|last| last.elapsed() >= EXTRA_ATTEMPT_INTERVAL);
-    if is_allowed {
-        *last = Some(std::time::Instant::now());
-    }
-    is_allowed
 }
 
 /// Generates a unique channel name.

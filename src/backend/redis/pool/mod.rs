@@ -34,6 +34,7 @@ mod auth;
 mod connector;
 pub(crate) mod distinct_servers;
 pub(crate) mod endpoint;
+mod extra_attempts;
 mod per_runtime;
 mod reconnect;
 pub(crate) mod restart_grace;
