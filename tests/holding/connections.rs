@@ -248,6 +248,33 @@ async fn p13_a_renewal_goes_over_the_callers_connection_if_the_watchdogs_is_sile
 }
 
 #[tokio::test]
+async fn p13_a_renewal_goes_over_the_callers_connection_after_a_timeout_on_it() {
+    let server = Server::start();
+    let proxy = Proxy::in_front_of(server.port);
+    let builder = Locker::builder().command_timeout(Duration::from_millis(500));
+    let locker = builder.connect(proxy.url()).await.unwrap();
+    let ttl = Duration::from_secs(6);
+    let lock = locker.mutex(unique_key()).ttl(ttl);
+    let guard = lock.lock().await.unwrap();
+    // Make one request time out. This also shows which of the two connections is the caller's.
+    let times_out_on = async |connection| {
+        proxy.hold_connection(connection);
+        let holder = lock.holder().await;
+        proxy.resume_connection(connection);
+        holder.is_err()
+    };
+    let callers = usize::from(!times_out_on(0).await);
+    assert!(callers == 0 || times_out_on(1).await, "nothing timed out");
+
+    // The caller sends nothing more. The watchdog's connection and all new ones are silent.
+    let others = (0..100).filter(|number| *number != callers);
+    others.for_each(|number| proxy.hold_connection(number));
+    let lost = timeout(ttl, guard.lost().cancelled()).await;
+    assert!(lost.is_err(), "P13: {:?}", guard.lost_reason());
+    guard.unlock().await.unwrap();
+}
+
+#[tokio::test]
 async fn p13_a_lease_survives_a_connection_attempt_that_hangs() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);

@@ -172,6 +172,13 @@ impl Connections {
         timeout: Duration,
     ) -> Result<Arc<Connection>, Fault> {
         if self.borrowable().is_none() {
+            // A connection that has timed out becomes borrowable again with its next reply, but its
+            // own runtime may have nothing to send.
+            if self.usable().is_none()
+                && let Some(unresponsive) = self.latest_other(|_| true)
+            {
+                unresponsive.probe(self.connector.options.command_timeout);
+            }
             return self.open_after_backoff(deadline, timeout).await;
         }
         let now = Instant::now();
