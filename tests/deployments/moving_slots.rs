@@ -176,7 +176,7 @@ async fn assert_all_operations_work(has_moved: fn(&str) -> bool) {
 
     let moving = cluster.move_slot(slot_of(&tag), 1);
     begin_move(&cluster, &moving, has_moved);
-    let run = async |case: Case| {
+    let run = |case: Case| async move {
         let key = case.lock.key().to_owned();
         case.run()
             .await
