@@ -18,7 +18,6 @@ const TTL: Duration = Duration::from_secs(600);
 /// The numbers that the proxy assigns to a locker's connections.
 const CALLER: usize = 0;
 const WATCHDOG: usize = 1;
-const SECOND_RUNTIME: usize = 2;
 
 /// Returns a locker whose requests do not time out while a test delays them.
 async fn patient_locker(proxy: &Proxy) -> Locker {
@@ -82,12 +81,16 @@ async fn p13_into_lease_during_a_renewal_reports_no_loss() {
 
 /// Makes an acquire run on each server after its connection has been closed and its claim released.
 async fn acquire_late(locker: &Locker, servers: &[Server], proxies: &[Proxy]) {
-    let is_connected = || {
-        proxies
-            .iter()
-            .all(|proxy| proxy.accepted() == SECOND_RUNTIME)
-    };
+    let channels = |server: &Server| server.command::<Vec<String>>(&["PUBSUB", "CHANNELS"]);
+    let is_connected = || servers.iter().all(|server| channels(server).len() == 2);
     eventually("both connections are open", is_connected).await;
+    // A slow handshake causes an extra attempt, so the proxies may have accepted more than two.
+    let earlier: Vec<_> = proxies.iter().map(Proxy::accepted).collect();
+    let for_later_connections = |change: fn(&Proxy, usize)| {
+        for (proxy, &first) in proxies.iter().zip(&earlier) {
+            (first..proxy.accepted()).for_each(|number| change(proxy, number));
+        }
+    };
     let lock = MUTEX(locker).ttl(TTL);
     let calls = |command| servers.iter().map(move |server| server.calls(command));
     let on_second_runtime = async {
@@ -95,8 +98,7 @@ async fn acquire_late(locker: &Locker, servers: &[Server], proxies: &[Proxy]) {
         while calls("del").any(|calls| calls < 3) {
             MUTEX(locker).lock().await.unwrap().unlock().await.unwrap();
         }
-        let hold = |proxy: &Proxy| proxy.hold_connection(SECOND_RUNTIME);
-        proxies.iter().for_each(hold);
+        for_later_connections(Proxy::hold_connection);
         let is_held_up = || proxies.iter().all(|proxy| proxy.waiting() == 1);
         tokio::select! {
             biased;
@@ -115,9 +117,7 @@ async fn acquire_late(locker: &Locker, servers: &[Server], proxies: &[Proxy]) {
         watchdog.holder().unwrap();
     }
     let before: Vec<_> = calls("set").collect();
-    for proxy in proxies {
-        proxy.resume_connection(SECOND_RUNTIME);
-    }
+    for_later_connections(Proxy::resume_connection);
     let has_run = || calls("set").zip(&before).any(|(now, before)| now > *before);
     eventually_blocking("the acquire has run", has_run);
     let is_free = || !servers.iter().any(|server| server.exists(lock.key()));
