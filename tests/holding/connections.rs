@@ -253,24 +253,27 @@ async fn p13_a_renewal_goes_over_the_callers_connection_after_a_timeout_on_it() 
     let proxy = Proxy::in_front_of(server.port);
     let builder = Locker::builder().command_timeout(Duration::from_millis(500));
     let locker = builder.connect(proxy.url()).await.unwrap();
-    let ttl = Duration::from_secs(6);
-    let lock = locker.mutex(unique_key()).ttl(ttl);
+    let ttl = Duration::from_secs(10);
+    let lock = locker.mutex(unique_key()).ttl(ttl).renew_every(ttl / 10);
     let guard = lock.lock().await.unwrap();
     // Make one request time out. This also shows which of the two connections is the caller's.
-    let times_out_on = async |connection| {
-        proxy.hold_connection(connection);
-        let holder = lock.holder().await;
-        proxy.resume_connection(connection);
-        holder.is_err()
-    };
-    let callers = usize::from(!times_out_on(0).await);
-    assert!(callers == 0 || times_out_on(1).await, "nothing timed out");
+    let mut callers = 0;
+    proxy.hold_connection(callers);
+    if lock.holder().await.is_ok() {
+        proxy.resume_connection(callers);
+        callers = 1;
+        proxy.hold_connection(callers);
+        lock.holder().await.expect_err("it times out");
+    }
 
-    // The caller sends nothing more. The watchdog's connection and all new ones are silent.
-    let others = (0..100).filter(|number| *number != callers);
-    others.for_each(|number| proxy.hold_connection(number));
-    let lost = timeout(ttl, guard.lost().cancelled()).await;
-    assert!(lost.is_err(), "P13: {:?}", guard.lost_reason());
+    // The caller sends nothing more. All connections are silent for several timeouts, and only the
+    // caller's recovers.
+    (0..100).for_each(|number| proxy.hold_connection(number));
+    let is_half_over = || guard.remaining() < ttl / 2;
+    eventually("half of the lease has elapsed", is_half_over).await;
+    proxy.resume_connection(callers);
+    eventually("a renewal or a loss", || !is_half_over() || guard.is_lost()).await;
+    assert_eq!(guard.lost_reason(), None, "P13");
     guard.unlock().await.unwrap();
 }
 

@@ -188,11 +188,28 @@ impl Connection {
     /// Pings an unresponsive connection in the background. If the connection is dead, the ping's
     /// timeout counts towards replacing it.
     pub(super) fn probe(self: &Arc<Self>, timeout: Duration) {
+        let connection = Arc::clone(self);
+        self.spawn_probe(async move { connection.ping(Instant::now() + timeout).await });
+    }
+
+    /// Like [`probe`](Self::probe), but a timeout does not count. The connection may be the only
+    /// one that works once the server recovers, so we must not break it for its own runtime.
+    pub(super) fn probe_for_borrowing(self: &Arc<Self>, timeout: Duration) {
+        let connection = Arc::clone(self);
+        self.spawn_probe(async move {
+            // A request that is dropped before its deadline is not counted.
+            let ping = connection.ping(Instant::now() + 2 * timeout);
+            tokio::time::timeout(timeout, ping).await
+        });
+    }
+
+    /// Runs `ping` on the connection's runtime, unless another probe is in flight.
+    fn spawn_probe(&self, ping: impl Future + Send + 'static) {
         if !self.health.is_probing.swap(true, Ordering::AcqRel) {
-            let connection = Arc::clone(self);
+            let health = Arc::clone(&self.health);
             self.transport.runtime.spawn(async move {
-                let _ = connection.ping(Instant::now() + timeout).await;
-                connection.health.is_probing.store(false, Ordering::Release);
+                ping.await;
+                health.is_probing.store(false, Ordering::Release);
             });
         }
     }

@@ -174,10 +174,10 @@ impl Connections {
         if self.borrowable().is_none() {
             // A connection that has timed out becomes borrowable again with its next reply, but its
             // own runtime may have nothing to send.
-            if self.usable().is_none()
-                && let Some(unresponsive) = self.latest_other(|_| true)
-            {
-                unresponsive.probe(self.connector.options.command_timeout);
+            if self.usable().is_none() {
+                for other in self.all().iter().filter_map(|(_, other)| other.usable()) {
+                    other.probe_for_borrowing(self.connector.options.command_timeout);
+                }
             }
             return self.open_after_backoff(deadline, timeout).await;
         }
