@@ -7,8 +7,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use redlease::{Error, Locker};
+use redlease::{Builder, Error, Locker};
 use testkit::*;
+use tokio::sync::Mutex;
+
+/// Tests with dozens of lockers take turns, because together they would exceed the common limit of
+/// 1024 open files.
+static MANY_LOCKERS: Mutex<()> = Mutex::const_new(());
 
 #[tokio::test]
 async fn reconnects_back_off_if_a_cluster_node_closes_immediately() {
@@ -51,6 +56,7 @@ async fn many_first_calls_send_each_script_once() {
 #[tokio::test]
 async fn many_lockers_that_reconnect_concurrently_do_not_multiply_their_attempts() {
     const LOCKERS: usize = 50;
+    let _turn = MANY_LOCKERS.lock().await;
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
     let mut guards = Vec::new();
@@ -107,7 +113,8 @@ async fn p13_hanging_servers_do_not_block_a_second_connection_attempt_to_others(
 
 #[tokio::test]
 async fn p13_many_lockers_on_a_hanging_server_do_not_cost_a_lease_on_another() {
-    const LOCKERS: usize = 100;
+    const LOCKERS: usize = 40;
+    let _turn = MANY_LOCKERS.lock().await;
     let server = Server::start();
     let hanging = Proxy::in_front_of(server.port);
     let builder = Locker::builder().command_timeout(DEADLINE);
@@ -122,9 +129,9 @@ async fn p13_many_lockers_on_a_hanging_server_do_not_cost_a_lease_on_another() {
     eventually("all reconnect", || hanging.accepted() >= before + LOCKERS).await;
 
     // Use several servers, because a single locker could get an extra attempt by luck.
-    let survives = async |proxy: &Proxy| {
+    let survives = |(proxy, builder): (Proxy, Builder)| async move {
         let ttl = Duration::from_secs(3);
-        let locker = builder.clone().connect(proxy.url()).await.unwrap();
+        let locker = builder.connect(proxy.url()).await.unwrap();
         let guard = locker.mutex(unique_key()).ttl(ttl).lock().await.unwrap();
         proxy.hold_connection(proxy.accepted());
         proxy.cut();
@@ -132,8 +139,8 @@ async fn p13_many_lockers_on_a_hanging_server_do_not_cost_a_lease_on_another() {
         assert!(proxy.waiting() > 0, "the first attempt did not hang");
         lost.is_err()
     };
-    let proxies = [(); 4].map(|()| Proxy::in_front_of(server.port));
-    let survived = join_all(proxies.iter().map(survives)).await;
+    let cases = (0..4).map(|_| (Proxy::in_front_of(server.port), builder.clone()));
+    let survived = join_all(cases.map(survives)).await;
     hanging.pass();
     assert_eq!(survived, [true; 4], "P13");
 }
