@@ -3,16 +3,8 @@
 use std::time::{Duration, Instant};
 
 use redlease::{Error, LockGuard, Locker};
-use testkit::{Cluster, ClusterOptions, DEADLINE, Server, eventually, key_in, slot_of, unique_key};
+use testkit::{Cluster, DEADLINE, Server, eventually, key_in, slot_of, unique_key};
 use tokio::time::timeout;
-
-/// Starts three masters without replicas.
-fn three_masters() -> Cluster {
-    Cluster::with(&ClusterOptions {
-        replicas: 0,
-        ..ClusterOptions::default()
-    })
-}
 
 async fn locker(cluster: &Cluster) -> Locker {
     let locker = Locker::cluster(cluster.urls()).await;
@@ -31,7 +23,7 @@ fn source_of(error: &Error) -> String {
 
 #[tokio::test]
 async fn each_lock_is_on_the_server_of_its_slot() {
-    let cluster = three_masters();
+    let cluster = Cluster::three_masters();
     let locker = Locker::cluster(&cluster.urls()[..1]).await.unwrap();
     for master in 0..3 {
         let key = cluster.key_at(master);
@@ -45,7 +37,7 @@ async fn each_lock_is_on_the_server_of_its_slot() {
 /// Braces form a hash tag, which determines the slot of a key.
 #[tokio::test]
 async fn keys_with_braces_are_locked_refused_and_handed_over() {
-    let cluster = three_masters();
+    let cluster = Cluster::three_masters();
     let (one, other) = (locker(&cluster).await, locker(&cluster).await);
     for form in [
         "{}x", "a}b", "}", "{", "x}{y", "{a}b", "a{b", "{{}}", "{}{a}", "}}}", "e}é", "a{b}{c}",
@@ -76,7 +68,7 @@ fn queued(master: &Server, key: &str) -> usize {
 
 #[tokio::test]
 async fn the_blocking_api_reaches_a_cluster() {
-    let cluster = three_masters();
+    let cluster = Cluster::three_masters();
     let urls = cluster.urls();
     tokio::task::spawn_blocking(move || {
         let locker = redlease::blocking::Locker::cluster(urls).unwrap();
@@ -89,7 +81,7 @@ async fn the_blocking_api_reaches_a_cluster() {
 
 #[tokio::test]
 async fn a_lazy_locker_connects_on_first_use() {
-    let cluster = three_masters();
+    let cluster = Cluster::three_masters();
     let locker = Locker::builder().cluster_lazily(cluster.urls()).unwrap();
     let guard = locker.mutex(unique_key()).lock().await.unwrap();
     guard.unlock().await.unwrap();
@@ -97,7 +89,7 @@ async fn a_lazy_locker_connects_on_first_use() {
 
 #[tokio::test]
 async fn an_unreachable_seed_is_skipped() {
-    let cluster = three_masters();
+    let cluster = Cluster::three_masters();
     let gone = {
         let server = Server::start();
         server.url()
@@ -144,7 +136,7 @@ async fn connecting_without_a_reachable_seed_is_unavailable() {
 /// The requests and the notification of a handover all stay on the node that owns the key.
 #[tokio::test]
 async fn a_hand_over_sends_a_message_to_one_server_only() {
-    let cluster = three_masters();
+    let cluster = Cluster::three_masters();
     let known: Vec<redis::Value> = cluster.nodes[0].command(&["COMMAND", "INFO", "spublish"]);
     if known == [redis::Value::Nil] {
         return testkit::report_skip("the server has no sharded channels");
@@ -211,7 +203,7 @@ async fn renewed_beyond(guards: &[LockGuard], moment: Instant) {
 /// of them until the migration has finished.
 #[tokio::test]
 async fn p13_no_shared_lock_is_lost_while_its_slot_moves() {
-    let cluster = three_masters();
+    let cluster = Cluster::three_masters();
     let locker = locker(&cluster).await;
     let ttl = Duration::from_secs(3);
     let slot = slot_of(&cluster.key_at(0));
@@ -257,7 +249,7 @@ async fn p13_no_shared_lock_is_lost_while_its_slot_moves() {
 /// Holds 100 guards, and pauses after each step of the migration until all have been renewed.
 #[tokio::test]
 async fn p13_no_guard_is_lost_while_its_slot_moves() {
-    let cluster = three_masters();
+    let cluster = Cluster::three_masters();
     let locker = locker(&cluster).await;
     let ttl = Duration::from_secs(3);
     let slot = slot_of(&cluster.key_at(0));

@@ -24,11 +24,11 @@ fn with_replicas(full_coverage: bool) -> Cluster {
     })
 }
 
-fn three_masters() -> Cluster {
+/// Starts three masters that keep serving their own slots while another master is down.
+fn without_replicas() -> Cluster {
     Cluster::with(&ClusterOptions {
-        replicas: 0,
         full_coverage: false,
-        ..ClusterOptions::default()
+        ..ClusterOptions::three_masters()
     })
 }
 
@@ -113,7 +113,7 @@ impl Cycles {
 /// Uses `redis-cli --cluster reshard`, as an operator would.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn p13_no_guard_is_lost_by_a_reshard() {
-    let cluster = three_masters();
+    let cluster = without_replicas();
     let locker = locker(&cluster).await;
     let ttl = Duration::from_secs(3);
     let guards = guards_at(&cluster, &locker, 0, 100, ttl).await;
@@ -131,7 +131,7 @@ async fn p13_no_guard_is_lost_by_a_reshard() {
 /// Resharding tools move a node's lowest slots first, one at a time.
 #[tokio::test]
 async fn a_reshard_keeps_the_connections_to_its_source_open() {
-    let cluster = three_masters();
+    let cluster = without_replicas();
     let locker = locker(&cluster).await;
     let source = &cluster.nodes[0];
     let subscribers = || {
@@ -162,7 +162,7 @@ async fn a_reshard_keeps_the_connections_to_its_source_open() {
 /// Valkey 9 and later can migrate a slot with all of its keys atomically.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_guard_is_lost_by_an_atomic_slot_migration() {
-    let cluster = three_masters();
+    let cluster = without_replicas();
     let known = ["COMMAND", "INFO", "CLUSTER|MIGRATESLOTS"];
     let known: Vec<redis::Value> = cluster.nodes[0].command(&known);
     if known == [redis::Value::Nil] {
@@ -259,7 +259,7 @@ async fn a_master_crash_loses_no_guard_whose_ttl_outlasts_the_election() {
 /// request.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_hung_shard_delays_no_other() {
-    let cluster = three_masters();
+    let cluster = without_replicas();
     let locker = locker(&cluster).await;
     let ttl = Duration::from_secs(5);
     let (hung, elsewhere) = (
@@ -317,7 +317,7 @@ async fn a_hung_master_fails_over_after_idle_connections_to_the_others_closed() 
 /// A locker that is created while one of three nodes hangs can use the other two.
 #[tokio::test]
 async fn a_hung_shard_does_not_prevent_connecting() {
-    let cluster = three_masters();
+    let cluster = without_replicas();
     let key = cluster.key_at(1);
     cluster.nodes[0].freeze();
     let mut connecting = JoinSet::new();
@@ -357,7 +357,7 @@ async fn a_call_blocked_on_a_hung_master_continues_on_the_new_master() {
 /// After the connection to one of three nodes is lost, only the leases on that node are checked.
 #[tokio::test]
 async fn a_lost_connection_triggers_checks_of_its_own_leases_only() {
-    let cluster = three_masters();
+    let cluster = without_replicas();
     let locker = locker(&cluster).await;
     let ttl = Duration::from_secs(60);
     let scripts = |node: usize| cluster.nodes[node].calls("evalsha");
@@ -385,7 +385,7 @@ async fn a_lost_connection_triggers_checks_of_its_own_leases_only() {
 /// flight, some for keys that were just stolen. Only those guards must be reported as lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn p13_replies_out_of_sync_reach_no_caller() {
-    let cluster = three_masters();
+    let cluster = without_replicas();
     let locker = locker(&cluster).await;
     let (from, to) = (&cluster.nodes[0], &cluster.nodes[2]);
     let slots = cluster.slots_of(0);
@@ -458,7 +458,7 @@ async fn renew_all(guards: impl Iterator<Item = &LockGuard>) {
 /// A slot without a master counts as an outage.
 #[tokio::test]
 async fn an_unassigned_slot_is_unavailable_until_it_is_assigned() {
-    let cluster = three_masters();
+    let cluster = without_replicas();
     let locker = locker(&cluster).await;
     let slot = cluster.slots_of(0)[7];
     let words = slot.to_string();

@@ -255,16 +255,9 @@ async fn a_cluster_is_listed_whole_or_not_at_all() {
     );
 }
 
-fn cluster_of_masters() -> Cluster {
-    Cluster::with(&ClusterOptions {
-        replicas: 0,
-        ..ClusterOptions::default()
-    })
-}
-
 #[tokio::test]
 async fn an_open_slot_is_named_in_the_error_and_its_leftover_key_is_ignored() {
-    let cluster = cluster_of_masters();
+    let cluster = Cluster::three_masters();
     let locker = Locker::cluster(cluster.urls()).await.unwrap();
     let (held, stray) = (cluster.key_at(2), cluster.key_at(1));
     let _guard = hold(&locker, &held).await;

@@ -178,13 +178,6 @@ async fn a_large_pipeline_runs_in_one_commit() {
     assert_eq!((added, megabytes), (members.len(), 8 << 20));
 }
 
-fn three_masters() -> Cluster {
-    Cluster::with(&ClusterOptions {
-        replicas: 0,
-        ..ClusterOptions::default()
-    })
-}
-
 /// Returns the reason why an invalid pipeline is rejected before any of it runs.
 async fn problem(guard: &LockGuard, pipeline: &Pipeline) -> String {
     match guard.commit::<()>(pipeline).await {
@@ -316,7 +309,7 @@ async fn a_commit_needs_the_permissions_that_its_pipeline_needs() {
 
 #[tokio::test]
 async fn a_commit_on_a_cluster_needs_permission_for_command_getkeys() {
-    let cluster = three_masters();
+    let cluster = Cluster::three_masters();
     let server = &cluster.nodes[cluster.master_of(KEY)];
     let mut words = rule_with("A server of a cluster");
     words.extend(additions("Commits"));
@@ -374,7 +367,7 @@ async fn a_commit_is_one_request() {
 
 #[tokio::test]
 async fn a_commit_on_a_cluster_only_accepts_keys_in_the_slot_of_the_lock() {
-    let cluster = three_masters();
+    let cluster = Cluster::three_masters();
     let locker = Locker::cluster(cluster.urls()).await.unwrap();
     let lock = cluster.key_at(0);
     let node = &cluster.nodes[0];
@@ -423,7 +416,7 @@ async fn a_commit_on_a_cluster_only_accepts_keys_in_the_slot_of_the_lock() {
 
 #[tokio::test]
 async fn a_commit_follows_a_slot_that_moves() {
-    let cluster = three_masters();
+    let cluster = Cluster::three_masters();
     let locker = Locker::cluster(cluster.urls()).await.unwrap();
     let lock = cluster.key_at(0);
     let guard = locker.mutex(&lock).ttl(TTL).lock().await.unwrap();
@@ -438,7 +431,7 @@ async fn a_commit_follows_a_slot_that_moves() {
 
 #[tokio::test]
 async fn a_commit_waits_for_a_slot_that_is_moving() {
-    let cluster = three_masters();
+    let cluster = Cluster::three_masters();
     let builder = Locker::builder().command_timeout(DEADLINE);
     let locker = builder.cluster(cluster.urls()).await.unwrap();
     let lock = cluster.key_at(0);

@@ -31,13 +31,6 @@ async fn until_free(server: &Server, keys: &[String]) {
     eventually("all keys are free", all_are_free).await;
 }
 
-fn three_masters() -> Cluster {
-    Cluster::with(&ClusterOptions {
-        replicas: 0,
-        ..ClusterOptions::default()
-    })
-}
-
 /// The deployment that a test runs on, from which it can create independent lockers.
 enum Store {
     One(Server),
@@ -79,7 +72,7 @@ impl Store {
 /// three slots, and once with all of them in the same slot.
 fn stores() -> impl Iterator<Item = (Store, [String; 3])> {
     let in_three_slots = || {
-        let cluster = three_masters();
+        let cluster = Cluster::three_masters();
         let mut keys = [0, 1, 2].map(|master| cluster.key_at(master));
         keys.sort();
         (Store::Cluster(cluster), keys)
@@ -87,7 +80,7 @@ fn stores() -> impl Iterator<Item = (Store, [String; 3])> {
     let in_one_slot = || {
         let tag = unique_key();
         let keys = ["a", "b", "c"].map(|name| format!("{{{tag}}}{name}"));
-        (Store::Cluster(three_masters()), keys)
+        (Store::Cluster(Cluster::three_masters()), keys)
     };
     (0..4).map(move |number| match number {
         0 => (Store::One(Server::start()), keys()),
@@ -100,7 +93,7 @@ fn stores() -> impl Iterator<Item = (Store, [String; 3])> {
 #[tokio::test]
 async fn an_uncontended_cycle_of_eight_keys_is_two_requests() {
     const CYCLES: u64 = 50;
-    let (server, cluster) = (Server::start(), three_masters());
+    let (server, cluster) = (Server::start(), Cluster::three_masters());
     let in_one_slot: [String; 8] = keys::<8>().map(|key| format!("{{tag}}{key}"));
     let at = &cluster.nodes[cluster.master_of("{tag}")];
     for (locker, keys, server) in [

@@ -38,6 +38,16 @@ pub struct ClusterOptions {
     pub launch: Launch,
 }
 
+impl ClusterOptions {
+    /// Returns the default options, but without replicas.
+    pub fn three_masters() -> Self {
+        Self {
+            replicas: 0,
+            ..Self::default()
+        }
+    }
+}
+
 impl Default for ClusterOptions {
     fn default() -> Self {
         Self {
@@ -63,6 +73,11 @@ impl Cluster {
     /// Starts 3 masters with one replica each, and waits until they serve all slots.
     pub fn start() -> Self {
         Self::with(&ClusterOptions::default())
+    }
+
+    /// Like [`Self::start`], but without replicas.
+    pub fn three_masters() -> Self {
+        Self::with(&ClusterOptions::three_masters())
     }
 
     /// Like [`Self::start`], but with the given options.

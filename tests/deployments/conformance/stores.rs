@@ -149,13 +149,13 @@ pub async fn quorum() -> Option<Backend> {
 }
 
 pub async fn cluster() -> Option<Backend> {
-    let cluster = CLUSTER.get(|| Some(Cluster::with(&three_masters())))?;
+    let cluster = CLUSTER.get(|| Some(Cluster::with(&without_node_failures())))?;
     let urls = cluster.urls();
     Backend::of(cluster, async || Locker::cluster(&urls).await).await
 }
 
 pub async fn cluster_resp2() -> Option<Backend> {
-    let cluster = CLUSTER.get(|| Some(Cluster::with(&three_masters())))?;
+    let cluster = CLUSTER.get(|| Some(Cluster::with(&without_node_failures())))?;
     let url = format!("redis+cluster://{}?protocol=resp2", hosts(&cluster.urls()));
     Backend::of(cluster, async || Locker::connect(&url).await).await
 }
@@ -168,7 +168,7 @@ pub async fn cluster_tls() -> Option<Backend> {
         let launch = Launch::with_tls(Tls::new(&authority, authority.server()))?;
         let cluster = Cluster::with(&ClusterOptions {
             launch,
-            ..three_masters()
+            ..without_node_failures()
         });
         Some((cluster, authority))
     })?;
@@ -228,11 +228,10 @@ fn trusting(root: &str) -> redlease::Builder {
 }
 
 /// Options for a cluster in which no case takes a node down.
-fn three_masters() -> ClusterOptions {
+fn without_node_failures() -> ClusterOptions {
     ClusterOptions {
-        replicas: 0,
         node_timeout: DEADLINE,
-        ..ClusterOptions::default()
+        ..ClusterOptions::three_masters()
     }
 }
 
