@@ -56,13 +56,19 @@ impl Subscriber for FaultySubscriber {
             let mut stalled = STALLED.lock();
             RESUME.wait_while_for(&mut stalled, |stalled| *stalled, DEADLINE);
         }
-        assert!(!lock.0.starts_with("panic"), "on purpose");
+        assert!(
+            !lock.0.starts_with("panic"),
+            "the subscriber panics on purpose"
+        );
     }
 
     fn new_span(&self, attributes: &Attributes<'_>) -> Id {
         let mut lock = LockField::default();
         attributes.record(&mut lock);
-        assert!(!lock.0.starts_with("no span"), "on purpose");
+        assert!(
+            !lock.0.starts_with("no span"),
+            "the subscriber panics on purpose"
+        );
         let mut spans = SPANS.lock();
         spans.push(lock.0);
         Id::from_u64(spans.len() as u64)
@@ -106,14 +112,15 @@ fn on_span_step(step: &'static str, id: &Id) {
     }
     if key.starts_with(step) {
         PANICS.lock().push(step);
-        panic!("on purpose");
+        panic!("the subscriber panics on purpose");
     }
 }
 
 fn subscribe() {
     static SUBSCRIBED: Once = Once::new();
     SUBSCRIBED.call_once(|| {
-        tracing::subscriber::set_global_default(FaultySubscriber).expect("the first")
+        tracing::subscriber::set_global_default(FaultySubscriber)
+            .expect("no other global subscriber should be set")
     });
 }
 
@@ -122,7 +129,10 @@ fn has_warning(key: &str) -> bool {
 }
 
 async fn until_warning(key: &str) {
-    eventually("the event", || has_warning(key)).await;
+    eventually("the subscriber receives a warning about the key", || {
+        has_warning(key)
+    })
+    .await;
 }
 
 /// Returns a key whose prefix tells the subscriber how to handle its events.
@@ -132,7 +142,9 @@ fn key(behaviour: &str) -> String {
 
 async fn hold(locker: &Locker, key: &str, ttl: Duration) -> LockGuard {
     let lock = locker.mutex(key).ttl(ttl);
-    within(DEADLINE, "the lock", lock.lock()).await.unwrap()
+    within(DEADLINE, "the free lock is acquired", lock.lock())
+        .await
+        .unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -144,24 +156,37 @@ async fn p4_a_stalled_subscriber_delays_neither_renewals_nor_the_lost_token() {
     let victim = hold(&locker, &stolen, TTL).await;
     let guard = hold(&locker, &key("quiet"), LEASE).await;
     let () = server.command(&["DEL", &stolen]);
-    within(DEADLINE, "the token", victim.lost().cancelled()).await;
+    within(
+        DEADLINE,
+        "the lost token fires after the key is deleted",
+        victim.lost().cancelled(),
+    )
+    .await;
     until_warning(&stolen).await;
     // Keep the subscriber stalled for longer than the lease lasts.
     tokio::time::sleep(LEASE * 2).await;
     assert!(!guard.is_lost(), "{:?}", guard.lost_reason());
     let next = hold(&locker, &stolen, TTL).await;
     drop(next);
-    eventually("the drop", || !server.exists(&stolen)).await;
+    eventually("the dropped guard's key is deleted", || {
+        !server.exists(&stolen)
+    })
+    .await;
     server.freeze();
     let late = tokio::task::spawn_blocking(move || {
-        eventually_blocking("the lease is over", || guard.is_lost());
+        eventually_blocking("the guard's lease expires", || guard.is_lost());
         let over = Instant::now();
-        eventually_blocking("the token", || guard.lost().is_cancelled());
+        eventually_blocking("the lost token fires after the lease expires", || {
+            guard.lost().is_cancelled()
+        });
         over.elapsed()
     });
     let late = done(late).await;
     server.thaw();
-    assert!(late < LEASE, "{late:?} late");
+    assert!(
+        late < LEASE,
+        "the lost token should fire promptly despite the stalled subscriber, but was {late:?} late"
+    );
     *STALLED.lock() = false;
     RESUME.notify_all();
 }
@@ -173,11 +198,18 @@ async fn p4_a_subscriber_that_stalls_in_a_span_blocks_only_that_call() {
     let locker = connect(&server).await;
     let guard = hold(&locker, &key("quiet"), LEASE).await;
     let stuck = wait_for(&locker.mutex(key("stuck")));
-    eventually("the call is stuck", || STUCK.lock().is_some()).await;
+    eventually("the subscriber has stalled in the call's span", || {
+        STUCK.lock().is_some()
+    })
+    .await;
     tokio::time::sleep(LEASE * 2).await;
     assert!(!guard.is_lost(), "{:?}", guard.lost_reason());
     drop(hold(&locker, &key("quiet"), LEASE).await);
-    assert_eq!(*STUCK.lock(), Some(true), "it is stuck still");
+    assert_eq!(
+        *STUCK.lock(),
+        Some(true),
+        "the subscriber should still be stalled in the span"
+    );
     *STUCK.lock() = Some(false);
     RESUME.notify_all();
     drop(done(stuck).await);
@@ -192,13 +224,21 @@ async fn p4_a_panicking_subscriber_does_not_affect_other_leases() {
     let victim = hold(&locker, &stolen, TTL).await;
     let guard = hold(&locker, &key("panic"), LEASE).await;
     let () = server.command(&["DEL", &stolen]);
-    within(DEADLINE, "the token", victim.lost().cancelled()).await;
+    within(
+        DEADLINE,
+        "the lost token fires after the key is deleted",
+        victim.lost().cancelled(),
+    )
+    .await;
     until_warning(&stolen).await;
     tokio::time::sleep(LEASE * 2).await;
     assert!(!guard.is_lost(), "{:?}", guard.lost_reason());
     let next = hold(&locker, &stolen, TTL).await;
     drop(next);
-    eventually("the drop", || !server.exists(&stolen)).await;
+    eventually("the dropped guard's key is deleted", || {
+        !server.exists(&stolen)
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -216,7 +256,10 @@ async fn p12_a_panicking_subscriber_does_not_make_drop_panic() {
         drop(guard);
     }
     until_warning(lock.key()).await;
-    eventually("the drop", || !server.exists(lock.key())).await;
+    eventually("the dropped guard's key is deleted", || {
+        !server.exists(lock.key())
+    })
+    .await;
     let guard = hold(&locker, &key("panic"), TTL).await;
     let () = server.command(&["SET", guard.key(), "thief"]);
     assert!(matches!(guard.renew().await, Err(Error::Lost(_))));
@@ -241,7 +284,10 @@ async fn p12_locks_keep_working_if_the_subscriber_panics_in_a_span() {
         let twin = blocking::Lock::from(lock.clone());
         let routine = move || twin.run_checked(|guard| guard.fencing_token());
         assert!(done(tokio::task::spawn_blocking(routine)).await.unwrap() > 0);
-        eventually("the drop", || !server.exists(lock.key())).await;
+        eventually("the dropped guard's key is deleted", || {
+            !server.exists(lock.key())
+        })
+        .await;
         assert!(step == "no span" || PANICS.lock().contains(&step), "{step}");
     }
 }
@@ -252,10 +298,15 @@ async fn p12_a_panicking_job_unwinds_and_releases_even_if_its_span_panics_too() 
     let server = Server::start();
     let lock = connect(&server).await.mutex(key("exit")).ttl(TTL);
     let run = lock.clone();
-    let task = tokio::spawn(async move { run.run(async |_| panic!("on purpose")).await });
-    let outcome: Result<Result<(), _>, _> = within(DEADLINE, "the task ends", task).await;
+    let task =
+        tokio::spawn(async move { run.run(async |_| panic!("the job panics on purpose")).await });
+    let outcome: Result<Result<(), _>, _> =
+        within(DEADLINE, "the panicking task finishes", task).await;
     assert!(outcome.unwrap_err().is_panic());
-    eventually("the drop", || !server.exists(lock.key())).await;
+    eventually("the dropped guard's key is deleted", || {
+        !server.exists(lock.key())
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -271,7 +322,10 @@ async fn close_releases_all_guards_even_if_the_subscriber_panics() {
     for guard in &guards {
         assert!(matches!(guard.lost_reason(), Some(LostReason::Closed)));
         assert!(guard.lost().is_cancelled());
-        assert!(!server.exists(guard.key()), "released");
+        assert!(
+            !server.exists(guard.key()),
+            "`close` must delete every guard's key"
+        );
     }
 }
 
@@ -288,7 +342,7 @@ impl PanickingWaker {
 
 impl Wake for PanickingWaker {
     fn wake(self: Arc<Self>) {
-        panic!("on purpose");
+        panic!("this waker panics on purpose");
     }
 }
 
@@ -305,11 +359,22 @@ async fn p4_a_panicking_waker_does_not_affect_other_guards_or_waiters() {
     let behind = wait_for(&locker.mutex(with_bad_waker.key()).ttl(TTL));
     let mut lost = Box::pin(with_bad_waker.lost().cancelled_owned());
     PanickingWaker::register_with(&mut lost);
-    within(DEADLINE, "the other token", other.lost().cancelled()).await;
-    eventually("its own", || with_bad_waker.lost().is_cancelled()).await;
+    within(
+        DEADLINE,
+        "the other guard's lost token fires",
+        other.lost().cancelled(),
+    )
+    .await;
+    eventually("the lost token with the panicking waker fires", || {
+        with_bad_waker.lost().is_cancelled()
+    })
+    .await;
     drop(lost);
     drop(with_bad_waker);
-    assert!(!done(behind).await.is_lost(), "the turn has gone on");
+    assert!(
+        !done(behind).await.is_lost(),
+        "the waiter behind the guard with the panicking waker should get a valid lease"
+    );
     held.renew().await.unwrap();
     drop(held);
     assert!(!done(waiter).await.is_lost());

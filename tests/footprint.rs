@@ -48,7 +48,7 @@ type Calls = BTreeMap<String, u64>;
 /// Returns how many times clients and scripts have called each command, excluding our own `INFO`.
 fn calls(connection: &mut Connection) -> Calls {
     let mut info = redis::cmd("INFO");
-    let stats: String = info.arg("commandstats").query(connection).expect("an INFO");
+    let stats: String = info.arg("commandstats").query(connection).unwrap();
     let lines = stats.lines().filter_map(|line| {
         let (name, rest) = line.strip_prefix("cmdstat_")?.split_once(":calls=")?;
         let count = rest.split(',').next()?.parse().ok()?;
@@ -111,7 +111,7 @@ async fn drop_runs_the_same_commands_as_unlock() {
         let acquired = calls(&mut counting);
         drop(guard);
         let is_released = || calls(&mut counting).get("del") != acquired.get("del");
-        eventually("the release has run", is_released).await;
+        eventually("the release has run on the server", is_released).await;
         let released = calls(&mut counting);
         // Make sure that the next attempt starts after the reply has arrived.
         cycle(&lock).await;
@@ -160,7 +160,10 @@ async fn a_quorum_cycle_runs_two_scripts_with_the_expected_commands_on_each_serv
             break;
         }
     }
-    assert!(!spent.is_empty(), "no cycle in time");
+    assert!(
+        !spent.is_empty(),
+        "at least one cycle should finish before the watchdog's first check"
+    );
     for pair in spent.chunks(2) {
         assert_eq!(pair[0], acquire_commands(&servers.0[0], QUORUM_ACQUIRE));
         assert_eq!(pair[1], RELEASE);
@@ -231,10 +234,13 @@ async fn calls_after_all_replies(servers: &mut [Connection], before: &[Calls]) -
 /// Returns the number of socket reads that the server has processed.
 fn reads(connection: &mut Connection) -> u64 {
     let mut info = redis::cmd("INFO");
-    let stats: String = info.arg("stats").query(connection).expect("an INFO");
+    let stats: String = info.arg("stats").query(connection).unwrap();
     let mut lines = stats.lines();
     let count = lines.find_map(|line| line.strip_prefix("total_reads_processed:"));
-    count.expect("a figure").parse().expect("a number")
+    count
+        .expect("INFO should report `total_reads_processed`")
+        .parse()
+        .unwrap()
 }
 
 #[test]
@@ -270,7 +276,7 @@ fn concurrent_requests_share_socket_writes() {
     let reads = reads(&mut counting) - before;
     assert!(
         reads * 24 < requests as u64,
-        "{reads} reads of {requests} requests"
+        "expected more than 24 requests per socket read, got {requests} in {reads} reads"
     );
 }
 
@@ -299,7 +305,7 @@ fn a_cycle_stays_within_its_allocation_budget() {
     let runtime = runtime();
     let locker = runtime.block_on(Locker::connect(server.url())).unwrap();
     let count = allocations_of_a_cycle(&runtime, &locker.mutex(unique_key()));
-    assert!(count <= 24, "{count} allocations");
+    assert!(count <= 24, "expected at most 24 allocations, got {count}");
 }
 
 /// Counts allocations on the caller's thread, which has to pass the release to the watchdog.
@@ -313,7 +319,10 @@ fn dropping_a_guard_stays_within_its_allocation_budget() {
     let guards: Vec<_> = (0..GUARDS).map(hold).collect();
     let count = allocation_counter::measure(|| drop(guards)).count_total;
     // In the worst case, every drop spawns the task that sends releases.
-    assert!(count <= 2 * GUARDS, "{count} allocations");
+    assert!(
+        count <= 2 * GUARDS,
+        "expected at most 2 allocations per drop, got {count} for {GUARDS} guards"
+    );
 }
 
 #[test]
@@ -322,18 +331,21 @@ fn a_quorum_cycle_stays_within_its_allocation_budget() {
     let runtime = runtime();
     let locker = runtime.block_on(Locker::quorum(servers.urls())).unwrap();
     let count = allocations_of_a_cycle(&runtime, &locker.mutex(unique_key()));
-    assert!(count <= 90, "{count} allocations");
+    assert!(count <= 90, "expected at most 90 allocations, got {count}");
 }
 
 #[test]
 fn an_in_memory_cycle_stays_within_its_allocation_budget() {
     let runtime = runtime();
     let count = allocations_of_a_cycle(&runtime, &Locker::in_memory().mutex(unique_key()));
-    assert!(count <= 8, "{count} allocations");
+    assert!(count <= 8, "expected at most 8 allocations, got {count}");
 }
 
 #[test]
 fn the_lock_future_stays_within_its_size_budget() {
     let size = size_of_val(&Locker::in_memory().mutex("k").lock());
-    assert!(size <= 1_700, "{size} bytes");
+    assert!(
+        size <= 1_700,
+        "expected the future to be at most 1,700 bytes, got {size}"
+    );
 }

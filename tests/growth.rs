@@ -34,7 +34,9 @@ fn keys() -> usize {
         100_000
     };
     let given = std::env::var("REDLEASE_KEYS").ok();
-    given.map_or(default, |keys| keys.parse().expect("a number of keys"))
+    given.map_or(default, |keys| {
+        keys.parse().expect("REDLEASE_KEYS should be a number")
+    })
 }
 
 /// Returns the memory usage of this process in bytes, if the system reports it.
@@ -66,7 +68,9 @@ async fn lock_each(locker: &Locker, name: &str, count: usize) {
         })
         .collect();
     for task in tasks {
-        within(60 * DEADLINE, "the task ends", task).await.unwrap();
+        within(60 * DEADLINE, "the spawned task finishes", task)
+            .await
+            .unwrap();
     }
 }
 
@@ -86,7 +90,11 @@ async fn distinct_keys_leave_only_expiring_counters_and_leak_no_memory() {
     }
     locker.close(DEADLINE).await.unwrap();
     let size: usize = server.command(&["DBSIZE"]);
-    assert_eq!(size, PARTS * part, "a counter for each, and nothing else");
+    assert_eq!(
+        size,
+        PARTS * part,
+        "Redis should hold one fencing counter per lock, and nothing else"
+    );
     let fences: Vec<String> = server.command(&["KEYS", "*:fence"]);
     assert_eq!(fences.len(), size);
     let keyspace: String = server.command(&["INFO", "keyspace"]);
@@ -98,7 +106,10 @@ async fn distinct_keys_leave_only_expiring_counters_and_leak_no_memory() {
     } else {
         least_growth
     };
-    assert!(grown < 48 * part as u64, "{grown} bytes for {part} keys");
+    assert!(
+        grown < 48 * part as u64,
+        "memory should grow by less than 48 bytes per key, but grew by {grown} for {part} keys"
+    );
 }
 
 type NewLock = fn(&Locker, &str) -> Lock;
@@ -137,7 +148,9 @@ async fn relocking_a_key_with_many_holders_scales_linearly() {
                     drop(guard);
                     match number % 2 {
                         0 => lock.lock().await.unwrap(),
-                        _ => lock.try_lock().await.unwrap().expect("there is room"),
+                        _ => lock.try_lock().await.unwrap().expect(
+                            "`try_lock` should succeed right after this task dropped its own guard",
+                        ),
                     }
                 })
             });

@@ -15,15 +15,17 @@ pub fn child_process(module: &str) -> Command {
         Some((_program, module)) => format!("{module}::child"),
         None => "child".to_owned(),
     };
-    let this = || Command::new(std::env::current_exe().expect("the path of this program"));
+    let this = || Command::new(std::env::current_exe().unwrap());
     let listed = this()
         .args(["--list", "--ignored", "--exact", &test])
         .output();
-    let listed = listed.expect("this program runs").stdout;
+    let listed = listed
+        .expect("failed to start the test binary as a child process")
+        .stdout;
     let listed = String::from_utf8_lossy(&listed);
     assert!(
         listed.contains(&format!("{test}: test\n")),
-        "no {test}: {listed}"
+        "the test binary should have an ignored test named {test}, but lists: {listed}"
     );
     let mut child = this();
     child.args(["--ignored", "--exact", &test]);

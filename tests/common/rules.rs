@@ -36,9 +36,15 @@ pub fn additions(purpose: &str) -> Vec<String> {
 
 /// Returns the words in the first text block under a heading.
 fn block_under(heading: &str) -> Vec<String> {
-    let (_, section) = PAGE.split_once(&format!("\n{heading}\n")).expect(heading);
-    let (_, block) = section.split_once("```text\n").expect("a rule");
-    let (words, _) = block.split_once("```").expect("the end of the rule");
+    let (_, section) = PAGE
+        .split_once(&format!("\n{heading}\n"))
+        .unwrap_or_else(|| panic!("the guide should have the heading {heading:?}"));
+    let (_, block) = section
+        .split_once("```text\n")
+        .expect("the guide should have a text block with an ACL rule under the heading");
+    let (words, _) = block
+        .split_once("```")
+        .expect("the guide's text block with the ACL rule should be closed");
     words.split_whitespace().map(str::to_owned).collect()
 }
 
@@ -46,7 +52,9 @@ fn block_under(heading: &str) -> Vec<String> {
 fn cell(purpose: &str, column: usize) -> Vec<String> {
     let start = format!("| {} |", purpose.to_lowercase());
     let row = PAGE.lines().find(|line| line.starts_with(&start));
-    let cell = row.expect(purpose).split(" |").nth(column).expect("a cell");
+    let row =
+        row.unwrap_or_else(|| panic!("the guide's ACL table should have a row for {purpose:?}"));
+    let cell = row.split(" |").nth(column).unwrap();
     let code = cell.split('`').nth(1).unwrap_or_default();
     let words = code.split_whitespace();
     words.map(|word| word.replace("\\|", "|")).collect()
@@ -112,5 +120,8 @@ pub fn is_before_redis_7(server: &Server) -> bool {
 /// Returns the server's message for an error that retrying cannot fix.
 pub fn refusal_cause(error: &Error) -> String {
     assert!(matches!(error, Error::Refused { .. }), "{error:?}");
-    error.source().expect("a cause").to_string()
+    error
+        .source()
+        .expect("the error should have a source")
+        .to_string()
 }

@@ -36,7 +36,10 @@ where
             Err(error @ Error::Unavailable { .. }) => count_repetition(&error),
             outcome => {
                 ANSWERED.fetch_add(1, Ordering::Relaxed);
-                assert!(began.elapsed() >= limit, "it ended before its limit");
+                assert!(
+                    began.elapsed() >= limit,
+                    "the call must not return before its wait limit has elapsed"
+                );
                 return outcome;
             }
         }
@@ -49,7 +52,7 @@ pub fn retry_if_unavailable_blocking<T>(
     wait: impl Fn() -> Result<T, Error>,
 ) -> Result<T, Error> {
     let outcome = retry_if_unavailable(limit, || std::future::ready(wait())).now_or_never();
-    outcome.expect("a blocking wait is never pending")
+    outcome.expect("a future that wraps a blocking wait should be ready immediately")
 }
 
 /// Retries a whole test case whose wait cannot be retried on its own. One of three runs must get
@@ -70,7 +73,8 @@ fn count_repetition(error: &Error) {
     let answered = ANSWERED.load(Ordering::Relaxed);
     assert!(
         count <= FREE_REPETITIONS + answered / WAITS_PER_REPETITION,
-        "P13: in this program, {count} waits were unavailable and {answered} were answered: {error:?}"
+        "P13: too many waits failed with `Unavailable` in this test binary ({count} failed, \
+         {answered} were answered): {error:?}"
     );
     report_retry("a wait was unavailable");
 }

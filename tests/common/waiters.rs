@@ -54,14 +54,16 @@ pub async fn queue(server: &Server, lock: &Lock, place: u64) -> JoinHandle<LockG
 
 /// Returns the output of a task, or panics if it does not finish.
 pub async fn done<T>(task: impl Future<Output = Result<T, tokio::task::JoinError>>) -> T {
-    within(DEADLINE, "the task ends", task).await.unwrap()
+    within(DEADLINE, "the spawned task finishes", task)
+        .await
+        .unwrap()
 }
 
 /// Returns the output of a future, or panics if it takes longer than `limit`.
 pub async fn within<T>(limit: Duration, what: &str, future: impl Future<Output = T>) -> T {
     match timeout(limit, future).await {
         Ok(output) => output,
-        Err(_) => panic!("not within {limit:?}: {what}"),
+        Err(_) => panic!("timed out after {limit:?} waiting until: {what}"),
     }
 }
 
@@ -71,7 +73,7 @@ pub fn queued(server: &Server, key: &str) -> u64 {
 }
 
 pub async fn until_queued(server: &Server, key: &str, count: u64) {
-    let what = format!("{count} wait for {key} in Redis");
+    let what = format!("the queue for {key} in Redis has {count} waiters");
     eventually(&what, || queued(server, key) == count).await;
 }
 
@@ -90,7 +92,10 @@ pub fn tracked(server: &Server) -> u64 {
 /// Polls a future once, and panics if it is ready.
 pub fn poll_pending<F: Future>(future: &mut Pin<Box<F>>) {
     let mut context = Context::from_waker(Waker::noop());
-    assert!(future.as_mut().poll(&mut context).is_pending(), "it waits");
+    assert!(
+        future.as_mut().poll(&mut context).is_pending(),
+        "the future should still be pending"
+    );
 }
 
 /// Polls one call for the first time after the task has exhausted its tokio coop budget, and then
@@ -108,21 +113,21 @@ pub async fn assert_call_without_budget_keeps_its_place(lock: &Lock) {
     drop(holder);
     tokio::select! {
         guard = first => drop(guard.unwrap()),
-        _ = second => panic!("overtaken: {lock:?}"),
+        _ = second => panic!("the second call must not get the lock before the first: {lock:?}"),
     }
 }
 
 /// Waits until only fencing counters are left on the server, and returns how many there are.
 pub async fn until_only_fences_are_left(server: &Server) -> usize {
     let mut left: Vec<String> = Vec::new();
-    eventually("only fencing counters are left", || {
+    eventually("only fencing counters are left in Redis", || {
         left = server.command(&["KEYS", "*"]);
         left.iter().all(|key| key.ends_with(":fence"))
     })
     .await;
     for key in &left {
         let ttl: i64 = server.command(&["PTTL", key]);
-        assert!(ttl > 0, "{key} expires");
+        assert!(ttl > 0, "the fencing counter {key} must have a TTL");
     }
     left.len()
 }

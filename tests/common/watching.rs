@@ -25,7 +25,12 @@ pub async fn until_owner(watch: &mut Watch, owner: Option<&str>) -> Holders {
             }
         }
     };
-    within(DEADLINE, &format!("the owner is {owner:?}"), changes).await
+    within(
+        DEADLINE,
+        &format!("the watch reports the owner {owner:?}"),
+        changes,
+    )
+    .await
 }
 
 /// The times that a watch took to notice several changes of the same kind.
@@ -47,6 +52,9 @@ impl Delays {
     /// machine, but a watch that falls back on its periodic check takes nearly 3 s every time.
     pub fn assert_prompt(&self, what: &str) {
         let late = self.0.iter().filter(|delay| delay.as_secs() >= 1);
-        assert!(2 * late.count() <= self.0.len(), "{what}: {self:?}");
+        assert!(
+            2 * late.count() <= self.0.len(),
+            "at least half of the changes should be noticed within a second ({what}): {self:?}"
+        );
     }
 }

@@ -34,7 +34,10 @@ fn unreleased(locker: &Locker) -> usize {
     let is_taken = |number: &usize| {
         let lock = locker.mutex(dropped_key(*number));
         let holder = tokio::task::unconstrained(lock.holder()).now_or_never();
-        holder.expect("memory replies at once").unwrap().is_some()
+        holder
+            .expect("the in-memory store should reply without yielding")
+            .unwrap()
+            .is_some()
     };
     (0..DROPPED).filter(is_taken).count()
 }

@@ -44,8 +44,13 @@ async fn p6_p8_adopting_gives_the_lock_a_new_value_and_a_larger_fencing_token() 
         guard.lost(),
     );
     let lease = guard.into_lease().await.unwrap();
-    let between = server.get(lock.key()).expect("it is taken");
-    assert_ne!(between, value, "nothing of the old guard reaches it");
+    let between = server
+        .get(lock.key())
+        .expect("the key should still exist after `into_lease`");
+    assert_ne!(
+        between, value,
+        "`into_lease` must replace the old guard's value in Redis"
+    );
     for locker in [&giver, &adopter] {
         let try_lock = locker.mutex(lock.key()).try_lock().await.unwrap();
         assert!(try_lock.is_none());
@@ -54,14 +59,16 @@ async fn p6_p8_adopting_gives_the_lock_a_new_value_and_a_larger_fencing_token() 
     let guard = adopter.adopt(&lease).await.unwrap();
     assert_eq!(guard.key(), lock.key());
     assert!(guard.fencing_token() > token);
-    let value = server.get(lock.key()).expect("it is taken");
+    let value = server
+        .get(lock.key())
+        .expect("the key should still exist after `adopt`");
     assert_eq!(value, guard.value());
-    assert_ne!(
-        value, between,
-        "who knows the lease cannot reach it, either"
-    );
+    assert_ne!(value, between, "`adopt` must give the key a new value");
     guard.renew().await.unwrap();
-    assert!(!lost.is_cancelled(), "it was given away, not lost");
+    assert!(
+        !lost.is_cancelled(),
+        "transferring the lease must not cancel the old guard's lost token"
+    );
     guard.unlock().await.unwrap();
     assert!(!server.exists(lock.key()));
 }
@@ -88,8 +95,10 @@ async fn only_one_of_several_adopters_gets_the_lease() {
             refused => assert_eq!(reason(refused), LostReason::Stolen),
         }
     }
-    let guard = guards.pop().expect("one has it");
-    assert!(guards.is_empty(), "P1");
+    let guard = guards
+        .pop()
+        .expect("one of the adopters should get the lease");
+    assert!(guards.is_empty(), "P1: only one adopter may get the lease");
     assert!(!guard.is_lost());
     guard.unlock().await.unwrap();
     let refused = giver.adopt(&lease).await;
@@ -104,7 +113,10 @@ async fn p9_an_unadopted_lease_expires_after_its_ttl() {
     let short = Duration::from_millis(300);
     let lock = giver.mutex(unique_key()).ttl(short);
     let lease = lock.lock().await.unwrap().into_lease().await.unwrap();
-    eventually("it is free", || !server.exists(lock.key())).await;
+    eventually("the key of the unadopted lease expires", || {
+        !server.exists(lock.key())
+    })
+    .await;
     assert_eq!(reason(other.adopt(&lease).await), LostReason::Removed);
 
     let lease = lock.lock().await.unwrap().into_lease().await.unwrap();
@@ -179,7 +191,7 @@ async fn waiters_keep_waiting_during_a_transfer_and_are_served_in_order() {
     let last = wait_for(&giver.mutex(&key).ttl(TTL));
     let lease = guard.into_lease().await.unwrap();
     until_queued(&server, &key, 3).await;
-    let guard = within(DEADLINE, "it is adopted", adopter.adopt(&lease)).await;
+    let guard = within(DEADLINE, "`adopt` returns", adopter.adopt(&lease)).await;
     let mut tokens = vec![token, guard.as_ref().unwrap().fencing_token()];
     assert!(!first.is_finished() && !second.is_finished() && !last.is_finished());
     guard.unwrap().unlock().await.unwrap();
@@ -242,10 +254,13 @@ async fn a_truncated_lease_is_reported_as_damaged_not_lost() {
                 let message = invalid_message(locker.adopt(&lease[..length]).await);
                 assert!(
                     message.contains("damaged"),
-                    "{length} of {lease}: {message}"
+                    "the first {length} bytes of {lease} should be reported as damaged: {message}"
                 );
             }
-            let guard = locker.adopt(&lease).await.expect("the whole text");
+            let guard = locker
+                .adopt(&lease)
+                .await
+                .expect("the complete lease string should be adoptable");
             guard.unlock().await.unwrap();
         }
     }
@@ -258,7 +273,12 @@ async fn into_lease_fails_and_releases_for_multi_key_locks_and_quorums() {
     let both = locker.all([unique_key(), unique_key()]).ttl(TTL);
     let refused = both.lock().await.unwrap().into_lease().await;
     assert!(invalid_message(refused).contains("several keys"));
-    let free = within(DEADLINE, "they are free", both.lock()).await;
+    let free = within(
+        DEADLINE,
+        "the keys can be locked again after the failed `into_lease`",
+        both.lock(),
+    )
+    .await;
     drop(free.unwrap());
 
     let servers = Servers::start(3);
@@ -266,7 +286,15 @@ async fn into_lease_fails_and_releases_for_multi_key_locks_and_quorums() {
     let lock = quorum.mutex(unique_key()).ttl(TTL);
     let refused = lock.lock().await.unwrap().into_lease().await;
     assert!(invalid_message(refused).contains("quorum"));
-    drop(within(DEADLINE, "it is free", lock.lock()).await.unwrap());
+    drop(
+        within(
+            DEADLINE,
+            "the quorum lock can be acquired again after the failed `into_lease`",
+            lock.lock(),
+        )
+        .await
+        .unwrap(),
+    );
     let given = locker.mutex(unique_key()).lock().await.unwrap();
     let given = given.into_lease().await.unwrap();
     assert!(invalid_message(quorum.adopt(&given).await).contains("quorum"));
@@ -319,12 +347,22 @@ async fn p9_another_process_renews_an_adopted_lease_until_it_is_killed() {
         .env(LEASE, &lease)
         .stdout(Stdio::null())
         .spawn()
-        .expect("this program runs");
-    eventually("it has adopted", || server.exists("adopted")).await;
+        .expect("failed to start the test binary as a child process");
+    eventually("the child process has adopted the lease", || {
+        server.exists("adopted")
+    })
+    .await;
     assert_eq!(server.get(lock.key()), server.get("adopted"));
     tokio::time::sleep(ttl + ttl / 3).await;
-    assert_eq!(server.get(lock.key()), server.get("adopted"), "renewed");
+    assert_eq!(
+        server.get(lock.key()),
+        server.get("adopted"),
+        "the child process should keep renewing the adopted lease"
+    );
     child.kill().unwrap();
     child.wait().unwrap();
-    eventually("its ttl frees it", || !server.exists(lock.key())).await;
+    eventually("the key expires after the child process is killed", || {
+        !server.exists(lock.key())
+    })
+    .await;
 }

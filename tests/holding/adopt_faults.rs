@@ -24,7 +24,10 @@ async fn cut_and_wait_for_cleanup(server: &Server, proxy: &Proxy, locker: &Locke
     proxy.cut();
     let marker = locker.mutex(unique_key()).ttl(TTL);
     drop(marker.lock().await.unwrap());
-    eventually("it is released", || !server.exists(marker.key())).await;
+    eventually("the dropped guard's key is deleted", || {
+        !server.exists(marker.key())
+    })
+    .await;
     assert!(proxy.accepted() > before);
 }
 
@@ -41,18 +44,30 @@ async fn p6_a_late_renewal_does_not_extend_an_adopted_lock() {
     let lost = guard.lost();
     // This is the watchdog's connection, which it uses for renewals.
     proxy.hold_connection(1);
-    eventually("a renewal is held up", || proxy.waiting() > 0).await;
+    eventually("the proxy is holding back a renewal", || {
+        proxy.waiting() > 0
+    })
+    .await;
     let lease = guard.into_lease().await.unwrap();
     let guard = adopter.adopt(lease).await.unwrap();
     let () = server.command(&["PEXPIRE", lock.key(), "20000"]);
     let before = scripts(&server);
     proxy.resume_connection(1);
-    eventually("it has run", || scripts(&server) > before).await;
+    eventually("the delayed renewal has run on the server", || {
+        scripts(&server) > before
+    })
+    .await;
     giver.close(DEADLINE).await.unwrap();
     let pttl: u64 = server.command(&["PTTL", lock.key()]);
-    assert!(pttl <= 20_000, "it was extended by the giver");
+    assert!(
+        pttl <= 20_000,
+        "the old holder's late renewal must not extend the adopted lock"
+    );
     assert_eq!(server.get(lock.key()).as_deref(), Some(guard.value()));
-    assert!(!lost.is_cancelled(), "L4");
+    assert!(
+        !lost.is_cancelled(),
+        "L4: transferring the lease must not cancel the old guard's lost token"
+    );
 }
 
 #[tokio::test]
@@ -64,14 +79,17 @@ async fn p13_into_lease_and_adopt_survive_a_lost_reply() {
     let guard = lock.lock().await.unwrap();
     let token = guard.fencing_token();
     proxy.go_silent_after(lock.key());
-    let lease = within(DEADLINE, "it is given away", guard.into_lease()).await;
+    let lease = within(DEADLINE, "`into_lease` returns", guard.into_lease()).await;
     let lease = lease.unwrap();
     // The cleanups that follow the lost requests must not affect the lock.
     cut_and_wait_for_cleanup(&server, &proxy, &locker).await;
     proxy.go_silent_after(lock.key());
-    let guard = within(DEADLINE, "it is adopted", locker.adopt(&lease)).await;
+    let guard = within(DEADLINE, "`adopt` returns", locker.adopt(&lease)).await;
     let guard = guard.unwrap();
-    assert!(guard.fencing_token() > token, "P8");
+    assert!(
+        guard.fencing_token() > token,
+        "P8: adopting must increase the fencing token"
+    );
     cut_and_wait_for_cleanup(&server, &proxy, &locker).await;
     guard.renew().await.unwrap();
     assert!(matches!(other.adopt(&lease).await, Err(Error::Lost(_))));
@@ -87,11 +105,14 @@ async fn cleanup_after_a_lost_adopt_reply_does_not_cut_unlock_after_short() {
     let lock = giver.mutex(unique_key()).ttl(TTL);
     let lease = lock.lock().await.unwrap().into_lease().await.unwrap();
     proxy.go_silent_after(lock.key());
-    let guard = within(DEADLINE, "it is adopted", locker.adopt(&lease)).await;
+    let guard = within(DEADLINE, "`adopt` returns", locker.adopt(&lease)).await;
     guard.unwrap().unlock_after(TTL * 10).await.unwrap();
     let before = scripts(&server);
     proxy.cut();
-    eventually("it is sent again", || scripts(&server) > before).await;
+    eventually("the cleanup for the lost request is sent again", || {
+        scripts(&server) > before
+    })
+    .await;
     locker.close(DEADLINE).await.unwrap();
     let left: i64 = server.command(&["PTTL", lock.key()]);
     assert!(left > 100_000, "{left}");
@@ -116,7 +137,7 @@ async fn p10_a_cancelled_into_lease_or_adopt_leaves_no_key() {
             let mut giving = Box::pin(guard.into_lease());
             poll_pending(&mut giving);
             let is_done = || server.get(&key).is_some_and(|now| now != value);
-            let was_done = eventually("it was carried out", is_done);
+            let was_done = eventually("the server has run the `into_lease` request", is_done);
             tokio::select! {
                 given = &mut giving => panic!("{given:?}"),
                 () = was_done => {}
@@ -128,14 +149,20 @@ async fn p10_a_cancelled_into_lease_or_adopt_leaves_no_key() {
             proxy.go_silent_after(&key);
             let mut adopting = Box::pin(locker.adopt(lease));
             poll_pending(&mut adopting);
-            let was_done = eventually("it was carried out", || server.get(&key) != between);
+            let was_done = eventually("the server has run the `adopt` request", || {
+                server.get(&key) != between
+            });
             tokio::select! {
                 adopted = &mut adopting => panic!("{adopted:?}"),
                 () = was_done => {}
             }
             drop(adopting);
         }
-        eventually("it is free long before its ttl", is_free).await;
+        eventually(
+            "the cancelled call's key is deleted, long before its TTL",
+            is_free,
+        )
+        .await;
     }
 }
 
@@ -152,15 +179,22 @@ async fn a_cancelled_into_lease_does_not_cut_hold_at_least_short() {
     let mut giving = Box::pin(guard.into_lease());
     poll_pending(&mut giving);
     let is_done = || server.get(lock.key()).is_some_and(|now| now != value);
-    let was_done = eventually("it was carried out", is_done);
+    let was_done = eventually("the server has run the `into_lease` request", is_done);
     tokio::select! {
         given = &mut giving => panic!("{given:?}"),
         () = was_done => {}
     }
     drop(giving);
     let left = || -> i64 { server.command(&["PTTL", lock.key()]) };
-    eventually("it is given up", || left() > 200_000 || left() < 0).await;
-    assert!(left() > 200_000, "it is free");
+    eventually(
+        "the cancelled `into_lease` is followed by a release",
+        || left() > 200_000 || left() < 0,
+    )
+    .await;
+    assert!(
+        left() > 200_000,
+        "the key must be kept for the rest of `hold_at_least`"
+    );
 }
 
 #[tokio::test]
@@ -188,10 +222,13 @@ async fn adopt_retries_until_the_server_is_reachable_again() {
     proxy.refuse();
     let adopt = locker.adopt(&lease);
     let come_back = async {
-        eventually("connections are refused", || proxy.accepted() > before + 2).await;
+        eventually("the proxy has refused three connection attempts", || {
+            proxy.accepted() > before + 2
+        })
+        .await;
         proxy.pass();
     };
-    let (guard, ()) = within(DEADLINE, "it is adopted", async {
+    let (guard, ()) = within(DEADLINE, "`adopt` returns", async {
         tokio::join!(adopt, come_back)
     })
     .await;

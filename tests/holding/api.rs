@@ -38,7 +38,11 @@ async fn a_limit_too_long_for_the_clock_still_waits_for_the_lock() {
             .chain(durations_near_clock_overflow())
         {
             let lock = locker.mutex(unique_key());
-            let guard = lock.try_lock_for(limit).await.unwrap().expect("it is free");
+            let guard = lock
+                .try_lock_for(limit)
+                .await
+                .unwrap()
+                .expect("the lock should be free");
             let waiter = lock.clone();
             let waiter = tokio::spawn(async move { waiter.try_lock_for(limit).await });
             tokio::task::yield_now().await;
@@ -57,7 +61,10 @@ fn a_limit_too_long_for_the_clock_still_waits_in_the_blocking_api() {
         .chain(durations_near_clock_overflow())
     {
         let lock = locker.mutex(unique_key());
-        let guard = lock.try_lock_for(limit).unwrap().expect("it is free");
+        let guard = lock
+            .try_lock_for(limit)
+            .unwrap()
+            .expect("the lock should be free");
         let waiter = lock.clone();
         let waiter = std::thread::spawn(move || waiter.try_lock_for(limit));
         drop(guard);
@@ -92,7 +99,7 @@ async fn close_with_the_maximum_timeout_does_not_time_out() {
     assert!(closed.is_none(), "{closed:?}");
     server.thaw();
     tokio::time::resume();
-    within(DEADLINE, "closed", locker.close(Duration::MAX))
+    within(DEADLINE, "`close` returns", locker.close(Duration::MAX))
         .await
         .unwrap();
     assert!(!server.exists(&key));
@@ -110,8 +117,18 @@ async fn cancelling_a_lost_token_does_not_affect_other_tokens_or_the_guard() {
     assert!(!guard.is_lost());
     guard.run_until_lost(async {}).await.unwrap();
     assert!(lock.force_release().await.unwrap());
-    within(DEADLINE, "an earlier one", before.cancelled()).await;
-    within(DEADLINE, "a later one", after.cancelled()).await;
+    within(
+        DEADLINE,
+        "a lost token created before the `cancel` call fires",
+        before.cancelled(),
+    )
+    .await;
+    within(
+        DEADLINE,
+        "a lost token created after the `cancel` call fires",
+        after.cancelled(),
+    )
+    .await;
 }
 
 #[test]
@@ -195,7 +212,10 @@ async fn one_locker_serves_both_apis() {
     assert!(lock.try_lock().await.unwrap().is_none());
     let guard = redlease::LockGuard::from(guard);
     let pttl: u64 = server.command(&["PTTL", lock.key()]);
-    assert!(pttl > 20_000, "the options went along: {pttl}");
+    assert!(
+        pttl > 20_000,
+        "the blocking lock should keep the async lock's TTL, but PTTL is {pttl}"
+    );
     guard.renew().await.unwrap();
     let lost = guard.lost();
     guard.unlock().await.unwrap();
@@ -206,7 +226,10 @@ async fn one_locker_serves_both_apis() {
     guard.renew().unwrap();
     guard.unlock().unwrap();
     assert!(!server.exists(lock.key()));
-    assert!(!lost.is_cancelled(), "no loss");
+    assert!(
+        !lost.is_cancelled(),
+        "converting and unlocking a guard must not cancel its lost token"
+    );
 
     let held = redlease::Lock::from(blocking_lock).lock().await.unwrap();
     twin.close(DEADLINE).unwrap();
@@ -255,11 +278,14 @@ fn each_async_method_has_a_blocking_counterpart() {
     // Async code can use `tokio::time::timeout` instead.
     there.extend(["changed_within", "elected_within", "ends_within"].map(String::from));
     assert_eq!(here, there);
-    assert!(here.len() > 40, "not all were found: {here:?}");
+    assert!(
+        here.len() > 40,
+        "expected to find more than 40 methods in the source: {here:?}"
+    );
 }
 
 #[test]
-#[expect(deprecated, reason = "that is what is tested")]
+#[expect(deprecated, reason = "the test covers the deprecated API")]
 fn deprecated_names_create_the_same_locks() {
     let locker = blocking::Locker::in_memory();
     let twin = Locker::from(locker.clone());
@@ -282,8 +308,16 @@ async fn shared_locks_are_the_same_in_both_apis() {
         let (reader_twin, writer_twin) = (twin.reader(&key), twin.writer(&key));
 
         let readers = [
-            reader.try_lock().await.unwrap().expect("it is free"),
-            reader_twin.try_lock().unwrap().expect("it fits").into(),
+            reader
+                .try_lock()
+                .await
+                .unwrap()
+                .expect("the first reader should get the free lock"),
+            reader_twin
+                .try_lock()
+                .unwrap()
+                .expect("a blocking reader should share the lock with an async reader")
+                .into(),
         ];
         assert!(writer.try_lock().await.unwrap().is_none());
         assert!(writer_twin.try_lock().unwrap().is_none());
@@ -293,7 +327,10 @@ async fn shared_locks_are_the_same_in_both_apis() {
         for guard in readers {
             guard.unlock().await.unwrap();
         }
-        let guard = writer_twin.try_lock().unwrap().expect("it is free");
+        let guard = writer_twin
+            .try_lock()
+            .unwrap()
+            .expect("the writer should get the lock once the readers are gone");
         assert!(reader.try_lock().await.unwrap().is_none());
         let holders = reader_twin.holders().unwrap().holders;
         assert_eq!(holders[0].holds, Holds::Writer);
@@ -301,7 +338,11 @@ async fn shared_locks_are_the_same_in_both_apis() {
         guard.downgrade().unwrap();
         let holders = reader.holders().await.unwrap().holders;
         assert_eq!(holders[0].holds, Holds::Reader);
-        let other_reader = reader.try_lock().await.unwrap().expect("a reader fits");
+        let other_reader = reader
+            .try_lock()
+            .await
+            .unwrap()
+            .expect("a reader should get the lock after the writer is downgraded");
         redlease::LockGuard::from(guard).unlock().await.unwrap();
         let not_a_writer = other_reader.downgrade().await.unwrap_err().to_string();
         assert!(not_a_writer.contains("of a writer"), "{not_a_writer}");
@@ -358,7 +399,7 @@ async fn builder_defaults_apply_unless_a_lock_overrides_them() {
         let pttl: u64 = server.command(&["PTTL", own.key()]);
         assert!(
             pttl > 10_000 && pttl <= 25_000,
-            "its own option wins: {pttl}"
+            "the lock's own TTL should override the builder's, but PTTL is {pttl}"
         );
         drop(guard);
         let bad = locker.mutex(unique_key()).ttl(second).lock().await;
@@ -372,11 +413,21 @@ async fn max_hold_and_auto_renew_on_the_builder_apply_to_guards() {
     let short = Duration::from_millis(60);
     let locker = Locker::builder().max_hold(short).in_memory().unwrap();
     let guard = locker.mutex(unique_key()).lock().await.unwrap();
-    within(DEADLINE, "the loss", guard.lost().cancelled()).await;
+    within(
+        DEADLINE,
+        "the lost token fires after `max_hold`",
+        guard.lost().cancelled(),
+    )
+    .await;
     assert_eq!(guard.lost_reason(), Some(LostReason::MaxHold));
     let locker = Locker::builder().ttl(short).auto_renew(false).in_memory();
     let guard = locker.unwrap().mutex(unique_key()).lock().await.unwrap();
-    within(DEADLINE, "the loss", guard.lost().cancelled()).await;
+    within(
+        DEADLINE,
+        "the lost token fires when the unrenewed lease expires",
+        guard.lost().cancelled(),
+    )
+    .await;
     assert_eq!(guard.lost_reason(), Some(LostReason::Expired));
 }
 
@@ -456,7 +507,12 @@ async fn debug_output_shows_useful_fields_and_no_password() {
         assert!(shown.contains(part), "{part}: {shown}");
     }
     assert!(lock.force_release().await.unwrap());
-    within(DEADLINE, "the loss", guard.lost().cancelled()).await;
+    within(
+        DEADLINE,
+        "the lost token fires after `force_release`",
+        guard.lost().cancelled(),
+    )
+    .await;
     let shown = format!("{:?}", blocking::LockGuard::from(guard));
     let lost = "remaining: 0ns, lost: Some(Removed)";
     assert!(
@@ -499,7 +555,12 @@ async fn error_messages_name_the_key_and_the_problem() {
     let too_many = locker.permits(&key, 9, 8).lock().await.unwrap_err();
     let guard = lock.lock().await.unwrap();
     assert!(lock.force_release().await.unwrap());
-    within(DEADLINE, "the loss", guard.lost().cancelled()).await;
+    within(
+        DEADLINE,
+        "the lost token fires after `force_release`",
+        guard.lost().cancelled(),
+    )
+    .await;
     let lost = Error::from(guard.ensure_held().unwrap_err());
     server.freeze();
     let unavailable = lock

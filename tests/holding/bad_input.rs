@@ -10,7 +10,7 @@ use testkit::{DEADLINE, Proxy, Server, eventually, unique_key};
 use tokio::time::timeout;
 
 async fn locker(server: &Server) -> Locker {
-    Locker::connect(server.url()).await.expect("a locker")
+    Locker::connect(server.url()).await.unwrap()
 }
 
 /// Asserts that every way to acquire fails with an error of this kind, and returns the messages.
@@ -21,7 +21,7 @@ async fn assert_acquires_fail(lock: &Lock, kind: fn(&Error) -> bool) -> Vec<Stri
         lock.try_lock_for(DEADLINE).await,
     ];
     let errors = outcomes.into_iter().map(|outcome| {
-        let error = outcome.expect_err("an error");
+        let error = outcome.unwrap_err();
         assert!(kind(&error), "{error:?}");
         error.to_string()
     });
@@ -102,7 +102,11 @@ async fn the_maximum_option_values_work() {
     let century = Duration::from_secs(100 * 365 * 24 * 60 * 60);
     let lock = locker.mutex(unique_key());
     let lock = lock.ttl(century).max_hold(century).outage_limit(century);
-    let guard = lock.try_lock_for(century).await.unwrap().expect("a guard");
+    let guard = lock
+        .try_lock_for(century)
+        .await
+        .unwrap()
+        .expect("the lock should be free");
     assert!(guard.remaining() > century / 2);
     guard.renew().await.unwrap();
     guard.unlock().await.unwrap();
@@ -129,7 +133,7 @@ async fn out_of_range_settings_are_named_in_the_error() {
         ("owner", Locker::builder().owner("two\nlines")),
     ];
     for (name, builder) in bad {
-        let error = builder.connect(server.url()).await.expect_err("an error");
+        let error = builder.connect(server.url()).await.unwrap_err();
         assert!(is_invalid(&error), "{error:?}");
         assert!(error.to_string().contains(name), "{error}");
     }
@@ -137,7 +141,7 @@ async fn out_of_range_settings_are_named_in_the_error() {
     locker
         .close(Duration::MAX)
         .await
-        .expect("nothing to wait for");
+        .expect("`close` should accept a timeout of `Duration::MAX`");
 }
 
 #[tokio::test]
@@ -149,12 +153,12 @@ async fn a_malformed_url_is_invalid() {
         "127.0.0.1:6379",
         "redis://",
     ] {
-        let error = Locker::connect(url).await.expect_err("an error");
+        let error = Locker::connect(url).await.unwrap_err();
         assert!(is_invalid(&error), "{url}: {error:?}");
         assert!(error.to_string().contains("url"), "{url}: {error}");
         let is_scheme = error.to_string().contains("begins with redis://");
         assert_eq!(is_scheme, !url.starts_with("redis"), "{url}: {error}");
-        let error = blocking::Locker::connect(url).expect_err("an error");
+        let error = blocking::Locker::connect(url).unwrap_err();
         assert!(is_invalid(&error), "{url}: {error:?}");
     }
 }
@@ -168,9 +172,9 @@ async fn a_url_with_tls_names_the_feature_that_is_missing() {
         assert!(error.to_string().contains("feature `tls`"), "{error}");
     };
     for url in ["rediss://127.0.0.1/", "valkeys://127.0.0.1/"] {
-        check(Locker::connect(url).await.expect_err("an error"));
-        check(Locker::quorum([url; 3]).await.expect_err("an error"));
-        check(blocking::Locker::connect(url).expect_err("an error"));
+        check(Locker::connect(url).await.unwrap_err());
+        check(Locker::quorum([url; 3]).await.unwrap_err());
+        check(blocking::Locker::connect(url).unwrap_err());
     }
     let address = ConnectionAddr::TcpTls {
         host: "localhost".to_owned(),
@@ -180,7 +184,7 @@ async fn a_url_with_tls_names_the_feature_that_is_missing() {
     };
     let client = Client::open(address.into_connection_info().unwrap()).unwrap();
     let error = Locker::builder().connect_client(client).await;
-    check(error.expect_err("an error"));
+    check(error.unwrap_err());
 }
 
 #[tokio::test]
@@ -199,14 +203,17 @@ async fn a_closed_port_and_an_unknown_host_are_unavailable() {
         ),
         ("no-such.sock".to_owned(), "unix:///nowhere/no-such.sock"),
     ] {
-        let error = Locker::connect(url).await.expect_err("an error");
+        let error = Locker::connect(url).await.unwrap_err();
         assert!(is_unavailable(&error), "{url}: {error:?}");
         assert!(error.to_string().contains(&part), "{url}: {error}");
-        let source = error.source().expect("why").to_string();
+        let source = error
+            .source()
+            .expect("the error should have a source")
+            .to_string();
         let next = error.source().and_then(|source| source.source());
         assert!(
             next.is_none_or(|next| next.to_string() != source),
-            "{source}, twice"
+            "the error chain must not repeat the same message: {source}"
         );
     }
     assert!(began.elapsed() < DEADLINE);
@@ -224,9 +231,12 @@ async fn a_server_that_is_not_redis_is_refused() {
         }
     });
     let connect = timeout(DEADLINE, Locker::connect(&url)).await;
-    let error = connect.expect("in time").expect_err("an error");
+    let error = connect.expect("connecting should not hang").unwrap_err();
     assert!(is_refused(&error), "{error:?}");
-    let source = error.source().expect("why").to_string();
+    let source = error
+        .source()
+        .expect("the error should have a source")
+        .to_string();
     assert!(source.contains("does not answer as Redis does"), "{source}");
 }
 
@@ -235,15 +245,21 @@ async fn a_wrong_password_is_refused_and_not_shown() {
     let server = Server::with(&["--requirepass", "right"]);
     let with = |password: &str| format!("redis://:{password}@127.0.0.1:{}/", server.port);
     for url in [with("wr0ng"), server.url()] {
-        let error = Locker::connect(&url).await.expect_err("an error");
+        let error = Locker::connect(&url).await.unwrap_err();
         assert!(is_refused(&error), "{url}: {error:?}");
-        let source = error.source().expect("what the server said").to_string();
+        let source = error
+            .source()
+            .expect("the error should have the server's reply as its source")
+            .to_string();
         for text in [error.to_string(), source] {
             assert!(!text.contains("wr0ng"), "{text}");
         }
     }
-    let error = Locker::connect(server.url()).await.expect_err("an error");
-    let source = error.source().expect("what the server said").to_string();
+    let error = Locker::connect(server.url()).await.unwrap_err();
+    let source = error
+        .source()
+        .expect("the error should have the server's reply as its source")
+        .to_string();
     assert!(source.contains("a password is needed"), "{source}");
     let locker = Locker::connect(with("right")).await.unwrap();
     assert!(locker.mutex("k").try_lock().await.unwrap().is_some());
@@ -256,7 +272,7 @@ async fn a_user_without_permission_to_run_scripts_is_refused() {
     };
     server.add_user("ann", &["~*", "&*", "+@all", "-evalsha", "-eval"]);
     let url = format!("redis://ann:pw@127.0.0.1:{}/", server.port);
-    let error = Locker::connect(url).await.expect_err("an error");
+    let error = Locker::connect(url).await.unwrap_err();
     assert!(is_refused(&error), "{error:?}");
     assert_eq!(server.command::<i64>(&["DBSIZE"]), 0);
 }
@@ -334,7 +350,7 @@ async fn unlock_succeeds_if_the_fencing_counter_has_the_wrong_type() {
     let waiter = there.mutex(&key);
     let waiter = tokio::spawn(async move { waiter.lock().await });
     let queue = format!("{{{key}}}:lock-queue");
-    eventually("it waits in Redis", || {
+    eventually("the waiter is queued in Redis", || {
         server.command::<u64>(&["ZCARD", &queue]) == 1
     })
     .await;
@@ -359,7 +375,7 @@ async fn auxiliary_keys_share_the_cluster_slot_of_any_lock_key() {
     let locker = locker(&server).await;
     for key in ["plain", "a{b}c", "a}b", "{}x", "{}x{y}", "}", "{a", "{{a}}"] {
         let guard = locker.mutex(key).try_lock().await.unwrap();
-        let released = guard.expect("it is free").unlock().await;
+        let released = guard.expect("the lock should be free").unlock().await;
         assert!(released.is_ok(), "{key}");
     }
 }
@@ -377,10 +393,7 @@ async fn connecting_to_a_silent_server_times_out() {
     let limit = Duration::from_millis(300);
     let began = Instant::now();
     let connect = Locker::builder().command_timeout(limit).connect(&url);
-    let error = timeout(DEADLINE, connect)
-        .await
-        .unwrap()
-        .expect_err("an error");
+    let error = timeout(DEADLINE, connect).await.unwrap().unwrap_err();
     assert!(is_unavailable(&error), "{error:?}");
     assert!(began.elapsed() >= limit);
 }
@@ -394,13 +407,18 @@ async fn acquire_fails_after_the_outage_limit_if_the_server_stops_replying() {
     let lock = locker.mutex(unique_key()).outage_limit(limit);
     server.freeze();
     let began = Instant::now();
-    let outcome = timeout(DEADLINE, lock.lock()).await.expect("it ends");
-    let error = outcome.expect_err("an error");
+    let outcome = timeout(DEADLINE, lock.lock())
+        .await
+        .expect("`lock` should give up after the outage limit");
+    let error = outcome.unwrap_err();
     assert!(is_unavailable(&error), "{error:?}");
     assert!(began.elapsed() >= limit);
     server.thaw();
     locker.close(DEADLINE).await.unwrap();
-    assert!(!server.exists(lock.key()), "P10");
+    assert!(
+        !server.exists(lock.key()),
+        "P10: the failed acquire must not leave its key behind"
+    );
 }
 
 #[tokio::test]
@@ -416,7 +434,7 @@ async fn acquire_fails_after_the_outage_limit_if_new_connections_get_no_reply() 
     proxy.cut();
     let began = Instant::now();
     for outcome in [lock.lock().await.map(Some), lock.try_lock().await] {
-        let error = outcome.expect_err("an error");
+        let error = outcome.unwrap_err();
         assert!(is_unavailable(&error), "{error:?}");
     }
     assert!(began.elapsed() >= 2 * limit && began.elapsed() < DEADLINE);

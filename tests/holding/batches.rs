@@ -70,7 +70,7 @@ async fn concurrent_acquires_and_releases_are_batched() {
     let (before, checks) = (requests_sent(), server.calls("pttl"));
     let guards = acquire(&locks).await;
     // Wait for the checks, so that none runs between reading the two counters.
-    eventually("each key is checked", || {
+    eventually("the watchdog has checked every key", || {
         server.calls("pttl") == checks + MANY as u64
     })
     .await;
@@ -126,7 +126,13 @@ async fn a_failed_acquire_does_not_affect_the_rest_of_its_batch() {
             }
             _ if number == taken => assert!(answer.unwrap().is_none()),
             _ if number == ahead => {
-                assert_eq!(answer.unwrap().expect("P8").fencing_token(), last + 1);
+                assert_eq!(
+                    answer
+                        .unwrap()
+                        .expect("P8: the lock with a very large fencing counter should be acquired")
+                        .fencing_token(),
+                    last + 1
+                );
             }
             _ => assert!(answer.unwrap().is_some()),
         }
@@ -135,7 +141,7 @@ async fn a_failed_acquire_does_not_affect_the_rest_of_its_batch() {
         server.get(&counter(&locks[wrong])).as_deref(),
         Some("no number")
     );
-    eventually("the lock without a number is free", || {
+    eventually("the lock with the invalid fencing counter is free", || {
         !is_held(&server, &locks[wrong])
     })
     .await;
@@ -227,7 +233,10 @@ async fn p3_locks_in_one_batch_keep_their_own_ttls() {
     for (lock, ttl) in locks.iter().zip(ttls) {
         let left: u64 = server.command(&["PTTL", lock.key()]);
         let left = Duration::from_millis(left);
-        assert!(left <= ttl && left > ttl - DEADLINE, "{left:?} of {ttl:?}");
+        assert!(
+            left <= ttl && left > ttl - DEADLINE,
+            "the key's remaining TTL ({left:?}) should be just under {ttl:?}"
+        );
     }
     release(guards).await;
 }
@@ -323,7 +332,7 @@ async fn p10_acquires_cancelled_while_their_batch_is_in_flight_leave_no_key() {
         }
         drop(acquires);
         server.thaw();
-        eventually("no key is left", || lock_keys(&server) == 0).await;
+        eventually("every lock key is deleted", || lock_keys(&server) == 0).await;
     }
     // Any late request will have arrived by now.
     locker.close(DEADLINE).await.unwrap();
@@ -390,7 +399,7 @@ async fn p13_each_acquire_in_an_unanswered_batch_has_its_own_time_limit() {
     join_all(acquires).await;
     assert!(began.elapsed() < DEADLINE / 3);
     server.thaw();
-    eventually("no key is left", || lock_keys(&server) == 0).await;
+    eventually("every lock key is deleted", || lock_keys(&server) == 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
@@ -485,7 +494,7 @@ async fn p13_a_thread_blocked_after_starting_a_batch_does_not_delay_other_tasks(
     let _guard = second.lock().await.unwrap();
     let _ = unblock.send(());
     let unblocked = done(blocking).await;
-    unblocked.expect("the lock is acquired while the thread is blocked");
+    unblocked.expect("another task should get its lock while the thread is blocked");
 }
 
 #[tokio::test]
@@ -526,7 +535,7 @@ async fn p13_locks_are_acquired_while_connections_break() {
         done(task).await;
     }
     locker.close(DEADLINE).await.unwrap();
-    eventually("no key is left", || lock_keys(&server) == 0).await;
+    eventually("every lock key is deleted", || lock_keys(&server) == 0).await;
 }
 
 #[tokio::test]
@@ -552,7 +561,7 @@ struct MisbehavingWaker {
 impl Wake for MisbehavingWaker {
     fn wake(self: Arc<Self>) {
         self.wakes.fetch_add(1, Ordering::Relaxed);
-        let locker = self.locker.as_ref().expect("on purpose");
+        let locker = self.locker.as_ref().expect("this waker panics on purpose");
         let lock = locker.mutex(unique_key());
         poll_pending(&mut Box::pin(lock.lock()));
     }
@@ -593,14 +602,23 @@ async fn a_panicking_or_reentrant_waker_does_not_affect_the_rest_of_its_batch() 
     for (_, answer) in join_all(quiet.into_iter().map(async |(n, one)| (n, one.await))).await {
         assert!(!answer.unwrap().is_lost());
     }
-    eventually("all were woken", || {
+    eventually("every misbehaving waker has been woken", || {
         wakers
             .iter()
             .all(|waking| waking.wakes.load(Ordering::Relaxed) > 0)
     })
     .await;
     for (_, one) in odd {
-        assert!(!within(DEADLINE, "its own", one).await.unwrap().is_lost());
+        assert!(
+            !within(
+                DEADLINE,
+                "the acquire with a misbehaving waker returns",
+                one
+            )
+            .await
+            .unwrap()
+            .is_lost()
+        );
     }
 }
 

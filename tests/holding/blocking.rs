@@ -14,7 +14,7 @@ use testkit::{DEADLINE, Proxy, Server, eventually_blocking, unique_key};
 use crate::common::short_waits::retry_if_unavailable_blocking;
 
 fn locker(server: &Server) -> Locker {
-    Locker::connect(server.url()).expect("a locker")
+    Locker::connect(server.url()).unwrap()
 }
 
 #[test]
@@ -26,7 +26,11 @@ fn a_guard_holds_the_lock_until_the_end_of_its_scope() {
         let guard = one.mutex(&key).lock().unwrap();
         assert_eq!(server.get(&key).as_deref(), Some(guard.value()));
         assert!(other.mutex(&key).try_lock().unwrap().is_none());
-        let holder = other.mutex(&key).holder().unwrap().expect("a holder");
+        let holder = other
+            .mutex(&key)
+            .holder()
+            .unwrap()
+            .expect("`holder` should report that the lock is held");
         assert_eq!(holder.value, guard.value().as_bytes());
     }
     let next = other.mutex(&key).try_lock_for(DEADLINE).unwrap();
@@ -46,7 +50,11 @@ fn p1_threads_exclude_each_other() {
             scope.spawn(move || {
                 for _ in 0..5 {
                     let _guard = lock.lock().unwrap();
-                    assert_eq!(inside.fetch_add(1, Ordering::SeqCst), 0, "P1");
+                    assert_eq!(
+                        inside.fetch_add(1, Ordering::SeqCst),
+                        0,
+                        "P1: only one holder may be in the critical section"
+                    );
                     std::thread::yield_now();
                     inside.fetch_sub(1, Ordering::SeqCst);
                 }
@@ -64,19 +72,25 @@ fn a_guard_outlives_its_ttl_and_reports_its_loss() {
     let lock = locker.mutex(&key).ttl(ttl);
     let guard = lock.renew_every(ttl / 100).lock().unwrap();
     let first_end = Instant::now() + guard.remaining();
-    eventually_blocking("the lease goes beyond its first end", || {
+    eventually_blocking("a renewal extends the lease", || {
         Instant::now() + guard.remaining() > first_end + ttl / 20
     });
     guard.ensure_held().unwrap();
     guard.renew().unwrap();
     assert!(guard.remaining() > Duration::ZERO && guard.remaining() < ttl);
     server.command::<()>(&["SET", &key, "thief"]);
-    eventually_blocking("the token fires", || guard.lost().is_cancelled());
+    eventually_blocking("the lost token fires after the key is stolen", || {
+        guard.lost().is_cancelled()
+    });
     assert!(guard.is_lost());
     assert!(matches!(guard.lost_reason(), Some(LostReason::Stolen)));
     assert!(matches!(guard.renew(), Err(Error::Lost(_))));
     assert!(matches!(guard.unlock(), Err(Error::Lost(_))));
-    assert_eq!(server.get(&key).as_deref(), Some("thief"), "P6");
+    assert_eq!(
+        server.get(&key).as_deref(),
+        Some("thief"),
+        "P6: the lost guard must not change the new holder's key"
+    );
 }
 
 #[test]
@@ -97,14 +111,19 @@ fn run_checked_returns_the_result_of_the_job_unless_the_lease_was_lost() {
     let server = Server::start();
     let lock = locker(&server).mutex(unique_key());
     assert!(lock.run_checked(LockGuard::fencing_token).unwrap() > 0);
-    assert!(!server.exists(lock.key()), "the release was awaited");
+    assert!(
+        !server.exists(lock.key()),
+        "`run_checked` must release the lock before it returns"
+    );
 
     let remove = |guard: &LockGuard| server.command::<()>(&["DEL", guard.key()]);
     let unnoticed = lock.run_checked(remove);
     assert!(matches!(unnoticed, Err(Error::Lost(_))), "{unnoticed:?}");
     let noticed = lock.run_checked(|guard| {
         remove(guard);
-        eventually_blocking("the loss is noticed", || guard.is_lost());
+        eventually_blocking("the guard reports the loss of its deleted key", || {
+            guard.is_lost()
+        });
     });
     assert!(matches!(noticed, Err(Error::Lost(_))), "{noticed:?}");
 }
@@ -117,7 +136,9 @@ fn run_checked_returns_the_result_although_the_release_is_not_answered() {
     let lock = locker.mutex(unique_key()).ttl(10 * DEADLINE);
     lock.run_checked(|_| proxy.refuse()).unwrap();
     proxy.pass();
-    eventually_blocking("the release is repeated", || !server.exists(lock.key()));
+    eventually_blocking("the release is retried and deletes the key", || {
+        !server.exists(lock.key())
+    });
 }
 
 #[test]
@@ -134,7 +155,9 @@ fn run_checked_reports_the_loss_if_the_watchdog_has_ended() {
     let caller = std::thread::spawn(move || {
         lock.run_checked(|guard| {
             began.send(()).unwrap();
-            eventually_blocking("the guard is lost", || guard.is_lost());
+            eventually_blocking("the guard reports that its lease is lost", || {
+                guard.is_lost()
+            });
         })
     });
     runtime.block_on(async {
@@ -150,19 +173,26 @@ fn run_checked_reports_the_loss_if_the_watchdog_has_ended() {
 }
 
 #[test]
-#[expect(deprecated, reason = "it is what is tested")]
+#[expect(deprecated, reason = "the test covers the deprecated API")]
 fn run_returns_the_result_of_the_job_even_if_the_lease_was_lost() {
     let server = Server::start();
     let locker = locker(&server);
     let lock = locker.mutex(unique_key());
     let token = lock.run(|guard| guard.fencing_token()).unwrap();
     assert!(token > 0);
-    assert!(!server.exists(lock.key()), "the release was awaited");
+    assert!(
+        !server.exists(lock.key()),
+        "`run` must release the lock before it returns"
+    );
     let routine = lock.run(|guard| {
         server.command::<i64>(&["DEL", guard.key()]);
         7
     });
-    assert_eq!(routine.unwrap(), 7, "a lost lease does not cost the result");
+    assert_eq!(
+        routine.unwrap(),
+        7,
+        "`run` should return the job's result even if the lease was lost"
+    );
 }
 
 #[test]
@@ -225,7 +255,12 @@ impl Wake for ReentrantWaker {
     fn wake(self: Arc<Self>) {
         let report = |what, outcome| self.outcomes.send((what, outcome)).unwrap();
         let free = self.locker.mutex(unique_key());
-        let guard = self.guard.lock().unwrap().take().expect("woken once");
+        let guard = self
+            .guard
+            .lock()
+            .unwrap()
+            .take()
+            .expect("the waker should only be woken once");
         let key = guard.key().to_owned();
         report("lock", free.lock().map(drop));
         report("try_lock", free.try_lock().map(drop));
@@ -262,14 +297,17 @@ fn a_call_on_the_background_thread_fails_instead_of_deadlocking() {
     let until = Instant::now() + DEADLINE;
     for _ in 0..10 {
         let left = until.saturating_duration_since(Instant::now());
-        let (what, outcome) = outcomes.recv_timeout(left).expect("no deadlock");
+        let (what, outcome) = outcomes
+            .recv_timeout(left)
+            .expect("a blocking call on the background thread must not deadlock");
         let Err(error @ Error::Invalid { .. }) = outcome else {
             panic!("{what}: {outcome:?}");
         };
         assert!(error.to_string().contains("background thread"), "{error}");
     }
-    eventually_blocking("a guard that was to be released is", || {
-        !server.exists(&held_key)
-    });
+    eventually_blocking(
+        "the guard used on the background thread is released",
+        || !server.exists(&held_key),
+    );
     assert!(locker.mutex(unique_key()).try_lock().unwrap().is_some());
 }

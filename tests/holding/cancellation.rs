@@ -48,7 +48,7 @@ async fn locker(server: &Server, url: &str) -> Locker {
 /// Like [`locker`], but with a custom timeout.
 async fn locker_with_timeout(command_timeout: Duration, server: &Server, url: &str) -> Locker {
     let builder = Locker::builder().command_timeout(command_timeout);
-    let locker = builder.connect(url).await.expect("a locker");
+    let locker = builder.connect(url).await.unwrap();
     let guard = locker.mutex(unique_key()).lock().await.unwrap();
     guard.renew().await.unwrap();
     guard.unlock().await.unwrap();
@@ -58,8 +58,11 @@ async fn locker_with_timeout(command_timeout: Duration, server: &Server, url: &s
 
 async fn assert_nothing_left(server: &Server, locker: Locker, key: &str, times: usize) {
     let waited = locker.close(DEADLINE).await;
-    assert!(waited.is_ok(), "after {times} polls: {waited:?}");
-    let what = format!("P10: the key goes after {times} polls");
+    assert!(
+        waited.is_ok(),
+        "`close` should succeed after the acquire is dropped at poll {times}: {waited:?}"
+    );
+    let what = format!("P10: the key of an acquire dropped after {times} polls is deleted");
     eventually(&what, || !server.exists(key)).await;
 }
 
@@ -83,7 +86,7 @@ async fn p10_an_acquire_dropped_at_any_await_point_leaves_no_key() {
             assert!(outcome.is_none_or(|outcome| outcome.is_ok()));
             assert_nothing_left(&server, locker, &key, times).await;
             if done {
-                assert!(times > 1, "it never waited");
+                assert!(times > 1, "the acquire should need more than one poll");
                 break;
             }
         }
@@ -106,7 +109,11 @@ async fn p10_a_waiter_dropped_at_any_await_point_leaves_no_key() {
         assert!(outcome.is_none_or(|outcome| outcome.is_ok()));
         locker.close(DEADLINE).await.unwrap();
         // If the key were ours, it would stay for ten minutes.
-        eventually("the foreign key expires", || !server.exists(&key)).await;
+        eventually(
+            "the foreign key expires, and the dropped waiter leaves no key",
+            || !server.exists(&key),
+        )
+        .await;
         if done {
             break;
         }
@@ -144,17 +151,22 @@ async fn p10_an_acquire_whose_reply_never_comes_leaves_no_key() {
     let lock = lock.outage_limit(Duration::from_millis(300));
     let before = server.calls("evalsha");
     proxy.swallow_replies();
-    let outcome = timeout(DEADLINE, lock.lock()).await.expect("it gives up");
+    let outcome = timeout(DEADLINE, lock.lock())
+        .await
+        .expect("`lock` should give up after the outage limit");
     assert!(
         matches!(outcome, Err(Error::Unavailable { .. })),
         "{outcome:?}"
     );
     assert!(
         server.calls("evalsha") > before,
-        "the server had the request"
+        "the acquire request should have reached the server"
     );
     // The cleanup must run even though no replies get through.
-    eventually("the key goes", || !server.exists(&key)).await;
+    eventually("the failed acquire's key is deleted", || {
+        !server.exists(&key)
+    })
+    .await;
     proxy.pass();
 }
 
@@ -171,7 +183,7 @@ async fn p10_a_cancelled_request_that_arrives_late_leaves_no_key() {
     assert!(!server.exists(&key));
     let before = server.calls("eval") + server.calls("evalsha");
     proxy.pass();
-    eventually("the acquire and both releases arrive", || {
+    eventually("the acquire and both releases reach the server", || {
         server.calls("eval") + server.calls("evalsha") >= before + 3
     })
     .await;
@@ -196,7 +208,10 @@ async fn p10_try_lock_for_on_a_stalled_connection_leaves_no_key() {
     );
     proxy.pass();
     locker.close(DEADLINE).await.unwrap();
-    eventually("the key goes", || !server.exists(&key)).await;
+    eventually("the failed acquire's key is deleted", || {
+        !server.exists(&key)
+    })
+    .await;
 }
 
 /// The request's connection dies silently, so nothing that is sent after the request arrives.
@@ -209,9 +224,12 @@ async fn p10_a_cancelled_acquire_whose_connection_is_dead_leaves_no_key() {
     let lock = locker.mutex(&key).ttl(TTL);
     proxy.go_silent_after(&key);
     let waiting = tokio::spawn(async move { lock.lock().await.map(drop) });
-    eventually("the server has the request", || server.exists(&key)).await;
+    eventually("the server has run the acquire", || server.exists(&key)).await;
     waiting.abort();
-    eventually("the key goes", || !server.exists(&key)).await;
+    eventually("the cancelled acquire's key is deleted", || {
+        !server.exists(&key)
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -227,7 +245,10 @@ async fn p10_an_acquire_that_times_out_on_a_dead_connection_leaves_no_key() {
         matches!(outcome, Err(Error::Unavailable { .. })),
         "{outcome:?}"
     );
-    eventually("the key goes", || !server.exists(&key)).await;
+    eventually("the failed acquire's key is deleted", || {
+        !server.exists(&key)
+    })
+    .await;
 }
 
 #[test]
@@ -241,10 +262,14 @@ fn p10_an_acquire_dropped_by_runtime_shutdown_leaves_no_key() {
     proxy.swallow_replies();
     let before = server.calls("evalsha");
     runtime.spawn(async move { lock.lock().await.map(LockGuard::unlock) });
-    eventually_blocking("the request arrives", || server.calls("evalsha") > before);
+    eventually_blocking("the server has run the acquire", || {
+        server.calls("evalsha") > before
+    });
     drop(runtime);
     proxy.pass();
-    eventually_blocking("the key goes", || !server.exists(&key));
+    eventually_blocking("the cancelled acquire's key is deleted", || {
+        !server.exists(&key)
+    });
 }
 
 /// The cleanup that was meant to follow the request is lost with its runtime, and the request may
@@ -260,16 +285,21 @@ fn p10_a_cleanup_dropped_by_runtime_shutdown_is_sent_again() {
     proxy.go_silent_after(&key);
     let waiting = runtime.spawn(async move { lock.lock().await.map(drop) });
     let mut value = None;
-    eventually_blocking("the server has the request", || {
+    eventually_blocking("the server has run the acquire", || {
         value = server.get(&key);
         value.is_some()
     });
     waiting.abort();
-    eventually_blocking("the key goes", || !server.exists(&key));
+    eventually_blocking("the cancelled acquire's key is deleted", || {
+        !server.exists(&key)
+    });
     // Simulate the request running only now.
     server.command::<()>(&["SET", &key, &value.unwrap()]);
     drop(runtime);
-    eventually_blocking("the key goes again", || !server.exists(&key));
+    eventually_blocking(
+        "the cleanup is sent again and deletes the recreated key",
+        || !server.exists(&key),
+    );
 }
 
 #[test]
@@ -287,7 +317,12 @@ fn p10_a_cancelled_acquire_does_not_delay_the_end_of_a_current_thread_runtime() 
         let lock = locker.mutex(&key).ttl(TTL);
         assert!(poll_times(lock.lock(), 1, Duration::ZERO).await.is_none());
     });
-    assert!(began.elapsed() < DEADLINE, "the clean-up needs the thread");
+    assert!(
+        began.elapsed() < DEADLINE,
+        "dropping the locker must not block on the cancelled acquire's cleanup"
+    );
     drop(runtime);
-    eventually_blocking("the key goes", || !server.exists(&key));
+    eventually_blocking("the cancelled acquire's key is deleted", || {
+        !server.exists(&key)
+    });
 }

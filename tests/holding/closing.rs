@@ -217,7 +217,10 @@ async fn close_releases_locks_granted_to_unpolled_calls() {
         let mut parked: Vec<_> = locks.iter().map(|lock| Box::pin(lock.lock())).collect();
         parked.iter_mut().for_each(poll_pending);
         let keys = || locks.iter().flat_map(|lock| lock.keys());
-        eventually("all are granted", || keys().all(|key| server.exists(key))).await;
+        eventually("Redis has granted every lock to the unpolled calls", || {
+            keys().all(|key| server.exists(key))
+        })
+        .await;
         api.close(&locker, TIMEOUT).await.unwrap();
         assert!(!keys().any(|key| server.exists(key)));
     })

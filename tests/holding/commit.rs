@@ -43,10 +43,12 @@ async fn assert_same_result<T: FromRedisValue + Debug + PartialEq>(
         (Ok(expected), Ok(returned)) => assert_eq!(returned, expected, "{p:?}"),
         (Err(expected), Err(Error::Pipeline { source, .. })) => {
             let source = source.downcast_ref::<RedisError>();
-            let source = source.expect("the error of redis-rs");
+            let source = source.expect("the source of `Error::Pipeline` should be a `RedisError`");
             assert_eq!(source.to_string(), expected.to_string(), "{p:?}");
         }
-        (expected, returned) => panic!("{returned:?} instead of {expected:?}: {p:?}"),
+        (expected, returned) => panic!(
+            "`commit` returned {returned:?}, but plain redis-rs returned {expected:?}: {p:?}"
+        ),
     }
 }
 
@@ -144,7 +146,11 @@ async fn a_number_that_lua_would_round_is_not_returned_as_an_integer() {
         matches!(rounded, Err(Error::Pipeline { .. })),
         "{rounded:?}"
     );
-    assert_eq!(server.get("n"), Some((largest + 2).to_string()), "it ran");
+    assert_eq!(
+        server.get("n"),
+        Some((largest + 2).to_string()),
+        "the pipeline should have run despite the error"
+    );
     let (float,): (f64,) = guard.commit(pipe().incr("n", 1)).await.unwrap();
     assert_eq!(float, largest as f64 + 3.0);
     guard
@@ -303,7 +309,11 @@ async fn a_commit_needs_the_permissions_that_its_pipeline_needs() {
             source.to_string().contains("command 2 of the pipeline"),
             "{source}"
         );
-        assert_eq!(server.get(COUNT).as_deref(), Some("1"), "nothing was run");
+        assert_eq!(
+            server.get(COUNT).as_deref(),
+            Some("1"),
+            "no command of a refused pipeline may run"
+        );
     }
 }
 
@@ -346,7 +356,10 @@ async fn a_commit_cannot_change_the_state_of_the_connection() {
         );
     }
     let next = locker.mutex(unique_key()).lock().await.unwrap();
-    assert!(server.exists(next.key()), "locks stay in their database");
+    assert!(
+        server.exists(next.key()),
+        "a SELECT in a commit must not move later locks to another database"
+    );
 }
 
 #[tokio::test]

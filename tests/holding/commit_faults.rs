@@ -34,11 +34,20 @@ async fn assert_refused(server: &Server, guard: LockGuard, reason: LostReason) {
     assert!(!server.exists("written"), "{guard:?}");
     assert!(guard.is_lost());
     assert_eq!(guard.lost_reason(), Some(reason));
-    within(DEADLINE, "the token fires", guard.lost().cancelled()).await;
+    within(
+        DEADLINE,
+        "the lost token fires after the refused commit",
+        guard.lost().cancelled(),
+    )
+    .await;
     let before = scripts(server);
     let again = guard.commit::<()>(pipe().set("written", 1)).await;
     assert!(matches!(again, Err(Error::Lost(_))), "{again:?}");
-    assert_eq!(scripts(server), before, "redis is not asked again");
+    assert_eq!(
+        scripts(server),
+        before,
+        "a commit on a lost guard must not send a request"
+    );
 }
 
 #[tokio::test]
@@ -100,7 +109,7 @@ async fn nothing_is_written_when_the_key_has_expired() {
     let locker = connect(&server).await;
     let guard = locker.mutex(unique_key()).ttl(TTL).lock().await.unwrap();
     server.command::<()>(&["PEXPIRE", guard.key(), "1"]);
-    eventually("it expires", || !server.exists(guard.key())).await;
+    eventually("the lock key expires", || !server.exists(guard.key())).await;
     assert_refused(&server, guard, LostReason::Removed).await;
 }
 
@@ -118,7 +127,11 @@ async fn a_commit_without_a_reply_is_in_doubt_and_not_repeated() {
         matches!(unknown, Err(Error::Unavailable { .. })),
         "{unknown:?}"
     );
-    assert_eq!(server.get("n").as_deref(), Some("2"), "it ran");
+    assert_eq!(
+        server.get("n").as_deref(),
+        Some("2"),
+        "the commit should have run exactly once, although its reply was lost"
+    );
     proxy.pass();
     proxy.cut();
     let next = |guard: LockGuard| async move {
@@ -131,9 +144,12 @@ async fn a_commit_without_a_reply_is_in_doubt_and_not_repeated() {
             }
         }
     };
-    let (n, in_doubt) = within(DEADLINE, "it goes on", next(guard)).await;
+    let (n, in_doubt) = within(DEADLINE, "a later commit succeeds", next(guard)).await;
     // A commit that was sent before the connection broke may have run.
-    assert!((3..=3 + in_doubt).contains(&n), "{n}, {in_doubt} in doubt");
+    assert!(
+        (3..=3 + in_doubt).contains(&n),
+        "the counter should be 3 plus at most {in_doubt} commits in doubt, but is {n}"
+    );
 }
 
 #[tokio::test]
@@ -174,7 +190,10 @@ async fn a_late_commit_is_not_applied_once_the_next_holder_has_the_lock() {
         let mut commit = Box::pin(guard.commit::<()>(&pipeline));
         if end != "unanswered" {
             poll_pending(&mut commit);
-            eventually("it is under way", || proxy.waiting() == 1).await;
+            eventually("the proxy is holding back the commit", || {
+                proxy.waiting() == 1
+            })
+            .await;
         } else {
             let unknown = commit.as_mut().await;
             assert!(
@@ -191,7 +210,10 @@ async fn a_late_commit_is_not_applied_once_the_next_holder_has_the_lock() {
         let heir = done(heir).await;
         assert_ne!(heir.value(), value);
         proxy.resume_connection(0);
-        eventually("what was held up arrives", || proxy.waiting() == 0).await;
+        eventually("the proxy has forwarded the delayed commit", || {
+            proxy.waiting() == 0
+        })
+        .await;
         heir.commit::<()>(&pipe()).await.unwrap();
         assert!(!server.exists("late"), "{end}");
     }
@@ -208,7 +230,7 @@ async fn a_commit_goes_to_the_new_master() {
     let old = set.master();
     let replica = &set.servers[set.replicas()[0]];
     let arrived = || replica.get("n").is_some() && replica.exists(guard.key());
-    eventually("it is replicated", arrived).await;
+    eventually("the replica has the lock and the first write", arrived).await;
     set.servers[old].freeze();
     let next = async {
         loop {
@@ -219,7 +241,7 @@ async fn a_commit_goes_to_the_new_master() {
             }
         }
     };
-    let n = within(4 * DEADLINE, "a new master", next).await;
+    let n = within(4 * DEADLINE, "a commit succeeds on the new master", next).await;
     set.servers[old].thaw();
     assert!(n >= 2, "{n}");
 }
@@ -280,7 +302,7 @@ async fn no_write_of_a_stale_holder_is_applied() {
         }
     }
     let enough = || lost.load(Ordering::Relaxed) >= LOSSES;
-    eventually("enough losses", enough).await;
+    eventually("enough commits have failed with `Error::Lost`", enough).await;
     drop(stop_on_drop);
     for task in tasks {
         done(task).await;

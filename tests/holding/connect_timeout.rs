@@ -24,7 +24,9 @@ async fn connects_slowly(servers: &[Server], connect: impl Future<Output = Resul
         servers.iter().for_each(Server::thaw);
     };
     let (connected, ()) = tokio::join!(timeout(DEADLINE, connect), thaw);
-    let locker = connected.expect("it ends").expect("it waits");
+    let locker = connected
+        .expect("connecting should not hang")
+        .expect("`connect` should wait for a slow server");
     let guard = locker.mutex("k").lock().await.unwrap();
     guard.unlock().await.unwrap();
 }
@@ -63,7 +65,10 @@ fn blocking_connect_waits_for_a_slow_first_reply() {
         });
         std::thread::sleep(SLOW);
         server.thaw();
-        let locker = connecting.join().unwrap().expect("it waits");
+        let locker = connecting
+            .join()
+            .unwrap()
+            .expect("`connect` should wait for a slow server");
         assert!(locker.mutex("k").try_lock().unwrap().is_some());
     });
 }
@@ -77,7 +82,10 @@ async fn a_server_that_hangs_is_unavailable_after_five_seconds() {
         FIRST_REPLY_TIMEOUT + DEADLINE,
         builder().connect(server.url()),
     );
-    let error = connect.await.expect("it ends").expect_err("it hangs");
+    let error = connect
+        .await
+        .expect("connecting should not hang")
+        .expect_err("connecting to a frozen server should fail");
     assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
     assert!(began.elapsed() >= FIRST_REPLY_TIMEOUT);
 }
@@ -92,10 +100,16 @@ async fn connect_does_not_wait_for_a_closed_port_or_a_hanging_minority() {
     };
     quorum.0[2].freeze();
     let began = Instant::now();
-    Locker::quorum(quorum.urls()).await.expect("a majority");
-    let none = Locker::connect(&gone).await.expect_err("nobody is there");
+    Locker::quorum(quorum.urls())
+        .await
+        .expect("two of three servers should be enough to connect");
+    let none = Locker::connect(&gone)
+        .await
+        .expect_err("connecting to a closed port should fail");
     assert!(matches!(none, Error::Unavailable { .. }), "{none:?}");
-    let none = Locker::cluster([&gone]).await.expect_err("nobody is there");
+    let none = Locker::cluster([&gone])
+        .await
+        .expect_err("connecting to a closed port should fail");
     assert!(matches!(none, Error::Unavailable { .. }), "{none:?}");
     assert!(
         began.elapsed() < FIRST_REPLY_TIMEOUT,

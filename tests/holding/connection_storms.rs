@@ -31,11 +31,17 @@ async fn reconnects_back_off_if_a_cluster_node_closes_immediately() {
     let lock = locker
         .mutex(unique_key())
         .outage_limit(Duration::from_secs(5));
-    let error = lock.lock().await.expect_err("nobody answers");
+    let error = lock
+        .lock()
+        .await
+        .expect_err("`lock` should fail if the node closes every connection");
     assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
     // Each connection attempt is also retried without RESP3.
     let taken = taken.load(Ordering::SeqCst);
-    assert!((5..=150).contains(&taken), "{taken} connections in 5 s");
+    assert!(
+        (5..=150).contains(&taken),
+        "expected 5 to 150 connections in 5 s, got {taken}"
+    );
 }
 
 #[tokio::test]
@@ -49,7 +55,10 @@ async fn many_first_calls_send_each_script_once() {
     assert!(guards.iter().all(Result::is_ok));
     let sent = server.calls("eval") - before;
     // The background thread has its own connection, and uses different scripts.
-    assert!((1..=6).contains(&sent), "{sent} for {CALLS} callers");
+    assert!(
+        (1..=6).contains(&sent),
+        "expected 1 to 6 EVAL calls for {CALLS} callers, got {sent}"
+    );
 }
 
 /// The handshakes may be the reason why the server is slow, so more of them would make it worse.
@@ -67,13 +76,19 @@ async fn many_lockers_that_reconnect_concurrently_do_not_multiply_their_attempts
     let before = proxy.accepted();
     proxy.hold();
     proxy.cut();
-    eventually("all reconnect", || proxy.accepted() >= before + LOCKERS).await;
+    eventually("every locker tries to reconnect", || {
+        proxy.accepted() >= before + LOCKERS
+    })
+    .await;
     // Wait long enough that each locker could start several more attempts before the first one
     // times out.
     tokio::time::sleep(Duration::from_secs(3)).await;
     let accepted = proxy.accepted() - before;
     proxy.pass();
-    assert!(accepted < 3 * LOCKERS, "{accepted} connections");
+    assert!(
+        accepted < 3 * LOCKERS,
+        "expected fewer than 3 connection attempts per locker, got {accepted} in total"
+    );
     for guard in guards {
         guard.unlock().await.unwrap();
     }
@@ -98,14 +113,22 @@ async fn p13_hanging_servers_do_not_block_a_second_connection_attempt_to_others(
     let waiting: Vec<_> = lockers.iter().map(|locker| locker.mutex("k")).collect();
     let waiting = waiting.iter().map(|lock| async { drop(lock.lock().await) });
     let working = async {
-        eventually("they try it again", || hanging.accepted() >= before + 18).await;
+        eventually(
+            "the lockers make repeated attempts to reach the hanging server",
+            || hanging.accepted() >= before + 18,
+        )
+        .await;
         // Make the first connection from each runtime hang.
         let next = proxy.accepted();
         (next..next + 2).for_each(|number| proxy.hold_connection(number));
         proxy.cut();
         let lock = locker.mutex(unique_key()).outage_limit(DEADLINE);
         let guard = lock.lock().await;
-        guard.expect("it tries again").unlock().await.unwrap();
+        guard
+            .expect("a second connection attempt should reach the healthy server")
+            .unlock()
+            .await
+            .unwrap();
         hanging.pass();
     };
     tokio::join!(join_all(waiting), working);
@@ -126,7 +149,10 @@ async fn p13_many_lockers_on_a_hanging_server_do_not_cost_a_lease_on_another() {
     let before = hanging.accepted();
     hanging.hold();
     hanging.cut();
-    eventually("all reconnect", || hanging.accepted() >= before + LOCKERS).await;
+    eventually("every locker tries to reconnect", || {
+        hanging.accepted() >= before + LOCKERS
+    })
+    .await;
 
     // Use several servers, because a single locker could get an extra attempt by luck.
     let survives = |(proxy, builder): (Proxy, Builder)| async move {
@@ -136,11 +162,17 @@ async fn p13_many_lockers_on_a_hanging_server_do_not_cost_a_lease_on_another() {
         proxy.hold_connection(proxy.accepted());
         proxy.cut();
         let lost = tokio::time::timeout(2 * ttl, guard.lost().cancelled()).await;
-        assert!(proxy.waiting() > 0, "the first attempt did not hang");
+        assert!(
+            proxy.waiting() > 0,
+            "the test needs the first connection attempt to hang in the proxy"
+        );
         lost.is_err()
     };
     let cases = (0..4).map(|_| (Proxy::in_front_of(server.port), builder.clone()));
     let survived = join_all(cases.map(survives)).await;
     hanging.pass();
-    assert_eq!(survived, [true; 4], "P13");
+    assert_eq!(
+        survived, [true; 4],
+        "P13: every lease on the healthy server must survive"
+    );
 }

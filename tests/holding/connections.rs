@@ -18,16 +18,16 @@ use crate::common::waiters::*;
 fn on_other_runtime<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static) -> T {
     let thread = std::thread::spawn(|| {
         let runtime = tokio::runtime::Builder::new_current_thread();
-        let runtime = { runtime }.enable_all().build().expect("a runtime");
+        let runtime = { runtime }.enable_all().build().unwrap();
         runtime.block_on(future)
     });
-    thread.join().expect("no panic")
+    thread.join().unwrap()
 }
 
 /// Returns a locker that has no connection for the current runtime.
 fn locker_from_other_runtime(url: String) -> Locker {
     let builder = Locker::builder().command_timeout(Duration::from_millis(500));
-    on_other_runtime(async move { builder.connect(url).await.expect("a locker") })
+    on_other_runtime(async move { builder.connect(url).await.unwrap() })
 }
 
 fn is_unavailable(error: &Error) -> bool {
@@ -35,7 +35,7 @@ fn is_unavailable(error: &Error) -> bool {
 }
 
 fn run<T: redis::FromRedisValue>(connection: &mut redis::Connection, words: &[&str]) -> T {
-    let (command, arguments) = words.split_first().expect("a command");
+    let (command, arguments) = words.split_first().unwrap();
     let reply = redis::cmd(command).arg(arguments).query(connection);
     reply.unwrap_or_else(|error| panic!("{words:?}: {error}"))
 }
@@ -45,7 +45,7 @@ fn accepted(connection: &mut redis::Connection) -> u64 {
     let stats: String = run(connection, &["INFO", "stats"]);
     let prefix = "total_connections_received:";
     let line = stats.lines().find_map(|line| line.strip_prefix(prefix));
-    line.expect("the count").parse().expect("a number")
+    line.unwrap().parse().unwrap()
 }
 
 /// Returns the number of scripts that the server has been asked to run.
@@ -55,9 +55,9 @@ fn scripts_run(connection: &mut redis::Connection) -> u64 {
         .lines()
         .filter(|line| line.starts_with("cmdstat_eval"));
     let counts = lines.map(|line| {
-        let count = line.split_once("calls=").expect("a count").1;
-        let count = count.split(',').next().expect("a count");
-        count.parse::<u64>().expect("a number")
+        let count = line.split_once("calls=").unwrap().1;
+        let count = count.split(',').next().unwrap();
+        count.parse::<u64>().unwrap()
     });
     counts.sum()
 }
@@ -105,7 +105,7 @@ async fn p13_a_cancelled_call_does_not_abort_the_connection_attempt() {
     // On a slow machine, a request that timed out would open another connection.
     let builder = Locker::builder().command_timeout(DEADLINE);
     let url = proxy.url();
-    let locker = on_other_runtime(async move { builder.connect(url).await.expect("a locker") });
+    let locker = on_other_runtime(async move { builder.connect(url).await.unwrap() });
     let mut control = server.client();
     let before = accepted(&mut control);
     let lock = locker.mutex(unique_key());
@@ -116,7 +116,10 @@ async fn p13_a_cancelled_call_does_not_abort_the_connection_attempt() {
     lock.lock().await.unwrap().unlock().await.unwrap();
     // All callers share one connection attempt, and another is started if the first takes 250 ms.
     let opened = accepted(&mut control) - before;
-    assert!((1..=4).contains(&opened), "{opened} connections");
+    assert!(
+        (1..=4).contains(&opened),
+        "expected the callers to open 1 to 4 connections, got {opened}"
+    );
 }
 
 #[tokio::test]
@@ -126,10 +129,12 @@ async fn p4_connecting_needs_a_connection_for_the_watchdog_too() {
     // Allow the control connection and one more.
     run::<()>(&mut control, &["CONFIG", "SET", "maxclients", "2"]);
     let connect = timeout(DEADLINE, Locker::connect(server.url())).await;
-    let error = connect.expect("in time").expect_err("one is too few");
+    let error = connect
+        .expect("connecting should not hang")
+        .expect_err("`connect` should fail if the server only accepts one connection");
     assert!(is_unavailable(&error), "{error:?}");
     assert!(error.source().is_some());
-    eventually("its connection is closed", || {
+    eventually("the failed locker's connection is closed", || {
         clients(&mut control).is_empty()
     })
     .await;
@@ -137,21 +142,29 @@ async fn p4_connecting_needs_a_connection_for_the_watchdog_too() {
     let url = server.url();
     // Retry, because a connection attempt from the failed locker may briefly occupy the slot.
     let connect = move || {
-        testkit::eventually_blocking("one is enough", || blocking::Locker::connect(&url).is_ok());
+        testkit::eventually_blocking(
+            "the blocking API connects with only one free connection slot",
+            || blocking::Locker::connect(&url).is_ok(),
+        );
     };
-    std::thread::spawn(connect).join().expect("no panic");
-    eventually("its connection is closed", || {
+    std::thread::spawn(connect).join().unwrap();
+    eventually("the blocking locker's connection is closed", || {
         clients(&mut control).is_empty()
     })
     .await;
     run::<()>(&mut control, &["CONFIG", "SET", "maxclients", "1"]);
     let url = server.url();
     let locker = std::thread::spawn(move || blocking::Locker::connect(url));
-    let error = locker.join().expect("no panic").expect_err("none is left");
+    let error = locker
+        .join()
+        .unwrap()
+        .expect_err("`connect` should fail if the server accepts no more connections");
     assert!(is_unavailable(&error), "{error:?}");
     run::<()>(&mut control, &["CONFIG", "SET", "maxclients", "3"]);
     let connect = async { while Locker::connect(server.url()).await.is_err() {} };
-    timeout(DEADLINE, connect).await.expect("two are enough");
+    timeout(DEADLINE, connect)
+        .await
+        .expect("`connect` should succeed once the server accepts two connections");
 }
 
 #[tokio::test]
@@ -163,10 +176,14 @@ async fn p4_a_quorum_needs_a_majority_that_accepts_both_connections() {
         run::<()>(control, &["CONFIG", "SET", "maxclients", "2"]);
     }
     let connect = timeout(DEADLINE, Locker::quorum(&urls)).await;
-    let error = connect.expect("in time").expect_err("a minority");
+    let error = connect
+        .expect("connecting should not hang")
+        .expect_err("connecting should fail if only a minority accepts both connections");
     assert!(is_unavailable(&error), "{error:?}");
     run::<()>(&mut controls[0], &["CONFIG", "SET", "maxclients", "10"]);
-    Locker::quorum(&urls).await.expect("a majority");
+    Locker::quorum(&urls)
+        .await
+        .expect("connecting should succeed once a majority accepts both connections");
 }
 
 #[tokio::test]
@@ -193,7 +210,10 @@ async fn p13_a_renewal_goes_over_the_callers_connection_if_the_watchdogs_cannot_
     let before = scripts_run(&mut control);
     let until = Instant::now() + ttl;
     while Instant::now() < until {
-        assert!(!guard.is_lost(), "P13");
+        assert!(
+            !guard.is_lost(),
+            "P13: the lease must survive while one connection cannot be opened"
+        );
         sleep(Duration::from_millis(10)).await;
     }
     let run_meanwhile = scripts_run(&mut control) - before;
@@ -201,21 +221,32 @@ async fn p13_a_renewal_goes_over_the_callers_connection_if_the_watchdogs_cannot_
     // would send thousands. The failure to open a connection must not affect any lease.
     assert!(
         run_meanwhile <= 200,
-        "{run_meanwhile} scripts for ten guards"
+        "expected at most 200 scripts for ten guards, got {run_meanwhile}"
     );
     // P4: the connection that reads the key on the watchdog's behalf is notified of a theft long
     // before the next renewal.
     let old = ttl - renew_every / 3;
-    eventually("the last renewal is old", || guard.remaining() < old).await;
-    eventually("a renewal", || guard.remaining() > old).await;
+    eventually(
+        "a third of the renewal interval has passed since the last renewal",
+        || guard.remaining() < old,
+    )
+    .await;
+    eventually("the lease is renewed", || guard.remaining() > old).await;
     run::<()>(&mut control, &["SET", lock.key(), "thief"]);
-    within(renew_every / 2, "the loss", guard.lost().cancelled()).await;
+    within(
+        renew_every / 2,
+        "the lost token fires after the key is stolen",
+        guard.lost().cancelled(),
+    )
+    .await;
     // The watchdog's releases use that connection too.
     let keys: Vec<String> = others.iter().map(|other| other.key().to_owned()).collect();
     drop(others);
     let of_others = [vec!["EXISTS"], keys.iter().map(String::as_str).collect()].concat();
-    let gone = eventually("the keys go", || run::<i64>(&mut control, &of_others) == 0);
-    within(ttl / 3, "the release", gone).await;
+    let gone = eventually("the dropped guards' keys are deleted", || {
+        run::<i64>(&mut control, &of_others) == 0
+    });
+    within(ttl / 3, "the dropped guards' keys are deleted", gone).await;
 }
 
 #[tokio::test]
@@ -239,7 +270,10 @@ async fn p13_a_renewal_goes_over_the_callers_connection_if_the_watchdogs_is_sile
     }
     let until = Instant::now() + 2 * ttl;
     while Instant::now() < until {
-        assert!(!guards.iter().any(|guard| guard.is_lost()), "P13");
+        assert!(
+            !guards.iter().any(|guard| guard.is_lost()),
+            "P13: the leases must survive while the watchdog's connection is silent"
+        );
         sleep(Duration::from_millis(10)).await;
     }
     for guard in guards {
@@ -263,7 +297,9 @@ async fn p13_a_renewal_goes_over_the_callers_connection_after_a_timeout_on_it() 
         proxy.resume_connection(callers);
         callers = 1;
         proxy.hold_connection(callers);
-        lock.holder().await.expect_err("it times out");
+        lock.holder()
+            .await
+            .expect_err("`holder` should time out while the proxy stalls its connection");
     }
 
     // The caller sends nothing more. All connections are silent for several timeouts, and only the
@@ -272,8 +308,15 @@ async fn p13_a_renewal_goes_over_the_callers_connection_after_a_timeout_on_it() 
     let is_half_over = || guard.remaining() < ttl / 2;
     eventually("half of the lease has elapsed", is_half_over).await;
     proxy.resume_connection(callers);
-    eventually("a renewal or a loss", || !is_half_over() || guard.is_lost()).await;
-    assert_eq!(guard.lost_reason(), None, "P13");
+    eventually("the lease is either renewed or lost", || {
+        !is_half_over() || guard.is_lost()
+    })
+    .await;
+    assert_eq!(
+        guard.lost_reason(),
+        None,
+        "P13: the lease must be renewed over the caller's connection"
+    );
     guard.unlock().await.unwrap();
 }
 
@@ -294,10 +337,16 @@ async fn p13_a_lease_survives_a_connection_attempt_that_hangs() {
     server.command::<i64>(&["CLIENT", "KILL", "TYPE", "pubsub"]);
     let until = Instant::now() + 2 * ttl;
     while Instant::now() < until {
-        assert!(!guard.is_lost(), "P13");
+        assert!(
+            !guard.is_lost(),
+            "P13: the lease must survive while one connection cannot be opened"
+        );
         sleep(Duration::from_millis(10)).await;
     }
-    assert!(proxy.waiting() > 0, "it did not hang");
+    assert!(
+        proxy.waiting() > 0,
+        "the test needs the first connection attempt to hang in the proxy"
+    );
 }
 
 #[tokio::test]
@@ -323,7 +372,7 @@ async fn connections_fall_back_to_resp2_if_the_server_rejects_hello() {
         let locker = Locker::connect(proxy.url()).await;
         let locker = locker.unwrap_or_else(|e| panic!("{error:?}: {e}: {:?}", e.source()));
         let guard = locker.mutex(unique_key()).try_lock().await.unwrap();
-        let released = guard.expect("it is free").unlock().await;
+        let released = guard.expect("the lock should be free").unlock().await;
         assert!(released.is_ok(), "{error:?}");
     }
 }
@@ -351,15 +400,18 @@ async fn auth_and_server_state_errors_from_hello_are_reported() {
     ] {
         let proxy = Proxy::in_front_of(server.port);
         proxy.answer("HELLO", error);
-        let fault = Locker::connect(proxy.url()).await.expect_err("an error");
+        let fault = Locker::connect(proxy.url()).await.unwrap_err();
         assert_eq!(
             matches!(fault, Error::Refused { .. }),
             is_refused,
             "{fault:?}"
         );
         assert_eq!(is_unavailable(&fault), !is_refused, "{fault:?}");
-        let message = fault.source().expect("what the server said").to_string();
-        let word = error.split(' ').next_back().expect("a word");
+        let message = fault
+            .source()
+            .expect("the error should have the server's reply as its source")
+            .to_string();
+        let word = error.split(' ').next_back().unwrap();
         assert!(message.contains(word), "{message}");
     }
 }
@@ -379,7 +431,7 @@ async fn resp3_is_tried_again_after_a_transient_hello_failure() {
         });
         assert!(
             server.calls("hello") > before,
-            "a new connection tries RESP3"
+            "a new connection should send HELLO to try RESP3 again"
         );
         drop(locker);
     }
@@ -393,7 +445,7 @@ async fn a_url_that_asks_for_resp2_gets_it() {
         let locker = Locker::connect(&url).await.unwrap();
         let blocking = std::thread::spawn(move || blocking::Locker::connect(url).unwrap());
         drop(locker.mutex(unique_key()).lock().await.unwrap());
-        drop(blocking.join().expect("no panic"));
+        drop(blocking.join().unwrap());
     }
     assert_eq!(server.calls("hello"), 0);
     let url = format!("{}?protocol=resp3", server.url());
@@ -431,7 +483,7 @@ async fn a_url_with_resp2_keeps_its_user_password_and_database() {
         ("ann:pw@", "99"),
     ] {
         let url = format!("redis://{who}127.0.0.1:{port}/{database}?protocol=resp2");
-        let error = Locker::connect(url).await.expect_err("an error");
+        let error = Locker::connect(url).await.unwrap_err();
         assert!(
             matches!(error, Error::Refused { .. }),
             "{who}/{database}: {error:?}"
@@ -463,9 +515,13 @@ async fn a_user_without_permission_to_ping_can_lock() {
         let waiter = wait_for(&b.mutex(&key).ttl(TTL));
         until_queued(&server, &key, 1).await;
         guard.unlock().await.unwrap();
-        let guard = within(Duration::from_secs(3), "its turn", waiter)
-            .await
-            .unwrap();
+        let guard = within(
+            Duration::from_secs(3),
+            "the waiter gets the released lock",
+            waiter,
+        )
+        .await
+        .unwrap();
         assert!(guard.unlock().await.is_ok(), "{place}");
     }
 }
@@ -491,10 +547,16 @@ async fn reconnects_back_off_if_a_quorum_server_becomes_a_replica() {
     }
     assert!(!held.is_lost());
     let accepted = accepted(&mut control) - before;
-    assert!(accepted > 0, "the locker tries to reconnect");
+    assert!(
+        accepted > 0,
+        "the locker should try to reconnect to the replica"
+    );
     // Each of the two runtimes makes six attempts in quick succession, and then about two per
     // second.
-    assert!(accepted <= 60, "{accepted} connections to a replica in 5 s");
+    assert!(
+        accepted <= 60,
+        "expected at most 60 connections to the replica in 5 s, got {accepted}"
+    );
 }
 
 #[tokio::test]
@@ -521,7 +583,10 @@ async fn reconnects_back_off_if_the_server_closes_immediately() {
     }
     // Each connection attempt is also retried without RESP3.
     let accepted = accepted.load(Ordering::SeqCst);
-    assert!(accepted <= 150, "{accepted} connections in 5 s");
+    assert!(
+        accepted <= 150,
+        "expected at most 150 connections in 5 s, got {accepted}"
+    );
 }
 
 #[tokio::test]
@@ -543,7 +608,11 @@ async fn p13_a_request_is_retried_if_its_connection_was_closed_while_idle() {
         hang_up();
         assert!(!lock.force_release().await.unwrap(), "{query}");
         hang_up();
-        let guard = lock.try_lock().await.unwrap().expect("it is free");
+        let guard = lock
+            .try_lock()
+            .await
+            .unwrap()
+            .expect("the lock should be free");
         hang_up();
         guard.renew().await.unwrap();
         hang_up();
@@ -591,7 +660,11 @@ async fn p13_requests_are_retried_after_proxy_specific_errors() {
         let other = locker.mutex(unique_key());
         let waiter = wait_for(&other);
         let are_refused = || proxy.refused(other.key()) > 1 && proxy.refused(guard.key()) > 0;
-        eventually("the waiter and the holder are refused", are_refused).await;
+        eventually(
+            "the proxy has rejected requests from both the waiter and the holder",
+            are_refused,
+        )
+        .await;
         for command in ["EVALSHA", "EVAL"] {
             proxy.unblock_command(command);
         }
@@ -642,7 +715,10 @@ async fn p13_a_blocked_worker_thread_does_not_stall_requests_on_other_threads() 
         })
     });
     let callers: Vec<_> = callers.collect();
-    eventually("some answers", || completed.load(Ordering::Relaxed) > 100).await;
+    eventually("more than 100 requests have completed", || {
+        completed.load(Ordering::Relaxed) > 100
+    })
+    .await;
     // This task starts some requests and continues without yielding, as it might with `join!`.
     let end = Arc::clone(&completed);
     let blocks = tokio::spawn(async move {

@@ -74,7 +74,7 @@ impl TokenService {
             Behaviour::Issue(token) => Ok(Credentials::new(token).user("ann")),
             Behaviour::Fail => Err(NoToken),
             Behaviour::Hang => std::future::pending().await,
-            Behaviour::Panic => panic!("on purpose"),
+            Behaviour::Panic => panic!("the credentials provider panics on purpose"),
             Behaviour::Block(time) => {
                 std::thread::sleep(time);
                 Err(NoToken)
@@ -109,7 +109,7 @@ fn kill_connections(server: &Server) {
 
 fn cause(error: &Error) -> &(dyn std::error::Error + 'static) {
     assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
-    error.source().expect("a cause")
+    error.source().expect("the error should have a source")
 }
 
 #[tokio::test]
@@ -134,9 +134,15 @@ async fn p13_guards_and_waiters_survive_token_rotation() {
             service.set_behaviour(Behaviour::Issue(token.to_owned()));
             kill_connections(&server);
             let killed = Instant::now();
-            eventually("both runtimes ask again", || service.calls() >= before + 2).await;
+            eventually("both runtimes fetch credentials again", || {
+                service.calls() >= before + 2
+            })
+            .await;
             // Wait for longer than the lease would last without a renewal.
-            eventually("a lease later", || killed.elapsed() > ttl + ttl / 5).await;
+            eventually("more than one TTL has elapsed", || {
+                killed.elapsed() > ttl + ttl / 5
+            })
+            .await;
             assert!(
                 !guard.is_lost(),
                 "{token}{query}: {:?}",
@@ -145,7 +151,9 @@ async fn p13_guards_and_waiters_survive_token_rotation() {
             assert!(!guard.lost().is_cancelled(), "{token}{query}");
         }
         other.unlock().await.unwrap();
-        let granted = within(ttl, "the waiter's turn", waiter).await.unwrap();
+        let granted = within(ttl, "the waiter gets the released lock", waiter)
+            .await
+            .unwrap();
         for guard in [guard, granted] {
             guard.unlock().await.unwrap();
         }
@@ -163,7 +171,7 @@ async fn credentials_are_fetched_once_per_connection() {
     assert_eq!(
         service.calls(),
         2,
-        "the caller's connection and the watchdog's"
+        "expected one fetch for the caller's connection and one for the watchdog's"
     );
     for _ in 0..10 {
         drop(locker.mutex(unique_key()).lock().await.unwrap());
@@ -172,7 +180,11 @@ async fn credentials_are_fetched_once_per_connection() {
     let proxy = Proxy::in_front_of(server.port);
     proxy.refuse_hello();
     service.builder().connect(proxy.url()).await.unwrap();
-    assert_eq!(service.calls(), 4, "once, though RESP2 is the second try");
+    assert_eq!(
+        service.calls(),
+        4,
+        "falling back to RESP2 must not fetch the credentials again"
+    );
 }
 
 #[tokio::test]
@@ -188,10 +200,16 @@ async fn credentials_from_the_provider_override_the_url() {
         drop(locker.mutex(unique_key()).lock().await.unwrap());
         let builder = Locker::builder();
         let builder = builder.credentials(async || Ok::<_, NoToken>(Credentials::new("secret")));
-        builder.connect(&url).await.expect("the default user");
+        builder
+            .connect(&url)
+            .await
+            .expect("a password without a user name should log in as the default user");
         let builder = Locker::builder();
         let builder = builder.credentials(async || Ok::<_, NoToken>(Credentials::new("wrong")));
-        let error = builder.connect(&url).await.expect_err("a wrong password");
+        let error = builder
+            .connect(&url)
+            .await
+            .expect_err("a wrong password from the provider should be rejected");
         assert!(matches!(error, Error::Refused { .. }), "{error:?}");
     }
 }
@@ -210,7 +228,10 @@ async fn p13_a_provider_that_fails_panics_or_hangs_is_an_outage() {
         let service = TokenService::issuing("token");
         service.set_behaviour(behaviour);
         let builder = || service.builder().command_timeout(SHORT);
-        let error = builder().connect(server.url()).await.expect_err(expected);
+        let error = builder()
+            .connect(server.url())
+            .await
+            .expect_err(&format!("the call should fail with {expected:?}"));
         let text = cause(&error).to_string();
         assert!(text.contains(expected), "{text}");
         let of_the_service = cause(&error).downcast_ref::<NoToken>();
@@ -220,11 +241,17 @@ async fn p13_a_provider_that_fails_panics_or_hangs_is_an_outage() {
         );
         let locker = builder().connect_lazily(server.url()).unwrap();
         let lock = locker.mutex(unique_key()).outage_limit(SHORT);
-        let error = lock.lock().await.expect_err(expected);
+        let error = lock
+            .lock()
+            .await
+            .expect_err(&format!("the call should fail with {expected:?}"));
         cause(&error);
         let waiter = wait_for(&locker.mutex(unique_key()).outage_limit(DEADLINE));
         let before = service.calls();
-        eventually("it is asked again", || service.calls() > before + 1).await;
+        eventually("the credentials provider is called again", || {
+            service.calls() > before + 1
+        })
+        .await;
         service.set_behaviour(Behaviour::Issue("token".to_owned()));
         done(waiter).await.unlock().await.unwrap();
     };
@@ -245,14 +272,21 @@ async fn p4_a_blocking_provider_delays_neither_renewals_nor_the_lost_token() {
     service.set_behaviour(Behaviour::Block(ttl * 2));
     let before = service.calls();
     kill_connections(&server);
-    eventually("it blocks for the watchdog", || service.calls() > before).await;
-    eventually("the lease is over", || expiring.is_lost()).await;
+    eventually(
+        "the blocking credentials provider is called for a new connection",
+        || service.calls() > before,
+    )
+    .await;
+    eventually("the guard's lease expires", || expiring.is_lost()).await;
     let over = Instant::now();
-    eventually("the token", || expiring.lost().is_cancelled()).await;
+    eventually("the lost token fires after the lease expires", || {
+        expiring.lost().is_cancelled()
+    })
+    .await;
     assert!(over.elapsed() < ttl / 4, "{:?}", over.elapsed());
     service.set_behaviour(Behaviour::Issue("token".to_owned()));
     let renewal = Instant::now();
-    eventually("a lease later", || renewal.elapsed() > ttl).await;
+    eventually("more than one TTL has elapsed", || renewal.elapsed() > ttl).await;
     assert!(!renewed.is_lost(), "{:?}", renewed.lost_reason());
 }
 
@@ -274,7 +308,10 @@ async fn credentials_are_used_for_every_server_of_a_quorum() {
         let login = redis::cmd("AUTH").arg("secret").exec(&mut client);
         login.unwrap();
         let exists = redis::cmd("EXISTS").arg(guard.key()).take();
-        eventually("it has the key", || exists.query(&mut client).unwrap()).await;
+        eventually("each server of the quorum has the key", || {
+            exists.query(&mut client).unwrap()
+        })
+        .await;
     }
     guard.unlock().await.unwrap();
 }
@@ -307,10 +344,12 @@ async fn a_hanging_provider_does_not_block_runtime_shutdown() {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let lock = locker.mutex(unique_key());
         runtime.spawn(async move { lock.lock().await.map(drop) });
-        eventually_blocking("it hangs", || observed.calls() > 0);
+        eventually_blocking("the hanging credentials provider is called", || {
+            observed.calls() > 0
+        });
         drop(runtime);
     });
-    eventually("the runtime has ended", || thread.is_finished()).await;
+    eventually("the runtime has shut down", || thread.is_finished()).await;
 }
 
 #[test]

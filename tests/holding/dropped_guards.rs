@@ -68,7 +68,10 @@ where
     let backlog = taken(&server);
     assert!(held.iter().all(|guard| !guard.is_lost()));
     assert!(backlog <= MAX_TAKEN, "{backlog}");
-    eventually("the keys go", || taken(&server) == 0).await;
+    eventually("the dropped guards' keys are deleted", || {
+        taken(&server) == 0
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
@@ -140,9 +143,15 @@ async fn p10_a_connection_accepts_any_number_of_requests_at_their_first_poll() {
     for call in &mut calls {
         assert!(call.now_or_never().is_none());
     }
-    eventually("all are granted", || taken(&server) == CALLS).await;
+    eventually("Redis has granted every lock after a single poll", || {
+        taken(&server) == CALLS
+    })
+    .await;
     drop(calls);
-    eventually("the keys go", || taken(&server) == 0).await;
+    eventually("the cancelled acquires' keys are deleted", || {
+        taken(&server) == 0
+    })
+    .await;
 }
 
 #[test]
@@ -203,13 +212,19 @@ async fn p6_locks_dropped_together_are_each_released_according_to_their_state() 
     guards.extend(hold(locks.into_iter()).await);
     guards.extend(hold_new(&locker, 200).await);
     let waiter = tokio::spawn(async move { other.mutex("awaited").lock().await });
-    eventually("it waits", || server.exists("{awaited}:lock-queue")).await;
+    eventually("the waiter is queued in Redis", || {
+        server.exists("{awaited}:lock-queue")
+    })
+    .await;
     server.command::<()>(&["SET", "stolen", "thief"]);
     server.command::<()>(&["DEL", "retyped"]);
     server.command::<()>(&["RPUSH", "retyped", "data"]);
     drop(guards);
     let _next = waiter.await.unwrap().unwrap();
-    eventually("the keys go", || taken(&server) == 0).await;
+    eventually("the dropped guards' keys are deleted", || {
+        taken(&server) == 0
+    })
+    .await;
     assert_eq!(server.get("stolen").as_deref(), Some("thief"));
     assert!(server.exists("retyped") && server.exists("kept"));
 }
@@ -245,7 +260,10 @@ async fn p13_guards_that_are_dropped_in_an_outage_are_released_after_it() {
         "{outcome:?}"
     );
     proxy.pass();
-    eventually("the keys go", || taken(&server) == 0).await;
+    eventually("the dropped guards' keys are deleted", || {
+        taken(&server) == 0
+    })
+    .await;
     held.unlock().await.unwrap();
 }
 
@@ -267,9 +285,13 @@ async fn p9_a_master_that_hangs_does_not_hold_up_the_releases_at_other_masters()
     drop(guards);
     let _guard = locker.mutex(key).lock().await.unwrap();
     let are_gone = || others.iter().all(|node| taken(node) == 0);
-    eventually("the keys of the others go", are_gone).await;
+    eventually("the keys on the responsive masters are deleted", are_gone).await;
     hanging.thaw();
-    eventually("its keys go", || taken(hanging) == 0).await;
+    eventually(
+        "the keys on the frozen master are deleted after it resumes",
+        || taken(hanging) == 0,
+    )
+    .await;
 }
 
 #[tokio::test]
@@ -278,5 +300,5 @@ async fn many_dropped_guards_are_released_at_every_server_of_a_quorum() {
     let locker = patient_builder().quorum(servers.urls()).await.unwrap();
     drop(hold_new(&locker, 1_500).await);
     let are_gone = || servers.0.iter().all(|server| taken(server) == 0);
-    eventually("the keys go", are_gone).await;
+    eventually("the dropped guards' keys are deleted", are_gone).await;
 }

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use crate::common::short_waits::retry_if_unavailable;
 
 async fn locker(server: &Server) -> Locker {
-    Locker::connect(server.url()).await.expect("a locker")
+    Locker::connect(server.url()).await.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -28,9 +28,17 @@ async fn p1_only_one_task_holds_a_mutex_at_a_time() {
             tasks.push(tokio::spawn(async move {
                 for _ in 0..5 {
                     let guard = lock.lock().await.unwrap();
-                    assert_eq!(inside.fetch_add(1, Ordering::SeqCst), 0, "P1");
+                    assert_eq!(
+                        inside.fetch_add(1, Ordering::SeqCst),
+                        0,
+                        "P1: only one holder may be in the critical section"
+                    );
                     tokio::task::yield_now().await;
-                    assert_eq!(inside.fetch_sub(1, Ordering::SeqCst), 1, "P1");
+                    assert_eq!(
+                        inside.fetch_sub(1, Ordering::SeqCst),
+                        1,
+                        "P1: only one holder may be in the critical section"
+                    );
                     assert!(!guard.is_lost());
                     drop(guard);
                 }
@@ -38,7 +46,10 @@ async fn p1_only_one_task_holds_a_mutex_at_a_time() {
         }
     }
     for task in tasks {
-        timeout(DEADLINE, task).await.expect("in time").unwrap();
+        timeout(DEADLINE, task)
+            .await
+            .expect("the contending tasks should finish before the deadline")
+            .unwrap();
     }
 }
 
@@ -54,7 +65,10 @@ fn assert_fences_grow(acquired: &[Acquired]) {
     for a in acquired {
         for b in acquired {
             if a.returned < b.called {
-                assert!(a.fence < b.fence, "P8: {a:?} {b:?}");
+                assert!(
+                    a.fence < b.fence,
+                    "P8: a later acquire must get a larger fencing token: {a:?}, then {b:?}"
+                );
             }
         }
     }
@@ -66,7 +80,10 @@ fn assert_one_held(guards: &[Arc<LockGuard>]) {
     for (number, first) in guards.iter().enumerate() {
         for second in &guards[number + 1..] {
             let both = !first.is_lost() && !second.is_lost() && !first.is_lost();
-            assert!(!both, "P1: {first:?} and {second:?}");
+            assert!(
+                !both,
+                "P1: two guards must not hold the lock at the same time: {first:?} and {second:?}"
+            );
         }
     }
 }
@@ -90,7 +107,7 @@ async fn p1_p8_hold_while_the_server_freezes_forgets_scripts_and_drops_connectio
             while !stop.load(Ordering::SeqCst) {
                 let called = Instant::now();
                 let Some(guard) = lock.try_lock_for(DEADLINE).await.unwrap() else {
-                    panic!("nobody let go");
+                    panic!("`try_lock_for` should get the lock before the deadline");
                 };
                 log.lock().unwrap().push(Acquired {
                     called,
@@ -134,11 +151,18 @@ async fn p1_p8_hold_while_the_server_freezes_forgets_scripts_and_drops_connectio
     }
     stop.store(true, Ordering::SeqCst);
     for task in tasks {
-        timeout(DEADLINE, task).await.expect("in time").unwrap();
+        timeout(DEADLINE, task)
+            .await
+            .expect("the contending tasks should finish before the deadline")
+            .unwrap();
     }
     watch.await.unwrap();
     let log = log.lock().unwrap();
-    assert!(log.len() > 5, "only {} acquisitions", log.len());
+    assert!(
+        log.len() > 5,
+        "expected more than 5 acquisitions, got {}",
+        log.len()
+    );
     assert_fences_grow(&log);
 }
 
@@ -152,7 +176,11 @@ async fn p1_we_and_other_libraries_exclude_each_other() {
     let ok: Option<String> = server.command(&["SET", &key, "theirs", "NX", "PX", "60000"]);
     assert!(ok.is_some());
     assert!(lock.try_lock().await.unwrap().is_none());
-    let holder = lock.holder().await.unwrap().expect("a holder");
+    let holder = lock
+        .holder()
+        .await
+        .unwrap()
+        .expect("`holder` should report that the lock is held");
     assert_eq!(holder.value, b"theirs");
     assert_eq!(holder.owner, None);
     assert!(holder.ttl.unwrap() > Duration::from_secs(30));
@@ -176,7 +204,11 @@ async fn a_foreign_key_without_a_ttl_is_waited_for() {
     let limit = Duration::from_millis(50);
     let outcome = retry_if_unavailable(limit, || lock.try_lock_for(limit)).await;
     assert!(outcome.unwrap().is_none());
-    let holder = lock.holder().await.unwrap().expect("a holder");
+    let holder = lock
+        .holder()
+        .await
+        .unwrap()
+        .expect("`holder` should report that the lock is held");
     assert_eq!(holder.ttl, None);
     let waiter = tokio::spawn(async move { lock.lock().await });
     server.command::<i64>(&["DEL", &key]);
@@ -193,7 +225,11 @@ async fn holder_reports_the_owner_label() {
     let lock = locker.mutex(&key).ttl(Duration::from_secs(30));
     assert_eq!(lock.holder().await.unwrap(), None);
     let guard = lock.lock().await.unwrap();
-    let holder = lock.holder().await.unwrap().expect("a holder");
+    let holder = lock
+        .holder()
+        .await
+        .unwrap()
+        .expect("`holder` should report that the lock is held");
     assert_eq!(holder.owner.as_deref(), Some("billing"));
     assert_eq!(holder.value, guard.value().as_bytes());
     assert!(holder.ttl.unwrap() <= Duration::from_secs(30));
@@ -282,7 +318,10 @@ async fn try_lock_for_makes_a_last_attempt_and_then_returns_none() {
     let last = retry_if_unavailable(Duration::ZERO, try_free)
         .await
         .unwrap();
-    assert!(last.is_some(), "a wait of no length is one attempt");
+    assert!(
+        last.is_some(),
+        "`try_lock_for(Duration::ZERO)` should acquire a free lock"
+    );
 }
 
 /// Returns how far a lock's fencing counter is ahead of the wall clock.
@@ -321,7 +360,10 @@ async fn p8_unused_reserved_fencing_tokens_are_returned() {
                 }));
             }
             for task in tasks {
-                timeout(DEADLINE, task).await.expect("in time").unwrap();
+                timeout(DEADLINE, task)
+                    .await
+                    .expect("the contending tasks should finish before the deadline")
+                    .unwrap();
             }
             let ahead = ahead(&server, lock.key());
             if ahead > 2 * WINDOW {

@@ -59,7 +59,9 @@ fn an_exit_stops_quickly_if_a_grant_was_lost_before_its_first_renewal() {
     let first = locker.mutex("granted").lock().unwrap();
     let mut process = Process::start(&link, "granted");
     process.resume_until("waiting");
-    eventually_blocking("the process is queued", || queued(&server, "granted") == 1);
+    eventually_blocking("the child process is queued in Redis", || {
+        queued(&server, "granted") == 1
+    });
     // The grant gets through, but the renewal that follows it does not.
     link.set(Mode::Hold, Mode::Pass);
     first.unlock().unwrap();
@@ -141,7 +143,9 @@ fn the_exit_does_not_wait_for_a_renewal() {
     let link = Proxy::in_front_of(server.port);
     let process = Process::start(&link, "renewing");
     link.hold_connection(0);
-    eventually_blocking("a renewal is under way", || link.waiting() == 1);
+    eventually_blocking("the proxy is holding back the child's renewal", || {
+        link.waiting() == 1
+    });
     process.finish();
 }
 
@@ -218,7 +222,8 @@ fn assert_in_one_of_three_runs(
 /// Parses a duration that the child process printed with [`report`].
 fn reported(output: &str, name: &str) -> Duration {
     let micros = output.lines().find_map(|line| line.strip_prefix(name));
-    Duration::from_micros(micros.expect(output).trim().parse().unwrap())
+    let micros = micros.unwrap_or_else(|| panic!("the child should report {name:?}: {output}"));
+    Duration::from_micros(micros.trim().parse().unwrap())
 }
 
 fn slow_link(server: &Server) -> Proxy {
@@ -258,14 +263,17 @@ impl Process {
 
     fn read_until(&mut self, words: &str) {
         let mut lines = self.output.by_ref().lines();
-        assert!(lines.any(|line| line.unwrap() == words), "never {words}");
+        assert!(
+            lines.any(|line| line.unwrap() == words),
+            "the child process should print the line {words:?}"
+        );
     }
 
     /// Lets the process continue until it exits, and returns its output.
     fn finish(mut self) -> String {
         drop(self.child.stdin.take());
         let has_ended = || self.child.try_wait().unwrap().is_some();
-        eventually_blocking("the process ends", has_ended);
+        eventually_blocking("the child process exits", has_ended);
         assert!(self.child.wait().unwrap().success());
         let mut printed = String::new();
         self.output.read_to_string(&mut printed).unwrap();
@@ -387,7 +395,9 @@ fn wait_for_the_test() {
 /// Waits until the guard is lost, and then drops it.
 fn drop_when_lost(guard: LockGuard) {
     wait_for_the_test();
-    eventually_blocking("the loss", || guard.is_lost());
+    eventually_blocking("the guard reports that its lease is lost", || {
+        guard.is_lost()
+    });
     LOST_AT.set(Instant::now()).unwrap();
     drop(guard);
 }
@@ -423,7 +433,9 @@ fn exit_after_losing_a_grant(locker: &Locker) {
     wait_for_the_test();
     println!("waiting");
     let guard = locker.mutex("granted").lock().unwrap();
-    eventually_blocking("the loss", || guard.is_lost());
+    eventually_blocking("the guard reports that its lease is lost", || {
+        guard.is_lost()
+    });
     drop((guard, other));
     process::exit(0);
 }

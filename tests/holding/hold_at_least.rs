@@ -32,7 +32,7 @@ fn expiry(server: &Server, key: &str) -> u64 {
     let (seconds, micros, remaining): (u64, u64, i64) = server.command(&["EVAL", both, "1", key]);
     assert!(
         remaining > 0,
-        "the key is gone, or does not expire: {remaining}"
+        "the key should exist and have a TTL, but PTTL is {remaining}"
     );
     seconds * 1000 + micros / 1000 + remaining.unsigned_abs()
 }
@@ -43,10 +43,13 @@ fn expiry(server: &Server, key: &str) -> u64 {
 fn assert_kept(server: &Server, key: &str, taken: u64, time: Duration) {
     let expiry = expiry(server, key);
     // The server reads its clock more than once, and only with millisecond precision.
-    assert!(expiry + 2 >= taken + millis(time), "it expires too early");
+    assert!(
+        expiry + 2 >= taken + millis(time),
+        "the key must not expire before the minimum hold ends"
+    );
     assert!(
         expiry <= clock(server) + millis(time) + 2,
-        "it expires too late"
+        "the key must expire when the minimum hold ends, not later"
     );
 }
 
@@ -104,7 +107,8 @@ async fn the_minimum_hold_applies_to_drop_close_and_the_last_handle() {
             let remaining: i64 = server.command(&["PTTL", &key]);
             remaining > 0 && remaining.unsigned_abs() > millis(TTL)
         };
-        eventually(way, is_longer).await;
+        let what = format!("the release sets the key's TTL to the minimum hold (case: {way})");
+        eventually(&what, is_longer).await;
         assert_kept(&server, &key, taken, LONG);
     }
 }
@@ -141,14 +145,16 @@ async fn assert_waiter_acquires_after_min_hold(holder: &Locker, other: &Locker) 
         guard.unlock().await.unwrap();
         assert!(other.mutex(&key).try_lock().await.unwrap().is_none());
     };
-    let (waited, ()) = within(DEADLINE, "the lock", async {
-        tokio::join!(waiter, release)
-    })
+    let (waited, ()) = within(
+        DEADLINE,
+        "the waiter gets the lock after the minimum hold",
+        async { tokio::join!(waiter, release) },
+    )
     .await;
     let guard = waited.unwrap();
     assert!(
         started.elapsed() >= SHORT,
-        "too early: {:?}",
+        "the waiter must not get the lock during the minimum hold, but did after {:?}",
         started.elapsed()
     );
     assert!(started.elapsed() < TTL / 2, "{:?}", started.elapsed());
@@ -170,21 +176,29 @@ async fn assert_min_hold_applies_after_waiting(holder: &Locker, other: &Locker) 
         tokio::time::sleep(SHORT / 10).await;
         guard.unlock().await.unwrap();
     };
-    let (waited, ()) = within(DEADLINE, "the lock", async {
+    let (waited, ()) = within(DEADLINE, "the waiter gets the released lock", async {
         tokio::join!(waiter, release)
     })
     .await;
     waited.unwrap().unlock().await.unwrap();
-    let left = lock.holder().await.unwrap().expect("it is kept");
+    let left = lock
+        .holder()
+        .await
+        .unwrap()
+        .expect("the key should be kept after `unlock` because of `hold_at_least`");
     assert!(left.ttl.unwrap() > TTL);
     assert!(plain.try_lock().await.unwrap().is_none());
     assert!(lock.force_release().await.unwrap());
-    within(DEADLINE, "the lock", plain.lock())
-        .await
-        .unwrap()
-        .unlock()
-        .await
-        .unwrap();
+    within(
+        DEADLINE,
+        "the lock can be acquired after `force_release`",
+        plain.lock(),
+    )
+    .await
+    .unwrap()
+    .unlock()
+    .await
+    .unwrap();
 }
 
 /// A cancelled acquire never held the lock, so no key may be kept for it (P10).
@@ -200,7 +214,12 @@ async fn assert_cancelled_acquire_leaves_no_key(holder: &Locker, other: &Locker)
     }
     drop(contender);
     eventually_free(&lock).await;
-    let guard = within(DEADLINE, "the lock", holder.mutex(&key).ttl(TTL).lock()).await;
+    let guard = within(
+        DEADLINE,
+        "the lock can be acquired after the cancelled acquire",
+        holder.mutex(&key).ttl(TTL).lock(),
+    )
+    .await;
     let mut waiter = Box::pin(lock.lock());
     let timeout = tokio::time::timeout(SHORT / 10, &mut waiter).await;
     assert!(timeout.is_err());
@@ -215,7 +234,7 @@ async fn eventually_free(lock: &Lock) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    within(DEADLINE, "it is free", free).await;
+    within(DEADLINE, "the lock is free", free).await;
 }
 
 fn poll_once<F: Future>(future: &mut Pin<Box<F>>) -> Poll<F::Output> {
@@ -279,11 +298,14 @@ async fn every_server_of_a_quorum_keeps_the_key() {
             .iter()
             .any(|server| queued(server, lock.key()) > 0)
     };
-    eventually("it waits", queued).await;
+    eventually("the waiter is queued in Redis", queued).await;
     let taken: Vec<_> = servers.0.iter().map(clock).collect();
     first.unlock().await.unwrap();
     let guard = done(waiter).await;
-    eventually("it is everywhere", || servers.with_key(lock.key()) == 3).await;
+    eventually("all three servers have the key", || {
+        servers.with_key(lock.key()) == 3
+    })
+    .await;
     // One server has lost the key, so it has nothing to keep.
     let () = servers.0[2].command(&["DEL", lock.key()]);
     guard.unlock().await.unwrap();
@@ -312,12 +334,18 @@ async fn a_renewal_that_runs_after_the_release_does_not_extend_the_minimum_hold(
         let guard = lock.lock().await.unwrap();
         // This is the watchdog's connection, which it uses for renewals.
         proxy.hold_connection(1);
-        eventually("a renewal is held up", || proxy.waiting() > 0).await;
+        eventually("the proxy is holding back a renewal", || {
+            proxy.waiting() > 0
+        })
+        .await;
         guard.unlock().await.unwrap();
         assert_kept(&server, &key, taken, TTL);
         let before = server.calls("pexpire");
         proxy.resume_connection(1);
-        eventually("it has run", || server.calls("pexpire") > before).await;
+        eventually("the delayed renewal has run on the server", || {
+            server.calls("pexpire") > before
+        })
+        .await;
         locker.close(DEADLINE).await.unwrap();
         assert_kept(&server, &key, taken, TTL);
     }
@@ -339,7 +367,10 @@ async fn cleanup_after_a_lost_reply_does_not_cut_the_minimum_hold_short() {
     // The cleanup that followed the lost request fails, and is sent again.
     let before = scripts(&server);
     proxy.cut();
-    eventually("it is sent again", || scripts(&server) > before).await;
+    eventually("the cleanup for the lost request is sent again", || {
+        scripts(&server) > before
+    })
+    .await;
     locker.close(DEADLINE).await.unwrap();
     assert_kept(&server, lock.key(), taken, LONG);
 }
@@ -356,13 +387,20 @@ async fn cleanup_after_a_slow_reply_does_not_cut_the_minimum_hold_short() {
     // Delay the reply until after the request has timed out, without breaking the connection.
     proxy.set(Mode::Pass, Mode::Delay(DEADLINE));
     let waiter = wait_for(&lock);
-    eventually("it was carried out", || server.exists(lock.key())).await;
+    eventually("the server has run the acquire", || {
+        server.exists(lock.key())
+    })
+    .await;
     proxy.pass();
     let guard = done(waiter).await;
     let before = scripts(&server);
     // This release is sent in the background, over another connection.
     drop(guard);
-    eventually("both were sent", || scripts(&server) >= before + 2).await;
+    eventually(
+        "two more scripts have run after the guard was dropped",
+        || scripts(&server) >= before + 2,
+    )
+    .await;
     locker.close(DEADLINE).await.unwrap();
     assert_kept(&server, lock.key(), taken, LONG);
 }

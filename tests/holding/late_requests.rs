@@ -46,10 +46,17 @@ async fn end_during_a_renewal<T>(
         .hold_at_least(Duration::from_millis(1));
     let guard = lock.lock().await.unwrap();
     proxy.hold_connection(WATCHDOG);
-    eventually("a renewal is held up", || proxy.waiting() == 1).await;
+    eventually("the proxy is holding back a renewal", || {
+        proxy.waiting() == 1
+    })
+    .await;
     proxy.hold_connection(CALLER);
     let reorder = async {
-        eventually("the call is held up", || proxy.waiting() == 2).await;
+        eventually(
+            "the proxy is also holding back the call that ends the lease",
+            || proxy.waiting() == 2,
+        )
+        .await;
         proxy.resume_connection(WATCHDOG);
         // After these round trips, anything that the watchdog sends after the renewal has run.
         let other = blocking::Lock::from(MUTEX(&locker));
@@ -83,7 +90,7 @@ async fn p13_into_lease_during_a_renewal_reports_no_loss() {
 async fn acquire_late(locker: &Locker, servers: &[Server], proxies: &[Proxy]) {
     let channels = |server: &Server| server.command::<Vec<String>>(&["PUBSUB", "CHANNELS"]);
     let is_connected = || servers.iter().all(|server| channels(server).len() == 2);
-    eventually("both connections are open", is_connected).await;
+    eventually("both connections to each server are open", is_connected).await;
     // A slow handshake causes an extra attempt, so the proxies may have accepted more than two.
     let earlier: Vec<_> = proxies.iter().map(Proxy::accepted).collect();
     let for_later_connections = |change: fn(&Proxy, usize)| {
@@ -102,8 +109,8 @@ async fn acquire_late(locker: &Locker, servers: &[Server], proxies: &[Proxy]) {
         let is_held_up = || proxies.iter().all(|proxy| proxy.waiting() == 1);
         tokio::select! {
             biased;
-            guard = lock.lock() => panic!("it was not held up: {guard:?}"),
-            () = eventually("the acquire is held up", is_held_up) => {}
+            guard = lock.lock() => panic!("the proxy should hold back the acquire: {guard:?}"),
+            () = eventually("every proxy is holding back the acquire", is_held_up) => {}
         }
     };
     // Shutting down a runtime closes its connections.
@@ -119,9 +126,9 @@ async fn acquire_late(locker: &Locker, servers: &[Server], proxies: &[Proxy]) {
     let before: Vec<_> = calls("set").collect();
     for_later_connections(Proxy::resume_connection);
     let has_run = || calls("set").zip(&before).any(|(now, before)| now > *before);
-    eventually_blocking("the acquire has run", has_run);
+    eventually_blocking("the delayed acquire has run on a server", has_run);
     let is_free = || !servers.iter().any(|server| server.exists(lock.key()));
-    eventually("the key is released", is_free).await;
+    eventually("the key set by the delayed acquire is deleted", is_free).await;
 }
 
 #[tokio::test]
@@ -158,7 +165,10 @@ async fn p9_a_cancelled_renewal_that_runs_late_does_not_extend_unlock_after() {
         proxy.hold_connection(CALLER);
         let mut renewal = Box::pin(guard.renew());
         poll_pending(&mut renewal);
-        eventually("the renewal is held up", || proxy.waiting() == 1).await;
+        eventually("the proxy is holding back a renewal", || {
+            proxy.waiting() == 1
+        })
+        .await;
         drop(renewal);
         // The blocking API uses the watchdog's connection.
         let guard = blocking::LockGuard::from(guard);
@@ -178,12 +188,15 @@ async fn p9_a_timed_out_renewal_that_runs_late_does_not_extend_unlock_after() {
     let often = Duration::from_millis(20);
     let lock = MUTEX(&locker).ttl(TTL).renew_every(often);
     let guard = lock.lock().await.unwrap();
-    eventually("it is renewed", || server.calls("pexpire") > 0).await;
+    eventually("the first renewal has run", || server.calls("pexpire") > 0).await;
     proxy.hold_connection(WATCHDOG);
-    eventually("a renewal is held up", || proxy.waiting() == 1).await;
+    eventually("the proxy is holding back a renewal", || {
+        proxy.waiting() == 1
+    })
+    .await;
     let before = server.calls("pexpire");
     let is_renewed = || server.calls("pexpire") > before;
-    eventually("it is renewed over another connection", is_renewed).await;
+    eventually("the lease is renewed over another connection", is_renewed).await;
     guard.unlock_after(PAUSE).await.unwrap();
     // Wait, so that this does not depend on the extra release that follows an in-flight renewal.
     tokio::time::sleep(PAUSE / 4).await;
@@ -207,17 +220,23 @@ async fn p9_a_cancelled_renewal_does_not_keep_the_lock_if_the_reply_to_unlock_af
     proxy.hold_connection(CALLER);
     let mut renewal = Box::pin(guard.renew());
     poll_pending(&mut renewal);
-    eventually("the renewal is held up", || proxy.waiting() == 1).await;
+    eventually("the proxy is holding back a renewal", || {
+        proxy.waiting() == 1
+    })
+    .await;
     drop(renewal);
 
     proxy.set(Mode::Pass, Mode::Hold);
     let guard = blocking::LockGuard::from(guard);
     let unlocking = spawn_blocking(|| guard.unlock_after(PAUSE));
     let left = || server.command::<i64>(&["PTTL", lock.key()]);
-    eventually("it is released", || left() <= PAUSE.as_millis() as i64).await;
+    eventually("`unlock_after` has shortened the key's TTL", || {
+        left() <= PAUSE.as_millis() as i64
+    })
+    .await;
     proxy.resume_connection(CALLER);
     tokio::time::sleep(PAUSE).await;
     proxy.pass();
     done(unlocking).await.unwrap();
-    eventually("the key is gone", || !server.exists(lock.key())).await;
+    eventually("the lock key expires", || !server.exists(lock.key())).await;
 }

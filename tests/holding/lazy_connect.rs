@@ -11,12 +11,12 @@ use crate::common::waiters::*;
 const SHORT: Duration = Duration::from_millis(200);
 
 fn url_of(listener: &TcpListener) -> String {
-    format!("redis://{}/", listener.local_addr().expect("its address"))
+    format!("redis://{}/", listener.local_addr().unwrap())
 }
 
 /// Returns whether the listener has received a connection.
 fn was_connected_to(listener: &TcpListener) -> bool {
-    listener.set_nonblocking(true).expect("a socket");
+    listener.set_nonblocking(true).unwrap();
     listener.accept().is_ok()
 }
 
@@ -28,10 +28,10 @@ fn clients(server: &Server) -> usize {
 
 #[test]
 fn creating_a_lazy_locker_sends_nothing_and_needs_no_runtime() {
-    let listener = TcpListener::bind(("127.0.0.1", 0)).expect("a free port");
+    let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
     let url = url_of(&listener);
     let others = ["redis://127.0.0.1:1/", "redis://127.0.0.1:2/", &url];
-    let client = || redis::Client::open(url.as_str()).expect("a client");
+    let client = || redis::Client::open(url.as_str()).unwrap();
     let lockers = [
         Locker::builder().connect_lazily(&url).unwrap(),
         Locker::builder().connect_client_lazily(client()).unwrap(),
@@ -182,7 +182,7 @@ async fn close_fails_callers_waiting_for_the_first_connection() {
         waiters.push(tokio::spawn(async move { lock.lock().await }));
     }
     tokio::time::sleep(SHORT).await;
-    within(DEADLINE, "closed", locker.close(DEADLINE))
+    within(DEADLINE, "`close` returns", locker.close(DEADLINE))
         .await
         .unwrap();
     for waiter in waiters {
@@ -208,22 +208,30 @@ async fn the_permission_check_runs_only_once() {
     let before = permission_checks(&server);
     cycle(&locker).await;
     let checked = permission_checks(&server);
-    assert!(checked > before, "it is checked at the first acquire");
-    eventually("the background thread has its connection, too", || {
-        clients(&server) == 2
-    })
+    assert!(
+        checked > before,
+        "a lazy locker should check its permissions at the first acquire"
+    );
+    eventually(
+        "both the caller's and the watchdog's connections are open",
+        || clients(&server) == 2,
+    )
     .await;
     for _ in 0..5 {
         cycle(&locker).await;
     }
-    assert_eq!(permission_checks(&server), checked, "and not again");
+    assert_eq!(
+        permission_checks(&server),
+        checked,
+        "later acquires must not repeat the permission check"
+    );
     let locker = connect(&server).await;
     let checked = permission_checks(&server);
     cycle(&locker).await;
     assert_eq!(
         permission_checks(&server),
         checked,
-        "it was checked when it connected"
+        "an acquire must not repeat the permission check that `connect` ran"
     );
 }
 
@@ -238,7 +246,11 @@ async fn holder_and_force_release_work_before_the_first_acquire() {
         .unwrap();
     let locker = Locker::builder().connect_lazily(server.url()).unwrap();
     let lock = locker.mutex(guard.key());
-    let holder = lock.holder().await.unwrap().expect("a holder");
+    let holder = lock
+        .holder()
+        .await
+        .unwrap()
+        .expect("`holder` should report that the lock is held");
     assert_eq!(holder.value, guard.value().as_bytes());
     assert!(lock.force_release().await.unwrap());
     assert!(lock.try_lock().await.unwrap().is_some());

@@ -14,12 +14,16 @@ const TTL: Duration = Duration::from_millis(900);
 const CLOCK_TOLERANCE: Duration = Duration::from_millis(1);
 
 async fn locker(server: &Server) -> Locker {
-    Locker::connect(server.url()).await.expect("a locker")
+    Locker::connect(server.url()).await.unwrap()
 }
 
 fn pttl(server: &Server, key: &str) -> Duration {
     let millis: i64 = server.command(&["PTTL", key]);
-    Duration::from_millis(millis.try_into().expect("a key with a ttl"))
+    Duration::from_millis(
+        millis
+            .try_into()
+            .expect("the key should exist and have a TTL"),
+    )
 }
 
 #[tokio::test]
@@ -35,7 +39,10 @@ async fn p3_the_local_deadline_is_before_the_keys_expiry() {
         // The server's value is read later than ours, and is less precise.
         let theirs = pttl(&server, &key) + read.elapsed() + CLOCK_TOLERANCE;
         assert!(ours > Duration::ZERO);
-        assert!(ours + TTL / 100 <= theirs, "{ours:?} of {theirs:?}");
+        assert!(
+            ours + TTL / 100 <= theirs,
+            "the guard's remaining time ({ours:?}) must be safely below the key's ({theirs:?})"
+        );
     }
 }
 
@@ -53,7 +60,10 @@ async fn p3_p4_a_lease_on_a_frozen_server_is_lost_at_its_deadline_and_not_before
             if guard.is_lost() {
                 break;
             }
-            assert!(!is_signalled, "neither is early");
+            assert!(
+                !is_signalled,
+                "the lost token and `lost_reason` must not report a loss before `is_lost` does"
+            );
             let remaining = guard.remaining();
             if remaining > Duration::ZERO {
                 deadline = Instant::now() + remaining;
@@ -63,25 +73,33 @@ async fn p3_p4_a_lease_on_a_frozen_server_is_lost_at_its_deadline_and_not_before
         let lost_at = Instant::now();
         assert!(
             lost_at + CLOCK_TOLERANCE >= deadline,
-            "not before the deadline"
+            "the guard must not be lost before its deadline"
         );
         (guard, deadline)
     });
-    timeout(DEADLINE, token.cancelled()).await.expect("a token");
+    timeout(DEADLINE, token.cancelled())
+        .await
+        .expect("the lost token should fire while the server is frozen");
     let fired_at = Instant::now();
     let (guard, deadline) = watch.join().unwrap();
     assert!(
         fired_at + CLOCK_TOLERANCE >= deadline,
-        "not before the deadline"
+        "the lost token must not fire before the lease's deadline"
     );
     let late = fired_at.saturating_duration_since(deadline);
-    assert!(late < Duration::from_secs(2), "{late:?} late");
+    assert!(
+        late < Duration::from_secs(2),
+        "the lost token should fire within 2 s of the deadline, but was {late:?} late"
+    );
     let lost = guard.ensure_held().unwrap_err();
     assert_eq!(lost.reason(), LostReason::Expired);
-    assert!(lost.source().is_some(), "what renewing failed with");
+    assert!(
+        lost.source().is_some(),
+        "the loss should have the renewal's error as its source"
+    );
     server.thaw();
     // P5: the guard stays lost after the server is back.
-    eventually("the server answers", || {
+    eventually("the server answers PING again", || {
         server.command::<String>(&["PING"]) == "PONG"
     })
     .await;
@@ -103,7 +121,7 @@ async fn a_lease_survives_a_freeze_that_ends_before_its_deadline() {
     tokio::time::sleep(ttl / 4).await;
     server.thaw();
     let deadline = Instant::now() + guard.remaining();
-    eventually("a renewal", || {
+    eventually("a renewal extends the lease", || {
         Instant::now() + guard.remaining() > deadline + ttl / 10
     })
     .await;
@@ -160,7 +178,7 @@ fn p4_the_token_fires_although_the_runtime_is_blocked() {
         let token = guard.lost();
         server.freeze();
         let mut deadline = Instant::now() + guard.remaining();
-        eventually_blocking("the token fires", || {
+        eventually_blocking("the lost token fires after the lease expires", || {
             let remaining = guard.remaining();
             if remaining > Duration::ZERO {
                 deadline = Instant::now() + remaining;
@@ -170,10 +188,13 @@ fn p4_the_token_fires_although_the_runtime_is_blocked() {
         let fired_at = Instant::now();
         assert!(
             fired_at + CLOCK_TOLERANCE >= deadline,
-            "not before the deadline"
+            "the lost token must not fire before the lease's deadline"
         );
         let late = fired_at.saturating_duration_since(deadline);
-        assert!(late < Duration::from_secs(2), "{late:?} late");
+        assert!(
+            late < Duration::from_secs(2),
+            "the lost token should fire within 2 s of the deadline, but was {late:?} late"
+        );
         server.thaw();
     });
 }
@@ -193,14 +214,19 @@ async fn reason_after(harm: impl FnOnce(&Server, &str)) -> (Server, String, Lost
     harm(&server, &key);
     timeout(DEADLINE, guard.lost().cancelled())
         .await
-        .expect("the token fires at once, not at the deadline");
+        .expect("the lost token should fire at the next renewal, not at the deadline");
     assert!(guard.is_lost());
     assert_eq!(guard.remaining(), Duration::ZERO);
-    let reason = guard.lost_reason().expect("a reason");
+    let reason = guard
+        .lost_reason()
+        .expect("a lost guard should have a `lost_reason`");
     let lost = guard.ensure_held().unwrap_err();
     assert_eq!(lost.key(), key);
     drop(guard);
-    locker.close(DEADLINE).await.expect("a confirmed release");
+    locker
+        .close(DEADLINE)
+        .await
+        .expect("`close` should confirm every release");
     (server, key, reason)
 }
 
@@ -215,7 +241,11 @@ async fn a_leaked_guard_is_renewed_and_max_hold_ends_it() {
     std::mem::forget((guard, bounded));
     // Without renewals, both keys would expire after one TTL. The one with `max_hold` expires after
     // the second.
-    eventually("it is not renewed", || !server.exists(limited.key())).await;
+    eventually(
+        "the key of the leaked guard with `max_hold` expires",
+        || !server.exists(limited.key()),
+    )
+    .await;
     assert!(server.exists(lock.key()));
 }
 
@@ -275,7 +305,10 @@ async fn p6_a_stale_holder_cannot_touch_the_key_of_the_next_holder() {
         .auto_renew(false);
     let first = short.lock().await.unwrap();
     let second = new.mutex(&key).lock().await.unwrap();
-    assert!(first.is_lost(), "P1");
+    assert!(
+        first.is_lost(),
+        "P1: the first guard must be lost once the second has the lock"
+    );
     assert!(first.fencing_token() < second.fencing_token());
     assert!(matches!(first.renew().await, Err(Error::Lost(_))));
     assert!(matches!(first.unlock().await, Err(Error::Lost(_))));
@@ -301,7 +334,10 @@ async fn p5_a_loss_that_renew_finds_is_final() {
     assert!(matches!(guard.renew().await, Err(Error::Lost(_))));
     assert!(guard.is_lost());
     let left: i64 = server.command(&["PTTL", &key]);
-    assert!(left <= 500, "P5: {left}");
+    assert!(
+        left <= 500,
+        "P5: a lost guard must not extend the key, but PTTL is {left}"
+    );
 }
 
 #[tokio::test]
@@ -317,12 +353,15 @@ async fn p7_a_renewal_never_shortens_the_ttl_of_the_key() {
         .unwrap();
     server.command::<()>(&["PEXPIRE", &key, "1000000"]);
     let before = server.calls("evalsha");
-    eventually("some renewals", || server.calls("evalsha") > before + 3).await;
+    eventually("several renewals have run", || {
+        server.calls("evalsha") > before + 3
+    })
+    .await;
     guard.renew().await.unwrap();
     assert!(pttl(&server, &key) > Duration::from_secs(900));
     assert!(
         guard.remaining() < Duration::from_secs(5),
-        "our own is ours"
+        "the guard's remaining time must not exceed its own TTL"
     );
 }
 
@@ -340,7 +379,7 @@ async fn max_hold_ends_the_guard_and_leaves_the_key() {
     assert!(matches!(guard.lost_reason(), Some(LostReason::MaxHold)));
     assert_eq!(server.get(&key).as_deref(), Some(guard.value()));
     assert!(matches!(guard.unlock().await, Err(Error::Lost(_))));
-    eventually("it is released", || !server.exists(&key)).await;
+    eventually("the lost guard's key is deleted", || !server.exists(&key)).await;
 }
 
 #[tokio::test]
@@ -359,7 +398,10 @@ async fn without_auto_renewal_only_renew_extends_the_lease() {
     timeout(DEADLINE, guard.lost().cancelled()).await.unwrap();
     let lost = guard.ensure_held().unwrap_err();
     assert_eq!(lost.reason(), LostReason::Expired);
-    assert!(lost.source().is_none(), "by the clock: {lost:?}");
+    assert!(
+        lost.source().is_none(),
+        "a lease that simply expired should have no source error: {lost:?}"
+    );
 }
 
 #[tokio::test]

@@ -78,8 +78,14 @@ async fn p13_a_connection_that_was_logged_out_is_replaced() {
         let _ = lock.force_release().await;
         proxy.replace("PING", &["PING"]);
         let errors: String = cmd("INFO").arg("errorstats").query(&mut admin).unwrap();
-        assert!(errors.contains("NOAUTH"), "nobody was logged out: {errors}");
-        let guard = lock.lock().await.expect("a new connection logs in");
+        assert!(
+            errors.contains("NOAUTH"),
+            "the test should have logged a connection out, causing NOAUTH: {errors}"
+        );
+        let guard = lock
+            .lock()
+            .await
+            .expect("`lock` should succeed on a new connection that logs in again");
         guard.unlock().await.unwrap();
     }
 }
@@ -95,7 +101,10 @@ async fn p13_connections_switch_to_new_credentials_when_the_user_is_disabled() {
     *provider.user.lock() = "bob";
     server.command::<()>(&["ACL", "SETUSER", "ann", "off", "-@all"]);
     let switched_off = Instant::now();
-    eventually("a lease later", || switched_off.elapsed() > ttl).await;
+    eventually("more than one TTL has elapsed", || {
+        switched_off.elapsed() > ttl
+    })
+    .await;
     assert!(!guard.is_lost(), "{:?}", guard.lost_reason());
     server.command::<()>(&["DEL", &key]);
     done(waiter).await.unlock().await.unwrap();
@@ -116,11 +125,14 @@ async fn p13_connections_switch_to_new_credentials_when_the_user_loses_a_permiss
         }
         // A connection that has only just logged in does not log in again.
         let logged_in = Instant::now();
-        eventually("a second later", || logged_in.elapsed().as_secs() >= 1).await;
+        eventually("one second has elapsed since the login", || {
+            logged_in.elapsed().as_secs() >= 1
+        })
+        .await;
         *provider.user.lock() = "bob";
         server.command::<()>(&["ACL", "SETUSER", "ann", lost_permission]);
         let lost_at = Instant::now();
-        eventually("a lease later", || lost_at.elapsed() > ttl).await;
+        eventually("more than one TTL has elapsed", || lost_at.elapsed() > ttl).await;
         assert!(
             !guard.is_lost(),
             "{lost_permission}: {:?}",
@@ -144,13 +156,21 @@ async fn a_forbidden_key_is_refused_and_reconnects_are_rate_limited() {
     let guard = locker.mutex("allowed").lock().await.unwrap();
     let (began, before) = (Instant::now(), provider.calls());
     while began.elapsed() < Duration::from_millis(2500) {
-        let error = locker.mutex("other").lock().await.expect_err("no right");
+        let error = locker
+            .mutex("other")
+            .lock()
+            .await
+            .expect_err("locking a key that the ACL forbids should fail");
         assert!(matches!(error, Error::Refused { .. }), "{error:?}");
     }
     let openings = (provider.calls() - before) as u64;
     // Each of the two runtimes may reconnect once per second.
     let allowed = 2 * (began.elapsed().as_secs() + 1);
-    assert!(openings <= allowed, "{openings} in {:?}", began.elapsed());
+    assert!(
+        openings <= allowed,
+        "expected at most {allowed} reconnects, got {openings} in {:?}",
+        began.elapsed()
+    );
     guard.unlock().await.unwrap();
 }
 
@@ -165,7 +185,11 @@ async fn p13_a_forbidden_key_does_not_affect_other_leases_while_the_provider_is_
     let provider = move || {
         let credentials = Credentials::new("pw").user("ann");
         let is_down = seen_down.load(Ordering::SeqCst);
-        async move { (!is_down).then_some(credentials).ok_or("it is down") }
+        async move {
+            (!is_down)
+                .then_some(credentials)
+                .ok_or("the credentials provider is down")
+        }
     };
     let builder = Locker::builder().credentials(provider);
     let locker = builder.connect(server.url()).await.unwrap();
@@ -175,7 +199,10 @@ async fn p13_a_forbidden_key_does_not_affect_other_leases_while_the_provider_is_
     // A campaign shares the connection that is used for renewals, and is refused once per second.
     let _campaign = locker.mutex("other").campaign();
     let began = Instant::now();
-    eventually("two leases later", || began.elapsed() > 2 * ttl).await;
+    eventually("more than two TTLs have elapsed", || {
+        began.elapsed() > 2 * ttl
+    })
+    .await;
     assert_eq!(guard.lost_reason(), None);
 }
 
@@ -191,7 +218,11 @@ async fn p13_waiters_survive_a_provider_that_briefly_returns_stale_credentials()
         let before = provider.calls();
         server.command::<redis::Value>(command);
         let was_refused = || provider.calls() > before + 1 || waiter.is_finished();
-        eventually("the old user is refused", was_refused).await;
+        eventually(
+            "the locker fetches credentials again after the old user is refused",
+            was_refused,
+        )
+        .await;
         *provider.user.lock() = "bob";
         server.command::<()>(&["DEL", &key]);
         done(waiter).await.unlock().await.unwrap();
@@ -208,15 +239,25 @@ async fn a_user_without_permissions_is_eventually_refused_and_reconnects_back_of
     let began = Instant::now();
     let before = provider.calls();
     for _ in 0..3 {
-        let error = lock.lock().await.expect_err("no right to scripts");
+        let error = lock
+            .lock()
+            .await
+            .expect_err("`lock` should fail for a user that may not run scripts");
         assert!(matches!(error, Error::Refused { .. }), "{error:?}");
     }
     // Each of the two runtimes backs off from 10 ms to 500 ms.
     let allowed = 20 + 10 * usize::try_from(began.elapsed().as_secs()).unwrap();
     let openings = provider.calls() - before;
-    assert!(openings <= allowed, "{openings} in {:?}", began.elapsed());
+    assert!(
+        openings <= allowed,
+        "expected at most {allowed} reconnects, got {openings} in {:?}",
+        began.elapsed()
+    );
 
     *provider.user.lock() = "bob";
-    let guard = lock.lock().await.expect("the next user has the rights");
+    let guard = lock
+        .lock()
+        .await
+        .expect("`lock` should succeed once the provider returns a user with permissions");
     guard.unlock().await.unwrap();
 }

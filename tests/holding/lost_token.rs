@@ -32,7 +32,10 @@ impl Workers {
     }
 
     async fn assert_notified(self, what: &str) {
-        assert!(self.token.is_cancelled(), "the guard is gone: {what}");
+        assert!(
+            self.token.is_cancelled(),
+            "the lost token must have fired by the time the lost guard is gone ({what})"
+        );
         for task in self.tasks {
             done(task).await;
         }

@@ -55,7 +55,7 @@ async fn p10_commit_into_lease_and_adopt_leave_no_key_if_cancelled_at_any_point(
                 // Adopt again, in case the cancelled call did not get far enough to take the lease.
                 drop(locker.adopt(&lease).await);
             }
-            let what = format!("after {polls} polls {lock:?} is free");
+            let what = format!("{lock:?} is free after its calls are cancelled at poll {polls}");
             eventually(&what, || !server.exists(lock.key())).await;
         }
     }
@@ -85,7 +85,7 @@ async fn p10_closing_the_locker_during_a_lease_transfer_leaves_no_key() {
             // A lease that was given away outlives its locker.
             drop(other.adopt(&lease).await);
         }
-        let what = format!("after {yields} yields {lock:?} is free");
+        let what = format!("{lock:?} is free after the locker is closed at yield {yields}");
         eventually(&what, || !server.exists(lock.key())).await;
     }
 }
@@ -100,10 +100,16 @@ struct CriticalSection {
 
 impl CriticalSection {
     async fn work(&self, guard: &LockGuard) {
-        assert!(!self.is_taken.swap(true, Ordering::SeqCst), "P1");
+        assert!(
+            !self.is_taken.swap(true, Ordering::SeqCst),
+            "P1: only one holder may be in the critical section"
+        );
         let token = guard.fencing_token();
         let before = self.last_token.swap(token, Ordering::SeqCst);
-        assert!(token > before, "P8: {token} after {before}");
+        assert!(
+            token > before,
+            "P8: fencing token {token} must be greater than the previous one, {before}"
+        );
         self.holds.fetch_add(1, Ordering::Relaxed);
         tokio::task::yield_now().await;
         self.is_taken.store(false, Ordering::SeqCst);
@@ -177,7 +183,14 @@ async fn run_contention(lockers: [Locker; 3], name: fn(&Locker, &str) -> Lock) {
     }
     assert!(section.holds.load(Ordering::Relaxed) > 20);
     let last = name(&lockers[0], &key).ttl(TTL);
-    drop(within(TTL / 3, "P9: it is free", last.lock()).await);
+    drop(
+        within(
+            TTL / 3,
+            "P9: the lock can be acquired after all tasks have finished",
+            last.lock(),
+        )
+        .await,
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]

@@ -27,13 +27,22 @@ async fn all_connections_move_once_one_of_them_reaches_a_different_server() {
         let known = clients(&old_server);
         assert_eq!(known.len(), 2, "{known:?}");
         old_server.command::<i64>(&["CLIENT", "KILL", "ID", &known[first]]);
-        within(DEADLINE, "the former server is left", async {
-            while !clients(&old_server).is_empty() {
-                let _ = locker.mutex(unique_key()).holder().await;
-            }
-        })
+        within(
+            DEADLINE,
+            "every connection to the old server is closed",
+            async {
+                while !clients(&old_server).is_empty() {
+                    let _ = locker.mutex(unique_key()).holder().await;
+                }
+            },
+        )
         .await;
-        within(DEADLINE, "the loss", before.lost().cancelled()).await;
+        within(
+            DEADLINE,
+            "the lost token fires for the lock on the old server",
+            before.lost().cancelled(),
+        )
+        .await;
         let lock = locker.mutex(unique_key()).ttl(TTL);
         let guard = lock.lock().await.unwrap();
         assert_eq!(new_server.get(lock.key()).as_deref(), Some(guard.value()));

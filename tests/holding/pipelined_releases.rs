@@ -72,7 +72,7 @@ async fn relocking_after_a_drop_takes_one_round_trip() {
             drop(guard);
             if round % 2 == 1 {
                 let is_released = || holders(&server, &lock).is_empty();
-                eventually("the watchdog is first", is_released).await;
+                eventually("the watchdog has released the dropped guard", is_released).await;
             }
             let mut again = Box::pin(lock.lock());
             poll_pending(&mut again);
@@ -81,12 +81,21 @@ async fn relocking_after_a_drop_takes_one_round_trip() {
                     .iter()
                     .all(|now| before.contains(now))
             };
-            eventually("it is granted before any reply", is_granted).await;
+            eventually(
+                "Redis grants the lock again while all replies are held back",
+                is_granted,
+            )
+            .await;
             let granted = holders(&server, &lock);
             proxy.pass();
-            guard = within(DEADLINE, "the guard", again).await.unwrap();
+            guard = within(DEADLINE, "the lock is acquired again after the drop", again)
+                .await
+                .unwrap();
             assert_eq!(granted, [guard.value()], "{lock:?}");
-            assert!(guard.fencing_token() > token, "P8");
+            assert!(
+                guard.fencing_token() > token,
+                "P8: the next holder must get a larger fencing token"
+            );
         }
         guard.unlock().await.unwrap();
     }
@@ -110,7 +119,10 @@ fn relocking_after_a_drop_takes_one_round_trip_in_the_blocking_api() {
     std::thread::scope(|scope| {
         let again = scope.spawn(|| lock.lock().unwrap());
         let is_granted = || server.get(lock.key()).is_some_and(|now| now != before);
-        eventually_blocking("it is granted before any reply", is_granted);
+        eventually_blocking(
+            "Redis grants the lock again while all replies are held back",
+            is_granted,
+        );
         proxy.pass();
         again.join().unwrap().unlock().unwrap();
     });
@@ -157,7 +169,11 @@ async fn a_batch_releases_a_lock_before_it_takes_it_again() {
     again.iter_mut().for_each(poll_pending);
     for (lock, before) in locks.iter().zip(before) {
         let is_granted = || ![None, before.clone()].contains(&server.get(lock.key()));
-        eventually("it is granted before any reply", is_granted).await;
+        eventually(
+            "Redis grants the lock again while all replies are held back",
+            is_granted,
+        )
+        .await;
     }
     proxy.pass();
     proxy.resume_connection(WATCHDOG);
@@ -187,11 +203,13 @@ async fn p11_relocking_does_not_overtake_a_waiter_of_another_process() {
             let mut again = Box::pin(lock.lock());
             let first = tokio::select! {
                 biased;
-                _ = &mut again => panic!("the waiter was overtaken: {lock:?}"),
+                _ = &mut again => panic!("the relock must not overtake the other process's waiter: {lock:?}"),
                 first = done(waiter) => first,
             };
             drop(first);
-            guard = within(DEADLINE, "the lock", again).await.unwrap();
+            guard = within(DEADLINE, "the lock is acquired again after the drop", again)
+                .await
+                .unwrap();
         }
     }
 }
@@ -207,16 +225,27 @@ async fn an_acquire_in_a_quorum_waits_for_the_release() {
     let locker = locker.unwrap();
     let lock = locker.mutex(unique_key());
     let guard = hold(&lock).await;
-    eventually("all have it", || servers.with_key(lock.key()) == 3).await;
+    eventually("all three servers have the key", || {
+        servers.with_key(lock.key()) == 3
+    })
+    .await;
     for proxy in &proxies {
         proxy.set(Mode::Pass, Mode::Hold);
     }
     drop(guard);
     let mut again = Box::pin(lock.lock());
     poll_pending(&mut again);
-    eventually("none has it", || servers.with_key(lock.key()) == 0).await;
+    eventually(
+        "no server has the key while the release's replies are held back",
+        || servers.with_key(lock.key()) == 0,
+    )
+    .await;
     proxies.iter().for_each(Proxy::pass);
-    drop(within(DEADLINE, "the guard", again).await.unwrap());
+    drop(
+        within(DEADLINE, "the lock is acquired again after the drop", again)
+            .await
+            .unwrap(),
+    );
 }
 
 /// A polling client can only get the lock between the release and the next acquire.
@@ -232,9 +261,15 @@ async fn without_handover_the_lock_is_free_until_the_release_has_its_reply() {
         drop(guard);
         let mut again = Box::pin(lock.lock());
         poll_pending(&mut again);
-        eventually("it is free", || !server.exists(lock.key())).await;
+        eventually(
+            "the key is deleted while the release's reply is held back",
+            || !server.exists(lock.key()),
+        )
+        .await;
         proxy.pass();
-        let guard = within(DEADLINE, "the guard", again).await.unwrap();
+        let guard = within(DEADLINE, "the lock is acquired again after the drop", again)
+            .await
+            .unwrap();
         guard.unlock().await.unwrap();
     }
 }
@@ -251,17 +286,25 @@ async fn no_release_is_pipelined_while_128_acquires_are_in_flight() {
     let others: Vec<_> = (0..128).map(|_| locker.writer(unique_key())).collect();
     let _others: Vec<_> = others.iter().map(wait_for).collect();
     let have_arrived = || others.iter().all(|other| server.exists(other.key()));
-    eventually("the others are in flight", have_arrived).await;
+    eventually("the other acquires have reached the server", have_arrived).await;
     drop(guard);
     let mut again = Box::pin(lock.lock());
     poll_pending(&mut again);
     // A later request on the same connection proves that no acquire was written before it.
     let later = locker.writer(unique_key());
     let _later = wait_for(&later);
-    eventually("it has arrived", || server.exists(later.key())).await;
+    eventually(
+        "a later acquire on the same connection has reached the server",
+        || server.exists(later.key()),
+    )
+    .await;
     eventually("the lock is free", || !server.exists(lock.key())).await;
     proxy.pass();
-    drop(within(DEADLINE, "the guard", again).await.unwrap());
+    drop(
+        within(DEADLINE, "the lock is acquired again after the drop", again)
+            .await
+            .unwrap(),
+    );
 }
 
 /// The reasons why an acquire of permits might not pipeline a pending release.
@@ -299,7 +342,7 @@ async fn an_acquire_of_permits_waits_for_a_release_that_it_does_not_pipeline() {
         let others: Vec<_> = (0..count).map(|_| locker.permit(unique_key(), 1)).collect();
         let _others: Vec<_> = others.iter().map(wait_for).collect();
         let have_arrived = || others.iter().all(|other| server.exists(other.key()));
-        eventually("the others are in flight", have_arrived).await;
+        eventually("the other acquires have reached the server", have_arrived).await;
 
         let before = holders(&server, &lock);
         drop(guard);
@@ -308,12 +351,19 @@ async fn an_acquire_of_permits_waits_for_a_release_that_it_does_not_pipeline() {
         // A later request on the same connection proves that no acquire was written before it.
         let later = locker.permit(unique_key(), 1);
         let _later = wait_for(&later);
-        eventually("it has arrived", || server.exists(later.key())).await;
+        eventually(
+            "a later acquire on the same connection has reached the server",
+            || server.exists(later.key()),
+        )
+        .await;
         assert_eq!(holders(&server, &lock), before, "{obstacle:?}");
 
         proxy.pass();
         proxy.resume_connection(WATCHDOG);
-        let guard = within(DEADLINE, "the guard", again).await.unwrap().unwrap();
+        let guard = within(DEADLINE, "the lock is acquired again after the drop", again)
+            .await
+            .unwrap()
+            .unwrap();
         assert_eq!(holders(&server, &lock), [guard.value()], "{obstacle:?}");
     }
 }
@@ -329,7 +379,12 @@ async fn only_the_first_release_of_permits_of_a_locker_is_not_pipelined() {
     let lock = locker.permit(unique_key(), 4);
     let guard = lock.lock().await.unwrap();
     proxy.hold_connection(WATCHDOG);
-    let guard = within(DEADLINE, "the guard", relock(&lock, guard)).await;
+    let guard = within(
+        DEADLINE,
+        "the lock is acquired again after the drop",
+        relock(&lock, guard),
+    )
+    .await;
     assert_eq!(holders(&server, &lock), [guard.value()]);
     proxy.resume_connection(WATCHDOG);
 }
@@ -351,7 +406,13 @@ async fn an_acquire_of_permits_follows_the_release_of_a_cancelled_unlock() {
             poll_pending(&mut Box::pin(guard.unlock()));
         });
     });
-    let guard = within(DEADLINE, "the guard", lock.lock()).await.unwrap();
+    let guard = within(
+        DEADLINE,
+        "the permit is acquired again after the cancelled `unlock`",
+        lock.lock(),
+    )
+    .await
+    .unwrap();
     assert_eq!(holders(&server, &lock), [guard.value()]);
     proxy.resume_connection(WATCHDOG);
 }
@@ -366,9 +427,17 @@ async fn p13_an_acquire_of_permits_does_not_wait_forever_for_the_watchdog() {
     proxy.hold_connection(WATCHDOG);
     drop(guard);
     let again = lock.try_lock_for(Duration::from_millis(200));
-    let again = within(DEADLINE, "the attempt", again).await;
+    let again = within(
+        DEADLINE,
+        "`try_lock_for` returns although the watchdog's connection is stalled",
+        again,
+    )
+    .await;
     // The limit has elapsed by then, and the last request may time out on a loaded machine.
-    assert!(!matches!(again, Ok(None)), "a permit is free");
+    assert!(
+        !matches!(again, Ok(None)),
+        "`try_lock_for` must not report the lock as taken while a permit is free"
+    );
     proxy.resume_connection(WATCHDOG);
 }
 
@@ -378,7 +447,7 @@ async fn guard_with_remote_waiter(
     lock: &Lock,
     other: &Locker,
 ) -> (LockGuard, mpsc::Receiver<LockGuard>) {
-    let guard = within(DEADLINE, "the lock", hold(lock)).await;
+    let guard = within(DEADLINE, "the free lock is acquired", hold(lock)).await;
     let theirs = blocking::Lock::from(other.mutex(lock.key()));
     let (sender, granted) = mpsc::channel();
     spawn_blocking(move || sender.send(theirs.lock().unwrap().into()));
@@ -397,9 +466,15 @@ async fn p9_the_release_does_not_depend_on_a_caller_that_is_blocked() {
         drop(guard);
         let mut again = Box::pin(lock.lock());
         poll_pending(&mut again);
-        let theirs = granted.recv_timeout(DEADLINE).expect("it is granted");
+        let theirs = granted
+            .recv_timeout(DEADLINE)
+            .expect("the waiter in the other process should get the lock");
         drop(theirs);
-        drop(within(DEADLINE, "the lock", again).await.unwrap());
+        drop(
+            within(DEADLINE, "the lock is acquired again after the drop", again)
+                .await
+                .unwrap(),
+        );
     }
 }
 
@@ -418,7 +493,11 @@ async fn p9_the_release_does_not_depend_on_a_caller_that_is_cancelled_or_not_pol
         poll_pending(&mut again);
         let _not_polled = (round % 2 == 0).then_some(again);
         let theirs = spawn_blocking(move || granted.recv_timeout(DEADLINE));
-        drop(done(theirs).await.expect("it is granted"));
+        drop(
+            done(theirs)
+                .await
+                .expect("the waiter in the other process should get the lock"),
+        );
         proxy.resume_connection(CALLER);
     }
 }
@@ -475,8 +554,18 @@ async fn p13_a_cancelled_acquire_leaves_the_release_to_the_next() {
         server.command::<()>(&["SCRIPT", "FLUSH"]);
         drop(lock.lock().await.unwrap());
         poll_pending(&mut Box::pin(lock.lock()));
-        let again = within(DEADLINE, "the attempt", lock.try_lock()).await;
-        again.unwrap().expect("it is free").unlock().await.unwrap();
+        let again = within(
+            DEADLINE,
+            "`try_lock` returns although the watchdog's connection is stalled",
+            lock.try_lock(),
+        )
+        .await;
+        again
+            .unwrap()
+            .expect("`try_lock` should get the lock that was just dropped")
+            .unlock()
+            .await
+            .unwrap();
     }
     proxy.resume_connection(WATCHDOG);
 }

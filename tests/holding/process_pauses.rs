@@ -37,7 +37,7 @@ async fn p13_a_call_that_is_polled_again_after_the_outage_limit_gets_its_lock() 
     calls.iter_mut().for_each(poll_pending);
     sleep(PAUSE).await;
     for outcome in join_all(calls).await {
-        drop(outcome.expect("the server is well"));
+        drop(outcome.expect("a pause in the client must not fail a call to a healthy server"));
     }
 }
 
@@ -51,9 +51,13 @@ async fn block_during_calls(locker: Locker) {
     poll_pending(&mut calls);
     std::thread::sleep(PAUSE);
     let (holder, acquires) = calls.await;
-    holder.expect("the server is well");
+    holder.expect("a pause in the client must not fail a call to a healthy server");
     for outcome in acquires {
-        assert!(outcome.expect("the server is well").is_some());
+        assert!(
+            outcome
+                .expect("a pause in the client must not fail a call to a healthy server")
+                .is_some()
+        );
     }
     guard.unlock().await.unwrap();
 }
@@ -84,7 +88,8 @@ async fn child() {
     let lock = locker.mutex(CHILD_KEY).outage_limit(OUTAGE_LIMIT);
     // One call waits in Redis, and the other waits behind it in the local queue.
     let take = async || lock.lock().await.map(drop);
-    tokio::try_join!(take(), take()).expect("the server is well");
+    tokio::try_join!(take(), take())
+        .expect("a pause in the client must not fail a call to a healthy server");
 }
 
 #[tokio::test]
@@ -102,12 +107,15 @@ async fn p13_a_waiter_keeps_waiting_after_its_process_was_paused() {
     until_queued(&server, CHILD_KEY, 1).await;
     // Pause the process while the reply to a heartbeat is in flight.
     let before = scripts(&server);
-    eventually("a heartbeat", || scripts(&server) > before).await;
+    eventually("the waiter sends a heartbeat", || scripts(&server) > before).await;
     freeze(&child);
     sleep(PAUSE).await;
     server.command::<()>(&["DEL", CHILD_KEY]);
     thaw(&child);
-    eventually("it ends", || child.try_wait().unwrap().is_some()).await;
+    eventually("the child process exits", || {
+        child.try_wait().unwrap().is_some()
+    })
+    .await;
     assert!(child.wait().unwrap().success());
 }
 
@@ -157,7 +165,7 @@ async fn give_up_together(server: &Server, lock: Lock, callers: usize) {
     let stall = longest_stall();
     assert!(
         errors.is_empty() || stall >= Duration::from_millis(40),
-        "{} errors, such as {:?}, although the server stalled for only {stall:?}",
+        "no call should fail when the server stalls for only {stall:?}, but {} did, such as {:?}",
         errors.len(),
         errors[0]
     );

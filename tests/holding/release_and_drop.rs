@@ -15,7 +15,7 @@ use crate::common::child::child_process;
 const TTL: Duration = Duration::from_secs(600);
 
 async fn locker(server: &Server) -> Locker {
-    Locker::connect(server.url()).await.expect("a locker")
+    Locker::connect(server.url()).await.unwrap()
 }
 
 async fn held(locker: &Locker) -> LockGuard {
@@ -60,19 +60,25 @@ async fn unlocking_after_a_loss_is_an_error_that_names_the_key_and_the_reason() 
             }
             // Nothing has checked the guard since the key changed.
             let Err(Error::Lost(lost)) = guard.unlock().await else {
-                panic!("{command} of one of {keys:?}");
+                panic!(
+                    "`unlock` should fail with `Error::Lost` after {command} on one of {keys:?}"
+                );
             };
             assert_eq!(lost.reason(), reason);
             assert!(keys.iter().any(|key| key == lost.key()));
             let left = (command == "SET").then_some("thief");
-            assert_eq!(server.get(key).as_deref(), left, "P6");
+            assert_eq!(
+                server.get(key).as_deref(),
+                left,
+                "P6: `unlock` must leave a stolen or deleted key as it is"
+            );
         }
     }
 }
 
 /// Covers programs that were written before `unlock` existed.
 #[tokio::test]
-#[expect(deprecated, reason = "it is what is tested")]
+#[expect(deprecated, reason = "the test covers the deprecated API")]
 async fn the_deprecated_release_returns_the_outcome() {
     let server = Server::start();
     let locker = locker(&server).await;
@@ -100,13 +106,19 @@ async fn an_unanswered_release_fails_and_continues_in_the_background() {
     let guard = held(&locker).await;
     let key = guard.key().to_owned();
     server.freeze();
-    let release = timeout(DEADLINE, guard.unlock()).await.expect("in time");
+    let release = timeout(DEADLINE, guard.unlock())
+        .await
+        .expect("`unlock` should not hang on a frozen server");
     assert!(
         matches!(release, Err(redlease::Error::Unavailable { .. })),
         "{release:?}"
     );
     server.thaw();
-    eventually("the key goes", || !server.exists(&key)).await;
+    eventually(
+        "the release finishes in the background and deletes the key",
+        || !server.exists(&key),
+    )
+    .await;
 }
 
 #[tokio::test]
@@ -120,7 +132,11 @@ async fn a_cancelled_release_continues_in_the_background() {
     let cut_short = timeout(Duration::from_millis(20), guard.unlock()).await;
     assert!(cut_short.is_err());
     proxy.pass();
-    eventually("the key goes", || !server.exists(&key)).await;
+    eventually(
+        "the release finishes in the background and deletes the key",
+        || !server.exists(&key),
+    )
+    .await;
 }
 
 #[tokio::test]
@@ -130,7 +146,10 @@ async fn p12_a_guard_dropped_in_a_task_frees_the_key() {
     let guard = held(&locker).await;
     let key = guard.key().to_owned();
     tokio::spawn(async move { drop(guard) }).await.unwrap();
-    eventually("the key goes", || !server.exists(&key)).await;
+    eventually("the dropped guard's key is deleted", || {
+        !server.exists(&key)
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -143,9 +162,15 @@ async fn p12_drop_does_not_wait_for_redis() {
     server.freeze();
     let began = Instant::now();
     drop(guard);
-    assert!(began.elapsed() < DEADLINE, "it waited");
+    assert!(
+        began.elapsed() < DEADLINE,
+        "dropping a guard must not wait for the frozen server"
+    );
     server.thaw();
-    eventually("the key goes", || !server.exists(&key)).await;
+    eventually("the dropped guard's key is deleted", || {
+        !server.exists(&key)
+    })
+    .await;
 }
 
 #[test]
@@ -156,13 +181,17 @@ fn p12_a_guard_dropped_on_a_plain_thread_and_after_the_runtime_frees_the_key() {
     let on_thread = runtime.block_on(held(&locker));
     let key = on_thread.key().to_owned();
     std::thread::spawn(move || drop(on_thread)).join().unwrap();
-    eventually_blocking("the key goes", || !server.exists(&key));
+    eventually_blocking("the dropped guard's key is deleted", || {
+        !server.exists(&key)
+    });
 
     let after = runtime.block_on(held(&locker));
     let key = after.key().to_owned();
     drop(runtime);
     drop(after);
-    eventually_blocking("the key goes", || !server.exists(&key));
+    eventually_blocking("the dropped guard's key is deleted", || {
+        !server.exists(&key)
+    });
 }
 
 #[test]
@@ -177,7 +206,9 @@ fn p12_a_guard_dropped_by_runtime_shutdown_frees_the_key() {
         std::future::pending::<()>().await;
     });
     drop(runtime);
-    eventually_blocking("the key goes", || !server.exists(&key));
+    eventually_blocking("the dropped guard's key is deleted", || {
+        !server.exists(&key)
+    });
 }
 
 #[test]
@@ -189,19 +220,23 @@ fn p12_a_guard_dropped_while_unwinding_frees_the_key() {
     let key = guard.key().to_owned();
     let panicked = std::thread::spawn(move || {
         let _guard = guard;
-        panic!("on purpose");
+        panic!("panicking on purpose while holding the guard");
     });
     assert!(panicked.join().is_err());
-    eventually_blocking("the key goes", || !server.exists(&key));
+    eventually_blocking("the dropped guard's key is deleted", || {
+        !server.exists(&key)
+    });
 
     let guard = runtime.block_on(held(&locker));
     let key = guard.key().to_owned();
     let panicked = runtime.spawn(async move {
         let _guard = guard;
-        panic!("on purpose");
+        panic!("panicking on purpose while holding the guard");
     });
     assert!(runtime.block_on(panicked).is_err());
-    eventually_blocking("the key goes", || !server.exists(&key));
+    eventually_blocking("the dropped guard's key is deleted", || {
+        !server.exists(&key)
+    });
 }
 
 #[test]
@@ -214,7 +249,9 @@ fn p12_a_guard_dropped_by_a_thread_local_destructor_frees_the_key() {
     let key = guard.key().to_owned();
     let thread = std::thread::spawn(move || GUARD.set(Some(guard)));
     thread.join().unwrap();
-    eventually_blocking("the key goes", || !server.exists(&key));
+    eventually_blocking("the dropped guard's key is deleted", || {
+        !server.exists(&key)
+    });
 }
 
 #[test]
@@ -225,7 +262,10 @@ fn p12_the_last_handle_waits_for_the_release_up_to_the_flush_timeout() {
     let key = guard.key().to_owned();
     drop(locker);
     drop(guard);
-    assert!(!server.exists(&key), "confirmed when drop returns");
+    assert!(
+        !server.exists(&key),
+        "dropping the last handle must wait until the key is deleted"
+    );
 
     let builder = blocking::Locker::builder().flush_timeout(Duration::from_millis(100));
     let locker = builder.connect(server.url()).unwrap();
@@ -251,7 +291,10 @@ async fn close_fails_waiters_releases_guards_and_waits_for_the_releases() {
     let polling = tokio::spawn(async move { polling.lock().await });
     tokio::task::yield_now().await;
 
-    locker.close(DEADLINE).await.expect("confirmed");
+    locker
+        .close(DEADLINE)
+        .await
+        .expect("`close` should confirm every release");
     assert!(!server.exists(guard.key()));
     assert!(guard.is_lost() && guard.lost().is_cancelled());
     let reason = guard.lost_reason();
@@ -265,7 +308,10 @@ async fn close_fails_waiters_releases_guards_and_waits_for_the_releases() {
     }
     let late = locker.mutex(unique_key()).lock().await;
     assert!(matches!(late, Err(redlease::Error::Closed { .. })));
-    locker.close(DEADLINE).await.expect("twice is harmless");
+    locker
+        .close(DEADLINE)
+        .await
+        .expect("a second `close` should succeed too");
 }
 
 #[tokio::test]
@@ -277,9 +323,15 @@ async fn close_takes_waiters_off_the_queue_in_redis() {
     let waiting = locker.mutex(&key).ttl(TTL);
     let waiter = tokio::spawn(async move { waiting.lock().await });
     let queue = format!("{{{key}}}:lock-queue");
-    eventually("it waits", || server.exists(&queue)).await;
-    locker.close(DEADLINE).await.expect("confirmed");
-    assert!(!server.exists(&queue), "a grant would go to nobody");
+    eventually("the waiter is queued in Redis", || server.exists(&queue)).await;
+    locker
+        .close(DEADLINE)
+        .await
+        .expect("`close` should confirm every release");
+    assert!(
+        !server.exists(&queue),
+        "`close` must remove the waiter from the queue in Redis"
+    );
     let end = timeout(DEADLINE, waiter).await.unwrap().unwrap();
     assert!(matches!(end, Err(redlease::Error::Closed { .. })));
 }

@@ -23,10 +23,13 @@ async fn a_restart_without_data_loses_the_lease_and_frees_the_lock() {
         .unwrap();
     server.restart();
     let lost = timeout(DEADLINE, guard.lost().cancelled_owned()).await;
-    lost.expect("it is lost");
+    lost.expect("the lost token should fire after the server restarts without its data");
     assert_eq!(guard.lost_reason(), Some(LostReason::Removed));
     let next = done(wait_for(&theirs.mutex(guard.key()).ttl(LONG))).await;
-    assert!(next.fencing_token() > guard.fencing_token(), "P8");
+    assert!(
+        next.fencing_token() > guard.fencing_token(),
+        "P8: the next holder must get a larger fencing token"
+    );
 }
 
 #[tokio::test]
@@ -36,7 +39,7 @@ async fn a_waiter_survives_a_restart_with_the_data() {
     let guard = ours.mutex(unique_key()).ttl(LONG).lock().await.unwrap();
     let queue = format!("{{{}}}:lock-queue", guard.key());
     let next = wait_for(&theirs.mutex(guard.key()).ttl(LONG).outage_limit(LONG));
-    eventually("it waits", || server.exists(&queue)).await;
+    eventually("the waiter is queued in Redis", || server.exists(&queue)).await;
     server.restart();
     assert!(!guard.is_lost() && !next.is_finished());
     drop(guard);

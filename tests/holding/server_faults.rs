@@ -12,7 +12,7 @@ const RENEW_EVERY: Duration = Duration::from_millis(100);
 
 async fn locker(server: &Server) -> Locker {
     let builder = Locker::builder().command_timeout(Duration::from_millis(500));
-    builder.connect(server.url()).await.expect("a locker")
+    builder.connect(server.url()).await.unwrap()
 }
 
 async fn held(server: &Server) -> (Locker, LockGuard) {
@@ -26,7 +26,7 @@ async fn held(server: &Server) -> (Locker, LockGuard) {
 async fn until_renewed(guard: &LockGuard) {
     for _ in 0..2 {
         let deadline = Instant::now() + guard.remaining();
-        eventually("a renewal", || {
+        eventually("a renewal extends the lease", || {
             Instant::now() + guard.remaining() > deadline + RENEW_EVERY / 2
         })
         .await;
@@ -83,9 +83,15 @@ async fn p13_a_guard_survives_a_restart_with_the_data() {
     server.kill();
     // Leave the server unreachable for a while.
     tokio::time::sleep(3 * RENEW_EVERY).await;
-    assert!(!guard.is_lost(), "P13: not before the deadline");
+    assert!(
+        !guard.is_lost(),
+        "P13: an outage must not lose the lease before its deadline"
+    );
     server.restart();
-    assert!(Instant::now() < deadline, "the machine is too slow");
+    assert!(
+        Instant::now() < deadline,
+        "this machine is too slow: the server should restart before the lease expires"
+    );
     assert_survived(&server, guard).await;
 }
 
@@ -95,11 +101,15 @@ async fn p13_a_guard_survives_a_temporary_demotion_to_replica() {
     let (_locker, guard) = held(&server).await;
     let rejected = server.calls("evalsha");
     server.command::<()>(&["REPLICAOF", "127.0.0.1", "1"]);
-    eventually("renewals are refused", || {
-        server.calls("evalsha") > rejected + 3
-    })
+    eventually(
+        "the watchdog has tried several renewals on the replica",
+        || server.calls("evalsha") > rejected + 3,
+    )
     .await;
-    assert!(!guard.is_lost(), "P13: not before the deadline");
+    assert!(
+        !guard.is_lost(),
+        "P13: an outage must not lose the lease before its deadline"
+    );
     server.command::<()>(&["REPLICAOF", "NO", "ONE"]);
     assert_survived(&server, guard).await;
 }
@@ -158,7 +168,10 @@ async fn p13_a_dropped_guard_is_released_although_the_connection_breaks() {
     let key = guard.key().to_owned();
     server.command::<i64>(&["CLIENT", "KILL", "TYPE", "normal"]);
     drop(guard);
-    eventually("the key goes", || !server.exists(&key)).await;
+    eventually("the dropped guard's key is deleted", || {
+        !server.exists(&key)
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -175,7 +188,7 @@ async fn p13_a_dead_server_is_reported_as_unavailable_not_taken() {
         lock.try_lock_for(Duration::from_millis(100)).await,
     ];
     for outcome in outcomes {
-        let error = outcome.expect_err("nobody has it");
+        let error = outcome.expect_err("acquiring from a dead server should fail");
         assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
         assert_eq!(error.key(), Some(lock.key()));
         let text = error.to_string();
@@ -184,7 +197,7 @@ async fn p13_a_dead_server_is_reported_as_unavailable_not_taken() {
     }
     assert!(
         began.elapsed() >= Duration::from_millis(500),
-        "it gave it time"
+        "the calls should keep retrying until their time limits elapse"
     );
     server.restart();
     assert!(lock.try_lock().await.unwrap().is_some());
@@ -203,7 +216,7 @@ async fn p13_a_loading_server_is_waited_for() {
     let script = "for i = 1, 10000 do redis.call('SET', 'k' .. i, string.rep('x', 1024)) end";
     server.command::<()>(&["EVAL", script, "0"]);
     server.command::<()>(&["BGREWRITEAOF"]);
-    eventually("the rewrite", || {
+    eventually("the AOF rewrite has finished", || {
         let info: String = server.command(&["INFO", "persistence"]);
         info.contains("aof_rewrite_in_progress:0") && info.contains("aof_rewrite_scheduled:0")
     })
@@ -237,8 +250,14 @@ async fn p13_a_cluster_without_slots_is_unavailable_and_one_with_them_works() {
     let before = server.calls("evalsha");
     server.command::<()>(&["CLUSTER", "DELSLOTS", &slot]);
     tokio::time::sleep(3 * RENEW_EVERY).await;
-    assert!(!guard.is_lost(), "P13: not before the deadline");
+    assert!(
+        !guard.is_lost(),
+        "P13: an outage must not lose the lease before its deadline"
+    );
     server.command::<()>(&["CLUSTER", "ADDSLOTS", &slot]);
-    eventually("renewals arrive", || server.calls("evalsha") > before).await;
+    eventually("renewals reach the server again", || {
+        server.calls("evalsha") > before
+    })
+    .await;
     assert_survived(&server, guard).await;
 }

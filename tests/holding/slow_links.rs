@@ -22,7 +22,10 @@ fn proxy_with_latency(port: u16, round_trip: Duration) -> Proxy {
 
 /// Holds a lock for five times its TTL, while the connections break three times.
 async fn holds_while_connections_break(proxy: &Proxy, builder: Builder, url: String) {
-    let locker = builder.connect(url).await.expect("a slow server");
+    let locker = builder
+        .connect(url)
+        .await
+        .expect("`connect` should wait for a slow server");
     let guard = locker.mutex(unique_key()).ttl(LEASE).lock().await.unwrap();
     let lost = guard.lost();
     for _ in 0..3 {
@@ -67,7 +70,7 @@ async fn a_caller_with_a_short_limit_does_not_keep_others_from_connecting() {
         loop {
             match hurried.try_lock_for(Duration::from_millis(20)).await {
                 Ok(Some(guard)) => return guard,
-                Ok(None) => panic!("nobody else wants it"),
+                Ok(None) => panic!("`try_lock_for` must not report an uncontended lock as taken"),
                 Err(Error::Unavailable { .. }) => {}
                 Err(error) => panic!("{error:?}"),
             }
@@ -77,7 +80,11 @@ async fn a_caller_with_a_short_limit_does_not_keep_others_from_connecting() {
     drop(done(hurry).await);
     guard.unlock().await.unwrap();
     // One connection for each of the two runtimes, and one more if the machine is busy.
-    assert!(proxy.accepted() <= 4, "{} connections", proxy.accepted());
+    assert!(
+        proxy.accepted() <= 4,
+        "expected at most 4 connections, got {}",
+        proxy.accepted()
+    );
 }
 
 #[tokio::test]
@@ -89,11 +96,17 @@ async fn a_limit_shorter_than_a_round_trip_is_enough_for_a_free_lock() {
         let lock = locker.mutex(unique_key()).ttl(TTL);
         let limit = Duration::from_millis(20);
         for _ in 0..3 {
-            let guard = lock.try_lock_for(limit).await?.expect("it is free");
+            let guard = lock
+                .try_lock_for(limit)
+                .await?
+                .expect("the lock should be free");
             guard.unlock().await.unwrap();
         }
         let _other = connect(&server).await.mutex(lock.key()).lock().await?;
-        assert!(lock.try_lock_for(limit).await?.is_none(), "it is held");
+        assert!(
+            lock.try_lock_for(limit).await?.is_none(),
+            "`try_lock_for` should return `None` while another locker holds the lock"
+        );
         Ok(())
     })
     .await;

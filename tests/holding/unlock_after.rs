@@ -14,7 +14,10 @@ const SHORT: Duration = Duration::from_secs(2);
 
 fn pttl(server: &Server, key: &str) -> Duration {
     let left: i64 = server.command(&["PTTL", key]);
-    assert!(left > 0, "{key} is gone, or does not expire: {left}");
+    assert!(
+        left > 0,
+        "{key} should exist and have a TTL, but PTTL is {left}"
+    );
     Duration::from_millis(left.unsigned_abs())
 }
 
@@ -38,13 +41,19 @@ async fn any_delay_is_accepted_and_zero_releases_immediately() {
         let value = guard.value().to_owned();
         let lost = guard.lost();
         guard.unlock_after(time).await.unwrap();
-        assert!(!lost.is_cancelled(), "a release is no loss");
+        assert!(
+            !lost.is_cancelled(),
+            "`unlock_after` must not cancel the lost token"
+        );
         if time.is_zero() {
             assert!(!server.exists(lock.key()));
         } else {
             assert!(is_about(pttl(&server, lock.key()), left), "{time:?}");
             assert_eq!(server.get(lock.key()), Some(value));
-            assert!(lock.force_release().await.unwrap(), "an operator frees it");
+            assert!(
+                lock.force_release().await.unwrap(),
+                "`force_release` should find and remove the key during the delay"
+            );
         }
     }
 }
@@ -117,7 +126,7 @@ async fn p13_no_loss_is_reported_if_replies_are_lost_until_the_delay_has_elapsed
         proxy.swallow_replies();
         let unlocking = tokio::spawn(guard.unlock_after(SHORT / 10));
         let is_free = || !lock.keys().any(|key| server.exists(key));
-        eventually("the time is over", is_free).await;
+        eventually("the keys expire after the `unlock_after` delay", is_free).await;
         proxy.pass();
         proxy.cut();
         done(unlocking).await.unwrap();
@@ -133,7 +142,11 @@ async fn assert_waiter_acquires_after_delay(lock: &Lock) {
     let begin = Instant::now();
     guard.unlock_after(SHORT).await.unwrap();
     let next = done(next).await;
-    assert!(begin.elapsed() >= SHORT, "too early: {:?}", begin.elapsed());
+    assert!(
+        begin.elapsed() >= SHORT,
+        "the waiter must not get the lock during the delay, but did after {:?}",
+        begin.elapsed()
+    );
     assert!(begin.elapsed() < TTL / 2, "{:?}", begin.elapsed());
     next.unlock().await.unwrap();
 }

@@ -24,7 +24,10 @@ fn waiter_of(server: &Server, key: &str) -> String {
 /// Waits until the server has run scripts that were sent after this call.
 async fn until_two_heartbeats(server: &Server) {
     let before = scripts(server);
-    eventually("two heartbeats", || scripts(server) > before + 1).await;
+    eventually("the waiter has sent two heartbeats", || {
+        scripts(server) > before + 1
+    })
+    .await;
 }
 
 fn set_foreign_holder(server: &Server, lock: &Lock) {
@@ -78,7 +81,10 @@ async fn p3_a_grant_with_out_of_range_fields_is_ignored() {
         assert_eq!(server.command::<u64>(&["PUBLISH", &channel, &message]), 1);
     }
     until_two_heartbeats(&server).await;
-    assert!(!waiter.is_finished(), "the lock is a foreigner's");
+    assert!(
+        !waiter.is_finished(),
+        "the waiter must ignore the invalid grants and keep waiting"
+    );
     waiter.abort();
 }
 
@@ -96,7 +102,9 @@ async fn p3_a_forged_timestamp_in_a_waiter_record_does_not_extend_the_lease() {
     fields[4] = "9000000000000000000";
     server.command::<u64>(&["HSET", &waiters, &value, &fields.join(" ")]);
     guard.unlock().await.unwrap();
-    let heir = within(DEADLINE, "its turn", waiter).await.unwrap();
+    let heir = within(DEADLINE, "the waiter gets the released lock", waiter)
+        .await
+        .unwrap();
     assert!(heir.remaining() <= TTL, "{:?}", heir.remaining());
 }
 
@@ -122,12 +130,18 @@ async fn p8_an_invalid_fencing_counter_fails_the_acquire_and_is_named_in_the_err
             lock.lock().await.map(Some),
             lock.try_lock_for(TTL).await,
         ] {
-            let error = outcome.expect_err(counter);
+            let error = outcome.expect_err(&format!("the counter {counter:?} should be refused"));
             assert!(matches!(error, Error::Refused { .. }), "{error:?}");
-            let why = error.source().expect("a cause").to_string();
+            let why = error
+                .source()
+                .expect("the error should have a source")
+                .to_string();
             assert!(why.contains(&fence), "{why}");
         }
-        assert!(!server.exists(&key), "P10");
+        assert!(
+            !server.exists(&key),
+            "P10: the failed acquire must not leave its key behind"
+        );
         server.command::<u64>(&["DEL", &fence]);
         // The holder can release the lock, and the waiter gets an error.
         let guard = lock.lock().await.unwrap();
@@ -136,9 +150,14 @@ async fn p8_an_invalid_fencing_counter_fails_the_acquire_and_is_named_in_the_err
         until_queued(&server, &key, 1).await;
         server.command::<()>(&["SET", &fence, counter]);
         guard.unlock().await.unwrap();
-        let outcome = within(TTL / 2, "an answer", waiter).await.unwrap();
+        let outcome = within(TTL / 2, "the waiter's `lock` call returns", waiter)
+            .await
+            .unwrap();
         assert!(matches!(outcome, Err(Error::Refused { .. })), "{outcome:?}");
-        eventually("nothing is held", || !server.exists(&key)).await;
+        eventually("the failed acquire leaves no lock key", || {
+            !server.exists(&key)
+        })
+        .await;
         assert_eq!(server.get(&fence).as_deref(), Some(counter));
     }
 }
@@ -158,11 +177,20 @@ async fn p8_a_quorum_takes_no_fencing_token_from_invalid_counters() {
     assert!(second.fencing_token() > token && second.fencing_token() < 1 << 53);
     second.unlock().await.unwrap();
     servers.0[1].command::<()>(&["SET", &fence, "9007199254740992"]);
-    let error = lock.try_lock().await.expect_err("two of three");
+    let error = lock
+        .try_lock()
+        .await
+        .expect_err("`try_lock` should fail if two of three counters are invalid");
     assert!(matches!(error, Error::Refused { .. }), "{error:?}");
-    let why = error.source().expect("a cause").to_string();
+    let why = error
+        .source()
+        .expect("the error should have a source")
+        .to_string();
     assert!(why.contains(&fence), "{why}");
-    eventually("nothing is held", || servers.with_key(&key) == 0).await;
+    eventually("the failed acquire leaves no lock key", || {
+        servers.with_key(&key) == 0
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -184,7 +212,9 @@ async fn p9_a_waiter_gets_the_lock_behind_more_dead_waiters_than_one_call_remove
             until_queued(&server, &key, 1).await;
         }
         guard.unlock().await.unwrap();
-        let heir = within(DEADLINE, "its turn", waiter).await.unwrap();
+        let heir = within(DEADLINE, "the waiter gets the released lock", waiter)
+            .await
+            .unwrap();
         assert!(!heir.is_lost());
         heir.unlock().await.unwrap();
         assert!(!server.exists(&queue) && !server.exists(&waiters));
@@ -217,6 +247,13 @@ async fn p10_a_grant_to_a_cancelled_waiter_is_released_immediately() {
     server.command::<u64>(&["ZADD", &queue, "1", &value]);
     guard.unlock().await.unwrap();
     // The lock must be free well before the waiter's record expires after three seconds.
-    let free = eventually("it is free", || !server.exists(&key));
-    within(Duration::from_millis(1_500), "it is free", free).await;
+    let free = eventually("the grant to the cancelled waiter is released", || {
+        !server.exists(&key)
+    });
+    within(
+        Duration::from_millis(1_500),
+        "the grant to the cancelled waiter is released",
+        free,
+    )
+    .await;
 }

@@ -28,7 +28,10 @@ fn p12_a_waker_may_use_and_drop_the_guard() {
         let token = token_of(&guard);
         let guard = Mutex::new(Some(guard));
         let waker = Waker::from(Arc::new(FnWaker(move || {
-            let guard = guard.lock().take().expect("one wake-up");
+            let guard = guard
+                .lock()
+                .take()
+                .expect("the waker should only be woken once");
             assert!(token_of(&guard).is_cancelled());
         })));
         let mut fired = pin!(token.cancelled());
@@ -38,7 +41,10 @@ fn p12_a_waker_may_use_and_drop_the_guard() {
             lock.force_release().unwrap();
             lock.try_lock().unwrap().is_some()
         });
-        eventually_blocking("the watchdog goes on", || operator.is_finished());
+        eventually_blocking(
+            "the thread that calls `force_release` and `try_lock` finishes",
+            || operator.is_finished(),
+        );
         assert!(operator.join().unwrap());
     }
 }
@@ -48,7 +54,7 @@ fn p12_a_dropped_guard_is_released_even_if_a_waker_panics() {
     let lock = Locker::in_memory().mutex("k");
     let guard = lock.lock().unwrap();
     let ended = guard.ended();
-    let waker = Waker::from(Arc::new(FnWaker(|| panic!("a waker, on purpose"))));
+    let waker = Waker::from(Arc::new(FnWaker(|| panic!("this waker panics on purpose"))));
     let mut fired = pin!(ended.cancelled());
     let before = fired.as_mut().poll(&mut Context::from_waker(&waker));
     assert!(before.is_pending());

@@ -38,7 +38,10 @@ fn check_error(error: &Error) -> String {
 }
 
 async fn expect_line(words: &[&str]) {
-    eventually(&format!("{words:?}"), || !logs::lines(words).is_empty()).await;
+    eventually(&format!("a log line contains {words:?}"), || {
+        !logs::lines(words).is_empty()
+    })
+    .await;
 }
 
 /// Acquires, waits for, hands over and loses a lock that has `text` in its prefix and its name.
@@ -67,7 +70,10 @@ async fn check_life_of_a_lock(text: &str, logged: &str) {
     guard.unlock().await.unwrap();
     let guard = done(waiter).await;
     server.command::<()>(&["DEL", &key]);
-    let lost = guard.renew().await.expect_err("the key was deleted");
+    let lost = guard
+        .renew()
+        .await
+        .expect_err("`renew` should fail after the key is deleted");
     assert_eq!(lost.key(), Some(&*key));
     check_error(&lost);
 
@@ -97,7 +103,12 @@ async fn an_invalid_owner_label_is_escaped() {
     logs::capture();
     let lock = Locker::in_memory().mutex(unique_key()).owner(HOSTILE);
     let fields = format!("lock={} owner={ESCAPED}", lock.key());
-    check_error(&lock.lock().await.expect_err("the label is invalid"));
+    check_error(
+        &lock
+            .lock()
+            .await
+            .expect_err("an owner label with control characters should be rejected"),
+    );
     expect_line(&[&format!("lock{{{fields}")]).await;
     let _campaign = lock.campaign();
     expect_line(&["campaign_failed", &fields]).await;
@@ -114,7 +125,11 @@ async fn an_owner_label_that_another_program_wrote_is_escaped() {
     let waiter = wait_for(&lock);
     expect_line(&[lock.key(), &format!("holder={ESCAPED} ")]).await;
     waiter.abort();
-    let holder = lock.holder().await.unwrap().expect("the key exists");
+    let holder = lock
+        .holder()
+        .await
+        .unwrap()
+        .expect("`holder` should report that the lock is held");
     assert_eq!(holder.owner.as_deref(), Some(HOSTILE));
 }
 
@@ -180,6 +195,6 @@ async fn the_address_of_a_server_is_escaped() {
     let folder = tempfile::tempdir().unwrap();
     let folder = folder.path().display();
     let outcome = Locker::connect(format!("unix://{folder}/a%0Ab%1B")).await;
-    check_error(&outcome.expect_err("there is no such socket"));
+    check_error(&outcome.expect_err("connecting to a socket that does not exist should fail"));
     expect_line(&[&format!(r"server={folder}/a\nb\u{{1b}} ")]).await;
 }

@@ -11,7 +11,7 @@ use crate::common::waiters::*;
 /// Waits until a log line contains all of `words`, and returns every such line.
 async fn lines(words: &[&str]) -> Vec<String> {
     let mut lines = Vec::new();
-    eventually(&format!("{words:?}"), || {
+    eventually(&format!("a log line contains {words:?}"), || {
         lines = logs::lines(words);
         !lines.is_empty()
     })
@@ -40,7 +40,7 @@ async fn concurrent_waiters_for_a_key_log_its_holder_once() {
     assert!(first[0].contains("holder=holding"), "{first:?}");
     let before = scripts(&server);
     let has_asked_again = || scripts(&server) > before + 1;
-    eventually("a further heartbeat finds it taken", has_asked_again).await;
+    eventually("the waiters have sent two more requests", has_asked_again).await;
     guard.unlock().await.unwrap();
     for writer in writers {
         done(writer).await.unlock().await.unwrap();
@@ -49,7 +49,10 @@ async fn concurrent_waiters_for_a_key_log_its_holder_once() {
     // A later waiter looks up the holder and logs it again.
     let guard = reader.lock().await.unwrap();
     let writer = wait_for(&two.writer(guard.key()));
-    eventually("a line", || logs::lines(&words).len() == 2).await;
+    eventually("the later waiter logs the holder again", || {
+        logs::lines(&words).len() == 2
+    })
+    .await;
     guard.unlock().await.unwrap();
     done(writer).await.unlock().await.unwrap();
 }
@@ -66,7 +69,12 @@ async fn leases_lost_in_an_outage_are_logged_as_one_warning_and_a_count() {
     }
     proxy.refuse();
     for guard in &guards {
-        within(DEADLINE, "the loss", guard.lost().cancelled()).await;
+        within(
+            DEADLINE,
+            "every guard's lost token fires during the outage",
+            guard.lost().cancelled(),
+        )
+        .await;
     }
     drop(guards);
     let rest = lines(&[
@@ -153,6 +161,9 @@ async fn missing_replicas_cause_a_single_warning_for_all_callers() {
     let words = ["WARN", "too few replicas", "only 0 of 2 replicas", &at];
     lines(&words).await;
     let waits = server.calls("wait");
-    eventually("all try again", || server.calls("wait") > waits + 2).await;
+    eventually("the waiters have retried WAIT several times", || {
+        server.calls("wait") > waits + 2
+    })
+    .await;
     assert_eq!(logs::lines(&["WARN", &at]).len(), 1);
 }

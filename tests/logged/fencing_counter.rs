@@ -66,16 +66,22 @@ async fn the_counters_of_a_quorum_expire_after_the_configured_ttl() {
     let guard = locker.mutex(&key).lock().await.unwrap();
     // Wait for every server, because one that is slow would get neither the key nor a counter after
     // the release.
-    eventually("it is everywhere", || servers.with_key(&key) == 3).await;
+    eventually("all three servers have the key", || {
+        servers.with_key(&key) == 3
+    })
+    .await;
     guard.unlock().await.unwrap();
     for server in &servers.0 {
         let owner = format!("{{{key}}}:fence-owner");
         for key in [counter_of(&key), owner] {
             let mut left = 0;
-            eventually("the counter", || {
-                left = ttl(server, &key);
-                left > 0
-            })
+            eventually(
+                "the fencing counter's keys have a TTL on every server",
+                || {
+                    left = ttl(server, &key);
+                    left > 0
+                },
+            )
             .await;
             assert!(left > 9 * MINUTE && left <= 10 * MINUTE, "{key}: {left}");
         }
@@ -116,18 +122,27 @@ async fn p8_readers_without_a_writer_in_between_get_the_same_token() {
     let first = reader.lock().await.unwrap();
     let counter = counter_of(first.key());
     server.command::<u64>(&["PEXPIRE", &counter, "10000"]);
-    eventually("a renewal", || ttl(&server, &counter) > HOUR).await;
+    eventually("a renewal extends the fencing counter's TTL", || {
+        ttl(&server, &counter) > HOUR
+    })
+    .await;
     let second = reader.lock().await.unwrap();
     assert_eq!(second.fencing_token(), first.fencing_token());
     server.command::<u64>(&["PEXPIRE", &counter, "10000"]);
     let third = reader.lock().await.unwrap();
     assert_eq!(third.fencing_token(), first.fencing_token());
-    assert!(ttl(&server, &counter) > HOUR, "each reader extends it");
+    assert!(
+        ttl(&server, &counter) > HOUR,
+        "a new reader should extend the fencing counter's TTL"
+    );
 }
 
 fn refusal_text(error: &Error) -> String {
     assert!(matches!(error, Error::Refused { .. }), "{error:?}");
-    format!("{error}: {}", error.source().expect("a cause"))
+    format!(
+        "{error}: {}",
+        error.source().expect("the error should have a source")
+    )
 }
 
 #[tokio::test]
@@ -160,7 +175,12 @@ async fn a_clash_with_another_locks_counter_key_is_refused_and_names_both_locks(
     guard.unlock().await.unwrap();
 
     one.lock().await.unwrap().unlock().await.unwrap();
-    let lock = within(DEADLINE, "the refusal", other.lock()).await;
+    let lock = within(
+        DEADLINE,
+        "the acquire of the clashing lock returns",
+        other.lock(),
+    )
+    .await;
     for outcome in [
         other.try_lock().await,
         lock.map(Some),
@@ -216,7 +236,10 @@ async fn a_clash_with_another_locks_weights_key_is_refused_and_names_both_locks(
     let light = one.lock().await.unwrap();
     let guard = other.lock().await.unwrap();
     light.renew().await.unwrap();
-    assert!(ttl(&server, other.key()) > 5_000, "not that of the permits");
+    assert!(
+        ttl(&server, other.key()) > 5_000,
+        "renewing a permit must not shorten the TTL of the other lock's key"
+    );
     light.unlock().await.unwrap();
     for lock in [&one, &two] {
         assert_names_both(&lock.lock().await.unwrap_err(), &two, &other);

@@ -31,7 +31,9 @@ async fn take_turns(server: &Server, url: &str, name: &str) {
         let waiter = wait_for(&locker.mutex(&key).ttl(TTL));
         until_queued(server, &key, 1).await;
         guard.unlock().await.unwrap();
-        guard = within(A_HEARTBEAT, "its turn", waiter).await.unwrap();
+        guard = within(A_HEARTBEAT, "the waiter gets the released lock", waiter)
+            .await
+            .unwrap();
         assert!(!guard.is_lost());
     }
     guard.unlock().await.unwrap();
@@ -39,16 +41,23 @@ async fn take_turns(server: &Server, url: &str, name: &str) {
     let waiter = wait_for(&a.mutex(&key).ttl(TTL));
     until_queued(server, &key, 1).await;
     let () = server.command(&["DEL", &key]);
-    let guard = within(A_HEARTBEAT, "the foreign key", waiter)
-        .await
-        .unwrap();
+    let guard = within(
+        A_HEARTBEAT,
+        "the waiter gets the lock after the foreign key is deleted",
+        waiter,
+    )
+    .await
+    .unwrap();
     // Hold the lock for a second without receiving any pushes.
     sleep(Duration::from_secs(1)).await;
     assert!(!guard.is_lost());
     guard.unlock().await.unwrap();
     // Each of the two lockers warns at most once. The warnings in `before` came from earlier
     // lockers.
-    assert!(no_push_warnings(name) <= before + 2, "said more than once");
+    assert!(
+        no_push_warnings(name) <= before + 2,
+        "each locker should log the \"no pushes\" warning at most once"
+    );
     drop((a, b));
     until_only_fences_are_left(server).await;
 }
@@ -63,7 +72,7 @@ async fn waiters_acquire_on_a_resp2_only_server() {
     assert_eq!(
         no_push_warnings(&proxy.server()),
         2,
-        "once a locker: {:?}",
+        "expected one \"no pushes\" warning per locker: {:?}",
         logs::server_lines(&proxy.server(), "no pushes")
     );
 }
@@ -78,7 +87,7 @@ async fn waiters_acquire_although_a_proxy_drops_every_push() {
     assert_eq!(
         no_push_warnings(&proxy.server()),
         2,
-        "once a locker: {:?}",
+        "expected one \"no pushes\" warning per locker: {:?}",
         logs::server_lines(&proxy.server(), "no pushes")
     );
 }
@@ -101,7 +110,9 @@ async fn p11_missing_pushes_are_detected() {
             proxy.swallow_pushes();
         }
         first.unlock().await.unwrap();
-        let second = within(A_HEARTBEAT, "the grant", waiter).await.unwrap();
+        let second = within(A_HEARTBEAT, "the waiter gets the released lock", waiter)
+            .await
+            .unwrap();
         second.unlock().await.unwrap();
         assert_eq!(no_push_warnings(&proxy.server()), usize::from(round > 0));
     }
@@ -131,7 +142,10 @@ async fn waiters_acquire_without_the_acl_rights_for_pushes() {
         let url = format!("redis://{user}:pw@{name}/");
         take_turns(&server, &url, &name).await;
         let logs = no_push_warnings(&name) - before;
-        assert!((1..=2).contains(&logs), "{user}: said {logs} times");
+        assert!(
+            (1..=2).contains(&logs),
+            "{user}: expected 1 or 2 \"no pushes\" warnings, got {logs}"
+        );
     }
 }
 
@@ -167,10 +181,15 @@ async fn without_tracking_grants_are_prompt_and_waiters_rarely_poll() {
     // The head waiter polls five times per second, and the other two once per second. Without
     // pushed grants, each of them would poll 20 times per second.
     let sent = scripts(&server) - before;
-    assert!(sent <= 48, "{sent} requests of three waiters in {time:?}");
+    assert!(
+        sent <= 48,
+        "expected at most 48 requests from three waiters in {time:?}, got {sent}"
+    );
     for waiter in waiters {
         guard.unlock().await.unwrap();
-        guard = within(A_HEARTBEAT, "its turn", waiter).await.unwrap();
+        guard = within(A_HEARTBEAT, "the waiter gets the released lock", waiter)
+            .await
+            .unwrap();
     }
     let mut times = Vec::new();
     for turn in 0..15 {
@@ -179,7 +198,9 @@ async fn without_tracking_grants_are_prompt_and_waiters_rarely_poll() {
         sleep(Duration::from_millis(turn as u64 * 7)).await;
         let began = Instant::now();
         guard.unlock().await.unwrap();
-        guard = within(A_HEARTBEAT, "its turn", waiter).await.unwrap();
+        guard = within(A_HEARTBEAT, "the waiter gets the released lock", waiter)
+            .await
+            .unwrap();
         times.push(began.elapsed());
     }
     times.sort();
@@ -188,7 +209,11 @@ async fn without_tracking_grants_are_prompt_and_waiters_rarely_poll() {
     assert!(median < Duration::from_millis(50), "{times:?}");
     let name = format!("127.0.0.1:{}", server.port);
     let warnings = logs::server_lines(&name, "no pushes");
-    assert_eq!(warnings.len(), 4, "once a locker: {warnings:?}");
+    assert_eq!(
+        warnings.len(),
+        4,
+        "expected one \"no pushes\" warning per locker: {warnings:?}"
+    );
     for warning in warnings {
         let words = "a stolen lock is only detected at the next renewal";
         assert!(warning.contains(words), "{warning}");
@@ -210,7 +235,12 @@ async fn without_tracking_the_first_waiter_finds_a_key_that_a_foreign_holder_fre
         sleep(Duration::from_millis(70 * round)).await;
         let () = server.command(&["DEL", &key]);
         let half_a_heartbeat = Duration::from_millis(500);
-        let guard = within(half_a_heartbeat, "the foreign key", waiter).await;
+        let guard = within(
+            half_a_heartbeat,
+            "the waiter gets the lock after the foreign key is deleted",
+            waiter,
+        )
+        .await;
         guard.unwrap().unlock().await.unwrap();
     }
 }
@@ -256,7 +286,7 @@ async fn a_disconnect_during_hello_is_not_mistaken_for_missing_resp3() {
     let proxy = Proxy::in_front_of(server.port);
     proxy.hold_connection(0);
     let cut = async {
-        eventually("HELLO is on its way", || proxy.waiting() == 1).await;
+        eventually("the proxy is holding back HELLO", || proxy.waiting() == 1).await;
         proxy.cut();
     };
     // The cut may also hit the other connection at a later stage of its setup. In that case, the

@@ -105,14 +105,21 @@ fn the_guide_lists_exactly_the_events_in_the_source() {
         })
         .collect();
     let logged = events_in_source();
-    assert!(logged.len() > 20, "the events were not found");
+    assert!(
+        logged.len() > 20,
+        "expected to find more than 20 events in the source"
+    );
     let names: BTreeSet<_> = logged.iter().map(|(_, name, ..)| name).collect();
-    assert_eq!(names.len(), logged.len(), "two events have the same name");
+    assert_eq!(
+        names.len(),
+        logged.len(),
+        "every event must have a unique name"
+    );
     let missing: Vec<_> = logged.difference(&listed).collect();
     let surplus: Vec<_> = listed.difference(&logged).collect();
     assert!(
         missing.is_empty() && surplus.is_empty(),
-        "missing: {missing:#?}, surplus: {surplus:#?}"
+        "events missing from the guide: {missing:#?}, events only in the guide: {surplus:#?}"
     );
 }
 
@@ -129,7 +136,7 @@ fn the_guide_lists_exactly_the_spans_in_the_source() {
         .flat_map(|text| text.split("open!(\"").skip(1))
         .map(|call| call.split('"').next().unwrap().to_owned())
         .collect();
-    assert!(!opened.is_empty(), "the spans were not found");
+    assert!(!opened.is_empty(), "expected to find spans in the source");
     assert_eq!(listed, opened);
 }
 
@@ -142,7 +149,7 @@ fn the_guide_lists_exactly_the_metrics_in_the_source() {
         .flat_map(|text| text.split("\"redlease_").skip(1))
         .map(|rest| format!("redlease_{}", rest.split('"').next().unwrap()))
         .collect();
-    assert!(!named.is_empty(), "the metrics were not found");
+    assert!(!named.is_empty(), "expected to find metrics in the source");
     assert_eq!(listed, named);
 }
 
@@ -155,7 +162,7 @@ async fn locker(url: &str, owner: &str) -> Locker {
 /// Waits for a log line that contains all of `words`, and returns it.
 async fn line(words: &[&str]) -> String {
     let mut lines = Vec::new();
-    eventually(&format!("{words:?}"), || {
+    eventually(&format!("a log line contains {words:?}"), || {
         lines = logs::lines(words);
         !lines.is_empty()
     })
@@ -497,8 +504,10 @@ fn the_guide_names_a_compatible_exporter_version() {
     let manifest = include_str!("../../Cargo.toml");
     let version = |name: &str| {
         let dependency = format!("\n{name} = {{ version = \"");
-        let (_, rest) = manifest.split_once(&dependency).expect(name);
-        rest.split('"').next().expect(name)
+        let (_, rest) = manifest
+            .split_once(&dependency)
+            .unwrap_or_else(|| panic!("Cargo.toml should give a version for {name}"));
+        rest.split('"').next().unwrap()
     };
     let exporter = version("metrics-exporter-prometheus");
     let line = format!(

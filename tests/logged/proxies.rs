@@ -19,7 +19,7 @@ fn connections_received(server: &Server) -> u64 {
     let stats: String = server.command(&["INFO", "stats"]);
     let prefix = "total_connections_received:";
     let line = stats.lines().find_map(|line| line.strip_prefix(prefix));
-    line.expect("the count").parse().expect("a number")
+    line.unwrap().parse().unwrap()
 }
 
 #[tokio::test]
@@ -39,16 +39,29 @@ async fn p13_leases_and_waiters_survive_a_proxy_that_closes_idle_connections() {
         until_queued(&server, &key, 1).await;
         let began = Instant::now();
         while began.elapsed() < LEASE * 3 / 2 {
-            assert!(!guard.is_lost() && !lost.is_cancelled(), "{query}: P13");
+            assert!(
+                !guard.is_lost() && !lost.is_cancelled(),
+                "{query}: P13: the lease must survive the closing of idle connections"
+            );
             sleep(Duration::from_millis(20)).await;
         }
-        assert_eq!(queued(&server, &key), 1, "{query}: it waits");
+        assert_eq!(
+            queued(&server, &key),
+            1,
+            "{query}: the waiter should still be queued in Redis"
+        );
         assert!(guard.unlock().await.is_ok(), "{query}");
-        let next = within(LEASE / 2, "its turn", waiter).await.unwrap();
+        let next = within(LEASE / 2, "the waiter gets the released lock", waiter)
+            .await
+            .unwrap();
         assert!(next.unlock().await.is_ok(), "{query}");
         // Stay idle for longer than the proxy's timeout.
         sleep(3 * IDLE).await;
-        let guard = lock(&a).try_lock().await.unwrap().expect("it is free");
+        let guard = lock(&a)
+            .try_lock()
+            .await
+            .unwrap()
+            .expect("the lock should be free");
         assert!(guard.unlock().await.is_ok(), "{query}");
         drop((a, b));
         until_only_fences_are_left(&server).await;
@@ -56,13 +69,17 @@ async fn p13_leases_and_waiters_survive_a_proxy_that_closes_idle_connections() {
     let server = proxy.server();
     let (opened, closed) = ("connection to redis was opened", "redis was closed");
     assert!(logs::count(&server, opened) > 4);
-    eventually("each end is told", || {
-        logs::count(&server, closed) == logs::count(&server, opened)
-    })
+    eventually(
+        "a close event is logged for every connection that was opened",
+        || logs::count(&server, closed) == logs::count(&server, opened),
+    )
     .await;
     // There are two protocols, with two lockers each, and each locker uses two runtimes.
     let warnings = logs::count(&server, "keeps dropping connections");
-    assert!((1..=8).contains(&warnings), "{warnings} warnings");
+    assert!(
+        (1..=8).contains(&warnings),
+        "expected 1 to 8 warnings about dropped connections, got {warnings}"
+    );
 }
 
 #[tokio::test]
@@ -83,18 +100,30 @@ async fn p13_leases_and_waiters_survive_a_firewall_that_silently_drops_connectio
         proxy.blackhole_connections();
         let began = Instant::now();
         while began.elapsed() < LEASE * 3 {
-            assert!(!guard.is_lost() && !lost.is_cancelled(), "{query}: P13");
+            assert!(
+                !guard.is_lost() && !lost.is_cancelled(),
+                "{query}: P13: the lease must survive silently dropped connections"
+            );
             sleep(Duration::from_millis(20)).await;
         }
-        assert!(proxy.accepted() > before, "{query}: it was noticed");
-        assert_eq!(queued(&server, &key), 1, "{query}: it waits");
+        assert!(
+            proxy.accepted() > before,
+            "{query}: the lockers should replace the silently dropped connections"
+        );
+        assert_eq!(
+            queued(&server, &key),
+            1,
+            "{query}: the waiter should still be queued in Redis"
+        );
         proxy.blackhole_connections();
         // The unlock may time out before it learns whether the release succeeded.
         match guard.unlock().await {
             Ok(()) | Err(Error::Unavailable { .. }) => {}
             other => panic!("{query}: {other:?}"),
         }
-        let next = within(LEASE * 4, "its turn", waiter).await.unwrap();
+        let next = within(LEASE * 4, "the waiter gets the released lock", waiter)
+            .await
+            .unwrap();
         assert!(next.unlock().await.is_ok(), "{query}");
         drop((a, b));
         until_only_fences_are_left(&server).await;
@@ -117,9 +146,14 @@ async fn p13_locks_work_behind_a_proxy_that_rejects_hello_with_a_custom_error() 
         until_queued(&server, &key, 1).await;
         proxy.cut();
         sleep(LEASE).await;
-        assert!(!guard.is_lost(), "{words:?}: P13");
+        assert!(
+            !guard.is_lost(),
+            "{words:?}: P13: the lease must survive a reconnect through the proxy"
+        );
         assert!(guard.unlock().await.is_ok(), "{words:?}");
-        let next = within(LEASE, "its turn", waiter).await.unwrap();
+        let next = within(LEASE, "the waiter gets the released lock", waiter)
+            .await
+            .unwrap();
         assert!(next.unlock().await.is_ok(), "{words:?}");
     };
     join_all(["ERR hello? who is there", "BADCMD", ""].map(check)).await;
@@ -133,7 +167,10 @@ async fn opening_and_closing_a_connection_is_logged() {
     let opened = || logs::server_lines(&name, "DEBUG redlease: a connection");
     let with_resp3 = server.has_hello();
     let locker = connect(&server).await;
-    eventually("both are told", || opened().len() == 2).await;
+    eventually("the opening of both connections is logged", || {
+        opened().len() == 2
+    })
+    .await;
     for line in opened() {
         assert!(line.contains("was opened"), "{line}");
         assert!(line.contains(" connection="), "{line}");
@@ -143,7 +180,7 @@ async fn opening_and_closing_a_connection_is_logged() {
     }
     drop(locker.mutex(unique_key()).lock().await.unwrap());
     let closed = || logs::server_lines(&name, "was closed");
-    eventually("the ends are told", || {
+    eventually("the closing of the killed connections is logged", || {
         closed().len() > usize::from(with_resp3)
     })
     .await;
@@ -151,7 +188,11 @@ async fn opening_and_closing_a_connection_is_logged() {
         assert!(line.contains(" cause="), "{line}");
     }
     drop(locker);
-    eventually("all are told", || closed().len() * 2 == opened().len()).await;
+    eventually(
+        "a close event is logged for every connection that was opened",
+        || closed().len() * 2 == opened().len(),
+    )
+    .await;
     assert_eq!(logs::count(&name, " WARN "), 0);
     let gone = Locker::connect("redis://127.0.0.1:1/").await;
     assert!(gone.is_err());
@@ -188,10 +229,15 @@ async fn repeated_connection_resets_cause_backoff_and_a_warning() {
         server.command::<i64>(&["CLIENT", "KILL", "TYPE", "pubsub"]);
         sleep(BETWEEN_RESETS).await;
     }
-    assert!(held.iter().all(|guard| !guard.is_lost()), "P13");
+    assert!(
+        held.iter().all(|guard| !guard.is_lost()),
+        "P13: every lease must survive the connection resets"
+    );
     drop(held);
     for waiter in waiters {
-        let guard = within(DEADLINE, "its turn", waiter).await.unwrap();
+        let guard = within(DEADLINE, "the waiter gets the released lock", waiter)
+            .await
+            .unwrap();
         drop(guard);
     }
     // Each reset was sent over a new connection, so subtract those.
@@ -202,12 +248,15 @@ async fn repeated_connection_resets_cause_backoff_and_a_warning() {
     // Each runtime may open six connections in quick succession, and then two per second. There are
     // two lockers with two runtimes each.
     let most = 4 * (6 + 2 * (time.as_secs() + 1));
-    assert!(count <= most, "{count} connections in {time:?}");
+    assert!(
+        count <= most,
+        "expected at most {most} connections in {time:?}, got {count}"
+    );
     let name = format!("127.0.0.1:{}", server.port);
     let warnings = logs::server_lines(&name, "keeps dropping connections");
     assert!(
         (1..=4).contains(&warnings.len()),
-        "once a runtime: {warnings:?}"
+        "expected 1 to 4 warnings, at most one per runtime: {warnings:?}"
     );
     for warning in warnings {
         for words in [" WARN ", " lost=5 ", " within=", " cause="] {

@@ -20,7 +20,11 @@ async fn each_start_of_a_server_is_logged_once() {
         for _ in 0..3 {
             lock.try_lock().await.unwrap_err();
         }
-        eventually("it is logged", || logs::count(&name, GRACE) >= starts).await;
+        eventually(
+            "the restart grace period is logged for this start of the server",
+            || logs::count(&name, GRACE) >= starts,
+        )
+        .await;
         assert_eq!(logs::count(&name, GRACE), starts);
         server.restart();
         // This call discovers that the connection is broken.

@@ -45,7 +45,10 @@ async fn cluster(shares: &[&[RangeInclusive<u16>]]) -> Vec<Server> {
 
 fn assert_names_cluster(error: &Error) {
     assert!(matches!(error, Error::Refused { .. }), "{error:?}");
-    let why = error.source().expect("a cause").to_string();
+    let why = error
+        .source()
+        .expect("the error should have a source")
+        .to_string();
     assert!(why.contains("`Locker::cluster`"), "{why}");
 }
 
@@ -60,16 +63,24 @@ async fn connect_refuses_a_node_of_a_cluster_with_several_masters() {
         for server in &servers {
             for query in ["", "?protocol=2"] {
                 let url = format!("{}{query}", server.url());
-                let error = Locker::connect(&url).await.expect_err("a part of the keys");
+                let error = Locker::connect(&url).await.expect_err(
+                    "a cluster node that owns only some of the slots should be refused",
+                );
                 assert_names_cluster(&error);
             }
             let url = server.url();
             let twin = tokio::task::spawn_blocking(move || blocking::Locker::connect(url));
-            assert_names_cluster(&twin.await.unwrap().expect_err("a part of the keys"));
+            assert_names_cluster(
+                &twin.await.unwrap().expect_err(
+                    "a cluster node that owns only some of the slots should be refused",
+                ),
+            );
             let lazily = Locker::builder().connect_lazily(server.url()).unwrap();
             for _ in 0..3 {
                 let outcome = lazily.mutex(unique_key()).lock().await;
-                assert_names_cluster(&outcome.expect_err("a part of the keys"));
+                assert_names_cluster(&outcome.expect_err(
+                    "a cluster node that owns only some of the slots should be refused",
+                ));
             }
         }
     }
@@ -89,7 +100,9 @@ async fn connect_accepts_a_cluster_node_that_owns_the_slot_of_the_prefix() {
         drop(locker.mutex(unique_key()).lock().await.unwrap());
     }
     let error = builder().connect(without.url()).await;
-    assert_names_cluster(&error.expect_err("none of the keys"));
+    assert_names_cluster(
+        &error.expect_err("a cluster node that does not own the prefix's slot should be refused"),
+    );
 }
 
 fn name(server: &Server) -> String {
@@ -129,7 +142,11 @@ async fn a_server_that_may_evict_locks_causes_one_warning() {
         drop(lazily.mutex(unique_key()).lock().await.unwrap());
         assert_eq!(logs::count(&name(&server), EVICTION), 2 * times);
         // Counting the calls sends an `INFO` of its own.
-        assert_eq!(server.calls("info"), info + 1, "asked once a locker");
+        assert_eq!(
+            server.calls("info"),
+            info + 1,
+            "a locker should only send INFO once, not for every acquire"
+        );
     }
 }
 
@@ -205,5 +222,8 @@ async fn a_user_with_the_documented_acl_rule_gets_the_eviction_warning() {
     let server = Server::with(&["--maxmemory", "100mb", "--maxmemory-policy", "allkeys-lru"]);
     rules::set_acl_rule(&server, &rules::rule("One server"), "");
     Locker::connect(rules::url_of_ann(&server)).await.unwrap();
-    eventually("the warning", || logs::count(&name(&server), EVICTION) == 1).await;
+    eventually("the eviction warning is logged", || {
+        logs::count(&name(&server), EVICTION) == 1
+    })
+    .await;
 }

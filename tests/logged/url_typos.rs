@@ -109,7 +109,11 @@ fn no_typo_before_an_option_reveals_its_value() {
         check(&master, builder().sentinel_lazily(sentinels, &master));
     }
     leaks.dedup();
-    assert!(leaks.is_empty(), "{} leak: {leaks:?}", leaks.len());
+    assert!(
+        leaks.is_empty(),
+        "no error may reveal an option's value, but {} did: {leaks:?}",
+        leaks.len()
+    );
     assert_eq!(logs::lines(&[SECRET]), [""; 0]);
 }
 
@@ -153,5 +157,7 @@ async fn unusual_paths_and_master_names_still_work() {
     // A path that exists is not a typo.
     symlink(server.socket(), server.folder().join("a&pass=b")).unwrap();
     let url = format!("unix://{folder}/a&pass=b");
-    Locker::connect(url).await.expect("the socket exists");
+    Locker::connect(url)
+        .await
+        .expect("a socket path that contains `&pass=` should work");
 }

@@ -79,7 +79,10 @@ async fn a_misleading_url_is_invalid_and_the_error_shows_the_correct_form() {
     ] {
         for (way, outcome) in outcomes(&url, &host).await.into_iter().enumerate() {
             let Err(error @ Error::Invalid { .. }) = outcome else {
-                panic!("{url}, way {way}: {outcome:?}");
+                panic!(
+                    "expected `Error::Invalid` for {url} from constructor number {way}, got \
+                     {outcome:?}"
+                );
             };
             let text = error.to_string();
             assert!(text.contains(form), "{url}: {text}");
@@ -152,7 +155,9 @@ async fn no_part_of_a_password_is_shown_in_the_url_of_a_deployment() {
             format!("redis+quorum://ann:{password}@{hosts}/1?tag=a"),
             format!("redis://:{password}@{hosts}"),
         ] {
-            let error = Locker::connect(&url).await.expect_err("a wrong password");
+            let error = Locker::connect(&url)
+                .await
+                .expect_err("connecting with a wrong password should fail");
             let lazy = Locker::builder().connect_lazily(&url);
             let text = format!("{} {lazy:?}", text_of(&error));
             assert!(!text.contains("Xk9"), "{url}: {text}");
@@ -176,7 +181,10 @@ async fn a_password_that_the_server_quotes_is_not_shown() {
             assert!(!text_of(&error).contains("Qv83Hen"), "{error:?}");
         }
         let builder = Locker::builder().command_timeout(testkit::DEADLINE);
-        let error = builder.connect(&url).await.expect_err("there is no login");
+        let error = builder
+            .connect(&url)
+            .await
+            .expect_err("connecting should fail when the server rejects the login");
         assert!(text_of(&error).contains("AUTH"), "{error:?}");
     }
     assert_eq!(logs::lines(&["Qv83Hen"]), [""; 0]);
@@ -185,14 +193,15 @@ async fn a_password_that_the_server_quotes_is_not_shown() {
 #[test]
 fn a_url_parser_error_is_not_exposed_as_the_source() {
     let locker = Locker::builder().connect_lazily("redis://:%ff@127.0.0.1:1/");
-    let error = locker.expect_err("the password is not UTF-8");
+    let error = locker.expect_err("a password that is not UTF-8 should be rejected");
     assert!(error.source().is_none(), "{error:?}");
 }
 
 #[test]
 fn a_password_that_looks_like_a_port_and_an_option_is_invalid() {
     let locker = Locker::builder().connect_lazily("redis://default:1234?a=b@redis");
-    let error = locker.expect_err("the server would be `default:1234`");
+    let error =
+        locker.expect_err("a URL whose password would be parsed as a port should be rejected");
     assert!(matches!(error, Error::Invalid { .. }), "{error}");
 }
 
@@ -201,7 +210,9 @@ async fn a_percent_encoded_password_works() {
     let server = Server::with(&["--requirepass", "1/2?3#4@5%6"]);
     let host = format!("127.0.0.1:{}", server.port);
     let url = format!("redis://:1%2F2%3F3%234%405%256@{host}/");
-    Locker::connect(url).await.expect("the password is right");
+    Locker::connect(url)
+        .await
+        .expect("a percent-encoded password should be accepted");
 }
 
 #[tokio::test]
@@ -255,7 +266,11 @@ async fn harmless_urls_work_and_ignored_options_cause_a_warning() {
         let locker = Locker::connect(&url).await;
         let locker = locker.unwrap_or_else(|error| panic!("{url}: {error}"));
         let guard = locker.mutex(unique_key()).try_lock().await.unwrap();
-        guard.expect("it is free").unlock().await.unwrap();
+        guard
+            .expect("the lock should be free")
+            .unlock()
+            .await
+            .unwrap();
         assert_eq!(ignored() - before, warnings, "{url}");
     }
 }
@@ -299,8 +314,10 @@ fn custom_ca_certificates_given_only_in_the_url_are_invalid() {
     };
     let error = lazily("ssl_ca_certs=ca.pem").unwrap_err();
     assert!(error.to_string().contains("root_certificates"), "{error}");
-    lazily("ssl_cert_reqs=none&ssl=true").expect("we check certificates all the same");
-    lazily("ssl_ca_certs=/etc/ssl/certs/ca-certificates.crt").expect("the system's are trusted");
+    lazily("ssl_cert_reqs=none&ssl=true")
+        .expect("a URL with `ssl_cert_reqs=none` should be accepted");
+    lazily("ssl_ca_certs=/etc/ssl/certs/ca-certificates.crt")
+        .expect("a URL that names the system's CA bundle should be accepted");
 }
 
 #[tokio::test]
@@ -319,9 +336,12 @@ async fn the_database_comes_from_the_url_path_or_a_sockets_db_option() {
 
 /// Returns whether the locker is logged in as `locks`, a user that may lock `mine` but not `yours`.
 async fn is_restricted_user(locker: Result<Locker, Error>) -> bool {
-    let locker = locker.expect("a locker");
+    let locker = locker.unwrap();
     let mine = locker.mutex("mine").lock().await;
-    mine.expect("a right to it").unlock().await.unwrap();
+    mine.expect("the user should be allowed to lock the key `mine`")
+        .unlock()
+        .await
+        .unwrap();
     let yours = locker.mutex("yours").try_lock().await;
     matches!(yours, Err(Error::Refused { .. }))
 }
@@ -350,10 +370,10 @@ async fn a_username_is_ignored_with_a_warning_on_a_server_without_acls() {
     proxy.refuse_hello();
     proxy.answer("AUTH", "ERR wrong number of arguments for 'auth' command");
     let url = format!("redis://locks@{}/", proxy.server());
-    let locker = Locker::connect(url).await.expect("a locker");
+    let locker = Locker::connect(url).await.unwrap();
     let lock = locker.mutex("k");
     assert!(lock.try_lock().await.unwrap().is_some());
-    eventually("the warning", || {
+    eventually("the warning that the server has no users is logged", || {
         logs::count(&proxy.server(), "has no users") == 1
     })
     .await;

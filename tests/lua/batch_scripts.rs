@@ -181,10 +181,14 @@ fn a_batch_releases_before_it_acquires() {
     // Repeat a release that has already run.
     let arguments = ["1", "9000", "", "newer", FLOOR, "old"];
     let Value::Array(replies) = call(&mut server.client(), "batch", &keys, &arguments) else {
-        panic!("it did everything");
+        panic!("a batch with a repeated release should reply with an array of results");
     };
     assert_eq!(replies[1], Value::Int(0));
-    assert_eq!(server.get("a").as_deref(), Some("new"), "P6");
+    assert_eq!(
+        server.get("a").as_deref(),
+        Some("new"),
+        "P6: a repeated release must not remove the new holder's key"
+    );
 }
 
 #[test]

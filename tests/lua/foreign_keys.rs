@@ -130,9 +130,9 @@ fn no_script_changes_a_key_of_another_type() {
                 for is_held in [false, true] {
                     cmd("DEL").arg(&names).exec(connection).unwrap();
                     if is_held && key != "k" {
-                        run(connection, "k", &hold).expect("a holder");
+                        run(connection, "k", &hold).unwrap();
                     }
-                    run(connection, key, write).expect("a key of another type");
+                    run(connection, key, write).unwrap();
                     let state = |connection: &mut Connection| {
                         [read, &["PTTL"]].map(|words| run(connection, key, words))
                     };

@@ -43,7 +43,10 @@ fn p7_no_late_request_shortens_the_lease_of_its_value() {
         let (code, count) = (text(script), key_count.to_string());
         let keys = &["1", "2", "3", "4", "5"][..key_count];
         server.command::<Value>(&[&["EVAL", &code, &count], keys, arguments].concat());
-        assert!(server.exists("2"), "{script} has granted the lock again");
+        assert!(
+            server.exists("2"),
+            "{script} should grant the lock again and create the fencing counter"
+        );
         if server.command::<i64>(&["PTTL", "1"]) < HOUR_MILLIS / 2 {
             shortening.push(script);
         }

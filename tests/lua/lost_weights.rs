@@ -35,7 +35,7 @@ async fn assert_reports_loss(call: impl AsyncFn(LockGuard) -> Result<(), Error>)
         evict_weights(&server, &key);
         let outcome = call(guard).await;
         assert!(matches!(outcome, Err(Error::Lost(_))), "{outcome:?}");
-        eventually("the holder is removed", || !server.exists(&key)).await;
+        eventually("the lost holder's key is deleted", || !server.exists(&key)).await;
         assert!(!server.exists("data"));
     }
 }
@@ -104,7 +104,12 @@ async fn p4_the_watchdog_finds_the_lost_weight_among_other_locks() {
     let (evicted, spared) = guards.split_at(2);
     for guard in evicted {
         evict_weights(&server, guard.key());
-        within(DEADLINE, "it is lost", guard.lost().cancelled_owned()).await;
+        within(
+            DEADLINE,
+            "the guard reports that its lease is lost",
+            guard.lost().cancelled_owned(),
+        )
+        .await;
         assert_eq!(guard.lost_reason(), Some(LostReason::Removed));
     }
     assert!(!spared.iter().any(LockGuard::is_lost));
@@ -123,7 +128,9 @@ async fn p1_a_writer_without_its_weight_is_not_kept_for_another_handover_window(
     evict_weights(&server, &key);
     let outcome = guard.unlock().await;
     assert!(matches!(outcome, Err(Error::Lost(_))), "{outcome:?}");
-    let _next = within(DEADLINE, "the next writer", next).await.unwrap();
+    let _next = within(DEADLINE, "the next writer gets the lock", next)
+        .await
+        .unwrap();
     assert!(server.exists(&weights(&key)));
 }
 

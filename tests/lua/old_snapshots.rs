@@ -19,7 +19,9 @@ async fn write(locker: &Locker) -> u64 {
 
 async fn read(locker: &Locker) -> LockGuard {
     let reader = locker.reader(KEY).ttl(LONG).outage_limit(DEADLINE);
-    within(DEADLINE, "a reader", reader.lock()).await.unwrap()
+    within(DEADLINE, "the reader gets the lock", reader.lock())
+        .await
+        .unwrap()
 }
 
 /// Asserts that two readers get the same token, which lies between the last writer's token and the
@@ -27,7 +29,10 @@ async fn read(locker: &Locker) -> LockGuard {
 async fn assert_reader_tokens_at_least(written: u64, ours: &Locker, theirs: &Locker) {
     let (one, other) = (read(ours).await, read(theirs).await);
     let token = one.fencing_token();
-    assert!(token >= written, "{token} after {written}");
+    assert!(
+        token >= written,
+        "the reader's fencing token {token} must be at least the last writer's, {written}"
+    );
     assert_eq!(other.fencing_token(), token);
     ours.writer(KEY).force_release().await.unwrap();
     assert!(write(theirs).await > token);

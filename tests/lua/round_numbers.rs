@@ -66,7 +66,8 @@ fn no_script_passes_a_number_to_a_command() {
         ("shared_holder", 5, "permit:".to_owned()),
     ];
     for (script, keys, arguments) in steps {
-        eval(&server, &text(script), &KEYS[..keys], &arguments).expect(script);
+        eval(&server, &text(script), &KEYS[..keys], &arguments)
+            .unwrap_or_else(|error| panic!("{script} should succeed: {error}"));
     }
 }
 

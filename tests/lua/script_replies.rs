@@ -85,7 +85,9 @@ fn assert_each_script_fails(server: &Server, disable: &[&str], enable: &[&str], 
         for (script, keys, arguments) in calls() {
             let answer = call(&mut connection, script, keys, &arguments);
             let error = match answer {
-                Ok(answer) => panic!("{script} believed {stale}: {answer:?}"),
+                Ok(answer) => panic!(
+                    "{script} should fail on a server with stale data ({stale}), got {answer:?}"
+                ),
                 Err(error) => error,
             };
             assert!(
@@ -142,10 +144,7 @@ fn a_key_of_another_type_is_not_ours_on_a_master() {
         ("release", Value::Int(0)),
         ("renew", Value::Int(0)),
     ] {
-        let (script, keys, arguments) = calls()
-            .into_iter()
-            .find(|call| call.0 == name)
-            .expect("a script");
+        let (script, keys, arguments) = calls().into_iter().find(|call| call.0 == name).unwrap();
         let answer = call(&mut connection, script, keys, &arguments).unwrap();
         assert_eq!(answer, expected, "{name}");
     }
@@ -192,10 +191,8 @@ fn p8_an_invalid_counter_yields_no_token_for_a_mutex() {
             if let Some(holder) = holder {
                 server.command::<()>(&["SET", "k", holder, "PX", "60000"]);
             }
-            let (script, keys, arguments) = calls()
-                .into_iter()
-                .find(|call| call.0 == name)
-                .expect("a script");
+            let (script, keys, arguments) =
+                calls().into_iter().find(|call| call.0 == name).unwrap();
             let answer = call(&mut connection, script, keys, &arguments);
             assert_eq!(
                 answer.as_ref().ok(),
@@ -204,7 +201,10 @@ fn p8_an_invalid_counter_yields_no_token_for_a_mutex() {
             );
             assert_eq!(server.get("{k}:fence").as_deref(), Some(counter), "{name}");
             if holder.is_none() && name != "restore" {
-                assert!(!server.exists("k"), "{name} took it without a number");
+                assert!(
+                    !server.exists("k"),
+                    "{name} must not take the lock when the fencing counter is invalid"
+                );
             }
         }
     }
@@ -239,7 +239,7 @@ fn release(server: &Server) {
     let (script, keys, arguments) = calls()
         .into_iter()
         .find(|call| call.0 == "release")
-        .expect("a script");
+        .unwrap();
     let answer = call(&mut server.client(), script, keys, &arguments).unwrap();
     assert_eq!(answer, Value::Int(1));
 }
@@ -269,7 +269,10 @@ fn an_invalid_waiter_record_gets_no_grant() {
         server.command::<()>(&["FLUSHALL"]);
         put_waiter(&server, record);
         release(&server);
-        assert!(!server.exists("k"), "granted to {record:?}");
+        assert!(
+            !server.exists("k"),
+            "the lock must not be granted to the invalid waiter record {record:?}"
+        );
     }
 }
 
@@ -291,13 +294,13 @@ fn p9_one_call_removes_a_bounded_number_of_dead_waiters() {
     for name in ["release", "leave", "keep"] {
         let before = left();
         server.command::<()>(&["SET", "k", "v", "PX", "60000"]);
-        let (script, keys, arguments) = calls()
-            .into_iter()
-            .find(|call| call.0 == name)
-            .expect("a script");
+        let (script, keys, arguments) = calls().into_iter().find(|call| call.0 == name).unwrap();
         call(&mut server.client(), script, keys, &arguments).unwrap();
         let dropped = before - left();
-        assert!((100..=2_000).contains(&dropped), "{name} dropped {dropped}");
+        assert!(
+            (100..=2_000).contains(&dropped),
+            "{name} should remove 100 to 2,000 dead waiters, but removed {dropped}"
+        );
         assert_eq!(server.exists("k"), name == "keep", "{name}");
     }
 }

@@ -191,7 +191,9 @@ fn original_ttl(pttl: i64) -> Option<u64> {
     let left = u64::try_from(pttl).ok()?;
     let set = TTLS.iter().chain([&FENCE_TTL]);
     let mut fitting = set.filter(|&&ttl| left <= ttl && left + SLACK > ttl);
-    Some(*fitting.next().unwrap_or_else(|| panic!("a ttl of {left}")))
+    Some(*fitting.next().unwrap_or_else(|| {
+        panic!("a PTTL of {left} ms matches none of the TTLs that the test sets")
+    }))
 }
 
 impl Real<'_> {
@@ -201,7 +203,7 @@ impl Real<'_> {
             .arg(keys.len())
             .arg(keys)
             .arg(arguments);
-        eval.query(self.connection).expect("a reply")
+        eval.query(self.connection).unwrap()
     }
 
     fn run_with_all_keys(&mut self, script: &str, arguments: &[String]) -> Value {

@@ -28,7 +28,7 @@ async fn hold(server: &Server, locker: &Locker) -> Vec<LockGuard> {
 }
 
 async fn until_checked(server: &Server, before: u64, count: usize) {
-    let what = format!("{count} keys are checked");
+    let what = format!("the watchdog has checked {count} keys");
     eventually(&what, || server.calls("pttl") >= before + count as u64).await;
 }
 
@@ -46,7 +46,7 @@ fn touch(server: &Server, guards: &[LockGuard]) {
 #[tokio::test]
 async fn changes_that_are_reported_together_are_checked_in_few_requests() {
     let server = Server::start();
-    let locker = Locker::connect(server.url()).await.expect("a locker");
+    let locker = Locker::connect(server.url()).await.unwrap();
     let guards = hold(&server, &locker).await;
     // In the second round, the script is already cached.
     for _ in 0..2 {
@@ -54,7 +54,10 @@ async fn changes_that_are_reported_together_are_checked_in_few_requests() {
         touch(&server, &guards);
         until_checked(&server, checks, GUARDS).await;
         let sent = scripts(&server) - sent;
-        assert!(sent < GUARDS as u64 / 2, "{sent} requests for {GUARDS}");
+        assert!(
+            sent < GUARDS as u64 / 2,
+            "expected fewer than one request per two guards, got {sent} for {GUARDS}"
+        );
     }
     assert!(guards.iter().all(|guard| !guard.is_lost()));
 }
@@ -62,7 +65,7 @@ async fn changes_that_are_reported_together_are_checked_in_few_requests() {
 #[tokio::test]
 async fn p4_a_batched_check_loses_only_stolen_or_removed_locks() {
     let server = Server::start();
-    let locker = Locker::connect(server.url()).await.expect("a locker");
+    let locker = Locker::connect(server.url()).await.unwrap();
     let guards = hold(&server, &locker).await;
     let key = |number: usize| guards[number].key();
     let mut pipeline = redis::pipe();
@@ -82,7 +85,9 @@ async fn p4_a_batched_check_loses_only_stolen_or_removed_locks() {
     ];
     for (number, reason) in taken {
         let lost = guards[number].lost().cancelled_owned();
-        timeout(DEADLINE, lost).await.expect("it is lost");
+        timeout(DEADLINE, lost)
+            .await
+            .expect("the lost token should fire after the key is stolen or removed");
         assert_eq!(guards[number].lost_reason(), Some(reason), "{number}");
     }
     until_checked(&server, checks, GUARDS - taken.len()).await;
@@ -92,7 +97,9 @@ async fn p4_a_batched_check_loses_only_stolen_or_removed_locks() {
     // The check also asked the server to report the next change.
     let () = server.command(&["DEL", key(30)]);
     let removed = guards[30].lost().cancelled_owned();
-    timeout(DEADLINE, removed).await.expect("it is lost, too");
+    timeout(DEADLINE, removed)
+        .await
+        .expect("the lost token should fire after the key is removed");
     assert_eq!(lost(), taken.len() + 1);
 }
 
@@ -101,16 +108,21 @@ async fn p4_a_batched_check_loses_only_stolen_or_removed_locks() {
 #[tokio::test]
 async fn p4_a_batched_check_reports_every_loss_without_extra_requests() {
     let server = Server::start();
-    let locker = Locker::connect(server.url()).await.expect("a locker");
+    let locker = Locker::connect(server.url()).await.unwrap();
     let guards = hold(&server, &locker).await;
     let sent = scripts(&server);
     let keys = guards.iter().map(LockGuard::key);
     let () = server.command(&["DEL"].into_iter().chain(keys).collect::<Vec<_>>());
     for guard in &guards {
         let lost = guard.lost().cancelled_owned();
-        timeout(DEADLINE, lost).await.expect("it is lost");
+        timeout(DEADLINE, lost)
+            .await
+            .expect("the lost token should fire after the key is removed");
         assert_eq!(guard.lost_reason(), Some(LostReason::Removed));
     }
     let sent = scripts(&server) - sent;
-    assert!(sent < GUARDS as u64 / 2, "{sent} requests for {GUARDS}");
+    assert!(
+        sent < GUARDS as u64 / 2,
+        "expected fewer than one request per two guards, got {sent} for {GUARDS}"
+    );
 }

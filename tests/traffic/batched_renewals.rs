@@ -35,21 +35,27 @@ async fn assert_renewals_are_batched(
     let all = GUARDS as u64;
     // Skip the grants, which may also call `command`, and the first renewals, which may be sent
     // individually.
-    eventually("all were extended", || extended() >= 2 * all).await;
+    eventually("the first renewals of all leases have run", || {
+        extended() >= 2 * all
+    })
+    .await;
     let (before, sent) = (extended(), scripts(server));
-    eventually("all were extended twice more", || {
+    eventually("every lease has been renewed twice more", || {
         extended() >= before + 2 * all
     })
     .await;
     let extended = extended() - before;
     let sent = scripts(server) - sent;
-    assert!(sent * 2 < extended, "{sent} requests for {extended}");
+    assert!(
+        sent * 2 < extended,
+        "expected fewer than one request per two renewals, got {sent} for {extended}"
+    );
     assert!(guards.iter().all(|guard| !guard.is_lost()));
 }
 
 async fn assert_shared_renewals_are_batched(lock: impl Fn(&Locker, usize) -> Lock) {
     let server = Server::start();
-    let locker = Locker::connect(server.url()).await.expect("a locker");
+    let locker = Locker::connect(server.url()).await.unwrap();
     assert_renewals_are_batched(&server, &locker, lock, "zadd").await;
 }
 
@@ -78,7 +84,7 @@ async fn shared_locks_of_many_keys_are_renewed_in_few_requests() {
 #[tokio::test]
 async fn p4_a_batched_renewal_loses_only_stolen_or_removed_shared_locks() {
     let server = Server::start();
-    let locker = Locker::connect(server.url()).await.expect("a locker");
+    let locker = Locker::connect(server.url()).await.unwrap();
     let key = unique_key();
     let guards = hold(&locker, |locker, number| {
         locker.permit(format!("{key}:{}", number / 2), 2)
@@ -97,12 +103,15 @@ async fn p4_a_batched_renewal_loses_only_stolen_or_removed_shared_locks() {
             guard.lost().cancelled_owned().await;
             assert_eq!(guard.lost_reason(), Some(LostReason::Stolen));
         }
-        eventually("the one that was removed is lost", || lost() == 3).await;
+        eventually("the guard whose entry was removed is lost too", || {
+            lost() == 3
+        })
+        .await;
     })
     .await
-    .expect("they are lost");
+    .expect("the guards of the stolen and removed locks should be lost");
     let extended = server.calls("zadd");
-    eventually("the others are extended", || {
+    eventually("the remaining leases are renewed", || {
         server.calls("zadd") >= extended + 2 * GUARDS as u64
     })
     .await;
@@ -114,23 +123,32 @@ async fn p4_a_batched_renewal_loses_only_stolen_or_removed_shared_locks() {
 #[tokio::test]
 async fn p4_a_batched_renewal_reports_removed_shared_locks_without_extra_requests() {
     let server = Server::start();
-    let locker = Locker::connect(server.url()).await.expect("a locker");
+    let locker = Locker::connect(server.url()).await.unwrap();
     let key = unique_key();
     let guards = hold(&locker, |locker, _| locker.reader(&key)).await;
     // The first renewals may be sent individually.
     let all = GUARDS as u64;
-    eventually("all were extended", || server.calls("zadd") >= 3 * all).await;
+    eventually("the first renewals of all leases have run", || {
+        server.calls("zadd") >= 3 * all
+    })
+    .await;
     let () = server.command(&["DEL", &key]);
     let sent = scripts(&server);
-    eventually("all are lost", || guards.iter().all(LockGuard::is_lost)).await;
+    eventually("every guard reports that its lease is lost", || {
+        guards.iter().all(LockGuard::is_lost)
+    })
+    .await;
     let sent = scripts(&server) - sent;
-    assert!(sent < all / 2, "{sent} requests for {all}");
+    assert!(
+        sent < all / 2,
+        "expected fewer than one request per two guards, got {sent} for {all}"
+    );
 }
 
 #[tokio::test]
 async fn locks_over_a_quorum_are_renewed_in_few_requests() {
     let servers = Servers::start(3);
-    let locker = Locker::quorum(servers.urls()).await.expect("a locker");
+    let locker = Locker::quorum(servers.urls()).await.unwrap();
     let key = unique_key();
     let lock = |locker: &Locker, number| locker.mutex(format!("{key}:{number}"));
     assert_renewals_are_batched(&servers.0[0], &locker, lock, "pexpire").await;
@@ -139,12 +157,12 @@ async fn locks_over_a_quorum_are_renewed_in_few_requests() {
 #[tokio::test]
 async fn p7_a_batched_quorum_renewal_repairs_a_minority_loss_and_reports_a_majority_loss() {
     let servers = Servers::start(3);
-    let locker = Locker::quorum(servers.urls()).await.expect("a locker");
+    let locker = Locker::quorum(servers.urls()).await.unwrap();
     let key = unique_key();
     let lock = |locker: &Locker, number| locker.mutex(format!("{key}:{number}"));
     let guards = hold(&locker, lock).await;
     let (missed, lost) = (guards[7].key(), guards[9].key());
-    eventually("the keys are everywhere", || {
+    eventually("all three servers have both keys", || {
         servers.with_key(missed) + servers.with_key(lost) == 6
     })
     .await;
@@ -154,10 +172,11 @@ async fn p7_a_batched_quorum_renewal_repairs_a_minority_loss_and_reports_a_major
     assert_eq!(deleted, 1);
     tokio::time::timeout(DEADLINE, guards[9].lost().cancelled_owned())
         .await
-        .expect("a majority has it no more");
-    eventually("the other one is repaired", || {
-        servers.with_key(missed) == 3
-    })
+        .expect("the lost token should fire once a majority has lost the key");
+    eventually(
+        "the key that only one server lost is restored there",
+        || servers.with_key(missed) == 3,
+    )
     .await;
     assert_eq!(guards.iter().filter(|guard| guard.is_lost()).count(), 1);
 }

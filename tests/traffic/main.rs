@@ -16,12 +16,12 @@ use testkit::{DEADLINE, Server, eventually, report_skip, unique_key};
 use crate::common::waiters::scripts;
 
 async fn locker(server: &Server) -> Locker {
-    Locker::connect(server.url()).await.expect("a locker")
+    Locker::connect(server.url()).await.unwrap()
 }
 
 fn info(connection: &mut Connection, section: &str) -> String {
     let reply = redis::cmd("INFO").arg(section).query(connection);
-    reply.expect("an INFO")
+    reply.unwrap()
 }
 
 /// Returns how many times each command has been called, whether by clients or by scripts.
@@ -49,7 +49,7 @@ async fn warm_up_scripts(server: &Server, locker: &Locker) {
     let lock = locker.mutex(unique_key()).ttl(Duration::from_secs(60));
     let often = lock.renew_every(Duration::from_millis(50));
     let guard = often.lock().await.unwrap();
-    eventually("some renewals", || server.calls("pexpire") > 5).await;
+    eventually("several renewals have run", || server.calls("pexpire") > 5).await;
     guard.unlock().await.unwrap();
 }
 
@@ -88,7 +88,10 @@ async fn an_uncontended_cycle_is_two_requests() {
     // which would send it a second time.
     let dropped = locker.mutex(unique_key());
     drop(dropped.lock().await.unwrap());
-    eventually("the drop", || !server.exists(dropped.key())).await;
+    eventually("the dropped guard's key is deleted", || {
+        !server.exists(dropped.key())
+    })
+    .await;
     let before = calls(&mut connection);
     for _ in 0..CYCLES {
         let guard = lock.lock().await.unwrap();
@@ -230,7 +233,7 @@ async fn an_idle_guard_sends_three_requests_per_ttl() {
     let renewals = spent["pexpire"];
     assert!(
         (due - 1..=due + 1).contains(&renewals),
-        "{renewals} of {due}: {spent:?}"
+        "expected about {due} renewals, got {renewals}: {spent:?}"
     );
     let checks = i64::from(server.reports_own_writes()) * renewals;
     // The extra requests are the acquire and the first check, whose script may not be cached yet.
@@ -253,7 +256,7 @@ async fn fifty_idle_guards_send_about_fifty_requests_a_second() {
         guards.push(lock.lock().await.unwrap());
     }
     // After the first few renewals, the locker has learned all it needs to know about the server.
-    eventually("three renewals of each", || {
+    eventually("every lease has been renewed three times", || {
         server.calls("pexpire") > 3 * GUARDS as u64
     })
     .await;
@@ -264,7 +267,10 @@ async fn fifty_idle_guards_send_about_fifty_requests_a_second() {
     let seconds = began.elapsed().as_secs_f64();
     let scripts = ["evalsha", "eval"].map(|name| spent.get(name).copied().unwrap_or_default());
     let rate = scripts.iter().sum::<i64>() as f64 / seconds;
-    assert!(rate <= MOST, "{rate} requests a second: {spent:?}");
+    assert!(
+        rate <= MOST,
+        "expected at most {MOST} requests per second, got {rate}: {spent:?}"
+    );
     assert!(guards.iter().all(|guard| !guard.is_lost()));
 }
 
@@ -276,10 +282,16 @@ async fn queries_about_a_locally_held_lock_send_no_request() {
     let lock = locker.mutex(unique_key()).ttl(Duration::from_secs(60));
     // Drop a guard first, so that the background thread has already opened its connection.
     drop(lock.lock().await.unwrap());
-    eventually("the drop", || !server.exists(lock.key())).await;
+    eventually("the dropped guard's key is deleted", || {
+        !server.exists(lock.key())
+    })
+    .await;
     let earlier = server.calls("pttl");
     let guard = lock.lock().await.unwrap();
-    eventually("its only check", || server.calls("pttl") > earlier).await;
+    eventually("the watchdog has run its first check of the key", || {
+        server.calls("pttl") > earlier
+    })
+    .await;
     let before = calls(&mut connection);
     for _ in 0..100 {
         assert!(lock.try_lock().await.unwrap().is_none());
@@ -320,7 +332,7 @@ async fn ten_thousand_cycles_leave_only_fence_keys() {
     for key in &keys {
         assert!(key.ends_with(":fence"), "{key}");
         let pttl: i64 = server.command(&["PTTL", key]);
-        assert!(pttl > 0, "{key} stays for ever");
+        assert!(pttl > 0, "the fencing counter {key} must have a TTL");
     }
 }
 
@@ -346,7 +358,7 @@ async fn a_thousand_guards_are_held_and_renewed_in_batches() {
         let stats = info(connection, "stats");
         let mut lines = stats.lines();
         let count = lines.find_map(|line| line.strip_prefix("total_reads_processed:"))?;
-        Some(count.trim().parse().expect("a number"))
+        Some(count.trim().parse().unwrap())
     };
     let calls_before = calls(&mut connection);
     let sent = scripts(&server);
@@ -357,14 +369,20 @@ async fn a_thousand_guards_are_held_and_renewed_in_batches() {
     let reads_after = reads(&mut connection);
     let spent = between(&calls_before, &calls(&mut connection));
     let lost = guards.iter().filter(|guard| guard.is_lost()).count();
-    assert_eq!(lost, 0, "of {GUARDS}");
+    assert_eq!(lost, 0, "none of the {GUARDS} guards should be lost");
     let sent = scripts(&server) - sent;
     let most = (rounds + 2.0) * GUARDS as f64 / 2.0;
-    assert!(sent as f64 <= most, "{sent} requests of at most {most}");
+    assert!(
+        sent as f64 <= most,
+        "expected at most {most} requests, got {sent}"
+    );
     let requests = spent["evalsha"];
     if let Some((before, after)) = reads_before.zip(reads_after) {
         let reads = after - before;
-        assert!(reads * 2 < requests, "{requests} requests in {reads} reads");
+        assert!(
+            reads * 2 < requests,
+            "expected more than 2 requests per socket read, got {requests} in {reads} reads"
+        );
     } else {
         report_skip("reads from sockets: the server does not count them");
     }
@@ -382,7 +400,7 @@ async fn p4_a_batched_renewal_loses_only_stolen_or_removed_mutexes() {
     let server = Server::start();
     // RESP2 has no change notifications, so it is the renewal that detects the loss.
     let url = format!("{}?protocol=resp2", server.url());
-    let locker = Locker::connect(url).await.expect("a locker");
+    let locker = Locker::connect(url).await.unwrap();
     let mut guards = Vec::new();
     for _ in 0..GUARDS {
         let lock = locker.mutex(unique_key()).ttl(ttl);
@@ -390,7 +408,7 @@ async fn p4_a_batched_renewal_loses_only_stolen_or_removed_mutexes() {
         guards.push(lock.lock().await.unwrap());
     }
     let mut connection = server.client();
-    eventually("all keys had their first check", || {
+    eventually("the watchdog has run its first check of every key", || {
         server.calls("pttl") >= GUARDS as u64
     })
     .await;
@@ -403,9 +421,9 @@ async fn p4_a_batched_renewal_loses_only_stolen_or_removed_mutexes() {
         guards[39].lost().cancelled_owned().await;
     })
     .await
-    .expect("both are lost");
+    .expect("the lost tokens of the stolen and removed locks should fire");
     let spent = || between(&before, &calls(&mut server.client()));
-    eventually("all others were extended", || {
+    eventually("the remaining leases are renewed", || {
         spent().get("pexpire").copied().unwrap_or_default() >= GUARDS as i64 - 2
     })
     .await;
@@ -439,7 +457,7 @@ async fn leases_that_come_due_together_are_renewed_in_few_requests() {
     tokio::time::sleep(Duration::from_millis(1500)).await;
     let before = calls(&mut connection);
     let sent = scripts(&server);
-    eventually("all were extended twice more", || {
+    eventually("every lease has been renewed twice more", || {
         let spent = between(&before, &calls(&mut server.client()));
         spent.get("pexpire").copied().unwrap_or_default() >= 2 * GUARDS as i64
     })
@@ -449,7 +467,7 @@ async fn leases_that_come_due_together_are_renewed_in_few_requests() {
     let extended = spent["pexpire"];
     assert!(
         sent as i64 * 2 < extended,
-        "{sent} requests for {extended}: {spent:?}"
+        "expected fewer than one request per two renewals, got {sent} for {extended}: {spent:?}"
     );
     assert!(guards.iter().all(|guard| !guard.is_lost()));
 }

@@ -19,7 +19,7 @@ fn rounds() -> usize {
     };
     let given = std::env::var("REDLEASE_ROUNDS").ok();
     given.map_or(default, |rounds| {
-        rounds.parse().expect("a number of rounds")
+        rounds.parse().expect("REDLEASE_ROUNDS should be a number")
     })
 }
 
@@ -35,7 +35,10 @@ async fn next_in_line(next: JoinHandle<LockGuard>, round: usize, slow: &mut usiz
     assert!(!guard.is_lost());
     if start.elapsed() > NEXT_IN_LINE {
         *slow += 1;
-        assert!(*slow <= SLOW_ROUNDS, "{slow} slow rounds until {round}");
+        assert!(
+            *slow <= SLOW_ROUNDS,
+            "the next waiter got the lock late too often: {slow} times by round {round}"
+        );
     }
     guard
 }

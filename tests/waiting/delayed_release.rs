@@ -42,7 +42,7 @@ async fn enter_queue(lock: &Lock, place: u64) -> JoinHandle<LockGuard> {
             sleep(Duration::from_millis(1)).await;
         }
     };
-    within(DEADLINE, "it waits in the queue", is_queued).await;
+    within(DEADLINE, "the waiter is queued in Redis", is_queued).await;
     waiter
 }
 
@@ -92,7 +92,11 @@ async fn assert_never_late(lockers: [Locker; 3], kinds: &[(&str, NewLock)]) {
                     break;
                 }
             }
-            assert!(best >= PAUSE, "too early: {kind}, {case:?}, {best:?}");
+            assert!(
+                best >= PAUSE,
+                "the waiter must not get the lock before the delay ends: {kind}, {case:?}, \
+                 {best:?}"
+            );
             if best >= PAUSE + SOON {
                 late.push((kind, case, best));
             }

@@ -24,7 +24,10 @@ async fn take_turns(lock: redlease::Lock, tasks: usize, turns: usize) -> Vec<(us
             tokio::spawn(async move {
                 for _ in 0..turns {
                     let guard = lock.lock().await.unwrap();
-                    assert!(!inside.swap(true, Ordering::SeqCst), "P1: two are inside");
+                    assert!(
+                        !inside.swap(true, Ordering::SeqCst),
+                        "P1: only one holder may be in the critical section"
+                    );
                     log.lock().push((task, guard.fencing_token()));
                     inside.store(false, Ordering::SeqCst);
                     drop(guard);
@@ -36,7 +39,10 @@ async fn take_turns(lock: redlease::Lock, tasks: usize, turns: usize) -> Vec<(us
         done(task).await;
     }
     let log = log.lock().clone();
-    assert!(log.is_sorted_by(|a, b| a.1 < b.1), "P8: tokens grow");
+    assert!(
+        log.is_sorted_by(|a, b| a.1 < b.1),
+        "P8: fencing tokens must increase with every turn"
+    );
     log
 }
 
@@ -50,11 +56,18 @@ async fn handover_is_fifo_and_sends_few_requests() {
     // On a single thread, a task that releases the lock queues behind all of the others before the
     // next one runs.
     for (turn, (task, _)) in log.iter().enumerate() {
-        assert_eq!(*task, turn % TASKS, "FIFO at turn {turn}");
+        assert_eq!(
+            *task,
+            turn % TASKS,
+            "the tasks should get the lock in FIFO order (turn {turn})"
+        );
     }
     let sent = scripts(&server) - before;
     let turns = (TASKS * TURNS) as u64;
-    assert!(sent * 20 < turns, "{sent} scripts for {turns} turns");
+    assert!(
+        sent * 20 < turns,
+        "expected fewer than one script per 20 turns, got {sent} for {turns}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -91,12 +104,31 @@ async fn a_lease_is_only_handed_over_to_a_waiter_with_the_same_options() {
     poll_pending(&mut same);
     poll_pending(&mut different);
     drop(first);
-    let second = within(DEADLINE, "handed over", same).await.unwrap();
+    let second = within(
+        DEADLINE,
+        "the waiter with the same options gets the lock",
+        same,
+    )
+    .await
+    .unwrap();
     assert_eq!(second.value(), value);
     drop(second);
-    let third = within(DEADLINE, "acquired", different).await.unwrap();
-    assert_ne!(third.value(), value, "Q4");
-    assert!(third.remaining() > TTL, "the ttl that was asked for");
+    let third = within(
+        DEADLINE,
+        "the waiter with a different TTL gets the lock",
+        different,
+    )
+    .await
+    .unwrap();
+    assert_ne!(
+        third.value(),
+        value,
+        "a lease must not be handed over to a waiter with a different TTL"
+    );
+    assert!(
+        third.remaining() > TTL,
+        "the waiter should get the longer TTL that it asked for"
+    );
 }
 
 #[tokio::test]
@@ -113,10 +145,24 @@ async fn max_hold_restarts_with_each_handover() {
     let left = first.remaining();
     assert!(left <= limit * 4 / 5);
     drop(first);
-    let second = within(DEADLINE, "handed over", next).await.unwrap();
-    assert_eq!(second.value(), value, "handed over");
-    assert!(second.remaining() > left, "counted anew");
-    within(DEADLINE, "the token", second.lost().cancelled()).await;
+    let second = within(DEADLINE, "the next waiter gets the lock", next)
+        .await
+        .unwrap();
+    assert_eq!(
+        second.value(),
+        value,
+        "the lease should be handed over locally, keeping its value"
+    );
+    assert!(
+        second.remaining() > left,
+        "`max_hold` should restart at the handover"
+    );
+    within(
+        DEADLINE,
+        "the lost token fires after `max_hold`",
+        second.lost().cancelled(),
+    )
+    .await;
     assert!(matches!(second.lost_reason(), Some(LostReason::MaxHold)));
 }
 
@@ -140,9 +186,19 @@ async fn a_waiter_cancelled_after_a_handover_passes_the_lease_on() {
     let (value, written) = (second.value().to_owned(), writes());
     drop(second);
     drop(successors);
-    let guard = within(DEADLINE, "the last has it", last).await.unwrap();
-    assert_eq!(guard.value(), value, "handed over");
-    assert_eq!(writes(), written, "without a request");
+    let guard = within(DEADLINE, "the last waiter gets the lock", last)
+        .await
+        .unwrap();
+    assert_eq!(
+        guard.value(),
+        value,
+        "the lease should be handed over locally, keeping its value"
+    );
+    assert_eq!(
+        writes(),
+        written,
+        "a local handover must not write to Redis"
+    );
 }
 
 #[tokio::test]
@@ -173,7 +229,9 @@ async fn a_process_passes_the_lock_on_after_its_handover_window() {
         .collect();
     for _ in 0..10 {
         let lock = foreign.mutex(&key).ttl(TTL);
-        let guard: LockGuard = within(TTL / 10, "its turn", lock.lock()).await.unwrap();
+        let guard: LockGuard = within(TTL / 10, "the other process gets the lock", lock.lock())
+            .await
+            .unwrap();
         guard.unlock().await.unwrap();
     }
     over.store(true, Ordering::SeqCst);
@@ -194,13 +252,20 @@ async fn a_lease_that_is_not_renewed_always_has_its_full_ttl() {
     tokio::task::yield_now().await;
     drop(first);
     let second = done(local).await;
-    assert_ne!(second.value(), value, "not handed over");
+    assert_ne!(
+        second.value(),
+        value,
+        "a lease without automatic renewal must not be handed over locally"
+    );
     assert!(second.remaining() > TTL * 9 / 10);
     let far = wait_for(&lock(&there));
     until_queued(&server, &key, 1).await;
     second.unlock().await.unwrap();
     let third = done(far).await;
-    assert!(third.remaining() > TTL * 9 / 10, "though granted for less");
+    assert!(
+        third.remaining() > TTL * 9 / 10,
+        "a lease granted from the queue should have its full TTL"
+    );
     let ttl: u64 = server.command(&["PTTL", &key]);
     assert!(Duration::from_millis(ttl) > TTL * 9 / 10);
 }
@@ -223,19 +288,33 @@ async fn p1_a_release_cancelled_in_flight_does_not_cause_two_holders() {
     proxy.hold_connection(0);
     let mut release = Box::pin(first.unlock());
     poll_pending(&mut release);
-    eventually("the question is under way", || proxy.waiting() == 1).await;
+    eventually("the proxy is holding back the `unlock` request", || {
+        proxy.waiting() == 1
+    })
+    .await;
     drop(release);
     let decided = || local.is_finished() || server.get(&key).is_none();
-    eventually("the background has decided", decided).await;
+    eventually(
+        "the lock is either handed to the local waiter or released",
+        decided,
+    )
+    .await;
     let foreign = wait_for(&there.mutex(&key).ttl(TTL));
     let arrived = || foreign.is_finished() || queued(&server, &key) == 1;
-    eventually("somebody else is there", arrived).await;
+    eventually(
+        "the other process either has the lock or is queued",
+        arrived,
+    )
+    .await;
     // Now let the delayed request reach the server.
     proxy.resume_connection(0);
     if local.is_finished() {
         let local = done(local).await;
         if let Ok(foreign) = timeout(TTL / 20, foreign).await {
-            assert!(local.is_lost() || foreign.unwrap().is_lost(), "P1");
+            assert!(
+                local.is_lost() || foreign.unwrap().is_lost(),
+                "P1: the local and the remote waiter must not both hold the lock"
+            );
         }
     } else {
         drop(done(foreign).await);
@@ -260,7 +339,10 @@ async fn p10_a_heartbeat_that_arrives_after_its_grant_does_not_leak_the_lock() {
     let foreign = wait_for(&there.mutex(&key).ttl(TTL));
     until_queued(&server, &key, 2).await;
     proxy.hold_connection(0);
-    eventually("a heartbeat is under way", || proxy.waiting() == 1).await;
+    eventually("the proxy is holding back a heartbeat", || {
+        proxy.waiting() == 1
+    })
+    .await;
     first.unlock().await.unwrap();
     let second = done(waiter).await;
     let local = wait_for(&lock);
@@ -272,7 +354,10 @@ async fn p10_a_heartbeat_that_arrives_after_its_grant_does_not_leak_the_lock() {
     let start = Instant::now();
     proxy.resume_connection(0);
     drop(done(local).await);
-    assert!(start.elapsed() < TTL / 3, "the lock was free");
+    assert!(
+        start.elapsed() < TTL / 3,
+        "the local waiter should get the lock without waiting for a leaked key to expire"
+    );
     drop((here, holder, there));
     until_only_fences_are_left(&server).await;
 }
@@ -300,7 +385,10 @@ async fn p1_a_cancelled_release_is_not_followed_by_a_handover() {
         .await
         .is_err();
     assert!(is_cut_short);
-    eventually("the lock is given up", || server.get(&key).is_none()).await;
+    eventually("the key is deleted after the cancelled `unlock`", || {
+        server.get(&key).is_none()
+    })
+    .await;
     proxy.resume_connection(0);
     let guard = timeout(DEADLINE, next).await.unwrap().unwrap();
     guard.renew().await.unwrap();

@@ -34,7 +34,8 @@ async fn a_key_held_as_another_kind_is_refused_with_both_kinds_named() {
                     lock.holders().await.map(drop),
                 ];
                 for outcome in outcomes {
-                    let error = outcome.expect_err(&expected);
+                    let error =
+                        outcome.expect_err(&format!("the call should fail with {expected:?}"));
                     assert_eq!(refusal_cause(&error), expected);
                     assert!(error.to_string().contains(&key), "{error}");
                 }
@@ -55,7 +56,12 @@ async fn a_waiter_of_another_kind_is_refused_and_blocks_no_other_waiter() {
     let lock = there.permit(&key, 1).ttl(TTL);
     let reader = wait_for(&here.reader(&key).ttl(TTL));
     until_queued(&server, &key, 1).await;
-    let outcome = within(DEADLINE, "an answer", lock.lock()).await;
+    let outcome = within(
+        DEADLINE,
+        "the acquire of the other kind of lock returns",
+        lock.lock(),
+    )
+    .await;
     refusal_cause(&outcome.unwrap_err());
     guard.unlock().await.unwrap();
     done(reader).await.unlock().await.unwrap();
@@ -84,7 +90,8 @@ async fn a_key_that_is_not_a_lock_is_refused_by_type_and_left_unchanged() {
                 lock.try_lock().await.map(drop),
                 lock.holder().await.map(drop),
             ] {
-                let refusal_cause = refusal_cause(&outcome.expect_err(words));
+                let error = outcome.expect_err(&format!("the call should fail with {words:?}"));
+                let refusal_cause = refusal_cause(&error);
                 assert!(refusal_cause.contains(words), "{refusal_cause}");
             }
         }

@@ -47,7 +47,10 @@ async fn hold_and_end(server: &Server, lock: Lock, end: End) {
         End::ForceRelease => assert!(lock.force_release().await.unwrap()),
     }
     let score = || server.command::<Option<String>>(&["ZSCORE", lock.key(), &value]);
-    eventually("the holder is gone", || score().is_none()).await;
+    eventually("the holder is removed from the lock's sorted set", || {
+        score().is_none()
+    })
+    .await;
 }
 
 /// Returns the keys of a lock whose TTL is longer than a lease of [`TTL`] justifies.
@@ -78,7 +81,10 @@ async fn the_keys_expire_with_the_last_remaining_lease() {
             hold_and_end(&server, lock, end).await;
             lasting.extend(lasting_keys(&server, crashed.key()));
             let millis: u64 = server.command(&["PTTL", crashed.key()]);
-            assert!(Duration::from_millis(millis) >= crashed.remaining(), "P3");
+            assert!(
+                Duration::from_millis(millis) >= crashed.remaining(),
+                "P3: the key must not expire before the remaining holder's lease"
+            );
         }
     }
     assert!(lasting.is_empty(), "{lasting:?}");
@@ -96,7 +102,10 @@ async fn the_counter_expires_as_usual_after_the_last_holder() {
             hold_and_end(&server, new_lock(&locker, &key), end).await;
             lasting.extend(lasting_keys(&server, &key));
             let seconds: u64 = server.command(&["TTL", &format!("{{{key}}}:fence")]);
-            assert!(seconds > HOUR.as_secs() / 2, "P8: {key}, {seconds}");
+            assert!(
+                seconds > HOUR.as_secs() / 2,
+                "P8: the counter for {key} should keep its usual TTL, but has {seconds} s"
+            );
         }
     }
     assert!(lasting.is_empty(), "{lasting:?}");

@@ -40,7 +40,10 @@ async fn until_released(lock: &Lock) {
         if holders.iter().all(|it| it.owner.as_deref() != Some("far")) {
             return;
         }
-        assert!(Instant::now() < end, "P10: keys are left");
+        assert!(
+            Instant::now() < end,
+            "P10: the abandoned acquire must release all of its keys"
+        );
     }
 }
 
@@ -51,13 +54,16 @@ async fn assert_wait_limit_covers_all_keys(far: &Locker, near: &Locker) {
     let lock = far.all(&keys);
     let (guard, took) = try_within_limit(&lock).await;
     assert!(took < one_after_another, "{took:?}");
-    let guard = guard.expect("all keys are free");
+    let guard = guard.expect("the lock should be acquired, because all of its keys are free");
     assert!(guard.keys().eq(&keys));
     let token = guard.fencing_token();
     guard.unlock().await.unwrap();
 
     let holder = near.mutex(&keys[190]).lock().await.unwrap();
-    assert!(holder.fencing_token() > token, "P8");
+    assert!(
+        holder.fencing_token() > token,
+        "P8: the next holder must get a larger fencing token"
+    );
     let (guard, took) = try_within_limit(&lock).await;
     assert!(guard.is_none());
     assert!(took < one_after_another, "{took:?}");
@@ -120,5 +126,9 @@ async fn the_work_for_each_key_does_not_grow_with_the_number_of_keys() {
     let few = work_for_each_key(200).await;
     let many = work_for_each_key(10_000).await;
     let is_alike = few.iter().zip(many).all(|(few, many)| many < *few * 6);
-    assert!(is_alike, "watchdog, renew, loss: {few:?}, {many:?}");
+    assert!(
+        is_alike,
+        "the work per key (watchdog, `renew`, loss) should be similar for 200 keys ({few:?}) and \
+         10,000 ({many:?})"
+    );
 }

@@ -28,7 +28,7 @@ fn companion_key(key: &str, what: &str) -> String {
 
 async fn until_free(server: &Server, keys: &[String]) {
     let all_are_free = || keys.iter().all(|key| !server.exists(key));
-    eventually("all keys are free", all_are_free).await;
+    eventually("all keys of the lock are deleted", all_are_free).await;
 }
 
 /// The deployment that a test runs on, from which it can create independent lockers.
@@ -45,7 +45,7 @@ impl Store {
             Self::Cluster(cluster) => Locker::cluster(cluster.urls()).await,
             Self::Quorum(servers) => Locker::quorum(servers.urls()).await,
         };
-        locker.expect("a locker")
+        locker.unwrap()
     }
 
     fn servers(&self, key: &str) -> Vec<&Server> {
@@ -60,7 +60,7 @@ impl Store {
         let queue = companion_key(key, "lock-queue");
         let servers = self.servers(key);
         let waits = || servers.iter().any(|server| server.exists(&queue));
-        eventually(&format!("somebody waits for {key}"), waits).await;
+        eventually(&format!("a waiter is queued for {key}"), waits).await;
     }
 
     fn exists(&self, key: &str) -> bool {
@@ -126,7 +126,7 @@ async fn an_uncontended_cycle_of_eight_keys_is_two_requests() {
         let usual = 2 * CYCLES..=2 * CYCLES + CYCLES / 10;
         assert!(usual.contains(&released), "{released}");
         assert!(usual.contains(&dropped), "{dropped}");
-        eventually("only counters are left", || {
+        eventually("only fencing counters are left in Redis", || {
             let left: Vec<String> = server.command(&["KEYS", "*"]);
             left.len() == 8 && left.iter().all(|key| key.contains("fence"))
         })
@@ -142,18 +142,21 @@ async fn eight_idle_keys_are_renewed_by_one_request() {
     let lock = locker.all(keys::<8>()).ttl(TTL);
     let lock = lock.renew_every(Duration::from_millis(300));
     let guard = lock.lock().await.unwrap();
-    eventually("the server knows the scripts", || {
+    eventually("the first two renewals have loaded the scripts", || {
         server.calls("pexpire") >= 16
     })
     .await;
     let (before, sent) = (server.calls("pexpire"), scripts(&server));
-    eventually("they are renewed", || {
+    eventually("all eight keys have been renewed five more times", || {
         server.calls("pexpire") >= before + 8 * RENEWALS
     })
     .await;
     let sent = scripts(&server) - sent;
     // If the server reports our own writes, each renewal is followed by a check.
-    assert!(sent < 3 * RENEWALS, "{sent} requests");
+    assert!(
+        sent < 3 * RENEWALS,
+        "expected fewer than 3 requests per renewal, got {sent} for {RENEWALS}"
+    );
     let before = (server.calls("pexpire"), scripts(&server));
     guard.renew().await.unwrap();
     assert!(server.calls("pexpire") >= before.0 + 8);
@@ -173,7 +176,7 @@ async fn try_lock_takes_all_or_none() {
             let limit = Duration::from_millis(20);
             let outcome = retry_if_unavailable(limit, || all.try_lock_for(limit)).await;
             assert!(outcome.unwrap().is_none());
-            eventually("what was taken is released", || {
+            eventually("the failed attempt releases the keys that it took", || {
                 let others = (0..3).filter(|&at| at != taken);
                 others.into_iter().all(|at| !store.exists(&keys[at]))
             })
@@ -182,7 +185,7 @@ async fn try_lock_takes_all_or_none() {
         }
         // The local turns end slightly after the keys are freed, so this may have to wait.
         let guard = all.try_lock_for(DEADLINE).await.unwrap();
-        let guard = guard.expect("all are free");
+        let guard = guard.expect("the lock should be acquired once all of its keys are free");
         for key in &keys {
             assert!(other.mutex(key).try_lock().await.unwrap().is_none());
             assert!(locker.mutex(key).try_lock().await.unwrap().is_none());
@@ -190,7 +193,10 @@ async fn try_lock_takes_all_or_none() {
         assert_eq!(all.holders().await.unwrap().holders.len(), 3);
         assert!(guard.keys().eq(keys.iter().map(String::as_str)));
         guard.unlock().await.unwrap();
-        eventually("all are free", || keys.iter().all(|k| !store.exists(k))).await;
+        eventually("all keys of the lock are deleted", || {
+            keys.iter().all(|k| !store.exists(k))
+        })
+        .await;
         assert_eq!(all.holder().await.unwrap(), None);
     }
 }
@@ -240,7 +246,10 @@ async fn a_multi_key_lock_and_foreign_set_nx_locks_exclude_each_other() {
             1
         );
         let guard = done(waiting).await;
-        assert!(keys.iter().all(|key| !take(key)), "P1");
+        assert!(
+            keys.iter().all(|key| !take(key)),
+            "P1: a foreign SET NX must fail on every key of the held lock"
+        );
         guard.unlock().await.unwrap();
     }
     assert_eq!(until_only_fences_are_left(&server).await, 3);
@@ -276,7 +285,10 @@ async fn p8_the_token_is_between_the_earlier_and_later_tokens_of_every_key() {
                 drop(first);
                 let guard = done(waiting).await;
                 let token = guard.fencing_token();
-                assert!(token > smallest, "{token} after {smallest}");
+                assert!(
+                    token > smallest,
+                    "P8: fencing token {token} must be greater than the earlier token {smallest}"
+                );
                 guard.unlock().await.unwrap();
                 for key in &keys {
                     let after = other.mutex(key).lock().await.unwrap();
@@ -303,11 +315,14 @@ async fn p4_removing_one_key_loses_the_lease_and_a_drop_frees_the_others() {
             assert!(lost.is_cancelled() && guard.is_lost());
             assert_eq!(guard.lost_reason(), Some(LostReason::Removed));
             drop(guard);
-            eventually("all are free", || keys.iter().all(|k| !store.exists(k))).await;
+            eventually("all keys of the lock are deleted", || {
+                keys.iter().all(|k| !store.exists(k))
+            })
+            .await;
         }
         // The locker has no work pending for these keys.
         let next = locker.all(&keys).try_lock_for(DEADLINE).await.unwrap();
-        let next = next.expect("they are free");
+        let next = next.expect("the lock should be acquired once all of its keys are free");
         next.unlock().await.unwrap();
     }
 }
@@ -319,9 +334,14 @@ async fn p4_a_stolen_key_is_reported_immediately() {
     let locker = connect(&server).await;
     let keys = keys::<3>();
     let guard = locker.all(&keys).ttl(TTL).lock().await.unwrap();
-    eventually("the first renewal", || server.calls("pexpire") >= 3).await;
+    eventually("the first renewal has run", || server.calls("pexpire") >= 3).await;
     let () = server.command(&["SET", &keys[1], "thief"]);
-    within(TTL / 6, "it is lost", guard.lost().cancelled_owned()).await;
+    within(
+        TTL / 6,
+        "the guard reports that its lease is lost",
+        guard.lost().cancelled_owned(),
+    )
+    .await;
     assert_eq!(guard.lost_reason(), Some(LostReason::Stolen));
     // The local turns for the other keys have ended, so a new waiter goes straight to Redis.
     let waiting = wait_for(&locker.mutex(&keys[0]).ttl(TTL));
@@ -342,11 +362,17 @@ async fn acquired_keys_are_renewed_while_waiting_for_the_rest() {
         for renews in [true, false] {
             let waiting = wait_for(&locker.all(&keys).ttl(ttl).auto_renew(renews));
             store.until_waiting(&keys[2]).await;
-            let before = first.holder().await.unwrap().expect("it has the first");
+            let before = first
+                .holder()
+                .await
+                .unwrap()
+                .expect("the acquire should hold the first key while it waits for the last");
             let renewed = async {
                 let mut least = before.ttl;
                 loop {
-                    let now = first.holder().await.unwrap().expect("it keeps the first");
+                    let now = first.holder().await.unwrap().expect(
+                        "the acquire should keep the first key while it waits for the last",
+                    );
                     assert_eq!(now.value, before.value);
                     if now.ttl > least {
                         return;
@@ -355,9 +381,12 @@ async fn acquired_keys_are_renewed_while_waiting_for_the_rest() {
                     tokio::time::sleep(Duration::from_millis(5)).await;
                 }
             };
-            within(DEADLINE, "it is renewed", renewed).await;
+            within(DEADLINE, "the first key is renewed", renewed).await;
             waiting.abort();
-            eventually("it releases the key", || !store.exists(&keys[0])).await;
+            eventually("the cancelled acquire releases the first key", || {
+                !store.exists(&keys[0])
+            })
+            .await;
         }
         last.unlock().await.unwrap();
     }
@@ -376,7 +405,12 @@ async fn without_auto_renew_the_ttl_starts_when_the_last_key_is_acquired() {
     let guard = done(waiting).await;
     let remaining = guard.remaining();
     assert!(remaining > ttl / 2, "{remaining:?}");
-    within(DEADLINE, "it ends", guard.lost().cancelled_owned()).await;
+    within(
+        DEADLINE,
+        "the lost token fires when the unrenewed lease expires",
+        guard.lost().cancelled_owned(),
+    )
+    .await;
     assert_eq!(guard.lost_reason(), Some(LostReason::Expired));
 }
 
@@ -388,9 +422,11 @@ async fn a_key_lost_while_waiting_for_the_rest_is_reacquired() {
     let last = other.mutex(&keys[2]).ttl(TTL).lock().await.unwrap();
     let waiting = wait_for(&locker.all(&keys).ttl(Duration::from_secs(3)));
     until_queued(&server, &keys[2], 1).await;
-    let before = server.get(&keys[0]).expect("it has the first");
+    let before = server
+        .get(&keys[0])
+        .expect("the acquire should hold the first key while it waits for the last");
     server.command::<i64>(&["DEL", &keys[0]]);
-    eventually("it has it again", || {
+    eventually("the waiting acquire takes the deleted key again", || {
         server.get(&keys[0]).is_some_and(|value| value != before)
     })
     .await;
@@ -409,9 +445,11 @@ async fn p13_a_key_lost_after_waiting_longer_than_the_outage_limit_is_reacquired
     let waiting = wait_for(&locker.all(&keys).ttl(TTL).outage_limit(limit));
     until_queued(&server, &keys[1], 1).await;
     tokio::time::sleep(2 * limit).await;
-    let before = server.get(&keys[0]).expect("it has the first");
+    let before = server
+        .get(&keys[0])
+        .expect("the acquire should hold the first key while it waits for the last");
     server.command::<i64>(&["DEL", &keys[0]]);
-    eventually("it has it again", || {
+    eventually("the waiting acquire takes the deleted key again", || {
         waiting.is_finished() || server.get(&keys[0]).is_some_and(|value| value != before)
     })
     .await;
@@ -427,9 +465,13 @@ async fn a_key_of_another_kind_is_refused_and_named_in_the_error() {
     let reader = other.reader(&keys[1]).ttl(TTL).lock().await.unwrap();
     let all = locker.all(&keys).ttl(TTL);
     for outcome in [all.try_lock().await, all.lock().await.map(Some)] {
-        let error = outcome.expect_err("a reader has one of them");
+        let error =
+            outcome.expect_err("the acquire should fail because a reader holds one of the keys");
         assert!(matches!(error, Error::Refused { .. }), "{error:?}");
-        let told = error.source().expect("what the server said").to_string();
+        let told = error
+            .source()
+            .expect("the error should have the server's reply as its source")
+            .to_string();
         assert!(told.contains(&keys[1]) && told.contains("holds"), "{told}");
     }
     until_free(&server, &[keys[0].clone(), keys[2].clone()]).await;
@@ -452,12 +494,22 @@ async fn p9_an_unpolled_acquire_does_not_keep_its_keys() {
     assert!(server.exists(&keys[0]));
     // From here on, `waiting` is neither polled nor dropped.
     let first = other.mutex(&keys[0]).ttl(TTL);
-    let first = within(DEADLINE, "the first key is free", first.lock())
-        .await
-        .unwrap();
+    let first = within(
+        DEADLINE,
+        "another locker gets the unpolled acquire's first key",
+        first.lock(),
+    )
+    .await
+    .unwrap();
     first.unlock().await.unwrap();
     last.unlock().await.unwrap();
-    let guard = within(DEADLINE, "it goes on", waiting).await.unwrap();
+    let guard = within(
+        DEADLINE,
+        "the unpolled acquire gets the lock once it is polled again",
+        waiting,
+    )
+    .await
+    .unwrap();
     guard.unlock().await.unwrap();
 }
 
@@ -478,7 +530,13 @@ async fn renewal_resumes_if_an_acquire_is_polled_again_in_time() {
     }
     tokio::time::sleep(ttl / 3 + Duration::from_millis(500)).await;
     last.unlock().await.unwrap();
-    let guard = within(DEADLINE, "it goes on", waiting).await.unwrap();
+    let guard = within(
+        DEADLINE,
+        "the unpolled acquire gets the lock once it is polled again",
+        waiting,
+    )
+    .await
+    .unwrap();
     eventually("the first key is renewed", || {
         let left: i64 = server.command(&["PTTL", &keys[0]]);
         left > 4500
@@ -521,13 +579,17 @@ async fn p10_an_acquire_dropped_at_any_await_point_leaks_no_key() {
                 let is_done = outcome.is_some();
                 assert!(outcome.is_none_or(|outcome| outcome.is_ok()));
                 let closed = locker.close(DEADLINE).await;
-                assert!(closed.is_ok(), "after {times} polls: {closed:?}");
-                eventually("P10: all keys go", || {
+                assert!(
+                    closed.is_ok(),
+                    "`close` should succeed after the acquire is dropped at poll {times}: \
+                     {closed:?}"
+                );
+                eventually("P10: all keys of the dropped acquire are deleted", || {
                     keys.iter().all(|key| !store.exists(key))
                 })
                 .await;
                 if is_done {
-                    assert!(times > 1, "it never waited");
+                    assert!(times > 1, "the acquire should need more than one poll");
                     break;
                 }
             }
@@ -545,12 +607,20 @@ async fn p10_an_acquire_whose_reply_is_lost_leaks_no_key() {
     let before = scripts(&server);
     proxy.swallow_replies();
     let short = all.clone().outage_limit(Duration::from_millis(300));
-    let outcome = within(DEADLINE, "it gives up", short.lock()).await;
+    let outcome = within(
+        DEADLINE,
+        "`lock` gives up after the outage limit",
+        short.lock(),
+    )
+    .await;
     assert!(
         matches!(outcome, Err(Error::Unavailable { .. })),
         "{outcome:?}"
     );
-    assert!(scripts(&server) > before, "the server had the request");
+    assert!(
+        scripts(&server) > before,
+        "the acquire request should have reached the server"
+    );
     // The cleanup takes effect even though its reply is lost.
     assert_eq!(until_only_fences_are_left(&server).await, 3);
     proxy.pass();
@@ -588,13 +658,19 @@ async fn closing_the_locker_releases_all_keys() {
         store.until_waiting(&keys[2]).await;
         locker.close(DEADLINE).await.unwrap();
         assert!(matches!(done(waiting).await, Err(Error::Closed { .. })));
-        eventually("the first is free", || !store.exists(&keys[0])).await;
+        eventually("`close` releases the waiting acquire's first key", || {
+            !store.exists(&keys[0])
+        })
+        .await;
         last.unlock().await.unwrap();
         let guard = other.all(&keys).lock().await.unwrap();
         other.close(DEADLINE).await.unwrap();
         assert_eq!(guard.lost_reason(), Some(LostReason::Closed));
         assert!(matches!(guard.unlock().await, Err(Error::Lost(_))));
-        eventually("all are free", || keys.iter().all(|k| !store.exists(k))).await;
+        eventually("all keys of the lock are deleted", || {
+            keys.iter().all(|k| !store.exists(k))
+        })
+        .await;
     }
 }
 
@@ -624,7 +700,9 @@ async fn keys_are_sorted_and_deduplicated() {
         Err(Error::Invalid { .. })
     ));
     let none = locker.all(Vec::<String>::new()).lock().await;
-    let problem = none.expect_err("there is nothing to lock").to_string();
+    let problem = none
+        .expect_err("locking an empty set of keys should fail")
+        .to_string();
     assert!(problem.contains("at least one key"), "{problem}");
     let empty = locker.all(["a", ""]).try_lock().await;
     assert!(matches!(empty, Err(Error::Invalid { .. })), "{empty:?}");
@@ -637,7 +715,7 @@ async fn a_multi_key_lock_excludes_waits_and_releases_in_memory() {
     let guard = one.lock().await.unwrap();
     assert!(all.try_lock().await.unwrap().is_none());
     let released = locker.mutex("a").try_lock_for(DEADLINE).await.unwrap();
-    drop(released.expect("it is released"));
+    drop(released.expect("the failed `try_lock` should release the keys that it took"));
     let waiting = wait_for(&all);
     eventually_taken(&locker, "a").await;
     let smaller = guard.fencing_token();
@@ -649,7 +727,12 @@ async fn a_multi_key_lock_excludes_waits_and_releases_in_memory() {
     assert!(all.force_release().await.is_ok_and(|was_held| !was_held));
     let guard = all.lock().await.unwrap();
     assert!(all.force_release().await.unwrap());
-    within(DEADLINE, "it is lost", guard.lost().cancelled_owned()).await;
+    within(
+        DEADLINE,
+        "the guard reports that its lease is lost",
+        guard.lost().cancelled_owned(),
+    )
+    .await;
 }
 
 async fn eventually_taken(locker: &Locker, key: &str) {
@@ -659,7 +742,12 @@ async fn eventually_taken(locker: &Locker, key: &str) {
             tokio::task::yield_now().await;
         }
     };
-    within(DEADLINE, "it is taken", taken).await;
+    within(
+        DEADLINE,
+        "the waiting multi-key acquire has taken the free key",
+        taken,
+    )
+    .await;
 }
 
 #[test]

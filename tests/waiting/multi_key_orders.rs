@@ -28,7 +28,9 @@ const NEVER: Duration = Duration::from_secs(600);
 /// `REDLEASE_ROUNDS` overrides.
 fn rounds() -> usize {
     let given = std::env::var("REDLEASE_ROUNDS").ok();
-    let rounds = given.map_or(2_000, |given| given.parse().expect("a number"));
+    let rounds = given.map_or(2_000, |given| {
+        given.parse().expect("REDLEASE_ROUNDS should be a number")
+    });
     rounds / PROCESSES / TASKS * PROCESSES * TASKS
 }
 
@@ -132,7 +134,7 @@ async fn p1_locking_keys_in_random_orders_causes_no_deadlock_or_overlap() {
                 .env(CHILD, server.url())
                 .stdout(Stdio::null())
                 .spawn();
-            Process(child.expect("this program runs"))
+            Process(child.expect("failed to start the test binary as a child process"))
         })
         .collect();
     let done = || -> usize { server.get("rounds").map_or(0, |r| r.parse().unwrap()) };
@@ -149,7 +151,8 @@ async fn p1_locking_keys_in_random_orders_causes_no_deadlock_or_overlap() {
             }
             assert!(
                 last_at.elapsed() < LONGEST_ROUND,
-                "a deadlock after {rounds} rounds"
+                "the processes stopped making progress after {rounds} rounds, probably in a \
+                 deadlock"
             );
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -157,7 +160,11 @@ async fn p1_locking_keys_in_random_orders_causes_no_deadlock_or_overlap() {
     let took = started.elapsed();
     println!("{} rounds in {took:?}", done());
     assert_eq!(done(), rounds());
-    assert_eq!(server.get("overlaps"), None, "P1");
+    assert_eq!(
+        server.get("overlaps"),
+        None,
+        "P1: no two holders may overlap on a key"
+    );
     server.command::<i64>(&["DEL", "rounds"]);
     assert_eq!(until_only_fences_are_left(&server).await, KEYS.len());
 }

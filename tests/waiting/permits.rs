@@ -39,7 +39,10 @@ async fn p1_held_permits_never_exceed_the_limit() {
         done(task).await;
     }
     let most = most.load(Ordering::SeqCst);
-    assert!((5..=LIMIT).contains(&most), "{most} at once");
+    assert!(
+        (5..=LIMIT).contains(&most),
+        "expected a peak of 5 to {LIMIT} permits held at the same time, got {most}"
+    );
     assert_eq!(until_only_fences_are_left(&server).await, 1);
 }
 
@@ -111,7 +114,11 @@ async fn a_lower_limit_blocks_new_holders_but_evicts_none() {
     for guard in held.drain(1..) {
         guard.unlock().await.unwrap();
     }
-    assert_eq!(queued(&server, &key), 1, "one is held, which is the limit");
+    assert_eq!(
+        queued(&server, &key),
+        1,
+        "the waiter should stay queued while the lower limit is fully used"
+    );
     held.remove(0).unlock().await.unwrap();
     done(waiter).await.unlock().await.unwrap();
     // A higher limit takes effect immediately.
@@ -159,7 +166,10 @@ async fn holders_reports_the_permits_of_each_holder() {
         .collect();
     let expected = [(&three, 3), (&one, 1)]
         .map(|(guard, count)| (guard.value().as_bytes().to_vec(), Holds::Permits(count)));
-    assert_eq!(told, expected, "in the order in which they end");
+    assert_eq!(
+        told, expected,
+        "the holders should be listed with their permits, in order of expiry"
+    );
     assert_eq!(holders.waiting, 1);
     waiter.abort();
     until_queued(&server, &key, 0).await;

@@ -40,9 +40,17 @@ async fn at_most_limit_tasks_of_a_process_queue_for_permits_in_redis() {
     until_queued(&server, &key, LIMIT).await;
     holder.unlock().await.unwrap();
     let all = tasks.join_all();
-    within(DEADLINE, "all had a permit", all).await;
+    within(
+        DEADLINE,
+        "every task has acquired and released a permit",
+        all,
+    )
+    .await;
     let scripts = scripts(&server) - before;
-    assert!(scripts <= 3 * TASKS, "{scripts} for {TASKS}");
+    assert!(
+        scripts <= 3 * TASKS,
+        "expected at most 3 scripts per task, got {scripts} for {TASKS}"
+    );
     assert_eq!(until_only_fences_are_left(&server).await, 1);
 }
 
@@ -112,7 +120,12 @@ async fn local_waiters_are_fifo_and_do_not_starve_another_process() {
     take_turns(&mut tasks, &one(&b), "other process", &order);
     until_queued(&server, &key, 2).await;
     guard.unlock().await.unwrap();
-    within(DEADLINE, "all had the permit", tasks.join_all()).await;
+    within(
+        DEADLINE,
+        "every task has acquired and released a permit",
+        tasks.join_all(),
+    )
+    .await;
     let expected = ["first", "other process", "second", "third", "fourth"];
     assert_eq!(*order.lock(), expected);
 }

@@ -77,7 +77,7 @@ impl Process {
             .env(CHILD, format!("{name} {} {key} {ttl} {hold}", server.url()))
             .stdout(Stdio::null())
             .spawn()
-            .expect("this program runs");
+            .expect("failed to start the test binary as a child process");
         Self(child)
     }
 
@@ -99,7 +99,8 @@ fn log(server: &Server) -> Vec<String> {
 }
 
 async fn until_logged(server: &Server, line: &str) {
-    eventually(line, || log(server).iter().any(|entry| entry == line)).await;
+    let what = format!("a child process logs {line:?}");
+    eventually(&what, || log(server).iter().any(|entry| entry == line)).await;
 }
 
 /// Returns the length of the longest ascending subsequence, which need not be contiguous.
@@ -126,7 +127,7 @@ async fn p9_a_killed_head_waiter_delays_the_next_by_at_most_the_waiter_ttl() {
     until_queued(&server, &key, 2).await;
     head.kill();
     first.unlock().await.unwrap();
-    let guard = within(WAITER_TTL + SLACK, "the next has it", next)
+    let guard = within(WAITER_TTL + SLACK, "the next waiter gets the lock", next)
         .await
         .unwrap();
     assert!(!guard.is_lost());
@@ -145,12 +146,14 @@ async fn p9_the_lock_of_a_holder_that_is_killed_is_free_after_its_ttl() {
     holder.kill();
     let asked = Instant::now();
     let left: u64 = server.command(&["PTTL", &key]);
-    let guard = within(ttl + SLACK, "the next has it", next).await.unwrap();
+    let guard = within(ttl + SLACK, "the next waiter gets the lock", next)
+        .await
+        .unwrap();
     // Redis measures TTLs in whole milliseconds.
     let waited = asked.elapsed() + Duration::from_millis(2);
     assert!(
         waited >= Duration::from_millis(left),
-        "P1: {waited:?} of {left} ms"
+        "P1: the waiter got the lock after {waited:?}, before the key's TTL of {left} ms elapsed"
     );
     assert!(!guard.is_lost());
 }
@@ -168,20 +171,26 @@ async fn p3_a_process_stopped_until_its_grant_expired_wakes_up_without_the_lock(
     let value = first.value().to_owned();
     freeze(&stopped.0);
     first.unlock().await.unwrap();
-    let granted = server.get(&key).expect("granted");
+    let granted = server
+        .get(&key)
+        .expect("the release should grant the lock to the stopped process");
     assert_ne!(granted, value);
-    let guard = within(WAITER_TTL + SLACK, "the next has it", next)
+    let guard = within(WAITER_TTL + SLACK, "the next waiter gets the lock", next)
         .await
         .unwrap();
     assert_ne!(
         guard.value(),
         granted,
-        "the stopped one had been granted it"
+        "the next waiter must not reuse the value granted to the stopped process"
     );
     thaw(&stopped.0);
     // The process finds the expired grant on its connection, and queues again.
     until_queued(&server, &key, 1).await;
-    assert!(log(&server).is_empty(), "P1: {:?}", log(&server));
+    assert!(
+        log(&server).is_empty(),
+        "P1: the resumed process must not use its expired grant: {:?}",
+        log(&server)
+    );
     assert!(!guard.is_lost());
     guard.unlock().await.unwrap();
     until_logged(&server, "stopped leaves").await;
@@ -200,7 +209,7 @@ async fn p3_a_holder_stopped_until_its_lease_expired_wakes_up_lost() {
     let next = wait_for(&locker.mutex(&key).ttl(TTL));
     until_queued(&server, &key, 1).await;
     freeze(&stopped.0);
-    let guard = within(WAITER_TTL + SLACK, "the next has it", next)
+    let guard = within(WAITER_TTL + SLACK, "the next waiter gets the lock", next)
         .await
         .unwrap();
     thaw(&stopped.0);
@@ -239,17 +248,24 @@ async fn surviving_processes_acquire_in_order_after_half_of_the_waiters_are_kill
             .filter(|line| line.ends_with(what))
             .count()
     };
-    eventually("all others have had it", || {
-        count(" leaves") == numbers.len()
-    })
+    eventually(
+        "every surviving process has acquired and released the lock",
+        || count(" leaves") == numbers.len(),
+    )
     .await;
     let log = log(&server);
     let holders: Vec<usize> = log
         .chunks(2)
         .map(|lines| {
-            let name = lines[0].strip_suffix(" held").expect("somebody holds");
-            assert_eq!(lines[1], format!("{name} leaves"), "P1: {log:?}");
-            name.parse().expect("a number")
+            let name = lines[0]
+                .strip_suffix(" held")
+                .expect("each pair of log lines should start with `NAME held`");
+            assert_eq!(
+                lines[1],
+                format!("{name} leaves"),
+                "P1: each process must leave before the next holds the lock: {log:?}"
+            );
+            name.parse().unwrap()
         })
         .collect();
     let mut sorted = holders.clone();

@@ -20,7 +20,7 @@ const BEFORE_RENEWAL: Duration = Duration::from_secs(3);
 /// Waits until a waiter has just sent a heartbeat, so that the next one is a full interval away.
 async fn wait_for_heartbeat(server: &Server) {
     let before = scripts(server);
-    eventually("a heartbeat", || scripts(server) > before).await;
+    eventually("the waiter sends a heartbeat", || scripts(server) > before).await;
 }
 
 #[tokio::test]
@@ -43,7 +43,7 @@ async fn a_foreign_del_wakes_the_waiter_before_its_next_heartbeat() {
         }
         guard.unlock().await.unwrap();
     }
-    panic!("it never took less than {SOON:?}");
+    panic!("the waiter should get the lock within {SOON:?} in at least one attempt");
 }
 
 #[tokio::test]
@@ -58,13 +58,19 @@ async fn p9_a_waiter_acquires_promptly_when_a_crashed_holders_key_expires() {
         let () = server.command(&["SET", &key, "foreign", "NX", "PX", "1400"]);
         let guard = done(wait_for(&locker.mutex(&key).ttl(TTL))).await;
         let waited = start.elapsed();
-        assert!(waited >= life, "P1: after {waited:?}");
+        assert!(
+            waited >= life,
+            "P1: the waiter got the lock after {waited:?}, before the foreign key expired"
+        );
         assert!(!guard.is_lost());
         if waited < life + SOON {
             return;
         }
     }
-    panic!("it never took less than {:?}", life + SOON);
+    panic!(
+        "the waiter should get the lock within {:?} in at least one attempt",
+        life + SOON
+    );
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -100,7 +106,7 @@ impl Theft {
 }
 
 async fn expect_loss(server: &Server, guard: LockGuard, theft: Theft) {
-    let what = format!("the token after {theft:?}");
+    let what = format!("the lost token fires after the key is tampered with ({theft:?})");
     theft.commit(server, guard.key());
     within(BEFORE_RENEWAL, &what, guard.lost().cancelled()).await;
     let reason = guard.lost_reason();
@@ -199,9 +205,16 @@ async fn p4_a_theft_cancels_the_token_of_a_handed_over_guard() {
             }
             drop(done(second).await);
             let guard = done(third).await;
-            assert_eq!(guard.value(), value, "handed over");
+            assert_eq!(
+                guard.value(),
+                value,
+                "the lease should be handed over locally, keeping its value"
+            );
             // After the first check, only a push can reveal the theft.
-            eventually("the first check", || tracked(&server) > before).await;
+            eventually("the watchdog has run its first check of the key", || {
+                tracked(&server) > before
+            })
+            .await;
             expect_loss(&server, guard, theft).await;
         }
     }
@@ -218,7 +231,10 @@ fn p4_a_theft_cancels_the_token_of_a_blocking_guard() {
         let start = Instant::now();
         theft.commit(&server, guard.key());
         while !guard.lost().is_cancelled() {
-            assert!(start.elapsed() < BEFORE_RENEWAL, "late: {theft:?}");
+            assert!(
+                start.elapsed() < BEFORE_RENEWAL,
+                "the lost token should fire before the next renewal ({theft:?})"
+            );
             std::thread::sleep(Duration::from_millis(1));
         }
         assert!(theft.is(guard.lost_reason()), "{theft:?}");
@@ -232,7 +248,12 @@ async fn p4_force_release_cancels_the_token_of_our_own_guard() {
     let lock = locker.mutex(unique_key()).ttl(TTL);
     let guard = lock.lock().await.unwrap();
     assert!(lock.force_release().await.unwrap());
-    within(BEFORE_RENEWAL, "the token", guard.lost().cancelled()).await;
+    within(
+        BEFORE_RENEWAL,
+        "the lost token fires after `force_release`",
+        guard.lost().cancelled(),
+    )
+    .await;
 }
 
 /// Returns the number of keys that the server is tracking for its clients.
@@ -240,7 +261,7 @@ fn tracked(server: &Server) -> u64 {
     let stats: String = server.command(&["INFO", "stats"]);
     let mut lines = stats.lines();
     let count = lines.find_map(|line| line.strip_prefix("tracking_total_keys:"));
-    count.map_or(0, |count| count.trim().parse().expect("a number"))
+    count.map_or(0, |count| count.trim().parse().unwrap())
 }
 
 #[tokio::test]
@@ -259,9 +280,12 @@ async fn the_server_tracks_a_key_only_while_it_is_held_for_long() {
         assert_eq!(tracked(&server), 0);
     }
     let guard = locker.mutex(unique_key()).ttl(TTL).lock().await.unwrap();
-    eventually("the key is checked", || tracked(&server) == 1).await;
+    eventually("the server tracks the held key", || tracked(&server) == 1).await;
     guard.unlock().await.unwrap();
-    eventually("it is forgotten", || tracked(&server) == 0).await;
+    eventually("the server stops tracking the released key", || {
+        tracked(&server) == 0
+    })
+    .await;
 }
 
 /// Some servers notify us of each of our own renewals.
@@ -285,7 +309,10 @@ fn expect_repair(server: &Server, key: &str) {
     let () = server.command(&["PEXPIRE", key, "5000"]);
     let start = Instant::now();
     while server.command::<u64>(&["PTTL", key]) < 25_000 {
-        assert!(start.elapsed() < BEFORE_RENEWAL, "it is not repaired");
+        assert!(
+            start.elapsed() < BEFORE_RENEWAL,
+            "the watchdog should restore the key's TTL before the next renewal"
+        );
         std::thread::sleep(Duration::from_millis(1));
     }
 }
@@ -314,7 +341,10 @@ fn the_watchdog_still_gets_invalidations_after_many_renewals() {
     let start = Instant::now();
     Theft::Steal.commit(&server, guard.key());
     while !guard.lost().is_cancelled() {
-        assert!(start.elapsed() < BEFORE_RENEWAL, "late");
+        assert!(
+            start.elapsed() < BEFORE_RENEWAL,
+            "the lost token should fire before the next renewal"
+        );
         std::thread::sleep(Duration::from_millis(1));
     }
 }
@@ -325,13 +355,27 @@ async fn a_harmless_change_to_the_key_causes_one_check_and_no_loss() {
     let locker = connect(&server).await;
     let earlier = server.calls("pttl");
     let guard = locker.mutex(unique_key()).ttl(TTL).lock().await.unwrap();
-    eventually("the first check", || server.calls("pttl") > earlier).await;
+    eventually("the watchdog has run its first check of the key", || {
+        server.calls("pttl") > earlier
+    })
+    .await;
     let (before, writes) = (scripts(&server), server.calls("pexpire"));
     let () = server.command(&["PEXPIRE", guard.key(), "60000"]);
-    eventually("the key was checked", || scripts(&server) > before).await;
+    eventually("the watchdog checks the changed key", || {
+        scripts(&server) > before
+    })
+    .await;
     sleep(Duration::from_millis(100)).await;
-    assert_eq!(server.calls("pexpire"), writes + 1, "only the foreign one");
-    assert_eq!(scripts(&server), before + 1, "one check");
+    assert_eq!(
+        server.calls("pexpire"),
+        writes + 1,
+        "the only PEXPIRE should be the test's own"
+    );
+    assert_eq!(
+        scripts(&server),
+        before + 1,
+        "the change should cause exactly one check"
+    );
     assert!(!guard.is_lost());
 }
 
@@ -371,7 +415,7 @@ async fn p11_a_waiter_gets_a_free_lock_although_its_connections_keep_being_kille
                 return;
             }
         }
-        panic!("{words:?} never ran");
+        panic!("the test's command {words:?} did not succeed before the deadline");
     };
     for round in 0..4 {
         let key = unique_key();
@@ -380,10 +424,20 @@ async fn p11_a_waiter_gets_a_free_lock_although_its_connections_keep_being_kille
         sleep(Duration::from_millis(300 + 37 * round)).await;
         assert!(!waiter.is_finished());
         command(["DEL", &key, ""]);
-        let guard = within(BEFORE_RENEWAL, "the lock", waiter).await.unwrap();
+        let guard = within(
+            BEFORE_RENEWAL,
+            "the waiter gets the lock after the foreign key is deleted",
+            waiter,
+        )
+        .await
+        .unwrap();
         drop(guard);
     }
-    assert!(!held.is_lost(), "P13: {:?}", held.lost_reason());
+    assert!(
+        !held.is_lost(),
+        "P13: the held lease must survive the killed connections: {:?}",
+        held.lost_reason()
+    );
     killer.abort();
 }
 
@@ -434,6 +488,9 @@ async fn pushes_are_used_again_after_a_grant_went_to_a_killed_connection() {
     let before = scripts(&server);
     sleep(Duration::from_millis(1_500)).await;
     let beats = scripts(&server) - before;
-    assert!(beats < 8, "{beats} heartbeats: it polls");
+    assert!(
+        beats < 8,
+        "the waiter should rely on pushes again, but sent {beats} requests in 1.5 s"
+    );
     waiter.abort();
 }

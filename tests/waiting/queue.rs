@@ -29,8 +29,12 @@ async fn a_release_grants_the_lock_to_the_waiting_process() {
     until_queued(&server, &key, 1).await;
     first.unlock().await.unwrap();
     // The release itself made the waiter the holder, without any request from the waiter.
-    let value = server.get(&key).expect("never free while somebody waits");
-    let second = within(TTL / 10, "the grant", waiter).await.unwrap();
+    let value = server
+        .get(&key)
+        .expect("the release should grant the lock directly to the first waiter");
+    let second = within(TTL / 10, "the waiter gets the released lock", waiter)
+        .await
+        .unwrap();
     assert_eq!(second.value(), value);
     assert!(!second.is_lost());
     second.unlock().await.unwrap();
@@ -47,7 +51,7 @@ async fn a_grant_is_extended_to_the_full_ttl() {
     until_queued(&server, &key, 1).await;
     first.unlock().await.unwrap();
     let second = done(waiter).await;
-    eventually("renewed", || second.remaining() > TTL * 9 / 10).await;
+    eventually("the lease is renewed", || second.remaining() > TTL * 9 / 10).await;
     assert!(!second.is_lost());
 }
 
@@ -120,12 +124,18 @@ async fn p11_a_waiter_that_gives_up_after_the_grant_passes_it_on() {
     let value = first.value().to_owned();
     first.unlock().await.unwrap();
     // Redis has granted the lock to `leaver`, which has not been polled since.
-    let granted = server.get(&key).expect("granted");
+    let granted = server
+        .get(&key)
+        .expect("the release should grant the lock directly to the first waiter");
     assert_ne!(granted, value);
     assert!(!next.is_finished());
     drop(leaver);
     // This is much shorter than the time for which a dead waiter counts as alive.
-    let next = within(Duration::from_secs(2), "the next has it", next);
+    let next = within(
+        Duration::from_secs(2),
+        "the next waiter gets the lock",
+        next,
+    );
     assert_ne!(next.await.unwrap().value(), granted);
 }
 
@@ -152,8 +162,13 @@ async fn the_last_attempt_at_the_wait_limit_finds_a_lock_freed_without_a_push() 
         let attempt = tokio::spawn(async move { lock.try_lock_for(limit).await });
         until_queued(&server, &key, 2).await;
         let () = server.command(&["DEL", &key]);
-        let _guard = done(attempt).await?.expect("free at the limit");
-        assert!(start.elapsed() >= limit, "not before: it was told nothing");
+        let _guard = done(attempt)
+            .await?
+            .expect("the last attempt at the wait limit should get the free lock");
+        assert!(
+            start.elapsed() >= limit,
+            "without a push, the waiter should only find the lock free at its wait limit"
+        );
         Ok(())
     })
     .await;
@@ -176,7 +191,13 @@ async fn a_dead_head_waiter_does_not_block_the_next_waiter() {
     first.unlock().await.unwrap();
     // If the fake waiter got a grant, it only lasts until that waiter would have expired. Our
     // waiter's heartbeat then finds the lock free and takes it.
-    let second = within(TTL / 5, "helping", waiter).await.unwrap();
+    let second = within(
+        TTL / 5,
+        "the waiter behind the dead one gets the lock",
+        waiter,
+    )
+    .await
+    .unwrap();
     assert!(!second.is_lost());
 }
 
@@ -215,7 +236,10 @@ async fn requests_per_acquire_do_not_grow_with_the_number_of_waiters() {
     }
     let (few, many) = (scripts_per_acquire(2).await, scripts_per_acquire(16).await);
     // The minimum is two: one to enqueue and one to release.
-    assert!(few < 4.0 && many < 4.0, "{few} and {many} scripts");
+    assert!(
+        few < 4.0 && many < 4.0,
+        "expected fewer than 4 scripts per acquire, got {few} (2 waiters) and {many} (16)"
+    );
 }
 
 #[tokio::test]

@@ -18,13 +18,20 @@ async fn readers_share_the_lock_and_a_writer_holds_it_exclusively() {
     let first = a.reader(&key).ttl(TTL).lock().await.unwrap();
     let second = b.reader(&key).ttl(TTL).lock().await.unwrap();
     let here_too = b.reader(&key).ttl(TTL).try_lock().await.unwrap();
-    assert!(here_too.is_some(), "readers of one process as well");
+    assert!(
+        here_too.is_some(),
+        "two readers in the same process should share the lock"
+    );
     let writer = c.writer(&key).ttl(TTL);
     assert!(writer.try_lock().await.unwrap().is_none());
     for guard in [first, second, here_too.unwrap()] {
         guard.unlock().await.unwrap();
     }
-    let guard = writer.try_lock().await.unwrap().expect("nobody reads");
+    let guard = writer
+        .try_lock()
+        .await
+        .unwrap()
+        .expect("the writer should get the lock once the readers are gone");
     for locker in [&a, &b, &c] {
         assert!(locker.reader(&key).try_lock().await.unwrap().is_none());
         assert!(locker.writer(&key).try_lock().await.unwrap().is_none());
@@ -49,7 +56,10 @@ async fn a_writer_waits_for_readers_and_later_readers_wait_for_it() {
         later.push(queue(&server, &readers[place as usize % 2], place).await);
     }
     first.unlock().await.unwrap();
-    assert!(!writer.is_finished(), "one reads still");
+    assert!(
+        !writer.is_finished(),
+        "the writer must wait while a reader still holds the lock"
+    );
     second.unlock().await.unwrap();
     let writer = done(writer).await;
     assert!(later.iter().all(|reader| !reader.is_finished()));
@@ -228,7 +238,11 @@ async fn a_writer_cancelled_after_its_grant_passes_the_lock_to_the_next_waiter()
     assert_eq!(queued(&server, &key), 1);
     assert!(!reader.is_finished());
     drop(leaver);
-    let next = within(Duration::from_secs(2), "the next has it", reader);
+    let next = within(
+        Duration::from_secs(2),
+        "the reader behind the cancelled writer gets the lock",
+        reader,
+    );
     next.await.unwrap().unlock().await.unwrap();
 }
 
@@ -304,14 +318,15 @@ async fn a_writer_is_not_starved_by_64_busy_readers() {
             })
         })
         .collect();
-    eventually("all of them read", || {
-        entered.load(Ordering::SeqCst) > 2 * READERS
-    })
+    eventually(
+        "the readers have acquired the lock twice each on average",
+        || entered.load(Ordering::SeqCst) > 2 * READERS,
+    )
     .await;
     for _ in 0..5 {
         let (began, writer) = (Instant::now(), wait_for(&lockers[0].writer(&key)));
         let queue = format!("{{{key}}}:lock-queue");
-        eventually("the writer waits, or is in", || {
+        eventually("the writer is queued or has the lock", || {
             let queued: Vec<String> = server.command(&["ZRANGE", &queue, "0", "-1"]);
             writer.is_finished() || queued.iter().any(|value| value.starts_with("writer:"))
         })
@@ -320,7 +335,10 @@ async fn a_writer_is_not_starved_by_64_busy_readers() {
         let guard = done(writer).await;
         let passed = entered.load(Ordering::SeqCst) - before;
         println!("in after {:?}, {passed} counted meanwhile", began.elapsed());
-        assert!(passed <= READERS, "{passed} came between");
+        assert!(
+            passed <= READERS,
+            "at most {READERS} readers may enter ahead of the queued writer, but {passed} did"
+        );
         guard.unlock().await.unwrap();
     }
     for reader in readers {

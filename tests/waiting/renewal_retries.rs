@@ -57,7 +57,10 @@ fn p13_a_blocking_extension_outlasts_a_server_that_refuses_writes() {
     std::thread::scope(|scope| {
         let call = scope.spawn(|| guard.extend(2 * DAY));
         let has_failed = || call.is_finished() || scripts(&server) > before + 3;
-        eventually_blocking("some requests have failed", has_failed);
+        eventually_blocking(
+            "the server has refused several attempts to extend the lease",
+            has_failed,
+        );
         server.command::<()>(&["CONFIG", "SET", "min-replicas-to-write", "0"]);
         call.join().unwrap().unwrap();
     });

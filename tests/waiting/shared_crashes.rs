@@ -50,7 +50,7 @@ impl Holder {
             .env(CHILD, format!("{} {kind} {key}", server.url()))
             .stdout(Stdio::null())
             .spawn()
-            .expect("this program runs");
+            .expect("failed to start the test binary as a child process");
         Self(child)
     }
 }
@@ -80,7 +80,7 @@ async fn delay(server: &Server, kind: &str, next: impl Fn(&Locker, &str) -> Lock
     let locker = connect(server).await;
     let key = unique_key();
     let holder = Holder::start(server, kind, &key);
-    eventually("it holds", || server.exists(&key)).await;
+    eventually("the child process holds the lock", || server.exists(&key)).await;
     let waiter = wait_for(&next(&locker, &key).ttl(TTL));
     until_queued(server, &key, 1).await;
     assert_eq!(server.command::<u64>(&["ZCARD", &key]), 1);
@@ -88,7 +88,10 @@ async fn delay(server: &Server, kind: &str, next: impl Fn(&Locker, &str) -> Lock
     let end = last_end(server, &key);
     let guard = done(waiter).await;
     let now = now_millis();
-    assert!(now >= end, "not before the lease is over");
+    assert!(
+        now >= end,
+        "the waiter must not get the lock before the killed holder's lease expires"
+    );
     guard.unlock().await.unwrap();
     assert!(!server.exists(&format!("{{{key}}}:lock-weights")));
     now - end
@@ -129,16 +132,24 @@ async fn p9_a_killed_reader_expires_although_other_readers_renew() {
     let key = unique_key();
     let lives = locker.reader(&key).ttl(LEASE).lock().await.unwrap();
     let holder = Holder::start(&server, "reader", &key);
-    eventually("both read", || server.command::<u64>(&["ZCARD", &key]) == 2).await;
+    eventually("both readers hold the lock", || {
+        server.command::<u64>(&["ZCARD", &key]) == 2
+    })
+    .await;
     drop(holder);
     let lock = locker.reader(&key);
     let gone = async { while lock.holders().await.unwrap().holders.len() > 1 {} };
-    within(DEADLINE, "only one reads", gone).await;
+    within(
+        DEADLINE,
+        "`holders` stops reporting the killed reader",
+        gone,
+    )
+    .await;
     assert!(!lives.is_lost());
     // The expired reader stays in Redis until an acquire counts the holders.
     let writer = wait_for(&locker.writer(&key).ttl(TTL));
     until_queued(&server, &key, 1).await;
-    eventually("it is taken out", || {
+    eventually("the expired reader is removed from Redis", || {
         server.command::<u64>(&["ZCARD", &key]) == 1
     })
     .await;

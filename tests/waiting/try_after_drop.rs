@@ -37,7 +37,9 @@ fn pairs(locker: &Locker) -> Vec<[Lock; 2]> {
 
 async fn try_lock_in_time(lock: &Lock) -> Option<LockGuard> {
     let try_lock_in_time = timeout(DEADLINE, lock.try_lock()).await;
-    try_lock_in_time.expect("it hangs").unwrap()
+    try_lock_in_time
+        .expect("`try_lock` should not hang")
+        .unwrap()
 }
 
 async fn assert_free_after_drop(locker: &Locker) -> Result<(), Error> {
@@ -48,7 +50,9 @@ async fn assert_free_after_drop(locker: &Locker) -> Result<(), Error> {
                 0 | 1 => try_lock_in_time(lock).await,
                 _ => lock.try_lock_for(Duration::ZERO).await?,
             };
-            drop(guard.unwrap_or_else(|| panic!("refused: {lock:?}, round {round}")));
+            drop(guard.unwrap_or_else(|| {
+                panic!("a lock that was just dropped should be free: {lock:?}, round {round}")
+            }));
         }
     }
     Ok(())
@@ -76,7 +80,9 @@ fn a_lock_that_was_just_dropped_is_free_for_a_blocking_try_lock() {
         for lock in [locker.mutex(unique_key()), several, permit] {
             for round in 0..ROUNDS {
                 let guard = lock.try_lock().unwrap();
-                drop(guard.unwrap_or_else(|| panic!("refused: {lock:?}, round {round}")));
+                drop(guard.unwrap_or_else(|| {
+                    panic!("a lock that was just dropped should be free: {lock:?}, round {round}")
+                }));
             }
         }
     }
@@ -113,13 +119,15 @@ async fn p9_try_lock_after_a_drop_does_not_overtake_a_waiting_process() {
         async move { lock.lock().await }
     });
     let queue = format!("{{{}}}:lock-queue", lock.key());
-    eventually("it waits", || server.exists(&queue)).await;
+    eventually("the waiter is queued in Redis", || server.exists(&queue)).await;
     drop(guard);
     assert!(
         try_lock_in_time(&lock).await.is_none(),
-        "it is the waiter's"
+        "`try_lock` must not overtake the other process's waiter"
     );
-    let granted = timeout(DEADLINE, waiter).await.expect("P9");
+    let granted = timeout(DEADLINE, waiter)
+        .await
+        .expect("P9: the other process's waiter should get the lock");
     drop(granted.unwrap().unwrap());
 }
 
@@ -132,7 +140,9 @@ async fn p13_try_lock_after_a_drop_fails_as_unavailable_if_the_server_hangs() {
         let guard = lock.lock().await.unwrap();
         server.freeze();
         drop(guard);
-        let end = timeout(DEADLINE, lock.try_lock()).await.expect("it hangs");
+        let end = timeout(DEADLINE, lock.try_lock())
+            .await
+            .expect("`try_lock` should not hang");
         assert!(matches!(end, Err(Error::Unavailable { .. })), "{end:?}");
         server.thaw();
     }

@@ -37,14 +37,18 @@ async fn p11_an_unpolled_waiters_turn_goes_to_the_next_waiter() {
     contender.abort();
     free(&server, &lock);
     drop(
-        within(DEADLINE, "the next has the lock", next)
+        within(DEADLINE, "the next waiter gets the lock", next)
             .await
             .unwrap(),
     );
     drop(
-        within(DEADLINE, "polled again, it has it", unpolled)
-            .await
-            .unwrap(),
+        within(
+            DEADLINE,
+            "the unpolled acquire gets the lock once it is polled again",
+            unpolled,
+        )
+        .await
+        .unwrap(),
     );
     drop(lock);
     assert_eq!(until_only_fences_are_left(&server).await, 1);
@@ -62,11 +66,22 @@ async fn p11_a_lease_handed_to_an_unpolled_waiter_goes_to_the_next_waiter() {
     let fence = first.fencing_token();
     drop(first);
     let next = done(next).await;
-    assert!(next.fencing_token() > fence, "P8");
+    assert!(
+        next.fencing_token() > fence,
+        "P8: the next holder must get a larger fencing token"
+    );
     let fence = next.fencing_token();
     drop(next);
-    let last = within(DEADLINE, "polled again, it has it", unpolled).await;
-    assert!(last.unwrap().fencing_token() > fence, "P8");
+    let last = within(
+        DEADLINE,
+        "the unpolled acquire gets the lock once it is polled again",
+        unpolled,
+    )
+    .await;
+    assert!(
+        last.unwrap().fencing_token() > fence,
+        "P8: the next holder must get a larger fencing token"
+    );
     drop(lock);
     assert_eq!(until_only_fences_are_left(&server).await, 1);
 }
@@ -84,9 +99,13 @@ async fn p9_a_lease_handed_to_an_unpolled_waiter_is_released() {
     poll_pending(&mut unpolled);
     drop(other);
     drop(
-        within(DEADLINE, "polled again, it has it", unpolled)
-            .await
-            .unwrap(),
+        within(
+            DEADLINE,
+            "the unpolled acquire gets the lock once it is polled again",
+            unpolled,
+        )
+        .await
+        .unwrap(),
     );
 }
 
@@ -99,7 +118,10 @@ async fn p9_a_lease_handed_to_a_leaked_future_is_released() {
     poll_pending(&mut leaked);
     std::mem::forget(leaked);
     drop(first);
-    eventually("it is free", || !server.exists(lock.key())).await;
+    eventually("the lease handed to the leaked future is released", || {
+        !server.exists(lock.key())
+    })
+    .await;
     drop(done(wait_for(&lock)).await);
 }
 
@@ -133,10 +155,15 @@ async fn p11_a_contender_on_a_blocked_runtime_does_not_block_other_waiters() {
     assert!(!next.is_lost());
     unblock.send(()).unwrap();
     let early = end.recv_timeout(Duration::from_millis(300));
-    assert!(early.is_err() && !next.is_lost(), "P1");
+    assert!(
+        early.is_err() && !next.is_lost(),
+        "P1: the unblocked contender must wait while the next waiter holds the lock"
+    );
     drop(next);
     let last = tokio::task::spawn_blocking(move || end.recv_timeout(DEADLINE));
-    done(last).await.expect("unblocked, it has the lock");
+    done(last)
+        .await
+        .expect("the contender should get the lock once its runtime is unblocked");
 }
 
 /// A waiter that is not polled after its request was granted is treated as if its process had
@@ -151,14 +178,24 @@ async fn p9_an_unpolled_waiters_grant_expires_with_its_ttl() {
     warm_up.unlock().await.unwrap();
     let mut unpolled = Box::pin(lock.lock());
     poll_pending(&mut unpolled);
-    eventually("it is granted", || server.exists(lock.key())).await;
+    eventually("Redis has granted the lock to the unpolled acquire", || {
+        server.exists(lock.key())
+    })
+    .await;
     let next = done(wait_for(&lock)).await;
     poll_pending(&mut unpolled);
-    assert!(!next.is_lost(), "P1");
+    assert!(
+        !next.is_lost(),
+        "P1: the next waiter's lease must stay valid when the old acquire is polled"
+    );
     drop(next);
     drop(
-        within(DEADLINE, "polled again, it has it", unpolled)
-            .await
-            .unwrap(),
+        within(
+            DEADLINE,
+            "the unpolled acquire gets the lock once it is polled again",
+            unpolled,
+        )
+        .await
+        .unwrap(),
     );
 }

@@ -50,14 +50,14 @@ impl Client {
     fn command<T: redis::FromRedisValue>(&mut self, words: &[&str]) -> T {
         let mut command = redis::cmd(words[0]);
         command.arg(&words[1..]);
-        command.query(&mut self.connection).expect("a reply")
+        command.query(&mut self.connection).unwrap()
     }
 
     fn numbers(&mut self, script: &str, arguments: &[&str]) -> Vec<i64> {
-        let answer = self.eval(script, arguments).expect("an answer");
+        let answer = self.eval(script, arguments).unwrap();
         match answer {
             Value::Int(number) => vec![number],
-            other => redis::from_redis_value(other).expect("numbers"),
+            other => redis::from_redis_value(other).expect("the script should reply with integers"),
         }
     }
 
@@ -228,7 +228,11 @@ fn an_expired_lease_is_not_renewed_and_its_weight_is_removed_once() {
     assert_eq!(client.acquire(two)[0], 1);
     assert_eq!(client.weight(""), 1);
     assert_eq!(client.numbers("release", &[three.value]), [0]);
-    assert_eq!(client.weight(""), 1, "taken out once");
+    assert_eq!(
+        client.weight(""),
+        1,
+        "the expired holder's weight must only be subtracted once"
+    );
 }
 
 #[test]
@@ -249,7 +253,7 @@ fn p9_one_call_removes_a_bounded_number_of_expired_holders_and_waiters() {
             break;
         }
         assert_eq!(answer[..3], [0, 1, 0]);
-        assert!(calls < 20, "it is never let in");
+        assert!(calls < 20, "the waiter should get the lock within 20 calls");
     }
     assert!(calls >= 4, "{calls}");
     assert_eq!(client.members(), [PERMITS[1].value]);

@@ -36,7 +36,9 @@ fn assert_each_script_fails(server: &Server, disable: &[&str], enable: &[&str], 
         server.command::<()>(disable);
         for (name, arguments) in calls("permit:v") {
             match client.eval(name, &arguments) {
-                Ok(answer) => panic!("{name} believed {stale}: {answer:?}"),
+                Ok(answer) => panic!(
+                    "{name} should fail on a server with stale data ({stale}), got {answer:?}"
+                ),
                 Err(error) => {
                     assert!(error.to_string().contains(text), "{name}, {stale}: {error}");
                 }
@@ -91,7 +93,9 @@ fn a_key_of_another_type_is_not_treated_as_ours_or_modified() {
                     assert_eq!(client.numbers(name, &arguments), expected, "{name}")
                 }
                 None => {
-                    let error = client.eval(name, &arguments).expect_err(name);
+                    let error = client
+                        .eval(name, &arguments)
+                        .expect_err(&format!("{name} should fail on a key of the wrong type"));
                     assert!(error.to_string().contains("WRONGTYPE"), "{name}: {error}");
                 }
             }
@@ -174,7 +178,10 @@ fn p8_an_invalid_counter_yields_no_token_for_a_shared_lock() {
                 server.command::<()>(&["FLUSHALL"]);
                 server.command::<()>(&["SET", "{k}:fence", counter]);
                 let answer = client.numbers(name, &arguments);
-                assert_eq!(answer, expected, "{name} of {value}, {counter:?}");
+                assert_eq!(
+                    answer, expected,
+                    "unexpected reply from {name} for {value} with the counter {counter:?}"
+                );
                 assert_eq!(server.get("{k}:fence").as_deref(), Some(counter));
                 assert_eq!(server.command::<i64>(&["DBSIZE"]), 1, "{name}");
             }
@@ -195,7 +202,9 @@ fn an_acquire_fails_without_side_effects_when_redis_is_out_of_memory() {
         let before: i64 = server.command(&["DBSIZE"]);
         server.command::<()>(&["CONFIG", "SET", "maxmemory", "1"]);
         for (name, arguments) in calls("permit:v").into_iter().take(2) {
-            let error = client.eval(name, &arguments).expect_err(name);
+            let error = client
+                .eval(name, &arguments)
+                .expect_err(&format!("{name} should fail when Redis is out of memory"));
             assert!(error.to_string().contains("OOM"), "{name}: {error}");
             assert_eq!(server.command::<i64>(&["DBSIZE"]), before);
             assert_eq!(client.members().len(), usize::from(is_held));
