@@ -4,6 +4,7 @@ use std::io;
 use std::sync::LazyLock;
 
 use parking_lot::Mutex;
+use testkit::eventually;
 use tracing_subscriber::fmt::format::FmtSpan;
 
 static CAPTURED: LazyLock<Mutex<Vec<u8>>> = LazyLock::new(|| {
@@ -47,6 +48,17 @@ pub fn lines(words: &[&str]) -> Vec<String> {
     lines
         .filter(|line| words.iter().all(|words| line.contains(words)))
         .collect()
+}
+
+/// Waits until a log line contains all of `words`, and returns every such line.
+pub async fn until_lines(words: &[&str]) -> Vec<String> {
+    let mut found = Vec::new();
+    eventually(&format!("a log line contains {words:?}"), || {
+        found = lines(words);
+        !found.is_empty()
+    })
+    .await;
+    found
 }
 
 /// Counts the log lines about `server` that contain `words`.

@@ -1,12 +1,12 @@
 //! Helpers shared by the tests that wait for locks.
 
-use std::future::Future;
-use std::pin::Pin;
-use std::task::{Context, Waker};
+use std::future::{Future, poll_fn};
+use std::pin::{Pin, pin};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use redlease::{Lock, LockGuard, Locker};
-use testkit::{DEADLINE, Server, eventually};
+use testkit::{DEADLINE, Server, eventually, unique_key};
 use tokio::task::{JoinHandle, coop, yield_now};
 use tokio::time::timeout;
 
@@ -35,6 +35,16 @@ pub fn each_kind(locker: &Locker) -> [Lock; 5] {
         locker.writer("writer"),
         locker.permits("permits", 2, 3),
         locker.all(["first", "second"]),
+    ]
+}
+
+/// Returns a mutex, a writer and a multi-key lock, all on new keys. Only one task per process
+/// contends for each of these at a time, and their releases are pipelined.
+pub fn exclusive_locks(locker: &Locker) -> [Lock; 3] {
+    [
+        locker.mutex(unique_key()),
+        locker.writer(unique_key()),
+        locker.all([unique_key(), unique_key()]),
     ]
 }
 
@@ -96,6 +106,24 @@ pub fn poll_pending<F: Future>(future: &mut Pin<Box<F>>) {
         future.as_mut().poll(&mut context).is_pending(),
         "the future should still be pending"
     );
+}
+
+/// Polls a future at most `times` times, once per wakeup, and then drops it.
+pub async fn poll_times<F: Future>(future: F, times: usize) -> Option<F::Output> {
+    let mut future = pin!(future);
+    let mut polled = 0;
+    poll_fn(|context| {
+        if polled == times {
+            return Poll::Ready(None);
+        }
+        polled += 1;
+        match future.as_mut().poll(context) {
+            Poll::Ready(output) => Poll::Ready(Some(output)),
+            Poll::Pending if polled == times => Poll::Ready(None),
+            Poll::Pending => Poll::Pending,
+        }
+    })
+    .await
 }
 
 /// Polls one call for the first time after the task has exhausted its tokio coop budget, and then

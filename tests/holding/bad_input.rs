@@ -9,9 +9,7 @@ use redlease::{Error, Lock, Locker, blocking};
 use testkit::{DEADLINE, Proxy, Server, eventually, unique_key};
 use tokio::time::timeout;
 
-async fn locker(server: &Server) -> Locker {
-    Locker::connect(server.url()).await.unwrap()
-}
+use crate::common::waiters::connect;
 
 /// Asserts that every way to acquire fails with an error of this kind, and returns the messages.
 async fn assert_acquires_fail(lock: &Lock, kind: fn(&Error) -> bool) -> Vec<String> {
@@ -58,7 +56,7 @@ async fn an_empty_key_is_invalid_even_with_a_prefix() {
 #[tokio::test]
 async fn out_of_range_options_are_named_in_the_error_and_nothing_is_written() {
     let server = Server::start();
-    let locker = locker(&server).await;
+    let locker = connect(&server).await;
     let scripts = || server.calls("evalsha") + server.calls("eval");
     let before = scripts();
     let second = Duration::from_secs(1);
@@ -98,7 +96,7 @@ async fn out_of_range_options_are_named_in_the_error_and_nothing_is_written() {
 #[tokio::test]
 async fn the_maximum_option_values_work() {
     let server = Server::start();
-    let locker = locker(&server).await;
+    let locker = connect(&server).await;
     let century = Duration::from_secs(100 * 365 * 24 * 60 * 60);
     let lock = locker.mutex(unique_key());
     let lock = lock.ttl(century).max_hold(century).outage_limit(century);
@@ -137,7 +135,7 @@ async fn out_of_range_settings_are_named_in_the_error() {
         assert!(is_invalid(&error), "{error:?}");
         assert!(error.to_string().contains(name), "{error}");
     }
-    let locker = locker(&server).await;
+    let locker = connect(&server).await;
     locker
         .close(Duration::MAX)
         .await
@@ -292,7 +290,7 @@ async fn a_user_without_permission_for_the_key_is_refused() {
 #[tokio::test]
 async fn a_key_that_holds_a_hash_is_refused_and_left_unchanged() {
     let server = Server::start();
-    let locker = locker(&server).await;
+    let locker = connect(&server).await;
     let key = unique_key();
     server.command::<i64>(&["HSET", &key, "redisson", "1"]);
     let lock = locker.mutex(&key).outage_limit(10 * DEADLINE);
@@ -309,7 +307,7 @@ async fn a_key_that_holds_a_hash_is_refused_and_left_unchanged() {
 #[tokio::test]
 async fn unlock_succeeds_despite_foreign_data_in_the_queue_keys() {
     let server = Server::start();
-    let locker = locker(&server).await;
+    let locker = connect(&server).await;
     let auxiliary_key = |key: &str, what: &str| format!("{{{key}}}:{what}");
     for (kind, queue, waiters) in [
         ("a queue of another type", "LPUSH %q x", ""),
@@ -344,7 +342,7 @@ async fn unlock_succeeds_despite_foreign_data_in_the_queue_keys() {
 #[tokio::test]
 async fn unlock_succeeds_if_the_fencing_counter_has_the_wrong_type() {
     let server = Server::start();
-    let (here, there) = (locker(&server).await, locker(&server).await);
+    let (here, there) = (connect(&server).await, connect(&server).await);
     let key = unique_key();
     let guard = here.mutex(&key).lock().await.unwrap();
     let waiter = there.mutex(&key);
@@ -372,7 +370,7 @@ async fn auxiliary_keys_share_the_cluster_slot_of_any_lock_key() {
         info.contains("cluster_state:ok")
     })
     .await;
-    let locker = locker(&server).await;
+    let locker = connect(&server).await;
     for key in ["plain", "a{b}c", "a}b", "{}x", "{}x{y}", "}", "{a", "{{a}}"] {
         let guard = locker.mutex(key).try_lock().await.unwrap();
         let released = guard.expect("the lock should be free").unlock().await;

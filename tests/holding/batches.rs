@@ -18,7 +18,7 @@ const TTL: Duration = Duration::from_secs(600);
 /// More than fit in one batch.
 const MANY: usize = 40;
 
-async fn locker(server: &Server) -> Locker {
+async fn warmed_up_locker(server: &Server) -> Locker {
     let locker = connect(server).await;
     load_scripts(&locker).await;
     locker
@@ -56,7 +56,7 @@ fn is_held(server: &Server, lock: &Lock) -> bool {
 #[tokio::test]
 async fn concurrent_acquires_and_releases_are_batched() {
     let server = Server::start();
-    let locker = locker(&server).await;
+    let locker = warmed_up_locker(&server).await;
     let checks = server.calls("pttl");
     let guard = locks(&locker, 1)[0].lock().await.unwrap();
     eventually("the server has loaded the check script", || {
@@ -87,7 +87,7 @@ async fn concurrent_acquires_and_releases_are_batched() {
 async fn requests_of_only_two_tasks_are_not_batched() {
     const CYCLES: u64 = 50;
     let server = Server::start();
-    let locker = locker(&server).await;
+    let locker = warmed_up_locker(&server).await;
     let before = server.calls("evalsha");
     let checks_before = server.calls("pttl");
     let tasks = locks(&locker, 2).into_iter().map(|lock| async move {
@@ -108,7 +108,7 @@ async fn requests_of_only_two_tasks_are_not_batched() {
 #[tokio::test]
 async fn a_failed_acquire_does_not_affect_the_rest_of_its_batch() {
     let server = Server::start();
-    let locker = locker(&server).await;
+    let locker = warmed_up_locker(&server).await;
     let locks = locks(&locker, MANY);
     let [hash, taken, wrong, ahead] = [5, 11, 17, 23];
     let counter = |lock: &Lock| format!("{{{}}}:fence", lock.key());
@@ -180,7 +180,7 @@ async fn a_lock_with_partial_permissions_does_not_affect_the_rest_of_its_batch()
 #[tokio::test]
 async fn p6_a_batched_release_frees_only_our_keys_and_grants_them_to_waiters() {
     let server = Server::start();
-    let (locker, other) = (locker(&server).await, connect(&server).await);
+    let (locker, other) = (warmed_up_locker(&server).await, connect(&server).await);
     let locks = locks(&locker, MANY);
     let guards = acquire(&locks).await;
     let [wanted, stolen, gone] = [5, 11, 17];
@@ -225,7 +225,7 @@ async fn p8_a_grant_by_a_batched_release_uses_the_configured_fencing_counter_ttl
 #[tokio::test]
 async fn p3_locks_in_one_batch_keep_their_own_ttls() {
     let server = Server::start();
-    let locker = locker(&server).await;
+    let locker = warmed_up_locker(&server).await;
     let ttls = [TTL, TTL / 2].repeat(MANY / 2);
     let locks = ttls.iter().map(|ttl| locker.mutex(unique_key()).ttl(*ttl));
     let locks: Vec<_> = locks.collect();
@@ -244,14 +244,14 @@ async fn p3_locks_in_one_batch_keep_their_own_ttls() {
 #[tokio::test]
 async fn p9_batched_releases_grant_to_waiters_even_if_polled_only_once() {
     let server = Server::start();
-    let locker = locker(&server).await;
+    let locker = warmed_up_locker(&server).await;
     release_polled_once(&server, &locker, || {}).await;
 }
 
 #[tokio::test]
 async fn p9_batched_releases_polled_only_once_survive_script_flush() {
     let server = Server::start();
-    let locker = locker(&server).await;
+    let locker = warmed_up_locker(&server).await;
     let forget = || server.command(&["SCRIPT", "FLUSH"]);
     release_polled_once(&server, &locker, forget).await;
 }
@@ -306,7 +306,7 @@ async fn requests_are_not_batched_over_resp2() {
 #[tokio::test]
 async fn p10_acquires_cancelled_before_their_batch_is_sent_are_left_out() {
     let server = Server::start();
-    let locker = locker(&server).await;
+    let locker = warmed_up_locker(&server).await;
     let locks = locks(&locker, MANY);
     let before = server.calls("set");
     let mut acquires: Vec<_> = locks.iter().map(|lock| Box::pin(lock.lock())).collect();
@@ -321,7 +321,7 @@ async fn p10_acquires_cancelled_before_their_batch_is_sent_are_left_out() {
 #[tokio::test]
 async fn p10_acquires_cancelled_while_their_batch_is_in_flight_leave_no_key() {
     let server = Server::start();
-    let locker = locker(&server).await;
+    let locker = warmed_up_locker(&server).await;
     for linger in 0..10 {
         let locks = locks(&locker, MANY);
         let mut acquires: Vec<_> = locks.iter().map(|lock| Box::pin(lock.lock())).collect();
@@ -369,7 +369,7 @@ async fn p3_time_spent_waiting_for_a_batch_counts_against_the_lease() {
     const TTL: Duration = Duration::from_secs(10);
     const PAUSE: Duration = Duration::from_millis(500);
     let server = Server::start();
-    let locker = locker(&server).await;
+    let locker = warmed_up_locker(&server).await;
     let locks = locks(&locker, MANY).into_iter().map(|lock| lock.ttl(TTL));
     let locks: Vec<_> = locks.collect();
     let mut acquires: Vec<_> = locks.iter().map(|lock| Box::pin(lock.lock())).collect();
@@ -447,7 +447,7 @@ async fn longest_cycle(lock: Lock, blocked: Arc<AtomicBool>) -> Duration {
 async fn p13_a_thread_blocked_while_acquiring_delays_other_tasks_by_at_most_a_timeout() {
     const BLOCK: Duration = Duration::from_secs(8);
     let server = Arc::new(Server::start());
-    let locker = locker(&server).await;
+    let locker = warmed_up_locker(&server).await;
     let blocked = Arc::new(AtomicBool::new(true));
     let tasks = locks(&locker, 8).into_iter();
     let tasks = tasks.map(|lock| tokio::spawn(longest_cycle(lock, Arc::clone(&blocked))));
@@ -500,7 +500,7 @@ async fn p13_a_thread_blocked_after_starting_a_batch_does_not_delay_other_tasks(
 #[tokio::test]
 async fn p13_batching_resumes_after_script_flush() {
     let server = Server::start();
-    let locker = locker(&server).await;
+    let locker = warmed_up_locker(&server).await;
     let locks = locks(&locker, MANY);
     server.command::<()>(&["SCRIPT", "FLUSH"]);
     release(acquire(&locks).await).await;

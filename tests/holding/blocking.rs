@@ -13,14 +13,14 @@ use testkit::{DEADLINE, Proxy, Server, eventually_blocking, unique_key};
 
 use crate::common::short_waits::retry_if_unavailable_blocking;
 
-fn locker(server: &Server) -> Locker {
+fn blocking_locker(server: &Server) -> Locker {
     Locker::connect(server.url()).unwrap()
 }
 
 #[test]
 fn a_guard_holds_the_lock_until_the_end_of_its_scope() {
     let server = Server::start();
-    let (one, other) = (locker(&server), locker(&server));
+    let (one, other) = (blocking_locker(&server), blocking_locker(&server));
     let key = unique_key();
     {
         let guard = one.mutex(&key).lock().unwrap();
@@ -40,7 +40,7 @@ fn a_guard_holds_the_lock_until_the_end_of_its_scope() {
 #[test]
 fn p1_threads_exclude_each_other() {
     let server = Server::start();
-    let lockers = [locker(&server), locker(&server)];
+    let lockers = [blocking_locker(&server), blocking_locker(&server)];
     let key = unique_key();
     let inside = Arc::new(AtomicU32::new(0));
     std::thread::scope(|scope| {
@@ -66,7 +66,7 @@ fn p1_threads_exclude_each_other() {
 #[test]
 fn a_guard_outlives_its_ttl_and_reports_its_loss() {
     let server = Server::start();
-    let locker = locker(&server);
+    let locker = blocking_locker(&server);
     let key = unique_key();
     let ttl = Duration::from_secs(5);
     let lock = locker.mutex(&key).ttl(ttl);
@@ -96,7 +96,7 @@ fn a_guard_outlives_its_ttl_and_reports_its_loss() {
 #[test]
 fn try_lock_for_returns_none_if_the_lock_stays_taken() {
     let server = Server::start();
-    let (one, other) = (locker(&server), locker(&server));
+    let (one, other) = (blocking_locker(&server), blocking_locker(&server));
     let guard = one.mutex(unique_key()).lock().unwrap();
     let limit = Duration::from_millis(100);
     for lock in [one.mutex(guard.key()), other.mutex(guard.key())] {
@@ -109,7 +109,7 @@ fn try_lock_for_returns_none_if_the_lock_stays_taken() {
 #[test]
 fn run_checked_returns_the_result_of_the_job_unless_the_lease_was_lost() {
     let server = Server::start();
-    let lock = locker(&server).mutex(unique_key());
+    let lock = blocking_locker(&server).mutex(unique_key());
     assert!(lock.run_checked(LockGuard::fencing_token).unwrap() > 0);
     assert!(
         !server.exists(lock.key()),
@@ -176,7 +176,7 @@ fn run_checked_reports_the_loss_if_the_watchdog_has_ended() {
 #[expect(deprecated, reason = "the test covers the deprecated API")]
 fn run_returns_the_result_of_the_job_even_if_the_lease_was_lost() {
     let server = Server::start();
-    let locker = locker(&server);
+    let locker = blocking_locker(&server);
     let lock = locker.mutex(unique_key());
     let token = lock.run(|guard| guard.fencing_token()).unwrap();
     assert!(token > 0);
@@ -203,7 +203,7 @@ fn the_blocking_api_works_inside_a_runtime() {
         .build()
         .unwrap();
     runtime.block_on(async {
-        let locker = locker(&server);
+        let locker = blocking_locker(&server);
         let guard = locker.mutex(unique_key()).lock().unwrap();
         let key = guard.key().to_owned();
         drop(guard);
@@ -215,7 +215,7 @@ fn the_blocking_api_works_inside_a_runtime() {
 #[test]
 fn close_ends_waiters_and_guards() {
     let server = Server::start();
-    let locker = locker(&server);
+    let locker = blocking_locker(&server);
     let guard = locker.mutex(unique_key()).lock().unwrap();
     let lock = locker.mutex(guard.key());
     let waiter = std::thread::spawn(move || lock.lock());
@@ -278,7 +278,7 @@ impl Wake for ReentrantWaker {
 #[test]
 fn a_call_on_the_background_thread_fails_instead_of_deadlocking() {
     let server = Server::start();
-    let locker = locker(&server);
+    let locker = blocking_locker(&server);
     let held = locker.mutex(unique_key()).lock().unwrap();
     let held_key = held.key().to_owned();
     let (sender, outcomes) = mpsc::channel();

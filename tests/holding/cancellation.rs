@@ -1,13 +1,14 @@
 //! A cancelled acquire leaves nothing behind (P10).
 
-use std::future::{Future, poll_fn};
+use std::future::Future;
 use std::pin::pin;
-use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use redlease::{Error, LockGuard, Locker};
 use testkit::{DEADLINE, Proxy, Server, eventually, eventually_blocking, unique_key};
 use tokio::time::timeout;
+
+use crate::common::waiters::poll_times;
 
 /// Long enough that no key expires during a test.
 const TTL: Duration = Duration::from_secs(600);
@@ -18,21 +19,13 @@ const NO_TIMEOUT: Duration = Duration::from_secs(2 * DEADLINE.as_secs());
 
 /// Polls a future whenever it is woken, up to `times` times. Then gives the requests that it has
 /// sent some time to make progress, and drops it.
-async fn poll_times<F: Future>(future: F, times: usize, linger: Duration) -> Option<F::Output> {
+async fn poll_and_linger<F: Future>(
+    future: F,
+    times: usize,
+    linger: Duration,
+) -> Option<F::Output> {
     let mut future = pin!(future);
-    let mut polled = 0;
-    let output = poll_fn(|context| {
-        if polled == times {
-            return Poll::Ready(None);
-        }
-        polled += 1;
-        match future.as_mut().poll(context) {
-            Poll::Ready(output) => Poll::Ready(Some(output)),
-            Poll::Pending if polled == times => Poll::Ready(None),
-            Poll::Pending => Poll::Pending,
-        }
-    })
-    .await;
+    let output = poll_times(future.as_mut(), times).await;
     if output.is_none() && !linger.is_zero() {
         tokio::time::sleep(linger).await;
     }
@@ -41,11 +34,11 @@ async fn poll_times<F: Future>(future: F, times: usize, linger: Duration) -> Opt
 
 /// Returns a locker with the scripts already loaded on the server, so that any acquire that the
 /// server has run has set the key.
-async fn locker(server: &Server, url: &str) -> Locker {
+async fn warmed_up_locker(server: &Server, url: &str) -> Locker {
     locker_with_timeout(Duration::from_millis(500), server, url).await
 }
 
-/// Like [`locker`], but with a custom timeout.
+/// Like [`warmed_up_locker`], but with a custom timeout.
 async fn locker_with_timeout(command_timeout: Duration, server: &Server, url: &str) -> Locker {
     let builder = Locker::builder().command_timeout(command_timeout);
     let locker = builder.connect(url).await.unwrap();
@@ -72,7 +65,7 @@ async fn p10_an_acquire_dropped_at_any_await_point_leaves_no_key() {
     let variants = [(false, 0), (false, 10), (true, 0), (true, 10)];
     for (broken, linger) in variants {
         for times in 0.. {
-            let locker = locker(&server, &server.url()).await;
+            let locker = warmed_up_locker(&server, &server.url()).await;
             let key = unique_key();
             let lock = locker.mutex(&key).ttl(TTL);
             if broken {
@@ -81,7 +74,7 @@ async fn p10_an_acquire_dropped_at_any_await_point_leaves_no_key() {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
             let linger = Duration::from_millis(linger);
-            let outcome = poll_times(lock.lock(), times, linger).await;
+            let outcome = poll_and_linger(lock.lock(), times, linger).await;
             let done = outcome.is_some();
             assert!(outcome.is_none_or(|outcome| outcome.is_ok()));
             assert_nothing_left(&server, locker, &key, times).await;
@@ -100,11 +93,11 @@ async fn p10_an_acquire_dropped_at_any_await_point_leaves_no_key() {
 async fn p10_a_waiter_dropped_at_any_await_point_leaves_no_key() {
     let server = Server::start();
     for times in 0.. {
-        let locker = locker(&server, &server.url()).await;
+        let locker = warmed_up_locker(&server, &server.url()).await;
         let key = unique_key();
         server.command::<()>(&["SET", &key, "theirs", "PX", "30"]);
         let lock = locker.mutex(&key).ttl(TTL);
-        let outcome = poll_times(lock.lock(), times, Duration::from_millis(40)).await;
+        let outcome = poll_and_linger(lock.lock(), times, Duration::from_millis(40)).await;
         let done = outcome.is_some();
         assert!(outcome.is_none_or(|outcome| outcome.is_ok()));
         locker.close(DEADLINE).await.unwrap();
@@ -145,7 +138,7 @@ async fn p10_a_cancelled_local_waiter_does_not_block_the_next() {
 async fn p10_an_acquire_whose_reply_never_comes_leaves_no_key() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
-    let locker = locker(&server, &proxy.url()).await;
+    let locker = warmed_up_locker(&server, &proxy.url()).await;
     let key = unique_key();
     let lock = locker.mutex(&key).ttl(TTL);
     let lock = lock.outage_limit(Duration::from_millis(300));
@@ -174,7 +167,7 @@ async fn p10_an_acquire_whose_reply_never_comes_leaves_no_key() {
 async fn p10_a_cancelled_request_that_arrives_late_leaves_no_key() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
-    let locker = locker(&server, &proxy.url()).await;
+    let locker = warmed_up_locker(&server, &proxy.url()).await;
     let key = unique_key();
     let lock = locker.mutex(&key).ttl(TTL);
     proxy.hold();
@@ -195,7 +188,7 @@ async fn p10_a_cancelled_request_that_arrives_late_leaves_no_key() {
 async fn p10_try_lock_for_on_a_stalled_connection_leaves_no_key() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
-    let locker = locker(&server, &proxy.url()).await;
+    let locker = warmed_up_locker(&server, &proxy.url()).await;
     let key = unique_key();
     let lock = locker.mutex(&key).ttl(TTL);
     proxy.hold();
@@ -256,7 +249,7 @@ fn p10_an_acquire_dropped_by_runtime_shutdown_leaves_no_key() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let locker = runtime.block_on(locker(&server, &proxy.url()));
+    let locker = runtime.block_on(warmed_up_locker(&server, &proxy.url()));
     let key = unique_key();
     let lock = locker.mutex(&key).ttl(TTL);
     proxy.swallow_replies();
@@ -279,7 +272,7 @@ fn p10_a_cleanup_dropped_by_runtime_shutdown_is_sent_again() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let locker = runtime.block_on(locker(&server, &proxy.url()));
+    let locker = runtime.block_on(warmed_up_locker(&server, &proxy.url()));
     let key = unique_key();
     let lock = locker.mutex(&key).ttl(TTL);
     proxy.go_silent_after(&key);
@@ -315,7 +308,11 @@ fn p10_a_cancelled_acquire_does_not_delay_the_end_of_a_current_thread_runtime() 
         let builder = Locker::builder().flush_timeout(4 * DEADLINE);
         let locker = builder.connect(server.url()).await.unwrap();
         let lock = locker.mutex(&key).ttl(TTL);
-        assert!(poll_times(lock.lock(), 1, Duration::ZERO).await.is_none());
+        assert!(
+            poll_and_linger(lock.lock(), 1, Duration::ZERO)
+                .await
+                .is_none()
+        );
     });
     assert!(
         began.elapsed() < DEADLINE,

@@ -9,10 +9,7 @@ use testkit::{DEADLINE, Server, unique_key};
 use tokio::time::timeout;
 
 use crate::common::short_waits::retry_if_unavailable;
-
-async fn locker(server: &Server) -> Locker {
-    Locker::connect(server.url()).await.unwrap()
-}
+use crate::common::waiters::connect;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn p1_only_one_task_holds_a_mutex_at_a_time() {
@@ -21,7 +18,7 @@ async fn p1_only_one_task_holds_a_mutex_at_a_time() {
     let inside = Arc::new(AtomicU32::new(0));
     let mut tasks = Vec::new();
     for _ in 0..3 {
-        let locker = locker(&server).await;
+        let locker = connect(&server).await;
         for _ in 0..3 {
             let lock = locker.mutex(&key).ttl(Duration::from_secs(30));
             let inside = Arc::clone(&inside);
@@ -169,7 +166,7 @@ async fn p1_p8_hold_while_the_server_freezes_forgets_scripts_and_drops_connectio
 #[tokio::test]
 async fn p1_we_and_other_libraries_exclude_each_other() {
     let server = Server::start();
-    let locker = locker(&server).await;
+    let locker = connect(&server).await;
     let key = unique_key();
     let lock = locker.mutex(&key);
 
@@ -197,7 +194,7 @@ async fn p1_we_and_other_libraries_exclude_each_other() {
 #[tokio::test]
 async fn a_foreign_key_without_a_ttl_is_waited_for() {
     let server = Server::start();
-    let locker = locker(&server).await;
+    let locker = connect(&server).await;
     let key = unique_key();
     let lock = locker.mutex(&key);
     server.command::<()>(&["SET", &key, "theirs"]);
@@ -241,7 +238,7 @@ async fn holder_reports_the_owner_label() {
 #[tokio::test]
 async fn p6_every_acquisition_has_a_unique_value() {
     let server = Server::start();
-    let locker = locker(&server).await;
+    let locker = connect(&server).await;
     let lock = locker.mutex(unique_key());
     let mut values = std::collections::HashSet::new();
     for _ in 0..20 {
@@ -254,7 +251,7 @@ async fn p6_every_acquisition_has_a_unique_value() {
 #[tokio::test]
 async fn p8_tokens_grow_from_locker_to_locker() {
     let server = Server::start();
-    let lockers = [locker(&server).await, locker(&server).await];
+    let lockers = [connect(&server).await, connect(&server).await];
     let key = unique_key();
     let mut last = 0;
     for round in 0..20 {
@@ -269,7 +266,7 @@ async fn p8_tokens_grow_from_locker_to_locker() {
 #[tokio::test]
 async fn p8_tokens_grow_although_the_server_lost_its_data() {
     let server = Server::start();
-    let locker = locker(&server).await;
+    let locker = connect(&server).await;
     let lock = locker.mutex(unique_key());
     let guard = lock.lock().await.unwrap();
     let before = guard.fencing_token();
@@ -282,7 +279,7 @@ async fn p8_tokens_grow_although_the_server_lost_its_data() {
 #[tokio::test]
 async fn p8_tokens_grow_from_a_counter_that_is_ahead_of_the_clock() {
     let server = Server::start();
-    let locker = locker(&server).await;
+    let locker = connect(&server).await;
     let key = unique_key();
     // A sixteen-digit counter, as close to 2^53 as possible while leaving room to reserve blocks of
     // tokens.
@@ -300,7 +297,7 @@ async fn p8_tokens_grow_from_a_counter_that_is_ahead_of_the_clock() {
 #[tokio::test]
 async fn try_lock_for_makes_a_last_attempt_and_then_returns_none() {
     let server = Server::start();
-    let locker = locker(&server).await;
+    let locker = connect(&server).await;
     let key = unique_key();
     server.command::<()>(&["SET", &key, "theirs", "PX", "60000"]);
     let limit = Duration::from_millis(200);
@@ -337,7 +334,7 @@ fn ahead(server: &Server, key: &str) -> Duration {
 async fn p8_unused_reserved_fencing_tokens_are_returned() {
     const WINDOW: Duration = Duration::from_secs(1);
     let server = Server::start();
-    let locker = locker(&server).await;
+    let locker = connect(&server).await;
     let mut too_far = Vec::new();
     for lock in [locker.mutex(unique_key()), locker.writer(unique_key())] {
         for how in ["release", "release_after", "into_lease"] {

@@ -5,17 +5,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Barrier};
 use std::time::{Duration, Instant};
 
-use redlease::{Error, Locker, LostReason};
+use redlease::{Error, LostReason};
 use testkit::{DEADLINE, Server, eventually, eventually_blocking, unique_key};
 use tokio::time::timeout;
+
+use crate::common::waiters::connect;
 
 const TTL: Duration = Duration::from_millis(900);
 /// An upper bound on the error between two clock readings.
 const CLOCK_TOLERANCE: Duration = Duration::from_millis(1);
-
-async fn locker(server: &Server) -> Locker {
-    Locker::connect(server.url()).await.unwrap()
-}
 
 fn pttl(server: &Server, key: &str) -> Duration {
     let millis: i64 = server.command(&["PTTL", key]);
@@ -29,7 +27,7 @@ fn pttl(server: &Server, key: &str) -> Duration {
 #[tokio::test]
 async fn p3_the_local_deadline_is_before_the_keys_expiry() {
     let server = Server::start();
-    let locker = locker(&server).await;
+    let locker = connect(&server).await;
     for round in 0..50 {
         let key = unique_key();
         let lock = locker.mutex(&key).ttl(TTL).auto_renew(round % 2 == 0);
@@ -49,7 +47,7 @@ async fn p3_the_local_deadline_is_before_the_keys_expiry() {
 #[tokio::test]
 async fn p3_p4_a_lease_on_a_frozen_server_is_lost_at_its_deadline_and_not_before() {
     let server = Server::start();
-    let locker = locker(&server).await;
+    let locker = connect(&server).await;
     let guard = locker.mutex(unique_key()).ttl(TTL).lock().await.unwrap();
     let token = guard.lost();
     server.freeze();
@@ -111,7 +109,7 @@ async fn p3_p4_a_lease_on_a_frozen_server_is_lost_at_its_deadline_and_not_before
 #[tokio::test]
 async fn a_lease_survives_a_freeze_that_ends_before_its_deadline() {
     let server = Server::start();
-    let locker = locker(&server).await;
+    let locker = connect(&server).await;
     let key = unique_key();
     let ttl = Duration::from_secs(4);
     let lock = locker.mutex(&key).ttl(ttl);
@@ -138,7 +136,7 @@ fn with_blocked_workers(server: &Server, ttl: Duration, check: impl FnOnce(&redl
         .enable_all()
         .build()
         .unwrap();
-    let locker = runtime.block_on(locker(server));
+    let locker = runtime.block_on(connect(server));
     let guard = runtime
         .block_on(locker.mutex(unique_key()).ttl(ttl).lock())
         .unwrap();
@@ -202,7 +200,7 @@ fn p4_the_token_fires_although_the_runtime_is_blocked() {
 /// Acquires a lock, tampers with its key, and returns the reason why the guard was lost.
 async fn reason_after(harm: impl FnOnce(&Server, &str)) -> (Server, String, LostReason) {
     let server = Server::start();
-    let locker = locker(&server).await;
+    let locker = connect(&server).await;
     let key = unique_key();
     // The token must be cancelled by the renewal, not by the deadline.
     let lock = locker.mutex(&key).ttl(Duration::from_secs(60));
@@ -233,7 +231,7 @@ async fn reason_after(harm: impl FnOnce(&Server, &str)) -> (Server, String, Lost
 #[tokio::test]
 async fn a_leaked_guard_is_renewed_and_max_hold_ends_it() {
     let server = Server::start();
-    let locker = locker(&server).await;
+    let locker = connect(&server).await;
     let lock = locker.mutex(unique_key()).ttl(TTL);
     let guard = lock.lock().await.unwrap();
     let limited = locker.mutex(unique_key()).ttl(TTL).max_hold(TTL);
@@ -297,7 +295,7 @@ async fn p6_a_key_replaced_by_another_type_is_a_loss_and_is_left_unchanged() {
 #[tokio::test]
 async fn p6_a_stale_holder_cannot_touch_the_key_of_the_next_holder() {
     let server = Server::start();
-    let (old, new) = (locker(&server).await, locker(&server).await);
+    let (old, new) = (connect(&server).await, connect(&server).await);
     let key = unique_key();
     let short = old
         .mutex(&key)
@@ -320,7 +318,7 @@ async fn p6_a_stale_holder_cannot_touch_the_key_of_the_next_holder() {
 #[tokio::test]
 async fn p5_a_loss_that_renew_finds_is_final() {
     let server = Server::start();
-    let locker = locker(&server).await;
+    let locker = connect(&server).await;
     let key = unique_key();
     let lock = locker.mutex(&key).ttl(Duration::from_secs(60));
     let guard = lock.lock().await.unwrap();
@@ -343,7 +341,7 @@ async fn p5_a_loss_that_renew_finds_is_final() {
 #[tokio::test]
 async fn p7_a_renewal_never_shortens_the_ttl_of_the_key() {
     let server = Server::start();
-    let locker = locker(&server).await;
+    let locker = connect(&server).await;
     let key = unique_key();
     let lock = locker.mutex(&key).ttl(Duration::from_secs(5));
     let guard = lock
@@ -368,7 +366,7 @@ async fn p7_a_renewal_never_shortens_the_ttl_of_the_key() {
 #[tokio::test]
 async fn max_hold_ends_the_guard_and_leaves_the_key() {
     let server = Server::start();
-    let locker = locker(&server).await;
+    let locker = connect(&server).await;
     let key = unique_key();
     let hold = Duration::from_millis(300);
     let lock = locker.mutex(&key).ttl(Duration::from_secs(60));
@@ -385,7 +383,7 @@ async fn max_hold_ends_the_guard_and_leaves_the_key() {
 #[tokio::test]
 async fn without_auto_renewal_only_renew_extends_the_lease() {
     let server = Server::start();
-    let locker = locker(&server).await;
+    let locker = connect(&server).await;
     let key = unique_key();
     let lock = locker.mutex(&key).ttl(Duration::from_secs(3));
     let guard = lock.auto_renew(false).lock().await.unwrap();
@@ -407,7 +405,7 @@ async fn without_auto_renewal_only_renew_extends_the_lease() {
 #[tokio::test]
 async fn force_release_takes_the_lock_from_its_holder() {
     let server = Server::start();
-    let (holder, operator) = (locker(&server).await, locker(&server).await);
+    let (holder, operator) = (connect(&server).await, connect(&server).await);
     let key = unique_key();
     let lock = holder.mutex(&key).ttl(Duration::from_secs(60));
     let lock = lock.renew_every(Duration::from_millis(50));
@@ -428,7 +426,7 @@ async fn run_drops_the_job_when_the_lease_is_lost() {
         }
     }
     let server = Server::start();
-    let locker = locker(&server).await;
+    let locker = connect(&server).await;
     let key = unique_key();
     let lock = locker.mutex(&key).ttl(Duration::from_secs(60));
     let lock = lock.renew_every(Duration::from_millis(50));
@@ -451,7 +449,7 @@ async fn run_drops_the_job_when_the_lease_is_lost() {
 #[tokio::test]
 async fn run_reports_a_loss_even_if_the_job_ends_before_it_is_noticed() {
     let server = Server::start();
-    let lock = locker(&server).await.mutex(unique_key());
+    let lock = connect(&server).await.mutex(unique_key());
     let outcome = lock
         .run(async |guard| server.command::<()>(&["DEL", guard.key()]))
         .await;

@@ -10,7 +10,9 @@ use testkit::{
 };
 use tokio::task::spawn_blocking;
 
-use crate::common::waiters::{done, poll_pending, scripts, until_queued, wait_for, within};
+use crate::common::waiters::{
+    done, exclusive_locks, poll_pending, scripts, until_queued, wait_for, within,
+};
 
 /// Long enough that no key expires and no lease is renewed during a test.
 const TTL: Duration = Duration::from_secs(600);
@@ -25,15 +27,6 @@ async fn connect(url: String) -> Locker {
     let builder = Locker::builder().command_timeout(4 * DEADLINE);
     let builder = builder.outage_limit(4 * DEADLINE).ttl(TTL);
     builder.connect(url).await.unwrap()
-}
-
-/// Returns the locks whose releases are pipelined.
-fn exclusive_locks(locker: &Locker) -> [Lock; 3] {
-    [
-        locker.mutex(unique_key()),
-        locker.writer(unique_key()),
-        locker.all([unique_key(), unique_key()]),
-    ]
 }
 
 /// Acquires a lock, after making sure that its scripts are loaded.
@@ -203,7 +196,7 @@ async fn p11_relocking_does_not_overtake_a_waiter_of_another_process() {
             let mut again = Box::pin(lock.lock());
             let first = tokio::select! {
                 biased;
-                _ = &mut again => panic!("the relock must not overtake the other process's waiter: {lock:?}"),
+                _ = &mut again => panic!("the relock must not overtake the waiter: {lock:?}"),
                 first = done(waiter) => first,
             };
             drop(first);

@@ -10,13 +10,10 @@ use testkit::{DEADLINE, Proxy, Server, eventually, eventually_blocking, unique_k
 use tokio::time::timeout;
 
 use crate::common::child::child_process;
+use crate::common::waiters::connect;
 
 /// Long enough that no key expires during a test.
 const TTL: Duration = Duration::from_secs(600);
-
-async fn locker(server: &Server) -> Locker {
-    Locker::connect(server.url()).await.unwrap()
-}
 
 async fn held(locker: &Locker) -> LockGuard {
     locker.mutex(unique_key()).ttl(TTL).lock().await.unwrap()
@@ -25,7 +22,7 @@ async fn held(locker: &Locker) -> LockGuard {
 #[tokio::test]
 async fn p9_a_released_lock_is_free_immediately() {
     let server = Server::start();
-    let (one, other) = (locker(&server).await, locker(&server).await);
+    let (one, other) = (connect(&server).await, connect(&server).await);
     let guard = held(&one).await;
     let lock = other.mutex(guard.key()).ttl(TTL);
     assert!(lock.try_lock().await.unwrap().is_none());
@@ -36,7 +33,7 @@ async fn p9_a_released_lock_is_free_immediately() {
 #[tokio::test]
 async fn p9_a_waiter_gets_a_dropped_guards_lock() {
     let server = Server::start();
-    let (one, other) = (locker(&server).await, locker(&server).await);
+    let (one, other) = (connect(&server).await, connect(&server).await);
     let guard = held(&one).await;
     let lock = other.mutex(guard.key()).ttl(TTL);
     let waiter = tokio::spawn(async move { lock.lock().await });
@@ -48,7 +45,7 @@ async fn p9_a_waiter_gets_a_dropped_guards_lock() {
 #[tokio::test]
 async fn unlocking_after_a_loss_is_an_error_that_names_the_key_and_the_reason() {
     let server = Server::start();
-    let locker = locker(&server).await;
+    let locker = connect(&server).await;
     for others in [0, 2] {
         for (command, reason) in [("DEL", LostReason::Removed), ("SET", LostReason::Stolen)] {
             let keys: Vec<String> = (0..=others).map(|_| unique_key()).collect();
@@ -81,7 +78,7 @@ async fn unlocking_after_a_loss_is_an_error_that_names_the_key_and_the_reason() 
 #[expect(deprecated, reason = "the test covers the deprecated API")]
 async fn the_deprecated_release_returns_the_outcome() {
     let server = Server::start();
-    let locker = locker(&server).await;
+    let locker = connect(&server).await;
     for after in [Duration::ZERO, Duration::from_millis(1)] {
         let guard = held(&locker).await;
         assert_eq!(guard.release_after(after).await.unwrap(), Released::Freed);
@@ -142,7 +139,7 @@ async fn a_cancelled_release_continues_in_the_background() {
 #[tokio::test]
 async fn p12_a_guard_dropped_in_a_task_frees_the_key() {
     let server = Server::start();
-    let locker = locker(&server).await;
+    let locker = connect(&server).await;
     let guard = held(&locker).await;
     let key = guard.key().to_owned();
     tokio::spawn(async move { drop(guard) }).await.unwrap();
@@ -177,7 +174,7 @@ async fn p12_drop_does_not_wait_for_redis() {
 fn p12_a_guard_dropped_on_a_plain_thread_and_after_the_runtime_frees_the_key() {
     let server = Server::start();
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let locker = runtime.block_on(locker(&server));
+    let locker = runtime.block_on(connect(&server));
     let on_thread = runtime.block_on(held(&locker));
     let key = on_thread.key().to_owned();
     std::thread::spawn(move || drop(on_thread)).join().unwrap();
@@ -198,7 +195,7 @@ fn p12_a_guard_dropped_on_a_plain_thread_and_after_the_runtime_frees_the_key() {
 fn p12_a_guard_dropped_by_runtime_shutdown_frees_the_key() {
     let server = Server::start();
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let locker = runtime.block_on(locker(&server));
+    let locker = runtime.block_on(connect(&server));
     let guard = runtime.block_on(held(&locker));
     let key = guard.key().to_owned();
     runtime.spawn(async move {
@@ -215,7 +212,7 @@ fn p12_a_guard_dropped_by_runtime_shutdown_frees_the_key() {
 fn p12_a_guard_dropped_while_unwinding_frees_the_key() {
     let server = Server::start();
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let locker = runtime.block_on(locker(&server));
+    let locker = runtime.block_on(connect(&server));
     let guard = runtime.block_on(held(&locker));
     let key = guard.key().to_owned();
     let panicked = std::thread::spawn(move || {
@@ -244,7 +241,7 @@ fn p12_a_guard_dropped_by_a_thread_local_destructor_frees_the_key() {
     thread_local!(static GUARD: RefCell<Option<LockGuard>> = const { RefCell::new(None) });
     let server = Server::start();
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let locker = runtime.block_on(locker(&server));
+    let locker = runtime.block_on(connect(&server));
     let guard = runtime.block_on(held(&locker));
     let key = guard.key().to_owned();
     let thread = std::thread::spawn(move || GUARD.set(Some(guard)));
@@ -281,7 +278,7 @@ fn p12_the_last_handle_waits_for_the_release_up_to_the_flush_timeout() {
 #[tokio::test]
 async fn close_fails_waiters_releases_guards_and_waits_for_the_releases() {
     let server = Server::start();
-    let locker = locker(&server).await;
+    let locker = connect(&server).await;
     let guard = held(&locker).await;
     let behind = locker.mutex(guard.key()).ttl(TTL);
     let behind = tokio::spawn(async move { behind.lock().await });
@@ -317,7 +314,7 @@ async fn close_fails_waiters_releases_guards_and_waits_for_the_releases() {
 #[tokio::test]
 async fn close_takes_waiters_off_the_queue_in_redis() {
     let server = Server::start();
-    let locker = locker(&server).await;
+    let locker = connect(&server).await;
     let key = unique_key();
     server.command::<()>(&["SET", &key, "theirs"]);
     let waiting = locker.mutex(&key).ttl(TTL);

@@ -10,13 +10,13 @@ use tokio::time::timeout;
 const TTL: Duration = Duration::from_secs(20);
 const RENEW_EVERY: Duration = Duration::from_millis(100);
 
-async fn locker(server: &Server) -> Locker {
+async fn locker_with_short_timeout(server: &Server) -> Locker {
     let builder = Locker::builder().command_timeout(Duration::from_millis(500));
     builder.connect(server.url()).await.unwrap()
 }
 
 async fn held(server: &Server) -> (Locker, LockGuard) {
-    let locker = locker(server).await;
+    let locker = locker_with_short_timeout(server).await;
     let lock = locker.mutex(unique_key()).ttl(TTL).renew_every(RENEW_EVERY);
     let guard = lock.lock().await.unwrap();
     (locker, guard)
@@ -54,7 +54,7 @@ async fn p13_a_guard_survives_script_flush() {
 #[tokio::test]
 async fn p13_an_acquire_survives_script_flush() {
     let server = Server::start();
-    let locker = locker(&server).await;
+    let locker = locker_with_short_timeout(&server).await;
     for _ in 0..3 {
         server.command::<()>(&["SCRIPT", "FLUSH"]);
         let guard = locker.mutex(unique_key()).lock().await.unwrap();
@@ -117,7 +117,7 @@ async fn p13_a_guard_survives_a_temporary_demotion_to_replica() {
 #[tokio::test]
 async fn p13_a_replica_is_unavailable_and_an_acquire_waits_for_its_promotion() {
     let server = Server::start();
-    let locker = locker(&server).await;
+    let locker = locker_with_short_timeout(&server).await;
     let lock = locker.mutex(unique_key()).ttl(TTL);
     server.command::<()>(&["REPLICAOF", "127.0.0.1", "1"]);
     let short = lock.clone().outage_limit(Duration::from_millis(200));
@@ -177,7 +177,7 @@ async fn p13_a_dropped_guard_is_released_although_the_connection_breaks() {
 #[tokio::test]
 async fn p13_a_dead_server_is_reported_as_unavailable_not_taken() {
     let mut server = Server::start();
-    let locker = locker(&server).await;
+    let locker = locker_with_short_timeout(&server).await;
     server.kill();
     let lock = locker.mutex(unique_key()).ttl(TTL);
     let lock = lock.outage_limit(Duration::from_millis(200));
@@ -211,7 +211,7 @@ async fn p13_a_loading_server_is_waited_for() {
     // While loading, the server replies after every 2 MB that it reads.
     let slow = ["--key-load-delay", "100", "--rdbcompression", "no"];
     let mut server = Server::with(&[&["--appendonly", "yes"], &slow[..]].concat());
-    let locker = locker(&server).await;
+    let locker = locker_with_short_timeout(&server).await;
     let guard = locker.mutex(unique_key()).ttl(TTL).lock().await.unwrap();
     let script = "for i = 1, 10000 do redis.call('SET', 'k' .. i, string.rep('x', 1024)) end";
     server.command::<()>(&["EVAL", script, "0"]);
@@ -231,7 +231,7 @@ async fn p13_a_loading_server_is_waited_for() {
 #[tokio::test]
 async fn p13_a_cluster_without_slots_is_unavailable_and_one_with_them_works() {
     let server = Server::with(&["--cluster-enabled", "yes"]);
-    let locker = locker(&server).await;
+    let locker = locker_with_short_timeout(&server).await;
     let key = unique_key();
     let lock = locker.mutex(&key).ttl(TTL).renew_every(RENEW_EVERY);
     let short = lock.clone().outage_limit(Duration::from_millis(200));

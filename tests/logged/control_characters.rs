@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use redlease::redis::{self, RedisError};
 use redlease::{Error, Locker};
-use testkit::{Proxy, Server, eventually, unique_key};
+use testkit::{Proxy, Server, unique_key};
 
 use crate::common::logs;
 use crate::common::waiters::{done, wait_for};
@@ -37,13 +37,6 @@ fn check_error(error: &Error) -> String {
     error.source().map(ToString::to_string).unwrap_or_default()
 }
 
-async fn expect_line(words: &[&str]) {
-    eventually(&format!("a log line contains {words:?}"), || {
-        !logs::lines(words).is_empty()
-    })
-    .await;
-}
-
 /// Acquires, waits for, hands over and loses a lock that has `text` in its prefix and its name.
 async fn check_life_of_a_lock(text: &str, logged: &str) {
     logs::capture();
@@ -66,7 +59,7 @@ async fn check_life_of_a_lock(text: &str, logged: &str) {
     assert_harmless(&format!("{guard:?} {:?} {:?}", locks[0], locks[0].watch()));
     assert!(locks[1].try_lock().await.unwrap().is_none());
     let waiter = wait_for(&locks[1]);
-    expect_line(&["event=\"waiting\"", &field]).await;
+    logs::until_lines(&["event=\"waiting\"", &field]).await;
     guard.unlock().await.unwrap();
     let guard = done(waiter).await;
     server.command::<()>(&["DEL", &key]);
@@ -78,10 +71,10 @@ async fn check_life_of_a_lock(text: &str, logged: &str) {
     check_error(&lost);
 
     for event in ["acquired", "refused", "released", "handed_over"] {
-        expect_line(&[&format!("event=\"lock_{event}\""), &field]).await;
+        logs::until_lines(&[&format!("event=\"lock_{event}\""), &field]).await;
     }
-    expect_line(&["event=\"lease_lost\"", &field]).await;
-    expect_line(&[&format!("try_lock{{{field}")]).await;
+    logs::until_lines(&["event=\"lease_lost\"", &field]).await;
+    logs::until_lines(&[&format!("try_lock{{{field}")]).await;
     for line in logs::lines(&[&id]) {
         assert!(line.contains(&field), "{line:?}");
         assert_harmless(&line);
@@ -109,9 +102,9 @@ async fn an_invalid_owner_label_is_escaped() {
             .await
             .expect_err("an owner label with control characters should be rejected"),
     );
-    expect_line(&[&format!("lock{{{fields}")]).await;
+    logs::until_lines(&[&format!("lock{{{fields}")]).await;
     let _campaign = lock.campaign();
-    expect_line(&["campaign_failed", &fields]).await;
+    logs::until_lines(&["campaign_failed", &fields]).await;
 }
 
 #[tokio::test]
@@ -123,7 +116,7 @@ async fn an_owner_label_that_another_program_wrote_is_escaped() {
     let value = format!("550e8400-e29b-41d4-a716-446655440000:{HOSTILE}");
     server.command::<()>(&["SET", lock.key(), &value]);
     let waiter = wait_for(&lock);
-    expect_line(&[lock.key(), &format!("holder={ESCAPED} ")]).await;
+    logs::until_lines(&[lock.key(), &format!("holder={ESCAPED} ")]).await;
     waiter.abort();
     let holder = lock
         .holder()
@@ -185,7 +178,7 @@ async fn an_error_reply_is_escaped_and_can_still_be_downcast() {
     };
     let reply = source.downcast_ref::<RedisError>();
     assert_eq!(reply.and_then(RedisError::code), Some("DENIED"));
-    expect_line(&["renewal_failed", lock.key(), r"\u{1b}[2J\u{2028}"]).await;
+    logs::until_lines(&["renewal_failed", lock.key(), r"\u{1b}[2J\u{2028}"]).await;
 }
 
 #[cfg(unix)]
@@ -196,5 +189,5 @@ async fn the_address_of_a_server_is_escaped() {
     let folder = folder.path().display();
     let outcome = Locker::connect(format!("unix://{folder}/a%0Ab%1B")).await;
     check_error(&outcome.expect_err("connecting to a socket that does not exist should fail"));
-    expect_line(&[&format!(r"server={folder}/a\nb\u{{1b}} ")]).await;
+    logs::until_lines(&[&format!(r"server={folder}/a\nb\u{{1b}} ")]).await;
 }

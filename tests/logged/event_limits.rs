@@ -8,18 +8,7 @@ use testkit::*;
 use crate::common::logs;
 use crate::common::waiters::*;
 
-/// Waits until a log line contains all of `words`, and returns every such line.
-async fn lines(words: &[&str]) -> Vec<String> {
-    let mut lines = Vec::new();
-    eventually(&format!("a log line contains {words:?}"), || {
-        lines = logs::lines(words);
-        !lines.is_empty()
-    })
-    .await;
-    lines
-}
-
-async fn locker(url: &str, owner: &str) -> Locker {
+async fn logging_locker_without_flush(url: &str, owner: &str) -> Locker {
     logs::capture();
     let builder = Locker::builder().owner(owner).flush_timeout(Duration::ZERO);
     builder.connect(url).await.unwrap()
@@ -28,15 +17,15 @@ async fn locker(url: &str, owner: &str) -> Locker {
 #[tokio::test]
 async fn concurrent_waiters_for_a_key_log_its_holder_once() {
     let server = Server::start();
-    let one = locker(&server.url(), "holding").await;
-    let two = locker(&server.url(), "waiting").await;
+    let one = logging_locker_without_flush(&server.url(), "holding").await;
+    let two = logging_locker_without_flush(&server.url(), "waiting").await;
     let reader = one.reader(unique_key());
     let guard = reader.lock().await.unwrap();
     let writers: Vec<_> = (0..20)
         .map(|_| wait_for(&two.writer(guard.key())))
         .collect();
     let words = ["waiting for the lock", &format!("lock={} ", guard.key())];
-    let first = lines(&words).await;
+    let first = logs::until_lines(&words).await;
     assert!(first[0].contains("holder=holding"), "{first:?}");
     let before = scripts(&server);
     let has_asked_again = || scripts(&server) > before + 1;
@@ -61,7 +50,7 @@ async fn concurrent_waiters_for_a_key_log_its_holder_once() {
 async fn leases_lost_in_an_outage_are_logged_as_one_warning_and_a_count() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
-    let locker = locker(&proxy.url(), "outage").await;
+    let locker = logging_locker_without_flush(&proxy.url(), "outage").await;
     let mut guards = Vec::new();
     for _ in 0..30 {
         let lock = locker.mutex(unique_key()).ttl(Duration::from_secs(2));
@@ -77,7 +66,7 @@ async fn leases_lost_in_an_outage_are_logged_as_one_warning_and_a_count() {
         .await;
     }
     drop(guards);
-    let rest = lines(&[
+    let rest = logs::until_lines(&[
         "more leases were lost",
         "it was not renewed in time",
         "count=29 ",
@@ -91,7 +80,7 @@ async fn leases_lost_in_an_outage_are_logged_as_one_warning_and_a_count() {
 async fn an_unconfirmed_release_is_logged_once() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
-    let locker = locker(&proxy.url(), "unconfirmed").await;
+    let locker = logging_locker_without_flush(&proxy.url(), "unconfirmed").await;
     let lock = locker.mutex(unique_key()).ttl(Duration::from_secs(1));
     // Drop the replies, so that the last request may have acquired the lock without our knowing.
     proxy.swallow_replies();
@@ -102,7 +91,7 @@ async fn an_unconfirmed_release_is_logged_once() {
         "a release was not confirmed",
         &format!("lock={} ", lock.key()),
     ];
-    lines(&words).await;
+    logs::until_lines(&words).await;
     tokio::time::sleep(Duration::from_secs(5)).await;
     assert_eq!(logs::lines(&words).len(), 1);
     drop(locker);
@@ -130,11 +119,13 @@ async fn waiting_for_a_key_without_a_ttl_is_logged_after_30_seconds_in_memory() 
 #[tokio::test]
 async fn waiting_for_a_key_without_a_ttl_is_logged_after_30_seconds_on_a_server() {
     let server = Server::start();
-    let lock = locker(&server.url(), "endless").await.mutex(unique_key());
+    let lock = logging_locker_without_flush(&server.url(), "endless")
+        .await
+        .mutex(unique_key());
     server.command::<()>(&["SET", lock.key(), "taken"]);
     let outcome = lock.try_lock_for(Duration::from_secs(32)).await;
     assert!(!matches!(outcome, Ok(Some(_))));
-    let logged = lines(&["no ttl", &format!("lock={} ", lock.key())]).await;
+    let logged = logs::until_lines(&["no ttl", &format!("lock={} ", lock.key())]).await;
     assert_eq!(logged.len(), 1, "{logged:?}");
     assert!(
         logged[0].contains("holder=\"taken\" waited=3"),
@@ -159,7 +150,7 @@ async fn missing_replicas_cause_a_single_warning_for_all_callers() {
     let _waiters: Vec<_> = (0..20).map(lock).map(|lock| wait_for(&lock)).collect();
     let at = format!("server=127.0.0.1:{} ", server.port);
     let words = ["WARN", "too few replicas", "only 0 of 2 replicas", &at];
-    lines(&words).await;
+    logs::until_lines(&words).await;
     let waits = server.calls("wait");
     eventually("the waiters have retried WAIT several times", || {
         server.calls("wait") > waits + 2

@@ -153,7 +153,7 @@ fn the_guide_lists_exactly_the_metrics_in_the_source() {
     assert_eq!(listed, named);
 }
 
-async fn locker(url: &str, owner: &str) -> Locker {
+async fn logging_locker(url: &str, owner: &str) -> Locker {
     logs::capture();
     let builder = Locker::builder().owner(owner);
     builder.connect(url).await.unwrap()
@@ -161,20 +161,14 @@ async fn locker(url: &str, owner: &str) -> Locker {
 
 /// Waits for a log line that contains all of `words`, and returns it.
 async fn line(words: &[&str]) -> String {
-    let mut lines = Vec::new();
-    eventually(&format!("a log line contains {words:?}"), || {
-        lines = logs::lines(words);
-        !lines.is_empty()
-    })
-    .await;
-    lines.remove(0)
+    logs::until_lines(words).await.remove(0)
 }
 
 #[tokio::test]
 async fn each_acquire_wait_handover_and_release_is_logged() {
     let server = Server::start();
-    let one = locker(&server.url(), "one").await;
-    let two = locker(&server.url(), "two").await;
+    let one = logging_locker(&server.url(), "one").await;
+    let two = logging_locker(&server.url(), "two").await;
     let key = unique_key();
     let lock = format!("lock={key} ");
     let guard = one.mutex(&key).lock().await.unwrap();
@@ -223,8 +217,8 @@ async fn each_acquire_wait_handover_and_release_is_logged() {
 #[tokio::test]
 async fn no_line_has_a_field_twice_and_all_have_one_target() {
     let server = Server::start();
-    let one = locker(&server.url(), "one").await;
-    let two = locker(&server.url(), "two").await;
+    let one = logging_locker(&server.url(), "one").await;
+    let two = logging_locker(&server.url(), "two").await;
     let key = unique_key();
     let request = tracing::info_span!("request", id = %key);
     let work = async {
@@ -284,7 +278,7 @@ async fn a_long_wait_for_another_process_is_logged_once_a_minute() {
 #[tokio::test]
 async fn renewals_are_logged() {
     let server = Server::start();
-    let locker = locker(&server.url(), "renewing").await;
+    let locker = logging_locker(&server.url(), "renewing").await;
     let lock = locker
         .mutex(unique_key())
         .renew_every(Duration::from_millis(50));
@@ -350,7 +344,7 @@ fn the_blocking_api_has_the_same_spans() {
 #[tokio::test]
 async fn an_outage_is_logged_once_for_all_waiters() {
     let server = Server::start();
-    let locker = locker(&server.url(), "patient").await;
+    let locker = logging_locker(&server.url(), "patient").await;
     server.freeze();
     let waiters: Vec<_> = (0..5)
         .map(|_| wait_for(&locker.mutex(unique_key())))
@@ -370,7 +364,7 @@ async fn an_outage_is_logged_once_for_all_waiters() {
 async fn an_outage_is_logged_while_a_lock_is_held() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
-    let locker = locker(&proxy.url(), "holding").await;
+    let locker = logging_locker(&proxy.url(), "holding").await;
     let often = Duration::from_millis(100);
     let lock = locker.mutex(unique_key()).ttl(TTL).renew_every(often);
     let guard = lock.lock().await.unwrap();
@@ -384,7 +378,7 @@ async fn an_outage_is_logged_while_a_lock_is_held() {
 async fn a_server_that_refuses_writes_is_not_logged_as_unresponsive() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
-    let locker = locker(&proxy.url(), "refused").await;
+    let locker = logging_locker(&proxy.url(), "refused").await;
     let refusal = "MISCONF Redis is configured to save RDB snapshots, but it's currently unable to \
                    persist to disk. Commands that may modify the data set are disabled";
     proxy.answer("EVALSHA", refusal);
@@ -400,7 +394,7 @@ async fn a_server_that_refuses_writes_is_not_logged_as_unresponsive() {
 #[tokio::test]
 async fn a_refused_campaign_warns_once_even_if_not_awaited() {
     let server = Server::start();
-    let locker = locker(&server.url(), "candidate").await;
+    let locker = logging_locker(&server.url(), "candidate").await;
     let key = unique_key();
     let no_scripts = ["ACL", "SETUSER", "default", "-evalsha", "-eval"];
     server.query::<()>(&no_scripts).unwrap();
@@ -415,7 +409,7 @@ async fn a_refused_campaign_warns_once_even_if_not_awaited() {
 #[tokio::test]
 async fn the_warning_of_a_refused_campaign_says_that_it_pauses() {
     let server = Server::start();
-    let locker = locker(&server.url(), "candidate").await;
+    let locker = logging_locker(&server.url(), "candidate").await;
     let key = unique_key();
     server.command::<()>(&["RPUSH", &key, "data"]);
     let campaign = locker.mutex(&key).campaign();
@@ -444,7 +438,7 @@ async fn a_campaign_with_an_invalid_option_warns_even_if_not_awaited() {
 async fn a_short_outage_is_not_logged() {
     let server = Server::start();
     let proxy = Proxy::in_front_of(server.port);
-    let locker = locker(&proxy.url(), "patient").await;
+    let locker = logging_locker(&proxy.url(), "patient").await;
     proxy.refuse();
     let waiter = wait_for(&locker.mutex(unique_key()));
     tokio::time::sleep(Duration::from_millis(300)).await;
@@ -460,8 +454,8 @@ async fn a_short_outage_is_not_logged() {
 #[tokio::test]
 async fn an_adoption_is_logged() {
     let server = Server::start();
-    let one = locker(&server.url(), "giver").await;
-    let two = locker(&server.url(), "adopter").await;
+    let one = logging_locker(&server.url(), "giver").await;
+    let two = logging_locker(&server.url(), "adopter").await;
     let guard = one.mutex(unique_key()).lock().await.unwrap();
     let lock = format!("lock={} ", guard.key());
     let first = format!("owner=giver fence={} ", guard.fencing_token());

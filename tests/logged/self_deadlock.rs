@@ -17,14 +17,14 @@ fn warnings(lock: &Lock) -> usize {
 }
 
 /// Creates a locker, which logs on the test's thread because the clock is paused.
-fn locker(store: &InMemory) -> Locker {
+fn logging_locker(store: &InMemory) -> Locker {
     logs::capture();
     store.locker()
 }
 
 #[tokio::test(start_paused = true)]
 async fn each_kind_of_lock_causes_one_warning() {
-    let locker = locker(&InMemory::new());
+    let locker = logging_locker(&InMemory::new());
     for (held, wanted) in [
         (locker.mutex("own:a"), locker.mutex("own:a")),
         (locker.writer("own:b"), locker.writer("own:b")),
@@ -47,7 +47,7 @@ async fn each_kind_of_lock_causes_one_warning() {
 #[tokio::test(start_paused = true)]
 async fn a_second_reader_behind_a_writer_of_another_process_causes_a_warning() {
     let store = InMemory::new();
-    let reader = locker(&store).reader("own:second");
+    let reader = logging_locker(&store).reader("own:second");
     let _first = reader.lock().await.unwrap();
     let _writer = wait_for(&store.locker().writer(reader.key()));
     sleep(SECOND).await;
@@ -58,7 +58,7 @@ async fn a_second_reader_behind_a_writer_of_another_process_causes_a_warning() {
 
 #[tokio::test(start_paused = true)]
 async fn a_long_wait_behind_successive_local_holders_causes_no_warning() {
-    let mutex = locker(&InMemory::new()).mutex("own:turns");
+    let mutex = logging_locker(&InMemory::new()).mutex("own:turns");
     let job = async |_| {
         let _guard = mutex.lock().await.unwrap();
         sleep(25 * SECOND).await;
@@ -69,7 +69,7 @@ async fn a_long_wait_behind_successive_local_holders_causes_no_warning() {
 
 #[tokio::test(start_paused = true)]
 async fn permits_that_change_hands_cause_no_warning() {
-    let permit = locker(&InMemory::new()).permit("own:busy", 2);
+    let permit = logging_locker(&InMemory::new()).permit("own:busy", 2);
     let _long = permit.lock().await.unwrap();
     let job = async || {
         let _guard = permit.lock().await.unwrap();

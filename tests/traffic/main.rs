@@ -13,11 +13,7 @@ use redis::{Commands, Connection};
 use redlease::{LockGuard, Locker, LostReason};
 use testkit::{DEADLINE, Server, eventually, report_skip, unique_key};
 
-use crate::common::waiters::scripts;
-
-async fn locker(server: &Server) -> Locker {
-    Locker::connect(server.url()).await.unwrap()
-}
+use crate::common::waiters::{connect, scripts};
 
 fn info(connection: &mut Connection, section: &str) -> String {
     let reply = redis::cmd("INFO").arg(section).query(connection);
@@ -78,7 +74,7 @@ async fn an_uncontended_cycle_is_two_requests() {
     const CYCLES: i64 = 200;
     let server = Server::start();
     let mut connection = server.client();
-    let locker = locker(&server).await;
+    let locker = connect(&server).await;
     let lock = locker.mutex(unique_key()).ttl(Duration::from_secs(60));
     // Warm up, so that the locker's one-time requests are not counted.
     for _ in 0..3 {
@@ -114,7 +110,7 @@ async fn an_uncontended_cycle_of_a_shared_lock_is_two_requests() {
     const CYCLES: i64 = 100;
     let server = Server::start();
     let mut connection = server.client();
-    let locker = locker(&server).await;
+    let locker = connect(&server).await;
     let key = unique_key;
     for lock in [
         locker.reader(key()),
@@ -148,7 +144,7 @@ async fn an_uncontended_cycle_of_a_mutex_is_six_commands() {
     if !server.version().unwrap().starts_with("redis 7.") {
         return report_skip("the commands of the scripts depend on the version");
     }
-    let locker = locker(&server).await;
+    let locker = connect(&server).await;
     let lock = locker.mutex(unique_key()).ttl(Duration::from_secs(60));
     for _ in 0..3 {
         lock.lock().await.unwrap().unlock().await.unwrap();
@@ -179,7 +175,7 @@ async fn a_dropped_guard_is_released_with_at_most_one_request() {
     const CYCLES: i64 = 100;
     let server = Server::start();
     let mut connection = server.client();
-    let locker = locker(&server).await;
+    let locker = connect(&server).await;
     let lock = locker.mutex(unique_key()).ttl(Duration::from_secs(60));
     for _ in 0..3 {
         drop(lock.lock().await.unwrap());
@@ -216,7 +212,7 @@ async fn a_dropped_guard_is_released_with_at_most_one_request() {
 async fn an_idle_guard_sends_three_requests_per_ttl() {
     let server = Server::start();
     let mut connection = server.client();
-    let locker = locker(&server).await;
+    let locker = connect(&server).await;
     let ttl = Duration::from_millis(1500);
     let lock = locker.mutex(unique_key()).ttl(ttl);
     warm_up_scripts(&server, &locker).await;
@@ -248,7 +244,7 @@ async fn fifty_idle_guards_send_about_fifty_requests_a_second() {
     const MOST: f64 = 60.0;
     let server = Server::start();
     let mut connection = server.client();
-    let locker = locker(&server).await;
+    let locker = connect(&server).await;
     let ttl = Duration::from_secs(3);
     let mut guards: Vec<LockGuard> = Vec::new();
     for _ in 0..GUARDS {
@@ -278,7 +274,7 @@ async fn fifty_idle_guards_send_about_fifty_requests_a_second() {
 async fn queries_about_a_locally_held_lock_send_no_request() {
     let server = Server::start();
     let mut connection = server.client();
-    let locker = locker(&server).await;
+    let locker = connect(&server).await;
     let lock = locker.mutex(unique_key()).ttl(Duration::from_secs(60));
     // Drop a guard first, so that the background thread has already opened its connection.
     drop(lock.lock().await.unwrap());
@@ -308,7 +304,7 @@ async fn queries_about_a_locally_held_lock_send_no_request() {
 async fn ten_thousand_cycles_leave_only_fence_keys() {
     const KEYS: usize = 20;
     let server = Server::start();
-    let locker = locker(&server).await;
+    let locker = connect(&server).await;
     let prefix = unique_key();
     let mut tasks = Vec::new();
     for number in 0..KEYS {
@@ -341,7 +337,7 @@ async fn a_thousand_guards_are_held_and_renewed_in_batches() {
     const GUARDS: usize = 1000;
     let server = Server::start();
     let mut connection = server.client();
-    let locker = locker(&server).await;
+    let locker = connect(&server).await;
     warm_up_scripts(&server, &locker).await;
     let ttl = Duration::from_secs(3);
     let tasks: Vec<_> = (0..GUARDS)
@@ -443,7 +439,7 @@ async fn p4_a_batched_renewal_loses_only_stolen_or_removed_mutexes() {
 async fn leases_that_come_due_together_are_renewed_in_few_requests() {
     const GUARDS: usize = 160;
     let server = Server::start();
-    let locker = locker(&server).await;
+    let locker = connect(&server).await;
     warm_up_scripts(&server, &locker).await;
     let mut tasks = tokio::task::JoinSet::new();
     for _ in 0..GUARDS {

@@ -8,19 +8,9 @@ use testkit::{DEADLINE, Server, eventually, unique_key};
 use tokio::time::timeout;
 
 use crate::common::short_waits::retry_case_if_unavailable;
+use crate::common::waiters::exclusive_locks;
 
 const ROUNDS: usize = 100;
-
-/// Returns the locks for which only one task per process contends at a time: a mutex, a writer and
-/// a multi-key lock.
-fn exclusive_locks(locker: &Locker) -> [Lock; 3] {
-    let (one, other) = (unique_key(), unique_key());
-    [
-        locker.mutex(unique_key()),
-        locker.writer(unique_key()),
-        locker.all([one, other]),
-    ]
-}
 
 /// Returns pairs of locks, where each is tried right after the other is dropped. A pair is either
 /// the same lock twice, or two conflicting locks on the same key.
