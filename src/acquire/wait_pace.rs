@@ -104,7 +104,10 @@ mod tests {
             assert!(pace.pause_after(&position) <= CHECK_EVERY);
             advance(SECOND).await;
             let pause = pace.pause_after(&position);
-            assert!(pause > SECOND * 9 / 10 && pause <= SECOND, "P11: {pause:?}");
+            assert!(
+                pause > SECOND * 9 / 10 && pause <= SECOND,
+                "P11: the pause should be about a second, but is {pause:?}"
+            );
         }
     }
 

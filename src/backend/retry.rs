@@ -242,7 +242,7 @@ mod tests {
         tokio::time::advance(second * 3 / 4).await;
         assert!(
             budget.next_try(&fault()).is_some(),
-            "counted from the reply"
+            "the limit should count from the last reply"
         );
         tokio::time::advance(second / 4).await;
         assert!(budget.next_try(&fault()).is_none());
@@ -266,11 +266,20 @@ mod tests {
         let mut budget = RetryBudget::for_caller(10 * second);
         budget.reset();
         tokio::time::advance(hour).await;
-        assert_eq!(budget.begin_request(hour), 10 * second, "after a reply");
+        assert_eq!(
+            budget.begin_request(hour),
+            10 * second,
+            "a pause after a reply must not use up the budget"
+        );
         tokio::time::advance(hour).await;
-        let retry_at = budget.next_try(&fault()).expect("during a request");
+        let retry_at = budget
+            .next_try(&fault())
+            .expect("a pause during a request must not use up the budget");
         tokio::time::advance(retry_at + hour - Instant::now()).await;
-        assert!(budget.begin_request(hour) > 9 * second, "before a retry");
+        assert!(
+            budget.begin_request(hour) > 9 * second,
+            "a pause before a retry must not use up the budget"
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -283,7 +292,10 @@ mod tests {
         assert!(budget.next_try(&fault()).is_some());
         assert_eq!(budget.begin_request(second), MAX_TIME_AFTER_PAUSE);
         tokio::time::advance(60 * second).await;
-        assert!(budget.next_try(&fault()).is_none(), "only once");
+        assert!(
+            budget.next_try(&fault()).is_none(),
+            "only one extra request is allowed after the caller's limit"
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -297,7 +309,7 @@ mod tests {
                 return;
             }
         }
-        panic!("it never ends");
+        panic!("the budget should expire within 20 tries");
     }
 
     #[tokio::test(start_paused = true)]

@@ -82,9 +82,12 @@ mod tests {
             let left = resumed.elapsed();
             assert!(
                 left >= TIMEOUT / 2 - TIMER_TOLERANCE,
-                "{left:?} after {pause:?}"
+                "too little time was left after a pause of {pause:?}: {left:?}"
             );
-            assert!(left <= MAX_EXTENSION, "{left:?} after {pause:?}");
+            assert!(
+                left <= MAX_EXTENSION,
+                "too much time was left after a pause of {pause:?}: {left:?}"
+            );
         }
     }
 }

@@ -353,7 +353,10 @@ mod tests {
         let early = lease.token();
         early.cancel();
         let witness = lease.token();
-        assert!(!witness.is_cancelled(), "cancelling a child is local");
+        assert!(
+            !witness.is_cancelled(),
+            "cancelling one token must not cancel the lease's other tokens"
+        );
         lease.lose(LostReason::Removed);
         assert!(witness.is_cancelled());
         assert!(lease.token().is_cancelled());

@@ -58,9 +58,19 @@ fn p5_a_renewal_racing_the_deadline_never_revives_a_lost_lease() {
         let second = lease.is_lost();
         time.join().unwrap();
         let extended = renewal.join().unwrap();
-        assert!(second || !first, "P5: lost, and held again");
-        assert_eq!(lease.is_lost(), !extended, "L2");
-        assert!(!first || !extended, "L2: extended after a reader was told");
+        assert!(
+            second || !first,
+            "P5: a lease that was reported lost must stay lost"
+        );
+        assert_eq!(
+            lease.is_lost(),
+            !extended,
+            "L2: the lease must be lost exactly if the renewal failed"
+        );
+        assert!(
+            !first || !extended,
+            "L2: a lease must not be extended after it was reported lost"
+        );
     });
 }
 
@@ -102,11 +112,14 @@ fn p5_a_loss_is_final_despite_a_concurrent_renewal() {
         let renewal = in_thread(&lease, move |lease| lease.extend(later));
         let loss = in_thread(&lease, |lease| lease.lose(LostReason::Removed));
         let first = lease.is_lost();
-        assert!(lease.is_lost() || !first, "P5");
+        assert!(
+            lease.is_lost() || !first,
+            "P5: a lease that was reported lost must stay lost"
+        );
         renewal.join().unwrap();
         loss.join().unwrap();
         assert!(lease.is_lost());
-        assert!(token.is_cancelled(), "P4");
+        assert!(token.is_cancelled(), "P4: the loss must cancel the token");
         assert_eq!(name(lease.lost_reason()), "removed");
     });
 }
@@ -128,7 +141,7 @@ fn p5_a_loss_reason_never_changes_once_observed() {
         assert!(["stolen", "removed"].contains(&finally));
         assert!(
             observed == "held" || observed == finally,
-            "{observed}, then {finally}"
+            "the loss reason must not change from {observed} to {finally}"
         );
     });
 }

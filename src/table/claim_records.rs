@@ -187,15 +187,23 @@ mod tests {
         fn extend(&mut self, claim: &Arc<Claim>, life: Duration) {
             let now = self.clock.now();
             let renew = |held: &mut ClaimRecord| held.renewed(now + life, Requester::Watchdog, now);
-            self.held.change(claim, renew).expect("it is held");
+            self.held
+                .change(claim, renew)
+                .expect("a held claim should have a record");
             // A renewal never shortens a lease (P7).
-            let end = self.ends.get_mut(&claim.value).expect("it was granted");
+            let end = self
+                .ends
+                .get_mut(&claim.value)
+                .expect("a held claim should have an expected end");
             *end = (now + life).max(*end);
         }
 
         fn assert_consistent(&self) {
             for claim in &self.claims {
-                let held = self.held.get(claim).expect("it is found");
+                let held = self
+                    .held
+                    .get(claim)
+                    .expect("a held claim should have a record");
                 assert_eq!(held.next_wake(), self.ends[&claim.value]);
             }
             let ends = self.claims.iter().map(|claim| self.ends[&claim.value]);
@@ -221,7 +229,10 @@ mod tests {
                     }
                     6 => {
                         let claim = f.claims.swap_remove(any);
-                        let held = f.held.take(&claim).expect("it is held");
+                        let held = f
+                            .held
+                            .take(&claim)
+                            .expect("a held claim should have a record");
                         assert!(Arc::ptr_eq(&held.claim, &claim));
                         assert!(f.held.take(&claim).is_none());
                     }

@@ -367,9 +367,17 @@ mod tests {
         let now = START + EVERY;
         assert_eq!(plan.due(now), Some(LeaseRequest::Renew));
         plan.sent();
-        assert_eq!(plan.due(now), None, "K9");
+        assert_eq!(
+            plan.due(now),
+            None,
+            "K9: no second request may be due while one is in flight"
+        );
         plan.renewed(now + lease_time(TTL), Requester::Watchdog, now);
-        assert_eq!(plan.next_request_at(), now + EVERY, "no second first check");
+        assert_eq!(
+            plan.next_request_at(),
+            now + EVERY,
+            "the next request should be a renewal, not another first check"
+        );
     }
 
     #[test]
@@ -487,7 +495,11 @@ mod tests {
             let now = START + EVERY;
             plan.sent();
             plan.key_changed(now);
-            assert_eq!(plan.due(now), None, "K9");
+            assert_eq!(
+                plan.due(now),
+                None,
+                "K9: no second request may be due while one is in flight"
+            );
             reply(&mut plan, now);
             assert_eq!(plan.next_request_at(), now);
         }
@@ -500,7 +512,11 @@ mod tests {
         assert_eq!(plan.next_request_at(), now + FIRST_CHECK_AFTER);
         plan.sent();
         plan.renewed(now + lease_time(TTL), Requester::Holder, now);
-        assert_eq!(plan.next_request_at(), Moment::NEVER, "K9");
+        assert_eq!(
+            plan.next_request_at(),
+            Moment::NEVER,
+            "K9: no second request may be due while one is in flight"
+        );
     }
 
     #[test]
@@ -511,7 +527,10 @@ mod tests {
         plan.sent();
         assert_eq!(plan.failed(now), Duration::ZERO);
         let retry_at = plan.next_request_at();
-        assert!(now < retry_at && retry_at < soon, "{retry_at:?}");
+        assert!(
+            now < retry_at && retry_at < soon,
+            "the retry should be planned soon, but is at {retry_at:?}"
+        );
         assert_eq!(plan.due(before(retry_at, Duration::from_nanos(1))), None);
         assert_eq!(plan.due(retry_at), Some(LeaseRequest::Renew));
         plan.sent();
@@ -525,7 +544,10 @@ mod tests {
         plan.sent();
         plan.failed(now);
         let retry_at = plan.next_request_at();
-        assert!(now < retry_at && retry_at < START + EVERY, "{retry_at:?}");
+        assert!(
+            now < retry_at && retry_at < START + EVERY,
+            "the retry should be planned soon, but is at {retry_at:?}"
+        );
         assert_eq!(plan.due(retry_at), Some(LeaseRequest::Check));
     }
 

@@ -176,7 +176,11 @@ mod tests {
 
     fn emitted_on() -> Receiver<ThreadId> {
         let (sender, receiver) = channel();
-        emit(move || sender.send(current().id()).expect("the test waits"));
+        emit(move || {
+            sender
+                .send(current().id())
+                .expect("the test should still be waiting for the event")
+        });
         receiver
     }
 
@@ -188,7 +192,7 @@ mod tests {
 
     #[test]
     fn a_panicking_event_does_not_affect_later_events() {
-        emit(|| panic!("on purpose"));
+        emit(|| panic!("this event panics on purpose"));
         an_event_is_emitted_on_the_calling_thread();
     }
 
@@ -196,9 +200,14 @@ mod tests {
     fn forwarded_events_run_on_another_thread_without_blocking_the_sender() {
         let busy = || {
             forward();
-            emit(|| panic!("on purpose"));
+            emit(|| panic!("this event panics on purpose"));
             let (resume, stalled) = channel::<()>();
-            emit(move || assert!(stalled.recv().is_err(), "nothing was sent"));
+            emit(move || {
+                assert!(
+                    stalled.recv().is_err(),
+                    "the channel should be closed without a message"
+                )
+            });
             for _ in 0..2 * MAX_QUEUED {
                 emit(|| {});
             }
@@ -210,7 +219,9 @@ mod tests {
                 }
             }
         };
-        let (busy, emitted_on): (Thread, _) = thread::spawn(busy).join().expect("no panic");
+        let (busy, emitted_on): (Thread, _) = thread::spawn(busy)
+            .join()
+            .expect("the emitting thread should not panic");
         assert_ne!(busy.id(), emitted_on);
     }
 }

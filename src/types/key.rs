@@ -294,7 +294,10 @@ mod tests {
     fn a_slots_tag_is_the_smallest_number_that_hashes_to_it() {
         for number in 0..1000 {
             let first = SLOT_TAGS[slot(&number.to_string())];
-            assert!(first <= number, "{first} for {number}");
+            assert!(
+                first <= number,
+                "the tag {first} must not exceed {number}, which has the same slot"
+            );
             assert_eq!(slot(&first.to_string()), slot(&number.to_string()));
         }
     }
@@ -305,7 +308,7 @@ mod tests {
         // Measure CPU time, so that the result does not depend on how busy the machine is.
         let thread_time = || {
             let now = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
-            Duration::try_from(now).expect("a time since the thread began")
+            Duration::try_from(now).unwrap()
         };
         let time_of = |brace: &str| {
             let names: Vec<String> = (0..KEYS).map(|n| format!("key-{n}{brace}")).collect();
@@ -319,7 +322,10 @@ mod tests {
         time_of("}");
         let (plain, stray) = (best_of(""), best_of("}"));
         // Repeating the search for every key would be about a thousand times slower.
-        assert!(stray < plain * 100, "{stray:?} against {plain:?}");
+        assert!(
+            stray < plain * 100,
+            "keys with a stray brace should be cheap: {stray:?}, plain keys {plain:?}"
+        );
     }
 
     #[test]

@@ -119,7 +119,10 @@ mod tests {
         let problem = |count, limit| Kind::Permits { count, limit }.problem();
         assert_eq!(problem(8, 8), None);
         for (count, limit) in [(0, 1), (9, 8), (1, 0), (1, 1 << 40)] {
-            assert!(problem(count, limit).is_some(), "{count} of {limit}");
+            assert!(
+                problem(count, limit).is_some(),
+                "a request for {count} of {limit} permits must be rejected"
+            );
         }
     }
 }

@@ -284,7 +284,10 @@ mod tests {
     #[test]
     fn a_label_that_would_garble_the_value_is_refused() {
         for label in ["", "a\nb", &"x".repeat(257)] {
-            assert!(Owner::new(label.to_owned()).check().is_err(), "{label:?}");
+            assert!(
+                Owner::new(label.to_owned()).check().is_err(),
+                "the label {label:?} should be refused"
+            );
         }
     }
 }

@@ -49,7 +49,10 @@ mod tests {
         for expected in [1, 2, 4, 8, 8, 8] {
             let wait = backoff.next();
             let middle = Duration::from_millis(expected);
-            assert!(wait >= middle / 2 && wait <= middle * 3 / 2, "{wait:?}");
+            assert!(
+                wait >= middle / 2 && wait <= middle * 3 / 2,
+                "the delay {wait:?} should be within 50% of {middle:?}"
+            );
         }
     }
 }

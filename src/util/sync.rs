@@ -30,7 +30,9 @@ mod modelled {
         }
 
         pub(crate) fn lock(&self) -> MutexGuard<'_, T> {
-            self.0.lock().expect("no thread of a model panics")
+            self.0
+                .lock()
+                .expect("no thread of a loom model should panic while holding the mutex")
         }
     }
 }

@@ -9,7 +9,10 @@ async fn closing_fails_a_pending_acquire() {
     let (end, ()) = tokio::join!(waiting, close);
     assert!(matches!(end, Err(Error::Closed { .. })), "{end:?}");
     f.store.always(None);
-    assert!(f.is_free().await, "P10");
+    assert!(
+        f.is_free().await,
+        "P10: the failed acquire must not leave a key behind"
+    );
     let late = f.acquire(Wait::TryOnce).await;
     assert!(matches!(late, Err(Error::Closed { .. })), "{late:?}");
 }
@@ -65,7 +68,11 @@ async fn p10_a_grant_that_arrives_after_the_watchdog_has_stopped_is_released() {
 #[tokio::test]
 async fn a_local_waiter_fails_with_closed_if_the_watchdog_stops() {
     let f = Fixture::new();
-    let lock = f.acquire(Wait::TryOnce).await.unwrap().expect("a lock");
+    let lock = f
+        .acquire(Wait::TryOnce)
+        .await
+        .unwrap()
+        .expect("the acquire should get the lock");
     let waiting = f.acquire(Wait::Unbounded);
     let (end, ()) = tokio::join!(waiting, stop_watchdog(&f));
     assert!(matches!(end, Err(Error::Closed { .. })), "{end:?}");
@@ -79,13 +86,20 @@ async fn p10_the_watchdog_releases_a_grant_if_the_acquire_is_dropped_after_the_c
     let f = Fixture::new();
     let turn = wait_for_turn(&f.core, &f.key, &f.options, Wait::TryOnce, None).await;
     let Ok(TurnOutcome::Contend(local, since)) = turn else {
-        panic!("somebody is there");
+        panic!("the only user of the key should get the turn to contend");
     };
     let mut contender = Contender::new(local, since, Wait::TryOnce);
-    let won = contender.attempt().await.unwrap().expect("it is free");
+    let won = contender
+        .attempt()
+        .await
+        .unwrap()
+        .expect("the attempt should get the free lock");
     f.core.close();
     f.store.always(Some(InjectedFault::YieldOnce));
     let end = poll_times(contender.hold(won), 1).await;
-    assert!(end.is_none(), "it waits for the release");
+    assert!(
+        end.is_none(),
+        "the acquire should still be waiting for its release"
+    );
     assert!(f.is_free().await);
 }

@@ -43,7 +43,10 @@ async fn p10_an_acquire_dropped_at_any_await_point_leaves_nothing() {
             .unwrap();
         f.assert_nothing_left(&format!("after {times} polls")).await;
         if done {
-            assert!(times > 5, "{times}");
+            assert!(
+                times > 5,
+                "the acquire should need more than 5 polls, but needed {times}"
+            );
             break;
         }
     }
@@ -59,7 +62,11 @@ async fn p10_a_request_in_doubt_is_undone_even_if_its_retry_gets_a_reply() {
     let limit = Instant::now() + 2 * TIMEOUT;
     assert!(f.acquire(Wait::Until(limit)).await.unwrap().is_none());
     f.settled().await;
-    assert_eq!(f.store.in_doubt(), 0, "nobody undoes the first request");
+    assert_eq!(
+        f.store.in_doubt(),
+        0,
+        "the first request, which got no reply, must be undone"
+    );
     drop(lock);
 }
 
@@ -67,9 +74,17 @@ async fn p10_a_request_in_doubt_is_undone_even_if_its_retry_gets_a_reply() {
 async fn p10_a_request_in_doubt_is_undone_even_if_the_lease_is_lost() {
     let f = Fixture::new();
     f.store.next([InjectedFault::Hang]);
-    let lock = f.acquire(Wait::TryOnce).await.unwrap().expect("a lock");
+    let lock = f
+        .acquire(Wait::TryOnce)
+        .await
+        .unwrap()
+        .expect("the acquire should get the lock");
     lock.lease().lose(LostReason::Removed);
     drop(lock);
     f.settled().await;
-    assert_eq!(f.store.in_doubt(), 0, "nobody undoes the first request");
+    assert_eq!(
+        f.store.in_doubt(),
+        0,
+        "the first request, which got no reply, must be undone"
+    );
 }

@@ -95,11 +95,15 @@ impl Fixture {
     }
 
     async fn assert_nothing_left(&self, what: &str) {
-        assert!(self.is_free().await, "P10: {what}");
-        assert_eq!(self.store.in_doubt(), 0, "{what}");
+        assert!(self.is_free().await, "P10: no key may be left {what}");
+        assert_eq!(
+            self.store.in_doubt(),
+            0,
+            "no request may remain in doubt {what}"
+        );
         self.store.always(None);
         let next = self.acquire(Wait::TryOnce).await.unwrap();
-        assert!(next.is_some(), "the key is blocked: {what}");
+        assert!(next.is_some(), "a new acquire should get the lock {what}");
     }
 }
 
@@ -124,7 +128,11 @@ async fn poll_times<F: Future>(future: F, times: usize) -> Option<F::Output> {
 #[tokio::test(start_paused = true)]
 async fn a_release_succeeds_on_retry_if_its_reply_was_lost() {
     let f = Fixture::new();
-    let lock = f.acquire(Wait::TryOnce).await.unwrap().expect("a lock");
+    let lock = f
+        .acquire(Wait::TryOnce)
+        .await
+        .unwrap()
+        .expect("the acquire should get the lock");
     f.store.next([InjectedFault::LoseReply]);
     lock.release().await.unwrap();
     assert_eq!(f.store.releases(), 2);
@@ -134,7 +142,11 @@ async fn a_release_succeeds_on_retry_if_its_reply_was_lost() {
 #[tokio::test(start_paused = true)]
 async fn p9_a_background_release_is_retried_after_a_temporary_refusal() {
     let f = Fixture::new();
-    let lock = f.acquire(Wait::TryOnce).await.unwrap().expect("a lock");
+    let lock = f
+        .acquire(Wait::TryOnce)
+        .await
+        .unwrap()
+        .expect("the acquire should get the lock");
     f.store.next([InjectedFault::Refuse, InjectedFault::Refuse]);
     drop(lock);
     assert!(f.is_free().await);
@@ -148,15 +160,21 @@ async fn a_key_is_removed_from_the_table_after_its_last_release() {
         let (released, ()) = tokio::join!(
             async {
                 let lock = f.acquire(Wait::Unbounded).await.unwrap();
-                lock.expect("a lock").release().await
+                lock.expect("the acquire should get the lock")
+                    .release()
+                    .await
             },
             async {
                 let lock = f.acquire(Wait::Unbounded).await.unwrap();
-                drop(lock.expect("a lock"));
+                drop(lock.expect("the acquire should get the lock"));
             },
         );
         released.unwrap();
         f.settled().await;
-        assert_eq!(f.core.table.len(), 0, "K1");
+        assert_eq!(
+            f.core.table.len(),
+            0,
+            "K1: an unused key must be removed from the table"
+        );
     }
 }

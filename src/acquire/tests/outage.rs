@@ -8,7 +8,11 @@ async fn p13_faults_are_retried() {
         InjectedFault::Hang,
         InjectedFault::LoseReply,
     ]);
-    let lock = f.acquire(Wait::TryOnce).await.unwrap().expect("a lock");
+    let lock = f
+        .acquire(Wait::TryOnce)
+        .await
+        .unwrap()
+        .expect("the acquire should get the lock");
     assert_eq!(f.store.acquires(), 4);
     assert!(!lock.lease().is_lost());
 }
@@ -25,7 +29,7 @@ async fn p13_a_dead_store_is_unavailable_after_the_outage_limit() {
             let took = began.elapsed();
             assert!(
                 took >= OUTAGE_LIMIT && took < OUTAGE_LIMIT + TIMEOUT,
-                "{took:?}"
+                "the call should fail at the outage limit, but took {took:?}"
             );
             f.store.always(None);
             f.assert_nothing_left("after giving up").await;
@@ -47,7 +51,7 @@ async fn p13_local_waiters_fail_after_their_own_outage_limit_if_the_store_is_dea
             let soon = OUTAGE_LIMIT + 2 * TIMEOUT;
             assert!(
                 took >= OUTAGE_LIMIT && took < soon,
-                "{took:?} after {late:?}"
+                "a waiter that began {late:?} late should fail at its limit, took {took:?}"
             );
         };
         let none = Duration::ZERO;
@@ -122,7 +126,11 @@ async fn a_limited_wait_for_a_dead_store_ends_in_time() {
 async fn the_outage_limit_counts_from_the_last_reply() {
     let f = Fixture::new();
     let other = f.other_process();
-    let lock = other.acquire(Wait::TryOnce).await.unwrap().expect("a lock");
+    let lock = other
+        .acquire(Wait::TryOnce)
+        .await
+        .unwrap()
+        .expect("the acquire should get the lock");
     let waiting = f.acquire(Wait::Unbounded);
     let trouble = async {
         tokio::time::sleep(10 * OUTAGE_LIMIT).await;
@@ -165,7 +173,10 @@ async fn p13_an_outage_is_no_longer_reported_after_it_ends() {
     }
     f.store.always(None);
     let soon = tokio::time::timeout(TIMEOUT, &mut second).await;
-    assert!(soon.is_err(), "somebody else has the lock");
+    assert!(
+        soon.is_err(),
+        "the acquire should keep waiting while another process holds the lock"
+    );
     let end = f.acquire(Wait::TryOnce).await;
     assert!(matches!(end, Ok(None)), "{end:?}");
     drop(lock);
@@ -174,7 +185,11 @@ async fn p13_an_outage_is_no_longer_reported_after_it_ends() {
 #[tokio::test(start_paused = true)]
 async fn p13_a_task_pause_during_a_transfer_does_not_count_towards_the_outage_limit() {
     let f = Fixture::new();
-    let lock = f.acquire(Wait::TryOnce).await.unwrap().expect("a lock");
+    let lock = f
+        .acquire(Wait::TryOnce)
+        .await
+        .unwrap()
+        .expect("the acquire should get the lock");
     f.store.always(Some(InjectedFault::Fail));
     let mut transfer = pin!(lock.transfer());
     assert!(poll_times(&mut transfer, 1).await.is_none());
@@ -185,6 +200,6 @@ async fn p13_a_task_pause_during_a_transfer_does_not_count_towards_the_outage_li
     let took = resumed.elapsed();
     assert!(
         took > OUTAGE_LIMIT - TIMEOUT && took <= OUTAGE_LIMIT,
-        "{took:?}"
+        "the call should fail at the outage limit, but took {took:?}"
     );
 }

@@ -16,7 +16,7 @@ fn servers(url: &str) -> String {
         }
         Ok(Some(ServerUrls::Cluster(urls))) => ("cluster", urls),
         Ok(Some(ServerUrls::Quorum(urls))) => ("quorum", urls),
-        Ok(None) => panic!("{url} is not taken for a deployment"),
+        Ok(None) => panic!("{url} should be recognized as a deployment URL"),
         Err(error) => panic!("{url}: {error}"),
     };
     let short = |url: &String| {
@@ -98,7 +98,10 @@ redis+sentinel://a/m?sentinel_password=p@q => @ as %40
 
 fn rows(table: &str) -> impl Iterator<Item = (&str, &str)> {
     let lines = table.trim().lines();
-    lines.map(|line| line.split_once(" => ").expect("two columns"))
+    lines.map(|line| {
+        line.split_once(" => ")
+            .expect("each row should have two columns")
+    })
 }
 
 #[test]
@@ -170,7 +173,7 @@ fn loggable_text(url: &str) -> String {
     let urls = match parse(url) {
         Ok(Some(ServerUrls::Sentinel { sentinels, master })) => [sentinels, vec![master]].concat(),
         Ok(Some(ServerUrls::Cluster(urls) | ServerUrls::Quorum(urls))) => urls,
-        Ok(None) => panic!("{url} is not taken for a deployment"),
+        Ok(None) => panic!("{url} should be recognized as a deployment URL"),
         Err(error) => return format!("{error} {error:?}"),
     };
     let infos = urls.into_iter().flat_map(String::into_connection_info);

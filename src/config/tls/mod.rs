@@ -71,7 +71,10 @@ mod tests {
             rustls::Error::AlertReceived(AlertDescription::UnknownCA),
             rustls::Error::AlertReceived(AlertDescription::CertificateRequired),
         ] {
-            assert!(is_refusal(&error(refusal.clone())), "{refusal}");
+            assert!(
+                is_refusal(&error(refusal.clone())),
+                "should be permanent: {refusal}"
+            );
         }
     }
 
@@ -85,7 +88,10 @@ mod tests {
             rustls::Error::PeerMisbehaved(PeerMisbehaved::TooMuchEarlyDataReceived),
             rustls::Error::DecryptError,
         ] {
-            assert!(!is_refusal(&error(fault.clone())), "{fault}");
+            assert!(
+                !is_refusal(&error(fault.clone())),
+                "must not be permanent: {fault}"
+            );
         }
         let reset = io::Error::from(io::ErrorKind::ConnectionReset);
         assert!(!is_refusal(&reset.into()));

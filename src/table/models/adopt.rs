@@ -11,17 +11,20 @@ fn l4_a_refused_check_racing_with_a_transfer_is_not_a_loss() {
         let (mut holder, waiter) = (f.hold(), f.behind());
         f.clock.advance(Duration::from_millis(50));
         let Some(Due::Request(request)) = f.due().pop() else {
-            panic!("a check is due");
+            panic!("the lease's first check should be due");
         };
         let removed = holder.remove_lease();
         let watchdog = spawn(&f, move |f| {
             // Redis has given the lock to the other value by now.
             let lost = f.table.refused(&request.held, Requester::Watchdog);
-            assert!(lost.is_none(), "K7");
+            assert!(
+                lost.is_none(),
+                "K7: a check refused during a transfer must not count as a loss"
+            );
         });
         let lease = Arc::clone(&holder.lease);
         holder.finish_transfer(removed);
-        take_turn(waiter).expect("K3");
+        take_turn(waiter).expect("K3: the remaining waiter must get its turn");
         watchdog.join().unwrap();
         assert_eq!(lease.lost_reason(), None);
         f.assert_nothing_left();
@@ -35,8 +38,10 @@ fn p11_an_adopter_racing_with_the_end_of_a_turn_blocks_no_waiter() {
         let f = Fixture::new();
         let (turn, waiter) = (f.first(), f.behind());
         let contender = thread::spawn(move || drop(turn));
-        let adopter = spawn(&f, |f| drop(f.adopter().expect("nobody closed")));
-        take_turn(waiter).expect("K3");
+        let adopter = spawn(&f, |f| {
+            drop(f.adopter().expect("an open table should admit the adopter"))
+        });
+        take_turn(waiter).expect("K3: the remaining waiter must get its turn");
         contender.join().unwrap();
         adopter.join().unwrap();
         f.assert_nothing_left();

@@ -11,7 +11,10 @@ fn closing_rejects_a_waiter_while_another_user_keeps_the_turn() {
         let closer = spawn(&f, Fixture::close);
         assert!(take_turn(waiter).is_none());
         closer.join().unwrap();
-        assert!(!turn.on_poll(), "K11");
+        assert!(
+            !turn.on_poll(),
+            "K11: the contender must see that the table is closed"
+        );
         drop(turn);
         f.assert_nothing_left();
     });
@@ -28,7 +31,10 @@ fn closing_as_a_turn_ends_strands_no_waiter_and_rejects_new_users() {
         take_turn(waiter);
         closer.join().unwrap();
         contender.join().unwrap();
-        assert!(f.arrive().is_none(), "K11");
+        assert!(
+            f.arrive().is_none(),
+            "K11: a closed table must reject new users"
+        );
         f.assert_nothing_left();
     });
 }
@@ -45,7 +51,10 @@ fn closing_rejects_users_that_arrive_or_contend_concurrently() {
         let called = block_on(waiter.called()).is_some();
         closer.join().unwrap();
         newcomer.join().unwrap();
-        assert!(!called || !waiter.on_poll(), "K11: it goes on in vain");
+        assert!(
+            !called || !waiter.on_poll(),
+            "K11: a waiter that was called must see that the table is closed"
+        );
         drop(waiter);
         f.assert_nothing_left();
     });

@@ -23,7 +23,9 @@ impl Fixture {
     fn arrive(&self) -> Option<User> {
         match self.enter(true) {
             Arrival::Turn(waiter) | Arrival::Behind(waiter) => Some(self.user(waiter)),
-            Arrival::Taken(_) => panic!("it waits"),
+            Arrival::Taken(_) => {
+                panic!("a user that is willing to wait must not be told that the lock is taken")
+            }
             Arrival::Closed => None,
         }
     }
@@ -48,9 +50,10 @@ impl Fixture {
         match self.enter(true) {
             Arrival::Turn(waiter) => drop(self.user(waiter)),
             Arrival::Behind(waiter) => {
-                take_turn(self.user(waiter)).expect("nobody closed");
+                take_turn(self.user(waiter))
+                    .expect("the waiter should be called, because the table is open");
             }
-            other => panic!("nobody closed: {other:?}"),
+            other => panic!("an open table should admit the user, got {other:?}"),
         }
     }
 }
@@ -75,7 +78,8 @@ fn take_turn(mut user: User) -> Option<()> {
 
 /// Waits for a lease.
 fn take_lease(mut user: User) -> Holder {
-    let call = block_on(user.called()).expect("nobody closed");
+    let call =
+        block_on(user.called()).expect("the waiter should be called, because the table is open");
     user.take(call)
 }
 
@@ -94,7 +98,7 @@ fn p11_a_turn_given_to_a_waiter_that_leaves_goes_to_the_next() {
         let (turn, leaver, stayer) = (f.first(), f.behind(), f.behind());
         let contender = thread::spawn(move || drop(turn));
         let leaving = thread::spawn(move || drop(leaver));
-        take_turn(stayer).expect("K3");
+        take_turn(stayer).expect("K3: the remaining waiter must get its turn");
         contender.join().unwrap();
         leaving.join().unwrap();
         f.assert_nothing_left();
@@ -108,7 +112,7 @@ fn p11_a_lease_handed_to_a_waiter_that_leaves_goes_to_the_next() {
         let (holder, leaver, stayer) = (f.hold(), f.behind(), f.behind());
         let holding = thread::spawn(move || drop(holder));
         let leaving = thread::spawn(move || drop(leaver));
-        take_turn(stayer).expect("K3");
+        take_turn(stayer).expect("K3: the remaining waiter must get its turn");
         holding.join().unwrap();
         leaving.join().unwrap();
         f.assert_nothing_left();
@@ -182,12 +186,14 @@ fn hold_in_turn(f: &Fixture) {
         Arrival::Turn(waiter) => drop(f.user(waiter).win()),
         Arrival::Behind(waiter) => {
             let mut user = f.user(waiter);
-            match block_on(user.called()).expect("nobody closed") {
+            match block_on(user.called())
+                .expect("the waiter should be called, because the table is open")
+            {
                 call @ NextStep::Hold(..) => drop(user.take(call)),
                 _ => drop(user.win()),
             }
         }
-        other => panic!("nobody closed: {other:?}"),
+        other => panic!("an open table should admit the user, got {other:?}"),
     }
 }
 
@@ -204,9 +210,13 @@ fn p1_a_turn_that_is_ended_twice_is_given_once() {
         // The waiters are called one at a time, because ending the turn a second time has no
         // effect.
         for mut waiter in [next, other] {
-            let call = block_on(waiter.called()).expect("nobody closed");
+            let call = block_on(waiter.called())
+                .expect("the waiter should be called, because the table is open");
             assert!(matches!(call, NextStep::Contend { .. }));
-            assert!(!f.is_free(), "K2");
+            assert!(
+                !f.is_free(),
+                "K2: the key must be taken while the called waiter has the turn"
+            );
             drop(waiter);
         }
         for ender in enders {
@@ -231,7 +241,7 @@ fn p11_the_turn_passes_on_once_if_a_loss_races_with_a_release() {
             }
         });
         let holding = thread::spawn(move || drop(holder));
-        take_turn(next).expect("nobody closed");
+        take_turn(next).expect("the waiter should be called, because the table is open");
         watchdog.join().unwrap();
         holding.join().unwrap();
         f.assert_nothing_left();
@@ -245,8 +255,8 @@ fn a_try_lock_never_overtakes_a_waiter() {
         let f = Fixture::new();
         let (turn, waiter) = (f.first(), f.behind());
         let contender = thread::spawn(move || drop(turn));
-        assert!(!f.is_free(), "somebody waits");
-        take_turn(waiter).expect("nobody closed");
+        assert!(!f.is_free(), "a try_lock must not overtake the waiter");
+        take_turn(waiter).expect("the waiter should be called, because the table is open");
         contender.join().unwrap();
         f.assert_nothing_left();
     });
@@ -274,18 +284,23 @@ fn p11_a_try_lock_behind_a_release_is_called() {
         let f = Fixture::new();
         let holder = f.hold();
         let ReleaseStep::Release(removed) = holder.release() else {
-            panic!("K4: nobody waits");
+            panic!("K4: a lease with no local waiter must be released in Redis");
         };
         let release = spawn(&f, move |f| {
-            let holder = removed.holder.expect("it held");
+            let holder = removed
+                .holder
+                .expect("the removed lease should have a holder");
             f.table.end_turn(&holder);
         });
         match f.enter(false) {
             Arrival::Turn(waiter) => drop(f.user(waiter)),
             Arrival::Behind(waiter) => {
-                take_turn(f.user(waiter)).expect("nobody closed");
+                take_turn(f.user(waiter))
+                    .expect("the waiter should be called, because the table is open");
             }
-            other => panic!("nobody else is there: {other:?}"),
+            other => {
+                panic!("the try_lock should get the turn or wait for the release, got {other:?}")
+            }
         }
         release.join().unwrap();
         f.assert_nothing_left();

@@ -15,7 +15,7 @@ fn p11_a_turn_for_permits_passes_on_even_if_the_next_waiter_leaves() {
         let (contender, leaver, stayer) = (f.first(), f.behind(), f.behind());
         let contending = thread::spawn(move || drop(contender));
         let leaving = thread::spawn(move || drop(leaver));
-        take_turn(stayer).expect("K3");
+        take_turn(stayer).expect("K3: the remaining waiter must get its turn");
         contending.join().unwrap();
         leaving.join().unwrap();
         f.assert_nothing_left();
@@ -28,7 +28,9 @@ fn p11_a_grant_calls_the_next_waiter_and_a_newcomer_is_not_forgotten() {
         let f = permits_fixture(1);
         let (contender, waiter) = (f.first(), f.behind());
         let granted = thread::spawn(move || drop(contender.win()));
-        let waiting = thread::spawn(move || take_turn(waiter).expect("K3"));
+        let waiting = thread::spawn(move || {
+            take_turn(waiter).expect("K3: the remaining waiter must get its turn")
+        });
         f.enter_and_leave();
         granted.join().unwrap();
         waiting.join().unwrap();
@@ -44,7 +46,7 @@ fn p11_two_turns_ending_concurrently_call_two_waiters() {
         let waiters = [f.behind(), f.behind()];
         let threads = contenders.map(|contender| thread::spawn(move || drop(contender)));
         for waiter in waiters {
-            take_turn(waiter).expect("K3");
+            take_turn(waiter).expect("K3: the remaining waiter must get its turn");
         }
         for contending in threads {
             contending.join().unwrap();

@@ -14,7 +14,7 @@ fn p9_a_reply_racing_with_a_handover_applies_to_the_new_lease() {
         let (holder, successor) = (f.hold(), f.behind());
         f.clock.advance(Duration::from_millis(50));
         let Some(Due::Request(request)) = f.due().pop() else {
-            panic!("a check is due");
+            panic!("the lease's first check should be due");
         };
         let watchdog = spawn(&f, move |f| {
             f.table.checked(&request.held, None);
@@ -23,7 +23,10 @@ fn p9_a_reply_racing_with_a_handover_applies_to_the_new_lease() {
         let successor = take_lease(successor);
         watchdog.join().unwrap();
         // The check found that the key expires too early.
-        assert!(matches!(f.due()[..], [Due::Request(_)]), "K9");
+        assert!(
+            matches!(f.due()[..], [Due::Request(_)]),
+            "K9: the check's reply must make a request due for the new lease"
+        );
         drop(successor);
         f.assert_nothing_left();
     });
@@ -44,7 +47,10 @@ fn p10_a_grant_that_arrives_as_its_waiter_leaves_is_passed_on() {
         pusher.join().unwrap();
         let is_orphaned = !f.table.take_orphaned_grants().is_empty();
         // If the waiter got the grant, its own `leave` passes the lock on in Redis.
-        assert!(is_orphaned != (woken.count() > 0), "P10");
+        assert!(
+            is_orphaned != (woken.count() > 0),
+            "P10: exactly one of the waiter and the watchdog must get the grant"
+        );
     });
 }
 

@@ -11,7 +11,7 @@ fn p11_a_turn_reclaimed_as_its_waiter_is_polled_is_given_once() {
         drop(turn);
         let reclaimer = spawn(&f, move |f| f.reclaim(&state));
         // If the waiter lost its turn, it queues again.
-        take_turn(late).expect("nobody closed");
+        take_turn(late).expect("the waiter should be called, because the table is open");
         reclaimer.join().unwrap();
         f.assert_nothing_left();
     });
@@ -26,7 +26,7 @@ fn p1_a_lease_reclaimed_as_its_waiter_is_polled_has_one_holder() {
         drop(holder);
         let reclaimer = spawn(&f, move |f| f.reclaim(&state));
         // If the waiter lost its turn, it queues again.
-        take_turn(late).expect("nobody closed");
+        take_turn(late).expect("the waiter should be called, because the table is open");
         reclaimer.join().unwrap();
         f.assert_nothing_left();
     });
@@ -56,7 +56,7 @@ fn p11_a_turn_reclaimed_as_its_contender_leaves_passes_on_once() {
         let state = Arc::clone(&turn.state);
         let reclaimer = spawn(&f, move |f| f.reclaim(&state));
         drop(turn);
-        take_turn(next).expect("nobody closed");
+        take_turn(next).expect("the waiter should be called, because the table is open");
         reclaimer.join().unwrap();
         f.assert_nothing_left();
     });
@@ -71,7 +71,7 @@ fn p11_a_lease_granted_as_its_turn_is_reclaimed_is_released_once() {
         let state = Arc::clone(&turn.state);
         let reclaimer = spawn(&f, move |f| f.reclaim(&state));
         drop(turn.win());
-        take_turn(next).expect("nobody closed");
+        take_turn(next).expect("the waiter should be called, because the table is open");
         reclaimer.join().unwrap();
         f.assert_nothing_left();
     });

@@ -30,7 +30,10 @@ fn a_transferred_lease_is_not_handed_to_a_local_waiter() {
     let f = Fixture::new();
     let (mut holder, mut next) = (f.hold(), f.behind());
     let removed = holder.remove_lease();
-    assert!(next.poll().is_pending(), "K2: it may yet be released");
+    assert!(
+        next.poll().is_pending(),
+        "K2: the waiter must not be called before the transfer ends"
+    );
     assert!(!removed.is_lost && !removed.is_downgraded);
     holder.finish_transfer(removed);
     // The next waiter will find the lock taken in Redis.
@@ -53,7 +56,10 @@ fn l4_a_renewal_refused_during_a_transfer_is_not_a_loss() {
     assert!(lost.is_none());
     assert_eq!(holder.lease.lost_reason(), None);
     f.clock.advance(f.options().ttl);
-    assert!(f.due().is_empty(), "nobody watches its end");
+    assert!(
+        f.due().is_empty(),
+        "nothing may be due for a lease that is being transferred"
+    );
     holder.finish_transfer(removed);
     f.assert_nothing_left();
 }
@@ -74,7 +80,10 @@ fn a_downgraded_writer_is_transferred_as_a_reader() {
 fn an_adopter_skips_the_local_queue_without_taking_the_turn() {
     let f = Fixture::new();
     let (turn, mut next) = (f.first(), f.behind());
-    let holder = f.adopter().expect("it is open").win();
+    let holder = f
+        .adopter()
+        .expect("an open table should admit the adopter")
+        .win();
     f.assert_consistent();
     assert!(Arc::ptr_eq(
         &f.table.turn_holder(&holder.state),
@@ -82,7 +91,10 @@ fn an_adopter_skips_the_local_queue_without_taking_the_turn() {
     ));
     // The adopter's lock is released in Redis, where the user with the turn may be waiting for it.
     assert!(matches!(holder.release(), ReleaseStep::Release(_)));
-    assert!(next.poll().is_pending(), "K2");
+    assert!(
+        next.poll().is_pending(),
+        "K2: the adopter's release must not end another user's turn"
+    );
     drop(turn);
     assert!(next.is_called_to_contend());
 }
@@ -90,7 +102,10 @@ fn an_adopter_skips_the_local_queue_without_taking_the_turn() {
 #[test]
 fn an_adopter_of_an_unused_key_gets_the_turn_and_can_hand_over() {
     let f = Fixture::new();
-    let (adopter, mut successor) = (f.adopter().expect("it is open"), f.behind());
+    let (adopter, mut successor) = (
+        f.adopter().expect("an open table should admit the adopter"),
+        f.behind(),
+    );
     let holder = adopter.win();
     drop(holder);
     drop(successor.expect_handover());
@@ -100,12 +115,18 @@ fn an_adopter_of_an_unused_key_gets_the_turn_and_can_hand_over() {
 #[test]
 fn a_failed_adopter_passes_the_turn_to_the_next_waiter() {
     let f = Fixture::new();
-    let (adopter, mut next) = (f.adopter().expect("it is open"), f.behind());
+    let (adopter, mut next) = (
+        f.adopter().expect("an open table should admit the adopter"),
+        f.behind(),
+    );
     drop(adopter);
     assert!(next.is_called_to_contend());
     drop(next);
     f.table.close();
-    assert!(f.adopter().is_none(), "K11");
+    assert!(
+        f.adopter().is_none(),
+        "K11: a closed table must reject an adopter"
+    );
     f.assert_nothing_left();
 }
 
@@ -115,6 +136,9 @@ fn a_lock_with_a_minimum_hold_is_not_handed_over() {
     let (holder, mut next) = (f.hold(), f.behind());
     holder.claim.set_min_hold(f.clock.now() + SECOND);
     assert!(matches!(holder.release(), ReleaseStep::Release(_)));
-    assert!(next.poll().is_pending(), "K2: not before it is released");
+    assert!(
+        next.poll().is_pending(),
+        "K2: the waiter must not be called before the release has finished"
+    );
     drop(next);
 }

@@ -36,7 +36,7 @@ fn p4_a_lease_is_checked_when_it_is_50_ms_old() {
     assert_eq!(are_renewals(&f.due()), [false]);
     holder.checked(Some(holder.lease.deadline()));
     f.clock.advance(Duration::from_millis(200));
-    assert!(f.due().is_empty(), "one check");
+    assert!(f.due().is_empty(), "the lease must only be checked once");
 }
 
 #[test]
@@ -77,7 +77,7 @@ fn p4_a_change_reported_while_two_renewals_are_in_flight_is_checked() {
     assert_eq!(
         are_renewals(&f.due()),
         [false],
-        "neither answer may be newer"
+        "a check must be due, because both replies may predate the change"
     );
 }
 
@@ -85,15 +85,24 @@ fn p4_a_change_reported_while_two_renewals_are_in_flight_is_checked() {
 fn a_change_is_checked_without_delaying_the_renewal() {
     let f = fixture(true);
     let holder = f.hold_after_first_check();
-    assert!(f.table.schedule.was_woken(), "it slept without end");
+    assert!(
+        f.table.schedule.was_woken(),
+        "the first lease should wake the idle watchdog"
+    );
     let renewal_at = f.table.plan_next_wake();
     for _ in 0..10 {
         f.clock.advance(EVERY / 20);
         assert!(!f.table.schedule.was_woken());
         changed(&f);
-        assert!(f.table.schedule.was_woken(), "the watchdog is woken");
+        assert!(
+            f.table.schedule.was_woken(),
+            "a change of the key should wake the watchdog"
+        );
         assert_eq!(are_renewals(&f.due()), [false]);
-        assert!(f.due().is_empty(), "K9: one at a time");
+        assert!(
+            f.due().is_empty(),
+            "K9: no second request may be due while one is in flight"
+        );
         holder.checked(Some(holder.lease.deadline()));
         assert_eq!(f.table.plan_next_wake(), renewal_at);
     }
@@ -164,12 +173,18 @@ fn p4_a_reply_that_the_key_is_gone_loses_the_lease_once() {
     let f = fixture(true);
     let holder = f.hold();
     let lost = f.table.refused(&holder, Requester::Watchdog);
-    let held = lost.expect("a lease that is lost");
+    let held = lost.expect("a refused request should lose the held lease");
     assert!(Arc::ptr_eq(&held.lease, &holder.lease));
     let again = f.table.refused(&holder, Requester::Watchdog);
-    assert!(again.is_none(), "K7");
+    assert!(
+        again.is_none(),
+        "K7: a second refusal must not report the loss again"
+    );
     f.clock.advance(2 * TTL);
-    assert!(f.due().is_empty(), "P5");
+    assert!(
+        f.due().is_empty(),
+        "P5: a lost lease must not be renewed or checked"
+    );
     f.table.end_turn(&held.holder);
 }
 
@@ -205,5 +220,8 @@ fn p4_a_change_reported_during_a_failed_request_is_checked_immediately() {
     holder.unanswered();
     assert_eq!(are_renewals(&f.due()), [false]);
     holder.unanswered();
-    assert!(f.due().is_empty(), "one check");
+    assert!(
+        f.due().is_empty(),
+        "one change must cause only one immediate check"
+    );
 }

@@ -8,7 +8,10 @@ fn closing_rejects_waiters_and_new_users() {
     let (turn, mut waiter) = (f.first(), f.behind());
     f.table.close();
     assert!(matches!(waiter.poll(), Poll::Ready(None)));
-    assert!(!turn.on_poll(), "it contends in vain");
+    assert!(
+        !turn.on_poll(),
+        "K11: the contender must see that the table is closed"
+    );
     assert!(matches!(f.enter(true), Arrival::Closed));
     assert!(matches!(f.enter(false), Arrival::Closed));
     drop((turn, waiter));
@@ -44,7 +47,7 @@ fn closing_rejects_a_contender_whose_turn_was_reclaimed() {
     assert_eq!(
         queued,
         ["v", "u"],
-        "they may not be polled in time to leave"
+        "closing must return the queued claims of both contenders"
     );
 }
 
@@ -57,7 +60,7 @@ fn closing_removes_held_leases() {
     f.assert_nothing_left();
     assert!(f.due().is_empty());
     let ReleaseStep::EndTurn(removed) = holder.release() else {
-        panic!("it is released with the locker");
+        panic!("the holder should only end its turn, because closing releases the lock");
     };
     assert!(removed.holder.is_none());
     drop(other);
@@ -75,7 +78,10 @@ fn closing_removes_a_lease_with_a_pending_keep_request() {
     assert_eq!(closing.held.len(), 1);
     let deadline = held.claim.deadline(f.clock.now());
     let kept = f.table.kept(&held, Fences::floor(2), deadline);
-    assert!(matches!(kept, ReleaseStep::Release(_)), "nobody gets it");
+    assert!(
+        matches!(kept, ReleaseStep::Release(_)),
+        "a closed table must release the claim instead of handing it over"
+    );
     assert!(matches!(waiter.poll(), Poll::Ready(None)));
     f.assert_nothing_left();
 }
@@ -143,7 +149,10 @@ fn p10_a_lease_granted_after_the_close_is_lost_immediately() {
         Some(LostReason::Closed)
     ));
     assert!(matches!(waiter.poll(), Poll::Ready(None)));
-    assert!(f.due().is_empty(), "P5");
+    assert!(
+        f.due().is_empty(),
+        "P5: a lost lease must not be renewed or checked"
+    );
     drop(holder);
     f.assert_nothing_left();
 }

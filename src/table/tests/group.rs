@@ -31,8 +31,14 @@ fn p9_a_group_member_is_only_renewed_while_the_acquisition_is_polled() {
     // Another client shortened the key's TTL, which would normally trigger an immediate renewal.
     holder.checked(Some(f.clock.now()));
     assert!(f.due().is_empty());
-    let wake = f.table.plan_next_wake().expect("it is attended to");
-    assert!(wake > f.clock.now(), "the watchdog would never sleep");
+    let wake = f
+        .table
+        .plan_next_wake()
+        .expect("the watchdog should plan to visit the key");
+    assert!(
+        wake > f.clock.now(),
+        "the next wake must be in the future, or the watchdog would spin"
+    );
     f.clock.advance(wake.since(f.clock.now()));
     group.renew_until(f.clock.now() + TTL);
     assert!(

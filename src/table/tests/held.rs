@@ -36,7 +36,10 @@ fn nothing_is_due_before_the_first_renewal() {
     assert!(f.due().is_empty());
     f.clock.advance(EVERY / 10);
     assert_eq!(are_renewals(&f.due()), [true]);
-    assert!(f.due().is_empty(), "K9: one at a time");
+    assert!(
+        f.due().is_empty(),
+        "K9: no second request may be due while one is in flight"
+    );
 }
 
 #[test]
@@ -47,7 +50,10 @@ fn a_lease_expires_even_while_a_renewal_is_in_flight() {
     assert_eq!(are_renewals(&f.due()), [true]);
     f.clock.advance(holder.lease.remaining());
     assert!(matches!(f.due()[..], [Due::Expire(_)]));
-    assert!(f.due().is_empty(), "K7: told once");
+    assert!(
+        f.due().is_empty(),
+        "K7: the expiry must only be reported once"
+    );
 }
 
 #[test]
@@ -69,7 +75,10 @@ fn a_failed_renewal_is_retried_before_the_usual_interval() {
     f.due();
     assert!(holder.unanswered());
     let retry = f.table.plan_next_wake().unwrap().since(f.clock.now());
-    assert!(retry > Duration::ZERO && retry < EVERY / 4, "{retry:?}");
+    assert!(
+        retry > Duration::ZERO && retry < EVERY / 4,
+        "the retry should come soon, but is due in {retry:?}"
+    );
 }
 
 #[test]
@@ -89,7 +98,10 @@ fn a_renewal_times_out_within_a_third_of_the_remaining_lease() {
     let _holder = f.hold();
     f.clock.advance(EVERY * 2);
     match &f.due()[..] {
-        [Due::Request(request)] => assert!(request.timeout <= EVERY / 3, "{request:?}"),
+        [Due::Request(request)] => assert!(
+            request.timeout <= EVERY / 3,
+            "the renewal's timeout is too long: {request:?}"
+        ),
         other => panic!("{other:?}"),
     }
 }
@@ -99,7 +111,11 @@ fn without_renewal_the_last_wake_is_the_deadline() {
     let f = fixture(false);
     let holder = f.hold();
     f.clock.advance(Duration::from_millis(50));
-    assert_eq!(are_renewals(&f.due()), [false], "the first check");
+    assert_eq!(
+        are_renewals(&f.due()),
+        [false],
+        "only the first check should be due"
+    );
     holder.checked(Some(holder.lease.deadline()));
     assert_eq!(f.table.plan_next_wake(), Some(holder.lease.deadline()));
 }
@@ -136,7 +152,10 @@ fn a_manual_renewal_leaves_the_watchdogs_request_in_flight() {
     assert_eq!(are_renewals(&f.due()), [true]);
     holder.renewed(f.clock.now() + EVERY, Requester::Holder);
     f.clock.advance(EVERY - Duration::from_millis(1));
-    assert!(f.due().is_empty(), "K9");
+    assert!(
+        f.due().is_empty(),
+        "K9: no second request may be due while one is in flight"
+    );
     holder.renewed(holder.claim.deadline(f.clock.now()), Requester::Watchdog);
     f.clock.advance(EVERY);
     assert_eq!(are_renewals(&f.due()), [true]);
@@ -155,7 +174,10 @@ fn p9_a_reply_that_arrives_after_a_handover_applies_to_the_new_lease() {
     };
     drop(holder);
     let successor = successor.expect_handover();
-    assert!(f.due().is_empty(), "K9: the claim is being asked about");
+    assert!(
+        f.due().is_empty(),
+        "K9: no request may be due while the old holder's is in flight"
+    );
     let deadline = successor.claim.deadline(f.clock.now());
     f.table
         .renewed(&request.held, deadline, Requester::Watchdog);
@@ -164,10 +186,13 @@ fn p9_a_reply_that_arrives_after_a_handover_applies_to_the_new_lease() {
     assert_eq!(
         are_renewals(&f.due()),
         [true],
-        "the successor's lease is renewed"
+        "the successor's lease should be due for renewal"
     );
     let lost = f.table.refused(&request.held, Requester::Watchdog);
-    let held = lost.expect("a lease that is lost");
-    assert!(Arc::ptr_eq(&held.lease, &successor.lease), "P4");
+    let held = lost.expect("a refused request should lose the held lease");
+    assert!(
+        Arc::ptr_eq(&held.lease, &successor.lease),
+        "P4: the refusal must apply to the successor's lease"
+    );
     f.table.end_turn(&held.holder);
 }

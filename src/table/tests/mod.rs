@@ -44,7 +44,13 @@ impl LockTable {
 
     /// Returns the user that has the turn.
     fn turn_holder(&self, state: &KeyState) -> Arc<LocalUser> {
-        Arc::clone(state.lock().turn.as_ref().expect("nobody has the turn"))
+        Arc::clone(
+            state
+                .lock()
+                .turn
+                .as_ref()
+                .expect("a user should have the turn"),
+        )
     }
 }
 
@@ -112,14 +118,14 @@ impl Fixture {
     pub(super) fn first(&self) -> User {
         match self.enter(true) {
             Arrival::Turn(waiter) => self.user(waiter),
-            other => panic!("somebody is there: {other:?}"),
+            other => panic!("the user should get the turn immediately, got {other:?}"),
         }
     }
 
     pub(super) fn behind(&self) -> User {
         match self.enter(true) {
             Arrival::Behind(waiter) => self.user(waiter),
-            other => panic!("nobody is there: {other:?}"),
+            other => panic!("the user should have to wait behind another, got {other:?}"),
         }
     }
 
@@ -144,7 +150,7 @@ impl Fixture {
                 false
             }
             Arrival::Taken(_) => false,
-            Arrival::Closed => panic!("closed"),
+            Arrival::Closed => panic!("the table should still be open"),
         }
     }
 
@@ -204,27 +210,61 @@ impl Fixture {
         let states = self.table.all();
         for state in &states {
             let mut record = state.lock();
-            assert_eq!(record.wake, record.next_wake(), "K10");
+            assert_eq!(
+                record.wake,
+                record.next_wake(),
+                "K10: the key's stored wake time must be up to date"
+            );
             let held = record.held.iter().map(ClaimRecord::next_wake).min();
-            assert_eq!(record.held.next_wake(), held, "K10");
+            assert_eq!(
+                record.held.next_wake(),
+                held,
+                "K10: the leases' wake time must be the earliest among them"
+            );
             let mut moments = entries.iter().filter(|(_, key)| Arc::ptr_eq(key, state));
-            assert_eq!(moments.next().map(|(at, _)| *at), record.wake, "K10");
-            assert!(moments.next().is_none(), "K10: one moment for each key");
+            assert_eq!(
+                moments.next().map(|(at, _)| *at),
+                record.wake,
+                "K10: the schedule must match the key's wake time"
+            );
+            assert!(
+                moments.next().is_none(),
+                "K10: a key must have at most one entry in the schedule"
+            );
             let has_turns = record.turns().next().is_some();
-            assert!(has_turns || !record.has_waiters(), "K3");
+            assert!(
+                has_turns || !record.has_waiters(),
+                "K3: a user must have the turn while others wait"
+            );
             if let Some(next) = record.waiters.first() {
-                assert!(!record.can_call(next.options.kind), "K2, K12");
+                assert!(
+                    !record.can_call(next.options.kind),
+                    "K2, K12: a waiter that can be called must not be left waiting"
+                );
             }
             let is_used = record.is_in_use() || record.remembered.is_some();
-            assert!(is_used && !record.is_retired, "K1");
+            assert!(
+                is_used && !record.is_retired,
+                "K1: a key in the table must be in use or remembered, and not retired"
+            );
         }
         let record = |(_, key): &(Moment, _)| states.iter().any(|state| Arc::ptr_eq(state, key));
-        assert!(entries.iter().all(record), "K10: nothing of other keys");
+        assert!(
+            entries.iter().all(record),
+            "K10: the schedule must only contain keys that are in the table"
+        );
     }
 
     pub(super) fn assert_nothing_left(&self) {
-        assert_eq!(self.table.len(), 0, "K1");
-        assert!(self.table.schedule.entries().is_empty(), "K10");
+        assert_eq!(
+            self.table.len(),
+            0,
+            "K1: an unused key must be removed from the table"
+        );
+        assert!(
+            self.table.schedule.entries().is_empty(),
+            "K10: the schedule must be empty when no key is in use"
+        );
     }
 }
 
@@ -277,7 +317,9 @@ impl User {
                     return Some(NextStep::Contend { silent_since: None });
                 }
                 Arrival::Behind(waiter) => *self = self.f.user(waiter),
-                Arrival::Taken(_) => panic!("it waits"),
+                Arrival::Taken(_) => {
+                    panic!("a user that is willing to wait must not be told that the lock is taken")
+                }
                 Arrival::Closed => return None,
             }
         }
@@ -329,7 +371,7 @@ impl User {
     /// Takes the lease that was handed to this user.
     pub(super) fn take(&mut self, call: NextStep) -> Holder {
         let NextStep::Hold(held) = call else {
-            panic!("K4: it was called to something else");
+            panic!("K4: the lease should have been handed over to this waiter");
         };
         self.is_done = true;
         Holder::new(&self.f, held)
@@ -339,7 +381,7 @@ impl User {
     pub(super) fn expect_handover(&mut self) -> Holder {
         match self.poll() {
             Poll::Ready(Some(call)) => self.take(call),
-            _ => panic!("K4: the lease was not handed on"),
+            _ => panic!("K4: the lease should have been handed over to this waiter"),
         }
     }
 }
@@ -376,7 +418,10 @@ impl Holder {
             *holders - 1
         };
         let is_alone = others == 0 || held.lease.is_lost();
-        assert!(is_alone || !f.kind.is_exclusive(), "P1: two leases");
+        assert!(
+            is_alone || !f.kind.is_exclusive(),
+            "P1: an exclusive lock must not have two leases at the same time"
+        );
         Self {
             f: f.clone(),
             held,
@@ -433,7 +478,9 @@ impl Drop for Holder {
             ReleaseStep::KeepOrPassOn { .. } => match self.kept() {
                 ReleaseStep::HandedOver => {}
                 ReleaseStep::Release(removed) | ReleaseStep::EndTurn(removed) => self.end(removed),
-                ReleaseStep::KeepOrPassOn { .. } => panic!("K8: a handover window has just begun"),
+                ReleaseStep::KeepOrPassOn { .. } => {
+                    panic!("K8: a claim that was just kept must not need another keep request")
+                }
             },
         }
     }

@@ -33,20 +33,20 @@ fn a_change_notifies_only_the_contenders_queued_for_that_key() {
     f.table.changed("k");
     assert!(
         take_wakeup(&contender, Some(WakeReason::Changed)).is_none(),
-        "not yet"
+        "a contender that has not queued must not be notified"
     );
     contender.queue("v");
     other.queue("w");
     f.table.changed("k");
     assert!(
         take_wakeup(&contender, Some(WakeReason::Missed)).is_none(),
-        "not urgent"
+        "a change must not wake a contender that only wants urgent hints"
     );
     let wakeup = take_wakeup(&contender, Some(WakeReason::Changed));
     assert!(matches!(wakeup, Some(Wakeup::Hint(WakeReason::Changed))));
     assert!(
         take_wakeup(&contender, Some(WakeReason::Changed)).is_none(),
-        "once"
+        "a change must only be reported once"
     );
     assert!(take_wakeup(&other, Some(WakeReason::Changed)).is_none());
 }
@@ -138,7 +138,11 @@ fn p11_every_notification_wakes_the_contender() {
     f.table.changed("k");
     assert_eq!(woken.count(), 1);
     f.table.pushes_missed(None);
-    assert_eq!(woken.count(), 2, "it may be polled for another reason");
+    assert_eq!(
+        woken.count(),
+        2,
+        "a second notification must wake the contender again"
+    );
     f.table.granted(grant(&f, "v"));
     assert_eq!(woken.count(), 3);
 }
@@ -157,7 +161,10 @@ fn p10_a_grant_for_a_waiter_that_has_left_goes_to_the_watchdog() {
     assert!(f.table.schedule.was_woken());
     let orphaned_grants = f.table.take_orphaned_grants();
     assert!(matches!(&orphaned_grants[..], [one] if Arc::ptr_eq(one, &claim)));
-    assert!(f.table.take_orphaned_grants().is_empty(), "once");
+    assert!(
+        f.table.take_orphaned_grants().is_empty(),
+        "an orphaned grant must only be returned once"
+    );
 }
 
 #[test]
@@ -205,7 +212,7 @@ fn a_duplicate_grant_is_not_passed_on_while_the_lock_is_held() {
     assert_eq!(
         f.table.take_orphaned_grants().len(),
         1,
-        "it was held before"
+        "a grant that arrives after the release must be passed on"
     );
 }
 
@@ -222,7 +229,10 @@ fn former_waiters_are_remembered_up_to_the_limit() {
     }
     let orphaned_grants = f.table.take_orphaned_grants();
     assert_eq!(orphaned_grants.len(), 256);
-    assert_eq!(&*orphaned_grants[0].value, "44", "the latest");
+    assert_eq!(
+        &*orphaned_grants[0].value, "44",
+        "only the latest 256 waiters should be remembered"
+    );
 }
 
 pub(super) fn fault() -> Fault {
@@ -244,7 +254,10 @@ async fn p13_each_waiter_fails_when_its_own_outage_limit_elapses() {
     let note = |since| f.table.on_outage(&contender.waiter, since, &fault());
     note(contender.waiter.arrived);
     assert!(early.poll().is_pending() && late.poll().is_pending());
-    assert!(matches!(f.enter(false), Arrival::Taken(Some(_))), "K5");
+    assert!(
+        matches!(f.enter(false), Arrival::Taken(Some(_))),
+        "K5: a try_lock must be told about the outage"
+    );
     assert!(f.table.outage(&contender.state).is_some());
     tokio::time::advance(SECOND).await;
     note(contender.waiter.arrived);
@@ -270,21 +283,21 @@ async fn p13_the_next_contender_inherits_an_ongoing_outage() {
     tokio::time::advance(SECOND).await;
     drop(contender);
     let Poll::Ready(Some(NextStep::Contend { silent_since })) = early.poll() else {
-        panic!("it is called");
+        panic!("the first waiter should be called to contend");
     };
     assert_eq!(
         silent_since,
         Some(early.waiter.arrived),
-        "its own time counts"
+        "the outage should count from the new contender's own arrival"
     );
     assert!(
         f.table.outage(&early.state).is_some(),
-        "nobody has answered"
+        "the outage must continue until the store replies"
     );
     drop(early.win());
     assert!(
         f.table.outage(&late.state).is_none(),
-        "a grant is an answer"
+        "a grant must end the outage"
     );
     assert!(late.poll().is_ready());
 }

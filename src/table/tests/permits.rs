@@ -42,7 +42,10 @@ fn a_large_request_is_not_overtaken_by_small_ones() {
     let (one, all) = (permits_fixture(&f, 1), permits_fixture(&f, LIMIT));
     let (first, second) = (one.first(), one.first());
     let (mut large, mut small) = (all.behind(), one.behind());
-    assert!(!one.is_free(), "nor by one that does not wait");
+    assert!(
+        !one.is_free(),
+        "a small try_lock must not overtake the large request either"
+    );
     drop(first);
     assert!(large.poll().is_pending() && small.poll().is_pending());
     drop(second);

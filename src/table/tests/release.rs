@@ -15,9 +15,16 @@ fn a_lease_is_handed_to_the_first_remaining_waiter() {
     assert!(matches!(holder.release(), ReleaseStep::HandedOver));
     let successor = successor.expect_handover();
     f.table.end_turn(&previous);
-    assert!(last.poll().is_pending(), "K2: the turn is the successor's");
+    assert!(
+        last.poll().is_pending(),
+        "K2: ending the old holder's turn must not end the successor's"
+    );
     assert!(!successor.lease.is_lost());
-    assert_eq!(successor.lease.fence(), 2, "P8");
+    assert_eq!(
+        successor.lease.fence(),
+        2,
+        "P8: each handover must use the next fencing token"
+    );
 }
 
 #[test]
@@ -28,7 +35,10 @@ fn a_lease_is_not_handed_past_a_waiter_with_other_options() {
     other.options.ttl = SECOND;
     let (mut first, mut second) = (other.behind(), f.behind());
     drop(holder);
-    assert!(first.is_called_to_contend(), "K4");
+    assert!(
+        first.is_called_to_contend(),
+        "K4: the first waiter must be called to contend, not skipped"
+    );
     assert!(second.poll().is_pending());
 }
 
@@ -40,7 +50,11 @@ fn p11_a_handed_over_lease_passes_to_the_next_waiter_if_the_first_leaves() {
     assert!(next.poll().is_pending());
     drop(leaver);
     let next = next.expect_handover();
-    assert_eq!(next.lease.fence(), 3, "P8");
+    assert_eq!(
+        next.lease.fence(),
+        3,
+        "P8: each handover must use the next fencing token"
+    );
     drop(next);
     f.assert_nothing_left();
 }
@@ -62,7 +76,10 @@ fn p9_an_unpolled_waiters_lease_is_reclaimed_even_without_other_waiters() {
     drop(holder);
     f.reclaim(&state);
     f.assert_nothing_left();
-    assert!(unpolled.is_called_to_contend(), "it comes anew");
+    assert!(
+        unpolled.is_called_to_contend(),
+        "the unpolled waiter should contend again once it is polled"
+    );
 }
 
 #[test]
@@ -72,7 +89,10 @@ fn p1_a_reclaimed_lease_goes_to_the_next_waiter() {
     let state = Arc::clone(&holder.state);
     drop(holder);
     f.reclaim(&state);
-    assert!(unpolled.poll().is_pending(), "it waits anew");
+    assert!(
+        unpolled.poll().is_pending(),
+        "the unpolled waiter should have to wait again"
+    );
     let next = next.expect_handover();
     drop(next);
     drop(unpolled.expect_handover());
@@ -95,7 +115,10 @@ fn the_turn_stays_with_a_reclaimed_lease_even_if_its_waiter_leaves() {
             assert!(matches!(called, Poll::Ready(None)));
         }
         drop(unpolled);
-        assert!(next.poll().is_pending(), "K2: the lock is not released");
+        assert!(
+            next.poll().is_pending(),
+            "K2: the next waiter must not be called before the lock is released"
+        );
         f.release_untaken(left);
         drop(next.expect_handover());
         f.assert_nothing_left();
@@ -148,7 +171,7 @@ fn a_kept_claim_is_released_if_no_waiter_is_left() {
     drop(leaver);
     let deadline = held.claim.deadline(f.clock.now());
     let ReleaseStep::Release(removed) = f.table.kept(&held, Fences::floor(2), deadline) else {
-        panic!("nobody waits");
+        panic!("the claim should be released, because its only waiter has left");
     };
     assert!(!removed.was_keep_requested && !removed.is_lost);
     f.table.end_turn(&removed.holder.unwrap());
@@ -163,7 +186,7 @@ fn a_claim_is_not_handed_over_after_an_unanswered_keep_request() {
     let held = holder.held.clone();
     assert!(matches!(holder.release(), ReleaseStep::KeepOrPassOn { .. }));
     let ReleaseStep::Release(removed) = f.table.release(&held) else {
-        panic!("K8");
+        panic!("K8: a claim with an unanswered keep request must be released");
     };
     assert!(removed.was_keep_requested && !removed.is_lost);
     f.table.end_turn(&removed.holder.unwrap());
@@ -196,12 +219,15 @@ fn p9_a_lease_is_not_renewed_during_a_keep_request() {
     assert!(matches!(holder.release(), ReleaseStep::KeepOrPassOn { .. }));
     for _ in 0..3 {
         f.clock.advance(f.options().ttl / 2);
-        assert!(f.due().is_empty(), "whoever lets go asks for itself");
+        assert!(
+            f.due().is_empty(),
+            "the watchdog must send no request while the keep request is pending"
+        );
         let next_visit = f.clock.now() + crate::types::timing::VISIT_INTERVAL;
         assert_eq!(
             f.table.plan_next_wake(),
             Some(next_visit),
-            "no watchdog spins"
+            "the watchdog should sleep until its next regular visit"
         );
     }
 }
@@ -234,7 +260,7 @@ fn p4_every_way_of_removing_an_expired_lease_cancels_its_token() {
         }),
         ("let go", |f, holder| {
             let ReleaseStep::Release(removed) = f.table.release(holder) else {
-                panic!("nobody inherits a lease that is over");
+                panic!("an expired lease must be released, not handed over");
             };
             assert!(removed.is_lost);
         }),
@@ -250,12 +276,15 @@ fn p4_every_way_of_removing_an_expired_lease_cancels_its_token() {
             let (holder, _waiter) = (f.hold(), f.behind());
             let token = holder.lease.token();
             f.clock.advance(f.options().ttl);
-            assert!(!token.is_cancelled(), "the watchdog stands still");
+            assert!(
+                !token.is_cancelled(),
+                "the token should not fire yet, because no watchdog is running"
+            );
             if was_read {
                 assert!(holder.lease.is_lost());
             }
             remove_lease(&f, &holder);
-            assert!(token.is_cancelled(), "{way}");
+            assert!(token.is_cancelled(), "the token must be cancelled ({way})");
             let again = f.table.remove_lease(&holder);
             assert!(again.holder.is_none() && !again.is_lost, "{way}");
         }
@@ -276,7 +305,7 @@ fn p4_a_lease_released_before_its_deadline_does_not_cancel_its_token() {
             let deadline = held.claim.deadline(f.clock.now());
             match f.table.kept(&held, Fences::floor(2), deadline) {
                 ReleaseStep::Release(removed) => removed,
-                other => panic!("nobody inherits a lease that is over: {other:?}"),
+                other => panic!("an expired lease must be released, not handed over: {other:?}"),
             }
         } else {
             f.table.remove_lease(&held)
@@ -310,10 +339,16 @@ fn p9_the_turn_ends_even_if_a_renewal_is_refused_during_a_keep_request() {
     let (token, held) = (holder.lease.token(), holder.held.clone());
     assert!(matches!(holder.release(), ReleaseStep::KeepOrPassOn { .. }));
     let lost = f.table.refused(&request.held, Requester::Watchdog);
-    assert!(lost.is_none(), "that is no loss (K7)");
+    assert!(
+        lost.is_none(),
+        "K7: a renewal refused during a release must not count as a loss"
+    );
     // Redis passed the lock to another process.
     let removed = f.table.remove_lease(&held);
-    assert!(!removed.is_lost && !token.is_cancelled(), "L4");
+    assert!(
+        !removed.is_lost && !token.is_cancelled(),
+        "L4: a release must not count as a loss or cancel the token"
+    );
     f.table.end_turn(&removed.holder.unwrap());
     assert!(waiter.is_called_to_contend());
 }

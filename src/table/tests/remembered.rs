@@ -46,7 +46,11 @@ fn the_state_of_a_key_is_freed_however_its_users_end() {
         ("lost", |f| {
             let (holder, waiter) = (f.hold(), f.behind());
             let lost = f.table.refused(&holder, Requester::Watchdog);
-            f.table.end_turn(&lost.expect("it is held").holder);
+            f.table.end_turn(
+                &lost
+                    .expect("a refused request should lose the held lease")
+                    .holder,
+            );
             drop((waiter, holder));
         }),
         ("permits", |f| {
@@ -89,7 +93,10 @@ fn a_key_that_was_contended_is_remembered_for_3_s() {
     assert!(f.due().is_empty());
     f.assert_nothing_left();
     let next = f.first();
-    assert!(!f.table.was_contended(&next.state), "forgotten");
+    assert!(
+        !f.table.was_contended(&next.state),
+        "the contention should be forgotten after 3 s"
+    );
 }
 
 #[test]
@@ -102,7 +109,10 @@ fn the_contention_hint_ends_when_it_is_cleared_or_expires() {
     assert!(!f.table.was_contended(&contender.state));
     f.table.mark_contended(&contender.state);
     f.clock.advance(3 * SECOND);
-    assert!(!f.table.was_contended(&contender.state), "too long ago");
+    assert!(
+        !f.table.was_contended(&contender.state),
+        "the contention should be forgotten after 3 s"
+    );
 }
 
 #[test]

@@ -10,7 +10,10 @@ use crate::backend::PushListener;
 fn a_lease_due_after_the_planned_wake_does_not_wake_the_watchdog() {
     let f = fixture(true);
     let _first = f.hold();
-    assert!(f.table.schedule.was_woken(), "it slept without end");
+    assert!(
+        f.table.schedule.was_woken(),
+        "the first lease should wake the idle watchdog"
+    );
     f.table.plan_next_wake();
     f.clock.advance(EVERY / 2);
     let _second = f.with_key("other").hold();
@@ -51,13 +54,16 @@ fn short_cycles_do_not_wake_the_watchdog_each_time() {
             sleep = f.table.plan_next_wake();
         }
     }
-    assert!((1..=20).contains(&woken), "{woken}");
+    assert!(
+        (1..=20).contains(&woken),
+        "expected 1 to 20 wake-ups in 1000 cycles, got {woken}"
+    );
     f.assert_nothing_left();
     f.clock.advance(SECOND);
     assert_eq!(
         f.table.plan_next_wake(),
         None,
-        "it sleeps when nobody comes"
+        "an idle watchdog should plan no wake"
     );
 }
 
@@ -93,7 +99,10 @@ fn p4_a_handover_to_a_waiter_with_a_max_hold_wakes_the_watchdog() {
     assert_eq!(f.table.plan_next_wake(), Some(end));
     assert!(successor.poll().is_ready());
     f.clock.advance(Duration::from_millis(10));
-    assert!(matches!(f.due()[..], [Due::Expire(_)]), "P4");
+    assert!(
+        matches!(f.due()[..], [Due::Expire(_)]),
+        "P4: the lease must expire when its max_hold elapses"
+    );
 }
 
 /// A random walk over the users of a few keys.
@@ -203,7 +212,9 @@ impl RandomWalk {
             Poll::Pending => self.users.push((user, false)),
             Poll::Ready(Some(NextStep::Contend { .. })) => self.users.push((user, true)),
             Poll::Ready(Some(call @ NextStep::Hold(..))) => self.holders.push(user.take(call)),
-            Poll::Ready(_) => panic!("nobody closed, and the store answered"),
+            Poll::Ready(_) => {
+                panic!("a waiter must not fail while the table is open and there is no outage")
+            }
         }
     }
 
@@ -247,6 +258,9 @@ fn the_schedule_has_one_entry_per_key_under_random_operations() {
         walk.f.assert_nothing_left();
         walk.in_flight.clear();
         let mut states = walk.states.iter();
-        assert!(states.all(|state| state.strong_count() == 0), "K1: freed");
+        assert!(
+            states.all(|state| state.strong_count() == 0),
+            "K1: the state of every unused key must be freed"
+        );
     }
 }

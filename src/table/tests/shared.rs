@@ -12,7 +12,7 @@ fn has_turn(user: &User) -> bool {
 fn expect_release(step: ReleaseStep) -> RemovedLease {
     match step {
         ReleaseStep::Release(removed) => removed,
-        other => panic!("it was not to be released: {other:?}"),
+        other => panic!("the lease should be released in Redis, got {other:?}"),
     }
 }
 
@@ -21,7 +21,10 @@ fn readers_contend_concurrently() {
     let f = Fixture::new().with_kind(Kind::Reader);
     let users = [f.first(), f.first(), f.first()];
     assert!(!users.iter().any(has_turn));
-    assert!(f.is_free(), "Redis is asked");
+    assert!(
+        f.is_free(),
+        "another reader's try_lock should be allowed to ask Redis"
+    );
     f.assert_consistent();
     // They can leave in any order.
     let [first, second, third] = users;
@@ -43,14 +46,20 @@ fn a_user_of_another_kind_contends_without_a_turn() {
         assert!(!users.iter().any(has_turn));
         assert!(f.is_free());
         drop(users);
-        assert!(has_turn(&turn) && next.poll().is_pending(), "K2");
+        assert!(
+            has_turn(&turn) && next.poll().is_pending(),
+            "K2: users of another kind must not affect the mutex's turn"
+        );
     }
     let writer = mutexes.with_kind(Kind::Writer).first();
     drop(turn);
     assert!(next.is_called_to_contend());
     drop(next);
     mutexes.assert_consistent();
-    assert!(mutexes.is_free(), "the turn is nobody's");
+    assert!(
+        mutexes.is_free(),
+        "a user of another kind must not block a mutex's try_lock"
+    );
     drop(writer);
     mutexes.assert_nothing_left();
 }
@@ -64,11 +73,17 @@ fn a_writer_waits_behind_a_writer_and_not_behind_readers() {
     let first = writers.first();
     assert!(has_turn(&first));
     let mut second = writers.behind();
-    assert!(!writers.is_free(), "another of this process is before it");
+    assert!(
+        !writers.is_free(),
+        "a try_lock must not overtake another local writer"
+    );
     let late = readers.behind();
     // Readers that leave do not end a writer's turn.
     drop((holder, contending, late));
-    assert!(second.poll().is_pending(), "K2");
+    assert!(
+        second.poll().is_pending(),
+        "K2: readers that leave must not end the writer's turn"
+    );
     f.assert_consistent();
     drop(first);
     assert!(second.is_called_to_contend());
@@ -214,7 +229,7 @@ fn readers_are_renewed_individually_and_get_no_first_check() {
     let first = f.first().win_with("a", 1);
     f.clock.advance(SECOND);
     let second = f.first().win_with("b", 1);
-    assert!(f.due().is_empty(), "Redis tells of no changes");
+    assert!(f.due().is_empty(), "a reader must not get a first check");
     let every = f.options().renew_every.unwrap();
     let due_renewals = |f: &Fixture| -> Vec<_> {
         let requests = f.due().into_iter().map(|due| match due {
@@ -242,7 +257,7 @@ fn p5_losing_one_permit_does_not_affect_the_others() {
     let [kept, removed, expired] = ["a", "b", "c"].map(|value| f.first().win_with(value, 1));
     let table = &f.table;
     let lost = table.refused(&removed, Requester::Watchdog);
-    let held = lost.expect("it is lost");
+    let held = lost.expect("a refused request should lose the held lease");
     assert!(Arc::ptr_eq(&held.claim, &removed.claim));
     table.end_turn(&held.holder);
     f.clock.advance(SECOND);
@@ -276,14 +291,20 @@ fn a_downgrade_ends_the_writers_turn_and_prevents_a_handover() {
         f.table.begin_downgrade(&holder);
     }
     assert!(second.is_called_to_contend());
-    assert!(third.poll().is_pending(), "K2: one turn ended");
+    assert!(
+        third.poll().is_pending(),
+        "K2: repeating a downgrade must not end a second turn"
+    );
     assert!(has_turn(&second));
     f.assert_consistent();
     let lease = Arc::clone(&holder.lease);
     let removed = expect_release(holder.release());
     assert!(!lease.is_lost());
     f.table.end_turn(&removed.holder.unwrap());
-    assert!(has_turn(&second), "its end ends nobody else's turn");
+    assert!(
+        has_turn(&second),
+        "releasing the downgraded lease must not end the next writer's turn"
+    );
     assert!(third.poll().is_pending());
     let second = second.win();
     drop(second);
@@ -396,6 +417,10 @@ fn the_minimum_hold_starts_at_the_grant_unless_the_locker_was_closed() {
         }
         let holder = user.win();
         let kept = holder.claim.min_hold_left(f.clock.now());
-        assert_eq!(kept, (!is_closed).then_some(SECOND), "P10");
+        assert_eq!(
+            kept,
+            (!is_closed).then_some(SECOND),
+            "P10: the minimum hold must apply only if the locker is open"
+        );
     }
 }

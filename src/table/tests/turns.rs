@@ -51,7 +51,7 @@ fn ending_a_turn_again_does_not_end_the_next_users_turn() {
     let second = f.first();
     assert!(Arc::ptr_eq(&state, &second.state));
     f.table.end_turn(&holder);
-    assert!(!f.is_free(), "K2: the second has it");
+    assert!(!f.is_free(), "K2: the second user must keep the turn");
     drop(second);
     assert!(f.is_free());
 }
@@ -66,7 +66,10 @@ fn p11_ending_a_turn_twice_calls_only_one_waiter() {
     f.table.end_turn(&holder);
     let [next, last] = &mut waiters;
     assert!(next.is_called_to_contend());
-    assert!(last.poll().is_pending(), "K2");
+    assert!(
+        last.poll().is_pending(),
+        "K2: only the first waiter may be called"
+    );
 }
 
 #[test]
@@ -88,15 +91,15 @@ fn a_try_lock_is_called_when_a_pending_release_finishes() {
     let holder = f.hold();
     assert!(matches!(f.enter(false), Arrival::Taken(None)));
     let ReleaseStep::Release(removed) = holder.release() else {
-        panic!("K4: nobody waits");
+        panic!("K4: a lease with no local waiter must be released in Redis");
     };
     let Arrival::Behind(waiter) = f.enter(false) else {
-        panic!("only a release is left");
+        panic!("a try_lock should wait when only a release is pending");
     };
     let mut attempt = f.user(waiter);
     assert!(
         matches!(f.enter(false), Arrival::Taken(None)),
-        "another waits for it"
+        "a second try_lock should find the lock taken by the first"
     );
     assert!(attempt.poll().is_pending());
     let holder = removed.holder.unwrap();
@@ -110,7 +113,7 @@ fn a_try_lock_is_called_when_a_pending_release_finishes() {
 /// Returns this thread's CPU time, which does not depend on how busy the machine is.
 fn thread_time() -> Duration {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
-    now.try_into().expect("a time since the thread began")
+    now.try_into().unwrap()
 }
 
 /// Measures how long `count` waiters of one key take to leave in random order. Returns the best of
@@ -134,7 +137,10 @@ fn the_cost_of_leaving_does_not_grow_with_the_queue() {
     let many = time_to_leave(80_000);
     // There are 16 times as many waiters, and cache misses can make that several times slower
     // again. If each waiter had to scan all the others, it would take 256 times as long.
-    assert!(many < few * 100, "{many:?} against {few:?}");
+    assert!(
+        many < few * 100,
+        "16 times as many waiters took {many:?} to leave, up from {few:?}"
+    );
 }
 
 #[test]
@@ -143,10 +149,19 @@ fn p11_a_reclaimed_turn_passes_on_and_its_waiter_queues_again() {
     let (turn, mut unpolled, mut next) = (f.first(), f.behind(), f.behind());
     drop(turn);
     f.reclaim(&next.state);
-    assert!(next.is_called_to_contend(), "K6: the next is called");
-    assert!(unpolled.poll().is_pending(), "it waits again");
+    assert!(
+        next.is_called_to_contend(),
+        "K6: the turn must pass from the unpolled waiter to the next"
+    );
+    assert!(
+        unpolled.poll().is_pending(),
+        "the unpolled waiter should have to wait again"
+    );
     drop(next);
-    assert!(unpolled.is_called_to_contend(), "it is called again");
+    assert!(
+        unpolled.is_called_to_contend(),
+        "the unpolled waiter should be called again after the other has left"
+    );
     drop(unpolled);
     f.assert_nothing_left();
 }
@@ -158,7 +173,10 @@ fn a_contender_polled_since_the_probe_keeps_its_turn() {
     assert_eq!(turn.waiter.probe(Instant::now()), Duration::ZERO);
     assert!(turn.on_poll());
     f.release_untaken(f.table.reclaim(&turn.waiter));
-    assert!(next.poll().is_pending(), "K6");
+    assert!(
+        next.poll().is_pending(),
+        "K6: a contender that was polled must keep its turn"
+    );
 }
 
 #[test]
@@ -168,18 +186,28 @@ fn a_contender_whose_turn_was_reclaimed_can_still_get_the_lock() {
     f.reclaim(&next.state);
     assert!(
         next.is_called_to_contend(),
-        "K6: the next contends beside it"
+        "K6: the next waiter must be called while the contender is not polled"
     );
     let holder = unpolled.win_with("unpolled", 1_000);
-    assert!(!f.is_free(), "K2: the turn is the next one's");
+    assert!(
+        !f.is_free(),
+        "K2: the next waiter must keep the turn that it was given"
+    );
     f.clock.advance(f.options().ttl / 2);
-    assert_eq!(f.due().len(), 1, "K7: it is renewed");
+    assert_eq!(
+        f.due().len(),
+        1,
+        "K7: the lease must be renewed although its holder has no turn"
+    );
     let ReleaseStep::Release(removed) = holder.release() else {
-        panic!("K4: nobody waits for its turn");
+        panic!("K4: a lease with no local waiter must be released in Redis");
     };
     let released = removed.holder.unwrap();
     f.table.end_turn(&released);
-    assert!(!f.is_free(), "K2");
+    assert!(
+        !f.is_free(),
+        "K2: the next waiter must keep the turn that it was given"
+    );
     f.assert_consistent();
     drop(next);
     f.assert_nothing_left();
@@ -192,7 +220,11 @@ fn a_contender_whose_turn_was_reclaimed_keeps_the_key_until_it_leaves() {
     f.reclaim(&next.state);
     assert!(next.is_called_to_contend());
     drop(next);
-    assert_eq!(f.table.len(), 1, "K1: it still contends");
+    assert_eq!(
+        f.table.len(),
+        1,
+        "K1: the key must stay in the table while a user contends for it"
+    );
     f.assert_consistent();
     drop(unpolled);
     f.assert_nothing_left();

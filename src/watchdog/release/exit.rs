@@ -254,7 +254,7 @@ mod tests {
             }
             if Instant::now() > deadline {
                 kill_process(Pid::from_raw(child).unwrap(), Signal::KILL).unwrap();
-                panic!("the fork hangs");
+                panic!("the forked child should exit instead of hanging");
             }
             thread::sleep(POLL_INTERVAL);
         };

@@ -85,7 +85,10 @@ mod tests {
         let losses = after(&[(0, DEFAULT_TTL)]);
         for (start, lockers) in [(0, 1), (0, 5), (40, 3), (80, 1)] {
             let end = (0..lockers).fold(at(start), |now, _| end_of_wait(&losses, now));
-            assert!(end < at(102), "{start}, {lockers}: {end:?}");
+            assert!(
+                end < at(102),
+                "the waits must end before expiry (start {start}, {lockers} lockers): {end:?}"
+            );
         }
     }
 
@@ -95,7 +98,10 @@ mod tests {
         {
             let losses = after(&[(0, Duration::from_secs(seconds))]);
             let end = end_of_wait(&losses, at(start));
-            assert!(end < at(key_expires), "{seconds} s, {start}: {end:?}");
+            assert!(
+                end < at(key_expires),
+                "the wait must end before the key expires (TTL {seconds} s, start {start}): {end:?}"
+            );
         }
     }
 

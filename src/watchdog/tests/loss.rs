@@ -22,11 +22,13 @@ async fn p4_the_token_fires_at_the_deadline_whatever_the_store_does() {
         let fired = began.elapsed();
         assert!(
             fired >= life && fired <= life + TICK,
-            "{fault:?}: {fired:?}"
+            "with {fault:?}, the token should fire after {life:?}, not {fired:?}"
         );
         let lost = lease.ensure_held().unwrap_err();
         assert_eq!(lost.reason(), LostReason::Expired, "{fault:?}");
-        let cause = lost.source().expect("what renewing failed with");
+        let cause = lost
+            .source()
+            .expect("the loss should have the renewal's error as its source");
         assert_eq!(cause.to_string(), "on purpose");
         assert!(waiter.is_called_to_contend());
     }
@@ -43,7 +45,7 @@ async fn p5_a_lost_lease_is_not_renewed_again() {
     lease.token().cancelled().await;
     assert!(
         began.elapsed() <= RENEW_EVERY + TICK,
-        "at once, not at the deadline"
+        "the token should fire at the refused renewal, not at the deadline"
     );
     assert!(matches!(lease.lost_reason(), Some(LostReason::Removed)));
     let renewals = f.store.renewals();
@@ -59,7 +61,10 @@ async fn p5_a_lost_lease_is_not_renewed_again() {
     }
     assert_eq!(f.store.renewals(), renewals);
     drop(lock);
-    assert!(waiters[1].poll().is_pending(), "K2: the turn ends once");
+    assert!(
+        waiters[1].poll().is_pending(),
+        "K2: dropping the lost lock must not end a second turn"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -95,7 +100,10 @@ async fn p4_releasing_or_dropping_an_expired_lease_cancels_its_token() {
             let waiter = has_waiter.then(|| f.user("k"));
             let token = lock.lease().token();
             sleep(TTL).await;
-            assert!(!token.is_cancelled(), "the watchdog stands still");
+            assert!(
+                !token.is_cancelled(),
+                "the token should not fire yet, because no watchdog is running"
+            );
             if is_released {
                 assert!(matches!(lock.release().await, Err(Error::Lost(_))));
             } else {
@@ -125,7 +133,10 @@ async fn p4_a_lease_that_was_released_in_time_fires_no_token() {
         f.store.clear();
         let _ = release.await.unwrap();
         f.core.releases.wait_async().await;
-        assert!(!token.is_cancelled(), "L4");
+        assert!(
+            !token.is_cancelled(),
+            "L4: a release must not cancel the token"
+        );
         assert!(waiter.is_called_to_contend());
     }
 }
@@ -147,7 +158,7 @@ async fn a_watchdog_that_dies_loses_its_leases_and_closes_the_locker() {
     let reason = late.lease().lost_reason();
     assert!(
         matches!(reason, Some(LostReason::Closed)),
-        "nobody would renew it"
+        "a lease granted after the watchdog died must be lost as Closed"
     );
     assert!(f.core.table.is_closed());
 }
@@ -158,7 +169,7 @@ struct PanickingWaker(AtomicUsize);
 impl Wake for PanickingWaker {
     fn wake(self: Arc<Self>) {
         self.0.fetch_add(1, Ordering::SeqCst);
-        panic!("on purpose");
+        panic!("this waker panics on purpose");
     }
 }
 
@@ -209,7 +220,7 @@ async fn p4_a_multi_key_loss_is_logged_after_its_release_is_queued() {
         held.push(f.hold(key).await);
     }
     let held = held.join(1_000, &checked(Options::default()));
-    let held = held.expect("both are held");
+    let held = held.expect("joining should succeed while both keys are held");
     sleep(TTL).await;
     let observer = ReleaseObserver {
         core: Arc::clone(&f.core),
@@ -219,7 +230,10 @@ async fn p4_a_multi_key_loss_is_logged_after_its_release_is_queued() {
     let subscriber = tracing_subscriber::fmt().with_writer(move || observer.clone());
     let _listening = set_default(subscriber.finish());
     drop(held);
-    assert!(saw_release.load(Ordering::SeqCst), "D3");
+    assert!(
+        saw_release.load(Ordering::SeqCst),
+        "D3: the release must be queued before the loss is logged"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -240,7 +254,11 @@ async fn p4_the_token_of_a_handed_over_lease_fires_at_its_own_max_hold() {
     let successor = successor.expect_handover();
     let began = Instant::now();
     successor.lease().token().cancelled().await;
-    assert!(began.elapsed() <= limit + TICK, "{:?}", began.elapsed());
+    assert!(
+        began.elapsed() <= limit + TICK,
+        "the token should fire at max_hold, but took {:?}",
+        began.elapsed()
+    );
     assert!(matches!(
         successor.lease().lost_reason(),
         Some(LostReason::MaxHold)

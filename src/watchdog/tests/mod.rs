@@ -135,7 +135,7 @@ impl Fixture {
                 false
             }
             Arrival::Taken(_) => false,
-            Arrival::Closed => panic!("closed"),
+            Arrival::Closed => panic!("the table should still be open"),
         }
     }
 }
@@ -174,7 +174,7 @@ impl User {
     /// Takes the lease that was handed to this user.
     pub(super) fn expect_handover(&mut self) -> SingleKeyLock {
         let Poll::Ready(Some(NextStep::Hold(held))) = self.poll() else {
-            panic!("K4: the lease was not handed on");
+            panic!("K4: the lease should have been handed over to this waiter");
         };
         self.is_done = true;
         SingleKeyLock::new(&self.core, held)

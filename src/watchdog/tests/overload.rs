@@ -30,7 +30,7 @@ async fn releases_before(f: &Fixture, has_happened: impl Fn() -> bool) -> u32 {
         }
         yield_now().await;
     }
-    panic!("it did not happen");
+    panic!("the awaited event should happen while the backlog is being released");
 }
 
 #[tokio::test(start_paused = true)]
@@ -40,7 +40,10 @@ async fn a_renewal_overtakes_the_releases_of_dropped_guards() {
     sleep(RENEW_EVERY - SOON).await;
     drop_many_guards(&f, None).await;
     let releases = releases_before(&f, || f.store.renewals() > 0).await;
-    assert!(releases < FEW, "{releases}");
+    assert!(
+        releases < FEW,
+        "the renewal should not wait behind {releases} releases"
+    );
     f.core.releases.wait_async().await;
     assert_eq!(f.store.releases(), BACKLOG);
 }
@@ -56,7 +59,10 @@ async fn a_renewal_overtakes_the_cleanup_of_cancelled_calls() {
         f.core.undo_acquire(&claim);
     }
     let releases = releases_before(&f, || f.store.renewals() > 0).await;
-    assert!(releases < FEW, "{releases}");
+    assert!(
+        releases < FEW,
+        "the renewal should not wait behind {releases} releases"
+    );
     f.core.releases.wait_async().await;
     assert_eq!(f.store.releases(), BACKLOG);
 }
@@ -71,7 +77,10 @@ async fn p4_a_deadline_overtakes_the_releases_of_dropped_guards() {
     assert!(!token.is_cancelled());
     drop_many_guards(&f, Some(InjectedFault::Fail)).await;
     let releases = releases_before(&f, || token.is_cancelled()).await;
-    assert!(releases < FEW, "{releases}");
+    assert!(
+        releases < FEW,
+        "the deadline should not wait behind {releases} releases"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -80,11 +89,17 @@ async fn retries_in_an_outage_are_paced_and_free_every_key_after_it() {
     drop_many_guards(&f, Some(InjectedFault::Fail)).await;
     sleep(Duration::from_millis(50)).await;
     let retries = f.store.releases() - BACKLOG;
-    assert!((1..FEW).contains(&retries), "{retries}");
+    assert!(
+        (1..FEW).contains(&retries),
+        "expected a few paced retries, got {retries}"
+    );
     f.store.clear();
     let began = Instant::now();
     f.core.releases.wait_async().await;
-    assert!(began.elapsed() < TTL * 2 / 3, "not by their ttl");
+    assert!(
+        began.elapsed() < TTL * 2 / 3,
+        "the releases should finish well before the keys expire"
+    );
     for number in 0..BACKLOG {
         assert_eq!(f.holder(&key_of(&format!("dropped:{number}"))).await, None);
     }
@@ -95,7 +110,11 @@ async fn unanswered_releases_throttle_the_queue_but_do_not_block_it() {
     let f = Fixture::new();
     drop_many_guards(&f, Some(InjectedFault::Hang)).await;
     sleep(TICK).await;
-    assert!(f.store.releases() < BACKLOG / 4, "{}", f.store.releases());
+    assert!(
+        f.store.releases() < BACKLOG / 4,
+        "unanswered releases should be throttled, but {} were sent",
+        f.store.releases()
+    );
     // The first releases have not timed out by then.
     sleep(f.core.settings.command_timeout / 2).await;
     assert_eq!(f.store.releases(), BACKLOG);

@@ -46,7 +46,7 @@ async fn a_release_is_retried_until_an_extended_key_expires() {
         let tried_for = began.elapsed();
         assert!(
             (key_lives..key_lives + 2 * TTL).contains(&tried_for),
-            "{tried_for:?}"
+            "retries should last until the key expires, but lasted {tried_for:?}"
         );
     }
 }
@@ -66,9 +66,15 @@ async fn p11_the_turn_ends_with_the_first_reply_or_fault_of_a_release() {
         );
         f.store.always(fault);
         drop(lock);
-        assert!(other.poll().is_pending(), "not before");
+        assert!(
+            other.poll().is_pending(),
+            "the turn must not end before the release has a reply or fails"
+        );
         sleep(TICK).await;
-        assert!(other.is_called_to_contend(), "{fault:?}");
+        assert!(
+            other.is_called_to_contend(),
+            "the next waiter should be called to contend (fault: {fault:?})"
+        );
     }
 }
 
@@ -99,12 +105,18 @@ async fn p12_a_release_dropped_at_any_await_point_ends_in_the_background() {
             f.core.releases.wait_async().await;
             match waiter {
                 Some(waiter) => drop(waiter),
-                None => assert!(f.is_free("k"), "{times}"),
+                None => assert!(
+                    f.is_free("k"),
+                    "the key must be freed when the release is dropped after {times} polls"
+                ),
             }
             f.core.releases.wait_async().await;
             let holder = f.holder(&key_of("k")).await;
             assert_eq!(holder, None, "{times}");
-            assert!(f.is_free("k"), "{times}");
+            assert!(
+                f.is_free("k"),
+                "the key must be freed when the release is dropped after {times} polls"
+            );
         }
     }
 }
@@ -121,7 +133,7 @@ async fn a_drop_after_the_handover_window_hands_over_only_after_a_keep_request()
     let lock = successor.expect_handover();
     assert!(
         lock.lease().fence() > fence + 1,
-        "P8: a new handover window"
+        "P8: a new handover window must use newly reserved tokens"
     );
     assert_eq!(f.store.releases(), 0);
 }
@@ -174,7 +186,10 @@ async fn a_lease_that_ends_after_its_release_began_is_not_lost() {
         }
         drop(release);
         f.core.releases.wait_async().await;
-        assert!(!token.is_cancelled(), "{is_closed}");
+        assert!(
+            !token.is_cancelled(),
+            "the token must not be cancelled (closed: {is_closed})"
+        );
     }
 }
 
@@ -208,7 +223,10 @@ async fn a_keep_request_without_a_reply_is_followed_by_a_release() {
         f.store.next([fault]);
         drop(lock);
         f.core.releases.wait_async().await;
-        assert!(waiter.is_called_to_contend(), "{fault:?}");
+        assert!(
+            waiter.is_called_to_contend(),
+            "the next waiter should be called to contend (fault: {fault:?})"
+        );
         let releases = u32::from(fault != InjectedFault::ReportNotOurs);
         assert_eq!(f.store.releases(), releases, "{fault:?}");
     }

@@ -12,8 +12,15 @@ async fn an_idle_lease_is_renewed_three_times_per_ttl() {
     sleep(10 * TTL + RENEW_EVERY / 2).await;
     assert!(!lock.lease().is_lost());
     let renewals = f.store.renewals();
-    assert!((29..=31).contains(&renewals), "{renewals}");
-    assert_eq!(f.store.checks(), 1, "when it was young");
+    assert!(
+        (29..=31).contains(&renewals),
+        "expected about 30 renewals in 10 TTLs, got {renewals}"
+    );
+    assert_eq!(
+        f.store.checks(),
+        1,
+        "the lease should be checked exactly once, soon after the grant"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -35,8 +42,11 @@ async fn p13_failed_renewals_are_retried_before_the_deadline() {
             sleep(RENEW_EVERY * 3).await;
             assert!(!lock.lease().is_lost(), "{fault:?}");
         }
-        assert!(!token.is_cancelled(), "{fault:?}");
-        assert!(waiter.poll().is_pending(), "{fault:?}");
+        assert!(!token.is_cancelled(), "the lease must survive {fault:?}");
+        assert!(
+            waiter.poll().is_pending(),
+            "the waiter must keep waiting after {fault:?}"
+        );
     }
 }
 
@@ -53,7 +63,10 @@ async fn a_successful_renewal_clears_the_last_error() {
     sleep(2 * TTL).await;
     let lost = lease.ensure_held().unwrap_err();
     assert_eq!(lost.reason(), LostReason::Expired);
-    assert!(lost.source().is_none(), "{lost:?}");
+    assert!(
+        lost.source().is_none(),
+        "the loss should have no source: {lost:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -65,7 +78,10 @@ async fn a_released_lease_is_neither_renewed_nor_checked() {
     drop(lock);
     sleep(5 * TTL).await;
     assert_eq!((f.store.renewals(), f.store.checks()), (0, 0));
-    assert!(!token.is_cancelled(), "a release is no loss");
+    assert!(
+        !token.is_cancelled(),
+        "a release must not cancel the `lost` token"
+    );
     assert!(f.is_free("k"));
 }
 
@@ -131,7 +147,7 @@ async fn p9_a_lease_handed_over_during_a_renewal_is_still_renewed() {
     sleep(FIRST_CHECK + TICK).await;
     f.store.next([InjectedFault::RunThenHang]);
     sleep(RENEW_EVERY).await;
-    assert_eq!(f.store.renewals(), 1, "it is under way");
+    assert_eq!(f.store.renewals(), 1, "one renewal should be in flight");
     drop(lock);
     let lock = successor.expect_handover();
     sleep(10 * TTL).await;

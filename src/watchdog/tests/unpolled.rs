@@ -14,10 +14,17 @@ async fn p11_a_turn_passes_to_the_next_waiter_after_a_second_without_a_poll() {
     sleep(AT_LEAST).await;
     assert!(next.poll().is_pending());
     sleep(AT_MOST - AT_LEAST).await;
-    assert!(next.is_called_to_contend(), "K6: the next is called");
+    assert!(
+        next.is_called_to_contend(),
+        "K6: the turn must pass from the unpolled waiter to the next"
+    );
     drop(unpolled);
     drop(next);
-    assert_eq!(f.core.table.len(), 0, "K1");
+    assert_eq!(
+        f.core.table.len(),
+        0,
+        "K1: an unused key must be removed from the table"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -28,8 +35,16 @@ async fn p9_a_lease_handed_to_an_unpolled_waiter_is_released_even_if_uncontended
     sleep(AT_LEAST).await;
     assert_eq!(f.store.releases(), 0);
     sleep(AT_MOST - AT_LEAST).await;
-    assert_eq!(f.store.releases(), 1, "K6");
-    assert_eq!(f.core.table.len(), 0, "K1");
+    assert_eq!(
+        f.store.releases(),
+        1,
+        "K6: the unpolled waiter's lease must be released"
+    );
+    assert_eq!(
+        f.core.table.len(),
+        0,
+        "K1: an unused key must be removed from the table"
+    );
     drop(unpolled);
 }
 
@@ -42,13 +57,27 @@ async fn an_unpolled_contender_loses_its_turn() {
         sleep(AT_LEAST).await;
         assert!(turn.waiter.on_poll(&mut context));
     }
-    assert!(next.poll().is_pending(), "it was polled");
+    assert!(
+        next.poll().is_pending(),
+        "a contender that is polled must keep its turn"
+    );
     sleep(AT_MOST).await;
-    assert!(next.is_called_to_contend(), "K6: it contends beside it");
+    assert!(
+        next.is_called_to_contend(),
+        "K6: the next waiter must be called while the contender is not polled"
+    );
     drop(turn);
-    assert_eq!(f.core.table.len(), 1, "K2: the turn is the next one's");
+    assert_eq!(
+        f.core.table.len(),
+        1,
+        "K2: the next waiter must keep the turn that it was given"
+    );
     drop(next);
-    assert_eq!(f.core.table.len(), 0, "K1");
+    assert_eq!(
+        f.core.table.len(),
+        0,
+        "K1: an unused key must be removed from the table"
+    );
 }
 
 #[tokio::test(start_paused = true)]

@@ -38,7 +38,7 @@ fn now<T>(reply: impl Future<Output = T>) -> T {
     let mut context = Context::from_waker(Waker::noop());
     match pin!(reply).poll(&mut context) {
         Poll::Ready(reply) => reply,
-        Poll::Pending => panic!("the store in memory has nothing to wait for"),
+        Poll::Pending => panic!("the in-memory store should reply on the first poll"),
     }
 }
 
@@ -155,7 +155,11 @@ impl Fixture {
     }
 
     fn assert_nothing_left(&self) {
-        assert_eq!(self.memory.state.lock().store.len(), 0, "P10");
+        assert_eq!(
+            self.memory.state.lock().store.len(),
+            0,
+            "P10: no key may be left in the store"
+        );
     }
 }
 
@@ -163,13 +167,22 @@ impl Fixture {
 fn readers_share_the_lock_and_a_writer_is_exclusive() {
     let f = Fixture::new();
     let readers = [f.holder(Kind::Reader), f.holder(Kind::Reader)];
-    assert!(!f.is_granted(&f.claim(Kind::Writer)), "P1");
+    assert!(
+        !f.is_granted(&f.claim(Kind::Writer)),
+        "P1: a writer must not get the lock while readers hold it"
+    );
     readers.iter().for_each(|reader| {
         assert_eq!(f.release(reader), Freed::Freed);
     });
     let writer = f.holder(Kind::Writer);
-    assert!(!f.is_granted(&f.claim(Kind::Reader)), "P1");
-    assert!(!f.is_granted(&f.claim(Kind::Writer)), "P1");
+    assert!(
+        !f.is_granted(&f.claim(Kind::Reader)),
+        "P1: a reader must not get the lock while a writer holds it"
+    );
+    assert!(
+        !f.is_granted(&f.claim(Kind::Writer)),
+        "P1: a second writer must not get the lock"
+    );
     f.release(&writer);
     f.assert_nothing_left();
 }
@@ -182,7 +195,7 @@ fn a_waiting_writer_goes_before_later_readers() {
     let late = f.waiter(Kind::Reader);
     assert!(
         !f.is_granted(&f.claim(Kind::Reader)),
-        "nobody passes a waiter"
+        "a new reader must not overtake the waiting writer"
     );
     f.release(&readers[0]);
     f.assert_granted(&[]);
@@ -206,9 +219,12 @@ fn a_reader_gets_the_last_writers_fencing_token() {
         count: 100,
     };
     let Ok(Attempt::Granted { fences, .. }) = now(f.memory.acquire(&writer, many, NOW)) else {
-        panic!("it is free");
+        panic!("the writer should be granted the free lock");
     };
-    assert!(fences.first > first, "P8");
+    assert!(
+        fences.first > first,
+        "P8: a writer's token must exceed an earlier reader's"
+    );
     writer.reserved.set(fences);
     writer.reserved.set_last_used(fences.first + 1);
     f.release(&writer);
@@ -218,7 +234,10 @@ fn a_reader_gets_the_last_writers_fencing_token() {
         f.release(reader);
     });
     let (_, next) = f.held(Kind::Writer);
-    assert!(next > fences.first + 1, "P8");
+    assert!(
+        next > fences.first + 1,
+        "P8: the next writer must get a larger token"
+    );
 }
 
 #[test]
@@ -227,7 +246,7 @@ fn p8_unused_tokens_are_given_back_only_once() {
     let writer = f.claim(Kind::Writer);
     let three = Fences { first: 0, count: 3 };
     let Ok(Attempt::Granted { fences, .. }) = now(f.memory.acquire(&writer, three, NOW)) else {
-        panic!("it is free");
+        panic!("the writer should be granted the free lock");
     };
     writer.reserved.set(fences);
     now(f.memory.downgrade(&writer, NOW)).unwrap();
@@ -255,7 +274,7 @@ fn p8_giving_back_tokens_does_not_reuse_a_readers_token_on_another_key() {
         let f = Fixture::new();
         let writer = f.claim(Kind::Writer);
         let Ok(Attempt::Granted { fences, .. }) = now(f.memory.acquire(&writer, many, NOW)) else {
-            panic!("it is free");
+            panic!("the writer should be granted the free lock");
         };
         writer.reserved.set(fences);
         let other = Fixture {
@@ -278,7 +297,10 @@ fn p8_giving_back_tokens_does_not_reuse_a_readers_token_on_another_key() {
         }
         let last = readers.iter().map(|(_, fence)| *fence).max().unwrap();
         let (_, next) = other.held(Kind::Writer);
-        assert!(next > last, "P8: {next} after {last}");
+        assert!(
+            next > last,
+            "P8: the writer's token {next} must exceed the readers' token {last}"
+        );
     }
 }
 

@@ -21,9 +21,15 @@ fn one_release_grants_the_lock_to_consecutive_readers() {
 fn permits_are_weighted_and_checked_against_each_claims_own_limit() {
     let f = Fixture::new();
     let five = f.holder(permits(5, 8));
-    assert!(!f.is_granted(&f.claim(permits(4, 8))), "P1");
+    assert!(
+        !f.is_granted(&f.claim(permits(4, 8))),
+        "P1: 4 permits must be refused while 5 of 8 are held"
+    );
     let three = f.holder(permits(3, 8));
-    assert!(!f.is_granted(&f.claim(permits(1, 8))), "P1");
+    assert!(
+        !f.is_granted(&f.claim(permits(1, 8))),
+        "P1: a permit must be refused while all 8 are held"
+    );
     assert!(f.is_granted(&f.claim(permits(1, 9))));
     // A lower limit does not end the existing leases.
     assert!(!f.is_granted(&f.claim(permits(1, 2))));
@@ -111,7 +117,7 @@ fn an_expired_holder_no_longer_holds_the_lock() {
     let renewal = f.renew(&dead);
     assert!(
         matches!(renewal, LeaseStatus::Lost(LostReason::Removed)),
-        "P7"
+        "P7: a renewal must not revive an expired lease"
     );
     assert_eq!(f.release(&dead), Freed::NotOurs);
     let writer = f.waiter(Kind::Writer);
@@ -127,13 +133,13 @@ fn a_heartbeat_reports_the_ttl_of_the_first_lease_to_expire() {
     let _second = f.holder(Kind::Reader);
     let writer = f.claim(Kind::Writer);
     let HeartbeatReply::Waiting(position) = f.heartbeat(&writer) else {
-        panic!("P1");
+        panic!("P1: the writer must wait while a reader holds the lock");
     };
     assert!(position.first);
     assert_eq!(position.ttl, Some(TTL / 2));
     f.clock.advance(TTL / 2);
     let HeartbeatReply::Waiting(position) = f.heartbeat(&writer) else {
-        panic!("P1");
+        panic!("P1: the writer must wait while a reader holds the lock");
     };
     assert_eq!(position.ttl, Some(TTL / 2));
     f.clock.advance(TTL / 2);

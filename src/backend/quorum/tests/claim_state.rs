@@ -12,7 +12,7 @@ struct Panics;
 
 impl Wake for Panics {
     fn wake(self: Arc<Self>) {
-        panic!("on purpose");
+        panic!("this waker panics on purpose");
     }
 }
 

@@ -180,7 +180,7 @@ async fn a_split_vote_does_not_wait_for_an_unresponsive_member() {
     }
     assert!(
         !f.clean_up_claim(&claim).await,
-        "there is nothing left to do"
+        "the claim should need no further cleanup"
     );
 }
 
@@ -197,7 +197,7 @@ async fn a_consistently_slow_member_can_complete_a_majority() {
         }
         f.clean_up_claim(&claim).await;
     }
-    panic!("two of three servers are free");
+    panic!("the lock should be granted, because two of three servers are free");
 }
 
 #[tokio::test(start_paused = true)]
@@ -268,7 +268,10 @@ async fn a_repair_gives_up_on_a_member_that_keeps_refusing() {
     let (claim, _loser) = granted_by_a_bare_majority(&f).await;
     tokio::time::sleep(TTL / 3).await;
     let restores = f.stores[0].calls("restore");
-    assert!((2..30).contains(&restores), "{restores}");
+    assert!(
+        (2..30).contains(&restores),
+        "expected 2 to 29 repair attempts, got {restores}"
+    );
     tokio::time::sleep(TTL / 3).await;
     assert_eq!(f.stores[0].calls("restore"), restores);
     // The first member never had our key, so it gets no release (S3).
@@ -308,7 +311,11 @@ async fn a_failed_acquire_is_released_only_on_members_that_voted_for_it() {
         .iter()
         .map(|store| store.calls("release"))
         .collect();
-    assert_eq!(releases, [1, 0, 0], "S3");
+    assert_eq!(
+        releases,
+        [1, 0, 0],
+        "S3: only the member that voted for the claim may get a release"
+    );
     assert!(f.quorum.release_in_doubt(&claim).is_none());
 }
 
@@ -395,7 +402,10 @@ async fn p10_an_in_flight_repair_does_not_outlive_the_release() {
     assert_eq!(f.value_at(0).await, None);
     let log = f.stores[0].log();
     let last = |name| log.iter().rposition(|call| *call == name);
-    assert!(last("release") > last("restore"), "{log:?}");
+    assert!(
+        last("release") > last("restore"),
+        "the release must come after the last repair: {log:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -457,7 +467,10 @@ async fn a_check_reports_the_majority_status_and_whether_a_repair_is_needed() {
         Ok(LeaseStatus::Ours { deadline: Some(_) })
     ));
     let waited = start.elapsed();
-    assert!(waited < TIMEOUT / 10, "a silent one is not waited for");
+    assert!(
+        waited < TIMEOUT / 10,
+        "the check must not wait for the frozen member"
+    );
     f.stores[0].always(None);
     f.remove_key_at(0);
     assert!(matches!(
@@ -468,6 +481,10 @@ async fn a_check_reports_the_majority_status_and_whether_a_repair_is_needed() {
     let check = check().await;
     assert!(matches!(check, Ok(LeaseStatus::Lost(LostReason::Removed))));
     settle().await;
-    assert_eq!(f.value_at(2).await, None, "the minority's key is undone");
+    assert_eq!(
+        f.value_at(2).await,
+        None,
+        "the key that is left on a minority must be released"
+    );
     assert_eq!(f.stores[2].calls("renew"), 0);
 }

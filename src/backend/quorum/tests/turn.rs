@@ -89,7 +89,10 @@ async fn p13_one_unresponsive_member_is_not_an_outage_for_a_waiter() {
     let start = Instant::now();
     let heartbeat = f.heartbeat(&claim).await;
     assert!(matches!(heartbeat, Ok(HeartbeatReply::Waiting(_))));
-    assert!(start.elapsed() < TIMEOUT / 10, "it waited for the member");
+    assert!(
+        start.elapsed() < TIMEOUT / 10,
+        "the heartbeat must not wait for the unresponsive member"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -105,7 +108,7 @@ async fn p11_a_waiter_adapts_to_a_member_that_has_become_slow() {
         }
         tokio::time::sleep(2 * LAG).await;
     }
-    panic!("two of three servers are free");
+    panic!("the lock should be granted, because two of three servers are free");
 }
 
 /// Cancels the heartbeat that is releasing the vote. The release may still run, and would then

@@ -394,17 +394,17 @@ mod tests {
 
     impl Wake for Panicking {
         fn wake(self: Arc<Self>) {
-            panic!("on purpose");
+            panic!("this waker panics on purpose");
         }
     }
 
     #[test]
     fn p13_a_panicking_waker_does_not_fail_a_redirected_request() {
-        let seed = "redis://127.0.0.1/".into_connection_info().expect("a url");
+        let seed = "redis://127.0.0.1/".into_connection_info().unwrap();
         let options = ConnectOptions {
             command_timeout: Duration::from_secs(1),
             credentials: None,
-            tls: Arc::new(Tls::new(&Certificates::default()).expect("no certificates")),
+            tls: Arc::new(Tls::new(&Certificates::default()).unwrap()),
             address_map: None,
             restart_grace: None,
             required_replicas: None,
@@ -424,7 +424,9 @@ mod tests {
         let named = cluster.redirected("a", &to, "127.0.0.1:6379");
         assert!(Arc::ptr_eq(
             &named,
-            &cluster.owner_of("a").expect("a server")
+            &cluster
+                .owner_of("a")
+                .expect("the key's slot should have an owner after the redirection")
         ));
         let polled = change.poll(&mut Context::from_waker(Waker::noop()));
         assert!(polled.is_ready());

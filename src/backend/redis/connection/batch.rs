@@ -441,6 +441,9 @@ mod tests {
             let read = timeout(LIMIT, written.read(&mut bytes)).await;
             seen.push_str(std::str::from_utf8(&bytes[..read.unwrap().unwrap()]).unwrap());
         }
-        assert!(words.is_sorted_by_key(|word| seen.find(word)), "{seen}");
+        assert!(
+            words.is_sorted_by_key(|word| seen.find(word)),
+            "the requests must be written in order: {seen}"
+        );
     }
 }

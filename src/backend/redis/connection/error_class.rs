@@ -247,7 +247,7 @@ mod tests {
 
     fn error(line: &str) -> RedisError {
         let reply = redis::parse_redis_value(format!("-{line}\r\n").as_bytes());
-        match reply.expect("a reply") {
+        match reply.expect("the line should parse as a reply") {
             Value::ServerError(error) => error.into(),
             other => panic!("{other:?}"),
         }
@@ -354,14 +354,20 @@ mod tests {
             "ERR The user executing the script can't run this command or subcommand",
             "NOPERM User ann has no permissions to run the 'get' command",
         ] {
-            assert!(is_forbidden_in_script(line), "{line}");
+            assert!(
+                is_forbidden_in_script(line),
+                "should count as a forbidden command: {line}"
+            );
         }
         for line in [
             "NOPERM No permissions to access a key",
             "ERR wrong number of arguments for 'hset' command",
             "MISCONF Commands that may modify the data set are disabled",
         ] {
-            assert!(!is_forbidden_in_script(line), "{line}");
+            assert!(
+                !is_forbidden_in_script(line),
+                "must not count as a forbidden command: {line}"
+            );
         }
     }
 
@@ -437,10 +443,16 @@ mod tests {
     async fn a_truncated_reply_is_distinguished_from_a_malformed_one() {
         let cut_off = error_after(b"$5\r\nab").await;
         assert_eq!(cut_off.kind(), ErrorKind::Parse, "{cut_off}");
-        assert!(was_cut_off(&cut_off), "{cut_off}");
+        assert!(
+            was_cut_off(&cut_off),
+            "should count as a truncated reply: {cut_off}"
+        );
         let nonsense = error_after(b"HTTP/1.1 400 Bad Request\r\n").await;
         assert_eq!(nonsense.kind(), ErrorKind::Parse, "{nonsense}");
-        assert!(!was_cut_off(&nonsense), "{nonsense}");
+        assert!(
+            !was_cut_off(&nonsense),
+            "must not count as a truncated reply: {nonsense}"
+        );
     }
 
     #[test]

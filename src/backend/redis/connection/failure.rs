@@ -99,7 +99,7 @@ mod tests {
 
     fn redirection(line: &str) -> Option<Redirection> {
         let reply = redis::parse_redis_value(format!("-{line}\r\n").as_bytes());
-        match reply.expect("a reply") {
+        match reply.expect("the line should parse as a reply") {
             Value::ServerError(error) => Redirection::of(&error.into()),
             other => panic!("{other:?}"),
         }

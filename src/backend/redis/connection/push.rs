@@ -197,7 +197,7 @@ mod tests {
     #[test]
     fn malformed_grant_messages_are_ignored() {
         for message in ["", "hello", "1\n2\n3", "1\n2\nx\n4\nv\nk"] {
-            assert!(parse(message).is_none(), "{message:?}");
+            assert!(parse(message).is_none(), "should be ignored: {message:?}");
         }
     }
 }

@@ -113,7 +113,7 @@ mod tests {
     fn count_attempts(backoff: &mut ReconnectBackoff, time: Duration, timeout: Duration) -> usize {
         let begin = Instant::now();
         let step = Duration::from_millis(1);
-        let steps = u32::try_from(time.as_millis()).expect("a short time");
+        let steps = u32::try_from(time.as_millis()).unwrap();
         let moments = (0..steps).map(|number| begin + step * number);
         let moments = moments.filter(|&now| {
             let allows = backoff.paused_until(now, timeout).is_none();
@@ -128,14 +128,20 @@ mod tests {
     #[test]
     fn consecutive_connection_attempts_back_off() {
         let count = count_attempts(&mut ReconnectBackoff::default(), 10 * SECOND, SECOND);
-        assert!((15..50).contains(&count), "{count}");
+        assert!(
+            (15..50).contains(&count),
+            "expected 15 to 49 connection attempts, got {count}"
+        );
     }
 
     #[test]
     fn a_short_timeout_shortens_the_reconnect_backoff() {
         let short_timeout = Duration::from_millis(20);
         let count = count_attempts(&mut ReconnectBackoff::default(), 10 * SECOND, short_timeout);
-        assert!((150..210).contains(&count), "{count}");
+        assert!(
+            (150..210).contains(&count),
+            "expected 150 to 209 connection attempts, got {count}"
+        );
     }
 
     #[test]
@@ -152,7 +158,11 @@ mod tests {
             now += DISCONNECT_RESET_AFTER;
         }
         for _ in 0..10 * DISCONNECTS_TO_WARN {
-            assert_eq!(disconnects.add(now), None, "too far apart");
+            assert_eq!(
+                disconnects.add(now),
+                None,
+                "disconnects that are far apart must not cause a warning"
+            );
             now += DISCONNECT_RESET_AFTER;
         }
     }
@@ -164,7 +174,9 @@ mod tests {
         let now = Instant::now() + 20 * SECOND;
         assert_eq!(backoff.paused_until(now, SECOND), None);
         backoff.begin(now);
-        let end = backoff.paused_until(now, SECOND).expect("a pause");
+        let end = backoff
+            .paused_until(now, SECOND)
+            .expect("an attempt should be followed by a pause");
         assert!(end <= now + FIRST_RECONNECT_PAUSE * 3 / 2);
     }
 }

@@ -423,19 +423,19 @@ mod tests {
 
     #[test]
     fn only_a_newer_round_with_a_different_master_changes_the_server() {
-        let parse = |url: &str| Ok(url.into_connection_info().expect("a url"));
+        let parse = |url: &str| Ok(url.into_connection_info().unwrap());
         let deployment = Deployment::new(["redis://127.0.0.1/"], "mymaster", parse);
         let options = ConnectOptions {
             command_timeout: Duration::from_secs(1),
             credentials: None,
-            tls: Arc::new(Tls::new(&Certificates::default()).expect("no certificates")),
+            tls: Arc::new(Tls::new(&Certificates::default()).unwrap()),
             address_map: None,
             restart_grace: None,
             required_replicas: None,
         };
         let server_changes = Arc::new(ServerChanges::default());
         let listener = Arc::clone(&server_changes) as _;
-        let deployment = deployment.expect("a deployment");
+        let deployment = deployment.unwrap();
         let (sentinels, connections) = Sentinels::new(deployment, listener, options);
         let start = Instant::now();
         let name = |round, port| {
@@ -453,9 +453,25 @@ mod tests {
             (server, server_changes.0.load(Ordering::Relaxed))
         };
         let server = |port| format!("mymaster at 127.0.0.1:{port}");
-        assert_eq!(name(1, 1), (server(1), 0), "it is the first");
-        assert_eq!(name(3, 1), (server(1), 0), "it is the same");
-        assert_eq!(name(4, 2), (server(2), 1), "it is another");
-        assert_eq!(name(2, 1), (server(2), 1), "a later round has ended");
+        assert_eq!(
+            name(1, 1),
+            (server(1), 0),
+            "the first master must not count as a change"
+        );
+        assert_eq!(
+            name(3, 1),
+            (server(1), 0),
+            "naming the same master again must not count as a change"
+        );
+        assert_eq!(
+            name(4, 2),
+            (server(2), 1),
+            "a newer round with another master must change the server"
+        );
+        assert_eq!(
+            name(2, 1),
+            (server(2), 1),
+            "the result of an older round must be ignored"
+        );
     }
 }
