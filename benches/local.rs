@@ -25,12 +25,17 @@ impl Fixture {
         let mut builder = tokio::runtime::Builder::new_current_thread();
         Self {
             lock: Locker::in_memory().mutex("bench"),
-            runtime: builder.enable_all().build().expect("a runtime"),
+            runtime: builder
+                .enable_all()
+                .build()
+                .expect("the runtime should start"),
         }
     }
 
     fn acquire(&self) -> LockGuard {
-        self.runtime.block_on(self.lock.lock()).expect("a guard")
+        self.runtime
+            .block_on(self.lock.lock())
+            .expect("acquiring the lock should succeed")
     }
 }
 
@@ -39,8 +44,15 @@ fn acquire_and_release(bencher: Bencher<'_, '_>) {
     let fixture = Fixture::new();
     bencher.bench_local(|| {
         fixture.runtime.block_on(async {
-            let guard = fixture.lock.lock().await.expect("a guard");
-            guard.unlock().await.expect("a release")
+            let guard = fixture
+                .lock
+                .lock()
+                .await
+                .expect("acquiring the lock should succeed");
+            guard
+                .unlock()
+                .await
+                .expect("releasing the lock should succeed")
         })
     });
 }
@@ -51,7 +63,7 @@ fn try_lock_of_a_key_that_is_held_here(bencher: Bencher<'_, '_>) {
     let _guard = fixture.acquire();
     bencher.bench_local(|| {
         let refused = fixture.runtime.block_on(fixture.lock.try_lock());
-        assert!(refused.expect("an answer").is_none());
+        assert!(refused.expect("try_lock should not fail").is_none());
     });
 }
 
@@ -67,7 +79,7 @@ fn hand_over(bencher: Bencher<'_, '_>, tasks: usize) {
                     .map(|_| tokio::spawn(contend(fixture.lock.clone(), HAND_OVERS / tasks)))
                     .collect();
                 for contender in contenders {
-                    contender.await.expect("no panic");
+                    contender.await.expect("a contending task should not panic");
                 }
             });
         });
@@ -75,7 +87,10 @@ fn hand_over(bencher: Bencher<'_, '_>, tasks: usize) {
 
 async fn contend(lock: Lock, times: usize) {
     for _ in 0..times {
-        let guard = lock.lock().await.expect("a guard");
+        let guard = lock
+            .lock()
+            .await
+            .expect("acquiring the lock should succeed");
         // Let the other tasks queue up behind this one.
         tokio::task::yield_now().await;
         drop(guard);
@@ -101,5 +116,10 @@ fn ensure_held(bencher: Bencher<'_, '_>) {
 fn renew(bencher: Bencher<'_, '_>) {
     let fixture = Fixture::new();
     let guard = fixture.acquire();
-    bencher.bench_local(|| fixture.runtime.block_on(guard.renew()).expect("a renewal"));
+    bencher.bench_local(|| {
+        fixture
+            .runtime
+            .block_on(guard.renew())
+            .expect("renewing the lease should succeed")
+    });
 }

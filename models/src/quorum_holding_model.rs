@@ -21,7 +21,7 @@
 use stateright::{Checker, Model, Property};
 
 const EXCLUSIVE: &str = "the holder's lease has ended when the contender has a majority";
-const FORCED: &str = "a lock that was taken by force at a majority is never at a majority again";
+const FORCED: &str = "a lock that was force-released on a majority never regains a majority";
 const RENEWED: &str = "a majority renews the lease";
 
 const SERVERS: usize = 5;

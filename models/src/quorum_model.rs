@@ -476,7 +476,10 @@ fn assert_violates<const N: usize, const A: usize>(
     let search = protocol.checker().threads(2);
     let search = search.finish_when(HasDiscoveries::AnyOf([property].into()));
     let found = search.spawn_bfs().join().discovery(property);
-    assert!(found.is_some(), "nothing was found against: {property}");
+    assert!(
+        found.is_some(),
+        "the checker should find a violation of: {property}"
+    );
 }
 
 fn is_deep() -> bool {

@@ -29,7 +29,7 @@ use crate::progress;
 
 const SERVERS: usize = 3;
 const MAJORITY: u32 = 2;
-const EXCLUSION: &str = "at most one holds";
+const EXCLUSION: &str = "at most one contender holds the lock";
 /// A key that belongs to no contender and never expires. The server had it before, or a foreign
 /// client wrote it.
 const ORPHANED_KEY: u8 = u8::MAX;
@@ -209,7 +209,10 @@ impl State {
             order.reverse();
         }
         let serves = |s: &u8| !self.servers[*s as usize].is_down || !rules.skips_down_servers;
-        let server = order.into_iter().find(serves).expect("two are up");
+        let server = order
+            .into_iter()
+            .find(serves)
+            .expect("at least one server should be up");
         if self.servers[server as usize].is_down {
             return;
         }
@@ -471,7 +474,10 @@ fn p1_exclusion_holds_regardless_of_queue_grants() {
 fn p11_no_waiter_is_stuck_forever() {
     for setup in setups() {
         let stuck = stuck(setup);
-        assert!(stuck.is_none(), "{setup:?}: {stuck:?}");
+        assert!(
+            stuck.is_none(),
+            "P11: no waiter may be stuck forever in {setup:?}: {stuck:?}"
+        );
     }
 }
 
@@ -482,7 +488,10 @@ fn p11_an_orphaned_key_on_one_server_blocks_no_waiter() {
         ..default_setup()
     };
     let stuck_in = stuck(setup);
-    assert!(stuck_in.is_none(), "{stuck_in:?}");
+    assert!(
+        stuck_in.is_none(),
+        "P11: an orphaned key must not block a waiter: {stuck_in:?}"
+    );
     let rules = Rules {
         head_checks_all_servers: false,
         ..ALL_RULES

@@ -23,11 +23,15 @@ impl HaProxy {
     /// Starts a proxy for the server on the given loopback port, which closes connections that have
     /// been idle for `idle`. Panics with installation instructions if `haproxy` is missing.
     pub fn in_front_of(server: u16, idle: Duration) -> Self {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("creating a temporary directory should succeed");
         // The listener is passed as standard input, so that no other process can take the port in
         // the meantime.
-        let listener = TcpListener::bind(("127.0.0.1", 0)).expect("a free port");
-        let port = listener.local_addr().expect("its address").port();
+        let listener = TcpListener::bind(("127.0.0.1", 0))
+            .expect("binding a free loopback port should succeed");
+        let port = listener
+            .local_addr()
+            .expect("the listener should have a local address")
+            .port();
         let idle = idle.as_millis();
         let settings = format!(
             "global\n  maxconn 1000\n\
@@ -36,7 +40,7 @@ impl HaProxy {
              listen redis\n  bind fd@0\n  server redis 127.0.0.1:{server}\n"
         );
         let file = folder.path().join("haproxy.cfg");
-        fs::write(&file, settings).expect("a file of our own");
+        fs::write(&file, settings).expect("writing haproxy's configuration should succeed");
         let child = Command::new("haproxy")
             .arg("-db")
             .arg("-f")
@@ -50,7 +54,7 @@ impl HaProxy {
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 panic!("haproxy is not on the PATH; install it: apt-get install -y haproxy")
             }
-            Err(error) => panic!("haproxy: {error}"),
+            Err(error) => panic!("failed to start haproxy: {error}"),
         };
         Self {
             child,

@@ -163,7 +163,10 @@ impl Launch {
                 .args(tls.arguments());
         }
         if self.network.is_some() {
-            assert!(!self.has_tls(), "a network cannot tell who calls with TLS");
+            assert!(
+                !self.has_tls(),
+                "a server in a `Network` must not use TLS, which hides who is calling"
+            );
             command.args(self.announce_arguments(second_port(port)));
         }
         command
@@ -226,7 +229,8 @@ impl Port {
         let (lowest, count) = PORTS;
         for _ in 0..ATTEMPTS {
             let random = RandomState::new().hash_one(()) % u64::from(count / 2);
-            let number = lowest + 2 * u16::try_from(random).expect("less than the count");
+            let number =
+                lowest + 2 * u16::try_from(random).expect("the port offset should fit in a u16");
             let reservation = File::create(folder.join(number.to_string()))?;
             let is_ours = flock(&reservation, FlockOperation::NonBlockingLockExclusive).is_ok();
             let ports = [

@@ -24,7 +24,9 @@ impl Replicated {
     pub fn with(replicas: usize, launch: Launch) -> Self {
         let launch = launch.and(&["--repl-diskless-sync-delay", "0"]);
         let servers = Launch::start_all(vec![launch; replicas + 1]);
-        let (master, replicas) = servers.split_first().expect("a master");
+        let (master, replicas) = servers
+            .split_first()
+            .expect("there should be at least one server");
         for replica in replicas {
             replica.replicate(master);
         }
@@ -35,7 +37,9 @@ impl Replicated {
             let mut write = redis::pipe();
             write.set("testkit", "").ignore().del("testkit").ignore();
             write.cmd("WAIT").arg(replicas.len()).arg(100);
-            let (confirmed,): (usize,) = write.query(&mut client).expect("a master");
+            let (confirmed,): (usize,) = write
+                .query(&mut client)
+                .expect("the master should accept the write and WAIT");
             confirmed == replicas.len()
         });
         Self { servers }

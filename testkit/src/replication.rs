@@ -64,8 +64,10 @@ impl Server {
 
 /// Waits until the replicas have everything that the master has written so far.
 pub(crate) async fn replicated(master: &Server, replicas: &[&Server]) {
-    let written = master.offset().expect("the offset of a master");
-    eventually("the replicas have what the master wrote", || {
+    let written = master
+        .offset()
+        .expect("the master should report its replication offset");
+    eventually("the replicas have caught up with the master", || {
         let mut replicas = replicas.iter();
         replicas.all(|replica| replica.is_replicating() && replica.offset() >= Some(written))
     })

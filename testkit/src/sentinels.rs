@@ -83,7 +83,9 @@ impl Sentinels {
         let port = servers[0].port;
         let mut configuration = format!("sentinel monitor {MASTER} 127.0.0.1 {port} 2\n");
         for setting in settings {
-            let (name, value) = setting.split_once(' ').expect("a name and a value");
+            let (name, value) = setting
+                .split_once(' ')
+                .expect("a setting should be a name and a value, separated by a space");
             configuration += &format!("sentinel {name} {MASTER} {value}\n");
         }
         let launch = Launch::plain(&configuration).and(&["--sentinel"]);
@@ -93,7 +95,9 @@ impl Sentinels {
     fn from_started(servers: Vec<Server>, sentinels: Vec<Server>) -> Self {
         let started = Self { servers, sentinels };
         started.introduce();
-        eventually_blocking("the sentinels know all others", || started.is_settled());
+        eventually_blocking("the sentinels know each other and the servers", || {
+            started.is_settled()
+        });
         started
     }
 
@@ -106,11 +110,11 @@ impl Sentinels {
     /// and that server confirms that it is a master.
     pub fn master(&self) -> usize {
         let mut master = None;
-        eventually_blocking("all sentinels name a master", || {
+        eventually_blocking("all sentinels name the same master", || {
             master = self.agreed_master(&self.reported_masters());
             master.is_some()
         });
-        master.expect("it was waited for")
+        master.expect("the sentinels should agree on a master after the wait")
     }
 
     /// Returns the indices of all servers except the master.
@@ -142,7 +146,7 @@ impl Sentinels {
     pub async fn failover(&self, from: usize) -> Switch {
         let mut sentinels = self.sentinels.iter();
         let sentinel = sentinels.find(|sentinel| sentinel.is_running());
-        let sentinel = sentinel.expect("a sentinel that runs");
+        let sentinel = sentinel.expect("at least one sentinel should be running");
         let mut requested_at: Option<Instant> = None;
         let request_failover = || {
             if requested_at
@@ -189,14 +193,17 @@ impl Sentinels {
             master != from
         })
         .await;
-        let at = at.expect("it was named");
+        let at = at.expect("the time of the switch should have been recorded");
         Switch { master, at }
     }
 
     /// Waits until all servers and sentinels are running and know each other's roles. By then, a
     /// demoted master has become a replica.
     pub async fn settled(&self) {
-        eventually_converged("the sentinels know all others", || self.is_settled()).await;
+        eventually_converged("the sentinels know each other and the servers", || {
+            self.is_settled()
+        })
+        .await;
     }
 
     /// Locks the sentinels and the other servers out of a server, so that they consider it down.
@@ -348,7 +355,9 @@ fn start_servers(options: &SentinelOptions) -> Vec<Server> {
 
 /// Makes the other servers replicas of the first, in a way that survives a restart.
 fn replicate_from_first(servers: &[Server]) {
-    let (master, replicas) = servers.split_first().expect("a master");
+    let (master, replicas) = servers
+        .split_first()
+        .expect("there should be at least one server");
     for replica in replicas {
         replica.replicate(master);
     }
@@ -356,7 +365,7 @@ fn replicate_from_first(servers: &[Server]) {
         server.command::<()>(&["CONFIG", "REWRITE"]);
     }
     // A sentinel that finds the replicas on its first poll does not have to wait 10 s for the next.
-    eventually_blocking("the replicas follow", || {
+    eventually_blocking("the replicas are replicating from the master", || {
         replicas.iter().all(Server::is_replicating)
     });
 }

@@ -72,7 +72,10 @@ impl Server {
 
     /// Returns the server's TLS URL. Panics if it was started without TLS.
     pub fn tls_url(&self) -> String {
-        assert!(self.launch.has_tls(), "it was started without TLS");
+        assert!(
+            self.launch.has_tls(),
+            "`tls_url` needs a server that was started with TLS"
+        );
         format!("rediss://127.0.0.1:{}/", self.tls_port())
     }
 
@@ -118,7 +121,8 @@ impl Server {
 
     /// Like [`Self::connect`], but panics on failure.
     pub fn client(&self) -> redis::Connection {
-        self.connect().expect("a connection")
+        self.connect()
+            .expect("connecting to the test server should succeed")
     }
 
     /// Runs one command and returns its reply.
@@ -156,7 +160,7 @@ impl Server {
             Some(format!("{name} {version}"))
         };
         let version = ["valkey", "kvrocks", "redis"].into_iter().find_map(version);
-        Ok(version.expect("INFO names a version"))
+        Ok(version.expect("INFO should report the server's version"))
     }
 
     /// Runs an `INFO` or `CLUSTER INFO` command, and returns the value of the field `name`.
@@ -199,7 +203,9 @@ impl Server {
     /// Returns whether the server notifies a client of writes by the client's own scripts, even
     /// when asked not to.
     pub fn reports_own_writes(&self) -> bool {
-        let version = self.version().expect("a version");
+        let version = self
+            .version()
+            .expect("the server should report its version");
         version.strip_prefix("redis ").is_some_and(|version| {
             let parts = version.split('.').map(|part| part.parse().unwrap());
             let version: Vec<u32> = parts.collect();
@@ -243,13 +249,13 @@ impl Server {
         let until = Instant::now() + DEADLINE;
         while Instant::now() < until {
             let child = self.launch.respawn(self.port, &self.folder);
-            if let Some(child) = child.expect("it was started before") {
+            if let Some(child) = child.expect("spawning the server again should succeed") {
                 self.child = child;
                 self.is_running.store(true, Ordering::SeqCst);
                 return;
             }
         }
-        panic!("the redis-server did not come back");
+        panic!("redis-server did not come back up after the restart");
     }
 }
 
@@ -263,7 +269,11 @@ fn count(stats: &str, command: &str) -> u64 {
     let prefix = format!("cmdstat_{command}:calls=");
     let line = stats.lines().find_map(|line| line.strip_prefix(&prefix));
     let count = line.and_then(|rest| rest.split(',').next());
-    count.map_or(0, |count| count.parse().expect("a number"))
+    count.map_or(0, |count| {
+        count
+            .parse()
+            .expect("the call count in INFO commandstats should be a number")
+    })
 }
 
 impl Launch {
@@ -293,7 +303,7 @@ impl Launch {
         }
         let arguments = self.arguments;
         Err(io::Error::other(format!(
-            "no redis-server came up with {arguments:?}"
+            "redis-server did not start with {arguments:?}"
         )))
     }
 
@@ -308,7 +318,7 @@ impl Launch {
         });
         let servers: io::Result<Vec<_>> = servers
             .into_iter()
-            .map(|end| end.expect("no panic"))
+            .map(|end| end.expect("the thread that starts a server should not panic"))
             .collect();
         let servers = servers.unwrap_or_else(|error| panic!("{error}"));
         servers.iter().for_each(Server::report_version);

@@ -23,12 +23,12 @@ pub struct Tls {
 impl Identity {
     /// Returns the certificate, as PEM.
     pub fn certificate_pem(&self) -> String {
-        fs::read_to_string(&self.certificate).expect("a file of the authority")
+        fs::read_to_string(&self.certificate).expect("the certificate file should be readable")
     }
 
     /// Returns the private key, as PEM.
     pub fn key_pem(&self) -> String {
-        fs::read_to_string(&self.key).expect("a file of the authority")
+        fs::read_to_string(&self.key).expect("the key file should be readable")
     }
 }
 

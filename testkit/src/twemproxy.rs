@@ -40,7 +40,10 @@ impl Twemproxy {
     fn start(servers: &[u16], more_settings: &str) -> Self {
         // Another process may take a free port before twemproxy binds it.
         for _ in 0..10 {
-            let (port, folder) = (free_port(), tempfile::tempdir().expect("a folder"));
+            let (port, folder) = (
+                free_port(),
+                tempfile::tempdir().expect("creating a temporary directory should succeed"),
+            );
             let mut settings = format!(
                 "pool:\n  listen: 127.0.0.1:{port}\n  redis: true\n  hash: murmur\n  \
                  distribution: modula\n{more_settings}  servers:\n"
@@ -48,7 +51,8 @@ impl Twemproxy {
             for server in servers {
                 settings += &format!("    - 127.0.0.1:{server}:1\n");
             }
-            fs::write(folder.path().join("settings"), settings).expect("a file of our own");
+            fs::write(folder.path().join("settings"), settings)
+                .expect("writing twemproxy's configuration should succeed");
             let mut proxy = Self {
                 child: spawn(folder.path()),
                 port,
@@ -58,14 +62,18 @@ impl Twemproxy {
                 return proxy;
             }
         }
-        panic!("nutcracker ends at once");
+        panic!("nutcracker exited immediately in each of 10 attempts to start it");
     }
 
     /// Waits until the proxy is listening or has exited.
     fn wait_until_up(&mut self) -> bool {
         let mut has_ended = false;
-        eventually_blocking("twemproxy listens or ends", || {
-            has_ended = self.child.try_wait().expect("our own child").is_some();
+        eventually_blocking("twemproxy is listening or has exited", || {
+            has_ended = self
+                .child
+                .try_wait()
+                .expect("waiting for the child process should succeed")
+                .is_some();
             has_ended || TcpStream::connect(("127.0.0.1", self.port)).is_ok()
         });
         !has_ended
@@ -79,8 +87,12 @@ impl Drop for Twemproxy {
 }
 
 fn free_port() -> u16 {
-    let listener = TcpListener::bind(("127.0.0.1", 0)).expect("a free port");
-    listener.local_addr().expect("its address").port()
+    let listener =
+        TcpListener::bind(("127.0.0.1", 0)).expect("binding a free loopback port should succeed");
+    listener
+        .local_addr()
+        .expect("the listener should have a local address")
+        .port()
 }
 
 fn spawn(folder: &Path) -> Child {
@@ -99,6 +111,6 @@ fn spawn(folder: &Path) -> Child {
         Err(error) if error.kind() == ErrorKind::NotFound => {
             panic!("nutcracker is not on the PATH; install it: apt-get install -y nutcracker")
         }
-        Err(error) => panic!("nutcracker: {error}"),
+        Err(error) => panic!("failed to start nutcracker: {error}"),
     }
 }

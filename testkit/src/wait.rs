@@ -27,7 +27,7 @@ pub fn unique_key() -> String {
 pub fn eventually_blocking(what: &str, mut done: impl FnMut() -> bool) {
     let until = Instant::now() + DEADLINE;
     while !done() {
-        assert!(Instant::now() < until, "never: {what}");
+        assert!(Instant::now() < until, "timed out waiting until: {what}");
         std::thread::sleep(POLL_INTERVAL);
     }
 }
@@ -51,7 +51,7 @@ pub(crate) async fn eventually_converged_fast(what: &str, done: impl FnMut() -> 
 async fn poll_until(what: &str, limit: Duration, every: Duration, mut done: impl FnMut() -> bool) {
     let until = Instant::now() + limit;
     while !done() {
-        assert!(Instant::now() < until, "never: {what}");
+        assert!(Instant::now() < until, "timed out waiting until: {what}");
         tokio::time::sleep(every).await;
     }
 }

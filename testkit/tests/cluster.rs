@@ -15,8 +15,13 @@ fn quick() -> ClusterOptions {
 
 /// Runs a command that must fail, and returns the first word of its error.
 fn error_code(server: &Server, words: &[&str]) -> String {
-    let error = server.query::<()>(words).expect_err("an error");
-    error.code().expect("an error of the server").to_owned()
+    let error = server
+        .query::<()>(words)
+        .expect_err("the command should fail");
+    error
+        .code()
+        .expect("the error should be a reply from the server")
+        .to_owned()
 }
 
 #[test]
@@ -84,9 +89,15 @@ async fn a_slot_moves_step_by_step() {
     step.migrate_keys(&[&first]);
     assert_eq!(error_code(from, &["GET", &first]), "ASK");
     let mut asking = to.client();
-    redis::cmd("ASKING").exec(&mut asking).expect("an answer");
+    redis::cmd("ASKING")
+        .exec(&mut asking)
+        .expect("ASKING should succeed");
     let keys = redis::cmd("MGET").arg(&[&first, &second]).exec(&mut asking);
-    assert_eq!(keys.expect_err("a refusal").code(), Some("TRYAGAIN"));
+    assert_eq!(
+        keys.expect_err("MGET of partly migrated keys should fail")
+            .code(),
+        Some("TRYAGAIN")
+    );
     assert_eq!(from.get(&second).as_deref(), Some("x"));
     step.move_keys();
     assert_eq!(error_code(from, &["GET", &second]), "ASK");
@@ -189,7 +200,7 @@ async fn size_coverage_and_launch_options_are_applied() {
         let key = cluster.key_at(0);
         cluster.nodes[2].kill();
         let state = || -> String { cluster.nodes[0].command(&["CLUSTER", "NODES"]) };
-        testkit::eventually("the node counts as failed", || {
+        testkit::eventually("the killed node is marked as failed", || {
             state().contains("master,fail ")
         })
         .await;

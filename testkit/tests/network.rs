@@ -34,7 +34,7 @@ async fn a_partition_silently_blocks_traffic_until_it_heals() {
     let network = Network::new();
     let set = Replicated::with(2, Launch::default().network(&network));
     let [master, near, far] = &set.servers[..] else {
-        panic!("three servers");
+        panic!("the set should have three servers");
     };
     let mut inside = connect(&network, master, "inside");
     let mut outside = connect(&network, master, "outside");
@@ -43,7 +43,10 @@ async fn a_partition_silently_blocks_traffic_until_it_heals() {
     let set_late = redis::cmd("SET").arg("late").arg(1).get_packed_command();
     outside.send_packed_command(&set_late).unwrap();
     let () = inside.set("key", 1).unwrap();
-    eventually("the replica on its side has it", || near.exists("key")).await;
+    eventually("the replica on the master's side has the key", || {
+        near.exists("key")
+    })
+    .await;
     assert!(hangs(&network, master, "outside"));
     assert!(hangs(&network, far, "inside"));
     connect(&network, master, "inside");
@@ -68,7 +71,10 @@ async fn a_crash_is_not_noticed_across_a_partition() {
     let replicas = || replication(&set.servers[0], "connected_slaves");
     assert_eq!(replicas(), "1");
     network.heal();
-    eventually("the master misses its replica", || replicas() == "0").await;
+    eventually("the master notices that its replica is gone", || {
+        replicas() == "0"
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -89,7 +89,7 @@ async fn a_sentinel_can_be_frozen() {
     assert_eq!(set.master(), switch.master);
     set.sentinels[2].thaw();
     let port = set.servers[switch.master].port;
-    eventually("it hears of the switch", || {
+    eventually("the thawed sentinel names the new master", || {
         announced_master_port(&set.sentinels[2]) == port
     })
     .await;

@@ -340,7 +340,9 @@ impl Call<'_> {
     /// Extends a lease at its holder's own request.
     fn extend(&mut self, value: Name) {
         let mut holders = self.server.holders.iter_mut();
-        let holder = holders.find(|h| h.value == value).expect("a holder");
+        let holder = holders
+            .find(|h| h.value == value)
+            .expect("the value to extend should belong to a holder");
         holder.remaining = holder.remaining.max(self.ttl);
         holder.own_remaining = holder.own_remaining.max(self.ttl);
         self.server.update_expiry();

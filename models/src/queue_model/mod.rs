@@ -80,7 +80,7 @@ fn depth() -> u8 {
     match std::env::var("REDLEASE_MODEL_DEPTH") {
         Ok(depth) => depth
             .parse()
-            .expect("REDLEASE_MODEL_DEPTH is a small number"),
+            .expect("REDLEASE_MODEL_DEPTH should be a number from 0 to 255"),
         Err(_) => 0,
     }
 }
@@ -107,7 +107,12 @@ fn assert_finds_violations(setup: Setup, broken: &[&'static str]) {
     let checker = setup.checker().finish_when(until).spawn_bfs().join();
     for name in broken {
         let path = checker.discovery(name);
-        let path = path.unwrap_or_else(|| panic!("{:?} is not found: {name}", setup.fault));
+        let path = path.unwrap_or_else(|| {
+            panic!(
+                "with the fault {:?}, the checker should find a violation of: {name}",
+                setup.fault
+            )
+        });
         println!("{name}: broken by {:?}", path.into_actions());
     }
 }

@@ -82,7 +82,10 @@ fn p11_no_waiter_is_stuck_forever() {
         roles: THREE,
         ..UNRELIABLE
     });
-    assert!(stuck.is_none(), "{stuck:?}");
+    assert!(
+        stuck.is_none(),
+        "P11: no waiter may be stuck forever: {stuck:?}"
+    );
 }
 
 #[test]

@@ -9,21 +9,23 @@ use super::server::{Demand, FOREIGN_CLIENT};
 use super::setup::{Role, Setup};
 use super::world::World;
 
-pub(crate) const LIMIT: &str = "guards that are held never weigh more than the limit";
-pub(crate) const SERVER_LIMIT: &str = "holders in the server never weigh more than the limit";
-pub(crate) const WRITER_IS_EXCLUSIVE: &str = "no writer holds beside another";
-pub(crate) const LEASE_WITHIN_TTL: &str = "a lease never outlives the server's";
-pub(crate) const ORDER: &str = "nobody is let in past one that waits before it";
-pub(crate) const NO_MISSED_GRANT: &str = "no script leaves the first standing that lives and fits";
-pub(crate) const OWN_LEASE: &str = "nobody's lease lasts by the requests of others";
-pub(crate) const WEIGHTS: &str = "the weights noted are those of the holders, and their sum";
-pub(crate) const FENCE: &str = "numbers grow with writers and permits, and readers have the last";
+pub(crate) const LIMIT: &str = "the total weight of held guards never exceeds the limit";
+pub(crate) const SERVER_LIMIT: &str = "the total weight in the server never exceeds the limit";
+pub(crate) const WRITER_IS_EXCLUSIVE: &str = "a writer never shares the lock";
+pub(crate) const LEASE_WITHIN_TTL: &str = "a client's lease never outlives its entry in the server";
+pub(crate) const ORDER: &str = "no client overtakes an earlier live waiter";
+pub(crate) const NO_MISSED_GRANT: &str =
+    "every script grants the lock to the first live waiter if it fits";
+pub(crate) const OWN_LEASE: &str = "a lease is never extended by another client's requests";
+pub(crate) const WEIGHTS: &str = "the stored weights and their sum match the holders";
+pub(crate) const FENCE: &str =
+    "tokens increase for writers and permits, and readers get the last writer's";
 pub(crate) const UNIQUE_TOKENS: &str =
-    "no two that take numbers have the same, and none is beyond all";
+    "writers and permit holders have unique tokens, none above the largest issued";
 
 pub(crate) const BOUNDED_FREE_TIME: &str = "a free lock is taken within a heartbeat and its delay";
-pub(crate) const BOUNDED_WASTED_TIME: &str = "somebody has the lock again in a bounded time";
-pub(crate) const NO_DEAD_END: &str = "something can always happen";
+pub(crate) const BOUNDED_WASTED_TIME: &str = "a client holds the lock again within a bounded time";
+pub(crate) const NO_DEAD_END: &str = "every state has a next step";
 
 pub(crate) fn all(setup: &Setup) -> Vec<Property<Setup>> {
     let mut properties = safety();
@@ -121,19 +123,25 @@ fn scenarios(setup: &Setup) -> Vec<Property<Setup>> {
     let downgrades = setup.roles.iter().any(|role| role.downgrades);
     let is_unreliable = !setup.is_timely();
     let scenarios: [Scenario; 13] = [
-        (true, "one holds while all others wait", |_, world| {
-            let waiting = world.clients.iter().filter(|c| c.phase == Phase::Waiting);
-            world.believed_holders().count() == 1 && waiting.count() + 1 == world.clients.len()
-        }),
-        (true, "a grant was not told yet", |_, world| {
-            world.is_held_in(Phase::Waiting)
-        }),
-        (true, "all are through", |_, world| {
+        (
+            true,
+            "one client holds the lock while all others wait",
+            |_, world| {
+                let waiting = world.clients.iter().filter(|c| c.phase == Phase::Waiting);
+                world.believed_holders().count() == 1 && waiting.count() + 1 == world.clients.len()
+            },
+        ),
+        (
+            true,
+            "a waiter has been granted the lock but does not know yet",
+            |_, world| world.is_held_in(Phase::Waiting),
+        ),
+        (true, "all clients have finished", |_, world| {
             world.is_over() && world.clients.iter().all(|c| c.phase == Phase::Done)
         }),
         (
             setup.can_share(),
-            "all that weigh little hold together",
+            "all clients of weight 1 hold the lock together",
             |setup, world| {
                 let is_light = |role: &&Role| role.demand.weight == 1;
                 world.believed_holders().count() == setup.roles.iter().filter(is_light).count()
@@ -141,7 +149,7 @@ fn scenarios(setup: &Setup) -> Vec<Property<Setup>> {
         ),
         (
             setup.can_share(),
-            "one that is over stands beside another",
+            "an expired holder is still stored alongside a live one",
             |_, world| {
                 let mut holders = world.server.holders.iter();
                 holders.any(|h| h.remaining == 0) && world.believed_holders().count() > 0
@@ -149,7 +157,7 @@ fn scenarios(setup: &Setup) -> Vec<Property<Setup>> {
         ),
         (
             downgrades,
-            "one that was a writer holds beside a reader",
+            "a downgraded writer shares the lock with a reader",
             |_, world| {
                 let mut believed_holders = world.believed_holders();
                 believed_holders.any(|(_, c)| c.is_downgraded)
@@ -158,7 +166,7 @@ fn scenarios(setup: &Setup) -> Vec<Property<Setup>> {
         ),
         (
             cancels && is_unreliable,
-            "a late heartbeat stands for one who had left",
+            "a late heartbeat queues a client that has left",
             |_, world| {
                 let mut queue = world.server.queue.iter();
                 queue.any(|p| p.remaining > 0 && world.phase(p.value) == Phase::Done)
@@ -167,32 +175,34 @@ fn scenarios(setup: &Setup) -> Vec<Property<Setup>> {
         ),
         (
             cancels && is_unreliable,
-            "a late heartbeat was granted the lock for one who had left",
+            "a late heartbeat grants the lock to a client that has left",
             |_, world| world.is_held_in(Phase::Done) && world.requests.is_empty(),
         ),
         (
             setup.has_foreign_client,
-            "others hold, and somebody waits",
+            "a foreign client holds the lock while a client waits",
             |_, world| {
                 world.server.holder(FOREIGN_CLIENT).is_some() && !world.server.queue.is_empty()
             },
         ),
         (
             setup.has_foreign_client && setup.failures > 0,
-            "a holder's key was deleted by others",
+            "a foreign client has deleted a holder's key",
             |_, world| world.clients.iter().any(|c| c.key_deleted),
         ),
-        (setup.crashes > 0, "one who died holds", |_, world| {
-            world.is_held_in(Phase::Dead)
-        }),
+        (
+            setup.crashes > 0,
+            "a crashed client holds the lock",
+            |_, world| world.is_held_in(Phase::Dead),
+        ),
         (
             setup.crashes > 0 && setup.can_share(),
-            "one who died holds beside one who lives",
+            "a crashed client shares the lock with a live one",
             |_, world| world.is_held_in(Phase::Dead) && world.believed_holders().count() > 0,
         ),
         (
             setup.stops > 0,
-            "a holder that was stopped wakes up lost",
+            "a paused holder resumes with an expired lease",
             |_, world| {
                 let mut clients = world.clients.iter();
                 clients.any(|c| c.stopped && c.phase == Phase::Holding && c.lease == 0)

@@ -86,7 +86,10 @@ fn p9_invariants_hold_if_one_of_three_clients_crashes() {
 fn p11_no_waiter_is_stuck_forever() {
     for setup in [READERS, PERMITS, DOWNGRADE] {
         let stuck = stuck(setup);
-        assert!(stuck.is_none(), "{setup:?}: {stuck:?}");
+        assert!(
+            stuck.is_none(),
+            "P11: no waiter may be stuck forever in {setup:?}: {stuck:?}"
+        );
     }
 }
 

@@ -118,12 +118,14 @@ impl World {
 
     pub(crate) fn take(&mut self, request: &Request) {
         let at = self.requests.iter().position(|known| known == request);
-        self.requests.remove(at.expect("under way"));
+        self.requests
+            .remove(at.expect("the request should be in flight"));
     }
 
     pub(crate) fn take_message(&mut self, message: &Message) {
         let at = self.messages.iter().position(|known| known == message);
-        self.messages.remove(at.expect("under way"));
+        self.messages
+            .remove(at.expect("the message should be in flight"));
     }
 
     pub(crate) fn run(&mut self, request: Request, reply_arrives: bool, setup: &Setup) {

@@ -36,10 +36,11 @@ impl Authority {
     pub fn new() -> Self {
         let mut params = params(&[], "redlease test authority");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let issuer = CertifiedIssuer::self_signed(params, key()).expect("a certificate");
-        let folder = tempfile::tempdir().expect("a folder");
+        let issuer = CertifiedIssuer::self_signed(params, key())
+            .expect("signing the certificate should succeed");
+        let folder = tempfile::tempdir().expect("creating a temporary directory should succeed");
         let root = folder.path().join("root.crt");
-        fs::write(&root, issuer.pem()).expect("a file of our folder");
+        fs::write(&root, issuer.pem()).expect("writing the certificate file should succeed");
         Self {
             issuer,
             folder,
@@ -97,9 +98,11 @@ impl Authority {
             certificate: self.folder.path().join(format!("{name}.crt")),
             key: self.folder.path().join(format!("{name}.key")),
         };
-        let pem = certificate.expect("a certificate").pem();
-        fs::write(&identity.certificate, pem).expect("a file of our folder");
-        fs::write(&identity.key, key.serialize_pem()).expect("a file of our folder");
+        let pem = certificate
+            .expect("signing the certificate should succeed")
+            .pem();
+        fs::write(&identity.certificate, pem).expect("writing the certificate file should succeed");
+        fs::write(&identity.key, key.serialize_pem()).expect("writing the key file should succeed");
         identity
     }
 }
@@ -113,7 +116,8 @@ impl AsRef<Path> for Authority {
 
 fn params(names: &[&str], common_name: &str) -> CertificateParams {
     let names: Vec<String> = names.iter().map(|&name| name.to_owned()).collect();
-    let mut params = CertificateParams::new(names).expect("names of hosts");
+    let mut params =
+        CertificateParams::new(names).expect("the certificate's host names should be valid");
     params
         .distinguished_name
         .push(DnType::CommonName, common_name);
@@ -121,5 +125,5 @@ fn params(names: &[&str], common_name: &str) -> CertificateParams {
 }
 
 fn key() -> KeyPair {
-    KeyPair::generate().expect("a key")
+    KeyPair::generate().expect("generating a key pair should succeed")
 }

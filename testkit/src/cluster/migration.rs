@@ -57,9 +57,9 @@ impl Cluster {
     /// Runs `redis-cli --cluster` to completion, and panics with its output if it fails.
     async fn redis_cli(&self, job: &str, arguments: &[&str]) {
         let node = self.nodes.iter().find(|node| node.is_running());
-        let node = node.expect("a node that runs");
+        let node = node.expect("at least one node should be running");
         let output = node.folder().join("redis-cli.out");
-        let file = File::create(&output).expect("a file in the node's folder");
+        let file = File::create(&output).expect("creating redis-cli's output file should succeed");
         let mut child = Command::new("redis-cli")
             .args([
                 "--cluster",
@@ -70,20 +70,25 @@ impl Cluster {
             .args(tls_arguments(node))
             .current_dir(node.folder())
             .stdin(Stdio::null())
-            .stderr(file.try_clone().expect("a second handle"))
+            .stderr(
+                file.try_clone()
+                    .expect("cloning the output file's handle should succeed"),
+            )
             .stdout(file)
             .spawn()
-            .expect("redis-cli on the PATH (apt-get install -y redis-tools)");
+            .expect("redis-cli should be on the PATH (apt-get install -y redis-tools)");
         let mut status = None;
-        eventually("redis-cli ends", || {
-            status = child.try_wait().expect("our own child");
+        eventually("redis-cli exits", || {
+            status = child
+                .try_wait()
+                .expect("waiting for the child process should succeed");
             status.is_some()
         })
         .await;
         let output_text = std::fs::read_to_string(output).unwrap_or_default();
         assert!(
             status.is_some_and(|s| s.success()),
-            "redis-cli {job}: {output_text}"
+            "redis-cli {job} failed: {output_text}"
         );
     }
 }

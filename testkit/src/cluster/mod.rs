@@ -98,7 +98,10 @@ impl Cluster {
     }
 
     fn start_kvrocks(options: &ClusterOptions) -> Self {
-        assert_eq!(options.replicas, 0, "nothing would promote a replica");
+        assert_eq!(
+            options.replicas, 0,
+            "a Kvrocks cluster must have no replicas, because nothing would promote them"
+        );
         let launch = options.launch.clone().and(&["--cluster-enabled", "yes"]);
         let nodes = Launch::start_all(vec![launch; options.masters.into()]);
         let ids = kvrocks::form_cluster(&nodes, split_slots(nodes.len()));
@@ -127,7 +130,9 @@ impl Cluster {
     /// Adds a [plain](Launch::plain) node and returns its index. The node is a replica of `master`
     /// if that is given, and otherwise a master without slots.
     pub fn add(&mut self, configuration: &str, master: Option<usize>) -> usize {
-        let node = plain_node(configuration).start().expect("a node");
+        let node = plain_node(configuration)
+            .start()
+            .expect("the new node should start");
         self.ids.push(node.command(&["CLUSTER", "MYID"]));
         self.nodes.push(node);
         let added = self.nodes.len() - 1;
@@ -156,13 +161,17 @@ impl Cluster {
             owner = self.owner(slot);
             owner.is_some()
         });
-        owner.expect("it was waited for")
+        owner.expect("the slot should have a master after the wait")
     }
 
     /// Returns a unique key in one of a master's slots.
     pub fn key_at(&self, master: usize) -> String {
         let slots = self.slots_of(master);
-        key_in(*slots.first().expect("a master that has slots"))
+        key_in(
+            *slots
+                .first()
+                .expect("the master should own at least one slot"),
+        )
     }
 
     /// Returns the slots that a node claims to own as a master.
@@ -312,7 +321,7 @@ fn split_slots(masters: usize) -> impl Iterator<Item = RangeInclusive<u16>> {
     let share = usize::from(SLOTS).div_ceil(masters);
     (0..masters).map(move |number| {
         let end = usize::from(SLOTS).min((number + 1) * share);
-        let slot = |slot: usize| u16::try_from(slot).expect("a slot");
+        let slot = |slot: usize| u16::try_from(slot).expect("a slot number should fit in a u16");
         slot(number * share)..=slot(end - 1)
     })
 }

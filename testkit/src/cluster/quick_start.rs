@@ -31,7 +31,7 @@ pub(super) fn promote(node: &Server, slots: RangeInclusive<u16>) {
     let slots = Vec::from_iter(slots);
     steps.cmd("CLUSTER").arg("ADDSLOTS").arg(slots);
     let promoted = steps.atomic().exec(&mut node.client());
-    promoted.expect("the node becomes a master");
+    promoted.expect("promoting the node to a master should succeed");
 }
 
 /// Restores the setting that [`promote`] turned off.

@@ -46,7 +46,9 @@ impl NodeLine {
             id: words[0].to_owned(),
             flags: words[2].to_owned(),
             master: words[3].to_owned(),
-            epoch: words[6].parse().expect("an epoch"),
+            epoch: words[6]
+                .parse()
+                .expect("the epoch in CLUSTER NODES should be a number"),
             link: words[7].to_owned(),
             slots: slots.map(|word| range(word)).collect(),
         }
@@ -73,6 +75,9 @@ impl NodeLine {
 /// Parses a slot range such as `5` or `0-5460`.
 fn range(word: &str) -> RangeInclusive<u16> {
     let (first, last) = word.split_once('-').unwrap_or((word, word));
-    let slot = |slot: &str| slot.parse().expect("a slot");
+    let slot = |slot: &str| {
+        slot.parse()
+            .expect("a slot in CLUSTER NODES should be a number")
+    };
     slot(first)..=slot(last)
 }

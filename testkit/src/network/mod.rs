@@ -97,7 +97,7 @@ impl Network {
         let is_this = |other: &Self| Arc::ptr_eq(&self.cut_off, &other.cut_off);
         assert!(
             server.network().is_some_and(is_this),
-            "the server was not launched in this network"
+            "the server must have been launched in this network"
         );
         server.announced_port()
     }

@@ -43,10 +43,14 @@ impl Relay {
 }
 
 async fn accept(listener: std::net::TcpListener, target: u16, server: u16, network: Network) {
-    let listener = TcpListener::from_std(listener).expect("a listener");
+    let listener = TcpListener::from_std(listener)
+        .expect("registering the listener with the runtime should succeed");
     let mut links = JoinSet::new();
     loop {
-        let (caller, _) = listener.accept().await.expect("a connection");
+        let (caller, _) = listener
+            .accept()
+            .await
+            .expect("the relay should accept a connection");
         let link = Link {
             network: network.clone(),
             server,
@@ -107,7 +111,10 @@ impl Link {
     }
 
     fn record_first_bytes(&self, bytes: &[u8]) {
-        let mut first_bytes = self.first_bytes.lock().expect("no panic");
+        let mut first_bytes = self
+            .first_bytes
+            .lock()
+            .expect("the mutex should not be poisoned");
         let room = MAX_FIRST_BYTES - first_bytes.len();
         first_bytes.extend(bytes.iter().take(room));
     }
@@ -115,8 +122,14 @@ impl Link {
     async fn wait_until_reachable(&self) {
         let mut cut_off = self.network.cut_off.subscribe();
         let open = cut_off.wait_for(|side| {
-            side.allows_traffic(self.server, &self.first_bytes.lock().expect("no panic"))
+            side.allows_traffic(
+                self.server,
+                &self
+                    .first_bytes
+                    .lock()
+                    .expect("the mutex should not be poisoned"),
+            )
         });
-        open.await.expect("the link has the network");
+        open.await.expect("the network should outlive its links");
     }
 }

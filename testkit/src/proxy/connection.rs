@@ -25,7 +25,8 @@ type Item = Option<(Instant, Vec<u8>)>;
 
 /// Accepts connections until the proxy is dropped.
 pub(super) async fn accept(state: Arc<State>, listener: StdListener) {
-    let listener = TcpListener::from_std(listener).expect("a listener");
+    let listener = TcpListener::from_std(listener)
+        .expect("registering the listener with the runtime should succeed");
     let mut rules = state.rules.subscribe();
     let mut number = 0;
     loop {
@@ -110,7 +111,11 @@ impl Connection {
                     // Clients match replies to requests by their order.
                     let _ = answered.wait_for(|answered| *answered >= before).await;
                     let text = String::from_utf8_lossy(&request).into_owned();
-                    self.state.refused.lock().expect("no panic").push(text);
+                    self.state
+                        .refused
+                        .lock()
+                        .expect("the mutex should not be poisoned")
+                        .push(text);
                     let reply = format!("-{error}\r\n").into_bytes();
                     let _ = replies.send(Some((arrived, reply)));
                 }

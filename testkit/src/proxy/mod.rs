@@ -108,7 +108,10 @@ pub fn runtime() -> &'static Handle {
     static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
         let mut builder = Builder::new_multi_thread();
         builder.worker_threads(2).thread_name("proxies");
-        builder.enable_all().build().expect("a runtime")
+        builder
+            .enable_all()
+            .build()
+            .expect("the runtime should start")
     });
     RUNTIME.handle()
 }
@@ -116,9 +119,15 @@ pub fn runtime() -> &'static Handle {
 impl Proxy {
     /// Starts a proxy for the server on the given loopback port.
     pub fn in_front_of(server: u16) -> Self {
-        let listener = TcpListener::bind(("127.0.0.1", 0)).expect("a free port");
-        listener.set_nonblocking(true).expect("a listener");
-        let port = listener.local_addr().expect("its address").port();
+        let listener = TcpListener::bind(("127.0.0.1", 0))
+            .expect("binding a free loopback port should succeed");
+        listener
+            .set_nonblocking(true)
+            .expect("making the listener non-blocking should succeed");
+        let port = listener
+            .local_addr()
+            .expect("the listener should have a local address")
+            .port();
         let rules = Rules {
             server,
             ..Rules::default()
@@ -235,7 +244,11 @@ impl Proxy {
     pub fn rewrite_replies(&self, words: &str, others: &str) {
         // Pad to the same length, because the surrounding RESP encodes the length of the text.
         let others = format!("{others:width$}", width = words.len());
-        assert_eq!(others.len(), words.len(), "{others:?} is longer");
+        assert_eq!(
+            others.len(),
+            words.len(),
+            "the replacement {others:?} must not be longer than the original"
+        );
         self.change(|rules| rules.reply_rewrite = Some((words.to_owned(), others)));
     }
 
@@ -288,7 +301,11 @@ impl Proxy {
     /// Returns the number of requests containing `words` that the proxy itself answered with an
     /// error.
     pub fn refused(&self, words: &str) -> usize {
-        let refused = self.state.refused.lock().expect("no panic");
+        let refused = self
+            .state
+            .refused
+            .lock()
+            .expect("the mutex should not be poisoned");
         refused.iter().filter(|it| it.contains(words)).count()
     }
 

@@ -100,7 +100,10 @@ mod tests {
         for size in 1..stream.len() {
             let mut frames = Frames::default();
             let found: Vec<_> = stream.chunks(size).flat_map(|c| frames.push(c)).collect();
-            assert_eq!(found, values, "in pieces of {size}");
+            assert_eq!(
+                found, values,
+                "the frames should be reassembled from chunks of {size} bytes"
+            );
             assert_eq!(frames.rest(), None);
         }
     }

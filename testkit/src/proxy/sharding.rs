@@ -27,12 +27,19 @@ impl ShardingProxy {
     /// Like [`in_front_of`](Self::in_front_of), but also refuses the requests that `filter`
     /// rejects.
     pub fn with_filter(servers: &[u16], filter: RequestFilter) -> Self {
-        let listener = std::net::TcpListener::bind(("127.0.0.1", 0)).expect("a free port");
-        listener.set_nonblocking(true).expect("a socket of our own");
-        let port = listener.local_addr().expect("its address").port();
+        let listener = std::net::TcpListener::bind(("127.0.0.1", 0))
+            .expect("binding a free loopback port should succeed");
+        listener
+            .set_nonblocking(true)
+            .expect("making the listener non-blocking should succeed");
+        let port = listener
+            .local_addr()
+            .expect("the listener should have a local address")
+            .port();
         let servers = servers.to_vec();
         let task = runtime().spawn(async move {
-            let listener = TcpListener::from_std(listener).expect("a runtime");
+            let listener = TcpListener::from_std(listener)
+                .expect("registering the listener with the runtime should succeed");
             let mut clients = JoinSet::new();
             while let Ok((client, _)) = listener.accept().await {
                 clients.spawn(serve(client, servers.clone(), filter));

@@ -231,7 +231,7 @@ fn difference(
     Some(match differs {
         None => Ok(()),
         Some(at) => Err(format!(
-            "step {at} of {steps:?}: {:?}, the model: {:?}",
+            "at step {at} of {steps:?}, Redis gave {:?} but the model gave {:?}",
             observed[at], expected[at]
         )),
     })
@@ -251,11 +251,13 @@ fn assert_scripts_match_model(demands: impl Strategy<Value = Vec<Demand>>) {
     let server = testkit::Server::start();
     let mut listener = server.client();
     let mut channel = listener.as_pubsub();
-    channel.subscribe(CHANNEL).expect("subscribed");
+    channel
+        .subscribe(CHANNEL)
+        .expect("subscribing to the grant channel should succeed");
     let mut connection = server.client();
     let mut number = 0;
     let cases = match std::env::var("PROPTEST_CASES") {
-        Ok(cases) => cases.parse().expect("a number"),
+        Ok(cases) => cases.parse().expect("PROPTEST_CASES should be a number"),
         Err(_) => CASES,
     };
     // Failures are reproduced from the seed. A regression file would need a place in the
@@ -279,7 +281,7 @@ fn assert_scripts_match_model(demands: impl Strategy<Value = Vec<Demand>>) {
             }
         }
         panic!(
-            "{} steps never took less than {MAX_RUN_TIME:?}",
+            "running {} steps took longer than {MAX_RUN_TIME:?} in every attempt",
             run.steps.len()
         );
     });

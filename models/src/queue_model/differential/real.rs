@@ -87,14 +87,17 @@ pub(super) struct Real<'a, 'b> {
 }
 
 fn parse_name(text: &str) -> Name {
-    let digit = text.bytes().last().expect("a value");
+    let digit = text
+        .bytes()
+        .last()
+        .expect("a holder's value should not be empty");
     digit - b'0'
 }
 
 /// Rounds to the nearest tick, which works because less than half a tick of real time has passed.
 fn whole_ticks(millis: i64) -> Tick {
     let millis = u64::try_from(millis).unwrap_or(0);
-    Tick::try_from((millis + TICK / 2) / TICK).expect("few ticks")
+    Tick::try_from((millis + TICK / 2) / TICK).expect("the number of ticks should fit in a Tick")
 }
 
 impl<'a, 'b> Real<'a, 'b> {
@@ -193,8 +196,13 @@ impl<'a, 'b> Real<'a, 'b> {
     fn grants(&mut self) -> Vec<Grant> {
         let mut grants = Vec::new();
         loop {
-            let message = self.channel.get_message().expect("a message");
-            let text: String = message.get_payload().expect("text");
+            let message = self
+                .channel
+                .get_message()
+                .expect("reading from the grant channel should succeed");
+            let text: String = message
+                .get_payload()
+                .expect("a message on the grant channel should be text");
             if text == END {
                 return grants;
             }
@@ -203,7 +211,10 @@ impl<'a, 'b> Real<'a, 'b> {
                 panic!("{text:?}");
             };
             assert_eq!(key, self.keys[0]);
-            let number_of = |text: &str| text.parse().expect("a number");
+            let number_of = |text: &str| {
+                text.parse()
+                    .expect("the grant's numeric fields should parse")
+            };
             grants.push(Grant {
                 to: parse_name(value),
                 token: number_of(token),
@@ -219,7 +230,9 @@ impl<'a, 'b> Real<'a, 'b> {
 
     /// Sends all steps in one pipeline, and returns the observation for each.
     pub(super) fn run(&mut self, steps: &[Step]) -> Vec<Observation> {
-        let since_epoch = SystemTime::UNIX_EPOCH.elapsed().expect("a wall clock");
+        let since_epoch = SystemTime::UNIX_EPOCH
+            .elapsed()
+            .expect("the system clock should be after 1970");
         let floor = since_epoch.as_micros() as u64;
         let mut all = redis::pipe();
         for &step in steps {
@@ -229,13 +242,20 @@ impl<'a, 'b> Real<'a, 'b> {
             self.ticks += u64::from(matches!(step, Step::Tick));
         }
         let replies = all.ignore_errors().query(self.connection);
-        let replies: Vec<RedisResult<Value>> = replies.expect("replies");
+        let replies: Vec<RedisResult<Value>> = replies.expect("the pipeline of steps should run");
         let mut replies = replies.into_iter();
         self.ticks = 0;
         let observed = steps.iter().map(|&step| {
             let (reply, state) = (replies.next(), replies.next());
-            let state = state.expect("a reply").expect("a state");
-            self.observe(step, reply.expect("a reply"), state, floor)
+            let state = state
+                .expect("each step should be followed by a state reply")
+                .expect("the script that reads the state should succeed");
+            self.observe(
+                step,
+                reply.expect("each step should have a reply"),
+                state,
+                floor,
+            )
         });
         observed.collect()
     }
@@ -251,7 +271,8 @@ impl<'a, 'b> Real<'a, 'b> {
         let grants = self.grants();
         type Entries = Vec<(String, i64, u64)>;
         let (holders, queue, noted, sum, counter): (Entries, Entries, u64, u64, u64) =
-            FromRedisValue::from_redis_value(state).expect("a state");
+            FromRedisValue::from_redis_value(state)
+                .expect("the state reply should have the expected shape");
         // This includes expired holders that have not been removed yet.
         assert_eq!(noted, sum, "{holders:?}");
         // A zero-length grant is a hint for the first waiter to ask again. The model leaves hints
