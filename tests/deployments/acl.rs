@@ -327,7 +327,10 @@ async fn connect_as_ann(server: &Server) -> Result<Locker, Error> {
 /// Waits until the longest queue for the lock on any of the servers has `count` waiters.
 async fn until_waiting(servers: &[&Server], count: u64) {
     let waiting = || servers.iter().map(|server| queued(server, KEY)).max();
-    eventually("so many wait", || waiting() == Some(count)).await;
+    eventually("the queue has the expected number of waiters", || {
+        waiting() == Some(count)
+    })
+    .await;
 }
 
 /// Passes the lock between two lockers in every possible way.
@@ -337,7 +340,11 @@ async fn exercise_all_operations(deployment: &impl Deployment, a: &Locker, b: &L
     let first = lock(a).lock().await.unwrap();
     first.renew().await.unwrap();
     assert!(lock(b).try_lock().await.unwrap().is_none());
-    let holder = lock(b).holder().await.unwrap().expect("a holder");
+    let holder = lock(b)
+        .holder()
+        .await
+        .unwrap()
+        .expect("the held lock should report a holder");
     assert_eq!(holder.value, first.value().as_bytes());
     let far = wait_for(&lock(b));
     until_waiting(&servers, 1).await;
@@ -346,7 +353,11 @@ async fn exercise_all_operations(deployment: &impl Deployment, a: &Locker, b: &L
     first.unlock().await.unwrap();
     // In a quorum whose servers send no notifications, either waiter may get the lock first.
     let in_time = async |waiter: JoinHandle<LockGuard>| {
-        drop(within(TTL / 2, "granted", waiter).await.unwrap())
+        drop(
+            within(TTL / 2, "the waiter gets the lock", waiter)
+                .await
+                .unwrap(),
+        )
     };
     tokio::join!(in_time(far), in_time(near));
     // Cancel a waiter, and force-release the lock.
@@ -362,7 +373,15 @@ async fn exercise_all_operations(deployment: &impl Deployment, a: &Locker, b: &L
     let mut cancelled = Box::pin(wanted.lock());
     poll_pending(&mut cancelled);
     drop(cancelled);
-    drop(within(TTL / 2, "free", lock(b).lock()).await.unwrap());
+    drop(
+        within(
+            TTL / 2,
+            "the lock is free after the cancelled acquire",
+            lock(b).lock(),
+        )
+        .await
+        .unwrap(),
+    );
     // Kill the connections.
     let guard = lock(a).lock().await.unwrap();
     for server in deployment.servers() {
@@ -379,12 +398,20 @@ async fn exercise_all_operations(deployment: &impl Deployment, a: &Locker, b: &L
 /// Transfers a lease from one locker to the other, and then releases it with a delay.
 async fn exercise_adoption(a: &Locker, b: &Locker) {
     for lock in [a.mutex(KEY).ttl(TTL), a.writer(KEY).ttl(TTL)] {
-        let guard = within(TTL / 2, "free", lock.lock()).await.unwrap();
+        let guard = within(TTL / 2, "the free lock is acquired", lock.lock())
+            .await
+            .unwrap();
         let lease = guard.into_lease().await.unwrap();
         let guard = b.adopt(lease).await.unwrap();
         let released = guard.unlock_after(Duration::from_millis(100)).await;
         released.unwrap();
-        let next = within(TTL / 2, "free", lock.lock()).await.unwrap();
+        let next = within(
+            TTL / 2,
+            "the lock is free again after `unlock_after`",
+            lock.lock(),
+        )
+        .await
+        .unwrap();
         next.unlock().await.unwrap();
     }
 }
@@ -399,7 +426,9 @@ async fn exercise_shared_locks(servers: &[&Server], a: &Locker, b: &Locker) {
     let waiter = wait_for(&permits(b, 3));
     until_waiting(servers, 1).await;
     three.unlock().await.unwrap();
-    let three = within(TTL / 2, "granted", waiter).await.unwrap();
+    let three = within(TTL / 2, "the waiter gets the lock", waiter)
+        .await
+        .unwrap();
     let holders = permits(a, 1).holders().await.unwrap();
     assert_eq!(holders.holders.len(), 2);
     for guard in [one, three] {
@@ -432,13 +461,13 @@ async fn eventually_renewed(guard: &LockGuard) {
             assert!(!guard.is_lost(), "{:?}", guard.lost_reason());
         }
     };
-    within(DEADLINE, "it is renewed", tries).await;
+    within(DEADLINE, "a renewal succeeds", tries).await;
 }
 
 async fn until_only_counters_are_left(servers: &[&Server]) {
     let is_counter = |key: &String| key.ends_with(":fence") || key.ends_with(":fence-owner");
     for server in servers {
-        eventually("only counters are left", || {
+        eventually("only fencing counters are left", || {
             let keys: Vec<String> = server.command(&["KEYS", "*"]);
             keys.iter().all(is_counter)
         })
@@ -470,8 +499,8 @@ async fn check_missing(
             says(&error);
             return Ok(());
         }
-        (Err(error), _) => return Err(format!("no locker without {word}: {error:?}")),
-        (Ok(_), NoLocker) => return Err(format!("a locker without {word}")),
+        (Err(error), _) => return Err(format!("connecting should work without {word}: {error:?}")),
+        (Ok(_), NoLocker) => return Err(format!("connecting should fail without {word}")),
         (Ok(locker), _) => locker,
     };
     if without == NoLock {
@@ -482,7 +511,7 @@ async fn check_missing(
         for outcome in [lock.lock().await.map(Some), lock.try_lock().await] {
             match outcome {
                 Err(error) => says(&error),
-                Ok(_) => return Err(format!("a lock without {word}")),
+                Ok(_) => return Err(format!("locking should fail without {word}")),
             }
         }
         for server in deployment.lock_servers() {
@@ -499,7 +528,7 @@ async fn check_missing(
     }
     match becomes_true_soon(|| deployment.refused(word)).await {
         true => Ok(()),
-        false => Err(format!("nothing was refused without {word}")),
+        false => Err(format!("a request should be denied without {word}")),
     }
 }
 
@@ -515,7 +544,7 @@ async fn check_rule(deployment: &impl Deployment) {
     let in_table: BTreeSet<&str> = table.iter().map(|&(word, _)| word).collect();
     assert_eq!(
         in_docs, in_table,
-        "the docs have one list, the test the other"
+        "the rule in the docs must list the same permissions as the test"
     );
     for (word, without) in table {
         let checked = check_missing(deployment, &rule, word, without).await;
@@ -544,14 +573,17 @@ async fn check_suffices(deployment: &impl Deployment) {
         let command = whole.split('|').next().unwrap_or_default();
         let name = if knows_subcommands { whole } else { command };
         if name == whole {
-            assert!(!deployment.refused(word), "{word}");
+            assert!(
+                !deployment.refused(word),
+                "the rule allows {word}, so it must not be refused"
+            );
         }
         let servers = deployment.servers();
         let calls = || servers.iter().map(|server| server.calls(name)).sum::<u64>();
         let is_asked_when_connecting = matches!(whole, "cluster|slots" | "info");
         assert!(
             is_asked_when_connecting || becomes_true_soon(|| calls() > 0).await,
-            "{word} is not used"
+            "the rule allows {word}, so some operation should use it"
         );
     }
     drop((a, b));
@@ -623,7 +655,12 @@ async fn a_failover_is_followed_without_permission_to_subscribe_to_sentinels() {
                 }
             }
         };
-        within(Duration::from_secs(6), "it is followed", followed).await;
+        within(
+            Duration::from_secs(6),
+            "the locker acquires a lock at the new master",
+            followed,
+        )
+        .await;
     }
 }
 
@@ -668,7 +705,7 @@ async fn prefix_patterns_cover_all_locks_with_that_prefix() {
     // The command that sets the library name is denied, but nothing depends on it.
     assert!(
         denied.iter().all(|(kind, _)| kind == "command"),
-        "{denied:?}"
+        "no key or channel may be denied: {denied:?}"
     );
     locker.close(DEADLINE).await.unwrap();
     let other = Locker::connect(url_of_ann(&server)).await.unwrap();
@@ -694,16 +731,24 @@ async fn cluster_grants_use_plain_channels_if_either_sharded_command_is_denied()
         until_waiting(&[master], 1).await;
         let before = (master.calls("spublish"), master.calls("publish"));
         first.unlock().await.unwrap();
-        drop(within(TTL / 2, "granted", waiter).await.unwrap());
+        drop(
+            within(TTL / 2, "the waiter gets the lock", waiter)
+                .await
+                .unwrap(),
+        );
         let after = (master.calls("spublish"), master.calls("publish"));
         let told = (after.0 > before.0, after.1 > before.1);
-        assert_eq!(told, (sharded, !sharded), "without {missing:?}");
+        assert_eq!(
+            told,
+            (sharded, !sharded),
+            "grants should use SPUBLISH only if allowed (missing: {missing:?})"
+        );
         let clients: String = master.command(&["CLIENT", "LIST"]);
         let heard = if sharded { " ssub=1 " } else { " sub=1 " };
         let of_ann = clients.lines().filter(|line| line.contains(" user=ann "));
         assert!(
             of_ann.filter(|line| line.contains(heard)).count() > 0,
-            "without {missing:?}: {clients}"
+            "a client of ann should show {heard:?} without {missing:?}: {clients}"
         );
     }
 }
@@ -722,7 +767,7 @@ async fn the_error_names_the_key_that_the_user_may_not_access() {
     );
     assert!(
         !refusal_cause.contains("fence"),
-        "only what is missing: {refusal_cause}"
+        "the error must name only the denied keys: {refusal_cause}"
     );
     // A user who only force-releases locks gets the error too.
     let error = locker.mutex(KEY).force_release().await.unwrap_err();
@@ -778,7 +823,11 @@ async fn p10_a_lazy_locker_acquires_nothing_while_a_command_is_denied() {
         }
         assert_eq!(server.command::<i64>(&["DBSIZE"]), 0, "{command}");
         grant_all_except(&server, "");
-        drop(lock.lock().await.expect("the rights are there now"));
+        drop(
+            lock.lock()
+                .await
+                .expect("locking should succeed once the permissions are granted"),
+        );
         until_only_fences_are_left(&server).await;
         server.command::<()>(&["FLUSHALL"]);
     }
@@ -805,7 +854,7 @@ async fn a_denied_command_is_detected_for_a_user_with_all_keys() {
     let persistence: String = server.command(&["INFO", "persistence"]);
     assert!(
         persistence.contains("rdb_changes_since_last_save:0"),
-        "nothing was written"
+        "connecting must not write anything"
     );
 }
 
@@ -830,7 +879,10 @@ async fn connecting_succeeds_despite_temporary_server_errors() {
     for (begin, end) in states {
         server.command::<redis::Value>(begin);
         let connected = connect_as_default(&server).await;
-        assert!(connected.is_ok(), "{begin:?}: {connected:?}");
+        assert!(
+            connected.is_ok(),
+            "connecting should succeed despite {begin:?}: {connected:?}"
+        );
         server.command::<redis::Value>(end);
     }
 }
@@ -856,7 +908,9 @@ async fn p11_a_waiter_fails_if_a_queue_command_is_revoked() {
         until_queued(&server, KEY, 1).await;
         revoke(&server, command);
         server.command::<i64>(&["DEL", KEY]);
-        let error = within(TTL / 2, "an answer", waiter).await.unwrap();
+        let error = within(TTL / 2, "the waiting acquire returns", waiter)
+            .await
+            .unwrap();
         let error = error.expect_err(command);
         refusal_cause(&error);
     }
@@ -874,7 +928,9 @@ async fn a_holder_can_release_after_a_queue_command_is_revoked() {
         revoke(&server, command);
         guard.unlock().await.unwrap();
         // The waiter gets the lock by its next heartbeat.
-        let guard = within(TTL / 2, "the waiter has it", waiter).await.unwrap();
+        let guard = within(TTL / 2, "the waiter gets the lock", waiter)
+            .await
+            .unwrap();
         guard.unlock().await.unwrap();
     }
 }
@@ -888,7 +944,12 @@ async fn a_waiter_fails_if_a_queue_key_has_the_wrong_type() {
         let () = server.command(&["SET", &key, "foreign", "PX", "60000"]);
         let place = format!("{{{key}}}:{what}");
         server.command::<i64>(&["LPUSH", &place, "x"]);
-        let outcome = within(DEADLINE, "an answer", locker.mutex(&key).lock()).await;
+        let outcome = within(
+            DEADLINE,
+            "the waiting acquire returns",
+            locker.mutex(&key).lock(),
+        )
+        .await;
         refusal_cause(&outcome.expect_err(what));
     }
 }

@@ -27,7 +27,9 @@ fn announcing(port: u16) -> Server {
 #[tokio::test]
 async fn an_unreachable_address_is_reported_with_the_server_that_announced_it() {
     let server = announcing(NOWHERE);
-    let error = Locker::cluster([server.url()]).await.expect_err("an error");
+    let error = Locker::cluster([server.url()])
+        .await
+        .expect_err("connecting to an unreachable announced address should fail");
     assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
     let by = format!("127.0.0.1:{}", server.port);
     let text = error.to_string();
@@ -39,7 +41,9 @@ async fn an_unreachable_address_is_reported_with_the_server_that_announced_it() 
         .address_map(map)
         .cluster([server.url()])
         .await;
-    let text = error.expect_err("an error").to_string();
+    let text = error
+        .expect_err("connecting to an unreachable announced address should fail")
+        .to_string();
     let expected = format!("localhost:{NOWHERE} (announced by {by} as 127.0.0.1:{NOWHERE})");
     assert!(text.contains(&expected), "{text}");
 }
@@ -57,7 +61,7 @@ async fn the_address_map_applies_to_cluster_nodes() {
         .cluster([server.url()])
         .await;
     let guard = locker
-        .expect("reached")
+        .expect("connecting through the address map should succeed")
         .mutex(unique_key())
         .lock()
         .await
@@ -70,17 +74,26 @@ fn the_blocking_api_has_an_address_map() {
     let server = announcing(NOWHERE);
     let port = server.port;
     let builder = blocking::Locker::builder().address_map(move |host, _| (host.to_owned(), port));
-    let locker = builder.cluster([server.url()]).expect("reached");
+    let locker = builder
+        .cluster([server.url()])
+        .expect("connecting through the address map should succeed");
     locker.mutex(unique_key()).lock().unwrap().unlock().unwrap();
 }
 
 #[tokio::test]
 async fn a_panic_of_the_address_map_is_an_error() {
     let server = announcing(NOWHERE);
-    let builder = Locker::builder().address_map(|_, _| panic!("on purpose"));
-    let error = builder.cluster([server.url()]).await.expect_err("an error");
+    let builder =
+        Locker::builder().address_map(|_, _| panic!("this address map panics on purpose"));
+    let error = builder
+        .cluster([server.url()])
+        .await
+        .expect_err("connecting should fail when the address map panics");
     assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
-    let source = error.source().expect("why").to_string();
+    let source = error
+        .source()
+        .expect("the error should have a source")
+        .to_string();
     assert!(source.contains("the address map panicked"), "{source}");
 }
 
@@ -90,7 +103,10 @@ async fn the_address_map_applies_to_a_sentinel_master() {
     let proxy = Proxy::in_front_of(set.servers[set.master()].port);
     let port = proxy.port();
     let builder = Locker::builder().address_map(move |host, _| (host.to_owned(), port));
-    let locker = builder.sentinel(set.urls(), MASTER).await.expect("reached");
+    let locker = builder
+        .sentinel(set.urls(), MASTER)
+        .await
+        .expect("connecting through the address map should succeed");
     locker
         .mutex(unique_key())
         .lock()
@@ -99,5 +115,9 @@ async fn the_address_map_applies_to_a_sentinel_master() {
         .unlock()
         .await
         .unwrap();
-    assert_ne!(proxy.accepted(), 0, "it went elsewhere");
+    assert_ne!(
+        proxy.accepted(),
+        0,
+        "the locker should connect through the mapped address"
+    );
 }

@@ -46,7 +46,7 @@ impl Resource {
             let late = latest_begin.is_some_and(|latest| *ended < latest);
             assert!(
                 !late,
-                "P8: {token} was given out before a smaller one was asked for"
+                "P8: token {token} was issued before a smaller one was requested"
             );
             latest_begin = latest_begin.max(Some(*began));
         }
@@ -143,13 +143,18 @@ async fn failovers(count: usize) {
     stop.store(true, Ordering::Relaxed);
     for worker in workers {
         let ended = timeout(SHORT_TTL + DEADLINE, worker).await;
-        ended.expect("no hang").unwrap();
+        ended
+            .expect("every worker should finish after the failovers")
+            .unwrap();
     }
     kept.unlock().await.unwrap();
     let master = &set.servers[set.master()];
     for (key, resource) in keys.iter().zip(&resources) {
         let acquisitions = resource.check();
-        eventually("no key is left", || !master.exists(key)).await;
+        eventually("the lock's key is deleted from the master", || {
+            !master.exists(key)
+        })
+        .await;
         println!(
             "{acquisitions} acquisitions, {} writes rejected",
             resource.rejected.load(Ordering::Relaxed)
@@ -176,5 +181,10 @@ async fn failovers(count: usize) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn p8_nothing_hangs_or_leaks_over_failovers_and_each_loss_is_reported() {
     let count = std::env::var("REDLEASE_FAILOVERS");
-    failovers(count.map_or(4, |count| count.parse().expect("a number"))).await;
+    failovers(count.map_or(4, |count| {
+        count
+            .parse()
+            .expect("REDLEASE_FAILOVERS should be a number")
+    }))
+    .await;
 }

@@ -25,20 +25,34 @@ async fn a_campaign_ignores_the_outage_and_wait_limits() {
     let first = campaign.elected().await.unwrap();
 
     store.set_available(false);
-    within(DEADLINE, "the loss", first.ended().cancelled()).await;
+    within(
+        DEADLINE,
+        "the outage ends the term",
+        first.ended().cancelled(),
+    )
+    .await;
     assert!(timeout(HOUR, campaign.elected()).await.is_err());
     assert!(!campaign.is_leader());
     store.set_available(true);
-    let second = within(2 * SECOND, "the election", campaign.elected()).await;
+    let second = within(
+        2 * SECOND,
+        "the campaign is elected again after the outage",
+        campaign.elected(),
+    )
+    .await;
     assert!(second.unwrap().fencing_token() > first.fencing_token());
 
     store.steal("leader");
     sleep(SECOND).await;
     assert!(timeout(HOUR, campaign.elected()).await.is_err());
     store.remove("leader");
-    within(SECOND, "the election", campaign.elected())
-        .await
-        .unwrap();
+    within(
+        SECOND,
+        "the campaign is elected once the stolen key is removed",
+        campaign.elected(),
+    )
+    .await
+    .unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -63,7 +77,11 @@ async fn very_short_terms_do_not_cause_a_busy_loop() {
     for _ in 0..11 {
         campaign.elected().await.unwrap().ended().cancelled().await;
     }
-    assert!(began.elapsed() >= SECOND, "{:?}", began.elapsed());
+    assert!(
+        began.elapsed() >= SECOND,
+        "the terms should be paced, but took only {:?}",
+        began.elapsed()
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -88,7 +106,7 @@ async fn a_campaign_waits_for_a_server_that_starts_later() {
     let campaign = lock.campaign();
     assert!(timeout(SECOND / 5, campaign.elected()).await.is_err());
     server.restart();
-    within(DEADLINE, "the election", campaign.elected())
+    within(DEADLINE, "the campaign is elected", campaign.elected())
         .await
         .unwrap();
 }
@@ -106,12 +124,14 @@ fn dropping_a_campaign_as_the_last_handle_waits_for_redis() {
     let leader = candidate();
     leader.elected().unwrap();
     let follower = candidate();
-    eventually_blocking("it is in the queue", || queued(&server, &key) == 1);
+    eventually_blocking("the follower is in the queue", || {
+        queued(&server, &key) == 1
+    });
     drop(follower);
     assert_eq!(queued(&server, &key), 0);
     drop(leader);
     assert!(!server.exists(&key));
-    eventually_blocking("both lockers have ended", || {
+    eventually_blocking("both lockers have disconnected", || {
         server
             .info(&["INFO", "clients"], "connected_clients")
             .unwrap()
@@ -179,7 +199,7 @@ async fn a_commit_overtaken_by_step_down_fails_with_released() {
     let mut write = redis::pipe();
     write.set("data", 1);
     let overtake = async {
-        eventually("the commit is under way", || proxy.waiting() == 1).await;
+        eventually("the proxy is holding the commit", || proxy.waiting() == 1).await;
         campaign.step_down();
         next.elected().await.unwrap();
         proxy.resume_connection(0);

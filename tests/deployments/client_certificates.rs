@@ -88,16 +88,19 @@ async fn p13_rotating_the_client_certificate_loses_no_lock() {
 
     trust_clients_of(&server, &second);
     let error = locker.mutex(unique_key()).lock().await;
-    let error = error.expect_err("the certificate is the old one");
+    let error = error.expect_err("the server should reject the old client certificate");
     assert!(matches!(error, Error::Refused { .. }), "{error:?}");
 
     let renewed = second.client();
     files.hold(&renewed, &renewed);
     let end = Instant::now() + guard.remaining() + EVERY / 2;
-    eventually("it is renewed", || Instant::now() + guard.remaining() > end).await;
+    eventually("the lease is renewed", || {
+        Instant::now() + guard.remaining() > end
+    })
+    .await;
     let other = locker.mutex(unique_key()).lock().await;
     other
-        .expect("the certificate is the new one")
+        .expect("the server should accept the new client certificate")
         .unlock()
         .await
         .unwrap();
@@ -116,25 +119,36 @@ async fn p13_a_certificate_that_cannot_be_used_yet_is_an_outage() {
     let files = Files::with(&old);
     let connect = || files.builder(&authority).connect(server.tls_url());
     files.hold(&new, &old);
-    let error = connect().await.expect_err("the key is that of the old one");
+    let error = connect()
+        .await
+        .expect_err("connecting should fail with a key that does not match the certificate");
     assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
-    let source = error.source().expect("why").to_string();
+    let source = error
+        .source()
+        .expect("the error should have a source")
+        .to_string();
     assert!(
         source.contains("the client certificate or its key"),
         "{source}"
     );
     files.vanish();
-    let error = connect().await.expect_err("there is no file");
+    let error = connect()
+        .await
+        .expect_err("connecting should fail while the certificate file is missing");
     assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
     let source = error
         .source()
         .and_then(|why| why.downcast_ref::<io::Error>());
     assert_eq!(
-        source.expect("the function's").kind(),
+        source
+            .expect("the source should be the provider's io::Error")
+            .kind(),
         io::ErrorKind::NotFound
     );
     files.hold(&new, &new);
-    connect().await.expect("both are new");
+    connect()
+        .await
+        .expect("connecting should succeed with the new certificate and key");
 }
 
 #[tokio::test]
@@ -152,7 +166,7 @@ async fn the_client_certificate_is_sent_to_sentinels_and_their_master() {
     let builder = Files::with(&authority.client()).builder(&authority);
     let locker = builder.sentinel(urls, format!("rediss://{MASTER}")).await;
     let guard = locker
-        .expect("known")
+        .expect("the client certificate should be accepted")
         .mutex(unique_key())
         .lock()
         .await
@@ -176,6 +190,10 @@ fn the_blocking_api_accepts_a_certificate_provider() {
     let locker = builder
         .client_certificate_from(read)
         .connect(server.tls_url());
-    let guard = locker.expect("known").mutex(unique_key()).lock().unwrap();
+    let guard = locker
+        .expect("the client certificate should be accepted")
+        .mutex(unique_key())
+        .lock()
+        .unwrap();
     guard.unlock().unwrap();
 }

@@ -8,12 +8,12 @@ use tokio::time::timeout;
 
 async fn locker(cluster: &Cluster) -> Locker {
     let locker = Locker::cluster(cluster.urls()).await;
-    locker.expect("a locker")
+    locker.expect("connecting should succeed")
 }
 
 async fn in_time<T>(what: &str, future: impl Future<Output = T>) -> T {
     let done = timeout(DEADLINE, future).await;
-    done.unwrap_or_else(|_| panic!("never: {what}"))
+    done.unwrap_or_else(|_| panic!("timed out waiting until: {what}"))
 }
 
 fn source_of(error: &Error) -> String {
@@ -46,14 +46,19 @@ async fn keys_with_braces_are_locked_refused_and_handed_over() {
         let guard = one.mutex(&key).lock().await.unwrap();
         assert!(
             other.mutex(&key).try_lock().await.unwrap().is_none(),
-            "{key}"
+            "another locker must not get the held key {key}"
         );
         let lock = other.mutex(&key);
         let waiter = tokio::spawn(async move { lock.lock().await });
         let master = &cluster.nodes[cluster.master_of(&key)];
-        eventually("it waits", || queued(master, &key) == 1).await;
+        eventually("the waiter is in the queue", || queued(master, &key) == 1).await;
         guard.unlock().await.unwrap();
-        drop(in_time("the hand-over", waiter).await.unwrap().unwrap());
+        drop(
+            in_time("the waiter gets the lock", waiter)
+                .await
+                .unwrap()
+                .unwrap(),
+        );
     }
 }
 
@@ -95,7 +100,9 @@ async fn an_unreachable_seed_is_skipped() {
         server.url()
     };
     let urls = [gone, cluster.nodes[0].url()];
-    let locker = in_time("a locker", Locker::cluster(urls)).await.unwrap();
+    let locker = in_time("the locker has connected", Locker::cluster(urls))
+        .await
+        .unwrap();
     drop(locker.mutex(unique_key()).lock().await.unwrap());
 }
 
@@ -127,7 +134,7 @@ async fn connecting_without_a_reachable_seed_is_unavailable() {
         let server = Server::start();
         server.url()
     };
-    let error = in_time("an error", Locker::cluster([url]))
+    let error = in_time("connecting fails", Locker::cluster([url]))
         .await
         .unwrap_err();
     assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
@@ -159,16 +166,31 @@ async fn a_hand_over_sends_a_message_to_one_server_only() {
         let guard = one.mutex(&key).lock().await.unwrap();
         let lock = other.mutex(&key);
         let waiter = tokio::spawn(async move { lock.lock().await });
-        eventually("it waits", || queued(&cluster.nodes[1], &key) == 1).await;
+        eventually("the waiter is in the queue", || {
+            queued(&cluster.nodes[1], &key) == 1
+        })
+        .await;
         guard.unlock().await.unwrap();
-        drop(in_time("the hand-over", waiter).await.unwrap().unwrap());
+        drop(
+            in_time("the waiter gets the lock", waiter)
+                .await
+                .unwrap()
+                .unwrap(),
+        );
     }
     assert!(cluster.nodes[1].calls("spublish") >= 20);
     // Any message to the other nodes would have been sent before this one.
     cluster.nodes[1].command::<()>(&["PUBLISH", "last", ""]);
     for node in [0, 2] {
-        eventually("the last message", || messages(node) > before[node]).await;
-        assert_eq!(messages(node) - before[node], 1, "only the last one");
+        eventually("the other node receives the final PUBLISH", || {
+            messages(node) > before[node]
+        })
+        .await;
+        assert_eq!(
+            messages(node) - before[node],
+            1,
+            "the other nodes must receive only the final PUBLISH"
+        );
     }
 }
 
@@ -191,7 +213,7 @@ fn assert_held(guards: &[LockGuard]) {
 /// Waits until every lease extends beyond `moment`.
 async fn renewed_beyond(guards: &[LockGuard], moment: Instant) {
     for guard in guards {
-        eventually("it is renewed", || {
+        eventually("the lease is renewed", || {
             assert!(!guard.is_lost(), "{:?}", guard.lost_reason());
             Instant::now() + guard.remaining() > moment
         })
@@ -239,7 +261,10 @@ async fn p13_no_shared_lock_is_lost_while_its_slot_moves() {
         locker.permits(key("one"), 3, 3),
         locker.permits(key("two"), 2, 3),
     ] {
-        assert!(lock.try_lock().await.unwrap().is_none(), "P1: {lock:?}");
+        assert!(
+            lock.try_lock().await.unwrap().is_none(),
+            "P1: {lock:?} must still be taken after its slot has moved"
+        );
     }
     for guard in guards {
         guard.unlock().await.unwrap();
@@ -275,12 +300,18 @@ async fn p13_no_guard_is_lost_while_its_slot_moves() {
     let refused = cluster.nodes[0].info(&["INFO", "errorstats"], "errorstat_TRYAGAIN");
     if let Some(refused) = refused {
         let count: u64 = refused.trim_start_matches("count=").parse().unwrap();
-        assert!(count <= 30 * (1 + began.elapsed().as_secs()), "{count}");
+        assert!(
+            count <= 30 * (1 + began.elapsed().as_secs()),
+            "too many requests were rejected with TRYAGAIN: {count}"
+        );
     }
     assert_held(&guards);
     for guard in guards {
         guard.unlock().await.unwrap();
     }
     let left: Vec<String> = cluster.nodes[2].command(&["KEYS", "*lock-*"]);
-    assert!(left.is_empty(), "{left:?}");
+    assert!(
+        left.is_empty(),
+        "no queue or waiter keys may be left: {left:?}"
+    );
 }

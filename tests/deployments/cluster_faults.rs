@@ -34,12 +34,12 @@ fn without_replicas() -> Cluster {
 
 async fn locker(cluster: &Cluster) -> Locker {
     let locker = Locker::cluster(cluster.urls()).await;
-    locker.expect("a locker")
+    locker.expect("connecting should succeed")
 }
 
 async fn in_time<T>(what: &str, future: impl Future<Output = T>) -> T {
     let done = timeout(DEADLINE, future).await;
-    done.unwrap_or_else(|_| panic!("never: {what}"))
+    done.unwrap_or_else(|_| panic!("timed out waiting until: {what}"))
 }
 
 /// Acquires a key in each of `count` slots of a master.
@@ -54,7 +54,11 @@ async fn guards_at(
     let mut guards = Vec::new();
     for slot in slots.iter().take(count) {
         let lock = locker.mutex(key_in(*slot)).ttl(ttl);
-        guards.push(in_time("a guard", lock.lock()).await.unwrap());
+        guards.push(
+            in_time("the free lock is acquired", lock.lock())
+                .await
+                .unwrap(),
+        );
     }
     guards
 }
@@ -67,7 +71,7 @@ fn assert_held(guards: &[LockGuard]) {
 
 async fn renewed_beyond(guards: &[LockGuard], moment: Instant) {
     for guard in guards {
-        eventually("it is renewed", || {
+        eventually("the lease is renewed", || {
             assert!(!guard.is_lost(), "{:?}", guard.lost_reason());
             Instant::now() + guard.remaining() > moment
         })
@@ -106,7 +110,9 @@ impl Cycles {
 
     async fn stop(self) -> (Duration, u64, u64) {
         self.stop.store(true, Ordering::Relaxed);
-        in_time("the last cycle", self.task).await.unwrap()
+        in_time("the last lock cycle has finished", self.task)
+            .await
+            .unwrap()
     }
 }
 
@@ -144,15 +150,20 @@ async fn a_reshard_keeps_the_connections_to_its_source_open() {
     let slots = cluster.slots_of(0);
     // An abandoned connection attempt may briefly show up at any time.
     let mut before = Vec::new();
-    eventually("the caller's and the watchdog's", || {
-        before = subscribers();
-        before.len() == 2
-    })
+    eventually(
+        "exactly two connections are subscribed (caller and watchdog)",
+        || {
+            before = subscribers();
+            before.len() == 2
+        },
+    )
     .await;
     for slot in &slots[..20] {
         cluster.move_slot(*slot, 1).run();
         let lock = locker.mutex(key_in(slots[30]));
-        let guard = in_time("a guard", lock.lock()).await.unwrap();
+        let guard = in_time("the free lock is acquired", lock.lock())
+            .await
+            .unwrap();
         guard.unlock().await.unwrap();
     }
     let after = subscribers();
@@ -185,7 +196,7 @@ async fn no_guard_is_lost_by_an_atomic_slot_migration() {
         "NODE",
         &to,
     ]);
-    eventually("the slots are there", || {
+    eventually("the slots have moved to the other master", || {
         cluster.slots_of(1).contains(&last)
     })
     .await;
@@ -236,7 +247,7 @@ async fn a_master_crash_loses_no_guard_whose_ttl_outlasts_the_election() {
         let switch = cluster.switched(slot, 0).await;
         let lock = locker.mutex(key_in(slot));
         drop(
-            in_time("an acquire at the new master", lock.lock())
+            in_time("a lock is acquired at the new master", lock.lock())
                 .await
                 .unwrap(),
         );
@@ -277,7 +288,7 @@ async fn a_hung_shard_delays_no_other() {
     }
     for guard in &hung {
         in_time(
-            "the loss of a guard at the hung server",
+            "a guard on the hung master is lost",
             guard.lost().cancelled(),
         )
         .await;
@@ -289,7 +300,10 @@ async fn a_hung_shard_delays_no_other() {
         println!("{done} cycles at the others, the longest {longest:?}");
         assert_eq!(failed, 0);
         // A request to the hung node would take a second to time out.
-        assert!(longest < Duration::from_millis(900), "{longest:?}");
+        assert!(
+            longest < Duration::from_millis(900),
+            "a hung shard must not delay others, but a cycle took {longest:?}"
+        );
     }
     cluster.nodes[0].thaw();
     drop(hung);
@@ -309,7 +323,9 @@ async fn a_hung_master_fails_over_after_idle_connections_to_the_others_closed() 
     cluster.nodes[0].freeze();
     cluster.switched(slot, 0).await;
     let lock = locker.mutex(key_in(slot));
-    let guard = in_time("a guard", lock.lock()).await.expect("a guard");
+    let guard = in_time("the free lock is acquired", lock.lock())
+        .await
+        .unwrap();
     guard.unlock().await.unwrap();
     cluster.nodes[0].thaw();
 }
@@ -325,12 +341,14 @@ async fn a_hung_shard_does_not_prevent_connecting() {
         let urls = cluster.urls().split_off(1);
         let key = key.clone();
         connecting.spawn(async move {
-            let locker = Locker::cluster(&urls).await.expect("a locker");
-            let guard = locker.mutex(key).lock().await.expect("a guard");
+            let locker = Locker::cluster(&urls)
+                .await
+                .expect("connecting should succeed");
+            let guard = locker.mutex(key).lock().await.unwrap();
             guard.unlock().await.unwrap();
         });
     }
-    while let Some(connected) = in_time("a locker", connecting.join_next()).await {
+    while let Some(connected) = in_time("the locker has connected", connecting.join_next()).await {
         connected.unwrap();
     }
     cluster.nodes[0].thaw();
@@ -343,13 +361,18 @@ async fn a_call_blocked_on_a_hung_master_continues_on_the_new_master() {
     let cluster = with_replicas(false);
     let long = Duration::from_secs(120);
     let locker = Locker::builder().command_timeout(long);
-    let locker = locker.cluster(cluster.urls()).await.expect("a locker");
+    let locker = locker
+        .cluster(cluster.urls())
+        .await
+        .expect("connecting should succeed");
     let slot = cluster.slots_of(0)[0];
     let subscribers = ["CLIENT", "KILL", "TYPE", "pubsub"];
     cluster.nodes[0].command::<()>(&subscribers);
     cluster.nodes[0].freeze();
     let lock = locker.mutex(key_in(slot)).outage_limit(long);
-    let guard = in_time("a guard", lock.lock()).await.expect("a guard");
+    let guard = in_time("the free lock is acquired", lock.lock())
+        .await
+        .unwrap();
     guard.unlock().await.unwrap();
     cluster.nodes[0].thaw();
 }
@@ -367,12 +390,15 @@ async fn a_lost_connection_triggers_checks_of_its_own_leases_only() {
         // Each lease is checked once, shortly after it is acquired. Counting scripts would be
         // unreliable, because a script that the server has not cached yet is sent twice.
         let tracked = || cluster.nodes[master].info(&["INFO", "stats"], "tracking_total_keys");
-        eventually("all are watched", || tracked().as_deref() == Some("10")).await;
+        eventually("the server tracks all ten keys", || {
+            tracked().as_deref() == Some("10")
+        })
+        .await;
     }
     // Redis classifies our connections as `pubsub`.
     let before = [scripts(0), scripts(1), scripts(2)];
     cluster.nodes[1].command::<()>(&["CLIENT", "KILL", "TYPE", "pubsub"]);
-    eventually("the leases are asked about", || {
+    eventually("the leases on the disconnected master are checked", || {
         scripts(1) >= before[1] + 10
     })
     .await;
@@ -390,7 +416,7 @@ async fn p13_replies_out_of_sync_reach_no_caller() {
     let (from, to) = (&cluster.nodes[0], &cluster.nodes[2]);
     let slots = cluster.slots_of(0);
     // The channel is in the node's last slot.
-    let last = *slots.last().expect("a slot");
+    let last = *slots.last().unwrap();
     let ttl = Duration::from_secs(20);
     let guards = guards_at(&cluster, &locker, 0, 81, ttl).await;
     let mut guards: Vec<_> = guards.into_iter().skip(1).collect();
@@ -419,11 +445,17 @@ async fn p13_replies_out_of_sync_reach_no_caller() {
         };
         clients.lines().filter(waits).count()
     };
-    eventually("the thefts wait", || waiting("set") == stolen.len()).await;
+    eventually("the SET commands that steal the keys are blocked", || {
+        waiting("set") == stolen.len()
+    })
+    .await;
     let renewals = renew_all(stolen.iter().chain(&others));
-    let renewals = in_time("the renewals", renewals);
+    let renewals = in_time("the renewals have finished", renewals);
     let setting = async {
-        eventually("the renewals wait", || waiting("evalsha") > 0).await;
+        eventually("the renewals are blocked on the paused node", || {
+            waiting("evalsha") > 0
+        })
+        .await;
         let owner: String = to.command(&["CLUSTER", "MYID"]);
         for node in [to, from] {
             node.command::<()>(&["CLUSTER", "SETSLOT", &last.to_string(), "NODE", &owner]);
@@ -431,11 +463,20 @@ async fn p13_replies_out_of_sync_reach_no_caller() {
         from.command::<()>(&["CLIENT", "UNPAUSE"]);
     };
     tokio::join!(renewals, setting);
-    for theft in in_time("the thefts", thefts.join_all()).await {
+    for theft in in_time(
+        "the SET commands that steal the keys have finished",
+        thefts.join_all(),
+    )
+    .await
+    {
         theft.unwrap();
     }
     for guard in &stolen {
-        in_time("the loss of a stolen one", guard.lost().cancelled()).await;
+        in_time(
+            "the guard of a stolen key is lost",
+            guard.lost().cancelled(),
+        )
+        .await;
         assert_eq!(guard.lost_reason(), Some(LostReason::Stolen));
     }
     renewed_beyond(&others, Instant::now() + ttl * 3 / 4).await;
@@ -466,11 +507,18 @@ async fn an_unassigned_slot_is_unavailable_until_it_is_assigned() {
         node.command::<()>(&["CLUSTER", "DELSLOTS", &words]);
     }
     let lock = locker.mutex(key_in(slot));
-    let error = in_time("an error", lock.try_lock()).await.unwrap_err();
+    let error = in_time("try_lock returns", lock.try_lock())
+        .await
+        .unwrap_err();
     assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
     let waiter = tokio::spawn(async move { lock.lock().await });
     cluster.nodes[0].command::<()>(&["CLUSTER", "ADDSLOTS", &words]);
-    drop(in_time("the lock", waiter).await.unwrap().unwrap());
+    drop(
+        in_time("the waiter gets the lock once the slot is assigned", waiter)
+            .await
+            .unwrap()
+            .unwrap(),
+    );
 }
 
 #[tokio::test]

@@ -23,7 +23,9 @@ fn masters(masters: u16, arguments: &[&str], full_coverage: bool) -> Cluster {
 
 async fn assert_lock_works(locker: &Locker, slot: u16) {
     let lock = locker.mutex(key_in(slot)).ttl(TTL);
-    let guard = within(DEADLINE, "a lock", lock.lock()).await.unwrap();
+    let guard = within(DEADLINE, "the free lock is acquired", lock.lock())
+        .await
+        .unwrap();
     guard.unlock().await.unwrap();
 }
 
@@ -39,7 +41,7 @@ async fn join(master: &Server, new: &Server) {
             .lines()
             .any(|line| line.starts_with(id) && line.contains(" connected"))
     };
-    eventually("they know each other", || {
+    eventually("the two nodes know each other", || {
         knows(master, &to) && knows(new, &from)
     })
     .await;
@@ -110,7 +112,10 @@ async fn acquires_and_releases_survive_a_brief_clusterdown() {
         let dropped_guard = lock(&dropped).lock().await.unwrap();
         let released_guard = lock(&released).lock().await.unwrap();
         cluster.nodes[2].freeze();
-        eventually("it is down", || !is_up(master)).await;
+        eventually("the master reports that the cluster is down", || {
+            !is_up(master)
+        })
+        .await;
         drop(dropped_guard);
         let tried = lock(&wanted).try_lock_for(Duration::from_millis(300)).await;
         assert!(
@@ -122,12 +127,15 @@ async fn acquires_and_releases_survive_a_brief_clusterdown() {
         tokio::time::sleep(Duration::from_millis(300)).await;
         assert!(
             !release.is_finished() && !waiter.is_finished(),
-            "{reads}: both wait"
+            "the release and the acquire should wait out CLUSTERDOWN (allow reads: {reads})"
         );
         cluster.nodes[2].thaw();
-        assert!(done(release).await.is_ok(), "{reads}");
+        assert!(
+            done(release).await.is_ok(),
+            "the release should succeed once the cluster is up (allow reads: {reads})"
+        );
         drop(done(waiter).await);
-        eventually("all are free", || {
+        eventually("all three keys are deleted", || {
             [&dropped, &released, &wanted]
                 .iter()
                 .all(|key| !master.exists(key))

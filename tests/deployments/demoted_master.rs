@@ -48,7 +48,7 @@ impl Failover {
             locker,
             elsewhere,
         };
-        eventually("the watchdog is connected, too", || {
+        eventually("the watchdog has connected to the old master", || {
             let list: String = this.old.command(&["CLIENT", "LIST", "TYPE", "PUBSUB"]);
             list.lines().count() == 2
         })
@@ -72,9 +72,13 @@ impl Failover {
             let _ = sender.send(future.await);
         });
         assert!(self.elsewhere.send(task).is_ok());
-        within(DEADLINE, "it is done elsewhere", receiver)
-            .await
-            .unwrap()
+        within(
+            DEADLINE,
+            "the task on the other runtime has finished",
+            receiver,
+        )
+        .await
+        .unwrap()
     }
 
     fn lock(&self) -> Lock {
@@ -84,7 +88,7 @@ impl Failover {
 
 async fn until_extended(server: &Server, guard: &LockGuard) {
     let () = server.command(&["PEXPIRE", guard.key(), "5000"]);
-    eventually("it is extended", || {
+    eventually("a renewal extends the key's TTL", || {
         server.command::<i64>(&["PTTL", guard.key()]) > 6_000
     })
     .await;
@@ -112,7 +116,7 @@ async fn p13_a_manual_renewal_reaches_the_new_master() {
             (guard, renewed)
         })
         .await;
-    assert!(renewed.is_ok(), "{renewed:?}");
+    assert!(renewed.is_ok(), "the renewal should succeed: {renewed:?}");
     assert!(!guard.is_lost());
 }
 
@@ -135,8 +139,10 @@ async fn p9_a_dropped_guard_frees_the_key_at_the_new_master() {
     let key = guard.key().to_owned();
     drop(guard);
     // The key is freed long before it would expire.
-    let freed = eventually("it is free", || !failover.new.exists(&key));
-    within(TTL / 2, "it is free", freed).await;
+    let freed = eventually("the key is deleted from the new master", || {
+        !failover.new.exists(&key)
+    });
+    within(TTL / 2, "the key is deleted from the new master", freed).await;
 }
 
 #[tokio::test]
@@ -174,7 +180,9 @@ async fn p9_a_lock_is_passed_on_at_the_new_master_when_its_handover_window_ends(
     let released = failover.elsewhere(guard.unlock()).await;
     released.unwrap();
     // If the key still belonged to the first holder, this would take its whole TTL.
-    let heir = within(TTL / 2, "the heir has it", heir).await.unwrap();
+    let heir = within(TTL / 2, "the next local waiter gets the lock", heir)
+        .await
+        .unwrap();
     heir.unlock().await.unwrap();
     assert!(!failover.new.exists(&key));
 }
@@ -192,7 +200,12 @@ async fn p10_a_waiter_that_gives_up_leaves_the_queue_of_the_new_master() {
     waiter.abort();
     // The queue lives for 10 s after the last heartbeat.
     let left = until_queued(&failover.new, lock.key(), 0);
-    within(Duration::from_secs(7), "it has left", left).await;
+    within(
+        Duration::from_secs(7),
+        "the waiter has left the queue",
+        left,
+    )
+    .await;
 }
 
 #[tokio::test]
@@ -208,6 +221,6 @@ async fn p1_a_stale_key_on_the_demoted_master_does_not_extend_a_guard() {
     let other = connect(&failover.new).await;
     let second = other.mutex(guard.key()).ttl(TTL).lock().await.unwrap();
     // The failover lost the key. The next renewal reveals who holds it now.
-    within(TTL / 2, "the first is lost", guard.lost().cancelled()).await;
+    within(TTL / 2, "the first guard is lost", guard.lost().cancelled()).await;
     assert!(!second.is_lost());
 }

@@ -43,7 +43,10 @@ async fn assert_locks_in(url: &str, server: &Server, database: &str) {
 
 async fn refusal(url: &str) -> String {
     match builder().connect(url).await {
-        Err(error @ Error::Refused { .. }) => error.source().expect("a cause").to_string(),
+        Err(error @ Error::Refused { .. }) => error
+            .source()
+            .expect("the error should have a source")
+            .to_string(),
         other => panic!("{url}: {other:?}"),
     }
 }
@@ -87,7 +90,10 @@ async fn url_credentials_apply_to_the_master_and_options_set_the_sentinel_creden
         "redis+sentinel://locks:{ENCODED}@{}/{MASTER}",
         hosts(&set.urls())
     );
-    let locker = builder().connect(&url).await.expect("a locker");
+    let locker = builder()
+        .connect(&url)
+        .await
+        .expect("connecting should succeed");
     let clients: String = master.command(&["CLIENT", "LIST"]);
     assert!(clients.contains("user=locks"), "{clients}");
     drop(locker);
@@ -155,7 +161,7 @@ fn invalid_deployment_urls_are_rejected_with_an_explanation() {
         assert!(problem.contains(words), "{url}: {problem}");
     }
     let nested = Locker::builder().cluster_lazily([format!("redis+cluster://{host}")]);
-    let error = nested.expect_err("the url is not that of one server");
+    let error = nested.expect_err("a cluster URL should be rejected as the URL of one seed");
     assert!(error.to_string().contains("`Locker::connect`"), "{error}");
 }
 

@@ -110,7 +110,7 @@ impl Election {
         let mut command = child_process(module_path!());
         command.env(CHILD, order);
         command.stdin(Stdio::piped()).stdout(Stdio::null());
-        let process = command.spawn().expect("this program runs");
+        let process = command.spawn().expect("the child process should start");
         self.candidates.insert(name, Candidate { process, link });
     }
 
@@ -155,12 +155,12 @@ impl Election {
             Some((term.leader.clone(), delay))
         };
         let mut agreed = None;
-        eventually_blocking("all name the same leader", || {
+        eventually_blocking("all candidates name the same leader", || {
             thread::sleep(10 * SAMPLE_EVERY);
             agreed = agreement();
             agreed.is_some()
         });
-        agreed.expect("they agree")
+        agreed.expect("the candidates should agree on a leader after the wait")
     }
 }
 
@@ -213,10 +213,13 @@ fn leaders_never_overlap_and_followers_see_the_new_leader_promptly() {
     }
     election.until_agreed();
 
-    delays.assert_prompt("followers name the next leader");
+    delays.assert_prompt("the followers name the next leader");
     let terms: Vec<_> = election.history().terms.into_values().collect();
-    assert!(terms.len() >= 5, "{terms:?}");
+    assert!(terms.len() >= 5, "expected at least 5 terms: {terms:?}");
     for pair in terms.windows(2) {
-        assert!(pair[0].until < pair[1].from, "two leaders: {pair:?}");
+        assert!(
+            pair[0].until < pair[1].from,
+            "two leaders' terms must not overlap: {pair:?}"
+        );
     }
 }

@@ -11,7 +11,10 @@ fn assert_names(error: &Error, reason: &str) {
     let message = error.to_string();
     let end = format!("refuses the request: {reason}");
     assert!(message.ends_with(&end), "{message} ({error:?})");
-    assert!(!message.contains(&refusal_cause(error)), "{message}");
+    assert!(
+        !message.contains(&refusal_cause(error)),
+        "the message must not repeat its source: {message}"
+    );
     assert!(!message.contains("hunter"), "{message}");
 }
 
@@ -89,7 +92,7 @@ async fn p10_valkeys_unknown_command_error_is_recognized_on_connecting() {
     proxy.rewrite_replies("Unknown Redis command called", "Unknown command called");
     let error = Locker::connect(proxy.url())
         .await
-        .expect_err("it lacks a command");
+        .expect_err("connecting should fail on a server without ZPOPMIN");
     assert!(refusal_cause(&error).contains("ZPOPMIN"), "{error:?}");
 }
 

@@ -29,7 +29,10 @@ async fn an_extension_applies_to_every_key_of_a_lock() {
     let counters = ["{reader}:fence", "{writer}:fence"];
     for key in [&locks[..], &weights, &counters].concat() {
         let ttl: i64 = server.command(&["TTL", key]);
-        assert!(ttl > 2 * 60 * 60, "{key}: {ttl}");
+        assert!(
+            ttl > 2 * 60 * 60,
+            "{key} should have the extended TTL, but has {ttl} s"
+        );
     }
 }
 
@@ -40,7 +43,10 @@ async fn an_extension_that_the_server_has_lost_is_restored() {
     let guard = lock.lock().await.unwrap();
     guard.extend(HOUR).await.unwrap();
     server.command::<()>(&["PEXPIRE", "job", "60000"]);
-    eventually("it is restored", || has_extended_ttl(&server, "job")).await;
+    eventually("the key's extended TTL is restored", || {
+        has_extended_ttl(&server, "job")
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -51,7 +57,7 @@ async fn the_loss_of_an_extended_shared_lock_is_noticed_at_the_usual_renewal() {
     let guard = lock.lock().await.unwrap();
     guard.extend(HOUR).await.unwrap();
     server.command::<()>(&["DEL", "job"]);
-    within(DEADLINE, "the loss", guard.lost().cancelled()).await;
+    within(DEADLINE, "the guard is lost", guard.lost().cancelled()).await;
     assert_eq!(guard.lost_reason(), Some(LostReason::Removed));
 }
 
@@ -61,7 +67,7 @@ async fn a_server_of_a_quorum_is_repaired_with_the_extension() {
     let locker = Locker::quorum(servers.urls()).await.unwrap();
     let lock = locker.mutex("job").ttl(TTL).auto_renew(false);
     let guard = lock.lock().await.unwrap();
-    eventually("all have the key", || servers.with_key("job") == 3).await;
+    eventually("every server has the key", || servers.with_key("job") == 3).await;
     servers.0[0].command::<()>(&["DEL", "job"]);
     guard.extend(HOUR).await.unwrap();
     let is_extended = || {
@@ -70,7 +76,7 @@ async fn a_server_of_a_quorum_is_repaired_with_the_extension() {
             .iter()
             .all(|server| has_extended_ttl(server, "job"))
     };
-    eventually("all have the extension", is_extended).await;
+    eventually("every server has the extended TTL", is_extended).await;
 }
 
 #[tokio::test]
@@ -90,7 +96,7 @@ async fn p14_an_extension_counts_only_when_the_replicas_have_it() {
 
     set.servers[1].thaw();
     let confirmed = async { while guard.extend(HOUR).await.is_err() {} };
-    within(DEADLINE, "the extension", confirmed).await;
+    within(DEADLINE, "the replica confirms the extension", confirmed).await;
     assert!(guard.remaining() > TTL && has_extended_ttl(&set.servers[1], "job"));
 }
 
@@ -138,11 +144,11 @@ async fn an_extension_that_arrives_after_the_release_has_no_effect() {
     proxy.hold_connection(0);
     tokio::select! {
         outcome = guard.extend(HOUR) => panic!("{outcome:?}"),
-        () = eventually("it is held up", || proxy.waiting() > 0) => {}
+        () = eventually("the proxy is holding the extension", || proxy.waiting() > 0) => {}
     }
     drop(guard);
     let is_released = || server.command::<i64>(&["PTTL", "job"]) <= 2001;
-    eventually("it is released", is_released).await;
+    eventually("the release has reached the server", is_released).await;
     proxy.resume_connection(0);
-    eventually("it is free", || !server.exists("job")).await;
+    eventually("the key is deleted", || !server.exists("job")).await;
 }

@@ -41,7 +41,10 @@ async fn p13_the_first_call_after_a_silent_drop_succeeds() {
         proxy.blackhole_connections();
         let try_for_a_second = async |lock: redlease::Lock| {
             let guard = lock.try_lock_for(SECOND).await?;
-            guard.expect("it is free").unlock().await
+            guard
+                .expect("try_lock_for should acquire the free lock")
+                .unlock()
+                .await
         };
         match call {
             "try_lock_for" => try_for_a_second(locker.writer(unique_key())).await,
@@ -78,7 +81,7 @@ async fn p13_the_first_blocking_call_after_a_silent_drop_succeeds() {
         proxy.blackhole_connections();
         let call = move || locker.mutex(unique_key()).try_lock_for(SECOND);
         let guard = done(tokio::task::spawn_blocking(call)).await?;
-        assert!(guard.is_some(), "it is free");
+        assert!(guard.is_some(), "try_lock_for should acquire the free lock");
         Ok(())
     })
     .await;
@@ -104,12 +107,12 @@ fn p12_a_guard_that_is_dropped_at_the_end_of_main_is_released_after_a_silent_dro
     let mut child = child_process(module_path!());
     child.env(URL, proxy.url());
     child.stdin(Stdio::piped()).stdout(Stdio::piped());
-    let mut child = child.spawn().expect("this program runs");
-    let mut said = BufReader::new(child.stdout.take().expect("a pipe")).lines();
+    let mut child = child.spawn().expect("the child process should start");
+    let mut said = BufReader::new(child.stdout.take().unwrap()).lines();
     let key = said.find_map(|line| Some(line.ok()?.strip_prefix("held ")?.to_owned()));
     proxy.blackhole_connections();
     assert!(child.wait().unwrap().success());
-    assert!(!server.exists(&key.expect("it held a lock")));
+    assert!(!server.exists(&key.expect("the child should print the key that it held")));
 }
 
 #[tokio::test]
@@ -122,13 +125,21 @@ async fn p10_an_acquire_that_arrives_after_its_connection_was_replaced_is_undone
     sleep(IDLE).await;
     let idle = 0..proxy.accepted();
     idle.clone().for_each(|idle| proxy.hold_connection(idle));
-    let guard = within(DEADLINE, "a new connection", lock.lock()).await;
+    let guard = within(
+        DEADLINE,
+        "the lock is acquired over a new connection",
+        lock.lock(),
+    )
+    .await;
     guard.unwrap().unlock().await.unwrap();
     let counter = format!("{{{}}}:fence", lock.key());
     let before = server.get(&counter);
     idle.for_each(|idle| proxy.resume_connection(idle));
-    eventually("the late acquire runs", || server.get(&counter) != before).await;
-    eventually("it is undone", || !server.exists(lock.key())).await;
+    eventually("the delayed acquire runs on the server", || {
+        server.get(&counter) != before
+    })
+    .await;
+    eventually("the key is deleted", || !server.exists(lock.key())).await;
 }
 
 /// A replaced connection would be closed, so its subscription would disappear from the server.
@@ -162,7 +173,10 @@ async fn p13_an_idle_connection_is_kept_if_the_server_is_slow_on_all_connections
         holder.unwrap();
         proxy.pass();
         sleep(PAUSE).await;
-        eventually("only the first are left", || subscribers() == before).await;
+        eventually("only the original connections are subscribed", || {
+            subscribers() == before
+        })
+        .await;
     }
 }
 

@@ -112,7 +112,11 @@ async fn scanning_is_incremental_and_skips_keys_with_another_prefix() {
     let held = Vec::from_iter((100..400).map(|number| format!("job:{number}")));
     let _guard = locker.all(&held).ttl(TTL).lock().await.unwrap();
     assert_eq!(names(&locker, "job:").await, held);
-    assert!(server.calls("scan") >= 25, "{}", server.calls("scan"));
+    assert!(
+        server.calls("scan") >= 25,
+        "expected at least 25 SCAN calls, got {}",
+        server.calls("scan")
+    );
     assert_eq!(server.calls("type"), 300);
 }
 
@@ -145,7 +149,7 @@ async fn a_scan_may_take_longer_than_the_command_timeout_but_a_broken_one_is_an_
         }
     };
     let recovered = tokio::time::timeout(testkit::DEADLINE, recovered).await;
-    recovered.expect("the locker connects again");
+    recovered.expect("`list` should succeed again after the connection was cut");
     assert_eq!(names(&locker, "job").await, ["job"]);
 }
 
@@ -304,7 +308,10 @@ async fn a_cluster_of_one_master_is_refused_once_it_has_grown() {
     first.own_all_slots();
     first.command::<()>(&["CLUSTER", "MEET", "127.0.0.1", &second.port.to_string()]);
     let is_up = |node: &Server| node.info(&["CLUSTER", "INFO"], "cluster_state").unwrap() == "ok";
-    eventually("both are up", || is_up(&first) && is_up(&second)).await;
+    eventually("both nodes report that the cluster is up", || {
+        is_up(&first) && is_up(&second)
+    })
+    .await;
     rules::set_acl_rule(&first, &rules::rule("Listing locks"), "");
     first.command::<()>(&["ACL", "SETUSER", "ann", "allkeys", "-cluster"]);
     let locker = connect(&first).await;
@@ -406,7 +413,10 @@ async fn a_holder_has_no_timestamp_if_the_counter_is_unreliable() {
     };
     set_counter(SystemTime::UNIX_EPOCH.elapsed().unwrap().as_micros() - minutes(10));
     let age = since("old").await.unwrap().elapsed().unwrap();
-    assert!((599..660).contains(&age.as_secs()), "{age:?}");
+    assert!(
+        (599..660).contains(&age.as_secs()),
+        "the holder should be about 10 minutes old, but is {age:?}"
+    );
     set_counter(now - minutes(5));
     assert_eq!(since("old").await, None);
     server.command::<u64>(&["DEL", "{old}:fence"]);
@@ -491,10 +501,10 @@ async fn force_release_owner_on_a_quorum_marks_the_holder_as_revoked() {
     let locker = Locker::builder().owner("a").quorum(servers.urls());
     let locker = locker.await.unwrap();
     let guard = hold(&locker, "k").await;
-    eventually("all have the key", || servers.with_key("k") == 3).await;
+    eventually("every server has the key", || servers.with_key("k") == 3).await;
     assert!(locker.mutex("k").force_release_owner("a").await.unwrap());
     let marks = vec![Some(format!("revoked:{}", guard.value())); 3];
-    eventually("all have the mark", || {
+    eventually("every server marks the holder as revoked", || {
         servers.values("{k}:fence-owner") == marks
     })
     .await;

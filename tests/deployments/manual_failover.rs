@@ -22,7 +22,7 @@ fn builder() -> Builder {
 
 /// Waits until `lockers` lockers are subscribed to the sentinel's failover notifications.
 async fn until_listening(sentinel: &Server, lockers: usize) {
-    eventually("the lockers listen", || {
+    eventually("the lockers have subscribed to the sentinel", || {
         // A locker sends its first `PING` after its last subscription.
         let clients: String = sentinel.command(&["CLIENT", "LIST", "TYPE", "PUBSUB"]);
         clients.matches(" cmd=ping ").count() == lockers
@@ -58,7 +58,7 @@ async fn acquires_releases_and_commits_during_a_failover_reach_the_new_master() 
             return;
         }
     }
-    panic!("no failover took less than {MAX_FAILOVER:?}");
+    panic!("every failover took longer than {MAX_FAILOVER:?}, so nothing was checked");
 }
 
 /// Returns `false` if the machine was too slow, because there are no guarantees for a failover that
@@ -93,7 +93,11 @@ async fn assert_nothing_is_lost() -> bool {
     committed.unwrap();
     assert_eq!(new.get("data").as_deref(), Some("new"));
     for guard in &fresh {
-        assert!(guard.keys().all(|key| new.exists(key)), "{}", guard.key());
+        assert!(
+            guard.keys().all(|key| new.exists(key)),
+            "the new master must have every key of {}",
+            guard.key()
+        );
     }
     let released = [each_kind(&lockers[1]), each_kind(&lockers[2])].concat();
     eventually("the released locks are free", || {
@@ -122,7 +126,11 @@ async fn a_locker_that_connects_during_a_stalled_failover_waits_until_it_times_o
     // Only the sentinel that was asked to fail over knows about the failover.
     let locker = builder().sentinel([set.sentinels[0].url()], MASTER).await;
     let _guard = locker.unwrap().mutex("k").lock().await.unwrap();
-    assert!(began.elapsed() >= MAX_FAILOVER, "{:?}", began.elapsed());
+    assert!(
+        began.elapsed() >= MAX_FAILOVER,
+        "the locker should wait out the failover, but took only {:?}",
+        began.elapsed()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -152,7 +160,9 @@ async fn p13_a_stalled_failover_loses_no_lease_and_reports_no_free_lock_as_taken
         other => panic!("{other:?}"),
     }
     assert!(locker.mutex("mutex").holder().await.unwrap().is_some());
-    let _guard = within(DEADLINE, "locks work again", first).await.unwrap();
+    let _guard = within(DEADLINE, "the held-back acquire succeeds", first)
+        .await
+        .unwrap();
     for guard in guards {
         assert_eq!(guard.lost_reason(), None, "{}", guard.key());
     }
@@ -166,7 +176,12 @@ async fn until_held_back(locker: &Locker) {
             tokio::task::yield_now().await;
         }
     };
-    within(DEADLINE, "requests are held back", is_held_back).await;
+    within(
+        DEADLINE,
+        "the locker holds back acquires because of the failover",
+        is_held_back,
+    )
+    .await;
 }
 
 /// Requests are held back for twice the default `command_timeout` here.

@@ -38,7 +38,7 @@ async fn assert_leases_move(builder: Builder, min_replicas: &str) {
     // The old master no longer confirms renewals.
     let end_of = |guard: &LockGuard| Instant::now() + guard.remaining();
     let renewed_until = guards.iter().map(end_of).max().unwrap() + Duration::from_millis(500);
-    eventually("the new master renews", || {
+    eventually("the new master has renewed every lease", || {
         guards.iter().all(|guard| end_of(guard) > renewed_until)
     })
     .await;
@@ -76,7 +76,10 @@ async fn a_master_without_replicas_gets_few_new_connections() {
     let opened = (address.accepted() - opened) as u64;
     // One per second for each of the two runtimes, and twice that if connection attempts appear to
     // hang.
-    assert!(opened <= 4 * (began.elapsed().as_secs() + 1), "{opened}");
+    assert!(
+        opened <= 4 * (began.elapsed().as_secs() + 1),
+        "expected at most 4 new connections per second, got {opened} in all"
+    );
 }
 
 /// An old master that has lost its link to the new master, where a leader has since acquired its
@@ -123,7 +126,10 @@ impl Demoted {
 async fn p13_holder_leaves_a_demoted_master() {
     for options in ["", "?protocol=resp2"] {
         let check = async |(lock, _demoted): (Lock, Demoted)| {
-            assert!(lock.holder().await.unwrap().is_some(), "{lock:?}");
+            assert!(
+                lock.holder().await.unwrap().is_some(),
+                "{lock:?} should report a holder"
+            );
         };
         join_all(Demoted::for_each_kind(options).await.into_iter().map(check)).await;
     }
@@ -133,7 +139,12 @@ async fn p13_holder_leaves_a_demoted_master() {
 async fn p13_a_watch_leaves_a_demoted_master() {
     let check = async |(lock, _demoted): (Lock, Demoted)| {
         let mut watch = lock.watch();
-        let first = within(DEADLINE, "the holders", watch.changed()).await;
+        let first = within(
+            DEADLINE,
+            "the watch reports the current holders",
+            watch.changed(),
+        )
+        .await;
         assert_eq!(first.unwrap().holders.len(), 1);
     };
     join_all(Demoted::for_each_kind("").await.into_iter().map(check)).await;
@@ -161,7 +172,10 @@ async fn p13_a_replica_reports_holders_only_while_its_master_link_is_up() {
     assert_eq!(reader.list("").await.unwrap().len(), 1);
 
     set.servers[0].kill();
-    eventually("the link is down", || !set.servers[1].is_replicating()).await;
+    eventually("the replica's link to its master is down", || {
+        !set.servers[1].is_replicating()
+    })
+    .await;
     let errors = [
         reader.mutex("k").holder().await.unwrap_err(),
         reader.list("").await.unwrap_err(),
@@ -182,17 +196,28 @@ async fn connecting_does_not_stall_behind_a_sidecar_that_hangs_up_while_it_start
     }
     let builder = Locker::builder().command_timeout(2 * DEADLINE);
     let connect = builder.clone().connect(sidecar.url());
-    let error = within(DEADLINE / 2, "it fails", connect).await.unwrap_err();
+    let error = within(DEADLINE / 2, "connecting fails", connect)
+        .await
+        .unwrap_err();
     assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
 
     let builder = builder.outage_limit(2 * DEADLINE);
     let lock = builder.connect_lazily(sidecar.url()).unwrap().mutex("k");
     let (locking, closed) = (wait_for(&lock), sidecar.accepted());
-    eventually("the locker tries", || sidecar.accepted() >= closed + 3).await;
+    eventually("the locker has tried to connect three times", || {
+        sidecar.accepted() >= closed + 3
+    })
+    .await;
     for command in first_commands {
         sidecar.unblock_command(command);
     }
-    let _guard = within(DEADLINE / 2, "it locks", locking).await.unwrap();
+    let _guard = within(
+        DEADLINE / 2,
+        "the lock is acquired once the sidecar is ready",
+        locking,
+    )
+    .await
+    .unwrap();
 }
 
 /// Returns the commands that the guide recommends for closing the connections to the old master.
@@ -220,7 +245,10 @@ async fn p1_the_documented_client_kill_commands_move_lockers_off_the_old_master(
         let later = builder.connect(address.url()).await.unwrap();
         for (held, lock) in each_kind(&later).iter().zip(each_kind(&earlier)) {
             let _guard = held.lock().await.unwrap();
-            assert!(lock.holder().await.unwrap().is_some(), "{lock:?}");
+            assert!(
+                lock.holder().await.unwrap().is_some(),
+                "{lock:?} should report a holder"
+            );
         }
         let _guard = later.mutex("k").lock().await.unwrap();
         assert!(earlier.mutex("k").try_lock().await.unwrap().is_none());

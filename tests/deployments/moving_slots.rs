@@ -191,7 +191,7 @@ async fn assert_all_operations_work(has_moved: fn(&str) -> bool) {
     moving.assign();
     let failures = match early {
         Ok(failures) => failures,
-        Err(_) => within(DEADLINE, "all cases end", failures).await,
+        Err(_) => within(DEADLINE, "every operation has finished", failures).await,
     };
     let failures: Vec<_> = failures.into_iter().flatten().collect();
     assert!(failures.is_empty(), "{failures:#?}");

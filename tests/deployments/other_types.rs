@@ -99,7 +99,11 @@ async fn a_quorum_refuses_a_hash_at_the_lock_key_or_the_fence_owner_key() {
             assert_eq!(server.command::<u8>(&["HGET", key, "ann"]), 1);
         }
     }
-    assert_eq!(servers.with_key("b"), 0, "P10");
+    assert_eq!(
+        servers.with_key("b"),
+        0,
+        "P10: the failed acquire must not leave a key behind"
+    );
 }
 
 #[tokio::test]

@@ -17,7 +17,10 @@ use crate::common::waiters::*;
 async fn take_turns(lock: Lock, is_held: Arc<AtomicBool>) -> Result<(), Error> {
     for _ in 0..5 {
         let guard = lock.lock().await?;
-        assert!(!is_held.swap(true, Ordering::SeqCst), "two holders");
+        assert!(
+            !is_held.swap(true, Ordering::SeqCst),
+            "P1: two tasks must not hold the lock at the same time"
+        );
         sleep(Duration::from_millis(2)).await;
         is_held.store(false, Ordering::SeqCst);
         guard.unlock().await?;
@@ -44,7 +47,13 @@ async fn all_take_turns(urls: &[String]) {
             tasks.push(take_turns(lock.ttl(TTL), Arc::clone(&is_held)));
         }
     }
-    for outcome in within(DEADLINE, "all turns", join_all(tasks)).await {
+    for outcome in within(
+        DEADLINE,
+        "every task has finished its turns",
+        join_all(tasks),
+    )
+    .await
+    {
         outcome.unwrap();
     }
 }
@@ -85,5 +94,8 @@ async fn a_connection_is_discarded_after_an_unexpected_reply() {
     );
     proxy.unblock_command("EVALSHA");
     lock.lock().await.unwrap().unlock().await.unwrap();
-    assert!(proxy.accepted() > before, "the connection was kept");
+    assert!(
+        proxy.accepted() > before,
+        "the locker should open a new connection after an unexpected reply"
+    );
 }

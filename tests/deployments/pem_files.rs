@@ -91,7 +91,10 @@ async fn a_pem_works_however_an_editor_or_a_shell_saved_it() {
     let both = client.key_pem() + &client.certificate_pem();
     let builder = patient().root_certificates(authority.root());
     let builder = builder.client_certificate(both.clone(), both);
-    builder.connect(server.tls_url()).await.expect("one file");
+    builder
+        .connect(server.tls_url())
+        .await
+        .expect("a PEM that holds both the key and the certificate should work");
 }
 
 #[tokio::test]
@@ -192,7 +195,10 @@ async fn a_version_1_server_certificate_is_refused_with_a_fix() {
     let builder = patient().root_certificates(authority.root());
     let error = builder.connect(server.tls_url()).await.unwrap_err();
     assert!(matches!(error, Error::Refused { .. }), "{error:?}");
-    let source = error.source().expect("why").to_string();
+    let source = error
+        .source()
+        .expect("the error should have a source")
+        .to_string();
     for part in ["version 1", "-extfile", "subjectAltName"] {
         assert!(source.contains(part), "{source}");
     }
@@ -206,7 +212,10 @@ async fn no_error_shows_a_part_of_a_private_key() {
     };
     let client = authority.client();
     let (certificate, key) = (client.certificate_pem().into_bytes(), client.key_pem());
-    let secret = &key.lines().nth(2).expect("a line of the key")[..12];
+    let secret = &key
+        .lines()
+        .nth(2)
+        .expect("the key's PEM should have at least three lines")[..12];
     let as_numbers = format!("{:?}", secret.as_bytes()).replace(['[', ']'], "");
     let savings: [Saving; 4] = [
         on_one_line,
@@ -236,6 +245,9 @@ async fn no_error_shows_a_part_of_a_private_key() {
     }
     for text in errors.iter().map(text_of) {
         assert!(!text.contains(secret), "{text}");
-        assert!(!text.contains(&as_numbers), "{text}");
+        assert!(
+            !text.contains(&as_numbers),
+            "the error must not show the key's bytes: {text}"
+        );
     }
 }

@@ -34,14 +34,17 @@ async fn p9_a_server_that_returns_after_the_majority_gets_all_releases_and_close
         .collect();
     let guards = join_all(locks.iter().map(Lock::lock)).await;
     let everywhere = || servers.0.iter().all(|server| held_at(server) == LOCKS);
-    eventually("the keys are everywhere", everywhere).await;
+    eventually("every server has all the keys", everywhere).await;
 
     links.iter().for_each(Proxy::refuse);
     let tries = links[2].accepted();
     drop(guards);
-    eventually("the releases fail", || links[2].accepted() > tries + 2).await;
+    eventually("the releases have been retried on the refused link", || {
+        links[2].accepted() > tries + 2
+    })
+    .await;
     links[..2].iter().for_each(Proxy::pass);
-    eventually("the majority has released", || {
+    eventually("the keys are deleted from the majority", || {
         servers.0[..2].iter().all(|server| held_at(server) == 0)
     })
     .await;
@@ -61,7 +64,10 @@ async fn p9_a_server_that_refuses_releases_for_a_while_gets_them_afterwards() {
     links[0].hold();
     let guard = locker.mutex("lock:k").lock().await.unwrap();
     links[0].pass();
-    eventually("the key is everywhere", || servers.with_key("lock:k") == 3).await;
+    eventually("every server has the key", || {
+        servers.with_key("lock:k") == 3
+    })
+    .await;
 
     let commands = ["EVALSHA", "EVAL"];
     for command in commands {

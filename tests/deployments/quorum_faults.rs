@@ -51,7 +51,10 @@ async fn check_each_combination_of_dead_servers(count: usize) {
         };
         let held = lock.lock().await.unwrap();
         // This ensures that all servers are connected, so the outcome depends only on the pattern.
-        eventually("the key is everywhere", || servers.with_key(&key) == count).await;
+        eventually("every server has the key", || {
+            servers.with_key(&key) == count
+        })
+        .await;
         for (index, server) in servers.0.iter_mut().enumerate() {
             if dead(index) {
                 server.kill();
@@ -64,14 +67,17 @@ async fn check_each_combination_of_dead_servers(count: usize) {
         let released = held.unlock().await;
         assert!(
             start.elapsed() < BOUND,
-            "{pattern:b}: {:?}",
+            "the calls took too long (server pattern {pattern:b}): {:?}",
             start.elapsed()
         );
         if works {
             let guard = acquired.unwrap().unwrap();
             guard.unlock().await.unwrap();
             renewed.unwrap();
-            assert!(released.is_ok(), "{pattern:b}");
+            assert!(
+                released.is_ok(),
+                "the release should succeed with server pattern {pattern:b}"
+            );
         } else {
             for error in [
                 acquired.unwrap_err(),
@@ -112,7 +118,8 @@ async fn assert_silent_server_is_not_awaited(locker: &Locker, silence: impl FnOn
             cycle(&locker.mutex(unique_key())).await;
         }
     });
-    done.await.expect("nobody waited for the silent server");
+    done.await
+        .expect("acquires and releases must not wait for the silent server");
 }
 
 async fn cycle(lock: &Lock) {
@@ -179,8 +186,14 @@ async fn p4_without_a_majority_the_lease_is_lost_at_its_deadline_and_not_later()
     let took = start.elapsed();
     let lost = guard.ensure_held().unwrap_err();
     assert_eq!(lost.reason(), LostReason::Expired);
-    assert!(lost.source().is_some(), "what renewing failed with");
-    assert!(took < most, "lost {took:?} after the freeze");
+    assert!(
+        lost.source().is_some(),
+        "the loss should have the renewal's error as its source"
+    );
+    assert!(
+        took < most,
+        "the lease should be lost by its deadline, but took {took:?}"
+    );
     for server in &servers.0[..2] {
         server.thaw();
     }
@@ -195,14 +208,14 @@ async fn p2_servers_that_come_back_empty_one_after_the_other_are_repaired() {
         .ttl(Duration::from_secs(300))
         .renew_every(Duration::from_millis(50));
     let guard = lock.lock().await.unwrap();
-    eventually("the key is everywhere", || {
+    eventually("every server has the key", || {
         servers.with_key(lock.key()) == 3
     })
     .await;
     for _ in 0..2 {
         for index in 0..3 {
             servers.0[index].restart();
-            eventually("the key is back", || {
+            eventually("the key is restored on the restarted server", || {
                 guard.ensure_held().unwrap();
                 servers.0[index].get(lock.key()).is_some()
             })
@@ -211,17 +224,26 @@ async fn p2_servers_that_come_back_empty_one_after_the_other_are_repaired() {
             // Until then, losing a second server would mean losing the majority.
             let renewals = || servers.0[index].calls("pexpire");
             let before = renewals();
-            eventually("two more renewals", || renewals() >= before + 2).await;
+            eventually("the restarted server has seen two more renewals", || {
+                renewals() >= before + 2
+            })
+            .await;
         }
     }
     guard.ensure_held().unwrap();
     for server in &servers.0 {
         let ttl: i64 = server.command(&["PTTL", lock.key()]);
-        assert!(ttl > 0, "{ttl}");
+        assert!(
+            ttl > 0,
+            "the repaired key should have a TTL, but PTTL is {ttl}"
+        );
         assert_eq!(server.get(lock.key()).as_deref(), Some(guard.value()));
     }
     guard.unlock().await.unwrap();
-    eventually("all are free", || servers.with_key(lock.key()) == 0).await;
+    eventually("the key is deleted from every server", || {
+        servers.with_key(lock.key()) == 0
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -230,7 +252,7 @@ async fn p7_a_repair_never_overwrites_another_holder() {
     let locker = connect(servers.urls()).await;
     let lock = locker.mutex(unique_key());
     let guard = lock.lock().await.unwrap();
-    eventually("the key is everywhere", || {
+    eventually("every server has the key", || {
         servers.with_key(lock.key()) == 3
     })
     .await;
@@ -238,9 +260,10 @@ async fn p7_a_repair_never_overwrites_another_holder() {
     let before = servers.0[0].calls("evalsha");
     guard.renew().await.unwrap();
     guard.renew().await.unwrap();
-    eventually("it was asked", || {
-        servers.0[0].calls("evalsha") >= before + 2
-    })
+    eventually(
+        "both renewals have reached the other holder's server",
+        || servers.0[0].calls("evalsha") >= before + 2,
+    )
     .await;
     assert_eq!(servers.0[0].get(lock.key()).as_deref(), Some("another"));
 }
@@ -252,7 +275,7 @@ async fn p10_a_repair_that_a_frozen_server_runs_late_does_not_outlive_the_releas
     for _ in 0..10 {
         let lock = locker.mutex(unique_key()).ttl(Duration::from_secs(60));
         let guard = lock.lock().await.unwrap();
-        eventually("the key is everywhere", || {
+        eventually("every server has the key", || {
             servers.with_key(lock.key()) == 3
         })
         .await;
@@ -263,12 +286,15 @@ async fn p10_a_repair_that_a_frozen_server_runs_late_does_not_outlive_the_releas
         guard.unlock().await.unwrap();
         servers.0[0].thaw();
         let lock = lock.clone();
-        eventually("all are free, and stay it", || {
+        eventually("the key is deleted from every server", || {
             servers.with_key(lock.key()) == 0
         })
         .await;
         cycle(&lock).await;
-        eventually("all are free again", || servers.with_key(lock.key()) == 0).await;
+        eventually("the key is deleted from every server", || {
+            servers.with_key(lock.key()) == 0
+        })
+        .await;
     }
 }
 
@@ -290,7 +316,7 @@ fn held_behind_a_proxy() -> (Servers, Proxy, blocking::Locker, LockGuard) {
     let locker = builder.quorum(urls).unwrap();
     let lock = locker.mutex(unique_key()).ttl(20 * DEADLINE);
     let guard = lock.lock().unwrap();
-    eventually_blocking("the key is everywhere", || {
+    eventually_blocking("every server has the key", || {
         servers.with_key(lock.key()) == 3
     });
     (servers, proxy, locker, guard.into())
@@ -304,7 +330,9 @@ fn p10_a_release_reaches_the_last_server_although_its_runtime_has_ended() {
     release_on_a_short_runtime(guard);
     assert_eq!(servers.with_key(&key), 1);
     proxy.pass();
-    eventually_blocking("it is free everywhere", || servers.with_key(&key) == 0);
+    eventually_blocking("the key is deleted from every server", || {
+        servers.with_key(&key) == 0
+    });
 }
 
 #[test]
@@ -325,14 +353,14 @@ async fn p10_a_release_reaches_a_frozen_server_after_it_resumes() {
     let locker = connect(servers.urls()).await;
     let lock = locker.mutex(unique_key()).ttl(Duration::from_secs(300));
     let guard = lock.lock().await.unwrap();
-    eventually("the key is everywhere", || {
+    eventually("every server has the key", || {
         servers.with_key(lock.key()) == 3
     })
     .await;
     servers.0[2].freeze();
     guard.unlock().await.unwrap();
     servers.0[2].thaw();
-    eventually("the frozen one is free, too", || {
+    eventually("the key is deleted from every server", || {
         servers.with_key(lock.key()) == 0
     })
     .await;
@@ -348,7 +376,10 @@ async fn p10_a_cancelled_acquire_whose_connection_is_dead_leaves_no_key() {
     let locker = connect_within(2 * DEADLINE, urls).await;
     // Connecting and acquiring only need a majority, so the first server may connect later.
     let guard = locker.mutex(unique_key()).lock().await.unwrap();
-    eventually("all are connected", || servers.with_key(guard.key()) == 3).await;
+    eventually("every server has the key", || {
+        servers.with_key(guard.key()) == 3
+    })
+    .await;
     guard.unlock().await.unwrap();
     let lock = locker.mutex(unique_key()).ttl(Duration::from_secs(300));
     let key = lock.key().to_owned();
@@ -357,12 +388,12 @@ async fn p10_a_cancelled_acquire_whose_connection_is_dead_leaves_no_key() {
     }
     proxy.go_silent_after(&key);
     let waiting = tokio::spawn(async move { lock.lock().await.map(drop) });
-    eventually("the first server has granted", || {
+    eventually("the first server has granted the lock", || {
         servers.0[0].get(&key).is_some()
     })
     .await;
     waiting.abort();
-    eventually("the first server is free", || {
+    eventually("the key is deleted from the first server", || {
         servers.0[0].get(&key).is_none()
     })
     .await;
@@ -384,12 +415,13 @@ async fn a_grant_by_a_bare_majority_is_repaired_without_waiting_for_a_renewal() 
     let () = servers.0[0].command(&["SET", lock.key(), "loser"]);
     let refusals = servers.0[0].calls("pttl");
     let guard = lock.lock().await.unwrap();
-    eventually("it is refused where another has the key", || {
-        servers.0[0].calls("pttl") > refusals
-    })
+    eventually(
+        "the server with the other client's key has refused the acquire",
+        || servers.0[0].calls("pttl") > refusals,
+    )
     .await;
     let () = servers.0[0].command(&["DEL", lock.key()]);
-    eventually("the key is everywhere", || {
+    eventually("every server has the key", || {
         let values = servers.values(lock.key());
         let is_ours = |value: &Option<String>| value.as_deref() == Some(guard.value());
         values.iter().all(is_ours)
@@ -397,13 +429,17 @@ async fn a_grant_by_a_bare_majority_is_repaired_without_waiting_for_a_renewal() 
     .await;
     let fence = format!("{{{}}}:fence", lock.key());
     let token = guard.fencing_token().to_string();
-    assert_eq!(servers.0[0].get(&fence), Some(token), "P8");
+    assert_eq!(
+        servers.0[0].get(&fence),
+        Some(token),
+        "P8: the repair must set the fencing counter to the guard's token"
+    );
 
     servers.0[1].kill();
     guard.renew().await.unwrap();
     guard.unlock().await.unwrap();
     for server in [&servers.0[0], &servers.0[2]] {
-        eventually("it is free", || server.get(lock.key()).is_none()).await;
+        eventually("the key is deleted", || server.get(lock.key()).is_none()).await;
     }
 }
 
@@ -432,5 +468,8 @@ async fn reconnects_to_a_dead_server_are_rate_limited() {
     let connections = connections.load(Ordering::Relaxed);
     // There are two runtimes: the caller's and the watchdog's.
     let allowed = 2 * (elapsed.as_millis() as usize / 10 + 1);
-    assert!(connections <= allowed, "{connections} in {elapsed:?}");
+    assert!(
+        connections <= allowed,
+        "reconnects should be rate-limited, got {connections} in {elapsed:?}"
+    );
 }

@@ -76,7 +76,10 @@ async fn p8_a_token_granted_by_one_server_is_written_back_to_a_majority() {
         let () = server.command(&["SET", &fence(&lock), &(far + ahead).to_string()]);
     }
     let first = token(&lock).await;
-    assert!(first > far + 1_000, "{first}");
+    assert!(
+        first > far + 1_000,
+        "the token {first} must exceed the counters of a majority"
+    );
     assert!(count_reserved(&servers, &lock, first) >= 2);
     for silent in 0..3 {
         servers.0[silent].freeze();
@@ -108,7 +111,10 @@ async fn p8_contention_does_not_push_tokens_ahead_of_the_clock() {
     }
     for contender in contenders {
         let ahead = contender.await.unwrap();
-        assert!(ahead < 20_000, "{ahead} µs ahead of the clock");
+        assert!(
+            ahead < 20_000,
+            "tokens should follow the clock, but one was {ahead} µs ahead"
+        );
     }
 }
 
@@ -234,7 +240,7 @@ async fn p8_tokens_are_unique_and_grow_while_servers_freeze_and_restart_with_the
     for (token, began, ended) in all.into_iter().rev() {
         assert!(
             earliest_end.is_none_or(|end| began < end),
-            "{token} came after a larger one"
+            "P8: token {token} was requested after a larger one had been issued"
         );
         earliest_end = Some(earliest_end.map_or(ended, |end: Instant| end.min(ended)));
     }

@@ -72,7 +72,7 @@ async fn queue_ten_waiters(
     for number in 0..10 {
         let locker = locker(&urls(servers)).await;
         waiters.push(wait(locker, lock, number, &sender));
-        eventually("it waits at the first server", || {
+        eventually("the waiter is in the queue on the queue server", || {
             waiting(servers, at, lock) == number + 1
         })
         .await;
@@ -88,7 +88,7 @@ async fn acquisition_order(mut done: mpsc::UnboundedReceiver<usize>) -> Vec<usiz
         }
     };
     let limit = tokio::time::timeout(2 * DEADLINE, all).await;
-    limit.unwrap_or_else(|_| panic!("only {order:?} got it"));
+    limit.unwrap_or_else(|_| panic!("every waiter should get the lock, but only {order:?} did"));
     order
 }
 
@@ -97,7 +97,7 @@ async fn hold(servers: &Servers) -> (Locker, Lock, LockGuard) {
     let lock = locker.mutex(unique_key()).ttl(TTL);
     let guard = lock.lock().await.unwrap();
     let count = servers.0.len();
-    eventually("the key is everywhere", || {
+    eventually("every server has the key", || {
         servers.with_key(lock.key()) == count
     })
     .await;
@@ -110,12 +110,19 @@ fn requests(servers: &Servers) -> u64 {
 }
 
 async fn until_cleaned_up(servers: &Servers, lock: &Lock) {
-    eventually("all are free", || servers.with_key(lock.key()) == 0).await;
+    eventually("the key is deleted from every server", || {
+        servers.with_key(lock.key()) == 0
+    })
+    .await;
     for (index, server) in servers.0.iter().enumerate() {
-        eventually("nobody waits", || waiting(servers, index, lock) == 0).await;
-        eventually("the key is free, and stays it", || {
-            !server.exists(lock.key())
+        eventually("the server's queue is empty", || {
+            waiting(servers, index, lock) == 0
         })
+        .await;
+        eventually(
+            "the key is still deleted after the queue has emptied",
+            || !server.exists(lock.key()),
+        )
         .await;
     }
 }
@@ -132,7 +139,10 @@ async fn waiters_of_ten_processes_acquire_in_fifo_order() {
     let spent = requests(&servers) - before;
     // The votes and releases of ten waiters, and the first holder's release. A slow machine adds
     // heartbeats.
-    assert!(spent <= 20 * 11, "{spent}");
+    assert!(
+        spent <= 20 * 11,
+        "expected at most 220 requests, got {spent}"
+    );
 }
 
 #[tokio::test]
@@ -144,7 +154,7 @@ async fn the_queue_server_does_not_depend_on_the_order_of_the_urls() {
         let mut urls = urls(&servers);
         urls.rotate_left(number);
         wait(locker(&urls).await, &lock, number, &sender);
-        eventually("it waits at the first server", || {
+        eventually("the waiter is in the queue on the queue server", || {
             waiting(&servers, queue_server(&servers), &lock) == number + 1
         })
         .await;
@@ -208,7 +218,7 @@ async fn p13_waiters_fail_with_unavailable_without_a_majority() {
         let locker = locker(&urls(&servers)).await;
         let waiter = locker.mutex(lock.key()).outage_limit(SHORT);
         waiters.push(tokio::spawn(async move { waiter.lock().await }));
-        eventually("it waits at the first server", || {
+        eventually("the waiter is in the queue on the queue server", || {
             waiting(&servers, at, &lock) == number + 1
         })
         .await;
@@ -218,7 +228,9 @@ async fn p13_waiters_fail_with_unavailable_without_a_majority() {
     }
     for waiter in waiters {
         let outcome = tokio::time::timeout(DEADLINE, waiter).await;
-        let outcome = outcome.expect("an end").unwrap();
+        let outcome = outcome
+            .expect("the waiter should fail instead of waiting forever")
+            .unwrap();
         assert!(
             matches!(outcome, Err(Error::Unavailable { .. })),
             "{outcome:?}"
@@ -257,7 +269,10 @@ async fn p11_a_dead_waiter_is_skipped() {
     let (sender, done) = mpsc::unbounded_channel();
     for number in 0..3 {
         wait(locker(&urls(&servers)).await, &lock, number, &sender);
-        eventually("it waits", || waiting(&servers, at, &lock) > number).await;
+        eventually("the waiter is in the queue", || {
+            waiting(&servers, at, &lock) > number
+        })
+        .await;
     }
     drop(sender);
     guard.unlock().await.unwrap();
@@ -295,7 +310,11 @@ async fn p9_a_waiter_acquires_after_the_lease_of_a_dead_holder_expires() {
     let locker = locker(&urls(&servers)).await;
     let start = Instant::now();
     let guard = tokio::time::timeout(DEADLINE, locker.mutex(&key).lock()).await;
-    assert!(guard.expect("it is free after its ttl").is_ok());
+    assert!(
+        guard
+            .expect("the lock should be free after the dead holder's TTL")
+            .is_ok()
+    );
     assert!(start.elapsed() >= SHORT / 2);
 }
 
@@ -307,7 +326,7 @@ async fn p1_the_first_waiter_does_not_acquire_until_a_majority_is_free() {
     // Disable renewals, so that the waiter is the first to take the free key.
     let lock = holder.mutex(unique_key()).ttl(TTL).auto_renew(false);
     let guard = lock.lock().await.unwrap();
-    eventually("the key is everywhere", || {
+    eventually("every server has the key", || {
         servers.with_key(lock.key()) == 3
     })
     .await;
@@ -315,16 +334,22 @@ async fn p1_the_first_waiter_does_not_acquire_until_a_majority_is_free() {
     wait(locker(&urls(&servers)).await, &lock, 0, &sender);
     drop(sender);
     let at = queue_server(&servers);
-    eventually("it waits", || waiting(&servers, at, &lock) == 1).await;
+    eventually("the waiter is in the queue", || {
+        waiting(&servers, at, &lock) == 1
+    })
+    .await;
     let () = servers.0[at].command(&["DEL", lock.key()]);
-    eventually("it has the queue's server", || {
+    eventually("the waiter has set its key on the queue server", || {
         let value = servers.0[at].get(lock.key());
         value.is_some_and(|value| value != guard.value())
     })
     .await;
     tokio::time::sleep(Duration::from_millis(300)).await;
     guard.ensure_held().unwrap();
-    assert!(done.try_recv().is_err(), "P1");
+    assert!(
+        done.try_recv().is_err(),
+        "P1: the waiter must not acquire the lock with only one server"
+    );
     guard.unlock().await.unwrap();
     assert_eq!(acquisition_order(done).await, [0]);
     until_cleaned_up(&servers, &lock).await;
@@ -361,7 +386,8 @@ async fn p11_contenders_with_different_queue_servers_acquire_while_a_server_is_d
     }
     for racer in racers {
         let done = tokio::time::timeout(2 * DEADLINE, racer).await;
-        done.expect("nobody waits for ever").unwrap();
+        done.expect("every contender should finish before the deadline")
+            .unwrap();
     }
 }
 
@@ -403,7 +429,7 @@ async fn p8_tokens_for_local_waiters_are_also_reserved_on_a_server_whose_vote_wa
     let writer = format!("{counter}-owner");
     // A first attempt is rolled back immediately, whereas a vote that is kept stays in place.
     let mut seen = 0;
-    eventually("it keeps its vote", || {
+    eventually("the waiter keeps its vote on the queue server", || {
         let value = servers.0[at].get(&key);
         seen = match value.is_some() && value == servers.0[at].get(&writer) {
             true => seen + 1,
@@ -426,7 +452,7 @@ async fn p8_tokens_for_local_waiters_are_also_reserved_on_a_server_whose_vote_wa
     let guard = later.mutex(&key).ttl(TTL).lock().await.unwrap();
     assert!(
         guard.fencing_token() > handed_over[1],
-        "P8: {} after {handed_over:?}",
+        "P8: token {} must exceed the handed-over tokens {handed_over:?}",
         guard.fencing_token()
     );
     servers.0[other].thaw();

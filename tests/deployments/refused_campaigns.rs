@@ -12,20 +12,25 @@ use crate::common::waiters::*;
 use crate::common::watching::DAY;
 
 async fn assert_refused(campaign: &Campaign) {
-    let outcome = within(DEADLINE, "the refusal", campaign.elected()).await;
+    let outcome = within(
+        DEADLINE,
+        "`elected` returns the refusal",
+        campaign.elected(),
+    )
+    .await;
     assert!(matches!(outcome, Err(Error::Refused { .. })), "{outcome:?}");
 }
 
 /// Waits for a term without calling `elected`, like a program that only has a readiness check.
 async fn leads_by_itself(campaign: &Campaign) -> Term {
-    eventually("it leads", || campaign.is_leader()).await;
+    eventually("the campaign leads", || campaign.is_leader()).await;
     campaign.elected().await.unwrap()
 }
 
 /// Retries after each refusal, like the example for `Campaign`.
 async fn elected_after_refusals(campaign: &Campaign) {
     let elected = async { while let Err(Error::Refused { .. }) = campaign.elected().await {} };
-    within(DEADLINE, "the election", elected).await;
+    within(DEADLINE, "the campaign is elected", elected).await;
     assert!(campaign.is_leader());
 }
 
@@ -41,7 +46,10 @@ async fn a_refused_campaign_retries_slowly_and_can_be_elected() {
     }
     let requests = scripts(&server) - before;
     let allowed = 2..=6 * (began.elapsed().as_secs() + 1);
-    assert!(allowed.contains(&requests), "{requests}, not {allowed:?}");
+    assert!(
+        allowed.contains(&requests),
+        "the campaign sent {requests} requests, expected {allowed:?}"
+    );
 
     // The campaign goes back to waiting as a follower. The refusal has cleared, even though it is
     // not the leader.
@@ -52,7 +60,9 @@ async fn a_refused_campaign_retries_slowly_and_can_be_elected() {
     poll_pending(&mut elected);
     until_queued(&server, "leader", 1).await;
     server.command::<()>(&["DEL", "leader"]);
-    within(DEADLINE, "the election", elected).await.unwrap();
+    within(DEADLINE, "the campaign is elected", elected)
+        .await
+        .unwrap();
 }
 
 /// Simulates a program whose task has exited at `elected().await?`, while a readiness check keeps
@@ -66,16 +76,27 @@ async fn a_campaign_pauses_after_returning_a_refusal_until_elected_is_called_aga
     // This campaign has not returned a refusal to any caller, so it keeps retrying on its own.
     let healthy = connect(&server).await.mutex("leader").campaign();
     let before = scripts(&server);
-    eventually("it is refused", || scripts(&server) > before).await;
+    eventually("the second campaign has been refused", || {
+        scripts(&server) > before
+    })
+    .await;
     server.command::<()>(&["DEL", "leader"]);
-    eventually("one leads", || healthy.is_leader() || abandoned.is_leader()).await;
+    eventually("one of the campaigns leads", || {
+        healthy.is_leader() || abandoned.is_leader()
+    })
+    .await;
     // Twice the longest pause after a refusal.
     sleep(Duration::from_secs(3)).await;
     assert!(!abandoned.is_leader());
     assert_eq!(queued(&server, "leader"), 0);
 
     healthy.resign().await.unwrap();
-    let elected = within(DEADLINE, "the election", abandoned.elected()).await;
+    let elected = within(
+        DEADLINE,
+        "the paused campaign is elected",
+        abandoned.elected(),
+    )
+    .await;
     elected.unwrap();
 }
 
@@ -90,7 +111,12 @@ async fn a_campaign_outlasts_a_restart_after_which_its_user_is_created_late() {
     let first = leads_by_itself(&campaign).await;
     server.kill();
     server.restart();
-    within(DEADLINE, "the loss", first.ended().cancelled()).await;
+    within(
+        DEADLINE,
+        "the restart ends the term",
+        first.ended().cancelled(),
+    )
+    .await;
     assert_refused(&campaign).await;
 
     server.add_user("ann", &rights);
@@ -139,7 +165,7 @@ async fn a_candidate_that_lacks_replicas_leaves_the_lock_to_one_that_does_not() 
     eventually("the keys are released", || all_have(false)).await;
     // The key never reappears, so no watch reports a leader that is not actually leading.
     let before = master.calls("wait");
-    eventually("the candidates try again", || {
+    eventually("the candidates have tried again", || {
         assert!(all_have(false));
         master.calls("wait") > before + 4
     })

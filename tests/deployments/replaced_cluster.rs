@@ -79,7 +79,10 @@ impl Connected {
         let later = builder().cluster([self.name.url()]).await.unwrap();
         let _guard = later.mutex(&key).lock().await.unwrap();
         let second = self.locker.mutex(&key).try_lock().await.unwrap();
-        assert!(second.is_none(), "two holders");
+        assert!(
+            second.is_none(),
+            "P1: the old locker must not get a lock that is held in the new cluster"
+        );
     }
 }
 
@@ -93,7 +96,12 @@ async fn a_new_cluster_is_found_although_one_old_master_is_still_up() {
         connected.addresses[1..].iter().for_each(Proxy::refuse);
         connected.assert_excluded_in(16_383).await;
         connected.assert_excluded_in(0).await;
-        within(DEADLINE, "the loss", held.lost().cancelled()).await;
+        within(
+            DEADLINE,
+            "the guard from the old cluster is lost",
+            held.lost().cancelled(),
+        )
+        .await;
         assert_eq!(held.lost_reason(), Some(LostReason::Removed));
     }
 }
@@ -170,7 +178,10 @@ async fn a_cluster_is_kept_through_a_full_outage_if_the_seed_has_no_other_cluste
         connected.move_name(seed);
         connected.addresses.iter().for_each(Proxy::refuse);
         let holder = tokio::spawn(async move { lock.holder().await });
-        eventually("the name is asked", || connected.name.accepted() > asked).await;
+        eventually("the locker connects to the seed again", || {
+            connected.name.accepted() > asked
+        })
+        .await;
         connected.addresses.iter().for_each(Proxy::pass);
         holder.abort();
         let lock = connected.locker.mutex(cluster.key_at(1));
@@ -233,7 +244,11 @@ async fn p1_one_stale_seed_does_not_lead_away_from_a_cluster_that_still_replies(
     // Once the next refresh of the slot map starts, the previous one has finished.
     let waiter = wait_for(&lock);
     let has_refreshed = || waiter.is_finished() || stale.accepted() > asked + 1;
-    eventually("the seeds were asked", has_refreshed).await;
+    eventually(
+        "the locker has refreshed its slot map from the seeds",
+        has_refreshed,
+    )
+    .await;
     cluster.nodes[..2].iter().for_each(Server::thaw);
     let guard = done(waiter).await;
     assert!(cluster.nodes[0].exists(guard.key()));

@@ -21,7 +21,7 @@ fn builder() -> Builder {
 
 async fn locker_of(set: &Sentinels) -> Locker {
     let locker = builder().sentinel(set.urls(), MASTER).await;
-    locker.expect("a locker")
+    locker.expect("connecting should succeed")
 }
 
 fn ms(duration: Duration) -> f64 {
@@ -31,8 +31,10 @@ fn ms(duration: Duration) -> f64 {
 /// Acquires a free lock.
 async fn acquire(locker: &Locker) {
     let lock = locker.mutex(unique_key()).ttl(TTL);
-    let guard = timeout(DEADLINE, lock.lock()).await.expect("in time");
-    drop(guard.expect("a guard"));
+    let guard = timeout(DEADLINE, lock.lock())
+        .await
+        .expect("the acquire should finish before the deadline");
+    drop(guard.unwrap());
 }
 
 /// Returns whether the locker considers `server` the master.
@@ -41,14 +43,14 @@ fn uses_master(locker: &Locker, server: &Server) -> bool {
 }
 
 fn refused<T: std::fmt::Debug>(outcome: Result<T, Error>) -> String {
-    match outcome.expect_err("an error") {
+    match outcome.expect_err("connecting should be refused") {
         Error::Refused { source, server, .. } => format!("{server}: {source}"),
         other => panic!("{other:?}"),
     }
 }
 
 fn unavailable<T: std::fmt::Debug>(outcome: Result<T, Error>) -> String {
-    match outcome.expect_err("an error") {
+    match outcome.expect_err("connecting should fail as unavailable") {
         Error::Unavailable { source, server, .. } => format!("{server}: {source}"),
         other => panic!("{other:?}"),
     }
@@ -63,7 +65,10 @@ async fn locks_are_kept_on_the_master() {
         set.servers[0].get(guard.key()).as_deref(),
         Some(guard.value())
     );
-    assert!(uses_master(&locker, &set.servers[0]), "{locker:?}");
+    assert!(
+        uses_master(&locker, &set.servers[0]),
+        "the locker should use the master: {locker:?}"
+    );
     guard.unlock().await.unwrap();
 
     let urls = set.urls();
@@ -105,7 +110,9 @@ async fn the_error_lists_unreachable_sentinels() {
 #[tokio::test]
 async fn invalid_arguments_are_rejected_with_an_explanation() {
     let one = ["redis://127.0.0.1:26379/"];
-    let problem = |outcome: Result<Locker, Error>| match outcome.expect_err("an error") {
+    let problem = |outcome: Result<Locker, Error>| match outcome
+        .expect_err("the invalid arguments should be rejected")
+    {
         Error::Invalid { problem, .. } => problem,
         other => panic!("{other:?}"),
     };
@@ -173,10 +180,13 @@ async fn the_credentials_of_the_sentinels_and_of_the_master_are_used() {
         .collect();
     let master = format!("redis://locks:two%20words@{MASTER}/");
     // `SENTINEL MASTER` is forbidden, too.
-    let locker = builder().sentinel(&urls, &master).await.expect("a locker");
+    let locker = builder()
+        .sentinel(&urls, &master)
+        .await
+        .expect("connecting should succeed");
     acquire(&locker).await;
     let switch = set.failover(set.master()).await;
-    eventually("it follows", || {
+    eventually("the locker uses the new master", || {
         uses_master(&locker, &set.servers[switch.master])
     })
     .await;
@@ -239,7 +249,7 @@ async fn fail_over(set: &mut Sentinels, fault: Option<fn(&mut Sentinels, usize)>
     let watch = async {
         timeout(TTL, lost.lost().cancelled())
             .await
-            .expect("it is told");
+            .expect("the guard's `lost` token should fire after the failover");
         Instant::now()
     };
     let (switch, told, acquired) = tokio::join!(switched, watch, async {
@@ -262,18 +272,26 @@ async fn fail_over(set: &mut Sentinels, fault: Option<fn(&mut Sentinels, usize)>
         ms(acquired_after)
     );
     assert_eq!(lost.lost_reason(), Some(LostReason::Removed));
-    assert!(told_after < PROMPTLY, "{told_after:?}");
-    assert!(acquired_after < PROMPTLY, "{acquired_after:?}");
+    assert!(
+        told_after < PROMPTLY,
+        "the loss should be reported promptly, but took {told_after:?}"
+    );
+    assert!(
+        acquired_after < PROMPTLY,
+        "an acquire should succeed promptly, but took {acquired_after:?}"
+    );
     assert!(!kept.is_lost(), "{:?}", kept.lost_reason());
     let new = &set.servers[switch.master];
     let () = new.command(&["PEXPIRE", kept.key(), "12000"]);
-    eventually("it is renewed at the new master", || {
+    eventually("the lease is renewed at the new master", || {
         new.command::<i64>(&["PTTL", kept.key()]) > 12_000
     })
     .await;
     kept.unlock().await.unwrap();
-    let waiter = timeout(DEADLINE, waiter).await.expect("in time");
-    drop(waiter.unwrap().expect("a guard"));
+    let waiter = timeout(DEADLINE, waiter)
+        .await
+        .expect("the waiter should get the lock before the deadline");
+    drop(waiter.unwrap().unwrap());
     assert!(matches!(lost.unlock().await, Err(Error::Lost(_))));
 }
 

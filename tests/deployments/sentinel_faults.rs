@@ -22,7 +22,7 @@ fn builder() -> Builder {
 
 pub(crate) async fn locker_of(set: &Sentinels) -> Locker {
     let locker = builder().sentinel(set.urls(), MASTER).await;
-    locker.expect("a locker")
+    locker.expect("connecting should succeed")
 }
 
 pub(crate) async fn lock(locker: &Locker, key: &str) -> LockGuard {
@@ -31,14 +31,16 @@ pub(crate) async fn lock(locker: &Locker, key: &str) -> LockGuard {
 
 pub(crate) async fn lock_for(locker: &Locker, key: &str, ttl: Duration) -> LockGuard {
     let lock = locker.mutex(key).ttl(ttl);
-    let guard = timeout(TTL, lock.lock()).await.expect("no hang");
-    guard.expect("a guard")
+    let guard = timeout(TTL, lock.lock())
+        .await
+        .expect("the acquire should finish before the deadline");
+    guard.unwrap()
 }
 
 /// Waits until the guard is notified that its lease is lost.
 pub(crate) async fn until_lost(guard: &LockGuard) -> Instant {
     let told = timeout(TTL, guard.lost().cancelled()).await;
-    told.expect("each loss is reported");
+    told.expect("the guard's `lost` token should fire after the failover");
     Instant::now()
 }
 
@@ -51,7 +53,10 @@ async fn a_hung_first_sentinel_delays_nothing() {
     let began = Instant::now();
     let locker = builder.sentinel(set.urls(), MASTER).await.unwrap();
     let connected = began.elapsed();
-    assert!(connected < PROMPTLY, "{connected:?}");
+    assert!(
+        connected < PROMPTLY,
+        "a hung sentinel must not delay connecting, which took {connected:?}"
+    );
     drop(lock(&locker, &unique_key()).await);
 
     let lost = lock(&locker, &unique_key()).await;
@@ -118,7 +123,10 @@ async fn a_slow_sentinel_with_a_higher_epoch_is_followed() {
     }
     let key = unique_key();
     let (guard, ()) = tokio::join!(lock(&locker, &key), async {
-        eventually("the far sentinel is asked", || far.accepted() > before).await;
+        eventually("the locker connects to the slow sentinel", || {
+            far.accepted() > before
+        })
+        .await;
         // The locker must not act on the near sentinel's reply during this time.
         sleep(SECOND / 10).await;
         far.pass();
@@ -139,7 +147,7 @@ async fn locks_work_without_sentinels_and_failovers_are_noticed_once_they_return
     let mut set = Sentinels::start();
     let locker = locker_of(&set).await;
     let held = lock(&locker, &unique_key()).await;
-    eventually("it listens to each", || {
+    eventually("the locker has subscribed to every sentinel", || {
         set.sentinels
             .iter()
             .all(|sentinel| listeners(sentinel) == 1)
@@ -152,16 +160,21 @@ async fn locks_work_without_sentinels_and_failovers_are_noticed_once_they_return
         let guard = lock(&locker, &unique_key()).await;
         guard.unlock().await.unwrap();
     }
-    held.renew().await.expect("the master lives");
+    held.renew()
+        .await
+        .expect("a renewal should succeed while only the sentinels are down");
 
     for sentinel in &mut set.sentinels {
         sentinel.restart();
     }
-    eventually("it listens again", || {
-        set.sentinels
-            .iter()
-            .all(|sentinel| listeners(sentinel) == 1)
-    })
+    eventually(
+        "the locker has subscribed to the restarted sentinels",
+        || {
+            set.sentinels
+                .iter()
+                .all(|sentinel| listeners(sentinel) == 1)
+        },
+    )
     .await;
     set.settled().await;
     set.failover_without(held.key(), set.master()).await;
@@ -170,11 +183,14 @@ async fn locks_work_without_sentinels_and_failovers_are_noticed_once_they_return
 
     drop(held);
     drop(locker);
-    eventually("nobody listens any more", || {
-        set.sentinels
-            .iter()
-            .all(|sentinel| listeners(sentinel) == 0)
-    })
+    eventually(
+        "the dropped locker has unsubscribed from every sentinel",
+        || {
+            set.sentinels
+                .iter()
+                .all(|sentinel| listeners(sentinel) == 0)
+        },
+    )
     .await;
 }
 
@@ -183,7 +199,7 @@ async fn a_missed_failover_is_detected_after_resubscribing() {
     let set = Sentinels::start();
     let locker = locker_of(&set).await;
     let held = lock(&locker, &unique_key()).await;
-    eventually("it listens to each", || {
+    eventually("the locker has subscribed to every sentinel", || {
         set.sentinels
             .iter()
             .all(|sentinel| listeners(sentinel) == 1)

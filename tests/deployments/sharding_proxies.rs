@@ -46,14 +46,22 @@ async fn assert_locks_are_exclusive(url: &str) {
     // Run twice, because the first batch finds that the server does not have its script.
     for _ in 0..2 {
         let guards = lock_each(&ours, &keys, TTL).await;
-        assert_eq!(count_free(&theirs, &keys).await, 0, "mutexes");
+        assert_eq!(
+            count_free(&theirs, &keys).await,
+            0,
+            "no key may be free while each is held by a mutex"
+        );
         for released in join_all(guards.into_iter().map(LockGuard::unlock)).await {
             released.unwrap();
         }
         assert_eq!(count_free(&theirs, &keys).await, keys.len());
     }
     let all = ours.all(&keys).ttl(TTL).lock().await.unwrap();
-    assert_eq!(count_free(&theirs, &keys).await, 0, "all");
+    assert_eq!(
+        count_free(&theirs, &keys).await,
+        0,
+        "no key may be free while a multi-key lock holds them"
+    );
     all.renew().await.unwrap();
     all.unlock().await.unwrap();
     assert_eq!(count_free(&theirs, &keys).await, keys.len());
@@ -119,7 +127,7 @@ async fn p13_locks_due_at_the_same_time_are_each_renewed_on_their_own_shard() {
     guards.extend(join_all(readers).await);
     let first_end = Instant::now() + SHORT;
     for guard in &guards {
-        eventually("it is renewed", || {
+        eventually("the lease is renewed", || {
             assert!(!guard.is_lost(), "{:?}", guard.lost_reason());
             Instant::now() + guard.remaining() > first_end
         })

@@ -23,7 +23,7 @@ fn one_master() -> Cluster {
 async fn until_renewed(guards: &[LockGuard]) {
     let moment = Instant::now() + TTL + TTL / 4;
     for guard in guards {
-        eventually("it is renewed", || {
+        eventually("the lease is renewed", || {
             assert!(!guard.is_lost(), "{:?}", guard.lost_reason());
             Instant::now() + guard.remaining() > moment
         })
@@ -51,7 +51,11 @@ async fn assert_multi_key_lock_works(server: &Server, locker: &Locker, keys: &[S
     let last = locker.mutex(&keys[keys.len() - 1]).lock().await.unwrap();
     assert!(all.try_lock().await.unwrap().is_none());
     last.unlock().await.unwrap();
-    let guard = all.try_lock().await.unwrap().expect("all are free");
+    let guard = all
+        .try_lock()
+        .await
+        .unwrap()
+        .expect("the multi-key lock should be free after the release");
     guard.unlock().await.unwrap();
 }
 
@@ -67,7 +71,7 @@ async fn p13_a_single_server_locker_renews_locks_in_many_slots() {
     let refused = cluster.nodes[0].info(&["INFO", "errorstats"], "errorstat_CROSSSLOT");
     assert!(
         refused.is_none_or(|count| count == "count=1"),
-        "sent together"
+        "at most one request may fail with CROSSSLOT"
     );
     for guard in guards {
         guard.unlock().await.unwrap();
@@ -102,7 +106,7 @@ async fn p13_a_user_restricted_to_certain_keys_keeps_locks_in_several_slots() {
     let guards = locks(&connect().await.unwrap(), &keys).await;
     until_renewed(&guards).await;
     drop(guards);
-    eventually("all are free", || {
+    eventually("all keys are deleted", || {
         !keys.iter().any(|key| server.exists(key))
     })
     .await;
@@ -123,7 +127,9 @@ fn by_standard_policy(words: &[&str]) -> Option<String> {
         let begin = key[..end].rfind('{')? + 1;
         Some(key[begin..end].to_owned())
     };
-    let keys = &rest[..count.parse().expect("the number of keys")];
+    let keys = &rest[..count
+        .parse()
+        .expect("the script's key count should be a number")];
     let mut hashed = keys
         .iter()
         .map(|key| hashed(key).unwrap_or((*key).to_owned()));
@@ -158,7 +164,8 @@ async fn a_key_that_the_standard_hashing_policy_would_split_is_refused() {
         .prefix("{app}:")
         .connect(proxy.url())
         .await;
-    let refusal_cause = refusal_cause(&refused.expect_err("a tag in the prefix"));
+    let refusal_cause =
+        refusal_cause(&refused.expect_err("a prefix with a hash tag should be refused"));
     assert!(refusal_cause.contains("\"standard\""), "{refusal_cause}");
 }
 
@@ -182,7 +189,9 @@ fn by_slots(words: &[&str]) -> Option<String> {
     let ["EVAL" | "EVALSHA", _, count, rest @ ..] = words else {
         return None;
     };
-    let keys = &rest[..count.parse().expect("the number of keys")];
+    let keys = &rest[..count
+        .parse()
+        .expect("the script's key count should be a number")];
     let are_apart = keys.iter().any(|key| slot_of(key) != slot_of(keys[0]));
     are_apart.then(|| "CROSSSLOT Keys in request don't hash to the same slot".to_owned())
 }

@@ -12,7 +12,7 @@ pub(crate) fn sentinel_of(master: &Server, epoch: u32) -> Server {
         master.port
     );
     let launch = Launch::with(&["--sentinel"]).configuration(configuration);
-    launch.start().expect("a sentinel")
+    launch.start().expect("the sentinel should start")
 }
 
 /// Closes the locker's connections to the master, which makes it query the sentinels again.
@@ -53,7 +53,9 @@ async fn p1_a_past_outage_does_not_cause_a_fallback_to_an_earlier_epoch() {
     new.kill();
     // `holder` leaves no cleanup behind that would reconnect in the background.
     let lock = locker.mutex(unique_key());
-    lock.holder().await.expect_err("the master is down");
+    lock.holder()
+        .await
+        .expect_err("`holder` should fail while the master is down");
     new.restart();
     balancer.redirect_to(stale.port);
     balancer.cut();
@@ -77,7 +79,10 @@ async fn p1_a_stale_minority_of_sentinels_is_ignored_while_the_master_is_down() 
     let lock = locker.mutex(unique_key());
     let outcome = lock.try_lock_for(Duration::from_secs(1)).await;
     let is_unavailable = matches!(outcome, Err(Error::Unavailable { .. }));
-    assert!(is_unavailable, "{outcome:?}");
+    assert!(
+        is_unavailable,
+        "expected Error::Unavailable, got {outcome:?}"
+    );
 }
 
 #[tokio::test]

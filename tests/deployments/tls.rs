@@ -69,23 +69,35 @@ async fn assert_refused(builder: Builder, url: &str, why: &str) {
     for _ in 0..ATTEMPTS {
         let began = Instant::now();
         let error = builder.clone().connect(url).await;
-        assert_refusal_mentions(&error.expect_err("an error"), why);
+        assert_refusal_mentions(&error.expect_err("connecting should be refused"), why);
         let connect = began.elapsed();
         let began = Instant::now();
-        let lazy = builder.clone().connect_lazily(url).expect("no I/O");
+        let lazy = builder
+            .clone()
+            .connect_lazily(url)
+            .expect("connect_lazily should succeed, because it does no I/O");
         let error = lazy.mutex(unique_key()).lock().await;
-        assert_refusal_mentions(&error.expect_err("an error"), why);
+        assert_refusal_mentions(
+            &error.expect_err("the lazy locker's acquire should be refused"),
+            why,
+        );
         let lock = began.elapsed();
         let began = Instant::now();
         let lazy = blocking::Locker::from(lazy);
         let error = tokio::task::spawn_blocking(move || lazy.mutex(unique_key()).lock().map(drop));
-        assert_refusal_mentions(&error.await.expect("no panic").expect_err("an error"), why);
+        assert_refusal_mentions(
+            &error
+                .await
+                .unwrap()
+                .expect_err("the blocking acquire should be refused"),
+            why,
+        );
         let lock_in_a_thread = began.elapsed();
         if connect.max(lock).max(lock_in_a_thread) < SOON {
             return;
         }
     }
-    panic!("it never took less than {SOON:?}");
+    panic!("the refusal took at least {SOON:?} in every attempt");
 }
 
 #[tokio::test]
@@ -95,10 +107,13 @@ async fn locking_works_with_a_trusted_server() {
     let by_name = server.tls_url().replace("127.0.0.1", "localhost");
     let resp2 = format!("{}?protocol=resp2", server.tls_url());
     for url in [server.tls_url(), by_name, resp2] {
-        let locker = trusting(&authority).connect(&url).await.expect("trusted");
+        let locker = trusting(&authority)
+            .connect(&url)
+            .await
+            .expect("the server's certificate should be trusted");
         let guard = locker.mutex(unique_key()).lock().await.unwrap();
         assert_eq!(server.get(guard.key()).as_deref(), Some(guard.value()));
-        guard.renew().await.expect("renewed");
+        guard.renew().await.unwrap();
         guard.unlock().await.unwrap();
     }
 }
@@ -109,7 +124,9 @@ fn the_blocking_api_works_over_tls() {
     let server = server!(Tls::new(&authority, authority.server()));
     let builder = blocking::Locker::builder().command_timeout(DEADLINE);
     let builder = builder.root_certificates(authority.root());
-    let locker = builder.connect(server.tls_url()).expect("trusted");
+    let locker = builder
+        .connect(server.tls_url())
+        .expect("the server's certificate should be trusted");
     let guard = locker.mutex(unique_key()).lock().unwrap();
     assert_eq!(server.get(guard.key()).as_deref(), Some(guard.value()));
     drop(guard);
@@ -122,7 +139,10 @@ async fn a_trusted_client_certificate_is_accepted() {
         let tls = tls(Tls::new(&authority, authority.server()).with_client_auth());
         let server = server!(tls);
         let builder = with_client(trusting(&authority), &authority.client());
-        let locker = builder.connect(server.tls_url()).await.expect("known");
+        let locker = builder
+            .connect(server.tls_url())
+            .await
+            .expect("the client certificate should be accepted");
         let guard = locker.mutex(unique_key()).lock().await.unwrap();
         guard.unlock().await.unwrap();
     }
@@ -218,14 +238,16 @@ async fn p13_a_server_that_hangs_is_unavailable_with_tls_and_without() {
     let server = server!(Tls::new(&authority, authority.server()));
     server.freeze();
     for url in [server.url(), server.tls_url()] {
-        let error = Locker::connect(&url).await.expect_err("an error");
+        let error = Locker::connect(&url)
+            .await
+            .expect_err("connecting to a frozen server should fail");
         let text = text(&error);
         assert!(matches!(error, Error::Unavailable { .. }), "{text}");
         assert!(!text.contains("rather than"), "{text}");
     }
     server.thaw();
     let locker = trusting(&authority).connect(server.tls_url()).await;
-    locker.expect("it goes on");
+    locker.expect("connecting should succeed after the server is thawed");
 }
 
 /// The grant must arrive as a notification. The next heartbeat would only find it a second later.
@@ -240,14 +262,21 @@ async fn a_waiter_is_notified_over_tls() {
     let waiting = other.mutex(&key);
     let waiter = tokio::spawn(async move { waiting.lock().await });
     let queue = format!("{{{key}}}:lock-queue");
-    eventually("it waits", || server.exists(&queue)).await;
+    eventually("the waiter is in the queue", || server.exists(&queue)).await;
     let before = server.calls("zadd");
-    eventually("a heartbeat", || server.calls("zadd") > before).await;
+    eventually("the waiter sends a heartbeat", || {
+        server.calls("zadd") > before
+    })
+    .await;
     let (published, asked) = (server.calls("publish"), server.calls("zadd"));
     guard.unlock().await.unwrap();
     let next = timeout(DEADLINE, waiter).await.unwrap().unwrap().unwrap();
     assert_eq!(server.calls("publish"), published + 1);
-    assert_eq!(server.calls("zadd"), asked, "it did not ask again");
+    assert_eq!(
+        server.calls("zadd"),
+        asked,
+        "the waiter should get the lock by a push, without another heartbeat"
+    );
     drop(next);
 }
 
@@ -258,19 +287,28 @@ async fn a_quorum_works_over_tls() {
     let servers = [server!(tls.clone()), server!(tls.clone()), server!(tls)];
     let urls = servers.each_ref().map(Server::tls_url);
     let builder = with_client(trusting(&authority), &authority.client());
-    let locker = builder.quorum(&urls).await.expect("trusted");
+    let locker = builder
+        .quorum(&urls)
+        .await
+        .expect("the server's certificate should be trusted");
     let guard = locker.mutex(unique_key()).lock().await.unwrap();
-    eventually("all have the key", || {
+    eventually("every server has the key", || {
         servers.iter().all(|server| server.exists(guard.key()))
     })
     .await;
-    guard.renew().await.expect("renewed");
+    guard.renew().await.unwrap();
     guard.unlock().await.unwrap();
 
-    let error = patient().quorum(&urls).await.expect_err("an error");
+    let error = patient()
+        .quorum(&urls)
+        .await
+        .expect_err("an untrusted server certificate should be refused");
     assert_refusal_mentions(&error, "invalid peer certificate");
     let error = trusting(&authority).quorum(&urls).await;
-    assert_refusal_mentions(&error.expect_err("an error"), "CertificateRequired");
+    assert_refusal_mentions(
+        &error.expect_err("connecting without a client certificate should be refused"),
+        "CertificateRequired",
+    );
 }
 
 #[tokio::test]
@@ -286,22 +324,30 @@ async fn a_user_supplied_client_keeps_its_certificates() {
         }),
         root_cert: Some(authority.root().into()),
     };
-    let own = Client::build_with_tls(server.tls_url(), certificates).expect("a client");
-    let bare = Client::open(server.tls_url()).expect("a client");
+    let own = Client::build_with_tls(server.tls_url(), certificates).unwrap();
+    let bare = Client::open(server.tls_url()).unwrap();
     let named = patient().certificate_name("redis.example");
     let error = named.connect_client(own.clone()).await;
-    let error = error.expect_err("its certificates would be ignored");
+    let error = error
+        .expect_err("certificate_name should be rejected for a client with its own certificates");
     assert!(matches!(error, Error::Invalid { .. }), "{error:?}");
     let builder = with_client(trusting(&authority), &identity);
     for locker in [
         patient().connect_client(own).await,
         builder.connect_client(bare.clone()).await,
     ] {
-        let guard = locker.expect("trusted").mutex(unique_key()).lock().await;
+        let guard = locker
+            .expect("the server's certificate should be trusted")
+            .mutex(unique_key())
+            .lock()
+            .await;
         guard.unwrap().unlock().await.unwrap();
     }
     let error = patient().connect_client(bare).await;
-    assert_refusal_mentions(&error.expect_err("an error"), "invalid peer certificate");
+    assert_refusal_mentions(
+        &error.expect_err("an untrusted server certificate should be refused"),
+        "invalid peer certificate",
+    );
 }
 
 #[tokio::test]
@@ -319,7 +365,10 @@ async fn p13_a_guard_outlives_a_restart_of_its_server() {
     server.command::<()>(&["SAVE"]);
     server.restart();
     let end = Instant::now() + guard.remaining();
-    eventually("it is renewed", || Instant::now() + guard.remaining() > end).await;
+    eventually("the lease is renewed", || {
+        Instant::now() + guard.remaining() > end
+    })
+    .await;
     guard.unlock().await.unwrap();
 }
 
@@ -348,14 +397,22 @@ async fn p13_a_temporarily_invalid_server_certificate_does_not_lose_the_lock() {
     let guard = lock.lock().await.unwrap();
     present(&authority.expired_server());
     let error = locker.mutex(unique_key()).lock().await;
-    assert_refusal_mentions(&error.expect_err("an error"), "certificate expired");
-    guard.ensure_held().expect("the lease is not over");
+    assert_refusal_mentions(
+        &error.expect_err("an expired server certificate should be refused"),
+        "certificate expired",
+    );
+    guard
+        .ensure_held()
+        .expect("the lease should survive the expired certificate");
     present(&authority.server());
     let end = Instant::now() + guard.remaining();
-    eventually("it is renewed", || Instant::now() + guard.remaining() > end).await;
+    eventually("the lease is renewed", || {
+        Instant::now() + guard.remaining() > end
+    })
+    .await;
     let key = guard.key().to_owned();
     drop(guard);
-    eventually("the release", || !server.exists(&key)).await;
+    eventually("the key is deleted", || !server.exists(&key)).await;
 }
 
 #[tokio::test]
@@ -386,9 +443,18 @@ async fn malformed_certificates_are_invalid() {
         let url = "rediss://127.0.0.1:1/";
         let urls = [url, "rediss://127.0.0.1:2/", "rediss://127.0.0.1:3/"];
         for error in [
-            builder.clone().connect_lazily(url).expect_err("an error"),
-            builder.clone().connect(url).await.expect_err("an error"),
-            builder.quorum_lazily(urls).expect_err("an error"),
+            builder
+                .clone()
+                .connect_lazily(url)
+                .expect_err("malformed certificates should be rejected"),
+            builder
+                .clone()
+                .connect(url)
+                .await
+                .expect_err("malformed certificates should be rejected"),
+            builder
+                .quorum_lazily(urls)
+                .expect_err("malformed certificates should be rejected"),
         ] {
             let text = text(&error);
             assert!(matches!(error, Error::Invalid { .. }), "{text}");
@@ -404,7 +470,7 @@ async fn certificates_without_tls_are_invalid() {
     let socket = format!("unix://{}", server.socket().display());
     for url in [server.url(), socket] {
         let error = trusting(&authority).connect(&url).await;
-        let error = error.expect_err("an error");
+        let error = error.expect_err("certificates should be rejected for a URL without TLS");
         assert!(matches!(error, Error::Invalid { .. }), "{error:?}");
         assert!(error.to_string().contains("rediss://"), "{error}");
     }
@@ -424,9 +490,10 @@ fn certificates_require_tls_on_the_sentinels_or_the_master() {
         ("valkeys://127.0.0.1/", "mymaster"),
         ("REDISS://127.0.0.1/", "mymaster"),
     ] {
-        outcome(sentinel, master).expect("one has TLS");
+        outcome(sentinel, master).expect("certificates should be accepted if either URL uses TLS");
     }
-    let error = outcome("redis://127.0.0.1/", "mymaster").expect_err("none has TLS");
+    let error = outcome("redis://127.0.0.1/", "mymaster")
+        .expect_err("certificates should be rejected if neither URL uses TLS");
     assert!(matches!(error, Error::Invalid { .. }), "{error:?}");
 }
 
@@ -459,10 +526,13 @@ fn a_crypto_provider_is_installed_only_if_there_is_none() {
             .env(URL, server.tls_url())
             .env(ROOT, authority.root_file())
             .output()
-            .expect("this program runs");
+            .expect("the child process should start");
         let said = String::from_utf8_lossy(&child.stdout);
         let complained = String::from_utf8_lossy(&child.stderr);
-        assert!(child.status.success(), "{provider}: {said} {complained}");
+        assert!(
+            child.status.success(),
+            "the child failed (provider: {provider}): {said} {complained}"
+        );
         assert!(said.contains("held"), "{provider}: {said}");
         assert!(!complained.contains("panicked"), "{provider}: {complained}");
     }
@@ -484,7 +554,9 @@ fn child() {
             cipher_suites: suites.clone(),
             ..users
         };
-        users.install_default().expect("it is the first");
+        users
+            .install_default()
+            .expect("no crypto provider should be installed yet");
     }
     let builder = blocking::Locker::builder().command_timeout(DEADLINE);
     let builder = builder.root_certificates(root);
@@ -494,7 +566,8 @@ fn child() {
         builder.connect(url)
     };
     let guard = locker.unwrap().mutex(unique_key()).lock().unwrap();
-    let installed = rustls::crypto::CryptoProvider::get_default().expect("one is installed");
+    let installed = rustls::crypto::CryptoProvider::get_default()
+        .expect("a crypto provider should be installed after connecting");
     assert_eq!(installed.cipher_suites == suites, provider == "the user's");
     println!("held");
     guard.unlock().unwrap();

@@ -25,8 +25,8 @@ fn kill_connections(server: &Server) {
 }
 
 async fn lock_and_unlock(locker: &Locker) {
-    let guard = locker.mutex(unique_key()).lock().await.expect("a lock");
-    guard.unlock().await.expect("released");
+    let guard = locker.mutex(unique_key()).lock().await.unwrap();
+    guard.unlock().await.unwrap();
 }
 
 /// The bytes in a server's first message that show it is resuming a session: the `pre_shared_key`
@@ -68,12 +68,15 @@ async fn reconnects_resume_tls_sessions() {
             tokio::spawn(relay(client, port, Arc::clone(&count)));
         }
     });
-    let locker = trusting(&authority).connect(&url).await.expect("trusted");
+    let locker = trusting(&authority)
+        .connect(&url)
+        .await
+        .expect("the server's certificate should be trusted");
     let guard = locker.mutex(unique_key()).lock().await.unwrap();
     let before = resumed.load(Ordering::SeqCst);
     kill_connections(&server);
     lock_and_unlock(&locker).await;
-    eventually("both connections are there again", || {
+    eventually("both connections have resumed their TLS sessions", || {
         resumed.load(Ordering::SeqCst) >= before + 2
     })
     .await;
@@ -92,7 +95,10 @@ async fn p13_a_rejected_session_resumption_falls_back_to_a_full_handshake() {
     let client = authority.client();
     let builder = trusting(&authority);
     let builder = builder.client_certificate(client.certificate_pem(), client.key_pem());
-    let locker = builder.connect(server.tls_url()).await.expect("known");
+    let locker = builder
+        .connect(server.tls_url())
+        .await
+        .expect("the client certificate should be accepted");
     let lock = locker.mutex(unique_key()).ttl(2 * DEADLINE);
     let guard = lock.lock().await.unwrap();
     for _ in 0..3 {
@@ -102,7 +108,7 @@ async fn p13_a_rejected_session_resumption_falls_back_to_a_full_handshake() {
     // The background thread releases the lock over its own connection.
     let key = guard.key().to_owned();
     drop(guard);
-    eventually("the release", || !server.exists(&key)).await;
+    eventually("the key is deleted", || !server.exists(&key)).await;
 }
 
 #[tokio::test]
@@ -119,18 +125,27 @@ async fn certificate_name_applies_to_servers_reached_by_ip_address() {
     });
     let urls: Vec<_> = cluster.nodes.iter().map(Server::tls_url).collect();
     let builder = trusting(&authority).certificate_name("redis.example");
-    let locker = builder.clone().cluster(&urls).await.expect("trusted");
+    let locker = builder
+        .clone()
+        .cluster(&urls)
+        .await
+        .expect("the server's certificate should be trusted");
     for node in 0..3 {
         let guard = locker.mutex(cluster.key_at(node)).lock().await.unwrap();
         guard.unlock().await.unwrap();
     }
     // A hostname is still verified as usual.
     let by_name = urls[0].replace("127.0.0.1", "localhost");
-    let error = builder.cluster([by_name]).await.expect_err("another name");
+    let error = builder
+        .cluster([by_name])
+        .await
+        .expect_err("a host name that is not in the certificate should be refused");
     assert!(matches!(error, Error::Refused { .. }), "{error:?}");
     for name in ["", "127.0.0.1", "no name"] {
         let builder = trusting(&authority).certificate_name(name);
-        let error = builder.cluster_lazily(&urls).expect_err("no name");
+        let error = builder
+            .cluster_lazily(&urls)
+            .expect_err("a certificate_name that is not a host name should be rejected");
         assert!(matches!(error, Error::Invalid { .. }), "{error:?}");
     }
 }
@@ -144,9 +159,12 @@ async fn a_ca_certificate_used_by_a_server_is_refused_with_a_fix() {
         return;
     };
     let error = trusting(&authority).connect(server.tls_url()).await;
-    let error = error.expect_err("an error");
+    let error = error.expect_err("a CA certificate should be refused as a server's certificate");
     assert!(matches!(error, Error::Refused { .. }), "{error:?}");
-    let source = error.source().expect("why").to_string();
+    let source = error
+        .source()
+        .expect("the error should have a source")
+        .to_string();
     for part in ["CaUsedAsEndEntity", "basicConstraints=critical,CA:FALSE"] {
         assert!(source.contains(part), "{source}");
     }
@@ -166,10 +184,13 @@ fn run_child(scene: &str, server: &Server, root: &Path, system: &Path) {
         .env("SSL_CERT_FILE", system)
         .env_remove("SSL_CERT_DIR")
         .output()
-        .expect("this program runs");
+        .expect("the child process should start");
     let said = String::from_utf8_lossy(&child.stdout);
     let complained = String::from_utf8_lossy(&child.stderr);
-    assert!(child.status.success(), "{scene}: {said} {complained}");
+    assert!(
+        child.status.success(),
+        "the child failed ({scene}): {said} {complained}"
+    );
     assert!(said.contains("locked"), "{scene}: {said}");
 }
 
@@ -184,18 +205,27 @@ async fn child() {
     match scene.as_str() {
         "own authorities" => {
             let builder = builder.root_certificates(fs::read(root).unwrap());
-            lock_and_unlock(&builder.connect(url).await.expect("trusted")).await;
+            lock_and_unlock(
+                &builder
+                    .connect(url)
+                    .await
+                    .expect("the server's certificate should be trusted"),
+            )
+            .await;
         }
         "the system's authorities" => {
             let locker = builder.connect_lazily(url).unwrap();
             let error = locker.mutex(unique_key()).lock().await;
-            let error = error.expect_err("the authority is not among them");
+            let error = error.expect_err("an untrusted server certificate should be refused");
             assert!(matches!(error, Error::Refused { .. }), "{error:?}");
             let system = std::env::var("SSL_CERT_FILE").unwrap();
             fs::copy(root, system).unwrap();
             let until = Instant::now() + DEADLINE;
             while let Err(error) = locker.mutex(unique_key()).lock().await {
-                assert!(Instant::now() < until, "{error:?}");
+                assert!(
+                    Instant::now() < until,
+                    "the new system certificate should be picked up, last got: {error:?}"
+                );
             }
         }
         other => unreachable!("{other}"),

@@ -16,14 +16,14 @@ use crate::tls::{ATTEMPTS, SOON, text, trusting, with_client};
 async fn assert_refused(connect: impl AsyncFn() -> Result<Locker, Error>, why: &str) {
     for _ in 0..ATTEMPTS {
         let began = Instant::now();
-        let error = connect().await.expect_err("an error");
+        let error = connect().await.expect_err("connecting should be refused");
         assert!(matches!(error, Error::Refused { .. }), "{}", text(&error));
         assert!(text(&error).contains(why), "{}", text(&error));
         if began.elapsed() < SOON {
             return;
         }
     }
-    panic!("it never took less than {SOON:?}");
+    panic!("the refusal took at least {SOON:?} in every attempt");
 }
 
 fn cluster(launch: Launch) -> Cluster {
@@ -86,7 +86,7 @@ async fn a_cluster_whose_certificate_is_expired_is_refused() {
         return;
     };
     let server = launch.and(&["--cluster-enabled", "yes"]).start();
-    let server = server.expect("a server");
+    let server = server.expect("the server should start");
     server.own_all_slots();
     let connect = async || trusting(&authority).cluster([server.tls_url()]).await;
     assert_refused(connect, "certificate expired").await;
@@ -104,7 +104,10 @@ async fn a_cluster_works_with_mutual_tls() {
     let connect = async || trusting(&authority).cluster(&urls).await;
     assert_refused(connect, "CertificateRequired").await;
     let known = with_client(trusting(&authority), &authority.client());
-    let locker = known.cluster(&urls).await.expect("known");
+    let locker = known
+        .cluster(&urls)
+        .await
+        .expect("the client certificate should be accepted");
     for node in 0..3 {
         let guard = locker.mutex(cluster.key_at(node)).lock().await.unwrap();
         guard.unlock().await.unwrap();
@@ -148,7 +151,10 @@ async fn sentinels_work_with_mutual_tls() {
     let connect = async || trusting(&authority).sentinel(&urls, master()).await;
     assert_refused(connect, "CertificateRequired").await;
     let known = with_client(trusting(&authority), &authority.client());
-    let locker = known.sentinel(&urls, master()).await.expect("known");
+    let locker = known
+        .sentinel(&urls, master())
+        .await
+        .expect("the client certificate should be accepted");
     let guard = locker.mutex(unique_key()).lock().await.unwrap();
     guard.unlock().await.unwrap();
 }
@@ -162,7 +168,7 @@ async fn a_tls_master_is_found_through_plaintext_sentinels() {
     };
     let set = sentinels(launch);
     let locker = trusting(&authority).sentinel(set.urls(), master()).await;
-    let locker = locker.expect("a locker");
+    let locker = locker.expect("connecting should succeed");
     let guard = locker.mutex(unique_key()).lock().await.unwrap();
     set.failover(set.master()).await;
     let again = locker.mutex(unique_key()).lock().await.unwrap();

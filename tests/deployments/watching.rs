@@ -27,7 +27,7 @@ async fn assert_follows(watch: &mut Watch, server: &Server, key: &str, before: i
         set_holder(server, key, &owner);
         delays.measure(until_owner(watch, Some(&owner))).await;
     }
-    delays.assert_prompt("another holder");
+    delays.assert_prompt("the watch reports the new holder");
 }
 
 #[tokio::test]
@@ -55,14 +55,17 @@ async fn a_thousand_watches_share_their_requests_until_the_last_is_dropped() {
     // loaded machine may have repeated. Each one that finds a change takes two requests.
     assert!(
         requests <= 2 * (3 + arrivals + CHANGES) + checks,
-        "{requests}"
+        "the watches should share their requests, but sent {requests}"
     );
 
     server.command::<()>(&["DEL", lock.key()]);
     until_owner(&mut watches[0], None).await;
     let deletions = server.calls("del");
     drop(watches);
-    eventually("the last request", || server.calls("del") > deletions).await;
+    eventually("the last watch has sent its final request", || {
+        server.calls("del") > deletions
+    })
+    .await;
     let before = scripts(&server);
     set_holder(&server, lock.key(), "unseen");
     sleep(Duration::from_millis(300)).await;
@@ -86,7 +89,7 @@ async fn a_constantly_changing_key_is_read_at_most_100_times_a_second() {
     let requests = u128::from(scripts(&server) - before);
     assert!(
         requests <= 2 * (began.elapsed().as_millis() / 10 + 2),
-        "{requests}"
+        "the watch should be rate-limited, but sent {requests} requests"
     );
 }
 
@@ -156,7 +159,10 @@ async fn a_guard_is_checked_when_a_watch_does_not_see_it() {
         let campaign = lock.clone().ttl(DAY).owner("me").campaign();
         let term = campaign.elected().await.unwrap();
         if lock.key() == "mutex" {
-            eventually("the first check", || server.calls("hdel") > checks).await;
+            eventually("the guard's first check has run", || {
+                server.calls("hdel") > checks
+            })
+            .await;
         }
         let mut watch = lock.watch();
         until_owner(&mut watch, Some("me")).await;
@@ -188,7 +194,10 @@ async fn thousands_of_watches_send_a_few_requests_at_a_time() {
         watch
     };
     let (watches, sent) = pile_up(&InMemory::new(), begin).await;
-    assert!((1..500).contains(&sent), "{sent}");
+    assert!(
+        (1..500).contains(&sent),
+        "expected 1 to 499 requests in flight, got {sent}"
+    );
     for mut watch in watches {
         until_owner(&mut watch, None).await;
     }
@@ -197,9 +206,12 @@ async fn thousands_of_watches_send_a_few_requests_at_a_time() {
 #[tokio::test(start_paused = true)]
 async fn thousands_of_campaigns_send_a_few_requests_at_a_time() {
     let (campaigns, sent) = pile_up(&InMemory::new(), |lock| lock.campaign()).await;
-    assert!((1..500).contains(&sent), "{sent}");
+    assert!(
+        (1..500).contains(&sent),
+        "expected 1 to 499 requests in flight, got {sent}"
+    );
     for campaign in &campaigns {
-        let elected = within(DEADLINE, "the election", campaign.elected());
+        let elected = within(DEADLINE, "the campaign is elected", campaign.elected());
         elected.await.unwrap();
     }
 }
@@ -219,7 +231,7 @@ async fn a_watch_notices_an_expiry_before_redis_deletes_the_key() {
         server.command::<()>(&["PEXPIRE", lock.key(), "100"]);
         delays.measure(until_owner(&mut watch, None)).await;
     }
-    delays.assert_prompt("the key expires");
+    delays.assert_prompt("the watch reports the expiry");
 }
 
 #[tokio::test]
@@ -301,7 +313,7 @@ async fn a_watch_of_a_quorum_needs_only_a_majority() {
         delays.measure(until_owner(&mut watch, Some(owner))).await;
         guard.unlock().await.unwrap();
     }
-    delays.assert_prompt("another holder");
+    delays.assert_prompt("the watch reports the new holder");
 }
 
 #[tokio::test(start_paused = true)]
@@ -315,12 +327,23 @@ async fn a_watch_reports_a_long_outage_once_and_then_the_recovery() {
     store.set_available(false);
     assert!(timeout(limit / 2, watch.changed()).await.is_err());
     store.set_available(true);
-    assert!(timeout(6 * limit, watch.changed()).await.is_err(), "short");
+    assert!(
+        timeout(6 * limit, watch.changed()).await.is_err(),
+        "the watch must not report an outage shorter than the limit"
+    );
 
     store.set_available(false);
-    let long = within(2 * limit, "an error", watch.changed()).await;
+    let long = within(
+        2 * limit,
+        "the watch reports the long outage",
+        watch.changed(),
+    )
+    .await;
     assert!(matches!(long, Err(Error::Unavailable { .. })), "{long:?}");
-    assert!(timeout(6 * limit, watch.changed()).await.is_err(), "once");
+    assert!(
+        timeout(6 * limit, watch.changed()).await.is_err(),
+        "the watch must report the outage only once"
+    );
     store.set_available(true);
     until_owner(&mut watch, None).await;
 }
@@ -348,9 +371,17 @@ async fn a_guard_notices_a_theft_immediately_while_its_key_is_watched() {
     until_owner(&mut watch, Some("me")).await;
     // The watch has sent one `HDEL`, and the guard's first check sends another. After that check, a
     // theft is noticed by a push or not at all.
-    eventually("the first check", || server.calls("hdel") >= before + 2).await;
+    eventually("the guard's first check has run", || {
+        server.calls("hdel") >= before + 2
+    })
+    .await;
     set_holder(&server, lock.key(), "thief");
-    within(DEADLINE, "the loss", guard.lost().cancelled()).await;
+    within(
+        DEADLINE,
+        "the guard's `lost` token fires",
+        guard.lost().cancelled(),
+    )
+    .await;
     assert_eq!(guard.lost_reason(), Some(LostReason::Stolen));
     until_owner(&mut watch, Some("thief")).await;
 }

@@ -37,23 +37,26 @@ impl Peer {
             .spawn()
             .unwrap_or_else(|error| panic!("{command:?}: {error}"));
         Self {
-            commands: child.stdin.take().expect("a pipe"),
-            replies: BufReader::new(child.stdout.take().expect("a pipe")),
+            commands: child.stdin.take().unwrap(),
+            replies: BufReader::new(child.stdout.take().unwrap()),
             child,
         }
     }
 
     pub fn send(&mut self, word: &str, key: &str) {
-        writeln!(self.commands, "{word} {key}").expect("it reads");
+        writeln!(self.commands, "{word} {key}")
+            .expect("writing a command to the peer should succeed");
     }
 
     pub fn read_reply(&mut self) -> bool {
         let mut line = String::new();
-        self.replies.read_line(&mut line).expect("an answer");
+        self.replies
+            .read_line(&mut line)
+            .expect("reading the peer's reply should succeed");
         match line.trim() {
             "true" => true,
             "false" => false,
-            other => panic!("the peer ended: {other:?}"),
+            other => panic!("the peer should reply true or false, but may have exited: {other:?}"),
         }
     }
 
@@ -73,15 +76,26 @@ impl Drop for Peer {
 /// Asserts that our lock and the peer's exclude each other while they are held, and no longer.
 pub async fn assert_mutual_exclusion(lock: &Lock, key: &str, peer: &mut Peer) {
     let guard = lock.lock().await.unwrap();
-    assert!(!peer.request("try", key), "P1: we have {key}");
+    assert!(
+        !peer.request("try", key),
+        "P1: the peer must not get {key} while we hold it"
+    );
     peer.send("lock", key);
     guard.unlock().await.unwrap();
-    assert!(peer.read_reply(), "our release lets it in");
-    assert!(lock.try_lock().await.unwrap().is_none(), "P1: it has {key}");
+    assert!(
+        peer.read_reply(),
+        "the peer should get the lock after our release"
+    );
+    assert!(
+        lock.try_lock().await.unwrap().is_none(),
+        "P1: we must not get {key} while the peer holds it"
+    );
     assert!(peer.request("release", key));
     // If the release had no effect, the peer's key would not expire for a minute.
     let guard = timeout(DEADLINE, lock.lock()).await;
-    let guard = guard.expect("its release lets us in").unwrap();
+    let guard = guard
+        .expect("we should get the lock after the peer's release")
+        .unwrap();
     guard.unlock().await.unwrap();
 }
 
@@ -89,12 +103,18 @@ pub async fn assert_mutual_exclusion(lock: &Lock, key: &str, peer: &mut Peer) {
 pub async fn assert_release_wakes_us(lock: &Lock, key: &str, peer: &mut Peer) {
     let mut waits = Vec::new();
     for _ in 0..ROUNDS {
-        assert!(peer.request("try", key), "{key} is free");
+        assert!(
+            peer.request("try", key),
+            "the peer should get the free lock {key}"
+        );
         waits.push(measure_wake_delay(lock, key, peer).await);
     }
     // Use the fastest round, because a busy machine can only make a round slower.
-    let fastest = waits.iter().min().expect("some rounds");
-    assert!(*fastest < MAX_WAKE_DELAY, "woken after {waits:?}");
+    let fastest = waits.iter().min().unwrap();
+    assert!(
+        *fastest < MAX_WAKE_DELAY,
+        "the peer's release should wake us promptly, but took {waits:?}"
+    );
 }
 
 /// Has the peer release the key while we are waiting for it, and returns how long it then took us
@@ -106,12 +126,18 @@ async fn measure_wake_delay(lock: &Lock, key: &str, peer: &mut Peer) -> Duration
     });
     let until = Instant::now() + DEADLINE;
     while lock.holders().await.unwrap().waiting == 0 {
-        assert!(Instant::now() < until, "P1: it has {key}");
+        assert!(
+            Instant::now() < until,
+            "P1: our acquire must queue while the peer holds {key}"
+        );
     }
     let start = Instant::now();
     assert!(peer.request("release", key));
     let guard = timeout(DEADLINE, waiter).await;
-    let guard = guard.expect("its release lets us in").unwrap().unwrap();
+    let guard = guard
+        .expect("we should get the lock after the peer's release")
+        .unwrap()
+        .unwrap();
     let waited = start.elapsed();
     guard.unlock().await.unwrap();
     waited

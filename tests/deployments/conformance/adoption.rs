@@ -26,7 +26,11 @@ pub async fn a_lease_can_be_adopted_by_another_locker(b: Backend) {
     for lock in locks(&b.one) {
         let guard = lock.lock().await.unwrap();
         let token = guard.fencing_token();
-        let before = lock.holder().await.unwrap().expect("it is held");
+        let before = lock
+            .holder()
+            .await
+            .unwrap()
+            .expect("the held lock should report a holder");
         let lease = guard.into_lease().await.unwrap();
         let guard = b.other.adopt(&lease).await.unwrap();
         let holders = lock.holders().await.unwrap().holders;
@@ -35,7 +39,10 @@ pub async fn a_lease_can_be_adopted_by_another_locker(b: Backend) {
         assert_eq!(holders[0].value, guard.value().as_bytes());
         match before.holds {
             Holds::Reader => assert!(guard.fencing_token() >= token),
-            _ => assert!(guard.fencing_token() > token, "P8"),
+            _ => assert!(
+                guard.fencing_token() > token,
+                "P8: an adopted lease must get a larger token"
+            ),
         }
         guard.renew().await.unwrap();
         let again = b.one.adopt(&lease).await;
@@ -43,7 +50,9 @@ pub async fn a_lease_can_be_adopted_by_another_locker(b: Backend) {
         guard.unlock().await.unwrap();
         assert!(lock.holder().await.unwrap().is_none());
         // Its permits have been released too.
-        let free = timeout(DEADLINE, lock.lock()).await.expect("in time");
+        let free = timeout(DEADLINE, lock.lock())
+            .await
+            .expect("the released lock should be acquired before the deadline");
         free.unwrap().unlock().await.unwrap();
     }
 }
@@ -54,12 +63,22 @@ pub async fn one_of_several_holders_can_transfer_its_lease(b: Backend) {
     let (two, one) = (two.ttl(TTL), one.ttl(TTL));
     let stays = one.lock().await.unwrap();
     let lease = two.lock().await.unwrap().into_lease().await.unwrap();
-    assert!(one.try_lock().await.unwrap().is_none(), "three are taken");
+    assert!(
+        one.try_lock().await.unwrap().is_none(),
+        "the permits must stay taken while the lease is being transferred"
+    );
     let guard = b.other.adopt(&lease).await.unwrap();
-    assert!(one.try_lock().await.unwrap().is_none(), "P1");
+    assert!(
+        one.try_lock().await.unwrap().is_none(),
+        "P1: the permits must stay taken after the adoption"
+    );
     stays.renew().await.unwrap();
     guard.unlock().await.unwrap();
-    let free = two.try_lock().await.unwrap().expect("two are free");
+    let free = two
+        .try_lock()
+        .await
+        .unwrap()
+        .expect("the two released permits should be free");
     assert!(one.try_lock().await.unwrap().is_none());
     drop((free, stays));
 }
@@ -72,13 +91,28 @@ pub async fn a_downgraded_writer_is_adopted_as_a_reader(b: Backend) {
     guard.downgrade().await.unwrap();
     let lease = guard.into_lease().await.unwrap();
     let guard = b.other.adopt(&lease).await.unwrap();
-    assert_eq!(guard.fencing_token(), token, "that of the last writer");
-    let beside = reader.try_lock().await.unwrap().expect("a reader fits");
+    assert_eq!(
+        guard.fencing_token(),
+        token,
+        "the adopted reader should have the last writer's token"
+    );
+    let beside = reader
+        .try_lock()
+        .await
+        .unwrap()
+        .expect("another reader should be able to share the lock");
     assert!(writer.try_lock().await.unwrap().is_none());
     guard.unlock().await.unwrap();
     beside.unlock().await.unwrap();
-    let writer = writer.try_lock().await.unwrap().expect("it is free");
-    assert!(writer.fencing_token() > token, "P8");
+    let writer = writer
+        .try_lock()
+        .await
+        .unwrap()
+        .expect("the lock should be free after both readers have released it");
+    assert!(
+        writer.fencing_token() > token,
+        "P8: the next writer must get a larger token"
+    );
 }
 
 pub async fn unlock_after_keeps_the_lock_taken_until_the_delay_has_elapsed(b: Backend) {
@@ -88,8 +122,12 @@ pub async fn unlock_after_keeps_the_lock_taken_until_the_delay_has_elapsed(b: Ba
         let guard = lock.lock().await.unwrap();
         let begin = Instant::now();
         guard.unlock_after(LATER).await.unwrap();
-        let left = lock.holder().await.unwrap().expect("it is taken");
-        assert!(left.ttl.expect("it expires") <= LATER);
+        let left = lock
+            .holder()
+            .await
+            .unwrap()
+            .expect("the lock should stay taken after `unlock_after`");
+        assert!(left.ttl.expect("the lock's key should have a TTL") <= LATER);
         let next = match left.holds {
             Holds::Reader => b.other.writer(lock.key()),
             Holds::Writer => b.other.writer(lock.key()),
@@ -98,9 +136,18 @@ pub async fn unlock_after_keeps_the_lock_taken_until_the_delay_has_elapsed(b: Ba
         };
         let next = next.ttl(TTL);
         assert!(next.try_lock().await.unwrap().is_none());
-        let guard = timeout(DEADLINE, next.lock()).await.expect("in time");
-        assert!(begin.elapsed() >= LATER, "too early");
-        assert!(begin.elapsed() < TTL / 2, "{:?}", begin.elapsed());
+        let guard = timeout(DEADLINE, next.lock())
+            .await
+            .expect("the lock should become free after the delay");
+        assert!(
+            begin.elapsed() >= LATER,
+            "the lock must not be free before the delay has elapsed"
+        );
+        assert!(
+            begin.elapsed() < TTL / 2,
+            "the lock should be free well before its TTL, but took {:?}",
+            begin.elapsed()
+        );
         guard.unwrap().unlock().await.unwrap();
     };
     join_all(locks(&b.one).map(check)).await;

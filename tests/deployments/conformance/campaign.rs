@@ -13,7 +13,7 @@ use crate::common::watching::*;
 use crate::conformance::stores::Backend;
 
 async fn elected(campaign: &Campaign) -> Term {
-    let term = within(DEADLINE, "the election", campaign.elected()).await;
+    let term = within(DEADLINE, "the campaign is elected", campaign.elected()).await;
     term.unwrap()
 }
 
@@ -23,7 +23,7 @@ async fn until_one_waits(lock: &Lock) {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     };
-    within(DEADLINE, "it is in the queue", queued).await;
+    within(DEADLINE, "the waiter is in the queue", queued).await;
 }
 
 #[track_caller]
@@ -38,7 +38,11 @@ pub async fn the_next_candidate_leads_after_a_resignation_or_a_drop(b: Backend) 
     let mut watch = b.lock(&b.other, &key).watch();
 
     let first = candidate(&b.one, "first");
-    eventually("it leads without being asked", || first.is_leader()).await;
+    eventually(
+        "the first candidate leads, without a call to `elected`",
+        || first.is_leader(),
+    )
+    .await;
     let first_term = elected(&first).await;
     let ended = first_term.ended();
     let second = candidate(&b.other, "second");
@@ -68,7 +72,10 @@ pub async fn a_campaign_is_reelected_after_a_loss(b: Backend) {
     let campaign = lock.campaign();
     let first = elected(&campaign).await;
     first.ended().cancel();
-    assert!(!first.has_ended(), "a token is the caller's own");
+    assert!(
+        !first.has_ended(),
+        "cancelling the `ended` token must not end the term"
+    );
 
     assert!(lock.force_release().await.unwrap());
     assert!(first.has_ended());
@@ -102,7 +109,12 @@ pub async fn close_and_bad_options_end_a_campaign(b: Backend) {
     assert!(term.ended().is_cancelled());
     for campaign in [leader, follower, lock.campaign()] {
         assert!(!campaign.is_leader());
-        let outcome = within(DEADLINE, "the campaign ends", campaign.elected()).await;
+        let outcome = within(
+            DEADLINE,
+            "`elected` returns after the close",
+            campaign.elected(),
+        )
+        .await;
         assert!(matches!(outcome, Err(Error::Closed { .. })), "{outcome:?}");
         campaign.resign().await.unwrap();
     }
@@ -142,7 +154,12 @@ pub async fn a_term_lasts_while_it_is_renewed(b: Backend) {
         term.renew().await.unwrap();
     }
     // Simulate work that hangs.
-    within(DEADLINE, "the end", term.ended().cancelled()).await;
+    within(
+        DEADLINE,
+        "the term ends without renewals",
+        term.ended().cancelled(),
+    )
+    .await;
     let next = elected(&campaign).await;
     assert_lost(term.renew().await, LostReason::Expired);
     next.renew().await.unwrap();
@@ -205,7 +222,10 @@ pub async fn blocking_candidates_lead_one_after_another(b: Backend) {
             scope.spawn(|| first.resign().unwrap());
             assert!(term.ends_within(DEADLINE));
         });
-        let next = second.elected_within(DEADLINE).unwrap().expect("it leads");
+        let next = second
+            .elected_within(DEADLINE)
+            .unwrap()
+            .expect("the second candidate should lead after the first resigns");
         assert!(next.fencing_token() > term.fencing_token());
         assert!(term.has_ended() && term.ended().is_cancelled() && !next.has_ended());
     })
@@ -219,7 +239,10 @@ pub async fn there_are_as_many_leaders_as_permits(b: Backend) {
     tokio::join!(elected(&first), elected(&second));
     let third = candidate(&b.one);
     let early = tokio::time::timeout(Duration::from_millis(100), third.elected()).await;
-    assert!(early.is_err(), "{early:?}");
+    assert!(
+        early.is_err(),
+        "the third candidate must not be elected with two permits: {early:?}"
+    );
     drop(second);
     elected(&third).await;
     assert!(first.is_leader());

@@ -41,7 +41,7 @@ impl Ending {
             Self::UnlockAfter => guard.unlock_after(Duration::from_millis(1)).await.unwrap(),
             Self::UnlockNeverPolled => drop(guard.unlock()),
             Self::UnlockCancelled => drop(guard.unlock().now_or_never()),
-            #[expect(deprecated, reason = "it ends a guard, too")]
+            #[expect(deprecated, reason = "the deprecated `release` also ends a guard")]
             Self::FormerRelease => drop(guard.release().await.unwrap()),
         }
     }
@@ -69,8 +69,12 @@ async fn observe_end<T: Send + 'static>(
     let before = fired.as_mut().poll(&mut Context::from_waker(&waker));
     assert!(before.is_pending());
     end(guard).await;
-    assert!(!lost.is_cancelled(), "a release is no loss");
-    seen.try_recv().expect("the token has fired")
+    assert!(
+        !lost.is_cancelled(),
+        "a release must not cancel the `lost` token"
+    );
+    seen.try_recv()
+        .expect("the `ended` token should have fired")
 }
 
 /// Passes `guard` to `end`, and asserts that the token fires while Redis still has the guard's
@@ -115,7 +119,10 @@ pub async fn ended_fires_before_a_local_waiter_gets_the_lock(b: Backend) {
         let guard = second.await.unwrap();
         let end = async |guard| ending.end(guard).await;
         let next = observe_end(guard, end, move || (&mut third).now_or_never()).await;
-        assert!(next.is_none(), "{ending:?}: {next:?}");
+        assert!(
+            next.is_none(),
+            "`ended` must fire before the next holder gets the lock ({ending:?}): {next:?}"
+        );
     }
 }
 
@@ -134,7 +141,9 @@ pub async fn each_loss_fires_ended(b: Backend) {
     let hanging = hanging.max_hold(Duration::from_millis(300));
     let guard = hanging.lock().await.unwrap();
     let expired = timeout(DEADLINE, guard.ended().cancelled_owned());
-    expired.await.expect("in time");
+    expired
+        .await
+        .expect("`ended` should fire when max_hold elapses");
     assert!(guard.is_lost());
 
     let guard = b.lock(&b.one, &unique_key()).lock().await.unwrap();
@@ -142,7 +151,10 @@ pub async fn each_loss_fires_ended(b: Backend) {
     let ended = guard.ended();
     b.one.close(DEADLINE).await.unwrap();
     assert!(ended.is_cancelled());
-    assert!(not_asked.ended().is_cancelled(), "asked for after the loss");
+    assert!(
+        not_asked.ended().is_cancelled(),
+        "a token created after the loss should already be cancelled"
+    );
 }
 
 pub async fn a_blocking_guard_fires_ended_on_release_and_loss(b: Backend) {

@@ -16,8 +16,12 @@ const SHORT_TTL: Duration = Duration::from_secs(1);
 
 /// Returns the lock's remaining TTL in the store.
 async fn stored_ttl(lock: &Lock) -> Duration {
-    let holder = lock.holder().await.unwrap().expect("it is held");
-    holder.ttl.expect("it expires")
+    let holder = lock
+        .holder()
+        .await
+        .unwrap()
+        .expect("the held lock should report a holder");
+    holder.ttl.expect("the lock's key should have a TTL")
 }
 
 pub async fn an_extended_lease_outlasts_its_ttl_without_renewal(b: Backend) {
@@ -26,8 +30,14 @@ pub async fn an_extended_lease_outlasts_its_ttl_without_renewal(b: Backend) {
     let guard = lock.lock().await.unwrap();
     guard.extend(HOUR).await.unwrap();
     let remaining = guard.remaining();
-    assert!(remaining <= HOUR - HOUR / 100, "P3: {remaining:?}");
-    assert!(remaining > HOUR - HOUR / 100 - DEADLINE, "{remaining:?}");
+    assert!(
+        remaining <= HOUR - HOUR / 100,
+        "P3: the lease must keep its safety margin, but has {remaining:?} left"
+    );
+    assert!(
+        remaining > HOUR - HOUR / 100 - DEADLINE,
+        "the lease should last about an hour, but has {remaining:?} left"
+    );
 
     sleep(SHORT_TTL + SHORT_TTL / 10).await;
     assert!(!guard.is_lost());
@@ -61,7 +71,9 @@ pub async fn the_next_local_holder_does_not_inherit_an_extension(b: Backend) {
     poll_pending(&mut second);
     first.extend(HOUR).await.unwrap();
     first.unlock().await.unwrap();
-    let second = within(DEADLINE, "the next holder", second).await.unwrap();
+    let second = within(DEADLINE, "the next local waiter gets the lock", second)
+        .await
+        .unwrap();
     assert!(second.remaining() <= TTL && stored_ttl(&lock).await <= TTL);
 }
 
@@ -70,7 +82,12 @@ pub async fn max_hold_ends_an_extended_lease_and_its_key(b: Backend) {
     let lock = b.lock(&b.one, &key).ttl(SHORT_TTL).auto_renew(false);
     let guard = lock.max_hold(SHORT_TTL * 3 / 2).lock().await.unwrap();
     guard.extend(HOUR).await.unwrap();
-    within(DEADLINE, "the loss", guard.lost().cancelled()).await;
+    within(
+        DEADLINE,
+        "max_hold ends the lease",
+        guard.lost().cancelled(),
+    )
+    .await;
     assert_eq!(guard.lost_reason(), Some(LostReason::MaxHold));
     assert!(matches!(guard.extend(HOUR).await, Err(Error::Lost(_))));
     // The guard is not dropped, as in a job that hangs.

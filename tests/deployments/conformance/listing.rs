@@ -17,10 +17,10 @@ fn names(locks: &[LockInfo]) -> Vec<&str> {
 }
 
 fn assert_between(start: SystemTime, time: Option<SystemTime>, end: SystemTime) {
-    let time = time.expect("a time");
+    let time = time.expect("the timestamp should be present");
     assert!(
         start - SLACK <= time && time <= end + SLACK,
-        "{start:?} {time:?} {end:?}"
+        "{time:?} should be between {start:?} and {end:?}"
     );
 }
 
@@ -34,7 +34,9 @@ async fn with_a_waiter(lock: &Lock) -> Holders {
             sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(DEADLINE, queued).await.expect("somebody waits")
+    timeout(DEADLINE, queued)
+        .await
+        .expect("the waiter should join the queue")
 }
 
 pub async fn list_returns_held_locks_sorted_by_name(b: Backend) {
@@ -147,7 +149,10 @@ pub async fn force_release_owner_only_affects_the_named_owner(b: Backend) {
     with_a_waiter(&behind).await;
 
     for other in [&owner[1..], &owner[..owner.len() - 1], ".*"] {
-        assert!(!lock.force_release_owner(other).await.unwrap(), "{other}");
+        assert!(
+            !lock.force_release_owner(other).await.unwrap(),
+            "the owner {other:?} must not match the holder"
+        );
     }
     let empty = lock.force_release_owner("").await;
     assert!(matches!(empty, Err(Error::Invalid { .. })), "{empty:?}");

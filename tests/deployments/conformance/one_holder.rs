@@ -29,7 +29,10 @@ pub async fn a_guard_excludes_others_until_its_release(b: Backend) {
     );
     let token = guard.lost();
     guard.unlock().await.unwrap();
-    assert!(!token.is_cancelled(), "a release is no loss");
+    assert!(
+        !token.is_cancelled(),
+        "a release must not cancel the `lost` token"
+    );
     assert!(b.try_after_release(&other).await.is_some());
 }
 
@@ -39,14 +42,20 @@ pub async fn p13_one_of_several_simultaneous_tries_gets_a_free_lock(b: Backend) 
         let (lock, other) = (b.lock(&b.one, &key), b.lock(&b.other, &key));
         let (one, other, third) = tokio::join!(lock.try_lock(), other.try_lock(), lock.try_lock());
         let guards = [one, other, third].map(Result::unwrap);
-        assert_eq!(guards.iter().flatten().count(), 1, "round {round}");
+        assert_eq!(
+            guards.iter().flatten().count(),
+            1,
+            "exactly one try_lock should succeed in round {round}"
+        );
     }
 }
 
 pub async fn a_dropped_guard_frees_the_key(b: Backend) {
     let lock = b.lock(&b.one, &unique_key());
     drop(lock.lock().await.unwrap());
-    let next = timeout(DEADLINE, lock.lock()).await.expect("in time");
+    let next = timeout(DEADLINE, lock.lock())
+        .await
+        .expect("the released lock should be acquired before the deadline");
     assert!(next.is_ok());
 }
 
@@ -73,7 +82,11 @@ pub async fn waiters_exclude_each_other(b: Backend) {
         tasks.push(tokio::spawn(async move {
             for _ in 0..5 {
                 let _guard = lock.lock().await.unwrap();
-                assert_eq!(inside.fetch_add(1, Ordering::SeqCst), 0, "P1");
+                assert_eq!(
+                    inside.fetch_add(1, Ordering::SeqCst),
+                    0,
+                    "P1: two tasks must not hold the lock at the same time"
+                );
                 tokio::task::yield_now().await;
                 inside.fetch_sub(1, Ordering::SeqCst);
             }
@@ -90,7 +103,10 @@ pub async fn fencing_tokens_increase(b: Backend) {
     for round in 0..10 {
         let locker = if round % 2 == 0 { &b.one } else { &b.other };
         let guard = b.lock(locker, &key).lock().await.unwrap();
-        assert!(guard.fencing_token() > last, "P8");
+        assert!(
+            guard.fencing_token() > last,
+            "P8: the next holder must get a larger fencing token"
+        );
         last = guard.fencing_token();
         guard.unlock().await.unwrap();
     }
@@ -102,7 +118,7 @@ pub async fn a_guard_outlives_its_ttl(b: Backend) {
     let lock = lock.renew_every(Duration::from_millis(50));
     let guard = lock.lock().await.unwrap();
     let first_end = Instant::now() + guard.remaining();
-    eventually("the lease goes beyond its first end", || {
+    eventually("the lease is renewed past its first deadline", || {
         Instant::now() + guard.remaining() > first_end + Duration::from_millis(300)
     })
     .await;
@@ -120,7 +136,10 @@ pub async fn without_renewal_a_guard_expires(b: Backend) {
     assert!(guard.is_lost());
     let reason = guard.lost_reason();
     assert!(matches!(reason, Some(LostReason::Expired)), "{reason:?}");
-    assert!(matches!(guard.renew().await, Err(Error::Lost(_))), "P5");
+    assert!(
+        matches!(guard.renew().await, Err(Error::Lost(_))),
+        "P5: a lost guard must not be renewed"
+    );
     let next = timeout(DEADLINE, b.lock(&b.other, &key).lock())
         .await
         .unwrap()
@@ -128,7 +147,7 @@ pub async fn without_renewal_a_guard_expires(b: Backend) {
     drop(guard);
     next.renew()
         .await
-        .expect("P6: the old guard's drop is not its matter");
+        .expect("P6: dropping the old guard must not release the new holder's lock");
 }
 
 pub async fn max_hold_ends_a_guard(b: Backend) {
@@ -172,7 +191,10 @@ pub async fn force_release_ends_the_guards_of_its_locker_before_it_returns(b: Ba
     assert!(lock.force_release().await.unwrap());
     assert_eq!(guard.lost_reason(), Some(LostReason::Removed));
     assert!(lost.is_cancelled());
-    let next = b.try_after_release(&lock).await.expect("the lock is free");
+    let next = b
+        .try_after_release(&lock)
+        .await
+        .expect("the lock should be free after `force_release`");
     drop(guard);
     next.unlock().await.unwrap();
 }
@@ -182,9 +204,13 @@ pub async fn holder_returns_the_value_owner_and_ttl(b: Backend) {
     let watcher = b.lock(&b.other, &key);
     assert_eq!(watcher.holder().await.unwrap(), None);
     let guard = b.lock(&b.one, &key).lock().await.unwrap();
-    let holder = watcher.holder().await.unwrap().expect("a holder");
+    let holder = watcher
+        .holder()
+        .await
+        .unwrap()
+        .expect("the held lock should report a holder");
     assert_eq!(holder.value, guard.value().as_bytes());
-    let owner = holder.owner.expect("a label");
+    let owner = holder.owner.expect("the holder should have an owner label");
     assert!(owner.ends_with(&std::process::id().to_string()), "{owner}");
     assert!(holder.ttl.unwrap() <= Duration::from_secs(10));
     guard.unlock().await.unwrap();
@@ -204,7 +230,7 @@ pub async fn run_runs_under_the_lock(b: Backend) {
     assert_eq!(
         other.holder().await.unwrap(),
         None,
-        "the release is awaited"
+        "`run` must release the lock before it returns"
     );
 }
 
@@ -239,7 +265,10 @@ pub async fn a_cancelled_wait_leaves_nothing(b: Backend) {
     let lock = b.lock(&b.other, &key);
     let until = Instant::now() + DEADLINE;
     while lock.holder().await.unwrap().is_some() {
-        assert!(Instant::now() < until, "P10");
+        assert!(
+            Instant::now() < until,
+            "P10: a cancelled wait must not leave the lock taken"
+        );
     }
 }
 
@@ -249,7 +278,7 @@ pub async fn close_ends_guards_and_waiters_and_refuses_new_calls(b: Backend) {
     let waiter = tokio::spawn(async move { waiter.lock().await });
     tokio::task::yield_now().await;
     b.one.close(DEADLINE).await.unwrap();
-    eventually("the loss", || guard.is_lost()).await;
+    eventually("the guard is lost", || guard.is_lost()).await;
     assert!(matches!(guard.lost_reason(), Some(LostReason::Closed)));
     let end = timeout(DEADLINE, waiter).await.unwrap().unwrap();
     assert!(matches!(end, Err(Error::Closed { .. })), "{end:?}");
@@ -265,7 +294,10 @@ pub async fn bad_options_are_refused(b: Backend) {
         lock.clone().ttl(Duration::from_millis(9)),
         lock.clone().renew_every(Duration::from_secs(10)),
     ] {
-        let error = bad.lock().await.expect_err("an error");
+        let error = bad
+            .lock()
+            .await
+            .expect_err("invalid options should be rejected");
         assert!(matches!(error, Error::Invalid { .. }), "{error:?}");
     }
     assert_eq!(lock.holder().await.unwrap(), None);

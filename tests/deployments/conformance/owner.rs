@@ -31,7 +31,9 @@ pub async fn a_lock_is_held_under_its_own_label(b: Backend) {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     };
-    timeout(DEADLINE, queued).await.expect("in time");
+    timeout(DEADLINE, queued)
+        .await
+        .expect("the waiter should join the queue");
     guard.unlock().await.unwrap();
     let guard = timeout(DEADLINE, waiter).await.unwrap().unwrap().unwrap();
     assert_held_by(&plain, "job 8").await;
@@ -60,8 +62,13 @@ pub async fn local_waiters_keep_their_labels_and_their_order(b: Backend) {
         assert_held_by(&lock, label).await;
         guard.unlock().await.unwrap();
     });
-    timeout(DEADLINE, join_all(holders)).await.expect("in time");
-    assert!(order.lock().is_sorted(), "{order:?}");
+    timeout(DEADLINE, join_all(holders))
+        .await
+        .expect("every waiter should get the lock before the deadline");
+    assert!(
+        order.lock().is_sorted(),
+        "the waiters should get the lock in order, got {order:?}"
+    );
 }
 
 pub async fn a_lease_keeps_its_label_until_it_is_adopted(b: Backend) {
@@ -87,7 +94,10 @@ pub async fn a_blocking_lock_is_held_under_its_own_label(b: Backend) {
     b.without_async(|b| {
         let lock = b.blocking_lock(&b.one, &unique_key()).owner("job 7");
         let _guard = lock.lock().unwrap();
-        let holder = lock.holder().unwrap().expect("it is held");
+        let holder = lock
+            .holder()
+            .unwrap()
+            .expect("the held lock should report a holder");
         assert_eq!(holder.owner.as_deref(), Some("job 7"));
     })
     .await;

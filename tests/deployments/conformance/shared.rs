@@ -14,26 +14,38 @@ use crate::conformance::stores::Backend;
 /// Spawns a task that waits for the lock.
 fn wait_for(lock: &Lock) -> JoinHandle<LockGuard> {
     let lock = lock.clone();
-    tokio::spawn(async move { lock.lock().await.expect("a guard") })
+    tokio::spawn(async move { lock.lock().await.unwrap() })
 }
 
 async fn done<T>(task: JoinHandle<T>) -> T {
     let end = timeout(DEADLINE, task).await;
-    end.expect("in time").expect("no panic")
+    end.expect("the task should finish before the deadline")
+        .unwrap()
 }
 
 /// Waits until the queue has `count` waiters.
 async fn until_waiting(lock: &Lock, count: u64) {
     let until = Instant::now() + DEADLINE;
-    while lock.holders().await.expect("an answer").waiting != count {
-        assert!(Instant::now() < until, "{count} do not wait");
+    while lock
+        .holders()
+        .await
+        .expect("`holders` should succeed")
+        .waiting
+        != count
+    {
+        assert!(
+            Instant::now() < until,
+            "timed out waiting until the queue has {count} waiters"
+        );
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
 }
 
 async fn acquire(lock: &Lock) -> LockGuard {
     let guard = timeout(DEADLINE, lock.lock()).await;
-    guard.expect("in time").expect("a guard")
+    guard
+        .expect("the acquire should finish before the deadline")
+        .unwrap()
 }
 
 pub async fn readers_hold_together_and_a_writer_alone(b: Backend) {
@@ -41,7 +53,10 @@ pub async fn readers_hold_together_and_a_writer_alone(b: Backend) {
     let first = acquire(&b.one.reader(&key)).await;
     let second = acquire(&b.other.reader(&key)).await;
     let third = acquire(&b.other.reader(&key)).await;
-    assert!(b.one.writer(&key).try_lock().await.unwrap().is_none(), "P1");
+    assert!(
+        b.one.writer(&key).try_lock().await.unwrap().is_none(),
+        "P1: a writer must not get the lock while readers hold it"
+    );
     for guard in [first, second, third] {
         assert!(!guard.is_lost());
         guard.unlock().await.unwrap();
@@ -50,11 +65,11 @@ pub async fn readers_hold_together_and_a_writer_alone(b: Backend) {
     for locker in [&b.one, &b.other] {
         assert!(
             locker.reader(&key).try_lock().await.unwrap().is_none(),
-            "P1"
+            "P1: a reader must not get the lock while a writer holds it"
         );
         assert!(
             locker.writer(&key).try_lock().await.unwrap().is_none(),
-            "P1"
+            "P1: a second writer must not get the lock"
         );
     }
     writer.unlock().await.unwrap();
@@ -110,13 +125,20 @@ pub async fn a_downgraded_writer_lets_readers_in_and_no_writer(b: Backend) {
     until_waiting(&b.one.reader(&key), 1).await;
     guard.downgrade().await.unwrap();
     let reader = done(reader).await;
-    guard.downgrade().await.expect("idempotent");
+    guard
+        .downgrade()
+        .await
+        .expect("downgrading a second time should succeed");
     assert_eq!(guard.fencing_token(), token);
-    assert_eq!(reader.fencing_token(), token, "P8");
+    assert_eq!(
+        reader.fencing_token(),
+        token,
+        "P8: a reader must get the last writer's token"
+    );
     for locker in [&b.one, &b.other] {
         assert!(
             locker.writer(&key).try_lock().await.unwrap().is_none(),
-            "P1"
+            "P1: a writer must not get a downgraded lock"
         );
     }
     guard.renew().await.unwrap();
@@ -141,7 +163,10 @@ pub async fn permits_never_exceed_their_limit(b: Backend) {
                 for _ in 0..5 {
                     let guard = lock.lock().await.unwrap();
                     let before = held.fetch_add(count, Ordering::SeqCst);
-                    assert!(before + count <= LIMIT, "P1: {before} and {count}");
+                    assert!(
+                        before + count <= LIMIT,
+                        "P1: {before} held and {count} new permits must not exceed the limit"
+                    );
                     tokio::task::yield_now().await;
                     held.fetch_sub(count, Ordering::SeqCst);
                     guard.unlock().await.unwrap();
@@ -189,7 +214,10 @@ async fn assert_workers_are_never_refused(lockers: &[&Locker]) {
             refusals += worker.await.unwrap();
         }
         let calls = lockers.len() * ROUNDS;
-        assert_eq!(refusals, 0, "of {calls} calls; {first_count}, {handover:?}");
+        assert_eq!(
+            refusals, 0,
+            "none of {calls} calls may be refused (permits {first_count}, handover {handover:?})"
+        );
     }
 }
 
@@ -200,10 +228,16 @@ pub async fn a_large_permit_request_is_not_overtaken_by_a_small_one(b: Backend) 
     until_waiting(&b.one.permit(&key, 4), 1).await;
     let few = wait_for(&b.one.permits(&key, 2, 4));
     until_waiting(&b.one.permit(&key, 4), 2).await;
-    assert!(!few.is_finished(), "it came later");
+    assert!(
+        !few.is_finished(),
+        "the small request must not overtake the earlier large one"
+    );
     first.unlock().await.unwrap();
     let many = done(many).await;
-    assert!(!few.is_finished(), "P1: three of four are held");
+    assert!(
+        !few.is_finished(),
+        "P1: 2 permits must not be granted while 3 of 4 are held"
+    );
     many.unlock().await.unwrap();
     let _few = done(few).await;
 }
@@ -238,7 +272,10 @@ pub async fn a_reader_gets_the_fencing_token_of_the_last_writer(b: Backend) {
     let early = acquire(&b.one.reader(&key)).await.fencing_token();
     let writer = acquire(&b.other.writer(&key)).await;
     let written = writer.fencing_token();
-    assert!(written > early, "P8");
+    assert!(
+        written > early,
+        "P8: a writer's token must exceed an earlier reader's"
+    );
     writer.unlock().await.unwrap();
     let (one, other) = (
         acquire(&b.one.reader(&key)).await,
@@ -250,11 +287,17 @@ pub async fn a_reader_gets_the_fencing_token_of_the_last_writer(b: Backend) {
     );
     drop((one, other));
     let next = acquire(&b.one.writer(&key)).await;
-    assert!(next.fencing_token() > written, "P8");
+    assert!(
+        next.fencing_token() > written,
+        "P8: the next writer must get a larger token"
+    );
     next.unlock().await.unwrap();
     let permit = b.one.permit(unique_key(), 2);
     let (one, other) = (acquire(&permit).await, acquire(&permit).await);
-    assert!(other.fencing_token() > one.fencing_token(), "P8");
+    assert!(
+        other.fencing_token() > one.fencing_token(),
+        "P8: a later permit must get a larger token"
+    );
 }
 
 pub async fn a_different_lock_kind_on_the_same_key_is_refused(b: Backend) {
@@ -274,7 +317,9 @@ pub async fn a_different_lock_kind_on_the_same_key_is_refused(b: Backend) {
                 continue;
             }
             let end = timeout(DEADLINE, lock.lock()).await;
-            let error = end.expect("at once").expect_err("it is of another kind");
+            let error = end
+                .expect("the acquire should fail instead of waiting")
+                .expect_err("a lock of another kind should be refused");
             assert!(matches!(error, Error::Refused { .. }), "{error:?}");
         }
         guard.unlock().await.unwrap();
@@ -292,7 +337,7 @@ pub async fn holders_reports_each_holder_with_its_share(b: Backend) {
     for (guard, holds) in [(&three, Holds::Permits(3)), (&one, Holds::Permits(1))] {
         let value = guard.value().as_bytes();
         let holder = told.holders.iter().find(|holder| holder.value == value);
-        let holder = holder.expect("it is told");
+        let holder = holder.expect("`holders` should list each guard");
         assert_eq!(holder.holds, holds);
         assert!(holder.ttl.unwrap() <= Duration::from_secs(10));
         assert!(holder.owner.is_some());
@@ -305,10 +350,16 @@ pub async fn holders_reports_each_holder_with_its_share(b: Backend) {
     let key = unique_key();
     let writer = acquire(&b.one.writer(&key)).await;
     let told = b.other.reader(&key).holder().await.unwrap();
-    assert_eq!(told.expect("a holder").holds, Holds::Writer);
+    assert_eq!(
+        told.expect("the held lock should report a holder").holds,
+        Holds::Writer
+    );
     writer.downgrade().await.unwrap();
     let told = b.other.reader(&key).holder().await.unwrap();
-    assert_eq!(told.expect("a holder").holds, Holds::Reader);
+    assert_eq!(
+        told.expect("the held lock should report a holder").holds,
+        Holds::Reader
+    );
 }
 
 pub async fn permits_that_are_not_renewed_expire(b: Backend) {
@@ -319,7 +370,10 @@ pub async fn permits_that_are_not_renewed_expire(b: Backend) {
     let alive = b.other.permit(&key, 4).ttl(DEADLINE);
     let alive = acquire(&alive.renew_every(Duration::from_millis(30))).await;
     let next = acquire(&b.other.permits(&key, 3, 4)).await;
-    assert!(dead.is_lost(), "P1");
+    assert!(
+        dead.is_lost(),
+        "P1: the old permits must be lost before they are granted again"
+    );
     assert!(!alive.is_lost());
     drop(next);
 }
@@ -341,7 +395,10 @@ pub async fn shared_locks_are_refused_with_a_reason(b: Backend) {
         b.one.writer(&key),
         b.one.permit(&key, 2),
     ] {
-        let error = lock.try_lock().await.expect_err("not over a quorum");
+        let error = lock
+            .try_lock()
+            .await
+            .expect_err("a quorum should reject shared locks");
         assert!(matches!(error, Error::Invalid { .. }), "{error:?}");
         assert!(error.to_string().contains("quorum"), "{error}");
     }

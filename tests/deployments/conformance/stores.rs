@@ -68,7 +68,7 @@ impl Backend {
     pub async fn without_async(self, case: impl FnOnce(&Self) + Send + 'static) {
         let thread = std::thread::spawn(move || case(&self));
         let joined = tokio::task::spawn_blocking(|| thread.join()).await;
-        if let Err(panic) = joined.expect("joining does not panic") {
+        if let Err(panic) = joined.expect("joining the thread should not panic") {
             std::panic::resume_unwind(panic);
         }
     }
@@ -78,8 +78,8 @@ impl Backend {
         locker: impl AsyncFn() -> Result<Locker, Error>,
     ) -> Option<Self> {
         Some(Self {
-            one: locker().await.expect("a locker"),
-            other: locker().await.expect("a locker"),
+            one: locker().await.expect("connecting should succeed"),
+            other: locker().await.expect("connecting should succeed"),
             primitive: Primitive::Mutex,
             is_quorum: false,
             _servers: Box::new(servers),

@@ -38,9 +38,15 @@ pub async fn an_expired_wait_limit_returns_taken(b: Backend) {
     let mut waiter = Box::pin(lock.run(async |_| "it has run"));
     assert!((&mut waiter).now_or_never().is_none());
     guard.unlock().await.unwrap();
-    timeout(DEADLINE, waiter).await.expect("in time").unwrap();
+    timeout(DEADLINE, waiter)
+        .await
+        .expect("the waiter should get the lock before the deadline")
+        .unwrap();
     let one_try = b.lock(&b.other, &unique_key()).wait_limit(Duration::ZERO);
-    let _guard = one_try.lock().await.expect("it is free");
+    let _guard = one_try
+        .lock()
+        .await
+        .expect("a zero wait limit should still acquire a free lock");
 }
 
 pub async fn an_expired_blocking_wait_limit_returns_taken(b: Backend) {
@@ -50,7 +56,7 @@ pub async fn an_expired_blocking_wait_limit_returns_taken(b: Backend) {
         let lock = b.blocking_lock(&b.other, &key).wait_limit(Duration::ZERO);
         assert_taken(lock.lock(), &key);
         assert_taken(lock.run_checked(|_| "it has run"), &key);
-        #[expect(deprecated, reason = "it acquires the lock, too")]
+        #[expect(deprecated, reason = "the deprecated `run` also acquires the lock")]
         assert_taken(lock.run(|_| "it has run"), &key);
         let limited = lock.clone().wait_limit(LIMIT);
         assert_taken(

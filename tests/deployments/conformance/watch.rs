@@ -31,8 +31,8 @@ pub async fn a_watch_reports_each_holder_promptly(b: Backend) {
             }
             freed.measure(until_owner(&mut watch, None)).await;
         }
-        taken.assert_prompt("the lock is taken");
-        freed.assert_prompt("the lock is freed");
+        taken.assert_prompt("the watch reports the new holder");
+        freed.assert_prompt("the watch reports the release");
     }
 }
 
@@ -41,7 +41,12 @@ pub async fn a_second_watch_of_a_key_starts_with_the_current_holders(b: Backend)
     let mut earlier = lock.watch();
     until_owner(&mut earlier, None).await;
     let first_owner = async || {
-        let now = within(DEADLINE, "the holders", lock.watch().changed()).await;
+        let now = within(
+            DEADLINE,
+            "the watch reports the current holders",
+            lock.watch().changed(),
+        )
+        .await;
         owner_in(&now.unwrap()).map(str::to_owned)
     };
     for _ in 0..5 {
@@ -67,7 +72,7 @@ pub async fn a_watch_sees_a_lease_expire(b: Backend) {
             delays.measure(until_owner(&mut watch, None)).await;
         }
     }
-    delays.assert_prompt("the lease expires");
+    delays.assert_prompt("the watch reports the expiry");
 }
 
 pub async fn renewals_waiters_and_handovers_are_not_reported_as_changes(b: Backend) {
@@ -98,7 +103,7 @@ pub async fn renewals_waiters_and_handovers_are_not_reported_as_changes(b: Backe
     // its keys.
     if next.value() == value && next.keys().len() == 1 {
         let now = timeout(moment, watch.changed()).await;
-        assert!(now.is_err(), "{now:?}");
+        assert!(now.is_err(), "the watch must not report a change: {now:?}");
     }
     drop(next);
     until_owner(&mut watch, None).await;
@@ -119,14 +124,17 @@ pub async fn a_slow_or_cancelled_watch_gets_the_latest_holders(b: Backend) {
     // Each key is observed separately, so some may still show the first holder, or no holder.
     let mut keys_of_last = 0;
     while keys_of_last < last.keys().len() {
-        let now = within(DEADLINE, "the holders change", quick.changed()).await;
+        let now = within(DEADLINE, "the watch reports a change", quick.changed()).await;
         let owners = now.unwrap().holders.into_iter().map(|one| one.owner);
         keys_of_last = owners.flatten().filter(|owner| owner == "last").count();
     }
 
     assert_eq!(owner_in(&slow.changed().await.unwrap()), Some("last"));
     let again = timeout(Duration::from_millis(50), slow.changed()).await;
-    assert!(again.is_err(), "{again:?}");
+    assert!(
+        again.is_err(),
+        "the watch must not report the same holders again: {again:?}"
+    );
 }
 
 pub async fn close_and_bad_options_end_a_watch(b: Backend) {
@@ -137,7 +145,12 @@ pub async fn close_and_bad_options_end_a_watch(b: Backend) {
     let mut watch = lock.watch();
     until_owner(&mut watch, None).await;
     let closed = async |watch: &mut Watch| {
-        let outcome = within(DEADLINE, "the watch ends", watch.changed()).await;
+        let outcome = within(
+            DEADLINE,
+            "`changed` returns after the close",
+            watch.changed(),
+        )
+        .await;
         assert!(matches!(outcome, Err(Error::Closed { .. })), "{outcome:?}");
     };
     let ((), close) = tokio::join!(biased; closed(&mut watch), b.one.close(DEADLINE));
@@ -167,8 +180,8 @@ pub async fn a_blocking_watch_reports_each_holder_promptly(b: Backend) {
             guard.unlock().unwrap();
             until_owner(&mut freed, None);
         }
-        taken.assert_prompt("the lock is taken");
-        freed.assert_prompt("the lock is freed");
+        taken.assert_prompt("the watch reports the new holder");
+        freed.assert_prompt("the watch reports the release");
     })
     .await;
 }
@@ -179,7 +192,9 @@ pub async fn a_watch_sees_each_reader_and_a_downgrade(b: Backend) {
     let key = unique_key();
     let mut watch = b.one.reader(&key).watch();
     let mut next = async || {
-        let now = within(DEADLINE, "a change", watch.changed()).await.unwrap();
+        let now = within(DEADLINE, "the watch reports a change", watch.changed())
+            .await
+            .unwrap();
         Vec::from_iter(now.holders.iter().map(|holder| holder.holds))
     };
     let writer = b.other.writer(&key).ttl(TTL).lock().await.unwrap();

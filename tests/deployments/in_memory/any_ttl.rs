@@ -124,27 +124,48 @@ impl Case {
         let guard = self.acquire(&here, &there).await;
         sleep(FIRST_RENEWAL).await;
         self.hold(&guard, self.outage_after).await;
-        prop_assert!(!guard.is_lost(), "lost before the outage");
+        prop_assert!(
+            !guard.is_lost(),
+            "the lease must not be lost before the outage"
+        );
 
         store.set_available(false);
         pass(self.outage_within(self.reserve())).await;
         store.set_available(true);
-        prop_assert!(!guard.is_lost(), "lost in the outage");
+        prop_assert!(
+            !guard.is_lost(),
+            "the lease must survive an outage shorter than its remaining time"
+        );
 
         self.hold(&guard, 3 * self.ttl).await;
-        prop_assert!(!guard.is_lost(), "lost after the outage");
+        prop_assert!(
+            !guard.is_lost(),
+            "the lease must not be lost after the outage"
+        );
 
         prop_assert!(guard.extend(self.extension).await.is_ok());
         store.set_available(false);
         pass(self.outage_within(lease_time(self.extension.max(self.ttl)))).await;
         store.set_available(true);
-        prop_assert!(!guard.is_lost(), "lost during the extension");
+        prop_assert!(
+            !guard.is_lost(),
+            "the extended lease must survive the second outage"
+        );
         self.hold(&guard, self.ttl).await;
-        prop_assert!(!guard.is_lost(), "lost after the extension");
+        prop_assert!(
+            !guard.is_lost(),
+            "the lease must not be lost after the second outage"
+        );
 
         let rival = self.rival(&there).try_lock().await.unwrap();
-        prop_assert!(rival.is_none(), "P1");
-        prop_assert!(guard.unlock().await.is_ok(), "the store has lost it");
+        prop_assert!(
+            rival.is_none(),
+            "P1: another locker must not get the held lock"
+        );
+        prop_assert!(
+            guard.unlock().await.is_ok(),
+            "the store should still have the lock at the release"
+        );
         Ok(())
     }
 

@@ -25,11 +25,17 @@ async fn p13_failed_requests_are_retried() {
         let began = Instant::now();
         let held = lock.lock().await.unwrap();
         let took = began.elapsed();
-        assert!(took > Duration::ZERO && took < SECOND, "{lock:?}: {took:?}");
+        assert!(
+            took > Duration::ZERO && took < SECOND,
+            "{lock:?} should be acquired after short retries, but took {took:?}"
+        );
         store.fail_next(2);
         held.unlock().await.unwrap();
         store.fail_next(2);
-        assert!(is_free(&lock).await, "P13: {lock:?}");
+        assert!(
+            is_free(&lock).await,
+            "P13: {lock:?} should be free although requests failed"
+        );
     }
 }
 
@@ -43,7 +49,7 @@ async fn p13_an_unanswered_request_times_out_and_is_retried() {
     let took = began.elapsed();
     assert!(
         took >= COMMAND_TIMEOUT && took < COMMAND_TIMEOUT + SECOND,
-        "{took:?}"
+        "the retry should follow one command timeout, but took {took:?}"
     );
     assert!(!held.is_lost());
 }
@@ -61,10 +67,10 @@ async fn faults_occur_in_the_order_they_were_injected() {
     };
     let cause = source
         .downcast_ref::<RedisError>()
-        .expect("as from a server");
+        .expect("the source should be a RedisError, as with a real server");
     assert!(
         cause.is_io_error() && cause.is_connection_dropped(),
-        "{cause}"
+        "expected a dropped connection, got: {cause}"
     );
     let began = Instant::now();
     let second = lock.holder().await.unwrap_err();
@@ -97,7 +103,10 @@ async fn p13_an_outage_is_unavailable_after_the_limit_and_never_taken() {
             ends.1
         );
         let took = began.elapsed();
-        assert!(took >= limit && took < limit + SECOND, "{took:?}");
+        assert!(
+            took >= limit && took < limit + SECOND,
+            "the call should fail at the outage limit, but took {took:?}"
+        );
     }
     store.set_available(true);
     assert!(is_free(&lock).await);
@@ -115,7 +124,7 @@ async fn p13_a_lease_survives_an_outage_shorter_than_its_ttl() {
         sleep(SECOND).await;
         assert!(
             held.remaining() > TTL / 2,
-            "renewed as soon as it was possible"
+            "the lease should be renewed soon after the outage ends"
         );
     }
 }
@@ -131,7 +140,7 @@ async fn p4_a_longer_outage_ends_a_lease_at_its_deadline() {
         let took = began.elapsed();
         assert!(
             took >= life && took < life + SECOND / 100,
-            "{took:?} of {life:?}"
+            "a lease with {life:?} left should end at its deadline, took {took:?}"
         );
         let lost = held.ensure_held().unwrap_err();
         assert_eq!(lost.reason(), LostReason::Expired);
@@ -149,13 +158,17 @@ async fn run_does_not_wait_for_the_release_of_a_lease_lost_in_an_outage() {
     let at = OnceLock::new();
     let outcome = lock.run(async |guard| {
         store.set_available(false);
-        at.set(Instant::now() + guard.remaining()).expect("once");
+        at.set(Instant::now() + guard.remaining())
+            .expect("the routine should only run once");
         pending::<()>().await;
     });
     let outcome = outcome.await;
-    let late = Instant::now().duration_since(*at.get().expect("it has begun"));
+    let late = Instant::now().duration_since(*at.get().expect("the routine should have started"));
     assert!(matches!(outcome, Err(Error::Lost(_))), "{outcome:?}");
-    assert!(late < SECOND / 10, "{late:?}");
+    assert!(
+        late < SECOND / 10,
+        "`run` should return at the deadline, but was {late:?} late"
+    );
 
     // Whatever is left of the lock is released once the store is available again.
     store.set_available(true);
@@ -164,7 +177,7 @@ async fn run_does_not_wait_for_the_release_of_a_lease_lost_in_an_outage() {
 
 /// Waits for the lock to be free, since a release may still be in flight.
 async fn until_free(lock: &Lock) {
-    let guard = done("it is free", lock.lock()).await.unwrap();
+    let guard = done("the lock is free", lock.lock()).await.unwrap();
     guard.unlock().await.unwrap();
 }
 
@@ -182,7 +195,11 @@ async fn a_waiter_outlasts_an_outage_and_is_granted_the_lock_after_it() {
     store.set_available(true);
     let began = Instant::now();
     drop(guard(waiting).await);
-    assert!(began.elapsed() <= SECOND, "{:?}", began.elapsed());
+    assert!(
+        began.elapsed() <= SECOND,
+        "the waiter should get the lock within a second, but took {:?}",
+        began.elapsed()
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -199,7 +216,10 @@ async fn a_release_during_an_outage_fails_and_is_retried_in_the_background() {
     store.set_available(true);
     let began = Instant::now();
     until_free(&other).await;
-    assert!(began.elapsed() < TTL / 2, "before the TTL frees it");
+    assert!(
+        began.elapsed() < TTL / 2,
+        "the retried release should free the lock well before its TTL"
+    );
 }
 
 #[tokio::test]
@@ -212,7 +232,7 @@ async fn p4_a_removed_key_is_reported_lost_immediately() {
     {
         let held = lock.lock().await.unwrap();
         assert!(store.remove(held.key()));
-        done("the loss is told", held.lost().cancelled()).await;
+        done("the guard's `lost` token fires", held.lost().cancelled()).await;
         assert_eq!(held.lost_reason(), Some(LostReason::Removed));
         assert!(matches!(held.unlock().await, Err(Error::Lost(_))));
         // Any other keys that it held are released in the background.
@@ -233,7 +253,11 @@ async fn a_removal_during_an_outage_is_noticed_when_it_ends() {
     store.set_available(true);
     let began = Instant::now();
     held.lost().cancelled().await;
-    assert!(began.elapsed() < SECOND / 10, "{:?}", began.elapsed());
+    assert!(
+        began.elapsed() < SECOND / 10,
+        "the removal should be noticed promptly, but took {:?}",
+        began.elapsed()
+    );
     assert_eq!(held.lost_reason(), Some(LostReason::Removed));
 }
 
@@ -245,12 +269,12 @@ async fn a_removed_mutex_goes_to_a_waiter_and_its_holder_sees_stolen() {
     let waiting = wait_for(&there);
     until_waiting(&there, 1).await;
     assert!(store.remove(KEY));
-    done("the loss is told", held.lost().cancelled()).await;
+    done("the guard's `lost` token fires", held.lost().cancelled()).await;
     assert_eq!(held.lost_reason(), Some(LostReason::Stolen));
     let next = guard(waiting).await;
     assert!(
         !next.is_lost() && next.fencing_token() > held.fencing_token(),
-        "P8"
+        "P8: the next holder must get a larger fencing token"
     );
 }
 
@@ -260,10 +284,14 @@ async fn a_key_that_is_stolen_stays_taken_until_it_is_removed() {
     let (here, there) = (store.locker().mutex(KEY), store.locker().mutex(KEY));
     let held = here.lock().await.unwrap();
     assert!(store.steal(KEY));
-    done("the loss is told", held.lost().cancelled()).await;
+    done("the guard's `lost` token fires", held.lost().cancelled()).await;
     assert_eq!(held.lost_reason(), Some(LostReason::Stolen));
     assert!(matches!(held.unlock().await, Err(Error::Lost(_))));
-    let thief = there.holder().await.unwrap().expect("somebody has it");
+    let thief = there
+        .holder()
+        .await
+        .unwrap()
+        .expect("the stolen key should report a holder");
     assert_eq!((thief.owner, thief.ttl), (None, None));
     let waiting = wait_for(&there);
     until_waiting(&there, 1).await;
@@ -281,7 +309,7 @@ async fn a_stolen_shared_lock_is_refused_as_a_different_kind() {
     let held = [readers.lock().await.unwrap(), readers.lock().await.unwrap()];
     assert!(store.steal(KEY));
     for reader in &held {
-        done("the loss is told", reader.lost().cancelled()).await;
+        done("the guard's `lost` token fires", reader.lost().cancelled()).await;
         assert_eq!(reader.lost_reason(), Some(LostReason::Stolen));
     }
     let refused = readers.try_lock().await.unwrap_err();
@@ -299,7 +327,7 @@ async fn remove_takes_the_key_with_its_prefix() {
     assert!(!store.remove(KEY));
     assert!(!held.is_lost());
     assert!(store.remove(lock.key()));
-    done("the loss is told", held.lost().cancelled()).await;
+    done("the guard's `lost` token fires", held.lost().cancelled()).await;
 }
 
 #[tokio::test]

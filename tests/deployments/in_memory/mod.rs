@@ -18,7 +18,7 @@ const KEY: &str = "report";
 
 async fn done<T>(what: &str, future: impl Future<Output = T>) -> T {
     let done = timeout(DEADLINE, future).await;
-    done.unwrap_or_else(|_| panic!("never: {what}"))
+    done.unwrap_or_else(|_| panic!("timed out waiting until: {what}"))
 }
 
 fn wait_for(lock: &Lock) -> JoinHandle<Result<LockGuard, Error>> {
@@ -27,7 +27,10 @@ fn wait_for(lock: &Lock) -> JoinHandle<Result<LockGuard, Error>> {
 }
 
 async fn guard(waiter: JoinHandle<Result<LockGuard, Error>>) -> LockGuard {
-    done("the lock", waiter).await.unwrap().unwrap()
+    done("the waiter gets the lock", waiter)
+        .await
+        .unwrap()
+        .unwrap()
 }
 
 async fn is_free(lock: &Lock) -> bool {
@@ -41,7 +44,7 @@ async fn until_waiting(lock: &Lock, count: u64) {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     };
-    done(&format!("{count} wait"), waiting).await;
+    done(&format!("the queue has {count} waiters"), waiting).await;
 }
 
 /// Waits until the lock has no holders and no waiters.
@@ -52,7 +55,7 @@ async fn until_unused(lock: &Lock) {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     };
-    done("it is free", held).await;
+    done("the lock is free", held).await;
 }
 
 /// Returns one exclusive lock of each kind.

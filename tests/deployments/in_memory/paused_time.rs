@@ -23,7 +23,10 @@ async fn a_lease_is_renewed_while_a_test_sleeps() {
         let held = lock.lock().await.unwrap();
         sleep(10 * TTL).await;
         held.ensure_held().unwrap();
-        assert!(other.try_lock_for(10 * TTL).await.unwrap().is_none(), "P1");
+        assert!(
+            other.try_lock_for(10 * TTL).await.unwrap().is_none(),
+            "P1: another locker must not get the held lock"
+        );
         held.ensure_held().unwrap();
     }
 }
@@ -41,10 +44,16 @@ async fn p4_a_lease_expires_when_a_test_advances_the_clock_past_it() {
         advance(TTL / 2).await;
         assert!(!held.is_lost());
         advance(TTL).await;
-        assert!(held.is_lost(), "by the clock alone");
-        done("it is told", held.lost().cancelled()).await;
+        assert!(
+            held.is_lost(),
+            "the guard should be lost as soon as the clock passes its deadline"
+        );
+        done("the guard's `lost` token fires", held.lost().cancelled()).await;
         assert_eq!(held.lost_reason(), Some(LostReason::Expired));
-        assert!(is_free(&other).await, "P9");
+        assert!(
+            is_free(&other).await,
+            "P9: the lock must be free after its lease has expired"
+        );
     }
 }
 
@@ -56,8 +65,14 @@ async fn an_unrenewed_lease_expires_after_its_ttl() {
     let began = Instant::now();
     let next = store.locker().mutex(KEY).lock().await.unwrap();
     let took = began.elapsed();
-    assert!(took >= TTL && took < TTL + TTL / 10, "P9: {took:?}");
-    assert!(held.is_lost() && !next.is_lost(), "P1");
+    assert!(
+        took >= TTL && took < TTL + TTL / 10,
+        "P9: the lock should be free after its TTL, but took {took:?}"
+    );
+    assert!(
+        held.is_lost() && !next.is_lost(),
+        "P1: only the new guard may hold the lock"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -93,7 +108,10 @@ async fn a_waiter_gets_the_lock_when_the_unlock_after_delay_ends() {
         held.unlock_after(after).await.unwrap();
         drop(guard(next).await);
         let took = began.elapsed();
-        assert!(took >= after && took < 2 * after, "{took:?} {other:?}");
+        assert!(
+            took >= after && took < 2 * after,
+            "{other:?} should be free after {after:?}, but took {took:?}"
+        );
     }
 }
 
@@ -112,7 +130,7 @@ async fn handovers_do_not_advance_the_paused_clock() {
     }
     assert!(
         began.elapsed() < Duration::from_millis(100),
-        "{:?}",
+        "handovers must not advance the clock, but it moved by {:?}",
         began.elapsed()
     );
 }
@@ -126,7 +144,7 @@ async fn dropping_the_last_handle_does_not_block_the_paused_runtime() {
     drop((held, locker));
     assert!(began.elapsed() < Duration::from_millis(900));
     assert!(
-        done("it is free", store.locker().mutex(KEY).lock())
+        done("the lock is free", store.locker().mutex(KEY).lock())
             .await
             .is_ok()
     );
@@ -228,7 +246,7 @@ fn a_guard_outlives_the_runtime_of_its_test() {
     assert_eq!(
         held.lost_reason(),
         Some(LostReason::Closed),
-        "nobody renews it"
+        "the guard should be lost as Closed once its runtime is gone"
     );
     drop((held, locker));
 }
@@ -248,5 +266,9 @@ async fn p12_a_guard_can_be_dropped_in_a_thread_local_destructor() {
         KEPT.with_borrow(|held| assert!(held.as_ref().is_some_and(|held| !held.is_lost())));
     });
     keeper.join().unwrap();
-    drop(done("it is free", locker.mutex(KEY).lock()).await.unwrap());
+    drop(
+        done("the lock is free", locker.mutex(KEY).lock())
+            .await
+            .unwrap(),
+    );
 }

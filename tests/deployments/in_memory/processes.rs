@@ -16,16 +16,25 @@ async fn p1_lockers_on_one_store_exclude_each_other() {
         .zip(exclusive_locks(&there))
     {
         let held = lock.lock().await.unwrap();
-        assert!(!is_free(&other).await, "P1: {other:?}");
+        assert!(
+            !is_free(&other).await,
+            "P1: {other:?} must be taken while another locker holds it"
+        );
         held.unlock().await.unwrap();
-        assert!(is_free(&other).await, "P9: {other:?}");
+        assert!(
+            is_free(&other).await,
+            "P9: {other:?} must be free after the release"
+        );
     }
     let readers = [here.reader(KEY), there.reader(KEY)];
     let held = [
         readers[0].lock().await.unwrap(),
         readers[1].lock().await.unwrap(),
     ];
-    assert!(!is_free(&there.writer(KEY)).await, "P1");
+    assert!(
+        !is_free(&there.writer(KEY)).await,
+        "P1: a writer must not get the lock while readers hold it"
+    );
     assert!(!held.iter().any(LockGuard::is_lost));
 }
 
@@ -49,7 +58,10 @@ async fn a_release_goes_to_the_waiter_of_another_locker() {
         drop(held);
         for waiter in waiters {
             let next = guard(waiter).await;
-            assert!(next.fencing_token() > last, "P8");
+            assert!(
+                next.fencing_token() > last,
+                "P8: the next holder must get a larger fencing token"
+            );
             last = next.fencing_token();
             next.unlock().await.unwrap();
         }
@@ -69,9 +81,15 @@ async fn p1_many_lockers_take_turns() {
                 let mut last = 0;
                 for _ in 0..30 {
                     let guard = lock.lock().await.unwrap();
-                    assert!(guard.fencing_token() > last, "P8");
+                    assert!(
+                        guard.fencing_token() > last,
+                        "P8: the next holder must get a larger fencing token"
+                    );
                     last = guard.fencing_token();
-                    assert!(!IS_TAKEN.swap(true, Ordering::SeqCst), "P1");
+                    assert!(
+                        !IS_TAKEN.swap(true, Ordering::SeqCst),
+                        "P1: two tasks must not hold the lock at the same time"
+                    );
                     tokio::task::yield_now().await;
                     IS_TAKEN.store(false, Ordering::SeqCst);
                 }
@@ -79,7 +97,9 @@ async fn p1_many_lockers_take_turns() {
         }
     }
     for task in tasks {
-        done("each has its turn", task).await.unwrap();
+        done("every task has finished its turns", task)
+            .await
+            .unwrap();
     }
     until_unused(&store.locker().mutex(KEY)).await;
 }
@@ -103,7 +123,10 @@ fn blocking_lockers_share_a_store_too() {
     let here = blocking::Locker::from(store.locker());
     let there = blocking::Locker::builder().in_memory_on(&store).unwrap();
     let held = here.mutex(KEY).lock().unwrap();
-    assert!(there.mutex(KEY).try_lock().unwrap().is_none(), "P1");
+    assert!(
+        there.mutex(KEY).try_lock().unwrap().is_none(),
+        "P1: another locker must not get the held lock"
+    );
     let lock = there.mutex(KEY);
     let waiting = thread::spawn(move || lock.lock().unwrap().fencing_token());
     while here.mutex(KEY).holders().unwrap().waiting == 0 {
@@ -111,5 +134,8 @@ fn blocking_lockers_share_a_store_too() {
     }
     let token = held.fencing_token();
     drop(held);
-    assert!(waiting.join().unwrap() > token, "P8");
+    assert!(
+        waiting.join().unwrap() > token,
+        "P8: the next holder must get a larger fencing token"
+    );
 }

@@ -21,7 +21,10 @@ async fn contend(locks: Vec<(Lock, u64)>, limit: u64) {
             for _ in 0..40 {
                 let guard = lock.lock().await.unwrap();
                 let all = used.fetch_add(weight, Ordering::SeqCst) + weight;
-                assert!(all <= limit, "P1: {all:x}");
+                assert!(
+                    all <= limit,
+                    "P1: the total weight held, {all:x} in hex, must not exceed the limit"
+                );
                 tokio::task::yield_now().await;
                 used.fetch_sub(weight, Ordering::SeqCst);
                 drop(guard);
@@ -31,7 +34,9 @@ async fn contend(locks: Vec<(Lock, u64)>, limit: u64) {
     let any = locks[0].0.clone();
     let tasks: Vec<_> = locks.into_iter().map(contender).collect();
     for task in tasks {
-        done("each has its turn", task).await.unwrap();
+        done("every task has finished its turns", task)
+            .await
+            .unwrap();
     }
     until_unused(&any).await;
 }
@@ -71,7 +76,9 @@ async fn close_fails_waiters_and_ends_guards() {
     until_waiting(&reader, 2).await;
     locker.close(DEADLINE).await.unwrap();
     for waiter in waiting {
-        let closed = done("it ends", waiter).await.unwrap();
+        let closed = done("the waiter returns after the close", waiter)
+            .await
+            .unwrap();
         assert!(matches!(closed, Err(Error::Closed { .. })));
     }
     assert!(held.iter().all(LockGuard::is_lost));
@@ -90,12 +97,12 @@ async fn a_different_lock_kind_on_the_same_key_is_refused() {
         let guard = there.lock().await.unwrap();
         for (lock, wanted) in locks.iter().filter(|(_, wanted)| wanted != held) {
             let refused = [
-                done("an answer", lock.lock()).await.err(),
-                done("an answer", lock.try_lock()).await.err(),
+                done("`lock` returns", lock.lock()).await.err(),
+                done("`try_lock` returns", lock.try_lock()).await.err(),
                 lock.holder().await.err(),
             ];
             for error in refused {
-                let error = error.expect("it is refused");
+                let error = error.expect("a lock of another kind should be refused");
                 assert!(matches!(error, Error::Refused { .. }), "{error}");
                 let words = error.source().unwrap().to_string();
                 assert_eq!(words, format!("the key holds {held}, not {wanted}"));
@@ -129,7 +136,11 @@ async fn local_writer_handovers_yield_to_a_reader_after_the_window() {
     let_waiter_enqueue().await;
     drop(first);
     let second = guard(second).await;
-    assert_eq!(second.value(), value, "handed on");
+    assert_eq!(
+        second.value(),
+        value,
+        "the second writer should get the lock by a local handover"
+    );
     // Keep writers coming: each one releases the lock only once the next is waiting.
     let waiting = wait_for(&reader);
     until_waiting(&reader, 1).await;
@@ -147,7 +158,11 @@ async fn local_writer_handovers_yield_to_a_reader_after_the_window() {
             };
         }
     };
-    done("a handover window ends", handed_on).await;
+    done(
+        "the handover window ends and the reader gets the lock",
+        handed_on,
+    )
+    .await;
     drop(guard(waiting).await);
 }
 
@@ -168,7 +183,7 @@ async fn force_release_ends_all_readers_and_grants_the_lock_to_a_waiter() {
     assert!(reader.force_release().await.unwrap());
     let waiting = guard(waiting).await;
     for guard in &held {
-        done("the loss is told", guard.lost().cancelled()).await;
+        done("the guard's `lost` token fires", guard.lost().cancelled()).await;
     }
     drop(held);
     assert!(!waiting.is_lost());

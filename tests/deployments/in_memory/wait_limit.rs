@@ -27,8 +27,14 @@ async fn a_wait_limit_counts_from_each_call() {
                 let began = Instant::now();
                 let error = lock.lock().await.unwrap_err();
                 assert!(matches!(error, Error::Taken { .. }), "{error:?}");
-                let late = began.elapsed().checked_sub(limit).expect("not early");
-                assert!(late < SECOND / 10, "{late:?}");
+                let late = began
+                    .elapsed()
+                    .checked_sub(limit)
+                    .expect("the call must not fail before its wait limit");
+                assert!(
+                    late < SECOND / 10,
+                    "the call should fail at its wait limit, but was {late:?} late"
+                );
             }
         }
     }
@@ -100,5 +106,7 @@ async fn a_campaign_ignores_the_wait_limit() {
     let campaign = lock.campaign();
     tokio::time::sleep(5 * SECOND).await;
     drop(held);
-    done("elected", campaign.elected()).await.unwrap();
+    done("the campaign is elected", campaign.elected())
+        .await
+        .unwrap();
 }

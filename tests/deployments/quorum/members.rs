@@ -61,8 +61,14 @@ async fn p2_lists_that_differ_by_one_added_or_removed_server_exclude_each_other(
         [&[0, 1, 2, 3], &[0, 1, 3]],
     ];
     for [before, after] in steps {
-        assert!(excludes(&servers, before, after).await, "{before:?}");
-        assert!(excludes(&servers, after, before).await, "{after:?}");
+        assert!(
+            excludes(&servers, before, after).await,
+            "a holder on {before:?} must exclude a locker on {after:?}"
+        );
+        assert!(
+            excludes(&servers, after, before).await,
+            "a holder on {after:?} must exclude a locker on {before:?}"
+        );
     }
 }
 
@@ -78,7 +84,7 @@ async fn lists_that_differ_by_two_steps_do_not_exclude_each_other() {
 async fn assert_lost_without(link: &Proxy, guard: &LockGuard) {
     link.refuse();
     let lost = tokio::time::timeout(DEADLINE, guard.lost().cancelled()).await;
-    lost.expect("one server of three renews the lock");
+    lost.expect("the guard should be lost when only one of three servers renews it");
 }
 
 async fn hold_briefly(locker: &Locker) -> LockGuard {
@@ -110,7 +116,7 @@ async fn p2_a_name_that_moves_to_another_server_of_the_quorum_no_longer_counts()
     let servers = Servers::start(3);
     let (links, locker) = through_proxies(&Vec::from_iter(&servers.0)).await;
     let guard = hold_briefly(&locker).await;
-    eventually("the key is everywhere", || {
+    eventually("every server has the key", || {
         servers.with_key(guard.key()) == 3
     })
     .await;
@@ -126,7 +132,10 @@ async fn p2_a_name_that_moves_to_another_server_of_the_quorum_no_longer_counts()
     let lock = lock.ttl(TTL);
     let until = tokio::time::Instant::now() + DEADLINE;
     while let Err(error) = lock.lock().await {
-        assert!(tokio::time::Instant::now() < until, "{error}");
+        assert!(
+            tokio::time::Instant::now() < until,
+            "locking should work again once the names differ, last got: {error}"
+        );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

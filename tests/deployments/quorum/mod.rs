@@ -17,14 +17,17 @@ async fn a_guard_has_its_key_on_every_server_and_a_release_frees_them_all() {
     let locker = Locker::quorum(servers.urls()).await.unwrap();
     let key = unique_key();
     let guard = locker.mutex(&key).lock().await.unwrap();
-    eventually("the key is on every server", || servers.with_key(&key) == 3).await;
+    eventually("every server has the key", || servers.with_key(&key) == 3).await;
     for value in servers.values(&key) {
         assert_eq!(value.as_deref(), Some(guard.value()));
     }
     assert!(guard.fencing_token() > 0);
     guard.renew().await.unwrap();
     guard.unlock().await.unwrap();
-    eventually("every server is free", || servers.with_key(&key) == 0).await;
+    eventually("the key is deleted from every server", || {
+        servers.with_key(&key) == 0
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -35,7 +38,7 @@ async fn acquire_renew_and_release_each_cost_one_request_per_server() {
     let lock = locker.mutex(unique_key()).ttl(DEADLINE);
     let cycle = async || {
         let guard = lock.lock().await.unwrap();
-        eventually("the key is everywhere", || {
+        eventually("every server has the key", || {
             servers.with_key(lock.key()) == 3
         })
         .await;
@@ -43,7 +46,10 @@ async fn acquire_renew_and_release_each_cost_one_request_per_server() {
         guard.renew().await.unwrap();
         guard.unlock().await.unwrap();
         // The release reaches the slowest server in the background.
-        eventually("all are free", || servers.with_key(lock.key()) == 0).await;
+        eventually("the key is deleted from every server", || {
+            servers.with_key(lock.key()) == 0
+        })
+        .await;
     };
     // Exclude the check that is sent for any lock held for more than 50 ms.
     let steps = |server: &Server| scripts(server) as i64 - tracked(server) as i64;
@@ -56,7 +62,10 @@ async fn acquire_renew_and_release_each_cost_one_request_per_server() {
     for (server, before) in servers.0.iter().zip(before) {
         let calls = steps(server) - before;
         // Occasionally, a release overlaps with a request in flight, and a second release follows.
-        assert!(calls <= 3 * CYCLES + CYCLES / 4, "{calls}");
+        assert!(
+            calls <= 3 * CYCLES + CYCLES / 4,
+            "expected about 3 requests per cycle, got {calls} in {CYCLES} cycles"
+        );
     }
 }
 
@@ -89,14 +98,18 @@ async fn the_lock_of_another_client_on_a_majority_is_respected() {
     let holder = lock.holder().await.unwrap().unwrap();
     assert_eq!(holder.value, b"another");
     assert!(holder.ttl.is_some());
-    eventually("what the attempt set is undone", || {
-        servers.0[2].get(lock.key()).is_none()
-    })
+    eventually(
+        "the failed attempt's key is deleted from the free server",
+        || servers.0[2].get(lock.key()).is_none(),
+    )
     .await;
     let () = servers.0[0].command(&["DEL", lock.key()]);
     // One attempt is not enough if a free server is slow to reply.
     let guard = lock.try_lock_for(DEADLINE).await.unwrap();
-    assert!(guard.is_some(), "a minority is none");
+    assert!(
+        guard.is_some(),
+        "another client's key on a minority must not block the lock"
+    );
 }
 
 #[tokio::test]
@@ -107,7 +120,7 @@ async fn p10_a_dropped_guard_frees_every_server_before_the_last_handle_is_gone()
         let builder = Locker::builder().flush_timeout(DEADLINE);
         let locker = builder.quorum(servers.urls()).await.unwrap();
         let guard = locker.mutex(&key).lock().await.unwrap();
-        eventually("the key is everywhere", || servers.with_key(&key) == 3).await;
+        eventually("every server has the key", || servers.with_key(&key) == 3).await;
         drop(locker);
         drop(guard);
         assert_eq!(servers.with_key(&key), 0);
@@ -124,12 +137,12 @@ async fn p10_a_cancelled_acquire_leaves_no_key() {
     }
     let lock = locker.mutex(&key).ttl(Duration::from_secs(60));
     let task = tokio::spawn(async move { lock.lock().await.map(drop) });
-    eventually("the first server has granted", || {
+    eventually("the first server has granted the lock", || {
         servers.0[0].get(&key).is_some()
     })
     .await;
     task.abort();
-    eventually("the first server is free", || {
+    eventually("the key is deleted from the first server", || {
         servers.0[0].get(&key).is_none()
     })
     .await;
@@ -137,12 +150,15 @@ async fn p10_a_cancelled_acquire_leaves_no_key() {
         server.thaw();
     }
     // The requests sent to the other servers run now: first the acquire, then the release.
-    eventually("all have run what they were sent", || {
-        servers.0[1..].iter().all(|server| {
-            let calls = server.calls("evalsha") + server.calls("eval");
-            calls >= 2 && server.get(&key).is_none()
-        })
-    })
+    eventually(
+        "the thawed servers have run the acquire and the release",
+        || {
+            servers.0[1..].iter().all(|server| {
+                let calls = server.calls("evalsha") + server.calls("eval");
+                calls >= 2 && server.get(&key).is_none()
+            })
+        },
+    )
     .await;
 }
 
@@ -157,10 +173,13 @@ async fn a_lost_race_leaves_no_key_on_a_frozen_server() {
     servers.0[2].freeze();
     assert!(lock.try_lock().await.unwrap().is_none());
     servers.0[2].thaw();
-    eventually("the frozen one ran the release, too", || {
-        let calls = servers.0[2].calls("evalsha") + servers.0[2].calls("eval");
-        calls >= 2 && servers.0[2].get(lock.key()).is_none()
-    })
+    eventually(
+        "the thawed server has run the acquire and the release",
+        || {
+            let calls = servers.0[2].calls("evalsha") + servers.0[2].calls("eval");
+            calls >= 2 && servers.0[2].get(lock.key()).is_none()
+        },
+    )
     .await;
 }
 
@@ -180,7 +199,7 @@ async fn p4_force_release_frees_every_server_and_the_holder_is_notified() {
     drop(guard);
     assert!(lock.holder().await.unwrap().is_none());
     assert!(!lock.force_release().await.unwrap());
-    eventually("no repair has brought it back", || {
+    eventually("the key is deleted from every server", || {
         servers.with_key(lock.key()) == 0
     })
     .await;
@@ -192,7 +211,7 @@ async fn a_key_overwritten_on_a_majority_is_reported_as_stolen() {
     let locker = Locker::quorum(servers.urls()).await.unwrap();
     let lock = locker.mutex(unique_key());
     let guard = lock.lock().await.unwrap();
-    eventually("the key is everywhere", || {
+    eventually("every server has the key", || {
         servers.with_key(lock.key()) == 3
     })
     .await;
@@ -201,7 +220,7 @@ async fn a_key_overwritten_on_a_majority_is_reported_as_stolen() {
     }
     assert!(matches!(guard.renew().await, Err(Error::Lost(_))));
     assert!(matches!(guard.lost_reason(), Some(LostReason::Stolen)));
-    eventually("what was left of it is given up", || {
+    eventually("our key is deleted from the remaining server", || {
         servers.0[0].get(lock.key()).is_none()
     })
     .await;
@@ -216,7 +235,7 @@ async fn unlocking_is_an_error_only_if_a_majority_has_lost_the_key() {
     let hold = async || {
         let lock = locker.mutex(unique_key()).ttl(10 * DEADLINE);
         let guard = lock.auto_renew(false).lock().await.unwrap();
-        eventually("the key is everywhere", || {
+        eventually("every server has the key", || {
             servers.with_key(guard.key()) == 3
         })
         .await;
@@ -231,7 +250,7 @@ async fn unlocking_is_an_error_only_if_a_majority_has_lost_the_key() {
         let () = server.command(&["DEL", lock.key()]);
     }
     assert!(matches!(guard.unlock().await, Err(Error::Lost(_))));
-    eventually("the last one is freed, too", || {
+    eventually("the key is deleted from every server", || {
         servers.with_key(lock.key()) == 0
     })
     .await;
@@ -353,12 +372,18 @@ async fn p2_one_server_under_two_names_counts_once() {
     // The alias is only detected when a connection is opened, which may take longer than one call.
     let give_up_at = std::time::Instant::now() + DEADLINE;
     loop {
-        let error = lock.try_lock().await.expect_err("one server of two");
+        let error = lock
+            .try_lock()
+            .await
+            .expect_err("one server under two names must not count as a majority");
         let cause = std::error::Error::source(&error).unwrap().to_string();
         if cause.contains("another name") {
             break;
         }
-        assert!(std::time::Instant::now() < give_up_at, "{cause}");
+        assert!(
+            std::time::Instant::now() < give_up_at,
+            "timed out waiting for the alias to be reported, last got: {cause}"
+        );
     }
 }
 
@@ -373,7 +398,7 @@ async fn a_release_with_local_waiters_does_not_fire_the_lost_token() {
     let guard = lock.lock().await.unwrap();
     let token = guard.lost();
     let renewals = || servers.0.iter().map(|s| s.calls("pexpire")).min();
-    eventually("the watchdog's thread has renewed it", || {
+    eventually("the watchdog has renewed the lease on every server", || {
         renewals() >= Some(1)
     })
     .await;
@@ -392,6 +417,9 @@ async fn a_release_with_local_waiters_does_not_fire_the_lost_token() {
     };
     let (released, ()) = tokio::join!(release, blocked);
     released.unwrap();
-    assert!(!token.is_cancelled(), "it fired because of the release");
+    assert!(
+        !token.is_cancelled(),
+        "a release must not cancel the `lost` token"
+    );
     drop(next.await.unwrap());
 }

@@ -15,7 +15,7 @@ fn proxies(servers: &Servers) -> Vec<Proxy> {
 }
 
 async fn until_everywhere(servers: &Servers, guard: &LockGuard) {
-    eventually("the key is everywhere", || {
+    eventually("every server has the key", || {
         let values = servers.values(guard.key());
         let is_ours = |value: &Option<String>| value.as_deref() == Some(guard.value());
         values.iter().all(is_ours)
@@ -43,7 +43,10 @@ async fn p4_a_repair_does_not_undo_force_release() {
     let (first, key) = (&servers.0[0], guard.key());
     let lock = operator.mutex(key);
     let forcing = tokio::spawn(async move { lock.force_release().await });
-    eventually("the first server is freed", || !first.exists(key)).await;
+    eventually("the key is deleted from the first server", || {
+        !first.exists(key)
+    })
+    .await;
     for _ in 0..20 {
         guard.renew().await.unwrap();
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -67,7 +70,10 @@ async fn the_holder_after_force_release_is_repaired() {
     until_everywhere(&servers, &forced).await;
     assert!(lock.force_release().await.unwrap());
     drop(forced);
-    eventually("all are free", || servers.with_key(lock.key()) == 0).await;
+    eventually("the key is deleted from every server", || {
+        servers.with_key(lock.key()) == 0
+    })
+    .await;
     // Prevent the next holder from writing anything on this server.
     let () = servers.0[0].command(&["SET", lock.key(), "another"]);
     let guard = lock.lock().await.unwrap();
@@ -92,7 +98,11 @@ async fn assert_lock_survives_rolling_restart(take_away: fn(&Proxy)) {
     take_away(&links[1]);
     links[2].pass();
     let lost = tokio::time::timeout(SHORT_TTL, guard.lost().cancelled()).await;
-    assert!(lost.is_err(), "{:?}", guard.ensure_held());
+    assert!(
+        lost.is_err(),
+        "the lock must survive the rolling restart: {:?}",
+        guard.ensure_held()
+    );
     assert_eq!(servers.0[2].get(lock.key()).as_deref(), Some(guard.value()));
 }
 

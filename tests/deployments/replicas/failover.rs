@@ -50,7 +50,7 @@ async fn overlaps(guards: &[LockGuard], rivals: Vec<Lock>) -> usize {
         !guard.is_lost()
     };
     let overlaps = join_all(guards.iter().zip(rivals).map(overlap));
-    let overlaps = within(DEADLINE, "the new master grants", overlaps).await;
+    let overlaps = within(DEADLINE, "the new master grants the locks", overlaps).await;
     overlaps.into_iter().filter(|overlap| *overlap).count()
 }
 
@@ -127,7 +127,7 @@ async fn p14_cluster_has_two_holders_without_the_option_and_one_with_it() {
     let (renewals, ()) = tokio::join!(renewals, assert_none_is_granted(locks(&waiting, &refused)));
     renewals.into_iter().for_each(assert_unconfirmed);
     let promoted = cluster.switched(slot_of(&tag), 0).await.master;
-    eventually("the new master serves", || {
+    eventually("the promoted replica serves the slot", || {
         let exists = cluster.nodes[promoted].query::<bool>(&["EXISTS", &tag]);
         exists.is_ok()
     })

@@ -18,7 +18,10 @@ async fn p14_the_replica_has_each_kind_of_lock_when_it_is_returned() {
     let locker = pair.locker().await;
     for lock in each_kind(&locker) {
         let guard = lock.lock().await.unwrap();
-        assert!(lock.keys().all(|key| pair.replica.exists(key)), "{lock:?}");
+        assert!(
+            lock.keys().all(|key| pair.replica.exists(key)),
+            "the replica must have every key of {lock:?}"
+        );
         guard.unlock().await.unwrap();
     }
 }
@@ -289,7 +292,11 @@ async fn a_commit_does_not_change_the_ttl_of_its_lock() {
     let ttl = || pair.master.command::<i64>(&["TTL", "k"]);
     pair.master.command::<()>(&["EXPIRE", "k", "200000"]);
     guard.commit::<()>(&count).await.unwrap();
-    assert!((199_000..=200_000).contains(&ttl()), "{}", ttl());
+    assert!(
+        (199_000..=200_000).contains(&ttl()),
+        "the commit must not change the TTL of 200 s, but PTTL is {}",
+        ttl()
+    );
     pair.master.command::<()>(&["PERSIST", "k"]);
     guard.commit::<()>(&count).await.unwrap();
     assert!(pair.master.exists("k"));

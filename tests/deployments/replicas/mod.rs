@@ -63,7 +63,7 @@ fn impatient(lock: Lock) -> Lock {
 /// `WAIT`.
 #[track_caller]
 fn assert_unconfirmed<T: Debug>(outcome: Result<T, Error>) {
-    let error = outcome.expect_err("no replica has confirmed");
+    let error = outcome.expect_err("the call should fail, because no replica has confirmed it");
     assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
 }
 
@@ -118,7 +118,9 @@ async fn a_server_that_rejects_wait_is_refused_by_eager_and_lazy_lockers() {
             assert!(cause.contains("wait_for_replicas needs"), "{url}: {cause}");
         }
         assert!(!server.exists("k") && !renamed.exists("k"));
-        Locker::connect(&url).await.expect("without the option");
+        Locker::connect(&url)
+            .await
+            .expect("connecting without wait_for_replicas should succeed");
     }
 }
 
@@ -154,7 +156,7 @@ fn the_blocking_api_waits_too_and_the_error_counts_the_replicas() {
     assert!(pair.replica.exists("k"));
 
     let lock = connect(2).mutex("other").outage_limit(Duration::ZERO);
-    eventually_blocking("the error counts the replicas", || {
+    eventually_blocking("the error reports how many replicas confirmed", || {
         let cause = lock.lock().unwrap_err().source().unwrap().to_string();
         cause.contains("only 1 of 2 replicas")
     });

@@ -45,7 +45,7 @@ async fn p13_short_timeouts_behind_a_wait_do_not_close_the_connection() {
             return;
         }
     }
-    panic!("each time, an attempt has timed out");
+    panic!("a short attempt timed out in each of three runs");
 }
 
 async fn short_attempts_get_replies_behind_waits() -> bool {
@@ -95,7 +95,10 @@ async fn p9_a_dropped_or_unpolled_call_does_not_block_other_calls() {
     drop(dropped);
     pair.replica.thaw();
     let _guard = done(wait_for(&locker.mutex("other"))).await;
-    eventually("the key is gone", || !pair.master.exists("dropped")).await;
+    eventually("the dropped call's key is deleted", || {
+        !pair.master.exists("dropped")
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -127,7 +130,12 @@ async fn p4_a_loss_is_reported_although_the_leases_renewed_with_it_are_not_confi
     };
     pair.replica.freeze();
     pair.master.command::<()>(&["DEL", "removed"]);
-    within(DEADLINE, "the loss", removed.lost().cancelled()).await;
+    within(
+        DEADLINE,
+        "the guard's `lost` token fires",
+        removed.lost().cancelled(),
+    )
+    .await;
     assert_eq!(removed.lost_reason(), Some(LostReason::Removed));
     assert!(!kept.is_lost());
 }

@@ -28,7 +28,10 @@ async fn p15_no_kind_of_lock_is_acquired_during_the_grace_period() {
     let locker = with_grace(DAY).connect(server.url()).await.unwrap();
     for lock in each_kind(&locker) {
         let left = assert_in_grace(lock.try_lock().await);
-        assert!((86_400..=87_265).contains(&left), "{left}");
+        assert!(
+            (86_400..=87_265).contains(&left),
+            "about a day of the grace period should be left, not {left} s"
+        );
     }
     assert_eq!(key_count(&server), 0);
 }
@@ -60,7 +63,10 @@ async fn p15_no_acquire_joins_a_batch_of_releases() {
     until_in_grace(&lock).await;
     let unlocks = join_all(guards.into_iter().map(LockGuard::unlock));
     let (unlocked, outcome) = tokio::join!(biased; unlocks, lock.try_lock());
-    assert!(unlocked.iter().all(Result::is_ok), "{unlocked:?}");
+    assert!(
+        unlocked.iter().all(Result::is_ok),
+        "every release should succeed: {unlocked:?}"
+    );
     assert_in_grace(outcome);
 }
 
@@ -75,7 +81,10 @@ async fn p15_a_holder_whose_key_survives_renews_and_releases() {
     }
     restart(&mut server, &proxy);
     assert_in_grace(locker.mutex("other").try_lock().await);
-    eventually("it has loaded", || server.query::<()>(&["PING"]).is_ok()).await;
+    eventually("the restarted server has loaded its data", || {
+        server.query::<()>(&["PING"]).is_ok()
+    })
+    .await;
     for guard in guards {
         guard.renew().await.unwrap();
         guard.unlock().await.unwrap();
@@ -109,8 +118,8 @@ async fn p15_into_lease_fails_if_the_grace_period_outlasts_the_lease() {
     tell_true_uptime(&proxy);
     proxy.cut();
     until_in_grace(&locker.mutex("k")).await;
-    assert_in_grace(within(DEADLINE, "it fails", guard.into_lease()).await);
-    eventually("the lock is released", || !server.exists("held")).await;
+    assert_in_grace(within(DEADLINE, "`into_lease` returns", guard.into_lease()).await);
+    eventually("the key is deleted", || !server.exists("held")).await;
 }
 
 #[tokio::test]
@@ -149,7 +158,10 @@ async fn p15_a_grant_from_a_restored_queue_yields_no_guard_and_is_cleaned_up() {
     until_in_grace(&lock).await;
     holder.unlock().await.unwrap();
     let mut waiter = pin!(waiter);
-    assert!(timeout(SHORT, &mut waiter).await.is_err(), "it waits on");
+    assert!(
+        timeout(SHORT, &mut waiter).await.is_err(),
+        "the waiter must keep waiting during the grace period"
+    );
     waiter.abort();
     until_only_fences_are_left(&server).await;
 }

@@ -48,7 +48,7 @@ fn tell_true_uptime(proxy: &Proxy) {
 #[track_caller]
 fn assert_in_grace<T: Debug>(outcome: Result<T, Error>) -> u64 {
     let Err(Error::Unavailable { source, .. }) = &outcome else {
-        panic!("not unavailable: {outcome:?}");
+        panic!("expected Error::Unavailable, got {outcome:?}");
     };
     let text = source.to_string();
     let seconds = text
@@ -68,5 +68,5 @@ async fn until_in_grace(lock: &Lock) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    within(DEADLINE, "the grace begins", attempts).await;
+    within(DEADLINE, "try_lock reports the grace period", attempts).await;
 }

@@ -18,15 +18,26 @@ async fn assert_grace_ends_overlap(
     // initial start. It does not renew, so it does not notice the restart before its lease expires.
     let first = |ttl| Locker::builder().ttl(ttl).auto_renew(false);
     let overlaps = scenario(first(DAY), Locker::builder()).await;
-    assert!(overlaps, "two holders without the grace");
+    assert!(
+        overlaps,
+        "without restart_grace, the scenario should produce two holders"
+    );
     let overlaps = scenario(first(grace), with_grace(grace)).await;
-    assert!(!overlaps, "two holders despite the grace");
+    assert!(
+        !overlaps,
+        "with restart_grace, the two holders must not overlap"
+    );
 }
 
 /// Acquires the lock, and returns whether the earlier guard is still held at that point.
 async fn overlaps(earlier: &LockGuard, lock: Lock) -> bool {
-    let later = within(DEADLINE, "the lock", lock.lock()).await.unwrap();
-    assert!(later.fencing_token() > earlier.fencing_token(), "P8");
+    let later = within(DEADLINE, "the second locker gets the lock", lock.lock())
+        .await
+        .unwrap();
+    assert!(
+        later.fencing_token() > earlier.fencing_token(),
+        "P8: the next holder must get a larger fencing token"
+    );
     !earlier.is_lost()
 }
 
@@ -67,7 +78,10 @@ async fn p15_no_overlap_between_a_writer_and_a_waiter_queued_before_the_restart(
         let first = first.connect(server.url()).await.unwrap();
         let guard = first.writer("k").lock().await.unwrap();
         let waiter = wait_for(&second.writer("k"));
-        eventually("it waits", || queued(&server, "k") == 1 || guard.is_lost()).await;
+        eventually("the waiter is in the queue, or the guard is lost", || {
+            queued(&server, "k") == 1 || guard.is_lost()
+        })
+        .await;
         server.restart();
         let _later = done(waiter).await;
         !guard.is_lost()

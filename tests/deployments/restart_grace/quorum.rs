@@ -22,11 +22,14 @@ async fn p15_the_others_vote_while_a_minority_is_in_its_grace() {
         let key = unique_key();
         let (ours, theirs) = (connect().await.mutex(&key), connect().await.mutex(&key));
         let guard = ours.try_lock().await.unwrap().unwrap();
-        eventually("the key is repaired", || servers.with_key(&key) == 3).await;
+        eventually("the key is repaired on every server", || {
+            servers.with_key(&key) == 3
+        })
+        .await;
         assert!(theirs.try_lock().await.unwrap().is_none());
         let waiter = wait_for(&theirs);
         let waits = || servers.0.iter().any(|server| queued(server, &key) == 1);
-        eventually("it waits", waits).await;
+        eventually("the waiter is in the queue", waits).await;
         guard.unlock().await.unwrap();
         done(waiter).await.unlock().await.unwrap();
         tell_uptime(young, YEAR);
@@ -64,9 +67,18 @@ async fn p15_a_call_does_not_poll_the_minority_while_a_majority_is_in_its_grace(
         sleep(SHORT).await;
         scripts(&servers.0[2]) == before
     };
-    within(DEADLINE, "quiet", async { while !is_quiet().await {} }).await;
+    within(
+        DEADLINE,
+        "the waiter stops sending requests to the minority",
+        async { while !is_quiet().await {} },
+    )
+    .await;
     assert!(!waiter.is_finished());
-    assert_eq!(servers.with_key("k"), 0, "P10");
+    assert_eq!(
+        servers.with_key("k"),
+        0,
+        "P10: the failed acquire must not leave a key behind"
+    );
 }
 
 #[tokio::test]
@@ -96,5 +108,10 @@ async fn p13_a_majority_that_is_down_is_an_outage_although_the_rest_is_in_its_gr
             sleep(MOMENT).await;
         }
     };
-    within(DEADLINE, "an outage", noticed).await;
+    within(
+        DEADLINE,
+        "try_lock reports that there is no majority",
+        noticed,
+    )
+    .await;
 }

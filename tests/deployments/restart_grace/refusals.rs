@@ -8,7 +8,7 @@ use crate::common::rules::{rule, set_acl_rule, url_of_ann};
 #[track_caller]
 fn assert_invalid<T: Debug>(outcome: Result<T, Error>) {
     let Err(Error::Invalid { problem, .. }) = &outcome else {
-        panic!("not invalid: {outcome:?}");
+        panic!("expected Error::Invalid, got {outcome:?}");
     };
     assert!(problem.contains("restart_grace"), "{problem}");
 }
@@ -16,7 +16,7 @@ fn assert_invalid<T: Debug>(outcome: Result<T, Error>) {
 #[track_caller]
 fn assert_refused<T: Debug>(outcome: Result<T, Error>, missing: &str) {
     let Err(Error::Refused { source, .. }) = &outcome else {
-        panic!("not refused: {outcome:?}");
+        panic!("expected Error::Refused, got {outcome:?}");
     };
     let expected = format!("restart_grace needs {missing}");
     assert!(source.to_string().contains(&expected), "{source}");
@@ -109,7 +109,12 @@ async fn p13_a_disconnect_on_info_after_an_earlier_success_is_unavailable() {
             );
         }
     };
-    within(DEADLINE, "it connects again", attempts).await;
+    within(
+        DEADLINE,
+        "the locker has opened four more connections",
+        attempts,
+    )
+    .await;
 }
 
 /// Starts two servers behind a sharding proxy that reports its own uptime.
@@ -138,5 +143,10 @@ async fn p15_a_sharding_proxy_does_not_vote_in_a_quorum() {
     let locker = builder.quorum(urls).await.unwrap();
     second.refuse();
     let attempts = async { while locker.mutex(unique_key()).try_lock().await.is_ok() {} };
-    within(DEADLINE, "there is no majority", attempts).await;
+    within(
+        DEADLINE,
+        "try_lock fails because there is no majority",
+        attempts,
+    )
+    .await;
 }

@@ -67,8 +67,11 @@ async fn p13_a_server_that_goes_down_in_its_grace_is_an_outage() {
     let mut calls = [Box::pin(lock.lock()), Box::pin(lock.lock())];
     calls.iter_mut().for_each(poll_pending);
     server.kill();
-    for outcome in within(DEADLINE, "they give up", join_all(calls)).await {
+    for outcome in within(DEADLINE, "both acquires give up", join_all(calls)).await {
         let is_unavailable = matches!(outcome, Err(Error::Unavailable { .. }));
-        assert!(is_unavailable, "{outcome:?}");
+        assert!(
+            is_unavailable,
+            "expected Error::Unavailable, got {outcome:?}"
+        );
     }
 }

@@ -17,14 +17,14 @@ const TTL: Duration = Duration::from_secs(60);
 async fn main() -> Result<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let [library, ports] = &arguments[..] else {
-        bail!("wants the name of a crate and a port");
+        bail!("expected two arguments: a crate name and a comma-separated list of ports");
     };
     let url = |port| format!("redis://127.0.0.1:{port}/");
     let urls: Vec<String> = ports.split(',').map(url).collect();
     match library.as_str() {
         "rslock" => rslock(urls).await,
         "async-redis-lock" => async_redis_lock(&urls[0]).await,
-        _ => bail!("no peer is called {library}"),
+        _ => bail!("unknown peer library: {library}"),
     }
 }
 
@@ -34,7 +34,9 @@ async fn rslock(urls: Vec<String>) -> Result<()> {
     while let Some((word, key)) = next_command()? {
         let lock = match word.as_str() {
             "release" => {
-                let lock: rslock::Lock = held.remove(&key).context("it has no such lock")?;
+                let lock: rslock::Lock = held
+                    .remove(&key)
+                    .context("cannot release a lock that this peer does not hold")?;
                 lock.release().await;
                 println!("true");
                 continue;
@@ -56,7 +58,9 @@ async fn async_redis_lock(url: &str) -> Result<()> {
     let mut held = HashMap::new();
     while let Some((word, key)) = next_command()? {
         if word == "release" {
-            let lock: async_redis_lock::Lock = held.remove(&key).context("it has no such lock")?;
+            let lock: async_redis_lock::Lock = held
+                .remove(&key)
+                .context("cannot release a lock that this peer does not hold")?;
             lock.release().await?;
             println!("true");
             continue;
@@ -81,6 +85,6 @@ fn next_command() -> Result<Option<(String, String)>> {
     let (word, key) = line
         .trim_end()
         .split_once(' ')
-        .context("a word and a key")?;
+        .context("expected a command and a key, separated by a space")?;
     Ok(Some((word.to_owned(), key.to_owned())))
 }

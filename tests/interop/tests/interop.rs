@@ -30,9 +30,11 @@ static INSTALLED: LazyLock<PathBuf> = LazyLock::new(|| {
         return folder;
     }
     let _ = fs::remove_dir_all(&folder);
-    fs::create_dir_all(&folder).expect("a folder");
-    fs::write(folder.join("package.json"), PACKAGES).expect("a file");
-    fs::write(folder.join("requirements.txt"), REQUIREMENTS).expect("a file");
+    fs::create_dir_all(&folder).expect("creating the peers' directory should succeed");
+    fs::write(folder.join("package.json"), PACKAGES)
+        .expect("writing to the peers' directory should succeed");
+    fs::write(folder.join("requirements.txt"), REQUIREMENTS)
+        .expect("writing to the peers' directory should succeed");
     run(
         Command::new("npm")
             .args(["install", "--ignore-scripts", "--no-audit", "--no-fund"])
@@ -46,14 +48,14 @@ static INSTALLED: LazyLock<PathBuf> = LazyLock::new(|| {
             .current_dir(&folder),
         "apt-get install -y python3-pip",
     );
-    fs::write(done, versions).expect("a file");
+    fs::write(done, versions).expect("writing to the peers' directory should succeed");
     folder
 });
 
 fn run(command: &mut Command, install: &str) {
     match command.output() {
         Ok(Output { status, .. }) if status.success() => {}
-        other => panic!("{command:?}: {other:?}; if it is not there: {install}"),
+        other => panic!("{command:?} failed: {other:?}; if it is not installed, run: {install}"),
     }
 }
 
@@ -74,7 +76,7 @@ fn python(library: &str, servers: &[Server]) -> Peer {
 
 fn node(library: &str, servers: &[Server]) -> Peer {
     let script = INSTALLED.join("peers.js");
-    fs::write(&script, NODE).expect("a file");
+    fs::write(&script, NODE).expect("writing to the peers' directory should succeed");
     Peer::start(
         Command::new("node")
             .arg(script)
@@ -159,14 +161,30 @@ async fn python_redis_lock_shares_locks_with_us_but_is_not_woken() {
     let lock = locker.mutex(&key);
 
     let guard = lock.lock().await.unwrap();
-    assert!(!peer.request("try", &key), "P1: we have {key}");
+    assert!(
+        !peer.request("try", &key),
+        "P1: the peer must not get {key} while we hold it"
+    );
     peer.send("lock", &key);
-    eventually("it waits", || blocked_clients(&server) == 1).await;
+    eventually("the peer is blocked waiting for the lock", || {
+        blocked_clients(&server) == 1
+    })
+    .await;
     guard.unlock().await.unwrap();
-    assert_eq!(blocked_clients(&server), 1, "it waits for a free lock");
+    assert_eq!(
+        blocked_clients(&server),
+        1,
+        "the peer should stay blocked, because our release sends it no signal"
+    );
     let _: u64 = server.command(&["LPUSH", &format!("lock-signal:{key}"), "1"]);
-    assert!(peer.read_reply(), "the signal lets it in");
-    assert!(lock.try_lock().await.unwrap().is_none(), "P1: it has {key}");
+    assert!(
+        peer.read_reply(),
+        "the peer should get the lock after the signal"
+    );
+    assert!(
+        lock.try_lock().await.unwrap().is_none(),
+        "P1: we must not get {key} while the peer holds it"
+    );
     assert!(peer.request("release", &key));
     assert_release_wakes_us(&lock, &key, &mut peer).await;
 }
@@ -177,7 +195,7 @@ fn blocked_clients(server: &Server) -> u32 {
         .lines()
         .find_map(|line| line.strip_prefix("blocked_clients:"));
     count
-        .expect("the server counts them")
+        .expect("INFO should report blocked_clients")
         .parse()
-        .expect("a number")
+        .expect("blocked_clients should be a number")
 }
