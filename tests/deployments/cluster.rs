@@ -6,12 +6,12 @@ use redlease::{Error, LockGuard, Locker};
 use testkit::{Cluster, DEADLINE, Server, eventually, key_in, slot_of, unique_key};
 use tokio::time::timeout;
 
-async fn locker(cluster: &Cluster) -> Locker {
+pub(crate) async fn locker(cluster: &Cluster) -> Locker {
     let locker = Locker::cluster(cluster.urls()).await;
     locker.expect("connecting should succeed")
 }
 
-async fn in_time<T>(what: &str, future: impl Future<Output = T>) -> T {
+pub(crate) async fn in_time<T>(what: &str, future: impl Future<Output = T>) -> T {
     let done = timeout(DEADLINE, future).await;
     done.unwrap_or_else(|_| panic!("timed out waiting until: {what}"))
 }

@@ -10,8 +10,8 @@ use futures_util::future::join_all;
 use redlease::{Error, LockGuard, Locker, LostReason};
 use testkit::{Cluster, ClusterOptions, DEADLINE, eventually, key_in, slot_of};
 use tokio::task::{JoinHandle, JoinSet};
-use tokio::time::timeout;
 
+use crate::cluster::{in_time, locker};
 use crate::common::waiters::poll_pending;
 
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -30,16 +30,6 @@ fn without_replicas() -> Cluster {
         full_coverage: false,
         ..ClusterOptions::three_masters()
     })
-}
-
-async fn locker(cluster: &Cluster) -> Locker {
-    let locker = Locker::cluster(cluster.urls()).await;
-    locker.expect("connecting should succeed")
-}
-
-async fn in_time<T>(what: &str, future: impl Future<Output = T>) -> T {
-    let done = timeout(DEADLINE, future).await;
-    done.unwrap_or_else(|_| panic!("timed out waiting until: {what}"))
 }
 
 /// Acquires a key in each of `count` slots of a master.

@@ -2,9 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use redlease::{Builder, Error, Locker, LostReason, blocking};
+use redlease::{Error, Locker, LostReason, blocking};
 use testkit::{DEADLINE, MASTER, Sentinels, Server, eventually, unique_key};
 use tokio::time::timeout;
+
+use crate::sentinel_faults::{builder, locker_of};
 
 /// No renewal is due within [`DEADLINE`], so a guard can only learn of a loss through the failover
 /// notification.
@@ -12,17 +14,6 @@ const TTL: Duration = Duration::from_secs(180);
 /// Much longer than switching masters takes, but shorter than the sentinels take to demote the old
 /// master.
 const PROMPTLY: Duration = Duration::from_secs(5);
-
-/// Returns a builder that tolerates a busy machine.
-fn builder() -> Builder {
-    let builder = Locker::builder().command_timeout(Duration::from_secs(4));
-    builder.outage_limit(TTL)
-}
-
-async fn locker_of(set: &Sentinels) -> Locker {
-    let locker = builder().sentinel(set.urls(), MASTER).await;
-    locker.expect("connecting should succeed")
-}
 
 fn ms(duration: Duration) -> f64 {
     duration.as_secs_f64() * 1_000.0

@@ -15,7 +15,7 @@ const TTL: Duration = Duration::from_secs(180);
 pub(crate) const PROMPTLY: Duration = Duration::from_secs(5);
 
 /// Returns a builder that tolerates a busy machine.
-fn builder() -> Builder {
+pub(crate) fn builder() -> Builder {
     let builder = Locker::builder().command_timeout(4 * SECOND);
     builder.outage_limit(TTL)
 }
