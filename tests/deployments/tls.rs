@@ -547,6 +547,10 @@ fn child() {
     let url = std::env::var(URL).unwrap();
     let root = std::fs::read(std::env::var(ROOT).unwrap()).unwrap();
     assert!(rustls::crypto::CryptoProvider::get_default().is_none());
+    #[allow(
+        deprecated,
+        reason = "rustls 0.23.48 deprecates the ring provider, which the `tls` feature uses"
+    )]
     let users = users_choice::default_provider();
     let suites = users.cipher_suites[..1].to_vec();
     if provider == "the user's" {
