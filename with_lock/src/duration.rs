@@ -11,38 +11,55 @@ const UNITS: [(&[&str], f64); 5] = [
     (&["d", "day", "days"], 86_400.0),
 ];
 
-/// Reads `30s`, `1.5m`, `5 min` or `1h30m`; a number alone is in seconds.
-pub(crate) fn parse(text: &str) -> Result<Duration, String> {
-    let duration = seconds_in(text.trim()).and_then(|sum| Duration::try_from_secs_f64(sum).ok());
-    let help = "each number needs a unit (ms, s, m, h or d), as in 30s or 1h30m";
-    duration.ok_or_else(|| help.to_owned())
+const MALFORMED: &str = "expected a duration such as 30s, 1.5h or 1h30m";
+const MISSING_UNIT: &str = "each number needs a unit (ms, s, m, h or d), as in 1h30m";
+// The unit is not quoted, because the value could be a misplaced password.
+const UNKNOWN_UNIT: &str = "unknown unit; the units are ms, s, m, h and d";
+
+/// Parses a duration such as `30s`, `1.5m`, `5 min` or `1h30m`. A bare number means seconds.
+pub(crate) fn parse(text: &str) -> Result<Duration, &'static str> {
+    let seconds = seconds_in(text.trim())?;
+    Duration::try_from_secs_f64(seconds).map_err(|_| "the duration is too long")
 }
 
-/// Like [`parse`], but refuses zero, which means "no limit" to timeout(1).
-pub(crate) fn parse_limit(text: &str) -> Result<Duration, String> {
+/// Like [`parse`], but rejects zero, because users of `timeout(1)` would expect it to mean "no limit".
+pub(crate) fn parse_limit(text: &str) -> Result<Duration, &'static str> {
     match parse(text)? {
-        Duration::ZERO => Err("it must not be zero; leave it out for no limit".to_owned()),
+        Duration::ZERO => Err("the limit must not be zero; omit the option for no limit"),
         limit => Ok(limit),
     }
 }
 
-fn seconds_in(text: &str) -> Option<f64> {
-    // `f64` alone would also take "inf" and "1e3".
+fn seconds_in(text: &str) -> Result<f64, &'static str> {
+    if text.starts_with('-') {
+        return Err("a duration cannot be negative");
+    }
+    // Check the characters first, because `f64::from_str` also accepts "inf" and "1e3".
     let is_digit = |letter: char| letter.is_ascii_digit() || letter == '.';
     if text.chars().all(is_digit) {
-        return text.parse().ok();
+        return text.parse().map_err(|_| MALFORMED);
     }
     let mut sum = 0.0;
     let mut rest = text;
     while !rest.is_empty() {
-        let (number, behind) = split_while(rest, is_digit);
-        let (unit, behind) = split_while(behind, |letter| letter.is_ascii_alphabetic());
+        let (number, after) = split_while(rest, is_digit);
+        let number: f64 = number.parse().map_err(|_| MALFORMED)?;
+        let (unit, after) = split_while(after, char::is_alphabetic);
+        if unit.is_empty() {
+            let is_bare_number = after.is_empty() || after.starts_with(is_digit);
+            return Err(if is_bare_number {
+                MISSING_UNIT
+            } else {
+                MALFORMED
+            });
+        }
         let unit = unit.to_ascii_lowercase();
-        let (_, seconds) = UNITS.iter().find(|(names, _)| names.contains(&&*unit))?;
-        sum += number.parse::<f64>().ok()? * seconds;
-        rest = behind;
+        let known = UNITS.iter().find(|(names, _)| names.contains(&&*unit));
+        let (_, seconds) = known.ok_or(UNKNOWN_UNIT)?;
+        sum += number * seconds;
+        rest = after;
     }
-    Some(sum)
+    Ok(sum)
 }
 
 /// Splits off the letters at the start that match, and drops the spaces behind them.

@@ -23,8 +23,8 @@ pub(crate) const CANNOT_RUN: u8 = 126;
 /// The command was not found.
 pub(crate) const NOT_FOUND: u8 = 127;
 
-/// Names from Rust in the library's errors, and what a user of with_lock writes instead.
-const RUST_NAMES: [(&str, &str); 12] = [
+/// Phrases in the library's messages that refer to its Rust API, each with its command-line equivalent.
+const RUST_ADVICE: &[(&str, &str)] = &[
     ("connect with `Locker::cluster`", "use --cluster"),
     ("connect with `Locker::sentinel`", "use --sentinel MASTER"),
     (
@@ -36,6 +36,19 @@ const RUST_NAMES: [(&str, &str); 12] = [
         "--tls-ca, --tls-cert and --tls-key",
     ),
     ("pass it to `Locker::connect`", "give it to --url"),
+    (
+        "pass its own url to `Locker::connect`",
+        "use a redis:// url without --quorum",
+    ),
+    (
+        "enable the cargo feature `tls` of redlease",
+        "reinstall with_lock with its default features",
+    ),
+    // The library takes the contents of a PEM file, whereas our options take its name.
+    ("pass the content of a file with", "use a file with"),
+    ("-----`, not its name", "-----`"),
+    ("ttl must be", "--ttl must be"),
+    (": ttl is ", ": --ttl is "),
     ("hold_at_least must", "--hold-at-least must"),
     ("wait_for_replicas cannot", "--replicas cannot"),
     ("wait_for_replicas needs", "--replicas needs"),
@@ -93,17 +106,21 @@ impl From<redlease::Error> for Failure {
 /// An error and what stands behind it. A cause that only repeats the one before is left out.
 pub(crate) fn with_causes(error: &redlease::Error) -> String {
     // The library starts an error that has no key with "locker", which means nothing in a shell.
-    let message = error.to_string();
+    let message = in_command_line_terms(error.to_string());
     let message = message.strip_prefix("locker: ").unwrap_or(&message);
     let mut texts = vec![message.to_owned()];
     let mut source = error.source();
     while let Some(cause) = source {
-        texts.push(cause.to_string());
+        texts.push(in_command_line_terms(cause.to_string()));
         source = cause.source();
     }
     texts.dedup();
-    let mut text = texts.join(": ");
-    for (rust, ours) in RUST_NAMES {
+    texts.join(": ")
+}
+
+/// Rewrites a message from the library so that it refers to our options instead of the Rust API.
+pub(crate) fn in_command_line_terms(mut text: String) -> String {
+    for (rust, ours) in RUST_ADVICE {
         text = text.replace(rust, ours);
     }
     text

@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::{env, slice};
 
 use clap::Args;
-use redlease::redis::{ErrorKind, RedisError};
+use redlease::redis::{ErrorKind, IntoConnectionInfo, RedisError, parse_redis_url};
 use redlease::{Builder, Credentials, Error, Locker};
 
 use crate::deployment_url::{DeploymentUrl, Kind};
@@ -121,7 +121,7 @@ impl Server {
         let quorum = members.map(|url| (url, builder.clone())).collect();
         let locker = match deployment {
             Some(_) => builder.connect_lazily(&urls[0]).map_err(Failure::from),
-            None => self.locker_by_options(builder, urls),
+            None => self.locker_by_options(builder, &urls),
         };
         match locker {
             Ok(locker) => Ok(Client {
@@ -129,7 +129,7 @@ impl Server {
                 quorum,
                 hint: login.hint,
             }),
-            Err(failure) => Err(failure.with_hint(self.url_hint())),
+            Err(failure) => Err(failure.with_hint(self.url_hint(&urls))),
         }
     }
 
@@ -154,21 +154,26 @@ impl Server {
         Err(Failure::new(USAGE, message))
     }
 
-    fn url_hint(&self) -> Option<String> {
-        if self.urls.is_empty() {
-            let urls = env::var("REDIS_URL").unwrap_or_default();
-            // Spaces and line breaks at its ends are dropped.
-            let urls = urls.trim();
-            let flaw = stray::describe_flaw(urls)
-                .or_else(|| urls.split(' ').find_map(stray::describe_flaw))?;
-            return Some(format!("REDIS_URL {flaw}"));
-        }
-        let flaw = self.urls.iter().find_map(|url| stray::describe_flaw(url))?;
-        Some(format!("the URL {flaw}"))
+    /// Looks for stray characters that could explain why `urls` were rejected.
+    fn url_hint(&self, urls: &[String]) -> Option<String> {
+        let flaw = urls.iter().find_map(|url| describe_url_flaw(url));
+        let hint = if self.urls.is_empty() {
+            // Quotes may surround the whole list rather than a single URL.
+            let flaw = stray::describe_flaw(&urls.join(" ")).or(flaw);
+            flaw.map(|flaw| format!("REDIS_URL {flaw}"))
+        } else if urls.iter().any(|url| is_url_list(url)) {
+            Some("repeat --url for each server, instead of separating URLs with spaces".to_owned())
+        } else {
+            flaw.map(|flaw| format!("the URL {flaw}"))
+        };
+        hint.or_else(|| {
+            let flaw = describe_url_flaw(self.sentinel.as_deref()?)?;
+            Some(format!("the value of --sentinel {flaw}"))
+        })
     }
 
-    fn locker_by_options(&self, builder: Builder, urls: Vec<String>) -> Result<Locker, Failure> {
-        let locker = match (&self.sentinel, &urls[..]) {
+    fn locker_by_options(&self, builder: Builder, urls: &[String]) -> Result<Locker, Failure> {
+        let locker = match (&self.sentinel, urls) {
             (Some(master), _) => builder.sentinel_lazily(urls, master),
             _ if self.cluster => builder.cluster_lazily(urls),
             _ if self.quorum => builder.quorum_lazily(urls),
@@ -187,12 +192,20 @@ impl Server {
         if !self.urls.is_empty() {
             return Ok(self.urls.clone());
         }
-        let urls = env::var("REDIS_URL").unwrap_or_default();
-        // Its hosts may have spaces after their commas.
-        if DeploymentUrl::split(&urls).is_some() {
-            return Ok(vec![urls]);
+        let variable = env::var("REDIS_URL").unwrap_or_default();
+        let variable = variable.trim();
+        // Do not split a deployment URL, because it may have spaces between its hosts.
+        if DeploymentUrl::split(variable).is_some() {
+            return Ok(vec![variable.to_owned()]);
         }
-        let urls: Vec<String> = urls.split_whitespace().map(str::to_owned).collect();
+        let urls: Vec<String> = variable.split_whitespace().map(str::to_owned).collect();
+        if urls.len() > 1 && !is_url_list(variable) {
+            let flaw = stray::describe_flaw(variable).unwrap_or(
+                "contains whitespace, but is not a list of URLs: write a space inside a URL as \
+                 %20, and start each URL in a list with a scheme such as redis://",
+            );
+            return Err(Failure::new(USAGE, format!("REDIS_URL {flaw}")));
+        }
         if urls.is_empty() {
             let message = "no Redis server given: set REDIS_URL, or use --url";
             return Err(Failure::new(USAGE, message));
@@ -228,6 +241,24 @@ impl Server {
     fn with_certificates(&self, builder: Builder) -> Result<Builder, Failure> {
         Ok(builder)
     }
+}
+
+/// Returns whether `text` consists of several URLs, valid or not, separated by whitespace.
+fn is_url_list(text: &str) -> bool {
+    // `unix:/path` is a valid URL without `//`.
+    let is_url = |word: &&str| word.contains("://") || parse_redis_url(word).is_some();
+    let words: Vec<&str> = text.split_whitespace().collect();
+    words.len() > 1 && words.iter().all(is_url)
+}
+
+/// Like [`stray::describe_flaw`], but also reports whitespace where a URL cannot have any.
+fn describe_url_flaw(url: &str) -> Option<&'static str> {
+    // Spaces are allowed in credentials, in a socket path, and around the commas between hosts.
+    let after_credentials = url.rsplit('@').next().unwrap_or_default();
+    let mut parts = after_credentials.split(',').map(str::trim);
+    let has_whitespace = parts.any(|part| part.contains(char::is_whitespace));
+    let is_misplaced = has_whitespace && url.into_connection_info().is_err();
+    stray::describe_flaw(url).or(is_misplaced.then_some("contains whitespace"))
 }
 
 fn with_credentials(builder: Builder, credentials: Option<Credentials>) -> Builder {

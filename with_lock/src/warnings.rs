@@ -7,7 +7,7 @@ use tracing::level_filters::LevelFilter;
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Metadata, Subscriber};
 
-use crate::exit::print_diagnostic;
+use crate::exit::{in_command_line_terms, print_diagnostic};
 
 /// The names of the warnings which mean that the lock may not exclude.
 const EXCLUSION_WARNINGS: [&str; 2] = ["eviction_possible", "writable_replica"];
@@ -41,7 +41,7 @@ impl Subscriber for Warnings {
         let mut line = Line::default();
         event.record(&mut line);
         let Line { message, fields } = line;
-        print_diagnostic(format_args!("warning: {message}{fields}"));
+        print_diagnostic(in_command_line_terms(format!("warning: {message}{fields}")));
     }
 
     // No span is enabled.

@@ -161,7 +161,7 @@ fn a_usage_error_is_a_single_line() {
     check(
         &end_of(&mut with_lock(&server, "job -w soon -- true")),
         64,
-        "'--wait <DURATION>': each number needs",
+        "'--wait <DURATION>': expected a duration",
     );
     check(
         &end_of(&mut with_lock(&server, "--ttl 5s status job")),

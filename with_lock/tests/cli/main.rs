@@ -12,6 +12,7 @@ mod failures;
 mod listing;
 mod loss;
 mod man_page;
+mod messages;
 mod operators;
 mod running;
 mod signals;
