@@ -1,4 +1,4 @@
-//! The command line.
+//! Defines and parses the command line.
 
 use std::ffi::OsString;
 use std::fmt;
@@ -14,14 +14,14 @@ use crate::server::Server;
 use crate::warnings::Warnings;
 use crate::{duration, stray, usage};
 
-/// What with_lock is asked to do.
+/// The action that the command line asks for.
 pub(crate) enum Task {
     Run(Box<Run>),
     Status(Status),
     List(List),
     Release(Release),
     Manual(Manual),
-    /// Print this: a help page or the version.
+    /// Print a help page or the version, both of which clap returns as an error.
     Print(clap::Error),
 }
 
@@ -235,7 +235,7 @@ pub(crate) struct Release {
     pub(crate) server: Server,
 }
 
-/// A key, given as a word or by `--key`.
+/// The lock's key, given either as a positional argument or with `--key`.
 #[derive(clap::Args)]
 pub(crate) struct Key {
     /// The name of the lock. It is used as a Redis key, so it must not be a key that holds your
@@ -249,7 +249,7 @@ pub(crate) struct Key {
 }
 
 impl Key {
-    /// The key, if it was given as a word.
+    /// Returns the key if it was given as a positional argument.
     fn word(&self) -> Option<&str> {
         self.word.as_deref()
     }
@@ -259,7 +259,7 @@ impl Deref for Key {
     type Target = str;
 
     fn deref(&self) -> &str {
-        // clap has seen to it that one of them is there.
+        // clap has already checked that exactly one of the two was given.
         self.word().or(self.option.as_deref()).unwrap_or_default()
     }
 }
@@ -270,7 +270,7 @@ impl fmt::Debug for Key {
     }
 }
 
-/// The definitions of the subcommands, for the manual page and the completions.
+/// Returns the definitions of the subcommands, for the manual page and the shell completions.
 pub(crate) fn subcommands() -> Vec<Command> {
     vec![
         Status::command().name("status"),
@@ -280,12 +280,12 @@ pub(crate) fn subcommands() -> Vec<Command> {
 }
 
 impl Task {
-    /// Reads a command line, the program's name included.
+    /// Parses a command line, including the program name.
     ///
-    /// `status` and `release` are subcommands if they come first and no `--` follows. So
-    /// `with_lock status -- COMMAND` runs a command with the lock `status`.
-    /// `list` is a subcommand under the same conditions, unless the line is a whole run, such as
-    /// `with_lock list -c LINE`.
+    /// A lock may have the same name as a subcommand. `status` and `release` are only subcommands
+    /// if they come first and the line has no `--`, so `with_lock status -- COMMAND` runs a command
+    /// under a lock named `status`. The same rule applies to `list`, which is also treated as a key
+    /// in `with_lock list -c LINE`.
     pub(crate) fn parse(mut words: Vec<OsString>) -> Result<Self, Failure> {
         let runs = words.iter().any(|word| word == "--");
         let given = words.clone();
@@ -313,7 +313,8 @@ impl Task {
         })
     }
 
-    /// Turns on the warnings that were asked for, and warns about the key.
+    /// Enables the library's warnings according to `--verbose`, and warns if the key looks like a
+    /// mistake.
     pub(crate) fn show_warnings(&self) {
         let (key, is_verbose) = match self {
             Self::Run(run) => (&*run.key, run.verbose),
@@ -355,7 +356,8 @@ impl List {
 }
 
 impl Run {
-    /// Whether a command line is a run, or would be one but for a wrong value.
+    /// Returns whether `words` has the syntax for running a command, even if an option's value is
+    /// invalid.
     fn is_meant_by(words: &[OsString]) -> bool {
         match Self::try_parse_from(words) {
             Ok(_) => true,
@@ -363,7 +365,7 @@ impl Run {
         }
     }
 
-    /// The program to run, and its arguments.
+    /// Returns the program to run, followed by its arguments.
     pub(crate) fn words(&self) -> Vec<OsString> {
         match &self.line {
             Some(line) => vec!["/bin/sh".into(), "-c".into(), line.clone()],

@@ -1,8 +1,10 @@
-//! The socket between with_lock and its watcher. Each of them learns of the other's death by its end.
+//! The socket that connects with_lock to its watcher. When either process dies, the other one sees
+//! the socket close.
 //!
-//! The watcher gets the socket as its stdin, the only way to hand it over without `unsafe`. So the first
-//! message carries the real stdin, for the command. All others are lines of text: with_lock sends the
-//! end of the lease again and again, and the watcher sends [`Report`]s.
+//! The watcher receives the socket as its stdin, because that is the only way to pass it without
+//! `unsafe`. The first message therefore carries the real stdin, for the command to use. All later
+//! messages are lines of text: with_lock sends heartbeats with the lease's expiry time, and the
+//! watcher sends [`Report`]s.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -26,19 +28,20 @@ use crate::tree::parse_pid;
 
 const MAX_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How often with_lock sends the end of the lease.
+/// Returns how often with_lock sends a heartbeat to the watcher.
 pub(crate) fn heartbeat_interval(ttl: Duration) -> Duration {
     (ttl / 10).min(MAX_HEARTBEAT_INTERVAL)
 }
 
-/// What the watcher tells with_lock, in this order.
+/// The events that the watcher reports to with_lock, in the order in which they occur.
 pub(crate) enum Report {
     Started(Pid),
     CommandEnded(ExitStatus),
     AllEnded,
 }
 
-/// The end of the lease, on a clock that both processes share: a message may be read late.
+/// The time at which the lease expires. This is an absolute time on the system's monotonic clock,
+/// so it stays correct even if the watcher reads the message late.
 #[derive(Clone, Copy)]
 pub(crate) struct LeaseEnd(Duration);
 
@@ -60,7 +63,8 @@ fn monotonic_time() -> Duration {
 pub(crate) struct Channel(Lines<BufReader<UnixStream>>);
 
 impl Channel {
-    /// Returns the end of with_lock, and the stdin for the watcher.
+    /// Creates the socket pair. Returns with_lock's side, and the descriptor to use as the
+    /// watcher's stdin.
     pub(crate) fn open() -> io::Result<(Self, OwnedFd)> {
         let (ours, theirs) = net::UnixStream::pair()?;
         let stdin = io::stdin();
@@ -73,7 +77,8 @@ impl Channel {
         Ok((Self::new(ours)?, theirs.into()))
     }
 
-    /// Returns the end of the watcher, and the stdin for the command.
+    /// Opens the channel in the watcher process. Returns the watcher's side, and the descriptor to
+    /// use as the command's stdin.
     pub(crate) fn accept() -> io::Result<(Self, OwnedFd)> {
         let socket = io::stdin().as_fd().try_clone_to_owned()?;
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
@@ -99,7 +104,7 @@ impl Channel {
         self.send(&end.0.as_micros().to_string());
     }
 
-    /// `None` if with_lock has ended. Cancel safe.
+    /// Waits for the next heartbeat. Returns `None` if with_lock has exited. Cancel safe.
     pub(crate) async fn next_lease_end(&mut self) -> Option<LeaseEnd> {
         let micros = self.next_line().await?.parse().ok()?;
         Some(LeaseEnd(Duration::from_micros(micros)))
@@ -113,7 +118,7 @@ impl Channel {
         });
     }
 
-    /// `None` if the watcher has ended. Cancel safe.
+    /// Waits for the next report. Returns `None` if the watcher has exited. Cancel safe.
     pub(crate) async fn next_report(&mut self) -> Option<Report> {
         let line = self.next_line().await?;
         Some(match line.split_once(' ')? {
@@ -124,8 +129,8 @@ impl Channel {
         })
     }
 
-    /// Never waits. The socket is full only of heartbeats that a stopped watcher has not read, and
-    /// the next one replaces a heartbeat that is dropped.
+    /// Sends a line without blocking. The socket can only fill up with heartbeats while the watcher
+    /// is suspended, and dropping one is harmless because the next one supersedes it.
     fn send(&mut self, line: &str) {
         let socket = self.0.get_ref().get_ref();
         let _ = rustix::io::write(socket, format!("{line}\n").as_bytes());

@@ -1,8 +1,8 @@
-//! Waits for the children of this process: those that it started, and orphans that it inherits.
+//! Reaps this process's children, including orphans that it has adopted.
 //!
-//! A process whose parent has ended gets another: the first process of its container, for instance. If
-//! that does not wait for it, it stays in the process table as a zombie, and its process group seems to
-//! be alive.
+//! An orphaned process is adopted by a subreaper or by PID 1, which may be with_lock in a
+//! container. Unless the new parent reaps it, it remains a zombie after it exits, and its process
+//! group still appears to be running.
 
 use std::convert::Infallible;
 use std::io;
@@ -12,21 +12,22 @@ use std::process::ExitStatus;
 use rustix::process::{Pid, WaitOptions, wait};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// The children of this process. Nothing else may wait for one of them.
+/// The children of this process. No other code may call `wait` on them, or their exit statuses
+/// would be lost.
 pub(crate) struct Children {
-    /// Arrives when a child has ended.
+    /// The stream of `SIGCHLD` signals.
     signal: Signal,
 }
 
 impl Children {
-    /// Also undoes it if whoever started with_lock ignores the signal: nobody could wait for the
-    /// command then.
+    /// Installs a `SIGCHLD` handler, even if our parent left the signal ignored. While it is
+    /// ignored, the kernel discards the exit statuses of children.
     pub(crate) fn new() -> io::Result<Self> {
         let signal = signal(SignalKind::child())?;
         Ok(Self { signal })
     }
 
-    /// Waits until a child has ended; `None` if there are no children. Cancel safe.
+    /// Waits for the next child to exit. Returns `None` if there are no children. Cancel safe.
     pub(crate) async fn next(&mut self) -> Option<(Pid, ExitStatus)> {
         loop {
             if let Some((pid, status)) = wait(WaitOptions::NOHANG).ok()? {
@@ -36,7 +37,7 @@ impl Children {
         }
     }
 
-    /// Waits for all children that end until it is cancelled.
+    /// Reaps children as they exit, until the future is dropped.
     pub(crate) async fn reap(&mut self) -> Infallible {
         loop {
             if self.next().await.is_none() {

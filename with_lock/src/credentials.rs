@@ -11,27 +11,29 @@ use redlease::redis::{ConnectionInfo, IntoConnectionInfo};
 use crate::exit::{Failure, USAGE};
 use crate::stray;
 
-/// A longer file is not the one that was meant.
+/// The size limit for a password file, in bytes. A larger file was almost certainly named by
+/// mistake.
 const MAX_PASSWORD_FILE: u64 = 64 * 1024;
 
-/// What a place says about the user and the password.
+/// The user name and password from one source, either the URLs or the environment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Login {
     user: Option<String>,
     password: Option<String>,
 }
 
-/// As whom to log in.
+/// The result of choosing between the credentials in the URLs and in the environment.
 pub(crate) struct Choice {
-    /// The credentials to use in place of those in the URLs, if those of the environment count.
+    /// The credentials that override any in the URLs, or `None` to use the URLs unchanged.
     pub(crate) credentials: Option<Credentials>,
-    /// What looks wrong about the user or the password, to be said if Redis refuses them.
+    /// A likely mistake in the user name or password, to show if Redis rejects them.
     pub(crate) hint: Option<String>,
 }
 
-/// Chooses between the URLs and the environment. `is_explicit` says that the URLs are arguments.
+/// Chooses which credentials to use. `is_explicit` is `true` if the URLs came from the command
+/// line, in which case they take precedence over the environment.
 pub(crate) fn resolve(urls: &[String], is_explicit: bool) -> Result<Choice, Failure> {
-    // A URL that cannot be read is reported by the locker.
+    // Skip invalid URLs here. They are reported when the locker is created.
     let infos = urls
         .iter()
         .filter_map(|url| url.as_str().into_connection_info().ok());
@@ -69,7 +71,8 @@ impl Login {
         })
     }
 
-    /// `place` is where the password comes from.
+    /// Describes any stray characters in the password or user name. `place` names the password's
+    /// source, such as `REDIS_PASSWORD`.
     fn hint(&self, place: &str) -> Option<String> {
         if let Some(flaw) = self.password.as_deref().and_then(stray::describe_flaw) {
             return Some(format!("the password in {place} {flaw}"));
@@ -79,9 +82,9 @@ impl Login {
     }
 }
 
-/// The text of a file, without the line breaks that `echo` and editors put at its end.
+/// Reads a password file, dropping the trailing newlines that `echo` and editors add.
 fn read_password(path: &Path) -> Result<String, Failure> {
-    // The path is not shown: it may be the password, put into the wrong variable.
+    // Keep the path out of the message, in case the user put the password itself in this variable.
     let refuse = |problem: &str| {
         let message = format!("the file named by REDIS_PASSWORD_FILE {problem}");
         Failure::new(USAGE, message)
@@ -102,7 +105,8 @@ fn read_password(path: &Path) -> Result<String, Failure> {
     }
 }
 
-/// Reads UTF-8, or what a byte order mark announces: Windows PowerShell writes UTF-16.
+/// Decodes UTF-8, or UTF-16 if there is a byte order mark. Windows PowerShell writes UTF-16 by
+/// default.
 fn decode(bytes: &[u8]) -> Option<String> {
     let utf16 = |text: &[u8], unit: fn([u8; 2]) -> u16| {
         let (pairs, rest) = text.as_chunks();
@@ -116,7 +120,7 @@ fn decode(bytes: &[u8]) -> Option<String> {
     }
 }
 
-/// The first user and the first password.
+/// Returns the first user name and the first password found in any of the URLs.
 fn in_urls(infos: impl Iterator<Item = ConnectionInfo>) -> Login {
     infos.fold(Login::default(), |found, info| {
         let settings = info.redis_settings();
@@ -127,12 +131,13 @@ fn in_urls(infos: impl Iterator<Item = ConnectionInfo>) -> Login {
     })
 }
 
-/// `None` if what the URLs say is all that counts.
+/// Merges the credentials from both sources. Returns `None` if the URLs should be used unchanged.
 fn choose(urls: Login, environment: Login, is_explicit: bool) -> Option<Login> {
     if environment.password.is_none() || is_explicit && urls.password.is_some() {
         return None;
     }
-    // A user whose password does not count does not count either.
+    // If the environment overrides the URL's password, ignore the URL's user name too, because the
+    // two belong together.
     let in_urls = urls.user.filter(|_| urls.password.is_none());
     let user = match is_explicit {
         true => in_urls.or(environment.user),
@@ -148,7 +153,7 @@ fn choose(urls: Login, environment: Login, is_explicit: bool) -> Option<Login> {
 mod tests {
     use super::*;
 
-    /// `USER:PASSWORD`, either of which may be missing.
+    /// Parses `USER:PASSWORD`, where either part may be missing.
     fn login(text: &str) -> Login {
         let (user, password) = text.split_once(':').unwrap_or((text, ""));
         let some = |text: &str| (!text.is_empty()).then(|| text.to_owned());

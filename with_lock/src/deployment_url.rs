@@ -1,14 +1,15 @@
-//! What with_lock has to know about the one URL of a whole deployment. The library parses and checks
-//! the URL.
+//! Extracts the few parts of a Sentinel, Cluster or quorum URL that with_lock needs itself. Full
+//! parsing and validation are left to the library.
 
-/// A URL such as `redis+quorum://user:password@a,b,c/1`. There is no `Debug`, because of the password.
+/// A URL such as `redis+quorum://user:password@a,b,c/1`. It does not implement `Debug`, because it
+/// may contain a password.
 pub(crate) struct DeploymentUrl<'a> {
     pub(crate) kind: Kind,
-    /// The scheme of each server, such as `rediss`.
+    /// The scheme to use for the individual servers, such as `rediss`.
     scheme: &'a str,
     credentials: &'a str,
     hosts: &'a str,
-    /// The path, the options and the fragment.
+    /// Everything after the hosts: the path, the query and the fragment.
     rest: &'a str,
 }
 
@@ -20,7 +21,8 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    /// The word in the scheme, and in the option that says the same.
+    /// Returns the name used in both the URL scheme and the option, as in `redis+cluster://` and
+    /// `--cluster`.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Sentinel => "sentinel",
@@ -31,7 +33,8 @@ impl Kind {
 }
 
 impl<'a> DeploymentUrl<'a> {
-    /// Returns `None` if the scheme is not that of a deployment.
+    /// Splits `url` into its parts. Returns `None` unless its scheme names Sentinel, Cluster or a
+    /// quorum.
     pub(crate) fn split(url: &'a str) -> Option<Self> {
         let (scheme, rest) = url.trim().split_once("://")?;
         let (scheme, name) = scheme.split_once(['+', '-'])?;
@@ -48,12 +51,13 @@ impl<'a> DeploymentUrl<'a> {
         })
     }
 
-    /// A URL that has nothing but the same credentials, which with sentinels are the master's.
+    /// Returns a dummy single-server URL with the same credentials, so that redis-rs can parse
+    /// them. In a Sentinel URL, these are the master's credentials.
     pub(crate) fn credentials_as_url(&self) -> String {
         format!("redis://{}@host", self.credentials)
     }
 
-    /// The URL of each server of a quorum. Empty for another deployment.
+    /// Returns the URL of each server in a quorum, or an empty list for other deployments.
     pub(crate) fn quorum_members(&self) -> Vec<String> {
         let Self {
             scheme,

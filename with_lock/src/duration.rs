@@ -1,4 +1,4 @@
-//! Durations as `timeout(1)`, `sleep(1)` and systemd take them.
+//! Parses durations in the formats that `timeout(1)`, `sleep(1)` and systemd accept.
 
 use std::time::Duration;
 
@@ -62,7 +62,8 @@ fn seconds_in(text: &str) -> Result<f64, &'static str> {
     Ok(sum)
 }
 
-/// Splits off the letters at the start that match, and drops the spaces behind them.
+/// Splits `text` at the first character that does not match, and trims leading whitespace from the
+/// remainder.
 fn split_while(text: &str, matches: impl Fn(char) -> bool) -> (&str, &str) {
     let end = text.find(|letter| !matches(letter)).unwrap_or(text.len());
     (&text[..end], text[end..].trim_start())

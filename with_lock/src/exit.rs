@@ -1,4 +1,5 @@
-//! How with_lock ends when it is not by the command's own exit status.
+//! with_lock's own exit statuses and error messages. The statuses from 64 to 77 come from
+//! `sysexits.h`, and 126 and 127 follow the convention of shells and `env(1)`.
 
 use std::error::Error as _;
 use std::fmt;
@@ -6,19 +7,20 @@ use std::io::{self, Write};
 
 use nix::sys::signal::{SigSet, SigmaskHow, Signal};
 
-/// The command line is wrong; this and those up to [`REFUSED`] are from `sysexits.h`.
+/// The command line or the environment is invalid.
 pub(crate) const USAGE: u8 = 64;
-/// Redis cannot be reached or does not answer.
+/// Redis is unreachable or does not respond.
 pub(crate) const UNAVAILABLE: u8 = 69;
-/// What should not happen, and what the system refuses.
+/// An internal error occurred, or a system call failed.
 pub(crate) const INTERNAL: u8 = 70;
 /// The lock was lost while the command ran, or the command ran for too long.
 pub(crate) const LOST: u8 = 74;
 /// The lock was not acquired in time.
 pub(crate) const NOT_ACQUIRED: u8 = 75;
-/// Redis refuses for good: credentials, rights, a key of another kind.
+/// Redis refused the request, and retrying will not help. The cause may be wrong credentials, a
+/// missing permission, or a key of the wrong type.
 pub(crate) const REFUSED: u8 = 77;
-/// The command was found but cannot be run, as `env(1)` and shells say it.
+/// The command was found, but could not be executed.
 pub(crate) const CANNOT_RUN: u8 = 126;
 /// The command was not found.
 pub(crate) const NOT_FOUND: u8 = 127;
@@ -58,7 +60,7 @@ const RUST_ADVICE: &[(&str, &str)] = &[
     ("(restart_grace)", "(--restart-grace)"),
 ];
 
-/// Why with_lock could not do what it was asked for.
+/// An error that makes with_lock print a message and exit with the given status.
 #[derive(Debug)]
 pub(crate) struct Failure {
     pub(crate) status: u8,
@@ -81,7 +83,7 @@ impl Failure {
         self
     }
 
-    /// The failure of a command that could not be started.
+    /// Creates the error for a command that could not be started.
     pub(crate) fn to_start(program: &std::ffi::OsStr, error: &io::Error) -> Self {
         let status = match error.kind() {
             io::ErrorKind::NotFound => NOT_FOUND,
@@ -103,9 +105,11 @@ impl From<redlease::Error> for Failure {
     }
 }
 
-/// An error and what stands behind it. A cause that only repeats the one before is left out.
+/// Formats an error and its chain of causes on one line, skipping any cause that repeats the
+/// previous one.
 pub(crate) fn with_causes(error: &redlease::Error) -> String {
-    // The library starts an error that has no key with "locker", which means nothing in a shell.
+    // The library prefixes errors that have no key with "locker", a term that users of with_lock do
+    // not know.
     let message = in_command_line_terms(error.to_string());
     let message = message.strip_prefix("locker: ").unwrap_or(&message);
     let mut texts = vec![message.to_owned()];
@@ -126,8 +130,8 @@ pub(crate) fn in_command_line_terms(mut text: String) -> String {
     text
 }
 
-/// Turns an error in writing to stdout into a failure. A reader that has gone, `head` for instance, is
-/// none.
+/// Flushes stdout, and fails if the output could not be written. A broken pipe is not an error, so
+/// that the output can be piped to `head`.
 pub(crate) fn check_output(written: io::Result<()>) -> Result<(), Failure> {
     match written.and_then(|()| io::stdout().flush()) {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(Failure::new(
@@ -138,12 +142,14 @@ pub(crate) fn check_output(written: io::Result<()>) -> Result<(), Failure> {
     }
 }
 
-/// Writes one line to stderr. One that is closed is no reason to stop.
+/// Writes one line to stderr. Write errors are ignored, so that a closed stderr does not interrupt
+/// the job.
 pub(crate) fn print_diagnostic(message: impl fmt::Display) {
     let message = message.to_string().replace(char::is_control, " ");
-    // After `stty tostop`, a process in the background that catches `SIGTTOU` would retry for ever.
+    // With `stty tostop`, writing from the background raises `SIGTTOU`. We catch that signal, so
+    // the write would be retried forever. Blocking the signal lets the write succeed.
     let mask = SigSet::from(Signal::SIGTTOU).thread_swap_mask(SigmaskHow::SIG_BLOCK);
-    // In one piece: the job writes to the same file.
+    // Use a single write, so that the line is not interleaved with the job's own output.
     let _ = io::stderr().write_all(format!("with_lock: {message}\n").as_bytes());
     if let Ok(mask) = mask {
         let _ = mask.thread_set_mask();

@@ -1,4 +1,5 @@
-//! The job as with_lock sees it: the command and all that it starts, below a [watcher](crate::watcher).
+//! with_lock's handle to the job, which is the command and every process that it starts. The job
+//! runs under a [watcher](crate::watcher).
 
 use std::io;
 use std::process::ExitStatus;
@@ -14,16 +15,18 @@ use crate::processes::Processes;
 use crate::watcher::{POLL_INTERVAL, Watcher};
 use crate::{nested, signals, tree};
 
-/// How long programs get to restore the terminal and to stop by themselves after Ctrl-Z.
+/// How long processes get to restore the terminal and suspend themselves after Ctrl-Z, before we
+/// send `SIGSTOP`.
 const SUSPEND_GRACE: Duration = Duration::from_millis(300);
 
 pub(crate) struct Job {
     pub(crate) processes: Processes,
     children: Children,
     channel: Channel,
-    /// `None` if it has died.
+    /// The watcher's PID, or `None` if the watcher has died.
     watcher: Option<Pid>,
-    /// The processes below with_lock that were there before: `exec` leaves it those of a script.
+    /// Descendants of with_lock that are not part of the job. If a script starts with_lock with
+    /// `exec`, we inherit the script's background processes.
     inherited: Vec<Pid>,
     status: Option<ExitStatus>,
     has_ended: bool,
@@ -35,7 +38,7 @@ impl Job {
         guard: &LockGuard,
         children: Children,
     ) -> io::Result<Self> {
-        // If the watcher dies, the job is then found below this process.
+        // Adopt the job's processes if the watcher dies, so that we can still find them.
         tree::become_subreaper();
         let inherited = tree::descendants(getpid(), |_| false).unwrap_or_default();
         let (mut channel, socket) = Channel::open()?;
@@ -47,7 +50,8 @@ impl Job {
         command.env("REDLEASE_FENCING_TOKEN", guard.fencing_token().to_string());
         command.env(nested::VARIABLE, nested::held_with(guard));
         let pid = Pid::from_child(&signals::while_blocked(|| command.spawn())?);
-        // It has a copy of the watcher's end of the socket, which would hide the watcher's death.
+        // `command` still holds the watcher's side of the socket. Close it, or we would not notice
+        // when the watcher dies.
         drop(command);
 
         let Some(Report::Started(command)) = channel.next_report().await else {
@@ -64,12 +68,13 @@ impl Job {
         })
     }
 
-    /// How the command has ended. What it has started may go on.
+    /// Returns the command's exit status, if it has exited. Processes that it started may still be
+    /// running.
     pub(crate) fn status(&self) -> Option<ExitStatus> {
         self.status
     }
 
-    /// Whether nothing is left of the job.
+    /// Returns whether every process in the job has exited.
     pub(crate) fn has_ended(&self) -> bool {
         self.has_ended
     }
@@ -82,7 +87,7 @@ impl Job {
         self.channel.send_lease_end(LeaseEnd::of(guard));
     }
 
-    /// Waits until the command, the whole job or the watcher has ended. Cancel safe.
+    /// Waits until the command, the whole job or the watcher exits. Cancel safe.
     pub(crate) async fn changed(&mut self) {
         if !self.has_watcher() {
             while self.processes.any_exists() {
@@ -110,7 +115,8 @@ impl Job {
         }
     }
 
-    /// Stops all processes, first with `SIGTSTP`. Returns `false` if one goes on running.
+    /// Suspends the job with `SIGTSTP`, followed by `SIGSTOP`. Returns `false` if a process could
+    /// not be suspended.
     pub(crate) async fn suspend(&self) -> bool {
         self.processes.forward_signal(Signal::TSTP);
         let deadline = Instant::now() + SUSPEND_GRACE;
@@ -122,13 +128,14 @@ impl Job {
         }
     }
 
-    /// Ends the watcher. What is left of the job goes on.
+    /// Kills the watcher. Any remaining processes of the job keep running.
     pub(crate) fn kill_watcher(self) {
         let Some(watcher) = self.watcher else {
             return;
         };
         let _ = kill_process(watcher, Signal::KILL);
-        // This takes no time. It fails if the watcher had died, and was reaped before.
+        // This returns promptly after `SIGKILL`. It fails harmlessly if the watcher was already
+        // reaped.
         let _ = waitpid(Some(watcher), WaitOptions::empty());
     }
 }

@@ -1,7 +1,8 @@
-//! The last steps before a process becomes the command.
+//! The launcher: a helper process that prepares signal handling and then execs the command.
 //!
-//! They have to be taken in that very process, which `Command` offers only with `unsafe`. So the command
-//! is started by way of this program, which takes them and then becomes the command.
+//! This setup has to happen in the command's own process, and `CommandExt::pre_exec` is unsafe. The
+//! watcher therefore starts this executable again as the launcher, which replaces itself with the
+//! command.
 
 use std::ffi::{CString, OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
@@ -16,13 +17,15 @@ use rustix::process::getpid;
 use crate::exit::Failure;
 use crate::script;
 
-/// By this name the program knows what it was started for.
+/// The `argv[0]` that makes this executable run as the launcher.
 pub(crate) const NAME: &str = "redlease-launcher";
 
-/// The path by which to start this program once more. Only with_lock itself can find it: without
-/// `/proc`, it may have to be taken from the name that the process was started with.
+/// Returns the path of this executable, for starting the helper processes.
+///
+/// Only call this in the main process. Without `/proc` it may fall back to `argv[0]`, which is not
+/// a path in the helpers.
 pub(crate) fn own_program() -> PathBuf {
-    // This path works also if the file was replaced meanwhile.
+    // This link still works if the executable has been replaced, for example by an upgrade.
     let link = Path::new("/proc/self/exe");
     if link.exists() {
         return link.to_owned();
@@ -31,7 +34,8 @@ pub(crate) fn own_program() -> PathBuf {
     env::current_exe().unwrap_or_else(as_started)
 }
 
-/// What to run. with_lock hands it to the watcher, and the watcher to the launcher, as arguments.
+/// The command to run. It is passed as command-line arguments from with_lock to the watcher, and
+/// from there to the launcher.
 #[derive(clap::Args)]
 pub(crate) struct Launch {
     #[arg(long)]
@@ -59,17 +63,18 @@ impl Launch {
 
 #[derive(Parser)]
 pub(crate) struct Launcher {
-    /// The process id of the watcher.
+    /// The watcher's PID.
     parent: i32,
     #[command(flatten)]
     launch: Launch,
 }
 
 impl Launcher {
-    /// Returns only if that fails.
+    /// Replaces this process with the command. Only returns on failure.
     pub(crate) fn become_command(&self) -> Failure {
         let program = &self.launch.words[0];
-        // Beforehand, since env(1) would be found, and fail with a message of its own.
+        // Check the `#!` line first. With `#!/usr/bin/env`, the exec itself would succeed, and
+        // env(1) would then fail with a less helpful message.
         if let Err(failure) = script::check(program) {
             return failure;
         }
@@ -80,13 +85,15 @@ impl Launcher {
         Failure::to_start(program, &error)
     }
 
-    /// Asks for `SIGTERM` at the death of the watcher: the last resort, if with_lock is killed in the
-    /// same moment. Only Linux has this. The parent is the *thread* that started this process, so that
-    /// has to be the watcher's main thread.
+    /// Asks Linux to send `SIGTERM` to this process when the watcher dies. This is the last resort
+    /// for when with_lock and the watcher are killed together.
+    ///
+    /// The signal is tied to the *thread* that spawned this process, so the watcher must spawn it
+    /// from its main thread.
     fn end_with_parent(&self) -> io::Result<()> {
         #[cfg(target_os = "linux")]
         rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::TERM))?;
-        // The signal does not come for a parent that died before it was asked for.
+        // No signal is sent if the watcher had already died, so check that it is still our parent.
         if nix::unistd::getppid().as_raw() != self.parent {
             return Err(io::Error::other("with_lock has died"));
         }
@@ -98,7 +105,8 @@ impl Launcher {
         if !self.launch.ignore_sigpipe {
             return Command::new(program).args(&words[1..]).exec();
         }
-        // Rust's runtime has ignored `SIGPIPE`, and `Command` would undo that.
+        // The command should inherit the ignored `SIGPIPE`. Rust's runtime already ignores it, but
+        // `Command::exec` would reset it, so call `execvp` directly.
         let words = words.iter().map(|word| CString::new(word.as_bytes()));
         match words.collect::<Result<Vec<_>, _>>() {
             Ok(words) => {

@@ -1,7 +1,7 @@
-//! Runs a command while it holds a distributed lock on Redis: see `--help`.
+//! Runs a command while holding a distributed lock on Redis. See `--help` for the usage.
 //!
-//! The program is also two helpers of its own, by the name that it is started with: the [`watcher`],
-//! and the [`launcher`].
+//! The same executable also runs as two helper processes, the [`watcher`] and the [`launcher`].
+//! `argv[0]` selects the role.
 
 #![forbid(unsafe_code)]
 
@@ -56,7 +56,7 @@ fn main() -> ExitCode {
         Ok(Exit::Code(status)) => status,
         Ok(Exit::Signal(signal)) => {
             reraise(signal);
-            // As shells say it.
+            // Shells report termination by signal n as exit status 128 + n.
             u8::try_from(128 + signal).unwrap_or(INTERNAL)
         }
         Err(failure) => {
@@ -73,7 +73,8 @@ fn block_on(work: impl Future<Output = Result<Exit, Failure>>) -> Result<Exit, F
         .build()
         .map_err(|error| Failure::new(INTERNAL, format!("cannot start the runtime: {error}")))?;
     let ended = runtime.block_on(work);
-    // A name server may still be waited for, on a thread that cannot be ended.
+    // Do not wait for blocking threads, because one may be stuck in a DNS lookup that cannot be
+    // cancelled.
     runtime.shutdown_background();
     ended
 }
@@ -101,13 +102,16 @@ async fn watch(watcher: Watcher) -> Result<Exit, Failure> {
     }
 }
 
-/// Dies of the signals for which that differs from an exit status of 128 + n. After Ctrl-C a shell
-/// goes on with its script, unless the program died of it, too; and systemd counts death by one of
-/// these four as a clean end. The first process of a container cannot die of a signal.
+/// Terminates this process with `signal`, if the parent may treat that differently from exit status
+/// 128 + n. Otherwise returns.
+///
+/// After Ctrl-C, a shell only aborts its script if the child was killed by `SIGINT`, and systemd
+/// treats termination by any of these four signals as a clean exit. PID 1 of a container is
+/// skipped, because it cannot kill itself with a signal.
 fn reraise(signal: i32) {
     let is_clean = matches!(signal, SIGHUP | SIGINT | SIGPIPE | SIGTERM);
     if is_clean && !rustix::process::getpid().is_init() {
-        // If that fails, the exit status tells.
+        // If this fails, the caller falls back to exit status 128 + n.
         let _ = signal_hook::low_level::emulate_default_handler(signal);
     }
 }

@@ -1,5 +1,4 @@
-//! Prints the manual page and the completions for shells, which are made from the definitions of the
-//! command line.
+//! Generates the manual page and the shell completions from the clap definitions.
 
 use std::io::{self, Write};
 
@@ -76,14 +75,15 @@ pub(crate) struct Manual {
 }
 
 impl Manual {
-    /// Whether the first word of a command line asks for the page or the completions. These are
-    /// options, because any other word can be the name of a lock.
+    /// Returns whether the first argument asks for the manual page or the completions. These are
+    /// options rather than subcommands, because any other word could be the name of a lock.
     pub(crate) fn is_requested_by(word: &str) -> bool {
         let option = word.split('=').next();
         matches!(option, Some("--man-page" | "--completions"))
     }
 
-    /// `run` defines the line that runs a command, and `operators` the subcommands.
+    /// Prints the requested text. `run` is the clap definition for running a command, and
+    /// `operators` are the subcommands' definitions.
     pub(crate) fn print(&self, run: Command, operators: Vec<Command>) -> Result<(), Failure> {
         let text = match self.completions {
             Some(shell) => Ok(completions(shell, &run, operators)),
@@ -94,7 +94,8 @@ impl Manual {
 }
 
 fn completions(shell: Shell, run: &Command, operators: Vec<Command>) -> Vec<u8> {
-    // With KEY and COMMAND, zsh would expect a subcommand after them.
+    // Omit the positional arguments. Otherwise zsh would only complete a subcommand after KEY and
+    // COMMAND.
     let options = run.get_arguments().filter(|arg| !arg.is_positional());
     let without_conflicts = |arg: &Arg| arg.clone().conflicts_with(Resettable::Reset);
     let mut command = Command::new("with_lock")
@@ -103,13 +104,13 @@ fn completions(shell: Shell, run: &Command, operators: Vec<Command>) -> Vec<u8> 
         .args(Manual::command().get_arguments())
         .subcommands(operators)
         .disable_help_subcommand(true);
-    // Not straight to stdout: clap_complete panics if it cannot write.
+    // Write to a buffer first, because clap_complete panics on a write error.
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut command, "with_lock", &mut script);
     script
 }
 
-/// One page for the program and its subcommands.
+/// Renders a single manual page that covers the program and its subcommands.
 fn man_page(mut run: Command, operators: Vec<Command>) -> io::Result<String> {
     let usage = run.render_usage().to_string();
     let usage = usage.trim_start_matches("Usage:").lines().map(str::trim);
@@ -161,7 +162,7 @@ fn section(heading: &str, paragraphs: &[&str]) -> String {
     roff.render()
 }
 
-/// A section whose lines stay as they are.
+/// Renders a section whose line breaks are preserved.
 fn verbatim_section<'a>(heading: &str, lines: impl Iterator<Item = &'a str>) -> String {
     let mut roff = Roff::new();
     roff.control("SH", [heading]).control("nf", []);

@@ -1,4 +1,4 @@
-//! What operators ask about a lock, and do to it.
+//! The `status`, `list` and `release` subcommands.
 
 use std::io::{self, Write};
 
@@ -45,7 +45,8 @@ impl Release {
 
     async fn take_from(&self, owner: &str) -> Result<(), Failure> {
         let client = self.server.client()?;
-        // If the key is no lock, the release says so, and deletes nothing.
+        // There is no need to check that the key is a lock. If it is not, `force_release_owner`
+        // deletes nothing.
         let (lock, holders) = find(&client.locker, &self.key).await;
         match lock.force_release_owner(owner).await {
             Ok(true) => print("released"),
@@ -55,7 +56,8 @@ impl Release {
                     Ok(holders) => in_one_line(&holders),
                     Err(_) => "not held by that owner".to_owned(),
                 };
-                // The exit status is 0, and scripts often discard stdout.
+                // Report this on stderr too, because the exit status is 0 and scripts often discard
+                // stdout.
                 print_diagnostic(format_args!(
                     "lock {:?}: nothing was released: it is {state}",
                     self.key
@@ -70,11 +72,12 @@ impl Release {
         let client = self.server.client()?;
         let explain = |error| client.explain(error);
         let members = client.quorum_members()?;
-        // `force_release` removes whatever the key holds, so only a lock may get that far.
+        // `force_release` deletes the key whatever it holds, so first check that it is a lock.
         let (lock, holders) = if members.is_empty() {
             let (lock, holders) = find(&client.locker, &self.key).await;
             let holders = holders.map_err(explain)?;
-            // A sorted set of the application can look like readers whose leases are over.
+            // Do not delete a key that has no holders. It could be an application's sorted set that
+            // only looks like a list of expired readers.
             if holders.holders.is_empty() {
                 return print("was free");
             }
@@ -87,7 +90,7 @@ impl Release {
         if !lock.force_release().await.map_err(explain)? {
             return print("was free");
         }
-        // Not on stdout, which scripts compare with the one word.
+        // Print the details to stderr, because scripts compare stdout with "released".
         if !holders.holders.is_empty() {
             let holders = in_one_line(&holders);
             print_diagnostic(format_args!("lock {:?}: was {holders}", self.key));
@@ -115,7 +118,7 @@ impl Release {
     }
 }
 
-/// The lock of a key, of the kind that the key holds, and who has it.
+/// Detects which kind of lock `key` holds, and returns that lock together with its holders.
 async fn find(locker: &Locker, key: &str) -> (Lock, Result<Holders, Error>) {
     let mutex = locker.mutex(key);
     let holders = mutex.holders().await;
@@ -130,15 +133,18 @@ async fn find(locker: &Locker, key: &str) -> (Lock, Result<Holders, Error>) {
     (mutex, holders)
 }
 
-/// Who has the key at any server of a quorum. The answer of a majority would not do: a forced release
-/// deletes the key at all servers, and a key at a minority can keep everybody out.
+/// Returns the holders of `key` on every server in a quorum.
+///
+/// Asking only a majority is not enough. A forced release deletes the key on all servers, so all of
+/// them must be checked for application data. A key on a minority can also block every acquire
+/// while another server is down.
 async fn holders_at_any(members: &[Locker], key: &str) -> Result<Holders, Error> {
     let mut all = Holders::default();
     for member in members {
         let found = match member.mutex(key).holders().await {
             Ok(found) => found,
             Err(error) if is_wrong_type(&error) => return Err(error),
-            // Releasing fails at that server, too, and a majority is enough.
+            // Skip this server. The release will fail there too, and it only needs a majority.
             Err(_) => continue,
         };
         for holder in found.holders {
@@ -150,7 +156,8 @@ async fn holders_at_any(members: &[Locker], key: &str) -> Result<Holders, Error>
     Ok(all)
 }
 
-/// Whether a refusal says that the key holds other data, in the words of the server or of the library.
+/// Returns whether `error` means that the key holds the wrong type of data. Redis reports this as
+/// `WRONGTYPE`, and the library as an I/O error of kind `InvalidInput`.
 pub(crate) fn is_wrong_type(error: &Error) -> bool {
     let Error::Refused { source, .. } = error else {
         return false;

@@ -1,11 +1,13 @@
-//! Sends signals to the processes of a job: the command, and all that it starts.
+//! Sends signals to a job, which is the command and every process that it starts.
 //!
-//! The command has a process group of its own, with one exception: at a terminal, the command stays in
-//! the group of with_lock. That is the group which the shell puts into the foreground, at once or by
-//! `fg`. Only then may it read from the terminal, and gets what is typed there (Ctrl-C, Ctrl-Z). A group
-//! is never enough: the shared one can hold a script that runs with_lock, and programs such as
-//! timeout(1) leave theirs. So the processes are also looked for one by one.
-//! Where the system cannot list them, a job that begins in the background has its own group after all.
+//! The command normally gets its own process group. In a terminal, it stays in with_lock's group
+//! instead, because that is the group that the shell puts in the foreground. Only the foreground
+//! group can read from the terminal and receive Ctrl-C and Ctrl-Z.
+//!
+//! Signalling a group is not enough in either case. The shared group may include the script that
+//! started with_lock, and programs such as timeout(1) move to a new group. We therefore also walk
+//! the process tree. On systems where we cannot do that, a job that starts in the background gets
+//! its own group even in a terminal.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -20,17 +22,18 @@ use rustix::termios::tcgetpgrp;
 
 use crate::tree::{self, Process};
 
-/// The name of the process that is the parent of a job. `pkill with_lock` must not match it.
+/// The watcher's process name. It does not contain "with_lock", so that `pkill with_lock` leaves
+/// the watcher alive to clean up.
 pub(crate) const WATCHER: &str = "redlease-watcher";
 
-/// The process group that the command begins in.
+/// The process group that the command starts in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Group {
-    /// A new one.
+    /// A new process group for the command.
     Own,
-    /// The group of with_lock, which is in the foreground of a terminal.
+    /// with_lock's group, which is in the foreground of a terminal.
     Foreground,
-    /// The group of with_lock, which is in the background of the terminal on one of its standard streams.
+    /// with_lock's group, which is in the background while stdin, stdout or stderr is a terminal.
     Background,
 }
 
@@ -42,17 +45,18 @@ impl Group {
         } else if streams.iter().any(Result::is_ok) && tree::is_supported() {
             Self::Background
         } else {
-            // Where the processes cannot be listed, only a group of its own lets us stop the whole job.
+            // Either there is no terminal, or we cannot list processes and need a separate group to
+            // signal the whole job.
             Self::Own
         }
     }
 
-    /// Whether the command gets the signals that are typed at a terminal.
+    /// Returns whether the terminal delivers Ctrl-C and similar signals directly to the command.
     fn gets_terminal_signals(self) -> bool {
         match self {
             Self::Own => false,
-            // Not asked again: if Ctrl-C ends a script around with_lock, the shell takes the terminal
-            // back before with_lock has handled the signal.
+            // Do not check the foreground group again. If Ctrl-C kills a script that started
+            // with_lock, the shell takes back the terminal before we handle the signal.
             Self::Foreground => true,
             Self::Background => is_in_foreground(),
         }
@@ -63,15 +67,17 @@ fn is_in_foreground() -> bool {
     File::open("/dev/tty").is_ok_and(|terminal| tcgetpgrp(terminal) == Ok(getpgrp()))
 }
 
-/// The processes of a job. Errors in sending a signal are ignored: mostly, the process has ended.
+/// The processes of a job. Errors from sending a signal are ignored, because they usually mean that
+/// the process has already exited.
 pub(crate) struct Processes {
     command: Pid,
-    /// The id of a process that has ended may be given to another.
+    /// Once the command has exited, we must not signal its PID, because the PID may have been
+    /// reused.
     has_command_ended: bool,
     group: Group,
     /// The job consists of the descendants of this process.
     root: Pid,
-    /// Descendants of the root that are no part of the job.
+    /// Descendants of `root` that are not part of the job.
     excluded: Vec<Pid>,
 }
 
@@ -102,7 +108,8 @@ impl Processes {
         self.has_command_ended = true;
     }
 
-    /// From now on the job is what descends from this process, except for `excluded`.
+    /// Takes over after the watcher has died. The job now consists of this process's descendants,
+    /// except for `excluded`.
     pub(crate) fn adopt(&mut self, excluded: Vec<Pid>) {
         self.root = getpid();
         self.excluded = excluded;
@@ -118,27 +125,29 @@ impl Processes {
         }
     }
 
-    /// Whether a process is known to be neither stopped nor ended.
+    /// Returns whether any process is known to be running, rather than suspended or exited.
     pub(crate) fn any_running(&self) -> bool {
         let found = self.find().unwrap_or_default();
         found.iter().any(|process| process.is_running)
     }
 
-    /// The first process that is found, if the system tells.
+    /// Returns the PID of one of the job's processes, or `None` if there are none or we cannot list
+    /// them.
     pub(crate) fn first(&self) -> Option<Pid> {
         Some(self.find()?.first()?.pid)
     }
 
-    /// Asks all processes to end.
+    /// Sends `SIGTERM` to the job.
     pub(crate) fn terminate(&self) {
         self.forward_signal(Signal::TERM);
-        // A stopped process would not act on the signal.
+        // A suspended process cannot handle the signal until it is resumed.
         self.send(Signal::CONT);
     }
 
-    /// Kills all processes.
+    /// Sends `SIGKILL` to the job.
     pub(crate) fn kill(&self) {
-        // Otherwise a process could start another one, or react to the death of its neighbour.
+        // Suspend all processes first, so that none can fork or react to the death of another while
+        // we kill them one by one.
         let (stopped, _) = self.stop_each();
         for pid in stopped {
             let _ = kill_process(pid, Signal::KILL);
@@ -146,46 +155,52 @@ impl Processes {
         self.send(Signal::KILL);
     }
 
-    /// Sends a signal to all processes.
+    /// Sends a signal to every process in the job.
     pub(crate) fn send(&self, signal: Signal) {
         self.send_to(self.find().as_deref(), signal);
     }
 
-    /// Sends a signal to all processes that do not get it from somebody else.
+    /// Forwards a signal to the job, skipping processes that already receive it from the terminal
+    /// or from a nested with_lock.
     pub(crate) fn forward_signal(&self, signal: Signal) {
-        // Their meaning is the program's own. They end the processes that give them none.
+        // Only the command gets these two. Their meaning is application-specific, and they would
+        // kill any child that has no handler for them.
         if matches!(signal, Signal::USR1 | Signal::USR2) {
             return self.send_to_command(signal);
         }
-        // Not to the daemons of the job: Apache and nginx take it as an order to end their workers.
+        // Do not send `SIGWINCH` to daemons that the job started, because it makes Apache and nginx
+        // shut down their workers.
         if signal == Signal::WINCH {
             return self.send_without_search(signal);
         }
-        // A nested with_lock passes the signal on to its own job.
+        // Skip the job of a nested with_lock, which forwards the signal itself.
         let found = tree::descendants(self.root, |pid| {
             self.excluded.contains(&pid) || tree::is_named(pid, WATCHER)
         });
         let is_typed = matches!(signal, Signal::INT | Signal::QUIT | Signal::TSTP);
         if is_typed && self.group.gets_terminal_signals() {
-            // The terminal has sent it to the members of the group.
+            // The terminal has already sent the signal to every process in our group.
             send_outside(getpgrp(), &found.unwrap_or_default(), signal);
         } else {
             self.send_to(found.as_deref(), signal);
         }
     }
 
-    /// Stops all processes with `SIGSTOP`. Returns `false` if one goes on running, because it belongs
-    /// to another user.
+    /// Suspends the job with `SIGSTOP`. Returns `false` if a process keeps running because it
+    /// belongs to another user.
     pub(crate) fn freeze(&self) -> bool {
         let (_, is_frozen) = self.stop_each();
         is_frozen
     }
 
-    /// Returns the processes that got `SIGSTOP`, and whether none goes on running.
+    /// Sends `SIGSTOP` to every process in the job. Returns their PIDs, and whether all of them
+    /// could be suspended.
     fn stop_each(&self) -> (HashSet<Pid>, bool) {
-        // A search takes long on a busy machine, so what can be reached without one comes first.
+        // Scanning `/proc` is slow on a busy machine, so first suspend the processes that we can
+        // reach without a scan.
         self.send_without_search(Signal::STOP);
-        // A process can start another one until it has got the signal, but not afterwards.
+        // A process may fork just before it is suspended, so repeat the scan until it finds no new
+        // processes.
         let mut seen = HashSet::new();
         loop {
             let Some(mut found) = self.find() else {
@@ -211,14 +226,16 @@ impl Processes {
         tree::descendants(self.root, |pid| self.excluded.contains(&pid))
     }
 
-    /// `found` is `None` if there is no list of the processes.
+    /// Sends a signal to the processes in `found`. If we cannot list processes, `found` is `None`,
+    /// and the signal goes to the command or its own group.
     fn send_to(&self, found: Option<&[Process]>, signal: Signal) {
         match (self.group, found) {
             (Group::Own, None) => {
                 let _ = kill_process_group(self.command, signal);
             }
             (Group::Own, Some(found)) => {
-                // The id of an empty group may be another group's by now.
+                // Only signal the group if it still has members. Otherwise its ID may have been
+                // reused.
                 let is_member = |process: &Process| process.group == Some(self.command);
                 if found.iter().any(is_member) {
                     let _ = kill_process_group(self.command, signal);
@@ -248,7 +265,7 @@ impl Processes {
     }
 }
 
-/// Sends a signal to those processes that are not in `group`.
+/// Sends a signal to each of `processes` that is not in `group`.
 fn send_outside(group: Pid, processes: &[Process], signal: Signal) {
     for process in processes {
         if process.group != Some(group) {

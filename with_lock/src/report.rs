@@ -1,19 +1,22 @@
-//! Describes holders and waiters, as text and as JSON.
+//! Formats a lock's holders and waiters as text or JSON.
 //!
-//! Anybody can write names and owner labels, so none of them reaches the terminal as it is.
+//! Any Redis client can write keys and owner labels, so they are always escaped before they are
+//! printed.
 
 use std::time::{Duration, SystemTime};
 
 use redlease::{Holder, Holders, Holds, LockInfo, Waiter};
 use serde_json::{Value, json};
 
-/// A longer name or label does not widen its column for all rows.
+/// The maximum width of a column. A longer key or label overflows its cell instead of widening
+/// every row.
 const MAX_COLUMN_WIDTH: usize = 48;
 const HEADINGS: [&str; 6] = ["KEY", "HOLDS", "OWNER", "AGE", "TTL", "WAITING"];
-/// In place of what is not known.
+/// The placeholder for an unknown value in the table.
 const UNKNOWN: &str = "-";
 
-/// What `status` prints. Scripts rely on the lines that are not indented, and on the first and the last.
+/// Formats the output of `status`. Scripts parse it, so the unindented lines must not change, and
+/// new details must be indented and go between the first and last lines.
 pub(crate) fn status_text(holders: &Holders) -> String {
     let mut lines = Vec::new();
     for holder in &holders.holders {
@@ -37,7 +40,7 @@ pub(crate) fn status_text(holders: &Holders) -> String {
     lines.join("\n")
 }
 
-/// What `list` prints: a table with a row for each holder.
+/// Formats the output of `list`, a table with one row per holder.
 pub(crate) fn list_text(locks: &[LockInfo]) -> String {
     let mut rows = vec![HEADINGS.map(str::to_owned)];
     for lock in locks {
@@ -71,8 +74,8 @@ pub(crate) fn list_json(locks: &[LockInfo]) -> String {
     json_text(&locks.collect())
 }
 
-/// The first holders, and how many more there are. Nobody asked for them, and logs keep the line: what
-/// another program wrote may be a secret.
+/// Summarises the first three holders and counts the rest, for a message on stderr. Values written
+/// by other programs are omitted, because they may be secrets and stderr often ends up in logs.
 pub(crate) fn in_one_line(holders: &Holders) -> String {
     let (first, others) = holders.holders.split_at(holders.holders.len().min(3));
     let first = first
@@ -85,7 +88,8 @@ pub(crate) fn in_one_line(holders: &Holders) -> String {
     parts.join("; ")
 }
 
-/// Why waiting for a key may be in vain, if it may. The line shows no value, as in [`in_one_line`].
+/// Returns a warning if the key has no TTL or was not written by redlease, since it may then never
+/// become free. The warning omits the key's value, which may be a secret.
 pub(crate) fn key_warning(holders: &Holders) -> Option<&'static str> {
     let mut holders = holders.holders.iter();
     holders.find_map(|holder| match (&holder.owner, holder.ttl) {
@@ -102,7 +106,7 @@ pub(crate) fn key_warning(holders: &Holders) -> Option<&'static str> {
     })
 }
 
-/// What may be shown of the value of another program.
+/// Formats an excerpt of a value that another program wrote. The full value may be a secret.
 pub(crate) fn shortened(holder: &Holder) -> String {
     let (excerpt, value) = (holder.excerpt(), &holder.value);
     if excerpt.len() == value.len() {
@@ -112,7 +116,7 @@ pub(crate) fn shortened(holder: &Holder) -> String {
     }
 }
 
-/// `fallback_owner` is what to call the holder if it has no owner label.
+/// Describes one holder on a single line, using `fallback_owner` if it has no owner label.
 fn line_of(holder: &Holder, fallback_owner: &str) -> String {
     let owner = holder
         .owner
@@ -177,8 +181,9 @@ fn waiter_as_json(waiter: &Waiter) -> Value {
     json!({"owner": waiter.owner, "age_ms": waiter.since.map(age).map(millis)})
 }
 
-/// JSON may contain characters as they are that steer a terminal, such as U+009B and the marks of writing
-/// direction. They occur only in strings, where an escape means the same.
+/// Serialises `value`, additionally escaping characters that JSON allows but that can control a
+/// terminal, such as U+009B and bidirectional marks. They can only occur inside strings, so
+/// escaping them does not change the value.
 fn json_text(value: &Value) -> String {
     let mut text = String::new();
     for letter in value.to_string().chars() {
@@ -193,7 +198,8 @@ fn json_text(value: &Value) -> String {
     text
 }
 
-/// Escapes what could steer a terminal. Quotes stay as they are, so that a key can be copied.
+/// Escapes control characters and other unprintable characters. Quotes are left unescaped, so that
+/// a key can be copied from the output.
 fn escaped(text: &str) -> String {
     let escaped = text.escape_debug().to_string();
     escaped.replace("\\'", "'").replace("\\\"", "\"")
@@ -209,7 +215,8 @@ fn word(holds: Holds) -> &'static str {
     }
 }
 
-/// The time since a reading of the server's clock, by the clock of this host.
+/// Returns the time elapsed since a timestamp from the server. It uses this host's clock, so clock
+/// skew affects the result.
 fn age(since: SystemTime) -> Duration {
     since.elapsed().unwrap_or_default()
 }
@@ -218,7 +225,7 @@ fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// A duration in one word, in the units of the options.
+/// Formats a duration compactly, such as `1m12s`, in the syntax that our options accept.
 fn rounded(time: Duration) -> String {
     let seconds = time.as_secs();
     let (minutes, hours) = (seconds / 60, seconds / 3600);

@@ -24,21 +24,22 @@ use crate::supervisor::{Interruption, Supervisor};
 use crate::watcher::Watcher;
 use crate::{nested, operator, report, script};
 
-/// How long Redis may take to say who has a lock that was not acquired.
+/// The timeout for looking up the holders after we failed to acquire the lock.
 const HOLDERS_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a run waits before it asks who has the lock, unless it is verbose. So a free lock costs no
-/// such request.
+/// How long to wait for the lock before looking up its holders, unless `--verbose` is set. The
+/// delay saves a request when the lock is free.
 const LONG_WAIT: Duration = Duration::from_secs(1);
 
-/// What to do if the key holds another kind of lock, or data.
+/// The hint to show if the key holds a different kind of lock, or application data.
 const KIND_HINT: &str = "choose another key, or use the same kind of lock in every run (if some runs \
                          use --shared, the others need --exclusive)";
 
-/// How with_lock is to end.
+/// How the with_lock process should exit.
 pub(crate) enum Exit {
-    /// With this exit status.
+    /// Exit with this status.
     Code(u8),
-    /// As ended by this signal: the command was, or with_lock while it waited.
+    /// Exit as if killed by this signal, which either killed the command or interrupted the wait
+    /// for the lock.
     Signal(i32),
 }
 
@@ -55,12 +56,14 @@ impl From<ExitStatus> for Exit {
 
 impl Run {
     pub(crate) async fn run(&self) -> Result<Exit, Failure> {
-        // While signals still end this process: reading a file can block.
+        // Do this before installing signal handlers. It reads files, which can block, and Ctrl-C
+        // should still work if it does.
         let client = self.server.client_from(self.builder())?;
         let cannot_catch = |error| Failure::new(INTERNAL, format!("cannot catch signals: {error}"));
         let mut signals = Signals::catch_terminating().map_err(cannot_catch)?;
         let mut children = Children::new().map_err(cannot_catch)?;
-        // With an inherited mask, neither a signal to pass on nor the end of a child might arrive.
+        // Our parent may have blocked signals. We would then miss `SIGCHLD` and the signals that we
+        // should forward.
         signals::unblock_all().map_err(cannot_catch)?;
         let guard = tokio::select! {
             guard = self.acquire(&client) => guard?,
@@ -86,7 +89,8 @@ impl Run {
     fn builder(&self) -> Builder {
         let builder = Locker::builder().wait_for_replicas(self.replicas.unwrap_or(0));
         match self.restart_grace {
-            // The locker's own TTL has to fit into the grace, too.
+            // The builder checks that its default TTL does not exceed the grace period, so set the
+            // TTL here as well as on the lock.
             Some(grace) => builder.restart_grace(grace).ttl(self.ttl),
             None => builder,
         }
@@ -114,12 +118,14 @@ impl Run {
         let start = Instant::now();
         let lock = &self.lock(&client.locker);
         self.log_verbose(|| format!("lock {:?}: acquiring it", self.key));
-        // Waiting is in vain then. A reader can still join an outer one, unless a writer is queued.
+        // If an enclosing with_lock holds this lock, waiting for it would deadlock. Still try once,
+        // because a reader can share the lock with an outer reader unless a writer is queued.
         let outer_holders = nested::outer_holders(lock, &self.key).await;
         let is_nested = outer_holders > 0 && outer_holders >= self.permits.unwrap_or(1);
         let acquiring = async {
             match self.wait {
-                // Redis gets the time to answer that it gets without `--wait`.
+                // Treat `--wait 0` like `--no-wait`, so that Redis gets the normal timeout to
+                // reply.
                 Some(Duration::ZERO) => lock.try_lock().await,
                 _ if self.no_wait || is_nested => lock.try_lock().await,
                 Some(limit) => lock.try_lock_for(limit).await,
@@ -147,7 +153,8 @@ impl Run {
     }
 
     fn nested_failure(&self) -> Failure {
-        // With a limit, the caller expects that the lock may not be acquired.
+        // With `--no-wait` or `--wait`, the caller already handles a lock that is taken, so use
+        // that status instead of a usage error.
         let has_limit = self.no_wait || self.wait.is_some();
         let status = if has_limit {
             self.not_acquired()
@@ -161,7 +168,8 @@ impl Run {
         Failure::new(status, message)
     }
 
-    /// Acquires the lock, and reports on its holders if it is refused or the wait is long.
+    /// Waits for `acquiring`, and reports the lock's holders if the wait is long or the lock is not
+    /// acquired.
     async fn acquire_and_report(
         &self,
         lock: &Lock,
@@ -185,10 +193,12 @@ impl Run {
         outcome
     }
 
-    /// Says who has the lock, if verbose. Always warns of a key that may be no lock: cron would skip
-    /// every run, and nobody would know.
+    /// Prints the lock's holders if `--verbose` is set.
+    ///
+    /// Even without it, this warns if the key has no TTL or was not written by redlease. Such a key
+    /// could otherwise make a cron job silently skip every run.
     async fn report_holders(&self, lock: &Lock) {
-        // An error is met in acquiring the lock, too, and is reported then.
+        // Ignore errors here. The attempt to acquire the lock reports the same error.
         let holders = lock.holders().await.unwrap_or_default();
         if !holders.holders.is_empty() {
             self.log_verbose(|| format!("lock {:?}: {}", self.key, report::in_one_line(&holders)));
@@ -204,13 +214,15 @@ impl Run {
         signals: &mut Signals,
         children: Children,
     ) -> io::Result<Job> {
-        // From now on with_lock must not stop alone. `SIGCONT` comes last, so that it is still
-        // pending when a stop that it has overtaken is handled.
+        // Catch stop signals from here on, so that with_lock is never suspended while the job keeps
+        // running. `SIGCONT` is registered last so that it is polled last. If it arrives right
+        // after a stop signal, it is then still pending when we handle the stop, and cancels it.
         signals.catch(&STOPPING)?;
         signals.catch(&[Signal::WINCH, Signal::CONT])?;
         let watcher = Watcher {
             ttl: self.ttl,
-            // Longer is of no use to the watcher, which has only the rest of the lease.
+            // The watcher must end the job before the lease expires, so it cannot use a grace
+            // period longer than the TTL.
             grace: self.grace.min(self.ttl),
             group: Group::choose(),
             own_program: launcher::own_program(),
@@ -222,7 +234,7 @@ impl Run {
         Job::start(&watcher, guard, children).await
     }
 
-    /// Waits for the job or stops it, and then releases the lock.
+    /// Waits for the job to finish, terminating it if necessary, and then releases the lock.
     async fn supervise(&self, mut job: Job, guard: LockGuard, signals: &mut Signals) -> Exit {
         let mut supervisor = Supervisor::new(&mut job, &guard, signals, self.ttl);
         let interruption = match supervisor.wait(self.max_hold).await {
@@ -236,7 +248,8 @@ impl Run {
             }
             Err(interruption) => interruption,
         };
-        // The message comes afterwards: it can take long, if nobody reads it.
+        // Terminate the job before printing the reason, because writing to stderr can block if the
+        // pipe is full.
         let how = supervisor.stop(self.grace).await;
         job.kill_watcher();
         let (status, cause) = match interruption {
@@ -258,7 +271,8 @@ impl Run {
         Exit::Code(status)
     }
 
-    /// The shell of `-c ./script` says "not found" also of a script that is there.
+    /// Explains exit status 127 after `-c ./script`. The shell prints "not found" even if the
+    /// script exists and only its `#!` line is broken.
     fn explain_shell_failure(&self, status: ExitStatus) {
         let line = self.line.as_ref().and_then(|line| line.to_str());
         if status.code() == Some(NOT_FOUND.into())
@@ -269,7 +283,7 @@ impl Run {
         }
     }
 
-    /// Returns whether the lock was held until now, as far as is known.
+    /// Releases the lock. Returns `false` if it turns out that the lock had already been lost.
     async fn release(&self, guard: LockGuard) -> bool {
         match guard.unlock().await {
             Err(Error::Lost(_)) => {

@@ -1,4 +1,5 @@
-//! Why a script cannot be run, where the system says only "No such file or directory".
+//! Diagnoses a script with a broken `#!` line, for which the system only reports "No such file or
+//! directory".
 
 use std::env;
 use std::ffi::OsStr;
@@ -10,12 +11,13 @@ use std::path::{Path, PathBuf};
 
 use crate::exit::{Failure, NOT_FOUND};
 
-/// Linux reads no more of the first line.
+/// The maximum length of a `#!` line on Linux, in bytes.
 const MAX_FIRST_LINE: u64 = 256;
 
 /// Fails if `program` is a script that cannot be run because of its `#!` line.
 pub(crate) fn check(program: &OsStr) -> Result<(), Failure> {
-    // The search in `PATH` passes over a broken script, so all candidates have to be broken.
+    // `execvp` skips a broken script and tries the next match in `PATH`, so only fail if every
+    // match is broken.
     let files = find(program);
     let problems: Option<Vec<String>> = files.iter().map(|file| problem_of(file)).collect();
     match problems.unwrap_or_default().first() {
@@ -36,7 +38,8 @@ fn problem_of(script: &Path) -> Option<String> {
     let words = line.split(|&byte| byte == b' ' || byte == b'\t');
     let words: Vec<&[u8]> = words.filter(|word| !word.is_empty()).collect();
     let interpreter = Path::new(OsStr::from_bytes(words.first()?));
-    // Some interpreters accept a carriage return behind an option. It is fatal behind a name.
+    // A carriage return after the interpreter's name always breaks the lookup. After an option it
+    // may be harmless, so only check the name.
     let name = match words[..] {
         [_, name] if interpreter.ends_with("env") && !name.starts_with(b"-") => name,
         _ => words[0],
@@ -50,7 +53,8 @@ fn problem_of(script: &Path) -> Option<String> {
     is_missing.then(|| format!("its interpreter {interpreter:?} does not exist"))
 }
 
-/// The executable files that `program` can mean.
+/// Returns every executable file that `program` could refer to, searching `PATH` if it has no
+/// slash.
 fn find(program: &OsStr) -> Vec<PathBuf> {
     let mut paths = if program.as_bytes().contains(&b'/') {
         vec![PathBuf::from(program)]

@@ -1,4 +1,4 @@
-//! Which Redis, and how to get there.
+//! The options that select the Redis deployment, and the code that creates a locker from them.
 
 use std::convert::Infallible;
 use std::{env, slice};
@@ -48,7 +48,8 @@ pub(crate) struct Server {
     tls_key: Option<std::path::PathBuf>,
 }
 
-/// Refuses text that cannot be a name, such as a private key, before the library quotes it.
+/// Rejects a value that cannot be a master's name. It could be a misplaced secret such as a private
+/// key, which must not end up in an error message.
 fn parse_master(text: &str) -> Result<String, &'static str> {
     let is_url = text.contains("://");
     if !is_url && text.contains(|c: char| c.is_whitespace() || c.is_control()) {
@@ -57,17 +58,19 @@ fn parse_master(text: &str) -> Result<String, &'static str> {
     Ok(text.to_owned())
 }
 
-/// A locker, and what helps to explain its errors.
+/// A locker, together with the context needed to explain its errors.
 pub(crate) struct Client {
     pub(crate) locker: Locker,
-    /// For each server of a quorum, its URL and how to connect to it. Otherwise empty.
+    /// The URL and connection settings of each server in a quorum. Empty for other deployments.
     quorum: Vec<(String, Builder)>,
-    /// What looks wrong about the credentials. They are tried anyway: a password can be anything.
+    /// A likely mistake in the credentials, which is shown if Redis rejects them. We still try them
+    /// first, because a valid password can contain any character.
     hint: Option<String>,
 }
 
 impl Client {
-    /// A locker for each single server of a quorum; none for another deployment.
+    /// Creates a separate locker for each server in a quorum. Returns an empty list for other
+    /// deployments.
     pub(crate) fn quorum_members(&self) -> Result<Vec<Locker>, Error> {
         let members = self.quorum.iter();
         members
@@ -88,26 +91,29 @@ impl Client {
             Some(cause) => {
                 cause.code() == Some("WRONGPASS") || cause.kind() == ErrorKind::AuthenticationFailed
             }
-            // The error of a quorum quotes what each server said.
+            // A quorum combines its servers' replies into one message, so there is no error code to
+            // check.
             None => !self.quorum.is_empty() && source.to_string().contains("WRONGPASS"),
         }
     }
 }
 
 impl Server {
-    /// Makes a locker. The first request connects, so that a restart of Redis is waited for.
+    /// Creates a locker that connects on its first request, so that acquiring the lock can retry
+    /// while Redis is restarting.
     pub(crate) fn client(&self) -> Result<Client, Failure> {
         self.client_from(Locker::builder())
     }
 
-    /// Like [`client`](Self::client), with the settings of `builder`.
+    /// Like [`client`](Self::client), but starts from the settings in `builder`.
     pub(crate) fn client_from(&self, builder: Builder) -> Result<Client, Failure> {
         let urls = self.urls()?;
         let deployment = self.deployment_in(&urls)?;
         let is_argument = !self.urls.is_empty();
         let login = match (&deployment, &self.sentinel) {
             (Some(url), _) => credentials::resolve(&[url.credentials_as_url()], is_argument)?,
-            // The URLs have the credentials of the sentinels.
+            // With `--sentinel`, the URLs carry the sentinels' credentials. The master's
+            // credentials can only be in the MASTER value or the environment.
             (None, Some(master)) => credentials::resolve(slice::from_ref(master), true)?,
             (None, None) => credentials::resolve(&urls, is_argument)?,
         };
@@ -133,7 +139,8 @@ impl Server {
         }
     }
 
-    /// The URL of a whole deployment, if there is one. The options may only repeat what it says.
+    /// Returns the Sentinel, Cluster or quorum URL among `urls`, if there is one. Fails if there
+    /// are other URLs too, or if an option contradicts it.
     fn deployment_in<'a>(&self, urls: &'a [String]) -> Result<Option<DeploymentUrl<'a>>, Failure> {
         let Some(url) = urls.iter().find_map(|url| DeploymentUrl::split(url)) else {
             return Ok(None);
@@ -186,8 +193,10 @@ impl Server {
         Ok(locker?)
     }
 
-    /// Those of the command line, or else of the environment. There is no default: each host would
-    /// lock at its own server, and nobody would notice.
+    /// Returns the URLs from `--url`, or from `REDIS_URL` if there are none.
+    ///
+    /// We deliberately do not default to localhost. Each host would silently lock on its own
+    /// server, and the hosts would not exclude each other.
     fn urls(&self) -> Result<Vec<String>, Failure> {
         if !self.urls.is_empty() {
             return Ok(self.urls.clone());
@@ -215,7 +224,7 @@ impl Server {
 
     #[cfg(feature = "tls")]
     fn with_certificates(&self, mut builder: Builder) -> Result<Builder, Failure> {
-        // The path is not shown: it may be the private key itself.
+        // Keep the path out of the message, in case the user passed the private key itself.
         let read = |option: &str, file: &std::path::Path| {
             std::fs::read(file).map_err(|error| {
                 let message = format!("the file given to {option} cannot be read: {error}");

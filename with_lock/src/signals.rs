@@ -1,4 +1,4 @@
-//! The signals that with_lock and its watcher get.
+//! Signal handling for with_lock and its watcher.
 
 use std::fs;
 use std::future::poll_fn;
@@ -10,13 +10,13 @@ use nix::sys::signal::{SigSet, SigmaskHow};
 use rustix::process::Signal;
 use tokio::signal::unix::{self, SignalKind};
 
-/// The signals that stop a process and can be caught.
+/// The catchable signals that suspend a process by default.
 pub(crate) const STOPPING: [Signal; 3] = [Signal::TSTP, Signal::TTIN, Signal::TTOU];
 
-/// The signals that end a process on every system.
+/// The signals that terminate a process by default on every Unix system.
 ///
-/// `SIGPIPE` is missing because with_lock's own sockets raise it. `SIGSEGV`, `SIGBUS`, `SIGILL` and
-/// `SIGFPE` are missing because a process cannot go on after such a fault.
+/// `SIGPIPE` is omitted because with_lock's own sockets raise it. `SIGSEGV`, `SIGBUS`, `SIGILL` and
+/// `SIGFPE` are omitted because a process cannot continue after such a fault.
 const TERMINATING: [Signal; 14] = [
     Signal::HUP,
     Signal::INT,
@@ -36,11 +36,13 @@ const TERMINATING: [Signal; 14] = [
 
 static WAS_SIGPIPE_IGNORED: AtomicBool = AtomicBool::new(false);
 
-/// Runs before `main`, because Rust's runtime ignores `SIGPIPE` and forgets how it was before.
+/// Records whether our parent left `SIGPIPE` ignored. This has to run before `main`, because Rust's
+/// runtime sets the signal to ignored without saving its previous state.
 ///
-/// Stable Rust has no other way without `unsafe`: `-Zon-broken-pipe` is unstable, and `#![no_main]`
-/// needs `#[unsafe(no_mangle)]`. Newer versions of `ctor` ask for `unsafe`, too. This function needs
-/// nothing that the runtime sets up: it only reads a file.
+/// There is no other way to do this on stable Rust without `unsafe`: `-Zon-broken-pipe` is
+/// unstable, and `#![no_main]` needs `#[unsafe(no_mangle)]`. Newer versions of `ctor` also require
+/// `unsafe`. The function only reads a file, so it does not depend on the runtime being
+/// initialised.
 #[cfg(target_os = "linux")]
 #[ctor::ctor]
 fn remember_sigpipe() {
@@ -48,16 +50,16 @@ fn remember_sigpipe() {
     WAS_SIGPIPE_IGNORED.store(is_ignored, Ordering::Relaxed);
 }
 
-/// Whether this process was started with `SIGPIPE` ignored.
+/// Returns whether this process was started with `SIGPIPE` ignored.
 pub(crate) fn was_sigpipe_ignored() -> bool {
     WAS_SIGPIPE_IGNORED.load(Ordering::Relaxed)
 }
 
-/// Signals that no longer do to this process what they do by default.
+/// The signals that this process catches, each with its stream of notifications.
 pub(crate) struct Signals(Vec<(Signal, unix::Signal)>);
 
 impl Signals {
-    /// Catches the signals that would end this process.
+    /// Installs handlers for the signals that would otherwise terminate this process.
     pub(crate) fn catch_terminating() -> io::Result<Self> {
         let mut signals = Self(Vec::new());
         signals.catch(&TERMINATING)?;
@@ -66,8 +68,8 @@ impl Signals {
         Ok(signals)
     }
 
-    /// Catches more signals. One that is ignored stays ignored, here and in the command, so that
-    /// `nohup` works.
+    /// Installs handlers for additional signals. A signal that is already ignored stays ignored,
+    /// both here and in the command, so that `nohup` works.
     pub(crate) fn catch(&mut self, signals: &[Signal]) -> io::Result<()> {
         let ignored = Ignored::now();
         for &signal in signals {
@@ -79,12 +81,13 @@ impl Signals {
         Ok(())
     }
 
-    /// Waits for the next signal; of several, the one that was caught first. Cancel safe.
+    /// Waits for the next signal. If several are pending, returns the one whose handler was
+    /// installed first. Cancel safe.
     pub(crate) async fn next(&mut self) -> Signal {
         self.next_matching(|_| true).await
     }
 
-    /// Waits for one signal, and leaves the others for later. Cancel safe.
+    /// Waits for the signal `wanted`, leaving any others pending. Cancel safe.
     pub(crate) async fn wait_for(&mut self, wanted: Signal) {
         self.next_matching(|signal| signal == wanted).await;
     }
@@ -113,12 +116,14 @@ fn terminating_on_linux() -> Vec<Signal> {
     signals
 }
 
-/// Unblocks all signals in this thread, and so in the threads and processes that it starts.
+/// Unblocks all signals in this thread. Threads and processes that it starts later inherit the
+/// empty mask.
 pub(crate) fn unblock_all() -> io::Result<()> {
     Ok(SigSet::empty().thread_set_mask()?)
 }
 
-/// Runs `step` while all signals are blocked in this thread. A process that it starts inherits that.
+/// Runs `step` with all signals blocked in this thread. A process that `step` spawns starts with
+/// them blocked too.
 pub(crate) fn while_blocked<T>(step: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
     let before = SigSet::all().thread_swap_mask(SigmaskHow::SIG_BLOCK)?;
     let result = step();
@@ -126,8 +131,8 @@ pub(crate) fn while_blocked<T>(step: impl FnOnce() -> io::Result<T>) -> io::Resu
     result
 }
 
-/// The signals that this process ignores, a bit each. Only Linux tells without `unsafe`; elsewhere
-/// there are none.
+/// A bit mask of the signals that this process ignores. It is read from Linux's `/proc` to avoid
+/// `unsafe`, and is empty on other systems.
 struct Ignored(u128);
 
 impl Ignored {

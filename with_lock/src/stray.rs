@@ -1,10 +1,10 @@
-//! Characters that get into a value by accident: from an editor, a file with CRLF, or an env file whose
-//! quotes nobody removed.
+//! Detects characters that end up in a value by accident, such as a byte order mark from an editor,
+//! a CRLF line ending, or literal quotes from an env file.
 
 const BYTE_ORDER_MARK: char = '\u{feff}';
 const QUOTES: [char; 7] = ['"', '\'', '`', '“', '”', '‘', '’'];
 
-/// What is suspicious about a password or a URL, in words that show none of it.
+/// Describes stray characters in a password or URL, without revealing any of its text.
 pub(crate) fn describe_flaw(text: &str) -> Option<&'static str> {
     if text.contains(BYTE_ORDER_MARK) {
         Some("has a byte order mark")
@@ -19,7 +19,7 @@ pub(crate) fn describe_flaw(text: &str) -> Option<&'static str> {
     }
 }
 
-/// Whether a key has a character that people do not see.
+/// Returns whether `key` contains a control character or a byte order mark.
 pub(crate) fn has_invisible(key: &str) -> bool {
     key.contains(char::is_control) || key.contains(BYTE_ORDER_MARK)
 }

@@ -1,4 +1,5 @@
-//! What with_lock does while the job runs: passes signals on, and stops the job if it must not go on.
+//! Supervises the running job. The supervisor forwards signals, sends heartbeats to the watcher,
+//! and terminates the job when necessary, for example if the lock is lost.
 
 use std::os::unix::process::ExitStatusExt;
 use std::pin::pin;
@@ -17,12 +18,13 @@ use crate::processes::Group;
 use crate::signals::{STOPPING, Signals};
 use crate::watcher::POLL_INTERVAL;
 
-/// Long enough for the runtime to deliver the signals that have arrived.
+/// How long to wait for tokio to deliver signals that the process has already received.
 const SIGNAL_DELIVERY: Duration = Duration::from_millis(1);
-/// How long the rest of a job may tidy up after the end of the command, before the user is told.
+/// How long the job's other processes may keep the lock after the command exits before we print a
+/// notice.
 const LEFTOVER_NOTICE_DELAY: Duration = Duration::from_secs(2);
 
-/// Why a job must not go on.
+/// The reason for terminating a job early.
 pub(crate) enum Interruption {
     Lost,
     MaxHold(Duration),
@@ -34,9 +36,10 @@ pub(crate) struct Supervisor<'a> {
     guard: &'a LockGuard,
     signals: &'a mut Signals,
     heartbeat: Interval,
-    /// The job has got a signal that ends processes.
+    /// Whether we have forwarded a terminating signal to the job.
     is_signalled: bool,
-    /// Since when the lock is held only for what the command has left.
+    /// When we first noticed that the command had exited while other processes of the job were
+    /// still running.
     leftovers_since: Option<Instant>,
     has_reported_leftover: bool,
 }
@@ -61,13 +64,15 @@ impl<'a> Supervisor<'a> {
         }
     }
 
-    /// Waits until the lock can be released, and returns the status of the command.
+    /// Waits until the job no longer needs the lock, and returns the command's exit status. Returns
+    /// an error if the job has to be terminated first.
     pub(crate) async fn wait(
         &mut self,
         max_hold: Option<Duration>,
     ) -> Result<ExitStatus, Interruption> {
         let lost = self.guard.lost();
-        // The library's own limit would end the renewals while the job still tidies up.
+        // Do not use the library's `max_hold`, which would stop renewing the lease while the job is
+        // still cleaning up.
         let mut too_long = pin!(async {
             let Some(limit) = max_hold else {
                 return std::future::pending().await;
@@ -90,7 +95,8 @@ impl<'a> Supervisor<'a> {
                 () = lost.cancelled() => return Err(Interruption::Lost),
                 interruption = &mut too_long => return Err(interruption),
                 _ = self.heartbeat.tick() => {
-                    // A heartbeat makes the watcher resume a job that it has stopped.
+                    // Do not send a heartbeat once the lock is lost, because the watcher would
+                    // resume a job that it has suspended.
                     if !self.guard.is_lost() {
                         self.job.send_heartbeat(self.guard);
                     }
@@ -108,10 +114,11 @@ impl<'a> Supervisor<'a> {
         }
     }
 
-    /// The status of the command, if the job no longer needs the lock.
+    /// Returns the command's exit status if the job no longer needs the lock.
     ///
-    /// A command that ends by itself has waited for what it cares about. A shell that gets a signal
-    /// ends at once, while the programs that it has started still tidy up.
+    /// After a normal exit, we assume that the command has waited for any children that matter.
+    /// After a signal, we wait for the whole job, because a shell exits immediately while its
+    /// children are still cleaning up.
     async fn final_status(&mut self) -> Option<ExitStatus> {
         let status = self.job.status()?;
         if self.job.has_ended() {
@@ -120,15 +127,16 @@ impl<'a> Supervisor<'a> {
         if self.is_signalled || status.signal().is_some() {
             return None;
         }
-        // Ctrl-C reaches the command and with_lock together, and the command may have been faster.
+        // Ctrl-C is sent to both the command and with_lock, and the command may exit before we have
+        // handled it. Check for pending signals before we treat this as a normal exit.
         while let Ok(signal) = timeout(SIGNAL_DELIVERY, self.signals.next()).await {
             self.forward_signal(signal);
         }
         (!self.is_signalled).then_some(status)
     }
 
-    /// Says once why with_lock goes on after the end of the command: a process that ignores the
-    /// signal can keep the lock for ever.
+    /// Prints a one-time notice if leftover processes keep the lock after the command has exited. A
+    /// process that ignores the signal could otherwise hold the lock forever with no explanation.
     fn report_leftover(&mut self) {
         if self.has_reported_leftover || self.job.status().is_none() {
             return;
@@ -145,7 +153,8 @@ impl<'a> Supervisor<'a> {
         }
     }
 
-    /// Ends the whole job, and returns in which way.
+    /// Terminates the job with `SIGTERM`, followed by `SIGKILL` after `grace`. Returns "stopped" or
+    /// "killed", for use in a message.
     pub(crate) async fn stop(&mut self, grace: Duration) -> &'static str {
         self.job.processes.terminate();
         if timeout(grace, self.wait_for_all()).await.is_ok() {
@@ -173,18 +182,21 @@ impl<'a> Supervisor<'a> {
             return;
         }
         self.job.processes.forward_signal(signal);
-        // These do not ask the job to end. If the command dies of one, its status tells.
+        // These three signals are not requests to terminate. If one of them kills the command
+        // anyway, `final_status` sees that in the exit status.
         if !matches!(signal, Signal::WINCH | Signal::USR1 | Signal::USR2) {
             self.is_signalled = true;
-            // A stopped process would not act on the signal.
+            // A suspended process cannot handle the signal until it is resumed.
             self.job.processes.send(Signal::CONT);
         }
     }
 
-    /// Stops the whole job and then with_lock, and returns when with_lock is continued. A stopped
-    /// with_lock does not renew the lock, so it goes on if a part of the job cannot be stopped.
+    /// Suspends the job and then with_lock itself, and returns once with_lock is resumed. The lock
+    /// is not renewed while with_lock is suspended, so with_lock keeps running if any process of
+    /// the job cannot be suspended.
     async fn suspend(&mut self) {
-        // The terminal does not stop the group that leads its session: no shell could resume it.
+        // If our group is the session leader's, there is no shell that could resume us. The kernel
+        // ignores Ctrl-Z for such a group, so we do the same.
         if self.job.processes.group() == Group::Foreground && getsid(None) == Ok(getpgrp()) {
             return;
         }

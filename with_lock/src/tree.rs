@@ -1,29 +1,29 @@
-//! Finds the descendants of a process. Only Linux tells them, in `/proc`.
+//! Finds the descendants of a process by reading `/proc`. This only works on Linux.
 
 use std::fs;
 
 use rustix::process::{Pid, getpid};
 
-/// A process, as it was a moment ago.
+/// A snapshot of a process's state.
 #[derive(Clone, Copy)]
 pub(crate) struct Process {
     pub(crate) pid: Pid,
     parent: Pid,
-    /// Its process group; `None` for one of another namespace.
+    /// The process group, or `None` if the group belongs to another PID namespace.
     pub(crate) group: Option<Pid>,
-    /// It is neither stopped nor a zombie.
+    /// `false` if the process is suspended or is a zombie.
     pub(crate) is_running: bool,
 }
 
-/// Makes this process the parent of the orphans among its descendants, so that [`descendants`] finds them.
+/// Makes this process adopt its orphaned descendants, so that [`descendants`] still finds them.
 pub(crate) fn become_subreaper() {
-    // If that fails, orphans are still reached through their process group.
+    // If this fails, we can still signal orphans through their process group.
     #[cfg(target_os = "linux")]
     let _ = rustix::process::set_child_subreaper(Some(getpid()));
 }
 
-/// The descendants of `root`, parents first, without those that are `excluded` and their descendants.
-/// `None` if the system does not tell.
+/// Returns the descendants of `root`, with parents before their children, and skips the subtree of
+/// any `excluded` process. Returns `None` if processes cannot be listed on this system.
 pub(crate) fn descendants(root: Pid, excluded: impl Fn(Pid) -> bool) -> Option<Vec<Process>> {
     let mut others = all()?;
     let mut found = Vec::new();
@@ -39,19 +39,20 @@ pub(crate) fn descendants(root: Pid, excluded: impl Fn(Pid) -> bool) -> Option<V
     Some(found)
 }
 
-/// Whether the system tells the descendants of a process.
+/// Returns whether processes can be listed on this system.
 pub(crate) fn is_supported() -> bool {
     all().is_some()
 }
 
-/// Whether the first word of a process's command line is `name`.
+/// Returns whether the process's `argv[0]` is `name`.
 pub(crate) fn is_named(pid: Pid, name: &str) -> bool {
     let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     line.split(|&byte| byte == 0).next() == Some(name.as_bytes())
 }
 
 fn all() -> Option<Vec<Process>> {
-    // The `/proc` of another namespace has other numbers for the processes.
+    // If `/proc` was mounted for another PID namespace, its PIDs do not match ours and we cannot
+    // use it.
     let ourselves = fs::read_link("/proc/self").ok()?;
     if !cfg!(target_os = "linux") || ourselves.to_str()? != getpid().to_string() {
         return None;
@@ -62,7 +63,8 @@ fn all() -> Option<Vec<Process>> {
 }
 
 impl Process {
-    /// From `/proc/PID/stat`: `PID (NAME) STATE PARENT GROUP …`. The name may hold anything.
+    /// Parses `/proc/PID/stat`, which has the format `PID (NAME) STATE PARENT GROUP …`. `NAME` can
+    /// contain spaces and parentheses.
     fn read(name: &str) -> Option<Self> {
         let pid = parse_pid(name)?;
         let stat = fs::read(format!("/proc/{pid}/stat")).ok()?;
@@ -78,7 +80,7 @@ impl Process {
     }
 }
 
-/// Reads a process id; `None` unless it is a positive number.
+/// Parses a PID. Returns `None` unless `text` is a positive number.
 pub(crate) fn parse_pid(text: &str) -> Option<Pid> {
     let number = text.parse().ok().filter(|&number| number > 0)?;
     Pid::from_raw(number)

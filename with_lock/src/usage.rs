@@ -1,5 +1,5 @@
-//! Says what is wrong with a command line, without quoting a value from it: any value can be a
-//! password or a private key in the wrong place.
+//! Turns clap's errors into one-line messages. The messages never quote a value from the command
+//! line, because it could be a misplaced password or private key.
 
 use std::ffi::{OsStr, OsString};
 
@@ -9,7 +9,7 @@ use crate::exit::{Failure, USAGE};
 
 const LIST_COMES_FIRST: &str = "list has to come first: with_lock list [OPTIONS] [PREFIX]";
 
-/// The failure for a command line that clap refuses.
+/// Converts clap's error for the arguments in `given` into a usage error.
 pub(crate) fn failure(error: clap::Error, given: &[OsString]) -> Failure {
     let message = misplaced_word(&error, given).unwrap_or_else(|| in_one_line(error));
     let mut options = given.iter().take_while(|word| *word != "--");
@@ -18,8 +18,9 @@ pub(crate) fn failure(error: clap::Error, given: &[OsString]) -> Failure {
         .with_hint(subcommand_hint(given))
 }
 
-/// How to give any text to the subcommand `word`, which `--` does not do: that begins a command. `None` if
-/// there is no such subcommand.
+/// Returns the syntax for passing an arbitrary key or prefix to the subcommand `word`, or `None` if
+/// `word` is not a subcommand. The usual `--` does not work for this, because it introduces a
+/// command to run.
 pub(crate) fn safe_form(word: &str) -> Option<&'static str> {
     match word {
         "status" => Some("with_lock status --key=KEY"),
@@ -29,22 +30,24 @@ pub(crate) fn safe_form(word: &str) -> Option<&'static str> {
     }
 }
 
-/// What to write instead of a subcommand with `--`.
+/// Returns a hint with the correct syntax if the user combined a subcommand with `--`.
 fn subcommand_hint(given: &[OsString]) -> Option<String> {
     let form = safe_form(given.get(1)?.to_str()?)?;
     let has_dashes = given.iter().any(|word| word == "--");
     has_dashes.then(|| format!("do not use -- with a subcommand: write {form}"))
 }
 
-/// What to write instead, if `word` is the content of a PEM file.
+/// Returns a hint if `word` is the contents of a PEM file rather than its name.
 pub(crate) fn pem_hint(word: &OsStr) -> Option<&'static str> {
     let is_pem = word.to_string_lossy().contains("-----BEGIN");
     is_pem.then_some("give the name of a file, not the text of a key or certificate")
 }
 
-/// What to write instead of `with_lock KEY COMMAND`, as flock(1) would have it.
+/// Returns a specific message for two common mistakes: omitting `--` before the command, as
+/// flock(1) allows, and putting options before a subcommand.
 fn misplaced_word(error: &clap::Error, given: &[OsString]) -> Option<String> {
-    // Options before `list` make it the key of a run, which lacks its command.
+    // In `with_lock -v list`, clap takes `list` for a key and complains that the command is
+    // missing.
     let is_run = given.get(1).is_some_and(|word| word != "release");
     if is_run && error.kind() == ErrorKind::MissingRequiredArgument && given.last()? == "list" {
         return Some(LIST_COMES_FIRST.to_owned());
@@ -67,7 +70,8 @@ fn unknown_word(error: &clap::Error) -> Option<&str> {
     }
 }
 
-/// The first paragraph of what clap says; the others repeat the usage.
+/// Returns the first paragraph of clap's message as a single line. The remaining paragraphs only
+/// repeat the usage.
 fn in_one_line(mut error: clap::Error) -> String {
     hide_values(&mut error);
     let text = error.to_string();
@@ -83,7 +87,7 @@ fn hide_values(error: &mut clap::Error) {
     if unknown_word(error).is_some_and(|word| !is_option_name(word)) {
         error.insert(ContextKind::InvalidArg, hidden());
     }
-    // An empty value is clap's sign for a missing one.
+    // clap uses an empty string to report a missing value, so leave that unchanged.
     if let Some(ContextValue::String(value)) = error.get(ContextKind::InvalidValue)
         && !value.is_empty()
     {
@@ -91,7 +95,7 @@ fn hide_values(error: &mut clap::Error) {
     }
 }
 
-/// Whether `word` has the form of `-x` or `--long-name`.
+/// Returns whether `word` looks like `-x` or `--long-name`.
 fn is_option_name(word: &str) -> bool {
     match word.strip_prefix("--") {
         Some(name) => name.chars().all(|c| c.is_ascii_lowercase() || c == '-'),

@@ -1,4 +1,4 @@
-//! Shows the warnings of the library on stderr.
+//! A minimal `tracing` subscriber that prints the library's warnings to stderr.
 
 use std::fmt::{self, Write};
 
@@ -9,7 +9,7 @@ use tracing::{Event, Level, Metadata, Subscriber};
 
 use crate::exit::{in_command_line_terms, print_diagnostic};
 
-/// The names of the warnings which mean that the lock may not exclude.
+/// The warnings that mean mutual exclusion is at risk. They are shown even without `--verbose`.
 const EXCLUSION_WARNINGS: [&str; 2] = ["eviction_possible", "writable_replica"];
 
 /// Which warnings to show.
@@ -21,7 +21,7 @@ pub(crate) enum Warnings {
 
 impl Warnings {
     pub(crate) fn show(self) {
-        // This fails only if there is a subscriber already.
+        // This only fails if a subscriber is already installed.
         let _ = tracing::subscriber::set_global_default(self);
     }
 }
@@ -44,7 +44,7 @@ impl Subscriber for Warnings {
         print_diagnostic(in_command_line_terms(format!("warning: {message}{fields}")));
     }
 
-    // No span is enabled.
+    // `enabled` rejects all spans, so the span methods have nothing to do.
     fn new_span(&self, _: &Attributes<'_>) -> Id {
         Id::from_u64(1)
     }
@@ -62,10 +62,10 @@ struct Line {
 
 impl Visit for Line {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
-        // Writing to a string does not fail.
+        // Writing to a `String` cannot fail.
         let _ = match field.name() {
             "message" => write!(self.message, "{value:?}"),
-            // The name of the event adds nothing to the message.
+            // Skip the event's name, which only repeats the message.
             "event" => Ok(()),
             name => write!(self.fields, "; {name}={value:?}"),
         };

@@ -1,12 +1,14 @@
-//! The watcher: a second process, which keeps the job from running on when with_lock cannot.
+//! The watcher: a helper process that keeps the job from outliving the lease if with_lock is killed
+//! or suspended.
 //!
-//! It is the child of with_lock and the parent of the command, and it inherits the orphans of the job.
-//! So the job is exactly what descends from it. It is in neither's process group, so that a signal for
-//! one of these groups spares it.
+//! The watcher is with_lock's child and the command's parent. It adopts the job's orphans, so the
+//! job consists of exactly its descendants. It runs in its own process group, so that it survives a
+//! signal sent to with_lock's group or the command's.
 //!
-//! * If with_lock dies, the watcher ends the job before the lease can end.
-//! * If with_lock falls silent, as after `SIGSTOP`, the watcher stops the job until it is back.
-//! * When with_lock no longer needs the watcher, it kills it.
+//! * If with_lock dies, the watcher terminates the job before the lease expires.
+//! * If with_lock stops sending heartbeats, for example after `SIGSTOP`, the watcher suspends the
+//!   job until the next heartbeat.
+//! * with_lock kills the watcher when it no longer needs it.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -27,12 +29,12 @@ use crate::processes::{Group, Processes, WATCHER};
 use crate::signals::{self, STOPPING, Signals};
 use crate::{duration, tree};
 
-/// How often to check whether anything is left of a job, where nothing tells.
+/// How often to poll the job's processes when we cannot be notified of a change.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// with_lock counts as silent when at least this many of its heartbeats are missing.
+/// The minimum number of heartbeats that with_lock must miss before the watcher suspends the job.
 const MISSED_HEARTBEATS: u32 = 3;
 
-/// The arguments of the watcher.
+/// The watcher's command-line arguments.
 #[derive(Parser)]
 pub(crate) struct Watcher {
     #[arg(value_parser = duration::parse)]
@@ -46,7 +48,7 @@ pub(crate) struct Watcher {
 }
 
 impl Watcher {
-    /// A command that starts a watcher with these arguments.
+    /// Returns a `Command` that starts a watcher with these arguments.
     pub(crate) fn command(&self) -> Command {
         let mut command = Command::new(&self.own_program);
         command.arg0(WATCHER);
@@ -62,16 +64,18 @@ impl Watcher {
         command
     }
 
-    /// Starts the command and watches it. Returns when both with_lock and the job have ended.
+    /// Starts the command and monitors it. Returns once both with_lock and the job have exited.
     pub(crate) async fn run(&self) -> io::Result<()> {
-        // Otherwise ps(1) and top(1) call it "exe", after the path that it was started by.
+        // Set the process name. Otherwise ps(1) and top(1) show "exe", because we were started as
+        // `/proc/self/exe`.
         #[cfg(target_os = "linux")]
         let _ = std::fs::write("/proc/self/comm", WATCHER);
         let with_lock = getppid();
         let mut signals = Signals::catch_terminating()?;
         signals.catch(&STOPPING)?;
         let children = Children::new()?;
-        // with_lock has blocked them, so that none could end or stop this process until now.
+        // with_lock started us with all signals blocked, so that none could kill or suspend us
+        // before our handlers were installed.
         signals::unblock_all()?;
         let (mut channel, stdin) = Channel::accept()?;
         let Some(mut lease_end) = channel.next_lease_end().await else {
@@ -108,7 +112,8 @@ impl Watcher {
             }
         }
         if !job.has_ended {
-            // The other half is for `SIGKILL` to take effect.
+            // Use at most half of the remaining lease as the grace period, to leave time for
+            // `SIGKILL` to take effect.
             let how = job.end(self.grace.min(lease_end.remaining() / 2)).await;
             print_diagnostic(format_args!(
                 "died while the command ran; the command was {how}"
@@ -125,9 +130,10 @@ impl Watcher {
         }
         let child = command.stdin(stdin).spawn()?;
         if self.group != Group::Own {
-            // The command has inherited the group; now this process can leave. With only a new group,
-            // the terminal would take it for a shell that can resume the job after Ctrl-Z. This fails
-            // only for the leader of a group, which this process is not.
+            // Now that the command has inherited with_lock's process group, leave that group. We
+            // need a whole new session: if the command's parent were in another group of the same
+            // session, the kernel would assume that it is a shell that can resume the job after
+            // Ctrl-Z. `setsid` only fails for a group leader, which we are not.
             let _ = setsid();
         }
         Ok(Processes::new(
@@ -137,14 +143,15 @@ impl Watcher {
         ))
     }
 
-    /// When to stop the job, unless another heartbeat comes.
+    /// Returns the time at which to suspend the job if no further heartbeat arrives.
     fn time_to_freeze(&self, lease_end: LeaseEnd) -> Instant {
         let silence = heartbeat_interval(self.ttl) * MISSED_HEARTBEATS;
         Instant::now() + silence.max(lease_end.remaining() / 2)
     }
 }
 
-/// A command that signals its parent means with_lock.
+/// Forwards a signal to with_lock. A command that signals its parent intends to reach with_lock,
+/// not the watcher.
 fn forward(signal: Signal, with_lock: Option<Pid>) {
     if let Some(parent) = with_lock
         && getppid() == with_lock
@@ -161,7 +168,8 @@ struct WatchedJob {
 }
 
 impl WatchedJob {
-    /// Waits for the end of the command, and the next time for the end of the rest. Cancel safe.
+    /// Waits for the next event to report: first that the command has exited, and then that the
+    /// whole job has. Cancel safe.
     async fn next_report(&mut self) -> Report {
         while let Some((pid, status)) = self.children.next().await {
             if self.processes.is_command(pid) {
@@ -169,7 +177,8 @@ impl WatchedJob {
                 return Report::CommandEnded(status);
             }
         }
-        // On systems where orphans get another parent, only their group tells of them.
+        // On systems without subreapers, orphans are not our children, so poll their process group
+        // instead.
         while self.processes.any_exists() {
             sleep(POLL_INTERVAL).await;
         }
@@ -177,10 +186,12 @@ impl WatchedJob {
         Report::AllEnded
     }
 
-    /// Ends all processes, and returns in which way.
+    /// Terminates the job with `SIGTERM`, followed by `SIGKILL` after `grace`. Returns "stopped" or
+    /// "killed", for use in a message.
     async fn end(&mut self, grace: Duration) -> &'static str {
         if !grace.is_zero() {
-            // Finding the processes takes time, too, and the lease does not wait.
+            // Compute the deadline first, because the time spent scanning for processes also uses
+            // up the lease.
             let deadline = Instant::now() + grace;
             self.processes.terminate();
             if timeout_at(deadline, self.wait_for_all()).await.is_ok() {
