@@ -425,7 +425,7 @@ mod tests {
             ),
         ] {
             let Err(failure) = parse(line) else {
-                panic!("{line} is taken");
+                panic!("{line:?} should be rejected");
             };
             assert!(failure.message.starts_with(message), "{}", failure.message);
             assert!(!failure.message.contains('\n'));

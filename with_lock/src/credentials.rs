@@ -179,7 +179,8 @@ mod tests {
         ] {
             for (is_explicit, expected) in [(true, of_arguments), (false, of_environment)] {
                 let chosen = choose(login(urls), login(environment), is_explicit);
-                let what = format!("{urls} and {environment}, {is_explicit}");
+                let what =
+                    format!("URL {urls:?}, environment {environment:?}, explicit: {is_explicit}");
                 assert_eq!(chosen, expected.map(login), "{what}");
             }
         }

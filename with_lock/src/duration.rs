@@ -101,7 +101,7 @@ mod tests {
         for text in [
             "", "s", "-1s", "1e3", "inf", "1 2", "1,5h", "1h30", "1w", ".",
         ] {
-            assert!(parse(text).is_err(), "{text:?}");
+            assert!(parse(text).is_err(), "{text:?} should be rejected");
         }
         assert!(parse(&"9".repeat(30)).is_err());
     }

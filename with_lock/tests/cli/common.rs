@@ -60,7 +60,8 @@ fn stop_inheriting_ignored_signals() {
     ONCE.call_once(|| {
         let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
         for signal in ignored_in(&status) {
-            signal_hook::flag::register(signal, Arc::default()).expect("it can be caught");
+            signal_hook::flag::register(signal, Arc::default())
+                .expect("the ignored signal should be catchable");
         }
     });
 }
@@ -69,7 +70,8 @@ fn stop_inheriting_ignored_signals() {
 /// signals.
 pub(crate) fn ignored_in(status: &str) -> Vec<i32> {
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    let mask = u128::from_str_radix(mask.unwrap_or("0").trim(), 16).expect("a mask");
+    let mask = u128::from_str_radix(mask.unwrap_or("0").trim(), 16)
+        .expect("SigIgn should be a hexadecimal mask");
     (1..32)
         .filter(|signal| mask >> (signal - 1) & 1 == 1)
         .collect()
@@ -85,7 +87,11 @@ impl Lines {
         thread::spawn(move || {
             let mut pipe = BufReader::new(pipe);
             let mut line = String::new();
-            while pipe.read_line(&mut line).expect("text") > 0 {
+            while pipe
+                .read_line(&mut line)
+                .expect("the output should be UTF-8")
+                > 0
+            {
                 let _ = sender.send(std::mem::take(&mut line));
             }
         });
@@ -101,7 +107,7 @@ impl Iterator for Lines {
         assert_ne!(
             line,
             Err(RecvTimeoutError::Timeout),
-            "neither output nor its end"
+            "the process should print a line or close its output before the deadline"
         );
         line.ok()
     }
@@ -138,9 +144,9 @@ impl Running {
     pub(crate) fn start(command: &mut Command) -> Self {
         stop_inheriting_ignored_signals();
         command.stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut child = command.spawn().expect("the program");
-        let stdout = Lines::of(child.stdout.take().expect("a pipe"));
-        let stderr = Lines::of(child.stderr.take().expect("a pipe"));
+        let mut child = command.spawn().expect("the program should start");
+        let stdout = Lines::of(child.stdout.take().unwrap());
+        let stderr = Lines::of(child.stderr.take().unwrap());
         Self {
             child,
             stdout,
@@ -149,7 +155,7 @@ impl Running {
     }
 
     pub(crate) fn pid(&self) -> Pid {
-        Pid::from_raw(self.child.id().cast_signed()).expect("a pid")
+        Pid::from_raw(self.child.id().cast_signed()).unwrap()
     }
 
     /// Waits for the next line that the command prints. Returns an empty string at the end of the
@@ -161,19 +167,25 @@ impl Running {
 
     /// Writes to the command's stdin.
     pub(crate) fn write(&mut self, text: &str) {
-        let stdin = self.child.stdin.as_mut().expect("a pipe");
-        stdin.write_all(text.as_bytes()).expect("somebody reads");
+        let stdin = self
+            .child
+            .stdin
+            .as_mut()
+            .expect("the test should have piped stdin");
+        stdin
+            .write_all(text.as_bytes())
+            .expect("the process should still have its stdin open");
     }
 
     pub(crate) fn signal(&self, signal: Signal) {
-        kill_process(self.pid(), signal).expect("it runs");
+        kill_process(self.pid(), signal).expect("the process to signal should still exist");
     }
 
     pub(crate) fn end(mut self) -> End {
         drop(self.child.stdin.take());
         let stdout = self.stdout.by_ref().collect();
         let stderr = self.stderr.by_ref().collect();
-        let status = self.child.wait().expect("our child");
+        let status = self.child.wait().unwrap();
         End {
             code: status.code(),
             signal: status.signal(),
@@ -207,7 +219,7 @@ pub(crate) fn keys_left(server: &Server) -> Vec<String> {
 
 /// Waits until the lock has `count` waiters.
 pub(crate) fn eventually_waiting(server: &Server, key: &str, count: u64) {
-    eventually_blocking("the waiters are in the queue", || {
+    eventually_blocking("the queue has the expected number of waiters", || {
         ask::<u64>(server, &format!("ZCARD {{{key}}}:lock-queue")) == count
     });
 }
@@ -224,7 +236,7 @@ pub(crate) fn lives(pid: &str) -> bool {
 }
 
 pub(crate) fn as_pid(text: &str) -> Pid {
-    Pid::from_raw(text.parse().expect("a number")).expect("a pid")
+    Pid::from_raw(text.parse().expect("the job should have printed a PID")).unwrap()
 }
 
 /// Retries a run whose `--wait` expires for as long as it reports Redis as unavailable. Its last

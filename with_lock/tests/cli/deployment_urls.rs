@@ -117,8 +117,14 @@ fn a_url_that_contradicts_the_options_or_is_malformed_is_refused_without_its_pas
         let line = format!("{} job -- true", options.replace('H', &host));
         let end = run(&server, &url.replace('H', &host), &line);
         assert_eq!(end.code, Some(64), "{url}: {end:?}");
-        assert!(end.stderr.contains(words), "{url}: {end:?}");
-        assert!(!end.stderr.contains("Xk9"), "{url}: {end:?}");
+        assert!(
+            end.stderr.contains(words),
+            "the error for {url} should contain {words:?}: {end:?}"
+        );
+        assert!(
+            !end.stderr.contains("Xk9"),
+            "the error for {url} must not show the password: {end:?}"
+        );
     }
     assert_eq!(keys_left(&server), [""; 0]);
 }

@@ -85,7 +85,7 @@ fn run_with_latency(port: u16, server: &Server, scheme: &str, options: &str) {
         }
         server.command::<()>(&["SCRIPT", "FLUSH"]);
     }
-    panic!("it takes {least:?}");
+    panic!("a run should take less than 3 s, but the fastest took {least:?}");
 }
 
 #[test]

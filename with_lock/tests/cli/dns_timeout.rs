@@ -35,7 +35,12 @@ fn silent_name_server(folder: &Path) -> PathBuf {
         .args(["-shared", "-fPIC", "-o"])
         .arg(&library)
         .arg(&source);
-    assert!(compiler.status().expect("a C compiler").success());
+    assert!(
+        compiler
+            .status()
+            .expect("the C compiler `cc` should be installed")
+            .success()
+    );
     library
 }
 
@@ -56,7 +61,11 @@ fn the_wait_limit_applies_while_dns_hangs() {
     let begun = Instant::now();
     let end = start_with_hanging_dns(folder.path(), "--wait 1s job -- true").end();
     assert_eq!(end.code, Some(69), "{end:?}");
-    assert!(begun.elapsed() < RESOLVER, "{:?}", begun.elapsed());
+    assert!(
+        begun.elapsed() < RESOLVER,
+        "with_lock should exit before DNS times out, but took {:?}",
+        begun.elapsed()
+    );
 }
 
 #[test]
@@ -66,5 +75,9 @@ fn a_signal_ends_the_wait_while_dns_hangs() {
     let begun = Instant::now();
     running.signal(Signal::TERM);
     assert_eq!(running.end().signal, Some(15));
-    assert!(begun.elapsed() < RESOLVER, "{:?}", begun.elapsed());
+    assert!(
+        begun.elapsed() < RESOLVER,
+        "with_lock should exit before DNS times out, but took {:?}",
+        begun.elapsed()
+    );
 }

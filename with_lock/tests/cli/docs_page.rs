@@ -16,7 +16,9 @@ fn help(line: &str) -> String {
 
 /// Returns the text under a heading of the page.
 fn section(name: &str) -> &'static str {
-    let (_, rest) = PAGE.split_once(&format!("\n## {name}\n")).expect(name);
+    let (_, rest) = PAGE
+        .split_once(&format!("\n## {name}\n"))
+        .unwrap_or_else(|| panic!("docs/with_lock.md should have a {name} section"));
     rest.split("\n## ").next().unwrap_or_default()
 }
 
@@ -44,7 +46,9 @@ fn the_documented_options_match_the_help() {
     let mut known = BTreeSet::new();
     for line in ["--help", "status --help", "list --help", "release --help"] {
         let help = help(line);
-        let (_, help) = help.split_once("\nOptions:\n").expect("options");
+        let (_, help) = help
+            .split_once("\nOptions:\n")
+            .expect("the help should have an Options section");
         let help = help.split("\n\nDurations").next().unwrap_or_default();
         for line in help
             .lines()
@@ -63,7 +67,9 @@ fn the_documented_options_match_the_help() {
 #[test]
 fn the_documented_exit_statuses_match_the_help() {
     let help = help("--help");
-    let (_, table) = help.split_once("Exit status:").expect("a table");
+    let (_, table) = help
+        .split_once("Exit status:")
+        .expect("the help should list the exit statuses");
     let table = table.split("\n\n").next().unwrap_or_default();
     let number = |word: &str| word.parse::<u8>().ok();
     let of_help = table

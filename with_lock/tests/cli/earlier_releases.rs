@@ -98,7 +98,7 @@ fn command_lines_of_earlier_releases_keep_their_exit_status() {
     let mut servers = Servers::start(4);
     servers.0[3].kill();
     let [first, second, third, nowhere] = &servers.0[..] else {
-        panic!("there are four");
+        unreachable!();
     };
     let _: () = ask(first, "SET taken other");
     let _: () = ask(first, "HSET hash field value");
@@ -108,7 +108,7 @@ fn command_lines_of_earlier_releases_keep_their_exit_status() {
     let file = |name: &str, text: String| {
         let path = folder.path().join(name);
         fs::write(&path, text).unwrap();
-        path.to_str().expect("plain text").to_owned()
+        path.to_str().unwrap().to_owned()
     };
     let meant = [
         ("URL", first.url()),
@@ -153,5 +153,8 @@ fn each_option_of_earlier_releases_is_covered() {
         .flat_map(|options| options.split_whitespace())
         .filter(|one| !used.contains(one))
         .collect();
-    assert!(unused.is_empty(), "{unused:?}");
+    assert!(
+        unused.is_empty(),
+        "LINES should use every released option, but lacks {unused:?}"
+    );
 }

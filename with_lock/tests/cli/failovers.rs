@@ -15,8 +15,15 @@ fn assert_ran_silently(end: &End) {
 /// Asserts that the command did not run, and that a single line on stderr explains why.
 fn assert_failed(end: &End, code: i32, words: &str) {
     assert_eq!((end.code, &*end.stdout), (Some(code), ""), "{end:?}");
-    assert_eq!(end.stderr.lines().count(), 1, "{end:?}");
-    assert!(end.stderr.contains(words), "{end:?}");
+    assert_eq!(
+        end.stderr.lines().count(),
+        1,
+        "stderr should be a single line: {end:?}"
+    );
+    assert!(
+        end.stderr.contains(words),
+        "stderr should contain {words:?}: {end:?}"
+    );
 }
 
 #[test]
@@ -35,10 +42,12 @@ fn too_few_replicas_are_reported_as_unavailable_rather_than_taken() {
     let set = Replicated::start(1);
     let master = &set.servers[0];
     // On a busy machine, the last attempt may time out before its `WAIT`.
-    eventually_blocking("the message counts the replicas", || {
+    eventually_blocking("the error says how many replicas confirmed", || {
         let end = run(master, "--replicas 2 --wait 3s -E 0 job", "echo in");
         assert_failed(&end, 69, "with_lock: ");
-        eventually_blocking("the lock is undone", || keys_left(master).is_empty());
+        eventually_blocking("the unconfirmed lock is deleted", || {
+            keys_left(master).is_empty()
+        });
         end.stderr.contains("of 2 replicas confirmed")
     });
 }

@@ -10,10 +10,17 @@ use crate::common::{
 
 /// Asserts that the run failed with `code` and printed a single line to stderr.
 pub(crate) fn check(end: &End, code: i32, words: &str) {
-    assert_eq!(end.code, Some(code), "{end:?}");
-    assert_eq!(end.stderr.lines().count(), 1, "{end:?}");
+    assert_eq!(end.code, Some(code), "wrong exit status: {end:?}");
+    assert_eq!(
+        end.stderr.lines().count(),
+        1,
+        "stderr should be a single line: {end:?}"
+    );
     assert!(end.stderr.starts_with("with_lock: "), "{end:?}");
-    assert!(end.stderr.contains(words), "{end:?}");
+    assert!(
+        end.stderr.contains(words),
+        "stderr should contain {words:?}: {end:?}"
+    );
 }
 
 #[test]

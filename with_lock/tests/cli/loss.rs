@@ -41,7 +41,7 @@ fn p6_a_command_that_does_not_stop_is_killed_with_its_children_and_the_thief_kee
     let end = running.end();
     assert_eq!(end.code, Some(74), "{end:?}");
     assert!(end.stderr.contains("the command was killed"), "{end:?}");
-    eventually_blocking("the child has ended, too", || !lives(&child));
+    eventually_blocking("the command's child process exits", || !lives(&child));
     assert_eq!(server.get("job").as_deref(), Some("thief"));
 }
 
@@ -97,5 +97,8 @@ fn p9_a_command_is_asked_to_stop_when_with_lock_is_killed() {
     running.signal(Signal::KILL);
     assert_eq!(running.line(), "asked");
     assert_eq!(running.end().signal, Some(9));
-    assert!(ask::<i64>(&server, "TTL job") > 0, "the key will expire");
+    assert!(
+        ask::<i64>(&server, "TTL job") > 0,
+        "the key should still have a TTL after with_lock is killed"
+    );
 }

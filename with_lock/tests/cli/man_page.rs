@@ -16,7 +16,9 @@ fn output(server: &Server, line: &str) -> String {
 /// Returns the subcommands listed in the usage section of `--help`.
 fn subcommands(server: &Server) -> BTreeSet<String> {
     let help = output(server, "--help");
-    let (usage, _) = help.split_once("Arguments:").expect("a usage");
+    let (usage, _) = help
+        .split_once("Arguments:")
+        .expect("the help should have an Arguments section");
     let words = usage.lines().filter_map(|line| {
         let rest = line.trim().strip_prefix("with_lock ")?;
         rest.split(' ').next()
@@ -64,7 +66,10 @@ fn the_manual_page_has_each_subcommand_and_each_option() {
         } else {
             part
         };
-        assert!(page.contains(&text), "{text} is not in {page}");
+        assert!(
+            page.contains(&text),
+            "the manual page should contain {text}:\n{page}"
+        );
     }
 }
 

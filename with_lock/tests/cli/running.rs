@@ -86,7 +86,10 @@ fn p8_the_command_gets_the_key_and_a_fencing_token_that_grows() {
         let (key, token) = end.stdout.trim_end().split_once(' ').unwrap();
         assert_eq!(key, "job:42");
         let token: u64 = token.parse().unwrap();
-        assert!(token > last, "{token} after {last}");
+        assert!(
+            token > last,
+            "fencing tokens should increase, but {token} followed {last}"
+        );
         last = token;
     }
 }
@@ -139,7 +142,10 @@ fn hold_at_least_keeps_the_lock_after_the_command_exits() {
     assert_eq!(run(&server, "--hold-at-least 1h job", "true").code, Some(0));
     assert_eq!(run(&server, "-n job", "true").code, Some(75));
     let left: u64 = ask(&server, "PTTL job");
-    assert!((3_500_000..=3_600_000).contains(&left), "{left} ms");
+    assert!(
+        (3_500_000..=3_600_000).contains(&left),
+        "the key should expire in about an hour, not in {left} ms"
+    );
 }
 
 #[test]
@@ -213,6 +219,6 @@ fn a_daemon_started_by_the_command_keeps_running_without_the_lock() {
         }
         eventually_blocking("the lock is released", || !server.exists("job"));
         assert_eq!(running.end().code, Some(3));
-        kill_process(daemon, Signal::KILL).expect("it runs");
+        kill_process(daemon, Signal::KILL).expect("the daemon should outlive with_lock");
     }
 }

@@ -188,7 +188,7 @@ fn a_suspended_run_stops_its_command_on_resume_if_the_lock_expired() {
     let job = running.line();
     let ours = Pid::as_raw_nonzero(running.pid()).to_string();
     running.signal(Signal::TSTP);
-    eventually_blocking("both are stopped", || {
+    eventually_blocking("both with_lock and the command are suspended", || {
         [&job, &ours].iter().all(|pid| state(pid) == Some('T'))
     });
     eventually_blocking("the key expires", || !server.exists("job"));

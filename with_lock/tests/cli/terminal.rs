@@ -70,7 +70,7 @@ fn a_lost_lock_ends_all_processes_that_the_command_started() {
         assert!(lives(&child));
         let _: () = ask(&server, "DEL job");
         assert_eq!(running.end().code, Some(74));
-        eventually_blocking("the child has ended, too", || !lives(&child));
+        eventually_blocking("the command's child process exits", || !lives(&child));
     }
 }
 
@@ -84,7 +84,9 @@ fn in_the_background(server: &Server, until: &str, command: &str) -> (Running, S
     let mut running = terminal(server, &format!("stty -echo; exec bash -c '{shell}'"));
     assert_eq!(running.line(), "started");
     let pid = || fs::read_to_string(server.folder().join("pid")).unwrap_or_default();
-    eventually_blocking("the shell has told", || pid().ends_with('\n'));
+    eventually_blocking("the shell writes with_lock's PID to a file", || {
+        pid().ends_with('\n')
+    });
     (running, pid().trim().to_owned())
 }
 

@@ -30,7 +30,10 @@ fn the_options_of_flock_and_durations_with_several_units_are_understood() {
     let options = "--wait 5min --grace 30sec --max-hold 2H --hold-at-least 1h30m job";
     assert_eq!(run(&server, options, "true").code, Some(0));
     let left: u64 = ask(&server, "TTL job");
-    assert!((5_300..=5_400).contains(&left), "{left} s");
+    assert!(
+        (5_300..=5_400).contains(&left),
+        "the key should expire in about 90 minutes, not in {left} s"
+    );
     check(&run(&server, "--max-hold 0 job", "true"), 64, "zero");
 }
 

@@ -101,11 +101,13 @@ impl Scene {
 
     /// Starts the second run, and returns once the worker is running and the second run is waiting.
     fn second(&self) -> Running {
-        eventually_blocking("the worker works", || !self.read("log").is_empty());
+        eventually_blocking("the worker starts writing to the log", || {
+            !self.read("log").is_empty()
+        });
         let line = format!("exec {PROGRAM} job -c 'echo second >>log'");
         let second = Running::start(&mut shell(&self.server, &line));
         // On a slow machine, `--max-hold` can end the first run before the second one is queued.
-        eventually_blocking("the second run waits", || {
+        eventually_blocking("the second run joins the queue", || {
             self.server.exists("{job}:lock-queue") || self.read("log").contains("second")
         });
         second
@@ -126,7 +128,7 @@ impl Scene {
         let state = state(&self.worker());
         assert!(
             matches!(state, None | Some('Z' | 'X' | 'T' | 'D')),
-            "the worker runs on"
+            "the worker should have exited or been suspended, but its state is {state:?}"
         );
         let log = self.read("log");
         let mut lines = log.lines().rev();
@@ -158,7 +160,7 @@ fn p1_the_lock_is_renewed_while_any_process_of_the_job_is_running() {
     first.signal(Signal::TERM);
     let lines = scene.read("log").lines().count();
     // Each line takes at least 20 ms.
-    eventually_blocking("more than the TTL has passed", || {
+    eventually_blocking("the worker keeps writing for longer than the TTL", || {
         scene.read("log").lines().count() > lines + 160
     });
     kill_process(as_pid(&scene.worker()), Signal::KILL).unwrap();
@@ -259,7 +261,9 @@ fn p1_a_job_resumes_after_ctrl_z_and_fg_and_ctrl_c_ends_all_of_it() {
         });
         first.write("\n");
         let length = scene.read("log").len() + 10 * "working\n".len();
-        eventually_blocking("the worker goes on", || scene.read("log").len() > length);
+        eventually_blocking("the worker resumes writing after fg", || {
+            scene.read("log").len() > length
+        });
         first.write("\x03");
         assert_eq!(scene.last_write_before(second), "tidied");
         first.end();
