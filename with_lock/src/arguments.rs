@@ -334,8 +334,9 @@ impl Task {
             && let Some(form) = usage::safe_form(word)
         {
             print_diagnostic(format_args!(
-                "warning: what follows -- is run as a command, under the lock {word:?}. If you \
-                 intended that, write --key={word}; for the subcommand, write {form}"
+                "warning: the arguments after -- will be run as a command, under a lock named \
+                 {word:?}. If you intended that, write --key={word}. To use the subcommand, write \
+                 {form}"
             ));
         }
         if stray::has_invisible(key) {

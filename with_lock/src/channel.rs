@@ -90,7 +90,7 @@ impl Channel {
             RecvAncillaryMessage::ScmRights(mut files) => files.next(),
             _ => None,
         });
-        let stdin = stdin.ok_or_else(|| io::Error::other("no stdin was handed over"))?;
+        let stdin = stdin.ok_or_else(|| io::Error::other("with_lock did not send its stdin"))?;
         fcntl_setfd(&stdin, FdFlags::CLOEXEC)?;
         Ok((Self::new(socket.into())?, stdin))
     }

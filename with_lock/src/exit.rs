@@ -6,6 +6,7 @@ use std::fmt;
 use std::io::{self, Write};
 
 use nix::sys::signal::{SigSet, SigmaskHow, Signal};
+use redlease::redis::ServerError;
 
 /// The command line or the environment is invalid.
 pub(crate) const USAGE: u8 = 64;
@@ -75,10 +76,10 @@ impl Failure {
         }
     }
 
-    /// Adds the likely cause to the message.
+    /// Appends a sentence with the likely cause or remedy, if there is one.
     pub(crate) fn with_hint(mut self, hint: Option<impl fmt::Display>) -> Self {
         if let Some(hint) = hint {
-            self.message = format!("{}; {hint}", self.message);
+            self.message = join_sentences(&self.message, &hint.to_string());
         }
         self
     }
@@ -115,11 +116,38 @@ pub(crate) fn with_causes(error: &redlease::Error) -> String {
     let mut texts = vec![message.to_owned()];
     let mut source = error.source();
     while let Some(cause) = source {
-        texts.push(in_command_line_terms(cause.to_string()));
+        texts.push(describe_cause(cause));
         source = cause.source();
     }
     texts.dedup();
-    texts.join(": ")
+    let text = texts
+        .into_iter()
+        .reduce(|text, cause| join_sentences(&text, &cause));
+    text.unwrap_or_default()
+}
+
+fn describe_cause(cause: &(dyn std::error::Error + 'static)) -> String {
+    let reply = cause.downcast_ref::<ServerError>();
+    match reply.map(|reply| (reply.code(), reply.details())) {
+        // The library suggests putting the password in the URL, where `ps` could show it.
+        Some(("NOAUTH", _)) => "set REDIS_PASSWORD or REDIS_PASSWORD_FILE (NOAUTH)".to_owned(),
+        Some((code @ "WRONGPASS", Some(detail))) => {
+            format!(
+                "the server replied \"{code} {}\"",
+                detail.trim_end_matches('.')
+            )
+        }
+        // A quorum separates its servers' replies with semicolons, and some replies end in a period.
+        _ => in_command_line_terms(cause.to_string()).replace(".; ", "; "),
+    }
+}
+
+/// Appends `next` to `text` as a new sentence, capitalising its first letter.
+pub(crate) fn join_sentences(text: &str, next: &str) -> String {
+    let period = if text.ends_with(['.', '?']) { "" } else { "." };
+    let mut letters = next.chars();
+    let first = String::from_iter(letters.next()).to_ascii_uppercase();
+    format!("{text}{period} {first}{}", letters.as_str())
 }
 
 /// Rewrites a message from the library so that it refers to our options instead of the Rust API.

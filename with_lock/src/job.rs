@@ -55,7 +55,7 @@ impl Job {
         drop(command);
 
         let Some(Report::Started(command)) = channel.next_report().await else {
-            return Err(io::Error::other("its watcher has ended"));
+            return Err(io::Error::other("the watcher process exited unexpectedly"));
         };
         Ok(Self {
             processes: Processes::new(pid, command, watcher.group),

@@ -95,7 +95,7 @@ impl Launcher {
         rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::TERM))?;
         // No signal is sent if the watcher had already died, so check that it is still our parent.
         if nix::unistd::getppid().as_raw() != self.parent {
-            return Err(io::Error::other("with_lock has died"));
+            return Err(io::Error::other("the watcher process died"));
         }
         Ok(())
     }

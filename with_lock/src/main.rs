@@ -6,7 +6,7 @@
 #![forbid(unsafe_code)]
 
 #[cfg(not(unix))]
-compile_error!("with_lock needs the signals and process groups of a Unix");
+compile_error!("with_lock only runs on Unix, because it needs signals and process groups");
 
 mod arguments;
 mod channel;

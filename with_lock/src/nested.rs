@@ -28,7 +28,7 @@ pub(crate) async fn outer_holders(lock: &Lock, key: &str) -> u64 {
     if held.is_empty() {
         return 0;
     }
-    // Ignore errors here. The attempt to acquire the lock reports the same error.
+    // Ignore errors here. If one persists, the attempt to acquire the lock reports it.
     let holders = lock.holders().await.unwrap_or_default().holders;
     let is_outer = |value: &[u8]| held.iter().any(|(_, outer)| outer.as_bytes() == value);
     let outer = holders.iter().filter(|holder| is_outer(&holder.value));

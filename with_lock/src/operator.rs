@@ -59,7 +59,7 @@ impl Release {
                 // Report this on stderr too, because the exit status is 0 and scripts often discard
                 // stdout.
                 print_diagnostic(format_args!(
-                    "lock {:?}: nothing was released: it is {state}",
+                    "lock {:?}: nothing was released, because the lock is {state}",
                     self.key
                 ));
                 print("not held by that owner")
@@ -93,7 +93,7 @@ impl Release {
         // Print the details to stderr, because scripts compare stdout with "released".
         if !holders.holders.is_empty() {
             let holders = in_one_line(&holders);
-            print_diagnostic(format_args!("lock {:?}: was {holders}", self.key));
+            print_diagnostic(format_args!("lock {:?}: the lock was {holders}", self.key));
         }
         print("released")
     }
@@ -105,13 +105,13 @@ impl Release {
         let held = match foreign.holds {
             Holds::Mutex if self.foreign => return Ok(()),
             Holds::Mutex => format!(
-                "{}, which redlease did not write; if that is another library's lock, add --foreign",
+                "{}, which redlease did not write. If that is another library's lock, add --foreign",
                 shortened(foreign)
             ),
             _ => "a sorted set that is not a lock".to_owned(),
         };
         let message = format!(
-            "lock {:?}: nothing was deleted: the key holds {held}",
+            "lock {:?}: nothing was deleted, because the key holds {held}",
             self.key
         );
         Err(Failure::new(REFUSED, message))

@@ -94,14 +94,16 @@ pub(crate) fn key_warning(holders: &Holders) -> Option<&'static str> {
     let mut holders = holders.holders.iter();
     holders.find_map(|holder| match (&holder.owner, holder.ttl) {
         (Some(_), Some(_)) => None,
-        (Some(_), None) => Some("the key has no TTL, so it stays taken if its holder has died"),
+        (Some(_), None) => {
+            Some("the key has no TTL, so the lock will stay taken if its holder has died")
+        }
         (None, Some(_)) => Some(
-            "the key holds a value that redlease did not write; unless that is another library's \
+            "the key holds a value that redlease did not write. Unless that is another library's \
              lock, choose another key",
         ),
         (None, None) => Some(
             "the key holds a value that redlease did not write, and has no TTL, so the lock may \
-             never become free; if the key holds your data, choose another key",
+             never become free. If the key holds your data, choose another key",
         ),
     })
 }

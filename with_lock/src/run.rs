@@ -13,7 +13,8 @@ use tokio::time::{sleep, timeout};
 use crate::arguments::Run;
 use crate::children::Children;
 use crate::exit::{
-    Failure, INTERNAL, LOST, NOT_ACQUIRED, NOT_FOUND, USAGE, print_diagnostic, with_causes,
+    Failure, INTERNAL, LOST, NOT_ACQUIRED, NOT_FOUND, USAGE, join_sentences, print_diagnostic,
+    with_causes,
 };
 use crate::job::Job;
 use crate::launcher::{self, Launch};
@@ -59,7 +60,8 @@ impl Run {
         // Do this before installing signal handlers. It reads files, which can block, and Ctrl-C
         // should still work if it does.
         let client = self.server.client_from(self.builder())?;
-        let cannot_catch = |error| Failure::new(INTERNAL, format!("cannot catch signals: {error}"));
+        let cannot_catch =
+            |error| Failure::new(INTERNAL, format!("cannot install signal handlers: {error}"));
         let mut signals = Signals::catch_terminating().map_err(cannot_catch)?;
         let mut children = Children::new().map_err(cannot_catch)?;
         // Our parent may have blocked signals. We would then miss `SIGCHLD` and the signals that we
@@ -117,7 +119,7 @@ impl Run {
     async fn acquire(&self, client: &Client) -> Result<Option<LockGuard>, Failure> {
         let start = Instant::now();
         let lock = &self.lock(&client.locker);
-        self.log_verbose(|| format!("lock {:?}: acquiring it", self.key));
+        self.log_verbose(|| format!("lock {:?}: acquiring the lock", self.key));
         // If an enclosing with_lock holds this lock, waiting for it would deadlock. Still try once,
         // because a reader can share the lock with an outer reader unless a writer is queued.
         let outer_holders = nested::outer_holders(lock, &self.key).await;
@@ -147,7 +149,10 @@ impl Run {
                 start.elapsed(),
                 guard.fencing_token()
             ),
-            None => format!("lock {:?}: not acquired, because it is taken", self.key),
+            None => format!(
+                "lock {:?}: not acquired, because the lock is taken",
+                self.key
+            ),
         });
         Ok(guard)
     }
@@ -162,7 +167,7 @@ impl Run {
             USAGE
         };
         let message = format!(
-            "lock {:?}: an enclosing with_lock already holds it, and locks are not re-entrant",
+            "lock {:?}: an enclosing with_lock already holds this lock, and locks are not re-entrant",
             self.key
         );
         Failure::new(status, message)
@@ -198,7 +203,7 @@ impl Run {
     /// Even without it, this warns if the key has no TTL or was not written by redlease. Such a key
     /// could otherwise make a cron job silently skip every run.
     async fn report_holders(&self, lock: &Lock) {
-        // Ignore errors here. The attempt to acquire the lock reports the same error.
+        // Ignore errors here. If one persists, the attempt to acquire the lock reports it.
         let holders = lock.holders().await.unwrap_or_default();
         if !holders.holders.is_empty() {
             self.log_verbose(|| format!("lock {:?}: {}", self.key, report::in_one_line(&holders)));
@@ -250,24 +255,24 @@ impl Run {
         };
         // Terminate the job before printing the reason, because writing to stderr can block if the
         // pipe is full.
-        let how = supervisor.stop(self.grace).await;
+        let outcome = format!("the command was {}", supervisor.stop(self.grace).await);
         job.kill_watcher();
         let (status, cause) = match interruption {
             Interruption::Lost => {
                 if let Err(lost) = guard.ensure_held() {
-                    let lost = with_causes(&lost.into());
-                    print_diagnostic(format_args!("{lost}; the command was {how}"));
+                    print_diagnostic(join_sentences(&with_causes(&lost.into()), &outcome));
                 }
                 return Exit::Code(LOST);
             }
-            Interruption::MaxHold(limit) => (LOST, format!("--max-hold of {limit:?} has passed")),
-            Interruption::WatcherDied => (INTERNAL, "the watcher process has died".to_owned()),
+            Interruption::MaxHold(limit) => (
+                LOST,
+                format!("the --max-hold limit of {limit:?} was reached"),
+            ),
+            Interruption::WatcherDied => (INTERNAL, "the watcher process died".to_owned()),
         };
         self.release(guard).await;
-        print_diagnostic(format_args!(
-            "lock {:?}: {cause}; the command was {how}",
-            self.key
-        ));
+        let cause = format!("lock {:?}: {cause}", self.key);
+        print_diagnostic(join_sentences(&cause, &outcome));
         Exit::Code(status)
     }
 
@@ -288,7 +293,7 @@ impl Run {
         match guard.unlock().await {
             Err(Error::Lost(_)) => {
                 print_diagnostic(format_args!(
-                    "lock {:?}: it was lost before the command ended",
+                    "lock {:?}: the lease was lost before the command finished",
                     self.key
                 ));
                 false
@@ -298,11 +303,9 @@ impl Run {
                 true
             }
             Err(error) => {
-                let error = with_causes(&error);
-                print_diagnostic(format_args!(
-                    "{error}; the lock is free in {:?} at the latest",
-                    self.ttl.max(self.hold_at_least.unwrap_or_default())
-                ));
+                let expiry = self.ttl.max(self.hold_at_least.unwrap_or_default());
+                let outcome = format!("the lock may still be held, but expires within {expiry:?}");
+                print_diagnostic(join_sentences(&with_causes(&error), &outcome));
                 true
             }
         }

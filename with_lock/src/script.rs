@@ -46,7 +46,7 @@ fn problem_of(script: &Path) -> Option<String> {
     };
     if name.ends_with(b"\r") {
         let problem =
-            "its lines end with CRLF, as on Windows: convert it, for instance with dos2unix";
+            "the script has Windows (CRLF) line endings. Convert it, for example with dos2unix";
         return Some(problem.to_owned());
     }
     let is_missing = matches!(interpreter.try_exists(), Ok(false));

@@ -157,7 +157,7 @@ impl Server {
             return Ok(Some(url));
         };
         let name = url.kind.name();
-        let message = format!("a redis+{name}:// URL names the whole deployment: {problem}");
+        let message = format!("a redis+{name}:// URL names the whole deployment, so {problem}");
         Err(Failure::new(USAGE, message))
     }
 

@@ -147,18 +147,19 @@ impl<'a> Supervisor<'a> {
         {
             self.has_reported_leftover = true;
             print_diagnostic(format_args!(
-                "lock {:?}: the command has exited, but the lock is held until the processes it started have exited too, such as process {pid}",
+                "lock {:?}: the command has exited, but the lock is held until the processes that it \
+                 started have exited too. One of them is process {pid}",
                 self.guard.key()
             ));
         }
     }
 
-    /// Terminates the job with `SIGTERM`, followed by `SIGKILL` after `grace`. Returns "stopped" or
+    /// Terminates the job with `SIGTERM`, followed by `SIGKILL` after `grace`. Returns "terminated" or
     /// "killed", for use in a message.
     pub(crate) async fn stop(&mut self, grace: Duration) -> &'static str {
         self.job.processes.terminate();
         if timeout(grace, self.wait_for_all()).await.is_ok() {
-            return "stopped";
+            return "terminated";
         }
         while !self.job.has_ended() {
             self.job.processes.kill();

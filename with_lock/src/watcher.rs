@@ -116,7 +116,7 @@ impl Watcher {
             // `SIGKILL` to take effect.
             let how = job.end(self.grace.min(lease_end.remaining() / 2)).await;
             print_diagnostic(format_args!(
-                "died while the command ran; the command was {how}"
+                "the main process died while the command was running. The command was {how}"
             ));
         }
         Ok(())
@@ -186,7 +186,7 @@ impl WatchedJob {
         Report::AllEnded
     }
 
-    /// Terminates the job with `SIGTERM`, followed by `SIGKILL` after `grace`. Returns "stopped" or
+    /// Terminates the job with `SIGTERM`, followed by `SIGKILL` after `grace`. Returns "terminated" or
     /// "killed", for use in a message.
     async fn end(&mut self, grace: Duration) -> &'static str {
         if !grace.is_zero() {
@@ -195,7 +195,7 @@ impl WatchedJob {
             let deadline = Instant::now() + grace;
             self.processes.terminate();
             if timeout_at(deadline, self.wait_for_all()).await.is_ok() {
-                return "stopped";
+                return "terminated";
             }
         }
         while !self.has_ended {

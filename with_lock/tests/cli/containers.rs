@@ -76,7 +76,7 @@ fn a_stopped_command_does_not_use_up_the_grace_period_in_a_container() {
     let _: () = ask(&server, "DEL job");
     let end = running.end();
     assert_eq!(end.code, Some(74), "{end:?}");
-    assert!(end.stderr.contains("the command was stopped"), "{end:?}");
+    assert!(end.stderr.contains("The command was terminated"), "{end:?}");
 }
 
 #[test]

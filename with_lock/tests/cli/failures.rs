@@ -45,7 +45,7 @@ fn a_key_that_holds_data_or_has_no_ttl_is_reported() {
     let ours = "550e8400-e29b-41d4-a716-446655440000:host/7";
     for (value, words) in [
         ("hunter2", "redlease did not write, and has no TTL"),
-        ("hunter2 EX 3600", "redlease did not write;"),
+        ("hunter2 EX 3600", "redlease did not write."),
         (ours, "has no TTL"),
     ] {
         let _: () = ask(&server, &format!("SET job {value}"));
@@ -205,5 +205,5 @@ fn an_outage_during_the_release_preserves_the_exit_status() {
     let mut running = Running::start(&mut command);
     assert_eq!(running.line(), "in");
     server.kill();
-    check(&running.end(), 3, "the lock is free in 10s at the latest");
+    check(&running.end(), 3, "expires within 10s");
 }

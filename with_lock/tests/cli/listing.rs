@@ -143,10 +143,14 @@ fn a_release_from_one_holder_leaves_the_others() {
     assert_eq!(output(&server, &release), "released\n");
     let again = end_of(&mut with_lock(&server, &release));
     assert_eq!(again.stdout, "not held by that owner\n");
-    check(&again, 0, "nothing was released: it is held by ");
+    check(
+        &again,
+        0,
+        "nothing was released, because the lock is held by ",
+    );
     assert!(again.stderr.contains(&before[1]), "{again:?}");
     let free = end_of(&mut with_lock(&server, "release --force --holder a free"));
-    check(&free, 0, "nothing was released: it is free");
+    check(&free, 0, "nothing was released, because the lock is free");
     assert_eq!(owners(), before[1..]);
     for running in runs {
         running.end();
@@ -154,7 +158,7 @@ fn a_release_from_one_holder_leaves_the_others() {
 
     let _: () = ask(&server, "HSET data field value");
     let end = end_of(&mut with_lock(&server, "release --force --holder a data"));
-    check(&end, 77, "the key holds a hash");
+    check(&end, 77, "The key holds a hash");
 }
 
 #[test]

@@ -25,8 +25,8 @@ fn p4_a_command_is_asked_to_stop_when_its_lock_is_removed() {
     assert_eq!(running.line(), "asked");
     let end = running.end();
     assert_eq!(end.code, Some(74), "{end:?}");
-    let message = "with_lock: lock \"job\": the lease was lost: the key was removed from redis; \
-                   the command was stopped";
+    let message = "with_lock: lock \"job\": the lease was lost: the key was removed from redis. \
+                   The command was terminated";
     assert_eq!(end.stderr.lines().last(), Some(message));
     assert_eq!(keys_left(&server), [""; 0]);
 }
@@ -40,7 +40,7 @@ fn p6_a_command_that_does_not_stop_is_killed_with_its_children_and_the_thief_kee
     let _: () = ask(&server, "SET job thief");
     let end = running.end();
     assert_eq!(end.code, Some(74), "{end:?}");
-    assert!(end.stderr.contains("the command was killed"), "{end:?}");
+    assert!(end.stderr.contains("The command was killed"), "{end:?}");
     eventually_blocking("the command's child process exits", || !lives(&child));
     assert_eq!(server.get("job").as_deref(), Some("thief"));
 }

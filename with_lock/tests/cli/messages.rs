@@ -67,9 +67,9 @@ fn whitespace_that_makes_a_url_invalid_is_reported_for_every_source() {
     let spaced = format!("redis://:Xk9@127.0.0.1 :{port}/");
     let quorum = format!("redis+quorum://:Xk9@127.0.0.1:{port} 127.0.0.1:{port}");
     for (option, value, words) in [
-        ("--url", &spaced, "the URL contains whitespace"),
-        ("--url", &quorum, "the URL contains whitespace"),
-        ("--url", &format!("{url} {url}"), "repeat --url"),
+        ("--url", &spaced, "The URL contains whitespace"),
+        ("--url", &quorum, "The URL contains whitespace"),
+        ("--url", &format!("{url} {url}"), "Repeat --url"),
         ("--sentinel", &spaced, "--sentinel contains whitespace"),
     ] {
         let end = end_of(with_lock(&server, "job -c true").args([option, value]));
@@ -166,4 +166,19 @@ fn tls_advice_applies_to_the_command_line() {
             assert!(!end.stderr.contains("not its name"), "{end:?}");
         }
     }
+}
+
+#[test]
+fn a_refused_login_is_explained_in_sentences() {
+    let server = Server::start();
+    let _: () = ask(&server, "CONFIG SET requirepass hunter2");
+    let with = |password| end_of(with_lock(&server, "job -- true").env("REDIS_PASSWORD", password));
+    check(&with(""), 77, "no password was given. Set REDIS_PASSWORD");
+    let end = with("hunter2 ");
+    check(&end, 77, "is wrong. The server replied \"WRONGPASS ");
+    check(
+        &end,
+        77,
+        "\". The password in REDIS_PASSWORD begins or ends",
+    );
 }

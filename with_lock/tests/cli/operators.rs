@@ -130,7 +130,7 @@ fn a_forced_release_does_not_delete_application_data() {
         let _: () = ask(&server, command);
         for options in ["--force", "--force --foreign"] {
             let end = end_of(&mut with_lock(&server, &format!("release {options} {key}")));
-            check(&end, 77, "the key holds");
+            check(&end, 77, "key holds");
             assert!(server.exists(key), "{key}");
         }
     }
@@ -214,7 +214,7 @@ fn a_forced_release_deletes_no_data_at_a_minority_of_a_quorum() {
         let _: () = ask(&servers.0[0], "DEL job");
         let _: () = ask(&servers.0[0], command);
         let end = over_quorum(&servers, "release --force --quorum job");
-        check(&end, 77, "the key holds");
+        check(&end, 77, "key holds");
         assert!(servers.0.iter().all(|server| server.exists("job")));
     }
 }

@@ -164,7 +164,7 @@ fn a_verbose_run_logs_the_acquire_and_the_release() {
     let end = run(&server, "--verbose job", "true");
     let lines: Vec<&str> = end.stderr.lines().collect();
     assert_eq!(lines.len(), 3, "{lines:?}");
-    assert_eq!(lines[0], "with_lock: lock \"job\": acquiring it");
+    assert_eq!(lines[0], "with_lock: lock \"job\": acquiring the lock");
     assert!(lines[1].contains("with fencing token "));
     assert_eq!(lines[2], "with_lock: lock \"job\": released");
 }

@@ -174,11 +174,11 @@ fn stray_characters_in_a_refused_password_are_diagnosed() {
     for (password, words) in [
         (
             "hunter2\r",
-            "the password in REDIS_PASSWORD has a line break",
+            "The password in REDIS_PASSWORD has a line break",
         ),
         (
             "'hunter2'",
-            "the password in REDIS_PASSWORD has quotes around it",
+            "The password in REDIS_PASSWORD has quotes around it",
         ),
         ("\u{feff}hunter2", "has a byte order mark"),
         ("hunter2 ", "ends with a space"),
@@ -222,7 +222,7 @@ fn stray_characters_in_a_url_are_diagnosed() {
         (
             url("'hunter2'"),
             77,
-            "the password in the URL has quotes around it",
+            "The password in the URL has quotes around it",
         ),
     ] {
         let end = with(&url);
@@ -231,7 +231,7 @@ fn stray_characters_in_a_url_are_diagnosed() {
     }
     assert_eq!(with(&format!("{good}\r\n")).code, Some(0));
     let quoted = run(&server, &format!("--url '{good}' job"), "true");
-    check(&quoted, 64, "the URL has quotes around it");
+    check(&quoted, 64, "The URL has quotes around it");
 }
 
 #[test]

@@ -176,7 +176,12 @@ fn p1_a_job_can_clean_up_when_with_lock_is_killed() {
         first.signal(Signal::KILL);
         scene.last_write_before(second);
         assert!(scene.read("log").contains("tidying"));
-        assert!(first.end().stderr.contains("died while the command ran"));
+        assert!(
+            first
+                .end()
+                .stderr
+                .contains("died while the command was running")
+        );
     });
 }
 
@@ -278,7 +283,7 @@ fn p1_max_hold_stops_the_whole_job_and_then_releases_the_lock() {
         assert_eq!(scene.last_write_before(second), "tidied");
         let end = first.end();
         assert_eq!(end.code, Some(74), "{end:?}");
-        let message = "--max-hold of 5s has passed; the command was stopped";
+        let message = "--max-hold limit of 5s was reached. The command was terminated";
         assert!(end.stderr.contains(message), "{end:?}");
         assert_eq!(keys_left(&scene.server), [""; 0]);
     });
