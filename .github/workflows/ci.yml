@@ -49,6 +49,12 @@ jobs:
           persist-credentials: false
       # The toolchain is pinned so that new lints do not fail unrelated changes.
       - run: rustup toolchain install 1.95.0 --component clippy,rustfmt && rustup default 1.95.0
+      # Caches the compiled dependencies. This must follow the toolchain step, because the key includes the Rust
+      # version. All jobs share one cache, since a cache for each would exceed the repository's storage limit.
+      - uses: Swatinem/rust-cache@v2
+        with:
+          shared-key: check
+          save-if: ${{ matrix.command == '.ci/run' && github.ref == 'refs/heads/main' }}
       - uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-version: 2.9.0-0
