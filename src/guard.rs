@@ -256,6 +256,7 @@ impl LockGuard {
     ///         more = next_step() => if !more { break },
     ///     }
     /// }
+    /// guard.unlock().await?; // fails if the lock was lost before the work was done
     /// # Ok(()) }
     /// ```
     #[must_use]
@@ -352,8 +353,8 @@ impl LockGuard {
     /// time the lock is acquired.
     ///
     /// Send the token with every write, and have your database reject any token that is smaller
-    /// than the largest one it has seen. The token fits in an SQL `BIGINT`, and a double can
-    /// represent it exactly.
+    /// than the largest one it has seen. The token fits in an SQL `BIGINT`, so converting it to the
+    /// `i64` that SQL drivers expect never fails. A double can also represent it exactly.
     ///
     /// Tokens follow real-time order: if one acquisition completes before another starts, the first
     /// has the smaller token. This remains true if Redis loses its data, to within the accuracy of

@@ -96,7 +96,7 @@ fn start(url: String, scenario: &str) -> Child {
         assert_ne!(
             stdout_pipe.read_line(&mut line).unwrap(),
             0,
-            "{scenario}: it ended"
+            "{scenario}: the child exited before it held the lock"
         );
     }
     child
@@ -155,4 +155,99 @@ fn a_handled_signal_frees_the_key_and_an_unhandled_one_does_not() {
     terminate(&dies);
     assert!(!wait_for_exit(dies).success());
     assert!(server.exists("child"));
+}
+
+/// Runs the example in `docs/shutting_down.md`.
+mod guide {
+    use redlease::InMemory;
+    use testkit::{eventually, eventually_blocking};
+    use tokio::time::sleep;
+
+    use super::{Child, ExitStatus, Pid, Server, Signal, Stdio, child_process, kill_process};
+
+    include!("guide/graceful_shutdown.rs");
+
+    #[test]
+    #[ignore = "the main of a child process"]
+    fn child() {
+        if std::env::var_os(super::SCENARIO).is_some() {
+            main().unwrap();
+        }
+    }
+
+    /// The example's process. Dropping it kills the process, which would otherwise retry forever.
+    struct Example(Child);
+
+    impl Example {
+        /// Starts the example, and waits until it has run a few jobs.
+        fn start(server: &Server) -> Self {
+            let mut command = child_process(module_path!());
+            command.env(super::SCENARIO, "guide");
+            command.env("REDIS_URL", server.url());
+            command.stdout(Stdio::null()).stderr(Stdio::null());
+            let example = Self(command.spawn().unwrap());
+            eventually_blocking("the worker runs jobs", || server.calls("evalsha") > 50);
+            example
+        }
+
+        fn wait_for_exit(&mut self) -> ExitStatus {
+            eventually_blocking("the example exits", || self.0.try_wait().unwrap().is_some());
+            self.0.wait().unwrap()
+        }
+    }
+
+    impl Drop for Example {
+        fn drop(&mut self) {
+            let _ = self.0.kill();
+            let _ = self.0.wait();
+        }
+    }
+
+    #[test]
+    fn the_tested_example_is_the_one_in_the_guide() {
+        let example = include_str!("guide/graceful_shutdown.rs");
+        let block = format!("```rust,no_run\n{example}```");
+        assert!(
+            include_str!("../docs/shutting_down.md").contains(&block),
+            "copy the example in docs/shutting_down.md to tests/guide/graceful_shutdown.rs"
+        );
+    }
+
+    #[test]
+    fn the_example_exits_cleanly_on_ctrl_c() {
+        let server = Server::start();
+        let mut example = Example::start(&server);
+        kill_process(Pid::from_child(&example.0), Signal::INT).unwrap();
+        assert!(example.wait_for_exit().success());
+        assert!(!server.exists("lock:outbox"));
+    }
+
+    #[test]
+    fn the_example_exits_with_an_error_if_redis_refuses_the_lock() {
+        let server = Server::start();
+        let mut example = Example::start(&server);
+        server.command::<()>(&["HSET", "data", "field", "value"]);
+        server.command::<()>(&["RENAME", "data", "lock:outbox"]);
+        assert!(!example.wait_for_exit().success());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_worker_resumes_after_an_outage_that_outlasts_the_outage_limit() {
+        let store = InMemory::new();
+        let lock = store.locker().mutex("lock:outbox");
+        // The example's job is empty, so the worker would keep the paused clock from advancing if
+        // it could acquire the lock.
+        store.steal("lock:outbox");
+        let stop = CancellationToken::new();
+        let worker = tokio::spawn(worker(lock.clone(), stop.clone()));
+        for is_available in [true, false, true] {
+            store.set_available(is_available);
+            sleep(Duration::from_secs(60)).await;
+        }
+        let waiting = lock.holders().await.unwrap().waiting;
+        assert_eq!(waiting, 1, "the worker must be waiting for the lock again");
+        stop.cancel();
+        eventually("the worker stops", || worker.is_finished()).await;
+        worker.await.unwrap().unwrap();
+    }
 }

@@ -17,18 +17,34 @@ use crate::lock::campaign;
 /// This is the blocking version of [`Campaign`](crate::Campaign), which documents the options and
 /// limits.
 ///
-/// ```no_run
-/// # use std::time::Duration;
-/// # fn sweep(fencing_token: u64) {}
-/// let locker = redlease::blocking::Locker::connect("redis://127.0.0.1/")?;
-/// let campaign = locker.mutex("lock:leader").campaign();
-/// loop {
-///     let term = campaign.elected()?;
-///     while !term.ends_within(Duration::from_secs(1)) {
-///         sweep(term.fencing_token());
+/// ```
+/// use std::time::Duration;
+/// use redlease::{Error, blocking::Locker};
+///
+/// # static SWEPT: std::sync::OnceLock<u64> = std::sync::OnceLock::new();
+/// # fn sweep(fencing_token: u64) { SWEPT.get_or_init(|| fencing_token); }
+/// fn serve(locker: Locker) -> Result<(), Error> {
+///     let campaign = locker.mutex("lock:leader").campaign();
+///     loop {
+///         let term = campaign.elected()?;
+///         while !term.ends_within(Duration::from_secs(1)) {
+///             sweep(term.fencing_token());
+///         }
 ///     }
 /// }
-/// # Ok::<(), redlease::Error>(())
+/// # // The work starts after an outage that outlasts the `outage_limit`.
+/// # let store = redlease::InMemory::new();
+/// # store.set_available(false);
+/// # let builder = redlease::Locker::builder().outage_limit(Duration::from_millis(10));
+/// # let locker = builder.in_memory_on(&store)?;
+/// # let service = std::thread::spawn(move || serve(locker.into()));
+/// # std::thread::sleep(Duration::from_millis(200));
+/// # store.set_available(true);
+/// # for _ in (0..3000).take_while(|_| SWEPT.get().is_none()) {
+/// #     std::thread::sleep(Duration::from_millis(10));
+/// # }
+/// # assert!(SWEPT.get().is_some() && !service.is_finished());
+/// # Ok::<(), Error>(())
 /// ```
 #[must_use = "dropping the campaign ends it: bind it to a name"]
 pub struct Campaign(pub(super) campaign::Campaign);

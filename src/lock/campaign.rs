@@ -59,7 +59,9 @@ const REPORT_REFUSAL_EVERY: Duration = Duration::from_secs(60);
 /// ```
 /// use redlease::{Error, Locker};
 ///
-/// # async fn lead(fencing_token: u64) { std::future::pending().await }
+/// # use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+/// # static TERMS: AtomicU32 = AtomicU32::new(0);
+/// # async fn lead(_: u64) { TERMS.fetch_add(1, Relaxed); std::future::pending().await }
 /// async fn serve(locker: Locker) -> Result<(), Error> {
 ///     let campaign = locker.mutex("lock:leader").owner("10.0.0.7:8080").campaign();
 ///     loop {
@@ -75,6 +77,16 @@ const REPORT_REFUSAL_EVERY: Duration = Duration::from_secs(60);
 ///         }
 ///     }
 /// }
+/// # // The work resumes after an outage that outlasts the `outage_limit`.
+/// # #[tokio::main(flavor = "current_thread", start_paused = true)] async fn main() {
+/// # let store = redlease::InMemory::new();
+/// # tokio::spawn(serve(store.locker()));
+/// # for is_available in [true, false, true] {
+/// #     store.set_available(is_available);
+/// #     tokio::time::sleep(std::time::Duration::from_secs(60)).await;
+/// # }
+/// # assert_eq!(TERMS.load(Relaxed), 2);
+/// # }
 /// ```
 ///
 /// # Options
@@ -308,12 +320,15 @@ fn cause_of(error: &Error) -> String {
 }
 
 impl Campaign {
-    /// Returns `true` if this candidate is currently the leader. This is suitable for a readiness
-    /// check.
+    /// Returns `true` if this candidate is currently the leader.
     ///
     /// Like [`LockGuard::is_lost`], this compares the current time with the lease's deadline and
     /// does no I/O. It returns `false` as soon as the deadline passes, even if the runtime is
     /// blocked or the process was suspended.
+    ///
+    /// Do not use this as a Kubernetes readiness probe. A new pod would never become ready while
+    /// the old one leads, which blocks rolling updates. The guide explains how to [route traffic to
+    /// the leader](crate::guide::patterns#routing-traffic-to-the-leader) instead.
     #[must_use]
     pub fn is_leader(&self) -> bool {
         !self.lock.handle.is_forked() && self.status.0.borrow().guard().is_some()

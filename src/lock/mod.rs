@@ -578,8 +578,9 @@ impl Lock {
     /// Sets how often the watchdog renews the lease, measured from one request to the next.
     ///
     /// The interval must be at least 1 ms, and shorter than the local lease, which lasts for the
-    /// TTL minus a safety margin of 1% plus 2 ms. The default is a third of the TTL, so that two
-    /// renewals can fail before the lease is at risk.
+    /// TTL minus a safety margin of 1% plus 2 ms. The default is a third of the TTL. A renewal
+    /// that fails is retried until the lease's deadline, so a shorter interval lets the holder
+    /// survive a longer outage.
     ///
     /// # Examples
     ///
@@ -763,6 +764,9 @@ impl Lock {
     /// None of these wait for the time to elapse. The next waiter gets the lock once it has
     /// elapsed, and the lock is never handed directly to another task in this process.
     /// [`force_release`](Self::force_release) frees the lock early.
+    ///
+    /// The lock also stays taken if the job fails or is cancelled, for example in a shutdown, so no
+    /// other host repeats the unfinished run.
     ///
     /// If the holder crashes or transfers the lock with
     /// [`into_lease`](crate::LockGuard::into_lease), this option has no effect and only the TTL

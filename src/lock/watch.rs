@@ -38,6 +38,16 @@ use crate::types::holder::Holders;
 ///         }
 ///     }
 /// }
+/// # // The loop survives an outage that outlasts the `outage_limit`.
+/// # #[tokio::main(flavor = "current_thread", start_paused = true)] async fn main() {
+/// # let store = redlease::InMemory::new();
+/// # let follower = tokio::spawn(follow(store.locker().mutex("lock:leader")));
+/// # for is_available in [true, false, true] {
+/// #     store.set_available(is_available);
+/// #     tokio::time::sleep(std::time::Duration::from_secs(60)).await;
+/// # }
+/// # assert!(!follower.is_finished());
+/// # }
 /// ```
 ///
 /// # Delay and cost

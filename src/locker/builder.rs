@@ -168,9 +168,9 @@ impl Builder {
 
     /// Sets how long to wait for pending releases when the locker's last handle is dropped.
     ///
-    /// The same timeout applies if the process exits while a handle still exists. A timeout of zero
-    /// disables the wait. The wait is [shorter](crate::guide::shutting_down) if an outage has just
-    /// cost a lease.
+    /// The same timeout applies if the process exits while a handle still exists, except with
+    /// `std::process::exit` on Windows, which does not wait. A timeout of zero disables the wait.
+    /// The wait is [shorter](crate::guide::shutting_down) if an outage has just cost a lease.
     ///
     /// The timeout must be at most 24 hours. The default is 1 second.
     ///

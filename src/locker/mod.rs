@@ -77,8 +77,8 @@ use crate::watchdog::{CoreHandle, OwnedLock};
 /// blocks for up to [`Builder::flush_timeout`] while pending releases complete, so a guard that is
 /// dropped at the end of `main` does not leave its key behind. If a handle is never dropped, for
 /// example because it is stored in a `static`, the wait happens [when the process
-/// exits](crate::guide::shutting_down) instead. If the wait times out, redlease logs a
-/// `release_unconfirmed` event.
+/// exits](crate::guide::shutting_down) instead, except with `std::process::exit` on Windows. If the
+/// wait times out, redlease logs a `release_unconfirmed` event.
 ///
 /// A guard that is never dropped is only released by [`close`](Self::close).
 ///

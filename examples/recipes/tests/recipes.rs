@@ -7,7 +7,9 @@ use std::net::TcpStream;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread;
+use std::time::UNIX_EPOCH;
 
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use testkit::{DEADLINE, Server, eventually_blocking};
@@ -21,8 +23,9 @@ struct Program {
 
 impl Program {
     fn start(path: &str, server: &Server, arguments: &[&str]) -> Self {
-        let name = Path::new(path).file_name().expect("a program's name");
-        let output = server.folder().join(name);
+        static STARTED: AtomicU32 = AtomicU32::new(0);
+        let number = STARTED.fetch_add(1, Ordering::Relaxed);
+        let output = server.folder().join(format!("output-{number}"));
         let file = File::create(&output).expect("a file");
         let mut command = Command::new(path);
         command.args(arguments).process_group(0);
@@ -41,7 +44,7 @@ impl Program {
     }
 
     fn output(&self) -> String {
-        fs::read_to_string(&self.output).expect("what it printed")
+        fs::read_to_string(&self.output).expect("the output file is readable")
     }
 
     /// Waits for the program to exit.
@@ -51,7 +54,7 @@ impl Program {
             status = self.child.try_wait().expect("our own child");
             status.is_some()
         });
-        status.expect("it has ended")
+        status.expect("the program has exited")
     }
 }
 
@@ -178,30 +181,40 @@ fn axum_service(server: &Server) -> (Program, String) {
         address = line.map(str::to_owned);
         address.is_some()
     });
-    (program, address.expect("it listens"))
+    (program, address.expect("the service printed its address"))
 }
 
-fn send_request(address: &str, path: &str) -> TcpStream {
+fn send_request(method: &str, address: &str, path: &str) -> TcpStream {
     let mut connection = TcpStream::connect(address).expect("a connection");
     connection
         .set_read_timeout(Some(DEADLINE))
         .expect("a limit");
-    let request = format!("POST {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
+    let request =
+        format!("{method} {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
     connection.write_all(request.as_bytes()).expect("a request");
     connection
 }
 
-/// Sends a request to `axum_service`, and returns the status of the response.
-fn charge(address: &str, path: &str) -> String {
-    let mut connection = send_request(address, path);
+/// Sends a request, and returns the whole response.
+fn request(method: &str, address: &str, path: &str) -> String {
+    let mut connection = send_request(method, address, path);
     let mut answer = String::new();
     connection.read_to_string(&mut answer).expect("an answer");
-    answer.split(' ').nth(1).expect("a status").to_owned()
+    answer
+}
+
+fn status(response: &str) -> String {
+    response.split(' ').nth(1).expect("a status").to_owned()
+}
+
+/// Sends a request to `axum_service`, and returns the status of the response.
+fn charge(address: &str, path: &str) -> String {
+    status(&request("POST", address, path))
 }
 
 /// Requests a charge, and closes the connection while the database is committing it.
 fn disconnect_during_commit(program: &Program, address: &str, customer: u32) {
-    let connection = send_request(address, &format!("/charge/{customer}"));
+    let connection = send_request("POST", address, &format!("/charge/{customer}"));
     let committing = format!("charging customer {customer}\n");
     eventually_blocking("the commit starts", || {
         program.output().contains(&committing)
@@ -260,6 +273,154 @@ fn axum_service_survives_an_outage_and_shuts_down_gracefully() {
     let status = program.end();
     assert!(status.success(), "{}", program.output());
     assert!(!server.exists(key));
+}
+
+#[test]
+fn cron_on_many_hosts_resumes_after_a_long_outage() {
+    let mut server = Server::start();
+    server.kill();
+    let now = UNIX_EPOCH.elapsed().expect("a time after 1970").as_secs();
+    let times = [now, now + 3600, 0].map(|number| number.to_string());
+    let path = env!("CARGO_BIN_EXE_cron_on_many_hosts");
+    let program = Program::start(path, &server, &times.each_ref().map(String::as_str));
+    eventually_blocking("a run fails", || program.output().contains("failed"));
+    server.restart();
+    eventually_blocking("a later run happens", || {
+        let is_run = |line: &str| line.parse::<u64>().is_ok();
+        program.output().lines().any(is_run)
+    });
+}
+
+#[test]
+fn long_job_exits_with_an_error_in_a_long_outage() {
+    let mut server = Server::start();
+    let mut program = long_job(&server);
+    server.kill();
+    assert!(!program.end().success(), "{}", program.output());
+}
+
+#[test]
+fn a_long_outage_makes_worker_threads_exit_with_an_error() {
+    let mut server = Server::start();
+    // Keep the job from finishing before the outage begins.
+    server.command::<()>(&["SET", "lock:recipes:account:0", "another process"]);
+    let folder = server.folder().to_str().expect("a UTF-8 path").to_owned();
+    for account in 0..4 {
+        fs::write(format!("{folder}/account-{account}"), "0").expect("a writable folder");
+    }
+    let path = env!("CARGO_BIN_EXE_worker_threads");
+    let mut program = Program::start(path, &server, &[&folder]);
+    eventually_blocking("a thread waits", || {
+        server.exists("{lock:recipes:account:0}:lock-queue")
+    });
+    server.kill();
+    assert!(!program.end().success(), "{}", program.output());
+}
+
+/// A process of the `leader` recipe.
+struct Pod {
+    program: Program,
+    address: String,
+}
+
+impl Pod {
+    fn start(server: &Server) -> Self {
+        let program = Program::start(env!("CARGO_BIN_EXE_leader"), server, &["candidate"]);
+        eventually_blocking("the pod prints its address", || {
+            program.output().contains('\n')
+        });
+        let output = program.output();
+        let address = output.lines().next().expect("a line").to_owned();
+        Self { program, address }
+    }
+
+    fn status(&self, path: &str) -> String {
+        status(&request("GET", &self.address, path))
+    }
+
+    fn stop(mut self) {
+        kill_process(self.program.pid(), Signal::TERM).expect("our own child");
+        assert!(self.program.end().success(), "{}", self.program.output());
+    }
+}
+
+/// Waits until one pod is the leader, and all others are candidates that redirect requests to it.
+/// From then on, no probe changes its result until a pod starts or stops.
+fn wait_for_election<'a>(server: &Server, pods: impl IntoIterator<Item = &'a Pod>) {
+    let pods: Vec<_> = pods.into_iter().collect();
+    eventually_blocking("all pods agree on a leader", || {
+        let Some(leader) = pods.iter().find(|pod| pod.status("/leader") == "200") else {
+            return false;
+        };
+        let redirect = format!("location: http://{}/jobs?id=7\r\n", leader.address);
+        let responses = pods
+            .iter()
+            .map(|pod| request("POST", &pod.address, "/jobs?id=7"));
+        let redirects = responses.filter(|response| response.contains(&redirect));
+        let queued: usize = server.command(&["ZCARD", "{lock:recipes:leader}:lock-queue"]);
+        redirects.count() == pods.len() - 1 && queued == pods.len() - 1
+    });
+}
+
+/// Imitates the rolling update of a Kubernetes Deployment with the default strategy, and `probe` as
+/// the readiness probe. Returns whether every old pod was replaced.
+fn roll_out(replicas: usize, probe: &str) -> bool {
+    // `maxSurge` is 25 % rounded up, and `maxUnavailable` is 25 % rounded down.
+    let (max_pods, min_ready) = (replicas + replicas.div_ceil(4), replicas - replicas / 4);
+    let server = Server::start();
+    let mut old: Vec<_> = (0..replicas).map(|_| Pod::start(&server)).collect();
+    let mut new = Vec::new();
+    let is_ready = |pod: &Pod| pod.status(probe) == "200";
+    loop {
+        wait_for_election(&server, old.iter().chain(&new));
+        if new.len() < replicas && old.len() + new.len() < max_pods {
+            new.push(Pod::start(&server));
+            continue;
+        }
+        // New pods that are not ready use up the budget for stopping old ones.
+        let new_ready = new.iter().filter(|pod| is_ready(pod)).count();
+        if old.is_empty() || old.len() + new_ready <= min_ready {
+            return old.is_empty() && new_ready == replicas;
+        }
+        // Old pods that are not ready are stopped first.
+        let next = old.iter().position(|pod| !is_ready(pod)).unwrap_or(0);
+        old.remove(next).stop();
+    }
+}
+
+#[test]
+fn leader_completes_a_rolling_update() {
+    for replicas in 1..=4 {
+        assert!(roll_out(replicas, "/ready"), "stuck with {replicas} pods");
+    }
+}
+
+/// This is why the guide warns against using `is_leader` as a readiness probe.
+#[test]
+fn leader_blocks_a_rolling_update_if_only_the_leader_is_ready() {
+    for replicas in 1..=4 {
+        let is_complete = roll_out(replicas, "/leader");
+        assert!(!is_complete, "expected {replicas} pods to get stuck");
+    }
+}
+
+#[test]
+fn leader_is_elected_again_after_a_long_outage() {
+    let mut server = Server::start();
+    let pods = [Pod::start(&server), Pod::start(&server)];
+    wait_for_election(&server, &pods);
+    server.kill();
+    // The follower only stops redirecting when its watch has reached the `outage_limit`.
+    eventually_blocking("no pod knows a leader", || {
+        pods.iter().all(|pod| pod.status("/") == "503")
+    });
+    assert!(pods.iter().all(|pod| pod.status("/ready") == "200"));
+    server.restart();
+    wait_for_election(&server, &pods);
+    eventually_blocking("the leader's work starts for a second term", || {
+        let outputs: String = pods.iter().map(|pod| pod.program.output()).collect();
+        outputs.matches("is the leader for term").count() >= 2
+    });
 }
 
 /// A copy of a recipe must compile after running the `cargo add` line at its top.

@@ -50,7 +50,8 @@ async fn keep_schedule(
 /// Runs the job, unless another host is running it or has already run it.
 async fn run_once(locker: &Locker, time: u64) -> Result<()> {
     // Each run has its own lock, which stays held after the run finishes. The lock's fencing
-    // counter, a small key, stays in Redis for an hour.
+    // counter, a small key, stays in Redis for an hour. A run that takes longer than `PERIOD` can
+    // overlap the next one on another host, unless the job also acquires a lock with a fixed key.
     let lock = locker.mutex(format!("lock:recipes:report:{time}"));
     // Doubling the delay allows for a host that has to retry the acquire during an outage.
     let lock = lock.hold_at_least(2 * MAX_DELAY + MAX_CLOCK_DIFFERENCE);

@@ -1,8 +1,8 @@
-//! Leader election: one of several processes is the leader, and the others know its address. When
-//! the leader exits or is killed, another process takes over.
+//! Leader election: one of several processes is the leader, and the others redirect requests to it.
+//! When the leader exits or is killed, another process takes over.
 //!
 //! ```sh
-//! cargo add anyhow redlease rustix tokio --features rustix/process,tokio/full
+//! cargo add anyhow axum redlease rustix tokio --features rustix/process,tokio/full
 //! cargo run
 //! ```
 //!
@@ -13,20 +13,33 @@
 use std::collections::HashMap;
 use std::env;
 use std::process::Stdio;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use redlease::{Error, Locker};
+use axum::Router;
+use axum::extract::State;
+use axum::http::{StatusCode, Uri};
+use axum::response::{IntoResponse, Redirect, Response};
+use axum::routing::get;
+use redlease::{Campaign, Error, Locker, Watch};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::process::{Child, Command};
 use tokio::select;
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::RwLock;
 use tokio::time::{sleep, timeout};
 
 /// If the leader crashes, it can take about this long for another process to take over.
 const TTL: Duration = Duration::from_secs(3);
+
+struct App {
+    campaign: Campaign,
+    /// The leader's address, if another process is known to be the leader.
+    leader: RwLock<Option<String>>,
+}
 
 #[tokio::main]
 async fn main() -> Result<()> {
@@ -34,45 +47,55 @@ async fn main() -> Result<()> {
         return demonstrate().await;
     }
     let url = env::var("REDIS_URL").unwrap_or_else(|_| "redis://127.0.0.1/".into());
+    // Clients are redirected to this address, so in production, use one that they can reach.
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     println!("{}", listener.local_addr()?);
     // Connecting lazily lets the service start even if Redis is down.
     serve(Locker::builder().connect_lazily(url)?, listener).await
 }
 
-/// Does the leader's work whenever this process is elected, and answers probes, until SIGTERM.
+/// Does the leader's work whenever this process is elected, and serves requests, until SIGTERM.
 async fn serve(locker: Locker, listener: TcpListener) -> Result<()> {
     // systemd, Docker and Kubernetes stop a service with SIGTERM.
     let mut terminated = signal(SignalKind::terminate())?;
     let address = listener.local_addr()?.to_string();
-    let lock = locker.mutex("lock:recipes:leader").owner(address).ttl(TTL);
-    let (campaign, mut watch, mut leader) = (lock.campaign(), lock.watch(), None);
-    let mut work = Box::pin(async {
-        loop {
-            let term = match campaign.elected().await {
-                // For example, the password is wrong. The next call retries after a delay.
-                Err(Error::Refused { .. }) => continue,
-                term => term?,
-            };
-            select! {
-                biased; // check the token first, so `lead` is never polled after the term ends
-                () = term.ended().cancelled_owned() => {}
-                outcome = lead(term.fencing_token()) => return outcome,
-            }
-        }
+    let lock = locker.mutex("lock:recipes:leader").owner(&address);
+    // No term survives an outage of a whole TTL, so that is when followers stop redirecting.
+    let lock = lock.ttl(TTL).outage_limit(TTL);
+    let app = Arc::new(App {
+        campaign: lock.campaign(),
+        leader: RwLock::default(),
     });
+    let routes = Router::new()
+        // The readiness probe succeeds on followers too. Kubernetes only stops the old leader once
+        // a new pod is ready, so a probe that required leadership would block every rollout.
+        .route("/ready", get(StatusCode::OK))
+        .route("/leader", get(check_leadership))
+        .fallback(handle)
+        .with_state(Arc::clone(&app));
+    select! {
+        outcome = lead_when_elected(&app.campaign) => outcome?,
+        outcome = follow(lock.watch(), &address, &app) => outcome?,
+        outcome = axum::serve(listener, routes) => outcome?,
+        _ = terminated.recv() => {}
+    }
+    // `select!` has stopped the leader's work, so another process can now take over.
+    Ok(locker.close(Duration::from_secs(5)).await?)
+}
+
+async fn lead_when_elected(campaign: &Campaign) -> Result<()> {
     loop {
+        let term = match campaign.elected().await {
+            // For example, the password is wrong. The next call retries after a delay.
+            Err(Error::Refused { .. }) => continue,
+            term => term?,
+        };
         select! {
-            outcome = &mut work => break outcome?,
-            // After an error, the leader is unknown. A fatal error also ends `work`.
-            now = watch.changed() => leader = now.ok().and_then(|mut now| now.holders.pop()?.owner),
-            probe = listener.accept() => answer(probe?.0, campaign.is_leader(), &leader).await,
-            _ = terminated.recv() => break,
+            biased; // check the token first, so `lead` is never polled after the term ends
+            () = term.ended().cancelled_owned() => {}
+            outcome = lead(term.fencing_token()) => return outcome,
         }
     }
-    // Stop the work before resigning, because another process takes over immediately.
-    drop(work);
-    Ok(campaign.resign().await?)
 }
 
 /// The leader's work. If it returns, the service exits and another process takes over.
@@ -90,14 +113,38 @@ async fn lead(fencing_token: u64) -> Result<()> {
     }
 }
 
-/// Replies with `ready` if this process is the leader, and with the leader's address otherwise.
-async fn answer(mut probe: TcpStream, is_ready: bool, leader: &Option<String>) {
-    let text = match leader {
-        _ if is_ready => "ready",
-        Some(address) => address,
-        None => "unknown",
-    };
-    let _ = probe.write_all(text.as_bytes()).await;
+/// Keeps the leader's address up to date.
+async fn follow(mut watch: Watch, own_address: &str, app: &App) -> Result<()> {
+    loop {
+        let leader = match watch.changed().await {
+            Ok(mut now) => now.holders.pop().and_then(|holder| holder.owner),
+            // The watch keeps running, and reports the leader again when Redis is back.
+            Err(Error::Unavailable { .. } | Error::Refused { .. }) => None,
+            Err(error) => return Err(error.into()),
+        };
+        *app.leader.write().await = leader.filter(|leader| leader != own_address);
+    }
+}
+
+/// Handles a request on the leader, and redirects it on a follower.
+async fn handle(State(app): State<Arc<App>>, uri: Uri) -> Response {
+    if app.campaign.is_leader() {
+        return "handled by the leader\n".into_response();
+    }
+    let path = uri.path_and_query().map_or("/", |path| path.as_str());
+    match &*app.leader.read().await {
+        Some(leader) => Redirect::temporary(&format!("http://{leader}{path}")).into_response(),
+        None => StatusCode::SERVICE_UNAVAILABLE.into_response(),
+    }
+}
+
+/// The health check for a load balancer that should only send traffic to the leader. Do not use it
+/// as a readiness or liveness probe.
+async fn check_leadership(State(app): State<Arc<App>>) -> StatusCode {
+    match app.campaign.is_leader() {
+        true => StatusCode::OK,
+        false => StatusCode::SERVICE_UNAVAILABLE,
+    }
 }
 
 async fn demonstrate() -> Result<()> {
@@ -138,16 +185,15 @@ async fn next_leader(processes: &mut HashMap<String, Child>) -> Result<(Child, D
     let asked = Instant::now();
     let wait = async {
         loop {
-            let mut answers = HashMap::new();
+            let mut responses = HashMap::new();
             for address in processes.keys() {
-                let mut answer = String::new();
-                let mut probe = TcpStream::connect(address).await?;
-                probe.read_to_string(&mut answer).await?;
-                answers.insert(address.clone(), answer);
+                responses.insert(address.clone(), request(address).await?);
             }
-            let ready = answers.extract_if(|_, answer| answer == "ready").next();
-            if let Some((leader, _)) = ready
-                && answers.values().all(|answer| *answer == leader)
+            let is_handled = |response: &str| response.starts_with("HTTP/1.1 200");
+            let handled = responses.extract_if(|_, text| is_handled(text)).next();
+            if let Some((leader, _)) = handled
+                && let redirect = format!("location: http://{leader}/")
+                && responses.values().all(|text| text.contains(&redirect))
                 && let Some(process) = processes.remove(&leader)
             {
                 return Ok((process, asked.elapsed()));
@@ -158,6 +204,16 @@ async fn next_leader(processes: &mut HashMap<String, Child>) -> Result<(Child, D
     timeout(TTL * 5, wait)
         .await
         .context("no leader was elected")?
+}
+
+/// Requests `/`, and returns the whole response.
+async fn request(address: &str) -> Result<String> {
+    let mut connection = TcpStream::connect(address).await?;
+    let request = format!("GET / HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
+    connection.write_all(request.as_bytes()).await?;
+    let mut response = String::new();
+    connection.read_to_string(&mut response).await?;
+    Ok(response)
 }
 
 fn terminate(process: &Child) -> Result<()> {
