@@ -14,33 +14,6 @@ use crate::util::clock::Clock;
 /// failures, which affect every locker on the store. Cloning an `InMemory` returns another handle
 /// to the same store.
 ///
-/// See the [testing guide](crate::guide::testing) for more examples.
-///
-/// # Counting requests
-///
-/// Some methods make a given number of requests fail. A *request* is anything that would have been
-/// sent to Redis:
-///
-/// * Acquiring a free mutex takes one request, and releasing it takes another.
-/// * The watchdog sends one request per renewal, plus one when a mutex has been held for 50 ms.
-/// * A waiter sends about one request per second.
-/// * If a `tracing` subscriber is enabled at the DEBUG level, a call that waits for more than 50 ms
-///   sends one extra request.
-///
-/// A failed request is handled like a real network failure. Acquiring a lock retries for up to
-/// [`outage_limit`](crate::Lock::outage_limit), and the watchdog retries until the lease's
-/// deadline.
-///
-/// # Paused time
-///
-/// If you create a store while tokio's clock is paused, for example in a
-/// `#[tokio::test(start_paused = true)]`, the store and all leases on it use that clock. Such a
-/// store stops working when the runtime shuts down, so create a new one in each test. Calling the
-/// [blocking API](crate::blocking) from the test's thread returns
-/// [`Error::Invalid`](crate::Error::Invalid).
-///
-/// Otherwise, the store uses the system clock, even if you pause tokio's clock later.
-///
 /// # Examples
 ///
 /// ```
@@ -58,6 +31,33 @@ use crate::util::clock::Clock;
 /// assert_eq!(guard.lost_reason(), Some(LostReason::Removed));
 /// # Ok(()) }
 /// ```
+///
+/// See the [testing guide](crate::guide::testing) for more examples.
+///
+/// # Paused time
+///
+/// If you create a store while tokio's clock is paused, for example in a
+/// `#[tokio::test(start_paused = true)]`, the store and all leases on it use that clock. Such a
+/// store stops working when the runtime shuts down, so create a new one in each test. Calling the
+/// [blocking API](crate::blocking) from the test's thread returns
+/// [`Error::Invalid`](crate::Error::Invalid).
+///
+/// Otherwise, the store uses the system clock, even if you pause tokio's clock later.
+///
+/// # Counting requests
+///
+/// Some methods make a given number of requests fail. A *request* is anything that would have been
+/// sent to Redis:
+///
+/// * Acquiring a free mutex takes one request, and releasing it takes another.
+/// * The watchdog sends one request per renewal, plus one when a mutex has been held for 50 ms.
+/// * A waiter sends about one request per second.
+/// * If a `tracing` subscriber is enabled at the DEBUG level, a call that waits for more than 50 ms
+///   sends one extra request.
+///
+/// A failed request is handled like a real network failure. Acquiring a lock retries for up to
+/// [`outage_limit`](crate::Lock::outage_limit), and the watchdog retries until the lease's
+/// deadline.
 #[derive(Clone, Debug)]
 pub struct InMemory(pub(crate) Arc<Memory>);
 

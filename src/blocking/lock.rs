@@ -20,7 +20,8 @@ use crate::types::options::clamp_timeout;
 /// ```
 /// # use std::time::Duration;
 /// let locker = redlease::blocking::Locker::in_memory();
-/// let lock = locker.mutex("lock:nightly").ttl(Duration::from_secs(5)).auto_renew(false);
+/// let lock = locker.mutex("lock:nightly").wait_limit(Duration::from_secs(5));
+/// let _guard = lock.lock()?; // fails if the lock is still taken after 5 s
 /// # Ok::<(), redlease::Error>(())
 /// ```
 #[derive(Clone)]

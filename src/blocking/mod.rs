@@ -7,24 +7,6 @@
 //! Each type can be converted to and from its asynchronous counterpart at no cost, so a single
 //! locker can serve both kinds of code.
 //!
-//! # Differences from the async API
-//!
-//! * Use [`Lock::run_checked`] instead of [`run`](crate::Lock::run).
-//! * There is no equivalent of [`run_until_lost`](crate::LockGuard::run_until_lost), because a
-//!   closure cannot be interrupted. Instead, check [`LockGuard::is_lost`] between the steps of your
-//!   work.
-//! * Where async code would use `tokio::time::timeout`, use [`Watch::changed_within`],
-//!   [`Campaign::elected_within`] or [`Term::ends_within`].
-//!
-//! # Calling from async code
-//!
-//! Do not use this API from asynchronous code, because it would block the runtime.
-//!
-//! Blocking calls are also not allowed on the watchdog thread itself, which can run your code
-//! through a custom [`Waker`](std::task::Waker). On that thread, they fail with
-//! [`Error::Invalid`](crate::Error::Invalid). If the failed call was meant to release a guard, the
-//! lock is released in the background instead.
-//!
 //! # Examples
 //!
 //! ```
@@ -43,6 +25,24 @@
 //! # drop(tasks);
 //! # Ok(()) }
 //! ```
+//!
+//! # Differences from the async API
+//!
+//! * Use [`Lock::run_checked`] instead of [`run`](crate::Lock::run).
+//! * There is no equivalent of [`run_until_lost`](crate::LockGuard::run_until_lost), because a
+//!   closure cannot be interrupted. Instead, check [`LockGuard::is_lost`] between the steps of your
+//!   work.
+//! * Where async code would use `tokio::time::timeout`, use [`Watch::changed_within`],
+//!   [`Campaign::elected_within`] or [`Term::ends_within`].
+//!
+//! # Calling from async code
+//!
+//! Do not use this API from asynchronous code, because it would block the runtime.
+//!
+//! Blocking calls are also not allowed on the watchdog thread itself, which can run your code
+//! through a custom [`Waker`](std::task::Waker). On that thread, they fail with
+//! [`Error::Invalid`](crate::Error::Invalid). If the failed call was meant to release a guard, the
+//! lock is released in the background instead.
 
 mod builder;
 mod campaign;

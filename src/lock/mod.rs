@@ -43,6 +43,25 @@ const MAX_NAME_WARNINGS: usize = 10;
 /// Unlike Redisson's locks, these locks are **not re-entrant**. A task that tries to acquire a lock
 /// it already holds will [deadlock](crate::guide::primitives#deadlocks).
 ///
+/// # Examples
+///
+/// ```
+/// use std::time::Duration;
+///
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
+/// let locker = redlease::Locker::in_memory();
+/// let lock = locker
+///     .mutex("lock:invoice:42")
+///     .ttl(Duration::from_secs(5))
+///     .max_hold(Duration::from_secs(3600))
+///     .outage_limit(Duration::from_secs(2));
+/// match lock.try_lock().await? {
+///     Some(guard) => println!("acquired, with fencing token {}", guard.fencing_token()),
+///     None => println!("held by {:?}", lock.holder().await?),
+/// }
+/// # Ok(()) }
+/// ```
+///
 /// # Options
 ///
 /// Options are set with builder-style methods, and are validated when you acquire the lock. To
@@ -90,26 +109,6 @@ const MAX_NAME_WARNINGS: usize = 10;
 /// queued releases](LockGuard#dropping). See [the guide](crate::guide::primitives#waiting) for more
 /// about waiting.
 ///
-/// # Reacquiring a lock
-///
-/// If you drop the guard of a mutex, a writer or permits and then acquire the same lock again, the
-/// release is pipelined with the new request. Reacquiring therefore takes a single round trip, the
-/// same as acquiring an unrelated lock, and waiters in other processes still go first. Redis may
-/// receive the release twice, if the watchdog has already sent it or the reply takes longer than
-/// 20 ms.
-///
-/// The release is not pipelined if you set [`handover_for(ZERO)`](Self::handover_for) or use a
-/// quorum. It is also not pipelined while the locker has 128 acquire requests in flight, because
-/// batching is faster under that load. In these cases, the call waits for the release to complete
-/// first.
-///
-/// A call for permits pipelines one release of the same number of permits, unless it is the
-/// locker's first release of permits. It waits for any other permits of that key that its locker
-/// has dropped, so that a worker does not count twice against the limit. This wait lasts for at
-/// most half of the request's timeout. A worker can still count twice for a moment if the wait
-/// times out, if its lease was lost or its call was cancelled, or if the release fails or has to be
-/// sent again, for example after `SCRIPT FLUSH`.
-///
 /// # Names in other libraries
 ///
 /// If you are coming from rslock or a hand-written `SET NX` lock, see the [porting
@@ -133,24 +132,16 @@ const MAX_NAME_WARNINGS: usize = 10;
 /// | `locker.reader(key)`, `locker.writer(key)` | | | | `getReadWriteLock` | `RedisDistributedReaderWriterLock` |
 /// | `locker.permit(key, limit)` | | | | `getSemaphore` | `RedisDistributedSemaphore` |
 ///
-/// # Examples
+/// # Reacquiring a lock
 ///
-/// ```
-/// use std::time::Duration;
+/// You can drop the guard of a mutex, a writer or permits and acquire the same lock again
+/// immediately. Waiters in other processes still go first. This normally takes a single round trip,
+/// the same as acquiring an unrelated lock. It takes two with
+/// [`handover_for(ZERO)`](Self::handover_for), on a quorum, or under heavy load.
 ///
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
-/// let locker = redlease::Locker::in_memory();
-/// let lock = locker
-///     .mutex("lock:invoice:42")
-///     .ttl(Duration::from_secs(5))
-///     .max_hold(Duration::from_secs(3600))
-///     .outage_limit(Duration::from_secs(2));
-/// match lock.try_lock().await? {
-///     Some(guard) => println!("acquired, with fencing token {}", guard.fencing_token()),
-///     None => println!("held by {:?}", lock.holder().await?),
-/// }
-/// # Ok(()) }
-/// ```
+/// Permits that you have just dropped do not normally count against the limit when you acquire them
+/// again. A worker can still count twice for a moment if its release is slow or fails, if its lease
+/// was lost, or if its call was cancelled.
 #[derive(Clone)]
 #[must_use = "a lock does nothing until it is acquired"]
 pub struct Lock {

@@ -20,6 +20,21 @@ const MAX_RESTART_GRACE: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
 /// A builder for creating a [`Locker`](crate::Locker) with custom settings.
 ///
+/// # Examples
+///
+/// ```no_run
+/// use std::time::Duration;
+///
+/// # async fn example() -> Result<(), redlease::Error> {
+/// let locker = redlease::Locker::builder()
+///     .owner("billing")
+///     .prefix("lock:")
+///     .ttl(Duration::from_secs(30)) // the default for this locker's locks
+///     .connect("redis://127.0.0.1/")
+///     .await?;
+/// # Ok(()) }
+/// ```
+///
 /// # Defaults
 ///
 /// | setting | default | meaning |
@@ -46,21 +61,6 @@ const MAX_RESTART_GRACE: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 /// The `connect`, `connect_client`, `quorum`, `sentinel` and `cluster` methods wait until Redis is
 /// ready to use. Each of them has a `_lazily` variant that performs no I/O and does not need a
 /// runtime. A lazy locker connects the first time you acquire a lock.
-///
-/// # Examples
-///
-/// ```no_run
-/// use std::time::Duration;
-///
-/// # async fn example() -> Result<(), redlease::Error> {
-/// let locker = redlease::Locker::builder()
-///     .owner("billing")
-///     .prefix("lock:")
-///     .ttl(Duration::from_secs(30)) // the default for this locker's locks
-///     .connect("redis://127.0.0.1/")
-///     .await?;
-/// # Ok(()) }
-/// ```
 ///
 /// Creating a lazy locker for each kind of deployment:
 ///

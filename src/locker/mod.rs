@@ -28,11 +28,44 @@ use crate::watchdog::{CoreHandle, OwnedLock};
 /// A `Locker` manages the connections to Redis and creates [`Lock`] handles. You usually need only
 /// one per process. Cloning it is cheap, and all clones share the same connections and state.
 ///
+/// # Examples
+///
+/// ```no_run
+/// # async fn example() -> Result<(), redlease::Error> {
+/// let locker = redlease::Locker::connect("redis://127.0.0.1/").await?;
+/// let guard = locker.mutex("lock:invoice:42").lock().await?;
+/// # drop(guard);
+/// # Ok(()) }
+/// ```
+///
+/// # Threads and connections
+///
 /// Each locker runs a background thread named `redlease`, called the *watchdog*. The watchdog
 /// renews leases, tracks their deadlines and releases the locks of dropped guards. It has its own
 /// connection to Redis, and the locker opens one more for each tokio runtime that acquires locks.
-/// If the watchdog's connection cannot be opened or stops responding, the watchdog borrows one of
-/// the others in the meantime.
+///
+/// # Dropping
+///
+/// Lockers, [`Lock`]s and guards are all handles to the same shared state. Dropping the last handle
+/// blocks for up to [`Builder::flush_timeout`] while pending releases complete, so a guard that is
+/// dropped at the end of `main` does not leave its key behind. If a handle is never dropped, for
+/// example because it is stored in a `static`, the wait happens [when the process
+/// exits](crate::guide::shutting_down) instead, except with `std::process::exit` on Windows. If the
+/// wait times out, redlease logs a `release_unconfirmed` event.
+///
+/// A guard that is never dropped is only released by [`close`](Self::close).
+///
+/// # Events and metrics
+///
+/// Logging can cause extra requests to Redis. At the `DEBUG` level, a call that waits for more than
+/// 50 ms sends one additional request to find out who holds the lock. At the `INFO` level, only the
+/// [events](crate::guide::observing) that report a long wait need such a request, one per event.
+///
+/// Panics in a `tracing` subscriber are caught. If a subscriber blocks, the call that emitted the
+/// event blocks with it, but leases are still renewed, [`lost`](LockGuard::lost) tokens are still
+/// cancelled, and dropped guards are still released. Up to 1,024 events from the watchdog are
+/// buffered while the subscriber is blocked, and any further events are discarded. Similarly, if a
+/// metrics recorder blocks for a long time, some of the watchdog's counts are lost.
 ///
 /// # Forks and snapshots
 ///
@@ -58,39 +91,6 @@ use crate::watchdog::{CoreHandle, OwnedLock};
 ///   signals.
 /// * The library must stay loaded. The watchdog thread is never joined, so calling `dlclose` can
 ///   crash the process, even after [`close`](Self::close).
-///
-/// # Events and metrics
-///
-/// Logging can cause extra requests to Redis. At the `DEBUG` level, a call that waits for more than
-/// 50 ms sends one additional request to find out who holds the lock. At the `INFO` level, only the
-/// [events](crate::guide::observing) that report a long wait need such a request, one per event.
-///
-/// Panics in a `tracing` subscriber are caught. If a subscriber blocks, the call that emitted the
-/// event blocks with it, but leases are still renewed, [`lost`](LockGuard::lost) tokens are still
-/// cancelled, and dropped guards are still released. Up to 1,024 events from the watchdog are
-/// buffered while the subscriber is blocked, and any further events are discarded. Similarly, if a
-/// metrics recorder blocks for a long time, some of the watchdog's counts are lost.
-///
-/// # Dropping
-///
-/// Lockers, [`Lock`]s and guards are all handles to the same shared state. Dropping the last handle
-/// blocks for up to [`Builder::flush_timeout`] while pending releases complete, so a guard that is
-/// dropped at the end of `main` does not leave its key behind. If a handle is never dropped, for
-/// example because it is stored in a `static`, the wait happens [when the process
-/// exits](crate::guide::shutting_down) instead, except with `std::process::exit` on Windows. If the
-/// wait times out, redlease logs a `release_unconfirmed` event.
-///
-/// A guard that is never dropped is only released by [`close`](Self::close).
-///
-/// # Examples
-///
-/// ```no_run
-/// # async fn example() -> Result<(), redlease::Error> {
-/// let locker = redlease::Locker::connect("redis://127.0.0.1/").await?;
-/// let guard = locker.mutex("lock:invoice:42").lock().await?;
-/// # drop(guard);
-/// # Ok(()) }
-/// ```
 #[derive(Clone)]
 pub struct Locker {
     pub(crate) handle: Arc<CoreHandle>,
@@ -102,10 +102,6 @@ impl Locker {
     /// The [URL](crate::guide::deployments#urls) has the form `redis://user:password@host:port/db`.
     /// Use `rediss://…` for [TLS](crate::guide::deployments#tls), or `unix:///path/to/socket` for a
     /// Unix socket.
-    ///
-    /// The locker tries RESP3 first, unless the URL ends with `?protocol=resp2`. Without RESP3,
-    /// waiters and watches fall back to polling, and a holder only notices that its lock was stolen
-    /// at the next renewal. Note that Redis 5 supports neither RESP3 nor user names.
     ///
     /// The URL can also describe a deployment of several servers. In that case, this method behaves
     /// like the corresponding constructor and returns the same errors:
@@ -126,6 +122,10 @@ impl Locker {
     /// the server has become a replica. TCP keepalive is enabled and set to 15 s. Proxies that
     /// close the connection when they receive `PING` are not supported. If your password or access
     /// token changes over time, see [`Builder::credentials`].
+    ///
+    /// The locker tries RESP3 first, unless the URL ends with `?protocol=resp2`. Without RESP3,
+    /// waiters and watches fall back to polling, and a holder only notices that its lock was stolen
+    /// at the next renewal. Note that Redis 5 supports neither RESP3 nor user names.
     ///
     /// While connecting, the locker checks whether the address belongs to a [proxy in front of
     /// several servers](crate::guide::deployments#proxies). It also logs a warning if the server

@@ -37,7 +37,10 @@ fn files(folder: &Path, extension: &str) -> Vec<PathBuf> {
 fn pages() -> Vec<PathBuf> {
     let mut pages = files(root(), "md");
     pages.retain(|page| !page.ends_with(RUSTDOC_LINKS));
-    assert!(pages.len() > 10, "the pages were not found");
+    assert!(
+        pages.len() > 10,
+        "expected to find more than 10 Markdown files"
+    );
     pages
 }
 
@@ -109,7 +112,10 @@ fn each_relative_link_leads_to_a_file_and_a_heading() {
             }
         }
     }
-    assert!(dead.is_empty(), "{dead:#?}");
+    assert!(
+        dead.is_empty(),
+        "these links lead to a missing file or heading: {dead:#?}"
+    );
 }
 
 #[test]
@@ -118,7 +124,7 @@ fn each_link_reference_is_defined() {
         let defined = definitions(&page);
         for used in enclosed(&page, "][", ']') {
             let is_defined = defined.iter().any(|(name, _)| *name == used);
-            assert!(is_defined, "{}: [{used}]", page.display());
+            assert!(is_defined, "{} does not define [{used}]", page.display());
         }
     }
 }
@@ -142,7 +148,14 @@ fn a_page_of_a_package_links_only_to_files_of_that_package() {
         for page in pages().iter().filter(|page| is_packed(page)) {
             for link in relative_links(page) {
                 let (file, _) = resolve(page, &link);
-                assert!(is_packed(&file), "{}: {link}", page.display());
+                // The registry resolves the README's links against the repository.
+                let is_readme_link_to_examples =
+                    page.ends_with("README.md") && link.starts_with("examples/");
+                assert!(
+                    is_packed(&file) || is_readme_link_to_examples,
+                    "{} links to {link}, which is not in its package",
+                    page.display()
+                );
             }
         }
     }
@@ -181,7 +194,10 @@ fn a_link_from_the_guide_to_the_source_leads_to_the_api_documentation_in_rustdoc
     guide.retain(|page| page.starts_with(root().join("docs")));
     let mut links: Vec<_> = guide.iter().flat_map(|page| definitions(page)).collect();
     links.retain(|(_, target)| target.ends_with(".rs"));
-    assert!(!links.is_empty(), "the links were not found");
+    assert!(
+        !links.is_empty(),
+        "expected the guide to link to source files"
+    );
     links.retain(|(name, _)| in_rustdoc.iter().all(|(other, _)| other != name));
     assert!(links.is_empty(), "{RUSTDOC_LINKS} lacks {links:?}");
 }
@@ -197,11 +213,18 @@ fn each_link_from_the_source_into_the_guide_leads_to_a_heading() {
             let (name, anchor) = link.split_once('#').unwrap_or((link, ""));
             let page = root().join("docs").join(name).with_extension("md");
             let is_alive = page.exists() && (anchor.is_empty() || has_anchor(&page, anchor));
-            assert!(is_alive, "{}: {link}", file.display());
+            assert!(
+                is_alive,
+                "{} links to guide::{link}, which does not exist",
+                file.display()
+            );
             count += 1;
         }
     }
-    assert!(count > 5, "the links were not found");
+    assert!(
+        count > 5,
+        "expected more than 5 links from src to the guide"
+    );
 }
 
 /// Rustdoc hides these lines, but a repository host shows them.
@@ -212,7 +235,11 @@ fn no_example_has_hidden_lines() {
         let examples = blocks.iter().filter(|block| block.starts_with("rust"));
         for line in examples.flat_map(|example| example.lines()) {
             let is_hidden = line.split_whitespace().next() == Some("#");
-            assert!(!is_hidden, "{}: {line}", page.display());
+            assert!(
+                !is_hidden,
+                "{} has a line that rustdoc would hide: {line}",
+                page.display()
+            );
         }
     }
 }
@@ -224,7 +251,11 @@ fn no_table_is_broken() {
         let (prose, _) = prose_and_code(&page);
         for table in prose.split("\n\n").filter(|block| block.starts_with('|')) {
             let rule = table.lines().nth(1).unwrap_or_default();
-            assert!(rule.contains("---"), "{}: {table}", page.display());
+            assert!(
+                rule.contains("---"),
+                "{} has table rows without a header: {table}",
+                page.display()
+            );
         }
     }
 }
@@ -243,7 +274,12 @@ fn rows_under(file: &str, heading: &str) -> Vec<Vec<String>> {
 /// Returns the lock options and their defaults from the table in `file`.
 fn documented_defaults(file: &str) -> Vec<(String, String)> {
     let rows = rows_under(file, "# Options").into_iter();
-    let name = |cell: &str| cell.split('`').nth(1).expect("a name").to_owned();
+    let name = |cell: &str| {
+        cell.split('`')
+            .nth(1)
+            .expect("an option name in backticks")
+            .to_owned()
+    };
     let mut options: Vec<_> = rows.map(|row| (name(&row[0]), row[1].clone())).collect();
     // A lock inherits its owner from the locker, and that default depends on the host.
     options.retain(|(name, _)| name != "owner");
@@ -269,6 +305,9 @@ fn the_guide_lists_the_options_of_a_lock_with_their_defaults() {
             None => (&builder, default.replace([' ', '`'], "")),
         };
         let field = format!(" {name}: {value},");
-        assert!(shown.contains(&field), "{name} is not {default}: {shown}");
+        assert!(
+            shown.contains(&field),
+            "the documented default of {name} is {default}, but the code has: {shown}"
+        );
     }
 }
