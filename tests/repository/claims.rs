@@ -24,7 +24,7 @@ fn every_test_named_in_claims_md_exists_and_runs() {
         let source = source.unwrap_or_else(|error| panic!("{file}: {error}"));
         let (before, _) = source
             .split_once(&format!("fn {name}("))
-            .unwrap_or_else(|| panic!("there is no {file}::{name}"));
+            .unwrap_or_else(|| panic!("claims.md names {file}::{name}, which does not exist"));
         let attributes = before.rsplit("\n\n").next().unwrap_or_default();
         let is_test = attributes.contains("#[test]") || attributes.contains("#[tokio::test");
         let is_in_suite =
@@ -33,5 +33,5 @@ fn every_test_named_in_claims_md_exists_and_runs() {
         assert!(runs, "{file}::{name} does not run as a test");
         count += 1;
     }
-    assert!(count > 0, "no test is named");
+    assert!(count > 0, "expected claims.md to name at least one test");
 }

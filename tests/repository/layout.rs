@@ -195,11 +195,14 @@ fn paths(text: &str) -> Vec<String> {
 fn every_file_belongs_to_a_layer() {
     let found = all_files();
     for file in &found {
-        assert!(layer(file).is_some(), "{file} is in no layer");
+        assert!(layer(file).is_some(), "{file} must belong to one of LAYERS");
     }
     for layer in LAYERS {
         let is_there = found.iter().any(|file| file.starts_with(layer));
-        assert!(is_there, "{layer} is gone");
+        assert!(
+            is_there,
+            "LAYERS lists {layer}, which matches no file in src"
+        );
     }
 }
 
@@ -212,11 +215,11 @@ fn a_file_imports_only_from_its_own_or_lower_layers() {
             imports += 1;
             assert!(
                 layer(&imported) >= layer(&file),
-                "{file} names crate::{path}, which stands above it"
+                "{file} must not use crate::{path}, which is in a higher layer"
             );
         }
     }
-    assert!(imports > 50, "the imports were not found");
+    assert!(imports > 50, "expected to find more than 50 imports in src");
 }
 
 /// The layering test above would not see imports that use `super`.
@@ -229,7 +232,10 @@ fn imports_outside_tests_do_not_use_super() {
             false => without_unit_tests(&text),
         };
         let short = statements(code, "use super::");
-        assert!(short.is_empty(), "{file} imports super::{short:?}");
+        assert!(
+            short.is_empty(),
+            "{file} must import {short:?} through crate::, not super::"
+        );
     }
 }
 
@@ -242,7 +248,7 @@ fn files_stay_short() {
         let count = code.count();
         assert!(
             count <= MAX_LINES_OF_CODE,
-            "{file} has {count} lines of code"
+            "{file} has {count} lines of code, and the limit is {MAX_LINES_OF_CODE}"
         );
     }
 }
@@ -257,7 +263,7 @@ fn tracing_and_metrics_are_only_called_through_telemetry() {
         let is_of_metrics = file.starts_with("telemetry/metrics/");
         assert!(
             is_of_metrics || !text.contains("use metrics::"),
-            "{file} calls a recorder"
+            "{file} must record metrics through telemetry/metrics"
         );
         // These files define `event!` and the spans.
         if file.starts_with("telemetry/") && !is_of_metrics {
@@ -278,9 +284,12 @@ fn tracing_and_metrics_are_only_called_through_telemetry() {
                 let mut names = ["emit(", "emit_debug(", "Span::open("].into_iter();
                 names.any(|name| call.ends_with(name))
             });
-            assert!(is_emitted, "{file} calls tracing in place");
+            assert!(
+                is_emitted,
+                "{file} must only call tracing inside emit, emit_debug or Span::open"
+            );
             events += 1;
         }
     }
-    assert!(events > 5, "the events were not found");
+    assert!(events > 5, "expected to find more than 5 events in src");
 }

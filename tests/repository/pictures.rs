@@ -19,7 +19,7 @@ fn definition(name: &str, picture: &str) -> String {
             b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'.' | b'/' | b':' | b'=' => {
                 line.push(byte.into());
             }
-            _ => write!(line, "%{byte:02X}").expect("a string takes everything"),
+            _ => write!(line, "%{byte:02X}").expect("writing to a String cannot fail"),
         }
     }
     line
@@ -40,7 +40,12 @@ fn the_images_embedded_for_rustdoc_are_up_to_date() {
                     continue;
                 };
                 if file.ends_with(".svg") {
-                    assert_eq!(name.strip_prefix('['), Some(file), "{}", page.display());
+                    assert_eq!(
+                        name.strip_prefix('['),
+                        Some(file),
+                        "{}: an image link must be named after its file",
+                        page.display()
+                    );
                     let picture = fs::read_to_string(docs.join(file)).unwrap();
                     wanted.push(definition(file, &picture));
                 }

@@ -10,7 +10,10 @@ fn cargo_quick_runs_every_module_of_the_lua_tests() {
     let modules = LUA_TESTS.lines();
     let modules = modules.filter_map(|line| line.strip_prefix("mod ")?.strip_suffix(';'));
     let modules: Vec<_> = modules.filter(|module| *module != "common").collect();
-    assert!(!modules.is_empty(), "found no modules");
+    assert!(
+        !modules.is_empty(),
+        "expected tests/lua/main.rs to declare modules"
+    );
     for module in modules {
         let is_selected = filters.iter().any(|filter| module.ends_with(filter));
         assert!(is_selected, "add \"{module}::\" to .cargo/config.toml");
