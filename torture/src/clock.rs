@@ -32,7 +32,7 @@ impl Clock {
         let clock = Self {
             library: library().ok_or_else(|| {
                 io::Error::other(
-                    "the library of faketime is not there; install it: apt-get install -y faketime",
+                    "this fault needs libfaketime; install it with `apt-get install -y faketime`",
                 )
             })?,
             folder: tempfile::tempdir()?,

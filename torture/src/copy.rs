@@ -96,7 +96,7 @@ impl Copy {
             .status()?;
         match status.success() {
             true => Ok(()),
-            false => Err("it does not compile".into()),
+            false => Err("the copy of the workspace failed to compile".into()),
         }
     }
 }

@@ -4,11 +4,11 @@ use clap::ValueEnum;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Engine {
-    /// One server.
+    /// A single Redis server.
     Server,
-    /// A majority of servers that do not know each other.
+    /// Three independent Redis servers. A lock needs a majority of them.
     Quorum,
-    /// A master with replicas, watched by sentinels.
+    /// A master with replicas, monitored by Redis Sentinel.
     Sentinel,
     /// A Redis Cluster.
     Cluster,

@@ -39,13 +39,19 @@ impl Replicas {
         }
         let written = master.offset();
         let has_all = |replica: &Server| replica.is_replicating() && replica.offset() >= written;
-        eventually("the replicas follow", || self.servers.iter().all(has_all)).await;
+        eventually("the replicas have caught up with the master", || {
+            self.servers.iter().all(has_all)
+        })
+        .await;
     }
 
     /// Promotes the most up-to-date replica, which has every write that any replica confirmed.
     fn promote(&mut self) -> Server {
         self.servers.sort_by_cached_key(|replica| replica.offset());
-        let master = self.servers.pop().expect("a replica");
+        let master = self
+            .servers
+            .pop()
+            .expect("the master should have a replica");
         master.promote();
         for replica in &self.servers {
             replica.replicate(&master);
@@ -94,7 +100,10 @@ impl Target {
     async fn master_and_replicas(
         &self,
     ) -> Result<(MutexGuard<'_, Server>, MutexGuard<'_, Replicas>), &'static str> {
-        let replicas = self.replicas.as_ref().ok_or("there are no replicas")?;
+        let replicas = self
+            .replicas
+            .as_ref()
+            .ok_or("this fault needs replicas, but the server has none")?;
         Ok((self.nodes[0].server.lock().await, replicas.lock().await))
     }
 

@@ -1,4 +1,6 @@
-//! The list of faults, with the name, target and class of each.
+//! The list of faults, with the name, target, class and description of each.
+
+use std::fmt;
 
 use crate::engine::Engine;
 
@@ -10,6 +12,15 @@ pub enum Class {
     /// Redis loses the key, so overlaps are expected unless an option protects against them.
     /// Fencing must still hold.
     Unsafe,
+}
+
+impl fmt::Display for Class {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Safe => "safe: a lock must never get two holders",
+            Self::Unsafe => "unsafe: a lock may get two holders",
+        })
+    }
 }
 
 /// What a fault targets.
@@ -28,7 +39,7 @@ pub enum Kind {
 }
 
 macro_rules! faults {
-    ($($name:literal $variant:ident $kind:ident $class:ident)*) => {
+    ($($name:literal $variant:ident $kind:ident $class:ident $description:literal)*) => {
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Fault { $($variant),* }
 
@@ -37,6 +48,10 @@ macro_rules! faults {
 
             pub fn name(self) -> &'static str {
                 match self { $(Self::$variant => $name),* }
+            }
+
+            pub fn description(self) -> &'static str {
+                match self { $(Self::$variant => $description),* }
             }
 
             pub fn kind(self) -> Kind {
@@ -52,44 +67,83 @@ macro_rules! faults {
 
 faults! {
     "freeze" Freeze Servers Safe
+        "suspends Redis servers with SIGSTOP"
     "pause-workers" PauseWorkers Workers Safe
+        "suspends worker processes with SIGSTOP"
     "kill-workers" KillWorkers Workers Safe
+        "kills worker processes"
     "kill-holders" KillHolders Workers Safe
+        "kills worker processes while they hold locks"
     "restart" Restart Servers Safe
+        "kills Redis and restarts it with its data"
     "restart-empty-late" RestartEmptyLate Servers Safe
+        "restarts Redis without its data, after all leases have expired"
     "cut" Cut Links Safe
+        "holds back all traffic between workers and Redis"
     "cut-requests" CutRequests Links Safe
+        "holds back requests from workers to Redis"
     "cut-replies" CutReplies Links Safe
+        "holds back replies from Redis to workers"
     "cut-links" CutLinks Links Safe
+        "repeatedly cuts workers off from some servers of a quorum"
     "delay" Delay Links Safe
+        "adds up to 700 ms of network latency"
     "drip" Drip Links Safe
+        "forwards network traffic a few bytes at a time"
     "reset" Reset Links Safe
+        "resets connections in the middle of a reply"
     "refuse" Refuse Links Safe
+        "closes workers' connections and refuses new ones"
     "client-kill" ClientKill Servers Safe
+        "disconnects all clients with CLIENT KILL"
     "client-pause" ClientPause Servers Safe
+        "stalls commands with CLIENT PAUSE"
     "script-flush" ScriptFlush Servers Safe
+        "empties the script cache with SCRIPT FLUSH"
     "out-of-memory" OutOfMemory Servers Safe
+        "lowers maxmemory so that Redis rejects writes"
     "block" Block Workers Safe
+        "blocks every thread of a worker's tokio runtime"
     "clock-rate" ClockRate Servers Safe
+        "makes a server's clock run up to 0.9% fast or slow"
     "kill-replica" KillReplica Deployment Safe
+        "kills and restarts a replica"
     "freeze-sentinel" FreezeSentinel Sentinels Safe
+        "suspends a sentinel with SIGSTOP"
     "kill-sentinel" KillSentinel Sentinels Safe
+        "kills and restarts a sentinel"
     "slot-move" SlotMove Cluster Safe
+        "migrates a lock's slot to another master"
     "freeze-and-move" FreezeAndMove Cluster Safe
+        "migrates a slot while a third master is suspended"
     "reshard" Reshard Cluster Safe
+        "moves slots with redis-cli --cluster reshard"
     "cluster-failover" ClusterFailover Cluster Safe
+        "promotes a replica with CLUSTER FAILOVER"
     "flushall" FlushAll Servers Unsafe
+        "deletes all keys with FLUSHALL"
     "restart-empty" RestartEmpty Servers Unsafe
+        "restarts Redis immediately, without its data"
     "evict" Evict Servers Unsafe
+        "makes Redis evict its keys"
     "promote" Promote Servers Unsafe
+        "switches to a replica that lacks the latest writes"
     "clock-step" ClockStep Servers Unsafe
+        "makes a server's clock jump forward or back"
     "lag" Lag Servers Unsafe
+        "makes one server of a quorum slow, and keeps deleting its locks"
     "partition" Partition Deployment Unsafe
+        "isolates the master with some workers until it is replaced"
     "kill-master" KillMaster Deployment Unsafe
+        "kills the master, so that a replica takes over"
     "freeze-master" FreezeMaster Deployment Unsafe
+        "suspends the master until a replica takes over"
     "sentinel-failover" SentinelFailover Sentinels Unsafe
+        "promotes a replica with SENTINEL FAILOVER"
     "cut-off" CutOff Sentinels Unsafe
+        "cuts the master off from its sentinels and replicas"
     "takeover" Takeover Cluster Unsafe
+        "sends CLUSTER FAILOVER TAKEOVER to a lagging replica"
 }
 
 impl Fault {

@@ -17,7 +17,7 @@ use crate::target::{HEAD_START, Outcome, Scope, Target};
 const RESTART_MARGIN: Duration = Duration::from_millis(100);
 /// The maximum clock drift, in parts per million. P1 allows 1%.
 const DRIFT: i32 = 9_000;
-/// How long locks are acquired without the servers that will be asked later.
+/// How long some servers of a quorum are unreachable, so that locks are acquired without them.
 const ABSENCE: Duration = Duration::from_millis(400);
 const CLOCK_LEAD: Duration = Duration::from_secs(3600);
 
@@ -121,7 +121,7 @@ impl Target {
             Fault::Partition => self.partition(scope, random).await?,
             Fault::KillMaster => self.kill_master(scope, random).await?,
             Fault::Lag => self.lag(scope, random).await?,
-            _ => return Err(format!("{} is done to a deployment", fault.name()).into()),
+            _ => return Err(format!("{} needs Sentinel or Cluster", fault.name()).into()),
         }
         Ok(())
     }

@@ -1,6 +1,6 @@
 //! Injects faults and checks that the locks keep their guarantees. See `--help`.
 
-#![allow(unreachable_pub, reason = "the modules of a program")]
+#![allow(unreachable_pub, reason = "a binary exports nothing")]
 
 mod checker;
 mod clock;
@@ -47,87 +47,88 @@ use plan::Plan;
 use primitive::Primitive;
 use protection::Protection;
 
-/// Breaks locks on purpose, and checks what they promise.
+/// Tests redlease's locks by injecting faults.
 ///
-/// Starts worker processes and redis-servers, disturbs them, records what happens and checks it.
-/// Ends with a table, and with an error if anything was found.
+/// Starts Redis servers, and worker processes that compete for locks on those servers.
+/// Injects faults while they run, then checks the recorded events against docs/promises.md.
+/// Prints a report, and exits with an error if a guarantee was violated.
 #[derive(Parser)]
 #[command(name = "torture", args_conflicts_with_subcommands = true)]
 struct Arguments {
-    /// How long; the last 3 seconds are without faults
+    /// Duration of the run, in seconds. No faults are injected in the last 3 seconds
     #[arg(long, default_value_t = 10)]
     seconds: u64,
-
-    /// 1, or a quorum of 3 or 5
+    /// Number of independent Redis servers: 1, or 3 or 5 for a quorum (majority) lock
     ///
-    /// A quorum suffers the same faults, mostly a minority of it, at times a majority or all. A
-    /// worker can lose all servers or some of them.
+    /// A quorum gets the same faults as a single server. A fault usually hits a minority of the
+    /// servers, but sometimes a majority or all of them. A network fault can cut a worker off from
+    /// some of the servers or from all of them.
     #[arg(long, default_value_t = 1, value_parser = parse_servers, conflicts_with = "engine")]
     servers: usize,
-
-    /// What the locks are on; a quorum is one of 3 servers [default: by --servers]
+    /// Kind of Redis deployment to test [default: server, or quorum if --servers is 3 or 5]
     ///
-    /// With sentinels or as a cluster, the servers appoint masters among them: there are faults of
-    /// these (--list names them), and none of the ways between workers and servers. Safe are those
-    /// in which no master is replaced by one that lacks what it acknowledged.
+    /// Sentinel and Cluster have additional faults, such as failovers (see --list). They do not
+    /// support faults in the connection between a worker and a server. A failover only counts as
+    /// safe if the new master has every write that the old one acknowledged.
     #[arg(long)]
     engine: Option<Engine>,
-
-    /// What the workers take: one primitive, or several, which share the keys among them
+    /// Kinds of lock to test, separated by commas. The test's six keys are divided among them
     ///
-    /// Over a quorum, there are mutexes and locks on several keys ("all").
+    /// A quorum only supports "mutex" and "all" (multi-key locks).
     #[arg(long, value_enum, value_delimiter = ',', default_value = "mutex")]
     primitive: Vec<Primitive>,
-
-    /// Which faults, when, to whom and for how long
+    /// Random seed, which determines the order, timing, targets and durations of the faults
     #[arg(long, default_value_t = 7)]
     seed: u64,
-
-    /// One fault, several ("freeze,cut"), "none", "mix" or "unsafe"
+    /// Faults to inject: names from --list ("freeze,cut"), or "none", "mix" or "unsafe"
     ///
-    /// "mix" is all safe ones, two at a time. "unsafe" is those under which Redis forgets the
-    /// lock: the checker must see it; but not "lag", which needs the counters that the others
-    /// lose. "clock-rate" and "clock-step", which need Debian's faketime, are in neither.
+    /// "mix" injects the safe faults, two at a time. A safe fault must never give a lock two
+    /// holders.
+    ///
+    /// "unsafe" injects the faults that make Redis lose locks, to show that this test detects two
+    /// holders. It leaves out "lag", because that fault needs the fencing counters in Redis to
+    /// survive.
+    ///
+    /// Neither "mix" nor "unsafe" includes "clock-rate" or "clock-step", which need Debian's
+    /// faketime package.
     #[arg(long, default_value = "none", value_name = "NAMES")]
     fault: String,
-
     #[command(flatten)]
     protection: Protection,
-
-    /// Half of the workers use the crate as it was at this commit, or are this program
+    /// Run half of the workers on another version of redlease, to test compatibility
+    ///
+    /// VERSION is a Git commit to build, or the path of a torture executable that is already built.
     #[arg(long, value_name = "VERSION")]
     beside: Option<String>,
-
-    /// Names the faults that can be done to the engine
+    /// List the faults that can be injected into the selected --engine
     #[arg(long)]
     list: bool,
-
-    /// Breaks the crate itself in several ways, one after another; each must be caught
+    /// Add known bugs to redlease, one at a time, and fail unless this test catches each of them
     ///
-    /// The ways are the patches in torture/mutations, applied to a copy of the workspace.
+    /// Each bug is a patch in torture/mutations, which is applied to a copy of the workspace. If no
+    /// NAME is given, all of the patches are tested.
     #[arg(long, num_args = 0.., value_name = "NAME")]
     mutations: Option<Vec<String>>,
-
-    /// Says which mutations do not apply to the crate any more, or do not compile
+    /// Check that every patch in torture/mutations still applies and compiles
     #[arg(long)]
     check_mutations: bool,
-
     #[command(subcommand)]
     role: Option<Role>,
 }
 
 #[derive(Subcommand)]
 enum Role {
-    /// An operator's day: planned maintenance of a set-up of the guide, with locks at work
+    /// Test planned maintenance (restarts and manual failovers) while locks are in use
     ///
-    /// The servers have the settings that docs/deployments.md names, and no others. Ends with a row
-    /// for each of the operator's steps, and with an error if one cost more than the guide says.
+    /// The servers use only the settings that docs/deployments.md recommends. Prints how each
+    /// maintenance step affected the locks, and exits with an error if the effect was worse than
+    /// that page says.
     #[cfg(feature = "campaigns")]
     Day(day::Arguments),
-    /// A process that locks; this program starts it
+    /// Run a worker process, which competes for locks (internal)
     #[command(hide = true)]
     Worker(worker::Arguments),
-    /// One that locks as it is told
+    /// Run lock commands from stdin, to test two versions together (internal)
     #[command(hide = true)]
     Peer(peer::Arguments),
 }
@@ -137,7 +138,7 @@ fn parse_servers(text: &str) -> Result<usize, String> {
         "1" => Ok(1),
         "3" => Ok(3),
         "5" => Ok(5),
-        _ => Err("there can be 1, 3 or 5".to_owned()),
+        _ => Err("the number of servers must be 1, 3 or 5".to_owned()),
     }
 }
 
@@ -158,7 +159,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     if arguments.list {
         for fault in Fault::ALL.iter().filter(|fault| fault.suits(engine)) {
             let class = arguments.protection.class_of(*fault);
-            println!("{:18} {class:?}", fault.name());
+            println!("{:18} {} ({class})", fault.name(), fault.description());
         }
         return Ok(());
     }
@@ -190,7 +191,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     if outcome.problems(&plan).is_empty() {
         Ok(())
     } else {
-        Err("the run has found violations".into())
+        Err("the run failed; see the VIOLATION lines above".into())
     }
 }
 
@@ -224,7 +225,7 @@ mod tests {
         let parsed =
             Arguments::try_parse_from(words.into_iter().chain(arguments.to_args())).unwrap();
         let Some(Role::Worker(parsed)) = parsed.role else {
-            panic!("it is a worker");
+            panic!("the arguments should parse as the `worker` subcommand");
         };
         assert_eq!(format!("{parsed:?}"), format!("{arguments:?}"));
     }

@@ -200,7 +200,7 @@ mod tests {
         assert_eq!(
             merged[0].expires,
             400 * MS,
-            "the larger one of those that are known"
+            "the expiry should come from the two servers that were observed"
         );
         let merged = of(&[seen, blind.clone(), blind]);
         assert!(merged.iter().all(|run| !run.is_change));

@@ -53,7 +53,10 @@ pub fn check(record: &Record, outages: &[Outage], overlaps: &[u64]) -> Minority 
         let length = until - from;
         if holds == 0 && length > MIN_OUTAGE + paused(record, from, until) {
             let length = length / MS;
-            let text = format!("P2: nothing was locked for {length} ms, with a majority at work");
+            let text = format!(
+                "P2: no lock was acquired for {length} ms, although a majority of the servers \
+                 was working"
+            );
             seen.violations.push(text);
         }
         seen.losses += guards

@@ -46,23 +46,33 @@ pub fn run(only: &[String]) -> Result<()> {
     let copy = Copy::of_working_tree()?;
     let mut missed = Vec::new();
     for (mutation, earlier) in mutations.into_iter().zip(earlier) {
-        println!("{}: {}", mutation.name, mutation.what);
+        println!(
+            "testing the deliberate bug {}: {}",
+            mutation.name, mutation.what
+        );
         let program = copy.with_mutation(&mutation, || copy.build(&mutation.name))??;
         match catch(&program, earlier.as_deref(), &mutation)? {
             Some((after, violation)) => {
-                println!("  caught after {:.0} s: {violation}", after.as_secs_f64());
+                println!(
+                    "  the bug was caught after {:.0} s, as violation {violation}",
+                    after.as_secs_f64()
+                );
             }
             None => {
-                println!("  NOT CAUGHT");
+                println!("  the bug was NOT CAUGHT within {} s", BUDGET.as_secs());
                 missed.push(mutation.name);
             }
         }
     }
     if missed.is_empty() {
-        println!("all were caught");
+        println!("every deliberate bug was caught");
         Ok(())
     } else {
-        Err(format!("not caught: {}", missed.join(", ")).into())
+        Err(format!(
+            "these deliberate bugs were not caught: {}",
+            missed.join(", ")
+        )
+        .into())
     }
 }
 
@@ -75,9 +85,9 @@ pub fn check() -> Result<()> {
             .with_mutation(&mutation, || copy.cargo(&["check", "-p", "redlease"]))
             .and_then(|compiled| compiled);
         match outcome {
-            Ok(()) => println!("{}: applies and compiles", mutation.name),
+            Ok(()) => println!("{}.patch applies and compiles", mutation.name),
             Err(error) => {
-                println!("{}: STALE: {error}", mutation.name);
+                println!("{}.patch is OUT OF DATE: {error}", mutation.name);
                 stale.push(mutation.name);
             }
         }
@@ -86,7 +96,10 @@ pub fn check() -> Result<()> {
         return Ok(());
     }
     let stale = stale.join(", ");
-    Err(format!("stale: {stale}; torture/README.md says how to make a patch anew").into())
+    Err(format!(
+        "these patches are out of date: {stale}; torture/README.md explains how to update them"
+    )
+    .into())
 }
 
 fn named(only: &[String]) -> Result<Vec<Mutation>> {
@@ -98,7 +111,11 @@ fn named(only: &[String]) -> Result<Vec<Mutation>> {
     all.sort_by(|one, other| one.name.cmp(&other.name));
     for name in only {
         if !all.iter().any(|mutation| mutation.name == *name) {
-            return Err(format!("there is no {name}.patch in {}", folder.display()).into());
+            return Err(format!(
+                "unknown mutation: there is no {name}.patch in {}",
+                folder.display()
+            )
+            .into());
         }
     }
     all.retain(|mutation| only.is_empty() || only.contains(&mutation.name));
@@ -112,7 +129,12 @@ impl Mutation {
             let mut lines = text.lines();
             lines.find_map(|line| line.strip_prefix(name)?.strip_prefix(": "))
         };
-        let missing = |name: &str| format!("{} has no line \"{name}: …\"", patch.display());
+        let missing = |name: &str| {
+            format!(
+                "{} is missing the header line \"{name}: …\"",
+                patch.display()
+            )
+        };
         let field = |name: &str| find(name).ok_or_else(|| missing(name));
         let over = match find("Engine") {
             Some(engine) => format!("--engine={engine}"),

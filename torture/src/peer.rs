@@ -57,7 +57,7 @@ async fn execute(
 ) -> Result<String, Box<dyn Error>> {
     let words: Vec<&str> = order.split(' ').collect();
     let lock = |part, keys: &str| {
-        let part = Part::parse(part).ok_or("there is no such part")?;
+        let part = Part::parse(part).ok_or("unknown kind of lock")?;
         let keys = keys.split('+').map(str::to_owned).collect();
         Ok::<_, &str>(part.of(locker, keys))
     };
@@ -75,15 +75,15 @@ async fn execute(
             return Ok("queued".to_owned());
         }
         ["release"] => {
-            let guard = guard.take().ok_or("there is no guard")?;
+            let guard = guard.take().ok_or("this process holds no lock")?;
             release(guard).await?;
             return Ok("released".to_owned());
         }
         ["give"] => {
-            let guard = guard.take().ok_or("there is no guard")?;
+            let guard = guard.take().ok_or("this process holds no lock")?;
             return Ok(format!("lease {}", guard.into_lease().await?));
         }
-        _ => return Err("there is no such order".into()),
+        _ => return Err("unknown command".into()),
     };
     let token = got.fencing_token();
     *guard = Some(got);

@@ -48,7 +48,7 @@ impl Plan {
         let engine = self.engine;
         if let Some(one) = primitives.iter().find(|one| !one.suits(engine)) {
             return Err(format!(
-                "there is no {} over a {}",
+                "--primitive {} is not supported on a {}",
                 one.name(),
                 engine.name()
             ));
@@ -60,7 +60,11 @@ impl Plan {
     /// Sets the workers' protection options.
     pub fn protected_by(mut self, protection: Protection) -> Result<Self, String> {
         if protection.replicas > 0 && self.engine == Engine::Quorum {
-            return Err("the servers of a quorum have no replicas to wait for".to_owned());
+            return Err(
+                "--replicas cannot be used with a quorum, whose servers have no \
+                 replicas"
+                    .to_owned(),
+            );
         }
         self.protection = protection;
         Ok(self)
@@ -117,11 +121,13 @@ fn named(title: &str, engine: Engine) -> Result<Vec<Fault>, String> {
     };
     let one = |name: &str| {
         let fault = Fault::ALL.iter().copied().find(|f| f.name() == name);
-        let fault = fault.ok_or(format!("there is no fault {name:?}; see --list"))?;
+        let fault = fault.ok_or(format!(
+            "unknown fault {name:?}; --list shows the available faults"
+        ))?;
         match fault.suits(engine) {
             true => Ok(fault),
             false => Err(format!(
-                "{name} is no fault of the engine {}",
+                "the fault {name} is not available with --engine {}; see --list",
                 engine.name()
             )),
         }
@@ -146,7 +152,7 @@ mod tests {
     ];
 
     fn faults(title: &str, engine: Engine) -> Vec<Fault> {
-        Plan::new(title, engine, 1).expect("a plan").faults
+        Plan::new(title, engine, 1).unwrap().faults
     }
 
     #[test]
@@ -178,7 +184,7 @@ mod tests {
 
     #[test]
     fn shared_locks_over_a_quorum_are_refused() {
-        let plan = |engine| Plan::new("none", engine, 3).expect("a plan");
+        let plan = |engine| Plan::new("none", engine, 3).unwrap();
         for one in [Primitive::ReadersWriters, Primitive::Permits] {
             assert!(
                 plan(Engine::Quorum)
@@ -201,8 +207,8 @@ mod tests {
                 replicas,
                 restart_grace,
             };
-            let plan = Plan::new(title, engine, 1).expect("a plan");
-            plan.protected_by(protection).expect("a plan").class() == Class::Safe
+            let plan = Plan::new(title, engine, 1).unwrap();
+            plan.protected_by(protection).unwrap().class() == Class::Safe
         };
         assert!(is_safe("partition,restart-empty", Engine::Server, 1, true));
         assert!(!is_safe(
@@ -219,7 +225,7 @@ mod tests {
 
     #[test]
     fn an_unsafe_run_has_to_show_an_overlap_where_one_is_certain() {
-        let must = |title, engine| Plan::new(title, engine, 3).expect("a plan").must_overlap();
+        let must = |title, engine| Plan::new(title, engine, 3).unwrap().must_overlap();
         assert!(must("unsafe", Engine::Server));
         assert!(must("takeover", Engine::Cluster));
         assert!(!must("unsafe", Engine::Cluster));

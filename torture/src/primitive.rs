@@ -1,5 +1,6 @@
 //! The primitives that a run uses on its keys, and the part of a key that a claim takes.
 
+use std::fmt;
 use std::time::Duration;
 
 use clap::ValueEnum;
@@ -20,13 +21,13 @@ pub const TERM_TTL: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Primitive {
-    /// One holder.
+    /// An exclusive lock on one key.
     Mutex,
-    /// Many readers or one writer, who may become a reader.
+    /// A read-write lock. Writers sometimes downgrade to readers.
     ReadersWriters,
-    /// A semaphore of 4, from which 1 to 3 permits are taken at once.
+    /// A semaphore with 4 permits. Each acquire takes 1 to 3 of them.
     Permits,
-    /// Two or three mutexes as one, named in any order, among holders of one.
+    /// A lock on two or three keys in random order, which competes with single-key mutexes.
     All,
 }
 
@@ -65,7 +66,7 @@ impl Primitive {
 }
 
 /// The part of a key that a claim takes.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Part {
     #[default]
     Mutex,
@@ -92,7 +93,7 @@ impl Part {
         }
     }
 
-    /// Formats the part as a single word.
+    /// Formats the part as a single word, for the history.
     pub fn to_word(self) -> String {
         match self {
             Self::Mutex => "mutex".to_owned(),
@@ -144,6 +145,19 @@ impl Part {
     /// are in the queue in Redis.
     pub fn takes_turns(self) -> bool {
         !matches!(self, Self::Reader | Self::Permits(_))
+    }
+}
+
+impl fmt::Display for Part {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Mutex => f.write_str("a mutex"),
+            Self::Reader => f.write_str("a read lock"),
+            Self::Writer => f.write_str("a write lock"),
+            Self::Permits(1) => f.write_str("1 semaphore permit"),
+            Self::Permits(count) => write!(f, "{count} semaphore permits"),
+            Self::OneOfSeveral => f.write_str("a key of a multi-key lock"),
+        }
     }
 }
 

@@ -46,5 +46,5 @@ async fn once(port: u16, age: Duration) -> Result<Option<String>, Box<dyn std::e
     tokio::time::sleep(TTL * 2 / 3).await;
     let value: Option<String> = redis::cmd("GET").arg(KEY).query(&mut connect(port)?)?;
     let is_back = value.is_some_and(|value| value == guard.value());
-    Ok(is_back.then(|| "P7: a deleted key was created again by its holder".to_owned()))
+    Ok(is_back.then(|| "P7: a lock's key was deleted, but its holder recreated it".to_owned()))
 }

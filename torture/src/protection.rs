@@ -16,16 +16,19 @@ pub const PAST_GRACE: Duration = Duration::from_millis(3100);
 
 #[derive(Args, Clone, Copy, Debug, Default)]
 pub struct Protection {
-    /// Workers wait for so many of the 2 replicas of each master (`wait_for_replicas`)
+    /// Make each lock wait for this many of the master's 2 replicas (sets `wait_for_replicas`)
     ///
-    /// With 2, all failovers are safe. With 1, those are safe in which the master loses both replicas
-    /// at once and the better one is promoted; and the new master grants locks while the old one is
-    /// still away, which is the sharper test.
+    /// With 2, no failover may give a lock two holders. With 1, that only applies to failovers in
+    /// which the master loses both replicas at the same time and the more up-to-date one is
+    /// promoted. Using 1 is the stricter test, because the new master can then grant locks before
+    /// the old master has rejoined as a replica.
     #[arg(long, default_value_t = 0, value_name = "COUNT",
           value_parser = clap::value_parser!(u16).range(..=i64::from(REPLICAS)))]
     pub replicas: u16,
 
-    /// Workers sit out the longest TTL after a restart (`restart_grace`); "restart-empty" is safe then
+    /// Do not lock on a restarted server until the longest TTL has elapsed (sets `restart_grace`)
+    ///
+    /// With this option, the "restart-empty" fault must not give a lock two holders.
     #[arg(long)]
     pub restart_grace: bool,
 }

@@ -1,8 +1,9 @@
-//! Prints the table at the end of a run, and decides whether the run passed.
+//! Prints the report at the end of a run, and decides whether the run passed.
 
 use std::collections::HashMap;
 
 use crate::checker::Findings;
+use crate::engine::Engine;
 use crate::faults::Class;
 use crate::history::MS;
 use crate::minority::Minority;
@@ -25,7 +26,7 @@ const MIN_HOLDS_AFTER: usize = 20;
 const REFUSED_BY_OLD_RELEASE: [&str; 3] = ["cluster is down", "slot not served", "non local key"];
 
 /// The suffix of the message for an inconclusive run.
-const NOTHING_PROVEN: &str = "nothing is proven";
+const INCONCLUSIVE: &str = "so the run is inconclusive";
 
 pub struct Outcome {
     pub findings: Findings,
@@ -51,32 +52,45 @@ impl Outcome {
         problems.extend(self.shares.iter().flat_map(versions::starved));
         problems.extend(self.hung.iter().cloned());
         if self.tally.lost_fenced > 0 {
-            problems.push(format!("fencing: {} lost updates", self.tally.lost_fenced));
+            problems.push(format!(
+                "fencing: {} updates were lost despite fencing tokens",
+                self.tally.lost_fenced
+            ));
         }
         for (error, &[this, earlier]) in &self.errors {
             let is_known = REFUSED_BY_OLD_RELEASE
                 .iter()
                 .any(|text| error.contains(text));
-            let is_mended = self.shares.is_some() && is_known;
-            let count = if is_mended { this } else { this + earlier };
+            let is_fixed_since = self.shares.is_some() && is_known;
+            let count = if is_fixed_since { this } else { this + earlier };
             // None of the injected faults requires manual repair, so no call should be refused.
             if error.starts_with("refused") && count > 0 {
-                problems.push(format!("P13: {count} times {error}"));
+                problems.push(format!(
+                    "P13: {count} calls failed permanently during a temporary fault ({error})"
+                ));
             }
         }
         for key in &self.left {
-            problems.push(format!("P10: {key} is left on the server"));
+            problems.push(format!(
+                "P10: the key {key} was still in Redis after all workers had exited"
+            ));
         }
         for (first, last) in &self.usage {
             if has_grown(first, last) {
-                problems.push(format!("a worker grew from {first:?} to {last:?}"));
+                problems.push(format!(
+                    "resource leak: a worker's usage grew from {first} to {last}"
+                ));
             }
         }
         if let Some(lack) = self.lack_of_progress(plan) {
-            problems.push(format!("{lack}: {NOTHING_PROVEN}"));
+            problems.push(format!("{lack}, {INCONCLUSIVE}"));
         }
         if plan.must_overlap() && self.findings.overlaps.is_empty() {
-            problems.push("no overlap under an unsafe fault: the checker is blind".to_owned());
+            problems.push(
+                "these faults should give a lock two holders, but that was never detected, so the \
+                 checker may be broken"
+                    .to_owned(),
+            );
         }
         problems
     }
@@ -92,174 +106,290 @@ impl Outcome {
         } = self.findings;
         let is_covered = plan.loses_keys() && plan.class() == Class::Safe;
         if holds < MIN_HOLDS {
-            Some(format!("only {holds} holds"))
+            Some(format!("only {holds} locks were acquired"))
         } else if self.findings.leaders.terms == 0 {
-            Some("nobody has led".to_owned())
+            Some("no worker was ever elected leader".to_owned())
         } else if is_covered && unsafe_faults_during_holds == 0 {
-            Some("no fault that loses keys met a holder".to_owned())
+            Some("no fault that loses keys began while a lock was held".to_owned())
         } else if is_covered && holds_after < MIN_HOLDS_AFTER {
-            Some(format!("only {holds_after} holds after the last fault"))
+            Some(format!(
+                "only {holds_after} locks were acquired after the last fault"
+            ))
         } else {
             None
         }
     }
 
     pub fn print(&self, plan: &Plan) {
-        let findings = &self.findings;
-        let seconds = self.length as f64 / 1e9;
-        let millis = |nanos: Option<i64>| match nanos {
-            Some(nanos) => format!("{:.1} ms", nanos as f64 / MS as f64),
-            None => "-".to_owned(),
-        };
-        let class = plan.class();
-        let servers = match plan.engine.is_deployment() {
-            true => plan.engine.name().to_owned(),
-            false => plan.servers.to_string(),
-        };
-        let primitives: Vec<_> = plan.primitives.iter().map(|one| one.name()).collect();
-        let rows = [
-            (
-                "fault",
-                format!("{} ({class:?}), seed {}", plan.title, plan.seed),
-            ),
-            ("servers", servers),
-            ("primitives", primitives.join(", ")),
-            ("options", plan.protection.to_args().join(" ")),
-            (
-                "length",
-                format!("{seconds:.1} s, {} disturbances", self.disturbances),
-            ),
-            ("worker processes started", self.lives.to_string()),
-            ("holds", findings.holds.to_string()),
-            (
-                "hand-overs between processes",
-                findings.handovers.to_string(),
-            ),
-            ("holds longer than the TTL", findings.long_holds.to_string()),
-            ("locks left taken, judged", findings.min_holds.to_string()),
-            ("overlaps", findings.overlaps.len().to_string()),
-            ("losses", findings.losses.to_string()),
-            (
-                "of these false, per 1000 holds",
-                format!(
-                    "{:.2}",
-                    findings.false_losses as f64 * 1000.0 / findings.holds.max(1) as f64
-                ),
-            ),
-            ("writes accepted", self.tally.accepted.to_string()),
-            ("stale writes refused", self.tally.refused.to_string()),
-            ("lost updates, fenced", self.tally.lost_fenced.to_string()),
-            (
-                "lost updates, not fenced",
-                self.tally.lost_unfenced.to_string(),
-            ),
-            (
-                "least from last claim to expiry",
-                millis(findings.least_margin),
-            ),
-            ("tokens against expiries", findings.tokens.to_string()),
-            ("latest token after expiry", millis(findings.latest_token)),
-            (
-                "the same, less what all were late",
-                millis(findings.latest_token_net),
-            ),
-            (
-                "longest idle with a waiter",
-                millis(Some(findings.longest_idle as i64)),
-            ),
-            (
-                "long waits in shared queues",
-                format!("{}, {} judged", findings.long_waits, findings.checked_waits),
-            ),
-            (
-                "longest pause of a process",
-                millis(Some(findings.longest_pause as i64)),
-            ),
-        ];
-        for (name, value) in rows {
-            println!("{name:34} {value}");
-        }
-        self.print_faults(plan);
+        self.print_plan(plan);
+        println!();
+        self.print_locks(plan);
+        println!();
+        self.print_fencing();
+        println!();
+        self.print_timing();
+        println!();
         self.print_leaders();
+        println!();
         self.print_breakdown();
-        let mut errors: Vec<_> = self.errors.iter().collect();
-        errors.sort();
-        for (error, [this, earlier]) in errors {
-            match self.shares {
-                Some(_) => println!("{this:6} and {earlier} times: {error}"),
-                None => println!("{:6} times: {error}", this + earlier),
-            }
-        }
+        self.print_errors();
+        println!();
         let problems = self.problems(plan);
         for problem in problems.iter().take(20) {
             println!("VIOLATION {problem}");
         }
         match problems.len() {
-            0 => println!("no violation"),
-            count => println!("{count} violations"),
+            0 => println!("no violations found"),
+            count => {
+                println!("violations found: {count} (labels such as P1 refer to docs/promises.md)")
+            }
         }
     }
 
-    /// Prints what happened during the faults.
-    fn print_faults(&self, plan: &Plan) {
+    fn print_plan(&self, plan: &Plan) {
+        let deployment = match plan.engine {
+            Engine::Server => "one server".to_owned(),
+            Engine::Quorum => format!("a quorum of {} independent servers", plan.servers),
+            Engine::Sentinel => "Redis Sentinel".to_owned(),
+            Engine::Cluster => "Redis Cluster".to_owned(),
+        };
+        let primitives: Vec<_> = plan.primitives.iter().map(|one| one.name()).collect();
+        let options = match plan.protection.to_args().join(" ") {
+            options if options.is_empty() => "none".to_owned(),
+            options => options,
+        };
+        println!("Redis deployment: {deployment}");
+        println!(
+            "kinds of lock tested (--primitive): {}",
+            primitives.join(", ")
+        );
+        println!(
+            "faults selected (--fault): {} ({})",
+            plan.title,
+            plan.class()
+        );
+        println!("options that protect locks against failovers and restarts: {options}");
+        println!("random seed: {}", plan.seed);
+        println!("duration of the run: {:.1} s", self.length as f64 / 1e9);
+        println!(
+            "faults injected (a fault aimed at 3 workers counts as 3): {}",
+            self.disturbances
+        );
+        println!(
+            "worker processes started, including restarts: {}",
+            self.lives
+        );
+    }
+
+    fn print_locks(&self, plan: &Plan) {
+        let findings = &self.findings;
+        println!("locks acquired: {}", findings.holds);
+        println!(
+            "times a lock passed from one worker process to another: {}",
+            findings.handovers
+        );
+        println!(
+            "locks held for longer than their TTL, which requires renewal: {}",
+            findings.long_holds
+        );
+        println!(
+            "locks checked to stay taken for the time given to hold_at_least() or \
+             unlock_after(): {}",
+            findings.min_holds
+        );
+        println!(
+            "overlaps (times a lock had two conflicting holders): {}",
+            findings.overlaps.len()
+        );
+        println!(
+            "locks that were lost before their holder released them: {}",
+            findings.losses
+        );
+        println!(
+            "locks reported as expired while Redis still had the key, per 1000 acquired: {:.2}",
+            findings.false_losses as f64 * 1000.0 / findings.holds.max(1) as f64
+        );
         if plan.servers > 1 {
             let seen = &self.minority;
-            let text = format!(
-                "{} times, {} holds, {} losses, {} overlaps",
-                seen.outages, seen.holds, seen.losses, seen.overlaps
+            println!(
+                "outages of 1 s or more that affected only a minority of the servers: {}",
+                seen.outages
             );
-            println!("{:34} {text}", "only a minority in trouble");
+            println!(
+                "while only a minority of the servers was failing: {} locks were acquired, {} \
+                 expired, and {} had two holders",
+                seen.holds, seen.losses, seen.overlaps
+            );
         }
         if plan.loses_keys() {
-            let (met, after) = (
-                self.findings.unsafe_faults_during_holds,
-                self.findings.holds_after,
+            println!(
+                "faults that can make Redis lose keys and began while a lock was held: {}",
+                findings.unsafe_faults_during_holds
             );
-            let text = format!("{met} met a holder, {after} holds after the last");
-            println!("{:34} {text}", "faults that lose keys");
+            println!(
+                "locks acquired after the last fault that can make Redis lose keys: {}",
+                findings.holds_after
+            );
         }
+    }
+
+    fn print_fencing(&self) {
+        let tally = &self.tally;
+        println!(
+            "writes accepted by the data store that checks fencing tokens: {}",
+            tally.accepted
+        );
+        println!(
+            "writes rejected because of a stale fencing token: {}",
+            tally.refused
+        );
+        println!(
+            "lost updates to a counter protected by a lock and fencing tokens (must be 0): {}",
+            tally.lost_fenced
+        );
+        println!(
+            "lost updates to a counter protected by a lock alone, without fencing tokens: {}",
+            tally.lost_unfenced
+        );
+        let stale = self.findings.inconclusive_reader_tokens;
+        if stale > 0 {
+            println!(
+                "read locks with a stale fencing token, which is allowed after Redis lost \
+                 data: {stale}"
+            );
+        }
+    }
+
+    fn print_timing(&self) {
+        let findings = &self.findings;
+        println!(
+            "latest that is_lost() still returned false for a lock that was expiring: {}",
+            relative_to_expiry(findings.least_margin.map(|margin| -margin))
+        );
+        println!(
+            "expired locks used to measure how quickly a holder is notified of the loss: {}",
+            findings.tokens
+        );
+        println!(
+            "slowest notification of a lost lock: {}",
+            relative_to_expiry(findings.latest_token)
+        );
+        println!(
+            "slowest notification of a lost lock, not counting time the process was paused: {}",
+            relative_to_expiry(findings.latest_token_net)
+        );
+        println!(
+            "longest time a lock stayed free while a healthy worker was waiting for it: {}",
+            millis(findings.longest_idle)
+        );
+        println!(
+            "long waits for a read-write lock or semaphore: {}, of which {} could be checked for \
+             FIFO order",
+            findings.long_waits, findings.checked_waits
+        );
+        println!(
+            "longest time a process was paused, by a fault or by the OS scheduler: {}",
+            millis(findings.longest_pause)
+        );
     }
 
     fn print_leaders(&self) {
         let seen = &self.findings.leaders;
+        println!("times a worker was elected leader: {}", seen.terms);
         println!(
-            "terms: {}, {} overlaps, at most {} ms without a leader, {} reports of watches judged",
-            seen.terms,
-            seen.overlaps,
-            seen.longest_vacancy / MS,
+            "times there were two leaders at the same time: {}",
+            seen.overlaps
+        );
+        println!(
+            "longest time without a leader, including during faults: {} ms",
+            seen.longest_vacancy / MS
+        );
+        println!(
+            "times a worker's view of who is leader was checked against the actual leader: {}",
             seen.checked_reports
         );
     }
 
-    /// Prints the number of guards by wait mode and by kind of lock.
+    /// Prints the number of guards by wait mode, by kind of lock, and by how they were released.
     fn print_breakdown(&self) {
         let findings = &self.findings;
-        let waits = findings.waits.iter();
-        let waits = waits.map(|(way, (count, guards))| format!("{way} {guards}/{count}"));
-        let ends = findings.ends.iter();
-        let ends = ends.map(|(way, count)| format!("{way} {count}"));
-        println!("guards of waits: {}", waits.collect::<Vec<_>>().join(", "));
-        let parts = findings.parts.iter();
-        let parts = parts.map(|(part, (count, guards))| format!("{part} {guards}/{count}"));
-        let parts = parts.collect::<Vec<_>>().join(", ");
-        println!(
-            "guards of kinds: {parts}; {} became readers",
-            findings.downgrades
-        );
-        if findings.inconclusive_reader_tokens > 0 {
+        for (mode, (calls, guards)) in &findings.waits {
+            println!("{}: {guards} of {calls} got the lock", describe_wait(mode));
+        }
+        for (part, (calls, guards)) in &findings.parts {
+            println!("attempts to acquire {part}: {guards} of {calls} succeeded");
+        }
+        for (part, [this, earlier]) in self.shares.iter().flatten() {
             println!(
-                "numbers of readers left open: {}",
-                findings.inconclusive_reader_tokens
+                "times {part} was acquired: {this} by the current version, {earlier} by the \
+                 earlier version"
             );
         }
-        if let Some(shares) = &self.shares {
-            let shares = shares.iter();
-            let shares = shares.map(|(kind, [this, earlier])| format!("{kind} {this}/{earlier}"));
-            let shares = shares.collect::<Vec<_>>().join(", ");
-            println!("guards of this version and the earlier one: {shares}");
+        println!(
+            "write locks downgraded to read locks: {}",
+            findings.downgrades
+        );
+        for (end, count) in &findings.ends {
+            println!("{}: {count}", describe_end(end));
         }
-        println!("given up: {}", ends.collect::<Vec<_>>().join(", "));
     }
+
+    fn print_errors(&self) {
+        let mut errors: Vec<_> = self.errors.iter().collect();
+        errors.sort();
+        for (error, [this, earlier]) in errors {
+            let label = format!("calls that returned the error \"{error}\"");
+            match self.shares {
+                Some(_) => {
+                    println!(
+                        "{label}: {this} in the current version, {earlier} in the earlier \
+                         version"
+                    )
+                }
+                None => println!("{label}: {}", this + earlier),
+            }
+        }
+    }
+}
+
+/// Describes a wait mode, given its name in the history.
+fn describe_wait(mode: &str) -> &str {
+    match mode {
+        "lock" => "calls to lock()",
+        "try-lock" => "calls to try_lock()",
+        "try-lock-for" => "calls to try_lock_for()",
+        "cancelled" => "calls to lock() with a random timeout of up to 300 ms",
+        "cancelled-early" => "calls to lock() with a random timeout of up to 3 ms",
+        "own-runtime" => "calls to try_lock_for() on a temporary tokio runtime",
+        other => other,
+    }
+}
+
+/// Describes a way of releasing a guard, given its name in the history.
+fn describe_end(end: &str) -> &str {
+    match end {
+        "dropped" => "locks released by dropping the guard",
+        "panicked" => "locks released by a deliberate panic in the holder's task",
+        "released" => "locks released with unlock()",
+        "release-cut-short" => "locks released with unlock() under a random timeout of up to 3 ms",
+        "left-taken" => "locks released after a delay, with unlock_after()",
+        "forgotten" => "locks whose guard was deliberately leaked with mem::forget()",
+        "aborted" => "locks whose holder deliberately aborted its process",
+        other => other,
+    }
+}
+
+/// Describes a moment that is `nanos` after the expiry of a key, or before it if negative.
+fn relative_to_expiry(nanos: Option<i64>) -> String {
+    let Some(nanos) = nanos else {
+        return "not measured in this run".to_owned();
+    };
+    let side = if nanos > 0 { "after" } else { "before" };
+    format!("{} {side} the key expired", millis(nanos.unsigned_abs()))
+}
+
+fn millis(nanos: u64) -> String {
+    format!("{:.1} ms", nanos as f64 / MS as f64)
 }
 
 fn has_grown(first: &Usage, last: &Usage) -> bool {
@@ -281,7 +411,6 @@ pub fn is_left_over(key: &str, millis: i64) -> bool {
 mod tests {
     use super::*;
     use crate::checker::Leaders;
-    use crate::engine::Engine;
     use crate::protection::Protection;
 
     fn good() -> Outcome {
@@ -318,6 +447,13 @@ mod tests {
     }
 
     #[test]
+    fn a_time_is_described_as_before_or_after_the_expiry() {
+        let describe = |millis: i64| relative_to_expiry(Some(millis * MS as i64));
+        assert_eq!(describe(-3), "3.0 ms before the key expired");
+        assert_eq!(describe(2), "2.0 ms after the key expired");
+    }
+
+    #[test]
     fn a_good_run_has_no_problem() {
         assert_eq!(problem(|_| {}), "");
     }
@@ -338,9 +474,9 @@ mod tests {
         };
         let (threads, descriptors) = (MAX_THREAD_GROWTH, MAX_DESCRIPTOR_GROWTH);
         assert_eq!(grown(threads, descriptors, MAX_KILOBYTE_GROWTH), "");
-        assert!(grown(threads + 1, 0, 0).starts_with("a worker grew"));
-        assert!(grown(0, descriptors + 1, 0).starts_with("a worker grew"));
-        assert!(grown(0, 0, MAX_KILOBYTE_GROWTH + 1).starts_with("a worker grew"));
+        assert!(grown(threads + 1, 0, 0).starts_with("resource leak"));
+        assert!(grown(0, descriptors + 1, 0).starts_with("resource leak"));
+        assert!(grown(0, 0, MAX_KILOBYTE_GROWTH + 1).starts_with("resource leak"));
     }
 
     #[test]
@@ -355,21 +491,33 @@ mod tests {
     #[test]
     fn leftover_keys_hung_workers_lost_updates_and_lack_of_progress_are_reported() {
         let left = problem(|o| o.left.push("torture:1".to_owned()));
-        assert_eq!(left, "P10: torture:1 is left on the server");
-        let hung = problem(|o| o.hung.push("worker 1 does not end".to_owned()));
-        assert_eq!(hung, "worker 1 does not end");
+        assert_eq!(
+            left,
+            "P10: the key torture:1 was still in Redis after all workers had exited"
+        );
+        let hung = problem(|o| o.hung.push("worker 1 did not exit".to_owned()));
+        assert_eq!(hung, "worker 1 did not exit");
         let lost = problem(|o| o.tally.lost_fenced = 1);
-        assert_eq!(lost, "fencing: 1 lost updates");
+        assert_eq!(lost, "fencing: 1 updates were lost despite fencing tokens");
         let few = problem(|o| o.findings.holds = 99);
-        assert_eq!(few, "only 99 holds: nothing is proven");
+        assert_eq!(
+            few,
+            "only 99 locks were acquired, so the run is inconclusive"
+        );
         let unled = problem(|o| o.findings.leaders.terms = 0);
-        assert_eq!(unled, "nobody has led: nothing is proven");
+        assert_eq!(
+            unled,
+            "no worker was ever elected leader, so the run is inconclusive"
+        );
     }
 
     #[test]
     fn p13_a_refusal_is_a_problem_and_an_outage_is_not() {
         let error = |text: &str| problem(|o| o.errors = HashMap::from([(text.to_owned(), [0, 1])]));
-        assert_eq!(error("refused: NOSCRIPT"), "P13: 1 times refused: NOSCRIPT");
+        assert_eq!(
+            error("refused: NOSCRIPT"),
+            "P13: 1 calls failed permanently during a temporary fault (refused: NOSCRIPT)"
+        );
         assert_eq!(error("unavailable"), "");
         let beside = |text: &str, versions| {
             problem(|o| {
@@ -396,14 +544,14 @@ mod tests {
             outcome.problems(&plan).join(", ")
         };
         assert_eq!(problems(1, MIN_HOLDS_AFTER), "");
-        assert!(problems(0, MIN_HOLDS_AFTER).ends_with(NOTHING_PROVEN));
-        assert!(problems(1, MIN_HOLDS_AFTER - 1).ends_with(NOTHING_PROVEN));
+        assert!(problems(0, MIN_HOLDS_AFTER).ends_with(INCONCLUSIVE));
+        assert!(problems(1, MIN_HOLDS_AFTER - 1).ends_with(INCONCLUSIVE));
     }
 
     #[test]
     fn an_unsafe_run_without_an_overlap_is_reported_as_a_checker_failure() {
         let mut outcome = good();
-        assert!(outcome.problems(&plan("unsafe"))[0].ends_with("the checker is blind"));
+        assert!(outcome.problems(&plan("unsafe"))[0].ends_with("the checker may be broken"));
         outcome.findings.overlaps.push(0);
         assert!(outcome.problems(&plan("unsafe")).is_empty());
     }

@@ -1,4 +1,4 @@
-//! The resource that the locks protect. It lives in the driver, so Redis faults cannot affect it.
+//! The data store that the locks protect. It lives in the driver, so Redis faults cannot affect it.
 //!
 //! * A log that refuses a token smaller than the largest one seen.
 //! * A counter with the same check, read and written in two steps. No update may be lost.
@@ -70,7 +70,7 @@ impl Resource {
                     });
                     answer.map_or("refused".to_owned(), |value| value.to_string())
                 }
-                _ => "what?".to_owned(),
+                _ => "invalid request".to_owned(),
             };
             writer.write_all(format!("{answer}\n").as_bytes()).await?;
         }

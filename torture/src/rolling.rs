@@ -50,8 +50,21 @@ pub fn run(engine: Engine, ports: &[u16], earlier: &Path) -> Result<()> {
             let peers = programs.map(|program| Peer::start(program, engine, ports));
             let [holder, next, last] = peers;
             let key = format!("torture:rolling:{number}:{}", parts[0].to_word());
-            run_sequence(engine, &key, parts, [holder?, next?, last?])
-                .map_err(|error| format!("{parts:?} of {programs:?}: {error}"))?;
+            run_sequence(engine, &key, parts, [holder?, next?, last?]).map_err(|error| {
+                let version = |index: usize| {
+                    if programs[index] == earlier {
+                        "earlier"
+                    } else {
+                        "current"
+                    }
+                };
+                let turns =
+                    [0, 1, 2].map(|index| format!("{} ({} version)", parts[index], version(index)));
+                format!(
+                    "three processes tried to acquire {}: {error}",
+                    turns.join(", then ")
+                )
+            })?;
         }
     }
     Ok(())
@@ -93,7 +106,7 @@ fn run_sequence(engine: Engine, key: &str, parts: [Part; 3], peers: [Peer; 3]) -
         false => tokens[index] >= tokens[index - 1],
     };
     if !(1..tokens.len()).all(is_in_order) {
-        return Err(format!("the tokens were {tokens:?}").into());
+        return Err(format!("the fencing tokens {tokens:?} are not in increasing order").into());
     }
 
     holder.send(&lock(0, SHORT_TTL))?.token()?;
@@ -128,7 +141,10 @@ impl Peer {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()?;
-        let output = child.stdout.take().ok_or("a process without a pipe")?;
+        let output = child
+            .stdout
+            .take()
+            .ok_or("cannot open a pipe to the peer process")?;
         Ok(Self {
             answers: BufReader::new(output).lines(),
             child,
@@ -140,14 +156,17 @@ impl Peer {
             .child
             .stdin
             .as_mut()
-            .ok_or("a process without a pipe")?;
+            .ok_or("cannot open a pipe to the peer process")?;
         writeln!(orders, "{order}")?;
         Ok(self)
     }
 
     /// Reads the next reply, which must start with `beginning`, and returns the rest of it.
     fn answer(&mut self, beginning: &str) -> Result<String> {
-        let answer = self.answers.next().ok_or("a process ended")??;
+        let answer = self
+            .answers
+            .next()
+            .ok_or("the peer process exited without replying")??;
         let rest = answer.strip_prefix(beginning).map(str::to_owned);
         Ok(rest.ok_or(answer)?)
     }
@@ -168,7 +187,11 @@ impl Peer {
         let token = next.token()?;
         let late = released.elapsed();
         if late > MAX_GRANT_DELAY {
-            return Err(format!("the next one got the lock {} ms late", late.as_millis()).into());
+            return Err(format!(
+                "the next waiter only got the lock {} ms after its release",
+                late.as_millis()
+            )
+            .into());
         }
         self.answer("released")?;
         Ok(token)

@@ -65,7 +65,9 @@ pub async fn run(plan: &Plan) -> Result<Outcome, Box<dyn Error>> {
     let ports: Vec<Vec<u16>> = (0..WORKERS).map(ports).collect();
     let rolled = plan.beside.as_ref().and_then(|earlier| {
         let outcome = rolling::run(plan.engine, &ports[0], earlier);
-        outcome.err().map(|error| format!("rolling: {error}"))
+        outcome
+            .err()
+            .map(|error| format!("rolling upgrade: {error}"))
     });
     let workers = Workers::start(plan, ports, socket, &history)?;
     let target = Target {
@@ -101,7 +103,7 @@ pub async fn run(plan: &Plan) -> Result<Outcome, Box<dyn Error>> {
     let seen = seen_by(plan, observers);
     let tally = match resource.tally.lock() {
         Ok(tally) => *tally,
-        Err(_) => return Err("the resource has failed".into()),
+        Err(_) => return Err("the data store panicked during the run".into()),
     };
     let (mut findings, minority) = check(plan, &target, &seen, end)?;
     findings.violations.extend(probed.into_iter().chain(rolled));
@@ -232,7 +234,7 @@ fn check(
     }
     let outages = match target.outages.lock() {
         Ok(outages) => outages.clone(),
-        Err(_) => return Err("the faults have failed".into()),
+        Err(_) => return Err("the fault injector panicked during the run".into()),
     };
     let mut minority = history.with(|record| minority::check(record, &outages, &findings.overlaps));
     if plan.class() == Class::Unsafe {
@@ -250,7 +252,7 @@ fn leaks(history: &History, seen: &[Vec<Vec<observer::ValueRun>>], end: u64) -> 
         violations.extend(
             leaks
                 .into_iter()
-                .map(|leak| format!("{leak}, on server {server}")),
+                .map(|leak| format!("{leak}, on server {server} of the quorum")),
         );
     }
     violations

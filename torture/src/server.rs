@@ -57,7 +57,7 @@ impl Server {
             clock.begin()?;
         }
         self.process.restart();
-        eventually_blocking("the server has loaded what it saved", || {
+        eventually_blocking("the restarted server has loaded its data", || {
             self.query::<()>(&["PING"]).is_ok()
         });
         Ok(())
@@ -65,7 +65,7 @@ impl Server {
 
     /// Returns the server's fake clock, or an error if it has none.
     pub fn clock(&mut self) -> io::Result<&mut Clock> {
-        let error = || io::Error::other("the server goes by the clock of the machine");
+        let error = || io::Error::other("the server was not started with a fake clock");
         self.clock.as_mut().ok_or_else(error)
     }
 }

@@ -15,7 +15,10 @@ use crate::history::{key, now};
 use crate::primitive::{
     Keys, MAX_WEIGHT, Part, Primitive, TTLS, assign_keys, multi_key_candidates,
 };
-#[allow(unused_imports, reason = "only the first release needs it")]
+#[allow(
+    unused_imports,
+    reason = "only needed when built against the first release"
+)]
 use crate::worker::EarlierGuard;
 use crate::worker::{Arguments, Slot, Worker, emit, release};
 
@@ -298,7 +301,7 @@ async fn release_randomly(worker: &Arc<Worker>, slot: &Arc<Slot>, random: &mut f
             let guard = worker.take(slot, "panicked");
             let task = tokio::spawn(async move {
                 let _guard = guard;
-                std::panic::resume_unwind(Box::new("as it is meant to"));
+                std::panic::resume_unwind(Box::new("deliberate panic while holding a guard"));
             });
             let _ = task.await;
         }

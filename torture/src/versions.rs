@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::history::{Record, is_earlier};
+use crate::primitive::Part;
 
 /// Each version runs half of the workers, so this is half of its expected share.
 const LEAST_SHARE: f64 = 0.25;
@@ -11,12 +12,12 @@ const MIN_GUARDS: usize = 200;
 
 /// For each kind of lock, the number of guards acquired by the current version and by the earlier
 /// one.
-pub type Shares = BTreeMap<String, [usize; 2]>;
+pub type Shares = BTreeMap<Part, [usize; 2]>;
 
 pub fn shares(record: &Record) -> Shares {
     let mut shares = Shares::new();
     for claim in record.claims.iter().filter(|claim| claim.guard.is_some()) {
-        let versions = shares.entry(claim.part.to_word()).or_default();
+        let versions = shares.entry(claim.part).or_default();
         versions[usize::from(is_earlier(claim.lane))] += 1;
     }
     shares
@@ -29,7 +30,8 @@ pub fn starved(shares: &Shares) -> Vec<String> {
         let all = this + earlier;
         if all >= MIN_GUARDS && (this.min(earlier) as f64) < all as f64 * LEAST_SHARE {
             violations.push(format!(
-                "P11: of {kind}, this version got {this} guards and the earlier one {earlier}"
+                "P11: one version was starved: the current version acquired {kind} {this} times, \
+                 and the earlier version {earlier} times"
             ));
         }
     }
@@ -43,7 +45,7 @@ mod tests {
     #[test]
     fn p11_a_version_that_gets_less_than_half_of_its_share_is_reported() {
         let starved = |this, earlier| {
-            let shares = Shares::from([("mutex".to_owned(), [this, earlier])]);
+            let shares = Shares::from([(Part::Mutex, [this, earlier])]);
             starved(&shares).len()
         };
         assert_eq!(starved(300, 100), 0);

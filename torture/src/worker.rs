@@ -35,15 +35,16 @@ pub struct Arguments {
     pub primitives: Vec<Primitive>,
     #[command(flatten)]
     pub protection: Protection,
-    /// The proxies that lead to the servers; or the servers, or sentinels, themselves
+    /// Ports of the proxies in front of the servers, of the sentinels, or of the cluster nodes
     #[arg(long, value_delimiter = ',')]
     pub ports: Vec<u16>,
-    /// The socket of the resource that the locks guard
+    /// Unix socket of the data store that the locks protect
     #[arg(long)]
     pub resource: PathBuf,
+    /// Number of this worker, which stays the same when its process is restarted
     #[arg(long)]
     pub lane: usize,
-    /// How many processes this lane had before
+    /// Number of times that this worker has been restarted
     #[arg(long)]
     pub life: usize,
     #[arg(long)]

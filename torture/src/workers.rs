@@ -1,5 +1,6 @@
 //! Manages the worker processes from the parent.
 
+use std::fmt;
 use std::io::{self, BufRead, BufReader, Write};
 use std::path::PathBuf;
 use std::process::{Child, ChildStdin, Command, Stdio};
@@ -50,6 +51,16 @@ pub struct Usage {
     pub kilobytes: u64,
 }
 
+impl fmt::Display for Usage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "{} threads, {} file descriptors and {} kB of memory",
+            self.threads, self.descriptors, self.kilobytes
+        )
+    }
+}
+
 impl Workers {
     pub fn start(
         plan: &Plan,
@@ -86,7 +97,7 @@ impl Workers {
             self.history
                 .with(|record| record.claims.iter().any(|claim| claim.lane == lane))
         };
-        testkit::eventually("all workers are at work", || {
+        testkit::eventually("every worker has requested a lock", || {
             (0..self.count()).all(has_called)
         })
         .await;
@@ -150,7 +161,9 @@ impl Workers {
         for lane in 0..self.count() {
             while self.pid(lane).is_some() {
                 if Instant::now() > until {
-                    hung.push(format!("worker {lane} does not end"));
+                    hung.push(format!(
+                        "worker {lane} did not exit in time, and had to be killed"
+                    ));
                     self.kill(lane);
                 }
                 std::thread::sleep(Duration::from_millis(10));
@@ -187,7 +200,9 @@ impl Workers {
                 .stdout(Stdio::piped())
                 .spawn()?;
             let (Some(input), Some(output)) = (child.stdin.take(), child.stdout.take()) else {
-                return Err(io::Error::other("a worker without pipes"));
+                return Err(io::Error::other(
+                    "cannot open the worker's stdin and stdout",
+                ));
             };
             lane.child = Some((child, input));
             lane.began = Some(Instant::now());

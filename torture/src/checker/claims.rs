@@ -38,7 +38,8 @@ impl Checker<'_> {
                 let overlap_end = until.min(fits.unwrap_or(until));
                 if self.must_exclude() {
                     self.violation(format!(
-                        "P1: key {key} was held by workers {} and {} at once for {:.3} ms, at {}{}",
+                        "P1: key {key} was held by both workers {} and {} for {:.3} ms, at system \
+                         uptime {} ms{}",
                         other.lane,
                         claim.lane,
                         (overlap_end - from) as f64 / MS as f64,
@@ -57,7 +58,8 @@ impl Checker<'_> {
         if self.class == Class::Safe {
             for overfull_holder_list in &self.record.overfull_holder_lists {
                 self.findings.violations.push(format!(
-                    "P1: key {overfull_holder_list} were said to hold it"
+                    "P1: holders() listed more holders than the lock allows (key, total weight, \
+                     holders): {overfull_holder_list}"
                 ));
             }
         }
@@ -70,10 +72,9 @@ impl Checker<'_> {
         let mut seen: HashMap<u64, &Claim> = HashMap::new();
         for (claim, guard) in guards() {
             if let Some(other) = seen.insert(guard.token, claim) {
-                let lanes = (other.lane, claim.lane);
                 self.violation(format!(
-                    "P8: key {key}: two tokens {} {lanes:?}",
-                    guard.token
+                    "P8: key {key}: fencing token {} was issued twice, to workers {} and {}",
+                    guard.token, other.lane, claim.lane
                 ));
             }
         }
@@ -87,8 +88,9 @@ impl Checker<'_> {
             }
             if guard.token <= largest {
                 self.violation(format!(
-                    "P8: key {key}: token {} of worker {} came after {largest}",
-                    guard.token, claim.lane
+                    "P8: key {key}: worker {} got fencing token {} after {largest} had already \
+                     been issued",
+                    claim.lane, guard.token
                 ));
             }
         }
@@ -130,7 +132,8 @@ impl Checker<'_> {
                 // A reader does not recreate a counter that was lost in a fault.
                 if self.keeps_what_it_confirmed(since, reader.got) {
                     self.violation(format!(
-                        "P8: key {key}: token {token} of reader {lane} came after {largest}"
+                        "P8: key {key}: a reader in worker {lane} got fencing token {token} after \
+                         a writer got {largest}"
                     ));
                 } else {
                     self.findings.inconclusive_reader_tokens += 1;
@@ -141,7 +144,8 @@ impl Checker<'_> {
                 && next <= token
             {
                 self.violation(format!(
-                    "P8: key {key}: writer's token {next} came after {token} of reader {lane}"
+                    "P8: key {key}: a writer got fencing token {next} after a reader in worker \
+                     {lane} got {token}"
                 ));
             }
         }
@@ -157,12 +161,19 @@ impl Checker<'_> {
                 .entry((write.key, write.token))
                 .or_insert(write.claim);
             if *owner != write.claim {
-                let text = format!("fencing: {:?} and {owner:?} share a token", write.claim);
+                let text = format!(
+                    "fencing: the data store accepted token {} from two holders, {owner:?} and \
+                     {:?} (worker, restarts, call number)",
+                    write.token, write.claim
+                );
                 self.findings.violations.push(text);
             }
             let largest = largest.entry(write.key).or_default();
             if write.token < *largest {
-                let text = format!("fencing: {} was accepted after {largest}", write.token);
+                let text = format!(
+                    "fencing: the data store accepted token {} after the larger token {largest}",
+                    write.token
+                );
                 self.findings.violations.push(text);
             }
             *largest = write.token.max(*largest);
@@ -182,7 +193,8 @@ impl Checker<'_> {
                 && self.keeps_what_it_confirmed(claim.called, *after)
             {
                 self.violation(format!(
-                    "P6: key {} of worker {} was {reason} {:.1} ms before its deadline",
+                    "P6: key {} of worker {} was {reason} {:.1} ms before its lease was due to \
+                     expire",
                     claim.key,
                     claim.lane,
                     (guard.deadline - after) as f64 / MS as f64
@@ -194,10 +206,12 @@ impl Checker<'_> {
 
 /// Describes the roles of two overlapping holders of a shared lock.
 fn describe_overlap(one: Part, other: Part, used: u64) -> String {
-    let (one_is, other_is) = (one.to_word(), other.to_word());
     match one {
-        Part::Permits(_) => format!(", {one_is} beside {other_is}: {used} of {}", one.limit()),
-        _ if one.is_shared() => format!(", a {one_is} beside a {other_is}"),
+        Part::Permits(_) => format!(
+            " ({used} permits were held, but the limit is {})",
+            one.limit()
+        ),
+        _ if one.is_shared() => format!(" ({other} and {one})"),
         _ => String::new(),
     }
 }
@@ -216,7 +230,7 @@ mod tests {
         };
         readers((300, 400)).assert_no_violation();
         readers((299, 400))
-            .assert_violation("P1: key 0 was held by workers 0 and 1 at once for 1.000 ms");
+            .assert_violation("P1: key 0 was held by both workers 0 and 1 for 1.000 ms");
         let scenario = Scenario::new().claim(hold(0, 1, (100, 200)).of(Writer));
         let scenario = scenario.claim(hold(1, 2, (199, 300)).of(Writer));
         scenario.assert_violation("P1: key 0");
@@ -246,7 +260,7 @@ mod tests {
         permits(2, 300).assert_no_violation();
         // The overlap lasts until one of the holders leaves.
         permits(3, 300)
-            .assert_violation("P1: key 0 was held by workers 1 and 0 at once for 20.000 ms");
+            .assert_violation("P1: key 0 was held by both workers 1 and 0 for 20.000 ms");
         permits(3, 180).assert_no_violation();
     }
 
@@ -254,7 +268,7 @@ mod tests {
     fn p1_a_holder_list_over_the_limit_is_reported_unless_faults_are_unsafe() {
         Scenario::new()
             .overfull_holder_list("0 5 of …")
-            .assert_violation("P1: key 0 5 of … were said");
+            .assert_violation("P1: holders() listed more holders than the lock allows");
         let scenario = Scenario::new()
             .under_unsafe_faults()
             .overfull_holder_list("0 5 of …");
@@ -281,8 +295,8 @@ mod tests {
         };
         scenario(7).assert_no_violation();
         scenario(8).assert_no_violation();
-        scenario(6).assert_violation("P8: key 0: token 6 of reader 1 came after 7");
-        scenario(9).assert_violation("P8: key 0: writer's token 9 came after 9 of reader 1");
+        scenario(6).assert_violation("P8: key 0: a reader in worker 1 got fencing token 6 after");
+        scenario(9).assert_violation("P8: key 0: a writer got fencing token 9 after a reader");
     }
 
     #[test]
@@ -312,10 +326,10 @@ mod tests {
     fn p8_permit_tokens_must_be_unique_and_increasing() {
         let scenario = Scenario::new().claim(hold(0, 7, (100, 200)).of(Permits(1)));
         let equal = scenario.claim(hold(1, 7, (150, 300)).called(50).of(Permits(1)));
-        equal.assert_violation("P8: key 0: two tokens 7");
+        equal.assert_violation("P8: key 0: fencing token 7 was issued twice");
         let scenario = Scenario::new().claim(hold(0, 7, (100, 200)).of(Permits(1)));
         let smaller = scenario.claim(hold(1, 6, (150, 300)).called(101).of(Permits(1)));
-        smaller.assert_violation("P8: key 0: token 6 of worker 1 came after 7");
+        smaller.assert_violation("P8: key 0: worker 1 got fencing token 6 after 7");
     }
 
     #[test]
@@ -367,14 +381,14 @@ mod tests {
         // Both calls started before either returned, so their tokens may be in any order.
         let scenario = Scenario::new().claim(hold(0, 7, (100, 200)));
         let scenario = scenario.claim(hold(1, 7, (250, 300)).called(50));
-        scenario.assert_violation("P8: key 0: two tokens 7");
+        scenario.assert_violation("P8: key 0: fencing token 7 was issued twice");
     }
 
     #[test]
     fn p8_a_smaller_token_after_a_larger_one_is_reported() {
         let scenario = Scenario::new().claim(hold(0, 7, (100, 200)));
         let scenario = scenario.claim(hold(1, 6, (250, 300)).called(101));
-        scenario.assert_violation("P8: key 0: token 6 of worker 1 came after 7");
+        scenario.assert_violation("P8: key 0: worker 1 got fencing token 6 after 7");
     }
 
     #[test]
@@ -388,7 +402,7 @@ mod tests {
     #[test]
     fn fencing_a_token_accepted_from_two_claims_is_reported() {
         let scenario = Scenario::new().write(1, 5).write(2, 5);
-        scenario.assert_violation("fencing: (0, 0, 2) and (0, 0, 1) share a token");
+        scenario.assert_violation("fencing: the data store accepted token 5 from two holders");
     }
 
     #[test]
@@ -396,7 +410,7 @@ mod tests {
         Scenario::new()
             .write(1, 6)
             .write(2, 5)
-            .assert_violation("fencing: 5 was accepted after 6");
+            .assert_violation("fencing: the data store accepted token 5 after the larger token 6");
     }
 
     #[test]

@@ -32,7 +32,8 @@ impl Checker<'_> {
             let limit = there + TTLS[key] * MS + SLACK;
             if held > limit {
                 self.violation(format!(
-                    "P4: key {key}: worker {} held it {} ms too long after it was gone, at {}",
+                    "P4: key {key}: worker {} took {} ms too long to notice that it had lost the \
+                     lock, at system uptime {} ms",
                     claim.lane,
                     (held - limit) / MS,
                     held / MS
@@ -72,7 +73,8 @@ impl Checker<'_> {
         if waited > LONGEST_IDLE {
             let waited = waited / MS;
             self.violation(format!(
-                "P13: key {key} was not held again, and a worker waited for {waited} ms"
+                "P13: key {key} was never acquired after the last fault, although a worker waited \
+                 for {waited} ms"
             ));
         }
     }
@@ -132,7 +134,7 @@ mod tests {
         assert_eq!(gone(1100).failed_over(), [""; 0]);
         let found = gone(1101).failed_over();
         assert!(
-            found[0].starts_with("P4: key 0: worker 0 held it 1 ms too long"),
+            found[0].starts_with("P4: key 0: worker 0 took 1 ms too long"),
             "{found:?}"
         );
         let others = held_until(1200).sees(Some(value(1, 2)), (404, 5000));
@@ -184,7 +186,8 @@ mod tests {
             scenario.claim(wait(1, (from, from + 1000)))
         };
         // Everything has recovered by 11,500.
-        let lost = "P13: key 0 was not held again, and a worker waited for 734 ms";
+        let lost = "P13: key 0 was never acquired after the last fault, although a worker waited \
+             for 734 ms";
         assert_eq!(scenario(11_499, 11_234).failed_over(), [lost]);
         assert_eq!(scenario(11_499, 11_233).failed_over(), [""; 0]);
         assert_eq!(scenario(11_500, 11_234).failed_over(), [""; 0]);

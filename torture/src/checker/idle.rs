@@ -31,7 +31,8 @@ impl Checker<'_> {
             if idle > LONGEST_IDLE {
                 let (idle, at) = (idle / MS, at / MS);
                 self.violation(format!(
-                    "P11: key {key} was free for {idle} ms at {at} while somebody waited"
+                    "P11: key {key} was free for {idle} ms while a worker was waiting for it, from \
+                     system uptime {at} ms"
                 ));
             }
         }
@@ -52,8 +53,8 @@ impl Checker<'_> {
                 let (waited, free) = ((until - claim.called) / MS, free / MS);
                 let (lane, at) = (claim.lane, until / MS);
                 self.violation(format!(
-                    "P11: key {key} was free for {free} ms of the {waited} ms until {at} that \
-                     worker {lane} waited"
+                    "P11: key {key} was free for a total of {free} ms while worker {lane} waited \
+                     {waited} ms for it, until system uptime {at} ms"
                 ));
             }
         }
@@ -220,7 +221,10 @@ mod tests {
         let found = alternating_holds(8).passed_over();
         assert_eq!(
             found,
-            ["P11: key 0 was free for 784 ms of the 18000 ms until 19000 that worker 0 waited"]
+            [
+                "P11: key 0 was free for a total of 784 ms while worker 0 waited 18000 ms for it, \
+                 until system uptime 19000 ms"
+            ]
         );
     }
 

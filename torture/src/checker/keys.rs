@@ -32,7 +32,8 @@ impl<'a> Checker<'a> {
         let limit = self.must_be_gone(key, value, run.first.0);
         if run.last > limit && self.is_unaffected(key, value, run) {
             self.violation(format!(
-                "P9, P10: key {key}: {value} was there {} ms too long, at {}",
+                "P9, P10: key {key} stayed locked {} ms too long after its owner was done with it, \
+                 at system uptime {} ms (value {value})",
                 (run.last - limit) / MS,
                 run.last / MS
             ));
@@ -56,8 +57,8 @@ impl<'a> Checker<'a> {
             let limit = last + (TTLS[key] * MS).max(claim.longest_min_hold()) + CLOCK_TOLERANCE;
             if run.expires > limit {
                 self.violation(format!(
-                    "P9: key {key}: the lease of worker {lane}, which has ended, was extended by \
-                     {} ms, at {}",
+                    "P9: key {key}: the lease of worker {lane} was extended by {} ms after its \
+                     process had exited, at system uptime {} ms",
                     (run.expires - limit) / MS,
                     run.last / MS
                 ));
@@ -167,7 +168,10 @@ impl<'a> Checker<'a> {
                 self.findings.least_margin = Some(least);
                 if left < 0 {
                     let late = millis(-left);
-                    self.violation(format!("P3: key {key}: is_lost was {late:.1} ms late"));
+                    self.violation(format!(
+                        "P3: key {key}: is_lost() still returned false {late:.1} ms after the key \
+                         expired"
+                    ));
                 }
             }
             self.token_at_expiry(claim, guard, run.expires);
@@ -186,7 +190,8 @@ impl<'a> Checker<'a> {
         if net > 0 {
             let (key, late, net) = (claim.key, millis(late), millis(net));
             self.violation(format!(
-                "P4: key {key}: the token was {late:.1} ms late, {net:.1} ms of it by itself"
+                "P4: key {key}: lost() fired {late:.1} ms after the key expired ({net:.1} ms \
+                 without the time that the process was paused)"
             ));
         }
     }
@@ -210,7 +215,8 @@ impl<'a> Checker<'a> {
             if noticed > allowed {
                 let (key, late) = (claim.key, millis((noticed - allowed) as i64));
                 self.violation(format!(
-                    "P4: key {key}: the lease was lost, and the token fell {late:.1} ms too late or never"
+                    "P4: key {key}: the lease was lost, but lost() fired {late:.1} ms too late or \
+                     not at all"
                 ));
             }
         }
@@ -315,7 +321,8 @@ mod tests {
 
     #[test]
     fn p3_a_claim_that_outlives_its_key_is_reported() {
-        seen(expired(401)).assert_violation("P3: key 0: is_lost was 1.0 ms late");
+        seen(expired(401))
+            .assert_violation("P3: key 0: is_lost() still returned false 1.0 ms after");
     }
 
     #[test]
@@ -374,7 +381,7 @@ mod tests {
     fn p4_a_token_cancelled_after_the_key_expires_is_reported() {
         let late = expired(395).deadline(395).lost(401, "expired");
         seen(late.fired(401))
-            .assert_violation("P4: key 0: the token was 1.0 ms late, 1.0 ms of it by itself");
+            .assert_violation("P4: key 0: lost() fired 1.0 ms after the key expired (1.0 ms");
     }
 
     #[test]
@@ -408,7 +415,7 @@ mod tests {
             let fired = |at| Scenario::new().claim(lost(reason).fired(at));
             fired(315).assert_no_violation();
             fired(316).assert_violation(
-                "P4: key 0: the lease was lost, and the token fell 1.0 ms too late",
+                "P4: key 0: the lease was lost, but lost() fired 1.0 ms too late",
             );
             fired(316).pause(0, (290, 296)).assert_no_violation();
         }
@@ -485,8 +492,7 @@ mod tests {
                 .sees_shared(&[other], false, (until + 4, 5000))
         };
         scenario(201 + 300 + 400).assert_no_violation();
-        scenario(201 + 300 + 401)
-            .assert_violation("P9, P10: key 0: 1:worker-0.0 was there 1 ms too long");
+        scenario(201 + 300 + 401).assert_violation("P9, P10: key 0 stayed locked 1 ms too long");
     }
 
     #[test]
@@ -529,7 +535,7 @@ mod tests {
                 .sees_shared(&[other], true, (404, 5000))
         };
         scenario(400).assert_no_violation();
-        scenario(401).assert_violation("P3: key 0: is_lost was 1.0 ms late");
+        scenario(401).assert_violation("P3: key 0: is_lost() still returned false 1.0 ms after");
     }
 
     #[test]

@@ -49,7 +49,7 @@ impl Checker<'_> {
         self.findings.leaders.overlaps += 1;
         if self.must_exclude() {
             self.violation(format!(
-                "P1: workers {} and {} led at once for {:.3} ms, at {}",
+                "P1: workers {} and {} were both the leader for {:.3} ms, at system uptime {} ms",
                 one.lane,
                 other.lane,
                 (one.until.min(other.until) - other.from) as f64 / MS as f64,
@@ -70,7 +70,8 @@ impl Checker<'_> {
         if calm > LONGEST_VACANCY {
             let (calm, at) = (calm / MS, at / MS);
             self.violation(format!(
-                "P13: nobody led for {calm} ms at {at}, and nobody was disturbed"
+                "P13: there was no leader for {calm} ms although no fault was active, from system \
+                 uptime {at} ms"
             ));
         }
     }
@@ -96,9 +97,11 @@ impl Checker<'_> {
             let named = last.and_then(|(_, named)| named.as_deref());
             if named != Some(&leader) {
                 self.violation(format!(
-                    "watch: worker {lane} named {named:?} at {}, when {leader} had led for {} ms",
-                    until / MS,
-                    (until - term.from) / MS
+                    "leader watch: worker {lane} saw {} as the leader, although {leader} had been \
+                     the leader for {} ms, at system uptime {} ms",
+                    named.unwrap_or("no worker"),
+                    (until - term.from) / MS,
+                    until / MS
                 ));
             }
         }
@@ -113,7 +116,7 @@ mod tests {
     fn p1_two_leaders_are_reported_unless_a_fault_is_unsafe() {
         let next = |from| Scenario::new().term(0, (100, 900)).term(1, (from, END));
         next(900).assert_no_violation();
-        next(899).assert_violation("P1: workers 0 and 1 led at once for 1.000 ms");
+        next(899).assert_violation("P1: workers 0 and 1 were both the leader for 1.000 ms");
         let scenario = next(899)
             .under_unsafe_faults()
             .fault("flushall", None, (800, 850));
@@ -128,23 +131,23 @@ mod tests {
             scenario.fault("cut", Some(1), (1000, 3000))
         };
         next(3000 + 1500 + 1733).assert_no_violation();
-        next(3000 + 1500 + 1734).assert_violation("P13: nobody led for 1734 ms");
+        next(3000 + 1500 + 1734).assert_violation("P13: there was no leader for 1734 ms");
         // A later fault does not excuse the vacancy.
         let scenario = next(9000).fault("freeze", None, (7000, 8000));
-        scenario.assert_violation("P13: nobody led for 2500 ms");
+        scenario.assert_violation("P13: there was no leader for 2500 ms");
         Scenario::new()
             .term(0, (100, 1000))
-            .assert_violation("P13: nobody led for 19000 ms");
+            .assert_violation("P13: there was no leader for 19000 ms");
     }
 
     #[test]
     fn an_undisturbed_watch_must_name_the_leader() {
         let stale = |from| Scenario::new().term(0, (from, 19_000)).watches(1, 0, None);
-        stale(100).assert_violation("watch: worker 1 named None");
+        stale(100).assert_violation("leader watch: worker 1 saw no worker");
         stale(100).watches(1, 19_000, Some(0)).assert_no_violation();
         stale(100)
             .watches(1, 200, Some(1))
-            .assert_violation("watch");
+            .assert_violation("leader watch");
         stale(19_000 - 732).assert_no_violation();
         stale(100)
             .fault("cut", Some(1), (16_000, 17_000))

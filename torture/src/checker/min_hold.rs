@@ -29,7 +29,9 @@ impl Checker<'_> {
             let fits = |other: Part| part.weight() + other.weight() <= other.limit();
             if let Some((got, other)) = early.find(|(_, other)| !fits(other.part)) {
                 self.violation(format!(
-                    "left taken: key {key}: worker {} got it {:.1} ms before the time of worker {} was over, at {}",
+                    "minimum hold: key {key}: worker {} got the lock {:.1} ms before the \
+                     hold_at_least() or unlock_after() period of worker {} ended, at system uptime \
+                     {} ms",
                     other.lane,
                     (until - got) as f64 / MS as f64,
                     claim.lane,
@@ -102,13 +104,13 @@ mod tests {
     fn a_lock_acquired_before_the_minimum_hold_ends_is_reported() {
         next(kept().confirmed(), 1085).assert_no_violation();
         next(kept().confirmed(), 1084)
-            .assert_violation("left taken: key 0: worker 1 got it 1.0 ms before");
+            .assert_violation("minimum hold: key 0: worker 1 got the lock 1.0 ms before");
     }
 
     #[test]
     fn an_unconfirmed_minimum_hold_only_counts_until_the_lease_deadline() {
         next(kept(), 400).assert_no_violation();
-        next(kept(), 399).assert_violation("left taken");
+        next(kept(), 399).assert_violation("minimum hold");
     }
 
     #[test]
@@ -128,8 +130,8 @@ mod tests {
                 .claim(hold(1, token, (300, 310)).of(part))
         };
         beside(kept().of(Permits(2)), Permits(2), 2).assert_no_violation();
-        beside(kept().of(Permits(2)), Permits(3), 2).assert_violation("left taken");
-        beside(kept().of(Writer), Reader, 1).assert_violation("left taken");
+        beside(kept().of(Permits(2)), Permits(3), 2).assert_violation("minimum hold");
+        beside(kept().of(Writer), Reader, 1).assert_violation("minimum hold");
         beside(kept().of(Writer).downgraded(150), Reader, 1).assert_no_violation();
     }
 

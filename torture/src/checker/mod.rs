@@ -24,7 +24,7 @@ pub use leaders::Leaders;
 use crate::faults::{Class, Fault};
 use crate::history::{Claim, MS, Record};
 use crate::observer::ValueRun;
-use crate::primitive::TTLS;
+use crate::primitive::{Part, TTLS};
 
 /// Added to time bounds to allow for scheduling delays on a busy machine.
 const SLACK: u64 = 400 * MS;
@@ -69,7 +69,7 @@ pub struct Findings {
     pub min_holds: usize,
     pub leaders: Leaders,
     /// The number of calls and guards for each kind of lock.
-    pub parts: BTreeMap<String, (usize, usize)>,
+    pub parts: BTreeMap<Part, (usize, usize)>,
     pub downgrades: usize,
     /// The number of calls and guards for each wait mode. `ends` counts each way of releasing a
     /// guard.
@@ -102,7 +102,9 @@ pub fn check(record: &Record, runs: &[Vec<ValueRun>], class: Class, end: u64) ->
     let longest = pauses.map(|(from, until)| until - from).max();
     checker.findings.longest_pause = longest.unwrap_or(0);
     for line in &record.unparsable {
-        checker.violation(format!("a worker said {line:?}"));
+        checker.violation(format!(
+            "cannot parse this line of a worker's output: {line:?}"
+        ));
     }
     checker.findings
 }
@@ -192,7 +194,7 @@ impl<'a> Checker<'a> {
             *waits += 1;
             *guards += usize::from(claim.guard.is_some());
             let parts = &mut self.findings.parts;
-            let (waits, guards) = parts.entry(claim.part.to_word()).or_default();
+            let (waits, guards) = parts.entry(claim.part).or_default();
             *waits += 1;
             *guards += usize::from(claim.guard.is_some());
             let Some(guard) = &claim.guard else { continue };

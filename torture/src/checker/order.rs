@@ -55,10 +55,11 @@ impl Checker<'_> {
                 (count + 1, Some(other))
             });
             if let Some(other) = last {
-                let (part, by) = (claim.part.to_word(), other.part.to_word());
+                let (part, by) = (claim.part, other.part);
                 self.violation(format!(
-                    "order: key {key}: {part} of worker {} waited {} ms until {}, and {count} that \
-                     came later passed it, such as {by} of worker {}",
+                    "queue order: key {key}: worker {} waited {} ms for {part}, until system \
+                     uptime {} ms, and was overtaken by {count} later calls, such as one for {by} \
+                     by worker {}",
                     claim.lane,
                     (until - claim.called) / MS,
                     until / MS,
@@ -121,8 +122,9 @@ mod tests {
 
     #[test]
     fn a_reader_that_overtakes_a_waiting_writer_is_reported() {
-        let found = "order: key 0: writer of worker 0 waited 2000 ms until 3000, and 1 that came \
-                     later passed it, such as reader of worker 1";
+        let found = "queue order: key 0: worker 0 waited 2000 ms for a write lock, until system \
+                     uptime 3000 ms, and was overtaken by 1 later calls, such as one for a read \
+                     lock by worker 1";
         passed(1401, 1500).assert_violation(found);
         passed(1401, 2266).assert_violation(found);
         assert_eq!(passed(1401, 1500).findings().checked_waits, 1);
@@ -143,7 +145,9 @@ mod tests {
             let scenario = scenario.claim(waited(1, 3, called, 1500).of(Permits(1)));
             scenario.claim(wait(0, (1000, 3000)).of(Permits(3)))
         };
-        scenario(1401).assert_violation("order: key 0: permits-3 of worker 0");
+        scenario(1401).assert_violation(
+            "queue order: key 0: worker 0 waited 2000 ms for 3 semaphore permits",
+        );
         scenario(1400).assert_no_violation();
     }
 
@@ -160,10 +164,10 @@ mod tests {
         // Faults of other workers, and pauses too short to miss a heartbeat, are no excuse.
         passed(1401, 1500)
             .fault("cut", Some(1), (1500, 1600))
-            .assert_violation("order");
+            .assert_violation("queue order");
         passed(1401, 1500)
             .pause(0, (1500, 1749))
-            .assert_violation("order");
+            .assert_violation("queue order");
     }
 
     #[test]
@@ -175,7 +179,8 @@ mod tests {
             scenario.claim(waited(0, 3, 1000, 3000).of(Reader))
         };
         handed(1100).assert_no_violation();
-        handed(1401).assert_violation("order: key 0: reader of worker 0");
+        handed(1401)
+            .assert_violation("queue order: key 0: worker 0 waited 2000 ms for a read lock");
     }
 
     #[test]
@@ -185,7 +190,7 @@ mod tests {
             passed(1401, 1500).claim(another)
         };
         scenario(0).assert_no_violation();
-        scenario(1).assert_violation("order");
+        scenario(1).assert_violation("queue order");
     }
 
     #[test]
@@ -199,6 +204,6 @@ mod tests {
         scenario(Mutex, "lock").assert_no_violation();
         scenario(Permits(1), "try-lock").assert_no_violation();
         scenario(Permits(1), "own-runtime").assert_no_violation();
-        scenario(Permits(1), "lock").assert_violation("order");
+        scenario(Permits(1), "lock").assert_violation("queue order");
     }
 }

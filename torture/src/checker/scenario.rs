@@ -164,7 +164,7 @@ impl Scenario {
         span: (u64, u64),
     ) -> Self {
         self = self.sees((!is_free).then(String::new), span);
-        let run = self.runs.last_mut().expect("it is there");
+        let run = self.runs.last_mut().expect("`sees` has just added a run");
         run.shared = holders
             .iter()
             .map(|(value, end)| (value.clone(), end * MS))
@@ -259,13 +259,16 @@ impl Scenario {
         let violations = self.findings().violations;
         assert!(
             violations.len() == 1 && violations[0].starts_with(promise),
-            "{violations:?}"
+            "expected one violation that starts with {promise:?}, but found {violations:?}"
         );
     }
 
     pub(super) fn assert_no_violation(&self) {
         let violations = self.findings().violations;
-        assert!(violations.is_empty(), "{violations:?}");
+        assert!(
+            violations.is_empty(),
+            "expected no violations, but found {violations:?}"
+        );
     }
 }
 

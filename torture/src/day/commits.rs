@@ -30,7 +30,9 @@ pub enum Outcome {
 /// Returns the key of the set that holds a lock's commits. The lock's key must start with a hash
 /// tag.
 pub fn set_for(key: &str) -> String {
-    let (tag, _) = key.split_once('}').expect("a hash tag and a name");
+    let (tag, _) = key
+        .split_once('}')
+        .expect("the key should start with a hash tag");
     format!("{tag}}}:commits")
 }
 

@@ -1,5 +1,5 @@
-//! An operator's day: planned maintenance of a setup that the guide recommends, while locks are in
-//! use.
+//! The `day` subcommand: planned maintenance of a setup that the guide recommends, while locks are
+//! in use.
 //!
 //! The other runs look for overlapping holders under faults, with short TTLs and servers that are
 //! tuned to recover quickly. This run measures what users would notice, so nothing is tuned: the
@@ -25,12 +25,12 @@ use work::Work;
 
 #[derive(Args)]
 pub struct Arguments {
+    /// Redis deployment to test, from the setups in docs/deployments.md
     setup: Setup,
-
-    /// From the end of a server that restarts to its start
+    /// How long a server stays down during a restart
     ///
-    /// Sentinels try to reconnect once a second. With 1000 they can replace a master that restarts in place,
-    /// just when it is back.
+    /// Sentinels try to reconnect once a second. With a value of 1000, they can therefore fail over
+    /// just as the restarted master comes back.
     #[arg(long, default_value_t = 500, value_name = "MILLISECONDS")]
     absence: u64,
 }
@@ -44,15 +44,18 @@ pub fn run(arguments: &Arguments) -> Result<(), Box<dyn Error>> {
     let absence = Duration::from_millis(arguments.absence);
     let stats = runtime.block_on(run_setup(arguments.setup, absence))?;
     stats::print(&stats);
-    println!("load average: {}", load_average());
+    println!(
+        "system load average over 1, 5 and 15 minutes: {}",
+        load_average()
+    );
     let problems: Vec<_> = stats.iter().flat_map(StepStats::problems).collect();
     for problem in &problems {
         println!("VIOLATION {problem}");
     }
     if !problems.is_empty() {
-        return Err("the day has cost more than the guide says".into());
+        return Err("maintenance disrupted the locks more than docs/deployments.md allows".into());
     }
-    println!("no violation");
+    println!("no violations found");
     Ok(())
 }
 
@@ -60,7 +63,11 @@ async fn run_setup(setup: Setup, absence: Duration) -> Result<Vec<StepStats>, Bo
     let configuration = setup.configuration();
     let start = || Launch::plain(&configuration).start();
     let begin = async |scheme: &str, hosts: String, server: &Server| {
-        println!("{} on {}", setup.name(), server.version()?);
+        println!(
+            "testing planned maintenance of this deployment: {} ({})",
+            setup.name(),
+            server.version()?
+        );
         let work = Work::begin(setup, &format!("{scheme}://{hosts}")).await?;
         Ok::<_, Box<dyn Error>>(Operator::new(work, absence))
     };

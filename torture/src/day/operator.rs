@@ -47,7 +47,10 @@ impl Operator {
 
     /// Records a problem for the current step if a command did not have the expected effect.
     pub fn check(&mut self, effect: &'static str, is_there: bool) {
-        let step = self.steps.last_mut().expect("a step has begun");
+        let step = self
+            .steps
+            .last_mut()
+            .expect("`begin` should be called before `check`");
         step.missing_effects.extend((!is_there).then_some(effect));
     }
 
@@ -58,7 +61,10 @@ impl Operator {
         sleep(self.absence).await;
         server.restart();
         let after = run_id(server);
-        self.check("a new process replies", after.is_some() && after != before);
+        self.check(
+            "the server runs as a new process after the restart",
+            after.is_some() && after != before,
+        );
     }
 
     /// Changes the name and cost of the current step, when it turns out differently than planned.
@@ -84,14 +90,17 @@ impl Operator {
         let stuck = self.work.stuck_since(since);
         match self.steps.last_mut() {
             Some(step) => step.stuck = stuck,
-            None => assert!(stuck.is_empty(), "the work does not begin: {stuck:?}"),
+            None => assert!(
+                stuck.is_empty(),
+                "the workload is stuck before the first step: {stuck:?}"
+            ),
         }
     }
 }
 
 /// Waits until the servers reach a state, and panics if they never do.
 pub async fn until(what: &str, is_done: impl FnMut() -> bool) {
-    assert!(poll_until(is_done).await, "never: {what}");
+    assert!(poll_until(is_done).await, "timed out waiting until {what}");
 }
 
 async fn poll_until(mut is_done: impl FnMut() -> bool) -> bool {

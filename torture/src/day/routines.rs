@@ -18,12 +18,12 @@ use crate::day::work::{FIRST_SLOTS, SLOTS_EACH};
 const WRITE_PAUSE: &str = "5000";
 /// The restart grace period lasts up to 2 s longer than the TTL.
 const GRACE: Duration = Duration::from_secs(TTL.as_secs() + 2);
-const PAUSED: &str = "the former master takes no write until the lockers can have left it";
+const PAUSED: &str = "the old master accepts no writes during the failover";
 /// The client types to disconnect from the old master. With RESP3, a locker counts as a subscriber.
 const KILLED_CLIENT_TYPES: [&str; 2] = ["normal", "pubsub"];
 /// Sentinels try to reconnect once a second, so they can mistake one second of downtime for a
 /// failure.
-const REPLACED: &str = "restart the master, which is then replaced";
+const REPLACED: &str = "restart the master, which caused an unplanned failover";
 
 pub async fn one_server(operator: &mut Operator, server: &mut Server, setup: Setup) {
     let cost = match setup {
@@ -33,12 +33,12 @@ pub async fn one_server(operator: &mut Operator, server: &mut Server, setup: Set
     operator.begin("restart the server", cost).await;
     server.command::<()>(&["SET", "marker", ""]);
     operator.restart(server).await;
-    until("the server has loaded", || {
+    until("the server has loaded its data", || {
         server.query::<()>(&["PING"]).is_ok()
     })
     .await;
     let has_data = server.exists("marker");
-    let effect = "the server keeps its data if it has persistence, and only then";
+    let effect = "the server keeps its data if and only if it has persistence";
     operator.check(effect, has_data == (setup == Setup::Persistent));
     if setup == Setup::Volatile {
         sleep(GRACE).await;
@@ -47,10 +47,12 @@ pub async fn one_server(operator: &mut Operator, server: &mut Server, setup: Set
 
 pub async fn quorum(operator: &mut Operator, servers: &mut [Server]) {
     for server in servers {
-        operator.begin("restart a server", Cost::Pause).await;
+        operator
+            .begin("restart one server of the quorum", Cost::Pause)
+            .await;
         operator.restart(server).await;
         sleep(GRACE).await;
-        until("the server votes again", || {
+        until("the restarted server grants locks again", || {
             server.command::<u64>(&["DBSIZE"]) > 0
         })
         .await;
@@ -61,41 +63,55 @@ pub async fn sentinel(operator: &mut Operator, set: &mut Sentinels) {
     for number in 0..set.sentinels.len() {
         operator.begin("restart a sentinel", Cost::Pause).await;
         operator.restart(&mut set.sentinels[number]).await;
-        until("the sentinel is back", || set.is_settled()).await;
+        until("the restarted sentinel has rejoined", || set.is_settled()).await;
     }
     let first = set.master();
     restart_replicas(operator, set, &set.replicas()).await;
-    operator.begin("SENTINEL FAILOVER", Cost::Pause).await;
+    operator
+        .begin(
+            "fail over with SENTINEL FAILOVER, without pausing writes",
+            Cost::Pause,
+        )
+        .await;
     fail_over(set, first, &[]).await;
-    until("the former master follows", || set.is_settled()).await;
+    until("the old master has become a replica", || set.is_settled()).await;
     restart_replicas(operator, set, &[first]).await;
     operator
-        .begin("restart the master in place", Cost::Restart)
+        .begin(
+            "restart the master without failing over first",
+            Cost::Restart,
+        )
         .await;
     let master = set.master();
     operator.restart(&mut set.servers[master]).await;
-    until("the replicas follow", || set.is_settled()).await;
+    until("the replicas are in sync with the master", || {
+        set.is_settled()
+    })
+    .await;
     if set.master() != master {
         operator.amend(REPLACED, Cost::Restart);
     }
 
     operator
-        .begin("CLIENT PAUSE, SENTINEL FAILOVER", Cost::Pause)
+        .begin(
+            "fail over with CLIENT PAUSE and SENTINEL FAILOVER",
+            Cost::Pause,
+        )
         .await;
     let master = set.master();
     let offset = pause_writes(&set.servers[master]);
     fail_over(set, master, &[]).await;
     operator.check(PAUSED, set.servers[master].offset() == offset);
-    until("the former master follows", || set.is_settled()).await;
+    until("the old master has become a replica", || set.is_settled()).await;
 
     if !has_coordinated_failover(&set.sentinels[0]) {
         return report_skip("SENTINEL FAILOVER COORDINATED needs Valkey 9");
     }
     operator
-        .begin("SENTINEL FAILOVER COORDINATED", Cost::Pause)
+        .begin("fail over with SENTINEL FAILOVER COORDINATED", Cost::Pause)
         .await;
     fail_over(set, set.master(), &["COORDINATED"]).await;
-    until("the former master follows", || set.is_settled()).await;
+    until("the old master has become a replica", || set.is_settled()).await;
 }
 
 /// The address routes new connections to the master that the sentinels report. Existing connections
@@ -103,16 +119,24 @@ pub async fn sentinel(operator: &mut Operator, set: &mut Sentinels) {
 pub async fn one_address(operator: &mut Operator, set: &mut Sentinels, address: &Proxy) {
     let first = set.master();
     restart_replicas(operator, set, &set.replicas()).await;
-    operator.begin("SENTINEL FAILOVER", Cost::FreshLeases).await;
+    operator
+        .begin(
+            "fail over with SENTINEL FAILOVER, without pausing writes",
+            Cost::FreshLeases,
+        )
+        .await;
     let next = fail_over(set, first, &[]).await;
     move_address(operator, address, &set.servers[next]);
-    until("the former master follows", || set.is_settled()).await;
+    until("the old master has become a replica", || set.is_settled()).await;
     restart_replicas(operator, set, &[first]).await;
     operator
-        .begin("restart the master in place", Cost::Restart)
+        .begin(
+            "restart the master without failing over first",
+            Cost::Restart,
+        )
         .await;
     operator.restart(&mut set.servers[next]).await;
-    until("the replicas follow", || {
+    until("the replicas are in sync with the master", || {
         address.redirect_to(set.servers[set.master()].port);
         set.is_settled()
     })
@@ -123,7 +147,10 @@ pub async fn one_address(operator: &mut Operator, set: &mut Sentinels, address: 
     }
 
     operator
-        .begin("CLIENT PAUSE, SENTINEL FAILOVER, CLIENT KILL", Cost::Pause)
+        .begin(
+            "fail over with CLIENT PAUSE, SENTINEL FAILOVER and CLIENT KILL",
+            Cost::Pause,
+        )
         .await;
     let master = &set.servers[next];
     let offset = pause_writes(master);
@@ -131,7 +158,7 @@ pub async fn one_address(operator: &mut Operator, set: &mut Sentinels, address: 
     move_address(operator, address, &set.servers[successor]);
     close_connections(operator, master);
     operator.check(PAUSED, master.offset() == offset);
-    until("the former master follows", || set.is_settled()).await;
+    until("the old master has become a replica", || set.is_settled()).await;
 }
 
 pub async fn cluster(operator: &mut Operator, cluster: &mut Cluster, configuration: &str) {
@@ -142,18 +169,23 @@ pub async fn cluster(operator: &mut Operator, cluster: &mut Cluster, configurati
             operator.begin("restart a replica", Cost::Pause).await;
             restart_node(operator, cluster, replica).await;
         }
-        operator.begin("CLUSTER FAILOVER", Cost::Pause).await;
+        operator
+            .begin("fail over with CLUSTER FAILOVER", Cost::Pause)
+            .await;
         cluster.nodes[replicas[0]].command::<()>(&["CLUSTER", "FAILOVER"]);
-        until("the replica takes over", || {
+        until("the replica has become the master", || {
             cluster.master_of_slot(slot) == replicas[0]
         })
         .await;
-        until("the former master follows", || cluster.is_settled()).await;
+        until("the old master has become a replica", || {
+            cluster.is_settled()
+        })
+        .await;
         operator.begin("restart a replica", Cost::Pause).await;
         restart_node(operator, cluster, master).await;
     }
     operator
-        .begin("restart a master in place", Cost::Restart)
+        .begin("restart a master without failing over first", Cost::Restart)
         .await;
     restart_node(operator, cluster, cluster.master_of_slot(FIRST_SLOTS[0])).await;
 
@@ -163,30 +195,47 @@ pub async fn cluster(operator: &mut Operator, cluster: &mut Cluster, configurati
     let added = cluster.add(configuration, None);
     cluster.add(configuration, Some(added));
     cluster.add(configuration, Some(added));
-    until("the new replicas follow", || cluster.is_settled()).await;
+    until("the new replicas are in sync with their master", || {
+        cluster.is_settled()
+    })
+    .await;
     let replicas = cluster.replicas_of(added);
     operator.check("the new master has two replicas", replicas.len() == 2);
-    operator.begin("move slots to it", Cost::Pause).await;
+    operator
+        .begin("move slots to the new master", Cost::Pause)
+        .await;
     for slot in FIRST_SLOTS {
         let from = cluster.master_of_slot(slot);
         cluster.reshard(from, added, SLOTS_EACH).await;
-        until("all know of the move", || cluster.is_settled()).await;
+        until("all nodes agree on who owns the slots", || {
+            cluster.is_settled()
+        })
+        .await;
         let has_moved = |slot| cluster.master_of_slot(slot) == added;
         let mut slots = slot..slot + SLOTS_EACH;
-        operator.check("the slots of the locks have moved", slots.all(has_moved));
+        operator.check(
+            "the locks' slots belong to the new master",
+            slots.all(has_moved),
+        );
     }
 }
 
 async fn restart_node(operator: &mut Operator, cluster: &mut Cluster, node: usize) {
     operator.restart(&mut cluster.nodes[node]).await;
-    until("the node is back", || cluster.is_settled()).await;
+    until("the restarted node has rejoined the cluster", || {
+        cluster.is_settled()
+    })
+    .await;
 }
 
 async fn restart_replicas(operator: &mut Operator, set: &mut Sentinels, replicas: &[usize]) {
     for &replica in replicas {
         operator.begin("restart a replica", Cost::Pause).await;
         operator.restart(&mut set.servers[replica]).await;
-        until("the replica follows", || set.is_settled()).await;
+        until("the restarted replica is in sync with the master", || {
+            set.is_settled()
+        })
+        .await;
     }
 }
 
@@ -204,17 +253,23 @@ fn move_address(operator: &mut Operator, address: &Proxy, master: &Server) {
         Ok(info.get("tcp_port"))
     };
     let has_moved = port().is_ok_and(|port| port == Some(master.port));
-    operator.check("the address leads to the new master", has_moved);
+    operator.check("the address routes to the new master", has_moved);
 }
 
 fn close_connections(operator: &mut Operator, master: &Server) {
     let before = connections_of_lockers(master);
-    operator.check("lockers are at the former master", before > 0);
+    operator.check(
+        "lockers are connected to the old master before CLIENT KILL",
+        before > 0,
+    );
     for kind in KILLED_CLIENT_TYPES {
         master.command::<i64>(&["CLIENT", "KILL", "TYPE", kind]);
     }
     let left = connections_of_lockers(master);
-    operator.check("no locker is left at the former master", left == 0);
+    operator.check(
+        "no locker is connected to the old master after CLIENT KILL",
+        left == 0,
+    );
 }
 
 /// Counts the lockers' connections. They are the only clients that use key tracking.
@@ -230,7 +285,7 @@ fn connections_of_lockers(server: &Server) -> usize {
 /// Triggers a failover, and returns the new master once all sentinels report it.
 async fn fail_over(set: &Sentinels, from: usize, options: &[&str]) -> usize {
     set.sentinels[0].command::<()>(&[&["SENTINEL", "FAILOVER", MASTER], options].concat());
-    until("the sentinels name another master", || set.master() != from).await;
+    until("the sentinels report a new master", || set.master() != from).await;
     set.master()
 }
 

@@ -14,17 +14,17 @@ const NO_DELAY: &str = "repl-diskless-sync-delay 0";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Setup {
-    /// One server that keeps its data
+    /// One server with AOF persistence
     Persistent,
     /// One server without persistence
     Volatile,
     /// A master, two replicas and three sentinels
     Sentinel,
-    /// The same, reached only by an address that leads new connections to the master
+    /// Like sentinel, but clients use one address that routes new connections to the master
     OneAddress,
-    /// Three masters with two replicas each
+    /// A Redis Cluster of three masters with two replicas each
     Cluster,
-    /// Three servers without persistence
+    /// Three independent servers without persistence. A lock needs a majority of them
     Quorum,
 }
 
@@ -119,7 +119,7 @@ mod tests {
                 [] => Locker::builder(),
                 [".restart_grace(ttl)"] => Locker::builder().restart_grace(TTL),
                 [".wait_for_replicas(1)"] => Locker::builder().wait_for_replicas(1),
-                ref other => panic!("{setup:?}: {other:?}"),
+                ref other => panic!("the guide has unknown options for {setup:?}: {other:?}"),
             };
             assert_eq!(format!("{builder:?}"), format!("{:?}", setup.builder()));
         }

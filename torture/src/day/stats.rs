@@ -170,8 +170,11 @@ impl StepStats {
         let refused = self.commits_with(Outcome::NotWritten);
         let written = refused.filter(|one| one.is_there);
         let counts = [
-            (lost.count(), "were lost"),
-            (written.count(), "were refused, and yet written"),
+            (lost.count(), "returned Ok, but their writes were lost"),
+            (
+                written.count(),
+                "returned Error::Lost, but were written anyway",
+            ),
         ];
         let found = counts.into_iter().filter(|(count, _)| *count > 0);
         found
@@ -182,27 +185,39 @@ impl StepStats {
     pub fn problems(&self) -> Vec<String> {
         let (cost, mut problems) = (self.step.cost, Vec::new());
         if !self.overlaps.is_empty() && cost != Cost::FreshLeases {
-            problems.push(format!("{} overlaps", self.overlaps.len()));
+            problems.push(format!(
+                "a lock had two holders {} times",
+                self.overlaps.len()
+            ));
         }
         if self.long_lost > 0 && cost != Cost::AllLeases {
-            problems.push(format!("{} long leases were lost", self.long_lost));
+            problems.push(format!("{} long-held locks were lost", self.long_lost));
         }
         if self.short_lost > 0 && matches!(cost, Cost::Pause | Cost::Restart) {
-            problems.push(format!("{} short leases were lost", self.short_lost));
+            problems.push(format!("{} briefly held locks were lost", self.short_lost));
         }
         if let Some(first) = self.failures.first() {
-            problems.push(format!("{} calls failed: {first}", self.failures.len()));
+            problems.push(format!(
+                "{} calls failed, the first with: {first}",
+                self.failures.len()
+            ));
         }
         problems.extend(self.commit_problems());
         for effect in &self.step.missing_effects {
-            problems.push(format!("not so: {effect}"));
+            problems.push(format!("this check failed: {effect}"));
         }
         let (stall, key) = &self.stall;
         if *stall > cost.longest_stall() {
-            problems.push(format!("{key} stood for {}", seconds(*stall)));
+            problems.push(format!(
+                "the free lock {key} kept a caller waiting for {}",
+                seconds(*stall)
+            ));
         }
         if !self.step.stuck.is_empty() {
-            problems.push(format!("{:?} did not recover", self.step.stuck));
+            problems.push(format!(
+                "these were still stuck after the step: {:?}",
+                self.step.stuck
+            ));
         }
         if self.holds == 0 {
             problems.push("no lock was acquired".to_owned());
@@ -213,27 +228,32 @@ impl StepStats {
 }
 
 pub fn print(day: &[StepStats]) {
-    println!(
-        "{:44}  holds  overlaps (longest)  lost: long short  failed  commits: ok in doubt lost  standstill  \
-         latest timer",
-        "step"
-    );
-    for one in day {
-        let longest = one.overlaps.iter().max().copied().map(seconds);
+    for (number, one) in (1..).zip(day) {
+        let longest = one.overlaps.iter().max();
+        let longest = longest.map(|&nanos| format!(" (for up to {})", seconds(nanos)));
+        println!("maintenance step {number}: {}", one.step.name);
         println!(
-            "{:44} {:6} {:9} {:>9} {:11} {:5} {:7} {:12} {:8} {:4} {:>11} {:>13}",
-            one.step.name,
+            "  locks acquired: {}; calls that failed: {}; times a lock had two holders: {}{}",
             one.holds,
-            one.overlaps.len(),
-            longest.unwrap_or_default(),
-            one.long_lost,
-            one.short_lost,
             one.failures.len(),
+            one.overlaps.len(),
+            longest.unwrap_or_default()
+        );
+        println!(
+            "  long-held locks that were lost: {}; briefly held locks that were lost: {}",
+            one.long_lost, one.short_lost
+        );
+        println!(
+            "  writes with commit(): {} succeeded, {} of those were later lost, {} had an unknown \
+             outcome",
             one.commits_with(Outcome::Written).count(),
-            one.commits_with(Outcome::InDoubt).count(),
             one.lost_commits().count(),
+            one.commits_with(Outcome::InDoubt).count()
+        );
+        println!(
+            "  longest wait for a free lock: {} (machine load delayed timers by up to {})",
             seconds(one.stall.0),
-            seconds(one.latest_timer),
+            seconds(one.latest_timer)
         );
     }
 }
@@ -290,7 +310,7 @@ mod tests {
         assert_eq!(problems_with_stall(0, 5000, Cost::Pause), "");
         assert_eq!(
             problems_with_stall(0, 5010, Cost::Pause),
-            "step: k stood for 3.01 s"
+            "step: the free lock k kept a caller waiting for 3.01 s"
         );
         assert_eq!(problems_with_stall(0, 6000, Cost::Restart), "");
         assert_eq!(problems_with_stall(2010, 5010, Cost::Pause), "");
@@ -300,7 +320,10 @@ mod tests {
     fn a_call_that_is_never_granted_counts_as_stalled_until_the_end() {
         let held = call(Purpose::Long, 0, Some((1000, 15_000)));
         let calls = [held, call(Purpose::Long, 0, None)];
-        assert_eq!(problems(&calls, Cost::Pause), "step: k stood for 5.00 s");
+        assert_eq!(
+            problems(&calls, Cost::Pause),
+            "step: the free lock k kept a caller waiting for 5.00 s"
+        );
     }
 
     #[test]
@@ -308,7 +331,10 @@ mod tests {
         let first = call(Purpose::Job, 0, Some((0, 2000)));
         let with = |got| [first.clone(), call(Purpose::Job, 0, Some((got, 3000)))];
         assert_eq!(problems(&with(2000), Cost::Pause), "");
-        assert_eq!(problems(&with(1999), Cost::AllLeases), "step: 1 overlaps");
+        assert_eq!(
+            problems(&with(1999), Cost::AllLeases),
+            "step: a lock had two holders 1 times"
+        );
         assert_eq!(problems(&with(1999), Cost::FreshLeases), "");
     }
 
@@ -361,7 +387,7 @@ mod tests {
         let found = problems_in(&record, Cost::AllLeases);
         assert_eq!(
             found,
-            "step: 1 calls failed: down, step: no lock was acquired"
+            "step: 1 calls failed, the first with: down, step: no lock was acquired"
         );
     }
 }

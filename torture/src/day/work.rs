@@ -143,7 +143,10 @@ impl Work {
             let leads = |call: &&&Call| call.purpose == Purpose::Leader && call.lost.is_none();
             let leader = held.iter().find(leads).map(|call| label(call.locker));
             if leader != record.watched_leader {
-                stuck.push(format!("the watch, at {:?}", record.watched_leader));
+                stuck.push(format!(
+                    "the leader watch, which still reports {:?}",
+                    record.watched_leader
+                ));
             }
             stuck
         })

@@ -102,7 +102,7 @@ pub(super) async fn inject(
                 cluster.nodes[master].thaw();
             }
         }
-        _ => return Err(format!("{} is no fault of a cluster", fault.name()).into()),
+        _ => return Err(format!("the fault {} is not available on Cluster", fault.name()).into()),
     }
     Ok(())
 }
@@ -112,7 +112,7 @@ pub(super) async fn inject(
 fn force_failover(cluster: &Cluster, master: usize) -> Result<(), Error> {
     let replicas = servers(cluster, &cluster.replicas_of(master));
     let best = replicas.into_iter().max_by_key(|replica| replica.offset());
-    let best = best.ok_or("a master has no replica")?;
+    let best = best.ok_or("the master has no replica to promote")?;
     Ok(best.query(&["CLUSTER", "FAILOVER", "FORCE"])?)
 }
 
@@ -176,6 +176,6 @@ async fn reshard(cluster: &Cluster, masters: &[usize], random: &mut fastrand::Rn
         cluster.settled().await;
     }
     let to = one_of(&others(masters, &[from]), random);
-    let count = u16::try_from(count).expect("so few");
+    let count = u16::try_from(count).expect("the count should be at most `MAX_SLOTS`");
     cluster.reshard(from, to, count).await;
 }

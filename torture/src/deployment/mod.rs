@@ -60,7 +60,10 @@ impl Deployment {
                     ..ClusterOptions::default()
                 });
                 let on = |master| (0..TTLS.len()).any(|n| cluster.master_of(&key(n)) == master);
-                assert!((0..3).all(on), "each master has a key");
+                assert!(
+                    (0..3).all(on),
+                    "each master should own at least one of the lock keys"
+                );
                 Some(Self::Cluster(cluster))
             }
         }
@@ -135,9 +138,11 @@ impl Deployment {
         let is_meant = fault.class() == Class::Unsafe || fault == Fault::ClusterFailover;
         if !is_meant && self.master_ports() != before {
             let name = fault.name();
-            return Err(
-                format!("{name}: the machine was so slow that a master was replaced").into(),
-            );
+            return Err(format!(
+                "the fault {name} caused an unintended failover, because the machine is too slow; \
+                 run the test again on an idle machine"
+            )
+            .into());
         }
         Ok(())
     }

@@ -124,7 +124,11 @@ pub(super) async fn inject(
                 deployment.servers[master].thaw();
             }
         }
-        _ => return Err(format!("{} is no fault of sentinels", fault.name()).into()),
+        _ => {
+            return Err(
+                format!("the fault {} is not available with Sentinel", fault.name()).into(),
+            );
+        }
     }
     Ok(())
 }

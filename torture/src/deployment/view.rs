@@ -46,7 +46,10 @@ impl Slot {
         if self.connection.is_none() {
             self.connection = Some(connect(self.at)?);
         }
-        let connection = self.connection.as_mut().expect("it is open");
+        let connection = self
+            .connection
+            .as_mut()
+            .expect("the connection was just opened");
         Seen::read(
             self.primitive,
             &self.snapshot_command.query::<Vec<_>>(connection)?,
