@@ -1,15 +1,18 @@
-//! A function that calls one of the release, with its signature.
+//! Generates a wrapper for a released function, with the same signature.
 
 use rustdoc_types::{GenericParamDefKind, Item, ItemEnum, Type, WherePredicate};
 
 use crate::program::name_of;
 use crate::syntax::{Result, Syntax};
 
-/// The function that calls `item`, which belongs to the type `own`.
+/// Returns a function that calls `item`, which is an associated function of the type `own`.
 pub(crate) fn line(syntax: &Syntax, item: &Item, own: &str, prefix: &str) -> Result<String> {
     let name = name_of(item);
-    let unknown =
-        |what: &dyn std::fmt::Debug| Err(format!("{own}::{name}: there is no way to use {what:?}"));
+    let unknown = |what: &dyn std::fmt::Debug| {
+        Err(format!(
+            "{own}::{name}: the generator does not support {what:?}"
+        ))
+    };
     let ItemEnum::Function(function) = &item.inner else {
         return unknown(&item.inner);
     };
@@ -20,8 +23,8 @@ pub(crate) fn line(syntax: &Syntax, item: &Item, own: &str, prefix: &str) -> Res
         values.push(name);
     }
     let is_async = function.header.is_async;
-    // A call can go on in another thread if its arguments can. The future of an asynchronous closure
-    // has no name by which to demand that.
+    // The returned future must be `Send` if the arguments are. Functions that take an async closure
+    // are exempt, because stable Rust cannot put a `Send` bound on that closure's future.
     let is_sent = is_async && !parameters.iter().any(|(.., text)| text.contains("AsyncFn"));
     let parameters = parameters
         .into_iter()

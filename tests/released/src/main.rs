@@ -1,7 +1,7 @@
-//! Writes a program that uses all that a release of redlease offers.
+//! Generates a program that uses the entire public API of a redlease release.
 //!
-//! Reads the documentation of that release, as rustdoc's JSON, from stdin, and writes the program to
-//! stdout: `CONTRIBUTING.md` has the command line.
+//! Reads the release's rustdoc JSON from stdin, and writes the program to stdout. See "Releasing"
+//! in `CONTRIBUTING.md` for the commands.
 
 mod function;
 mod program;
@@ -19,8 +19,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     let format = &json["format_version"];
     if *format != FORMAT_VERSION {
         return Err(format!(
-            "the JSON has format {format}, and `rustdoc-types` reads {FORMAT_VERSION}: \
-             take its version for this toolchain"
+            "the JSON has format version {format}, but `rustdoc-types` expects {FORMAT_VERSION}; \
+             use the version of `rustdoc-types` that matches this toolchain"
         )
         .into());
     }

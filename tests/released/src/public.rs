@@ -1,4 +1,4 @@
-//! What users of a crate can name, and how.
+//! Finds a crate's public types and re-exports, and the paths by which users refer to them.
 
 use std::collections::HashMap;
 
@@ -10,9 +10,9 @@ use crate::syntax::Result;
 #[derive(Default)]
 pub(crate) struct Public {
     pub(crate) paths: HashMap<Id, String>,
-    /// The crate's own types, in the order of their declarations.
+    /// The crate's own types, in declaration order.
     pub(crate) types: Vec<(Id, String)>,
-    /// What comes from other crates.
+    /// The paths of the items that are re-exported from other crates.
     pub(crate) reexports: Vec<String>,
 }
 
@@ -36,7 +36,7 @@ impl Public {
                 }
             }
             ItemEnum::Use(reexport) => {
-                let target = reexport.id.ok_or("a re-export of nothing")?;
+                let target = reexport.id.ok_or("a re-export has no target in the JSON")?;
                 if documentation.index.contains_key(&target) {
                     return self.enter(documentation, &target, path);
                 }
@@ -47,7 +47,7 @@ impl Public {
                 self.types.push((*id, path.to_owned()));
                 self.paths.insert(*id, path.to_owned());
             }
-            other => return Err(format!("{path}: there is no way to use {other:?}")),
+            other => return Err(format!("{path}: the generator does not support {other:?}")),
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Types, bounds and paths, written out as Rust.
+//! Formats rustdoc's types, bounds and paths as Rust source code.
 
 use rustdoc_types::{
     AssocItemConstraint, AssocItemConstraintKind, Crate, DynTrait, GenericArg, GenericArgs,
@@ -9,7 +9,7 @@ use crate::public::Public;
 
 pub(crate) type Result<T> = std::result::Result<T, String>;
 
-/// Writes the types that the items of a crate name.
+/// Formats the types that appear in a crate's public API.
 pub(crate) struct Syntax<'a> {
     documentation: &'a Crate,
     public: &'a Public,
@@ -23,7 +23,7 @@ impl<'a> Syntax<'a> {
         }
     }
 
-    /// A type, in an item of the type `own`.
+    /// Formats a type, replacing `Self` with `own`.
     pub(crate) fn type_(&self, written: &Type, own: &str) -> Result<String> {
         Ok(match written {
             Type::ResolvedPath(path) => self.path(path, own)?,
@@ -60,7 +60,7 @@ impl<'a> Syntax<'a> {
                 let (of, trait_) = (self.type_(self_type, own)?, self.name(trait_)?);
                 format!("<{of} as {trait_}>::{name}")
             }
-            other => return Err(format!("there is no way to write {other:?}")),
+            other => return Err(format!("the generator does not support {other:?}")),
         })
     }
 
@@ -72,12 +72,12 @@ impl<'a> Syntax<'a> {
                 ..
             } => self.path(trait_, own),
             GenericBound::Outlives(lifetime) => Ok(lifetime.clone()),
-            other => Err(format!("there is no way to write {other:?}")),
+            other => Err(format!("the generator does not support {other:?}")),
         };
         joined(bounds.iter().map(bound), " + ")
     }
 
-    /// A path with its arguments.
+    /// Formats a path, including its generic arguments.
     pub(crate) fn path(&self, path: &Path, own: &str) -> Result<String> {
         let name = self.name(path)?;
         let arguments = match path.args.as_deref() {
@@ -86,7 +86,7 @@ impl<'a> Syntax<'a> {
                 let args = args.iter().map(|one| match one {
                     GenericArg::Lifetime(name) => Ok(name.clone()),
                     GenericArg::Type(type_) => self.type_(type_, own),
-                    other => Err(format!("there is no way to write {other:?}")),
+                    other => Err(format!("the generator does not support {other:?}")),
                 });
                 let constraints = constraints.iter().map(|one| self.constraint(one, own));
                 match joined(args.chain(constraints), ", ")? {
@@ -101,7 +101,7 @@ impl<'a> Syntax<'a> {
                     None => format!("({inputs})"),
                 }
             }
-            Some(other) => return Err(format!("there is no way to write {other:?}")),
+            Some(other) => return Err(format!("the generator does not support {other:?}")),
         };
         Ok(name + &arguments)
     }
@@ -111,21 +111,26 @@ impl<'a> Syntax<'a> {
             AssocItemConstraintKind::Equality(Term::Type(type_)) => {
                 Ok(format!("{} = {}", one.name, self.type_(type_, own)?))
             }
-            other => Err(format!("there is no way to write {other:?}")),
+            other => Err(format!("the generator does not support {other:?}")),
         }
     }
 
-    /// Where the program finds a type or trait: in the crate, or among the program's imports.
+    /// Returns the name by which the generated program refers to a type or trait. Items from the
+    /// standard library are unqualified, because the program imports them.
     fn name(&self, path: &Path) -> Result<String> {
         if let Some(public) = self.public.paths.get(&path.id) {
             return Ok(public.clone());
         }
         let found = self.documentation.paths.get(&path.id);
-        let found = found.ok_or_else(|| format!("{path:?} leads nowhere"))?;
+        let found =
+            found.ok_or_else(|| format!("{path:?} is missing from the paths in the JSON"))?;
         match (found.path.first().map(String::as_str), found.path.last()) {
             (Some("core" | "alloc" | "std"), Some(name)) => Ok(name.clone()),
             (Some("redis"), Some(name)) => Ok(format!("redlease::redis::{name}")),
-            _ => Err(format!("users cannot name {}", found.path.join("::"))),
+            _ => Err(format!(
+                "{} appears in the public API, but redlease does not export it",
+                found.path.join("::")
+            )),
         }
     }
 }
