@@ -1,7 +1,7 @@
-//! A program that uses all that the releases of redlease offered. It only has to compile.
+//! Checks that code written for earlier releases of redlease still compiles. Nothing here is run.
 //!
-//! `api.rs` was generated from `42283f9e` (0.3.1), which includes the API of all earlier releases.
-//! `CONTRIBUTING.md` says how it is generated again for a new release.
+//! `api.rs` was generated from `bbe15f64` (0.3.2), which includes the API of all earlier releases.
+//! `CONTRIBUTING.md` explains how to regenerate it for a new release.
 
 #![allow(
     clippy::all,
@@ -9,11 +9,12 @@
     deprecated,
     irrefutable_let_patterns,
     non_snake_case,
-    reason = "written by a program, and not run"
+    reason = "generated code that is never run"
 )]
 
 #[rustfmt::skip]
 mod api;
 
-/// A new reason goes to the end, so that a cast gives the number that it gave in `1c432a1`.
+/// New variants of `LostReason` must be added at the end, so that casting an existing variant gives
+/// the same number as in release `1c432a1`.
 const _: () = assert!(redlease::LostReason::Stolen as isize == 5);
