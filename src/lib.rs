@@ -92,16 +92,21 @@ pub mod guide {
     //! The user guide. See the [crate documentation](crate#the-guide) for a table of contents.
 
     macro_rules! chapters {
-        ($($name:ident)*) => {$(
+        ($($name:ident $(+ $appendix:expr;)?)*) => {$(
             #[doc = include_str!("../docs/rustdoc/links.md")]
             #[doc = include_str!(concat!("../docs/", stringify!($name), ".md"))]
+            $(#[doc = $appendix])?
             pub mod $name {}
         )*};
     }
 
     chapters! {
-        basics benchmarks choosing data deployments failures fencing observing other_libraries
-        patterns porting primitives promises shutting_down testing with_lock
+        basics benchmarks choosing data deployments failures fencing other_libraries patterns porting
+        primitives promises shutting_down testing with_lock
+        // Rustdoc cannot link to a file, so the page includes the alerting rules instead.
+        observing + concat!(
+            "## The rule file\n```yaml\n", include_str!("../docs/alerts.yml"), "```"
+        );
     }
 }
 

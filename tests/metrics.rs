@@ -7,11 +7,13 @@ mod common;
 use std::sync::LazyLock;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
-use redlease::{Locker, blocking};
+use redlease::{InMemory, Locker, blocking};
 use testkit::*;
 use tokio::sync::{Mutex, MutexGuard};
+use tokio::time::{sleep, timeout};
 
 use crate::common::waiters::*;
 
@@ -30,15 +32,21 @@ async fn serial() -> MutexGuard<'static, ()> {
 /// Returns the value of the metric with this name and these labels, or zero if it does not exist
 /// yet.
 fn metric_value(name: &str) -> f64 {
-    let text = PROMETHEUS.render();
+    value_in(&PROMETHEUS, name).unwrap_or(0.0)
+}
+
+fn value_in(metrics: &PrometheusHandle, name: &str) -> Option<f64> {
+    let text = metrics.render();
     let mut lines = text.lines().filter_map(|line| line.rsplit_once(' '));
-    let metric_value = lines.find(|(known, _)| *known == name);
-    metric_value.map_or(0.0, |(_, metric_value)| metric_value.parse().unwrap())
+    let (_, value) = lines.find(|(known, _)| *known == name)?;
+    Some(value.parse().unwrap())
 }
 
 /// Waits until a metric has increased from `before` by `by`.
 async fn until_increased(name: &str, before: f64, by: f64) {
-    eventually(name, || metric_value(name) == before + by).await;
+    let expected = before + by;
+    let what = format!("{name} is {expected}");
+    eventually(&what, || metric_value(name) == expected).await;
 }
 
 /// Checks a lock's metrics from the acquire to the release. Both APIs must report the same values.
@@ -59,7 +67,9 @@ async fn check_lifecycle_metrics(locker: &Locker) {
             .zip(by)
             .map(|(before, by)| before + by)
             .collect();
-        eventually("the figures", move || NAMES.map(metric_value) == *after)
+        eventually("the counters have the expected values", move || {
+            NAMES.map(metric_value) == *after
+        })
     };
     let lock = locker.mutex(unique_key());
     let guard = lock.lock().await.unwrap();
@@ -101,13 +111,24 @@ async fn renew_and_lose(server: &Server, locker: &Locker) {
         .mutex(unique_key())
         .renew_every(Duration::from_millis(50));
     let guard = often.lock().await.unwrap();
-    eventually(RENEWED, || metric_value(RENEWED) >= renewed + 2.0).await;
+    eventually("two renewals are counted", || {
+        metric_value(RENEWED) >= renewed + 2.0
+    })
+    .await;
     assert!(metric_value("redlease_renewal_seconds_count") >= 2.0);
     server.freeze();
-    eventually(UNANSWERED, || metric_value(UNANSWERED) > unanswered).await;
+    eventually("an unanswered renewal is counted", || {
+        metric_value(UNANSWERED) > unanswered
+    })
+    .await;
     server.thaw();
     let () = server.command(&["DEL", often.key()]);
-    within(DEADLINE, "the loss", guard.lost().cancelled()).await;
+    within(
+        DEADLINE,
+        "the guard notices the loss",
+        guard.lost().cancelled(),
+    )
+    .await;
     until_increased(REMOVED, removed, 1.0).await;
 }
 
@@ -119,7 +140,10 @@ async fn miss_a_replica(server: &Server) {
     let locker = builder.connect(server.url()).await.unwrap();
     let once = locker.mutex(unique_key()).outage_limit(Duration::ZERO);
     once.lock().await.unwrap_err();
-    eventually(SHORTFALLS, || metric_value(SHORTFALLS) > before).await;
+    eventually("the shortfall is counted", || {
+        metric_value(SHORTFALLS) > before
+    })
+    .await;
 }
 
 async fn hand_over(server: &Server, locker: &Locker) {
@@ -129,7 +153,7 @@ async fn hand_over(server: &Server, locker: &Locker) {
     let lock = locker.mutex(unique_key()).handover_for(DEADLINE);
     let guard = lock.lock().await.unwrap();
     let waiter = wait_for(&lock);
-    eventually("it waits", || {
+    eventually("the second call is counted as waiting", || {
         metric_value("redlease_waiting{kind=\"mutex\"}") == 1.0
     })
     .await;
@@ -176,7 +200,7 @@ async fn each_kind_of_lock_has_its_label() {
         let name = format!("redlease_acquired_total{{kind=\"{kind}\"}}");
         let before = metric_value(&name);
         drop(lock.lock().await.unwrap());
-        assert_eq!(metric_value(&name), before + 1.0, "{kind}");
+        assert_eq!(metric_value(&name), before + 1.0, "{name} must increase");
     }
 }
 
@@ -201,19 +225,25 @@ async fn each_metric_has_its_documented_type_and_label() {
         let (name, kind, label) = (cells[1], cells[2], cells[3]);
         assert!(
             text.contains(&format!("# TYPE {name} {kind}\n")),
-            "{row}\n{text}"
+            "{name} must be exported as a {kind}:\n{text}"
         );
-        assert!(text.contains(&format!("# HELP {name} ")), "{row}\n{text}");
+        assert!(
+            text.contains(&format!("# HELP {name} ")),
+            "{name} must have a description:\n{text}"
+        );
         let labels = match label {
             "" if kind == "histogram" => format!("\n{name}_count "),
             "" => format!("\n{name} "),
             label if kind == "histogram" => format!("\n{name}_count{{{label}=\""),
             label => format!("\n{name}{{{label}=\""),
         };
-        assert!(text.contains(&labels), "{row}\n{text}");
+        assert!(
+            text.contains(&labels),
+            "{name} must have the label {label:?}:\n{text}"
+        );
         count += 1;
     }
-    assert!(count > 5, "the metrics were not found");
+    assert!(count > 5, "the guide must have a table of metrics");
 }
 
 struct PanickingRecorder;
@@ -271,12 +301,175 @@ async fn an_adopted_lease_is_counted_as_acquired() {
     assert_eq!(NAMES.map(metric_value), after);
 }
 
-/// With a paused clock, the locker does not start a thread that could describe them.
+/// With a paused clock, the locker has no thread of its own that could describe the metrics.
 #[tokio::test(start_paused = true)]
 async fn metrics_are_described_even_with_a_paused_clock() {
+    with_new_recorder(async |metrics| {
+        drop(Locker::in_memory().mutex("k").lock().await.unwrap());
+        let text = metrics.render();
+        assert!(text.contains("# HELP redlease_acquired_total"), "{text}");
+    })
+    .await;
+}
+
+/// Runs a test with a recorder that only sees the current thread. With a paused clock, that
+/// includes the watchdog.
+#[expect(clippy::future_not_send, reason = "the recorder is local to a thread")]
+async fn with_new_recorder(test: impl AsyncFnOnce(&PrometheusHandle)) {
+    let _serial = serial().await;
     let recorder = PrometheusBuilder::new().build_recorder();
     let _local = metrics::set_default_local_recorder(&recorder);
-    drop(Locker::in_memory().mutex("k").lock().await.unwrap());
-    let text = recorder.handle().render();
-    assert!(text.contains("# HELP redlease_acquired_total"), "{text}");
+    test(&recorder.handle()).await;
+}
+
+/// Returns the problems that have been counted at least once.
+fn problems(metrics: &PrometheusHandle) -> Vec<&'static str> {
+    let is_counted = |problem: &&str| {
+        let name = format!("redlease_acquire_problems_total{{problem=\"{problem}\"}}");
+        value_in(metrics, &name).is_some_and(|count| count > 0.0)
+    };
+    let all = ["error", "outage", "long_wait"];
+    all.into_iter().filter(is_counted).collect()
+}
+
+const NO_PROBLEMS: [&str; 0] = [];
+const SECOND: Duration = Duration::from_secs(1);
+
+#[tokio::test(start_paused = true)]
+async fn every_documented_series_starts_at_zero() {
+    const GUIDE: &str = include_str!("../docs/observing.md");
+    let label_values = |label: &str| {
+        let (_, rest) = GUIDE.split_once(&format!("* `{label}` is ")).unwrap();
+        let sentence = rest.split('.').next().unwrap();
+        let values = sentence.split('`').skip(1).step_by(2);
+        let labels = values.map(|value| format!("{{{label}=\"{value}\"}}"));
+        labels.collect::<Vec<_>>()
+    };
+    with_new_recorder(async |metrics| {
+        let _locker = Locker::in_memory();
+        for row in GUIDE.lines().filter(|row| row.starts_with("| `redlease_")) {
+            let cells = row.split('|').map(|cell| cell.trim().trim_matches('`'));
+            let cells: Vec<_> = cells.collect();
+            let suffix = if cells[2] == "histogram" {
+                "_count"
+            } else {
+                ""
+            };
+            let series = match cells[3] {
+                "" => vec![String::new()],
+                label => label_values(label),
+            };
+            for labels in series {
+                let name = format!("{}{suffix}{labels}", cells[1]);
+                assert_eq!(value_in(metrics, &name), Some(0.0), "{name} must be 0");
+            }
+        }
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn creating_another_locker_does_not_reset_the_metrics() {
+    with_new_recorder(async |metrics| {
+        let _guard = Locker::in_memory().mutex("k").lock().await.unwrap();
+        let _other = Locker::in_memory();
+        for name in ["redlease_held", "redlease_acquired_total"] {
+            let name = format!("{name}{{kind=\"mutex\"}}");
+            assert_eq!(value_in(metrics, &name), Some(1.0), "{name} must stay 1");
+        }
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_outage_is_a_problem_if_a_call_is_cancelled_before_it_ends() {
+    with_new_recorder(async |metrics| {
+        let store = InMemory::new();
+        let locker = Locker::builder().in_memory_on(&store).unwrap();
+        let lock = locker.mutex("k");
+        store.fail_next(5);
+        lock.lock().await.unwrap().unlock().await.unwrap();
+        assert_eq!(problems(metrics), NO_PROBLEMS);
+        store.set_available(false);
+        timeout(5 * SECOND, lock.lock()).await.unwrap_err();
+        assert_eq!(problems(metrics), ["outage"]);
+        let failed = value_in(metrics, "redlease_failed_total{kind=\"mutex\"}");
+        assert_eq!(failed, Some(0.0), "a cancelled call has not failed");
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_on_a_closed_locker_fails_but_is_not_a_problem() {
+    with_new_recorder(async |metrics| {
+        let locker = Locker::in_memory();
+        locker.close(DEADLINE).await.unwrap();
+        locker.mutex("k").lock().await.unwrap_err();
+        let failed = value_in(metrics, "redlease_failed_total{kind=\"mutex\"}");
+        assert_eq!(failed, Some(1.0));
+        assert_eq!(problems(metrics), NO_PROBLEMS);
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_long_wait_is_counted_while_the_call_is_still_waiting() {
+    with_new_recorder(async |metrics| {
+        let lock = Locker::in_memory().mutex("k");
+        let _guard = lock.lock().await.unwrap();
+        let waiter = wait_for(&lock);
+        sleep(9 * SECOND).await;
+        assert_eq!(problems(metrics), NO_PROBLEMS);
+        sleep(2 * SECOND).await;
+        assert_eq!(problems(metrics), ["long_wait"]);
+        waiter.abort();
+        waiter.await.unwrap_err();
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn abandoned_waits_add_up_until_the_lock_is_acquired() {
+    with_new_recorder(async |metrics| {
+        let locker = Locker::in_memory();
+        let (reader, writer) = (locker.reader("k"), locker.writer("k"));
+        // Concurrent waits count once, so this adds 6 s.
+        let give_up = async || {
+            join_all([(); 5].map(|()| timeout(3 * SECOND, writer.lock()))).await;
+            assert!(writer.try_lock_for(3 * SECOND).await.unwrap().is_none());
+        };
+        let guard = reader.lock().await.unwrap();
+        give_up().await;
+        drop(guard);
+        drop(writer.lock().await.unwrap());
+        let _guard = reader.lock().await.unwrap();
+        give_up().await;
+        sleep(61 * SECOND).await;
+        give_up().await;
+        assert_eq!(problems(metrics), NO_PROBLEMS);
+        // A reader's success does not help the writers.
+        drop(reader.lock().await.unwrap());
+        give_up().await;
+        assert_eq!(problems(metrics), ["long_wait"]);
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_hanging_lock_is_noticed_among_many_other_abandoned_waits() {
+    with_new_recorder(async |metrics| {
+        let locker = Locker::in_memory();
+        let hanging = locker.mutex("hanging");
+        let _guard = hanging.lock().await.unwrap();
+        timeout(6 * SECOND, hanging.lock()).await.unwrap_err();
+        for number in 0..1500 {
+            let lock = locker.mutex(number.to_string());
+            let _guard = lock.lock().await.unwrap();
+            timeout(SECOND / 1000, lock.lock()).await.unwrap_err();
+        }
+        assert_eq!(problems(metrics), NO_PROBLEMS);
+        timeout(6 * SECOND, hanging.lock()).await.unwrap_err();
+        assert_eq!(problems(metrics), ["long_wait"]);
+    })
+    .await;
 }

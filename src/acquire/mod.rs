@@ -36,6 +36,8 @@ use crate::backend::retry::RetryBudget;
 use crate::backend::{Attempt, BackendFuture, Claim, Fences};
 use crate::error::{Error, Fault, LostReason};
 use crate::table::{GrantedClaim, KeyState, LocalUser, ReleasesInProgress};
+use crate::telemetry::metrics::measurement::{Measurement, Problem};
+use crate::telemetry::metrics::{self, record};
 use crate::types::key::Key;
 use crate::types::options::CheckedOptions;
 use crate::util::clock::Moment;
@@ -434,6 +436,10 @@ impl Drop for Contender<'_> {
         // on another connection. The backend keeps track of such requests.
         if !self.local.has_lock {
             self.undo_requests();
+            // A call that is cancelled before its `outage_limit` has no error that could be counted.
+            if metrics::ENABLED && self.retry_budget.failing_for().is_some() {
+                record(Measurement::Problem(Problem::Outage));
+            }
         }
     }
 }

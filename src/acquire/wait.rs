@@ -9,7 +9,13 @@ use tokio::time::Instant;
 use crate::backend::InGrace;
 use crate::backend::retry::RetryBudget;
 use crate::error::{Error, Fault};
+use crate::telemetry::metrics::measurement::{Measurement, Problem};
+use crate::telemetry::metrics::record;
 use crate::watchdog::report_outage;
+
+/// After this long, an outage is counted in the metrics even if the call keeps retrying. A campaign
+/// never gives up, so it would otherwise not be counted at all.
+const COUNT_OUTAGE_AFTER: Duration = Duration::from_secs(10);
 
 /// How long to wait while others hold the lock.
 #[derive(Clone, Copy, Debug)]
@@ -64,6 +70,9 @@ impl Wait {
         };
         if let Some(failing_for) = budget.failing_for() {
             report_outage(&fault, failing_for);
+            if failing_for >= COUNT_OUTAGE_AFTER {
+                record(Measurement::Problem(Problem::Outage));
+            }
         }
         Ok(retry_at)
     }

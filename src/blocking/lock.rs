@@ -288,7 +288,7 @@ impl Lock {
         let outcome = if span.is_open() {
             self.block_on(async move |lock| lock.acquire_reporting_wait(wait).await)
         } else {
-            self.block_on(async move |lock| lock.acquire(wait).await)
+            self.block_on(async move |lock| lock.acquire_counting_long_waits(wait).await)
         };
         acquisition.end(&self.0, span, &outcome);
         Ok(outcome?.map(LockGuard))

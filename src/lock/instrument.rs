@@ -15,7 +15,7 @@ use crate::guard::LockGuard;
 use crate::lock::{Lock, Method};
 use crate::telemetry::events::{Span, TARGET, emit_debug, event, lease_event};
 use crate::telemetry::is_debug;
-use crate::telemetry::metrics::measurement::Measurement;
+use crate::telemetry::metrics::measurement::{Measurement, Problem};
 use crate::telemetry::metrics::{self, record};
 use crate::types::kind::Kind;
 use crate::util::escape::Escaped;
@@ -117,6 +117,9 @@ impl Acquisition {
             Ok(None) | Err(Error::Lost(_)) => Measurement::Refused(kind),
             Err(_) => Measurement::Failed(kind),
         });
+        if outcome.is_err_and(|error| !matches!(error, Error::Lost(_) | Error::Closed { .. })) {
+            record(Measurement::Problem(Problem::Error));
+        }
         Some(waited)
     }
 }
@@ -160,7 +163,7 @@ impl Lock {
         let outcome = if span.is_open() {
             self.acquire_reporting_wait(wait).await
         } else {
-            self.acquire(wait).await
+            self.acquire_counting_long_waits(wait).await
         };
         acquisition.end(self, span, &outcome);
         outcome
@@ -173,7 +176,7 @@ impl Lock {
         wait: Wait,
     ) -> Result<Option<LockGuard>, Error> {
         if matches!(wait, Wait::TryOnce | Wait::TryOnceChecked) {
-            return self.acquire(wait).await;
+            return self.acquire_counting_long_waits(wait).await;
         }
         // Box this future so that it does not increase the size of calls that log nothing.
         let report = Box::pin(async {
@@ -186,13 +189,22 @@ impl Lock {
             }
             pending::<()>().await;
         });
-        let acquisition = Box::pin(self.acquire(wait));
+        let acquisition = Box::pin(self.acquire_counting_long_waits(wait));
         // Don't use `tokio::select!` here, because it polls nothing once the task has exhausted its
         // coop budget. The first poll is what reserves the caller's place in the queue (P11).
         match select(acquisition, report).await {
             Either::Left((outcome, _)) => outcome,
             Either::Right(_) => unreachable!("the report does not end"),
         }
+    }
+
+    /// Without metrics, there is nothing to count.
+    #[cfg(not(feature = "metrics"))]
+    pub(crate) fn acquire_counting_long_waits(
+        &self,
+        wait: Wait,
+    ) -> impl Future<Output = Result<Option<LockGuard>, Error>> + Send {
+        self.acquire(wait)
     }
 
     /// Looks up who holds the lock and emits the `waiting` event.

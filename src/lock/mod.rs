@@ -2,6 +2,8 @@
 
 pub(crate) mod campaign;
 mod instrument;
+#[cfg(feature = "metrics")]
+mod long_waits;
 pub(crate) mod watch;
 
 use std::fmt;

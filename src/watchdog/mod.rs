@@ -116,6 +116,8 @@ pub(crate) struct LockerCore {
     shared_thread: OnceLock<ThreadId>,
     is_connected: AtomicBool,
     incidents: Incidents,
+    #[cfg(feature = "metrics")]
+    pub(crate) abandoned_waits: metrics::abandoned_waits::AbandonedWaits,
     /// Notified when the last handle is dropped.
     stop: Notify,
     /// The process in which the watchdog runs.
@@ -131,7 +133,7 @@ impl LockerCore {
         clock: Clock,
         settings: Settings,
     ) -> Arc<Self> {
-        metrics::describe();
+        metrics::register();
         Arc::new(Self {
             backend,
             clock,
@@ -149,6 +151,8 @@ impl LockerCore {
             shared_thread: OnceLock::new(),
             is_connected: AtomicBool::new(false),
             incidents: Incidents::default(),
+            #[cfg(feature = "metrics")]
+            abandoned_waits: metrics::abandoned_waits::AbandonedWaits::default(),
             stop: Notify::new(),
             process: Process::current(),
         })

@@ -25,6 +25,7 @@ pub(crate) enum Measurement {
     Refused(Kind),
     /// A call failed to acquire the lock for any other reason.
     Failed(Kind),
+    Problem(Problem),
     /// A guard was created.
     Held(Kind),
     /// A guard was unlocked or dropped.
@@ -42,6 +43,17 @@ pub(crate) enum Measurement {
     Lost(LostReason),
     /// A `WAIT` command returned fewer replicas than required.
     TooFewReplicas,
+}
+
+/// Something that keeps calls from acquiring a lock, and does not happen in a healthy process.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Problem {
+    /// A call failed, for a reason other than the locker being closed.
+    Error,
+    /// A call ended while its requests were failing, or is still retrying in a long outage.
+    Outage,
+    #[cfg(feature = "metrics")]
+    LongWait,
 }
 
 /// How a lock was passed directly from one holder to the next.

@@ -4,6 +4,8 @@
 //! it directly once the work is done, and catch its panics. Metrics from the watchdog are forwarded
 //! to their own thread, separate from events, so that a slow subscriber cannot delay them.
 
+#[cfg(feature = "metrics")]
+pub(crate) mod abandoned_waits;
 pub(crate) mod measurement;
 #[cfg(feature = "metrics")]
 mod recorder;
@@ -27,8 +29,8 @@ pub(crate) fn forward() {
     recorder::forward();
 }
 
-/// Registers the description of each metric with the recorder.
-pub(crate) fn describe() {
+/// Registers each metric and its description with the recorder.
+pub(crate) fn register() {
     #[cfg(feature = "metrics")]
-    recorder::describe();
+    recorder::register();
 }

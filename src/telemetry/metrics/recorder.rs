@@ -11,13 +11,14 @@ use metrics::{
 
 use crate::error::LostReason;
 use crate::telemetry::events::{Forwarder, run_or_forward};
-use crate::telemetry::metrics::measurement::Measurement;
+use crate::telemetry::metrics::measurement::{HandoverPath, Measurement, Problem};
 use crate::types::kind::Kind;
 use crate::util::panic::catch_panic;
 
 const ACQUIRED: &str = "redlease_acquired_total";
 const REFUSED: &str = "redlease_refused_total";
 const FAILED: &str = "redlease_failed_total";
+const PROBLEMS: &str = "redlease_acquire_problems_total";
 const WAITING: &str = "redlease_waiting";
 const WAIT: &str = "redlease_wait_seconds";
 const HELD: &str = "redlease_held";
@@ -48,7 +49,44 @@ pub(super) fn record(measurement: Measurement) {
     run_or_forward(&FORWARDER, move || emit(measurement));
 }
 
-pub(super) fn describe() {
+pub(super) fn register() {
+    describe();
+    catch_panic(create_series);
+}
+
+/// Creates a series for every label value. Prometheus only sees an increase between two samples,
+/// so it would miss the first event of a counter that first appears with the value 1.
+fn create_series() {
+    use LostReason::{Closed, Expired, MaxHold, Removed, Stolen};
+
+    let permits = Kind::Permits { count: 1, limit: 1 };
+    for kind in [Kind::Mutex, Kind::Reader, Kind::Writer, permits] {
+        for name in [ACQUIRED, REFUSED, FAILED] {
+            counter!(name, kind_label(kind)).increment(0);
+        }
+        CALLS.record(WAITING, kind);
+        GUARDS.record(HELD, kind);
+        let _ = histogram!(WAIT, kind_label(kind));
+        let _ = histogram!(HOLD, kind_label(kind));
+    }
+    for problem in [Problem::Error, Problem::Outage, Problem::LongWait] {
+        counter!(PROBLEMS, problem_label(problem)).increment(0);
+    }
+    for through in [HandoverPath::Process, HandoverPath::Redis] {
+        counter!(HANDOVERS, "through" => through.as_str()).increment(0);
+    }
+    for outcome in ["renewed", "unanswered"] {
+        counter!(RENEWALS, "outcome" => outcome).increment(0);
+    }
+    let _ = histogram!(RENEWAL);
+    // The other reasons only appear in errors, and are never counted.
+    for reason in [Closed, Expired, MaxHold, Removed, Stolen] {
+        counter!(LOST, reason_label(reason)).increment(0);
+    }
+    counter!(SHORTFALLS).increment(0);
+}
+
+fn describe() {
     type Text = &'static str;
     let counter = |name: Text, text: Text| describe_counter!(name, Unit::Count, text);
     let gauge = |name: Text, text: Text| describe_gauge!(name, Unit::Count, text);
@@ -62,6 +100,10 @@ pub(super) fn describe() {
         counter(
             FAILED,
             "Attempts that failed for any other reason, by kind of lock",
+        );
+        counter(
+            PROBLEMS,
+            "Errors, outages and long waits that kept calls from acquiring a lock",
         );
         gauge(
             WAITING,
@@ -91,6 +133,7 @@ fn emit(measurement: Measurement) {
         }
         Measurement::Refused(kind) => counter!(REFUSED, kind_label(kind)).increment(1),
         Measurement::Failed(kind) => counter!(FAILED, kind_label(kind)).increment(1),
+        Measurement::Problem(problem) => counter!(PROBLEMS, problem_label(problem)).increment(1),
         Measurement::Held(kind) => GUARDS.record(HELD, kind),
         Measurement::Released { kind, held } => {
             GUARDS.record(HELD, kind);
@@ -150,6 +193,14 @@ fn kind_label(kind: Kind) -> LabelSet {
         Kind::Reader => labels!("kind" => "reader"),
         Kind::Writer => labels!("kind" => "writer"),
         Kind::Permits { .. } => labels!("kind" => "permits"),
+    }
+}
+
+fn problem_label(problem: Problem) -> LabelSet {
+    match problem {
+        Problem::Error => labels!("problem" => "error"),
+        Problem::Outage => labels!("problem" => "outage"),
+        Problem::LongWait => labels!("problem" => "long_wait"),
     }
 }
 

@@ -1,0 +1,80 @@
+# Prometheus alerting rules for redlease. Add this file to `rule_files` in prometheus.yml.
+#
+# `increase` cannot see an event that happens before a series is first scraped, for example just after a
+# process starts. The second half of an expression covers that case: the counter is above zero, and it had
+# another value, or none, before the window.
+groups:
+  - name: redlease
+    rules:
+      - alert: RedleaseLockLost
+        expr: |
+          increase(redlease_lost_total{reason!~"closed|max_hold"}[5m]) > 0
+          or (
+            redlease_lost_total{reason!~"closed|max_hold"} > 0
+            unless redlease_lost_total == last_over_time(redlease_lost_total[1d] offset 5m)
+          )
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} lost a lock ({{ $labels.reason }})"
+          description: >-
+            Two processes may have been working at the same time. Find the lock in the lease_lost event, then
+            check what its holder did, and whether your data store checks fencing tokens.
+
+      - alert: RedleaseJobHangs
+        expr: |
+          increase(redlease_lost_total{reason="max_hold"}[1h]) > 0
+          or (
+            redlease_lost_total{reason="max_hold"} > 0
+            unless redlease_lost_total == last_over_time(redlease_lost_total[1d] offset 1h)
+          )
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} held a lock for longer than its max_hold"
+          description: The job may still be running without the lock. The lease_lost event names the lock.
+
+      - alert: RedleaseCannotAcquire
+        expr: |
+          sum without (problem) (
+            increase(redlease_acquire_problems_total{problem=~"error|outage"}[5m]) > 0
+            or (
+              redlease_acquire_problems_total{problem=~"error|outage"} > 0
+              unless redlease_acquire_problems_total
+                == last_over_time(redlease_acquire_problems_total[1d] offset 5m)
+            )
+          )
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} cannot acquire locks"
+          description: >-
+            Redis is unavailable or is refusing requests, or a lock has an invalid option. Check the errors that
+            the calls returned, and the server_silent and writes_refused events.
+
+      - alert: RedleaseLeasesAtRisk
+        expr: increase(redlease_renewals_total{outcome="unanswered"}[5m]) > 10
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} is failing to renew its leases"
+          description: Redis or the network is slow or down. If this continues, locks will be lost.
+
+      - alert: RedleaseWaitsTooLong
+        expr: |
+          increase(redlease_acquire_problems_total{problem="long_wait"}[2m]) > 0
+          or (
+            redlease_acquire_problems_total{problem="long_wait"} > 0
+            unless redlease_acquire_problems_total
+              == last_over_time(redlease_acquire_problems_total[1d] offset 2m)
+          )
+        # If an occasional wait of more than 10 s is normal, set this to the longest acceptable wait plus 2m.
+        # Long waits that are less than 2m apart count as one.
+        for: 0s
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} has waited more than 10 s for a lock"
+          description: >-
+            The holder may be hanging, or the lock may be overloaded. The still_waiting and waiting_for_own_lock
+            events name the lock, and Locker::list shows who holds it.

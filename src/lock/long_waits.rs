@@ -1,0 +1,53 @@
+//! Counts long waits for the metrics, whether the call is still waiting, times out or is cancelled.
+
+use std::pin::pin;
+
+use futures_util::future::{Either, select};
+use scopeguard::ScopeGuard;
+use tokio::time::{Instant, sleep};
+
+use crate::acquire::wait::Wait;
+use crate::error::Error;
+use crate::guard::LockGuard;
+use crate::lock::Lock;
+use crate::telemetry::metrics::abandoned_waits::LONG_WAIT;
+use crate::telemetry::metrics::measurement::{Measurement, Problem};
+use crate::telemetry::metrics::record;
+
+impl Lock {
+    /// Acquires the lock, and counts a long wait. Campaigns do not use this, because a follower is
+    /// expected to wait.
+    pub(crate) async fn acquire_counting_long_waits(
+        &self,
+        wait: Wait,
+    ) -> Result<Option<LockGuard>, Error> {
+        let (core, key) = (&self.handle, self.key.name());
+        let may_wait = !matches!(wait, Wait::TryOnce | Wait::TryOnceChecked);
+        // Declared first, so that a cancelled call leaves the queue before the recorder is called.
+        let on_abandoned = scopeguard::guard(Instant::now(), |began| {
+            if may_wait && !core.is_forked() && core.abandoned_waits.add(key, self.kind, began) {
+                record(Measurement::Problem(Problem::LongWait));
+            }
+        });
+        let count = pin!(async {
+            loop {
+                sleep(LONG_WAIT).await;
+                record(Measurement::Problem(Problem::LongWait));
+            }
+        });
+        // See `acquire_reporting_wait` for why this is not `tokio::select!`.
+        let outcome = match select(pin!(self.acquire(wait)), count).await {
+            Either::Left((outcome, _)) => outcome,
+            Either::Right(_) => unreachable!("the count does not end"),
+        };
+        match outcome {
+            Ok(None) => drop(on_abandoned),
+            Ok(Some(_)) => {
+                ScopeGuard::into_inner(on_abandoned);
+                core.abandoned_waits.on_acquired(key, self.kind);
+            }
+            Err(_) => _ = ScopeGuard::into_inner(on_abandoned),
+        }
+        outcome
+    }
+}
