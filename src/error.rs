@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use redis::{ErrorKind, RedisError};
 
+use crate::util::descriptors::is_out_of_descriptors;
 use crate::util::escape::{Escaped, needs_escaping};
 use crate::util::thread::NoThread;
 
@@ -54,6 +55,7 @@ pub enum Error {
     /// * The operation is not supported on this kind of Redis deployment.
     /// * A blocking method was called on the watchdog's thread.
     /// * The process has forked, and the locker was created in the parent.
+    /// * A sandbox does not permit the process to start the watchdog.
     ///
     /// Nothing was changed in Redis, except that a failed `into_lease` releases its lock.
     #[non_exhaustive]
@@ -121,8 +123,8 @@ pub enum Error {
     /// time limit is shorter than the new round-trip time. This stops once the locker has measured
     /// a reply at the new latency.
     ///
-    /// This error is also returned if the process cannot start a thread that it needs in order to
-    /// connect, for example to resolve a host name. The error's source says so.
+    /// This error is also returned if the process has run out of the threads or file descriptors
+    /// that it needs to create a locker or to connect.
     #[non_exhaustive]
     Unavailable {
         /// The lock's key, if the operation involved one.
@@ -179,6 +181,11 @@ impl fmt::Display for Error {
             Self::Taken { limit, .. } => format!("the lock is still taken after {limit:?}"),
             Self::Unavailable { server, source, .. } if source.is_no_thread() => {
                 format!("cannot connect to redis at {server}: this process cannot start a thread")
+            }
+            Self::Unavailable { server, source, .. } if is_out_of_descriptors(&**source) => {
+                format!(
+                    "cannot connect to redis at {server}: this process has no free file descriptors"
+                )
             }
             Self::Unavailable { server, .. } => format!("redis at {server} is unavailable"),
         };

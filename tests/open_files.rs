@@ -12,7 +12,7 @@ const SLACK: usize = 50;
 
 fn runtime() -> Runtime {
     let runtime = Builder::new_current_thread().enable_all().build();
-    runtime.expect("a runtime")
+    runtime.unwrap()
 }
 
 /// Counts the file descriptors that this process's runtimes use for polling, if the system reports
@@ -48,7 +48,7 @@ fn lock_from_many_runtimes(locker: &Locker) {
                 }
             });
         });
-        thread.join().expect("no panic");
+        thread.join().unwrap();
     }
 }
 
@@ -71,10 +71,14 @@ fn dropped_runtimes_leak_no_file_descriptors() {
         });
         let locker = locker.unwrap();
         let before = open_files();
-        assert!(before > 0 || !cfg!(target_os = "linux"), "none is found");
+        assert!(
+            before > 0 || !cfg!(target_os = "linux"),
+            "the runtimes' descriptors should be listed in /proc"
+        );
         lock_from_many_runtimes(&locker);
-        eventually_blocking(&format!("the files are closed: {urls:?}"), || {
-            open_files() < before + SLACK
-        });
+        eventually_blocking(
+            &format!("the dropped runtimes' descriptors are closed: {urls:?}"),
+            || open_files() < before + SLACK,
+        );
     }
 }

@@ -180,6 +180,7 @@ impl Locker {
     /// * [`Error::Invalid`] if the URL is malformed, or if it requires TLS and none of the TLS
     ///   Cargo features is enabled.
     /// * [`Error::Unavailable`] if the server is unreachable or does not accept both connections.
+    /// * [`Error::Unavailable`] if the process has run out of threads or file descriptors.
     /// * [`Error::Refused`] if the server is not a Redis server, is a sentinel, or is one of
     ///   several masters in a Redis Cluster.
     /// * [`Error::Refused`] if the server rejects the credentials, or does not allow the user to
@@ -266,6 +267,7 @@ impl Locker {
     ///   than three servers. For a single server, use [`connect`](Self::connect).
     /// * [`Error::Unavailable`] unless a majority of the servers accept both of the connections
     ///   described in [`connect`](Self::connect).
+    /// * [`Error::Unavailable`] if the process has run out of threads or file descriptors.
     /// * [`Error::Refused`] if a majority is impossible because too many servers are replicas or
     ///   reject the locker with a permanent error.
     ///
@@ -364,6 +366,7 @@ impl Locker {
     /// * [`Error::Invalid`] if a URL is malformed, `urls` is empty, a sentinel is listed twice, or
     ///   the master name is invalid.
     /// * [`Error::Unavailable`] if no sentinel reports a master, or the master is unreachable.
+    /// * [`Error::Unavailable`] if the process has run out of threads or file descriptors.
     /// * [`Error::Refused`] if none of the sentinels knows the master name or allows the query, or
     ///   for any of the reasons listed for [`connect`](Self::connect).
     ///

@@ -1,5 +1,6 @@
 //! The `Builder` methods that assemble a locker and start its watchdog without doing any I/O.
 
+use std::io;
 use std::sync::Arc;
 
 use redis::{Client, ConnectionAddr, ConnectionInfo, ProtocolVersion};
@@ -20,13 +21,15 @@ use crate::backend::{Backend, PushListener};
 use crate::config::deployment_url::{self, ServerUrls};
 use crate::config::tls::{Certificates, Tls};
 use crate::config::url;
-use crate::error::{Cause, Error};
+use crate::error::{Cause, Error, Fault};
 use crate::in_memory::InMemory;
 use crate::locker::Locker;
 use crate::locker::builder::Builder;
 use crate::table::LockTable;
 use crate::telemetry::events::{emit, event};
 use crate::util::clock::Clock;
+use crate::util::descriptors::is_out_of_descriptors;
+use crate::util::thread::no_thread;
 use crate::watchdog::{CoreHandle, LockerCore, Settings};
 
 const MIN_SERVERS: usize = 3;
@@ -44,8 +47,9 @@ impl Builder {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Invalid`] if the URL is malformed, a setting is invalid, or the watchdog
-    /// thread cannot be spawned.
+    /// * [`Error::Invalid`] if the URL is malformed or a setting is invalid.
+    /// * [`Error::Unavailable`] if the process has run out of threads or file descriptors, so the
+    ///   watchdog cannot start.
     ///
     /// # Examples
     ///
@@ -226,7 +230,8 @@ impl Builder {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Invalid`] if a setting is invalid or the watchdog thread cannot be spawned.
+    /// Returns [`Error::Invalid`] if a setting is invalid, and [`Error::Unavailable`] if the
+    /// process has run out of threads or file descriptors.
     ///
     /// # Examples
     ///
@@ -332,13 +337,8 @@ impl LockerParts {
         let has_own_thread = clock.runtime().is_none();
         let core = match clock.runtime().cloned() {
             Some(runtime) => LockerCore::start_on(&runtime, backend, table, clock, settings),
-            None => LockerCore::start(backend, table, clock, settings).map_err(|error| {
-                Error::Invalid {
-                    key: None,
-                    problem: "failed to spawn the background thread".to_owned(),
-                    source: Some(Cause::new(error)),
-                }
-            })?,
+            None => LockerCore::start(Arc::clone(&backend), table, clock, settings)
+                .map_err(|error| watchdog_error(&backend.server(), error))?,
         };
         let handle = Arc::new(CoreHandle(core));
         if has_own_thread {
@@ -346,6 +346,23 @@ impl LockerParts {
         }
         Ok(Locker { handle })
     }
+}
+
+/// Converts a failure to start the watchdog. A lack of threads, file descriptors or memory is
+/// temporary, but a sandbox that forbids a system call is not.
+fn watchdog_error(server: &Arc<str>, error: io::Error) -> Error {
+    let cause = match error.kind() {
+        io::ErrorKind::PermissionDenied | io::ErrorKind::Unsupported => {
+            return Error::Invalid {
+                key: None,
+                problem: "failed to spawn the background thread".to_owned(),
+                source: Some(Cause::new(error)),
+            };
+        }
+        _ if is_out_of_descriptors(&error) => error,
+        _ => no_thread("renew leases", error),
+    };
+    Fault::temporary(server, cause).into_error(None)
 }
 
 /// Rejects a quorum with too few servers, and warns if the number of servers is even.
@@ -369,4 +386,15 @@ fn check_quorum_size(servers: usize) -> Result<(), Error> {
         });
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sandbox_that_forbids_threads_is_not_a_temporary_problem() {
+        let error = watchdog_error(&"redis".into(), io::ErrorKind::PermissionDenied.into());
+        assert!(matches!(error, Error::Invalid { .. }), "{error:?}");
+    }
 }

@@ -2,6 +2,7 @@
 
 pub(crate) mod backoff;
 pub(crate) mod clock;
+pub(crate) mod descriptors;
 pub(crate) mod dns;
 pub(crate) mod escape;
 pub(crate) mod fork;

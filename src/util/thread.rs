@@ -18,6 +18,11 @@ pub(crate) struct NoThread {
     error: io::Error,
 }
 
+/// Wraps `error` in a [`NoThread`]. `purpose` completes the phrase "a thread to".
+pub(crate) fn no_thread(purpose: &'static str, error: io::Error) -> io::Error {
+    io::Error::other(NoThread { purpose, error })
+}
+
 /// Runs `work` on a new thread and returns its result. `purpose` completes the phrase "a thread
 /// to".
 ///
@@ -37,12 +42,12 @@ pub(crate) async fn run_on_thread<T: Send + 'static>(
     };
     let builder = thread::Builder::new().name("redlease-task".to_owned());
     if let Err(error) = builder.spawn(run) {
-        return Err(io::Error::other(NoThread { purpose, error }));
+        return Err(no_thread(purpose, error));
     }
     receiver.await.map_err(io::Error::other)?
 }
 
-fn panic_message(panic: &dyn Any) -> &str {
+pub(crate) fn panic_message(panic: &dyn Any) -> &str {
     let formatted = panic.downcast_ref::<String>().map(String::as_str);
     let literal = panic.downcast_ref::<&str>().copied();
     formatted.or(literal).unwrap_or("no message")

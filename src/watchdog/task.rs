@@ -2,6 +2,7 @@
 //! renews those that are due, checks on waiters, and then sleeps.
 
 use std::io;
+use std::panic::catch_unwind;
 use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
@@ -15,6 +16,7 @@ use crate::telemetry::{events, metrics};
 use crate::types::timing::MAX_UNPOLLED_TIME;
 use crate::util::clock::Clock;
 use crate::util::panic::catch_panic;
+use crate::util::thread::panic_message;
 use crate::watchdog::{IS_WATCHDOG_THREAD, LockerCore, Settings};
 
 /// The longest sleep while a lease is held. The timer stops while the machine is suspended, so the
@@ -31,7 +33,10 @@ impl LockerCore {
         clock: Clock,
         settings: Settings,
     ) -> io::Result<Arc<Self>> {
-        let runtime = runtime::Builder::new_current_thread().enable_all().build();
+        // If tokio's `signal` feature is enabled, the first runtime in a process opens a socket
+        // pair, and panics if there are not enough file descriptors for it.
+        let runtime = catch_unwind(|| runtime::Builder::new_current_thread().enable_all().build())
+            .unwrap_or_else(|panic| Err(io::Error::other(panic_message(&*panic))));
         // Dropping a `Runtime` panics in async code, but `shutdown_background` works anywhere.
         let runtime = scopeguard::guard(runtime?, Runtime::shutdown_background);
         let core = Self::new(runtime.handle().clone(), backend, table, clock, settings);

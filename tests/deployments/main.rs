@@ -15,6 +15,7 @@ mod cluster_states;
 mod conformance;
 mod demoted_master;
 mod deployment_urls;
+mod descriptor_limit;
 mod elections;
 mod error_wording;
 mod extension;

@@ -7,7 +7,7 @@ use std::error::Error as _;
 use std::time::Duration;
 use std::{env, fs, thread};
 
-use redlease::{Credentials, Error, Locker};
+use redlease::{Credentials, Error, Locker, blocking};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use testkit::{DEADLINE, Sentinels, Server};
 
@@ -50,7 +50,10 @@ fn run_child(url: &str, password: &str) {
     let output = child.env("RUST_BACKTRACE", "0").output().unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr);
     let panics = stderr.matches("panicked at").count();
-    assert!(output.status.success() && panics == 0, "{panics}: {stderr}");
+    assert!(
+        output.status.success() && panics == 0,
+        "the child should succeed without any panic: {stderr}"
+    );
 }
 
 #[tokio::test]
@@ -64,23 +67,21 @@ async fn child() {
         builder = builder.credentials(provide);
     }
     let unlimited = getrlimit(Resource::As);
-    // Leaves room for one thread, the watchdog.
-    let current = Some(address_space_in_use() + STACK + STACK * 3 / 4);
-    setrlimit(
-        Resource::As,
-        Rlimit {
-            current,
-            ..unlimited
-        },
-    )
-    .unwrap();
+    leave_room_for_threads(0);
+    assert_no_locker_can_start(&url).await;
+
+    // The watchdog takes this thread.
+    leave_room_for_threads(1);
     let lock = builder.connect_lazily(&url).unwrap().mutex("k");
     assert!(thread::Builder::new().spawn(|| ()).is_err());
 
     let impatient = lock.clone().outage_limit(Duration::from_secs(1));
-    let error = impatient.lock().await.expect_err("there is no thread");
+    let error = impatient
+        .lock()
+        .await
+        .expect_err("connecting should need a thread");
     assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
-    let source = error.source().expect("a source").to_string();
+    let source = error.source().unwrap().to_string();
     assert!(source.contains("cannot start a thread"), "{source}");
     // The source of an error about sentinels lists a cause for each of them.
     if !url.contains("sentinel") {
@@ -94,6 +95,28 @@ async fn child() {
         let guard = lock.outage_limit(DEADLINE).lock().await.unwrap();
         guard.unlock().await.unwrap();
     }
+}
+
+async fn assert_no_locker_can_start(url: &str) {
+    for outcome in [
+        Locker::connect(url).await.map(drop),
+        Locker::builder().connect_lazily(url).map(drop),
+        Locker::builder().in_memory().map(drop),
+        blocking::Locker::connect(url).map(drop),
+    ] {
+        let error = outcome.expect_err("the watchdog should need a thread");
+        assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
+        let message = error.to_string();
+        assert!(message.contains("cannot start a thread"), "{message}");
+    }
+}
+
+fn leave_room_for_threads(count: u64) {
+    let limit = Rlimit {
+        current: Some(address_space_in_use() + STACK * count + STACK * 3 / 4),
+        ..getrlimit(Resource::As)
+    };
+    setrlimit(Resource::As, limit).unwrap();
 }
 
 fn address_space_in_use() -> u64 {

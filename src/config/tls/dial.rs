@@ -118,11 +118,13 @@ impl Tls {
         }
         let roots = match &self.roots {
             Some(roots) => Arc::clone(roots),
-            None => match run_on_thread("load the root certificates", default_roots).await {
-                Ok(Some(roots)) => roots,
-                Ok(None) => return Ok(None),
-                Err(error) => return Err(Cause::new(error)),
-            },
+            None => {
+                let loaded = run_on_thread("load the root certificates", default_roots).await;
+                match loaded.map_err(Cause::new)?? {
+                    Some(roots) => roots,
+                    None => return Ok(None),
+                }
+            }
         };
         let config = Arc::new(config(roots, client).map_err(Cause::new)?);
         *self.cached.lock() = Some((client.cloned(), Arc::clone(&config)));
@@ -214,20 +216,34 @@ async fn open(
 }
 
 /// Returns the CAs to trust if the user has not set any, or `None` if there are none.
-fn default_roots() -> Option<Arc<RootCertStore>> {
+fn default_roots() -> Result<Option<Arc<RootCertStore>>, Cause> {
     static CACHE: Mutex<Option<(Instant, Arc<RootCertStore>)>> = Mutex::new(None);
     let mut cache = CACHE.lock();
     if let Some((read_at, roots)) = &*cache
         && read_at.elapsed() < ROOTS_CACHE_TIME
     {
-        return Some(Arc::clone(roots));
+        return Ok(Some(Arc::clone(roots)));
     }
     let mut roots = RootCertStore::empty();
     #[cfg(feature = "tls-webpki-roots")]
     roots.extend(webpki_roots::TLS_SERVER_ROOTS.iter().cloned());
     #[cfg(not(feature = "tls-webpki-roots"))]
-    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    let roots = Some(Arc::new(roots)).filter(|roots| !roots.is_empty())?;
+    {
+        use crate::util::descriptors::is_out_of_descriptors;
+
+        let loaded = rustls_native_certs::load_native_certs();
+        // Other errors are ignored, because a system often has a few unreadable files. With this
+        // one, we would reject a server that we should trust, and report that as permanent.
+        let mut errors = loaded.errors.into_iter();
+        if let Some(error) = errors.find(|error| is_out_of_descriptors(error)) {
+            return Err(Cause::new(error));
+        }
+        roots.add_parsable_certificates(loaded.certs);
+    }
+    if roots.is_empty() {
+        return Ok(None);
+    }
+    let roots = Arc::new(roots);
     *cache = Some((Instant::now(), Arc::clone(&roots)));
-    Some(roots)
+    Ok(Some(roots))
 }

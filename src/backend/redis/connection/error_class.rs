@@ -15,6 +15,7 @@ use crate::backend::redis::connection::server_error::{
 };
 use crate::config::tls;
 use crate::error::{Fault, RefusalReason, is_reply};
+use crate::util::descriptors::is_out_of_descriptors;
 
 /// The `errno` value for "operation not permitted".
 const EPERM: i32 = 1;
@@ -34,6 +35,8 @@ impl ErrorClass {
     /// Classifies an error returned by a request.
     pub(crate) fn on_request(error: &RedisError) -> Self {
         match error.kind() {
+            // redis-rs never retries a failure to read the system's certificates.
+            ErrorKind::Io if is_out_of_descriptors(error) => Self::Reopen,
             // The process is not allowed to use the socket, or the address type is unsupported.
             ErrorKind::Io
                 if matches!(error.retry_method(), RetryMethod::NoRetry) && !is_no_route(error) =>
