@@ -42,6 +42,7 @@ mod replicas;
 mod restart_grace;
 mod sentinel;
 mod sentinel_faults;
+mod server_wording;
 mod sharding_proxies;
 mod slots;
 mod split_votes;

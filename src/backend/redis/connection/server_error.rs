@@ -60,21 +60,33 @@ const OTHER_REFUSALS: [(&str, Option<RefusalReason>); 12] = [
 ];
 
 /// The phrases that servers, proxies and hosted services use for an unsupported command.
-const MISSING_COMMAND: [&str; 8] = [
+const MISSING_COMMAND: [&str; 10] = [
     "unknown command",
+    "unknown subcommand",
     "unsupported command",
     "not support",
     "not supported",
     "disabled",
-    // These appear inside script errors. The first is from Valkey 8 and later, and the second from
-    // Redis. Both use the third for a command that scripts may not call.
-    "Unknown command",
+    // Kvrocks's reply to `CLUSTER`, where Redis says "cluster support disabled".
+    "Cluster mode is not enabled",
+    // These appear inside script errors. Redis 6 and Kvrocks use the plural.
     "Unknown Redis command",
     "not allowed from script",
+    "not allowed from scripts",
 ];
 
 /// The phrases in a script error that mean the user is not allowed to run a command.
 const MISSING_PERMISSION: [&str; 2] = ["permissions to run", "can't run this command"];
+
+/// The phrases with which a replica refuses `WAIT`. The last one is from Kvrocks.
+const WAIT_ON_REPLICA: [&str; 3] = [
+    "used with replica",
+    "used with slave",
+    "only be executed on master",
+];
+
+/// A server that does not know a command echoes its arguments after this text.
+const BEFORE_ARGUMENTS: &str = ", with args beginning with";
 
 /// The meaning of an error reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -83,7 +95,7 @@ pub(crate) enum ServerError {
     NotLoggedIn,
     /// `WRONGPASS`: the user name or password is wrong, or the user is disabled.
     WrongCredentials,
-    /// The password is wrong (before Redis 6).
+    /// The password is wrong (on Kvrocks, and before Redis 6).
     InvalidPassword,
     /// `NOPERM`: the user lacks a permission.
     NoPermission(Permission),
@@ -162,7 +174,7 @@ impl ServerError {
             Self::NotMaster
         } else if mentions(error, "cluster is down") {
             Self::Temporary(TemporaryState::ClusterDown)
-        } else if mentions_any(error, &["used with replica", "used with slave"]) {
+        } else if mentions_any(error, &WAIT_ON_REPLICA) {
             Self::Temporary(TemporaryState::Replica)
         } else if mentions(error, "NOREPLICAS") {
             Self::Temporary(TemporaryState::NoReplicas)
@@ -242,7 +254,7 @@ pub(crate) fn is_forbidden_in_script(error: &str) -> bool {
 /// echoes its arguments, including the credentials.
 pub(crate) fn without_arguments(error: RedisError) -> RedisError {
     let detail = error.detail().unwrap_or_default();
-    let Some((message, _arguments)) = detail.split_once(", with args beginning with") else {
+    let Some((message, _arguments)) = detail.split_once(BEFORE_ARGUMENTS) else {
         return error;
     };
     match error.code() {
@@ -253,8 +265,16 @@ pub(crate) fn without_arguments(error: RedisError) -> RedisError {
 
 /// Returns `true` if `text` contains `words` as whole words. Errors can quote a key, and a key
 /// named `TASK` must not be mistaken for `ASK`.
+///
+/// Servers capitalize the same phrase differently, so case is ignored. The exception is an error
+/// code such as `BUSY`, which is an ordinary word in lowercase. `words` must be ASCII.
 pub(super) fn contains_words(text: &str, words: &str) -> bool {
-    text.match_indices(words).any(|(start, _)| {
+    let is_code = words.bytes().all(|byte| byte.is_ascii_uppercase());
+    let is_match = |part: &[u8]| {
+        part == words.as_bytes() || (!is_code && part.eq_ignore_ascii_case(words.as_bytes()))
+    };
+    let parts = text.as_bytes().windows(words.len()).enumerate();
+    parts.filter(|(_, part)| is_match(part)).any(|(start, _)| {
         let before = text[..start].chars().next_back();
         let after = text[start + words.len()..].chars().next();
         !before.is_some_and(char::is_alphanumeric) && !after.is_some_and(char::is_alphanumeric)
@@ -265,7 +285,64 @@ fn mentions_any(error: &RedisError, phrases: &[&str]) -> bool {
     phrases.iter().any(|words| mentions(error, words))
 }
 
-/// Returns `true` if `words` is the error's code or appears in its message.
+/// Returns `true` if `words` is the error's code or appears in its message. Echoed arguments are
+/// ignored, because they include lock names.
 fn mentions(error: &RedisError, words: &str) -> bool {
-    error.code() == Some(words) || contains_words(error.detail().unwrap_or_default(), words)
+    let detail = error.detail().unwrap_or_default();
+    let message = detail.split(BEFORE_ARGUMENTS).next().unwrap_or(detail);
+    error.code() == Some(words) || contains_words(message, words)
+}
+
+#[cfg(test)]
+mod tests {
+    use redis::Value;
+
+    use super::*;
+
+    fn parse(line: &str) -> ServerError {
+        match redis::parse_redis_value(format!("-{line}\r\n").as_bytes()) {
+            Ok(Value::ServerError(error)) => ServerError::parse(&error.into()),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// These replies come from Redis 6.2, 7.0 and 8.8, Valkey 9.1 and Kvrocks 2.14.
+    #[test]
+    fn each_servers_wording_has_the_same_meaning() {
+        let replica = ServerError::Temporary(TemporaryState::Replica);
+        let misread = [
+            ("ERR Invalid password", ServerError::InvalidPassword),
+            ("ERR WAIT cannot be used with replica instances.", replica),
+            ("ERR WAIT command can only be executed on master", replica),
+        ]
+        .into_iter()
+        .chain(
+            [
+                "ERR This instance has cluster support disabled",
+                "ERR Cluster mode is not enabled",
+                "ERR unknown subcommand 'SLOTS'. Try CLUSTER HELP.",
+                "ERR Unknown subcommand or wrong number of arguments for 'SLOTS'.",
+                "ERR Unknown command called from script",
+                "ERR This Valkey command is not allowed from script",
+                "ERR running script (call to f_0): @user_script:1: This Redis command is not \
+                 allowed from scripts",
+            ]
+            .map(|line| (line, ServerError::MissingCommand)),
+        )
+        .filter(|&(line, meaning)| parse(line) != meaning);
+        assert_eq!(Vec::from_iter(misread), []);
+    }
+
+    #[test]
+    fn ordinary_words_are_not_mistaken_for_error_codes() {
+        assert_eq!(parse("ERR the shard is busy"), ServerError::Unknown);
+        let line = "ERR 'ask' and 'moved' not in the same slot";
+        assert_eq!(parse(line), ServerError::CrossSlot);
+    }
+
+    #[test]
+    fn echoed_arguments_do_not_change_the_meaning() {
+        let line = "ERR unknown command 'EVAL', with args beginning with: 'job:LOADING'";
+        assert_eq!(parse(line), ServerError::MissingCommand);
+    }
 }
