@@ -29,6 +29,7 @@ use crate::types::key::Key;
 use crate::types::kind::Kind;
 use crate::types::options::{CheckedOptions, Options, clamp_timeout};
 use crate::types::value::Owner;
+use crate::util::fork::PerProcess;
 use crate::watchdog::{CoreHandle, OwnedLock};
 
 pub(crate) use crate::lock::instrument::Acquisition;
@@ -998,8 +999,9 @@ impl RefUnwindSafe for Lock {}
 /// Warns that the lock `name` collides with a companion key of the lock `other`. Each name is only
 /// reported once.
 fn warn_about_key_collision(name: &Arc<str>, other: &str) {
-    static WARNINGS: Throttle<Arc<str>> = Throttle::once().with_max_subjects(MAX_NAME_WARNINGS);
-    if !WARNINGS.allows(Arc::clone(name)) {
+    static WARNINGS: PerProcess<Throttle<Arc<str>>> =
+        PerProcess::new(|| Throttle::once().with_max_subjects(MAX_NAME_WARNINGS));
+    if !WARNINGS.get().allows(Arc::clone(name)) {
         return;
     }
     let lock = Arc::clone(name);

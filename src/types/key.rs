@@ -2,9 +2,10 @@
 //! cluster hash slots.
 
 use std::ops::Range;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
 use crc16::{CrcType, State, XMODEM};
+use once_cell::race::OnceBox;
 
 use crate::error::Error;
 use crate::types::kind::Kind;
@@ -191,12 +192,14 @@ pub(crate) fn probe_keys(prefix: &str) -> [String; 3] {
 
 /// Returns the smallest number whose decimal representation hashes to `slot`.
 pub(crate) fn tag_for_slot(slot: usize) -> u32 {
-    SLOT_TAGS[slot]
+    // Unlike a `LazyLock`, this never waits for a thread that does not exist in a forked child.
+    static TAGS: OnceBox<Vec<u32>> = OnceBox::new();
+    TAGS.get_or_init(|| Box::new(tags_of_all_slots()))[slot]
 }
 
-/// A lookup table for [`tag_for_slot`]. The search takes about a millisecond, so we do it once per
-/// process rather than once per key.
-static SLOT_TAGS: LazyLock<Vec<u32>> = LazyLock::new(|| {
+/// Builds the table for [`tag_for_slot`]. The search takes about a millisecond, so we do it once
+/// per process rather than once per key.
+fn tags_of_all_slots() -> Vec<u32> {
     let mut tags = vec![None; SLOTS];
     let mut missing = SLOTS;
     // The CRC state after hashing each number so far. To avoid formatting every number, we resume
@@ -218,7 +221,7 @@ static SLOT_TAGS: LazyLock<Vec<u32>> = LazyLock::new(|| {
         }
     }
     tags.into_iter().flatten().collect()
-});
+}
 
 #[cfg(test)]
 mod tests {
@@ -293,7 +296,7 @@ mod tests {
     #[test]
     fn a_slots_tag_is_the_smallest_number_that_hashes_to_it() {
         for number in 0..1000 {
-            let first = SLOT_TAGS[slot(&number.to_string())];
+            let first = tag_for_slot(slot(&number.to_string()));
             assert!(
                 first <= number,
                 "the tag {first} must not exceed {number}, which has the same slot"

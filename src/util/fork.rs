@@ -4,6 +4,12 @@
 //! renew its leases. Any lockers and guards that the child inherits still belong to the parent, and
 //! the child must not use or release them. It must not lock their internal mutexes either: if
 //! another thread held one at the time of the fork, it stays locked forever.
+//!
+//! The child's own lockers still use our statics, so a static must not be able to block. Put it in
+//! a [`PerProcess`] if it has a lock, and use a `OnceBox` instead of a `LazyLock` or `OnceLock`,
+//! which would wait for a thread that only exists in the parent.
+
+use once_cell::race::OnceBox;
 
 /// Identifies the process in which a value was created.
 #[derive(Clone, Debug)]
@@ -18,5 +24,83 @@ impl Process {
     /// system call.
     pub(crate) fn is_forked(&self) -> bool {
         self.0.clone().detected_fork()
+    }
+}
+
+/// A lazily created static that a forked child does not inherit. The child creates its own value,
+/// and never touches the parent's.
+pub(crate) struct PerProcess<T> {
+    create: fn() -> T,
+    first: OnceBox<Generation<T>>,
+}
+
+/// The value of one process in a chain of forks.
+struct Generation<T> {
+    process: Process,
+    value: T,
+    forked_child: OnceBox<Self>,
+}
+
+impl<T> PerProcess<T> {
+    /// If threads race for the first use, `create` may run more than once, but they all get the
+    /// same value.
+    pub(crate) const fn new(create: fn() -> T) -> Self {
+        Self {
+            create,
+            first: OnceBox::new(),
+        }
+    }
+
+    pub(crate) fn get(&self) -> &T {
+        let create = || {
+            Box::new(Generation {
+                process: Process::current(),
+                value: (self.create)(),
+                forked_child: OnceBox::new(),
+            })
+        };
+        let mut generation = self.first.get_or_init(create);
+        while generation.process.is_forked() {
+            generation = generation.forked_child.get_or_init(create);
+        }
+        &generation.value
+    }
+}
+
+#[cfg(unix)]
+#[cfg(test)]
+mod tests {
+    use std::thread;
+    use std::time::{Duration, Instant};
+
+    use fork::{Fork, fork, waitpid_nohang};
+    use parking_lot::Mutex;
+    use rustix::process::{Pid, Signal, kill_process};
+
+    use super::*;
+
+    #[test]
+    fn a_forked_child_does_not_lock_its_parents_mutex() {
+        static LIST: PerProcess<Mutex<Vec<u8>>> = PerProcess::new(Mutex::default);
+        let mut locked = LIST.get().lock();
+        locked.push(1);
+        let Fork::Parent(child) = fork().unwrap() else {
+            let inherited = LIST.get().lock().len();
+            std::process::exit(inherited as i32);
+        };
+        drop(locked);
+        let deadline = Instant::now() + Duration::from_secs(30);
+        let status = loop {
+            let status = waitpid_nohang(child).unwrap();
+            if status.is_some() {
+                break status;
+            }
+            if Instant::now() > deadline {
+                kill_process(Pid::from_raw(child).unwrap(), Signal::KILL).unwrap();
+                panic!("the forked child did not exit");
+            }
+            thread::sleep(Duration::from_millis(1));
+        };
+        assert_eq!(status, Some(0));
     }
 }

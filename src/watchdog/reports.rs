@@ -16,6 +16,7 @@ use crate::telemetry::metrics::measurement::{HandoverPath, Measurement};
 use crate::telemetry::metrics::{self, record};
 use crate::telemetry::throttle::Throttle;
 use crate::util::clock::{Clock, Moment};
+use crate::util::fork::PerProcess;
 use crate::watchdog::{Incident, LockerCore, OwnedLock, SingleKeyLock};
 
 /// An outage is reported once it has lasted this long.
@@ -163,8 +164,9 @@ impl LockerCore {
 
 /// Reports that a server has been unresponsive or refusing requests for the duration `silent`.
 pub(crate) fn report_outage(fault: &Fault, silent: Duration) {
-    static SERVERS: Throttle<Arc<str>> = Throttle::every(OUTAGE_REPORT_PAUSE);
-    if silent < LONG_OUTAGE || !SERVERS.allows(Arc::clone(&fault.server)) {
+    static SERVERS: PerProcess<Throttle<Arc<str>>> =
+        PerProcess::new(|| Throttle::every(OUTAGE_REPORT_PAUSE));
+    if silent < LONG_OUTAGE || !SERVERS.get().allows(Arc::clone(&fault.server)) {
         return;
     }
     let fault = fault.clone();

@@ -5,22 +5,31 @@
 
 #![cfg(unix)]
 
+use std::env;
 use std::fmt::Debug;
+use std::fs::{self, File};
 use std::future::Future;
+use std::io::Write;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::exit;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::common::child::child_process;
 use crate::common::waiters::{poll_pending, within};
 use crate::conformance::stores::{self, Backend};
 use fork::{Fork, fork, waitpid_nohang};
+use futures_util::FutureExt;
 use redlease::{Error, Lock, LockGuard, Locker, LostReason, blocking};
 use rustix::process::{Pid, Signal, kill_process};
 use testkit::{DEADLINE, Server, unique_key};
 use tokio::runtime::Runtime;
 
 const CHILD: &str = "REDLEASE_TEST_FORKS";
+const NAME: &str = "REDLEASE_TEST_NAME";
+const TLS_URL: &str = "REDLEASE_TEST_TLS_URL";
+const ROOT: &str = "REDLEASE_TEST_ROOT";
 /// Long enough that no lease expires during a test.
 const TTL: Duration = Duration::from_secs(600);
 
@@ -28,19 +37,55 @@ const TTL: Duration = Duration::from_secs(600);
 fn a_forked_child_needs_its_own_locker_and_the_parent_keeps_its_locks() {
     for engine in ["server", "quorum", "cluster", "sentinel", "memory"] {
         let ended = child_process(module_path!()).env(CHILD, engine).status();
-        assert!(ended.expect("it runs").success(), "{engine}");
+        assert!(ended.unwrap().success(), "the child for {engine} failed");
     }
 }
 
+/// A name with a stray brace needs a table that is built on first use, and a name that collides
+/// with a companion key is looked up in a list of reported names. Both are shared by all lockers.
 #[test]
-#[ignore = "the main of a child process"]
-fn child() {
-    let Ok(engine) = std::env::var(CHILD) else {
+fn a_child_forked_while_another_thread_uses_a_name_can_use_that_name() {
+    for name in ["a}b", "{a}:fence"] {
+        let mut child = child_process(module_path!());
+        let ended = child.env(NAME, name).status();
+        assert!(ended.unwrap().success(), "the child for {name} failed");
+    }
+}
+
+/// `tls-webpki-roots` does not read the system's certificates.
+#[cfg(all(feature = "tls", not(feature = "tls-webpki-roots")))]
+#[test]
+fn a_child_forked_while_the_root_certificates_are_loading_can_use_tls() {
+    let authority = certificates::Authority::new();
+    let Some(server) = Server::with_tls(testkit::Tls::new(&authority, authority.server())) else {
         return;
     };
+    let pipe = server.folder().join("system.pem");
+    let created = std::process::Command::new("mkfifo").arg(&pipe).status();
+    assert!(created.unwrap().success());
+    let mut child = child_process(module_path!());
+    child.env("SSL_CERT_FILE", pipe).env_remove("SSL_CERT_DIR");
+    child.env(TLS_URL, server.tls_url());
+    child.env(ROOT, authority.root());
+    assert!(child.status().unwrap().success());
+}
+
+#[test]
+#[ignore = "the main function of a child process"]
+fn child() {
+    if let Ok(engine) = env::var(CHILD) {
+        fork_with_a_locker_on(&engine);
+    } else if let Ok(name) = env::var(NAME) {
+        fork_while_a_name_is_in_use(&name);
+    } else if let Ok(url) = env::var(TLS_URL) {
+        fork_while_the_roots_are_loading(&url);
+    }
+}
+
+fn fork_with_a_locker_on(engine: &str) {
     let runtime = runtime();
     let backend = runtime.block_on(async {
-        match &*engine {
+        match engine {
             "server" => stores::tcp().await,
             "quorum" => stores::quorum().await,
             "cluster" => stores::cluster().await,
@@ -48,7 +93,7 @@ fn child() {
             _ => stores::memory().await,
         }
     });
-    let backend = backend.expect("a plain server will do");
+    let backend = backend.expect("these backends should work on any server");
     fork_while_locks_are_held(&runtime, &backend);
     fork_during_a_campaign(&runtime, &backend);
     if engine == "server" {
@@ -58,24 +103,26 @@ fn child() {
 
 fn runtime() -> Runtime {
     let mut builder = tokio::runtime::Builder::new_current_thread();
-    builder.enable_all().build().expect("a runtime")
+    builder.enable_all().build().unwrap()
 }
 
 /// Runs `what` in a forked child, which then exits.
 fn in_fork(what: impl FnOnce()) {
-    let child = match fork().expect("a fork") {
+    let child = match fork().unwrap() {
         Fork::Child => exit(catch_unwind(AssertUnwindSafe(what)).is_err().into()),
         Fork::Parent(child) => child,
     };
     let until = Instant::now() + DEADLINE;
     loop {
-        match waitpid_nohang(child).expect("it is a child") {
-            Some(status) => return assert_eq!(status, 0, "it failed"),
-            None if Instant::now() < until => std::thread::sleep(Duration::from_millis(2)),
+        match waitpid_nohang(child).unwrap() {
+            Some(status) => {
+                return assert_eq!(status, 0, "the forked child should exit successfully");
+            }
+            None if Instant::now() < until => thread::sleep(Duration::from_millis(2)),
             None => {
-                let pid = Pid::from_raw(child).expect("a process id");
-                kill_process(pid, Signal::KILL).expect("it is ours");
-                panic!("the fork hangs");
+                let pid = Pid::from_raw(child).unwrap();
+                kill_process(pid, Signal::KILL).unwrap();
+                panic!("the forked child did not exit within {DEADLINE:?}");
             }
         }
     }
@@ -98,7 +145,7 @@ fn fork_while_locks_are_held(runtime: &Runtime, backend: &Backend) {
 
     let mut inherited = Some((here, there, guard, of_several));
     in_fork(|| {
-        let (here, there, guard, of_several) = inherited.take().expect("a copy");
+        let (here, there, guard, of_several) = inherited.take().unwrap();
         drop((here, there));
         assert_guard_is_lost(&guard);
         assert_calls_are_refused(locker, &lock);
@@ -106,10 +153,15 @@ fn fork_while_locks_are_held(runtime: &Runtime, backend: &Backend) {
         drop(of_several);
     });
 
-    let (here, there, guard, of_several) = inherited.expect("only the copy was taken");
+    let (here, there, guard, of_several) =
+        inherited.expect("the child should only have taken its own copy");
     runtime.block_on(async {
         assert!(!guard.is_lost() && !of_several.is_lost());
-        let holder = lock.holder().await.unwrap().expect("this process");
+        let holder = lock
+            .holder()
+            .await
+            .unwrap()
+            .expect("the parent should still hold the lock");
         assert_eq!(holder.value, value.as_bytes());
         for guard in [guard, of_several] {
             guard.unlock().await.unwrap();
@@ -126,7 +178,7 @@ fn fork_during_a_campaign(runtime: &Runtime, backend: &Backend) {
 
     let mut inherited = Some((campaign, watch));
     in_fork(|| {
-        let (campaign, mut watch) = inherited.take().expect("a copy");
+        let (campaign, mut watch) = inherited.take().unwrap();
         assert!(!campaign.is_leader() && term.has_ended() && term.ended().is_cancelled());
         self::runtime().block_on(async {
             assert_refused("changed", watch.changed().await);
@@ -141,7 +193,9 @@ fn fork_during_a_campaign(runtime: &Runtime, backend: &Backend) {
 }
 
 async fn acquire_and_release(waiting: impl Future<Output = Result<LockGuard, Error>>) {
-    let guard = within(DEADLINE, "its turn", waiting).await.unwrap();
+    let guard = within(DEADLINE, "the parent's waiter acquires the lock", waiting)
+        .await
+        .unwrap();
     guard.unlock().await.unwrap();
 }
 
@@ -185,8 +239,53 @@ fn assert_calls_are_refused(locker: &Locker, lock: &Lock) {
 fn assert_refused<T: Debug>(call: &str, outcome: Result<T, Error>) {
     match outcome {
         Err(Error::Invalid { problem, .. }) if problem.contains("forked") => {}
-        other => panic!("{call}: {other:?}"),
+        other => panic!("{call} should fail because of the fork, but returned {other:?}"),
     }
+}
+
+fn fork_while_a_name_is_in_use(name: &str) {
+    let locker = Locker::in_memory();
+    // Wait for the watchdog to start, because std holds a global mutex while a thread starts.
+    let plain = blocking::Lock::from(locker.mutex("plain"));
+    plain.holder().unwrap();
+    let (has_started, should_stop) = (AtomicBool::new(false), AtomicBool::new(false));
+    thread::scope(|scope| {
+        let _stop = scopeguard::guard((), |()| should_stop.store(true, Ordering::Relaxed));
+        scope.spawn(|| {
+            has_started.store(true, Ordering::Relaxed);
+            while !should_stop.load(Ordering::Relaxed) {
+                // The invalid TTL ends the call right after the name has been checked.
+                let lock = locker.mutex(name).ttl(Duration::ZERO);
+                assert!(matches!(lock.try_lock().now_or_never(), Some(Err(_))));
+            }
+        });
+        while !has_started.load(Ordering::Relaxed) {
+            thread::yield_now();
+        }
+        for _ in 0..100 {
+            in_fork(|| drop(blocking::Locker::in_memory().mutex(name).lock().unwrap()));
+        }
+    });
+}
+
+/// The system's certificates are in a named pipe, so the parent keeps loading them until we close
+/// it.
+fn fork_while_the_roots_are_loading(url: &str) {
+    let (system, root) = (env::var("SSL_CERT_FILE").unwrap(), env::var(ROOT).unwrap());
+    let lock_and_unlock = || {
+        let locker = blocking::Locker::builder().connect_lazily(url).unwrap();
+        let guard = locker.mutex(unique_key()).lock().unwrap();
+        guard.unlock().unwrap();
+    };
+    thread::scope(|scope| {
+        scope.spawn(lock_and_unlock);
+        // This blocks until the locker has opened the other end.
+        let mut pipe = File::options().write(true).open(&system).unwrap();
+        fs::remove_file(&system).unwrap();
+        fs::write(&system, &root).unwrap();
+        in_fork(lock_and_unlock);
+        pipe.write_all(root.as_bytes()).unwrap();
+    });
 }
 
 fn use_a_new_locker_in_a_fork(runtime: &Runtime) {

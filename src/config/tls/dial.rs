@@ -7,7 +7,7 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use futures_util::future::select_ok;
@@ -32,6 +32,7 @@ use crate::config::tls::with_rustls::{
 };
 use crate::error::{Cause, Error};
 use crate::util::dns::addresses_of;
+use crate::util::fork::PerProcess;
 use crate::util::thread::run_on_thread;
 
 /// How long to cache the system's CA certificates, since many lockers may reconnect at the same
@@ -217,8 +218,11 @@ async fn open(
 
 /// Returns the CAs to trust if the user has not set any, or `None` if there are none.
 fn default_roots() -> Result<Option<Arc<RootCertStore>>, Cause> {
-    static CACHE: Mutex<Option<(Instant, Arc<RootCertStore>)>> = Mutex::new(None);
-    let mut cache = CACHE.lock();
+    // Other threads wait for this mutex throughout a load. `parking_lot` would keep them in a
+    // global table, where a forked child would find entries for threads that it does not have.
+    type Cache = std::sync::Mutex<Option<(Instant, Arc<RootCertStore>)>>;
+    static CACHE: PerProcess<Cache> = PerProcess::new(Cache::default);
+    let mut cache = CACHE.get().lock().unwrap_or_else(PoisonError::into_inner);
     if let Some((read_at, roots)) = &*cache
         && read_at.elapsed() < ROOTS_CACHE_TIME
     {

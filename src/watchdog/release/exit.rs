@@ -18,14 +18,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use once_cell::race::OnceBox;
 use parking_lot::Mutex;
 
 use crate::backend::Claim;
 use crate::error::LostReason;
 use crate::lease::Lease;
 use crate::telemetry::events::emit;
-use crate::util::fork::Process;
+use crate::util::fork::PerProcess;
 use crate::util::panic::catch_panic;
 use crate::util::wait_group::WaitGroup;
 use crate::watchdog::LockerCore;
@@ -37,6 +36,11 @@ const MAX_WARNING_TIME: Duration = Duration::from_millis(100);
 const MAX_WARNING_TIME_AFTER_LOSS: Duration = Duration::from_millis(25);
 
 static IS_EXITING: AtomicBool = AtomicBool::new(false);
+
+/// The lockers of this process, keyed by address. A locker stays here until its last handle has
+/// finished waiting, because the process may exit while another thread is in that wait.
+static LOCKERS: PerProcess<Mutex<BTreeMap<usize, Arc<LockerCore>>>> =
+    PerProcess::new(Mutex::default);
 
 /// Returns `true` if the process has started to exit. A lock that is acquired after that stays
 /// taken until its TTL expires.
@@ -66,7 +70,7 @@ impl CoreHandle {
             // If the hook cannot be registered, the locks are freed when their TTL expires.
             _ = shutdown_hooks::add_shutdown_hook(on_exit);
         }
-        let mut lockers = Lockers::of_this_process().lock();
+        let mut lockers = LOCKERS.get().lock();
         lockers.insert(self.address(), Arc::clone(&self.0));
     }
 
@@ -86,7 +90,7 @@ impl Drop for CoreHandle {
         } else if self.may_wait() && !self.releases.wait(self.settings.flush_timeout) {
             warn_about_unreleased_keys(vec![Flush::of(self)], MAX_WARNING_TIME);
         }
-        Lockers::of_this_process().lock().remove(&self.address());
+        LOCKERS.get().lock().remove(&self.address());
         self.stop.notify_one();
     }
 }
@@ -96,7 +100,7 @@ extern "C" fn on_exit() {
     // A panic would abort the process, and change its exit status.
     catch_panic(|| {
         IS_EXITING.store(true, Ordering::Relaxed);
-        let lockers = Vec::from_iter(Lockers::of_this_process().lock().values().cloned());
+        let lockers = Vec::from_iter(LOCKERS.get().lock().values().cloned());
         lockers.iter().for_each(LockerCore::take_over_unfinished);
         flush(&lockers);
     });
@@ -196,68 +200,5 @@ impl LockerCore {
 
     fn may_wait(&self) -> bool {
         !self.settings.flush_timeout.is_zero() && self.check_may_block(None).is_ok()
-    }
-}
-
-/// The lockers of one process, keyed by address. A locker stays here until its last handle has
-/// finished waiting, because the process may exit while another thread is in that wait.
-struct Lockers {
-    process: Process,
-    by_address: Mutex<BTreeMap<usize, Arc<LockerCore>>>,
-    /// A forked child gets its own list, because the parent's mutex may stay locked forever.
-    forked_child: OnceBox<Self>,
-}
-
-impl Lockers {
-    fn of_this_process() -> &'static Mutex<BTreeMap<usize, Arc<LockerCore>>> {
-        // Unlike a `OnceLock`, this never blocks on a thread that doesn't exist in a forked child.
-        static OF_FIRST_PROCESS: OnceBox<Lockers> = OnceBox::new();
-        let mut lockers = OF_FIRST_PROCESS.get_or_init(Self::new);
-        while lockers.process.is_forked() {
-            lockers = lockers.forked_child.get_or_init(Self::new);
-        }
-        &lockers.by_address
-    }
-
-    fn new() -> Box<Self> {
-        Box::new(Self {
-            process: Process::current(),
-            by_address: Mutex::default(),
-            forked_child: OnceBox::new(),
-        })
-    }
-}
-
-#[cfg(unix)]
-#[cfg(test)]
-mod tests {
-    use fork::{Fork, fork, waitpid_nohang};
-    use rustix::process::{Pid, Signal, kill_process};
-
-    use super::*;
-
-    /// The child does not create a locker, because other tests may hold locks that are needed to
-    /// spawn a thread.
-    #[test]
-    fn a_forked_child_does_not_lock_its_parents_locker_list() {
-        let locked = Lockers::of_this_process().lock();
-        let Fork::Parent(child) = fork().unwrap() else {
-            let inherited = Lockers::of_this_process().lock().len();
-            std::process::exit(inherited as i32);
-        };
-        drop(locked);
-        let deadline = Instant::now() + Duration::from_secs(30);
-        let status = loop {
-            let status = waitpid_nohang(child).unwrap();
-            if status.is_some() {
-                break status;
-            }
-            if Instant::now() > deadline {
-                kill_process(Pid::from_raw(child).unwrap(), Signal::KILL).unwrap();
-                panic!("the forked child should exit instead of hanging");
-            }
-            thread::sleep(POLL_INTERVAL);
-        };
-        assert_eq!(status, Some(0));
     }
 }

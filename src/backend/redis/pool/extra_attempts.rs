@@ -15,13 +15,15 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
+use crate::util::fork::PerProcess;
+
 /// The minimum interval between extra attempts to the same server.
 pub(super) const INTERVAL: Duration = Duration::from_millis(125);
 
 /// Returns `true` if an extra attempt to `server` may start now.
 pub(super) fn may_begin(server: Arc<str>) -> bool {
-    static RECENT: Mutex<BTreeMap<Arc<str>, Instant>> = Mutex::new(BTreeMap::new());
-    let mut recent = RECENT.lock();
+    static RECENT: PerProcess<Mutex<BTreeMap<Arc<str>, Instant>>> = PerProcess::new(Mutex::default);
+    let mut recent = RECENT.get().lock();
     recent.retain(|_, began| began.elapsed() < INTERVAL);
     let is_allowed = !recent.contains_key(&server);
     if is_allowed {
