@@ -10,8 +10,9 @@ use std::time::Duration;
 
 use redis::{ErrorKind, RedisError};
 
+use crate::util::abbreviate::Abbreviated;
 use crate::util::descriptors::is_out_of_descriptors;
-use crate::util::escape::{Escaped, needs_escaping};
+use crate::util::escape::Escaped;
 use crate::util::thread::NoThread;
 
 /// An error returned by a lock operation.
@@ -36,7 +37,7 @@ use crate::util::thread::NoThread;
 /// errors that have the same message. For a failed connection, this is the [`std::io::Error`]. If
 /// you need the [`redis::RedisError`](crate::redis::RedisError) that wraps it, use the variant's
 /// `source` field. See [`Cause`] for an example.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 #[non_exhaustive]
 pub enum Error {
     /// The [`Locker`](crate::Locker) has been closed, or its watchdog has stopped. Create a new
@@ -152,6 +153,9 @@ impl Error {
     }
 
     /// Returns the key of the lock that this error relates to, if any.
+    ///
+    /// This is always the full key, whereas `Display` and `Debug` abbreviate a key that is longer
+    /// than 1 KiB.
     #[must_use]
     pub fn key(&self) -> Option<&str> {
         match self {
@@ -190,10 +194,37 @@ impl fmt::Display for Error {
             Self::Unavailable { server, .. } => format!("redis at {server} is unavailable"),
         };
         let message = Escaped(message);
-        match self.key() {
+        match self.key().map(Abbreviated::name) {
             Some(key) => write!(f, "lock {key:?}: {message}"),
             None => write!(f, "locker: {message}"),
         }
+    }
+}
+
+// The same output as `derive(Debug)`, except that a very long key is abbreviated.
+impl fmt::Debug for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (variant, fields): (_, &[(_, &dyn fmt::Debug)]) = match self {
+            Self::Closed { .. } => ("Closed", &[]),
+            Self::Invalid {
+                problem, source, ..
+            } => ("Invalid", &[("problem", problem), ("source", source)]),
+            Self::Lost(lost) => return f.debug_tuple("Lost").field(lost).finish(),
+            Self::Pipeline { source, .. } => ("Pipeline", &[("source", source)]),
+            Self::Refused { server, source, .. } => {
+                ("Refused", &[("server", server), ("source", source)])
+            }
+            Self::Taken { limit, .. } => ("Taken", &[("limit", limit)]),
+            Self::Unavailable { server, source, .. } => {
+                ("Unavailable", &[("server", server), ("source", source)])
+            }
+        };
+        let mut output = f.debug_struct(variant);
+        output.field("key", &self.key().map(Abbreviated::name));
+        for (name, value) in fields {
+            output.field(name, value);
+        }
+        output.finish()
     }
 }
 
@@ -232,7 +263,7 @@ impl From<Lost> for Error {
 ///
 /// If the lease expired because it could not be renewed, [`source()`](std::error::Error::source)
 /// returns the error from the last renewal attempt.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Lost {
     key: Arc<str>,
     reason: LostReason,
@@ -263,8 +294,18 @@ impl Lost {
 
 impl fmt::Display for Lost {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { key, reason, .. } = self;
-        write!(f, "lock {key:?}: the lease was lost: {reason}")
+        let key = Abbreviated::name(&self.key);
+        write!(f, "lock {key:?}: the lease was lost: {}", self.reason)
+    }
+}
+
+impl fmt::Debug for Lost {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Lost")
+            .field("key", &Abbreviated::name(&self.key))
+            .field("reason", &self.reason)
+            .field("last_error", &self.last_error)
+            .finish()
     }
 }
 
@@ -325,7 +366,8 @@ impl fmt::Display for LostReason {
 ///
 /// If the message of that error contains control characters, for example from a lock name, the
 /// `Cause` prints them escaped, and [`source()`](std::error::Error::source) returns an error with
-/// the escaped message in place of the original. Errors returned by your own functions, such as a
+/// the escaped message in place of the original. A `RedisError` whose message is longer than 8 KiB
+/// is abbreviated in the same way. Errors returned by your own functions, such as a
 /// [credentials provider](crate::Builder::credentials), are passed on unchanged.
 ///
 /// # Examples
@@ -349,11 +391,12 @@ pub struct Cause {
 
 impl Cause {
     pub(crate) fn new(cause: impl std::error::Error + Send + Sync + 'static) -> Self {
+        let message = cause.to_string();
         let error: Arc<dyn std::error::Error + Send + Sync> =
-            if cause.to_string().contains(needs_escaping) {
-                Arc::new(EscapedError(Box::new(cause)))
-            } else {
+            if sanitize(&cause, &message) == message {
                 Arc::new(cause)
+            } else {
+                Arc::new(SanitizedError(Box::new(cause)))
             };
         Self {
             error,
@@ -400,7 +443,7 @@ impl Deref for Cause {
 
     fn deref(&self) -> &Self::Target {
         match self.error.downcast_ref() {
-            Some(EscapedError(original)) => &**original,
+            Some(SanitizedError(original)) => &**original,
             None => &*self.error,
         }
     }
@@ -422,16 +465,26 @@ impl fmt::Display for Cause {
     }
 }
 
-/// Stands in for an error whose message contains control characters. It has no source, because the
-/// sources of the original would print the same text unescaped.
+/// Stands in for an error whose message is not safe to log. It has no source, because the sources
+/// of the original would print the same text unchanged.
 #[derive(thiserror::Error)]
-#[error("{}", Escaped(.0))]
-struct EscapedError(Box<dyn std::error::Error + Send + Sync>);
+#[error("{}", sanitize(&**.0, &.0.to_string()))]
+struct SanitizedError(Box<dyn std::error::Error + Send + Sync>);
 
 // The `Debug` output of a `RedisError` is its unescaped message.
-impl fmt::Debug for EscapedError {
+impl fmt::Debug for SanitizedError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", Escaped(format_args!("{:?}", self.0)))
+        f.write_str(&sanitize(&*self.0, &format!("{:?}", self.0)))
+    }
+}
+
+/// Makes the `output` of `error` safe to log. Only errors from redis-rs need to be abbreviated,
+/// because our own messages abbreviate each name that they quote.
+fn sanitize(error: &(dyn std::error::Error + 'static), output: &str) -> String {
+    if error.is::<RedisError>() {
+        Escaped(Abbreviated::reply(output)).to_string()
+    } else {
+        Escaped(output).to_string()
     }
 }
 

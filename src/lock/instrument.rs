@@ -13,12 +13,11 @@ use crate::acquire::wait::Wait;
 use crate::error::Error;
 use crate::guard::LockGuard;
 use crate::lock::{Lock, Method};
-use crate::telemetry::events::{Span, TARGET, emit_debug, event, lease_event};
+use crate::telemetry::events::{Span, TARGET, emit_debug, event, lease_event, name_field};
 use crate::telemetry::is_debug;
 use crate::telemetry::metrics::measurement::{Measurement, Problem};
 use crate::telemetry::metrics::{self, record};
 use crate::types::kind::Kind;
-use crate::util::escape::Escaped;
 
 /// A call that waits longer than this logs who holds the lock, unless another call in this process
 /// is already doing that for the same key.
@@ -31,8 +30,8 @@ macro_rules! open {
             tracing::debug_span!(
                 target: TARGET,
                 $name,
-                lock = %Escaped($lock.key.name()),
-                owner = %Escaped($lock.label()),
+                lock = %name_field($lock.key.name()),
+                owner = %name_field($lock.label()),
                 fence = Empty,
                 waited = Empty,
             )

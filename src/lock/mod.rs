@@ -29,6 +29,7 @@ use crate::types::key::Key;
 use crate::types::kind::Kind;
 use crate::types::options::{CheckedOptions, Options, clamp_timeout};
 use crate::types::value::Owner;
+use crate::util::abbreviate::Abbreviated;
 use crate::util::fork::PerProcess;
 use crate::watchdog::{CoreHandle, OwnedLock};
 
@@ -1005,7 +1006,7 @@ fn warn_about_key_collision(name: &Arc<str>, other: &str) {
         return;
     }
     let lock = Arc::clone(name);
-    let other = other.to_owned();
+    let other = Abbreviated::name(other).to_string();
     emit(move || {
         event!(
             warn,

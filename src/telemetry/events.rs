@@ -17,10 +17,13 @@
 //! the span that encloses ours.
 
 use std::cell::RefCell;
+use std::fmt::Display;
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread::{self, LocalKey};
 
 use crate::telemetry::is_debug;
+use crate::util::abbreviate::Abbreviated;
+use crate::util::escape::Escaped;
 use crate::util::panic::catch_panic;
 
 pub(crate) use crate::telemetry::span::{Span, event_parent};
@@ -35,12 +38,23 @@ const MAX_QUEUED: usize = 1024;
 /// never change. Every event is listed in `docs/observing.md`.
 ///
 /// Subscribers print a `%` field as it is, so this macro escapes its control characters. Strings
-/// and `?` fields are escaped by the subscriber's own formatting.
+/// and `?` fields are escaped by the subscriber's own formatting. The `lock` and `owner` fields are
+/// also abbreviated.
 macro_rules! event {
     ($level:ident, $name:literal, $($event:tt)+) => {
         $crate::telemetry::events::event! { @escape $level $name [] $($event)+ }
     };
     // The `@escape` rules move the input into the brackets, wrapping each `%` field on the way.
+    (@escape $level:ident $name:literal [$($done:tt)*] lock = %$value:expr, $($rest:tt)+) => {
+        $crate::telemetry::events::event! {
+            @escape $level $name [$($done)* lock = %$crate::telemetry::events::name_field(&$value),] $($rest)+
+        }
+    };
+    (@escape $level:ident $name:literal [$($done:tt)*] owner = %$value:expr, $($rest:tt)+) => {
+        $crate::telemetry::events::event! {
+            @escape $level $name [$($done)* owner = %$crate::telemetry::events::name_field(&$value),] $($rest)+
+        }
+    };
     (@escape $level:ident $name:literal [$($done:tt)*] $field:ident = %$value:expr, $($rest:tt)+) => {
         $crate::telemetry::events::event! {
             @escape $level $name [$($done)* $field = %$crate::util::escape::Escaped(&$value),] $($rest)+
@@ -82,6 +96,11 @@ macro_rules! lease_event {
     };
 }
 pub(crate) use lease_event;
+
+/// Formats a lock name or an owner label for a field of an event or a span.
+pub(crate) fn name_field(name: &str) -> impl Display {
+    Escaped(Abbreviated::name(name))
+}
 
 thread_local! {
     /// Set on threads whose events are forwarded.

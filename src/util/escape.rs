@@ -21,7 +21,7 @@ impl<T: fmt::Display> fmt::Display for Escaped<T> {
 /// Whether [`Escaped`] escapes this character. Besides control characters, that applies to
 /// Unicode's line and paragraph separators, and to the characters that change the direction of the
 /// text after them.
-pub(crate) fn needs_escaping(c: char) -> bool {
+fn needs_escaping(c: char) -> bool {
     c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 

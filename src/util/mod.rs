@@ -1,5 +1,6 @@
 //! General-purpose utilities that are not specific to locks.
 
+pub(crate) mod abbreviate;
 pub(crate) mod backoff;
 pub(crate) mod clock;
 pub(crate) mod descriptors;

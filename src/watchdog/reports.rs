@@ -15,6 +15,7 @@ use crate::telemetry::is_debug;
 use crate::telemetry::metrics::measurement::{HandoverPath, Measurement};
 use crate::telemetry::metrics::{self, record};
 use crate::telemetry::throttle::Throttle;
+use crate::util::abbreviate::Abbreviated;
 use crate::util::clock::{Clock, Moment};
 use crate::util::fork::PerProcess;
 use crate::watchdog::{Incident, LockerCore, OwnedLock, SingleKeyLock};
@@ -227,16 +228,20 @@ fn report_incident_summary(incident: Incident, mut locks: Vec<Arc<str>>) {
     match incident {
         _ if count == 0 => {}
         Incident::Lost(reason) => emit(move || {
-            event!(warn, "more_leases_lost", count, ?locks, %reason, "more leases were lost");
+            event!(warn, "more_leases_lost", count, locks = ?abbreviate_all(&locks), %reason, "more leases were lost");
         }),
         Incident::Unconfirmed => emit(move || {
             event!(
                 warn,
                 "more_releases_unconfirmed",
                 count,
-                ?locks,
+                locks = ?abbreviate_all(&locks),
                 "more releases were not confirmed"
             );
         }),
     }
+}
+
+fn abbreviate_all(names: &[Arc<str>]) -> Vec<Abbreviated<'_>> {
+    names.iter().map(|name| Abbreviated::name(name)).collect()
 }

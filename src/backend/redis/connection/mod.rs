@@ -37,6 +37,7 @@ use crate::backend::redis::connection::replicas::RequiredReplicas;
 use crate::backend::redis::connection::transport::{Transport, reply_to};
 use crate::backend::redis::script::ScriptLoads;
 use crate::error::Fault;
+use crate::util::abbreviate::Abbreviated;
 
 /// A connection and its health.
 pub(crate) struct Connection {
@@ -216,7 +217,8 @@ impl Connection {
 
     /// Creates the fault for a reply that our scripts never return.
     pub(crate) fn unexpected(&self, reply: &Value) -> Fault {
-        self.refusal(format!("unexpected reply {reply:?}"))
+        let reply = format!("{reply:?}");
+        self.refusal(format!("unexpected reply {}", Abbreviated::reply(&reply)))
     }
 
     /// Creates a permanent fault for this server.

@@ -14,6 +14,7 @@ use crate::backend::redis::router::Router;
 use crate::backend::redis::script::{Argument, Script, ServerMode};
 use crate::backend::redis::server::{Server, Sharding};
 use crate::error::{Fault, RefusalReason};
+use crate::util::abbreviate::list_keys;
 
 impl Server {
     /// Fails if the user cannot run a command that locks need. Without this check, it might be
@@ -142,7 +143,7 @@ pub(super) async fn explain_forbidden_keys(
     }
     let text = format!(
         "the user needs read and write access to these keys of the lock: {}",
-        refused.join(", ")
+        list_keys(&refused, ", ")
     );
     Failure::Fault(
         connection

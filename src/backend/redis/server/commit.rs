@@ -25,6 +25,7 @@ use crate::backend::reply::Committed;
 use crate::backend::{Claim, LeaseStatus};
 use crate::error::{Fault, LostReason, RefusalReason};
 use crate::types::key::{Key, hashed_part};
+use crate::util::abbreviate::Abbreviated;
 
 /// Lua can unpack slightly fewer than 8000 values from a table at once.
 const MAX_WORDS: usize = 7900;
@@ -236,7 +237,11 @@ fn parse_commit(
         (REMOVED, []) if index < claims.len() => Ok(Committed::NotOurs(index, LostReason::Removed)),
         (INVALID, [Value::BulkString(error)]) => {
             let error = String::from_utf8_lossy(error);
-            let problem = format!("{} cannot be run: {error}", command());
+            let problem = format!(
+                "{} cannot be run: {}",
+                command(),
+                Abbreviated::reply(&error)
+            );
             Ok(Committed::Invalid(problem))
         }
         (FORBIDDEN, []) => {
@@ -250,7 +255,11 @@ fn parse_commit(
                 .because(RefusalReason::NoPermission))
         }
         (UNDECLARED_KEY, [Value::BulkString(key)]) => {
-            let (key, tag) = (String::from_utf8_lossy(key), claims[0].key.tag());
+            let key = String::from_utf8_lossy(key);
+            let (key, tag) = (
+                Abbreviated::key(&key),
+                Abbreviated::name(claims[0].key.tag()),
+            );
             let problem = format!(
                 "{} has the key {key:?}, which may be on another server of the cluster: give it the \
                  hash tag of the lock, {{{tag}}}",
@@ -263,7 +272,7 @@ fn parse_commit(
                 "{} uses the key {:?}, which belongs to the lock itself and can only be read: \
                  give the lock a name that is different from your data keys",
                 command(),
-                String::from_utf8_lossy(key)
+                Abbreviated::key(&String::from_utf8_lossy(key))
             );
             Ok(Committed::Invalid(problem))
         }
@@ -276,6 +285,7 @@ fn command_name(pipeline: &Pipeline, index: usize) -> String {
     let command = pipeline.cmd_iter().nth(index);
     let name = command.and_then(|command| words(command).next());
     let name = String::from_utf8_lossy(name.unwrap_or_default());
+    let name = Abbreviated::name(&name);
     format!("command {} of the pipeline ({name})", index + 1)
 }
 

@@ -14,6 +14,7 @@ use crate::backend::redis::server::reply::Reply;
 use crate::error::Fault;
 use crate::types::key::Key;
 use crate::types::kind::Kind;
+use crate::util::abbreviate::Abbreviated;
 
 /// The number of digits in a fencing token.
 const TOKEN_DIGITS: usize = 16;
@@ -43,7 +44,7 @@ impl Server {
             {
                 let which = match keys.len() {
                     1 => "the key".to_owned(),
-                    _ => format!("the key {name:?}"),
+                    _ => format!("the key {:?}", Abbreviated::name(name)),
                 };
                 let text = format!(
                     "{which} holds {}, not {}{}",
@@ -82,7 +83,8 @@ impl Server {
             Some(holder) if is_token(&holder.value) => Err(Fault::wrong_type(
                 reply.connection.server(),
                 format!(
-                    "the key is the fencing counter of the lock {other:?}: rename one of the two locks"
+                    "the key is the fencing counter of the lock {:?}: rename one of the two locks",
+                    Abbreviated::name(other)
                 ),
             )),
             _ => Ok(()),
@@ -115,8 +117,9 @@ impl Server {
                 return Some(Fault::wrong_type(
                     reply.connection.server(),
                     format!(
-                        "this lock uses the key {name:?} internally, but that key holds {}: if it \
+                        "this lock uses the key {:?} internally, but that key holds {}: if it \
                          is another lock, rename one of the two",
+                        Abbreviated::key(name),
                         found.description()
                     ),
                 ));
@@ -182,7 +185,7 @@ impl Content {
 /// Returns a hint to append to a wrong-type error. It names the lock that the key probably belongs
 /// to, judging by the key's name.
 fn conflict_hint(key: &Key) -> String {
-    match key.colliding_lock() {
+    match key.colliding_lock().map(Abbreviated::name) {
         Some(other) => {
             format!(": the lock {other:?} uses this key internally, so rename one of the two")
         }

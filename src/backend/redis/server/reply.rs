@@ -21,6 +21,7 @@ use crate::backend::Claim;
 use crate::backend::redis::connection::Connection;
 use crate::error::Fault;
 use crate::types::options::lease_time;
+use crate::util::abbreviate::Abbreviated;
 use crate::util::clock::Moment;
 
 /// A script's reply, along with where and when the script was sent.
@@ -108,7 +109,7 @@ impl Reply {
 
     /// Creates the fault for a fencing counter that is not a number or has run out of tokens (P8).
     pub(in crate::backend) fn bad_counter(&self, claim: &Claim) -> Fault {
-        let counter = claim.key.fence();
+        let counter = Abbreviated::key(claim.key.fence());
         let text = format!(
             "the fencing counter {counter:?} holds no number, or one too close to 2^53: if another \
              lock has that name, rename one of the two"

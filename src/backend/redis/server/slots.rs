@@ -15,6 +15,7 @@ use crate::backend::redis::router::{Router, cluster_node_fault};
 use crate::backend::redis::server::Server;
 use crate::error::Fault;
 use crate::types::key::{probe_keys, slot};
+use crate::util::abbreviate::list_keys;
 
 impl Server {
     /// Returns `true` if the keys of a script are restricted, either to one slot or, behind a
@@ -90,7 +91,7 @@ impl Server {
             "the server's hashing policy differs from Redis Cluster's (for example, \"standard\" \
              in Redis Software and Redis Cloud), and puts {} into several slots. Use lock names \
              and prefixes without braces",
-            keys.join(" and ")
+            list_keys(keys, " and ")
         );
         Err(connection.refusal(text))
     }
