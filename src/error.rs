@@ -125,7 +125,7 @@ pub enum Error {
     /// a reply at the new latency.
     ///
     /// This error is also returned if the process has run out of the threads or file descriptors
-    /// that it needs to create a locker or to connect.
+    /// that it needs to create a locker or to connect. The error's source says so.
     #[non_exhaustive]
     Unavailable {
         /// The lock's key, if the operation involved one.

@@ -22,7 +22,8 @@ async fn worker(lock: Lock, stop: CancellationToken) -> Result<(), Error> {
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let locker = Locker::connect(std::env::var("REDIS_URL")?).await?;
+    let url = std::env::var("REDIS_URL").unwrap_or_else(|_| "redis://127.0.0.1/".into());
+    let locker = Locker::connect(url).await?;
     let stop = CancellationToken::new();
     let on_signal = stop.clone();
     tokio::spawn(async move {

@@ -127,6 +127,10 @@ async fn follow(mut watch: Watch, own_address: &str, app: &App) -> Result<()> {
 }
 
 /// Handles a request on the leader, and redirects it on a follower.
+///
+/// Unlike `lead`, a handler keeps running when the term ends or the service shuts down. If a
+/// request writes data that only the leader may write, pass it to `lead`, which has the fencing
+/// token.
 async fn handle(State(app): State<Arc<App>>, uri: Uri) -> Response {
     if app.campaign.is_leader() {
         return "handled by the leader\n".into_response();
