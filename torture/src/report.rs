@@ -263,11 +263,11 @@ impl Outcome {
     fn print_timing(&self) {
         let findings = &self.findings;
         println!(
-            "latest that is_lost() still returned false for a lock that was expiring: {}",
+            "last time that is_lost() returned false for an expiring lock, in the worst case: {}",
             relative_to_expiry(findings.least_margin.map(|margin| -margin))
         );
         println!(
-            "expired locks used to measure how quickly a holder is notified of the loss: {}",
+            "number of lost locks whose notification was timed: {}",
             findings.tokens
         );
         println!(
