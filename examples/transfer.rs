@@ -27,13 +27,13 @@ struct Bank(Mutex<BTreeMap<String, i64>>);
 impl Bank {
     async fn read(&self, account: &str) -> i64 {
         tokio::task::yield_now().await;
-        let accounts = self.0.lock().expect("not poisoned");
+        let accounts = self.0.lock().expect("the mutex should not be poisoned");
         accounts.get(account).copied().unwrap_or(BALANCE)
     }
 
     async fn write(&self, account: &str, balance: i64) {
         tokio::task::yield_now().await;
-        let mut accounts = self.0.lock().expect("not poisoned");
+        let mut accounts = self.0.lock().expect("the mutex should not be poisoned");
         accounts.insert(account.to_owned(), balance);
     }
 }

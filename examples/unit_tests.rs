@@ -93,7 +93,9 @@ mod tests {
     async fn an_invoice_is_paid_once() {
         let (locker, ledger) = (Locker::in_memory(), Ledger::default());
         assert!(settle(&locker, &ledger, 1, async || {}).await.unwrap());
-        let again = settle(&locker, &ledger, 1, async || panic!("paid twice"));
+        let again = settle(&locker, &ledger, 1, async || {
+            panic!("the invoice must not be paid twice")
+        });
         assert!(!again.await.unwrap());
     }
 
@@ -104,7 +106,9 @@ mod tests {
         let ledger = Ledger::default();
         let (first, second) = tokio::join!(
             settle(&here, &ledger, 1, async || sleep(MINUTE).await),
-            settle(&there, &ledger, 1, async || panic!("paid twice")),
+            settle(&there, &ledger, 1, async || panic!(
+                "the invoice must not be paid twice"
+            )),
         );
         assert!(first.unwrap());
         assert!(!second.unwrap());
@@ -116,7 +120,7 @@ mod tests {
         let lost = settle(&store.locker(), &ledger, 1, async || {
             assert!(store.remove("lock:invoice:1"));
             sleep(MINUTE).await;
-            panic!("the payment was not cancelled");
+            panic!("losing the lock must cancel the payment");
         })
         .await;
         match lost {
@@ -153,7 +157,10 @@ mod tests {
         let (store, ledger) = (InMemory::new(), Ledger::default());
         store.set_available(false);
         let began = Instant::now();
-        let failed = settle(&store.locker(), &ledger, 1, async || panic!("paid")).await;
+        let failed = settle(&store.locker(), &ledger, 1, async || {
+            panic!("the invoice must not be paid without the lock")
+        })
+        .await;
         assert!(
             matches!(failed, Err(Error::Unavailable { .. })),
             "{failed:?}"

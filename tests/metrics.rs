@@ -250,22 +250,22 @@ struct PanickingRecorder;
 
 impl Recorder for PanickingRecorder {
     fn describe_counter(&self, _: KeyName, _: Option<Unit>, _: SharedString) {
-        panic!("on purpose");
+        panic!("this recorder panics on purpose");
     }
     fn describe_gauge(&self, _: KeyName, _: Option<Unit>, _: SharedString) {
-        panic!("on purpose");
+        panic!("this recorder panics on purpose");
     }
     fn describe_histogram(&self, _: KeyName, _: Option<Unit>, _: SharedString) {
-        panic!("on purpose");
+        panic!("this recorder panics on purpose");
     }
     fn register_counter(&self, _: &Key, _: &Metadata<'_>) -> Counter {
-        panic!("on purpose");
+        panic!("this recorder panics on purpose");
     }
     fn register_gauge(&self, _: &Key, _: &Metadata<'_>) -> Gauge {
-        panic!("on purpose");
+        panic!("this recorder panics on purpose");
     }
     fn register_histogram(&self, _: &Key, _: &Metadata<'_>) -> Histogram {
-        panic!("on purpose");
+        panic!("this recorder panics on purpose");
     }
 }
 
@@ -394,7 +394,11 @@ async fn an_outage_is_a_problem_if_a_call_is_cancelled_before_it_ends() {
         timeout(5 * SECOND, lock.lock()).await.unwrap_err();
         assert_eq!(problems(metrics), ["outage"]);
         let failed = value_in(metrics, "redlease_failed_total{kind=\"mutex\"}");
-        assert_eq!(failed, Some(0.0), "a cancelled call has not failed");
+        assert_eq!(
+            failed,
+            Some(0.0),
+            "a cancelled call must not count as failed"
+        );
     })
     .await;
 }

@@ -88,8 +88,8 @@ fn start(url: String, scenario: &str) -> Child {
         .env(SCENARIO, scenario)
         .stdout(Stdio::piped())
         .spawn()
-        .expect("this program runs");
-    let mut stdout_pipe = BufReader::new(child.stdout.as_mut().expect("a pipe"));
+        .unwrap();
+    let mut stdout_pipe = BufReader::new(child.stdout.as_mut().unwrap());
     let mut line = String::new();
     while line != "held\n" {
         line.clear();
@@ -105,7 +105,7 @@ fn start(url: String, scenario: &str) -> Child {
 fn wait_for_exit(mut child: Child) -> ExitStatus {
     // Keep reading until the process exits, because its output has to go somewhere.
     let mut rest = Vec::new();
-    let mut stdout_pipe = child.stdout.take().expect("a pipe");
+    let mut stdout_pipe = child.stdout.take().unwrap();
     stdout_pipe.read_to_end(&mut rest).unwrap();
     child.wait().unwrap()
 }

@@ -809,7 +809,7 @@ impl Lock {
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
     /// # let locker = redlease::Locker::in_memory();
     /// let _guard = locker.mutex("lock:export").owner("job 7").lock().await?;
-    /// let holder = locker.mutex("lock:export").holder().await?.expect("it is held");
+    /// let holder = locker.mutex("lock:export").holder().await?.expect("the lock is held");
     /// assert_eq!(holder.owner.as_deref(), Some("job 7"));
     /// # Ok(()) }
     /// ```

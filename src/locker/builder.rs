@@ -117,7 +117,7 @@ impl Builder {
     /// let locker = redlease::Locker::builder().owner("billing").in_memory()?;
     /// let lock = locker.mutex("lock:invoice:42");
     /// let _guard = lock.lock().await?;
-    /// let holder = lock.holder().await?.expect("it is held");
+    /// let holder = lock.holder().await?.expect("the lock is held");
     /// assert_eq!(holder.owner.as_deref(), Some("billing"));
     /// # Ok(()) }
     /// ```

@@ -22,7 +22,7 @@ const MAX_EXCERPT: usize = 4;
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
 /// let lock = redlease::Locker::in_memory().mutex("lock:nightly");
 /// let guard = lock.lock().await?;
-/// let holder = lock.holder().await?.expect("it is held");
+/// let holder = lock.holder().await?.expect("the lock is held");
 /// assert_eq!(holder.value, guard.value().as_bytes());
 /// println!("{:?} holds it for another {:?}", holder.owner, holder.ttl);
 /// # Ok(()) }
@@ -145,7 +145,7 @@ impl Holder {
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlease::Error> {
 /// let permits = redlease::Locker::in_memory().permits("lock:reports", 3, 8);
 /// let _guard = permits.lock().await?;
-/// let holder = permits.holder().await?.expect("it is held");
+/// let holder = permits.holder().await?.expect("the lock is held");
 /// assert_eq!(holder.holds, redlease::Holds::Permits(3));
 /// # Ok(()) }
 /// ```

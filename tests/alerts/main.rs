@@ -75,7 +75,11 @@ async fn each_incident_raises_its_alert_and_no_healthy_process_raises_any() {
             )));
         }
     }
-    assert!(wrong.is_empty(), "wrong alerts:\n{}", wrong.join("\n"));
+    assert!(
+        wrong.is_empty(),
+        "each incident must raise its alert, and a healthy case must raise none:\n{}",
+        wrong.join("\n")
+    );
 }
 
 #[test]

@@ -67,7 +67,11 @@ impl Prometheus {
         let deadline = Instant::now() + 2 * DEADLINE;
         while self.query(&scraped).len() < self.targets {
             let is_in_time = Instant::now() < deadline;
-            assert!(is_in_time, "not scraped: {:?}", self.query("up == 0"));
+            assert!(
+                is_in_time,
+                "Prometheus should scrape every service, but these are down: {:?}",
+                self.query("up == 0")
+            );
             thread::sleep(Duration::from_secs(1));
         }
     }

@@ -156,7 +156,7 @@ fn connect_and_retry(url: &str, free: usize) {
         drop(files);
         assert!(
             free > 0 || outcome.is_err(),
-            "connecting needs a descriptor"
+            "connecting should fail if no file descriptor is free"
         );
         if let Err(error) = outcome {
             assert_temporary(&error);

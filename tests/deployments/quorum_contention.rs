@@ -31,7 +31,9 @@ async fn p1_three_racers_on_three_servers_have_one_holder_at_a_time_and_none_sta
                 start.wait().await;
                 let lock = locker.mutex(&key);
                 let guard = tokio::time::timeout(DEADLINE, lock.lock()).await;
-                let guard = guard.expect("a split vote ends").unwrap();
+                let guard = guard
+                    .expect("every racer should get the lock despite split votes")
+                    .unwrap();
                 assert_eq!(inside.fetch_add(1, Ordering::SeqCst), 0);
                 tokio::task::yield_now().await;
                 inside.fetch_sub(1, Ordering::SeqCst);
@@ -72,7 +74,7 @@ async fn assert_no_handover_waits_for_a_silent_server(url_options: &str) {
 
     link.hold();
     drop(guard);
-    eventually("one server is free", || !other.exists(&key)).await;
+    eventually("the release has reached one server", || !other.exists(&key)).await;
     // On this server, only the holder query reads the queue.
     let questions = other.calls("zrange");
     eventually("the waiter asks for the holder", || {
@@ -81,7 +83,12 @@ async fn assert_no_handover_waits_for_a_silent_server(url_options: &str) {
     .await;
     link.pass();
     let guard = tokio::time::timeout(DEADLINE / 2, waiter).await;
-    drop(guard.expect("the handover has stalled").unwrap().unwrap());
+    drop(
+        guard
+            .expect("the handover must not wait for the frozen server")
+            .unwrap()
+            .unwrap(),
+    );
 }
 
 #[tokio::test]
@@ -110,7 +117,7 @@ async fn p2_a_server_that_lost_the_key_is_repaired_despite_waiters() {
             .iter()
             .all(|value| value.as_deref() == Some(guard.value()))
     };
-    eventually("the key is everywhere", is_everywhere).await;
+    eventually("every server has the holder's value", is_everywhere).await;
     let mut waiters = Vec::new();
     for _ in 0..WAITERS {
         let locker = Locker::quorum(servers.urls()).await.unwrap();
@@ -121,7 +128,7 @@ async fn p2_a_server_that_lost_the_key_is_repaired_despite_waiters() {
         }));
     }
     let queue = format!("{{{}}}:lock-queue", lock.key());
-    eventually("all wait", || {
+    eventually("all waiters are queued", || {
         let waiting = |server: &testkit::Server| server.command::<usize>(&["ZCARD", &queue]);
         servers.0.iter().map(waiting).sum::<usize>() == WAITERS
     })
@@ -129,7 +136,7 @@ async fn p2_a_server_that_lost_the_key_is_repaired_despite_waiters() {
     let at = |server: &&testkit::Server| server.command::<usize>(&["ZCARD", &queue]) > 0;
     let server = servers.0.iter().find(at).unwrap();
     let () = server.command(&["DEL", lock.key()]);
-    eventually("a waiter has taken it", || {
+    eventually("a waiter has taken the deleted key", || {
         let value = server.get(lock.key());
         value.is_some_and(|value| value != guard.value())
     })
@@ -142,17 +149,27 @@ async fn p2_a_server_that_lost_the_key_is_repaired_despite_waiters() {
         if turns.insert(server.get(lock.key())) {
             until = Instant::now() + DEADLINE;
         }
-        assert!(turns.len() <= 2 * WAITERS, "they take turns for ever");
-        assert!(Instant::now() < until, "never: the key is back");
+        assert!(
+            turns.len() <= 2 * WAITERS,
+            "the holder's key must be restored within two turns per waiter"
+        );
+        assert!(
+            Instant::now() < until,
+            "timed out waiting until the holder's key is restored"
+        );
         guard.renew().await.unwrap();
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     guard.unlock().await.unwrap();
     for waiter in waiters {
         let done = tokio::time::timeout(DEADLINE, waiter).await;
-        done.expect("all have had it").unwrap();
+        done.expect("every waiter should get the lock after the release")
+            .unwrap();
     }
-    eventually("all are free", || servers.with_key(lock.key()) == 0).await;
+    eventually("the key is deleted from every server", || {
+        servers.with_key(lock.key()) == 0
+    })
+    .await;
 }
 
 /// Exercises reserving a block of fencing tokens, and the local handovers that use it up.
@@ -172,8 +189,15 @@ async fn p1_p8_many_tasks_on_one_key_are_exclusive_and_get_increasing_tokens() {
             for round in 0..ROUNDS {
                 let guard = lock.lock().await.unwrap();
                 let token = guard.fencing_token();
-                assert_eq!(inside.fetch_add(1, Ordering::SeqCst), 0, "P1");
-                assert!(last.swap(token, Ordering::SeqCst) < token, "P8");
+                assert_eq!(
+                    inside.fetch_add(1, Ordering::SeqCst),
+                    0,
+                    "P1: only one holder may be in the critical section"
+                );
+                assert!(
+                    last.swap(token, Ordering::SeqCst) < token,
+                    "P8: each fencing token must be larger than the previous one"
+                );
                 tokio::task::yield_now().await;
                 inside.fetch_sub(1, Ordering::SeqCst);
                 if round % 2 == 0 {
@@ -186,7 +210,13 @@ async fn p1_p8_many_tasks_on_one_key_are_exclusive_and_get_increasing_tokens() {
         done.unwrap();
     }
     let grants: u64 = servers.0.iter().map(|s| s.calls("set")).max().unwrap();
-    assert!(grants < (TASKS * ROUNDS) as u64, "handed over: {grants}");
+    assert!(
+        grants < (TASKS * ROUNDS) as u64,
+        "local handovers should save requests, but a server ran SET {grants} times"
+    );
     locker.close(DEADLINE).await.unwrap();
-    eventually("all are free", || servers.with_key(lock.key()) == 0).await;
+    eventually("the key is deleted from every server", || {
+        servers.with_key(lock.key()) == 0
+    })
+    .await;
 }

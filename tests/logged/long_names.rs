@@ -38,7 +38,10 @@ fn outputs(error: &Error) -> Vec<String> {
 fn assert_short(outputs: Vec<String>) {
     for output in outputs {
         let length = output.len();
-        assert!(length < MAX_OUTPUT, "{length} bytes: {output:.200}");
+        assert!(
+            length < MAX_OUTPUT,
+            "long names must be abbreviated, but the output has {length} bytes: {output:.200}"
+        );
     }
 }
 

@@ -39,7 +39,7 @@ fn a_smaller_token_changes_no_row() {
     let output = Command::new("python3")
         .args(["-c", PROGRAM, chapter])
         .output()
-        .expect("python3 runs; install it: apt-get install -y python3");
+        .expect("failed to run python3; install it: apt-get install -y python3");
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{errors}");
     assert_eq!(String::from_utf8_lossy(&output.stdout), EXPECTED_OUTPUT);

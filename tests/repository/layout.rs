@@ -45,12 +45,12 @@ fn source() -> PathBuf {
 /// Collects the paths of the Rust files in `folder`, relative to `src` and with `/` as the
 /// separator.
 fn files(folder: &Path, found: &mut Vec<String>) {
-    for entry in fs::read_dir(folder).expect("a folder of src") {
-        let path = entry.expect("an entry").path();
+    for entry in fs::read_dir(folder).unwrap() {
+        let path = entry.unwrap().path();
         if path.is_dir() {
             files(&path, found);
         } else if path.extension().is_some_and(|extension| extension == "rs") {
-            let name = path.strip_prefix(source()).expect("a file of src");
+            let name = path.strip_prefix(source()).unwrap();
             found.push(name.to_string_lossy().replace('\\', "/"));
         }
     }
@@ -63,7 +63,7 @@ fn all_files() -> Vec<String> {
 }
 
 fn read(file: &str) -> String {
-    fs::read_to_string(source().join(file)).expect("a file of src")
+    fs::read_to_string(source().join(file)).unwrap()
 }
 
 fn without_unit_tests(text: &str) -> &str {
@@ -85,7 +85,7 @@ fn expand(prefix: &str, tree: &str, paths: &mut Vec<String>) {
         return;
     };
     let prefix = format!("{prefix}{}", &tree[..open]);
-    let inside = &tree[open + 1..tree.rfind('}').expect("a closing brace")];
+    let inside = &tree[open + 1..tree.rfind('}').unwrap()];
     let (mut depth, mut start) = (0, 0);
     for (at, letter) in inside.char_indices().chain([(inside.len(), ',')]) {
         match letter {
@@ -112,7 +112,7 @@ fn statements(text: &str, keyword: &str) -> Vec<String> {
     };
     for (at, _) in text.match_indices(keyword).filter(|&(at, _)| begins(at)) {
         let rest = &text[at + keyword.len()..];
-        let end = rest.find(';').expect("a semicolon");
+        let end = rest.find(';').unwrap();
         expand("", &rest[..end], &mut paths);
     }
     paths

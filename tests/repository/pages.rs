@@ -277,7 +277,7 @@ fn documented_defaults(file: &str) -> Vec<(String, String)> {
     let name = |cell: &str| {
         cell.split('`')
             .nth(1)
-            .expect("an option name in backticks")
+            .expect("the row should have an option name in backticks")
             .to_owned()
     };
     let mut options: Vec<_> = rows.map(|row| (name(&row[0]), row[1].clone())).collect();

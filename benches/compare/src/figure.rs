@@ -114,7 +114,9 @@ pub fn text(figure: f64) -> String {
     if !figure.is_finite() {
         return "–".to_owned();
     }
-    let rounded: f64 = format!("{figure:.1e}").parse().expect("a number");
+    let rounded: f64 = format!("{figure:.1e}")
+        .parse()
+        .expect("a formatted float should parse");
     let digits = match rounded.abs() {
         0.0 => 0,
         size => (1.0 - size.log10().floor()).max(0.0) as usize,

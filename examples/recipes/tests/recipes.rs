@@ -26,16 +26,14 @@ impl Program {
         static STARTED: AtomicU32 = AtomicU32::new(0);
         let number = STARTED.fetch_add(1, Ordering::Relaxed);
         let output = server.folder().join(format!("output-{number}"));
-        let file = File::create(&output).expect("a file");
+        let file = File::create(&output).unwrap();
         let mut command = Command::new(path);
         command.args(arguments).process_group(0);
         command
             .env("REDIS_URL", server.url())
             .env("RUST_BACKTRACE", "0");
-        command
-            .stdout(file.try_clone().expect("a file"))
-            .stderr(file);
-        let child = command.spawn().expect("a program");
+        command.stdout(file.try_clone().unwrap()).stderr(file);
+        let child = command.spawn().unwrap();
         Self { child, output }
     }
 
@@ -44,17 +42,17 @@ impl Program {
     }
 
     fn output(&self) -> String {
-        fs::read_to_string(&self.output).expect("the output file is readable")
+        fs::read_to_string(&self.output).unwrap()
     }
 
     /// Waits for the program to exit.
     fn end(&mut self) -> ExitStatus {
         let mut status = None;
-        eventually_blocking("the program ends", || {
-            status = self.child.try_wait().expect("our own child");
+        eventually_blocking("the program exits", || {
+            status = self.child.try_wait().unwrap();
             status.is_some()
         });
-        status.expect("the program has exited")
+        status.unwrap()
     }
 }
 
@@ -140,7 +138,7 @@ fn long_job(server: &Server) -> Program {
 fn long_job_releases_immediately_when_interrupted() {
     let server = Server::start();
     let mut program = long_job(&server);
-    kill_process(program.pid(), Signal::INT).expect("our own child");
+    kill_process(program.pid(), Signal::INT).unwrap();
     let status = program.end();
     let output = program.output();
     assert!(
@@ -181,17 +179,18 @@ fn axum_service(server: &Server) -> (Program, String) {
         address = line.map(str::to_owned);
         address.is_some()
     });
-    (program, address.expect("the service printed its address"))
+    (
+        program,
+        address.expect("the service should print its address"),
+    )
 }
 
 fn send_request(method: &str, address: &str, path: &str) -> TcpStream {
-    let mut connection = TcpStream::connect(address).expect("a connection");
-    connection
-        .set_read_timeout(Some(DEADLINE))
-        .expect("a limit");
+    let mut connection = TcpStream::connect(address).unwrap();
+    connection.set_read_timeout(Some(DEADLINE)).unwrap();
     let request =
         format!("{method} {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
-    connection.write_all(request.as_bytes()).expect("a request");
+    connection.write_all(request.as_bytes()).unwrap();
     connection
 }
 
@@ -199,12 +198,16 @@ fn send_request(method: &str, address: &str, path: &str) -> TcpStream {
 fn request(method: &str, address: &str, path: &str) -> String {
     let mut connection = send_request(method, address, path);
     let mut answer = String::new();
-    connection.read_to_string(&mut answer).expect("an answer");
+    connection.read_to_string(&mut answer).unwrap();
     answer
 }
 
 fn status(response: &str) -> String {
-    response.split(' ').nth(1).expect("a status").to_owned()
+    response
+        .split(' ')
+        .nth(1)
+        .expect("the response should have a status code")
+        .to_owned()
 }
 
 /// Sends a request to `axum_service`, and returns the status of the response.
@@ -242,7 +245,7 @@ fn axum_service_finishes_the_charge_of_a_disconnected_client_before_it_exits() {
     let server = Server::start();
     let (mut program, address) = axum_service(&server);
     disconnect_during_commit(&program, &address, 7);
-    kill_process(program.pid(), Signal::TERM).expect("our own child");
+    kill_process(program.pid(), Signal::TERM).unwrap();
     let status = program.end();
     let output = program.output();
     assert!(status.success(), "{output}");
@@ -264,12 +267,12 @@ fn axum_service_survives_an_outage_and_shuts_down_gracefully() {
     let key = "lock:recipes:customer:7";
     server.command::<()>(&["SET", key, "somebody else"]);
     let waiting = thread::spawn(move || charge(&address, "/charge/7?wait=60"));
-    eventually_blocking("a request waits", || {
+    eventually_blocking("the request is queued for the lock", || {
         server.exists("{lock:recipes:customer:7}:lock-queue")
     });
-    kill_process(program.pid(), Signal::TERM).expect("our own child");
+    kill_process(program.pid(), Signal::TERM).unwrap();
     server.command::<()>(&["DEL", key]);
-    assert_eq!(waiting.join().expect("an answer"), "200");
+    assert_eq!(waiting.join().unwrap(), "200");
     let status = program.end();
     assert!(status.success(), "{}", program.output());
     assert!(!server.exists(key));
@@ -279,13 +282,15 @@ fn axum_service_survives_an_outage_and_shuts_down_gracefully() {
 fn cron_on_many_hosts_resumes_after_a_long_outage() {
     let mut server = Server::start();
     server.kill();
-    let now = UNIX_EPOCH.elapsed().expect("a time after 1970").as_secs();
+    let now = UNIX_EPOCH.elapsed().unwrap().as_secs();
     let times = [now, now + 3600, 0].map(|number| number.to_string());
     let path = env!("CARGO_BIN_EXE_cron_on_many_hosts");
     let program = Program::start(path, &server, &times.each_ref().map(String::as_str));
-    eventually_blocking("a run fails", || program.output().contains("failed"));
+    eventually_blocking("a run fails during the outage", || {
+        program.output().contains("failed")
+    });
     server.restart();
-    eventually_blocking("a later run happens", || {
+    eventually_blocking("the job runs again after the outage", || {
         let is_run = |line: &str| line.parse::<u64>().is_ok();
         program.output().lines().any(is_run)
     });
@@ -304,13 +309,13 @@ fn a_long_outage_makes_worker_threads_exit_with_an_error() {
     let mut server = Server::start();
     // Keep the job from finishing before the outage begins.
     server.command::<()>(&["SET", "lock:recipes:account:0", "another process"]);
-    let folder = server.folder().to_str().expect("a UTF-8 path").to_owned();
+    let folder = server.folder().to_str().unwrap().to_owned();
     for account in 0..4 {
-        fs::write(format!("{folder}/account-{account}"), "0").expect("a writable folder");
+        fs::write(format!("{folder}/account-{account}"), "0").unwrap();
     }
     let path = env!("CARGO_BIN_EXE_worker_threads");
     let mut program = Program::start(path, &server, &[&folder]);
-    eventually_blocking("a thread waits", || {
+    eventually_blocking("a worker thread is queued for the lock", || {
         server.exists("{lock:recipes:account:0}:lock-queue")
     });
     server.kill();
@@ -330,7 +335,7 @@ impl Pod {
             program.output().contains('\n')
         });
         let output = program.output();
-        let address = output.lines().next().expect("a line").to_owned();
+        let address = output.lines().next().unwrap().to_owned();
         Self { program, address }
     }
 
@@ -339,7 +344,7 @@ impl Pod {
     }
 
     fn stop(mut self) {
-        kill_process(self.program.pid(), Signal::TERM).expect("our own child");
+        kill_process(self.program.pid(), Signal::TERM).unwrap();
         assert!(self.program.end().success(), "{}", self.program.output());
     }
 }
@@ -391,7 +396,10 @@ fn roll_out(replicas: usize, probe: &str) -> bool {
 #[test]
 fn leader_completes_a_rolling_update() {
     for replicas in 1..=4 {
-        assert!(roll_out(replicas, "/ready"), "stuck with {replicas} pods");
+        assert!(
+            roll_out(replicas, "/ready"),
+            "the rolling update of {replicas} pods must complete"
+        );
     }
 }
 
@@ -427,9 +435,9 @@ fn leader_is_elected_again_after_a_long_outage() {
 #[test]
 fn the_cargo_add_line_lists_the_crates_that_a_program_uses() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/bin");
-    for entry in fs::read_dir(folder).expect("the programs") {
-        let path = entry.expect("an entry").path();
-        let text = fs::read_to_string(&path).expect("a program");
+    for entry in fs::read_dir(folder).unwrap() {
+        let path = entry.unwrap().path();
+        let text = fs::read_to_string(&path).unwrap();
         let added = text
             .lines()
             .find_map(|line| line.strip_prefix("//! cargo add "));
