@@ -4,13 +4,17 @@ use std::io;
 use std::path::Path;
 use std::process::Command;
 
-/// Creates `folder` and extracts the files of a commit into it. The files keep their timestamps, so
-/// cargo only builds them once.
+/// Replaces `folder` with the files of a commit, except that the `current_members` of the workspace
+/// are links to today's versions. The files keep their timestamps, so cargo only builds them once.
 ///
 /// # Errors
 ///
 /// Returns git's error message, for example if a shallow clone does not have the commit.
-pub fn export_commit(commit: &str, folder: &Path) -> io::Result<()> {
+pub fn export_commit(commit: &str, folder: &Path, current_members: &[&str]) -> io::Result<()> {
+    // Extracting over the links from an earlier export would overwrite today's source.
+    if folder.exists() {
+        std::fs::remove_dir_all(folder)?;
+    }
     std::fs::create_dir_all(folder)?;
     let repository = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
     let archive = folder.join("archive.tar");
@@ -21,6 +25,12 @@ pub fn export_commit(commit: &str, folder: &Path) -> io::Result<()> {
         .arg("-xf")
         .arg(&archive)
         .current_dir(folder))?;
+    for member in current_members {
+        let member_then = folder.join(member);
+        std::fs::remove_dir_all(&member_then)?;
+        let member_now = Path::new(repository).join(member).canonicalize()?;
+        std::os::unix::fs::symlink(member_now, member_then)?;
+    }
     std::fs::remove_file(archive)
 }
 

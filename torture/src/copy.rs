@@ -43,16 +43,11 @@ impl Copy {
 
     /// Copies the workspace at `commit`, but with the current version of this program.
     fn of_commit(commit: &str) -> Result<Self> {
-        let (copy, workspace) = (Self::empty(commit)?, workspace()?);
-        export_commit(commit, &copy.folder)?;
+        let copy = Self::empty(commit)?;
+        export_commit(commit, &copy.folder, &["testkit", "torture"])?;
         // The files have the commit's timestamp, so cargo might otherwise reuse another copy's
         // build.
         File::open(copy.folder.join("src/lib.rs"))?.set_modified(SystemTime::now())?;
-        for member in ["testkit", "torture"] {
-            let member_then = copy.folder.join(member);
-            std::fs::remove_dir_all(&member_then)?;
-            std::os::unix::fs::symlink(workspace.join(member), member_then)?;
-        }
         Ok(copy)
     }
 

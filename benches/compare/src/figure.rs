@@ -68,20 +68,28 @@ impl Sample {
         self.wait_at(1.0) / self.wait_at(0.5)
     }
 
+    pub fn median_call_millis(&self) -> f64 {
+        quantile_millis(self.calls.clone(), 0.5)
+    }
+
+    pub fn slowest_call_millis(&self) -> f64 {
+        quantile_millis(self.calls.clone(), 1.0)
+    }
+
     /// Returns the given quantile of the wait times, in ms.
     fn wait_at(&self, part: f64) -> f64 {
-        let mut waits: Vec<u64> = self
-            .held
-            .iter()
-            .map(|held| held.from - held.asked)
-            .collect();
-        waits.sort_unstable();
-        let Some(last) = waits.len().checked_sub(1) else {
-            return f64::NAN;
-        };
-        let index = (last as f64 * part).round() as usize;
-        Duration::from_nanos(waits[index]).as_secs_f64() * 1e3
+        let waits = self.held.iter().map(|held| held.from - held.asked);
+        quantile_millis(waits.collect(), part)
     }
+}
+
+fn quantile_millis(mut nanos: Vec<u64>, part: f64) -> f64 {
+    nanos.sort_unstable();
+    let Some(last) = nanos.len().checked_sub(1) else {
+        return f64::NAN;
+    };
+    let index = (last as f64 * part).round() as usize;
+    Duration::from_nanos(nanos[index]).as_secs_f64() * 1e3
 }
 
 /// The median and the range.
@@ -144,6 +152,7 @@ mod tests {
             counts: counts.to_vec(),
             acquired: counts.iter().sum(),
             held: Vec::new(),
+            calls: Vec::new(),
             cpu: Duration::from_millis(1),
             resident: 2048.0,
             lost: 0,

@@ -38,6 +38,8 @@ pub struct Report {
     /// The total number of acquisitions, including those that finished after the slice.
     pub acquired: u64,
     pub held: Vec<Held>,
+    /// How long each call took in nanoseconds, including refused ones, if the load reports it.
+    pub calls: Vec<u64>,
     /// The process's user and system CPU time over the duration of the load.
     pub cpu: Duration,
     /// The additional resident memory per held guard, in bytes.

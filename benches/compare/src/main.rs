@@ -15,8 +15,10 @@ mod measure;
 mod other_build;
 mod ours;
 mod peers;
+mod polling;
 mod scenario;
 mod scoped;
+mod semaphore;
 mod summary;
 mod table;
 mod worker;
@@ -40,7 +42,8 @@ use testkit::Launch;
 #[derive(Parser)]
 #[command(name = "compare", args_conflicts_with_subcommands = true)]
 struct Arguments {
-    /// What to measure; everything, if nothing is named
+    /// What to measure. The default is everything, except that `quorum-polling` and
+    /// `semaphore-link` are only included with `--beside`
     scenarios: Vec<Scenario>,
 
     /// A smoke run of a few seconds, whose figures say nothing
@@ -59,8 +62,8 @@ struct Arguments {
     #[arg(long, default_value_t = threads())]
     threads: usize,
 
-    /// Compares with another build of redlease instead of other libraries: a commit, such as that of
-    /// the last release, or the program `compare` that was built from it
+    /// Compares with another build of redlease instead of other libraries: a commit, such as the
+    /// last release, or a build of this program
     #[arg(long, value_name = "BUILD", conflicts_with = "write")]
     beside: Option<String>,
 
@@ -103,11 +106,8 @@ fn main() -> Result<()> {
     let mut scenarios = arguments.scenarios;
     if scenarios.is_empty() {
         scenarios.extend(Scenario::value_variants());
-        if arguments.beside.is_some() {
-            // The workers of some releases do not support these loads.
-            use Scenario::{Blocking, BlockingLink, Replica, Scoped, ScopedLink};
-            let unknown = [ScopedLink, Scoped, BlockingLink, Blocking, Replica];
-            scenarios.retain(|scenario| !unknown.contains(scenario));
+        if arguments.beside.is_none() {
+            scenarios.retain(|scenario| !Scenario::REDLEASE_ONLY.contains(scenario));
         }
     }
     let other_build = match &arguments.beside {

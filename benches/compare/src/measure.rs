@@ -32,6 +32,8 @@ pub struct Case {
     pub wait_for_replicas: u32,
     /// The one-way delay of the link to each server, or `None` for a direct loopback connection.
     pub delay: Option<Duration>,
+    /// Whether each process is next to one of the servers, and only uses the links to the others.
+    pub has_regions: bool,
     /// Whether the first server's process is stopped while the load runs.
     pub frozen: bool,
     pub processes: usize,
@@ -51,6 +53,8 @@ pub struct Sample {
     pub acquired: u64,
     /// All acquisitions in chronological order, if the load reports them.
     pub held: Vec<Held>,
+    /// How long each call took in nanoseconds, if the load reports it.
+    pub calls: Vec<u64>,
     pub cpu: Duration,
     pub resident: f64,
     pub lost: u64,
@@ -117,13 +121,18 @@ fn slice(case: &Case, contender: Contender, servers: &[Server], urls: &[String])
                 Contender::OtherBuild => case.other_build.as_deref(),
                 _ => None,
             };
+            let mut urls = urls.to_vec();
+            if case.has_regions {
+                let near = process % servers.len();
+                urls[near] = servers[near].url();
+            }
             let task = Task {
                 contender: match contender {
                     Contender::OtherBuild => Contender::Redlease,
                     this => this,
                 },
                 store: Store {
-                    urls: urls.to_vec(),
+                    urls,
                     is_cluster: case.is_cluster,
                     wait_for_replicas: case.wait_for_replicas,
                 },
@@ -168,6 +177,7 @@ fn sample(slice: Duration, reports: Vec<Report>) -> Result<Sample> {
         counts: Vec::new(),
         acquired: 0,
         held: Vec::new(),
+        calls: Vec::new(),
         cpu: Duration::ZERO,
         resident: 0.0,
         lost: 0,
@@ -178,6 +188,7 @@ fn sample(slice: Duration, reports: Vec<Report>) -> Result<Sample> {
         sample.counts.extend(report.counts);
         sample.acquired += report.acquired;
         sample.held.extend(report.held);
+        sample.calls.extend(report.calls);
         sample.cpu += report.cpu;
         sample.resident += report.resident;
         sample.lost += report.lost;

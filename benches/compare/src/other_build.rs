@@ -1,5 +1,5 @@
-//! Another build of the crate to compare this one with. It is the `compare` program from another
-//! commit, whose workers must understand the same commands as ours.
+//! Another build of the crate to compare this one with. It is this program, built against the crate
+//! from another commit, so that both builds run the same loads.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -7,8 +7,7 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use testkit::{export_commit, run};
 
-/// Returns the executable for `build`, which is either a path or a commit. A commit is built if it
-/// is not cached yet.
+/// Returns the executable for `build`, which is either a path or a commit to build.
 pub fn program(build: &str) -> Result<PathBuf> {
     let named = Path::new(build);
     if named.is_file() {
@@ -23,22 +22,18 @@ pub fn program(build: &str) -> Result<PathBuf> {
         commit.status.success(),
         "{build} is neither a program nor a commit"
     );
-    let commit = String::from_utf8(commit.stdout)?;
-    let here = std::env::current_exe()?;
-    let folder = here.parent().context("no folder")?.join("other-builds");
-    let program = folder.join(commit.trim());
-    if !program.is_file() {
-        build_commit(commit.trim(), &folder, &program)?;
-    }
-    Ok(program)
+    build_commit(String::from_utf8(commit.stdout)?.trim())
 }
 
-fn build_commit(commit: &str, folder: &Path, program: &Path) -> Result<()> {
-    let source = folder.join(format!("source-{commit}"));
-    let target = folder.join("target");
-    export_commit(commit, &source)?;
+/// Each commit has its own target directory, so a later run only rebuilds what has changed.
+fn build_commit(commit: &str) -> Result<PathBuf> {
+    let here = std::env::current_exe()?;
+    let builds = here.parent().context("no folder")?.join("other-builds");
+    let source = builds.join(format!("source-{commit}"));
+    let target = builds.join(format!("target-{commit}"));
+    export_commit(commit, &source, &["testkit", "benches/compare"])?;
     let mut cargo = Command::new("cargo");
-    cargo.args(["build", "--locked", "-p", "compare", "--manifest-path"]);
+    cargo.args(["build", "-p", "compare", "--manifest-path"]);
     cargo.arg(source.join("Cargo.toml"));
     cargo.arg("--target-dir").arg(&target);
     // Use the same profile that this program was built with.
@@ -50,7 +45,5 @@ fn build_commit(commit: &str, folder: &Path, program: &Path) -> Result<()> {
         }
     };
     run(&mut cargo)?;
-    std::fs::copy(target.join(profile).join("compare"), program)?;
-    std::fs::remove_dir_all(source)?;
-    Ok(())
+    Ok(target.join(profile).join("compare"))
 }

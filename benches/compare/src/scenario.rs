@@ -9,7 +9,9 @@ use crate::contender::Contender;
 use crate::hold::Hold;
 use crate::load::Cycles;
 use crate::measure::{Case, Sample};
+use crate::polling::Polling;
 use crate::scoped::{Names, Scoped};
+use crate::semaphore::Semaphore;
 use crate::worker::Load;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -46,6 +48,11 @@ pub enum Scenario {
     QuorumContended,
     /// The same over links with a round trip of 20 ms
     QuorumLinks,
+    /// One key on 3 servers, polled with `try_lock` by 6, 20 and 30 hosts that are each next to one
+    /// server
+    QuorumPolling,
+    /// One semaphore over a link, with tasks that take 1 to 4 permits and drop their guards
+    SemaphoreLink,
     /// 10,000 locks held and renewed
     Held,
 }
@@ -97,6 +104,8 @@ const CLIENT_AGAINST_PEER: Figure = Figure {
     ..CLIENT
 };
 const FAIRNESS: Figure = figure("Jain's index", Sample::fairness, None);
+const MEDIAN_CALL: Figure = figure("median call, ms", Sample::median_call_millis, None);
+const SLOWEST_CALL: Figure = figure("slowest call, ms", Sample::slowest_call_millis, None);
 const REQUESTS: Figure = figure(
     "requests an acquisition",
     Sample::requests_per_acquisition,
@@ -117,6 +126,7 @@ const WAITING_QUORUM: [Contender; 3] = [Redlease, Rslock, RslockEager];
 
 const NO_TIME: Duration = Duration::ZERO;
 const SECTION: Duration = Duration::from_millis(5);
+const SHORT_SECTION: Duration = Duration::from_millis(2);
 const PAUSE: Duration = Duration::from_millis(10);
 /// Half of a round trip over a slow link.
 const ONE_WAY: Duration = Duration::from_millis(10);
@@ -124,6 +134,9 @@ const ONE_WAY: Duration = Duration::from_millis(10);
 pub const ONE_WAY_NEARBY: Duration = Duration::from_micros(200);
 
 impl Scenario {
+    /// The scenarios that only redlease runs, which exist to compare two of its builds.
+    pub const REDLEASE_ONLY: [Self; 2] = [Self::QuorumPolling, Self::SemaphoreLink];
+
     pub fn title(self) -> &'static str {
         match self {
             Self::Uncontended => "uncontended, a key for each task",
@@ -141,6 +154,8 @@ impl Scenario {
             Self::Requests => "one key, 5 ms section",
             Self::QuorumContended => "one key, quorum of 5, empty section",
             Self::QuorumLinks => "one key, quorum of 5, links of 20 ms",
+            Self::QuorumPolling => "`try_lock` on one key, quorum of 3 in three regions",
+            Self::SemaphoreLink => "semaphore with weights of 1 to 4, link of 4 ms",
             Self::Held => "10,000 held, TTL 3 s",
         }
     }
@@ -232,6 +247,8 @@ impl Scenario {
                     [CYCLES, REQUESTS, wait, longest, FAIRNESS],
                 )]
             }
+            Self::QuorumPolling => scale.polling(),
+            Self::SemaphoreLink => scale.semaphore(),
             Self::Held => vec![scale.held()],
         }
     }
@@ -272,6 +289,7 @@ impl Scale {
             has_replica: false,
             wait_for_replicas: 0,
             delay: None,
+            has_regions: false,
             frozen: false,
             processes,
             load: Load::Cycles(cycles(1, None)),
@@ -334,6 +352,40 @@ impl Scale {
             entry(&label, case, [rate])
         });
         entries.collect()
+    }
+
+    /// The loads of hosts that poll for a lock on a quorum.
+    fn polling(self) -> Vec<Entry> {
+        let loads = [(6, 0, 5), (20, 50, 5), (30, 10, 2)];
+        let entries = loads.map(|(hosts, pause, one_way)| {
+            let mut case = self.longer(5).case(hosts, &[Redlease]);
+            case.servers = 3;
+            case.has_regions = true;
+            case.delay = Some(Duration::from_millis(one_way));
+            case.load = Load::Polling(Polling {
+                section: SHORT_SECTION,
+                pause: Duration::from_millis(pause),
+            });
+            let label = format!("{hosts} hosts, pause of {pause} ms, {one_way} ms one way");
+            entry(&label, case, [CYCLES, MEDIAN_CALL, SLOWEST_CALL])
+        });
+        entries.into()
+    }
+
+    /// The loads of a semaphore that has room for half of its tasks, or just enough for all of them.
+    fn semaphore(self) -> Vec<Entry> {
+        let entries = [(16, 20), (16, 40), (256, 640)].map(|(tasks, limit)| {
+            let mut case = self.case(1, &[Redlease]);
+            case.delay = Some(Duration::from_millis(2));
+            case.load = Load::Semaphore(Semaphore {
+                tasks,
+                limit,
+                section: SHORT_SECTION,
+            });
+            let label = format!("{tasks} tasks, {limit} permits");
+            entry(&label, case, [CYCLES, MEDIAN_CALL, SLOWEST_CALL, FAIRNESS])
+        });
+        entries.into()
     }
 
     /// The load that holds many guards at the same time.

@@ -18,7 +18,9 @@ use crate::floor::Floor;
 use crate::hold::{self, Hold};
 use crate::load::{self, Cycles, Report};
 use crate::peers::{AsyncRedisLock, Rslock, RslockEager};
+use crate::polling::{self, Polling};
 use crate::scoped::{self, Scoped};
+use crate::semaphore::{self, Semaphore};
 
 /// A worker that overruns its slice by this much is considered stuck.
 const STUCK_TIMEOUT: Duration = Duration::from_secs(60);
@@ -34,6 +36,8 @@ pub enum Load {
     Scoped(Scoped),
     /// Like `Scoped`, but synchronous, with one thread per task.
     Blocking(Scoped),
+    Polling(Polling),
+    Semaphore(Semaphore),
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -148,6 +152,18 @@ fn run_async(task: &Task) -> Result<Report> {
             (Contender::AsyncRedisLock, Load::Hold(hold)) => {
                 hold::run(connect::<AsyncRedisLock>(task).await?, hold).await
             }
+            (Contender::Redlease, Load::Polling(load)) => {
+                run_slice(task, async |locker, slice| {
+                    polling::run(locker, *load, slice).await
+                })
+                .await
+            }
+            (Contender::Redlease, Load::Semaphore(load)) => {
+                run_slice(task, async |locker, slice| {
+                    semaphore::run(locker, *load, slice).await
+                })
+                .await
+            }
             (Contender::OtherBuild, _) => bail!("another build has workers of its own"),
             (Contender::Rslock | Contender::RslockEager, Load::Hold(_)) => {
                 bail!("rslock does not renew a guard")
@@ -162,6 +178,19 @@ fn run_async(task: &Task) -> Result<Report> {
 }
 
 async fn cycles<C: Client>(task: &Task) -> Result<Report> {
+    run_slice(task, async |client: C, slice| match &task.load {
+        Load::Cycles(cycles) => load::run(client, cycles, slice, task.process).await,
+        Load::Scoped(load) => scoped::run(client, *load, slice).await,
+        other => bail!("{} does not support {other:?}", task.contender.name()),
+    })
+    .await
+}
+
+/// Connects, warms up, and runs `load` once the slice is known.
+async fn run_slice<C: Client>(
+    task: &Task,
+    load: impl AsyncFnOnce(C, Slice) -> Result<Report>,
+) -> Result<Report> {
     let client = C::connect(&task.store).await?;
     let mut lock = client.lock(&format!("warm-up:{}", task.process), TTL);
     for _ in 0..WARM_UP {
@@ -170,15 +199,8 @@ async fn cycles<C: Client>(task: &Task) -> Result<Report> {
     }
     let slice = begin().await?;
     let length = Duration::from_nanos(slice.1.saturating_sub(slice.0));
-    let run = async {
-        match &task.load {
-            Load::Cycles(cycles) => load::run(client, cycles, slice, task.process).await,
-            Load::Scoped(load) => scoped::run(client, *load, slice).await,
-            Load::Hold(_) | Load::Blocking(_) => bail!("this load has no async cycles"),
-        }
-    };
     let limit = length + STUCK_TIMEOUT;
-    tokio::time::timeout(limit, run)
+    tokio::time::timeout(limit, load(client, slice))
         .await
         .context("it is stuck")?
 }
