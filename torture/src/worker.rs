@@ -4,6 +4,7 @@
 use std::collections::HashMap;
 use std::error::Error;
 use std::io::Write as _;
+use std::os::unix::process::parent_id;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -183,8 +184,14 @@ pub async fn connect(
         .map(|port| format!("redis://{login}@127.0.0.1:{port}/"))
         .collect();
     let master = format!("redis://{login}@{MASTER}/");
+    let driver = parent_id();
     // A worker may be started in the middle of a fault.
     loop {
+        assert_eq!(
+            parent_id(),
+            driver,
+            "the process that started this worker has exited"
+        );
         let builder = builder();
         let locker = match engine {
             Engine::Server => builder.connect(&urls[0]).await,
