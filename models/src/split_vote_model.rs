@@ -8,6 +8,9 @@
 //!   every way. A round can end before all requests have run; the remaining ones still run later.
 //! * A minority of the servers may be down or have a stale key. All calls reach the same servers.
 //! * The winner keeps the lock. There is no time, so no call gives up because the others are slow.
+//! * An operator's `force_release` may reach each server once, at any time. A call that it takes a
+//!   key from after the server last confirmed it, in the round that wins or later, does not count as
+//!   a winner. Such a call is the holder that was force-released.
 
 use stateright::{Checker, Model, Property};
 
@@ -39,6 +42,9 @@ struct Setup {
     /// then resolve the split.
     has_short_limit: bool,
     yields: Yields,
+    has_operator: bool,
+    /// A vote from an earlier round only counts once its server has confirmed it again.
+    confirms_kept_votes: bool,
 }
 
 /// Which calls a call expects to release their votes. All variants but the first are deliberately
@@ -55,6 +61,8 @@ struct State {
     /// The key at each server that is up.
     keys: Vec<Option<Value>>,
     calls: Vec<Call>,
+    /// The servers that `force_release` has yet to reach, as a bit set.
+    to_force: u8,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -64,6 +72,20 @@ struct Call {
     /// What each server has replied in this round: the call's own value for a vote, or the value
     /// that the refusal reported. `None` while the request has not run.
     replies: Vec<Option<Value>>,
+    /// The servers whose votes are from an earlier round and unconfirmed, as a bit set.
+    kept: u8,
+    /// Whether `force_release` removed a vote that was granted or confirmed in this round.
+    is_forced: bool,
+}
+
+impl Call {
+    fn voters(&self) -> impl Iterator<Item = usize> {
+        (0..self.replies.len()).filter(|server| self.replies[*server] == Some(self.value))
+    }
+
+    fn has_kept(&self, server: usize) -> bool {
+        self.kept & (1 << server) != 0
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -71,6 +93,8 @@ enum Phase {
     /// The first round of a call whose time limit has not expired yet.
     FirstRound,
     Voting,
+    /// The call has a majority, which includes votes from earlier rounds.
+    Confirming,
     Releasing {
         retries: bool,
     },
@@ -82,8 +106,10 @@ enum Phase {
 enum Action {
     RequestVote(Rank, usize),
     EndRound(Rank),
+    Confirm(Rank, usize),
     Release(Rank, usize),
     EndRelease(Rank),
+    ForceRelease(usize),
 }
 
 impl Setup {
@@ -122,6 +148,8 @@ impl Setup {
             for reply in &mut call.replies {
                 reply.take_if(|value| *value != call.value);
             }
+            call.kept = call.voters().map(|server| 1 << server).sum();
+            call.is_forced = false;
         } else {
             let retries = call.phase == Phase::FirstRound && !self.shows_holder(call);
             call.phase = Phase::Releasing { retries };
@@ -130,13 +158,37 @@ impl Setup {
 
     fn request_vote(&self, call: &mut Call, key: &mut Option<Value>, server: usize) {
         call.replies[server] = Some(*key.get_or_insert(call.value));
-        let votes = call
-            .replies
-            .iter()
-            .filter(|reply| **reply == Some(call.value));
         let is_voting = matches!(call.phase, Phase::FirstRound | Phase::Voting);
-        if is_voting && votes.count() >= self.majority() {
-            call.phase = Phase::Won;
+        if is_voting && call.voters().count() >= self.majority() {
+            call.phase = self.phase_with_majority(call);
+        }
+    }
+
+    fn confirm(&self, call: &mut Call, key: Option<Value>, server: usize) {
+        if key == Some(call.value) {
+            call.kept &= !(1 << server);
+            call.phase = self.phase_with_majority(call);
+        } else {
+            call.phase = Phase::Releasing { retries: false };
+        }
+    }
+
+    fn phase_with_majority(&self, call: &Call) -> Phase {
+        let confirmed = call.voters().filter(|server| !call.has_kept(*server));
+        match self.confirms_kept_votes && confirmed.count() < self.majority() {
+            true => Phase::Confirming,
+            false => Phase::Won,
+        }
+    }
+}
+
+impl State {
+    fn force_release(&mut self, server: usize) {
+        self.to_force &= !(1 << server);
+        let removed = self.keys[server].take();
+        for call in &mut self.calls {
+            let counts_on_it = call.phase == Phase::Won || !call.has_kept(server);
+            call.is_forced |= removed == Some(call.value) && counts_on_it;
         }
     }
 }
@@ -155,14 +207,26 @@ impl Model for Setup {
                 false => Phase::Voting,
             },
             replies: vec![None; keys.len()],
+            kept: 0,
+            is_forced: false,
         };
         let calls = (1..=self.calls).map(call).collect();
-        vec![State { keys, calls }]
+        let to_force = match self.has_operator {
+            true => (1 << keys.len()) - 1,
+            false => 0,
+        };
+        vec![State {
+            keys,
+            calls,
+            to_force,
+        }]
     }
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
+        let servers = || 0..state.keys.len();
+        let to_force = servers().filter(|server| state.to_force & (1 << server) != 0);
+        actions.extend(to_force.map(Action::ForceRelease));
         for (rank, call) in (1..).zip(&state.calls) {
-            let servers = || 0..state.keys.len();
             let pending = servers().filter(|server| call.replies[*server].is_none());
             let requests = pending.map(|server| Action::RequestVote(rank, server));
             match call.phase {
@@ -171,6 +235,11 @@ impl Model for Setup {
                     if self.can_end_round(call) {
                         actions.push(Action::EndRound(rank));
                     }
+                }
+                Phase::Confirming => {
+                    let kept = servers().filter(|server| call.has_kept(*server));
+                    actions.extend(requests);
+                    actions.extend(kept.map(|server| Action::Confirm(rank, server)));
                 }
                 Phase::Releasing { .. } => {
                     let before = actions.len();
@@ -189,25 +258,28 @@ impl Model for Setup {
 
     fn next_state(&self, last: &State, action: Action) -> Option<State> {
         let mut state = last.clone();
-        let (Action::RequestVote(rank, _)
-        | Action::EndRound(rank)
-        | Action::Release(rank, _)
-        | Action::EndRelease(rank)) = action;
-        let call = &mut state.calls[usize::from(rank) - 1];
+        let index = |rank: Rank| usize::from(rank) - 1;
         match action {
-            Action::RequestVote(_, server) => {
-                self.request_vote(call, &mut state.keys[server], server)
+            Action::RequestVote(rank, server) => {
+                let call = &mut state.calls[index(rank)];
+                self.request_vote(call, &mut state.keys[server], server);
             }
-            Action::EndRound(_) => self.end_round(call),
+            Action::EndRound(rank) => self.end_round(&mut state.calls[index(rank)]),
+            Action::Confirm(rank, server) => {
+                self.confirm(&mut state.calls[index(rank)], state.keys[server], server);
+            }
             Action::Release(_, server) => state.keys[server] = None,
-            Action::EndRelease(_) => {
+            Action::EndRelease(rank) => {
+                let call = &mut state.calls[index(rank)];
                 call.replies.fill(None);
+                (call.kept, call.is_forced) = (0, false);
                 call.value.claim += 1;
                 call.phase = match call.phase {
                     Phase::Releasing { retries: true } => Phase::Voting,
                     _ => Phase::Refused,
                 };
             }
+            Action::ForceRelease(server) => state.force_release(server),
         }
         Some(state)
     }
@@ -216,7 +288,7 @@ impl Model for Setup {
         vec![
             Property::always(AT_MOST_ONE, |_, state: &State| {
                 let winners = state.calls.iter().filter(|call| call.phase == Phase::Won);
-                winners.count() <= 1
+                winners.filter(|call| !call.is_forced).count() <= 1
             }),
             Property::always(AT_LEAST_ONE, |_, state: &State| {
                 state.calls.iter().any(|call| call.phase != Phase::Refused)
@@ -239,6 +311,8 @@ const THREE: Setup = Setup {
     stale: 0,
     has_short_limit: false,
     yields: Yields::LaterCalls,
+    has_operator: false,
+    confirms_kept_votes: true,
 };
 
 #[test]
@@ -288,4 +362,19 @@ fn p13_detects_calls_that_all_keep_their_votes() {
         ..THREE
     };
     assert!(stuck(&setup).is_some());
+}
+
+#[test]
+fn p2_force_release_leaves_two_winners_unless_kept_votes_are_confirmed() {
+    let has_two_winners = |confirms_kept_votes| {
+        let setup = Setup {
+            has_operator: true,
+            confirms_kept_votes,
+            ..THREE
+        };
+        let checker = setup.checker().spawn_bfs().join();
+        checker.discovery(AT_MOST_ONE).is_some()
+    };
+    assert!(has_two_winners(false));
+    assert!(!has_two_winners(true));
 }

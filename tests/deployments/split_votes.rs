@@ -2,30 +2,42 @@
 
 use std::time::Duration;
 
-use redlease::{Error, Lock, LockGuard, Locker};
-use testkit::{Proxy, Servers, eventually, unique_key};
+use redlease::{Builder, Error, Lock, LockGuard, Locker};
+use testkit::{DEADLINE, Proxy, Servers, eventually, unique_key};
 use tokio::task::JoinSet;
 
 const ROUNDS: usize = 10;
 const ONE_WAY: Duration = Duration::from_millis(10);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+/// The value of a call that started after all others, and has crashed.
+const LATEST_CALL: &str = "ffffffff-ffff-7fff-bfff-ffffffffffff:another host";
 
 /// A host that is next to one server, and [`ONE_WAY`] away from the others.
 struct Host {
     locker: Locker,
-    _links: Vec<Proxy>,
+    links: Vec<Proxy>,
+}
+
+impl Host {
+    async fn new(servers: &Servers, near: usize, builder: Builder) -> Self {
+        let links = servers.links_from(near, ONE_WAY);
+        let builder = builder.flush_timeout(Duration::ZERO);
+        let locker = builder.quorum(links.iter().map(Proxy::url)).await.unwrap();
+        Self { locker, links }
+    }
+
+    /// Creates a host whose requests wait for as long as a test holds them back.
+    async fn patient(servers: &Servers, near: usize) -> Self {
+        let builder = Locker::builder().ttl(DAY).command_timeout(2 * DEADLINE);
+        Self::new(servers, near, builder.outage_limit(2 * DEADLINE)).await
+    }
 }
 
 /// Returns one host next to each server.
 async fn hosts(servers: &Servers) -> Vec<Host> {
     let mut hosts = Vec::new();
     for near in 0..servers.0.len() {
-        let links = servers.links_from(near, ONE_WAY);
-        let builder = Locker::builder().flush_timeout(Duration::ZERO);
-        hosts.push(Host {
-            locker: builder.quorum(links.iter().map(Proxy::url)).await.unwrap(),
-            _links: links,
-        });
+        hosts.push(Host::new(servers, near, Locker::builder()).await);
     }
     hosts
 }
@@ -49,7 +61,7 @@ async fn try_lock(lock: Lock) -> Option<LockGuard> {
 async fn assert_one_winner(hosts: &[Host]) {
     for round in 0..ROUNDS {
         let guards = race(hosts, &unique_key(), try_lock).await;
-        assert_eq!(guards.len(), 1, "round {round}");
+        assert_eq!(guards.len(), 1, "round {round} must have one winner");
     }
 }
 
@@ -92,7 +104,8 @@ async fn p13_one_try_wins_while_a_server_has_a_stale_key() {
         for round in 0..ROUNDS {
             let key = unique_key();
             let () = servers.0[0].command(&["SET", &key, value, "EX", "86400"]);
-            assert_eq!(race(&hosts, &key, try_lock).await.len(), 1, "round {round}");
+            let guards = race(&hosts, &key, try_lock).await;
+            assert_eq!(guards.len(), 1, "round {round} must have one winner");
         }
     }
 }
@@ -107,7 +120,7 @@ async fn p13_one_caller_wins_with_a_wait_limit_of_zero() {
     };
     for round in 0..ROUNDS {
         let guards = race(&hosts, &unique_key(), acquire).await;
-        assert_eq!(guards.len(), 1, "round {round}");
+        assert_eq!(guards.len(), 1, "round {round} must have one winner");
     }
 }
 
@@ -132,7 +145,11 @@ async fn p13_one_caller_wins_with_a_short_limit() {
             }
             let outcomes = calls.join_all().await;
             let is_taken = |outcome: &Result<_, _>| matches!(outcome, Ok(None));
-            assert!(!outcomes.iter().all(is_taken), "all refused: {limit:?}");
+            let is_all_refused = outcomes.iter().all(is_taken);
+            assert!(
+                !is_all_refused,
+                "every call with a limit of {limit:?} was refused"
+            );
         }
     }
 }
@@ -160,6 +177,40 @@ async fn a_held_lock_is_refused_with_one_request_to_each_server() {
     let before: Vec<_> = attempts().collect();
     assert!(race(&hosts[1..2], &key, try_lock).await.is_empty());
     for (before, after) in before.into_iter().zip(attempts()) {
-        assert!(after - before <= 1, "{} attempts", after - before);
+        assert!(
+            after - before <= 1,
+            "a server got {} attempts",
+            after - before
+        );
     }
+}
+
+#[tokio::test]
+async fn p2_a_vote_that_force_release_deleted_does_not_count() {
+    let servers = Servers::start(3);
+    let (trying, other) = (
+        Host::patient(&servers, 0).await,
+        Host::patient(&servers, 0).await,
+    );
+    let operator = Locker::quorum(servers.urls()).await.unwrap();
+    let key = unique_key();
+    trying.links[2].refuse();
+    other.links[1].refuse();
+    let () = servers.0[1].command(&["SET", &key, LATEST_CALL]);
+    let before = servers.0[1].calls("set");
+    let call = tokio::spawn(try_lock(trying.locker.mutex(&key)));
+    eventually("the call asks again", || {
+        servers.0[1].calls("set") > before + 2
+    })
+    .await;
+
+    trying.links[1].hold();
+    operator.mutex(&key).force_release().await.unwrap();
+    eventually("no server has the key", || servers.with_key(&key) == 0).await;
+    let _guard = other.locker.mutex(&key).lock().await.unwrap();
+    trying.links[1].pass();
+    assert!(
+        call.await.unwrap().is_none(),
+        "P2: the lock must not have a second holder"
+    );
 }

@@ -4,8 +4,11 @@
 //! returns the next token or the client's requested minimum, whichever is larger. All servers are
 //! sent the same minimum, so they usually return the same token. In that case a majority has
 //! already reserved it, and there is nothing more to do. Otherwise the largest token is written
-//! back. A write-back is also needed if a vote kept from an earlier attempt reserved fewer tokens
-//! than the others.
+//! back.
+//!
+//! A vote that was kept from an earlier round also needs a write-back, which only succeeds if the
+//! server still has our key. `force_release` may have deleted it in the meantime, and another claim
+//! may have won a majority that includes this server.
 //!
 //! Tokens always increase because a token is stored on a majority of the servers before the acquire
 //! returns. The majority for any later acquire includes at least one of those servers, and that
@@ -29,11 +32,13 @@ use crate::error::Fault;
 use crate::telemetry::events::{emit_debug, event};
 
 impl Quorum {
-    /// Combines the votes of a majority into one grant with a single fencing token.
+    /// Combines the votes of a majority into one grant with a single fencing token. `new_voters`
+    /// are the servers that voted in the current round.
     pub(super) async fn agree_on_token(
         &self,
         claim: &Arc<Claim>,
         votes: &[Vote],
+        new_voters: &[usize],
         wanted: Fences,
         timeout: Duration,
     ) -> Result<Attempt, Fault> {
@@ -45,11 +50,14 @@ impl Quorum {
         };
         let agreeing: Vec<_> = votes
             .iter()
-            .filter(|vote| vote.fences.first == fences.first && vote.fences.count >= fences.count)
+            .filter(|vote| vote.fences.first == fences.first)
             .map(|vote| vote.member)
+            .filter(|member| new_voters.contains(member))
             .collect();
         if agreeing.len() < self.majority {
-            report_write_back(Arc::clone(claim), fences.first);
+            if votes.iter().any(|vote| vote.fences.first != fences.first) {
+                report_write_back(Arc::clone(claim), fences.first);
+            }
             if !self.write_back(claim, fences, &agreeing, timeout).await? {
                 return Ok(Attempt::NotGranted {
                     ttl: Some(Duration::ZERO),

@@ -43,6 +43,8 @@ pub(super) struct Round {
 struct Ballot {
     /// All of the claim's votes, including those from earlier rounds.
     votes: Vec<Vote>,
+    /// The servers that voted in this round.
+    new_voters: Vec<usize>,
     refusals: Vec<Refusal>,
     faults: Vec<Fault>,
     /// The servers to repair if the claim gets a majority.
@@ -60,7 +62,8 @@ impl Ballot {
                 self.refusals.push(Refusal { ttl, holder });
             }
             Some(Err(fault)) => self.faults.push(fault),
-            Some(Ok(Attempt::Granted { .. })) | None => {}
+            Some(Ok(Attempt::Granted { .. })) => self.new_voters.push(member),
+            None => {}
         }
     }
 
@@ -150,7 +153,7 @@ impl Quorum {
             });
         }
         let attempt = self
-            .agree_on_token(claim, &ballot.votes, fences, timeout)
+            .agree_on_token(claim, &ballot.votes, &ballot.new_voters, fences, timeout)
             .await;
         if let Ok(Attempt::Granted { .. }) = attempt {
             self.repair_all(

@@ -15,11 +15,15 @@ impl Member for Faulty {
 
     fn raise<'a>(
         &'a self,
-        _claim: &'a Arc<Claim>,
+        claim: &'a Arc<Claim>,
         _fences: Fences,
         timeout: Duration,
     ) -> BackendFuture<'a, bool> {
-        self.request_uncounted("raise", timeout, async { Ok(true) })
+        let call = async move {
+            let status = self.memory.check(slice::from_ref(claim), timeout).only();
+            Ok(matches!(status.await?, LeaseStatus::Ours { .. }))
+        };
+        self.request_uncounted("raise", timeout, call)
     }
 
     fn restore<'a>(

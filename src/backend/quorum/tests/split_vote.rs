@@ -95,3 +95,27 @@ async fn p13_a_call_that_yields_retries_after_a_late_vote() {
     assert!(is_granted(&f, &ours).await);
     assert_eq!(f.stores[0].calls("release"), 1);
 }
+
+/// Both triers and waiters ask for the missing votes in this way.
+#[tokio::test(start_paused = true)]
+async fn p2_a_vote_from_an_earlier_round_only_counts_if_its_key_is_still_there() {
+    for is_removed in [false, true] {
+        let f = Fixture::new(3);
+        f.taken_at(1, "one rival").await;
+        f.taken_at(2, "another rival").await;
+        // Advance the first member's counter too, so that the next token is the same on the first
+        // two members and does not need to be written back.
+        f.taken_at(0, "an earlier rival").await;
+        f.remove_key_at(0);
+        let claim = f.claim("ours");
+        let fences = Fences::floor(1);
+        let round = async || f.quorum.request_votes(&claim, fences, TIMEOUT).await;
+        assert!(matches!(round().await, Ok(Attempt::NotGranted { .. })));
+        f.remove_key_at(1);
+        if is_removed {
+            f.remove_key_at(0);
+        }
+        let is_granted = matches!(round().await, Ok(Attempt::Granted { .. }));
+        assert_eq!(is_granted, !is_removed);
+    }
+}
