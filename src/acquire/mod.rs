@@ -27,7 +27,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::acquire::admission::wait_for_admission;
 use crate::acquire::wait::Wait;
@@ -185,7 +185,8 @@ impl<'a> Contender<'a> {
         let core = local.core;
         let options = &local.waiter.options;
         let key = &local.waiter.key_state.key;
-        let claim = core.fresh_claim(key, options);
+        let rank = core.backend.new_rank().filter(|_| wait.ends_soon());
+        let claim = core.new_claim(key, options, rank);
         local.waiter.set_claim(&claim);
         Self {
             core,
@@ -232,8 +233,13 @@ impl<'a> Contender<'a> {
                 }
             }
         }
+        let pause = self.core.backend.pause_after_refusal(&self.claim);
+        // This comes before the pause, because it releases the votes that are still on their way.
         self.replace_claim_if_spent();
         self.on_reply();
+        if let Some(pause) = pause {
+            Box::pin(sleep(pause)).await;
+        }
         Ok(None)
     }
 

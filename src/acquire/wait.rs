@@ -16,6 +16,8 @@ use crate::watchdog::report_outage;
 /// After this long, an outage is counted in the metrics even if the call keeps retrying. A campaign
 /// never gives up, so it would otherwise not be counted at all.
 const COUNT_OUTAGE_AFTER: Duration = Duration::from_secs(10);
+/// A time limit below this may expire before the waiters on a quorum have resolved a split vote.
+const SHORT_LIMIT: Duration = Duration::from_secs(2);
 
 /// How long to wait while others hold the lock.
 #[derive(Clone, Copy, Debug)]
@@ -47,6 +49,16 @@ impl Wait {
         match self {
             Self::TryOnce | Self::TryOnceChecked => true,
             Self::Until(end) => end <= Instant::now(),
+            Self::Unbounded | Self::Campaign => false,
+        }
+    }
+
+    /// Returns whether the call may give up before a quorum's queue could give it a turn. Only such
+    /// a call gets a rank, which tells its rivals that it yields to earlier calls.
+    pub(super) fn ends_soon(self) -> bool {
+        match self {
+            Self::TryOnce | Self::TryOnceChecked => true,
+            Self::Until(end) => end < Instant::now() + SHORT_LIMIT,
             Self::Unbounded | Self::Campaign => false,
         }
     }

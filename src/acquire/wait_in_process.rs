@@ -198,7 +198,7 @@ async fn ensure_store_replies(
     options: &CheckedOptions,
     wait: Wait,
 ) -> Result<(), Error> {
-    let claim = core.fresh_claim(key, options);
+    let claim = core.new_claim(key, options, None);
     let timeout = request_timeout(core, options, wait);
     let check = core
         .backend

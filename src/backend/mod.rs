@@ -114,7 +114,7 @@ pub(crate) trait Backend: Send + Sync + 'static {
         self.acquire(claim, fences, timeout)
     }
 
-    /// Returns the rank for the values of a new call, if [`try_acquire`](Self::try_acquire) needs
+    /// Returns the rank for a new call that may give up soon, if [`try_acquire`](Self::try_acquire) needs
     /// one.
     fn new_rank(&self) -> Option<Rank> {
         None
@@ -124,6 +124,12 @@ pub(crate) trait Backend: Send + Sync + 'static {
     /// because of a split vote in a quorum, without finding a holder.
     fn had_split_vote(&self, _claim: &Claim) -> bool {
         false
+    }
+
+    /// Returns how long to wait before reporting that [`try_acquire`](Self::try_acquire) refused the
+    /// claim, if another attempt right away would get in the way of the call that is about to win.
+    fn pause_after_refusal(&self, _claim: &Claim) -> Option<Duration> {
+        None
     }
 
     /// Returns whether one call to [`acquire_all`](Self::acquire_all) can acquire both keys, as far

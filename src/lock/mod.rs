@@ -239,6 +239,20 @@ impl Lock {
     /// If you keep getting `None`, use [`holder`](Self::holder) to find out who has the lock.
     /// Another program may have set the key without a TTL.
     ///
+    /// # Timing on a quorum
+    ///
+    /// A lock that is held is refused in one round trip. If several callers ask for a free lock at
+    /// the same time, they can split the vote of a [quorum](crate::Locker::quorum):
+    ///
+    /// * The callers that lose return `None` after two to three round trips. They pause for one of
+    ///   these, so that a caller that polls does not get in the winner's way.
+    /// * The winner keeps asking until the others have released their votes. This takes three to
+    ///   five round trips if they only try once, and can take dozens if many hosts poll for the
+    ///   lock. In that case, [`lock`](Self::lock) is faster and fair.
+    /// * A caller waits for up to 2 s for the votes of one that has crashed, or for up to
+    ///   [`command_timeout`](crate::Builder::command_timeout) for a server that stops responding
+    ///   during the call.
+    ///
     /// # Errors
     ///
     /// This method has the same errors, panics and cancel safety as [`lock`](Self::lock), except
@@ -277,11 +291,9 @@ impl Lock {
     /// * The process was paused during the call.
     /// * The request is queued behind many others. See
     ///   [`command_timeout`](crate::Builder::command_timeout).
-    /// * The lock is contended on a quorum whose servers have high latency. In that situation, a
-    ///   call with a limit of 200 ms has been observed to take 1 s.
-    /// * The call is part of a split vote on a [quorum](crate::Locker::quorum), which takes a few
-    ///   more round trips to resolve. It takes up to 2 s if a minority of the servers is down and
-    ///   the key of a holder or a crashed caller prevents a majority on the others.
+    /// * The lock is contended on a quorum. A round of voting that has started is finished first,
+    ///   which can take a second if the servers have high latency. After a split vote, the last
+    ///   attempt also [takes as long as `try_lock` does](Self::try_lock#timing-on-a-quorum).
     ///
     /// If you need a stricter limit, wrap the call in [`tokio::time::timeout`].
     ///

@@ -249,11 +249,13 @@ impl Locker {
     ///   lost and a handover can take a few seconds longer. For this reason, give all processes the
     ///   same URLs.
     /// * `try_lock` does not queue, and neither does the first attempt to lock a key that was
-    ///   recently free. If simultaneous attempts split the vote, one caller gets the lock a few
-    ///   round trips later. That caller waits up to 2 seconds for the others to release their
-    ///   votes, or up to [`Builder::command_timeout`] for a server that stops responding in the
-    ///   meantime. All callers can still fail if one of them crashes, is cancelled, or runs a
-    ///   version before 0.3.2.
+    ///   recently free. Simultaneous attempts can therefore split the vote, which [makes the calls
+    ///   slower](Lock::try_lock#timing-on-a-quorum). All of them can still fail if one caller
+    ///   crashes, is cancelled, or runs a version before 0.3.2.
+    /// * If a holder used `try_lock` or a time limit below 2 s, a host that polls with a wrong clock
+    ///   can keep it from restoring its key on a server that has lost it. The holder then loses the
+    ///   lock if it has no majority without that server. This only happens while the poller's clock
+    ///   shows a time before the holder's call, so keep the clocks synchronized.
     /// * While stale keys and unreachable servers together leave no majority, the lock is reported
     ///   as taken, because such a key cannot be told apart from a holder's.
     ///

@@ -94,8 +94,8 @@ impl Rank {
         Self::start_of(Builder::from_unix_timestamp_millis(millis, &random()).into_uuid())
     }
 
-    /// Returns the rank in the value of a mutex. The values of other libraries and of versions
-    /// before 0.3.2 have none.
+    /// Returns the rank in the value of a mutex. Calls that keep waiting have none, and neither do
+    /// other libraries or versions before 0.3.2.
     pub(crate) fn of(value: &[u8]) -> Option<Self> {
         Self::of_uuid(mutex_uuid(value)?)
     }

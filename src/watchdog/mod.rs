@@ -172,18 +172,14 @@ impl LockerCore {
         Ok(())
     }
 
-    /// Creates a claim with a unique value (P6).
-    pub(crate) fn fresh_claim(&self, key: &Arc<Key>, options: &CheckedOptions) -> Arc<Claim> {
-        self.new_claim(key, options, self.backend.new_rank())
-    }
-
     /// Creates the claim that replaces `previous` within one call. It has a new value and the same
     /// rank.
     pub(crate) fn next_claim(&self, previous: &Claim, options: &CheckedOptions) -> Arc<Claim> {
         self.new_claim(&previous.key, options, Rank::of(previous.value.as_bytes()))
     }
 
-    fn new_claim(
+    /// Creates a claim with a unique value (P6).
+    pub(crate) fn new_claim(
         &self,
         key: &Arc<Key>,
         options: &CheckedOptions,

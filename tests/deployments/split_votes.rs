@@ -1,6 +1,7 @@
 //! Hosts that request a free lock from a quorum at the same time, causing a split vote (P13).
 
-use std::time::Duration;
+use std::future::pending;
+use std::time::{Duration, Instant};
 
 use redlease::{Builder, Error, Lock, LockGuard, Locker};
 use testkit::{DEADLINE, Proxy, Servers, eventually, unique_key};
@@ -30,6 +31,14 @@ impl Host {
     async fn patient(servers: &Servers, near: usize) -> Self {
         let builder = Locker::builder().ttl(DAY).command_timeout(2 * DEADLINE);
         Self::new(servers, near, builder.outage_limit(2 * DEADLINE)).await
+    }
+
+    /// Makes the timestamp in `value` appear to be in the future, as it would if this host's clock
+    /// were behind.
+    fn set_clock_before(&self, value: &str) {
+        for link in &self.links {
+            link.rewrite_replies(&value[..8], "ffffffff");
+        }
     }
 }
 
@@ -183,6 +192,129 @@ async fn a_held_lock_is_refused_with_one_request_to_each_server() {
             after - before
         );
     }
+}
+
+/// The ways to acquire a lock that never yield to a `try_lock`.
+#[derive(Clone, Copy, Debug)]
+enum Waiter {
+    Lock,
+    LongLimit,
+    Campaign,
+}
+
+impl Waiter {
+    const ALL: [Self; 3] = [Self::Lock, Self::LongLimit, Self::Campaign];
+
+    /// Acquires the lock, and holds it until the future is dropped.
+    async fn hold(self, lock: Lock) {
+        let lock = match self {
+            Self::Lock => lock,
+            Self::LongLimit => lock.wait_limit(DAY),
+            Self::Campaign => {
+                let _campaign = lock.campaign();
+                return pending().await;
+            }
+        };
+        let _guard = lock.lock().await.unwrap();
+        pending().await
+    }
+}
+
+/// Checks that `host` is refused without keeping the last server's vote and asking the first again.
+async fn assert_yields(host: &Host, servers: &Servers, key: &str, waiter: Waiter) {
+    let before = servers.0[0].calls("set");
+    assert!(try_lock(host.locker.mutex(key)).await.is_none());
+    let attempts = servers.0[0].calls("set") - before;
+    assert_eq!(
+        attempts, 1,
+        "try_lock must not wait for {waiter:?} to yield"
+    );
+}
+
+#[tokio::test]
+async fn p13_a_try_does_not_wait_for_a_later_waiter_while_a_server_is_down() {
+    for waiter in Waiter::ALL {
+        let mut servers = Servers::start(3);
+        let (waiting, trying) = (
+            Host::patient(&servers, 0).await,
+            Host::patient(&servers, 2).await,
+        );
+        let key = unique_key();
+        servers.0[1].kill();
+        waiting.links[2].hold();
+        let call = tokio::spawn(waiter.hold(waiting.locker.mutex(&key)));
+        eventually("the waiter has one vote", || {
+            servers.0[0].get(&key).is_some()
+        })
+        .await;
+        let value = servers.0[0].get(&key);
+        trying.set_clock_before(value.as_ref().unwrap());
+
+        assert_yields(&trying, &servers, &key, waiter).await;
+        waiting.links[2].pass();
+        eventually("the waiter has a majority", || {
+            servers.0[2].get(&key) == value
+        })
+        .await;
+        call.abort();
+    }
+}
+
+#[tokio::test]
+async fn p13_a_poller_whose_clock_is_behind_does_not_block_a_repair() {
+    for waiter in Waiter::ALL {
+        let mut servers = Servers::start(3);
+        let (holding, polling) = (
+            Host::patient(&servers, 0).await,
+            Host::patient(&servers, 2).await,
+        );
+        let key = unique_key();
+        let lock = holding.locker.mutex(&key).renew_every(ONE_WAY * 10);
+        let holder = tokio::spawn(waiter.hold(lock));
+        eventually("each server has the key", || servers.with_key(&key) == 3).await;
+        let value = servers.0[0].get(&key);
+        polling.set_clock_before(value.as_ref().unwrap());
+        holding.links[2].hold();
+        let () = servers.0[2].command(&["FLUSHALL"]);
+        servers.0[1].kill();
+
+        assert_yields(&polling, &servers, &key, waiter).await;
+        let lock = polling.locker.mutex(&key);
+        let poller = tokio::spawn(async move { while try_lock(lock.clone()).await.is_none() {} });
+        holding.links[2].pass();
+        eventually("the holder restores its key", || {
+            servers.0[2].get(&key) == value
+        })
+        .await;
+        assert!(!poller.is_finished(), "the poller must not get the lock");
+        poller.abort();
+        holder.abort();
+    }
+}
+
+#[tokio::test]
+async fn a_try_that_yields_releases_its_votes_and_then_pauses() {
+    // Long enough that a busy machine cannot be mistaken for the pause.
+    const SLOW: Duration = Duration::from_millis(150);
+    let servers = Servers::start(3);
+    let links = servers.links_from(0, SLOW);
+    let builder = Locker::builder().command_timeout(DEADLINE);
+    let locker = builder.quorum(links.iter().map(Proxy::url)).await.unwrap();
+    let lock = || locker.mutex(unique_key()).ttl(DAY);
+    // Load the scripts, which takes extra round trips.
+    lock().lock().await.unwrap().unlock().await.unwrap();
+    let lock = lock();
+    for (server, digit) in servers.0[1..].iter().zip(1..) {
+        let earlier = format!("00000000-0000-7000-8000-00000000000{digit}:another host");
+        let () = server.command(&["SET", lock.key(), &earlier]);
+    }
+    let start = Instant::now();
+    assert!(lock.try_lock().await.unwrap().is_none());
+    assert!(
+        start.elapsed() >= 4 * SLOW,
+        "the call must pause for a round trip"
+    );
+    assert_eq!(servers.0[0].get(lock.key()), None);
 }
 
 #[tokio::test]

@@ -56,8 +56,7 @@ pub(super) fn state_of(claim: &Claim) -> &Arc<ClaimState> {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Vote {
     pub(super) member: usize,
-    /// The tokens that the server reserved. A vote that was kept from an earlier attempt may have
-    /// fewer than the claim now needs.
+    /// The tokens that the server reserved.
     pub(super) fences: Fences,
     pub(super) deadline: Moment,
 }
@@ -81,6 +80,8 @@ struct Inner {
     queued: Option<QueuedClaim>,
     /// Whether a round of voting has ended without any value having a majority.
     had_split_vote: bool,
+    /// How long the call pauses before it returns, if the claim has yielded in a split vote.
+    pause: Option<Duration>,
     /// Whether a release has started.
     is_released: bool,
     /// Whether a server has reported that the claim's lock was force-released.
@@ -229,6 +230,14 @@ impl ClaimState {
 
     pub(super) fn had_split_vote(&self) -> bool {
         self.state.lock().had_split_vote
+    }
+
+    pub(super) fn set_pause(&self, pause: Duration) {
+        self.state.lock().pause = Some(pause);
+    }
+
+    pub(super) fn pause(&self) -> Option<Duration> {
+        self.state.lock().pause
     }
 
     pub(super) fn has_ended(&self) -> bool {

@@ -245,6 +245,10 @@ impl Backend for Quorum {
         state_of(claim).had_split_vote()
     }
 
+    fn pause_after_refusal(&self, claim: &Claim) -> Option<Duration> {
+        state_of(claim).pause()
+    }
+
     /// Ends the claim, and sends a release to follow each request that this cancels (S2).
     fn release_in_doubt(&self, claim: &Arc<Claim>) -> Option<Vec<FollowUpRelease>> {
         let state = state_of(claim);

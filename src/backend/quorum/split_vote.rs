@@ -6,25 +6,36 @@
 //!
 //! # Protocol
 //!
-//! Each value carries the [`Rank`] of its call, and a server that refuses a vote reports the UUID
-//! of the value in its key. After a round without a majority:
+//! The value of a call that may give up soon carries its [`Rank`], and a server that refuses a vote
+//! reports the UUID of the value in its key. After a round without a majority:
 //!
 //! * If another value has a majority, the lock is taken.
 //! * If our votes and those of later calls add up to a majority, we keep our votes and ask again.
-//! * Otherwise, we release our votes and report the lock as taken.
+//! * Otherwise, we *yield*: we release our votes, pause, and report the lock as taken.
 //!
 //! The earliest call sees only later ones, so it keeps asking until it or another call has a
-//! majority. A holder or a stale key is older than any new call, and a value without a rank is
-//! treated as older too. Neither is waited for, so refusing a lock that is held takes one round.
+//! majority. It can only get a vote while the key is free on that server, and hosts that poll would
+//! take the key again immediately after releasing it. For this reason, the earliest call asks once
+//! per round trip, and the pause keeps the others away until its next request has arrived.
+//!
+//! A value without a rank counts as earlier than all others, so it is never waited for. This covers
+//! other libraries and the calls that keep waiting, which do not yield during their turn or once
+//! they hold the lock.
 //!
 //! Only a majority grants a lock (T1), so exclusion does not depend on ranks or on the clocks
 //! behind them. `models/src/split_vote_model.rs` checks that exactly one contender wins.
 //!
 //! # Limitations
 //!
-//! A contender yields without checking that the earlier one goes on to win. All can therefore fail
-//! if the earlier one is cancelled, crashes, cannot reach the same servers, or runs a version
-//! before 0.3.2.
+//! * A contender yields without checking that the earlier one goes on to win. All can therefore
+//!   fail if the earlier one is cancelled, crashes, cannot reach the same servers, or runs a version
+//!   before 0.3.2.
+//! * New calls do not pause before their first round. The number of rounds that the earliest call
+//!   needs therefore grows with the number of hosts that poll.
+//! * A holder keeps its rank. If its key is only on a minority of the servers that reply, a call
+//!   with an earlier rank mistakes it for a later contender. That call keeps its votes for
+//!   [`MAX_YIELD_TIME`], which blocks the holder's repairs. This takes a call that started before
+//!   the holder's, or whose clock is behind by more than the age of the lock.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,7 +57,7 @@ const MAX_YIELD_TIME: Duration = Duration::from_secs(2);
 /// Over slow links, a number of rounds is the better limit. The votes can change hands once per
 /// server.
 const MIN_ROUNDS_PER_SERVER: usize = 3;
-const MAX_ROUND_DELAY: Duration = Duration::from_millis(20);
+const MAX_ROUND_DELAY: Duration = Duration::from_millis(2);
 
 impl Quorum {
     /// Asks for votes until the claim has a majority, or another call has one or takes precedence.
@@ -72,6 +83,7 @@ impl Quorum {
                 0 => Stragglers::Skip,
                 _ => Stragglers::Await,
             };
+            let began = Instant::now();
             let round = self
                 .run_round(claim, fences, yields, stragglers, timeout)
                 .await?;
@@ -82,17 +94,35 @@ impl Quorum {
             let has_time =
                 rounds < MIN_ROUNDS_PER_SERVER * self.servers.len() || Instant::now() < give_up_at;
             if round.can_win && has_time {
-                sleep(backoff.next()).await;
+                // The delay only limits the rate of rounds that are quicker than it is.
+                let delay = backoff.next().saturating_sub(began.elapsed());
+                if !delay.is_zero() {
+                    sleep(delay).await;
+                }
                 continue;
             }
+            let round_took = began.elapsed();
             self.release_votes(claim, timeout).await;
             // A vote that arrived after the round ended may have made us look like the holder to
             // the others, who then gave up. In that case, the lock is still free.
             let has_late_vote = round.is_split && !state.votes().is_empty();
             if !(has_late_vote && has_time) || state.has_ended() {
                 state.end();
+                if round.is_split {
+                    state.set_pause(self.pause_after_yielding(round_took));
+                }
                 return Ok(round.attempt);
             }
         }
+    }
+
+    /// Returns how long a call stays away from the servers after yielding, which is one round trip.
+    fn pause_after_yielding(&self, round_took: Duration) -> Duration {
+        let servers = self.servers.iter();
+        let mut reply_times: Vec<_> = servers.map(|server| server.usual_reply_time()).collect();
+        reply_times.sort_unstable();
+        // Either estimate of a round trip can be too long. The round may have waited for a silent
+        // server, and a new locker's usual reply times include the time it took to connect.
+        round_took.min(reply_times[self.majority - 1])
     }
 }

@@ -55,7 +55,7 @@ async fn a_renewal_overtakes_the_cleanup_of_cancelled_calls() {
     sleep(RENEW_EVERY - SOON).await;
     for number in 0..BACKLOG {
         let key = key_of(&format!("cancelled:{number}"));
-        let claim = f.core.fresh_claim(&key, &checked(Options::default()));
+        let claim = f.core.new_claim(&key, &checked(Options::default()), None);
         f.core.undo_acquire(&claim);
     }
     let releases = releases_before(&f, || f.store.renewals() > 0).await;

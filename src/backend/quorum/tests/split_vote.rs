@@ -96,6 +96,39 @@ async fn p13_a_call_that_yields_retries_after_a_late_vote() {
     assert_eq!(f.stores[0].calls("release"), 1);
 }
 
+#[tokio::test(start_paused = true)]
+async fn the_earlier_call_asks_again_as_soon_as_a_slow_round_ends() {
+    const ROUND_TRIP: Duration = Duration::from_millis(10);
+    let f = Fixture::new(3);
+    let [ours, later] = ranked_values();
+    f.taken_at(1, &later).await;
+    f.stores[1].always(Some(InjectedFault::Lag(ROUND_TRIP)));
+    f.stores[2].always(Some(InjectedFault::Fail));
+    let call = tokio::time::timeout(ROUND_TRIP * 20, is_granted(&f, &ours));
+    assert!(call.await.is_err(), "the call should still be asking");
+    assert!(f.stores[1].calls("acquire") >= 20);
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_call_that_loses_a_split_vote_pauses() {
+    const ROUND_TRIP: Duration = Duration::from_millis(10);
+    let [first, second, ours] = ranked_values();
+    for (rivals, expected) in [
+        ([&first, &second], Some(ROUND_TRIP)),
+        ([&first, &first], None),
+    ] {
+        let f = Fixture::new(3);
+        for (member, rival) in rivals.into_iter().enumerate() {
+            f.taken_at(member, rival).await;
+            f.stores[member].always(Some(InjectedFault::Lag(ROUND_TRIP)));
+        }
+        let claim = f.claim(&ours);
+        let attempt = f.quorum.try_acquire(&claim, Fences::floor(1), TIMEOUT);
+        assert!(matches!(attempt.await, Ok(Attempt::NotGranted { .. })));
+        assert_eq!(f.quorum.pause_after_refusal(&claim), expected);
+    }
+}
+
 /// Both triers and waiters ask for the missing votes in this way.
 #[tokio::test(start_paused = true)]
 async fn p2_a_vote_from_an_earlier_round_only_counts_if_its_key_is_still_there() {
