@@ -89,11 +89,12 @@ impl Client {
         };
         match source.downcast_ref::<RedisError>() {
             Some(cause) => {
-                cause.code() == Some("WRONGPASS") || cause.kind() == ErrorKind::AuthenticationFailed
+                cause.kind() == ErrorKind::AuthenticationFailed
+                    || mentions_wrong_password(&cause.to_string())
             }
             // A quorum combines its servers' replies into one message, so there is no error code to
             // check.
-            None => !self.quorum.is_empty() && source.to_string().contains("WRONGPASS"),
+            None => !self.quorum.is_empty() && mentions_wrong_password(&source.to_string()),
         }
     }
 }
@@ -250,6 +251,11 @@ impl Server {
     fn with_certificates(&self, builder: Builder) -> Result<Builder, Failure> {
         Ok(builder)
     }
+}
+
+/// Returns whether a server's reply rejects the password. Kvrocks has no error code for that.
+fn mentions_wrong_password(reply: &str) -> bool {
+    reply.contains("WRONGPASS") || reply.to_ascii_lowercase().contains("invalid password")
 }
 
 /// Returns whether `text` consists of several URLs, valid or not, separated by whitespace.

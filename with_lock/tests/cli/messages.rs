@@ -1,6 +1,6 @@
 //! Error messages name the real cause, in terms of the command line.
 
-use testkit::{Server, Servers};
+use testkit::{Proxy, Server, Servers};
 
 use crate::common::{End, PROGRAM, Running, ask, end_of, run, shell, with_lock};
 use crate::failures::check;
@@ -181,4 +181,22 @@ fn a_refused_login_is_explained_in_sentences() {
         77,
         "\". The password in REDIS_PASSWORD begins or ends",
     );
+}
+
+#[test]
+fn a_flaw_in_the_password_is_reported_with_kvrocks_wording_too() {
+    let servers = Servers::start(3);
+    let proxies = Vec::from_iter(servers.0.iter().map(|server| {
+        let proxy = Proxy::in_front_of(server.port);
+        proxy.answer("HELLO", "ERR Invalid password");
+        proxy.answer("AUTH", "ERR Invalid password");
+        proxy
+    }));
+    let urls = Vec::from_iter(proxies.iter().map(Proxy::url));
+    for (urls, options) in [(&urls[..1], ""), (&urls[..], "--quorum")] {
+        let mut command = with_lock(&servers.0[0], &format!("{options} job -- true"));
+        command.env("REDIS_URL", urls.join(" "));
+        let end = end_of(command.env("REDIS_PASSWORD", "hunter2 "));
+        check(&end, 77, "The password in REDIS_PASSWORD begins or ends");
+    }
 }
