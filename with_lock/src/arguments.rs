@@ -10,6 +10,7 @@ use clap::{Command, CommandFactory, Parser};
 
 use crate::exit::{Failure, print_diagnostic};
 use crate::manual::Manual;
+use crate::name::quoted;
 use crate::server::Server;
 use crate::warnings::Warnings;
 use crate::{duration, stray, usage};
@@ -266,7 +267,7 @@ impl Deref for Key {
 
 impl fmt::Debug for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Debug::fmt(&**self, f)
+        f.write_str(&quoted(self))
     }
 }
 
@@ -341,9 +342,10 @@ impl Task {
         }
         if stray::has_invisible(key) {
             print_diagnostic(format_args!(
-                "warning: the key {key:?} has a control character or a byte order mark, perhaps \
+                "warning: the key {} has a control character or a byte order mark, perhaps \
                  from a file with CRLF line endings. Without that character, it would name a \
-                 different lock"
+                 different lock",
+                quoted(key)
             ));
         }
     }

@@ -18,6 +18,7 @@ mod exit;
 mod job;
 mod launcher;
 mod manual;
+mod name;
 mod nested;
 mod operator;
 mod processes;

@@ -14,6 +14,7 @@ use tokio::time::{Interval, MissedTickBehavior, interval, sleep, timeout};
 use crate::channel::heartbeat_interval;
 use crate::exit::print_diagnostic;
 use crate::job::Job;
+use crate::name::quoted;
 use crate::processes::Group;
 use crate::signals::{STOPPING, Signals};
 use crate::watcher::POLL_INTERVAL;
@@ -147,9 +148,9 @@ impl<'a> Supervisor<'a> {
         {
             self.has_reported_leftover = true;
             print_diagnostic(format_args!(
-                "lock {:?}: the command has exited, but the lock is held until the processes that it \
+                "lock {}: the command has exited, but the lock is held until the processes that it \
                  started have exited too. One of them is process {pid}",
-                self.guard.key()
+                quoted(self.guard.key())
             ));
         }
     }

@@ -1,5 +1,6 @@
 //! Error messages name the real cause, in terms of the command line.
 
+use rustix::process::Signal;
 use testkit::{Proxy, Server, Servers};
 
 use crate::common::{End, PROGRAM, Running, ask, end_of, run, shell, with_lock};
@@ -198,5 +199,44 @@ fn a_flaw_in_the_password_is_reported_with_kvrocks_wording_too() {
         command.env("REDIS_URL", urls.join(" "));
         let end = end_of(command.env("REDIS_PASSWORD", "hunter2 "));
         check(&end, 77, "The password in REDIS_PASSWORD begins or ends");
+    }
+}
+
+#[test]
+fn messages_abbreviate_a_long_name_in_the_same_way_as_the_library() {
+    let server = Server::start();
+    // The tab causes a warning, and the locks make both cuts fall inside a character.
+    for name in ["x".repeat(1024), format!("\t{}x", "🔒".repeat(5000))] {
+        let with = |line: &str| {
+            let (options, command) = line.split_once(" KEY").unwrap();
+            let mut run = with_lock(&server, options);
+            end_of(run.arg(&name).args(command.split_whitespace()))
+        };
+        let invalid = with("--ttl 1ms KEY -- true").stderr;
+        let (_, message) = invalid.split_once("with_lock: lock ").unwrap();
+        let (quoted, _) = message.split_once(": --ttl").unwrap();
+        assert_eq!(quoted.contains(&name), name.len() <= 1024);
+
+        let mut ends = vec![
+            with("-v KEY -- true"),
+            with("--max-hold 10ms KEY -- sleep 60"),
+            with("release --force --holder nobody KEY"),
+        ];
+        let leftover = "(trap '' TERM; echo ready; exec sleep 6) & wait";
+        let mut running = Running::start(with_lock(&server, "-c").args([leftover, &name]));
+        assert_eq!(running.line(), "ready");
+        running.signal(Signal::TERM);
+        ends.push(running.end());
+        let _: () = server.command(&["SET", &name, "data"]);
+        ends.push(with("release --force KEY"));
+        for end in ends {
+            assert!(end.stderr.contains("lock \""), "{end:?}");
+            for line in end.stderr.lines() {
+                assert!(line.contains(quoted), "not abbreviated: {line:.200}");
+            }
+        }
+        let _: () = server.command(&["DEL", &name]);
+        let status = with("status --json KEY").stdout;
+        assert!(status.contains(name.trim()), "stdout should keep the name");
     }
 }
