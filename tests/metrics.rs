@@ -404,6 +404,33 @@ async fn an_outage_is_a_problem_if_a_call_is_cancelled_before_it_ends() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn one_dropped_connection_is_not_an_outage_even_if_the_call_is_cancelled() {
+    with_new_recorder(async |metrics| {
+        let store = InMemory::new();
+        let lock = store.locker().mutex("k");
+        store.fail_next(1);
+        timeout(SECOND / 1000, lock.lock()).await.unwrap_err();
+        assert_eq!(problems(metrics), NO_PROBLEMS);
+        store.set_available(false);
+        timeout(SECOND / 50, lock.lock()).await.unwrap_err();
+        assert_eq!(problems(metrics), ["outage"], "the retry failed too");
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_unanswered_request_is_an_outage_if_the_call_is_cancelled() {
+    with_new_recorder(async |metrics| {
+        let store = InMemory::new();
+        let lock = store.locker().mutex("k");
+        store.hang_next(2);
+        timeout(SECOND * 3 / 2, lock.lock()).await.unwrap_err();
+        assert_eq!(problems(metrics), ["outage"]);
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_call_on_a_closed_locker_fails_but_is_not_a_problem() {
     with_new_recorder(async |metrics| {
         let locker = Locker::in_memory();

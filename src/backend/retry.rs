@@ -50,6 +50,8 @@ pub(crate) struct RetryBudget {
     silent_since: Option<Instant>,
     /// When the first request after the last reply failed.
     failing_since: Option<Instant>,
+    /// Whether more than one request has failed since the last reply.
+    has_retry_failed: bool,
     /// The send time and deadline of the request in flight.
     request: Option<Range<Instant>>,
     /// The latest time at which the next request will be sent, unless the task is paused.
@@ -96,6 +98,7 @@ impl RetryBudget {
             backoff,
             silent_since: Some(silent_since),
             failing_since: None,
+            has_retry_failed: false,
             request: None,
             next_request_by: Some(silent_since + limit),
             extended_until: None,
@@ -129,6 +132,7 @@ impl RetryBudget {
         self.backoff.reset();
         self.silent_since = None;
         self.failing_since = None;
+        self.has_retry_failed = false;
         self.request = None;
         self.next_request_by = self.deadline;
         self.extended_until = None;
@@ -158,6 +162,7 @@ impl RetryBudget {
         if now >= end || (fault.permanent && !retries_refusals) {
             return None;
         }
+        self.has_retry_failed = self.failing_since.is_some();
         self.failing_since.get_or_insert(now);
         self.next_request_by = Some(end.min(now + self.backoff.next()));
         self.next_request_by
@@ -167,6 +172,13 @@ impl RetryBudget {
     /// reply.
     pub(crate) fn failing_for(&self) -> Option<Duration> {
         self.failing_since.map(|since| since.elapsed())
+    }
+
+    /// Returns whether requests are failing for longer than it takes to replace a broken connection.
+    pub(crate) fn is_in_outage(&self, command_timeout: Duration) -> bool {
+        let is_silent = |since: Instant| since.elapsed() >= command_timeout;
+        self.failing_since.is_some()
+            && (self.has_retry_failed || self.silent_since.is_some_and(is_silent))
     }
 
     /// Retries a request that failed with `fault`, until it gets a reply or it is time to give up.
