@@ -887,7 +887,9 @@ pub(crate) fn convert_replies<T: FromRedisValue>(
 ) -> Result<T, Error> {
     let mut replies = Replies(replies);
     let result = pipeline.query_async(&mut replies).now_or_never();
-    let result = result.unwrap_or_else(|| unreachable!("the replies are there"));
+    let result = result.unwrap_or_else(|| {
+        unreachable!("the future is ready, because it only reads stored replies")
+    });
     result.map_err(|error| Error::Pipeline {
         key: Some(Arc::clone(key)),
         source: Cause::new(error),
@@ -899,7 +901,7 @@ struct Replies(Vec<Value>);
 
 impl ConnectionLike for Replies {
     fn req_packed_command<'a>(&'a mut self, _: &'a Cmd) -> RedisFuture<'a, Value> {
-        unreachable!("a pipeline is sent as one")
+        unreachable!("a pipeline does not send its commands individually")
     }
 
     fn req_packed_commands<'a>(

@@ -193,7 +193,7 @@ impl Lock {
         // coop budget. The first poll is what reserves the caller's place in the queue (P11).
         match select(acquisition, report).await {
             Either::Left((outcome, _)) => outcome,
-            Either::Right(_) => unreachable!("the report does not end"),
+            Either::Right(_) => unreachable!("the report future never completes"),
         }
     }
 

@@ -65,5 +65,7 @@ impl Transport {
 pub(super) async fn reply_to(mut request: Request) -> RedisResult<Value> {
     (&mut request).await;
     let reply = Pin::new(&mut request).take_output();
-    reply.unwrap_or_else(|| unreachable!("it is taken once"))
+    reply.unwrap_or_else(|| {
+        unreachable!("the request has completed, and only this call takes its reply")
+    })
 }
