@@ -459,6 +459,20 @@ async fn a_long_wait_is_counted_while_the_call_is_still_waiting() {
     .await;
 }
 
+/// A timer in the waiting call would panic here, and would advance a paused clock.
+#[tokio::test]
+async fn counting_long_waits_needs_no_timer_in_the_caller() {
+    let _serial = serial().await;
+    let lock = Locker::in_memory().mutex("k");
+    let _guard = lock.lock().await.unwrap();
+    let without_timers = std::thread::spawn(move || {
+        let runtime = tokio::runtime::Builder::new_current_thread().build();
+        let poll_once = async { futures_util::FutureExt::now_or_never(lock.lock()).is_none() };
+        runtime.unwrap().block_on(poll_once)
+    });
+    assert!(without_timers.join().unwrap(), "the call must wait");
+}
+
 #[tokio::test(start_paused = true)]
 async fn abandoned_waits_add_up_until_the_lock_is_acquired() {
     with_new_recorder(async |metrics| {

@@ -1,16 +1,13 @@
-//! Counts long waits for the metrics, whether the call is still waiting, times out or is cancelled.
+//! Counts the waits of calls that time out or are cancelled, for the metrics. The watchdog counts
+//! calls that are still waiting (`table/long_waits.rs`).
 
-use std::pin::pin;
-
-use futures_util::future::{Either, select};
 use scopeguard::ScopeGuard;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use crate::acquire::wait::Wait;
 use crate::error::Error;
 use crate::guard::LockGuard;
 use crate::lock::Lock;
-use crate::telemetry::metrics::abandoned_waits::LONG_WAIT;
 use crate::telemetry::metrics::measurement::{Measurement, Problem};
 use crate::telemetry::metrics::record;
 
@@ -29,17 +26,7 @@ impl Lock {
                 record(Measurement::Problem(Problem::LongWait));
             }
         });
-        let count = pin!(async {
-            loop {
-                sleep(LONG_WAIT).await;
-                record(Measurement::Problem(Problem::LongWait));
-            }
-        });
-        // See `acquire_reporting_wait` for why this is not `tokio::select!`.
-        let outcome = match select(pin!(self.acquire(wait)), count).await {
-            Either::Left((outcome, _)) => outcome,
-            Either::Right(_) => unreachable!("the count does not end"),
-        };
+        let outcome = self.acquire(wait).await;
         match outcome {
             Ok(None) => drop(on_abandoned),
             Ok(Some(_)) => {

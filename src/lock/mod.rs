@@ -877,7 +877,8 @@ impl Lock {
 
     /// Acquires the lock. Returns `None` if it was still taken when the wait ended.
     pub(crate) async fn acquire(&self, wait: Wait) -> Result<Option<LockGuard>, Error> {
-        let options = self.checked_options()?;
+        let mut options = self.checked_options()?;
+        options.is_campaign = matches!(wait, Wait::Campaign);
         let held = match &self.keys {
             None => {
                 let held = acquire(&self.handle, &self.key, &options, wait).await?;

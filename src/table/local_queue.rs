@@ -41,6 +41,12 @@ impl LocalQueue {
         queue.waiters.front().cloned()
     }
 
+    /// Returns the waiters that have not left, in order of arrival.
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Arc<LocalUser>> {
+        let waiters = self.0.iter().flat_map(|queue| &queue.waiters);
+        waiters.filter(|waiter| waiter.is_waiting())
+    }
+
     /// Removes the waiter that [`first`](Self::first) has just returned.
     pub(super) fn remove_first(&mut self) {
         if let Some(queue) = &mut self.0 {

@@ -1,5 +1,5 @@
 //! Finds waits that have lasted long enough to be reported. The watchdog looks for them whenever it
-//! visits a key, and `watchdog/long_waits.rs` emits the events.
+//! visits a key, and `watchdog/long_waits.rs` emits the events and metrics.
 
 use std::mem;
 use std::sync::Arc;
@@ -10,6 +10,8 @@ use tokio::time::Instant;
 use crate::backend::Claim;
 use crate::table::key_record::KeyRecord;
 use crate::table::{LeaseRef, LocalUser};
+use crate::telemetry::metrics;
+use crate::telemetry::metrics::measurement::LONG_WAIT;
 use crate::telemetry::throttle::Throttle;
 
 /// How long a call waits in Redis before an event names the holder.
@@ -30,6 +32,8 @@ pub(crate) struct LongWait {
 /// What a call is waiting for.
 #[derive(Debug)]
 pub(crate) enum WaitCause {
+    /// Anything at all. This is only counted in the metrics.
+    Any,
     /// Any holder. Contains the waiter's claim.
     Holder(Arc<Claim>),
     /// A key that never expires. Contains the waiter's claim.
@@ -45,6 +49,7 @@ pub(super) struct WaitTracker {
     /// Whether the last heartbeat found a key that never expires.
     pub(super) key_lacks_ttl: bool,
     holder_event_throttle: Throttle,
+    metric_throttle: Throttle,
     /// The arrival time of the call that has waited longest for a key without a TTL.
     without_ttl: StallDetector<Instant>,
     /// The number of guards that other users in this process are waiting for, and their largest
@@ -57,6 +62,7 @@ impl Default for WaitTracker {
         Self {
             key_lacks_ttl: false,
             holder_event_throttle: Throttle::every(NAME_HOLDER_EVERY),
+            metric_throttle: Throttle::every(LONG_WAIT),
             without_ttl: StallDetector::new(None, Instant::now()),
             own_guards: StallDetector::new(None, Instant::now()),
         }
@@ -68,10 +74,17 @@ impl KeyRecord {
     pub(super) fn take_long_waits(&mut self, now: Instant) -> Vec<LongWait> {
         let in_redis = self.longest_waiter_in_redis();
         let own_guards = self.awaited_guards();
+        let first_arrival = metrics::ENABLED.then(|| self.first_arrival()).flatten();
         let waits = &mut self.remembered.get_or_insert_default().waits;
         let mut found = Vec::new();
         let mut add = |cause, waited| found.push(LongWait { cause, waited });
 
+        if let Some(arrived) = first_arrival
+            && now - arrived >= LONG_WAIT
+            && waits.metric_throttle.allows_at((), now.into_std())
+        {
+            add(WaitCause::Any, now - arrived);
+        }
         if let Some((arrived, claim)) = &in_redis
             && now - *arrived >= NAME_HOLDER_AFTER
             && waits.holder_event_throttle.allows_at((), now.into_std())
@@ -95,6 +108,14 @@ impl KeyRecord {
     pub(super) fn is_lease_awaited(&self) -> bool {
         let waits_in_redis = |contender: &Arc<LocalUser>| contender.queued().is_some();
         !self.held.is_empty() && (self.has_waiters() || self.contenders().any(waits_in_redis))
+    }
+
+    /// Returns the arrival time of the call that has waited longest, not counting campaigns.
+    fn first_arrival(&self) -> Option<Instant> {
+        let is_call = |user: &&Arc<LocalUser>| !user.options.is_campaign;
+        let first_in_process = self.waiters.iter().find(is_call);
+        let calls = self.contenders().filter(is_call).chain(first_in_process);
+        calls.map(|user| user.arrived).min()
     }
 
     /// Returns the arrival time and claim of the longest-waiting contender that is queued in Redis.

@@ -86,6 +86,8 @@ pub(crate) struct CheckedOptions {
     pub(crate) handover_for: Duration,
     pub(crate) outage_limit: Duration,
     pub(crate) hold_at_least: Option<Duration>,
+    /// Whether a campaign is acquiring the lock, in which case a long wait is expected.
+    pub(crate) is_campaign: bool,
 }
 
 impl Options {
@@ -144,6 +146,7 @@ impl Options {
             handover_for: self.handover_for,
             outage_limit: self.outage_limit,
             hold_at_least: self.hold_at_least,
+            is_campaign: false,
         })
     }
 

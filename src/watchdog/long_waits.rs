@@ -10,6 +10,8 @@ use crate::backend::Claim;
 use crate::table::{LeaseRef, LongWait, WaitCause};
 use crate::telemetry::events::{emit, event, lease_event};
 use crate::telemetry::is_info;
+use crate::telemetry::metrics::measurement::{Measurement, Problem};
+use crate::telemetry::metrics::record;
 use crate::types::holder::Holders;
 use crate::watchdog::LockerCore;
 use crate::watchdog::watch::MAX_WAITERS;
@@ -18,6 +20,7 @@ impl LockerCore {
     pub(super) fn report_long_wait(self: &Arc<Self>, LongWait { cause, waited }: LongWait) {
         let core = Arc::clone(self);
         match cause {
+            WaitCause::Any => record(Measurement::Problem(Problem::LongWait)),
             WaitCause::Holder(claim) if is_info() => self.spawn(report_holder(core, claim, waited)),
             WaitCause::Holder(_) => {}
             WaitCause::KeyWithoutTtl(claim) => self.spawn(report_missing_ttl(core, claim, waited)),

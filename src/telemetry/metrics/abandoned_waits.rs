@@ -12,10 +12,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::telemetry::metrics::measurement::LONG_WAIT;
 use crate::types::kind::Kind;
 
-/// A wait of this length is counted as a problem.
-pub(crate) const LONG_WAIT: Duration = Duration::from_secs(10);
 /// A lock's total starts over if no call has waited for it for this long.
 const MAX_GAP: Duration = Duration::from_secs(60);
 /// The maximum number of locks to track, which bounds memory use.

@@ -5,6 +5,9 @@ use std::time::Duration;
 use crate::error::LostReason;
 use crate::types::kind::Kind;
 
+/// A wait of this length is counted as a problem.
+pub(crate) const LONG_WAIT: Duration = Duration::from_secs(10);
+
 /// An occurrence that is recorded in the metrics.
 #[derive(Clone, Copy, Debug)]
 #[cfg_attr(
@@ -52,7 +55,7 @@ pub(crate) enum Problem {
     Error,
     /// A call ended while its requests were failing, or is still retrying in a long outage.
     Outage,
-    #[cfg(feature = "metrics")]
+    /// A call has waited for [`LONG_WAIT`], or several that gave up have done so together.
     LongWait,
 }
 
