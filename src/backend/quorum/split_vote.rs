@@ -91,6 +91,12 @@ impl Quorum {
             if let Attempt::Granted { .. } = round.attempt {
                 return Ok(round.attempt);
             }
+            if state.has_ended() {
+                // We had a majority, but the write-back was refused. The lock may be free, so the
+                // caller must retry with a new claim rather than report it as taken (P13).
+                let what = "a vote was lost before the fencing token was written";
+                return Err(Fault::no_reply(&self.name, what));
+            }
             let has_time =
                 rounds < MIN_ROUNDS_PER_SERVER * self.servers.len() || Instant::now() < give_up_at;
             if round.can_win && has_time {

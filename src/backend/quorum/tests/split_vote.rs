@@ -152,3 +152,21 @@ async fn p2_a_vote_from_an_earlier_round_only_counts_if_its_key_is_still_there()
         assert_eq!(is_granted, !is_removed);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn p13_losing_a_kept_vote_does_not_report_a_free_lock_as_taken() {
+    let f = Fixture::new(3);
+    let [ours, second, third] = ranked_values();
+    f.taken_at(1, &second).await;
+    f.taken_at(2, &third).await;
+    let claim = f.claim(&ours);
+    let call = f.quorum.try_acquire(&claim, Fences::floor(1), TIMEOUT);
+    let remove_keys = async {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        f.remove_key_at(0);
+        f.remove_key_at(1);
+    };
+    let (attempt, ()) = tokio::join!(call, remove_keys);
+    let is_retried = attempt.is_err_and(|fault| !fault.permanent);
+    assert!(is_retried, "the call must retry with a new claim");
+}
