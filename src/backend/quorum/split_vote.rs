@@ -49,7 +49,6 @@ use crate::backend::quorum::{ACQUIRE_TTL_DIVISOR, Quorum};
 use crate::backend::{Attempt, Claim, Fences};
 use crate::error::Fault;
 use crate::types::value::Rank;
-use crate::util::backoff::Backoff;
 
 /// How long later calls get to release their votes. They may be waiting for a silent server, or for
 /// each other, so the limit is generous. It is only reached if such a call has crashed or stalled.
@@ -57,7 +56,9 @@ const MAX_YIELD_TIME: Duration = Duration::from_secs(2);
 /// Over slow links, a number of rounds is the better limit. The votes can change hands once per
 /// server.
 const MIN_ROUNDS_PER_SERVER: usize = 3;
-const MAX_ROUND_DELAY: Duration = Duration::from_millis(2);
+/// A round starts no sooner after the previous one than the age of the call divided by this. A new
+/// call therefore asks once per round trip, but one that waits for a crashed rival slows down.
+const ROUND_INTERVAL_DIVISOR: u32 = 40;
 
 impl Quorum {
     /// Asks for votes until the claim has a majority, or another call has one or takes precedence.
@@ -73,8 +74,8 @@ impl Quorum {
         let our_rank = Rank::of(claim.value.as_bytes());
         // An equal rank is an earlier claim of this call, which is being released.
         let yields = |rank| our_rank.is_some_and(|ours| ours <= rank);
-        let give_up_at = Instant::now() + MAX_YIELD_TIME.min(claim.ttl / ACQUIRE_TTL_DIVISOR);
-        let mut backoff = Backoff::new(FIRST_ROUND_DELAY, MAX_ROUND_DELAY);
+        let start = Instant::now();
+        let give_up_at = start + MAX_YIELD_TIME.min(claim.ttl / ACQUIRE_TTL_DIVISOR);
         let mut rounds = 0;
         loop {
             // Later rounds only ask servers that have just replied, and others may have yielded by
@@ -100,8 +101,8 @@ impl Quorum {
             let has_time =
                 rounds < MIN_ROUNDS_PER_SERVER * self.servers.len() || Instant::now() < give_up_at;
             if round.can_win && has_time {
-                // The delay only limits the rate of rounds that are quicker than it is.
-                let delay = backoff.next().saturating_sub(began.elapsed());
+                let interval = FIRST_ROUND_DELAY.max(start.elapsed() / ROUND_INTERVAL_DIVISOR);
+                let delay = interval.saturating_sub(began.elapsed());
                 if !delay.is_zero() {
                     sleep(delay).await;
                 }

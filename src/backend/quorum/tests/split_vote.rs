@@ -80,6 +80,11 @@ async fn the_wait_for_a_crashed_later_call_is_bounded() {
     let start = Instant::now();
     assert!(!is_granted(&f, &ours).await);
     assert!(start.elapsed() < TTL / 4);
+    let attempts = f.stores[1].calls("acquire");
+    assert!(
+        attempts < 250,
+        "the call must slow down, but made {attempts} attempts"
+    );
     assert_eq!(f.value_at(0).await, None);
 }
 
