@@ -244,8 +244,8 @@ impl<'a> Contender<'a> {
     }
 
     /// Finishes a call whose wait has timed out. After a split vote, the lock may be free while the
-    /// other contenders are giving up too, so each makes a final attempt that one of them wins
-    /// (P13).
+    /// other contenders are giving up too, so each makes a final attempt. If their limits were
+    /// short, they have ranks, and one of them wins (P13).
     async fn give_up(&mut self) -> Result<Option<SingleKeyLock>, Error> {
         if !self.had_split_vote() {
             return Ok(None);

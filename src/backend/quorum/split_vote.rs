@@ -20,7 +20,7 @@
 //!
 //! A value without a rank counts as earlier than all others, so it is never waited for. This covers
 //! other libraries and the calls that keep waiting, which do not yield during their turn or once
-//! they hold the lock.
+//! they hold the lock. A lease that is handed over within a process keeps its value and its rank.
 //!
 //! Only a majority grants a lock (T1), so exclusion does not depend on ranks or on the clocks
 //! behind them. `models/src/split_vote_model.rs` checks that exactly one contender wins.
